@@ -13,13 +13,14 @@ use api::route::Handlers;
 use api::routes;
 use api::types::{ApplyAnswer, ApplyRequest, Event, JoinProgress, JoinRequest};
 use axum::extract::{DefaultBodyLimit, Path as UrlPath, Request, State};
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use bytes::Bytes;
 use codes::ErrorCode;
 use futures_util::{Stream, StreamExt as _, stream};
+use hyper_util::rt::TokioIo;
 use tokio::net::UnixListener;
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -78,6 +79,7 @@ fn router(agent: Arc<Agent>) -> Router {
     Router::new()
         .route("/metrics", get(get_metrics))
         .route("/docker/{method}", post(docker_call))
+        .route("/connect/{endpoint}/{port}", post(connect))
         .with_state(agent)
         .merge(api.into_router())
         .fallback(unknown)
@@ -350,6 +352,22 @@ async fn docker_call(
 ) -> Json<serde_json::Value> {
     let call = async move { Ok(docker_plugin::answer(&agent, &method, &body).await) };
     Json(run_to_completion(call).await.unwrap_or_else(keeper::docker::failure))
+}
+
+/// Upgrades the request's connection to a TCP connection with a local endpoint.
+async fn connect(
+    State(agent): Shared,
+    UrlPath((endpoint, port)): UrlPath<(String, u16)>,
+    request: Request,
+) -> Result<impl IntoResponse, Failure> {
+    let endpoint = endpoints::inspect(&agent, &endpoint)?;
+    let mut server = endpoints::connect::open(&endpoint, port).await?;
+    tokio::spawn(async move {
+        let Ok(client) = hyper::upgrade::on(request).await else { return };
+        // An error closes both connections, which is how their peers learn of it.
+        let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut server).await;
+    });
+    Ok((StatusCode::SWITCHING_PROTOCOLS, [("connection", "upgrade"), ("upgrade", "tcp")]))
 }
 
 fn events(agent: Arc<Agent>, (): ()) -> impl Stream<Item = Event> {

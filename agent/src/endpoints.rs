@@ -14,6 +14,7 @@
 pub(crate) mod addresses;
 pub(crate) mod boot;
 pub(crate) mod cleanup;
+pub(crate) mod connect;
 mod describe;
 mod idempotency;
 pub(crate) mod interfaces;

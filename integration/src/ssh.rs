@@ -11,6 +11,7 @@ use crate::features::sshd_root;
 use crate::host::Host;
 use crate::lab::Lab;
 use crate::process::{Job, output};
+use crate::release::binary;
 
 /// A host's SSH server, which stops when it is dropped. Needs [`crate::Feature::Ssh`].
 #[derive(Debug)]
@@ -21,7 +22,7 @@ pub struct Sshd<'a> {
 
 impl<'a> Sshd<'a> {
     /// Starts the server, and gives the host an `ssh` that logs in to the lab's servers as root.
-    /// Neither reads this machine's SSH keys or settings.
+    /// Neither reads this machine's SSH keys or settings. A login finds the host's `overlayd`.
     ///
     /// # Errors
     /// The server does not start.
@@ -30,6 +31,9 @@ impl<'a> Sshd<'a> {
         let directory = host.home().join("ssh");
         fs::create_dir(&directory)?;
         install_client(host, &directory, &key)?;
+        let (socket, binary) = (host.run_dir().join("api.sock"), binary()?);
+        let (socket, binary) = (socket.display(), binary.display());
+        host.add_program("overlayd", &format!("OVERLAYD_SOCKET={socket} exec {binary} \"$@\""))?;
 
         let (key, home, programs) = (key.display(), host.home(), host.programs());
         let config = format!(

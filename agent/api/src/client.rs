@@ -17,6 +17,7 @@ use hyper::{Method, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
@@ -53,6 +54,29 @@ impl Client {
         body: Bytes,
     ) -> Result<serde_json::Value, ClientError> {
         self.call_while_responsive((Method::POST, format!("/docker/{method}"), Some(body))).await
+    }
+
+    /// Opens a TCP connection to a port of an endpoint on the agent's own node.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn connect(
+        &self,
+        endpoint: &str,
+        port: u16,
+    ) -> Result<impl AsyncRead + AsyncWrite + Unpin + use<>, ClientError> {
+        let path = fill("/connect/{endpoint}/{port}", &[endpoint, &port.to_string()]);
+        let request = format!("POST {path}");
+        let upgrade = async {
+            let headers = [("connection", "upgrade"), ("upgrade", "tcp")];
+            let response = self.send((Method::POST, path, None), &headers).await?;
+            if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+                let refusal = RawResponse::read(request, response).await?;
+                return Err(ClientError::Refused(refusal.parse()?));
+            }
+            hyper::upgrade::on(response).await.map(TokioIo::new).map_err(broken)
+        };
+        timeout(DEADLINE, upgrade).await.map_err(|_| ClientError::Timeout { after: DEADLINE })?
     }
 
     /// As [`network_summary`](Self::network_summary), and also works with an older agent, which
@@ -147,7 +171,7 @@ impl Client {
         raw: RawRequest,
     ) -> Result<(String, Response<Incoming>), ClientError> {
         let request = format!("{} {}", raw.0, raw.1);
-        let response = self.send(raw).await?;
+        let response = self.send(raw, &[]).await?;
         match response.status().is_success() {
             true => Ok((request, response)),
             false => {
@@ -159,6 +183,7 @@ impl Client {
     async fn send(
         &self,
         (method, path, body): RawRequest,
+        headers: &[(&str, &str)],
     ) -> Result<Response<Incoming>, ClientError> {
         let stream = UnixStream::connect(&self.socket).await.map_err(|source| {
             let socket = self.socket.clone();
@@ -174,8 +199,10 @@ impl Client {
             http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
         // The task exits when the connection closes, at the latest when the response body is
         // dropped.
-        tokio::spawn(connection);
-        let request = Request::builder()
+        tokio::spawn(connection.with_upgrades());
+        let request = headers
+            .iter()
+            .fold(Request::builder(), |request, (name, value)| request.header(*name, *value))
             .method(method)
             .uri(path)
             .header(header::HOST, "overlayd")

@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod cluster;
+mod completions;
 mod demo;
 mod diagnostics;
 #[cfg(test)]
@@ -78,6 +79,9 @@ pub enum Command {
     /// Probe other hosts from a sandbox, for `overlayd test`
     #[command(hide = true)]
     SandboxTry(probe::ProbeArgs),
+    /// Relay one connection of `overlayd service forward` over the standard streams
+    #[command(hide = true)]
+    ForwardStdio(services::access::StdioArgs),
     /// Warn about attached containers, for the removal scripts of packages
     #[command(hide = true)]
     PreRemove,
@@ -136,7 +140,7 @@ pub enum Command {
     /// Print the logs of a stack's containers on all hosts
     ///
     /// Each line starts with its host. With --project, no Compose file is read.
-    Logs(containers::LogsArgs),
+    Logs(services::apply::logs::LogsArgs),
     /// Remove a stack's containers, services and networks; volumes stay
     Down(containers::DownArgs),
     /// Create or update networks and services from Compose files
@@ -224,10 +228,7 @@ pub enum Command {
     /// Run a demo cluster in network namespaces on this machine
     Demo(demo::DemoArgs),
     /// Print a shell completion script
-    Completions {
-        /// Shell to generate the script for
-        shell: clap_complete::Shell,
-    },
+    Completions(completions::CompletionsArgs),
     /// Print a man page, or write all of them to a directory
     Man(man::ManArgs),
 }
@@ -248,7 +249,7 @@ impl Cli {
     pub fn failure_code(&self) -> u8 {
         match &self.command {
             Command::Run(_) | Command::SandboxExec(_) | Command::SandboxCheck(_) => sandbox::FAILED,
-            Command::Exec(_) => sandbox::FAILED,
+            Command::Exec(_) | Command::Service(service::ServiceCommand::Exec(_)) => sandbox::FAILED,
             Command::Demo(args) if args.is_exec() => sandbox::FAILED,
             // `diff` fails with 2, because its exit code 1 means that there are differences.
             Command::Diff(_) => 2,
@@ -286,7 +287,7 @@ impl Cli {
             Command::Up(args) => containers::up(&client, args, io).await,
             Command::Stack(command) => Box::pin(stack::run(&client, command, io)).await,
             Command::Rollout(args) => containers::rollout(&client, args, io).await,
-            Command::Logs(args) => containers::logs(&client, args, io).await,
+            Command::Logs(args) => services::apply::logs::for_project(&client, args, io).await,
             Command::Down(args) => containers::down(&client, args, io).await,
             Command::Apply(args) => apply::apply(&client, args, io).await,
             Command::Diff(args) => apply::diff(&client, args, io).await,
@@ -312,14 +313,10 @@ impl Cli {
             Command::Teardown(args) => teardown::teardown(args, io).await,
             Command::Install(args) => install::install(&args, io),
             Command::Uninstall(args) => install::uninstall(&client, &args, io).await,
+            Command::ForwardStdio(args) => services::access::forward_stdio(&client, args).await,
             Command::PreRemove => pre_remove::warn(&client, io).await,
             Command::Demo(args) => demo::run(args, io).await,
-            Command::Completions { shell } => {
-                let mut script = Vec::new();
-                clap_complete::generate(shell, &mut Self::command(), "overlayd", &mut script);
-                io.out.write_all(&script)?;
-                Ok(0)
-            }
+            Command::Completions(args) => completions::run(Self::command(), args, io).await,
             Command::Man(args) => man::man(&args, io),
         }
     }

@@ -1,7 +1,11 @@
 //! Commands for services: applying Compose files, managing backends and showing traffic.
 
+pub(crate) mod access;
 pub(crate) mod apply;
 pub(crate) mod hosts;
+mod listings;
+pub(crate) mod lookup;
+mod restart;
 pub(crate) mod service;
 pub(crate) mod stack;
 pub(crate) mod top;

@@ -238,6 +238,9 @@ catalogue! {
     NotLetIn = "not_let_in", Operator,
         "The manager could not admit the approved node",
         "Correct the cause in the message, then run `overlayd join` on that host again.";
+    NotListening = "not_listening", Caller,
+        "The endpoint accepts no connection on that port",
+        "Use the port that the container listens on.";
     NotManager = "not_manager", Caller,
         "Only a manager may create a service with external backends",
         "Run `overlayd apply` on a manager.";

@@ -6,12 +6,18 @@ pub(crate) mod lease;
 pub(crate) mod link;
 pub(crate) mod listeners;
 pub(crate) mod lock;
+pub(crate) mod log_archive;
+pub(crate) mod log_line;
 mod log_position;
 pub(crate) mod logs;
 pub(crate) mod mounts;
 pub(crate) mod parking;
+pub(crate) mod restart;
+pub(crate) mod releases;
+pub(crate) mod relay;
 pub(crate) mod shell;
 mod system;
+pub(crate) mod tunnel;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,7 +83,7 @@ pub(crate) struct Host {
     pub(crate) receiving: Mutex<()>,
     /// Held while containers are created or removed, because Compose must be given their number.
     scaling: Mutex<()>,
-    project: String,
+    pub(crate) project: String,
     /// The command that runs Compose. Scripts split it into words.
     compose: String,
     facts: Facts,
@@ -209,8 +215,18 @@ impl Host {
     /// Returns a path in the project's directory. Hosts may share a home directory, so the path
     /// includes the node.
     fn state_path(&self, path: &str) -> String {
+        format!("{}/{}/{path}", self.state_directory(), self.project)
+    }
+
+    /// Returns the parent of all projects' directories.
+    pub(crate) fn state_directory(&self) -> String {
         let (home, node) = (self.facts.home.trim_end_matches('/'), self.name.replace('/', "_"));
-        format!("{home}/.local/state/overlayd/{node}/{}/{path}", self.project)
+        format!("{home}/.local/state/overlayd/{node}")
+    }
+
+    /// The output of `uname -m`.
+    pub(crate) fn machine(&self) -> &str {
+        &self.facts.architecture
     }
 }
 

@@ -10,8 +10,10 @@ use crate::model::Container;
 pub enum Stream {
     /// The plan, the result, or the requested logs.
     Answer,
-    /// Progress and notices.
+    /// Notices and warnings.
     Explanation,
+    /// What happens to a single container.
+    Progress,
 }
 
 /// Receives each line, escaped and with its newline. It cannot fail, because a closed terminal must
@@ -32,9 +34,16 @@ impl Output<'_> {
         self.explain(&format!("notice: {text}"));
     }
 
+    pub(crate) fn warn(self, failure: &Failure) {
+        format!("warning: {failure}").lines().for_each(|line| self.explain(line));
+        if let Some(hint) = &failure.hint {
+            self.explain(&format!("  hint: {hint}"));
+        }
+    }
+
     pub(crate) fn progress(self, event: &str, container: &Container) {
         let Container { service, node, name, .. } = container;
-        self.explain(&format!("{service} on {node}: {event} {name}"));
+        self.write(Stream::Progress, &format!("{service} on {node}: {event} {name}"));
     }
 
     fn write(self, stream: Stream, line: &str) {

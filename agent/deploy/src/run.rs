@@ -1,20 +1,30 @@
 //! The commands. Everything runs on one task, so concurrent steps share their state in cells.
 
+pub(crate) mod capacity;
 pub(crate) mod cluster;
 mod context;
 pub(crate) mod daemons;
 pub(crate) mod definitions;
 pub(crate) mod down;
-mod fleet;
+pub(crate) mod exec;
+pub(crate) mod fleet;
 mod follow;
+pub(crate) mod forward;
+pub(crate) mod history;
+pub(crate) mod input;
+mod saving;
+mod store;
 mod images;
 pub(crate) mod logs;
 mod omissions;
 pub(crate) mod prepare;
 mod readiness;
 mod replica;
+pub(crate) mod restart;
 mod rollback;
+pub(crate) mod status;
 pub(crate) mod storage;
 mod survey;
+pub(crate) mod target;
 pub(crate) mod up;
 mod update;

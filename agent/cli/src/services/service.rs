@@ -9,6 +9,9 @@ use api::types::{
 use clap::Subcommand;
 use gossip::Level;
 
+use super::apply::logs;
+use super::stack::releases;
+use super::access;
 use crate::terminal::output::{
     Fields, Io, ListFormat, ShowFormat, Table, labels, list, list_or_none, short,
 };
@@ -32,6 +35,32 @@ pub enum ServiceCommand {
         #[command(flatten)]
         format: ListFormat,
     },
+    /// Print the logs of a service's containers on all hosts, in time order
+    Logs(logs::ServiceLogsArgs),
+    /// Restart the containers of services, one at a time
+    ///
+    /// Each container is drained first, and must become ready before the next one restarts. It keeps
+    /// its image, settings and data. The command stops at the first container that fails.
+    Restart(super::restart::RestartArgs),
+    /// Set the number of replicas in the saved release, and deploy it
+    ///
+    /// The next deployment from files returns to the number in the files.
+    Scale(releases::ScaleArgs),
+    /// Set a service's image in the saved release, and deploy it with a rolling update
+    ///
+    /// The next deployment from files returns to the image in the files. For other changes, edit
+    /// the files. For Docker's --force, use `overlayd service restart`.
+    Update(releases::UpdateArgs),
+    /// Run a command or a shell in a replica, on any host
+    ///
+    /// Runs `docker exec` over SSH. The command reads standard input, and gets a terminal if both
+    /// input and output are one. Exits with the command's exit code, or with 125 if overlayd fails.
+    Exec(access::ExecArgs),
+    /// Forward a port of 127.0.0.1 to a replica, on any host
+    ///
+    /// Prints the local address, and runs until Ctrl-C. The service needs no published port, and
+    /// its image no tools. On another host, the SSH user must be root or in the group `overlayd`.
+    Forward(access::ForwardArgs),
     /// Remove services; their endpoints stay attached and restricted
     Rm {
         /// Service names, full names (PROJECT_NAME) or IDs
@@ -86,6 +115,12 @@ pub(crate) async fn run(
             let tables = |backends: &_| backend_table(backends) + &standby_table(failover.as_ref());
             format.print(&backends, |backend| &backend.id, tables, io)
         }
+        ServiceCommand::Logs(args) => logs::for_service(client, args, io).await,
+        ServiceCommand::Restart(args) => super::restart::run(client, args, io).await,
+        ServiceCommand::Scale(args) => Box::pin(releases::scale(client, args, io)).await,
+        ServiceCommand::Update(args) => Box::pin(releases::update(client, args, io)).await,
+        ServiceCommand::Exec(args) => access::exec(client, args, io).await,
+        ServiceCommand::Forward(args) => access::forward(client, args, io).await,
         ServiceCommand::Rm { services } => {
             for service in services {
                 let before = client.service(&service).await;

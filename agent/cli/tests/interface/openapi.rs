@@ -107,6 +107,19 @@ fn plain_routes() -> Value {
                 "503": {"description": "The node is drained, shutting down or not ready."},
             },
         }},
+        "/connect/{endpoint}/{port}": {"post": {
+            "operationId": "connect",
+            "summary": "Open a TCP connection to an endpoint on this node",
+            "description": "The request needs the headers `Connection: upgrade` and `Upgrade: tcp`. The agent connects from the endpoint's own network namespace, so policies do not apply. No node relays this request.",
+            "parameters": [{
+                "name": "endpoint", "in": "path", "required": true, "schema": {"type": "string"},
+                "description": "The endpoint's name or ID.",
+            }, {
+                "name": "port", "in": "path", "required": true, "schema": {"type": "integer"},
+                "description": "The port that the endpoint listens on.",
+            }],
+            "responses": {"101": {"description": "The connection now carries the TCP stream."}},
+        }},
         "/docker/{method}": {"post": {
             "operationId": "docker",
             "summary": "Handle a Docker plugin call",

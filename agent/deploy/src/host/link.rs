@@ -95,13 +95,17 @@ impl Link {
         self.generation.get()
     }
 
+    pub(super) async fn transport(&self) -> io::Result<Rc<dyn Transport>> {
+        self.transport.lock().await.clone().map_err(io::Error::other)
+    }
+
     /// Starts a script. The error's kind is `ResourceBusy` if sshd allows no further session.
     pub(super) async fn start(
         &self,
         script: &[&'static str],
         arguments: &[&str],
     ) -> io::Result<Process<'static>> {
-        let transport = self.transport.lock().await.clone().map_err(io::Error::other)?;
+        let transport = self.transport().await?;
         within(RESPONSE_TIMEOUT, transport.start(script, arguments)).await.map_err(|error| {
             match is_session_refused(&error) {
                 true => io::Error::new(io::ErrorKind::ResourceBusy, error),

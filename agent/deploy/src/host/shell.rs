@@ -11,6 +11,7 @@
 use std::cell::Cell;
 use std::ffi::OsString;
 use std::io;
+use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitStatus;
 use std::rc::Rc;
 use std::time::Duration;
@@ -22,7 +23,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, 
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep};
 
-use super::link::Link;
+use super::link::{Link, PROBE};
 use crate::supervisor::waiting_for;
 
 /// The limit of concurrent scripts. By default, sshd allows ten sessions on a connection.
@@ -63,6 +64,16 @@ pub(crate) trait Transport {
         script: &[&'static str],
         arguments: &[&str],
     ) -> io::Result<Process<'static>>;
+
+    /// Runs a script on the standard streams of this process, which may be a terminal.
+    async fn attach(
+        &self,
+        _script: &[&'static str],
+        _arguments: &[&str],
+        _is_terminal: bool,
+    ) -> io::Result<ExitStatus> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 }
 
 /// A place where scripts run.
@@ -103,6 +114,23 @@ impl Shell {
         arguments: &[&str],
     ) -> io::Result<Process<'_>> {
         self.repeat(async || self.open(script, arguments).await).await
+    }
+
+    /// Runs a script on the standard streams of this process, and returns its exit code. It has no
+    /// time limit, and is never repeated.
+    pub(crate) async fn attach(
+        &self,
+        script: &[&'static str],
+        arguments: &[&str],
+        is_terminal: bool,
+    ) -> io::Result<u8> {
+        let status = self.link.transport().await?.attach(script, arguments, is_terminal).await?;
+        if status.code() == Some(SSH_FAILED) {
+            // A script can exit with 255 too.
+            let probe = self.run_once(&[PROBE], &[], &[]).await;
+            probe.map_err(|_| io::Error::other("the SSH connection was lost"))?;
+        }
+        Ok(status.code().unwrap_or(128 + status.signal().unwrap_or(0)) as u8)
     }
 
     /// As [`Self::query`], with an input.

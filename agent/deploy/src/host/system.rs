@@ -1,17 +1,21 @@
 //! The real transports: `sh` on this host, and one connection of the system's `ssh` to another.
 
 use std::ffi::OsString;
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::Stdio;
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::{ExitStatus, Stdio};
 
 use async_trait::async_trait;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::process::Command;
 
 use super::shell::{Dialer, Process, Transport, Writer};
 
 /// The line that precedes a script's output. A login shell may print other lines before it.
 const START: &str = "overlayd-script-start";
+const MAX_GREETING_LINE_BYTES: u64 = 64 << 10;
+const SIGPIPE: i32 = 13;
 
 /// The options of every `ssh`. Batch mode refuses unknown host keys. Workers are untrusted, so
 /// nothing is forwarded to them.
@@ -28,7 +32,7 @@ const SSH_OPTIONS: [&str; 5] = [
 const MASTER: &str = r#"
 directory=$1 ready=$2; shift 2
 trap '' PIPE
-ssh -M -f -N -o ControlPersist=no -o ConnectTimeout=10 -o ServerAliveInterval=5 \
+ssh -M -f -N -T -o ControlPersist=no -o ConnectTimeout=10 -o ServerAliveInterval=5 \
     -o ServerAliveCountMax=3 "$@" </dev/null >/dev/null
 status=$?
 if [ $status = 0 ]; then echo "$ready"; cat >/dev/null; ssh -O exit "$@" 2>/dev/null; fi
@@ -62,7 +66,7 @@ impl Dialer for System {
             .keep();
         let mut arguments = flags.to_vec();
         arguments.extend(SSH_OPTIONS.iter().flat_map(|option| ["-o", option]).map(OsString::from));
-        arguments.extend(["-T".into(), "-S".into(), directory.join("socket").into()]);
+        arguments.extend(["-S".into(), directory.join("socket").into()]);
         arguments.extend(["--".into(), destination.into()]);
 
         let mut command = Command::new("sh");
@@ -76,32 +80,77 @@ impl Dialer for System {
     }
 }
 
-#[async_trait(?Send)]
-impl Transport for Local {
-    async fn start(
-        &self,
-        script: &[&'static str],
-        arguments: &[&str],
-    ) -> io::Result<Process<'static>> {
+/// A transport that runs each script as a child process.
+trait Launcher {
+    /// The command that runs `sh` with `words` on the host.
+    fn command(&self, words: &[String], is_terminal: bool) -> Command;
+}
+
+impl Launcher for Local {
+    fn command(&self, words: &[String], _is_terminal: bool) -> Command {
         let mut command = Command::new("sh");
-        command.args(words(script, arguments));
-        start(command).await
+        command.args(words);
+        command
+    }
+}
+
+impl Launcher for Ssh {
+    fn command(&self, words: &[String], is_terminal: bool) -> Command {
+        let mut command = Command::new("ssh");
+        command.args(if is_terminal { &["-t", "-q", "-e", "none"][..] } else { &["-T"] });
+        // Without its master, `ssh` would log in again for each script.
+        command.args(["-o", "ControlMaster=no", "-o", "ProxyCommand=false"]).args(&self.arguments);
+        command.arg(remote_command(words));
+        command
     }
 }
 
 #[async_trait(?Send)]
-impl Transport for Ssh {
+impl<T: Launcher> Transport for T {
     async fn start(
         &self,
         script: &[&'static str],
         arguments: &[&str],
     ) -> io::Result<Process<'static>> {
-        let mut command = Command::new("ssh");
-        // Without its master, `ssh` would log in again for each script.
-        command.args(["-o", "ControlMaster=no", "-o", "ProxyCommand=false"]).args(&self.arguments);
-        command.arg(remote_command(&words(script, arguments)));
-        start(command).await
+        start(self.command(&announced_words(script, arguments), false)).await
     }
+
+    async fn attach(
+        &self,
+        script: &[&'static str],
+        arguments: &[&str],
+        is_terminal: bool,
+    ) -> io::Result<ExitStatus> {
+        if is_terminal {
+            return self.command(&words(script, arguments), true).status().await;
+        }
+        let command = self.command(&announced_words(script, arguments), false);
+        match copy_output(command, &mut io::stdout()).await {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+                Ok(ExitStatus::from_raw(SIGPIPE))
+            }
+            result => result,
+        }
+    }
+}
+
+/// Runs a command, and copies its output after [`START`], so that no greeting gets into a dump.
+async fn copy_output(mut command: Command, to: &mut impl Write) -> io::Result<ExitStatus> {
+    let mut child = command.stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
+    let mut output = BufReader::new(child.stdout.take().expect("the output is piped"));
+    let mut line = Vec::new();
+    while !line.trim_ascii_end().ends_with(START.as_bytes()) {
+        line.clear();
+        if (&mut output).take(MAX_GREETING_LINE_BYTES).read_until(b'\n', &mut line).await? == 0 {
+            return Err(io::Error::other("the login shell did not run the command"));
+        }
+    }
+    let mut buffer = vec![0; 64 << 10];
+    while let length @ 1.. = output.read(&mut buffer).await? {
+        to.write_all(&buffer[..length])?;
+        to.flush()?;
+    }
+    child.wait().await
 }
 
 /// Runs a command, and skips its output up to [`START`].
@@ -125,9 +174,14 @@ async fn start(mut command: Command) -> io::Result<Process<'static>> {
     Err(io::Error::other("the login shell did not run the command"))
 }
 
+/// Returns the arguments of `sh` that print [`START`] and run a script.
+fn announced_words(script: &[&'static str], arguments: &[&str]) -> Vec<String> {
+    words(&[&[format!("echo {START}").as_str()], script].concat(), arguments)
+}
+
 /// Returns the arguments of `sh` that run a script.
-fn words(script: &[&'static str], arguments: &[&str]) -> Vec<String> {
-    let script = format!("echo {START}\n{}", script.join("\n"));
+fn words(script: &[&str], arguments: &[&str]) -> Vec<String> {
+    let script = script.join("\n");
     ["-c", &script, "sh"].iter().chain(arguments).map(|word| (*word).to_owned()).collect()
 }
 
@@ -156,7 +210,7 @@ mod tests {
     async fn arguments_stay_text_in_a_login_shell_that_prints_a_greeting() -> io::Result<()> {
         let arguments =
             ["it's", "$(echo x) `echo y` $HOME", r"a\'b\\", "two\nlines", "", "*", "-n"];
-        let line = remote_command(&words(&[r#"printf '%s|' "$@""#], &arguments));
+        let line = remote_command(&announced_words(&[r#"printf '%s|' "$@""#], &arguments));
         let mut login = Command::new("sh");
         login.arg("-c").arg(format!("printf 'hello\nthere'; {line}"));
         let output = start(login).await?.finish(tokio::io::empty()).await?;

@@ -1,0 +1,193 @@
+//! `overlayd completions`: clap's scripts, extended with the names of stacks, services and nodes.
+//!
+//! The scripts for bash, zsh and fish run `overlayd completions SHELL -- WORDS` with the command
+//! line up to the cursor. It prints the names for the last word, or exits with 1 if that is no name.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use api::client::Client;
+use api::error::Failure;
+use clap::{ArgMatches, Command};
+use clap_complete::Shell;
+
+use crate::services::lookup::stack_services;
+use crate::terminal::output::Io;
+
+/// Stands for the word at the cursor. No argument can contain it.
+const CURSOR: &str = "\0";
+/// A hung agent must not hang the shell.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Arguments of `overlayd completions`.
+#[derive(Debug, clap::Args)]
+pub struct CompletionsArgs {
+    /// Shell to generate the script for
+    shell: Shell,
+    /// Print the names that complete this command line instead
+    #[arg(last = true, hide = true)]
+    words: Vec<String>,
+}
+
+/// What an argument names.
+#[derive(Debug, PartialEq, Eq)]
+enum Subject {
+    Stack,
+    Node,
+    Service,
+    /// A service as its Compose file names it, in the project of `--project` or in any.
+    ServiceKey(Option<String>),
+}
+
+/// The argument at the cursor.
+struct Position {
+    subject: Subject,
+    /// What follows the name: `=` in `NODE=DESTINATION`.
+    suffix: &'static str,
+    socket: PathBuf,
+}
+
+pub(crate) async fn run(
+    command: Command,
+    args: CompletionsArgs,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let Some((word, before)) = args.words.split_last() else {
+        io.out.write_all(script(command, args.shell).as_bytes())?;
+        return Ok(0);
+    };
+    let (flag, typed) = match (word.starts_with('-'), word.find('=')) {
+        (false, None) => ("", word.as_str()),
+        (true, Some(equals)) => word.split_at(equals + 1),
+        _ => return Ok(1),
+    };
+    let Some(Position { subject, suffix, socket }) = locate(command, before, flag) else {
+        return Ok(1);
+    };
+    let found = tokio::time::timeout(TIMEOUT, names(&Client::new(socket), subject, typed)).await;
+    // Bash starts a new word after `=`.
+    let flag = if args.shell == Shell::Bash { "" } else { flag };
+    for name in found.into_iter().flatten().flatten() {
+        // Other nodes choose names, and bash inserts them without quotes.
+        let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
+        if is_plain && name.starts_with(typed) {
+            io.answer(&format!("{flag}{name}{suffix}\n"))?;
+        }
+    }
+    Ok(0)
+}
+
+fn script(mut command: Command, shell: Shell) -> String {
+    const FUNCTION: &str = "_overlayd() {\n";
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut command, "overlayd", &mut script);
+    let script = String::from_utf8_lossy(&script).into_owned();
+    let wrap =
+        |wrapper| script.replacen(FUNCTION, &format!("{wrapper}\n_overlayd_static() {{\n"), 1);
+    match shell {
+        Shell::Bash => wrap(include_str!("completions/names.bash")),
+        Shell::Zsh => wrap(include_str!("completions/names.zsh")),
+        Shell::Fish => script + include_str!("completions/names.fish"),
+        _ => script,
+    }
+}
+
+/// Finds the argument that the word after `before` belongs to. `flag` is its `--flag=`, if any.
+fn locate(command: Command, before: &[String], flag: &str) -> Option<Position> {
+    let mut root = lenient(command).ignore_errors(true);
+    let words = before.iter().cloned().chain([format!("{flag}{CURSOR}")]);
+    let all = root.try_get_matches_from_mut(words).ok()?;
+    let (mut command, mut matches) = (&root, &all);
+    while let Some((name, inner)) = matches.subcommand() {
+        (command, matches) = (command.find_subcommand(name)?, inner);
+    }
+    let is_at_cursor = |id: &str| last_value(matches, id) == Some(CURSOR);
+    let argument = command.get_arguments().find(|any| is_at_cursor(any.get_id().as_str()))?;
+    let value_name = argument.get_value_names()?.first()?;
+    let (name, suffix) =
+        value_name.split_once('=').map_or((&**value_name, ""), |(name, _)| (name, "="));
+    let subject = match name {
+        _ if argument.get_id() == "project" => Subject::Stack,
+        "STACK" => Subject::Stack,
+        "NODE" => Subject::Node,
+        "SERVICE" if command.get_arguments().any(|any| any.get_id() == "project") => {
+            Subject::ServiceKey(last_value(matches, "project").map(str::to_owned))
+        }
+        "SERVICE" => Subject::Service,
+        _ => return None,
+    };
+    Some(Position { subject, suffix, socket: last_value(&all, "socket")?.into() })
+}
+
+/// Makes every argument accept any text.
+fn lenient(command: Command) -> Command {
+    let any_text = |argument: clap::Arg| match argument.get_action().takes_values() {
+        true => argument.value_parser(clap::value_parser!(String)),
+        false => argument,
+    };
+    command.mut_args(any_text).mut_subcommands(lenient)
+}
+
+fn last_value<'a>(matches: &'a ArgMatches, id: &str) -> Option<&'a str> {
+    matches.try_get_raw(id).ok()??.next_back()?.to_str()
+}
+
+async fn names(
+    client: &Client,
+    subject: Subject,
+    typed: &str,
+) -> Result<BTreeSet<String>, Failure> {
+    Ok(match subject {
+        Subject::Stack => client.projects().await?.into_iter().map(|stack| stack.name).collect(),
+        Subject::Node => client.nodes().await?.into_iter().map(|node| node.name).collect(),
+        Subject::Service => {
+            let services = stack_services(client).await?;
+            let full: BTreeSet<_> = services.iter().map(ToString::to_string).collect();
+            match full.iter().any(|name| name.starts_with(typed)) {
+                true => full,
+                false => services.into_iter().map(|found| found.service).collect(),
+            }
+        }
+        Subject::ServiceKey(project) => {
+            let mut services = stack_services(client).await?;
+            services.retain(|found| project.as_ref().is_none_or(|name| found.project == *name));
+            services.into_iter().map(|found| found.service).collect()
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn after(line: &str) -> Option<Position> {
+        let words: Vec<_> = format!("overlayd {line}").split(' ').map(String::from).collect();
+        locate(crate::command(), &words, "")
+    }
+
+    #[test]
+    fn value_name_of_the_next_argument_selects_the_names() {
+        for (line, subject) in [
+            ("stack ps -q", Some(Subject::Stack)),
+            ("stack ps shop", None),
+            ("stack ps --format", None),
+            ("service", None),
+            ("service move", Some(Subject::Service)),
+            ("service move db", Some(Subject::Node)),
+            ("service rm db", Some(Subject::Service)),
+            ("service exec db --node", Some(Subject::Node)),
+            ("service exec db -- ls --node", None),
+            ("down -p", Some(Subject::Stack)),
+            ("up -p shop", Some(Subject::ServiceKey(Some("shop".into())))),
+        ] {
+            assert_eq!(after(line).map(|position| position.subject), subject, "{line}");
+        }
+    }
+
+    #[test]
+    fn socket_and_suffix_come_from_the_command_line() {
+        let position = after("up --socket /x --ssh-host").expect("a node");
+        assert_eq!((position.suffix, position.socket), ("=", "/x".into()));
+    }
+}

@@ -1,0 +1,153 @@
+//! `overlayd stack ls`, `services` and `ps`. Their flags, first columns and exit codes are Docker's.
+
+mod cells;
+mod filter;
+mod services;
+mod stacks;
+mod tasks;
+
+use api::client::Client;
+use api::error::Failure;
+use deploy::{Output, ServiceStatus};
+use serde::Serialize;
+
+use self::filter::{Filters, parse_filter};
+use self::tasks::Task;
+use super::hosts::{SshArgs, printer};
+use crate::terminal::output::Io;
+use crate::terminal::template::{Field, render};
+
+/// How to print a listing. These are all arguments of `overlayd stack ls`.
+#[derive(Debug, clap::Args)]
+pub struct FormatArgs {
+    /// Format as Docker does: `table`, `table TEMPLATE`, `json` or a Go template
+    #[arg(long, value_name = "FORMAT", overrides_with = "format")]
+    format: Option<String>,
+    /// Print only IDs, or the names of stacks
+    #[arg(short, long)]
+    quiet: bool,
+    /// Print one JSON array with typed fields
+    #[arg(long, conflicts_with_all = ["format", "quiet"])]
+    json: bool,
+}
+
+/// Arguments of `overlayd stack services`.
+#[derive(Debug, clap::Args)]
+pub struct ServicesArgs {
+    /// Name of the stack or project
+    stack: String,
+    /// Filter by `id`, `label`, `mode` or `name`; repeatable
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_filter)]
+    filter: Vec<(String, String)>,
+    #[command(flatten)]
+    output: FormatArgs,
+    #[command(flatten)]
+    ssh: SshArgs,
+}
+
+/// Arguments of `overlayd stack ps`.
+#[derive(Debug, clap::Args)]
+pub struct PsArgs {
+    /// Name of the stack or project
+    stack: String,
+    /// Filter by `desired-state`, `id`, `label`, `name`, `node` or `service`; repeatable
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_filter)]
+    filter: Vec<(String, String)>,
+    /// Do not shorten IDs, images, versions and errors
+    #[arg(long)]
+    no_trunc: bool,
+    /// Show the IDs of services and nodes instead of their names
+    #[arg(long)]
+    no_resolve: bool,
+    #[command(flatten)]
+    output: FormatArgs,
+    #[command(flatten)]
+    ssh: SshArgs,
+}
+
+impl FormatArgs {
+    /// The format to print. As in Docker, a template overrides `--quiet`, which prints `id_field`.
+    fn format(&self, id_field: &str) -> String {
+        match (self.format.as_deref().unwrap_or_default(), self.quiet) {
+            ("" | "table", true) => format!("{{{{.{id_field}}}}}"),
+            ("raw", true) => format!("id: {{{{.{id_field}}}}}"),
+            ("", false) => "table".to_owned(),
+            (format, _) => format.to_owned(),
+        }
+    }
+
+    /// Prints `items`. The first of the default `columns` identifies an item.
+    fn print<T: Serialize>(
+        &self,
+        fields: &[Field<T>],
+        columns: &[&str],
+        items: &[T],
+        io: &mut Io<'_>,
+    ) -> anyhow::Result<u8> {
+        match self.json {
+            true => io.json(&items)?,
+            false => io.answer(&render(&self.format(columns[0]), fields, columns, items)?)?,
+        }
+        Ok(0)
+    }
+}
+
+pub(crate) async fn ls(client: &Client, args: FormatArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+    args.print(stacks::FIELDS, stacks::COLUMNS, &stacks::read(client).await?, io)
+}
+
+pub(crate) async fn services(
+    client: &Client,
+    args: ServicesArgs,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let ServicesArgs { stack, filter, output, ssh } = args;
+    let filters = Filters::new(filter, services::FILTERS)?;
+    let mut found = read(client, &stack, ssh, io).await?;
+    found.retain(|service| services::matches(service, &stack, &filters));
+    if found.is_empty() && !output.json {
+        io.explain(&format!("Nothing found in stack: {stack}\n"))?;
+        return Ok(0);
+    }
+    output.print(services::FIELDS, services::COLUMNS, &found, io)
+}
+
+pub(crate) async fn ps(client: &Client, args: PsArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+    let PsArgs { stack, filter, no_trunc, no_resolve, output, ssh } = args;
+    let filters = Filters::new(filter, tasks::FILTERS)?;
+    tasks::check_states(&filters)?;
+    let format = output.format("ID");
+    let style = tasks::Style { no_trunc, no_resolve, is_table: format.starts_with("table") };
+    // Swarm has no standbys, so a script that counts or awaits tasks does not expect them.
+    let shows_standbys = format == "table" || filters.values("desired-state").next().is_some();
+    let (services, mut found) = (read(client, &stack, ssh, io).await?, Vec::new());
+    for service in &services {
+        let own = service.containers.iter().map(|container| Task { service, container, style });
+        found.extend(own.filter(|task| task.matches(&stack, &filters)));
+        if service.versions.len() > 1 {
+            io.explain(&format!(
+                "notice: {} has mixed versions; unless an update is running, deploy it again\n",
+                service.name
+            ))?;
+        }
+    }
+    found.retain(|task| shows_standbys || !task.is_idle_standby());
+    if found.is_empty() {
+        let hint = "`overlayd stack ls` lists the stacks";
+        return Err(Failure::new(format!("nothing found in stack: {stack}")).hint(hint).into());
+    }
+    output.print(&tasks::fields(), tasks::COLUMNS, &found, io)
+}
+
+async fn read(
+    client: &Client,
+    stack: &str,
+    ssh: SshArgs,
+    io: &mut Io<'_>,
+) -> Result<Vec<ServiceStatus>, Failure> {
+    let (ssh, print) = (ssh.into_options(), printer(io, || ()));
+    let project = stack.to_lowercase();
+    let mut services = Box::pin(deploy::status(client, &project, &ssh, Output(&print))).await?;
+    services.sort_by_cached_key(|service| cells::natural_order(&service.name));
+    Ok(services)
+}

@@ -1,0 +1,84 @@
+//! Resolves a `SERVICE` argument to its project. A service that is on no overlayd network has only
+//! a deployment record, so the agent's own lookup does not find it.
+
+use std::fmt;
+
+use api::client::Client;
+use api::error::Failure;
+use codes::ErrorCode;
+use deploy::service_names;
+
+use crate::terminal::output::list;
+
+/// A service of a project.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct StackService {
+    pub(crate) project: String,
+    /// The service's Compose key in lower case, as records have it.
+    pub(crate) service: String,
+}
+
+/// Formats as the full name, `PROJECT_NAME`.
+impl fmt::Display for StackService {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}_{}", self.project, self.service)
+    }
+}
+
+/// Finds a service by its full name, its name or a prefix of its ID, in that order.
+pub(crate) async fn resolve_service(client: &Client, text: &str) -> Result<StackService, Failure> {
+    if let Some(found) = find_by_name(&stack_services(client).await?, text)? {
+        return Ok(found.clone());
+    }
+    let found = client.service(text).await?.service;
+    let Some(project) = found.project else {
+        return Err(Failure::new(format!("service {} belongs to no stack", found.name))
+            .hint("deploy it with `overlayd stack deploy` or `overlayd up`"));
+    };
+    let service = found.name.strip_prefix(&format!("{project}_")).unwrap_or(&found.name);
+    Ok(StackService { service: service.to_lowercase(), project })
+}
+
+/// Lists the services of all projects.
+pub(crate) async fn stack_services(client: &Client) -> Result<Vec<StackService>, Failure> {
+    let mut all = Vec::new();
+    for project in client.projects().await? {
+        let names = service_names(&client.project(&project.name).await?).into_iter();
+        all.extend(names.map(|service| StackService { project: project.name.clone(), service }));
+    }
+    Ok(all)
+}
+
+fn find_by_name<'a>(
+    all: &'a [StackService],
+    text: &str,
+) -> Result<Option<&'a StackService>, Failure> {
+    let mut found: Vec<_> =
+        all.iter().filter(|any| any.to_string().eq_ignore_ascii_case(text)).collect();
+    if found.is_empty() {
+        found.extend(all.iter().filter(|any| any.service.eq_ignore_ascii_case(text)));
+    }
+    if found.len() > 1 {
+        let message = format!("{text} is ambiguous: it matches {}", list(found));
+        return Err(Failure::bad_request(ErrorCode::Ambiguous, message)
+            .hint("use the service's full name or its ID"));
+    }
+    Ok(found.pop())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_name_wins_and_a_shared_name_is_ambiguous() {
+        let all = [("shop", "web"), ("blog", "web"), ("blog", "shop_web"), ("my_app", "db")].map(
+            |(project, service)| StackService { project: project.into(), service: service.into() },
+        );
+        let find = |text| find_by_name(&all, text).map_err(|failure| failure.message);
+        assert_eq!(find("shop_Web"), Ok(Some(&all[0])));
+        assert_eq!(find("db"), Ok(Some(&all[3])));
+        assert_eq!(find("app_db"), Ok(None));
+        assert_eq!(find("web"), Err("web is ambiguous: it matches shop_web, blog_web".into()));
+    }
+}

@@ -1,0 +1,71 @@
+//! Forwards TCP connections to the endpoints of another host, each in an SSH session of its own.
+
+use std::io;
+use std::rc::Rc;
+
+use api::error::Failure;
+use api::types::Node;
+use tokio::net::TcpStream;
+use tokio::sync::Mutex;
+
+use super::link::{Connector, Link};
+use super::relay::relay;
+use super::shell::{Process, RESPONSE_TIMEOUT, failed, within};
+use super::{SshOptions, dial};
+
+/// Runs the other end of [`relay`], connected to the port `$2` of the endpoint `$1`.
+const RELAY: &str = r#"exec overlayd forward-stdio -- "$1" "$2""#;
+
+/// The SSH connections to one host. Another is opened whenever sshd allows no further session.
+pub(crate) struct Tunnel<'a> {
+    connector: Rc<Connector>,
+    node: Node,
+    ssh: &'a SshOptions,
+    links: Mutex<Vec<Link>>,
+}
+
+impl<'a> Tunnel<'a> {
+    /// Logs in to a node.
+    pub(crate) async fn open(
+        connector: Rc<Connector>,
+        node: Node,
+        ssh: &'a SshOptions,
+    ) -> Result<Self, Failure> {
+        let links = Mutex::new(vec![dial(&connector, &node, ssh).await?]);
+        Ok(Self { connector, node, ssh, links })
+    }
+
+    /// Forwards a client's connection until it is closed.
+    pub(crate) async fn forward(
+        &self,
+        client: TcpStream,
+        endpoint: &str,
+        port: u16,
+    ) -> Result<(), Failure> {
+        let mut process = self.start(&[endpoint, &port.to_string()]).await?;
+        // A client may reset its connection. The script reports every other cause.
+        let _ = relay(client, &mut process.output, &mut process.input).await;
+        within(RESPONSE_TIMEOUT, process.wait()).await.map_err(self.cannot_forward())
+    }
+
+    async fn start(&self, arguments: &[&str]) -> Result<Process<'static>, Failure> {
+        let mut links = self.links.lock().await;
+        for index in (0..links.len()).rev() {
+            match links[index].start(&[RELAY], arguments).await {
+                Ok(process) => return Ok(process),
+                Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {}
+                Err(_) => _ = links.remove(index),
+            }
+        }
+        let link = dial(&self.connector, &self.node, self.ssh).await?;
+        let process = link.start(&[RELAY], arguments).await.map_err(self.cannot_forward())?;
+        links.push(link);
+        Ok(process)
+    }
+
+    fn cannot_forward(&self) -> impl Fn(io::Error) -> Failure + use<> {
+        let hint =
+            "the SSH user must be able to run `overlayd status` there, in version 0.4.0 or later";
+        failed(format!("cannot forward a connection through {}", self.node.name), hint)
+    }
+}

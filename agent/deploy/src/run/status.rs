@@ -1,0 +1,77 @@
+//! Reads what a project runs, for `overlayd stack services` and `stack ps`. It takes no lock.
+
+mod describe;
+mod records;
+pub(crate) mod report;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::client::Client;
+use api::error::Failure;
+use api::names::check_project_name;
+use futures_util::future::join_all;
+
+use self::describe::{Listings, describe};
+pub(super) use self::records::Records;
+pub use self::records::service_names;
+use self::report::ServiceStatus;
+use super::cluster::Cluster;
+use super::fleet::Fleet;
+use crate::host::SshOptions;
+use crate::host::lease::with_leases;
+use crate::output::{Output, wrap};
+
+/// Returns a project's services with their containers. A host that cannot be read causes a warning,
+/// and its containers are described from the cluster's records.
+///
+/// # Errors
+/// The name or an option is invalid, or the agent fails.
+pub async fn status(
+    client: &Client,
+    project: &str,
+    ssh: &SshOptions,
+    output: Output<'_>,
+) -> Result<Vec<ServiceStatus>, Failure> {
+    check_project_name(project)?;
+    let (cluster, state) = (Cluster::new(client, project, output), client.project(project).await?);
+    let mut services = Vec::new();
+    for name in service_names(&state) {
+        services.push(Records::read(&cluster, &state, &name).await?);
+    }
+    if services.is_empty() {
+        return Ok(Vec::new());
+    }
+    let wanted = services.iter().flat_map(Records::nodes).collect();
+    let (fleet, listings) = with_leases(output, read_hosts(&cluster, &wanted, ssh)).await?;
+    Ok(services.iter().map(|records| describe(records, &fleet.nodes, &listings)).collect())
+}
+
+/// Lists the project's containers on the `wanted` nodes, and warns about each node that fails.
+pub(super) async fn read_hosts(
+    cluster: &Cluster<'_>,
+    wanted: &BTreeSet<&str>,
+    ssh: &SshOptions,
+) -> Result<(Fleet, Listings), Failure> {
+    let nodes = cluster.retry(|| cluster.agent.nodes()).await?.into_iter();
+    let unwanted = nodes.filter(|node| !node.this && !wanted.contains(node.name.as_str()));
+    let mut narrowed = ssh.clone();
+    narrowed.skipped.extend(unwanted.map(|node| node.name));
+    let fleet = Fleet::connect(cluster, Some(&narrowed)).await?;
+
+    let contacted = || wanted.iter().copied().filter(|node| !ssh.skipped.contains(*node));
+    let results = contacted().map(async |node| match fleet.unusable.get(node) {
+        Some(failure) => Err(failure.clone()),
+        None => fleet.host(node)?.all_containers().await,
+    });
+    let mut listings = BTreeMap::new();
+    for (node, result) in contacted().zip(join_all(results).await) {
+        match result {
+            Ok(containers) => _ = listings.insert(node.to_owned(), containers),
+            Err(cause) => {
+                let message = format!("cannot read the containers on {node}");
+                cluster.output.warn(&wrap(message, cause, "overlayd node ls"));
+            }
+        }
+    }
+    Ok((fleet, listings))
+}
