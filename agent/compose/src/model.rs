@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::types::{NetworkRequest, ServiceRequest};
+use api::types::{ApplyRequest, NetworkRequest, ServiceRequest};
 use serde::Serialize;
 
 /// Networks and services under one project.
@@ -19,6 +19,19 @@ pub struct Stack {
     /// What else Compose must start.
     #[serde(skip)]
     pub startup: crate::Startup,
+}
+
+impl Stack {
+    /// The request that applies the stack.
+    pub fn to_request(&self) -> ApplyRequest {
+        let ours = self.networks.values().filter(|network| !network.external);
+        ApplyRequest {
+            project: self.project.clone(),
+            networks: ours.map(|network| network.request.clone()).collect(),
+            services: self.services.values().cloned().collect(),
+            ..ApplyRequest::default()
+        }
+    }
 }
 
 /// A network that the stack creates or, if external, expects to exist.

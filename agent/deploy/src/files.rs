@@ -2,6 +2,8 @@
 //!
 //! The files are read once, so every host gets the content that the service's version covers.
 
+pub(crate) mod saved;
+
 use std::collections::hash_map::Entry::{Occupied, Vacant};
 use std::collections::{BTreeMap, HashMap};
 use std::fs;

@@ -369,9 +369,14 @@ async fn only_managers_record_deployments_and_node_labels() {
     let add = [("disk".into(), "ssd".into())].into();
     let labels = api::types::NodeLabelsRequest { add, ..Default::default() };
     let label = async |by: &Member| crate::cluster::nodes::label(&by.joined, &node, &labels).await;
+    let release =
+        |number, digest: &str| api::types::ReleaseId { number, digest: digest.repeat(32) };
+    let (dialect, releases) = (api::types::Dialect::Swarm, vec![release(1, "ab")]);
+    let project = Project { name: "shop".into(), dialect, releases };
     for (member, code) in [(&manager, "upgrade_required"), (&worker, "not_a_manager")] {
         assert_eq!(refusal(set_deployment(&member.joined, &web).await).code, code);
         assert_eq!(refusal(label(member).await).code, code);
+        assert_eq!(refusal(set_project(&member.joined, &project).await).code, code);
     }
     manager.sees(|state| state.members_below(Level::STACKS).next().is_none()).await;
     levels::raise(&manager.joined).await.expect("both run this build");
@@ -380,6 +385,13 @@ async fn only_managers_record_deployments_and_node_labels() {
         set_deployment(&manager.joined, &web).await.expect("allowed");
         assert_eq!(manager.joined.state().deployment("shop", "web").map(|it| it.revision), Some(1));
     }
+    set_project(&manager.joined, &project).await.expect("allowed");
+    let too_many = (1..=4).map(|number| release(number, "ab")).collect();
+    for releases in [vec![release(1, "./")], vec![release(2, "ab"), release(2, "cd")], too_many] {
+        let invalid = Project { releases, ..project.clone() };
+        assert_eq!(refusal(set_project(&manager.joined, &invalid).await).code, "bad_request");
+    }
+    worker.sees(|state| requests::projects::list(state) == std::slice::from_ref(&project)).await;
     remove_one(manager.joined.caller(), "web").await.expect("it exists");
     let left = requests::projects::describe(&manager.joined.state(), "shop").deployments;
     assert_eq!(left, [Deployment { replicas: 0, ..web }]);

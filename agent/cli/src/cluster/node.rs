@@ -8,12 +8,17 @@ use api::error::Failure;
 use api::types::{
     ApproveRequest, DrainRequest, Node, NodeLabelsRequest, PendingJoin, PromoteRequest, RemovedNode,
 };
-use clap::Subcommand;
+use clap::{ArgGroup, Subcommand};
 
+use crate::services::stack::flags::RunArgs;
+use crate::services::stack::releases;
 use crate::terminal::output::{
     Fields, Io, ListFormat, ShowFormat, Table, bytes, count, labels, list, optional, short, span,
 };
 use crate::terminal::values::parse_label;
+
+/// The flags of `node drain` that need `--move`. A dry run must not drain the node.
+const MOVE_FLAGS: [&str; 3] = ["dry_run", "timeout", "skip_host"];
 
 /// Commands on members.
 #[derive(Debug, Subcommand)]
@@ -65,12 +70,21 @@ pub enum NodeCommand {
     /// Open connections are closed after each service's grace period. Containers keep running. A
     /// service with `x-overlayd.failover` starts its standbys if it receives connections, and the
     /// next `overlayd up` moves its replicas.
+    ///
+    /// With --move, the stateless replicas of all stacks first move to other hosts. The command
+    /// names the replicas that must stay, and then exits with 1.
+    #[command(group = ArgGroup::new("run").args(MOVE_FLAGS).multiple(true).requires("move_replicas"))]
     Drain {
         /// Node name or ID prefix
         node: String,
         /// Send new connections to the node again
-        #[arg(long)]
+        #[arg(long, conflicts_with_all = ["move_replicas", "run"])]
         undo: bool,
+        /// Move the stateless replicas and the standbys off the node, from the saved releases
+        #[arg(long = "move")]
+        move_replicas: bool,
+        #[command(flatten)]
+        run: RunArgs,
     },
     /// Drain this host's backends before it shuts down
     ///
@@ -145,7 +159,10 @@ pub(crate) async fn run(
             let node = client.label_node(&node, &NodeLabelsRequest { add, remove }).await?;
             format.print(&node, |node| format!("{}\n", node.name), io)
         }
-        NodeCommand::Drain { node, undo } => {
+        NodeCommand::Drain { node, move_replicas: true, run, .. } => {
+            Box::pin(releases::vacate(client, find(&client.nodes().await?, &node)?, run, io)).await
+        }
+        NodeCommand::Drain { node, undo, .. } => {
             client.drain_node(&node, &DrainRequest { undo }).await?;
             io.answer(&format!("{node}\n"))?;
             Ok(0)

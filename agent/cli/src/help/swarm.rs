@@ -35,35 +35,18 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
     (&["swarm leave"], "`overlayd node leave` removes this node from its cluster"),
     (&["swarm update"], "`overlayd cluster set SETTING=VALUE` changes a cluster setting"),
     (&["swarm"], "`overlayd init`, `overlayd join` and `overlayd node` manage the cluster"),
-    (
-        &["stack deploy", "stack up", "deploy", "compose up"],
-        "`overlayd up -f FILE -p NAME` deploys or updates a stack on all hosts",
-    ),
-    (
-        &["stack rm", "stack remove", "stack down", "compose down"],
-        "`overlayd down -f FILE -p NAME` removes a stack from all hosts",
-    ),
-    (&["stack ls", "stack list", "stack services"], "`overlayd service ls` lists the services"),
-    (&["stack ps"], "`overlayd service ps SERVICE` lists a service's backends"),
-    (
-        &["stack", "compose"],
-        "`overlayd up`, `overlayd logs` and `overlayd down` work on stack and Compose files",
-    ),
+    (&["deploy"], "`overlayd stack deploy -c FILE STACK` deploys a Swarm stack file"),
+    (&["compose up"], "`overlayd up -f FILE -p NAME` deploys or updates a stack on all hosts"),
+    (&["compose down"], "`overlayd down -f FILE -p NAME` removes a stack from all hosts"),
+    (&["compose"], "`overlayd up`, `overlayd logs` and `overlayd down` work on Compose files"),
     (
         &["ps", "container ls", "container ps", "node ps"],
         "`overlayd endpoint ls` lists the containers and processes on all networks; \
          `overlayd service ps SERVICE` lists a service's backends",
     ),
-    (&["service create"], "define the service in a Compose file and run `overlayd up -f FILE`"),
-    (
-        &["service update", "service rollback"],
-        "edit the Compose file and run `overlayd up -f FILE`",
-    ),
-    (&["service scale"], "set `deploy.replicas` in the Compose file and run `overlayd up -f FILE`"),
-    (
-        &["service logs", "compose logs"],
-        "`overlayd logs -p PROJECT SERVICE` prints the logs of all replicas",
-    ),
+    (&["service create"], "define the service in a stack file and run `overlayd stack deploy`"),
+    (&["service rollback"], "`overlayd stack rollback STACK` returns to the previous release"),
+    (&["compose logs"], "`overlayd logs -p PROJECT SERVICE` prints the logs of all replicas"),
     (&["info"], "`overlayd status` shows the state of this node and its cluster"),
     (
         &["inspect"],

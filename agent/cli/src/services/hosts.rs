@@ -13,7 +13,7 @@ use crate::terminal::output::Io;
 
 /// How to reach the other hosts.
 #[derive(Debug, clap::Args)]
-pub struct SshArgs {
+pub(crate) struct SshArgs {
     /// User on the other hosts, who must be allowed to run `docker` [default: as for `ssh`]
     #[arg(long, value_name = "USER", env = "OVERLAYD_SSH_USER", hide_env_values = true)]
     ssh_user: Option<String>,
@@ -60,7 +60,7 @@ pub(crate) fn printer(io: &mut Io<'_>, on_error: impl Fn()) -> impl Fn(Stream, &
     move |stream, line| {
         let written = match stream {
             Stream::Answer => io.borrow_mut().answer(line),
-            Stream::Explanation => io.borrow_mut().explain(line),
+            Stream::Explanation | Stream::Progress => io.borrow_mut().explain(line),
         };
         if written.is_err() {
             on_error();

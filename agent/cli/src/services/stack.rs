@@ -1,18 +1,61 @@
 //! `overlayd stack`: the commands of `docker stack`, and those that work on saved releases.
 
+pub(crate) mod flags;
+mod lifecycle;
+pub(crate) mod releases;
+
 use api::client::Client;
 use clap::Subcommand;
 
+use super::listings;
 use crate::terminal::output::Io;
 
 /// Commands on stacks.
 #[derive(Debug, Subcommand)]
-pub enum StackCommand {}
+pub enum StackCommand {
+    /// List the stacks, including the projects of `overlayd up`
+    #[command(visible_alias = "list")]
+    Ls(listings::FormatArgs),
+    /// List a stack's services with their replicas, images and versions
+    Services(listings::ServicesArgs),
+    /// List a stack's containers and standbys on all hosts
+    Ps(listings::PsArgs),
+    /// Deploy or update a stack from files for `docker stack deploy`
+    ///
+    /// Reads the files as Docker Swarm does, spreads the replicas over the hosts, and starts them
+    /// over SSH. It waits until they are ready, and rolls back if one fails. Stateless services get
+    /// standbys, which replace the replicas of a failed host. The release is saved on the managers,
+    /// with its secrets.
+    #[command(alias = "up")]
+    Deploy(lifecycle::DeployArgs),
+    /// Remove stacks with their containers, networks and saved releases; volumes stay
+    #[command(aliases = ["remove", "down"])]
+    Rm(lifecycle::RemoveArgs),
+    /// List the last three releases of a stack
+    History(releases::HistoryArgs),
+    /// Return to an earlier release with a rolling update
+    ///
+    /// Restores the release's images, settings, secrets and replica counts, and removes the
+    /// services that it does not have. Data is not restored. After a deployment that did not
+    /// finish, the default is the last release that did.
+    Rollback(releases::RollbackArgs),
+    /// Even out a stack's stateless replicas, and replace missing replicas and standbys
+    Rebalance(releases::RebalanceArgs),
+}
 
 pub(crate) async fn run(
     client: &Client,
     command: StackCommand,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    match command {}
+    match command {
+        StackCommand::Ls(args) => listings::ls(client, args, io).await,
+        StackCommand::Services(args) => listings::services(client, args, io).await,
+        StackCommand::Ps(args) => listings::ps(client, args, io).await,
+        StackCommand::Deploy(args) => lifecycle::deploy(client, args, io).await,
+        StackCommand::Rm(args) => lifecycle::remove(client, args, io).await,
+        StackCommand::History(args) => releases::history(client, args, io).await,
+        StackCommand::Rollback(args) => releases::rollback(client, args, io).await,
+        StackCommand::Rebalance(args) => releases::rebalance(client, args, io).await,
+    }
 }

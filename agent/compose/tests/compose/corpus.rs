@@ -68,6 +68,22 @@ fn good_files_become_their_models() {
     }
 }
 
+#[test]
+fn stored_documents_give_the_same_stacks() {
+    for path in corpus("good") {
+        let mut stack =
+            try_read(&fs::read_to_string(&path).expect("readable")).expect("readable").stack;
+        let stored = serde_json::to_string(&stack.startup.document).expect("JSON");
+        let document = serde_json::from_str(&stored).expect("JSON");
+        let again = compose::read_document(&document, &stack.project, stack.startup.dialect);
+        let again = again.unwrap_or_else(|problems| panic!("{}: {problems}", path.display()));
+        assert_eq!(again.startup.deploy, stack.startup.deploy, "{}", path.display());
+        assert_eq!(again.startup.lifecycle, stack.startup.lifecycle, "{}", path.display());
+        stack.startup = again.startup.clone();
+        assert_eq!(again, stack, "{}", path.display());
+    }
+}
+
 /// Each file holds cases, each after a line `### TITLE`; the golden file shows them with their
 /// messages.
 #[test]

@@ -16,12 +16,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use api::error::told;
-use data_encoding::HEXLOWER;
-use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep};
 
 use super::shell::{Process, Shell, within};
+use crate::model::random_hex;
 use crate::supervisor::waiting_for;
 
 /// Takes the lock with the prefix `$1` and the marker `$2`. If `$4` is `first`, it removes the
@@ -142,15 +141,12 @@ enum Attempt {
 impl Claim {
     /// `owner` is the user and the node that run the command, as `USER@NODE`.
     pub(super) fn new(shell: &Shell, prefix: &str, owner: &str) -> io::Result<Self> {
-        let mut random = [0; 8];
-        let filled = SystemRandom::new().fill(&mut random);
-        filled.map_err(|_| io::Error::other("the system has no random numbers"))?;
         let is_plain = |c: &char| c.is_ascii_alphanumeric() || "@._-".contains(*c);
         Ok(Self {
             shell: shell.clone(),
             busy_timeout: Rc::new(Cell::new(BUSY_TIMEOUT)),
             prefix: prefix.to_owned(),
-            command: HEXLOWER.encode(&random),
+            command: random_hex::<8>()?,
             owner: owner.chars().filter(is_plain).take(MAX_OWNER_CHARS).collect(),
             attempts: 0,
             earlier: None,

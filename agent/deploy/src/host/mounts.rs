@@ -8,13 +8,11 @@ use std::time::Duration;
 
 use api::compose::SERVICE;
 use api::error::Failure;
-use data_encoding::HEXLOWER;
-use ring::rand::{SecureRandom as _, SystemRandom};
 
 use super::shell::{failed, within};
 use super::{Host, MIN_BYTES_PER_SECOND};
 use crate::files::{self, Bundle};
-use crate::model::{Service, Source};
+use crate::model::{Service, Source, random_hex};
 use crate::supervisor::waiting_for;
 
 /// Defines `missing PATH`. A path below a directory that the user cannot search is not known to be
@@ -84,10 +82,7 @@ impl Host {
     /// Streams the files into a new directory. Nothing else uses it, so this needs no lock.
     async fn unpack(&self, bundle: &Bundle) -> io::Result<String> {
         // The name is random, because a digest would allow guessing a weak secret.
-        let mut name = [0; 8];
-        let filled = SystemRandom::new().fill(&mut name);
-        filled.map_err(|_| io::Error::other("the system has no random numbers"))?;
-        let directory = self.state_path(&format!("files/{}", HEXLOWER.encode(&name)));
+        let directory = self.state_path(&format!("files/{}", random_hex::<8>()?));
         let process = self.shell.open(&[UPLOAD], &[&directory]).await?;
         let (writer, reader) = tokio::io::duplex(UPLOAD_BUFFER_BYTES);
         let (written, unpacked) =
@@ -181,7 +176,9 @@ fn prerequisites(service: &Service) -> Vec<[&str; 2]> {
         let is_data = service.mounts.iter().any(|data| mount["target"] == data.target);
         // Docker would create an empty directory in place of shared storage that is not mounted.
         let is_shared = service.shared_mounts().any(|shared| mount["target"] == shared.target);
-        let must_exist = is_shared || mount["read_only"] == true && !is_runtime && !is_data;
+        let is_never_created = service.is_swarm() && mount["bind"]["create_host_path"] == false;
+        let is_input = mount["read_only"] == true && !is_data;
+        let must_exist = is_shared || (is_input || is_never_created) && !is_runtime;
         if source.starts_with('/') && must_exist {
             required.push(["path", source]);
         }

@@ -8,7 +8,9 @@ use std::time::Duration;
 use api::client::{Client, ClientError};
 use api::error::Failure;
 use api::text::some_of;
-use api::types::{Backend, Deployment, DrainRequest, MoveRequest, RemoveRequest, ServiceDetail};
+use api::types::{
+    Backend, Deployment, DrainRequest, MoveRequest, Project, RemoveRequest, ServiceDetail,
+};
 use codes::ErrorCode;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -176,6 +178,10 @@ impl<'a> Cluster<'a> {
 
     pub(super) async fn record(&self, deployment: &Deployment) -> Result<(), Failure> {
         self.retry(|| self.agent.set_deployment(deployment)).await.map(drop)
+    }
+
+    pub(super) async fn record_project(&self, project: &Project) -> Result<(), Failure> {
+        self.retry(|| self.agent.set_project(project)).await.map(drop)
     }
 
     /// Repeats an idempotent request while the agent restarts or is busy.

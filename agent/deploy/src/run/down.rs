@@ -1,17 +1,20 @@
-//! `overlayd down`: removes a project's containers, then its services and networks.
+//! `overlayd down` and `stack rm`: remove a project's releases, containers, services and networks.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::rc::Rc;
 
 use api::client::Client;
+use api::compose::PROJECT;
 use api::error::Failure;
 use api::text::some_of;
-use api::types::{Deployment, Failover, RemoveRequest};
-use compose::Stack;
+use api::types::{Deployment, Dialect, Failover, Network, Project, RemoveRequest};
+use compose::{Stack, Startup};
 
 use super::cluster::Cluster;
 use super::fleet::Fleet;
+use super::images::release_others;
+use super::store::ReleaseStore;
 use crate::agent::Fenced;
 use crate::host::lease::with_leases;
 use crate::host::{Host, SshOptions, System};
@@ -20,25 +23,26 @@ use crate::output::{Output, all};
 use crate::plan::replaced::vacated;
 
 /// Removes a project from all hosts, and keeps its volumes. `request` names the stack's networks.
+/// Without a `stack`, all networks that the project has created are removed.
 ///
 /// # Errors
 /// A host with containers is down or unusable, or another project still uses a network.
 pub async fn down(
     client: &Client,
-    stack: &Stack,
+    stack: Option<&Stack>,
     request: RemoveRequest,
     ssh: &SshOptions,
     output: Output<'_>,
 ) -> Result<(), Failure> {
-    let agent = Fenced(client);
-    let cluster = Cluster::through(&agent, Rc::new(System), &stack.project, output);
+    let (agent, project) = (Fenced(client), request.project.clone());
+    let cluster = Cluster::through(&agent, Rc::new(System), &project, output);
     with_leases(output, remove_project(&cluster, stack, request, ssh)).await
 }
 
 /// Runs [`down`] on a cluster.
 pub(crate) async fn remove_project(
     cluster: &Cluster<'_>,
-    stack: &Stack,
+    stack: Option<&Stack>,
     mut request: RemoveRequest,
     ssh: &SshOptions,
 ) -> Result<(), Failure> {
@@ -59,9 +63,24 @@ pub(crate) async fn remove_project(
         Vec::new()
     };
     request.networks.retain(|name| existing.iter().any(|it| it.name.eq_ignore_ascii_case(name)));
-    let waves = stop_order(stack, &world);
+    let mut record =
+        Project { name: request.project.clone(), dialect: state.dialect, releases: state.releases };
+    let waves = match stack {
+        Some(stack) => stop_order(&stack.startup, &world),
+        None => {
+            let is_own = |network: &Network| network.labels.get(PROJECT) == Some(&record.name);
+            request.networks.extend(existing.into_iter().filter(is_own).map(|own| own.name));
+            stop_order(&saved_startup(&fleet, &record).await.unwrap_or_default(), &world)
+        }
+    };
+    let is_empty = waves.is_empty() && request.services.is_empty() && request.networks.is_empty();
     print_plan(&waves, &request, output);
     if !request.dry_run {
+        // The releases go first, so that no command deploys a project that is half removed.
+        if !std::mem::take(&mut record.releases).is_empty() {
+            cluster.record_project(&record).await?;
+            report_kept_releases(&fleet, cluster);
+        }
         for deployment in &state.deployments {
             cluster.record(&stopping(deployment)).await?;
         }
@@ -79,23 +98,47 @@ pub(crate) async fn remove_project(
             cluster.record(&vacated(deployment, &world)).await?;
         }
         fleet.clean().await?;
+        ReleaseStore(&fleet).retain(&[]).await?;
+        release_others(&fleet, &[]).await?;
+        all(fleet.hosts.iter().map(Host::delete_saved_logs)).await?;
         all(fleet.hosts.iter().map(Host::remove_engine_networks)).await?;
         cluster.remove(&request).await?;
+        if record.dialect != Dialect::default() && stranded.is_empty() {
+            cluster.record_project(&Project { dialect: Dialect::default(), ..record }).await?;
+        }
         cluster.settle().await?;
     }
     if !stranded.is_empty() {
         let message = format!(
             "{} keeps its networks, and its containers on hosts that are down or skipped: {}",
-            stack.project,
+            cluster.project,
             some_of(&stranded)
         );
-        let hint = "run `overlayd down` again when they are back, or after `overlayd node rm`";
+        let hint = "run this command again when they are back, or after `overlayd node rm`";
         return Err(Failure::new(message).hint(hint));
     }
-    if !request.dry_run {
-        output.answer(&format!("{} is removed. Its volumes remain.", stack.project));
+    if is_empty && stack.is_none() {
+        output.explain(&format!("Nothing found in stack: {}", cluster.project));
+    } else if !request.dry_run {
+        output.answer(&format!("{} is removed. Its volumes remain.", cluster.project));
     }
     Ok(())
+}
+
+/// The dependencies of the current release's services.
+async fn saved_startup(fleet: &Fleet, record: &Project) -> Option<Startup> {
+    let manifest = ReleaseStore(fleet).manifest(record.releases.last()?).await.ok()?;
+    Some(manifest.stack(&record.name).ok()?.startup)
+}
+
+fn report_kept_releases(fleet: &Fleet, cluster: &Cluster<'_>) {
+    for node in ReleaseStore(fleet).absent_managers() {
+        cluster.output.explain(&format!(
+            "warning: {node} cannot be reached, so it keeps the saved releases with their secrets; \
+             run `overlayd stack rm {}` when it is back, unless you deploy the stack again",
+            cluster.project
+        ));
+    }
 }
 
 /// The record that expects no container on any node, so that their removal is not reported as an
@@ -128,9 +171,9 @@ fn has_containers(world: &World, node: &str) -> bool {
 }
 
 /// Groups the containers so that each stops before those that it depends on.
-fn stop_order<'a>(stack: &Stack, world: &'a World) -> Vec<Vec<&'a Container>> {
+fn stop_order<'a>(startup: &Startup, world: &'a World) -> Vec<Vec<&'a Container>> {
     let mut left: Vec<_> = world.all_containers().collect();
-    let (startup, mut waves) = (&stack.startup, Vec::new());
+    let mut waves = Vec::new();
     while !left.is_empty() {
         let mut needed: BTreeSet<&String> = BTreeSet::new();
         for Container { service, .. } in &left {

@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 
 use super::cluster::{Cluster, is_backend_of};
 use super::daemons::{self, Verdict};
+use super::definitions::is_held;
 use crate::host::lease::{Leases, leases};
 use crate::host::link::Connector;
 use crate::host::{Host, SshOptions};
@@ -80,12 +81,17 @@ impl Fleet {
 
     /// Takes the project's lock on each host. All clients use one order, so one of them wins.
     pub(super) async fn lock(&self) -> Result<(), Failure> {
-        let local = self.nodes.iter().find(|node| node.this).map_or("", |node| &node.name);
-        let owner = self.host(local).map_or_else(|_| format!("unknown@{local}"), Host::login);
+        let owner = self.login();
         for host in &self.hosts {
             host.lock(&owner).await?;
         }
         Ok(())
+    }
+
+    /// The user and the node that run the command, as `USER@NODE`.
+    pub(super) fn login(&self) -> String {
+        let local = self.nodes.iter().find(|node| node.this).map_or("", |node| &node.name);
+        self.host(local).map_or_else(|_| format!("unknown@{local}"), Host::login)
     }
 
     /// Fails if this command has lost its locks. It must then stop, without a rollback.
@@ -170,6 +176,7 @@ impl Fleet {
                 drained: node.drained,
                 labels: node.labels.clone(),
                 inventory: inventories.remove(&node.name),
+                ..Node::default()
             };
             world.nodes.insert(node.name.clone(), observed);
         }
@@ -191,7 +198,7 @@ impl Fleet {
 }
 
 /// Checks the nodes that the options name.
-fn check_names(ssh: &SshOptions, nodes: &[api::types::Node]) -> Result<(), Failure> {
+pub(super) fn check_names(ssh: &SshOptions, nodes: &[api::types::Node]) -> Result<(), Failure> {
     let addressed = ssh.addresses.keys().map(|name| ("--ssh-host", name));
     for (flag, name) in addressed.chain(ssh.skipped.iter().map(|name| ("--skip-host", name))) {
         if nodes.iter().all(|node| node.name != *name) {
@@ -223,7 +230,8 @@ async fn known_nodes<F: Future<Output = Result<Vec<api::types::Node>, Failure>>>
     list().await
 }
 
-pub(super) fn is_down(node: &api::types::Node) -> bool {
+/// Whether commands treat a node as down, and do not contact it.
+pub fn is_down(node: &api::types::Node) -> bool {
     !node.this && matches!(node.state.as_str(), "down" | "unknown" | "agent-lost")
 }
 
@@ -237,8 +245,11 @@ fn add_service(
     let mut standbys = BTreeSet::new();
     for Inventory { containers, standbys: existing, .. } in inventories {
         for container in containers.iter_mut().chain(existing.iter_mut()) {
-            container.draining |=
-                serving.iter().any(|backend| backend.draining && is_backend_of(backend, container));
+            // The drain of a held container is a restart's, and the next run undoes it.
+            container.draining |= !is_held(container, &service.weights)
+                && serving
+                    .iter()
+                    .any(|backend| backend.draining && is_backend_of(backend, container));
         }
         for standby in existing.iter_mut().filter(|any| any.service.eq_ignore_ascii_case(&name)) {
             let id = standby.short_id();

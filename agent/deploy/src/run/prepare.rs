@@ -2,90 +2,32 @@
 //! and observes the hosts, plans, and delivers images and files.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
-use std::path::PathBuf;
-use std::time::Duration;
 
 use api::error::Failure;
-use api::types::{ApplyRequest, Network, Protocol, ServiceRequest};
+use api::types::{
+    ApplyRequest, Dialect, Network, Project as ProjectRecord, ProjectState, Protocol,
+    ServiceRequest,
+};
 use codes::ErrorCode;
 use gossip::Level;
+use serde_json::Value;
 use types::spec::Party;
 
 use super::cluster::Cluster;
 use super::fleet::Fleet;
-use super::images::Images;
-use super::omissions;
+use super::images::{Images, unresolved};
+use super::input::{Input, ResolveImage, Sources, UpOptions};
+use super::store::ReleaseStore;
+use super::{capacity, omissions};
 use crate::config::EnvFiles;
 use crate::files::{self, Bundle, Contents};
+use crate::host::Host;
 use crate::host::shell::Shell;
-use crate::host::{Host, SshOptions};
+use crate::images::SavedImage;
 use crate::model::{Plan, Project, Scope, Service, World};
 use crate::output::{Output, all, combine};
 use crate::plan::mounts::{self, Questions, Storage};
 use crate::{config, plan, project};
-
-/// A parsed project.
-pub struct Input {
-    /// The model of the files.
-    pub stack: compose::Stack,
-    /// The request that applies the whole stack.
-    pub request: ApplyRequest,
-    /// Where the stack came from.
-    pub sources: Sources,
-}
-
-/// What Docker Compose needs to read the same project.
-pub struct Sources {
-    /// The absolute project directory.
-    pub directory: PathBuf,
-    /// The flags that select the files and profiles.
-    pub compose_flags: Vec<OsString>,
-    /// The file that was read from standard input.
-    pub stdin: Option<String>,
-    /// The variables of the environment and the env files.
-    pub variables: BTreeMap<String, String>,
-}
-
-/// The options of [`up`](crate::up).
-#[derive(Clone, Debug, Default)]
-pub struct UpOptions {
-    /// How to reach the other hosts. `None` replaces only this host's containers and changes no
-    /// definition, as `overlayd rollout` does.
-    pub ssh: Option<SshOptions>,
-    /// The services to deploy. An empty set selects all.
-    pub services: BTreeSet<String>,
-    /// Whether to stop after the plan.
-    pub dry_run: bool,
-    /// Whether to build images that exist already.
-    pub build: bool,
-    /// How long a container may take to become ready.
-    pub timeout: Option<Duration>,
-    /// Whether the hosts pull with this user's registry credentials.
-    pub registry_auth: bool,
-    /// When a tag is looked up in its registry.
-    pub resolve_image: ResolveImage,
-    /// Whether to save a release, although the project has none yet.
-    pub save: bool,
-    /// Whether to take over a project that was deployed in the other dialect.
-    pub switch_dialect: bool,
-    /// Whether to even out the stateless replicas.
-    pub rebalance: bool,
-    /// The drained node to move the stateless replicas off.
-    pub vacate: Option<String>,
-}
-
-/// When an image's tag is looked up in its registry.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ResolveImage {
-    /// In every run.
-    #[default]
-    Always,
-    /// When a service is new, or names another image than before.
-    Changed,
-    /// Only when no host has the image.
-    Never,
-}
 
 /// The directory of the copied files, by node and service.
 pub(super) type Uploads = BTreeMap<(String, String), String>;
@@ -104,8 +46,12 @@ pub(super) struct Prepared {
     pub(super) saves: bool,
     /// The services that have proxy labels.
     pub(super) proxied: BTreeSet<String>,
-    /// The files by service.
-    bundles: BTreeMap<String, Bundle>,
+    /// The files of each selected service.
+    pub(super) bundles: BTreeMap<String, Bundle>,
+    /// The project's dialect and releases before the run.
+    pub(super) record: ProjectRecord,
+    /// The project as Docker Compose has resolved it.
+    pub(super) config: Value,
 }
 
 impl Prepared {
@@ -115,7 +61,7 @@ impl Prepared {
         options: &UpOptions,
     ) -> Result<Self, Failure> {
         let Sources { directory, compose_flags, stdin, variables } = &input.sources;
-        check_level(cluster, &input.stack).await?;
+        check_level(cluster, &input.stack, options.save).await?;
         let shell = Shell::new(cluster.dialer.local());
         let env_files = EnvFiles::read(&input.stack.startup.environments, directory, variables)?;
         let observe = async {
@@ -126,11 +72,17 @@ impl Prepared {
             let (world, state) = fleet.observe(cluster, directory).await?;
             Ok::<_, Failure>((fleet, world, state))
         };
-        let (config, observed) = tokio::join!(
-            config::read(&shell, cluster.project, compose_flags, stdin.as_deref()),
-            observe
-        );
-        let (config, (fleet, world, state)) = (config?, observed?);
+        let config = async {
+            match &input.replay {
+                Some(replay) => Ok(replay.release.manifest.config.clone()),
+                None => {
+                    config::read(&shell, cluster.project, compose_flags, stdin.as_deref()).await
+                }
+            }
+        };
+        let (config, observed) = tokio::join!(config, observe);
+        let (config, (fleet, mut world, state)) = (config?, observed?);
+        let record = checked_record(&state, &world, input, options)?;
         let inventories = world.nodes.values().filter_map(|node| node.inventory.as_ref());
         let adopts = inventories.flat_map(|it| &it.containers).any(|it| it.version.is_none());
         let hashes = if adopts {
@@ -143,13 +95,19 @@ impl Prepared {
         let is_needed = |node: &str| node == world.local || plan::concerns(&project, &world, node);
         fleet.require(is_needed, cluster.output)?;
         let (services, local_only) = (options.services.clone(), options.ssh.is_none());
-        let (rebalance, vacate) = (options.rebalance, options.vacate.clone());
-        let scope = Scope { services, local_only, prune: input.request.prune, rebalance, vacate };
+        let scope = match &input.replay {
+            Some(replay) => replay.scope(&project)?,
+            None => Scope { services, local_only, prune: input.request.prune, ..Scope::default() },
+        };
 
         let keys = plan::selected(&project, &world, &scope)?;
         let (mut bundles, mut contents) = (BTreeMap::new(), Contents::default());
         for service in project.services.values_mut().filter(|service| keys.contains(&service.key)) {
-            bundles.insert(service.key.clone(), files::read(service, &mut contents)?);
+            let bundle = match &input.replay {
+                Some(replay) => replay.files(service)?,
+                None => files::read(service, &mut contents)?,
+            };
+            bundles.insert(service.key.clone(), bundle);
         }
         let selected: Vec<_> =
             project.services.values().filter(|it| keys.contains(&it.key)).collect();
@@ -162,15 +120,21 @@ impl Prepared {
                 &cluster.retry(|| cluster.agent.networks()).await?,
             )?;
         }
+        let saved = saved_images(&fleet, &record, &selected, input, options).await;
         let images =
-            Images::find(&selected, &fleet, &world, input, options, cluster.output).await?;
+            Images::find(&selected, &fleet, &world, input, options, cluster.output, &saved).await?;
         for service in project.services.values_mut() {
             if let Some(bundle) = bundles.get(&service.key) {
                 images.seal(service, &bundle.digest, &world);
             }
         }
-        check_availability(cluster, &project, &input.stack, &keys).await?;
+        decide_availability(cluster, &mut project, &input.stack, &keys).await?;
+        capacity::observe(&fleet.hosts, &project, &scope, &mut world).await?;
+        if let Some(replay) = &input.replay {
+            keys.iter().try_for_each(|key| replay.verify(&project.services[key]))?;
+        }
         let mut plan = plan::plan(&project, &world, &scope)?;
+        plan.blocked.extend(input.replay.iter().flat_map(|replay| replay.unreleased(&world)));
         plan.notices.extend(omissions::notices(&project, &world, &plan, directory));
         let empty = fleet
             .hosts
@@ -193,12 +157,38 @@ impl Prepared {
             world,
             scope,
             plan,
-            saves: options.save || !state.releases.is_empty(),
+            saves: options.save || !record.releases.is_empty(),
             saved: state.services,
             images,
             proxied,
             bundles,
+            record,
+            config,
         })
+    }
+
+    /// The state of a run that creates no container.
+    pub(super) fn without_plan(
+        fleet: Fleet,
+        project: Project,
+        world: World,
+        saved: Vec<ServiceRequest>,
+    ) -> Self {
+        let (scope, plan, images, saves, proxied, bundles, record, config) = Default::default();
+        Self {
+            fleet,
+            project,
+            world,
+            scope,
+            plan,
+            saved,
+            images,
+            saves,
+            proxied,
+            bundles,
+            record,
+            config,
+        }
     }
 
     /// Gives a host the images and files of the containers that it will create.
@@ -211,7 +201,9 @@ impl Prepared {
         let mut uploads = Uploads::new();
         for plan in self.plan.waves.iter().flatten().filter(|plan| plan.creates_on(&host.name)) {
             let service = &self.project.services[&plan.key];
-            host.check_mounts(service).await?;
+            for instance in mounts::instances(service, plan, &self.world, &host.name) {
+                host.check_mounts(&instance).await?;
+            }
             self.images.deliver(service, &self.fleet, host, output).await?;
             let directory = host.upload(&self.bundles[&plan.key]).await?;
             uploads.insert((host.name.clone(), plan.key.clone()), directory);
@@ -219,6 +211,55 @@ impl Prepared {
         }
         Ok(uploads)
     }
+}
+
+/// Returns the project's record, if it allows the run.
+fn checked_record(
+    state: &ProjectState,
+    world: &World,
+    input: &Input,
+    options: &UpOptions,
+) -> Result<ProjectRecord, Failure> {
+    let (name, dialect) = (input.stack.project.clone(), state.dialect);
+    if let Some(replay) = &input.replay {
+        if replay.based_on != state.releases {
+            return Err(Failure::new(format!("another command has just changed {name}"))
+                .hint(format!("check `overlayd stack history {name}`, and run this one again")));
+        }
+    } else if dialect != input.stack.startup.dialect
+        && world.is_deployed()
+        && !options.switch_dialect
+    {
+        let command = match dialect {
+            Dialect::Compose => "overlayd up",
+            Dialect::Swarm => "overlayd stack deploy",
+        };
+        return Err(Failure::new(format!("{name} was deployed with `{command}`"))
+            .because_of(
+                "this command reads files by other rules, so passwords and mounts may change",
+            )
+            .hint(format!("use `{command}`; or add --switch-dialect, first with --dry-run")));
+    }
+    Ok(ProjectRecord { name, dialect, releases: state.releases.clone() })
+}
+
+/// The images that services keep from a release, by key.
+async fn saved_images(
+    fleet: &Fleet,
+    record: &ProjectRecord,
+    selected: &[&Service],
+    input: &Input,
+    options: &UpOptions,
+) -> BTreeMap<String, SavedImage> {
+    if let Some(replay) = &input.replay {
+        return replay.images();
+    }
+    let current = record.releases.last().filter(|_| options.resolve_image != ResolveImage::Always);
+    let Some(id) = current else { return BTreeMap::new() };
+    // A deployment from files is the remedy for a lost release, so it must work without one.
+    let services = ReleaseStore(fleet).manifest(id).await.unwrap_or_default().services;
+    let images = services.into_iter().map(|(key, service)| (key, service.image)).collect();
+    unresolved(options.resolve_image, selected, &images)
 }
 
 /// Reads what the comparison of mounts needs to know about a host.
@@ -234,10 +275,11 @@ async fn read_storage(
     Ok((host.name.clone(), storage))
 }
 
-/// Refuses `failover` and the related keys where they do not suit the sealed services in `keys`.
-async fn check_availability(
+/// Refuses `failover` and the related keys where they do not suit the sealed services in `keys`,
+/// and turns `failover` on where it is their default.
+async fn decide_availability(
     cluster: &Cluster<'_>,
-    project: &Project,
+    project: &mut Project,
     stack: &compose::Stack,
     keys: &BTreeSet<String>,
 ) -> Result<(), Failure> {
@@ -245,12 +287,17 @@ async fn check_availability(
         true => cluster.retry(|| cluster.agent.networks()).await?,
         false => Vec::new(),
     };
+    keys.iter().for_each(|key| project::apply_default_failover(project, key, stack, &networks));
     keys.iter()
         .try_for_each(|key| project::check(&project.services[key], project, stack, &networks))
 }
 
-/// Refuses the keys that the cluster's oldest agents would ignore.
-async fn check_level(cluster: &Cluster<'_>, stack: &compose::Stack) -> Result<(), Failure> {
+/// Refuses what the cluster's oldest agents would ignore.
+async fn check_level(
+    cluster: &Cluster<'_>,
+    stack: &compose::Stack,
+    saves: bool,
+) -> Result<(), Failure> {
     let mut used = stack.startup.deploy.iter().flat_map(|(service, deploy)| {
         let keys = [
             deploy.failover.is_some().then_some("failover"),
@@ -260,16 +307,21 @@ async fn check_level(cluster: &Cluster<'_>, stack: &compose::Stack) -> Result<()
         ];
         keys.into_iter().flatten().map(move |key| (service, key))
     });
-    let Some((service, key)) = used.next() else { return Ok(()) };
+    let (feature, alternative) = match (stack.startup.dialect, used.next()) {
+        (Dialect::Swarm, _) => ("`overlayd stack deploy`".into(), "use `overlayd up`"),
+        (_, Some((service, key))) => {
+            (format!("`x-overlayd.{key}` of service {service}"), "remove the key")
+        }
+        _ if saves => ("--save".into(), "omit the flag"),
+        _ => return Ok(()),
+    };
     if cluster.retry(|| cluster.agent.level()).await? >= Some(Level::OPERATIONS.0) {
         return Ok(());
     }
-    let message = format!(
-        "`x-overlayd.{key}` of service {service} needs protocol level {}",
-        Level::OPERATIONS
-    );
-    Err(Failure::conflict(ErrorCode::UpgradeRequired, message)
-        .hint("upgrade all hosts, and then run `overlayd cluster raise-level`; or remove the key"))
+    let message = format!("{feature} needs protocol level {}", Level::OPERATIONS);
+    Err(Failure::conflict(ErrorCode::UpgradeRequired, message).hint(format!(
+        "upgrade all hosts, and then run `overlayd cluster raise-level`; or {alternative}"
+    )))
 }
 
 /// Refuses the rollout of a service that has or should have standbys.

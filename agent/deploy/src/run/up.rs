@@ -1,30 +1,38 @@
 //! `overlayd up` and `rollout`: updates the services in dependency order, and then commits or rolls
 //! back.
 
-use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use api::client::Client;
 use api::error::Failure;
-use api::types::{Deployment, Failover, ServiceRequest};
+use api::types::{Deployment, Failover, Project, ServiceRequest};
 use compose::OnFailure;
 use futures_util::future::join_all;
 
 use super::cluster::Cluster;
 use super::context::Run;
 use super::definitions::Definitions;
-use super::prepare::{Input, Prepared, UpOptions};
+use super::input::{Input, UpOptions};
+use super::prepare::{Prepared, Uploads};
 use super::rollback::roll_back;
+use super::saving;
 use super::survey::report_containers;
 use super::update::{Ending, Update};
 use crate::agent::Fenced;
 use crate::host::System;
 use crate::host::lease::with_leases;
 use crate::model::Orphan;
-use crate::output::{Output, all, combine, wrap};
+use crate::output::{Output, Stream, all, combine, wrap};
 use crate::plan;
 use crate::plan::replaced::vacated;
+
+/// The result of a run that did not fail.
+#[derive(Debug, Default)]
+pub struct Deployed {
+    /// What stays on the node that the run was to vacate, each with its reason.
+    pub staying: Vec<String>,
+}
 
 /// Deploys or updates a project.
 ///
@@ -36,8 +44,13 @@ pub async fn up(
     input: &Input,
     options: &UpOptions,
     output: Output<'_>,
-) -> Result<(), Failure> {
-    let agent = Fenced(client);
+) -> Result<Deployed, Failure> {
+    let print = |stream: Stream, line: &str| {
+        if !(options.quiet && stream == Stream::Progress) {
+            (output.0)(stream, line);
+        }
+    };
+    let (agent, output) = (Fenced(client), Output(&print));
     let cluster = Cluster::through(&agent, Rc::new(System), &input.stack.project, output);
     with_leases(output, deploy(&cluster, input, options)).await
 }
@@ -47,44 +60,32 @@ pub(crate) async fn deploy(
     cluster: &Cluster<'_>,
     input: &Input,
     options: &UpOptions,
-) -> Result<(), Failure> {
+) -> Result<Deployed, Failure> {
     let output = cluster.output;
     let prepared = Box::pin(Prepared::new(cluster, input, options)).await?;
     let Prepared { fleet, project, plan, scope, saved, images, .. } = &prepared;
     project.notices.iter().chain(&plan.notices).for_each(|notice| output.notice(notice));
     plan::text(plan).lines().for_each(|line| output.answer(line));
-    let mut failures: Vec<_> = plan.blocked.iter().map(Failure::new).collect();
+    let (mut failures, deployed) = match scope.vacate {
+        Some(_) => (Vec::new(), Deployed { staying: plan.blocked.clone() }),
+        None => (plan.blocked.iter().map(Failure::new).collect(), Deployed::default()),
+    };
     if options.dry_run {
         failures.extend(images.preview(project, plan, output).err());
-        return combine(failures);
+        return combine(failures).map(|()| deployed);
     }
-    let supplied = fleet.hosts.iter().map(|host| prepared.supply(host, &input.sources, output));
-    let uploads = match all(supplied).await {
-        Ok(uploads) => uploads.into_iter().flatten().collect(),
-        Err(cause) => {
-            // The next run deletes the files that remain.
-            let _ = fleet.clean().await;
-            return Err(wrap("a host is not ready, so nothing was changed".into(), cause, RETRY));
-        }
-    };
-    let run = Run {
-        cluster,
-        prepared: &prepared,
-        output,
-        definitions: (!scope.local_only).then(|| Definitions::new(cluster, &input.request, saved)),
-        uploads,
-        timeout: options.timeout,
-        aborted: RefCell::default(),
-        tolerated: RefCell::default(),
-        stopped: RefCell::default(),
-        expected_ports: RefCell::default(),
-    };
+    let (uploads, record) = supply(cluster, &prepared, input).await?;
+    let definitions = (!scope.local_only).then(|| Definitions::new(cluster, &input.request, saved));
+    let run = Run::new(cluster, &prepared, definitions, uploads, options.timeout);
     let result = Box::pin(execute(&run)).await;
     let (name, has_changed) = (&project.name, has_changed(&run));
     if has_changed {
         cluster.report_retained().await;
     }
     let settle = async {
+        if result.is_err() {
+            saving::clean(cluster, &prepared, &prepared.record.releases).await;
+        }
         result?;
         let settled = match (has_changed, changes_routes(&run)) {
             (true, true) => cluster.await_proxies(Duration::ZERO).await,
@@ -93,6 +94,9 @@ pub(crate) async fn deploy(
         };
         let message = format!("{name} is updated, but the hosts did not confirm it");
         settled.and(fleet.check_locks()).map_err(|cause| wrap(message, cause, RETRY))?;
+        let saved = Box::pin(saving::commit(cluster, &prepared, &record)).await;
+        let message = format!("{name} is updated, but its release may not be recorded");
+        saved.map_err(|cause| wrap(message, cause, RETRY))?;
         failures.extend(run.tolerated.take());
         combine(failures)
             .map_err(|cause| wrap(format!("{name} is only partly deployed"), cause, RETRY))
@@ -103,7 +107,28 @@ pub(crate) async fn deploy(
     }
     let drained = Vec::from_iter(plan.drained.keys().map(String::as_str));
     output.answer(&summary(name, has_changed, &images.possibly_outdated(), &drained));
-    Ok(())
+    Ok(deployed)
+}
+
+/// Gives the hosts their images and files, and the managers the release.
+async fn supply(
+    cluster: &Cluster<'_>,
+    prepared: &Prepared,
+    input: &Input,
+) -> Result<(Uploads, Project), Failure> {
+    let supplied = async {
+        let hosts = prepared.fleet.hosts.iter();
+        let uploads = all(hosts.map(|host| prepared.supply(host, &input.sources, cluster.output)));
+        let uploads = uploads.await?.into_iter().flatten().collect();
+        Ok((uploads, saving::stage(cluster, prepared, input).await?))
+    };
+    let supplied = supplied.await;
+    if supplied.is_err() {
+        // The next run deletes the files that remain.
+        let _ = prepared.fleet.clean().await;
+    }
+    supplied
+        .map_err(|cause| wrap("a host is not ready, so nothing was changed".into(), cause, RETRY))
 }
 
 /// Returns the last line of a successful run. `outdated` has the images that were not pulled.
@@ -201,6 +226,7 @@ async fn apply_initial(run: &Run<'_>) -> Result<(), Failure> {
     let halves = inventories.flat_map(|host| &host.containers).filter(|old| old.is_half_parked);
     all(halves.map(|half| async move { run.host(half)?.finish_parking(half).await })).await?;
     let Some(definitions) = &run.definitions else { return Ok(()) };
+    definitions.undrain_held(world).await?;
     for orphan in plan.orphans.iter().filter(|orphan| orphan.early) {
         unlist_standbys(run, orphan).await?;
         all(orphan.containers.iter().map(|container| run.park(container))).await?;

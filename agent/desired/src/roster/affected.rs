@@ -52,6 +52,7 @@ pub(crate) fn has_same_owners(before: &ClusterState, now: &ClusterState) -> bool
         drained: _,
         drain_revisions: _,
         node_labels: _,
+        projects: _,
         deployments: _,
         vnis: _,
         tokens: _,

@@ -1,4 +1,4 @@
-//! `overlayd up`, `rollout`, `logs` and `down`: the commands that also act on a stack's containers.
+//! `overlayd up`, `rollout` and `down`: the commands that also act on a stack's containers.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -8,10 +8,9 @@ use api::client::{Client, ClientError};
 use api::error::Failure;
 use api::types::{ApplyAnswer, ApplyRequest, Change, FieldChange, RemoveRequest};
 use codes::ErrorCode;
-use compose::Stack;
-use deploy::{Input, LogOptions, Output, SshOptions, UpOptions};
+use compose::{Dialect, Stack};
+use deploy::{Deployed, Input, Output, UpOptions};
 use gossip::Level;
-use tokio::sync::Notify;
 
 use super::files::{FileArgs, lines};
 use super::{difference, discovery, escaped, limit, notices, plan, request, stack, warnings};
@@ -23,21 +22,54 @@ use crate::terminal::values::parse_duration;
 #[derive(Debug, clap::Args)]
 pub struct UpArgs {
     #[command(flatten)]
-    update: RolloutArgs,
+    update: UpdateArgs,
     /// Remove the project's containers, services and networks that the files no longer define
     #[arg(long, conflicts_with = "services")]
     prune: bool,
-    /// Accept published ports that are in use on some nodes; those nodes bind them once they are
-    /// free
+    /// Save this and all later releases on the managers, with their secrets, for `stack rollback`,
+    /// `service scale` and other commands that need no file
     #[arg(long)]
-    ports_later: bool,
+    save: bool,
+    #[command(flatten)]
+    settings: ProjectArgs,
     #[command(flatten)]
     ssh: SshArgs,
 }
 
-/// Arguments of `overlayd rollout`, which `up` has too.
+/// The flags that `overlayd up` and `stack deploy` have in common.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ProjectArgs {
+    /// Accept published ports that are in use on some nodes; those nodes bind them once they are
+    /// free
+    #[arg(long)]
+    ports_later: bool,
+    /// Take over a stack from `overlayd stack deploy` to `overlayd up`, or the other way
+    #[arg(long)]
+    switch_dialect: bool,
+    #[command(flatten)]
+    secrets: SecretsArg,
+}
+
+/// The source of external secrets.
+#[derive(Debug, clap::Args)]
+struct SecretsArg {
+    /// Directory with a file for each external secret and config
+    #[arg(long, value_name = "DIR", env = "OVERLAYD_SECRETS_DIR", hide_env_values = true)]
+    secrets_dir: Option<PathBuf>,
+}
+
+/// Arguments of `overlayd rollout`.
 #[derive(Debug, clap::Args)]
 pub struct RolloutArgs {
+    #[command(flatten)]
+    update: UpdateArgs,
+    #[command(flatten)]
+    secrets: SecretsArg,
+}
+
+/// The arguments that `overlayd up` and `rollout` have in common.
+#[derive(Debug, clap::Args)]
+struct UpdateArgs {
     /// Services to update [default: all]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
@@ -55,24 +87,6 @@ pub struct RolloutArgs {
     timeout: Option<Duration>,
 }
 
-/// Arguments of `overlayd logs`.
-#[derive(Debug, clap::Args)]
-pub struct LogsArgs {
-    /// Services to show [default: all]
-    #[arg(value_name = "SERVICE")]
-    services: Vec<String>,
-    #[command(flatten)]
-    files: FileArgs,
-    /// Keep printing new lines
-    #[arg(long)]
-    follow: bool,
-    /// Print only the last N lines of each container
-    #[arg(long, value_name = "N")]
-    tail: Option<u32>,
-    #[command(flatten)]
-    ssh: SshArgs,
-}
-
 /// Arguments of `overlayd down`.
 #[derive(Debug, clap::Args)]
 pub struct DownArgs {
@@ -85,98 +99,88 @@ pub struct DownArgs {
     ssh: SshArgs,
 }
 
-impl RolloutArgs {
-    /// Reads the files. Returns `None` if they cannot be deployed, after printing the errors.
-    async fn read(&mut self, client: &Client, io: &mut Io<'_>) -> anyhow::Result<Option<Input>> {
-        let (parsed, sources) = self.files.read_with_sources(client).await?;
-        let Some(stack) = parsed.report(io)? else { return Ok(None) };
-        if !stack.startup.deploy_errors.is_empty() {
-            io.explain(&lines(&stack.startup.deploy_errors))?;
-            return Ok(None);
-        }
-        let mut request = request::from_stack(&stack);
-        deploy::use_engine_checks(&mut request);
-        Ok(Some(Input { stack, request, sources }))
-    }
-
-    async fn run(
-        self,
-        client: &Client,
-        input: &Input,
-        ssh: Option<SshOptions>,
-        io: &mut Io<'_>,
-    ) -> anyhow::Result<u8> {
-        let Self { services, dry_run, build, timeout, .. } = self;
-        let options = UpOptions {
-            ssh,
-            services: BTreeSet::from_iter(services),
-            dry_run,
-            build,
-            timeout,
-            ..UpOptions::default()
-        };
-        let output = Output(&printer(io, || ()));
-        Box::pin(deploy::up(client, input, &options, output)).await?;
-        Ok(0)
+impl UpdateArgs {
+    fn into_parts(self) -> (FileArgs, UpOptions) {
+        let Self { services, files, dry_run, build, timeout } = self;
+        let services = BTreeSet::from_iter(services);
+        (files, UpOptions { services, dry_run, build, timeout, ..UpOptions::default() })
     }
 }
 
 pub(crate) async fn up(client: &Client, args: UpArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
-    let UpArgs { mut update, prune, ports_later, ssh } = args;
-    let Some(mut input) = update.read(client, io).await? else { return Ok(1) };
-    require_manager(client, "up").await?;
-    let Input { stack, request, .. } = &mut input;
-    (request.prune, request.ports_later) = (prune, ports_later);
+    let UpArgs { update, prune, save, settings, ssh } = args;
+    let (mut files, options) = update.into_parts();
+    files.dialect = Some(Dialect::Compose);
+    let options = UpOptions { ssh: Some(ssh.into_options()), save, ..options };
+    deploy_files(client, files, settings, prune, options, io).await
+}
+
+/// Runs `overlayd up` or `stack deploy`.
+pub(crate) async fn deploy_files(
+    client: &Client,
+    mut files: FileArgs,
+    ProjectArgs { ports_later, switch_dialect, secrets }: ProjectArgs,
+    prune: bool,
+    options: UpOptions,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let Some(mut input) = read(client, &mut files, secrets, io).await? else { return Ok(1) };
+    let is_swarm = input.stack.startup.dialect == Dialect::Swarm;
+    require_manager(client, if is_swarm { "stack deploy" } else { "up" }).await?;
+    (input.request.prune, input.request.ports_later) = (prune, ports_later);
+    let planned =
+        plan_definitions(client, &mut input, &options.services, &files.for_compose()).await?;
+    io.explain(&warnings::credentials(&input.stack))?;
+    io.explain(&discovery::notices(client, &input.stack).await?)?;
+    execute(client, &input, &planned, &UpOptions { switch_dialect, ..options }, io).await.map(|_| 0)
+}
+
+/// Returns the changes to the networks, and to the `selected` services or else to all.
+pub(crate) async fn plan_definitions(
+    client: &Client,
+    Input { stack, request, .. }: &mut Input,
+    selected: &BTreeSet<String>,
+    compose_flags: &str,
+) -> anyhow::Result<ApplyAnswer> {
     limit::check(request)?;
-    let compose = format!("docker compose{} -p {}", update.files.for_compose(), stack.project);
-    let planned = plan_definitions(client, stack, request).await;
+    let compose = format!("docker compose{compose_flags} -p {}", stack.project);
+    let planned = dry_run(client, stack, request).await;
     let mut planned = planned.map_err(|error| escaped(plan::with_remedy(error, &compose)))?;
-    planned.changes.retain(|change| is_in_scope(change, stack, &update.services));
+    planned.changes.retain(|change| is_in_scope(change, stack, selected));
     planned.changes.iter_mut().flat_map(|change| &mut change.fields).for_each(name_default);
-    io.explain(&warnings::credentials(stack))?;
-    io.explain(&discovery::notices(client, stack).await?)?;
-    notices(&planned, io)?;
+    Ok(planned)
+}
+
+/// Prints the `planned` definitions, and deploys the project.
+pub(crate) async fn execute(
+    client: &Client,
+    input: &Input,
+    planned: &ApplyAnswer,
+    options: &UpOptions,
+    io: &mut Io<'_>,
+) -> anyhow::Result<Deployed> {
+    notices(planned, io)?;
     if !planned.changes.is_empty() {
         // A closed pipe would otherwise exit with 0, although nothing is deployed.
-        let _ = io.answer(&difference::text(&planned));
+        let _ = io.answer(&difference::text(planned));
     }
-    update.run(client, &input, Some(ssh.into_options()), io).await
+    Ok(Box::pin(deploy::up(client, input, options, Output(&printer(io, || ())))).await?)
 }
 
 pub(crate) async fn rollout(
     client: &Client,
-    mut args: RolloutArgs,
+    args: RolloutArgs,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    let Some(input) = args.read(client, io).await? else { return Ok(1) };
+    let (mut files, options) = args.update.into_parts();
+    let Some(input) = read(client, &mut files, args.secrets, io).await? else { return Ok(1) };
     if client.status().await?.node.is_some_and(|node| node.level < Some(Level::STACKS.0)) {
         let message = "the running agent is too old for `overlayd rollout`";
         return Err(Failure::conflict(ErrorCode::UpgradeRequired, message)
             .hint("upgrade and restart it")
             .into());
     }
-    args.run(client, &input, None, io).await
-}
-
-pub(crate) async fn logs(client: &Client, args: LogsArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
-    let LogsArgs { services, mut files, follow, tail, ssh } = args;
-    check_log_files(&files.files)?;
-    let project = match files.project.clone() {
-        Some(project) => project,
-        None => match stack(client, &mut files, io).await? {
-            Some(stack) => stack.project,
-            None => return Ok(1),
-        },
-    };
-    let options = LogOptions { ssh: ssh.into_options(), services, follow, tail };
-    let closed = Notify::new();
-    let print = printer(io, || closed.notify_one());
-    // cancel-safe: reading logs changes nothing, and the commands exit when their pipes close
-    tokio::select! {
-        result = Box::pin(deploy::logs(client, &project, &options, Output(&print))) => result?,
-        () = closed.notified() => {}
-    }
-    Ok(0)
+    execute(client, &input, &ApplyAnswer::default(), &options, io).await.map(|_| 0)
 }
 
 pub(crate) async fn down(
@@ -188,22 +192,31 @@ pub(crate) async fn down(
     require_manager(client, "down").await?;
     let request = RemoveRequest { dry_run: args.dry_run, ..request::removal(&stack) };
     let ssh = args.ssh.into_options();
-    Box::pin(deploy::down(client, &stack, request, &ssh, Output(&printer(io, || ())))).await?;
+    Box::pin(deploy::down(client, Some(&stack), request, &ssh, Output(&printer(io, || ()))))
+        .await?;
     Ok(0)
 }
 
-/// Refuses Docker's `logs -f SERVICE`. With `-p`, no file is read, so it would go unnoticed.
-fn check_log_files(files: &[PathBuf]) -> Result<(), Failure> {
-    match files.iter().find(|file| file.as_os_str() != "-" && (file.is_dir() || !file.exists())) {
-        None => Ok(()),
-        Some(file) => Err(Failure::new(format!("there is no file {}", file.display()))
-            .hint("-f names a Compose file; use --follow to keep printing new lines")),
+/// Reads the files. Returns `None` if they cannot be deployed, after printing the errors.
+async fn read(
+    client: &Client,
+    files: &mut FileArgs,
+    secrets: SecretsArg,
+    io: &mut Io<'_>,
+) -> anyhow::Result<Option<Input>> {
+    files.secrets_dir = secrets.secrets_dir;
+    let (parsed, sources) = files.read_with_sources(client).await?;
+    let Some(stack) = parsed.report(io)? else { return Ok(None) };
+    if !stack.startup.deploy_errors.is_empty() {
+        io.explain(&lines(&stack.startup.deploy_errors))?;
+        return Ok(None);
     }
+    Ok(Some(Input::new(stack, sources)))
 }
 
 /// Plans the networks and services. The agent refuses to prune what containers still use, but `up`
 /// removes those containers first.
-async fn plan_definitions(
+async fn dry_run(
     client: &Client,
     stack: &Stack,
     request: &mut ApplyRequest,
@@ -221,7 +234,7 @@ async fn plan_definitions(
 }
 
 /// Whether `up` makes a change. It keeps unselected services, and those of inactive profiles.
-fn is_in_scope(change: &Change, stack: &Stack, selected: &[String]) -> bool {
+fn is_in_scope(change: &Change, stack: &Stack, selected: &BTreeSet<String>) -> bool {
     let is_changed =
         |key: &String| change.name == format!("{}_{}", stack.project, key.to_lowercase());
     match (change.subject.as_str(), change.action.as_str()) {
@@ -253,11 +266,5 @@ mod tests {
         let mut change = FieldChange { field: "health".into(), before, after: None };
         name_default(&mut change);
         assert_eq!(change.after.as_deref(), Some("checked by Docker"));
-    }
-
-    #[test]
-    fn logs_refuses_a_service_as_its_file() {
-        assert!(check_log_files(&["-".into(), "/dev/null".into()]).is_ok());
-        assert!(check_log_files(&["web".into()]).is_err());
     }
 }

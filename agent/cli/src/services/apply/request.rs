@@ -10,17 +10,6 @@ use gossip::Level;
 
 use crate::networks::network::require_level_4;
 
-/// The request that applies a stack.
-pub(super) fn from_stack(stack: &Stack) -> ApplyRequest {
-    let ours = stack.networks.values().filter(|network| !network.external);
-    ApplyRequest {
-        project: stack.project.clone(),
-        networks: ours.map(|network| network.request.clone()).collect(),
-        services: stack.services.values().cloned().collect(),
-        ..ApplyRequest::default()
-    }
-}
-
 /// Adapts a request to the local agent, which may be older than this command.
 ///
 /// An agent that predates protocol levels would ignore links, so it gets them as aliases. It would
@@ -85,7 +74,7 @@ mod tests {
     #[test]
     fn a_stack_becomes_one_request() {
         let stack = stack(include_str!("../../../tests/apply/shop.yaml"));
-        let request = from_stack(&stack);
+        let request = stack.to_request();
         let json = serde_json::to_string_pretty(&request).expect("JSON");
         insta::assert_snapshot!("request", json);
         let removal = serde_json::to_string_pretty(&removal(&stack)).expect("JSON");
@@ -104,7 +93,7 @@ mod tests {
             "services: {web: {x-overlayd: {sources: []}}}",
             "services: {web: {ports: [{target: 80, x-overlayd: {sources: []}}]}}",
         ] {
-            let request = from_stack(&stack(&format!("name: shop\n{text}")));
+            let request = Stack::to_request(&stack(&format!("name: shop\n{text}")));
             let error = for_agent(&Client::new(&agent.socket), request).await.expect_err(text);
             assert!(error.to_string().contains("too old"), "{error}");
         }
@@ -112,7 +101,7 @@ mod tests {
 
     #[tokio::test]
     async fn one_status_request_decides_on_links_and_host_binding() {
-        let request = from_stack(&stack(
+        let request = Stack::to_request(&stack(
             "name: shop
 services: {web: {links: ['db:sql']}, db: {}}
 networks:

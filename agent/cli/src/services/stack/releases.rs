@@ -1,0 +1,266 @@
+//! The commands that work on saved releases: `stack history`, `rollback` and `rebalance`,
+//! `service scale` and `update`, and `node drain --move`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::UNIX_EPOCH;
+
+use api::client::Client;
+use api::error::Failure;
+use api::text::some_of;
+use api::types::{ApplyAnswer, Deployment, DrainRequest, Node};
+use deploy::{Deployed, Operation, Output, ReleaseSummary, ResolveImage, UpOptions};
+
+use super::flags::{DockerSwitch as _, RunArgs};
+use super::lifecycle::project_name;
+use crate::services::apply::containers;
+use crate::services::hosts::{SshArgs, printer, require_manager};
+use crate::services::lookup::resolve_service;
+use crate::terminal::output::{Io, ShowFormat, Table, list, span};
+
+/// Arguments of `overlayd stack history`.
+#[derive(Debug, clap::Args)]
+pub struct HistoryArgs {
+    /// Name of the stack
+    #[arg(value_name = "STACK")]
+    stack: String,
+    #[command(flatten)]
+    format: ShowFormat,
+    #[command(flatten)]
+    ssh: SshArgs,
+}
+
+/// Arguments of `overlayd stack rollback`.
+#[derive(Debug, clap::Args)]
+pub struct RollbackArgs {
+    /// Name of the stack
+    #[arg(value_name = "STACK")]
+    stack: String,
+    /// Number of the release, from `overlayd stack history` [default: the previous one]
+    #[arg(long, value_name = "N")]
+    to: Option<u32>,
+    #[command(flatten)]
+    run: RunArgs,
+}
+
+/// Arguments of `overlayd stack rebalance`.
+#[derive(Debug, clap::Args)]
+pub struct RebalanceArgs {
+    /// Name of the stack
+    #[arg(value_name = "STACK")]
+    stack: String,
+    #[command(flatten)]
+    run: RunArgs,
+}
+
+/// Arguments of `overlayd service scale`.
+#[derive(Debug, clap::Args)]
+pub struct ScaleArgs {
+    /// A service's name or full name (PROJECT_NAME), and its number of replicas
+    #[arg(required = true, value_name = "SERVICE=REPLICAS", value_parser = parse_count)]
+    counts: Vec<(String, u32)>,
+    #[command(flatten)]
+    run: RunArgs,
+}
+
+/// Arguments of `overlayd service update`.
+#[derive(Debug, clap::Args)]
+pub struct UpdateArgs {
+    /// Service name, full name (PROJECT_NAME) or ID
+    #[arg(value_name = "SERVICE")]
+    service: String,
+    /// The image to run
+    #[arg(long, value_parser = parse_image)]
+    image: String,
+    /// Use this host's copy of the image without asking the registry
+    #[arg(long, docker_switch())]
+    no_resolve_image: bool,
+    #[command(flatten)]
+    run: RunArgs,
+}
+
+pub(super) async fn history(
+    client: &Client,
+    args: HistoryArgs,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let (project, ssh) = (project_name(&args.stack)?, args.ssh.into_options());
+    require_manager(client, "stack history").await?;
+    let releases =
+        Box::pin(deploy::history(client, &project, &ssh, Output(&printer(io, || ())))).await?;
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    args.format.print(&releases, |releases| table(releases, now), io)
+}
+
+pub(super) async fn rollback(
+    client: &Client,
+    args: RollbackArgs,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let (project, options) = (project_name(&args.stack)?, args.run.into_options(io)?);
+    require_manager(client, "stack rollback").await?;
+    replay(client, &project, Operation::Rollback(args.to), &options, io).await.map(|_| 0)
+}
+
+pub(super) async fn rebalance(
+    client: &Client,
+    args: RebalanceArgs,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let (project, options) = (project_name(&args.stack)?, args.run.into_options(io)?);
+    require_manager(client, "stack rebalance").await?;
+    replay(client, &project, Operation::Rebalance, &options, io).await.map(|_| 0)
+}
+
+pub(crate) async fn scale(client: &Client, args: ScaleArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+    let options = args.run.into_options(io)?;
+    require_manager(client, "service scale").await?;
+    let mut projects: BTreeMap<String, BTreeMap<String, u32>> = BTreeMap::new();
+    for (name, count) in args.counts {
+        let found = resolve_service(client, &name).await?;
+        projects.entry(found.project).or_default().insert(found.service, count);
+    }
+    for (project, counts) in projects {
+        replay(client, &project, Operation::Scale(counts), &options, io).await?;
+    }
+    Ok(0)
+}
+
+pub(crate) async fn update(
+    client: &Client,
+    args: UpdateArgs,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let UpdateArgs { service, image, no_resolve_image, run } = args;
+    let resolve_image = if no_resolve_image { ResolveImage::Never } else { ResolveImage::Always };
+    let options = UpOptions { resolve_image, ..run.into_options(io)? };
+    require_manager(client, "service update").await?;
+    let found = resolve_service(client, &service).await?;
+    let operation = Operation::SetImage { service: found.service, image };
+    replay(client, &found.project, operation, &options, io).await.map(|_| 0)
+}
+
+/// Moves the stateless replicas of all projects off a node, and then drains it. In the other order,
+/// a single replica would get no traffic until its replacement is ready.
+pub(crate) async fn vacate(
+    client: &Client,
+    Node { id, name, .. }: &Node,
+    run: RunArgs,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let options = run.into_options(io)?;
+    require_manager(client, "node drain --move").await?;
+    let mut staying = Vec::new();
+    for project in client.projects().await? {
+        let (state, project) = (client.project(&project.name).await?, project.name);
+        if !state.deployments.iter().any(|record| has_copies_on(record, name)) {
+            continue;
+        }
+        if state.releases.is_empty() {
+            staying
+                .push(format!("{project}: no saved release; deploy it with `overlayd up --save`"));
+            continue;
+        }
+        let moved = replay(client, &project, Operation::Vacate(name.clone()), &options, io).await;
+        if moved.is_err() {
+            io.explain(&format!("{project} could not be moved, so {name} is left as it was.\n"))?;
+        }
+        staying.extend(moved?.staying.iter().map(|reason| format!("{project}: {reason}")));
+    }
+    if !options.dry_run {
+        client.drain_node(id, &DrainRequest { undo: false }).await?;
+        io.answer(&format!("{name}\n"))?;
+    }
+    if staying.is_empty() {
+        return Ok(0);
+    }
+    let state = if options.dry_run { "would be" } else { "is" };
+    let failure = Failure::new(format!("{name} {state} drained, but not all replicas can move"))
+        .hint(format!("they get no new connections until `overlayd node drain {name} --undo`"));
+    Err(staying.into_iter().fold(failure, Failure::because_of).into())
+}
+
+/// Whether a service has replicas or standbys on `node`, or may have after an interrupted move.
+fn has_copies_on(record: &Deployment, node: &str) -> bool {
+    record.replicas > 0 && record.nodes.contains_key(node)
+        || record.failover.as_ref().is_some_and(|failover| {
+            failover.updating || failover.standbys.iter().any(|standby| standby.node == node)
+        })
+}
+
+/// Deploys a project's saved release, as `operation` selects or changes it.
+async fn replay(
+    client: &Client,
+    project: &str,
+    operation: Operation,
+    options: &UpOptions,
+    io: &mut Io<'_>,
+) -> anyhow::Result<Deployed> {
+    let (is_rollback, ssh) = (matches!(operation, Operation::Rollback(_)), options.ssh.clone());
+    let mut input = {
+        let (ssh, print) = (ssh.unwrap_or_default(), printer(io, || ()));
+        Box::pin(deploy::load_release(client, project, operation, &ssh, Output(&print))).await?
+    };
+    // The ports were accepted with the release, and a busy one must not block a rollback.
+    input.request.ports_later = true;
+    let edited = input.replay.iter().flat_map(|replay| replay.edited_services().clone()).collect();
+    let planned = containers::plan_definitions(client, &mut input, &edited, "").await?;
+    if let Some(replay) = input.replay.as_ref().filter(|_| !is_rollback) {
+        check_unchanged(project, replay.number(), &planned)?;
+    }
+    containers::execute(client, &input, &planned, options, io).await
+}
+
+/// Refuses to undo what `overlayd apply` or another command has changed since the release, such as
+/// a stricter `allow_from`.
+fn check_unchanged(project: &str, release: u32, planned: &ApplyAnswer) -> Result<(), Failure> {
+    // Scaling changes the pin, and an interrupted run leaves weights.
+    let is_expected = |field: &str| ["replicas", "weights"].contains(&field);
+    let changed = planned.changes.iter().filter(|change| {
+        change.action != "update" || !change.fields.iter().all(|change| is_expected(&change.field))
+    });
+    let changed =
+        Vec::from_iter(changed.map(|change| format!("{} {}", change.subject, change.name)));
+    if changed.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::new(format!("{project} has changed since release {release}"))
+        .because_of(format!("this command would undo changes to {}", some_of(&changed)))
+        .hint(format!(
+            "deploy the current files to keep them, or run `overlayd stack rollback {project} --to \
+             {release}` to undo them"
+        )))
+}
+
+/// Each row names the images that the release before it does not have.
+fn table(releases: &[ReleaseSummary], now_unix_seconds: u64) -> String {
+    let mut table = Table::new(["release", "age", "by", "operation", "new images", "saved on"]);
+    let mut earlier = BTreeSet::new();
+    for release in releases {
+        let images = BTreeSet::from_iter(release.images.values());
+        let age = release.created_unix_seconds.map(|at| span(now_unix_seconds.saturating_sub(at)));
+        table.row([
+            format!("{}{}", release.number, if release.current { " (current)" } else { "" }),
+            age.unwrap_or_default(),
+            release.author.clone().unwrap_or_default(),
+            release.description.clone().unwrap_or_default(),
+            some_of(&Vec::from_iter(images.difference(&earlier))),
+            list(&release.managers),
+        ]);
+        earlier = images;
+    }
+    table.render()
+}
+
+fn parse_count(text: &str) -> Result<(String, u32), String> {
+    let parts = text.split_once('=').filter(|(service, _)| !service.is_empty());
+    let parsed = parts.and_then(|(service, count)| Some((service.to_owned(), count.parse().ok()?)));
+    parsed.ok_or_else(|| "expected a service and a number, such as shop_web=3".to_owned())
+}
+
+fn parse_image(text: &str) -> Result<String, String> {
+    let is_valid = (1..=512).contains(&text.len())
+        && text.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '[')
+        && text.ends_with(|last: char| !":@/".contains(last))
+        && text.chars().all(|any| any.is_ascii_alphanumeric() || "._-/:@[]".contains(any));
+    is_valid.then(|| text.to_owned()).ok_or_else(|| "expected an image, such as web:1.2".to_owned())
+}

@@ -1,0 +1,62 @@
+//! The files of a project's saved releases on one host. Each is named by its digest.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use tokio::io::AsyncReadExt as _;
+
+use super::Host;
+use super::mounts::CLEAN;
+use super::shell::{RESPONSE_TIMEOUT, within};
+use crate::supervisor::waiting_for;
+
+pub(crate) const LIST_RELEASES: &str = r#"[ ! -d "$1" ] || ls -- "$1""#;
+pub(crate) const READ_MANIFEST: &str = r#"head -n 1 -- "$1/$2""#;
+pub(crate) const READ_RELEASE: &str = r#"cat -- "$1/$2""#;
+
+/// Writes `$3` bytes of input to the file `$2` in the directory `$1`. The file appears only when it
+/// is complete and on the disk.
+pub(crate) const WRITE_RELEASE: &str = r#"
+umask 077; mkdir -p "$1" && chmod 700 "$1" && cd "$1" || exit
+cat >partial && [ "$(wc -c <partial)" -eq "$3" ] && sync partial && mv -f partial "$2" && sync . ||
+    { rm -f partial; exit 1; }"#;
+
+const DIRECTORY: &str = "releases";
+
+impl Host {
+    /// The names of the files.
+    pub(crate) async fn releases(&self) -> io::Result<BTreeSet<String>> {
+        let names = self.shell.query(&[LIST_RELEASES], &[&self.state_path(DIRECTORY)]).await?;
+        Ok(names.lines().map(str::to_owned).collect())
+    }
+
+    /// Runs [`READ_MANIFEST`] or [`READ_RELEASE`]. It gives up when the output stalls.
+    pub(crate) async fn read_release(
+        &self,
+        script: &'static str,
+        digest: &str,
+        limit_bytes: u64,
+    ) -> io::Result<Vec<u8>> {
+        let read = self.shell.repeat(async || {
+            let mut process =
+                self.shell.open(&[script], &[&self.state_path(DIRECTORY), digest]).await?;
+            let (mut output, mut file) = ((&mut process.output).take(limit_bytes), Vec::new());
+            while within(RESPONSE_TIMEOUT, output.read_buf(&mut file)).await? > 0 {}
+            within(RESPONSE_TIMEOUT, process.wait()).await.map(|()| file)
+        });
+        waiting_for(|| format!("the saved release on {}", self.name), read).await
+    }
+
+    pub(crate) async fn write_release(&self, digest: &str, file: &[u8]) -> io::Result<()> {
+        let (directory, length) = (self.state_path(DIRECTORY), file.len().to_string());
+        self.change(&[WRITE_RELEASE], &[&directory, digest, &length], file).await
+    }
+
+    /// Deletes all files except `kept`.
+    pub(crate) async fn retain_releases(&self, kept: &[&str]) -> io::Result<()> {
+        if self.releases().await?.iter().all(|name| kept.contains(&name.as_str())) {
+            return Ok(());
+        }
+        self.change(&[CLEAN], &[&[self.state_path(DIRECTORY).as_str()], kept].concat(), &[]).await
+    }
+}

@@ -1,0 +1,14 @@
+//! Saved releases: all that is needed to create a project's containers again without its files.
+//! The module does no I/O.
+
+mod changes;
+mod format;
+mod partial;
+mod replay;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use self::changes::describe_changes;
+pub(crate) use self::format::{MAX_BYTES, Manifest, Release, SavedService};
+pub(crate) use self::partial::complete;
+pub use self::replay::{Operation, Replay};

@@ -1,0 +1,145 @@
+//! The stored form of a release.
+//!
+//! The first line of the file is the [`Manifest`] as JSON. The contents of the services' files
+//! follow, in the order of their digests. The project's record has the digest of the first line,
+//! which has the digests of the rest, so any damage is detected.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::PathBuf;
+
+use api::error::Failure;
+use api::types::ReleaseId;
+use compose::{Dialect, Document, Stack};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::files::saved::{Blobs, SavedFiles};
+use crate::images::SavedImage;
+use crate::model::digest;
+
+/// The limit of a release's file.
+pub(crate) const MAX_BYTES: u64 = 1 << 30;
+const FORMAT: u32 = 1;
+
+/// A release with the contents of its files.
+#[derive(Clone, Default)]
+pub(crate) struct Release {
+    pub(crate) manifest: Manifest,
+    pub(crate) blobs: Blobs,
+}
+
+/// A release without the contents of its files. It has the services' environment.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    /// Random text. Every member can read the digest, and could otherwise guess a weak secret.
+    pub(crate) salt: String,
+    pub(crate) number: u32,
+    pub(crate) created_unix_seconds: u64,
+    /// `USER@NODE`.
+    pub(crate) author: String,
+    /// The operation that made it, such as "scale web=3".
+    pub(crate) description: String,
+    /// The number of the release that a rollback made it from.
+    pub(crate) restores: Option<u32>,
+    pub(crate) dialect: Dialect,
+    /// The project directory, which the paths in `config` start with.
+    pub(crate) directory: PathBuf,
+    pub(crate) document: Document,
+    /// The output of `docker compose config`. Another version of Compose might print another.
+    pub(crate) config: Value,
+    /// The services that have containers, by key.
+    pub(crate) services: BTreeMap<String, SavedService>,
+}
+
+/// What a service's containers were created from, besides its settings.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct SavedService {
+    pub(crate) version: String,
+    pub(crate) image: SavedImage,
+    pub(crate) files: SavedFiles,
+}
+
+/// The first line of the file.
+#[derive(Serialize, Deserialize)]
+struct Header<M> {
+    format: u32,
+    manifest: M,
+    /// The length of each content, by digest.
+    blobs: BTreeMap<String, usize>,
+}
+
+impl Release {
+    /// Returns the file and its ID. Contents that no service uses are left out.
+    pub(crate) fn encode(&self) -> io::Result<(ReleaseId, Vec<u8>)> {
+        let services = self.manifest.services.values();
+        let used: BTreeSet<_> = services.flat_map(|service| service.files.blobs()).collect();
+        let blobs = || self.blobs.iter().filter(|(key, _)| used.contains(key));
+        let lengths = blobs().map(|(key, content)| (key.clone(), content.len())).collect();
+        let header = Header { format: FORMAT, manifest: &self.manifest, blobs: lengths };
+        let mut file = serde_json::to_vec(&header)?;
+        if (file.len() + header.blobs.values().sum::<usize>()) as u64 >= MAX_BYTES {
+            return Err(io::Error::other(format!("it exceeds {} MiB", MAX_BYTES >> 20)));
+        }
+        let id = ReleaseId { number: self.manifest.number, digest: digest(&[&file]) };
+        file.push(b'\n');
+        // The reader limits the nesting, and the writer does not.
+        Manifest::decode(&id, &file)?;
+        blobs().for_each(|(_, content)| file.extend_from_slice(content));
+        Ok((id, file))
+    }
+
+    /// Reads a file, if it is exactly the release `id`.
+    pub(crate) fn decode(id: &ReleaseId, file: &[u8]) -> io::Result<Self> {
+        let (header, mut rest) = split(id, file)?;
+        let mut blobs = Blobs::new();
+        for (key, length) in header.blobs {
+            let content = rest.split_off(..length).filter(|content| digest(&[content]) == key);
+            blobs.insert(key, content.ok_or_else(damaged)?.to_vec().into());
+        }
+        Ok(Self { manifest: header.manifest, blobs })
+    }
+}
+
+impl Manifest {
+    /// Reads the first line of a file, if it is that of the release `id`.
+    pub(crate) fn decode(id: &ReleaseId, file: &[u8]) -> io::Result<Self> {
+        split(id, file).map(|(header, _)| header.manifest)
+    }
+
+    /// Whether both releases have the same containers and definitions.
+    pub(crate) fn deploys_same_as(&self, other: &Self) -> bool {
+        (self.dialect, &self.document) == (other.dialect, &other.document)
+            && self.versions().eq(other.versions())
+    }
+
+    pub(crate) fn versions(&self) -> impl Iterator<Item = &String> {
+        self.services.values().map(|service| &service.version)
+    }
+
+    pub(crate) fn stack(&self, project: &str) -> Result<Stack, Failure> {
+        let problems = match compose::read_document(&self.document, project, self.dialect) {
+            Ok(stack) if stack.startup.deploy_errors.is_empty() => return Ok(stack),
+            Ok(stack) => stack.startup.deploy_errors,
+            Err(problems) => problems.0,
+        };
+        let errors = problems.iter().filter(|any| any.severity == compose::Severity::Error);
+        let failure = Failure::new(format!("the release of {project} would be invalid"))
+            .hint("make the change in the files, and deploy them");
+        Err(errors.fold(failure, |failure, error| failure.because_of(&error.message)))
+    }
+}
+
+fn split<'a>(id: &ReleaseId, file: &'a [u8]) -> io::Result<(Header<Manifest>, &'a [u8])> {
+    let end = file.iter().position(|byte| *byte == b'\n');
+    let end = end.filter(|end| digest(&[&file[..*end]]) == id.digest).ok_or_else(damaged)?;
+    // The parser's error is left out, because it may quote a secret.
+    match serde_json::from_slice::<Header<Manifest>>(&file[..end]) {
+        Ok(header) if header.format == FORMAT => Ok((header, &file[end + 1..])),
+        _ => Err(io::Error::other("this version of overlayd cannot read it")),
+    }
+}
+
+fn damaged() -> io::Error {
+    io::Error::other("the file is damaged")
+}

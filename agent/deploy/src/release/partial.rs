@@ -1,0 +1,77 @@
+//! Completes the release of a run that deploys only a part of a project, so that it describes what
+//! runs. A later `service scale` would otherwise deploy changes that the user has left out.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use compose::{Deploy, Document};
+use serde_json::{Value, json};
+
+use super::format::{Manifest, Release};
+use crate::files;
+use crate::project::values::{members, scalar};
+use crate::project::{clean, relative};
+
+/// Gives the `untouched` services of `new` the form that they have in `previous`. Those that it
+/// lacks are disabled, so that no command creates or prunes their containers.
+pub(crate) fn complete(
+    mut new: Release,
+    previous: Option<&Release>,
+    untouched: &BTreeSet<String>,
+    project: &str,
+) -> Release {
+    untouched.iter().for_each(|key| new.manifest.document.disable(key));
+    let previous = previous.filter(|previous| previous.manifest.dialect == new.manifest.dialect);
+    let Some(Release { manifest: old, blobs }) = previous else { return new };
+    let Ok(stack) = old.stack(project) else { return new };
+    let mut merged = new.manifest.clone();
+    for key in untouched {
+        merged.document.copy_entry(&old.document, "services", key);
+        if let (Some(service), Some(deploy)) =
+            (old.services.get(key), stack.startup.deploy.get(key))
+        {
+            let mut settings = old.config["services"][key].clone();
+            rebase(&mut settings, deploy, &old.directory, &merged.directory);
+            merged.config["services"][key] = settings;
+            merged.services.insert(key.clone(), service.clone());
+        }
+    }
+    add_resources(&mut merged, old, untouched);
+    // An old service can conflict with a new one, for example over a port that has moved.
+    if merged.stack(project).is_ok() {
+        new.manifest = merged;
+        new.blobs.extend(blobs.clone());
+    }
+    new
+}
+
+/// Adds the networks, volumes, secrets and configs that the `kept` services use and `new` lacks.
+fn add_resources(new: &mut Manifest, old: &Manifest, kept: &BTreeSet<String>) {
+    for section in Document::RESOURCES {
+        let is_used = |name: &str| {
+            kept.iter().any(|key| match &old.config["services"][key][section] {
+                Value::Array(entries) => entries.iter().any(|entry| entry["source"] == name),
+                networks => networks.get(name).is_some(),
+            })
+        };
+        for (name, definition) in members(&old.config[section]).filter(|(name, _)| is_used(name)) {
+            if new.config[section].get(name).is_none() {
+                new.config[section][name] = definition.clone();
+            }
+            if new.document.keys(section).all(|key| key != name) {
+                new.document.copy_entry(&old.document, section, name);
+            }
+        }
+    }
+}
+
+/// Moves the sources of a service's relative mounts to another checkout of the project.
+fn rebase(settings: &mut Value, deploy: &Deploy, from: &Path, to: &Path) {
+    for entry in settings.get_mut("volumes").and_then(Value::as_array_mut).into_iter().flatten() {
+        let target = clean(&scalar(&entry["target"]));
+        if deploy.relative_targets.iter().any(|stated| clean(stated) == target) {
+            let path = relative(Path::new(&scalar(&entry["source"])), from);
+            entry["source"] = json!(files::join(&to.to_string_lossy(), &path));
+        }
+    }
+}

@@ -1,0 +1,211 @@
+//! Lists a project's saved releases, and turns one into the input of a run.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use api::client::Client;
+use api::error::{Failure, told};
+use api::text::some_of;
+use api::types::{Dialect, ProjectState, ReleaseId};
+use serde::Serialize;
+
+use super::cluster::Cluster;
+use super::fleet::Fleet;
+use super::input::{Input, Sources};
+use super::store::ReleaseStore;
+use crate::host::SshOptions;
+use crate::host::lease::with_leases;
+use crate::model::World;
+use crate::output::Output;
+use crate::release::{Manifest, Operation, Replay, describe_changes};
+
+/// A saved release, without its secrets. The optional fields are absent if no copy can be read.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct ReleaseSummary {
+    /// Its number.
+    pub number: u32,
+    /// Whether it is the last release that was deployed.
+    pub current: bool,
+    /// When its deployment began.
+    pub created_unix_seconds: Option<u64>,
+    /// Who deployed it, as `USER@NODE`.
+    pub author: Option<String>,
+    /// The operation that made it.
+    pub description: Option<String>,
+    /// The image of each service.
+    pub images: BTreeMap<String, String>,
+    /// The reachable managers that have a copy.
+    pub managers: BTreeSet<String>,
+}
+
+/// Lists a project's releases, oldest first.
+///
+/// # Errors
+/// The project has none, or the agent does not respond.
+pub async fn history(
+    client: &Client,
+    project: &str,
+    ssh: &SshOptions,
+    output: Output<'_>,
+) -> Result<Vec<ReleaseSummary>, Failure> {
+    let cluster = Cluster::new(client, project, output);
+    let state = cluster.retry(|| cluster.agent.project(project)).await?;
+    let current = current(project, &state)?;
+    let list = async {
+        let fleet = Fleet::connect(&cluster, Some(ssh)).await?;
+        let (store, mut summaries) = (ReleaseStore(&fleet), Vec::new());
+        for id in &state.releases {
+            let ((holders, _), manifest) = tokio::join!(store.holders(id), store.manifest(id));
+            let manifest = manifest.inspect_err(|failure| output.notice(&failure.to_string()));
+            summaries.push(ReleaseSummary {
+                number: id.number,
+                current: id == current,
+                managers: holders.iter().map(|host| host.name.clone()).collect(),
+                ..manifest.map(summarize).unwrap_or_default()
+            });
+        }
+        Ok(summaries)
+    };
+    with_leases(output, list).await
+}
+
+/// Returns the input with which [`up`](crate::up) carries out `operation`.
+///
+/// # Errors
+/// No copy of the release can be read, or the operation does not suit it.
+pub async fn load_release(
+    client: &Client,
+    project: &str,
+    operation: Operation,
+    ssh: &SshOptions,
+    output: Output<'_>,
+) -> Result<Input, Failure> {
+    with_leases(output, load(&Cluster::new(client, project, output), operation, ssh)).await
+}
+
+/// Runs [`load_release`] on a cluster.
+pub(crate) async fn load(
+    cluster: &Cluster<'_>,
+    mut operation: Operation,
+    ssh: &SshOptions,
+) -> Result<Input, Failure> {
+    let (project, output) = (cluster.project, cluster.output);
+    let fleet = Fleet::connect(cluster, Some(ssh)).await?;
+    let (world, state) = fleet.observe(cluster, Path::new("/")).await?;
+    let (store, mut id) = (ReleaseStore(&fleet), current(project, &state)?);
+    let manifests = store.manifests(&state.releases).await;
+    let unfinished = unfinished(&world, &manifests);
+    if let Operation::Rollback(wanted) = &mut operation {
+        if wanted.is_none() && !unfinished.is_empty() {
+            output.notice("the last deployment did not finish, so the current release is restored");
+        } else {
+            id = rollback_target(project, *wanted, &state.releases, &manifests)?;
+        }
+        *wanted = Some(id.number);
+    }
+    let replay = Replay::new(project, store.release(id).await?, operation, state.releases.clone())?;
+    let manifest = &replay.release.manifest;
+    let is_rollback = matches!(replay.operation, Operation::Rollback(_));
+    if is_rollback {
+        output.answer(&format!("{project}: return to release {}", id.number));
+        // The settings of an unfinished deployment are unknown, so all restored ones are shown.
+        let mut running = manifests.last().cloned().flatten().unwrap_or_default();
+        running.services.retain(|key, _| !unfinished.contains(key));
+        describe_changes(&running, manifest).iter().for_each(|line| output.answer(line));
+    } else {
+        check_finished(project, &replay, &unfinished)?;
+    }
+    let (directory, variables) = (manifest.directory.clone(), replay.variables());
+    let sources = Sources { directory, variables, ..Sources::default() };
+    let mut input = Input::new(manifest.stack(project)?, sources);
+    (input.request.prune, input.replay) = (is_rollback, Some(replay));
+    Ok(input)
+}
+
+fn summarize(manifest: Manifest) -> ReleaseSummary {
+    let images = manifest.services.into_iter().map(|(key, service)| (key, service.image.name));
+    ReleaseSummary {
+        created_unix_seconds: Some(manifest.created_unix_seconds),
+        author: Some(manifest.author),
+        description: Some(manifest.description),
+        images: images.collect(),
+        ..ReleaseSummary::default()
+    }
+}
+
+fn current<'a>(project: &str, state: &'a ProjectState) -> Result<&'a ReleaseId, Failure> {
+    state.releases.last().ok_or_else(|| {
+        let is_placed = state.deployments.iter().any(|record| !record.nodes.is_empty());
+        if !is_placed && state.services.is_empty() {
+            return Failure::new(format!("there is no stack {}", told(project)))
+                .hint("`overlayd stack ls` lists the stacks");
+        }
+        Failure::new(format!("{project} has no saved release")).hint(match state.dialect {
+            Dialect::Compose => "deploy it once with `overlayd up --save`",
+            Dialect::Swarm => "finish its deployment with `overlayd stack deploy`",
+        })
+    })
+}
+
+/// The release with the number `wanted`, or else the previous one.
+fn rollback_target<'a>(
+    project: &str,
+    wanted: Option<u32>,
+    ids: &'a [ReleaseId],
+    manifests: &[Option<Manifest>],
+) -> Result<&'a ReleaseId, Failure> {
+    let Some(number) = wanted else {
+        return ids.iter().nth_back(1).ok_or_else(|| {
+            Failure::new(format!("{project} has no earlier release"))
+                .hint("deploy the files of the version that you want")
+        });
+    };
+    // A rollback renumbers its release, and the same command must still work afterwards.
+    let found = ids.iter().zip(manifests).find(|(id, manifest)| {
+        id.number == number || manifest.as_ref().is_some_and(|saved| saved.restores == wanted)
+    });
+    found.map(|(id, _)| id).ok_or_else(|| {
+        let numbers = Vec::from_iter(ids.iter().map(|id| id.number.to_string()));
+        Failure::new(format!("{project} has no release {number}"))
+            .hint(format!("choose from {}", some_of(&numbers)))
+    })
+}
+
+/// The services that have a container whose version is in no release. A deployment that was
+/// interrupted or paused leaves those, and so does `overlayd rollout`.
+fn unfinished(world: &World, manifests: &[Option<Manifest>]) -> BTreeSet<String> {
+    let Some(Some(current)) = manifests.last() else { return BTreeSet::new() };
+    let known: BTreeSet<_> = manifests.iter().flatten().flat_map(Manifest::versions).collect();
+    let replicas = world.all_containers().filter(|container| !container.is_standby());
+    let unknown = replicas.filter(|container| {
+        let record = world.deployments.get(&container.service.to_lowercase());
+        let is_placed = record.is_some_and(|record| record.nodes.contains_key(&container.node));
+        let mut defined = current.document.keys("services");
+        let is_disabled = !current.services.contains_key(&container.service)
+            && defined.any(|key| key.eq_ignore_ascii_case(&container.service));
+        is_placed
+            && !is_disabled
+            && container.version.as_ref().is_some_and(|version| !known.contains(version))
+    });
+    unknown.map(|container| container.service.clone()).collect()
+}
+
+/// Refuses to scale or move a service if that would also undo an update of it.
+fn check_finished(
+    project: &str,
+    replay: &Replay,
+    unfinished: &BTreeSet<String>,
+) -> Result<(), Failure> {
+    let affected = unfinished.iter().filter(|key| match replay.operation {
+        // A rerun finds the containers of its own image.
+        Operation::SetImage { .. } => false,
+        _ => replay.edited.is_empty() || replay.edited.contains(*key),
+    });
+    let affected = Vec::from_iter(affected.map(|key| told(key)));
+    if affected.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::new(format!("the last deployment of {project} did not finish"))
+        .because_of(format!("no release has the version that runs of {}", some_of(&affected)))
+        .hint(format!("run it again, or undo it with `overlayd stack rollback {project}`")))
+}

@@ -1,0 +1,181 @@
+//! Saves the release of a run, and records the project's dialect.
+//!
+//! The file is written before any container changes, and the record after the last change. The
+//! record therefore names only releases that exist and were deployed.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::time::UNIX_EPOCH;
+
+use api::error::Failure;
+use api::types::{Project as ProjectRecord, ReleaseId};
+use futures_util::future::join_all;
+
+use super::cluster::Cluster;
+use super::images::release_others;
+use super::input::Input;
+use super::prepare::Prepared;
+use super::store::ReleaseStore;
+use crate::files::saved::{Blobs, SavedFiles};
+use crate::model::random_hex;
+use crate::release::{self, Manifest, Operation, Release, SavedService};
+
+/// Writes the run's release to the managers. Returns the project's record for after the run.
+pub(super) async fn stage(
+    cluster: &Cluster<'_>,
+    prepared: &Prepared,
+    input: &Input,
+) -> Result<ProjectRecord, Failure> {
+    let Prepared { project, scope, world, record: old, saves, .. } = prepared;
+    if scope.local_only {
+        return Ok(old.clone());
+    }
+    let mut record = ProjectRecord { dialect: project.dialect, ..old.clone() };
+    // `down` must be able to read the files of a first deployment that was interrupted.
+    if record != *old && !world.is_deployed() {
+        cluster.record_project(&record).await?;
+    }
+    if *saves {
+        record.releases = Box::pin(save(cluster, prepared, input)).await?;
+    }
+    Ok(record)
+}
+
+/// Makes the staged release the current one.
+pub(super) async fn commit(
+    cluster: &Cluster<'_>,
+    prepared: &Prepared,
+    record: &ProjectRecord,
+) -> Result<(), Failure> {
+    if *record != prepared.record {
+        cluster.record_project(record).await?;
+        // Another manager must know the record before the files of the old one are deleted.
+        cluster.settle().await?;
+    }
+    if let Some(id) = record.releases.last().filter(|id| !prepared.record.releases.contains(id)) {
+        cluster.output.explain(&format!("{}: saved release {}", record.name, id.number));
+    }
+    let store = ReleaseStore(&prepared.fleet);
+    join_all(record.releases.iter().map(|id| store.replicate(id, cluster.output))).await;
+    clean(cluster, prepared, &record.releases).await;
+    Ok(())
+}
+
+/// Deletes the files and image tags of all releases except `kept`. The next run deletes what a
+/// failure leaves.
+pub(super) async fn clean(cluster: &Cluster<'_>, prepared: &Prepared, kept: &[ReleaseId]) {
+    let Prepared { fleet, scope, saves, .. } = prepared;
+    if !saves || scope.local_only || fleet.check_locks().is_err() {
+        return;
+    }
+    let store = ReleaseStore(fleet);
+    let (mut result, manifests) = tokio::join!(store.retain(kept), store.manifests(kept));
+    // A release that cannot be read may need any of the images.
+    if let Some(manifests) = Option::<Vec<_>>::from_iter(manifests) {
+        let services = manifests.iter().flat_map(|manifest| manifest.services.values());
+        let images = Vec::from_iter(services.map(|service| &service.image));
+        result = result.and(release_others(fleet, &images).await);
+    }
+    if let Err(failure) = result {
+        cluster.output.explain(&format!("warning: {failure}"));
+    }
+}
+
+/// Returns the releases that the project has after the run.
+async fn save(
+    cluster: &Cluster<'_>,
+    prepared: &Prepared,
+    input: &Input,
+) -> Result<Vec<ReleaseId>, Failure> {
+    let Prepared { fleet, project, images, bundles, record, .. } = prepared;
+    let (store, known) = (ReleaseStore(fleet), &record.releases);
+    let deployed = Vec::from_iter(bundles.keys().map(|key| &project.services[key]));
+    images.keep(&deployed, fleet, cluster.output).await?;
+    let current = match known.last() {
+        Some(id) => store.release(id).await.ok(),
+        None => None,
+    };
+    let cannot = |error: io::Error| {
+        Failure::new(format!("cannot save a release of {}", project.name))
+            .because(&error)
+            .hint("mount large directories by an absolute path, which is not copied")
+    };
+    let untouched = untouched(prepared, input, current.as_ref());
+    let new = describe(prepared, input).map_err(cannot)?;
+    let new = release::complete(new, current.as_ref(), &untouched, &project.name);
+    report_omitted(cluster, prepared, &untouched, &new.manifest);
+    if current.is_some_and(|current| current.manifest.deploys_same_as(&new.manifest)) {
+        return Ok(known.clone());
+    }
+    let (id, file) = new.encode().map_err(cannot)?;
+    store.add(&id, &file).await?;
+    // A rollback would otherwise fill the history with copies.
+    let earlier = known.iter().zip(store.manifests(known).await).filter(|(_, manifest)| {
+        !manifest.as_ref().is_some_and(|manifest| manifest.deploys_same_as(&new.manifest))
+    });
+    let mut releases: Vec<_> = earlier.map(|(id, _)| id.clone()).chain([id]).collect();
+    Ok(releases.split_off(releases.len().saturating_sub(ProjectRecord::MAX_RELEASES)))
+}
+
+/// The release with the services that the run deploys.
+fn describe(prepared: &Prepared, input: &Input) -> io::Result<Release> {
+    let Prepared { fleet, project, images, bundles, record, config, .. } = prepared;
+    let mut blobs = Blobs::new();
+    let services = bundles.iter().map(|(key, bundle)| {
+        let service = &project.services[key];
+        let (version, image) = (service.version.clone(), images.saved(service));
+        let files = SavedFiles::new(service, bundle, &mut blobs);
+        (key.clone(), SavedService { version, image, files })
+    });
+    let operation = input.replay.as_ref().map(|replay| &replay.operation);
+    let manifest = Manifest {
+        salt: random_hex::<16>()?,
+        number: record.releases.last().map_or(1, |id| id.number.saturating_add(1)),
+        created_unix_seconds: UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
+        author: fleet.login(),
+        description: operation.map_or_else(|| "deploy".into(), Operation::to_string),
+        restores: if let Some(Operation::Rollback(number)) = operation { *number } else { None },
+        dialect: project.dialect,
+        directory: input.sources.directory.clone(),
+        document: input.stack.startup.document.clone(),
+        config: config.clone(),
+        services: services.collect(),
+    };
+    Ok(Release { manifest, blobs })
+}
+
+/// The keys of the services that the run neither deploys nor removes.
+fn untouched(prepared: &Prepared, input: &Input, current: Option<&Release>) -> BTreeSet<String> {
+    let Prepared { project, world, scope, plan, bundles, .. } = prepared;
+    let mut keys = project.defined.clone();
+    let placed = world.deployments.iter().filter(|(_, record)| !record.nodes.is_empty());
+    for name in placed.map(|(name, _)| name).chain(world.backends.keys()) {
+        let matches = |key: &str| key.eq_ignore_ascii_case(name);
+        let is_pruned = plan.orphans.iter().any(|orphan| matches(&orphan.key));
+        if !is_pruned && !keys.iter().any(|key| matches(key)) {
+            // Records have the name in lower case.
+            let mut saved = current.iter().flat_map(|old| old.manifest.document.keys("services"));
+            keys.insert(saved.find(|key| matches(key)).unwrap_or(name).to_owned());
+        }
+    }
+    let is_applied = |key| scope.services.is_empty() && input.stack.services.contains_key(key);
+    keys.iter().filter(|key| !bundles.contains_key(*key) && !is_applied(*key)).cloned().collect()
+}
+
+/// Names the services that have replicas, but are not in the release.
+fn report_omitted(
+    cluster: &Cluster<'_>,
+    prepared: &Prepared,
+    untouched: &BTreeSet<String>,
+    manifest: &Manifest,
+) {
+    for key in untouched.iter().filter(|key| !manifest.services.contains_key(*key)) {
+        let record = prepared.world.deployments.get(&key.to_lowercase());
+        if record.is_some_and(|record| record.replicas > 0) {
+            cluster.output.notice(&format!(
+                "{key} is not in the saved release, so it cannot be scaled, moved or rolled back \
+                 until it is deployed from its files"
+            ));
+        }
+    }
+}

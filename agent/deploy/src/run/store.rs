@@ -1,0 +1,123 @@
+//! The copies of a project's releases on the reachable managers. No release is read from a worker.
+
+use std::io;
+
+use api::error::Failure;
+use api::text::some_of;
+use api::types::ReleaseId;
+use futures_util::future::join_all;
+
+use super::fleet::Fleet;
+use crate::host::Host;
+use crate::host::releases::{READ_MANIFEST, READ_RELEASE};
+use crate::output::{Output, all, combine};
+use crate::release::{MAX_BYTES, Manifest, Release};
+
+/// The saved releases of the project that a fleet is connected for.
+#[derive(Clone, Copy)]
+pub(super) struct ReleaseStore<'a>(pub(super) &'a Fleet);
+
+impl<'a> ReleaseStore<'a> {
+    pub(super) async fn manifest(self, id: &ReleaseId) -> Result<Manifest, Failure> {
+        self.read(id, READ_MANIFEST, |file| Manifest::decode(id, &file)).await
+    }
+
+    /// The manifest of each release, unless no copy can be read.
+    pub(super) async fn manifests(self, ids: &[ReleaseId]) -> Vec<Option<Manifest>> {
+        join_all(ids.iter().map(async |id| self.manifest(id).await.ok())).await
+    }
+
+    pub(super) async fn release(self, id: &ReleaseId) -> Result<Release, Failure> {
+        self.read(id, READ_RELEASE, |file| Release::decode(id, &file)).await
+    }
+
+    /// The managers whose copy of a release has an intact manifest, and the other reachable ones.
+    pub(super) async fn holders(self, id: &ReleaseId) -> (Vec<&'a Host>, Vec<&'a Host>) {
+        let checks = self.managers().into_iter().map(async |host| {
+            let file = host.read_release(READ_MANIFEST, &id.digest, MAX_BYTES).await;
+            (host, file.is_ok_and(|file| Manifest::decode(id, &file).is_ok()))
+        });
+        let (mut holders, mut others) = (Vec::new(), Vec::new());
+        for (host, has_copy) in join_all(checks).await {
+            if has_copy { holders.push(host) } else { others.push(host) }
+        }
+        (holders, others)
+    }
+
+    /// Writes a new release to every manager. One copy is enough to go on.
+    pub(super) async fn add(self, id: &ReleaseId, file: &[u8]) -> Result<(), Failure> {
+        let managers = self.managers();
+        let failures = write(&managers, id, file).await;
+        if failures.len() == managers.len() { combine(failures) } else { Ok(()) }
+    }
+
+    /// Copies a release to the managers that lack it, such as a new one.
+    pub(super) async fn replicate(self, id: &ReleaseId, output: Output<'_>) {
+        let (holders, lacking) = self.holders(id).await;
+        if holders.is_empty() || lacking.is_empty() {
+            return;
+        }
+        let intact = |file: Vec<u8>| Release::decode(id, &file).map(|_| file);
+        let failures = match self.read(id, READ_RELEASE, intact).await {
+            Ok(file) => write(&lacking, id, &file).await,
+            Err(failure) => vec![failure],
+        };
+        failures.iter().for_each(|failure| output.explain(&format!("warning: {failure}")));
+    }
+
+    /// Deletes all releases except `kept`. A worker keeps none, although it was once a manager.
+    pub(super) async fn retain(self, kept: &[ReleaseId]) -> Result<(), Failure> {
+        let kept = Vec::from_iter(kept.iter().map(|id| id.digest.as_str()));
+        let cleaned = self.0.hosts.iter().map(async |host| {
+            let kept = if host.is_manager { &kept[..] } else { &[] };
+            host.retain_releases(kept).await.map_err(host.cannot("delete saved releases"))
+        });
+        all(cleaned).await.map(drop)
+    }
+
+    /// The managers that are down, skipped or unusable.
+    pub(super) fn absent_managers(self) -> Vec<&'a str> {
+        let managers = self.0.nodes.iter().filter(|node| node.role == "manager");
+        managers.map(|node| node.name.as_str()).filter(|name| self.0.host(name).is_err()).collect()
+    }
+
+    /// The reachable managers, starting with this host.
+    fn managers(self) -> Vec<&'a Host> {
+        let local = self.0.nodes.iter().find(|node| node.this).map(|node| &node.name);
+        let mut managers: Vec<_> = self.0.hosts.iter().filter(|host| host.is_manager).collect();
+        managers.sort_by_key(|host| Some(&host.name) != local);
+        managers
+    }
+
+    /// Returns the first copy that `decode` accepts.
+    async fn read<T>(
+        self,
+        id: &ReleaseId,
+        script: &'static str,
+        decode: impl Fn(Vec<u8>) -> io::Result<T>,
+    ) -> Result<T, Failure> {
+        let mut failure = Failure::new(format!("no reachable manager has release {}", id.number));
+        for host in self.managers() {
+            match host.read_release(script, &id.digest, MAX_BYTES).await.and_then(&decode) {
+                Ok(found) => return Ok(found),
+                Err(error) => failure = failure.because_of(format!("{}: {error}", host.login())),
+            }
+        }
+        let absent = self.absent_managers();
+        if !absent.is_empty() {
+            failure = failure.because_of(format!("unreachable: {}", some_of(&absent)));
+        }
+        Err(failure.hint(
+            "a release is private, so use the local user and the --ssh-user that deployed it; or \
+             deploy the files again",
+        ))
+    }
+}
+
+async fn write(hosts: &[&Host], id: &ReleaseId, file: &[u8]) -> Vec<Failure> {
+    let action = format!("save release {}", id.number);
+    let writes = hosts.iter().map(async |host| {
+        host.write_release(&id.digest, file).await.err().map(host.cannot(&action))
+    });
+    join_all(writes).await.into_iter().flatten().collect()
+}
