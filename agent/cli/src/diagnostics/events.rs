@@ -3,13 +3,13 @@
 use std::time::{Duration, SystemTime};
 
 use api::client::Client;
-use api::error::{Failure, harmless};
+use api::error::harmless;
 use api::events::{awaits_name, one_per_change};
 use api::types::{Event, EventHistory, EventQuery};
 use tokio::time::{Instant, timeout_at};
 
 use crate::terminal::output::{Io, list, timestamp_ms, unix_ms};
-use crate::terminal::values::parse_duration;
+use crate::terminal::values::{check_period, parse_time};
 
 /// Arguments of `overlayd events`.
 #[derive(Debug, clap::Args)]
@@ -40,11 +40,7 @@ pub(crate) async fn events(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     let EventsArgs { since, until, follow, subject, name, json } = args;
-    if since.zip(until).is_some_and(|(since, until)| since > until) {
-        return Err(Failure::new("--since is later than --until")
-            .hint("a duration counts back from now, as in --since 2h --until 1h")
-            .into());
-    }
+    check_period(since, until)?;
     let filter = EventQuery { subject, name, ..EventQuery::default() };
     let has_history = since.is_some() || until.is_some();
     let print = |events: Vec<Event>, io: &mut Io<'_>| match json {
@@ -149,16 +145,6 @@ pub(super) fn line(event: &Event, with_date: bool) -> String {
     let notes = if notes.is_empty() { String::new() } else { format!(" ({})", notes.join(", ")) };
     let line = format!("{at} {} {} {}{detail}{notes}", event.subject, event.name, event.action);
     harmless(&line, &[]).into_owned()
-}
-
-/// Parses a duration before now or a UTC timestamp into Unix milliseconds.
-fn parse_time(text: &str) -> Result<u64, String> {
-    if let Ok(at) = humantime::parse_rfc3339_weak(text) {
-        return Ok(unix_ms(at));
-    }
-    let ago = parse_duration(text)
-        .map_err(|error| format!("{error}, or a UTC time such as 2026-01-31T14:00:00Z"))?;
-    Ok(SystemTime::now().checked_sub(ago).map_or(0, unix_ms))
 }
 
 const SUBJECTS: [&str; 13] = [

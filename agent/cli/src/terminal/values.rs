@@ -1,6 +1,10 @@
 //! Parsers for the flag values that several commands share: durations and labels.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
+
+use api::error::Failure;
+
+use super::output::unix_ms;
 
 /// Parses the value of a duration flag, such as `500ms`, `90s`, `1h30m` or `7d`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
@@ -38,6 +42,25 @@ pub(crate) fn parse_label(text: &str) -> Result<(String, String), String> {
 /// Longer durations are clamped to 100 years, so that adding one to the current time cannot
 /// overflow.
 const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400);
+
+/// Parses a duration before now or a UTC timestamp into Unix milliseconds.
+pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
+    if let Ok(at) = humantime::parse_rfc3339_weak(text) {
+        return Ok(unix_ms(at));
+    }
+    let ago = parse_duration(text)
+        .map_err(|error| format!("{error}, or a UTC time such as 2026-01-31T14:00:00Z"))?;
+    Ok(SystemTime::now().checked_sub(ago).map_or(0, unix_ms))
+}
+
+/// Refuses a `--since` that is later than `--until`.
+pub(crate) fn check_period(since: Option<u64>, until: Option<u64>) -> Result<(), Failure> {
+    if since.zip(until).is_some_and(|(since, until)| since > until) {
+        return Err(Failure::new("--since is later than --until")
+            .hint("a duration counts back from now, as in --since 2h --until 1h"));
+    }
+    Ok(())
+}
 
 #[cfg(test)]
 mod tests {

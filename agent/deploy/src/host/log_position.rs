@@ -4,16 +4,16 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
+use super::log_line::LogLine;
+
 const MAX_CONTAINERS: usize = 1000;
 /// How many lines of a container are recognised when they arrive again.
 const RECENT_LINES: usize = 256;
-/// The form of Docker's timestamps. They have a fixed width, so they sort as text.
-const TIMESTAMP: &str = "0000-00-00T00:00:00.000000000Z";
 
 #[derive(Default)]
 pub(crate) struct LogPosition {
     /// The host's time in seconds when it was first followed.
-    pub(super) began: Option<u64>,
+    pub(crate) began: Option<u64>,
     /// By container ID.
     containers: BTreeMap<String, Printed>,
 }
@@ -33,32 +33,21 @@ impl LogPosition {
         cursors.collect::<Vec<_>>().join(" ")
     }
 
-    /// Turns `ID NAME | TIMESTAMP TEXT` into `NAME | TEXT`, or `None` if that line was printed.
-    /// Docker's own errors have no timestamp, and the rest of a split line has no prefix.
-    pub(super) fn advance(&mut self, line: &str) -> Option<String> {
-        let is_id = |id: &str| id.len() == 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let Some((id, named)) = line.split_once(' ').filter(|(id, _)| is_id(id)) else {
-            return Some(line.to_owned());
-        };
-        let parts = named.split_once(" | ").and_then(|(name, rest)| {
-            let (time, text) = rest.split_once(' ').filter(|(time, _)| is_timestamp(time))?;
-            Some((name, time, text))
-        });
-        let Some((name, time, text)) = parts else { return Some(named.to_owned()) };
+    /// Records a line, and returns whether it is new.
+    pub(crate) fn advance(&mut self, line: &LogLine) -> bool {
+        let LogLine { id, time: Some(time), part, text, .. } = line else { return true };
         self.make_room(id);
-        let printed = self.containers.entry(id.to_owned()).or_default();
+        let printed = self.containers.entry(id.clone()).or_default();
         let mut hasher = DefaultHasher::new();
-        (time, text).hash(&mut hasher);
-        if printed.recent.contains(&hasher.finish()) {
-            return None;
+        (time, part, text).hash(&mut hasher);
+        if *time > printed.latest {
+            printed.latest.clone_from(time);
+        } else if printed.recent.contains(&hasher.finish()) {
+            return false;
         }
         printed.recent.truncate(RECENT_LINES - 1);
         printed.recent.push_front(hasher.finish());
-        if time > printed.latest.as_str() {
-            time.clone_into(&mut printed.latest);
-        }
-        // Docker repeats the timestamp for each 16 KiB of a line.
-        Some(format!("{name} | {}", text.replace(&format!("{time} "), "")))
+        true
     }
 
     fn make_room(&mut self, id: &str) {
@@ -70,25 +59,20 @@ impl LogPosition {
     }
 }
 
-fn is_timestamp(text: &str) -> bool {
-    let shape = text.bytes().map(|byte| if byte.is_ascii_digit() { b'0' } else { byte });
-    shape.eq(TIMESTAMP.bytes())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn line_is_printed_once_without_its_timestamp() {
-        let (mut position, id) = (LogPosition::default(), "a".repeat(64));
-        let [early, late] = [1, 2].map(|digit| format!("2026-01-01T00:00:00.00000000{digit}Z"));
-        let mut advance = |text: &str| position.advance(&format!("{id} web-1 | {text}"));
-        assert_eq!(advance(&format!("{late} a | b")).as_deref(), Some("web-1 | a | b"));
-        assert_eq!(advance(&format!("{late} a | b")), None);
-        assert_eq!(advance(&format!("{early} a | b")).as_deref(), Some("web-1 | a | b"));
-        assert_eq!(advance(&format!("{late} lo{late} ng")).as_deref(), Some("web-1 | long"));
-        assert_eq!(advance("Error from daemon").as_deref(), Some("web-1 | Error from daemon"));
-        assert_eq!(position.cursors(), format!("{id}={late}"));
+    fn line_is_new_once_and_the_cursor_has_the_latest_time() {
+        let mut position = LogPosition::default();
+        let mut advance = |time: Option<&str>, part| {
+            let time = time.map(str::to_owned);
+            position.advance(&LogLine { id: "a".into(), time, part, ..LogLine::default() })
+        };
+        assert!(advance(Some("T2"), 0) && !advance(Some("T2"), 0));
+        assert!(advance(Some("T2"), 1) && advance(Some("T1"), 0));
+        assert!(advance(None, 0) && advance(None, 0));
+        assert_eq!(position.cursors(), "a=T2");
     }
 }

@@ -2,9 +2,10 @@
 
 use std::io;
 
-use api::error::{Failure, harmless, told};
+use api::error::told;
 use serde_json::Value;
 
+use super::log_line::{LogLine, printable};
 use super::shell::{Process, RESPONSE_TIMEOUT, within};
 use super::{Host, LogPosition};
 use crate::supervisor::waiting_for;
@@ -22,14 +23,38 @@ echo "$began"
 exec 3<&0
 (cat <&3; kill -TERM -$$ || kill $$) >/dev/null 2>&1 &"#;
 
-/// Prints each line as `NAME | TEXT`.
-pub(crate) const LOGS: &str = r#"
-echo "$containers" | sort | while read -r service id number; do
-    [ -n "$id" ] && is_selected || continue
-    docker logs --tail "$tail" "$id" 2>&1 |
-        name=$service-$number awk '{ print ENVIRON["name"] " | " $0 }'
-done
-kill $!"#;
+/// Defines `merge COMMAND`. Its input lists containers as `SERVICE ID NUMBER`, and the command
+/// prints the log of the container `$id`. It prints all lines in time order, as
+/// `ID NAME | TIMESTAMP TEXT`. Unlike `sort`, it holds one line per container and needs no disk.
+pub(super) const DEFINE_MERGE: &str = r#"
+merge() {
+    while read -r service id number; do ! is_selected || echo "$service $id $number"; done |
+    LC_ALL=C source=$1 awk '
+        function advance(id) {
+            if ((command[id] | getline text) > 0) line[id] = text ""; else delete line[id]
+        }
+        $2 ~ /^[0-9a-f]+$/ {
+            command[$2] = "exec </dev/null; id=" $2 "; " ENVIRON["source"]
+            name[$2] = $1 "-" $3
+            advance($2)
+        }
+        END {
+            while (1) {
+                first = ""
+                for (id in line) if (first == "" || line[id] < line[first]) first = id
+                if (first == "") exit
+                print first " " name[first] " | " line[first]
+                advance(first)
+            }
+        }'
+}"#;
+
+/// Prints the lines between the times `$1` and `$2`, which may be empty.
+const LOGS: &str = r#"
+export tail since="$1" until="$2"
+echo "$containers" |
+    merge 'exec docker logs --timestamps --tail "$tail" --since "$since" --until "$until" $id 2>&1'
+status=$?; kill $!; exit $status"#;
 
 /// Prints each line as `ID NAME | TIMESTAMP TEXT`, until Docker stops. To resume, `$1` is the time
 /// of the first attempt and `$2` has the cursors. A container that starts later is followed from
@@ -62,66 +87,90 @@ kill $!"#;
 pub(crate) const LOG_TAIL: &str = r#"docker logs --tail 50 "$1" 2>&1 | tail -c 65536"#;
 pub(crate) const STATE: &str = r#"docker container inspect -f '{{json .State}}' "$1""#;
 
-impl Host {
-    /// Passes each line of the services' logs to `print`. An empty list selects all services.
-    pub(crate) async fn logs(
-        &self,
-        services: &[String],
-        tail: Option<u32>,
-        print: &dyn Fn(&str),
-    ) -> Result<(), Failure> {
-        let read = async {
-            let (mut process, _) = self.start_logs(LOGS, services, tail, &[]).await?;
-            let what = || format!("the logs of {}", self.name);
-            while let Some(line) =
-                waiting_for(what, within(RESPONSE_TIMEOUT, process.line())).await?
-            {
-                print(&printable(&line));
-            }
-            process.wait().await
-        };
-        read.await.map_err(self.cannot("read the logs"))
-    }
+/// Which lines to read.
+pub(crate) struct LogQuery {
+    /// The Compose keys. An empty list selects all services.
+    pub(crate) services: Vec<String>,
+    /// The number of lines from the end of each log.
+    pub(crate) tail: Option<u32>,
+    /// The earliest time, in the form of [`LogLine::time`].
+    pub(crate) since: Option<String>,
+    pub(crate) until: Option<String>,
+}
 
-    /// As [`Self::logs`], but continues from `position` until Docker stops or the connection drops.
-    /// It calls `on_start` once Docker has responded.
-    pub(crate) async fn follow_logs(
-        &self,
-        services: &[String],
-        tail: Option<u32>,
-        position: &mut LogPosition,
-        on_start: &dyn Fn(),
-        print: &dyn Fn(&str),
-    ) -> io::Result<()> {
-        let first = position.began.map(|time| time.to_string()).unwrap_or_default();
-        let resume = [first.as_str(), &position.cursors()];
-        let (mut process, began) = self.start_logs(FOLLOW, services, tail, &resume).await?;
-        position.began.get_or_insert(began);
-        on_start();
-        while let Some(line) = process.line().await? {
-            if let Some(line) = position.advance(&line) {
-                print(&printable(&line));
+impl LogQuery {
+    fn covers(&self, line: &LogLine) -> bool {
+        line.time.is_none()
+            || self.since <= line.time && (self.until.is_none() || line.time <= self.until)
+    }
+}
+
+/// The output of a log script.
+pub(crate) struct LogStream<'a> {
+    pub(crate) host: &'a Host,
+    /// The host's time in seconds when the script began.
+    pub(crate) began: u64,
+    query: &'a LogQuery,
+    /// The script, until it has exited.
+    process: Option<Process<'a>>,
+    latest: LogLine,
+}
+
+impl LogStream<'_> {
+    /// Returns the next line, or `None` once the script has succeeded.
+    pub(crate) async fn next(&mut self) -> io::Result<Option<LogLine>> {
+        while let Some(mut process) = self.process.take() {
+            let Some(line) = process.line().await? else {
+                return process.wait().await.map(|()| None);
+            };
+            (self.process, self.latest) = (Some(process), self.latest.parse_next(&line));
+            if self.query.covers(&self.latest) {
+                return Ok(Some(self.latest.clone()));
             }
         }
-        process.wait().await
+        Ok(None)
     }
 
-    /// Starts [`LOGS`] or [`FOLLOW`], and returns it with the host's time in seconds.
-    async fn start_logs(
-        &self,
-        script: &'static str,
-        services: &[String],
-        tail: Option<u32>,
+    /// As [`Self::next`], but gives up on a host that hangs.
+    pub(crate) async fn next_in_time(&mut self) -> io::Result<Option<LogLine>> {
+        let name = &self.host.name;
+        waiting_for(|| format!("the logs of {name}"), within(RESPONSE_TIMEOUT, self.next())).await
+    }
+}
+
+impl Host {
+    /// Reads what the containers have logged so far, in time order.
+    pub(crate) async fn logs<'a>(&'a self, query: &'a LogQuery) -> io::Result<LogStream<'a>> {
+        let times = [&query.since, &query.until].map(|time| time.as_deref().unwrap_or_default());
+        self.start_logs(&[DEFINE_MERGE, LOGS], query, &times).await
+    }
+
+    /// Reads from `position` on, until Docker stops or the connection drops.
+    pub(crate) async fn follow_logs<'a>(
+        &'a self,
+        query: &'a LogQuery,
+        position: &LogPosition,
+    ) -> io::Result<LogStream<'a>> {
+        let first = position.began.map(|time| time.to_string()).unwrap_or_default();
+        self.start_logs(&[FOLLOW], query, &[&first, &position.cursors()]).await
+    }
+
+    /// Starts a script after [`BEGIN_LOGS`], and waits until Docker has responded.
+    pub(super) async fn start_logs<'a>(
+        &'a self,
+        script: &[&'static str],
+        query: &'a LogQuery,
         rest: &[&str],
-    ) -> io::Result<(Process<'_>, u64)> {
-        let tail = tail.map_or_else(|| "all".to_owned(), |lines| lines.to_string());
-        let services = services.join(" ");
+    ) -> io::Result<LogStream<'a>> {
+        let tail = query.tail.map_or_else(|| "all".to_owned(), |lines| lines.to_string());
+        let services = query.services.join(" ");
         let arguments = [&[&*self.project, &services, &tail], rest].concat();
-        let mut process = self.shell.spawn(&[BEGIN_LOGS, script], &arguments).await?;
+        let mut process = self.shell.spawn(&[&[BEGIN_LOGS], script].concat(), &arguments).await?;
         let what = || format!("docker ps on {}", self.name);
         let began = waiting_for(what, within(RESPONSE_TIMEOUT, process.line())).await?;
         if let Some(began) = began.and_then(|line| line.parse().ok()) {
-            return Ok((process, began));
+            let (process, latest) = (Some(process), LogLine::default());
+            return Ok(LogStream { host: self, began, query, process, latest });
         }
         within(RESPONSE_TIMEOUT, process.wait()).await?;
         Err(io::Error::other("`date +%s` printed no time"))
@@ -135,24 +184,6 @@ impl Host {
         let lines = log.lines().map(printable);
         lines.chain(failed_check(&state)).collect::<Vec<_>>().join("\n")
     }
-}
-
-/// Removes the colours and line erasures that many servers log with, and escapes all other
-/// terminal sequences.
-fn printable(line: &str) -> String {
-    const SEQUENCE: &str = "\u{1b}[";
-    let mut parts = line.split(SEQUENCE);
-    let mut plain = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        match part
-            .trim_start_matches(|c: char| c.is_ascii_digit() || c == ';')
-            .strip_prefix(['m', 'K'])
-        {
-            Some(text) => plain.push_str(text),
-            None => plain.extend([SEQUENCE, part]),
-        }
-    }
-    harmless(&plain, &['\t']).into_owned()
 }
 
 fn failed_check(state: &str) -> Option<String> {
@@ -196,18 +227,31 @@ docker() {
         logs) echo "$4 $5"
     esac
 }"#;
-        let (shell, arguments) = (Shell::local(), ["shop", "web", "9", first, cursors]);
-        let process = shell.spawn(&[DOCKER, BEGIN_LOGS, FOLLOW], &arguments).await;
-        let (mut process, mut lines) = (process.expect("a shell"), Vec::new());
-        while let Some(line) = process.line().await.expect("its output") {
-            lines.push(line);
-        }
+        let arguments = ["shop", "web", "9", first, cursors];
+        let mut lines = output(&[DOCKER, BEGIN_LOGS, FOLLOW], &arguments).await;
         lines.sort();
         lines
     }
 
-    #[test]
-    fn colours_are_removed_and_other_sequences_are_escaped() {
-        assert_eq!(printable("\u{1b}[2K\u{1b}[1;31mERR\u{1b}[0m\tx\u{1b}[2J"), "ERR\tx\\u{1b}[2J");
+    #[tokio::test]
+    async fn containers_are_merged_by_time() {
+        const DOCKER: &str = r#"
+docker() { echo web a 1; echo db b 1; echo web c 2; echo web d 3; }
+date() { echo 7; }"#;
+        const READ: &str = r#"
+echo "$containers" | merge 'case $id in a) printf "T1 z\nT4 y";; b|d) printf "T2 b\nT2 a\nT5\n"; esac'
+kill $!"#;
+        let lines = output(&[DOCKER, BEGIN_LOGS, DEFINE_MERGE, READ], &["shop", "web", "9"]).await;
+        let expected = "7,a web-1 | T1 z,d web-3 | T2 b,d web-3 | T2 a,a web-1 | T4 y,d web-3 | T5";
+        assert_eq!(lines.join(","), expected);
+    }
+
+    async fn output(script: &[&'static str], arguments: &[&str]) -> Vec<String> {
+        let (shell, mut lines) = (Shell::local(), Vec::new());
+        let mut process = shell.spawn(script, arguments).await.expect("a shell");
+        while let Some(line) = process.line().await.expect("its output") {
+            lines.push(line);
+        }
+        lines
     }
 }

@@ -38,7 +38,29 @@ pub(super) struct Run<'a> {
     pub(super) expected_ports: RefCell<BTreeMap<String, Rc<ExpectedPorts>>>,
 }
 
-impl Run<'_> {
+impl<'a> Run<'a> {
+    pub(super) fn new(
+        cluster: &'a Cluster<'a>,
+        prepared: &'a Prepared,
+        definitions: Option<Definitions<'a>>,
+        uploads: Uploads,
+        timeout: Option<Duration>,
+    ) -> Self {
+        let (aborted, tolerated, stopped, expected_ports) = Default::default();
+        Self {
+            cluster,
+            prepared,
+            output: cluster.output,
+            definitions,
+            uploads,
+            timeout,
+            aborted,
+            tolerated,
+            stopped,
+            expected_ports,
+        }
+    }
+
     pub(super) fn host(&self, container: &Container) -> Result<&Host, Failure> {
         self.prepared.fleet.host(&container.node)
     }
@@ -102,7 +124,18 @@ impl Run<'_> {
         Ok(())
     }
 
+    /// Removes a container. A project with releases keeps its log, unless the disk is full.
     pub(super) async fn remove(&self, container: &Container) -> Result<(), Failure> {
+        // A new replica is known only as it was before its start.
+        let has_log = container.state != State::Created || !container.is_standby();
+        if let Some(definitions) = &self.definitions
+            && self.prepared.saves
+            && has_log
+            && let Err(failure) =
+                self.host(container)?.save_log(container, &definitions.run_id).await
+        {
+            self.output.notice(&failure.to_string());
+        }
         self.prepared.fleet.remove(container, self.output).await
     }
 

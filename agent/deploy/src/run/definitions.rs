@@ -15,6 +15,7 @@ use api::types::{
 use tokio::sync::{Mutex, OnceCell};
 use types::spec::AllowList;
 
+pub(super) use self::holds::is_held;
 use super::cluster::{Cluster, STILL_IN_USE};
 use crate::model::{CONTRACT_LABEL, Container, RUN_LABEL, digest};
 use crate::project::contract;
@@ -24,7 +25,7 @@ type ByName = BTreeMap<String, ServiceRequest>;
 
 /// Leaves Compose's `healthcheck` to Docker. Each container then keeps the check of its own
 /// version, and a password in the command stays out of gossip.
-pub fn use_engine_checks(request: &mut ApplyRequest) {
+pub(super) fn use_engine_checks(request: &mut ApplyRequest) {
     for service in &mut request.services {
         if let HealthGate::Check(HealthCheck { probe: Probe::Exec { .. }, .. }) = service.health {
             service.health = HealthGate::Engine;

@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -14,43 +15,72 @@ use tokio::time::{sleep, timeout};
 use super::cluster::Cluster;
 use super::daemons::{self, Verdict};
 use super::fleet::{Fleet, is_down};
-use super::logs::LogOptions;
 use crate::host::link::{Connector, PROBE};
-use crate::host::{Host, LogPosition};
+use crate::host::log_line::LogLine;
+use crate::host::logs::LogQuery;
+use crate::host::{Host, LogPosition, SshOptions};
+use crate::output::Output;
 
 const POLL: Duration = Duration::from_secs(2);
 /// Failed logins are spaced out, because servers ban clients that make many.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-struct Follower<'a> {
-    cluster: &'a Cluster<'a>,
-    options: &'a LogOptions,
-    connector: Rc<Connector>,
-    /// The members, as the agent last listed them.
-    nodes: RefCell<Vec<Node>>,
-    /// The length of the longest node name.
+/// Prints log lines behind a column of node names, which widens when a node joins.
+pub(super) struct Printer<'a> {
+    output: Output<'a>,
+    has_timestamps: bool,
     width: Cell<usize>,
 }
 
-/// Prints the logs until the command is stopped.
+impl<'a> Printer<'a> {
+    pub(super) fn new(output: Output<'a>, has_timestamps: bool) -> Self {
+        Self { output, has_timestamps, width: Cell::new(0) }
+    }
+
+    pub(super) fn make_room(&self, node: &str) {
+        self.width.set(self.width.get().max(node.len()));
+    }
+
+    pub(super) fn print(&self, node: &str, LogLine { name, time, text, .. }: &LogLine) {
+        let width = self.width.get();
+        self.output.answer(&match time.as_ref().filter(|_| self.has_timestamps) {
+            Some(time) => format!("{node:<width$} {name} | {time} {text}"),
+            None => format!("{node:<width$} {name} | {text}"),
+        });
+    }
+}
+
+struct Follower<'a> {
+    cluster: &'a Cluster<'a>,
+    ssh: &'a SshOptions,
+    query: &'a LogQuery,
+    printer: &'a Printer<'a>,
+    connector: Rc<Connector>,
+    /// The members, as the agent last listed them.
+    nodes: RefCell<Vec<Node>>,
+}
+
+/// Prints the lines after the nodes' `positions` as they arrive, until the command is stopped.
 pub(super) async fn follow(
     cluster: &Cluster<'_>,
     fleet: Fleet,
-    options: &LogOptions,
+    ssh: &SshOptions,
+    query: &LogQuery,
+    printer: &Printer<'_>,
+    mut positions: BTreeMap<String, LogPosition>,
 ) -> Infallible {
     let Fleet { nodes, hosts, connector, .. } = fleet;
     let mut hosts: BTreeMap<_, _> =
         hosts.into_iter().map(|host| (host.name.clone(), host)).collect();
-    let (nodes, width) = (RefCell::new(nodes), Cell::new(0));
-    let follower = Follower { cluster, options, connector, nodes, width };
-    let (mut followed, mut streams) = (options.ssh.skipped.clone(), FuturesUnordered::new());
+    let follower = Follower { cluster, ssh, query, printer, connector, nodes: nodes.into() };
+    let (mut followed, mut streams) = (ssh.skipped.clone(), FuturesUnordered::new());
     loop {
         let names: BTreeSet<_> =
             follower.nodes.borrow().iter().map(|node| node.name.clone()).collect();
         for name in names.into_iter().filter(|name| followed.insert(name.clone())) {
-            follower.width.set(follower.width.get().max(name.len()));
-            let host = hosts.remove(&name);
-            streams.push(follower.follow_node(name, host));
+            printer.make_room(&name);
+            let (host, position) = (hosts.remove(&name), positions.remove(&name));
+            streams.push(follower.follow_node(name, host, position.unwrap_or_default()));
         }
         let list = async {
             sleep(POLL).await;
@@ -68,21 +98,32 @@ pub(super) async fn follow(
 }
 
 impl Follower<'_> {
-    async fn follow_node(&self, name: String, mut connected: Option<Host>) -> Infallible {
-        let (output, LogOptions { services, tail, .. }) = (self.cluster.output, self.options);
-        let (mut position, is_missing) = (LogPosition::default(), Cell::new(connected.is_none()));
-        let print = |line: &str| output.answer(&format!("{name:<0$} {line}", self.width.get()));
-        let on_start = || {
-            if is_missing.replace(false) {
-                output.notice(&format!("now following the logs of {name}"));
-            }
-        };
+    async fn follow_node(
+        &self,
+        name: String,
+        mut connected: Option<Host>,
+        mut position: LogPosition,
+    ) -> Infallible {
+        let (output, is_missing) = (self.cluster.output, Cell::new(connected.is_none()));
         loop {
             let host = match connected.take() {
                 Some(host) => host,
                 None => self.connect(&name).await,
             };
-            let result = host.follow_logs(services, *tail, &mut position, &on_start, &print).await;
+            let print = async {
+                let mut stream = host.follow_logs(self.query, &position).await?;
+                position.began.get_or_insert(stream.began);
+                if is_missing.replace(false) {
+                    output.notice(&format!("now following the logs of {name}"));
+                }
+                while let Some(line) = stream.next().await? {
+                    if position.advance(&line) {
+                        self.printer.print(&name, &line);
+                    }
+                }
+                io::Result::Ok(())
+            };
+            let result = print.await;
             if !is_missing.replace(true) {
                 let reason = result.err().map(|error| error.to_string());
                 let reason = reason.unwrap_or_else(|| "its Docker has stopped".to_owned());
@@ -105,7 +146,7 @@ impl Follower<'_> {
             sleep(POLL).await;
             let node = self.nodes.borrow().iter().find(|node| node.name == name).cloned();
             let Some(node) = node.filter(|node| !is_down(node)) else { continue };
-            let (project, ssh) = (self.cluster.project, &self.options.ssh);
+            let (project, ssh) = (self.cluster.project, self.ssh);
             if let Ok(host) = Host::connect(&self.connector, &node, project, ssh).await {
                 let verdicts = daemons::check(self.cluster, std::slice::from_ref(&host)).await;
                 if !matches!(verdicts[..], [Verdict::Refused(_)]) {

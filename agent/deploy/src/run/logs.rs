@@ -1,7 +1,7 @@
 //! `overlayd logs`: prints the logs of a project's containers on all hosts.
 
-use std::collections::BTreeSet;
-use std::path::Path;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
 
 use api::client::Client;
 use api::error::Failure;
@@ -10,9 +10,10 @@ use futures_util::future::join_all;
 
 use super::cluster::Cluster;
 use super::fleet::{Fleet, is_down};
-use super::follow::follow;
-use crate::host::SshOptions;
+use super::follow::{Printer, follow};
 use crate::host::lease::with_leases;
+use crate::host::logs::{LogQuery, LogStream};
+use crate::host::{Host, LogPosition, SshOptions};
 use crate::output::Output;
 
 /// The options of [`logs`].
@@ -26,9 +27,17 @@ pub struct LogOptions {
     pub follow: bool,
     /// How many earlier lines of each container to print. `None` prints all.
     pub tail: Option<u32>,
+    /// The time of the earliest line to print.
+    pub since: Option<SystemTime>,
+    /// The time of the latest line to print.
+    pub until: Option<SystemTime>,
+    /// Whether to print each line's time.
+    pub timestamps: bool,
+    /// Whether to print the saved logs of removed containers instead.
+    pub previous: bool,
 }
 
-/// Prints each line with its host as a prefix. A host that fails causes only a warning.
+/// Prints the lines in time order, each after its host. A host that fails causes only a warning.
 ///
 /// # Errors
 /// No reachable host has containers of the project or of a named service, or all such hosts fail.
@@ -50,45 +59,102 @@ async fn print_logs(
 ) -> Result<(), Failure> {
     let cluster = Cluster::new(client, project, output);
     let fleet = Fleet::connect(&cluster, Some(&options.ssh)).await?;
-    let warn = |failure: &Failure| {
-        output.explain(&format!("warning: {failure}"));
-        if let Some(hint) = &failure.hint {
-            output.explain(&format!("  hint: {hint}"));
-        }
-    };
+    let warn = |failure: &Failure| output.warn(failure);
     fleet.unusable.values().for_each(warn);
     for node in
         fleet.nodes.iter().filter(|node| is_down(node) && !options.ssh.skipped.contains(&node.name))
     {
         warn(&Failure::new(format!("{} is down, so its logs are missing", node.name)));
     }
-    let inventories = join_all(fleet.hosts.iter().map(|host| host.observe(Path::new("/")))).await;
-    let containers = inventories
-        .into_iter()
-        .flat_map(|it| it.inspect_err(warn))
-        .flat_map(|inventory| inventory.containers.into_iter().chain(inventory.standbys));
-    let (nodes, services): (BTreeSet<_>, BTreeSet<_>) =
-        containers.map(|it| (it.node, it.service)).unzip();
-    let missing = options.services.iter().find(|service| !services.contains(*service));
-    if missing.is_some() || services.is_empty() {
-        let service = missing.map(|name| format!("service {name} of ")).unwrap_or_default();
-        let message =
-            format!("{service}project {project} has no containers on the reachable hosts");
-        return Err(
-            Failure::new(message).hint("`overlayd service ls` lists services as PROJECT_SERVICE")
-        );
+    let (hosts, services) = find_logs(&cluster, &fleet, options).await?;
+    let [since, until] = [options.since, options.until]
+        .map(|time| time.map(|time| humantime::format_rfc3339_nanos(time).to_string()));
+    let query = &LogQuery { services, tail: options.tail, since, until };
+    let printer = Printer::new(output, options.timestamps);
+    match options.follow {
+        true => fleet.nodes.iter().for_each(|node| printer.make_room(&node.name)),
+        false => hosts.iter().for_each(|host| printer.make_room(&host.name)),
     }
-    if options.follow {
-        match follow(&cluster, fleet, options).await {}
-    }
-    let hosts = || fleet.hosts.iter().filter(|host| nodes.contains(&host.name));
-    let width = hosts().map(|host| host.name.len()).max().unwrap_or(0);
-    let streams = hosts().map(|host| async move {
-        let print = |line: &str| output.answer(&format!("{:<width$} {line}", host.name));
-        host.logs(&options.services, options.tail, &print).await.inspect_err(warn)
+    // Without a cursor, following would resume up to a second too early.
+    let has_backlog = !options.follow || options.tail != Some(0);
+    let streams = hosts.into_iter().filter(|_| has_backlog).map(async |host| {
+        let stream = match options.previous {
+            true => host.saved_logs(query).await,
+            false => host.logs(query).await,
+        };
+        stream.map_err(host.cannot("read the logs")).inspect_err(warn)
     });
-    match join_all(streams).await.iter().any(Result::is_ok) {
+    let positions = merge(join_all(streams).await.into_iter().flatten(), &printer, output).await;
+    if options.follow {
+        match follow(&cluster, fleet, &options.ssh, query, &printer, positions).await {}
+    }
+    match positions.values().any(|position| position.began.is_some()) {
         true => Ok(()),
         false => Err(Failure::new("no host returned its logs").hint("see the warnings above")),
     }
+}
+
+/// Returns the hosts that have logs of the project, and the named services as the hosts spell them.
+async fn find_logs<'a>(
+    cluster: &Cluster<'_>,
+    fleet: &'a Fleet,
+    options: &LogOptions,
+) -> Result<(Vec<&'a Host>, Vec<String>), Failure> {
+    let listings = fleet.hosts.iter().map(async |host| match options.previous {
+        true => host.services_with_saved_logs().await,
+        false => Ok(host.all_containers().await?.into_iter().map(|any| any.service).collect()),
+    });
+    let (mut hosts, mut found) = (Vec::new(), BTreeSet::new());
+    for (host, listing) in fleet.hosts.iter().zip(join_all(listings).await) {
+        let keys = listing.inspect_err(|failure| cluster.output.warn(failure)).unwrap_or_default();
+        hosts.extend((!keys.is_empty()).then_some(host));
+        found.extend(keys);
+    }
+    let mut names = options.services.iter();
+    let missing = names.find(|name| !found.iter().any(|key| key.eq_ignore_ascii_case(name)));
+    if missing.is_none() && !found.is_empty() {
+        found.retain(|key| options.services.iter().any(|name| name.eq_ignore_ascii_case(key)));
+        return Ok((hosts, Vec::from_iter(found)));
+    }
+    let project = cluster.project;
+    let (what, hint) = if !options.previous {
+        ("containers", "`overlayd service ls` lists services as PROJECT_SERVICE")
+    } else if cluster.retry(|| cluster.agent.project(project)).await?.releases.is_empty() {
+        (
+            "saved logs",
+            "deploy it with `overlayd up --save` to keep the logs of replaced containers",
+        )
+    } else {
+        ("saved logs", "a log is saved when a deployment removes its container; omit --previous")
+    };
+    let service = missing.map(|name| format!("service {name} of ")).unwrap_or_default();
+    let message = format!("{service}project {project} has no {what} on the reachable hosts");
+    Err(Failure::new(message).hint(hint))
+}
+
+/// Prints the hosts' lines in time order, and holds only one of each host. Returns how far each was
+/// printed. A position has [`LogPosition::began`] only if its host's lines were complete.
+async fn merge(
+    streams: impl Iterator<Item = LogStream<'_>>,
+    printer: &Printer<'_>,
+    output: Output<'_>,
+) -> BTreeMap<String, LogPosition> {
+    let mut streams: Vec<_> = streams.map(|stream| (stream, LogPosition::default())).collect();
+    let (mut unread, mut heads) = (Vec::from_iter(0..streams.len()), BTreeMap::new());
+    loop {
+        for index in unread.drain(..) {
+            let (stream, position) = &mut streams[index];
+            match stream.next_in_time().await {
+                Ok(Some(line)) => _ = heads.insert((line.time.clone(), index), line),
+                Ok(None) => position.began = Some(stream.began),
+                Err(error) => output.warn(&stream.host.cannot("read the logs")(error)),
+            }
+        }
+        let Some(((_, index), line)) = heads.pop_first() else { break };
+        let (stream, position) = &mut streams[index];
+        position.advance(&line);
+        printer.print(&stream.host.name, &line);
+        unread.push(index);
+    }
+    streams.into_iter().map(|(stream, position)| (stream.host.name.clone(), position)).collect()
 }

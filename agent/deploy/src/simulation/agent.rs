@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::faults::{Fault, Step};
-use super::state::{LAG, LOCAL, Records, Retained, Seen, State, pin, restrictions};
+use super::state::{LAG, Records, Retained, Seen, State, pin, restrictions};
 use super::world::World;
 use crate::agent::Agent;
 
@@ -71,8 +71,9 @@ impl Agent for World {
     async fn nodes(&self) -> Answer<Vec<Node>> {
         self.request("list the nodes".into(), |state| {
             let nodes = state.hosts.keys().map(|name| {
+                let role = if state.worker == Some(name) { "worker" } else { "manager" };
                 parse(json!({
-                    "id": name, "name": name, "this": *name == LOCAL, "role": "manager",
+                    "id": name, "name": name, "this": *name == state.local, "role": role,
                     "state": "alive", "address": format!("192.0.2.{}:7946", &name[1..]),
                     "admitted": "token", "level": 5,
                 }))
@@ -91,8 +92,8 @@ impl Agent for World {
             let networks = state.records().networks.iter().map(|name| {
                 parse(json!({
                     "id": name, "name": name, "driver": "overlay", "vni": 1, "subnets": [],
-                    "gateways": [], "encrypted": false, "internal": false, "labels": {},
-                    "endpoints": 0, "state": "active",
+                    "gateways": [], "encrypted": false, "internal": false,
+                    "labels": {api::compose::PROJECT: "shop"}, "endpoints": 0, "state": "active",
                 }))
             });
             Ok(networks.collect())
@@ -139,14 +140,14 @@ impl Agent for World {
             });
             let service = parse(json!({
                 "id": name, "name": name, "networks": [], "mode": definition.mode, "nodes": [],
-                "select": [{"labels": {api::compose::SERVICE: key}}], "expose": [], "weights": [],
+                "select": [{"labels": {api::compose::SERVICE: key}}], "expose": [],
                 "ports": Vec::from_iter(ports), "affinity": definition.affinity, "labels": {},
                 "local_first": false, "drain_grace_ms": 0, "health": definition.health,
                 "one_replica": definition.one_replica, "home": pin(state.records(), key),
-                "backends": 0, "ready": 0, "state": "active", "revision": 1, "requested_by": LOCAL,
-                "failover": failover_status(state, key),
+                "backends": 0, "ready": 0, "state": "active", "revision": 1, "requested_by": state.local,
+                "failover": failover_status(state, key), "weights": definition.weights,
             }));
-            let serving = state.backends(key, LOCAL).iter().map(backend).collect();
+            let serving = state.backends(key, state.local).iter().map(backend).collect();
             Ok(ServiceDetail { service, serving, not_held: Vec::new() })
         })
         .await
@@ -222,7 +223,8 @@ impl Agent for World {
             if !definition.one_replica {
                 return Err(Failure::conflict(ErrorCode::ManyReplicas, "not pinned"));
             }
-            if !state.backends(key, LOCAL).iter().any(|seen| seen.is_fit && seen.node == node) {
+            if !state.backends(key, state.local).iter().any(|seen| seen.is_fit && seen.node == node)
+            {
                 return Err(Failure::conflict(ErrorCode::NoBackend, "no usable backend"));
             }
             state.write(|records| _ = records.pins.insert(key.to_owned(), node.clone()));
@@ -235,7 +237,7 @@ impl Agent for World {
         let verb = if request.undo { "undrain" } else { "drain" };
         self.request(format!("{verb} {id:.12}"), |state| {
             let unknown = || Failure::not_found(ErrorCode::UnknownEndpoint, "no such backend");
-            let backends = state.backends(find(state, name)?.0, LOCAL);
+            let backends = state.backends(find(state, name)?.0, state.local);
             let found = backends.iter().find(|seen| seen.container.id == id).ok_or_else(unknown)?;
             let found = backend(found);
             let container = state.docker(&found.node).find(id).map_err(|_| unknown())?;

@@ -21,8 +21,7 @@ fn rolling_update() {
 
 #[test]
 fn update_without_a_health_check() {
-    let unchecked = |page: &str| with(web(page), "healthcheck", json!({"disable": true}));
-    Case::update(unchecked("one"), unchecked("two")).explore();
+    Case::update(unchecked(web("one")), unchecked(web("two"))).explore();
 }
 
 #[test]

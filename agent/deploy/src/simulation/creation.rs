@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::call::Call;
 use super::docker::Spec;
+use super::images;
 use super::state::State;
 use crate::project::values::{items, members, scalar};
 
@@ -25,6 +26,7 @@ pub(super) fn create(call: &Call<'_>, state: &mut State) -> Result<(), String> {
     if own().any(|container| !known.contains(&container.id)) {
         return Ok(());
     }
+    images::require(docker, &scalar(&body["image"]))?;
     let numbers = own().filter_map(|container| container.spec.labels[NUMBER_LABEL].parse().ok());
     let number = 1 + numbers.max().unwrap_or(0_u32);
     let mut spec = Spec {
@@ -63,6 +65,7 @@ pub(super) fn recreate(call: &Call<'_>, state: &mut State) -> Result<(), String>
     let body: Value = serde_json::from_str(body).map_err(|error| error.to_string())?;
     let (settings, id) = (&body["HostConfig"], state.new_id());
     let docker = state.docker(call.node);
+    images::require(docker, &scalar(&body["Image"]))?;
     let replaced = docker.containers.iter().filter(|old| old.name == *name || old.id == *stale);
     for old in Vec::from_iter(replaced.map(|old| old.id.clone())) {
         docker.stop(&old).and_then(|()| docker.remove(&old))?;

@@ -80,6 +80,11 @@ impl Container {
         self.spec.variables.get(name).map_or("", String::as_str)
     }
 
+    /// A text that differs for each start.
+    pub(super) fn started_at(&self) -> String {
+        format!("{:?}", self.started)
+    }
+
     pub(super) fn page(&self) -> &str {
         self.variable("PAGE")
     }
@@ -165,6 +170,7 @@ impl Container {
             "State": {
                 "Status": status,
                 "ExitCode": code,
+                "StartedAt": self.started_at(),
                 "Health": (*has_check && self.started.is_some()).then(|| json!({"Status": health})),
             },
             "Config": {
@@ -197,7 +203,13 @@ pub(super) struct Docker {
     /// The short IDs of those that a prune has removed.
     pub(super) pruned: BTreeSet<String>,
     pub(super) volumes: BTreeSet<String>,
+    /// Whether the host has the image under its name.
     pub(super) has_image: bool,
+    pub(super) release_tags: BTreeSet<String>,
+    /// Whether it has saved logs of removed containers.
+    pub(super) has_logs: bool,
+    /// The saved releases, by digest.
+    pub(super) releases: BTreeMap<String, Rc<str>>,
     /// The directories with copied files.
     pub(super) copies: BTreeSet<String>,
     /// The snapshots of parked containers, by ID.
@@ -223,9 +235,6 @@ impl Docker {
         spec: Spec,
     ) -> Result<(), String> {
         self.check_name(&name)?;
-        if !self.has_image {
-            return Err("No such image".into());
-        }
         let behaviour = match spec.variables["PAGE"].as_str() {
             page if page.contains("broken") => Behaviour::Crashes,
             page if page.contains("sick") => Behaviour::IsUnhealthy,

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
+use api::error::Failure;
 use api::types::RemoveRequest;
 use serde_json::Value;
 use tokio::sync::{Notify, mpsc};
@@ -22,8 +23,10 @@ use crate::agent::Fenced;
 use crate::host::lease::with_leases;
 use crate::run::cluster::Cluster;
 use crate::run::down::remove_project;
+use crate::run::history::load;
+use crate::run::restart::restart_services;
 use crate::run::up::deploy;
-use crate::{Output, SshOptions, UpOptions};
+use crate::{Operation, Output, ResolveImage, RestartOptions, SshOptions, UpOptions};
 
 /// The longest that a command may take, whatever its fault.
 const TIME_LIMIT: Duration = Duration::from_secs(30 * 60);
@@ -61,16 +64,8 @@ pub(super) async fn run(
         let dialer = Rc::new(Network::new(&world));
         let cluster = Cluster::through(&agent, dialer, "shop", Output(&print));
         let skipped = state.skipped.into_iter().map(str::to_owned).collect();
-        let (input, ssh) = (&file.input, SshOptions { skipped, ..SshOptions::default() });
-        if command == Command::Down {
-            let networks = input.request.networks.iter().map(|network| network.name.clone());
-            let (project, networks) = ("shop".to_owned(), networks.collect());
-            let request = RemoveRequest { project, networks, ..RemoveRequest::default() };
-            return remove_project(&cluster, &input.stack, request, &ssh).await;
-        }
-        let (ssh, services) = (Some(ssh), BTreeSet::new());
-        let options = UpOptions { ssh, services, ..UpOptions::default() };
-        deploy(&cluster, input, &options).await
+        Box::pin(execute(&cluster, command, file, SshOptions { skipped, ..SshOptions::default() }))
+            .await
     };
     let tasks = LocalSet::new();
     tasks.spawn_local(world.clone().follow_arrivals(arrivals));
@@ -99,4 +94,40 @@ pub(super) async fn run(
     violations.extend(world.watch.borrow().violations(&output));
     let (steps, state) = (world.steps.take().taken, world.state.borrow().clone());
     Outcome { result, output, steps, state, has_changed: world.has_changed.get(), violations }
+}
+
+async fn execute(
+    cluster: &Cluster<'_>,
+    command: Command,
+    file: &File,
+    ssh: SshOptions,
+) -> Result<(), Failure> {
+    let (input, web) = (&file.input, "web".to_owned());
+    let mut removal = RemoveRequest { project: "shop".into(), ..RemoveRequest::default() };
+    let options = UpOptions {
+        ssh: Some(ssh.clone()),
+        save: command == Command::Save,
+        // The model has no registry, and a Swarm file has no `pull_policy`.
+        resolve_image: if file.is_swarm() { ResolveImage::Never } else { ResolveImage::Always },
+        ..UpOptions::default()
+    };
+    let operation = match command {
+        Command::Up | Command::Save => return deploy(cluster, input, &options).await.map(drop),
+        Command::Down => {
+            removal.networks.extend(input.request.networks.iter().map(|own| own.name.clone()));
+            return remove_project(cluster, Some(&input.stack), removal, &ssh).await;
+        }
+        Command::Remove => return remove_project(cluster, None, removal, &ssh).await,
+        Command::Restart => {
+            let services = Vec::from_iter(input.stack.startup.deploy.keys().next_back().cloned());
+            return restart_services(cluster, &RestartOptions { ssh, services, timeout: None })
+                .await;
+        }
+        Command::Rollback(number) => Operation::Rollback(number),
+        Command::Scale => Operation::Scale([(web, file.replicas("web"))].into()),
+        Command::SetImage => Operation::SetImage { service: web, image: file.image("web").into() },
+        Command::Rebalance => Operation::Rebalance,
+        Command::Vacate => Operation::Vacate("h2".into()),
+    };
+    deploy(cluster, &load(cluster, operation, &ssh).await?, &options).await.map(drop)
 }

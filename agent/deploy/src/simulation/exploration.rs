@@ -10,7 +10,8 @@ use tokio::time::Instant;
 use super::execution::run;
 use super::faults::Fault;
 use super::invariants::{
-    differences, outages, record_differences, serving_differences, unreported,
+    differences, operation_differences, outages, record_differences, release_differences,
+    serving_differences, unreported, untidy_releases,
 };
 use super::outcome::{Command, Outcome};
 use super::project::File;
@@ -18,6 +19,12 @@ use super::state::State;
 
 /// A command, and the state in which it starts.
 pub(super) struct Case {
+    /// The file of the release before `previous`.
+    pub(super) earlier: Option<Rc<File>>,
+    /// Prepares the cluster for the deployment of those two.
+    pub(super) setup: fn(&mut State),
+    /// Changes it after them, without harm to the project.
+    pub(super) change: fn(&mut State),
     /// The file that is deployed already.
     pub(super) previous: Option<Rc<File>>,
     /// What has gone wrong with it since.
@@ -49,7 +56,15 @@ struct Findings {
 
 impl Case {
     pub(super) fn first(file: Value) -> Self {
-        Self { previous: None, damage: None, command: Command::Up, file: File::new(file) }
+        Self {
+            earlier: None,
+            setup: |_| (),
+            change: |_| (),
+            previous: None,
+            damage: None,
+            command: Command::Up,
+            file: File::new(file),
+        }
     }
 
     pub(super) fn update(previous: Value, file: Value) -> Self {
@@ -65,12 +80,19 @@ impl Case {
         self.assert_invariants(|_| true);
     }
 
+    /// As [`Self::explore`] in the full tier. The default tier takes a sample of the fault points.
+    pub(super) fn sample(&self) {
+        let stride = if std::env::var_os("OVERLAYD_TEST_FULL").is_some() { 1 } else { 47 };
+        let mut numbers = (0..stride).rev().cycle();
+        self.assert_invariants(|_| numbers.next() == Some(0));
+    }
+
     /// As [`Self::explore`], but only with these faults.
     pub(super) fn check(&self, faults: &[Fault]) {
         self.assert_invariants(|fault| faults.contains(fault));
     }
 
-    fn assert_invariants(&self, is_injected: impl Fn(&Fault) -> bool) {
+    fn assert_invariants(&self, is_injected: impl FnMut(&Fault) -> bool) {
         let findings = super::with_paused_clock(self.find_violations(is_injected));
         let mut report = String::new();
         for (violation, (count, history)) in &findings.violations {
@@ -79,52 +101,69 @@ impl Case {
         assert!(report.is_empty(), "{report}");
     }
 
-    async fn find_violations(&self, is_injected: impl Fn(&Fault) -> bool) -> Findings {
+    async fn find_violations(&self, mut is_injected: impl FnMut(&Fault) -> bool) -> Findings {
         let (mut findings, mut start) = (Findings::default(), State::new());
-        if let Some(previous) = &self.previous {
-            let outcome = run(&start, Command::Up, previous, None).await;
+        (self.setup)(&mut start);
+        for previous in self.earlier.iter().chain(&self.previous) {
+            let outcome = run(&start, self.deploy_command(), previous, None).await;
             assert!(matches!(outcome.result, Some(Ok(()))), "{}", outcome.output);
             start = outcome.state;
         }
+        (self.change)(&mut start);
         self.damage.inspect(|damage| damage(&mut start));
         let plain = run(&start, self.command, &self.file, None).await;
         let history = format!("-- without a fault\n{}", plain.output);
-        findings.note(self.judge(&start, &plain, &self.file, Demand::Completion), &history);
-        self.recover(&plain.state, &history, &mut findings).await;
+        findings.note(
+            self.judge(&start, &plain, self.command, &self.file, Demand::Completion),
+            &history,
+        );
+        self.recover(&start, &plain.state, &history, &mut findings).await;
+        let mut points = 0;
         for (number, (step, faults)) in plain.steps.iter().enumerate() {
             for &fault in faults.iter().filter(|fault| is_injected(fault)) {
+                points += 1;
                 let outcome = run(&start, self.command, &self.file, Some((number, fault))).await;
                 assert_eq!(&outcome.steps[number].0, step, "the run is not deterministic");
                 let history = format!("-- {fault:?} at step {number}, {step}\n{}", outcome.output);
                 // Neither of these is a reason to give up.
                 let is_brief = matches!(fault, Fault::Drop | Fault::Prune);
                 let demand = if is_brief { Demand::Completion } else { Demand::Safety };
-                findings.note(self.judge(&start, &outcome, &self.file, demand), &history);
-                self.recover(&outcome.state, &history, &mut findings).await;
+                findings
+                    .note(self.judge(&start, &outcome, self.command, &self.file, demand), &history);
+                self.recover(&start, &outcome.state, &history, &mut findings).await;
             }
         }
         let (steps, states) = (plain.steps.len(), findings.recovered.len());
-        let faults = plain.steps.iter().flat_map(|(_, faults)| faults);
-        let points = faults.filter(|fault| is_injected(fault)).count();
         println!("{steps} steps, {points} fault points, {states} end states");
         findings
     }
 
     /// Checks that a rerun finishes the work, and that the previous file can be deployed instead.
-    async fn recover(&self, state: &State, history: &str, findings: &mut Findings) {
+    async fn recover(&self, start: &State, state: &State, history: &str, findings: &mut Findings) {
         if !findings.recovered.insert(summary(state)) {
             return;
         }
-        let may_return = self.command == Command::Up && self.damage.is_none();
-        let previous = self.previous.iter().filter(|_| may_return);
-        let files = [("rerun", &self.file)].into_iter();
-        for (name, file) in files.chain(previous.map(|file| ("return", file))) {
-            let rerun = run(state, self.command, file, None).await;
+        let mut recoveries = vec![("rerun", self.command, &self.file)];
+        let may_return = !self.command.removes() && self.damage.is_none();
+        if let Some(previous) = self.previous.as_ref().filter(|_| may_return) {
+            recoveries.push(("return", self.deploy_command(), previous));
+            let release = start.records().project.releases.last();
+            let has_begun =
+                state.containers().any(|(_, any)| any.page() != previous.page(any.service()));
+            // Without a number, it must undo a deployment whether or not that has finished.
+            let needs_number = self.command != Command::Save || !has_begun;
+            let number = release.map(|id| needs_number.then_some(id.number));
+            recoveries
+                .extend(number.map(|number| ("rollback", Command::Rollback(number), previous)));
+        }
+        for (name, command, file) in recoveries {
+            let rerun = run(state, command, file, None).await;
             let history = format!("{history}-- {name}\n{}", rerun.output);
-            let violations = self.judge(state, &rerun, file, Demand::Recovery);
+            let violations = self.judge(state, &rerun, command, file, Demand::Recovery);
             findings.note(violations.iter().map(|text| format!("{name}: {text}")), &history);
-            if !is_broken(file) && findings.stable.insert(summary(&rerun.state)) {
-                let again = run(&rerun.state, self.command, file, None).await;
+            let is_idempotent = !matches!(command, Command::Restart | Command::Rollback(None));
+            if is_idempotent && !is_broken(file) && findings.stable.insert(summary(&rerun.state)) {
+                let again = run(&rerun.state, command, file, None).await;
                 let is_idle = !again.has_changed && matches!(again.result, Some(Ok(())));
                 let violation = (!is_idle).then(|| format!("{name}: a further run is not idle"));
                 findings.note(violation, &format!("{history}-- again\n{}", again.output));
@@ -132,18 +171,41 @@ impl Case {
         }
     }
 
+    /// The command that deploys a file in this case's project.
+    fn deploy_command(&self) -> Command {
+        match self.command {
+            Command::Up | Command::Down | Command::Restart => Command::Up,
+            _ => Command::Save,
+        }
+    }
+
     /// The violations of one run.
-    fn judge(&self, before: &State, run: &Outcome, file: &File, demand: Demand) -> Vec<String> {
+    fn judge(
+        &self,
+        before: &State,
+        run: &Outcome,
+        command: Command,
+        file: &File,
+        demand: Demand,
+    ) -> Vec<String> {
         let mut found = Vec::from_iter(run.violations.iter().cloned());
         match &run.result {
             None => {}
             Some(Ok(())) => {
-                found.extend(differences(run, self.command, file));
-                if self.command == Command::Up {
+                found.extend(differences(run, command, file));
+                found.extend(release_differences(&run.state, command, file));
+                if demand != Demand::Safety || command.removes() {
+                    found.extend(untidy_releases(&run.state));
+                }
+                if !command.removes() {
                     found.extend(record_differences(before, &run.state, file));
+                    found.extend(operation_differences(before, &run.state, command, file));
                 }
             }
-            Some(Err(_)) if self.command == Command::Down && demand == Demand::Safety => {}
+            Some(Err(_)) if command.removes() && demand == Demand::Safety => {}
+            Some(Err(_)) if command == Command::Restart => {
+                found.extend((demand != Demand::Safety).then(|| "the command fails".into()));
+            }
             Some(Err(_)) => {
                 found.extend(unreported(before, run, file));
                 // The exit code of a pruned job is lost, so the run cannot go on.
@@ -161,6 +223,7 @@ impl Case {
                 if let Some(previous) = intact.filter(|_| is_claimed && demand != Demand::Recovery)
                 {
                     found.extend(record_differences(before, &run.state, previous));
+                    found.extend(release_differences(&run.state, self.deploy_command(), previous));
                 }
                 match (demand, self.previous.as_ref().filter(|_| may_fail)) {
                     (Demand::Safety, _) => {}
@@ -203,9 +266,14 @@ fn summary(state: &State) -> String {
         let status = (container.started.is_some(), container.is_active(now));
         format!("{node} {} {facts:?} {status:?} {}", container.name, container.is_draining(now))
     });
-    let hosts =
-        state.hosts.values().map(|host| (host.has_image, host.copies.len(), host.snapshots.len()));
+    let hosts = state.hosts.values().map(|host| {
+        let releases = (host.releases.len(), host.release_tags.len());
+        (host.has_image, host.copies.len(), host.snapshots.len(), releases)
+    });
+    let numbers = Vec::from_iter(records.project.releases.iter().map(|id| id.number));
+    let project = (records.project.dialect, numbers);
     let retained = Vec::from_iter(records.retained.iter().map(|retained| &retained.definition));
-    let records = (&records.networks, &records.services, &records.deployments, &records.pins);
+    let records =
+        (&records.networks, &records.services, &records.deployments, &records.pins, project);
     format!("{:?} {:?} {records:?} {retained:?}", Vec::from_iter(containers), Vec::from_iter(hosts))
 }

@@ -29,10 +29,6 @@ fn listed_pages(state: &State) -> Vec<&str> {
     standbys().map(|standby| standby.page()).collect()
 }
 
-fn unchecked(file: Value) -> Value {
-    with(file, "healthcheck", json!({"disable": true}))
-}
-
 /// Each kind of change to `failing_over("one")`.
 fn changes() -> Vec<Value> {
     let next = || failing_over("two");

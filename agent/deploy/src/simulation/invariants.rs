@@ -1,14 +1,19 @@
 //! What must hold at every moment of a command, and after it.
 
+mod operations;
 mod records;
+mod releases;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 use tokio::time::Instant;
 
+pub(super) use self::operations::operation_differences;
 pub(super) use self::records::record_differences;
 use self::records::unsafe_standbys;
+use self::releases::unsafe_releases;
+pub(super) use self::releases::{release_differences, untidy_releases};
 use super::docker::{Behaviour, Container, Status};
 use super::outcome::{Command, Outcome};
 use super::project::File;
@@ -33,8 +38,13 @@ pub(super) struct Watch {
 
 impl Watch {
     pub(super) fn new(state: &State, command: Command, file: &File) -> Self {
-        let starts_first = |(key, service): &(&String, &Value)| {
-            command == Command::Up
+        let keeps_serving = |(key, service): &(&String, &Value)| {
+            // These commands interrupt a service that has one replica.
+            let stops_first = command == Command::Restart
+                || file.is_swarm()
+                    && !matches!(command, Command::Vacate | Command::Rebalance | Command::Scale);
+            !command.removes()
+                && (!stops_first || file.replicas(key) > 1)
                 && service["volumes"].is_null()
                 && service["container_name"].is_null()
                 && state.hosts.keys().all(|viewer| is_served(state, key, viewer))
@@ -58,7 +68,7 @@ impl Watch {
         });
         Self {
             dependencies: dependencies.collect(),
-            serving: file.services().filter(starts_first).map(|(key, _)| key.clone()).collect(),
+            serving: file.services().filter(keeps_serving).map(|(key, _)| key.clone()).collect(),
             data,
             lifted: lifted.collect(),
             violations: BTreeSet::new(),
@@ -68,6 +78,7 @@ impl Watch {
 
     pub(super) fn check(&mut self, state: &State) {
         self.violations.extend(unsafe_standbys(state));
+        self.violations.extend(unsafe_releases(state));
         let (now, mut writers) = (Instant::now(), BTreeMap::new());
         for (node, container) in state.containers().filter(|(_, any)| any.is_active(now)) {
             let name = &container.name;
@@ -215,7 +226,7 @@ pub(super) fn outages(state: &State, file: &File) -> Vec<String> {
 /// The ways in which the cluster differs from what `command` should leave.
 pub(super) fn differences(outcome: &Outcome, command: Command, file: &File) -> Vec<String> {
     let state = &outcome.state;
-    let (now, records, is_up) = (Instant::now(), state.records(), command == Command::Up);
+    let (now, records, is_up) = (Instant::now(), state.records(), !command.removes());
     let mut found = if is_up { serving_differences(outcome, file) } else { Vec::new() };
     for (node, container) in state.containers() {
         let is_current_job = container.behaviour == Behaviour::Finishes
@@ -228,7 +239,8 @@ pub(super) fn differences(outcome: &Outcome, command: Command, file: &File) -> V
     for (node, host) in &state.hosts {
         let paths = || host.containers.iter().flat_map(|container| container.spec.binds.values());
         let is_used = |copy: &String| paths().any(|path| path.starts_with(copy));
-        if !host.snapshots.is_empty() || !host.copies.iter().all(is_used) {
+        if !host.snapshots.is_empty() || !host.copies.iter().all(is_used) || host.has_logs && !is_up
+        {
             found.push(format!("files on {node} are left over"));
         }
     }

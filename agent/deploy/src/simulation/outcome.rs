@@ -11,7 +11,27 @@ use super::state::State;
 pub(super) enum Command {
     /// `up --prune`.
     Up,
+    /// `up --prune --save`, or `stack deploy --prune` for a Swarm file.
+    Save,
     Down,
+    /// `stack rm`. It and the following commands do not get the file, which says what they must leave.
+    Remove,
+    /// `service restart` of the file's last service.
+    Restart,
+    Rollback(Option<u32>),
+    /// `service scale` of `web`.
+    Scale,
+    /// `service update --image` of `web`.
+    SetImage,
+    Rebalance,
+    /// `node drain --move` of h2.
+    Vacate,
+}
+
+impl Command {
+    pub(super) fn removes(self) -> bool {
+        matches!(self, Self::Down | Self::Remove)
+    }
 }
 
 /// What a command did.

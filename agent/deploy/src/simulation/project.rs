@@ -1,15 +1,14 @@
 //! The Compose files of the simulation. JSON is YAML, so the real parser reads them.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use api::types::ApplyRequest;
+use api::types::Dialect;
 use serde_json::{Value, json};
 
 use super::state::restrictions;
-use crate::{Input, Sources, use_engine_checks};
+use crate::{Input, Sources};
 
-/// A Compose file in the long syntax.
+/// A Compose file in the long syntax. One with a `version` is a Swarm file.
 pub(super) struct File {
     pub(super) input: Input,
     /// The file as `docker compose config` prints it.
@@ -20,19 +19,14 @@ impl File {
     pub(super) fn new(mut config: Value) -> Rc<Self> {
         let (name, text) = ("compose.yaml".into(), format!("{config:#}"));
         let (files, project) = (vec![compose::Source { name, text }], Some("shop".into()));
-        let read = compose::read(&compose::Request { files, project, ..Default::default() });
+        let dialect = if config["version"].is_null() { Dialect::Compose } else { Dialect::Swarm };
+        let read =
+            compose::read(&compose::Request { files, project, dialect, ..Default::default() });
         let stack = read.unwrap_or_else(|problems| panic!("{problems}")).stack;
-        let mut request = ApplyRequest {
-            project: stack.project.clone(),
-            networks: stack.networks.values().map(|network| network.request.clone()).collect(),
-            services: stack.services.values().cloned().collect(),
-            prune: true,
-            ..ApplyRequest::default()
-        };
-        use_engine_checks(&mut request);
-
         for (key, volume) in config["volumes"].as_object_mut().into_iter().flatten() {
-            volume["name"] = json!(format!("shop_{key}"));
+            if volume["name"].is_null() {
+                volume["name"] = json!(format!("shop_{key}"));
+            }
         }
         for (key, service) in config["services"].as_object_mut().expect("services") {
             if service["networks"].is_null() && service["network_mode"].is_null() {
@@ -46,18 +40,34 @@ impl File {
                 service["environment"]["PORT"] = json!(port.unwrap_or_else(|| "80".into()));
             }
         }
-        let sources = Sources {
-            directory: "/nonexistent/shop".into(),
-            compose_flags: Vec::new(),
-            stdin: None,
-            variables: BTreeMap::new(),
-        };
-        Rc::new(Self { input: Input { stack, request, sources }, config })
+        let sources = Sources { directory: "/nonexistent/shop".into(), ..Sources::default() };
+        let mut input = Input::new(stack, sources);
+        input.request.prune = true;
+        Rc::new(Self { input, config })
     }
 
     /// The services with their settings.
     pub(super) fn services(&self) -> impl Iterator<Item = (&String, &Value)> {
         self.config["services"].as_object().into_iter().flatten()
+    }
+
+    pub(super) fn is_swarm(&self) -> bool {
+        self.input.stack.startup.dialect == Dialect::Swarm
+    }
+
+    pub(super) fn replicas(&self, key: &str) -> u32 {
+        self.input.stack.startup.deploy[key].replicas
+    }
+
+    pub(super) fn image(&self, key: &str) -> &str {
+        self.config["services"][key]["image"].as_str().unwrap_or_default()
+    }
+
+    /// Whether a service asks for standbys, or gets them by default.
+    pub(super) fn fails_over(&self, key: &str) -> bool {
+        let service = &self.config["services"][key];
+        let by_default = self.is_swarm() && service.is_object() && service["volumes"].is_null();
+        service["x-overlayd"]["failover"].as_bool().unwrap_or(by_default)
     }
 
     /// The version of a service, or "" if the file lacks the service.

@@ -9,12 +9,13 @@ use tokio::time::Instant;
 
 use super::call::Call;
 use super::creation;
-use super::docker::{Container, Docker, IMAGE_ID, Status};
+use super::docker::{Container, Docker, Status};
+use super::images;
 use super::state::State;
 use crate::config;
 use crate::host::{self, containers, link, listeners, logs, mounts, parking};
-use crate::images::delivery;
-use crate::run::{daemons, storage};
+use crate::images::{delivery, saved, stock};
+use crate::run::{capacity, daemons, storage};
 
 /// One thing that a script does. The actions from [`Action::LoadImage`] on change something.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
@@ -26,24 +27,35 @@ pub(super) enum Action {
     /// A check or a clean-up that always succeeds, and prints nothing.
     Check,
     ListIds,
+    ListImages,
     ListResources,
+    ReadCapacity,
     ListListeners,
     Inspect,
     InspectAll,
     InspectImage,
     InspectVolumes,
     ReadSnapshots,
+    ListReleases,
+    ReadManifest,
+    ReadRelease,
     SaveImage,
     FindFiles,
     LoadImage,
+    TagImage,
+    UntagImages,
     UploadFiles,
     CleanFiles,
+    SaveLog,
+    DeleteLogs,
+    WriteRelease,
     Create,
     Discard,
     Recreate,
     Name,
     Start,
     Stop,
+    StopUnlessRestarted,
     Remove,
     SaveSnapshot,
     ClearPolicy,
@@ -65,6 +77,7 @@ pub(super) fn actions(script: &[&str]) -> &'static [Action] {
             link::PROBE | mounts::CHECK | containers::REMOVE_NETWORKS => &[Check],
             logs::LOG_TAIL | logs::STATE => &[Check],
             containers::LIST_IDS => &[ListIds],
+            capacity::READ_CAPACITY => &[ReadCapacity],
             containers::LIST_RESOURCES => &[ListResources],
             containers::INSPECT_ONE => &[Inspect],
             containers::INSPECT_ALL => &[InspectAll],
@@ -82,9 +95,20 @@ pub(super) fn actions(script: &[&str]) -> &'static [Action] {
             storage::INSPECT_VOLUMES => &[InspectVolumes],
             delivery::SAVE => &[SaveImage],
             delivery::LOAD => &[LoadImage],
+            delivery::TAG => &[TagImage],
+            saved::UNTAG => &[UntagImages],
+            stock::LIST => &[ListImages],
+            stock::RECORD_DELIVERY => &[Check],
             mounts::LACKS => &[FindFiles],
             mounts::UPLOAD => &[UploadFiles],
             mounts::CLEAN => &[CleanFiles],
+            host::restart::RESTART => &[StopUnlessRestarted, Start],
+            host::releases::LIST_RELEASES => &[ListReleases],
+            host::releases::READ_MANIFEST => &[ReadManifest],
+            host::releases::READ_RELEASE => &[ReadRelease],
+            host::releases::WRITE_RELEASE => &[WriteRelease],
+            host::log_archive::SAVE_LOG => &[SaveLog],
+            host::log_archive::DELETE_LOGS => &[DeleteLogs],
             _ => return None,
         })
     });
@@ -98,7 +122,7 @@ impl Action {
 
     pub(super) fn reads_input(self) -> bool {
         use Action::*;
-        matches!(self, Create | Recreate | SaveSnapshot | UploadFiles | LoadImage)
+        matches!(self, Create | Recreate | SaveSnapshot | UploadFiles | LoadImage | WriteRelease)
     }
 
     /// Carries the action out, and returns its output or its error.
@@ -124,6 +148,7 @@ impl Action {
             all.filter(move |container| service.is_none_or(|key| key == container.service()))
         };
         let inspect = |container: &Container| container.inspect(now);
+        let release = || docker.releases.get(&arguments[1]).ok_or("No such file");
         Ok(Some(match self {
             Self::Preflight => format!("0\nroot\n{}\nx86_64\n/root\n", call.node),
             Self::FindCompose => "2.26.1".into(),
@@ -131,6 +156,7 @@ impl Action {
             Self::Identify => call.node.into(),
             Self::Check => String::new(),
             Self::ListIds => listed().map(|container| container.id.clone() + "\n").collect(),
+            Self::ReadCapacity => "[2,1073741824,[]]".to_owned(),
             Self::ListResources => {
                 docker.volumes.iter().map(|name| format!("volume {name}\n")).collect()
             }
@@ -145,10 +171,8 @@ impl Action {
             }
             Self::Inspect => json!([inspect(docker.get(&arguments[0])?)]).to_string(),
             Self::InspectAll => Value::from_iter(listed().map(inspect)).to_string(),
-            Self::InspectImage => {
-                let image = json!({"Id": IMAGE_ID, "Architecture": "amd64"});
-                Value::from_iter(docker.has_image.then_some(image)).to_string()
-            }
+            Self::InspectImage => images::inspect(call, docker),
+            Self::ListImages => images::list(docker),
             Self::InspectVolumes => {
                 let found = arguments.iter().filter(|name| docker.volumes.contains(*name));
                 Value::from_iter(found.map(|name| json!({"Name": name, "Driver": "local"})))
@@ -157,7 +181,10 @@ impl Action {
             Self::ReadSnapshots => {
                 docker.snapshots.values().map(|json| json.clone() + "\n").collect()
             }
-            Self::SaveImage => "an archive".into(),
+            Self::ListReleases => docker.releases.keys().map(|name| name.clone() + "\n").collect(),
+            Self::ReadManifest => release()?.split_inclusive('\n').take(1).collect(),
+            Self::ReadRelease => release()?.to_string(),
+            Self::SaveImage => images::require(docker, &arguments[0])?,
             Self::FindFiles => if docker.copies.is_empty() { "missing" } else { "" }.into(),
             _ => return Ok(None),
         }))
@@ -168,8 +195,22 @@ impl Action {
         let (id, now) = (argument(0), Instant::now());
         let status = docker.get(id).map(|container| container.status(now));
         match self {
-            Self::LoadImage => docker.has_image |= !call.input.is_empty(),
+            Self::LoadImage => images::add_name(docker, call.input),
+            Self::TagImage => {
+                images::require(docker, id)?;
+                images::add_name(docker, argument(1));
+            }
+            Self::UntagImages => docker.release_tags.retain(|tag| !call.arguments.contains(tag)),
             Self::UploadFiles => _ = docker.copies.insert(argument(0).to_owned()),
+            Self::SaveLog => docker.has_logs = true,
+            Self::DeleteLogs => docker.has_logs = false,
+            Self::WriteRelease if call.input.len().to_string() != argument(2) => {
+                return Err("the input is incomplete".into());
+            }
+            Self::WriteRelease => _ = docker.releases.insert(argument(1).into(), call.input.into()),
+            Self::CleanFiles if argument(0).ends_with("/releases") => {
+                docker.releases.retain(|name, _| call.arguments.contains(name));
+            }
             Self::CleanFiles => {
                 let used = &call.arguments[1..];
                 docker.copies.retain(|copy| used.iter().any(|name| copy.ends_with(name)));
@@ -191,6 +232,9 @@ impl Action {
             Self::Stop | Self::Remove | Self::ClearPolicy | Self::NameParked if status.is_err() => {
             }
             Self::Stop => docker.stop(id)?,
+            Self::StopUnlessRestarted if docker.get(id)?.started_at() == argument(1) => {
+                docker.stop(id)?
+            }
             Self::Remove => docker.remove(id)?,
             Self::ClearPolicy => "no".clone_into(&mut docker.find(id)?.restart_policy),
             Self::Name | Self::NameParked if !argument(1).is_empty() => {

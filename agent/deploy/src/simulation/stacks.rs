@@ -106,3 +106,20 @@ pub(super) fn with_failure(mut file: Value) -> Value {
         service("broken", json!({"depends_on": Value::from_iter(conditions)}));
     file
 }
+
+pub(super) fn unchecked(file: Value) -> Value {
+    with(file, "healthcheck", json!({"disable": true}))
+}
+
+/// Turns a file into one for `stack deploy`.
+pub(super) fn swarm(mut file: Value) -> Value {
+    file["version"] = json!("3.9");
+    for service in file["services"].as_object_mut().expect("services").values_mut() {
+        let settings = service.as_object_mut().expect("a service");
+        settings.retain(|key, _| key != "pull_policy" && key != "restart");
+        for port in settings.get_mut("ports").and_then(Value::as_array_mut).into_iter().flatten() {
+            port["published"] = json!(80);
+        }
+    }
+    file
+}

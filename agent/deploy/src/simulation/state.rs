@@ -12,8 +12,6 @@ use tokio::time::Instant;
 
 use super::docker::{Container, Docker, Status};
 
-/// The host on which the commands run.
-pub(super) const LOCAL: &str = "h1";
 /// How long gossip takes. It exceeds the time of a script, so a missing wait shows.
 pub(super) const LAG: Duration = Duration::from_millis(400);
 /// How long restrictions are retained after their last container has stopped.
@@ -84,6 +82,10 @@ pub(super) struct Seen<'a> {
 #[derive(Clone, Debug)]
 pub(super) struct State {
     pub(super) hosts: BTreeMap<&'static str, Docker>,
+    /// The host on which the commands run. It may change between commands.
+    pub(super) local: &'static str,
+    /// The node that is no manager.
+    pub(super) worker: Option<&'static str>,
     /// The cluster's protocol level.
     pub(super) level: u16,
     /// The node that commands name in `--skip-host`.
@@ -98,9 +100,11 @@ impl State {
     /// Two hosts, of which only the local one has the image.
     pub(super) fn new() -> Self {
         let local = Docker { has_image: true, ..Docker::default() };
-        let hosts = [(LOCAL, local), ("h2", Docker::default())].into();
+        let hosts = [("h1", local), ("h2", Docker::default())].into();
         Self {
             hosts,
+            local: "h1",
+            worker: None,
             level: 5,
             skipped: None,
             history: vec![(Instant::now(), Rc::default())],
@@ -130,11 +134,11 @@ impl State {
 
     /// The latest records.
     pub(super) fn records(&self) -> &Records {
-        self.records_on(LOCAL)
+        self.records_on(self.local)
     }
 
     pub(super) fn records_on(&self, viewer: &str) -> &Records {
-        let at = known_until(viewer, LOCAL);
+        let at = known_until(viewer, self.local);
         &self.history.iter().rfind(|(written, _)| *written <= at).unwrap_or(&self.history[0]).1
     }
 
@@ -171,7 +175,7 @@ impl State {
             .filter(|(key, definition)| definition.one_replica && pin(records, key).is_none());
         let pins: Vec<_> = unpinned
             .filter_map(|(key, _)| {
-                let backends = self.backends(key, LOCAL).into_iter();
+                let backends = self.backends(key, self.local).into_iter();
                 let first = backends.min_by_key(|backend| backend.container.started)?;
                 Some((key.clone(), first.node.to_owned()))
             })

@@ -18,9 +18,9 @@ use tokio::time::{sleep, timeout};
 use super::call::Call;
 use super::faults::{Fault, Step};
 use super::scripts::actions;
-use super::state::LOCAL;
 use super::world::World;
 use crate::host::lock;
+use crate::host::restart::RESTART;
 use crate::host::shell::{Dialer, Process, Transport};
 
 const ACTION_TIME: Duration = Duration::from_millis(20);
@@ -57,7 +57,8 @@ struct Pipes(DuplexStream, DuplexStream);
 
 impl Network {
     pub(super) fn new(world: &Rc<World>) -> Self {
-        let [local, remote] = [LOCAL, "h2"].map(|node| {
+        let nodes = if world.state.borrow().local == "h1" { ["h1", "h2"] } else { ["h2", "h1"] };
+        let [local, remote] = nodes.map(|node| {
             let (is_cut_off, holder, changes) = Default::default();
             Rc::new(Machine { world: world.clone(), node, is_cut_off, holder, changes })
         });
@@ -76,10 +77,13 @@ impl Dialer for Network {
     }
 
     async fn dial(&self, _: &[OsString], destination: &str) -> io::Result<Box<dyn Transport>> {
-        assert_eq!(destination, "192.0.2.2");
-        let Machine { world, is_cut_off, .. } = &*self.remote;
-        let fault =
-            world.step(Step { name: "h2: connect".into(), is_write: false, is_connected: true });
+        let Machine { world, node, is_cut_off, .. } = &*self.remote;
+        assert_eq!(destination, format!("192.0.2.{}", &node[1..]));
+        let fault = world.step(Step {
+            name: format!("{node}: connect"),
+            is_write: false,
+            is_connected: true,
+        });
         sleep(ACTION_TIME).await;
         is_cut_off.set(is_cut_off.get() || fault == Some(Fault::Outage));
         Err(io::Error::other(match fault {
@@ -128,11 +132,8 @@ impl Connection {
     /// Begins a step, and carries out its fault. Returns whether its reply is to be lost.
     async fn step(&self, name: &str, is_write: bool) -> Result<bool, String> {
         let Machine { world, node, is_cut_off, .. } = &*self.machine;
-        let fault = world.step(Step {
-            name: format!("{node}: {name}"),
-            is_write,
-            is_connected: *node != LOCAL,
-        });
+        let is_connected = *node != world.state.borrow().local;
+        let fault = world.step(Step { name: format!("{node}: {name}"), is_write, is_connected });
         sleep(ACTION_TIME).await;
         match fault {
             Some(Fault::Hang) => pending().await,
@@ -155,7 +156,7 @@ impl Connection {
         let Machine { world, node, .. } = &*self.machine;
         let subject = arguments.iter().find_map(|argument| match argument.split_once("service=") {
             Some((_, service)) => Some(service),
-            None => argument.get(..12).filter(|start| start.starts_with("c0")),
+            None => argument.get(..12).filter(|start| start.starts_with("c0000000")),
         });
         let (mut input, mut output) = (Vec::new(), String::new());
         for action in actions(script) {
@@ -187,8 +188,16 @@ impl Connection {
             return Err(lock::NOT_HELD.into());
         }
         changes.set(changes.get() + 1);
-        let result =
-            timeout(seconds(&arguments[2]), self.run(script, &arguments[3..], pipes)).await;
+        let run = async {
+            if !script.contains(&RESTART) {
+                return self.run(script, &arguments[3..], pipes).await;
+            }
+            for container in arguments[3..].chunks(2) {
+                self.run(script, container, pipes).await?;
+            }
+            Ok(String::new())
+        };
+        let result = timeout(seconds(&arguments[2]), run).await;
         changes.set(changes.get() - 1);
         result.unwrap_or_else(|_| Err("the command was terminated".into()))
     }

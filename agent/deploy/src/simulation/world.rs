@@ -76,6 +76,7 @@ fn revision(state: &State) -> u64 {
     state.writes().hash(&mut hasher);
     for host in state.hosts.values() {
         (host.has_image, host.copies.len(), host.snapshots.len()).hash(&mut hasher);
+        (&host.release_tags, host.releases.len()).hash(&mut hasher);
         for container in &host.containers {
             let Container { name, restart_policy, started, stopped, .. } = container;
             (name, restart_policy, started, stopped, container.drains.len()).hash(&mut hasher);

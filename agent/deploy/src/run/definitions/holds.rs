@@ -7,7 +7,7 @@ use api::error::Failure;
 use api::types::{Selector, ServiceRequest, Weight};
 
 use super::Definitions;
-use crate::model::REPLICA_LABEL;
+use crate::model::{Container, REPLICA_LABEL, World};
 
 impl Definitions<'_> {
     /// Holds the container whose [`REPLICA_LABEL`] is `tag`, and waits until all hosts know.
@@ -37,6 +37,17 @@ impl Definitions<'_> {
         live.get(&key.to_lowercase()).is_some_and(|service| service.weights.iter().any(is_hold))
     }
 
+    /// Undoes the drains that an interrupted restart has left, while their holds still mark them.
+    pub(in crate::run) async fn undrain_held(&self, world: &World) -> Result<(), Failure> {
+        for container in world.all_containers() {
+            let live = self.live(&container.service).await;
+            if live.is_some_and(|live| is_held(container, &live.weights)) {
+                self.cluster.set_draining(container, false).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Changes the live definition of a service, if it has one.
     async fn edit(
         &self,
@@ -50,6 +61,10 @@ impl Definitions<'_> {
         }
         if next == *live { Ok(()) } else { self.apply(&mut live, next, false).await }
     }
+}
+
+pub(in crate::run) fn is_held(container: &Container, weights: &[Weight]) -> bool {
+    container.tag().is_some_and(|tag| weights.contains(&hold_rule(tag)))
 }
 
 /// Gives `to` the holds of `from`. They come first, because the first matching rule applies.

@@ -8,7 +8,6 @@ use api::error::Failure;
 use tokio::time::Instant;
 
 use super::{ExpectedPorts, Replica};
-use crate::model::REPLICA_LABEL;
 
 /// Whether a container has passed the wait for its listeners.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -27,7 +26,7 @@ impl Replica<'_> {
         let Self { run, container, .. } = self;
         let Some(definitions) = &run.definitions else { return Ok(()) };
         if self.needs_cover().await?.is_some()
-            && let Some(tag) = self.tag()
+            && let Some(tag) = container.tag()
         {
             definitions.hold(&container.service, tag).await?;
         }
@@ -89,18 +88,12 @@ impl Replica<'_> {
         // The hold may also be that of an interrupted run.
         if let Some(definitions) = &run.definitions
             && definitions.has_holds(key).await
-            && let Some(tag) = self.tag()
+            && let Some(tag) = container.tag()
         {
             definitions.release(key, tag).await?;
         }
         self.gate.set(Gate::Open);
         Ok(true)
-    }
-
-    /// The container's [`REPLICA_LABEL`], if it has the form that `up` writes.
-    fn tag(&self) -> Option<&str> {
-        let tag = self.container.label(REPLICA_LABEL)?;
-        (tag.len() == 16 && tag.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(tag)
     }
 
     /// Describes the ports that the container does not listen on yet, if there are any.

@@ -54,9 +54,8 @@ pub(in crate::simulation) fn record_differences(
         }
     }
     for (key, record) in &records.deployments {
-        let deploy = file.input.stack.startup.deploy.get(key);
         // On two hosts, each replica needs its own standby.
-        let wanted = deploy.and_then(|deploy| deploy.failover.map(|_| deploy.replicas as usize));
+        let wanted = file.fails_over(key).then(|| file.replicas(key) as usize);
         let listed = record.failover.as_ref().map(|failover| &failover.standbys);
         let was_pruned = |Standby { node, container }: &Standby| {
             before.hosts[&**node].pruned.contains(container)

@@ -1,0 +1,139 @@
+//! `overlayd logs` and `overlayd service logs`.
+
+use std::path::PathBuf;
+use std::time::{Duration, UNIX_EPOCH};
+
+use api::client::Client;
+use api::error::Failure;
+use deploy::{LogOptions, Output};
+use tokio::sync::Notify;
+
+use super::files::FileArgs;
+use super::stack;
+use crate::services::hosts::{SshArgs, printer};
+use crate::services::lookup::resolve_service;
+use crate::terminal::output::Io;
+use crate::terminal::values::{check_period, parse_time};
+
+/// Arguments of `overlayd logs`.
+#[derive(Debug, clap::Args)]
+pub struct LogsArgs {
+    /// Services to show [default: all]
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    #[command(flatten)]
+    files: FileArgs,
+    /// Keep printing new lines
+    #[arg(long)]
+    follow: bool,
+    #[command(flatten)]
+    lines: LineArgs,
+}
+
+/// Arguments of `overlayd service logs`.
+#[derive(Debug, clap::Args)]
+pub struct ServiceLogsArgs {
+    /// Service name, full name (PROJECT_NAME) or ID
+    service: String,
+    /// Keep printing new lines
+    #[arg(short, long)]
+    follow: bool,
+    #[command(flatten)]
+    lines: LineArgs,
+}
+
+/// The arguments that both commands have.
+#[derive(Debug, clap::Args)]
+struct LineArgs {
+    /// Print only the last N lines of each container
+    #[arg(short = 'n', long, value_name = "N")]
+    tail: Option<u32>,
+    /// Print only the lines from this time on: 1h, or 2026-01-31T14:00:00Z
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    since: Option<u64>,
+    /// Print only the lines up to this time
+    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "follow")]
+    until: Option<u64>,
+    /// Print each line's time, in UTC
+    #[arg(short, long)]
+    timestamps: bool,
+    /// Print the saved logs of the containers that were last replaced or rolled back
+    #[arg(long, conflicts_with = "follow")]
+    previous: bool,
+    #[command(flatten)]
+    ssh: SshArgs,
+}
+
+impl LineArgs {
+    fn into_options(self, services: Vec<String>, follow: bool) -> Result<LogOptions, Failure> {
+        let Self { tail, since, until, timestamps, previous, ssh } = self;
+        check_period(since, until)?;
+        let [since, until] =
+            [since, until].map(|unix_ms| Some(UNIX_EPOCH + Duration::from_millis(unix_ms?)));
+        let ssh = ssh.into_options();
+        Ok(LogOptions { ssh, services, follow, tail, since, until, timestamps, previous })
+    }
+}
+
+pub(crate) async fn for_project(
+    client: &Client,
+    args: LogsArgs,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let LogsArgs { services, mut files, follow, lines } = args;
+    check_log_files(&files.files)?;
+    let project = match files.project.clone() {
+        Some(project) => project.to_lowercase(),
+        None => match stack(client, &mut files, io).await? {
+            Some(stack) => stack.project,
+            None => return Ok(1),
+        },
+    };
+    print(client, &project, &lines.into_options(services, follow)?, io).await
+}
+
+pub(crate) async fn for_service(
+    client: &Client,
+    args: ServiceLogsArgs,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let found = resolve_service(client, &args.service).await?;
+    let options = args.lines.into_options(vec![found.service], args.follow)?;
+    print(client, &found.project, &options, io).await
+}
+
+async fn print(
+    client: &Client,
+    project: &str,
+    options: &LogOptions,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let closed = Notify::new();
+    let print = printer(io, || closed.notify_one());
+    // cancel-safe: reading logs changes nothing, and the commands exit when their pipes close
+    tokio::select! {
+        result = Box::pin(deploy::logs(client, project, options, Output(&print))) => result?,
+        () = closed.notified() => {}
+    }
+    Ok(0)
+}
+
+/// Refuses Docker's `logs -f SERVICE`. With `-p`, no file is read, so it would go unnoticed.
+fn check_log_files(files: &[PathBuf]) -> Result<(), Failure> {
+    match files.iter().find(|file| file.as_os_str() != "-" && (file.is_dir() || !file.exists())) {
+        None => Ok(()),
+        Some(file) => Err(Failure::new(format!("there is no file {}", file.display()))
+            .hint("-f names a Compose file; use --follow to keep printing new lines")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn logs_refuses_a_service_as_its_file() {
+        assert!(check_log_files(&["-".into(), "/dev/null".into()]).is_ok());
+        assert!(check_log_files(&["web".into()]).is_err());
+    }
+}

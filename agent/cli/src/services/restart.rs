@@ -1,0 +1,40 @@
+//! `overlayd service restart`.
+
+use std::time::Duration;
+
+use api::client::Client;
+use deploy::{Output, RestartOptions};
+
+use super::hosts::{SshArgs, printer, require_manager};
+use super::lookup::resolve_service;
+use crate::terminal::output::Io;
+use crate::terminal::values::parse_duration;
+
+/// Arguments of `overlayd service restart`.
+#[derive(Debug, clap::Args)]
+pub struct RestartArgs {
+    /// Service names, full names (PROJECT_NAME) or IDs
+    #[arg(required = true, value_name = "SERVICE")]
+    services: Vec<String>,
+    /// How long a container may take to become ready [default: 2m, or as long as its health check
+    /// needs]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    timeout: Option<Duration>,
+    #[command(flatten)]
+    ssh: SshArgs,
+}
+
+pub(crate) async fn run(client: &Client, args: RestartArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+    require_manager(client, "service restart").await?;
+    let mut resolved = Vec::new();
+    for name in &args.services {
+        resolved.push(resolve_service(client, name).await?);
+    }
+    let (ssh, print) = (args.ssh.into_options(), printer(io, || ()));
+    for batch in resolved.chunk_by(|a, b| a.project == b.project) {
+        let services = batch.iter().map(|found| found.service.clone()).collect();
+        let options = RestartOptions { ssh: ssh.clone(), services, timeout: args.timeout };
+        Box::pin(deploy::restart(client, &batch[0].project, &options, Output(&print))).await?;
+    }
+    Ok(0)
+}

@@ -1,0 +1,268 @@
+//! `overlayd service restart`: restarts containers in place, one at a time. It needs no file.
+//!
+//! A container is held before it is drained. The hold outlasts the restart, so one without a health
+//! check gets no traffic until it listens. It also tells a later `up` that the drain is not an
+//! operator's.
+
+mod selection;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::rc::Rc;
+use std::time::Duration;
+
+use api::client::Client;
+use api::error::Failure;
+use api::text::some_of;
+use api::types::{ApplyRequest, Deployment};
+
+use self::selection::{Group, has_replicas};
+use super::cluster::Cluster;
+use super::context::Run;
+use super::definitions::Definitions;
+use super::fleet::Fleet;
+use super::prepare::Prepared;
+use super::replica::{ExpectedPorts, Goal, Replica, UNCHECKED_UPTIME};
+use crate::agent::Fenced;
+use crate::host::lease::with_leases;
+use crate::host::{SshOptions, System};
+use crate::model::{Container, ServicePlan, State};
+use crate::output::{Output, all, wrap};
+
+/// The options of [`restart`].
+#[derive(Clone, Debug)]
+pub struct RestartOptions {
+    /// How to reach the other hosts.
+    pub ssh: SshOptions,
+    /// The services' keys in lower case, in the order of their restarts.
+    pub services: Vec<String>,
+    /// How long a container may take to become ready.
+    pub timeout: Option<Duration>,
+}
+
+/// Restarts the replicas and the running standbys of some services of a project.
+///
+/// # Errors
+/// A container does not become ready, a step fails, or a host with replicas is down.
+pub async fn restart(
+    client: &Client,
+    project: &str,
+    options: &RestartOptions,
+    output: Output<'_>,
+) -> Result<(), Failure> {
+    let agent = Fenced(client);
+    let cluster = Cluster::through(&agent, Rc::new(System), project, output);
+    with_leases(output, restart_services(&cluster, options)).await
+}
+
+/// Runs [`restart`] on a cluster.
+pub(crate) async fn restart_services(
+    cluster: &Cluster<'_>,
+    RestartOptions { ssh, services, timeout }: &RestartOptions,
+) -> Result<(), Failure> {
+    let (project, output) = (cluster.project, cluster.output);
+    let fleet = Fleet::connect(cluster, Some(ssh)).await?;
+    fleet.lock().await?;
+    let (world, state) = fleet.observe(cluster, Path::new("/")).await?;
+    let settings = selection::project(project, &world);
+    let prepared = Prepared::without_plan(fleet, settings, world, state.services);
+    let Prepared { fleet, world, saved, .. } = &prepared;
+    let is_needed = |node: &str| !ssh.skipped.contains(node) && has_replicas(world, services, node);
+    fleet.require(is_needed, output)?;
+    let groups = selection::groups(world, saved, services)?;
+
+    // A hold changes no port, so one that is in use on some node must not refuse it.
+    let request = ApplyRequest { project: project.into(), ports_later: true, ..Default::default() };
+    let definitions = Some(Definitions::new(cluster, &request, saved));
+    let run = &Run::new(cluster, &prepared, definitions, BTreeMap::new(), *timeout);
+    let names = some_of(&Vec::from_iter(services.iter().map(|name| format!("{project}_{name}"))));
+    let restart = Restart { run, records: world.deployments.clone().into() };
+    Box::pin(restart.execute(&groups)).await.map_err(|cause| {
+        let hint = "correct the cause, and run the command again";
+        wrap(format!("the restart of {names} was stopped"), cause, hint)
+    })?;
+
+    let down: Vec<_> =
+        world.nodes.keys().filter(|node| world.is_down(node) && is_needed(node)).collect();
+    if !down.is_empty() {
+        let message =
+            format!("restarted {names}, but not on hosts that are down: {}", some_of(&down));
+        return Err(Failure::new(message)
+            .hint("run the command again when they are back; --skip-host NODE leaves a host out"));
+    }
+    output.answer(&format!("Restarted {names}."));
+    Ok(())
+}
+
+struct Restart<'a> {
+    run: &'a Run<'a>,
+    /// The deployment records, as they were last written.
+    records: RefCell<BTreeMap<String, Deployment>>,
+}
+
+impl<'a> Restart<'a> {
+    async fn execute(&self, groups: &[Group<'_>]) -> Result<(), Failure> {
+        let Run { cluster, prepared, .. } = self.run;
+        let members = groups.iter().flat_map(|group| &group.members);
+        let keys: BTreeSet<_> = members.map(|member| &member.service).collect();
+        let restart = async {
+            for key in &keys {
+                let service = &prepared.project.services[*key];
+                ExpectedPorts::record(self.run, service, &ServicePlan::default()).await;
+                self.set_updating(key, true).await?;
+            }
+            let mut previous = Vec::new();
+            for group in groups {
+                previous = Box::pin(self.restart_group(group, &previous)).await?;
+            }
+            Ok(())
+        };
+        let result = restart.await;
+        // After a failure, this lets a standby replace the replica that is missing.
+        let ended = all(keys.iter().map(|key| self.set_updating(key, false))).await;
+        result.and(ended)?;
+        cluster.settle().await.and(prepared.fleet.check_locks())
+    }
+
+    /// Restarts a group, unless one of the `previous` containers fails during its drain. Whatever
+    /// fails, its containers return to their services.
+    async fn restart_group(
+        &self,
+        group: &Group<'_>,
+        previous: &[Replica<'a>],
+    ) -> Result<Vec<Replica<'a>>, Failure> {
+        let mut members: Vec<_> = group.members.iter().copied().cloned().collect();
+        let restart = async {
+            // Every host must know of the update, and that the previous containers serve again.
+            self.run.cluster.settle().await?;
+            for container in members.iter().chain(group.network_owner) {
+                self.withdraw(container).await?;
+            }
+            all(previous.iter().map(|replica| replica.wait_until(goal(Duration::ZERO)))).await?;
+            self.restart_members(&mut members).await
+        };
+        let mut result = restart.await;
+        let mut replicas = Vec::new();
+        for container in members.iter().chain(group.network_owner) {
+            let returned = self.return_to_service(container).await;
+            result = result.and(returned.map(|replica| replicas.extend(replica)));
+        }
+        result.map(|()| replicas)
+    }
+
+    /// Holds and drains a container, if another one serves meanwhile.
+    async fn withdraw(&self, container: &Container) -> Result<(), Failure> {
+        let (_, others) = self.run.cluster.backends(container).await?;
+        if !others.iter().any(|backend| backend.ready) {
+            return Ok(());
+        }
+        if let Some((definitions, tag)) = self.run.definitions.as_ref().zip(container.tag()) {
+            definitions.hold(&container.service, tag).await?;
+        }
+        self.run.drain(container).await
+    }
+
+    /// Restarts the members. Those that a prune removes while they are stopped are replaced with
+    /// copies, which have their volumes.
+    async fn restart_members(&self, members: &mut [Container]) -> Result<(), Failure> {
+        let host = self.run.host(&members[0])?;
+        if members[0].is_standby() && is_idle_standby(&host.inspect(&members[0].id).await?) {
+            return Ok(());
+        }
+        if let Err(failure) = host.restart(members).await {
+            let existing = host.all_containers().await?;
+            if members.iter().all(|member| existing.iter().any(|any| any.id == member.id)) {
+                return Err(failure);
+            }
+            for member in &mut *members {
+                let copy = host.unpark(member, true).await?;
+                let original = std::mem::replace(member, copy);
+                self.edit_record(&member.service, |record| name_copy(record, &original, member))
+                    .await?;
+            }
+        }
+        members.iter().for_each(|member| self.run.output.progress("restarted", member));
+        Ok(())
+    }
+
+    /// Undrains a container, waits until it is ready, and ends its hold. Returns `None` for a
+    /// standby that its agent has stopped.
+    async fn return_to_service(
+        &self,
+        container: &Container,
+    ) -> Result<Option<Replica<'a>>, Failure> {
+        let run = self.run;
+        let current = run.host(container)?.inspect(&container.id).await?;
+        let started = |any: &Container| any.snapshot.0["State"]["StartedAt"].clone();
+        if is_idle_standby(&current) && started(&current) == started(container) {
+            return self.release(container).await.map(|()| None);
+        }
+        let kind = run.prepared.project.services[&container.service].kind;
+        let replica = Replica::new(run, kind, current);
+        replica.start(None).await?;
+        let stable = if replica.has_check().await? { Duration::ZERO } else { UNCHECKED_UPTIME };
+        let ready = replica.wait_until(goal(stable)).await;
+        // A container that has failed may recover by itself, and must then get traffic.
+        if ready.is_ok() || replica.has_failed.get() {
+            self.release(container).await?;
+        }
+        ready?;
+        run.output.progress("ready", container);
+        Ok(Some(replica))
+    }
+
+    async fn release(&self, container: &Container) -> Result<(), Failure> {
+        match self.run.definitions.as_ref().zip(container.tag()) {
+            Some((definitions, tag)) => definitions.release(&container.service, tag).await,
+            None => Ok(()),
+        }
+    }
+
+    /// While a service is updating, agents start no standby for a stopped replica.
+    async fn set_updating(&self, key: &str, updating: bool) -> Result<(), Failure> {
+        self.edit_record(key, |record| {
+            record.failover.iter_mut().for_each(|failover| failover.updating = updating);
+        })
+        .await
+    }
+
+    /// Writes a service's record, if it has one and `edit` changes it.
+    async fn edit_record(
+        &self,
+        key: &str,
+        edit: impl FnOnce(&mut Deployment),
+    ) -> Result<(), Failure> {
+        let name = key.to_lowercase();
+        let Some(mut record) = self.records.borrow().get(&name).cloned() else { return Ok(()) };
+        edit(&mut record);
+        let before = self.records.borrow_mut().insert(name, record.clone());
+        if before.as_ref() == Some(&record) {
+            Ok(())
+        } else {
+            self.run.cluster.record(&record).await
+        }
+    }
+}
+
+fn goal(stable: Duration) -> Goal {
+    Goal { stable, is_backend: true, may_recover: false }
+}
+
+/// Only its agent may start such a container.
+fn is_idle_standby(container: &Container) -> bool {
+    container.is_standby() && container.state != State::Running
+}
+
+/// Makes a record name `copy` wherever it names `original`.
+fn name_copy(record: &mut Deployment, original: &Container, copy: &Container) {
+    if let Some(ids) = record.containers.get_mut(&original.node)
+        && ids.remove(&original.short_id())
+    {
+        ids.insert(copy.short_id());
+    }
+    let standbys = record.failover.iter_mut().flat_map(|failover| &mut failover.standbys);
+    for listed in standbys.filter(|listed| original.is_listed_as(listed)) {
+        *listed = copy.as_standby();
+    }
+}

@@ -1,0 +1,142 @@
+//! Decides from containers and records alone what a restart touches, and in which order.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use api::compose::DRAIN_MS;
+use api::error::Failure;
+use api::types::ServiceRequest;
+use serde_json::json;
+
+use crate::model::{Container, Kind, Project, Service, State, World};
+use crate::project::values::members;
+use crate::run::definitions::is_held;
+
+/// The longest drain that a worker's label can ask for.
+const MAX_DRAIN: Duration = Duration::from_secs(3600);
+
+/// The containers of one host that restart together.
+pub(super) struct Group<'a> {
+    /// A container, followed by those that use its namespaces and would lose them.
+    pub(super) members: Vec<&'a Container>,
+    /// The container through whose network namespace the first member gets its traffic.
+    pub(super) network_owner: Option<&'a Container>,
+}
+
+/// The groups that restart the `services`. Within a service, those that serve come last.
+pub(super) fn groups<'a>(
+    world: &'a World,
+    definitions: &[ServiceRequest],
+    services: &[String],
+) -> Result<Vec<Group<'a>>, Failure> {
+    let eligible = || world.all_containers().filter(|any| is_eligible(world, any));
+    let mut groups = Vec::<Group<'_>>::new();
+    for name in services {
+        let mut own: Vec<_> = eligible().filter(|any| belongs(any, name)).collect();
+        if own.is_empty() {
+            check_no_update(world, name)?;
+            return Err(Failure::new(format!(
+                "{name} has no container to restart on the reachable hosts"
+            ))
+            .hint("deploy the stack again to create its replicas; a job is not run again"));
+        }
+        own.sort_by_key(|container| {
+            let is_held = definitions.iter().any(|any| is_held(container, &any.weights));
+            (
+                Reverse((container.condition(), container.draining || is_held)),
+                container.is_standby(),
+            )
+        });
+        for first in own {
+            if groups.iter().any(|group| group.members.contains(&first)) {
+                continue;
+            }
+            let mut members = vec![first];
+            while let Some(sidecar) = eligible().find(|any| {
+                !members.contains(any) && members.iter().any(|owner| joins(any, owner, &NAMESPACES))
+            }) {
+                members.push(sidecar);
+            }
+            groups.retain(|group| !members.contains(&group.members[0]));
+            let network_owner = eligible().find(|owner| joins(first, owner, &[NETWORK]));
+            groups.push(Group { members, network_owner });
+        }
+    }
+    let mut touched =
+        groups.iter().flat_map(|group| group.members.iter().chain(&group.network_owner));
+    touched.try_for_each(|container| check_no_update(world, &container.service.to_lowercase()))?;
+    Ok(groups)
+}
+
+/// Whether the records place replicas of the `services` on `node`.
+pub(super) fn has_replicas(world: &World, services: &[String], node: &str) -> bool {
+    services.iter().any(|name| match world.deployments.get(name) {
+        Some(record) if !record.nodes.is_empty() => record.nodes.contains_key(node),
+        _ => world.backends.get(name).is_some_and(|nodes| nodes.contains_key(node)),
+    })
+}
+
+/// The settings that draining and waiting need, as far as the containers show them.
+pub(super) fn project(name: &str, world: &World) -> Project {
+    let describe = |container: &Container| {
+        let json = &container.snapshot.0;
+        let owner = world.all_containers().find(|owner| joins(container, owner, &[NETWORK]));
+        let mode = owner.map(|owner| json!(format!("service:{}", owner.service)));
+        let mode = mode.unwrap_or_else(|| json["HostConfig"][NETWORK].clone());
+        let exposed =
+            Vec::from_iter(members(&json["Config"]["ExposedPorts"]).map(|(port, _)| port));
+        let drain_ms = container.label(DRAIN_MS).and_then(|millis| millis.parse().ok());
+        let drain = drain_ms.map(|millis| Duration::from_millis(millis).min(MAX_DRAIN));
+        let record = world.deployments.get(&container.service.to_lowercase());
+        let may_exit = record.is_some_and(|record| record.replicas == 0);
+        Service {
+            key: container.service.clone(),
+            kind: if may_exit { Kind::MayExit } else { Kind::Server },
+            deploy: compose::Deploy { drain, ..Default::default() },
+            body: json!({"network_mode": mode, "expose": exposed}),
+            ..Service::default()
+        }
+    };
+    let services = world.all_containers().map(|any| (any.service.clone(), describe(any)));
+    Project { name: name.to_owned(), services: services.collect(), ..Project::default() }
+}
+
+/// Whether a container runs in its service, or is a replica that should.
+fn is_eligible(world: &World, container: &Container) -> bool {
+    let record = world.deployments.get(&container.service.to_lowercase());
+    if container.parked || record.is_some_and(|record| record.replaced.contains(&container.node)) {
+        return false;
+    }
+    let servers = record.filter(|record| record.replicas > 0);
+    let replicas = servers.and_then(|record| record.containers.get(&container.node));
+    matches!(container.state, State::Running | State::Restarting)
+        || replicas.is_some_and(|ids| ids.contains(&container.short_id()))
+}
+
+/// Refuses a service whose update is unfinished. Only a deployment knows which containers stay.
+fn check_no_update(world: &World, name: &str) -> Result<(), Failure> {
+    let is_left_over = |container: &&Container| match container.is_standby() {
+        true => !world.listed_standbys(name).contains(&container.as_standby()),
+        false => container.parked || container.is_half_parked || container.state == State::Created,
+    };
+    let mut own = world.all_containers().filter(|any| belongs(any, name));
+    let Some(left) = own.find(is_left_over) else { return Ok(()) };
+    Err(Failure::new(format!("cannot restart {name}, because its last update is unfinished"))
+        .because_of(format!("it has left {} on {}", left.name, left.node))
+        .hint("run `overlayd up` or `overlayd stack deploy` again first"))
+}
+
+fn belongs(container: &Container, name: &str) -> bool {
+    container.service.eq_ignore_ascii_case(name)
+}
+
+/// Whether `container` uses one of these namespaces of `owner`.
+fn joins(container: &Container, owner: &Container, namespaces: &[&str]) -> bool {
+    let settings = &container.snapshot.0["HostConfig"];
+    let mut modes = namespaces.iter().filter_map(|key| settings[key].as_str());
+    container.node == owner.node
+        && modes.any(|mode| mode.strip_prefix("container:") == Some(&owner.id))
+}
+
+const NETWORK: &str = "NetworkMode";
+const NAMESPACES: [&str; 3] = [NETWORK, "IpcMode", "PidMode"];

@@ -1,0 +1,88 @@
+//! What must hold for saved releases.
+
+use std::collections::BTreeSet;
+
+use api::types::Dialect;
+
+use crate::model::VERSION_LABEL;
+use crate::release::Release;
+use crate::simulation::outcome::Command;
+use crate::simulation::project::File;
+use crate::simulation::state::State;
+
+/// At every moment, each release that a host knows of has a copy, and no worker has one.
+pub(super) fn unsafe_releases(state: &State) -> Vec<String> {
+    let mut found = Vec::new();
+    for (node, host) in &state.hosts {
+        if state.worker == Some(node) && !host.releases.is_empty() {
+            found.push(format!("worker {node} has a release"));
+        }
+        for id in &state.records_on(node).project.releases {
+            if !state.hosts.values().any(|holder| holder.releases.contains_key(&id.digest)) {
+                found.push(format!("{node} knows release {}, which has no copy", id.number));
+            }
+            if state.hosts.values().all(|holder| holder.release_tags.is_empty()) {
+                found.push(format!("no tag protects the image of release {}", id.number));
+            }
+        }
+    }
+    found
+}
+
+/// After a successful command, the current release describes the file and what runs.
+pub(in crate::simulation) fn release_differences(
+    state: &State,
+    command: Command,
+    file: &File,
+) -> Vec<String> {
+    let (record, mut found) = (&state.records().project, Vec::new());
+    let is_expected = match command {
+        Command::Down | Command::Remove => record.releases.is_empty(),
+        Command::Up | Command::Restart => true,
+        _ => !record.releases.is_empty(),
+    };
+    if !is_expected || (record.dialect == Dialect::Swarm) != (file.is_swarm() && !command.removes())
+    {
+        found.push(format!(
+            "{} releases of {:?} are recorded",
+            record.releases.len(),
+            record.dialect
+        ));
+    }
+    let Some(id) = record.releases.last() else { return found };
+    let copy = state.hosts.values().find_map(|host| host.releases.get(&id.digest));
+    let Some(Ok(Release { manifest, .. })) = copy.map(|copy| Release::decode(id, copy.as_bytes()))
+    else {
+        return vec![format!("release {} cannot be read", id.number)];
+    };
+    for (node, container) in state.containers() {
+        let saved = manifest.services.get(container.service()).map(|service| &service.version);
+        if saved != container.spec.labels.get(VERSION_LABEL) {
+            found.push(format!("{} on {node} is not in the current release", container.name));
+        }
+    }
+    let deploy = manifest.stack("shop").expect("a valid release").startup.deploy;
+    let saved = manifest
+        .services
+        .iter()
+        .map(|(key, service)| (key, deploy[key].replicas, service.image.name.as_str()));
+    let saved = BTreeSet::from_iter(saved);
+    if saved != file.services().map(|(key, _)| (key, file.replicas(key), file.image(key))).collect()
+    {
+        found.push(format!("the current release has {saved:?}"));
+    }
+    found
+}
+
+/// After a command without a lasting fault, each manager has exactly the recorded releases.
+pub(in crate::simulation) fn untidy_releases(state: &State) -> Vec<String> {
+    let recorded =
+        BTreeSet::from_iter(state.records().project.releases.iter().map(|id| &id.digest));
+    let untidy = state.hosts.iter().filter(|(node, host)| {
+        state.worker != Some(node) && BTreeSet::from_iter(host.releases.keys()) != recorded
+            || recorded.is_empty() && !host.release_tags.is_empty()
+    });
+    untidy
+        .map(|(node, _)| format!("the releases or tags on {node} differ from the record"))
+        .collect()
+}
