@@ -59,8 +59,13 @@ pub(super) fn complete(
     stack.startup.defined = services.keys().map(|key| (*key).to_owned()).collect();
     stack.startup.lifecycle = lifecycle::read(&active);
     stack.startup.proxies = proxies::read(&active, stack);
-    (stack.startup.deploy, stack.startup.deploy_errors) =
-        deploy::read(&active, &section(root, "secrets"), &section(root, "configs"), findings);
+    (stack.startup.deploy, stack.startup.deploy_errors) = deploy::read(
+        &active,
+        &section(root, "secrets"),
+        &section(root, "configs"),
+        stack.startup.dialect,
+        findings,
+    );
     for (key, service) in &active {
         if !stack.services.contains_key(*key) {
             stack.startup.engine_only.insert((*key).to_owned());

@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use api::types::Dialect;
+
 use super::availability::{self, Availability, Failover};
 use super::diagnostic::{Diagnostic, Findings};
 use super::duration;
@@ -26,6 +28,8 @@ pub struct Deploy {
     pub max_per_node: Option<u32>,
     /// The constraints that a node must all meet.
     pub constraints: Vec<Constraint>,
+    /// The labels of `placement.preferences`, outermost first. Only the Swarm dialect has any.
+    pub spread: Vec<Attribute>,
     /// `x-overlayd.nodes`, by name or ID. An empty set allows all nodes.
     pub nodes: BTreeSet<String>,
     /// `update_config`.
@@ -36,6 +40,10 @@ pub struct Deploy {
     pub failover: Option<Failover>,
     /// `x-overlayd.restart_unhealthy`.
     pub restart_unhealthy: bool,
+    /// Whether `failover` is not stated, and the dialect turns it on where it suits the service.
+    pub failover_by_default: bool,
+    /// The same for `restart_unhealthy`.
+    pub restart_unhealthy_by_default: bool,
     /// `x-overlayd.shared`: the normalised targets of the mounts with the same data on every host.
     pub shared: BTreeSet<String>,
     /// `x-overlayd.disposable`: the normalised targets of the mounts whose data may be lost.
@@ -79,6 +87,10 @@ pub enum Attribute {
     Os,
     /// `node.platform.arch`.
     Architecture,
+    /// `node.id`, in the Swarm dialect.
+    Id,
+    /// `engine.labels.KEY`, in the Swarm dialect.
+    EngineLabel(String),
 }
 
 /// The settings of a rolling update.
@@ -111,6 +123,8 @@ pub enum OnFailure {
 }
 
 const MAX_REPLICAS: u32 = 10_000;
+const MAX_PREFERENCES: usize = 16;
+const SWARM_ID_CHARS: usize = 25;
 
 /// Reads the active services that have containers. `secrets` and `configs` are the top-level ones.
 /// Invalid values under `x-overlayd` go to `findings`, because `overlayd apply` rejects them too.
@@ -118,9 +132,10 @@ pub(super) fn read(
     services: &BTreeMap<&str, &Map>,
     secrets: &Section<'_>,
     configs: &Section<'_>,
+    dialect: Dialect,
     findings: &mut Findings,
 ) -> (BTreeMap<String, Deploy>, Vec<Diagnostic>) {
-    let mut reader = Reader::default();
+    let mut reader = Reader { is_swarm: dialect == Dialect::Swarm, ..Reader::default() };
     let mut found = BTreeMap::new();
     for (&key, &service) in services {
         reader.refuse_hooks(service);
@@ -136,6 +151,7 @@ pub(super) fn read(
 
 #[derive(Default)]
 struct Reader {
+    is_swarm: bool,
     findings: Findings,
 }
 
@@ -154,17 +170,24 @@ impl Reader {
         let constraints = items(placement, "constraints").iter();
         // The service's parser reports invalid values under `x-overlayd`.
         let nodes = ours.get("nodes").map(|it| fields::nodes("", it, &mut Findings::default()));
+        // Swarm does not replace a task whose condition is `none`.
+        let recovers =
+            self.is_swarm && word(child(deploy, "restart_policy"), "condition") != Some("none");
+        let has_default = |key| recovers && given(ours, key).is_none();
         Deploy {
             has_section: given(service, "deploy").is_some(),
             global: self.choice(deploy, "mode", &modes).unwrap_or(false),
             replicas: replicas.unwrap_or(1),
             max_per_node: self.count(placement, "max_replicas_per_node").filter(|most| *most > 0),
             constraints: constraints.filter_map(|item| self.constraint(item)).collect(),
+            spread: self.spread(placement),
             nodes: nodes.unwrap_or_default(),
             update: self.update(child(deploy, "update_config")),
             drain: word(ours, "drain").and_then(duration::parse),
             failover,
             restart_unhealthy,
+            failover_by_default: has_default("failover"),
+            restart_unhealthy_by_default: has_default("restart_unhealthy"),
             shared,
             disposable,
             relative_targets: mounts::relative_targets(service).map(str::to_owned).collect(),
@@ -193,11 +216,21 @@ impl Reader {
     }
 
     fn constraint(&mut self, item: &Node) -> Option<Constraint> {
-        let parsed = parse_constraint(item.scalar().unwrap_or_default());
+        let parsed = parse_constraint(item.scalar().unwrap_or_default(), self.is_swarm);
         if let Err(hint) = &parsed {
             self.findings.error(&item.place, "unsupported placement constraint").hint(*hint);
         }
         parsed.ok()
+    }
+
+    /// Reads `preferences`. As in Swarm, one that names no label has no effect.
+    fn spread(&mut self, placement: &Map) -> Vec<Attribute> {
+        let preferences = if self.is_swarm { items(placement, "preferences") } else { &[] };
+        if let Some(surplus) = preferences.get(MAX_PREFERENCES) {
+            let message = format!("`preferences` must have at most {MAX_PREFERENCES} entries");
+            self.findings.error(&surplus.place, message);
+        }
+        preferences.iter().filter_map(|entry| parse_label(word(entry.map()?, "spread")?)).collect()
     }
 
     /// Refuses the keys that take effect only when Compose itself starts or stops a service.
@@ -221,7 +254,7 @@ impl Reader {
         let names = used.iter().filter_map(|it| it.scalar().or_else(|| word(it.map()?, "source")));
         for definition in names.filter_map(|name| defined.get(name)) {
             let Some(map) = definition.node.map() else { continue };
-            for key in ["external", "driver", "template_driver"] {
+            for key in ["driver", "template_driver"] {
                 let Some(node) = given(map, key) else { continue };
                 if fields::boolean(key, node, &mut Findings::default()) != Some(false) {
                     let name = &definition.key;
@@ -277,8 +310,7 @@ fn child<'a>(map: &'a Map, key: &str) -> &'a Map {
 }
 
 /// Parses a constraint. The error is the remedy.
-fn parse_constraint(text: &str) -> Result<Constraint, &'static str> {
-    const LABELS: &str = "node.labels.";
+fn parse_constraint(text: &str, is_swarm: bool) -> Result<Constraint, &'static str> {
     let parts = text.split_once("==").or_else(|| text.split_once("!="));
     let (key, value) = parts
         .map(|(key, value)| (key.trim(), value.trim()))
@@ -291,12 +323,26 @@ fn parse_constraint(text: &str) -> Result<Constraint, &'static str> {
         "node.role" => return Err("compare `node.role` with `manager` or `worker`"),
         "node.platform.os" => Attribute::Os,
         "node.platform.arch" => Attribute::Architecture,
-        other if other.starts_with(LABELS) && other != LABELS => {
-            Attribute::Label(key[LABELS.len()..].to_owned())
+        // With `!=`, an ID from Swarm would allow the node that it is meant to exclude.
+        "node.id" if is_swarm && value.len() == SWARM_ID_CHARS => {
+            return Err("replace Swarm's node ID with the one from `overlayd node ls`");
         }
-        _ => return Err(KNOWN_ATTRIBUTES),
+        "node.id" if is_swarm => Attribute::Id,
+        _ => parse_label(key)
+            .filter(|label| is_swarm || matches!(label, Attribute::Label(_)))
+            .ok_or(KNOWN_ATTRIBUTES)?,
     };
     Ok(Constraint { key, equal: text.contains("=="), value: value.to_owned() })
+}
+
+/// Parses `node.labels.KEY` or `engine.labels.KEY`. Only the key is case-sensitive.
+fn parse_label(text: &str) -> Option<Attribute> {
+    let key_after = |prefix: &str| {
+        let (start, key) = text.split_at_checked(prefix.len())?;
+        (start.eq_ignore_ascii_case(prefix) && !key.is_empty()).then(|| key.to_owned())
+    };
+    let of_node = key_after("node.labels.").map(Attribute::Label);
+    of_node.or_else(|| key_after("engine.labels.").map(Attribute::EngineLabel))
 }
 
 const KNOWN_ATTRIBUTES: &str = "use node.hostname, node.role, node.platform.os, node.platform.arch or node.labels.KEY; \

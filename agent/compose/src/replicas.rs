@@ -19,7 +19,7 @@ pub(super) enum Stated {
 pub(super) fn is_one(service: &Map, deploy: &Deploy, storage: impl Fn(&str) -> Storage) -> bool {
     let written = || mounts::written(service, |target| deploy.is_portable(target));
     // A pin would keep traffic from a standby. A service with data gets no standby, and keeps it.
-    if deploy.failover.is_some() && written().next().is_none() {
+    if (deploy.failover.is_some() || deploy.failover_by_default) && written().next().is_none() {
         return false;
     }
     if let Some(stated) = stated(service) {

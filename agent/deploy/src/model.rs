@@ -5,16 +5,20 @@
 mod image;
 mod plan;
 mod project;
+mod resources;
 mod world;
 
+use std::io;
 use std::path::Path;
 
 use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA256};
+use ring::rand::{SecureRandom as _, SystemRandom};
 
 pub(crate) use self::image::*;
 pub(crate) use self::plan::*;
 pub(crate) use self::project::*;
+pub(crate) use self::resources::*;
 pub(crate) use self::world::*;
 
 /// The label that holds [`Service::version`]. The version depends on secrets, so the label lacks
@@ -26,6 +30,10 @@ pub(crate) const CONTRACT_LABEL: &str = "overlayd.contract";
 pub(crate) const RUN_LABEL: &str = "overlayd.run";
 /// The label whose value is unique to one container. Container names repeat across hosts.
 pub(crate) const REPLICA_LABEL: &str = "overlayd.replica";
+/// The label that holds [`Container::slot`].
+pub(crate) const SLOT_LABEL: &str = "io.overlayd.slot";
+/// The label that holds a service's `deploy.mode`, for listings.
+pub(crate) const MODE_LABEL: &str = "io.overlayd.mode";
 
 /// Returns the SHA-256 of the parts in hex. Each part is prefixed with its length.
 pub(crate) fn digest(parts: &[&[u8]]) -> String {
@@ -35,6 +43,14 @@ pub(crate) fn digest(parts: &[&[u8]]) -> String {
         context.update(part);
     }
     HEXLOWER.encode(context.finish().as_ref())
+}
+
+/// Returns `BYTES` random bytes in hex.
+pub(crate) fn random_hex<const BYTES: usize>() -> io::Result<String> {
+    let mut bytes = [0; BYTES];
+    let filled = SystemRandom::new().fill(&mut bytes);
+    filled.map_err(|_| io::Error::other("the system has no random numbers"))?;
+    Ok(HEXLOWER.encode(&bytes))
 }
 
 /// Whether one of the paths is or contains the other.

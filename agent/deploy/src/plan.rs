@@ -12,6 +12,8 @@ mod groups;
 mod laws;
 pub(crate) mod mounts;
 mod observed;
+mod occupancy;
+mod order;
 mod orphans;
 mod placement;
 pub(crate) mod replaced;
@@ -19,6 +21,7 @@ mod retention;
 mod seats;
 #[cfg(test)]
 mod simulation;
+mod slots;
 mod standbys;
 mod steps;
 #[cfg(test)]

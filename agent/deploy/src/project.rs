@@ -6,8 +6,9 @@ mod network;
 mod notices;
 mod restart;
 mod storage;
+mod swarm;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 pub(crate) mod values;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,9 +22,9 @@ use serde_json::{Value, json};
 
 use crate::config::restore_zero_limits;
 use crate::model::{CONTRACT_LABEL, Image, Project, Service, digest};
-pub(crate) use availability::{check, needs_networks};
+pub(crate) use availability::{apply_default_failover, check, needs_networks};
 use storage::Storage;
-pub(crate) use storage::{clean, may_hold_data, relative_seccomp_profile};
+pub(crate) use storage::{clean, may_hold_data, relative, relative_seccomp_profile};
 use values::{members, remove_members};
 
 /// The keys of a service that Compose has already resolved, or that overlayd implements itself.
@@ -52,7 +53,7 @@ pub(crate) fn build(
     directory: &Path,
     variables: &BTreeMap<String, String>,
 ) -> Result<Project, Failure> {
-    let storage = Storage::new(config, directory, variables);
+    let storage = Storage::new(config, &stack.startup.document, directory, variables);
     let mut services = BTreeMap::new();
     for key in stack.startup.deploy.keys() {
         let stated = &config["services"][key];
@@ -74,15 +75,20 @@ pub(crate) fn build(
         let unset = unset.map(|(name, _)| name.clone());
         service.unset_variables = unset.filter(|name| can_be_unset(name)).collect();
         remove_members(&mut service.body, &|_, value| value.is_null());
+        if service.is_swarm() {
+            swarm::complete(&mut service, &stack.project, stated)?;
+        }
         services.insert(key.clone(), service);
     }
-    Ok(Project {
+    let mut project = Project {
         name: stack.project.clone(),
         dialect: stack.startup.dialect,
         notices: notices::list(&services, config),
         services,
         defined: stack.startup.defined.clone(),
-    })
+    };
+    availability::apply_default_restarts(&mut project);
+    Ok(project)
 }
 
 /// Whether Compose can run without a variable. It would otherwise give the container the value that
@@ -166,6 +172,7 @@ fn outline(stack: &Stack, key: &str, stated: &Value) -> Service {
         record: request.map(|request| format!("{}_{}", stack.project, request.name)),
         deploy: startup.deploy[key].clone(),
         kind: restart::kind(stack, key, stated),
+        dialect: startup.dialect,
         depends_on,
         shares,
         body,

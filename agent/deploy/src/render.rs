@@ -8,14 +8,20 @@ use std::path::Path;
 use api::compose::{DRAIN_MS, STANDBY, STARTED_BY_UP, STATELESS};
 use serde_json::{Value, json};
 
-use crate::model::{Node, REPLICA_LABEL, RUN_LABEL, Service, VERSION_LABEL};
+use crate::model::{
+    Kind, MODE_LABEL, Node, REPLICA_LABEL, RUN_LABEL, SLOT_LABEL, Service, VERSION_LABEL,
+};
+use crate::templates::swarm::{Task, instance};
 use crate::{config, files, project, templates};
 use mount_label::{MOUNTS_LABEL, MountLabel};
+
+const TASK_NAME_LABEL: &str = "com.docker.swarm.task.name";
 
 /// What differs between the containers of a service.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Site<'a> {
     pub(crate) node: &'a Node,
+    pub(crate) slot: Option<u32>,
     /// The host's base directory for relative mounts.
     pub(crate) base: &'a str,
     /// The host's directory with the copies of the service's files.
@@ -35,7 +41,15 @@ pub(crate) struct Site<'a> {
 /// Returns a Compose file with only this service. It contains the service's environment, so it must
 /// not be stored or printed.
 pub(crate) fn compose_file(service: &Service, site: &Site<'_>) -> String {
-    let mut body = templates::expand(service, site.node);
+    let task = Task { node: site.node, slot: site.slot, id: site.tag };
+    let service = &*instance(service, task);
+    let mut body = if service.is_swarm() {
+        let mut body = service.body.clone();
+        body["labels"][TASK_NAME_LABEL] = json!(task.name(service));
+        body
+    } else {
+        templates::expand(service, site.node)
+    };
     body["pull_policy"] = json!("never");
     add_labels(&mut body["labels"], service, site);
     if site.is_standby {
@@ -71,6 +85,12 @@ pub(crate) fn compose_file(service: &Service, site: &Site<'_>) -> String {
 fn add_labels(labels: &mut Value, service: &Service, site: &Site<'_>) {
     labels[VERSION_LABEL] = json!(service.version);
     labels[REPLICA_LABEL] = json!(site.tag);
+    let mode = if service.deploy.global { "global" } else { "replicated" };
+    let suffix = if service.kind == Kind::Job { "-job" } else { "" };
+    labels[MODE_LABEL] = json!(format!("{mode}{suffix}"));
+    if let Some(slot) = site.slot {
+        labels[SLOT_LABEL] = json!(slot.to_string());
+    }
     if let Some(run_id) = site.run_id {
         labels[RUN_LABEL] = json!(run_id);
         labels[STARTED_BY_UP] = json!("true");
@@ -158,7 +178,17 @@ mod tests {
     fn site(node: &Node) -> Site<'_> {
         static NONE: BTreeMap<String, String> = BTreeMap::new();
         let (inherit, owners, run_id) = (&NONE, &NONE, None);
-        Site { node, base: "", files: "", inherit, owners, run_id, tag: "", is_standby: false }
+        Site {
+            node,
+            slot: None,
+            base: "",
+            files: "",
+            inherit,
+            owners,
+            run_id,
+            tag: "",
+            is_standby: false,
+        }
     }
 
     fn rendered(service: &Service, site: &Site<'_>) -> Value {

@@ -1,4 +1,8 @@
-//! Expands the Swarm templates that name a container's node or service.
+//! Expands the Swarm templates that name a container's node or service. The Compose dialect knows
+//! three fields and leaves all else as it is; `swarm` has the rules of the other dialect.
+
+pub(crate) mod swarm;
+mod syntax;
 
 use serde_json::Value;
 

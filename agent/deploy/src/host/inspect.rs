@@ -9,7 +9,10 @@ use api::compose::{CONFIG_HASH, SERVICE, STARTED_BY_UP, parking_mark};
 use api::error::told;
 use serde_json::Value;
 
-use crate::model::{Container, Health, Snapshot, State, VERSION_LABEL, digest};
+use crate::model::{
+    Container, Health, RESERVATION_LABEL, Resources, SLOT_LABEL, Snapshot, State, VERSION_LABEL,
+    digest,
+};
 
 /// The label that holds [`Container::original`].
 pub(super) const ORIGINAL_LABEL: &str = "io.overlayd.original";
@@ -112,6 +115,8 @@ pub(super) fn container(json: &Value, node: &str) -> io::Result<Container> {
         node: node.to_owned(),
         service: told(text(&labels[SERVICE])),
         number: text(&labels[NUMBER_LABEL]).parse().unwrap_or_default(),
+        slot: text(&labels[SLOT_LABEL]).parse().ok().filter(|slot| *slot > 0),
+        reservation: Resources::from_label(text(&labels[RESERVATION_LABEL])).unwrap_or_default(),
         state: state(&json["State"]),
         health: match text(&json["State"]["Health"]["Status"]) {
             "starting" => Some(Health::Starting),

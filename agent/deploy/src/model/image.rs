@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+pub(crate) use api::compose::IMAGE as IMAGE_LABEL;
+
 /// The image that all hosts run for a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Image {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::types::{Deployment, Standby};
+use api::types::{Deployment, Dialect, Standby};
 
 use super::{Container, ContainerIds, State};
 
@@ -17,8 +17,15 @@ pub(crate) struct Scope {
     pub(crate) prune: bool,
     /// Whether stateless replicas move until the hosts have even shares.
     pub(crate) rebalance: bool,
-    /// The drained node that the stateless replicas and the standbys leave.
+    /// The node that the stateless replicas and the standbys leave. It counts as drained.
     pub(crate) vacate: Option<String>,
+}
+
+impl Scope {
+    /// Whether replicas are placed by the load of all projects, without a preference for this node.
+    pub(crate) fn spreads(&self, dialect: Dialect) -> bool {
+        dialect == Dialect::Swarm || self.rebalance || self.vacate.is_some()
+    }
 }
 
 /// The changes that bring the cluster to the state of the files.
@@ -27,11 +34,14 @@ pub(crate) struct Plan {
     /// Every selected service. A service depends only on those of earlier waves.
     pub(crate) waves: Vec<Vec<ServicePlan>>,
     pub(crate) orphans: Vec<Orphan>,
-    /// What cannot be done while a node is down. The rest proceeds, and the exit code is 1.
+    /// What cannot be done while a node is down, or cannot leave the node to vacate. The rest
+    /// proceeds, and the exit code is 1.
     pub(crate) blocked: Vec<String>,
     pub(crate) notices: Vec<String>,
     /// The drained nodes on which replicas stay, by service.
     pub(crate) drained: BTreeMap<String, Vec<String>>,
+    /// Why a service of the Swarm dialect would not survive its hosts, as a line of the plan.
+    pub(crate) ties: BTreeMap<String, String>,
     /// What changes in the mounts of each service, as lines of the plan.
     pub(crate) mount_changes: BTreeMap<String, Vec<String>>,
     /// What leaves data behind, cannot be applied or lacks standbys, each with its remedy.
@@ -72,6 +82,16 @@ impl ServicePlan {
             _ => None,
         });
         replicas.chain(&self.standbys.added)
+    }
+
+    /// The slots of the containers that `host` has after the run. `None` stands for all that have
+    /// no slot.
+    pub(crate) fn slots_on(&self, host: &str) -> BTreeSet<Option<u32>> {
+        let new = self.steps.iter().filter_map(|step| step.new.as_ref().map(New::place));
+        let settled = self.settled.iter().map(|replica| (replica.node.as_str(), replica.slot));
+        let standbys = self.standbys.added.iter().map(|node| (node.as_str(), None));
+        let all = new.chain(settled).chain(standbys);
+        all.filter(|(node, _)| *node == host).map(|(_, slot)| slot).collect()
     }
 
     pub(crate) fn creates_on(&self, host: &str) -> bool {
@@ -126,9 +146,19 @@ pub(crate) struct Step {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum New {
     /// A container to create. `inherit` has the anonymous volumes that it takes over, by target.
-    Create { node: String, inherit: BTreeMap<String, String> },
+    Create { node: String, slot: Option<u32>, inherit: BTreeMap<String, String> },
     /// A current container, which may have to be started or awaited.
     Existing(Box<Container>),
+}
+
+impl New {
+    /// The container's node and slot.
+    pub(crate) fn place(&self) -> (&str, Option<u32>) {
+        match self {
+            Self::Create { node, slot, .. } => (node, *slot),
+            Self::Existing(container) => (&container.node, container.slot),
+        }
+    }
 }
 
 /// A service that the files no longer define.

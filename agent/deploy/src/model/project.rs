@@ -8,7 +8,7 @@ use std::sync::Arc;
 use api::error::told;
 use serde_json::Value;
 
-use super::paths_overlap;
+use super::{Resources, paths_overlap};
 
 /// What the Compose files ask for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,6 +30,13 @@ pub(crate) struct Service {
     pub(crate) record: Option<String>,
     pub(crate) deploy: compose::Deploy,
     pub(crate) kind: Kind,
+    pub(crate) dialect: compose::Dialect,
+    /// What placement sets aside for each replica, in the Swarm dialect.
+    pub(crate) reservation: Resources,
+    /// Whether a template tells the containers their slots.
+    pub(crate) uses_slot: bool,
+    /// Why the service does not get the `failover` that is its default.
+    pub(crate) failover_obstacle: Option<String>,
     /// The services that start first, each with its Compose condition.
     pub(crate) depends_on: BTreeMap<String, &'static str>,
     /// The services whose namespaces or volumes (`volumes_from`) this one uses.
@@ -68,6 +75,15 @@ pub(crate) struct Service {
 }
 
 impl Service {
+    pub(crate) fn is_swarm(&self) -> bool {
+        self.dialect == compose::Dialect::Swarm
+    }
+
+    /// Whether the service's replicas are numbered.
+    pub(crate) fn has_slots(&self) -> bool {
+        self.is_swarm() && !self.deploy.global
+    }
+
     /// The mounts that tie the service to a host: those that are neither shared nor disposable.
     pub(crate) fn data_mounts(&self) -> impl Iterator<Item = &Mount> {
         self.mounts.iter().filter(|mount| !self.deploy.is_portable(&mount.target))
@@ -97,6 +113,8 @@ impl Service {
 
 /// The [`Service::exclusive`] that also limits a service to one container in the cluster.
 pub(crate) const FIXED_ADDRESS: &str = "a fixed address";
+/// The [`Service::exclusive`] of a service with `container_name`.
+pub(crate) const FIXED_NAME: &str = "a fixed name";
 
 /// Whether a service's containers are expected to exit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -165,6 +183,16 @@ pub(crate) enum Source {
     Absolute(String),
     /// A path from the host's base directory. It is `.` or starts with `./` or `..`.
     Relative(String),
+}
+
+impl Source {
+    /// The volume's name or the path.
+    pub(crate) fn name(&self) -> Option<&str> {
+        match self {
+            Self::Anonymous => None,
+            Self::Volume(name) | Self::Absolute(name) | Self::Relative(name) => Some(name),
+        }
+    }
 }
 
 /// A secret, a config or a read-only mount that is copied to the service's hosts.

@@ -9,6 +9,8 @@ use api::compose::STANDBY;
 use api::types::{Deployment, Standby, StandbyState};
 use serde_json::Value;
 
+use super::{Capacity, Resources};
+
 /// A container of the project, as Docker reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Container {
@@ -20,6 +22,9 @@ pub(crate) struct Container {
     pub(crate) service: String,
     /// Compose's number of the container. On one host, a newer container has a higher one.
     pub(crate) number: u32,
+    /// The replica's number in the cluster, if its service [has slots](super::Service::has_slots).
+    pub(crate) slot: Option<u32>,
+    pub(crate) reservation: Resources,
     pub(crate) state: State,
     pub(crate) health: Option<Health>,
     pub(crate) restarts: u32,
@@ -70,6 +75,12 @@ impl Container {
 
     pub(crate) fn label(&self, key: &str) -> Option<&str> {
         self.snapshot.0["Config"]["Labels"][key].as_str()
+    }
+
+    /// The value of [`REPLICA_LABEL`](super::REPLICA_LABEL), if it has the form that `up` writes.
+    pub(crate) fn tag(&self) -> Option<&str> {
+        let tag = self.label(super::REPLICA_LABEL)?;
+        (tag.len() == 16 && tag.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(tag)
     }
 
     pub(crate) fn is_standby(&self) -> bool {
@@ -181,6 +192,14 @@ pub(crate) struct Node {
     pub(crate) labels: BTreeMap<String, String>,
     /// What the host has, or `None` if it is down.
     pub(crate) inventory: Option<Inventory>,
+    pub(crate) capacity: Capacity,
+}
+
+impl Node {
+    /// The output of `uname -m`, unless the node is down.
+    pub(crate) fn architecture(&self) -> Option<&str> {
+        self.inventory.as_ref().map(|inventory| inventory.architecture.as_str())
+    }
 }
 
 /// The observed state of a project. Services are identified by their keys in lower case.
@@ -199,6 +218,11 @@ pub(crate) struct World {
 }
 
 impl World {
+    /// Whether the records place any container.
+    pub(crate) fn is_deployed(&self) -> bool {
+        self.deployments.values().any(|record| !record.nodes.is_empty())
+    }
+
     pub(crate) fn is_down(&self, node: &str) -> bool {
         self.nodes.get(node).is_some_and(|node| node.inventory.is_none())
     }

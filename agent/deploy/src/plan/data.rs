@@ -9,6 +9,7 @@ use compose::clean_path;
 use super::observed::{self, Observed};
 use super::seats::Seat;
 use crate::model::{Container, Mount, Service, Source};
+use crate::templates::swarm::{Task, slot_sources, with_place};
 
 /// The nodes that hold data of a service. `all` has every service of the project.
 pub(super) fn nodes<'a>(of: &Observed<'a>, all: &[&Observed<'a>]) -> BTreeSet<&'a str> {
@@ -77,7 +78,7 @@ pub(super) fn record(of: &Observed<'_>, seats: &[Seat<'_>]) -> BTreeMap<String, 
 /// A notice if several replicas on one node write to the same named volume.
 pub(super) fn sharing_notice(of: &Observed<'_>, seats: &[Seat<'_>]) -> Option<String> {
     let volume = of.service.local_mounts().find_map(|mount| match &mount.source {
-        Source::Volume(name) if mount.writable => Some(name),
+        Source::Volume(name) if mount.writable && !name.contains("{{.Task.") => Some(name),
         _ => None,
     })?;
     let has_several = |node: &&str| seats.iter().filter(|seat| seat.node == *node).count() > 1;
@@ -100,14 +101,14 @@ pub(super) fn has_mount(container: &Container, mount: &Mount) -> bool {
 
 /// Whether the container has the source of `mount` at any target.
 pub(super) fn uses(container: &Container, mount: &Mount) -> bool {
-    match &mount.source {
-        Source::Anonymous => false,
-        Source::Volume(name) => container.volumes.values().any(|volume| volume == name),
-        Source::Absolute(path) | Source::Relative(path) => {
-            let path = clean_path(&Path::new(&container.directory).join(path));
-            container.binds.values().any(|bind| Path::new(bind) == path)
+    let Some(stated) = mount.source.name() else { return false };
+    [stated, &with_place(stated, &container.node, container.slot)].iter().any(|name| {
+        if matches!(mount.source, Source::Volume(_)) {
+            return container.volumes.values().any(|volume| volume == name);
         }
-    }
+        let path = clean_path(&Path::new(&container.directory).join(name));
+        container.binds.values().any(|bind| Path::new(bind) == path)
+    })
 }
 
 /// The container's volumes at the targets of the service's anonymous mounts, by target.
@@ -132,9 +133,12 @@ pub(super) fn base(of: &Observed<'_>, node: &str) -> Option<String> {
 }
 
 fn has_volume(of: &Observed<'_>, node: &str) -> bool {
-    let Some(host) = &of.world.nodes[node].inventory else { return false };
-    let mut sources = of.service.data_mounts().map(|mount| &mount.source);
-    sources.any(|source| matches!(source, Source::Volume(name) if host.volumes.contains(name)))
+    let count = slot_sources(of.service).next().map_or(0, |_| of.service.deploy.replicas);
+    let recorded = of.deployment.into_iter().flat_map(|record| record.slots.keys().copied());
+    (1..=count).chain(recorded).map(Some).chain([None]).any(|slot| {
+        let task = Task::planned(&of.world.nodes[node], slot);
+        of.service.data_mounts().any(|mount| of.has_source(task, &mount.source))
+    })
 }
 
 #[cfg(test)]

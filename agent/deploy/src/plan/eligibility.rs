@@ -6,6 +6,9 @@ use compose::{Attribute, Constraint, Deploy};
 
 use crate::model::{Node, World};
 
+/// The shortest start of an ID that names a node.
+const MIN_ID_CHARS: usize = 8;
+
 /// The nodes that may run a service, including those that are down or drained.
 pub(super) fn nodes<'a>(deploy: &Deploy, world: &'a World) -> BTreeSet<&'a str> {
     // A name such as `db` can also be the start of another node's ID.
@@ -20,6 +23,16 @@ pub(super) fn nodes<'a>(deploy: &Deploy, world: &'a World) -> BTreeSet<&'a str> 
         .collect()
 }
 
+/// The value of a label of the node or its engine, or "" if there is none.
+pub(super) fn label<'a>(node: &'a Node, key: &Attribute) -> &'a str {
+    let value = match key {
+        Attribute::Label(key) => node.labels.get(key),
+        Attribute::EngineLabel(key) => node.capacity.engine_labels.get(key),
+        _ => None,
+    };
+    value.map_or("", String::as_str)
+}
+
 fn meets(node: &Node, constraint: &Constraint, world: &World) -> bool {
     let is = |actual: &str| actual.eq_ignore_ascii_case(&constraint.value);
     let host = node.inventory.as_ref();
@@ -30,9 +43,11 @@ fn meets(node: &Node, constraint: &Constraint, world: &World) -> bool {
         }
         Attribute::Hostname => is(&node.name) || host.is_some_and(|host| is(&host.hostname)),
         Attribute::Role => is(if node.manager { "manager" } else { "worker" }),
-        Attribute::Label(key) => node.labels.get(key).is_some_and(|value| is(value)),
+        Attribute::Id => node.id.get(..constraint.value.len().max(MIN_ID_CHARS)).is_some_and(is),
+        Attribute::EngineLabel(_) if host.is_none() => return true,
+        key @ (Attribute::Label(_) | Attribute::EngineLabel(_)) => is(label(node, key)),
         Attribute::Os => is("linux"),
-        Attribute::Architecture => match host.map(|host| host.architecture.as_str()) {
+        Attribute::Architecture => match node.architecture() {
             Some("x86_64") => is("x86_64") || is("amd64"),
             Some("aarch64") => is("aarch64") || is("arm64"),
             Some(other) => is(other),

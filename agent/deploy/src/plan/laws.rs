@@ -8,7 +8,11 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::{option, sample};
 
-use super::simulation::{Cluster, NODES, hostname, stateful, stateless};
+use super::simulation::{
+    Cluster, NODES, cpus, hostname, stateful, stateless, swarm, with_default_failover,
+    with_slot_volume,
+};
+use super::tests::{nodes, up};
 use super::text;
 use crate::model::{Container, New, Plan, Service, ServicePlan, Source};
 
@@ -25,6 +29,11 @@ enum Shape {
     Cache,
     CommonCache,
     Failover,
+    /// The shapes from here on exist only in the Swarm dialect.
+    DefaultFailover,
+    SlotVolume,
+    SlotIdentity,
+    Reserving,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -42,13 +51,17 @@ struct Round {
     down: Option<&'static str>,
     drained: Option<&'static str>,
     killed_after: Option<usize>,
+    rebalances: bool,
+    vacates: bool,
 }
 
-fn shapes() -> impl Strategy<Value = Shape> {
+fn shapes(is_swarm: bool) -> impl Strategy<Value = Shape> {
     use Shape::{Anonymous, Bind, Global, HostPort, OwnVolume, SharedVolume, Stateless};
     let plain = [Stateless, Global, HostPort, Anonymous, OwnVolume, SharedVolume, Bind];
     let movable = [Shape::Nfs, Shape::Cache, Shape::CommonCache, Shape::Failover];
-    sample::select([&plain[..], &movable].concat())
+    let of_swarm =
+        [Shape::DefaultFailover, Shape::SlotVolume, Shape::SlotIdentity, Shape::Reserving];
+    sample::select([&plain[..], &movable, if is_swarm { &of_swarm } else { &[] }].concat())
 }
 
 fn rounds() -> impl Strategy<Value = Round> {
@@ -60,8 +73,16 @@ fn rounds() -> impl Strategy<Value = Round> {
         1 => option::of((any::<bool>(), node())).prop_map(Edit::Hostname),
     ];
     let (down, drained) = (option::weighted(0.3, node()), option::weighted(0.2, node()));
-    (vec((0..4_usize, edit), 0..3), down, drained, option::of(0..16_usize)).prop_map(
-        |(edits, down, drained, killed_after)| Round { edits, down, drained, killed_after },
+    let moves = (prop::bool::weighted(0.25), any::<bool>());
+    (vec((0..4_usize, edit), 0..3), down, drained, option::of(0..16_usize), moves).prop_map(
+        |(edits, down, drained, killed_after, (rebalances, vacates))| Round {
+            edits,
+            down,
+            drained,
+            killed_after,
+            rebalances,
+            vacates,
+        },
     )
 }
 
@@ -70,6 +91,10 @@ fn service(index: usize, (shape, replicas, is_sidecar): (Shape, u32, bool)) -> S
     let mut service = match shape {
         Shape::Stateless | Shape::Global | Shape::Failover => stateless(key, replicas),
         Shape::HostPort => Service { exclusive: Some("a host port"), ..stateless(key, replicas) },
+        Shape::DefaultFailover => with_default_failover(stateless(key, replicas)),
+        Shape::SlotVolume => with_slot_volume(key, replicas),
+        Shape::SlotIdentity => Service { uses_slot: true, ..stateless(key, replicas) },
+        Shape::Reserving => Service { reservation: cpus(1), ..stateless(key, replicas) },
         Shape::Nfs => stateful(key, replicas, Source::Volume("nfs".into())),
         Shape::CommonCache => stateful(key, replicas, Source::Volume("cache".into())),
         Shape::Anonymous | Shape::Cache => stateful(key, replicas, Source::Anonymous),
@@ -103,6 +128,8 @@ fn prepare(cluster: &mut Cluster, round: &Round) {
         }
     }
     cluster.down = Vec::from_iter(round.down);
+    cluster.scope.rebalance = round.rebalances;
+    cluster.scope.vacate = round.drained.filter(|_| round.vacates).map(str::to_owned);
     cluster.world.local = if round.down == Some("h1") { "h2" } else { "h1" }.into();
     for node in NODES {
         cluster.node(node).drained = round.drained == Some(node);
@@ -143,12 +170,22 @@ fn assert_deployed(cluster: &Cluster, service: &Service, plan: &Plan) {
         let is_named =
             plan.drained.get(&service.key).is_some_and(|nodes| nodes.contains(&container.node));
         assert_eq!(is_named, cluster.world.nodes[&container.node].drained, "{container:?}");
+        let recorded = &cluster.world.deployments[&service.key].slots;
+        assert!(container.slot.is_none_or(|slot| recorded[&slot] == container.node));
+        let stays = format!("{}: stays on {}", service.key, container.node);
+        let is_left = cluster.scope.vacate.as_ref() == Some(&container.node) && !deploy.global;
+        assert_eq!(plan.blocked.iter().any(|line| line.starts_with(&stays)), is_left);
         for owner in &service.shares {
             let owners: BTreeSet<_> = reachable(owner).into_iter().map(|it| it.id).collect();
             assert!(!owners.is_disjoint(&container.shares), "{container:?}");
         }
     }
-    let is_blocked = plan.blocked.iter().any(|line| line.starts_with(&service.key));
+    let slots = BTreeSet::from_iter(running.iter().filter_map(|container| container.slot));
+    assert_eq!(slots.len(), if service.has_slots() { running.len() } else { 0 }, "{running:?}");
+    let is_blocked = plan
+        .blocked
+        .iter()
+        .any(|line| line.starts_with(&service.key) && !line.contains(": stays on "));
     assert!(!is_blocked || !cluster.down.is_empty(), "{:?}", plan.blocked);
     assert!(
         deploy.global || is_blocked || running.len() == deploy.replicas as usize,
@@ -156,10 +193,41 @@ fn assert_deployed(cluster: &Cluster, service: &Service, plan: &Plan) {
     );
 }
 
+/// A volume that is named by slot never starts empty on a second host.
+fn assert_slot_volumes_are_unique(cluster: &Cluster) {
+    let hosts = cluster.world.nodes.values().flat_map(|node| &node.inventory);
+    let volumes =
+        Vec::from_iter(hosts.flat_map(|host| &host.volumes).filter(|name| name.contains('-')));
+    assert_eq!(BTreeSet::from_iter(&volumes).len(), volumes.len(), "{volumes:?}");
+}
+
+fn check_rounds(mut cluster: Cluster, rounds: &[Round]) {
+    for round in rounds {
+        let unedited = cluster.project.clone();
+        prepare(&mut cluster, round);
+        let Ok(plan) = cluster.plan() else {
+            cluster.project = unedited;
+            continue;
+        };
+        plan.waves.iter().flatten().for_each(|service| assert_data_stays(&cluster, service));
+        let finished = cluster.execute(&plan, round.killed_after.unwrap_or(usize::MAX));
+        assert_slot_volumes_are_unique(&cluster);
+        if finished.is_none() {
+            cluster.plan().expect("an interrupted run can be resumed");
+            continue;
+        }
+        cluster.project.services.values().for_each(|own| assert_deployed(&cluster, own, &plan));
+        let second = text(&cluster.plan().expect("a second plan"));
+        let states = ["unchanged", "stays on ", "keep standby ", "is tied to ", "has no failover"];
+        let is_idle = |line: &str| states.iter().any(|state| line.contains(&format!(": {state}")));
+        assert!(second.lines().all(is_idle), "{}then\n{second}", text(&plan));
+    }
+}
+
 proptest! {
     #[test]
     fn constraints_hold_data_stays_and_a_second_plan_is_empty(
-        services in vec((shapes(), 1..4_u32, prop::bool::weighted(0.2)), 1..5),
+        services in vec((shapes(false), 1..4_u32, prop::bool::weighted(0.2)), 1..5),
         rounds in vec(rounds(), 1..12),
     ) {
         let mut cluster = Cluster::new(services.into_iter().enumerate().map(|(at, it)| service(at, it)));
@@ -167,23 +235,33 @@ proptest! {
         for owner in cluster.project.services.clone().values().flat_map(|service| &service.shares) {
             cluster.service(owner).deploy.failover = None;
         }
-        for round in &rounds {
-            let unedited = cluster.project.clone();
-            prepare(&mut cluster, round);
-            let Ok(plan) = cluster.plan() else {
-                cluster.project = unedited;
-                continue;
-            };
-            plan.waves.iter().flatten().for_each(|service| assert_data_stays(&cluster, service));
-            if cluster.execute(&plan, round.killed_after.unwrap_or(usize::MAX)).is_none() {
-                cluster.plan().expect("an interrupted run can be resumed");
-                continue;
-            }
-            cluster.project.services.values().for_each(|it| assert_deployed(&cluster, it, &plan));
-            let second = text(&cluster.plan().expect("a second plan"));
-            let states = [": unchanged", ": stays on ", ": keep standby "];
-            let is_idle = |line: &str| states.iter().any(|state| line.contains(state));
-            assert!(second.lines().all(is_idle), "{}then\n{second}", text(&plan));
+        check_rounds(cluster, &rounds);
+    }
+
+    /// Swarm has no sidecars.
+    #[test]
+    fn the_swarm_dialect_also_keeps_slots_unique_and_with_their_volumes(
+        services in vec((shapes(true), 1..4_u32, Just(false)), 1..5),
+        rounds in vec(rounds(), 1..12),
+    ) {
+        let services = services.into_iter().enumerate().map(|(at, shape)| swarm(service(at, shape)));
+        check_rounds(Cluster::new(services), &rounds);
+    }
+
+    /// No even layout gives the new node fewer replicas, and each of those takes one move.
+    #[test]
+    fn a_rebalance_onto_a_new_node_is_even_with_the_fewest_moves(counts in vec(1..6_u32, 1..6)) {
+        let services = counts.iter().enumerate();
+        let mut cluster = Cluster::new(services.map(|(at, count)| swarm(stateless(&format!("s{at}"), *count))));
+        cluster.node("h3").drained = true;
+        up(&mut cluster);
+        (cluster.node("h3").drained, cluster.scope.rebalance) = (false, true);
+        let moves = up(&mut cluster).waves.iter().flatten().flat_map(ServicePlan::creations).count();
+        let is_even = |shares: [usize; 3]| shares.iter().all(|a| shares.iter().all(|b| *a <= b + 1));
+        for key in cluster.project.services.keys() {
+            prop_assert!(is_even(NODES.map(|node| nodes(&cluster, key).matches(node).count())));
         }
+        prop_assert!(is_even(NODES.map(|node| cluster.host(node).containers.len())));
+        prop_assert_eq!(moves, counts.iter().sum::<u32>() as usize / 3);
     }
 }

@@ -8,6 +8,7 @@ mod mounted;
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::text::some_of;
@@ -18,6 +19,7 @@ pub(crate) use self::mounted::{Mounted, Mounts, Origin};
 use super::observed;
 use crate::model::{Container, New, Plan, Project, Service, ServicePlan, World};
 use crate::project::values::{members, scalar};
+use crate::templates::swarm::{Task, instance};
 
 /// What to read from one host.
 #[derive(Debug, Default)]
@@ -25,7 +27,7 @@ pub(crate) struct Questions<'a> {
     /// The containers that are replaced or removed with their service.
     pub(crate) containers: Vec<&'a Container>,
     /// The existing volumes that the files define.
-    pub(crate) volumes: BTreeSet<&'a str>,
+    pub(crate) volumes: BTreeSet<String>,
     /// The host paths that should hold data.
     pub(crate) paths: BTreeSet<String>,
 }
@@ -60,11 +62,14 @@ impl<'a> Questions<'a> {
             let service = &project.services[&planned.key];
             leaving.extend(replacements(planned).map(|(old, _)| old));
             let Some(base) = planned.bases.get(node) else { continue };
-            let names = defined_volumes(service).map(|(name, _)| name);
-            questions.volumes.extend(names.filter(|name| has_volume(world, node, name)));
-            if is_fresh(planned, world, node) && !former_nodes(planned, world, node).is_empty() {
-                let wanted = mounted::wanted(service, base).into_values();
-                questions.paths.extend(wanted.filter_map(|mount| mount.data_path(base)));
+            for service in instances(service, planned, world, node) {
+                let names = defined_volumes(&service).map(|(name, _)| name.to_owned());
+                questions.volumes.extend(names.filter(|name| has_volume(world, node, name)));
+                if is_fresh(planned, world, node) && !former_nodes(planned, world, node).is_empty()
+                {
+                    let wanted = mounted::wanted(&service, base).into_values();
+                    questions.paths.extend(wanted.filter_map(|mount| mount.data_path(base)));
+                }
             }
         }
         leaving.retain(|container| container.node == node);
@@ -84,8 +89,10 @@ pub(crate) fn describe(
     let mut warnings = Vec::new();
     for planned in plan.waves.iter().flatten() {
         let (service, mut report) = (&project.services[&planned.key], Report::default());
-        for (container, node) in replacements(planned) {
+        for (container, new) in replacements(planned) {
+            let (node, slot) = new.place();
             if let Some((old, base)) = mounts(container).zip(planned.bases.get(node)) {
+                let service = &*instance(service, Task::planned(&world.nodes[node], slot));
                 let replacement =
                     Replacement { project, world, service, container, old, node, base };
                 replacement.compare(&mut report);
@@ -93,9 +100,11 @@ pub(crate) fn describe(
         }
         for (node, storage) in storage.iter().filter(|(node, _)| planned.bases.contains_key(*node))
         {
-            check_settings(service, node, storage, &mut report);
-            if is_fresh(planned, world, node) {
-                check_data(service, planned, world, node, storage, &mut report);
+            for service in instances(service, planned, world, node) {
+                check_settings(&service, node, storage, &mut report);
+                if is_fresh(planned, world, node) {
+                    check_data(&service, planned, world, node, storage, &mut report);
+                }
             }
         }
         warnings.extend(report.warnings.iter().map(|text| format!("{}: {text}", planned.key)));
@@ -116,6 +125,20 @@ pub(crate) fn describe(
         warnings.extend(report.warnings.iter().map(|text| format!("{}: {text}", orphan.key)));
     }
     plan.warnings.extend(warnings);
+}
+
+/// The forms that templates give a service in its containers on `node`.
+pub(crate) fn instances<'a>(
+    service: &'a Service,
+    planned: &ServicePlan,
+    world: &World,
+    node: &str,
+) -> Vec<Cow<'a, Service>> {
+    let slots = if service.uses_slot { planned.slots_on(node) } else { [None].into() };
+    slots
+        .into_iter()
+        .map(|slot| instance(service, Task::planned(&world.nodes[node], slot)))
+        .collect()
 }
 
 /// The lines and warnings of one service. Replicas often give the same text, which appears once.
@@ -238,12 +261,9 @@ fn is_fresh(planned: &ServicePlan, world: &World, node: &str) -> bool {
         && !here.any(|container| container.service.eq_ignore_ascii_case(&planned.key))
 }
 
-/// The containers that are replaced, each with the node of its successor.
-fn replacements(planned: &ServicePlan) -> impl Iterator<Item = (&Container, &str)> {
-    planned.steps.iter().filter_map(|step| match step.new.as_ref()? {
-        New::Create { node, .. } => Some((step.old.as_ref()?, node.as_str())),
-        New::Existing(new) => Some((step.old.as_ref()?, new.node.as_str())),
-    })
+/// The containers that are replaced, each with its successor.
+fn replacements(planned: &ServicePlan) -> impl Iterator<Item = (&Container, &New)> {
+    planned.steps.iter().filter_map(|step| step.old.as_ref().zip(step.new.as_ref()))
 }
 
 /// The volumes of a service that are not external, by their Docker names.

@@ -5,13 +5,15 @@ use std::collections::BTreeSet;
 use api::types::{Deployment, Standby};
 
 use super::eligibility;
-use crate::model::{Container, Scope, Service, State, World};
+use crate::model::{Container, Resources, Scope, Service, Source, State, World};
+use crate::templates::swarm::Task;
 
 /// A service with its observed state.
 pub(super) struct Observed<'a> {
     pub(super) key: &'a str,
     pub(super) service: &'a Service,
     pub(super) world: &'a World,
+    pub(super) scope: &'a Scope,
     pub(super) is_selected: bool,
     pub(super) eligible: BTreeSet<&'a str>,
     pub(super) deployment: Option<&'a Deployment>,
@@ -28,7 +30,7 @@ impl<'a> Observed<'a> {
     pub(super) fn new(
         service: &'a Service,
         world: &'a World,
-        scope: &Scope,
+        scope: &'a Scope,
         selected: &BTreeSet<String>,
     ) -> Self {
         let name = service.key.to_lowercase();
@@ -47,6 +49,7 @@ impl<'a> Observed<'a> {
             key: &service.key,
             service,
             world,
+            scope,
             is_selected: selected.contains(&service.key),
             eligible: eligibility::nodes(&service.deploy, world),
             deployment,
@@ -66,6 +69,39 @@ impl<'a> Observed<'a> {
         self.world.is_down(node)
     }
 
+    pub(super) fn is_drained(&self, node: &str) -> bool {
+        self.world.nodes[node].drained || self.vacates(node)
+    }
+
+    pub(super) fn vacates(&self, node: &str) -> bool {
+        self.scope.vacate.as_deref() == Some(node)
+    }
+
+    /// Whether `node` is drained, and this command moves the service if nothing ties it there.
+    pub(super) fn leaves(&self, node: &str) -> bool {
+        let Self { service, scope, .. } = self;
+        let moves = service.deploy.failover.is_some() || service.is_swarm() || scope.rebalance;
+        self.vacates(node) || moves && self.is_drained(node)
+    }
+
+    pub(super) fn spreads(&self) -> bool {
+        self.scope.spreads(self.service.dialect)
+    }
+
+    pub(super) fn reserves(&self) -> bool {
+        self.service.reservation != Resources::default()
+    }
+
+    /// Whether `node` has the paths, volumes and networks that the service expects.
+    pub(super) fn suits(&self, node: &str) -> bool {
+        !self.world.nodes[node].capacity.unsuited.contains(self.key)
+    }
+
+    /// A container's slot, unless the service no longer has slots.
+    pub(super) fn slot(&self, container: &Container) -> Option<u32> {
+        container.slot.filter(|_| self.service.has_slots())
+    }
+
     /// The standbys that the service's record lists.
     pub(super) fn listed(&self) -> &'a [Standby] {
         self.world.listed_standbys(&self.key.to_lowercase())
@@ -75,6 +111,12 @@ impl<'a> Observed<'a> {
     pub(super) fn has_volume(&self, node: &str, volume: &str) -> bool {
         let inventory = self.world.nodes.get(node).and_then(|node| node.inventory.as_ref());
         inventory.is_some_and(|inventory| inventory.volumes.contains(volume))
+    }
+
+    /// Whether `source` is a named volume that exists for `task`.
+    pub(super) fn has_source(&self, task: Task<'_>, source: &Source) -> bool {
+        let Source::Volume(name) = source else { return false };
+        self.has_volume(&task.node.name, &task.expand(self.service, name))
     }
 
     /// Whether the last `up` left the service with seats.

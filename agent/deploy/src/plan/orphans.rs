@@ -36,6 +36,13 @@ pub(super) fn plan(
                 .because_of(format!("the Compose files no longer define {old}, but it runs or restarts with Docker"))
                 .hint(format!("remove the containers of {old}, or run `overlayd up --prune` for the whole project")));
         } else {
+            let mut running = containers.iter().filter(|container| runs(container));
+            if let Some(left) = running.find(|any| scope.vacate.as_ref() == Some(&any.node)) {
+                let (key, node) = (told(&key), &left.node);
+                plan.blocked.push(format!(
+                    "{key}: stays on {node}; the files no longer define it, so remove it with --prune"
+                ));
+            }
             kept.push(told(&key));
         }
     }

@@ -1,9 +1,16 @@
 //! Decides how many seats each service has on each node.
 //!
 //! A service first keeps the seats that have its containers or data. Only the remaining replicas
-//! are placed, so nothing moves for the sake of balance. A service with `failover` also gives up its
-//! seats on drained nodes, and takes back those for which no other node has room.
+//! are placed, so nothing moves for the sake of balance, unless the scope asks for that. A service
+//! may also give up its seats on drained nodes, and takes back those for which no other node has
+//! room.
 
+mod balance;
+#[cfg(test)]
+mod move_tests;
+mod shortage;
+#[cfg(test)]
+mod swarm_tests;
 #[cfg(test)]
 mod tests;
 mod ties;
@@ -17,22 +24,31 @@ use api::text::{count, some_of};
 use self::ties::Tie;
 use super::groups::Groups;
 use super::observed::Observed;
+use super::occupancy::{Crowding, Occupancy};
 use super::seats::{self, Seat, Seating};
+use super::slots::{self, SlotNodes};
 use super::{data, retention};
-use crate::model::{Container, FIXED_ADDRESS, Plan};
+use crate::model::{Container, FIXED_ADDRESS, Kind, Plan, State};
 
 type Nodes<'a> = BTreeSet<&'a str>;
 
-/// Places the services, which are in dependency order. Adds to the plan's notices, `blocked` and
-/// `drained`.
+/// Places the services, which are in dependency order. Adds to the plan's notices, `blocked`,
+/// `drained` and `ties`.
 pub(super) fn place<'a>(
     services: &[&'a Observed<'a>],
     plan: &mut Plan,
 ) -> Result<Seating<'a>, Failure> {
+    let (mut data, mut slot_nodes) = (BTreeMap::new(), BTreeMap::new());
+    for of in services {
+        let slots = slots::with_data(of)?;
+        data.insert(of.key, &data::nodes(of, services) | &slots.values().copied().collect());
+        slot_nodes.insert(of.key, slots);
+    }
     let mut placer = Placer {
         services,
         groups: Groups::new(services, &mut plan.notices),
-        data: services.iter().map(|of| (of.key, data::nodes(of, services))).collect(),
+        data,
+        slot_nodes,
         seating: services.iter().map(|of| (of.key, Vec::new())).collect(),
     };
     // The first pass shows each service where the later ones are. The second reports the errors.
@@ -44,9 +60,9 @@ pub(super) fn place<'a>(
         let usable = beside_owners(of, services, &placer.seating);
         let seats = placer.kept(of, &usable)?;
         placer.report_down_seats(of, &seats, plan);
-        placer.seating.insert(of.key, seats);
+        placer.reserve(of, seats)?;
         if of.service.deploy.global {
-            placer.fill_global(of, &usable, plan);
+            placer.fill_global(of, &usable, plan)?;
         } else {
             placer.fill(of, &usable);
             placer.return_to_drained(of, &usable);
@@ -60,8 +76,14 @@ pub(super) fn place<'a>(
             .hint("remove the address, or set `replicas: 1`"));
         }
     }
+    let mut movable = services.to_vec();
+    movable.retain(|of| of.scope.rebalance && balance::is_movable(of) && placer.is_alone(of));
+    balance::even_out(services, &movable, &mut placer.seating);
     for of in services {
-        ties::report_drained(of, &placer.seating[of.key], |node| placer.tie(of, node), plan);
+        let seats = &placer.seating[of.key];
+        ties::report_drained(of, seats, |node| placer.tie(of, node), plan);
+        let line = ties::describe(of, placer.groups.of(of.key), seats);
+        plan.ties.extend(line.map(|line| (of.key.to_owned(), line)));
     }
     Ok(placer.seating)
 }
@@ -91,13 +113,14 @@ struct Placer<'a, 's> {
     groups: Groups<'a>,
     /// The nodes with data of each service.
     data: BTreeMap<&'a str, Nodes<'a>>,
+    slot_nodes: BTreeMap<&'a str, SlotNodes<'a>>,
     seating: Seating<'a>,
 }
 
-impl<'a> Placer<'a, '_> {
+impl<'a, 's> Placer<'a, 's> {
     /// The seats that a service keeps among the `usable` nodes.
     fn kept(&self, of: &Observed<'a>, usable: &Nodes<'a>) -> Result<Vec<Seat<'a>>, Failure> {
-        let data = &self.data[of.key];
+        let (data, slot_nodes) = (&self.data[of.key], &self.slot_nodes[of.key]);
         let others = self.groups.of(of.key).members.iter().filter(|it| it.key != of.key);
         let company: Nodes<'a> = others.flat_map(|it| self.nodes(it.key)).collect();
         let (mut seats, mut lost) = (Vec::new(), Vec::new());
@@ -114,14 +137,33 @@ impl<'a> Placer<'a, '_> {
             return Ok(seats);
         }
         lost.retain(|seat| data.contains(seat.node));
-        check_data_stays(of, &seats, &lost)?;
+        slots::drop_duplicates(&mut seats, slot_nodes);
+        check_data_stays(of, &seats, &lost, slot_nodes)?;
         let untouched = seats.iter().filter(|seat| !of.is_selected && !seat.is_vacant()).count();
-        retention::keep(of, seats, of.replicas().max(untouched), data, &company)
+        retention::keep(of, seats, of.replicas().max(untouched), data, slot_nodes, &company)
+    }
+
+    /// Gives a service those of its kept `seats` whose nodes can meet its reservation.
+    fn reserve(&mut self, of: &Observed<'a>, seats: Vec<Seat<'a>>) -> Result<(), Failure> {
+        let (reserved, others) = seats.into_iter().partition(|seat| is_reserved(of, seat));
+        self.seating.insert(of.key, reserved);
+        for seat @ Seat { node, .. } in others {
+            if self.has_resources(of, node) {
+                self.seating.entry(of.key).or_default().push(seat);
+            } else if of.service.deploy.global || self.has_data_on(of, node) {
+                let why = if of.service.deploy.global { "runs" } else { "has data" };
+                let failure =
+                    Failure::new(format!("{} does not fit on {node}, where it {why}", of.key));
+                return Err(shortage::explain_reservation(of, &[node], &self.occupancy(), failure));
+            }
+        }
+        Ok(())
     }
 
     /// The seats that containers, data and records give a service on `node`.
     fn claims(&self, of: &Observed<'a>, node: &'a str) -> Vec<Seat<'a>> {
         let mut seats = seats::held(of, node, &self.seating);
+        slots::claim(&mut seats, node, &self.slot_nodes[of.key]);
         let least = if self.data[of.key].contains(node) {
             of.recorded(node).max(1)
         } else if of.is_down(node) && (of.service.deploy.global || self.tie(of, node).is_some()) {
@@ -139,6 +181,35 @@ impl<'a> Placer<'a, '_> {
         let owners = self.services.iter().filter(|other| of.service.shares.contains(other.key));
         let related = self.groups.of(of.key).members.iter().chain(owners);
         find(of).or_else(|| related.copied().find_map(find))
+    }
+
+    /// Whether the service or a member of its group has data on `node`.
+    fn has_data_on(&self, of: &Observed<'a>, node: &str) -> bool {
+        self.groups.of(of.key).members.iter().any(|member| self.data[member.key].contains(node))
+    }
+
+    /// Whether the service shares neither a namespace nor a mount on its host with another one.
+    fn is_alone(&self, of: &Observed<'a>) -> bool {
+        self.groups.of(of.key).members.len() == 1
+            && of.service.shares.is_empty()
+            && !self.services.iter().any(|other| other.service.shares.contains(of.key))
+    }
+
+    /// Whether the service's replicas should leave `node`, because it is drained.
+    fn evacuates(&self, of: &Observed<'a>, node: &str) -> bool {
+        let service = of.service;
+        // A job would run a second time.
+        let has_run = |container: &&Container| {
+            let is_done = service.kind == Kind::MayExit && container.state == State::Exited(0);
+            (service.kind == Kind::Job || is_done)
+                && container.node == node
+                && !container.parked
+                && container.version.as_ref() == Some(&service.version)
+        };
+        of.leaves(node)
+            && !service.deploy.global
+            && !self.has_data_on(of, node)
+            && !of.containers.iter().any(has_run)
     }
 
     fn report_down_seats(&self, of: &Observed<'a>, seats: &[Seat<'a>], plan: &mut Plan) {
@@ -165,49 +236,77 @@ impl<'a> Placer<'a, '_> {
         };
         let gains_mount = !of.service.local_mounts().all(is_mounted_here);
         self.groups.of(of.key).eligible.contains(node)
-            && !evacuates(of, node)
+            && !self.evacuates(of, node)
             && (!gains_mount || company.is_empty() || company.contains(node))
     }
 
     /// Gives the replicas that found no room their seats on drained nodes back, the best first.
     fn return_to_drained(&mut self, of: &Observed<'a>, usable: &Nodes<'a>) {
-        let drained = of.eligible.iter().filter(|node| evacuates(of, node));
-        let held = |node: &&'a str| seats::held(of, node, &self.seating).into_iter().take(of.cap());
-        let mut seats = Vec::from_iter(drained.flat_map(held));
+        let allowed = self.groups.of(of.key).eligible.intersection(usable);
+        let drained = allowed.filter(|node| self.evacuates(of, node));
+        let mut seats =
+            Vec::from_iter(drained.flat_map(|node| seats::released(of, node, &self.seating)));
         seats.sort_by_key(|seat| (seat.condition(), seat.current.is_none()));
-        seats.truncate(self.missing(of));
-        self.seating.entry(of.key).or_default().extend(seats);
+        slots::drop_duplicates(&mut seats, &SlotNodes::new());
+        for seat in seats {
+            let fits = is_reserved(of, &seat) || self.has_resources(of, seat.node);
+            if fits && self.missing(of) > 0 && self.count(of.key, seat.node) < of.cap() {
+                self.seating.entry(of.key).or_default().push(seat);
+            }
+        }
         // An interrupted update can leave a replica with only a parked container, and no seat.
         for node in &self.nodes(of.key) & usable {
             let present = of.containers.iter().filter(|container| container.node == node).count();
             let most = present.min(of.recorded(node)).min(of.cap());
-            while self.missing(of) > 0 && self.count(of.key, node) < most {
+            while self.missing(of) > 0
+                && self.count(of.key, node) < most
+                && self.has_resources(of, node)
+            {
                 self.add(of, node);
             }
         }
     }
 
-    fn fill_global(&mut self, of: &Observed<'a>, usable: &Nodes<'a>, plan: &mut Plan) {
-        for node in &(&of.eligible & usable) - &self.nodes(of.key) {
-            if !of.is_down(node) && !of.world.nodes[node].drained {
-                self.add(of, node);
+    fn fill_global(
+        &mut self,
+        of: &Observed<'a>,
+        usable: &Nodes<'a>,
+        plan: &mut Plan,
+    ) -> Result<(), Failure> {
+        let (key, new) = (of.key, &(&of.eligible & usable) - &self.nodes(of.key));
+        let available = new.into_iter().filter(|node| !of.is_down(node) && !of.is_drained(node));
+        let (open, full): (Vec<_>, Vec<_>) =
+            available.partition(|node| self.has_resources(of, node));
+        open.into_iter().for_each(|node| self.add(of, node));
+        plan.notices.push(match (self.seating[key].is_empty(), full.is_empty()) {
+            (false, true) => return Ok(()),
+            (false, false) => format!("{key}: its reservation does not fit on {}", some_of(&full)),
+            (true, true) => format!("{key}: no available node meets its placement"),
+            (true, false) => {
+                let failure = Failure::new(format!("{key}: no node can take a replica"));
+                return Err(shortage::explain_reservation(of, &full, &self.occupancy(), failure));
             }
-        }
-        if self.seating[of.key].is_empty() {
-            plan.notices.push(format!("{}: no available node meets its placement", of.key));
-        }
+        });
+        Ok(())
     }
 
     fn fill(&mut self, of: &Observed<'a>, usable: &Nodes<'a>) {
+        let mut occupancy = self.occupancy();
         while self.missing(of) > 0
-            && let Some(node) = self.best_node(of, usable)
+            && let Some(node) = self.best_node(of, usable, &occupancy)
         {
             self.add(of, node);
+            occupancy.add(of, node);
         }
     }
 
     /// The node for one more replica.
-    fn best_node(&self, of: &Observed<'a>, usable: &Nodes<'a>) -> Option<&'a str> {
+    fn best_node(
+        &self,
+        of: &Observed<'a>,
+        usable: &Nodes<'a>,
+        occupancy: &Occupancy<'a, '_>,
+    ) -> Option<&'a str> {
         let group = self.groups.of(of.key);
         let members = || group.members.iter();
         let occupied: Nodes<'a> = members().flat_map(|it| self.nodes(it.key)).collect();
@@ -215,7 +314,8 @@ impl<'a> Placer<'a, '_> {
         let may_spread =
             members().all(|it| self.missing(it) > occupied.len() - self.nodes(it.key).len());
         let has_joined = self.nodes(of.key).iter().any(|node| !of.is_down(node));
-        let starts_here = members().any(|it| it.replicas() == 1)
+        let starts_here = !of.spreads()
+            && members().any(|it| it.replicas() == 1)
             && members()
                 .map(|it| &it.service.deploy)
                 .all(|it| it.constraints.is_empty() && it.nodes.is_empty());
@@ -223,14 +323,16 @@ impl<'a> Placer<'a, '_> {
             let own = self.count(of.key, node);
             let present = members().filter(|it| self.count(it.key, node) > 0).count();
             let is_together = present > 0 || may_spread;
-            let is_open = !of.world.nodes[node].drained || own == 0 && present > 0;
-            let fits = is_open && !of.is_down(node) && own < of.cap();
+            let is_open = !of.is_drained(node) || own == 0 && present > 0;
+            let fits =
+                is_open && !of.is_down(node) && own < of.cap() && occupancy.has_resources(of, node);
             let is_preferred = starts_here && node == of.world.local;
-            let load = self.seating.values().flatten().filter(|seat| seat.node == node).count();
+            let Crowding { replicas, load } = occupancy.crowding(of, node);
             let rank = (
                 !is_together,
                 self.is_port_taken(of, node),
-                own,
+                !of.suits(node),
+                replicas,
                 Reverse(present),
                 !is_preferred,
                 load,
@@ -262,7 +364,8 @@ impl<'a> Placer<'a, '_> {
         let evicts =
             of.containers.iter().any(|it| seats::runs(it) && self.count(of.key, &it.node) == 0);
         if down.is_empty() || evicts {
-            return Err(self.explain_no_room(of, Failure::new(what)));
+            let group = self.groups.of(of.key);
+            return Err(shortage::explain(of, group, &self.occupancy(), Failure::new(what)));
         }
         for &node in &down {
             while self.missing(of) > 0 && self.count(of.key, node) < of.recorded(node) {
@@ -273,42 +376,19 @@ impl<'a> Placer<'a, '_> {
         Ok(Some(format!("{what} while {down} is down; bring it back, or change the placement")))
     }
 
-    fn explain_no_room(&self, of: &Observed<'a>, failure: Failure) -> Failure {
-        let described = of.eligible.iter().map(|node| match &of.world.nodes[*node] {
-            it if it.inventory.is_none() => format!("{node} (down)"),
-            it if it.drained => format!("{node} (drained)"),
-            it => it.name.clone(),
-        });
-        let mut causes = vec![match of.eligible.is_empty() {
-            true => "no node meets its constraints and `x-overlayd.nodes`".to_owned(),
-            false => format!("it may run on {}", some_of(&Vec::from_iter(described))),
-        }];
-        causes.extend(match (of.service.exclusive, of.service.deploy.max_per_node) {
-            (Some(what), _) => Some(format!("it has {what}, so a node can run only one replica")),
-            (None, most) => most.map(|most| format!("`max_replicas_per_node` is {most}")),
-        });
-        let members = self.groups.of(of.key).members.iter().map(|it| it.key);
-        let related = members.chain(of.service.shares.iter().map(String::as_str));
-        let related: BTreeSet<_> = related.filter(|key| *key != of.key).collect();
-        if !related.is_empty() {
-            let related = some_of(&Vec::from_iter(related));
-            causes.push(format!("it must run beside {related}, to share a namespace or data"));
-        }
-        let mut others = self.groups.of(of.key).members.iter().filter(|other| other.key != of.key);
-        causes.extend(others.find_map(|other| of.service.common_mount(other.service)).map(
-            |mount| {
-                format!(
-                    "{mount} keeps them together, unless they list it under `x-overlayd.shared`"
-                )
-            },
-        ));
-        Failure { causes, ..failure }.hint(
-            "change its placement or replicas, or label a node with `overlayd node update NODE --label-add KEY=VALUE`",
-        )
+    fn add(&mut self, of: &Observed<'a>, node: &'a str) {
+        // A service can return to a drained node, to join one that has found no other.
+        let returns = self.evacuates(of, node);
+        let seat = if returns { seats::next(of, node, &self.seating) } else { Seat::vacant(node) };
+        self.seating.entry(of.key).or_default().push(seat);
     }
 
-    fn add(&mut self, of: &Observed<'a>, node: &'a str) {
-        self.seating.entry(of.key).or_default().push(Seat::vacant(node));
+    fn occupancy(&self) -> Occupancy<'a, 's> {
+        Occupancy::new(self.services, &self.seating)
+    }
+
+    fn has_resources(&self, of: &Observed<'a>, node: &str) -> bool {
+        !of.reserves() || self.occupancy().has_resources(of, node)
     }
 
     fn missing(&self, of: &Observed<'a>) -> usize {
@@ -324,9 +404,11 @@ impl<'a> Placer<'a, '_> {
     }
 }
 
-/// Whether the service's replicas should leave `node`, because it is drained.
-fn evacuates(of: &Observed<'_>, node: &str) -> bool {
-    of.service.deploy.failover.is_some() && of.world.nodes[node].drained
+/// Whether a seat needs no more resources than it has. It then stays, even on an overbooked node.
+fn is_reserved(of: &Observed<'_>, seat: &Seat<'_>) -> bool {
+    !of.reserves()
+        || of.is_down(seat.node)
+        || seat.containers().any(|container| container.reservation.covers(of.service.reservation))
 }
 
 /// The nodes that will have a container of every service whose namespaces or volumes `of` uses.
@@ -345,19 +427,25 @@ fn check_data_stays(
     of: &Observed<'_>,
     kept: &[Seat<'_>],
     lost: &[Seat<'_>],
+    slot_nodes: &SlotNodes<'_>,
 ) -> Result<(), Failure> {
     let filled = kept.iter().filter(|seat| !seat.is_vacant()).count();
     let is_needed = |seat: &&Seat<'_>| match seat.is_vacant() {
+        _ if slots::has_data(seat, slot_nodes) => true,
         true => kept.len() < of.replicas() && (kept.is_empty() || of.recorded(seat.node) > 0),
         false => filled < of.replicas(),
     };
     let Some(Seat { node, .. }) = lost.iter().find(is_needed) else { return Ok(()) };
     let key = of.key;
+    let then = match of.service.is_swarm() {
+        true => format!("remove its container and volumes on {node}"),
+        false => format!("run `overlayd rollout {key}` on that node"),
+    };
     Err(Failure::new(format!("the placement of {key} would move it away from its data on {node}"))
         .because_of("data never moves by itself, and a container elsewhere would start without it")
         .because_of(ties::explain_data(of.service))
         .hint(format!(
-            "allow {node} again; or stop {key} there, copy its data to the new node, run `overlayd rollout {key}` on that node, and retry"
+            "allow {node} again; or stop {key} there, copy its data to the new node, {then}, and retry"
         )))
 }
 

@@ -35,6 +35,7 @@ pub(crate) fn vacated(before: &Deployment, world: &World) -> Deployment {
     record.replaced.extend(nodes.filter(|node| !before.data.contains_key(node)));
     record.replaced.retain(|node| world.is_down(node));
     record.containers.retain(|node, _| world.is_down(node));
+    record.slots.retain(|_, node| before.data.contains_key(node));
     record.replaced_containers.retain(|node, _| world.is_down(node));
     let mut stateless = containers(&record, world);
     stateless.retain(|node, _| !before.data.contains_key(node));

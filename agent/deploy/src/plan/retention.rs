@@ -6,12 +6,14 @@ use api::error::Failure;
 
 use super::observed::Observed;
 use super::seats::{Seat, runs};
+use super::slots::{self, SlotNodes};
 use crate::model::{Container, Kind, Source};
 
 /// The evidence that a seat has the data that is in use. The fields are in order of importance,
 /// and the lowest value is the strongest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Claim {
+    lacks_slot_data: bool,
     is_ineligible: bool,
     lacks_pinned_data: bool,
     is_unrecorded: bool,
@@ -34,6 +36,7 @@ pub(super) fn keep<'a>(
     seats: Vec<Seat<'a>>,
     wanted: usize,
     data: &BTreeSet<&str>,
+    slot_nodes: &SlotNodes<'_>,
     company: &BTreeSet<&str>,
 ) -> Result<Vec<Seat<'a>>, Failure> {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
@@ -44,6 +47,7 @@ pub(super) fn keep<'a>(
         let is_pinned = of.pin == Some(node);
         let may_still_write = of.is_down(node) && of.service.single_writer_mount().is_some();
         let claim = Claim {
+            lacks_slot_data: !slots::has_data(&seat, slot_nodes),
             is_ineligible: !of.eligible.contains(node) && !may_still_write,
             lacks_pinned_data: !(wanted == 1 && is_pinned && data.contains(node)),
             is_unrecorded: of.is_deployed() && number > of.recorded(node),
@@ -55,7 +59,8 @@ pub(super) fn keep<'a>(
         let quality = (of.is_down(node), seat.condition(), is_draining, current.is_none(), current);
         // Without a health check, the count is the only sign of a crash loop between two crashes.
         let restarts = seat.containers().map(|container| container.restarts).min();
-        ranked.push((claim, (quality, number, restarts, !is_pinned, node != of.world.local), seat));
+        let place = (!is_pinned, seat.slot, node != of.world.local);
+        ranked.push((claim, (quality, number, restarts, place), seat));
     }
     ranked.sort_by_key(|(claim, preference, _)| (*claim, *preference));
     let dropped = ranked.split_off(wanted.min(ranked.len()));

@@ -14,6 +14,7 @@ pub(super) type Seating<'a> = BTreeMap<&'a str, Vec<Seat<'a>>>;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Seat<'a> {
     pub(super) node: &'a str,
+    pub(super) slot: Option<u32>,
     /// The container that has the wanted version.
     pub(super) current: Option<&'a Container>,
     /// The container to replace.
@@ -22,7 +23,7 @@ pub(super) struct Seat<'a> {
 
 impl<'a> Seat<'a> {
     pub(super) fn vacant(node: &'a str) -> Self {
-        Self { node, current: None, old: None }
+        Self { node, slot: None, current: None, old: None }
     }
 
     pub(super) fn containers(self) -> impl Iterator<Item = &'a Container> {
@@ -53,15 +54,21 @@ pub(super) fn held<'a>(of: &Observed<'a>, node: &'a str, seating: &Seating<'a>) 
     for (is_current, container) in here {
         let volumes = own_volumes(of.service, container);
         let is_related = |other: &Container| other.volumes.values().any(|it| volumes.contains(&it));
-        match seats.iter_mut().find(|seat| seat.containers().any(is_related)) {
+        let slot = of.slot(container);
+        let is_own = |seat: &&mut Seat<'a>| {
+            slot.is_some() && seat.slot == slot || seat.containers().any(is_related)
+        };
+        match seats.iter_mut().find(is_own) {
             Some(seat) => seat.old = seat.old.or(Some(container)),
-            None if is_current => seats.push(Seat { node, current: Some(container), old: None }),
-            None if volumes.is_empty() => unmatched.push(container),
-            None => seats.push(Seat { node, current: None, old: Some(container) }),
+            None if is_current => {
+                seats.push(Seat { node, slot, current: Some(container), old: None })
+            }
+            None if volumes.is_empty() && slot.is_none() => unmatched.push(container),
+            None => seats.push(Seat { node, slot, current: None, old: Some(container) }),
         }
     }
-    // Without volumes to relate them, a container counts as replaced if the node has more than
-    // expected, or if a current container is waiting to start.
+    // Without volumes or slots to relate them, a container counts as replaced if the node has more
+    // than expected, or if a current container is waiting to start.
     let expected = if of.is_deployed() { of.recorded(node) } else { of.replicas() };
     for container in unmatched {
         let is_full = seats.len() >= expected.clamp(1, of.cap());
@@ -70,12 +77,33 @@ pub(super) fn held<'a>(of: &Observed<'a>, node: &'a str, seating: &Seating<'a>) 
             Some(seat) if is_full || !is_needed || seat.current.is_some_and(is_spare) => {
                 seat.old = Some(container);
             }
-            _ if is_needed => seats.push(Seat { node, current: None, old: Some(container) }),
+            _ if is_needed => seats.push(Seat { old: Some(container), ..Seat::vacant(node) }),
             _ => {}
         }
     }
-    seats.sort_by_key(|seat| (!seat.containers().any(runs), seat.condition()));
+    seats.sort_by_key(|seat| (!seat.containers().any(runs), seat.condition(), seat.slot));
     seats
+}
+
+/// The seats that containers hold on `node`, and that the service has given up in `seating`.
+pub(super) fn released<'a>(
+    of: &Observed<'a>,
+    node: &'a str,
+    seating: &Seating<'a>,
+) -> Vec<Seat<'a>> {
+    let first_id = |seat: &Seat<'a>| seat.containers().next().map(|container| &container.id);
+    let is_taken = |seat: &Seat<'a>| {
+        let mut taken = seating[of.key].iter();
+        taken.any(|own| {
+            first_id(own) == first_id(seat) || own.slot.is_some() && own.slot == seat.slot
+        })
+    };
+    held(of, node, seating).into_iter().filter(|seat| !is_taken(seat)).collect()
+}
+
+/// One more seat on `node`, with the containers that are there already.
+pub(super) fn next<'a>(of: &Observed<'a>, node: &'a str, seating: &Seating<'a>) -> Seat<'a> {
+    released(of, node, seating).first().copied().unwrap_or(Seat::vacant(node))
 }
 
 /// Whether Docker runs the container or is about to restart it.
@@ -113,6 +141,7 @@ fn is_current(of: &Observed<'_>, container: &Container, seating: &Seating<'_>) -
     });
     has_version
         && has_owners
+        && (!service.is_swarm() || container.slot.is_some() == service.has_slots())
         && container.service == service.key
         && !is_broken(service, container)
         && !is_fenced(container, of.deployment)

@@ -1,13 +1,14 @@
 //! A cluster in memory that executes plans, for the planner's tests.
 
 use api::error::Failure;
-use compose::{Attribute, Constraint, Deploy};
+use compose::{Attribute, Constraint, Deploy, Dialect, Failover};
 
 use super::observed;
 use crate::model::{
-    Container, Inventory, Kind, Mount, New, Node, Plan, Project, Scope, Service, ServicePlan,
-    Source, State, Step, World,
+    Capacity, Container, Inventory, Kind, Mount, New, Node, Plan, Project, Resources, Scope,
+    Service, ServicePlan, Source, State, Step, World,
 };
+use crate::templates::swarm::{Task, instance};
 
 pub(super) const NODES: [&str; 3] = ["h1", "h2", "h3"];
 
@@ -30,6 +31,7 @@ impl Cluster {
             name: name.into(),
             manager: name == "h1",
             inventory: Some(Inventory { default_base: "/base".into(), ..Inventory::default() }),
+            capacity: Capacity { unreserved: cpus(2), ..Capacity::default() },
             ..Node::default()
         };
         let nodes = NODES.map(|name| (name.to_owned(), node(name))).into();
@@ -113,9 +115,9 @@ impl Cluster {
 
     fn step(&mut self, plan: &ServicePlan, step: &Step) -> Option<()> {
         let new = match &step.new {
-            Some(New::Create { node, inherit }) => {
+            Some(New::Create { node, slot, inherit }) => {
                 self.command()?;
-                let container = self.create(&plan.key, node);
+                let container = self.create_in_slot(&plan.key, node, *slot);
                 container.volumes.extend(inherit.clone());
                 container.directory.clone_from(&plan.bases[node]);
                 Some(container.clone())
@@ -133,14 +135,22 @@ impl Cluster {
     }
 
     pub(super) fn create(&mut self, key: &str, node: &str) -> &mut Container {
+        self.create_in_slot(key, node, None)
+    }
+
+    fn create_in_slot(&mut self, key: &str, node: &str, slot: Option<u32>) -> &mut Container {
         self.created += 1;
-        let (service, number) = (self.project.services[key].clone(), self.created);
+        let task = Task::planned(&self.world.nodes[node], slot);
+        let (service, number) =
+            (instance(&self.project.services[key], task).into_owned(), self.created);
         let mut container = Container {
             id: number.to_string(),
             name: format!("{key}-{number}"),
             node: node.into(),
             service: key.into(),
             number,
+            slot,
+            reservation: service.reservation,
             by_up: true,
             version: Some(service.version),
             ..Container::default()
@@ -167,6 +177,9 @@ impl Cluster {
     fn start(&mut self, new: &Container) -> Option<()> {
         let service = self.project.services[&new.service].clone();
         let running = self.running(&new.service);
+        let mut twins = running.iter().filter(|other| other.slot == new.slot && other.id != new.id);
+        let twin = twins.find(|twin| !self.down.contains(&twin.node.as_str()));
+        assert!(!service.uses_slot || twin.is_none(), "{new:?} starts beside {twin:?}");
         let others: Vec<_> = running.iter().filter(|it| it.node == new.node).collect();
         if others.iter().all(|other| other.id != new.id) && !others.is_empty() {
             assert!(service.exclusive.is_none(), "{new:?} starts beside {others:?}");
@@ -221,4 +234,25 @@ pub(super) fn stateful(key: &str, replicas: u32, source: Source) -> Service {
 
 pub(super) fn hostname(equal: bool, node: &str) -> Vec<Constraint> {
     vec![Constraint { key: Attribute::Hostname, equal, value: node.into() }]
+}
+
+/// A service in the Swarm dialect.
+pub(super) fn swarm(service: Service) -> Service {
+    Service { dialect: Dialect::Swarm, ..service }
+}
+
+pub(super) fn with_default_failover(mut service: Service) -> Service {
+    (service.deploy.failover, service.deploy.failover_by_default) =
+        (Some(Failover::default()), true);
+    swarm(service)
+}
+
+/// A service with the volume `KEY-SLOT`.
+pub(super) fn with_slot_volume(key: &str, replicas: u32) -> Service {
+    let source = Source::Volume(key.to_owned() + "-{{.Task.Slot}}");
+    Service { uses_slot: true, ..swarm(stateful(key, replicas, source)) }
+}
+
+pub(super) fn cpus(count: u64) -> Resources {
+    Resources { millicpus: count * 1000, memory_bytes: 0 }
 }

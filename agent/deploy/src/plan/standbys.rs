@@ -6,31 +6,42 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::text::some_of;
 use api::types::{Failover, StandbyState};
 
 use super::observed::Observed;
+use super::occupancy::Occupancy;
 use super::seats::{Seat, Seating, runs};
 use crate::model::{Container, Plan, StandbyPlan};
 
 /// Plans the standbys of the selected services, and warns about those that have too few.
 pub(super) fn place<'a>(
-    services: &[&Observed<'a>],
+    services: &[&'a Observed<'a>],
     seating: &Seating<'a>,
     plan: &mut Plan,
 ) -> BTreeMap<&'a str, StandbyPlan> {
     let mut load = Counts::from_nodes(seating.values().flatten().map(|seat| seat.node));
+    let occupancy = Occupancy::new(services, seating);
     let mut plans = BTreeMap::new();
     for observed in services.iter().filter(|observed| observed.is_selected) {
-        let mut layout = Layout::new(observed, &seating[observed.key]);
+        let mut layout = Layout::new(observed, &seating[observed.key], &occupancy);
         if let Some(failover) = &observed.service.deploy.failover {
             let wanted = failover.standbys.map(|count| count as usize);
             layout.keep_current();
             layout.fill(wanted, &load);
             layout.trim(wanted);
-            plan.warnings.extend(layout.warning(wanted));
+            if !observed.service.deploy.failover_by_default {
+                plan.warnings.extend(layout.warning(wanted));
+            } else if layout.substitutes.is_empty() && !layout.critical_nodes().is_empty() {
+                // With too few standbys, `status` would warn about a key that no file states.
+                layout.standbys.clear();
+                if observed.nodes().count() > 1 {
+                    let line = "has no failover, because the other hosts have no room for standbys";
+                    plan.ties.entry(observed.key.to_owned()).or_insert(line.into());
+                }
+            }
         }
         layout.standbys.iter().for_each(|(node, _)| load.add(node));
         plans.insert(observed.key, layout.into_plan());
@@ -61,6 +72,8 @@ impl<'a> Counts<'a> {
 /// The copies of one service on the reachable nodes.
 struct Layout<'a, 'o> {
     observed: &'o Observed<'a>,
+    /// The nodes on which a standby could start.
+    hosts: BTreeSet<&'a str>,
     /// The replicas, including the `substitutes`.
     replicas: Counts<'a>,
     /// The running standbys that stay, because their replicas find no node.
@@ -70,14 +83,27 @@ struct Layout<'a, 'o> {
 }
 
 impl<'a, 'o> Layout<'a, 'o> {
-    fn new(observed: &'o Observed<'a>, seats: &[Seat<'a>]) -> Self {
+    fn new(observed: &'o Observed<'a>, seats: &[Seat<'a>], occupancy: &Occupancy<'_, '_>) -> Self {
         let nodes = || seats.iter().map(|seat| seat.node).filter(|node| !observed.is_down(node));
-        let serving = nodes().filter(|node| !observed.world.nodes[*node].drained).count();
-        let running = current(observed).filter(|standby| runs(standby));
+        let serving = nodes().filter(|node| !observed.is_drained(node)).count();
+        let running =
+            current(observed).filter(|standby| runs(standby) && !observed.vacates(&standby.node));
         let substitutes = Vec::from_iter(running.take(observed.replicas().saturating_sub(serving)));
         let substituted = substitutes.iter().map(|standby| standby.node.as_str());
         let replicas = Counts::from_nodes(nodes().chain(substituted));
-        Self { observed, replicas, substitutes, standbys: Vec::new() }
+        // A default must not fail the run on a host that lacks a mount or cannot run the image.
+        let architecture = |node: &str| observed.world.nodes[node].architecture();
+        let is_safe = |host: &str| {
+            observed.suits(host) && nodes().any(|node| architecture(node) == architecture(host))
+        };
+        let mut hosts = observed.eligible.clone();
+        hosts.retain(|host| {
+            !observed.is_down(host)
+                && !observed.is_drained(host)
+                && occupancy.has_resources(observed, host)
+                && (!observed.service.deploy.failover_by_default || is_safe(host))
+        });
+        Self { observed, hosts, replicas, substitutes, standbys: Vec::new() }
     }
 
     fn keep_current(&mut self) {
@@ -94,10 +120,11 @@ impl<'a, 'o> Layout<'a, 'o> {
         while self.standbys.len() < wanted.unwrap_or(limit).min(limit) {
             let critical = self.critical_nodes();
             let protects = |node: &str| critical.iter().any(|other| *other != node);
+            let others = |node: &str| self.observed.world.nodes[node].capacity.other_containers;
             let open = self.observed.nodes().filter(|node| self.has_room(node));
-            let best = open
-                .filter(|node| wanted.is_some() || protects(node))
-                .min_by_key(|node| (self.copies(node), !protects(node), load.on(node)));
+            let best = open.filter(|node| wanted.is_some() || protects(node)).min_by_key(|node| {
+                (self.copies(node), !protects(node), load.on(node) + others(node))
+            });
             let Some(node) = best else { return };
             self.standbys.push((node, None));
         }
@@ -126,12 +153,9 @@ impl<'a, 'o> Layout<'a, 'o> {
     }
 
     fn has_room(&self, node: &str) -> bool {
-        let observed = self.observed;
-        observed.eligible.contains(node)
-            && !observed.is_down(node)
-            && !observed.world.nodes[node].drained
+        self.hosts.contains(node)
             && self.replicas.0.keys().any(|other| *other != node)
-            && self.copies(node) < observed.cap()
+            && self.copies(node) < self.observed.cap()
     }
 
     /// The nodes that have more replicas than the other nodes have standbys.

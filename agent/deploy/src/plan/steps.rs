@@ -8,9 +8,9 @@ use api::types::{Deployment, Failover};
 
 use super::observed::Observed;
 use super::seats::{Seat, is_spare, runs};
-use super::{data, replaced};
+use super::{data, order, replaced, slots};
 use crate::model::{
-    Container, Health, Kind, New, Project, Service, ServicePlan, Source, StandbyPlan, State, Step,
+    Container, Health, Kind, New, Project, Service, ServicePlan, StandbyPlan, State, Step,
 };
 
 /// Plans a current container for each of the seats on reachable nodes, and removes the others.
@@ -20,8 +20,12 @@ pub(super) fn plan(
     seats: &[Seat<'_>],
     standbys: StandbyPlan,
 ) -> ServicePlan {
+    let (predecessors, surplus) = pair(of, seats);
+    let seats = &mut seats.to_vec()[..];
+    slots::assign(of, seats, &predecessors);
     let reachable: Vec<_> = seats.iter().copied().filter(|seat| !of.is_down(seat.node)).collect();
-    let mut steps = steps(of, &reachable);
+    let mut steps = steps(of, seats, &predecessors);
+    steps.extend(surplus.into_iter().map(|old| Step { new: None, old: Some(old.clone()) }));
     let used =
         steps.iter().flat_map(|step| &step.old).chain(seats.iter().filter_map(|it| it.current));
     let used: BTreeSet<_> = used.map(|container| &container.id).collect();
@@ -42,7 +46,7 @@ pub(super) fn plan(
     given_up.retain(|node, _| !data.contains(node.as_str()));
     let mut plan = ServicePlan {
         key: of.key.to_owned(),
-        stop_first: stop_first(project, of.service),
+        stop_first: order::stop_first(project, of, &steps),
         fenced: of.fenced.iter().copied().cloned().collect(),
         steps,
         garbage,
@@ -59,7 +63,11 @@ pub(super) fn plan(
     plan
 }
 
-fn steps(of: &Observed<'_>, seats: &[Seat<'_>]) -> Vec<Step> {
+/// The container that each seat replaces, and the running ones that no seat replaces.
+fn pair<'a>(
+    of: &Observed<'a>,
+    seats: &[Seat<'a>],
+) -> (Vec<Option<&'a Container>>, Vec<&'a Container>) {
     let seated: BTreeSet<_> =
         seats.iter().flat_map(|it| it.containers()).map(|it| &it.id).collect();
     let surplus = || of.containers.iter().copied().filter(|it| !seated.contains(&it.id));
@@ -68,25 +76,38 @@ fn steps(of: &Observed<'_>, seats: &[Seat<'_>]) -> Vec<Step> {
     let mut running: Vec<_> = surplus().filter(|old| runs(old) || may_restart(old)).collect();
     let mut parked: Vec<_> = surplus().filter(|old| old.parked && !runs(old)).collect();
     parked.sort_by_key(|container| container.condition());
+    let mut predecessors = Vec::from_iter(seats.iter().map(|seat| seat.old));
+    // A container that has yet to start replaces one that lost its seat, perhaps elsewhere.
+    let mut open = Vec::from_iter(seats.iter().zip(&mut predecessors).filter(|(seat, old)| {
+        !of.is_down(seat.node)
+            && !seat.current.is_some_and(|current| is_settled(of.service, current))
+            && old.is_none_or(|old| is_spare(old) && !runs(old))
+    }));
+    // Those with the same slot are paired first.
+    open.retain_mut(|(seat, old)| {
+        let twin = running.iter().position(|any| seat.slot.is_some() && any.slot == seat.slot);
+        **old = twin.map(|index| running.remove(index)).or(**old);
+        twin.is_none()
+    });
     let mut parked = parked.into_iter();
-    let mut steps = Vec::new();
-    for seat in seats {
-        let mut old = seat.old;
-        // A container that has yet to start replaces one that lost its seat, perhaps elsewhere.
-        if !seat.current.is_some_and(|it| is_settled(of.service, it))
-            && old.is_none_or(|it| is_spare(it) && !runs(it))
-        {
-            running.sort_by_key(|container| (container.node == seat.node, container.condition()));
-            old = running.pop().or(old).or_else(|| parked.next());
-        }
-        steps.push(Step { new: Some(occupant(of, seat)), old: old.cloned() });
+    for (seat, old) in open {
+        running.sort_by_key(|container| (container.node == seat.node, container.condition()));
+        *old = running.pop().or(*old).or_else(|| parked.next());
     }
+    (predecessors, running)
+}
+
+/// The step of each seat on a reachable node.
+fn steps(of: &Observed<'_>, seats: &[Seat<'_>], predecessors: &[Option<&Container>]) -> Vec<Step> {
+    let reachable = seats.iter().zip(predecessors).filter(|(seat, _)| !of.is_down(seat.node));
+    let steps =
+        reachable.map(|(seat, old)| Step { new: Some(occupant(of, seat)), old: old.cloned() });
+    let mut steps = Vec::from_iter(steps);
     // Additions come first, and the containers that work are replaced last.
     steps.sort_by_key(|step| {
         let condition = step.old.as_ref().map(|old| Reverse(old.condition()));
         (condition, matches!(step.new, Some(New::Create { .. })))
     });
-    steps.extend(running.into_iter().map(|old| Step { new: None, old: Some(old.clone()) }));
     steps
 }
 
@@ -97,7 +118,7 @@ fn occupant(observed: &Observed<'_>, seat: &Seat<'_>) -> New {
     let volumes = seat.old.into_iter().flat_map(|old| data::anonymous(observed.service, old));
     let volumes = volumes.filter(|(_, volume)| observed.has_volume(seat.node, volume));
     let inherit = volumes.map(|(target, volume)| (target.clone(), volume.clone())).collect();
-    New::Create { node: seat.node.to_owned(), inherit }
+    New::Create { node: seat.node.to_owned(), slot: seat.slot, inherit }
 }
 
 /// Whether a current container needs neither a start nor a wait.
@@ -107,26 +128,6 @@ fn is_settled(service: &Service, container: &Container) -> bool {
         State::Exited(code) => service.kind != Kind::Server && code == 0,
         State::Created | State::Restarting => false,
     }
-}
-
-/// Why an old container must stop before its replacement starts.
-fn stop_first(project: &Project, service: &Service) -> Option<String> {
-    if let Some(what) = service.exclusive {
-        return Some(format!("it has {what}"));
-    }
-    let sidecar = project.services.values().find(|other| other.shares.contains(&service.key));
-    if let Some(other) = service.shares.first().or(sidecar.map(|sidecar| &sidecar.key)) {
-        return Some(format!("it shares a namespace or volumes with {other}"));
-    }
-    let written = service.mounts.iter().find(|mount| mount.writable).map(|mount| &mount.source);
-    let reason = match (service.deploy.update.start_first, written) {
-        _ if service.kind == Kind::Job => "it is a job",
-        (Some(true), _) | (None, None) => return None,
-        (_, Some(Source::Anonymous | Source::Volume(_))) => "it writes to a volume",
-        (_, Some(_)) => "it has a writable bind mount",
-        (Some(false), None) => "it states `order: stop-first`",
-    };
-    Some(reason.to_owned())
 }
 
 fn record_after(
@@ -147,7 +148,10 @@ fn record_after(
         of.deployment.cloned().unwrap_or_default();
     containers.retain(|node, _| of.is_down(node));
     replaced_containers.retain(|node, _| of.is_down(node));
-    let failover = of.service.deploy.failover.as_ref().map(|settings| Failover {
+    let has_standbys = !standbys.kept.is_empty() || !standbys.added.is_empty();
+    let deploy = &of.service.deploy;
+    let settings = deploy.failover.filter(|_| has_standbys || !deploy.failover_by_default);
+    let failover = settings.map(|settings| Failover {
         standbys: standbys.kept.iter().map(Container::as_standby).collect(),
         delay_ms: settings.delay.as_millis().try_into().unwrap_or(u64::MAX),
         ..Failover::default()
@@ -162,6 +166,7 @@ fn record_after(
         },
         replaced: replaced.map(str::to_owned).collect(),
         data: data::record(of, seats),
+        slots: slots::record(of, seats),
         nodes,
         failover,
         containers,
@@ -178,6 +183,9 @@ fn record_during(of: &Observed<'_>, after: &Deployment) -> Deployment {
     during.data.extend(after.data.clone());
     for (node, count) in &after.nodes {
         during.nodes.entry(node.clone()).or_insert(*count);
+    }
+    if of.service.data_mounts().next().is_some() {
+        during.slots.clone_from(&after.slots);
     }
     during.replaced.retain(|node| of.is_down(node));
     during.replaced_containers.clone_from(&after.replaced_containers);

@@ -16,7 +16,8 @@ pub(crate) fn text(plan: &Plan) -> String {
     for service in plan.waves.iter().flatten() {
         let mounts = plan.mount_changes.get(&service.key).into_iter().flatten();
         let drained = plan.drained.get(&service.key).map_or(&[][..], Vec::as_slice);
-        lines(service, drained).iter().chain(mounts).for_each(|line| add(&service.key, line));
+        let details = mounts.chain(plan.ties.get(&service.key));
+        lines(service, drained).iter().chain(details).for_each(|line| add(&service.key, line));
     }
     for orphan in &plan.orphans {
         orphan.containers.iter().for_each(|it| add(&orphan.key, &format!("remove {}", named(it))));

@@ -1,10 +1,11 @@
-//! Checks that `failover`, `restart_unhealthy`, `shared` and `disposable` suit a service.
+//! Checks that `failover`, `restart_unhealthy`, `shared` and `disposable` suit a service, and turns
+//! on the first two where they are the default.
 
-use api::compose::{PROJECT, SERVICE, STARTED_BY_UP};
+use api::compose::{PROJECT, RESTART_UNHEALTHY, SERVICE, STARTED_BY_UP};
 use api::error::{Failure, told};
 use api::text::some_of;
 use api::types::{Network, Selector};
-use compose::Stack;
+use compose::{Failover, Stack};
 
 use super::storage;
 use super::values::items;
@@ -36,7 +37,46 @@ pub(crate) fn check(
 /// Whether [`check`] needs the driver of an external network, which the files do not give.
 pub(crate) fn needs_networks(stack: &Stack) -> bool {
     stack.networks.values().any(|network| network.external)
-        && stack.startup.deploy.values().any(|deploy| deploy.failover.is_some())
+        && stack
+            .startup
+            .deploy
+            .values()
+            .any(|deploy| deploy.failover.is_some() || deploy.failover_by_default)
+}
+
+/// Turns on `restart_unhealthy` where it is the default and suits the service. It is a part of the
+/// version, so it depends on neither the hosts nor the number of replicas.
+pub(super) fn apply_default_restarts(project: &mut Project) {
+    let suited = project.services.values().filter(|service| {
+        service.deploy.restart_unhealthy_by_default && restart_obstacle(service, project).is_none()
+    });
+    for key in Vec::from_iter(suited.map(|service| service.key.clone())) {
+        project.services.entry(key).and_modify(|service| {
+            service.deploy.restart_unhealthy = true;
+            service.body["labels"][RESTART_UNHEALTHY] = "true".into();
+        });
+    }
+}
+
+/// Turns on `failover` for the sealed service `key`, if that is its default and suits it.
+pub(crate) fn apply_default_failover(
+    project: &mut Project,
+    key: &str,
+    stack: &Stack,
+    live: &[Network],
+) {
+    let service = &project.services[key];
+    if !service.deploy.failover_by_default {
+        return;
+    }
+    // A pin would keep traffic from the standbys.
+    let is_pinned = stack.services.get(key).is_some_and(|request| request.one_replica);
+    let reason = failover_obstacle(service, project, stack, live).map(|obstacle| obstacle.reason);
+    let reason = reason.or_else(|| is_pinned.then(|| "it writes to a host path".into()));
+    project.services.entry(key.to_owned()).and_modify(|service| {
+        service.deploy.failover = reason.is_none().then(Failover::default);
+        service.failover_obstacle = reason;
+    });
 }
 
 /// Why a service cannot have a key.
@@ -88,6 +128,9 @@ fn failover_obstacle(
     } else if let Some(what) = service.exclusive {
         let remedy = "do without `container_name`, static addresses and ports in host mode";
         (format!("it has {what}"), Some(remedy))
+    } else if service.uses_slot {
+        let reason = "it uses {{.Task.Slot}}, and a standby has no slot";
+        (reason.into(), Some("use {{.Task.ID}} or {{.Task.Name}}"))
     } else if !request?.select.iter().any(|selector| selects(selector, service, &project.name)) {
         let reason = "`x-overlayd.select` would not select its standbys";
         (reason.into(), Some("select by an `overlayd.` label that the service has under `labels`"))

@@ -7,7 +7,7 @@ use compose::Stack;
 use serde_json::{Value, json};
 
 use super::values::{items, list, members, scalar};
-use crate::model::{FIXED_ADDRESS, Service};
+use crate::model::{FIXED_ADDRESS, FIXED_NAME, Service};
 
 /// Sets the service's networks, ports and [`Service::exclusive`].
 pub(super) fn complete(service: &mut Service, stack: &Stack, config: &Value) {
@@ -86,7 +86,7 @@ fn exclusive(service: &Service) -> Option<&'static str> {
     if has_address(body) || members(&body["networks"]).any(|(_, on)| has_address(on)) {
         Some(FIXED_ADDRESS)
     } else if service.container_name.is_some() {
-        Some("a fixed name")
+        Some(FIXED_NAME)
     } else {
         let is_on_host = body["network_mode"] == "host"
             || members(&service.networks).any(|(_, network)| network["name"] == "host");

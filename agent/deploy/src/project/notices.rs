@@ -11,7 +11,7 @@ use crate::templates;
 /// Whether a notice applies to a service, whose settings in Compose's output are the second value.
 type Applies = fn(&Service, &Value) -> bool;
 
-const CHECKS: [(&str, Applies); 10] = [
+const CHECKS: [(&str, Applies); 11] = [
     (
         "without `restart:`, containers stay down after a reboot; add `restart: unless-stopped`",
         |service, _| service.kind == Kind::Server && service.body["restart"].is_null(),
@@ -42,13 +42,17 @@ const CHECKS: [(&str, Applies); 10] = [
     (
         "`resources.reservations` does not affect placement, so a host can be overcommitted; use \
          constraints or `max_replicas_per_node`",
-        |_, stated| {
+        |service, stated| {
             let reservations = &stated["deploy"]["resources"]["reservations"];
-            members(reservations).any(|(key, _)| key != "devices")
+            !service.is_swarm() && members(reservations).any(|(key, _)| key != "devices")
         },
     ),
-    ("`placement.preferences` is ignored; replicas are spread over nodes", |_, stated| {
-        !stated["deploy"]["placement"]["preferences"].is_null()
+    ("`generic_resources` is ignored; use a constraint on a node label", |service, stated| {
+        let reservations = &stated["deploy"]["resources"]["reservations"];
+        service.is_swarm() && !reservations["generic_resources"].is_null()
+    }),
+    ("`placement.preferences` is ignored; replicas are spread over nodes", |service, stated| {
+        service.deploy.spread.is_empty() && !stated["deploy"]["placement"]["preferences"].is_null()
     }),
     ("`rollback_config` is ignored; a rollback reverses the update's steps", |_, stated| {
         !stated["deploy"]["rollback_config"].is_null()
@@ -65,7 +69,8 @@ const CHECKS: [(&str, Applies); 10] = [
     ("Swarm templates such as {{.Task.Slot}} are not expanded; use fixed values", |service, _| {
         let body = templates::expand(service, &Node::default());
         let text = json!([body, service.volumes]).to_string().replace(' ', "");
-        ["{{.Task", "{{.Node", "{{.Service"].iter().any(|start| text.contains(start))
+        !service.is_swarm()
+            && ["{{.Task", "{{.Node", "{{.Service"].iter().any(|start| text.contains(start))
     }),
     (
         "a `shared` volume without `driver` or `driver_opts` has separate data on each host; put \

@@ -43,6 +43,8 @@ fn resembles_job(stack: &Stack, key: &str, stated: &Value) -> bool {
 pub(super) fn policy(service: &Service, stated: &Value) -> Option<String> {
     match (service.kind, of_compose(stated)) {
         (Kind::Job, Some(policy)) if is_permanent(&policy) => Some("on-failure".into()),
+        (Kind::Job, None) if service.is_swarm() => Some("on-failure".into()),
+        (_, None) if service.is_swarm() => Some("always".into()),
         (Kind::Server, None) if service.deploy.has_section => Some("always".into()),
         (_, policy) => policy,
     }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
 use api::error::Failure;
-use compose::{clean_path, is_system_path};
+use compose::{Document, clean_path, is_system_path};
 use serde_json::{Value, json};
 
 use super::values::{items, list, members, scalar};
@@ -18,6 +18,7 @@ const DATA_PARENTS: [&str; 4] = ["/dev/shm/", "/etc/ssl/", "/var/lib/docker/volu
 /// The project-wide context of mounts and files.
 pub(super) struct Storage<'a> {
     config: &'a Value,
+    document: &'a Document,
     directory: PathBuf,
     variables: &'a BTreeMap<String, String>,
     /// The host paths that any service writes data to.
@@ -29,6 +30,7 @@ pub(super) struct Storage<'a> {
 impl<'a> Storage<'a> {
     pub(super) fn new(
         config: &'a Value,
+        document: &'a Document,
         directory: &Path,
         variables: &'a BTreeMap<String, String>,
     ) -> Self {
@@ -39,7 +41,7 @@ impl<'a> Storage<'a> {
             .filter_map(|entry| entry["source"].as_str())
             .filter(|path| may_hold_data(path, &directory))
             .collect();
-        Self { config, directory, variables, written, texts: RefCell::default() }
+        Self { config, document, directory, variables, written, texts: RefCell::default() }
     }
 
     /// Sets the mounts, files and volumes of a service whose Compose settings are `stated`.
@@ -107,13 +109,20 @@ impl<'a> Storage<'a> {
         let (user, group) = (number(entry, "uid", 10)?, number(entry, "gid", 10)?);
         Ok(File {
             target: clean(&target.to_string_lossy()),
-            content: self.content(&self.config[section][&name])?,
+            content: self.content(section, &name)?,
             owner: user.or(group).map(|_| (user.unwrap_or(0), group.unwrap_or(0))),
             mode: Some(number(entry, "mode", 8)?.unwrap_or(0o444) & 0o777),
         })
     }
 
-    fn content(&self, definition: &Value) -> Result<Content, Failure> {
+    fn content(&self, section: &str, name: &str) -> Result<Content, Failure> {
+        let definition = &self.config[section][name];
+        if definition["external"] == true {
+            let file = self.document.file(section, name).map(|path| Content::Path(path.into()));
+            return file.ok_or_else(|| {
+                Failure::new("it is external, and has no file").hint("pass --secrets-dir DIR")
+            });
+        }
         if let Some(path) = definition["file"].as_str() {
             return Ok(Content::Path(self.directory.join(path)));
         }
@@ -190,7 +199,7 @@ pub(crate) fn clean(path: &str) -> String {
 }
 
 /// The path from `base` to `path`, which are both absolute.
-fn relative(path: &Path, base: &Path) -> String {
+pub(crate) fn relative(path: &Path, base: &Path) -> String {
     let common = path.components().zip(base.components()).take_while(|(a, b)| a == b).count();
     let mut found: PathBuf = base.components().skip(common).map(|_| Component::ParentDir).collect();
     if found.as_os_str().is_empty() {

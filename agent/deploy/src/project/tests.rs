@@ -13,7 +13,13 @@ fn project_in(directory: &str, config: Value) -> Project {
     read_in(directory, config).1
 }
 
-pub(super) fn read_in(directory: &str, mut config: Value) -> (Stack, Project) {
+pub(super) fn read_in(directory: &str, config: Value) -> (Stack, Project) {
+    let (stack, project, _) = resolve_in(directory, config);
+    (stack, project)
+}
+
+/// As [`read_in`], with the file as Compose would print it.
+pub(crate) fn resolve_in(directory: &str, mut config: Value) -> (Stack, Project, Value) {
     let directory = Path::new(directory);
     let files = vec![compose::Source { name: "shop.yaml".into(), text: format!("{config:#}") }];
     let request = compose::Request { files, project: Some("shop".into()), ..Default::default() };
@@ -28,7 +34,7 @@ pub(super) fn read_in(directory: &str, mut config: Value) -> (Stack, Project) {
     let hashes = BTreeMap::from([("web".into(), "hash".into())]);
     let variables = BTreeMap::from([("KEY".into(), "secret".into())]);
     let project = build(&stack, &config, &hashes, directory, &variables).expect("a project");
-    (stack, project)
+    (stack, project, config)
 }
 
 fn web_in(directory: &str, mut settings: Value) -> Service {

@@ -38,6 +38,7 @@ pub(super) enum Role<'a> {
     /// A replica that takes over these anonymous volumes, by target.
     Replica {
         inherit: &'a BTreeMap<String, String>,
+        slot: Option<u32>,
     },
     Standby,
 }
@@ -86,11 +87,11 @@ impl<'a> Replica<'a> {
         let run_id = run.definitions.as_ref().map(|definitions| definitions.run_id.as_str());
         let (node, owners) = (&run.prepared.world.nodes[node], &owners);
         let tag = &unique_tag();
-        let (inherit, is_standby) = match role {
-            Role::Replica { inherit } => (inherit, false),
-            Role::Standby => (&BTreeMap::new(), true),
+        let (inherit, slot, is_standby) = match role {
+            Role::Replica { inherit, slot } => (inherit, slot, false),
+            Role::Standby => (&BTreeMap::new(), None, true),
         };
-        let site = Site { node, base, files, inherit, owners, run_id, tag, is_standby };
+        let site = Site { node, slot, base, files, inherit, owners, run_id, tag, is_standby };
         let file = compose_file(service, &site);
         let mut container = host.create(service, &file, base).await?;
         // Messages use the fixed name, which the container gets when it starts.

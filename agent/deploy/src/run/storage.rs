@@ -35,11 +35,11 @@ impl Host {
         Ok(storage)
     }
 
-    async fn inspect_volumes(&self, names: &BTreeSet<&str>) -> io::Result<Vec<Value>> {
+    async fn inspect_volumes(&self, names: &BTreeSet<String>) -> io::Result<Vec<Value>> {
         if names.is_empty() {
             return Ok(Vec::new());
         }
-        let arguments: Vec<_> = names.iter().copied().collect();
+        let arguments: Vec<_> = names.iter().map(String::as_str).collect();
         Ok(serde_json::from_str(&self.shell.query(&[INSPECT_VOLUMES], &arguments).await?)?)
     }
 }

@@ -321,11 +321,10 @@ impl<'a> Update<'a> {
     }
 
     async fn create(&self, task: &Task<'a>) -> Result<(), Failure> {
-        if let (Some(New::Create { node, inherit }), None) = (&task.step.new, task.new.get()) {
-            let base = &self.plan.bases[node];
-            let created =
-                Replica::create(self.run, self.service, node, base, Role::Replica { inherit })
-                    .await?;
+        if let (Some(New::Create { node, slot, inherit }), None) = (&task.step.new, task.new.get())
+        {
+            let (base, role) = (&self.plan.bases[node], Role::Replica { inherit, slot: *slot });
+            let created = Replica::create(self.run, self.service, node, base, role).await?;
             task.new.first.get_or_init(|| created);
         }
         // Only a created container shows whether its image has a health check.

@@ -72,7 +72,7 @@ impl Case {
             Deployment { data: [(node.clone(), String::new())].into(), ..Deployment::default() };
         let deployments = self.has_record.then(|| ("db".into(), record)).into_iter().collect();
         let world = World { nodes, deployments, ..World::default() };
-        let new = Some(New::Create { node: node.clone(), inherit: BTreeMap::new() });
+        let new = Some(New::Create { node: node.clone(), slot: None, inherit: BTreeMap::new() });
         let (steps, bases) = (vec![Step { new, old }], [(node.clone(), "/base".into())].into());
         let planned = ServicePlan { key: "db".into(), steps, bases, ..ServicePlan::default() };
         let mut plan = Plan { waves: vec![vec![planned]], ..Plan::default() };

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use api::text::some_of;
 
 use crate::model::{FIXED_ADDRESS, Kind, Mount, PORTABLE_HINT, Plan, START_FIRST_HINT, Service};
+use crate::plan::groups::Group;
 use crate::plan::observed::Observed;
 use crate::plan::seats::{Seat, runs};
 
@@ -60,6 +61,28 @@ pub(super) fn explain_data(holder: &Service) -> String {
     format!("{} has data in {mounts}; to let it move, {PORTABLE_HINT}", holder.key)
 }
 
+/// Says why a replicated service of the Swarm dialect depends on the hosts of its `seats`.
+pub(super) fn describe(of: &Observed<'_>, group: &Group<'_>, seats: &[Seat<'_>]) -> Option<String> {
+    let service = of.service;
+    if !service.has_slots() || seats.is_empty() {
+        return None;
+    }
+    let mounts = Vec::from_iter(service.data_mounts().map(Mount::to_string));
+    let holder = group.members.iter().find(|member| member.service.data_mounts().next().is_some());
+    let reason = if !mounts.is_empty() {
+        format!("it has data in {}", some_of(&mounts))
+    } else if let Some(holder) = holder {
+        format!("it must run beside {}, which has data", holder.key)
+    } else if group.eligible.len() == 1 && of.nodes().count() > 1 {
+        "its placement allows no other node".to_owned()
+    } else {
+        let reason = service.failover_obstacle.as_ref().filter(|_| service.kind == Kind::Server)?;
+        return Some(format!("has no failover, because {reason}"));
+    };
+    let nodes = BTreeSet::from_iter(seats.iter().map(|seat| seat.node));
+    Some(format!("is tied to {}, because {reason}", some_of(&Vec::from_iter(nodes))))
+}
+
 /// Reports the seats that stay on drained nodes. `tie` gives the service's tie to a node.
 pub(super) fn report_drained<'a>(
     of: &Observed<'a>,
@@ -72,20 +95,25 @@ pub(super) fn report_drained<'a>(
         *kind == Kind::Server && of.is_selected || *kind != Kind::Job && seat.containers().any(runs)
     };
     let nodes: BTreeSet<_> = seats.iter().filter(will_run).map(|seat| seat.node).collect();
-    for node in nodes.into_iter().filter(|node| of.world.nodes[*node].drained) {
+    for node in nodes.into_iter().filter(|node| of.is_drained(node)) {
         let advice = match tie(node) {
             _ if deploy.global => "a global service runs on every eligible node".to_owned(),
             Some(Tie::Data(holder)) => explain_data(holder),
-            _ if deploy.failover.is_none() => format!(
+            _ if !of.leaves(node) => format!(
                 "`up` moves only services with `x-overlayd.failover`; set that, or add the \
                  constraint `node.hostname != {node}`"
             ),
             _ if of.is_selected => {
                 "no other node has room for it; add a node, or change its placement".to_owned()
             }
+            _ if of.service.is_swarm() => "`overlayd stack rebalance` moves it".to_owned(),
             _ => format!("run `overlayd up {key}` to move it"),
         };
-        plan.notices.push(format!("{key}: stays on {node}, which is drained; {advice}"));
+        if of.vacates(node) && !deploy.global {
+            plan.blocked.push(format!("{key}: stays on {node}; {advice}"));
+        } else {
+            plan.notices.push(format!("{key}: stays on {node}, which is drained; {advice}"));
+        }
         plan.drained.entry(key.clone()).or_default().push(node.to_owned());
     }
 }

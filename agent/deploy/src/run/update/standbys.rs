@@ -126,7 +126,7 @@ impl Update<'_> {
 
     /// Waits for a limited time until each standby is idle or runs, and warns about the others.
     pub(in crate::run) async fn await_standbys(&self) -> Result<(), Failure> {
-        if self.service.deploy.failover.is_none() {
+        if self.plan.after.failover.is_none() {
             return Ok(());
         }
         let (key, began) = (&self.plan.key, Instant::now());

@@ -1,0 +1,63 @@
+//! Decides whether an old container stops before its replacement starts.
+
+use super::observed::Observed;
+use super::seats::runs;
+use crate::model::{CONTRACT_LABEL, Container, FIXED_ADDRESS, Kind, New, Project, Source, Step};
+
+/// Why the old containers of these steps must stop first.
+pub(super) fn stop_first(project: &Project, of: &Observed<'_>, steps: &[Step]) -> Option<String> {
+    let service = of.service;
+    let sidecar = project.services.values().find(|other| other.shares.contains(&service.key));
+    let companion = service.shares.first().or(sidecar.map(|sidecar| &sidecar.key));
+    if of.spreads() && companion.is_none() && may_overlap(of) && only_moves(of, steps) {
+        return None;
+    }
+    if let Some(what) = service.exclusive {
+        return Some(format!("it has {what}"));
+    }
+    if let Some(other) = companion {
+        return Some(format!("it shares a namespace or volumes with {other}"));
+    }
+    let written = service.mounts.iter().find(|mount| mount.writable).map(|mount| &mount.source);
+    let reason = match (service.deploy.update.start_first, written) {
+        _ if service.kind == Kind::Job => "it is a job",
+        (Some(true), _) => return None,
+        (_, Some(Source::Anonymous | Source::Volume(_))) => "it writes to a volume",
+        (_, Some(_)) => "it has a writable bind mount",
+        (Some(false), None) => "it states `order: stop-first`",
+        (None, None) if !service.is_swarm() => return None,
+        (None, None) if service.uses_slot => "a replica is identified by its slot",
+        (None, None) if switches_several(of) => return None,
+        (None, None) => "that is Swarm's default `order`",
+    };
+    Some(reason.to_owned())
+}
+
+/// Whether a replica and its replacement may run at the same time on different hosts.
+fn may_overlap(of: &Observed<'_>) -> bool {
+    let service = of.service;
+    service.kind == Kind::Server
+        && service.deploy.update.start_first.unwrap_or(!service.uses_slot)
+        && service.exclusive != Some(FIXED_ADDRESS)
+        && service.data_mounts().next().is_none()
+        && service.single_writer_mount().is_none()
+}
+
+/// Whether the steps keep the version, and start containers only on nodes that none leaves.
+fn only_moves(of: &Observed<'_>, steps: &[Step]) -> bool {
+    let leaving = || steps.iter().filter_map(|step| step.old.as_ref());
+    let mut targets = steps.iter().filter_map(|step| match step.new.as_ref()? {
+        New::Create { node, .. } => Some(node),
+        New::Existing(container) => (!runs(container)).then_some(&container.node),
+    });
+    leaving().all(|old| old.version.as_ref() == Some(&of.service.version))
+        && targets.all(|node| leaving().all(|old| old.node != *node))
+}
+
+/// Whether several replicas get a new contract. They change at once, so that stopping first would
+/// leave none to serve.
+fn switches_several(of: &Observed<'_>) -> bool {
+    let wanted = of.service.body["labels"][CONTRACT_LABEL].as_str();
+    let differs = |old: &&Container| runs(old) && old.label(CONTRACT_LABEL) != wanted;
+    (of.service.deploy.global || of.replicas() > 1) && of.containers.iter().any(differs)
+}

@@ -1,0 +1,108 @@
+//! Evens out the stateless replicas.
+//!
+//! A replica moves only to a node that is less crowded than its own would be without it. Each move
+//! lowers a sum of squares of the counts in [`Crowding`], and raises no more important one. The
+//! search therefore ends, in a state from which a second one finds no move.
+
+use std::cmp::Reverse;
+
+use crate::model::{FIXED_NAME, Kind};
+use crate::plan::observed::Observed;
+use crate::plan::occupancy::{Crowding, Occupancy};
+use crate::plan::seats::{self, Seating};
+use crate::project::values::members;
+
+/// Moves seats of the `movable` services, which are among `services`.
+pub(super) fn even_out<'a>(
+    services: &[&'a Observed<'a>],
+    movable: &[&'a Observed<'a>],
+    seating: &mut Seating<'a>,
+) {
+    let mut occupancy = Occupancy::new(services, seating);
+    while let Some(Move { service, from, to }) = best_move(movable, seating, &mut occupancy) {
+        occupancy.remove(service, from);
+        occupancy.add(service, to);
+    }
+    // Only the net effect is applied, so no container leaves a node that gets another one.
+    for of in movable {
+        let mut before = seating.insert(of.key, Vec::new()).unwrap_or_default();
+        before.sort_by_key(|seat| (seat.current.is_none(), seat.condition()));
+        let mut missing = Vec::new();
+        for node in of.nodes() {
+            let mut here = before.iter().filter(|seat| seat.node == node);
+            for _ in 0..occupancy.count(of, node) {
+                match here.next() {
+                    Some(seat) => seating.entry(of.key).or_default().push(*seat),
+                    None => missing.push(node),
+                }
+            }
+        }
+        for node in missing {
+            let seat = seats::next(of, node, seating);
+            seating.entry(of.key).or_default().push(seat);
+        }
+    }
+}
+
+/// Whether a service that has no companions works alike on every host, and may run twice.
+pub(super) fn is_movable(of: &Observed<'_>) -> bool {
+    let service = of.service;
+    let mut networks = members(&service.networks).filter_map(|(_, entry)| entry["name"].as_str());
+    of.is_selected
+        && service.kind == Kind::Server
+        && !service.deploy.global
+        && service.data_mounts().next().is_none()
+        && service.single_writer_mount().is_none()
+        && service.exclusive.is_none_or(|what| what == FIXED_NAME)
+        && ["ports", "network_mode", "volumes_from"].iter().all(|key| service.body[key].is_null())
+        && networks.all(|name| service.overlay_networks.contains(name))
+}
+
+struct Move<'a> {
+    service: &'a Observed<'a>,
+    from: &'a str,
+    to: &'a str,
+}
+
+/// The moves that spread a service come first, because they may also even out the load. Then come
+/// those of seats that need a new container anyway.
+fn best_move<'a>(
+    movable: &[&'a Observed<'a>],
+    seating: &Seating<'a>,
+    occupancy: &mut Occupancy<'a, '_>,
+) -> Option<Move<'a>> {
+    let mut moves = Vec::new();
+    for &service in movable {
+        for from in service.nodes().filter(|node| !service.is_down(node)) {
+            let count = occupancy.count(service, from);
+            if count == 0 {
+                continue;
+            }
+            occupancy.remove(service, from);
+            let here = occupancy.crowding(service, from);
+            let target = best_target(service, occupancy).filter(|(there, _)| *there < here);
+            occupancy.add(service, from);
+            let Some((there, to)) = target else { continue };
+            let seats = seating[service.key].iter().filter(|seat| seat.node == from);
+            let is_costly = count <= seats.filter(|seat| seat.current.is_some()).count();
+            let spreads = (there.replicas < here.replicas).then_some(here.replicas);
+            let rank = (Reverse(spreads), is_costly, Reverse(here.load), there.load);
+            moves.push((rank, Move { service, from, to }));
+        }
+    }
+    moves.into_iter().min_by(|a, b| a.0.cmp(&b.0)).map(|(_, best)| best)
+}
+
+fn best_target<'a>(
+    of: &Observed<'a>,
+    occupancy: &Occupancy<'a, '_>,
+) -> Option<(Crowding, &'a str)> {
+    let open = of.eligible.iter().copied().filter(|node| {
+        !of.is_down(node)
+            && !of.is_drained(node)
+            && of.suits(node)
+            && occupancy.count(of, node) < of.cap()
+            && occupancy.has_resources(of, node)
+    });
+    open.map(|node| (occupancy.crowding(of, node), node)).min()
+}

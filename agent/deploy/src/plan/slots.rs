@@ -1,0 +1,136 @@
+//! Numbers the replicas of the Swarm dialect.
+//!
+//! A *slot* is a replica's number, from 1. A container has it in a label, and passes it on to its
+//! replacement. If the source of a data mount is named by slot, each slot is tied to one node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::error::Failure;
+use api::text::some_of;
+
+use super::observed::Observed;
+use super::seats::{Seat, runs};
+use crate::model::{Container, Source};
+use crate::templates::swarm::{Task, slot_sources};
+
+/// The node that has the data of each slot.
+pub(super) type SlotNodes<'a> = BTreeMap<u32, &'a str>;
+
+/// Finds the slots that have data of their own, and keeps the lowest one for each replica.
+pub(super) fn with_data<'a>(of: &Observed<'a>) -> Result<SlotNodes<'a>, Failure> {
+    let mut found = SlotNodes::new();
+    if slot_sources(of.service).next().is_none() {
+        return Ok(found);
+    }
+    let labelled = of.containers.iter().filter_map(|container| container.slot);
+    for slot in BTreeSet::from_iter((1..=of.service.deploy.replicas).chain(labelled)) {
+        if found.len() < of.replicas() {
+            found.extend(find_data(of, slot)?.map(|node| (slot, node)));
+        }
+    }
+    Ok(found)
+}
+
+fn find_data<'a>(of: &Observed<'a>, slot: u32) -> Result<Option<&'a str>, Failure> {
+    let has_volume = |node: &&str| {
+        let task = Task::planned(&of.world.nodes[*node], Some(slot));
+        slot_sources(of.service).any(|source| of.has_source(task, source))
+    };
+    let holders = || of.containers.iter().filter(|container| container.slot == Some(slot));
+    let has_paths = slot_sources(of.service).any(|source| !matches!(source, Source::Volume(_)));
+    // A record lapses once the container and the volumes have been removed.
+    let may_remain = |node: &&str| {
+        has_paths || of.is_down(node) || has_volume(node) || holders().any(|any| any.node == *node)
+    };
+    let recorded = recorded(of).find(|(other, _)| *other == slot).map(|(_, node)| node);
+    let holder = holders().min_by_key(|container| container.condition());
+    if let Some(node) = recorded.filter(may_remain).or(holder.map(|holder| holder.node.as_str())) {
+        return Ok(Some(node));
+    }
+    let mut nodes = Vec::from_iter(of.nodes().filter(has_volume));
+    if nodes.iter().any(|node| of.eligible.contains(node)) {
+        nodes.retain(|node| of.eligible.contains(node));
+    }
+    if nodes.len() > 1 && of.is_selected {
+        return Err(Failure::new(format!("cannot tell which data of {} to use", of.key))
+            .because_of(format!("{} each have a volume of slot {slot}", some_of(&nodes)))
+            .hint("remove the outdated copies with `docker volume rm`"));
+    }
+    Ok(nodes.pop())
+}
+
+/// Whether `seat` is where its slot has data.
+pub(super) fn has_data(seat: &Seat<'_>, nodes: &SlotNodes<'_>) -> bool {
+    seat.slot.is_some_and(|slot| nodes.get(&slot) == Some(&seat.node))
+}
+
+/// Gives each slot with data on `node` one of the first `seats`.
+pub(super) fn claim<'a>(seats: &mut Vec<Seat<'a>>, node: &'a str, nodes: &SlotNodes<'a>) {
+    for (&slot, _) in nodes.iter().filter(|(_, other)| **other == node) {
+        if seats.iter().all(|seat| seat.slot != Some(slot)) {
+            match seats.iter_mut().find(|seat| seat.slot.is_none()) {
+                Some(seat) => seat.slot = Some(slot),
+                None => seats.push(Seat { slot: Some(slot), ..Seat::vacant(node) }),
+            }
+        }
+    }
+    seats.sort_by_key(|seat| !has_data(seat, nodes));
+}
+
+/// Keeps the best seat of each slot. An interrupted move leaves containers on two nodes.
+pub(super) fn drop_duplicates(seats: &mut Vec<Seat<'_>>, nodes: &SlotNodes<'_>) {
+    let mut ranked = seats.clone();
+    ranked.sort_by_key(|seat| {
+        let is_draining = seat.containers().all(|container| container.draining);
+        let is_idle = !seat.containers().any(runs);
+        (!has_data(seat, nodes), is_idle, seat.condition(), is_draining, seat.current.is_none())
+    });
+    let best: BTreeMap<_, _> = ranked.iter().rev().map(|seat| (seat.slot, seat.node)).collect();
+    seats.retain(|seat| seat.slot.is_none() || best[&seat.slot] == seat.node);
+}
+
+/// Gives a slot to each seat that has none. A seat's `predecessors` entry is what it replaces.
+pub(super) fn assign(
+    of: &Observed<'_>,
+    seats: &mut [Seat<'_>],
+    predecessors: &[Option<&Container>],
+) {
+    if !of.service.has_slots() {
+        return;
+    }
+    let mut taken: BTreeSet<_> = seats.iter().filter_map(|seat| seat.slot).collect();
+    for (seat, old) in seats.iter_mut().zip(predecessors).filter(|(seat, _)| seat.slot.is_none()) {
+        seat.slot = old.and_then(|old| old.slot).filter(|slot| taken.insert(*slot));
+    }
+    let running = of.containers.iter().filter(|container| runs(container));
+    taken.extend(running.filter_map(|container| container.slot));
+    // A rollout does not see the containers of other hosts.
+    let unseen = recorded(of).filter(|(_, node)| of.scope.local_only && *node != of.world.local);
+    taken.extend(unseen.map(|(slot, _)| slot));
+    // Data may hold the identity that its replica derived from the slot.
+    let has_common_data =
+        of.service.data_mounts().next().is_some() && slot_sources(of.service).next().is_none();
+    for seat in seats.iter_mut().filter(|seat| has_common_data || of.is_down(seat.node)) {
+        let former = recorded(of).find(|(slot, node)| *node == seat.node && !taken.contains(slot));
+        seat.slot = seat.slot.or(former.map(|(slot, _)| slot));
+        taken.extend(seat.slot);
+    }
+    let mut free = (1..).filter(|slot| !taken.contains(slot));
+    seats.iter_mut().for_each(|seat| seat.slot = seat.slot.or_else(|| free.next()));
+}
+
+/// The node of each slot. A slot that is scaled away keeps its entry if it may leave data behind.
+pub(super) fn record(of: &Observed<'_>, seats: &[Seat<'_>]) -> BTreeMap<u32, String> {
+    let former = recorded(of).filter(|_| of.service.data_mounts().next().is_some());
+    let current = seats.iter().filter_map(|seat| Some((seat.slot?, seat.node)));
+    let mut slots = BTreeMap::from_iter(former.map(|(slot, node)| (slot, node.to_owned())));
+    slots.extend(current.map(|(slot, node)| (slot, node.to_owned())));
+    slots
+}
+
+/// The recorded slots on nodes that are still members.
+fn recorded<'a>(of: &Observed<'a>) -> impl Iterator<Item = (u32, &'a str)> {
+    let slots = of.deployment.into_iter().flat_map(|record| &record.slots);
+    let known = slots.filter(|(_, node)| of.world.nodes.contains_key(*node));
+    known.map(|(slot, node)| (*slot, node.as_str()))
+}

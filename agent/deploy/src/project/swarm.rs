@@ -1,0 +1,55 @@
+//! Gives a service of the Swarm dialect its labels and its reservation, and checks its templates.
+
+use std::collections::BTreeMap;
+
+use api::error::Failure;
+use serde_json::{Value, json};
+
+use super::values::{members, scalar};
+use crate::model::{RESERVATION_LABEL, Resources, Service};
+use crate::templates::swarm::{self, SERVICE_NAME_LABEL};
+
+const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
+
+/// Completes a service of `project`, whose settings in Compose's output are `stated`.
+///
+/// Swarm's labels with IDs are left out. Tools would look those up in Swarm's API, and Docker
+/// removes containers by `com.docker.swarm.node.id` when it leaves a swarm.
+pub(super) fn complete(
+    service: &mut Service,
+    project: &str,
+    stated: &Value,
+) -> Result<(), Failure> {
+    let name = format!("{project}_{}", service.key);
+    service.body["labels"][NAMESPACE_LABEL] = json!(project);
+    service.body["labels"][SERVICE_NAME_LABEL] = json!(name);
+    service.compose_hash = None;
+    service.reservation =
+        reservation(&stated["deploy"]["resources"]["reservations"]).ok_or_else(|| {
+            Failure::new(format!("{}: `resources.reservations` is invalid", service.key))
+                .hint("use amounts such as `cpus: \"0.5\"` and `memory: 256M`")
+        })?;
+    if service.reservation != Resources::default() {
+        service.body["labels"][RESERVATION_LABEL] = json!(service.reservation.to_label());
+    }
+    let own = members(&stated["deploy"]["labels"]);
+    let mut labels: BTreeMap<_, _> = own.map(|(key, value)| (key.clone(), scalar(value))).collect();
+    labels.insert(NAMESPACE_LABEL.into(), project.into());
+    labels.insert("com.docker.stack.image".into(), service.image.clone());
+    swarm::resolve(service, &name, &labels)
+}
+
+/// Compose prints the memory in bytes.
+fn reservation(stated: &Value) -> Option<Resources> {
+    let amount = |key: &str| match &stated[key] {
+        Value::Null => Some(0.0),
+        value => scalar(value).parse::<f64>().ok().filter(|amount| *amount >= 0.0),
+    };
+    Some(Resources {
+        millicpus: (amount("cpus")? * 1000.0).round() as u64,
+        memory_bytes: amount("memory")? as u64,
+    })
+}
+
+#[cfg(test)]
+mod tests;
