@@ -137,6 +137,11 @@ impl Findings {
         self.add(Severity::Notice, Some(place), message.into())
     }
 
+    /// Adds a notice without a location.
+    pub(super) fn notice_anywhere(&mut self, message: impl Into<String>) -> &mut Diagnostic {
+        self.add(Severity::Notice, None, message.into())
+    }
+
     /// Runs `check`. If it finds errors, they become notices with `hint`, and the result is `None`.
     pub(super) fn tolerating<T>(
         &mut self,

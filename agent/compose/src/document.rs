@@ -5,8 +5,9 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::diagnostic::Place;
+use super::interpolate::Interpolation;
 use super::node::{Entry, Map, Node, Scalar, Value};
-use super::{merge, profiles};
+use super::{merge, print, profiles};
 
 /// The merged and interpolated files. Its serialized form is part of saved releases. It may contain
 /// secrets, so `Debug` omits it.
@@ -45,6 +46,21 @@ impl Document {
 
     pub(super) fn to_map(&self) -> Map {
         self.0.to_map(&Place { file: "release".into(), line: 1, column: 1 })
+    }
+
+    /// The text from which Docker Compose reads this document.
+    pub fn to_yaml(&self) -> String {
+        let place = Place { file: "-".into(), line: 1, column: 1 };
+        print::yaml(&Node::new(place, Value::Map(self.to_map())), Interpolation::Apply)
+    }
+
+    /// The `file` of an entry of `secrets` or `configs`. An external one has its file in the
+    /// secrets directory.
+    pub fn file(&self, section: &str, key: &str) -> Option<&str> {
+        match self.0.map(section)?.map(key)?.get("file")? {
+            Tree::Plain(path) | Tree::Quoted(path) => Some(path),
+            _ => None,
+        }
     }
 
     /// Sets the number of a service's replicas. A new `deploy` section would change the default

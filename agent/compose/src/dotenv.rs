@@ -133,7 +133,7 @@ impl<'a> Reader<'a> {
             Err(Problem::Required { .. }) => {
                 self.reject(&[name], "the value requires a variable that is not set");
             }
-            Err(Problem::Unclosed | Problem::Malformed(_)) => {
+            Err(Problem::Unclosed | Problem::Malformed(_) | Problem::StrayDollar) => {
                 self.reject(&[name], "invalid `${`; put a literal value in single quotes");
             }
         }

@@ -31,6 +31,14 @@ pub trait Loader {
     /// The file cannot be read. An optional `.env` file is skipped on `NotFound` and
     /// `IsADirectory`.
     fn load(&mut self, path: &Path, kind: FileKind) -> io::Result<Source>;
+
+    /// Checks that an absolute path is a readable file, which need not be text.
+    ///
+    /// # Errors
+    /// It is not.
+    fn probe(&self, _path: &Path) -> io::Result<()> {
+        Err(ErrorKind::NotFound.into())
+    }
 }
 
 /// The format of a file.
@@ -40,6 +48,8 @@ pub enum FileKind {
     Compose,
     /// `NAME=value` lines.
     Env,
+    /// `NAME=value` lines whose values must stay exactly as they are.
+    LiteralEnv,
 }
 
 /// A loader that has no files.
@@ -137,6 +147,11 @@ impl<'a> Files<'a> {
     /// Reads an env file, if it exists.
     pub(super) fn load_optional(&mut self, file: &Reference) -> Option<Source> {
         self.read(file, FileKind::Env, true)
+    }
+
+    /// See [`Loader::probe`].
+    pub(super) fn probe(&self, path: &Path) -> io::Result<()> {
+        self.loader.probe(path)
     }
 
     /// Reads a container's file that is named at `place`. No failure is reported, because only the

@@ -2,8 +2,11 @@
 //!
 //! The container engine checks the other values, such as a `${PASSWORD:?}` under `environment`,
 //! because only hosts that run the container need that variable.
+//! In a Swarm file, all problems are reported, because nothing else interpolates it.
 
 use std::collections::BTreeMap;
+
+use api::types::Dialect;
 
 use super::diagnostic::secrets::Substitution;
 use super::diagnostic::{Findings, Place, suggest};
@@ -14,19 +17,36 @@ use super::template::{self, Expansion, Problem};
 /// Variables by name.
 pub(super) type Variables = BTreeMap<String, String>;
 
+/// Whether variables are replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Interpolation {
+    /// They are replaced by their values in the environment.
+    Apply,
+    /// They stay as written.
+    Skip,
+}
+
 /// Interpolates a document, except its `name`. [`value`] interpolates `name` earlier, because the
 /// project name becomes a variable.
 pub(super) fn document(root: &mut Node, variables: &Variables, findings: &mut Findings) {
     let Some(map) = root.map_mut() else { return };
-    let mut walk = Walk { variables, findings };
+    let mut walk = Walk { variables, findings, dialect: Dialect::Compose };
     for entry in map.entries.iter_mut().filter(|entry| entry.key != "name") {
+        walk.node(&mut entry.node, &mut vec![&entry.key]);
+    }
+}
+
+/// Interpolates a document as `docker stack deploy` does.
+pub(super) fn swarm_document(root: &mut Node, variables: &Variables, findings: &mut Findings) {
+    let mut walk = Walk { variables, findings, dialect: Dialect::Swarm };
+    for entry in root.entries_mut() {
         walk.node(&mut entry.node, &mut vec![&entry.key]);
     }
 }
 
 /// Interpolates a value that overlayd reads, and all below it.
 pub(super) fn value(target: &mut Node, variables: &Variables, findings: &mut Findings) {
-    Walk { variables, findings }.node(target, &mut Vec::new());
+    Walk { variables, findings, dialect: Dialect::Compose }.node(target, &mut Vec::new());
 }
 
 /// What overlayd does with a value.
@@ -41,9 +61,10 @@ enum Role {
 }
 
 impl Role {
-    fn at_path(path: &[&str]) -> Self {
+    fn at_path(path: &[&str], dialect: Dialect) -> Self {
         let setting_if = |is_read| if is_read { Self::Setting } else { Self::Unread };
         match path {
+            _ if dialect == Dialect::Swarm => Self::Setting,
             ["services", _, "volumes" | "scale", ..]
             | ["services", _, "deploy", "mode" | "replicas", ..]
             | ["volumes", _, "driver", ..] => Self::Inference,
@@ -65,6 +86,7 @@ fn is_free_text(path: &[&str]) -> bool {
 struct Walk<'a> {
     variables: &'a Variables,
     findings: &'a mut Findings,
+    dialect: Dialect,
 }
 
 impl Walk<'_> {
@@ -91,7 +113,9 @@ impl Walk<'_> {
                     // null.
                     Some(text) => (scalar.text, scalar.plain) = (text, false),
                     // The value is dropped, so that it is not reported again.
-                    None if Role::at_path(path) == Role::Setting => node.mark = Mark::Reset,
+                    None if Role::at_path(path, self.dialect) == Role::Setting => {
+                        node.mark = Mark::Reset
+                    }
                     None => {}
                 }
             }
@@ -107,9 +131,13 @@ impl Walk<'_> {
     fn scalar(&mut self, template: &str, place: &Place, path: &[&str]) -> Option<String> {
         // Stop silently if the budget is exhausted, because that error has already been reported.
         self.findings.budget.check().ok()?;
-        let (role, variables) = (Role::at_path(path), self.variables);
+        let (role, variables) = (Role::at_path(path, self.dialect), self.variables);
         let lookup = |name: &str| variables.get(name).map(String::as_str);
-        let expansion = match template::expand(template, &lookup, &mut self.findings.budget) {
+        let expand = match self.dialect {
+            Dialect::Compose => template::expand,
+            Dialect::Swarm => template::swarm::expand,
+        };
+        let expansion = match expand(template, &lookup, &mut self.findings.budget) {
             Ok(expansion) => expansion,
             Err(problem) => {
                 let is_exhausted = self.findings.budget.check().is_err();
@@ -120,6 +148,9 @@ impl Walk<'_> {
         };
         if role == Role::Unread {
             return Some(expansion.text);
+        }
+        if let Some(problem) = &expansion.skipped {
+            self.report(Role::Inference, place, problem, template);
         }
         self.check_missing(&expansion, place)?;
         let Expansion { text, mut values, .. } = expansion;
@@ -152,10 +183,13 @@ impl Walk<'_> {
             if self.findings.unset.reported.insert((*name).to_owned()) {
                 self.findings.secrets.names.insert((*name).to_owned());
                 let is_among_first = self.findings.unset.reported.len() <= MAX_SUGGESTIONS;
+                let explains_swarm =
+                    self.dialect == Dialect::Swarm && self.findings.unset.reported.len() == 1;
                 let known = self.variables.keys().map(String::as_str);
                 self.findings
                     .notice(place, format!("variable `{name}` is not set; using an empty string"))
-                    .maybe_hint(is_among_first.then(|| suggest(name, known)).flatten());
+                    .maybe_hint(is_among_first.then(|| suggest(name, known)).flatten())
+                    .maybe_hint(explains_swarm.then(|| NO_ENV_FILE.into()));
             }
         }
         Some(())
@@ -165,6 +199,12 @@ impl Walk<'_> {
         let message = match problem {
             Problem::Unclosed => format!("missing closing `}}` in `{template}`"),
             Problem::Malformed(inner) => format!("invalid interpolation `${{{inner}}}`"),
+            Problem::StrayDollar if role == Role::Setting => {
+                "a `$` starts no valid variable".into()
+            }
+            Problem::StrayDollar => {
+                "a `$` that starts no valid variable is dropped, as in Swarm".into()
+            }
             Problem::Required { name, reason: "" } => {
                 format!("required variable `{name}` is not set")
             }
@@ -180,9 +220,12 @@ impl Walk<'_> {
         };
         if let Problem::Malformed(_) = problem {
             diagnostic.hint("use `${NAME}`, `${NAME:-default}`, `${NAME:?message}` or `${NAME:+value}`; write `$$` for a literal `$`");
+        } else if *problem == Problem::StrayDollar {
+            diagnostic.hint("Swarm has `${NAME}`, `${NAME:-default}` and `${NAME:?message}`; write `$$` for a literal `$`");
         }
     }
 }
 
 /// The number of unset variables that get a "did you mean". The search is slow.
 const MAX_SUGGESTIONS: usize = 20;
+const NO_ENV_FILE: &str = "as in Swarm, no `.env` file is read; export the variables";

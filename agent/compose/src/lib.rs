@@ -16,6 +16,7 @@ mod duration;
 mod env_file;
 mod exposure;
 mod extends;
+mod external_files;
 mod extra_hosts;
 mod fields;
 mod files;
@@ -38,6 +39,7 @@ mod network;
 mod node;
 mod parse;
 mod ports;
+mod print;
 mod profiles;
 mod project;
 mod proxies;
@@ -50,6 +52,7 @@ mod scalars;
 mod schema;
 mod select;
 mod service;
+mod swarm;
 mod template;
 mod unused;
 
@@ -66,6 +69,7 @@ pub use document::Document;
 pub use duration::parse_argument as parse_duration;
 pub use env_file::{EnvFile, Environment, check_env_files};
 pub use files::{FileKind, Loader, clean_path};
+pub use interpolate::Interpolation;
 pub use lifecycle::Lifecycle;
 pub use limits::MAX_FILE_BYTES;
 pub use model::{Network, Stack};
@@ -101,6 +105,8 @@ pub struct Request {
     pub profiles: Vec<String>,
     /// Whose rules apply: those of Docker Compose, or those of `docker stack deploy`.
     pub dialect: Dialect,
+    /// The absolute base of the relative paths in Swarm files.
+    pub base: PathBuf,
     /// The absolute directory that has a file for each external secret and config.
     pub secrets_dir: Option<PathBuf>,
 }
@@ -180,17 +186,40 @@ pub fn read(request: &Request) -> Result<ParsedStack, Problems> {
 /// # Errors
 /// The stack is invalid. Every diagnostic is returned.
 pub fn read_with(request: &Request, loader: &mut dyn Loader) -> Result<ParsedStack, Problems> {
+    let (stack, notices) = diagnosed(request, loader, |files| read_stack(request, files))?;
+    Ok(ParsedStack { stack, notices })
+}
+
+/// Merges Swarm files into one, as `docker stack config` does. Returns its text and the notices.
+///
+/// # Errors
+/// A file is invalid. Every diagnostic is returned.
+pub fn merge_swarm_files(
+    request: &Request,
+    interpolation: Interpolation,
+    loader: &mut dyn Loader,
+) -> Result<(String, Vec<Diagnostic>), Problems> {
+    diagnosed(request, loader, |files| {
+        Some(print::yaml(&swarm::merged(request, interpolation, files)?, interpolation))
+    })
+}
+
+/// Returns the result of `read` with its notices, unless it has reported an error.
+fn diagnosed<T>(
+    request: &Request,
+    loader: &mut dyn Loader,
+    read: impl FnOnce(&mut Files<'_>) -> Option<T>,
+) -> Result<(T, Vec<Diagnostic>), Problems> {
     let mut findings = Findings::default();
     let mut files = Files::new(loader, &mut findings);
-    let stack = read_stack(request, &mut files);
+    let result = read(&mut files);
     let loaded = files.names;
-    stack.iter().for_each(|stack| disclosure::warn(stack, &mut findings));
     let failed = findings.has_errors();
     let given = request.env_files.iter().chain(&request.project_env_file).chain(&request.files);
     let order: Vec<&str> = given.map(|source| &source.name).chain(&loaded).map(|n| &**n).collect();
     let found = findings.into_sorted(&order);
-    match stack {
-        Some(stack) if !failed => Ok(ParsedStack { stack, notices: found }),
+    match result {
+        Some(result) if !failed => Ok((result, found)),
         _ => Err(Problems(found)),
     }
 }
@@ -216,6 +245,30 @@ pub fn read_document(
 }
 
 fn read_stack(request: &Request, files: &mut Files<'_>) -> Option<Stack> {
+    let (project, mut root, variables) = match request.dialect {
+        Dialect::Compose => load_compose(request, files)?,
+        Dialect::Swarm => {
+            let (project, root) = swarm::load(request, files)?;
+            (project, root, request.environment.clone())
+        }
+    };
+    let profiles = profiles::active(&request.profiles, &variables);
+    let missing =
+        external_files::resolve(&mut root, &profiles, request.secrets_dir.as_deref(), files);
+    let mut stack = model(project, root.map()?, &variables, request, files.findings)?;
+    stack.startup.deploy_errors.extend(missing);
+    stack.startup.proxies.readers = proxies::readers(root.map()?, &profiles, &variables, files);
+    stack.startup.environments = env_file::list(root.map()?, &profiles, &variables, files);
+    stack.startup.document = Document::new(root, &profiles);
+    if request.dialect == Dialect::Swarm {
+        swarm::report_sockets(&stack.startup.proxies, files.findings);
+    }
+    disclosure::warn(&stack, files.findings);
+    Some(stack)
+}
+
+/// Returns the project's name, its merged document and its variables.
+fn load_compose(request: &Request, files: &mut Files<'_>) -> Option<(String, Node, Variables)> {
     let mut variables = request.read_variables(files.findings);
     let mut documents = request.documents(files.findings);
     let project = project::name(request, &mut documents, &variables, files.findings);
@@ -235,12 +288,7 @@ fn read_stack(request: &Request, files: &mut Files<'_>) -> Option<Stack> {
         return None;
     }
     // Use a placeholder for an invalid name, so that the rest is still checked.
-    let project = project.unwrap_or_else(|| "project".into());
-    let mut stack = model(project, root.map()?, &variables, request, files.findings)?;
-    stack.startup.proxies.readers = proxies::readers(root.map()?, &profiles, &variables, files);
-    stack.startup.environments = env_file::list(root.map()?, &profiles, &variables, files);
-    stack.startup.document = Document::new(root, &profiles);
-    Some(stack)
+    Some((project.unwrap_or_else(|| "project".into()), root, variables))
 }
 
 fn model(

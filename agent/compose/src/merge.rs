@@ -220,7 +220,7 @@ fn merge_subnets(lists: Vec<Vec<Node>>) -> Vec<Node> {
     merged.into_iter().filter_map(|(_, layers)| merge(layers, &[])).collect()
 }
 
-fn remove_repeats(list: Option<&mut Node>, key: fn(&Node) -> String) {
+pub(super) fn remove_repeats(list: Option<&mut Node>, key: fn(&Node) -> String) {
     if let Some(Node { value: Value::List(items), .. }) = list {
         *items = last_of_each(items.drain(..).filter(|item| item.mark != Mark::Reset), key);
     }
@@ -244,7 +244,7 @@ fn mount_target(mount: &Node) -> String {
 }
 
 /// A string that is equal for values with equal content.
-fn fingerprint(node: &Node) -> String {
+pub(super) fn fingerprint(node: &Node) -> String {
     match &node.value {
         Value::Scalar(scalar) => format!("{}:{}", scalar.text.len(), scalar.text),
         Value::List(items) => format!("[{}]", items.iter().map(fingerprint).collect::<String>()),

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::files::clean_path;
-use super::node::{Map, Node, Value};
+use super::node::{Map, Node};
 
 /// The source of a writable mount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,10 +105,7 @@ pub(super) fn word<'a>(map: &'a Map, key: &str) -> Option<&'a str> {
 
 /// The items of the list under `key`, if there is one.
 pub(super) fn items<'a>(map: &'a Map, key: &str) -> &'a [Node] {
-    match map.get(key).map(|node| &node.value) {
-        Some(Value::List(items)) => items,
-        _ => &[],
-    }
+    map.get(key).map_or(&[], Node::items)
 }
 
 fn long_syntax(mount: &Map) -> Option<Source<'_>> {

@@ -89,6 +89,15 @@ impl Node {
         Self::new(place, Value::Scalar(Scalar { text, plain: false }))
     }
 
+    /// A number or a boolean.
+    pub(super) fn plain(place: Place, value: impl ToString) -> Self {
+        Self::new(place, Value::Scalar(Scalar { text: value.to_string(), plain: true }))
+    }
+
+    pub(super) fn mapping(place: Place) -> Self {
+        Self::new(place, Value::Map(Map::default()))
+    }
+
     /// The value's type by YAML 1.2's core schema, in which `yes` and `22:22` are text.
     pub(super) fn kind(&self) -> Kind {
         match &self.value {
@@ -127,6 +136,76 @@ impl Node {
             Value::Scalar(scalar) => Some(&scalar.text),
             _ => None,
         }
+    }
+}
+
+/// Access to collections. A value of another type has no entries and no items.
+impl Node {
+    pub(super) fn entries(&self) -> &[Entry] {
+        self.map().map_or(&[], |map| &map.entries)
+    }
+
+    pub(super) fn entries_mut(&mut self) -> &mut [Entry] {
+        self.map_mut().map_or(&mut [], |map| &mut map.entries)
+    }
+
+    pub(super) fn items(&self) -> &[Self] {
+        match &self.value {
+            Value::List(items) => items,
+            _ => &[],
+        }
+    }
+
+    pub(super) fn items_mut(&mut self) -> &mut [Self] {
+        match &mut self.value {
+            Value::List(items) => items,
+            _ => &mut [],
+        }
+    }
+
+    pub(super) fn get(&self, key: &str) -> Option<&Self> {
+        self.map()?.get(key)
+    }
+
+    /// The scalar value of `key`, unless it is null or empty.
+    pub(super) fn word(&self, key: &str) -> Option<&str> {
+        self.get(key).filter(|node| !node.is_null())?.scalar().filter(|text| !text.is_empty())
+    }
+
+    /// Whether `key` is exactly `true`.
+    pub(super) fn is_true(&self, key: &str) -> bool {
+        self.word(key) == Some("true")
+    }
+
+    pub(super) fn retain(&mut self, keep: impl FnMut(&Entry) -> bool) {
+        if let Some(map) = self.map_mut() {
+            map.entries.retain(keep);
+        }
+    }
+
+    /// The value of `key`, which is added as an empty mapping if it is missing. This node becomes a
+    /// mapping if it is none.
+    pub(super) fn section(&mut self, key: &str) -> &mut Self {
+        let mut map = self.map_mut().map(std::mem::take).unwrap_or_default();
+        let at = map.entries.iter().position(|entry| entry.key == key).unwrap_or_else(|| {
+            let (place, node) = (self.place.clone(), Self::mapping(self.place.clone()));
+            map.entries.push(Entry { key: key.to_owned(), place, node });
+            map.entries.len() - 1
+        });
+        self.value = Value::Map(map);
+        &mut self.entries_mut()[at].node
+    }
+
+    pub(super) fn set(&mut self, key: &str, value: Self) {
+        *self.section(key) = value;
+    }
+
+    pub(super) fn set_text(&mut self, key: &str, text: impl ToString) {
+        self.set(key, Self::text(self.place.clone(), text.to_string()));
+    }
+
+    pub(super) fn set_plain(&mut self, key: &str, value: impl ToString) {
+        self.set(key, Self::plain(self.place.clone(), value));
     }
 }
 

@@ -162,17 +162,26 @@ fn parse_exposed(text: &str) -> Result<Exposed, String> {
 }
 
 fn short(item: &Node, defaults: &Defaults<'_>, findings: &mut Findings) -> Option<PortRequest> {
-    let text = item.scalar()?;
+    let port = checked_short(item.scalar()?, &item.place, findings)?;
+    Some(PortRequest {
+        interface: defaults.interface(port.host_ip),
+        source_ip: defaults.source_ip,
+        nodes: defaults.ingress.clone(),
+        place: Some(item.place.to_string()),
+        ..port
+    })
+}
+
+/// Parses the short syntax, and reports an error at `place`.
+pub(super) fn checked_short(
+    text: &str,
+    place: &Place,
+    findings: &mut Findings,
+) -> Option<PortRequest> {
     match parse_short(text) {
-        Ok(port) => Some(PortRequest {
-            interface: defaults.interface(port.host_ip),
-            source_ip: defaults.source_ip,
-            nodes: defaults.ingress.clone(),
-            place: Some(item.place.to_string()),
-            ..port
-        }),
+        Ok(port) => Some(port),
         Err(reason) => {
-            findings.error(&item.place, format!("invalid port `{text}`: {reason}")).hint(
+            findings.error(place, format!("invalid port `{text}`: {reason}")).hint(
                 "use `[[IP:]PUBLISHED:]TARGET[/PROTOCOL]`, such as 8080:80 or 127.0.0.1:53:53/udp",
             );
             None

@@ -11,6 +11,11 @@ pub(super) fn resolve(root: &mut Node) {
     walk(root, 0, false);
 }
 
+/// Rewrites a value, wherever it is.
+pub(super) fn resolve_value(node: &mut Node) {
+    walk(node, 0, true);
+}
+
 fn walk(node: &mut Node, depth: usize, is_typed: bool) {
     match &mut node.value {
         Value::List(items) => items.iter_mut().for_each(|item| walk(item, depth + 1, is_typed)),

@@ -1,6 +1,8 @@
 //! Compose's variable syntax: `$VAR`, `${VAR}`, `${VAR:-default}`, `${VAR:?message}`,
 //! `${VAR:+value}`, the same without the colon, and `$$`. Any other `$` is literal.
 
+pub(super) mod swarm;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -16,15 +18,19 @@ pub(super) struct Expansion<'a> {
     pub(super) missing: Vec<&'a str>,
     /// The missing variables that have no default.
     pub(super) blank: Vec<&'a str>,
+    /// The first invalid part that Swarm's syntax leaves out of `text`.
+    pub(super) skipped: Option<Problem<'a>>,
 }
 
 /// An interpolation error. It holds parts of the template, never a variable's value.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Problem<'a> {
     /// `${` without a `}` on the same line.
     Unclosed,
     /// Invalid syntax between the braces.
     Malformed(&'a str),
+    /// A `$` that starts no variable, in Swarm's syntax.
+    StrayDollar,
     /// `${name:?reason}` of a variable that has no value.
     Required {
         name: &'a str,

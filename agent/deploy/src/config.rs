@@ -2,6 +2,8 @@
 
 mod env_files;
 mod repair;
+#[cfg(test)]
+mod swarm_comparison;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -31,6 +33,9 @@ pub(crate) const CONFIG_AS_YAML: &str = r#"compose "$@""#;
 pub(crate) const HASHES: &str =
     r#"compose -p "$1" --env-file /dev/null --profile '*' -f - config --hash '*'"#;
 pub(crate) const BUILD: &str = r#"compose "$@" 2>&1"#;
+
+/// The flags with which Compose reads only its standard input, and no `.env` file.
+pub const DOCUMENT_FLAGS: [&str; 4] = ["--env-file", "/dev/null", "-f", "-"];
 
 const CONFIG_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a build may print nothing.

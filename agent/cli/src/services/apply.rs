@@ -4,8 +4,9 @@
 pub(crate) mod containers;
 mod difference;
 mod discovery;
-mod files;
+pub(crate) mod files;
 mod limit;
+pub(crate) mod logs;
 mod next;
 mod observed;
 mod older_agents;
@@ -17,7 +18,7 @@ use std::collections::BTreeSet;
 
 use api::client::{Client, ClientError};
 use api::error::harmless;
-use api::types::{ApplyAnswer, ApplyRequest};
+use api::types::{ApplyAnswer, ApplyRequest, Dialect};
 
 use crate::terminal::output::{Io, ListFormat, count};
 use files::FileArgs;
@@ -73,7 +74,7 @@ pub(crate) async fn apply(
 ) -> anyhow::Result<u8> {
     let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(1) };
     let (prune, ports_later) = (args.prune, args.ports_later);
-    let request = ApplyRequest { prune, ports_later, ..request::from_stack(&stack) };
+    let request = ApplyRequest { prune, ports_later, ..stack.to_request() };
     let mut request = request::for_agent(client, request).await?;
     limit::check(&request)?;
     let compose = format!("docker compose{} -p {}", args.files.for_compose(), stack.project);
@@ -95,7 +96,12 @@ pub(crate) async fn apply(
     } else if !args.format.quiet {
         new_notices(&planned, &done, io)?;
     }
-    if !args.format.json && !args.format.quiet {
+    if args.format.json || args.format.quiet {
+        return Ok(0);
+    }
+    if stack.startup.dialect == Dialect::Swarm {
+        io.explain("\nRun `overlayd stack deploy` to update the containers.\n")?;
+    } else {
         let observed = Observed::read(client, &stack, done.changes).await?;
         let steps = next::steps(&stack, &observed, &compose);
         if !steps.is_empty() && !stack.containers.is_empty() {
@@ -112,7 +118,7 @@ pub(crate) async fn diff(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(2) };
-    let request = ApplyRequest { prune: args.prune, dry_run: true, ..request::from_stack(&stack) };
+    let request = ApplyRequest { prune: args.prune, dry_run: true, ..stack.to_request() };
     let mut request = request::for_agent(client, request).await?;
     limit::check(&request)?;
     let planned = plan::dry_run(client, &stack, &mut request).await.map_err(escaped)?;

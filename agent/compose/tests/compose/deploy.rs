@@ -87,7 +87,7 @@ secrets:
         (10, "--label-add"),
         (11, "`manager` or `worker`"),
         (12, "KEY == VALUE"),
-        (14, "file: PATH"),
+        (14, "--secrets-dir"),
     ];
     assert_eq!(startup.deploy_errors.len(), expected.len(), "{:?}", startup.deploy_errors);
     for (error, (line, remedy)) in startup.deploy_errors.iter().zip(expected) {

@@ -1,5 +1,7 @@
 //! Reads the Compose files, env files and environment that the flags select.
 
+pub(crate) mod config;
+mod dialect;
 mod discovery;
 mod disk;
 mod encoding;
@@ -7,11 +9,13 @@ mod former;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use api::client::Client;
 use api::error::{Failure, harmless};
+use api::types::Dialect;
 use compose::{self, Diagnostic, Stack};
 use deploy::Sources;
 
@@ -20,8 +24,8 @@ use discovery::Selection;
 use disk::Disk;
 
 /// The files of a stack; shared by all commands that read one.
-#[derive(Clone, Debug, clap::Args)]
-pub(super) struct FileArgs {
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(crate) struct FileArgs {
     /// Compose file, or `-` for standard input; later files override earlier ones [default:
     /// `COMPOSE_FILE`, or the nearest `compose.yaml` and its override file]
     #[arg(short, long = "file", value_name = "FILE")]
@@ -38,6 +42,12 @@ pub(super) struct FileArgs {
     /// Compose profile to enable [default: `COMPOSE_PROFILES`]
     #[arg(long = "profile", value_name = "NAME")]
     profiles: Vec<String>,
+    /// The rules to read the files by. `None` selects those that the project was deployed with.
+    #[arg(skip)]
+    pub(crate) dialect: Option<Dialect>,
+    /// The directory with the files of external secrets and configs.
+    #[arg(skip)]
+    pub(crate) secrets_dir: Option<PathBuf>,
 }
 
 /// The result of parsing the files.
@@ -92,8 +102,23 @@ impl FileArgs {
         &mut self,
         client: &Client,
     ) -> anyhow::Result<(ParsedFiles, Sources)> {
-        self.refuse_streams()?;
+        if self.dialect != Some(Dialect::Swarm) {
+            self.refuse_streams()?;
+        }
         let selection = self.load(client).await?;
+        if selection.request.dialect == Dialect::Swarm {
+            let directory = selection.disk.project.clone();
+            let parsed = parse(selection);
+            let stdin = match &parsed {
+                ParsedFiles::Stack { stack, .. } => Some(stack.startup.document.to_yaml()),
+                ParsedFiles::Invalid(_) => None,
+            };
+            let compose_flags = deploy::DOCUMENT_FLAGS.map(OsString::from).into();
+            return Ok((
+                parsed,
+                Sources { directory, compose_flags, stdin, variables: BTreeMap::new() },
+            ));
+        }
         // Variables may have named more files.
         self.refuse_streams()?;
         let stdin = selection.request.files.iter().find(|file| is_stdin(Path::new(&file.name)));
@@ -122,14 +147,34 @@ impl FileArgs {
     }
 
     async fn load(&mut self, client: &Client) -> anyhow::Result<Selection> {
-        let environment = std::env::vars_os()
-            .filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)));
-        let mut selection = self.select(disk::working_directory()?, environment.collect())?;
+        let working = disk::working_directory()?;
+        let mut selection = match self.dialect {
+            Some(Dialect::Swarm) => self.select_stack(working, environment())?,
+            _ => self.select(working, environment())?,
+        };
         if let Some(rename) = selection.rename.take() {
             rename.undo_if_applied(&former::projects(client).await?, &mut selection);
         }
+        if self.dialect.is_none() {
+            match dialect::projects(client).await {
+                Ok(projects) => selection = self.follow_record(selection, &projects, environment()),
+                // The errors of a Compose file are reported even without an agent.
+                Err(_)
+                    if compose::read_with(&selection.request, &mut selection.disk.clone())
+                        .is_err() => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        let secrets_dir = self.secrets_dir.as_ref().filter(|path| !path.as_os_str().is_empty());
+        selection.request.secrets_dir = secrets_dir.map(|path| selection.disk.absolute(path));
         Ok(selection)
     }
+}
+
+fn environment() -> BTreeMap<String, String> {
+    std::env::vars_os()
+        .filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)))
+        .collect()
 }
 
 fn parse(Selection { request, mut disk, .. }: Selection) -> ParsedFiles {

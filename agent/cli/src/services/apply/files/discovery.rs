@@ -189,7 +189,12 @@ fn report_unread_override(files: &[PathBuf], disk: &mut Disk) {
     }
 }
 
-fn read_named(path: &Path, kind: FileKind, hint: &str, disk: &mut Disk) -> anyhow::Result<Source> {
+pub(super) fn read_named(
+    path: &Path,
+    kind: FileKind,
+    hint: &str,
+    disk: &mut Disk,
+) -> anyhow::Result<Source> {
     let name = if is_stdin(path) { "standard input".into() } else { path.display().to_string() };
     let result = disk.read_named(path, kind);
     let is_path_wrong = result.as_ref().is_err_and(|error| error.raw_os_error().is_some());

@@ -12,6 +12,7 @@ use rustix::fs::{Mode, OFlags};
 use super::{encoding, is_stdin, notice};
 
 /// The file system, as a project sees it.
+#[derive(Clone)]
 pub(super) struct Disk {
     /// The working directory, with its symbolic links unresolved.
     pub(super) working: PathBuf,
@@ -61,16 +62,7 @@ impl Disk {
     /// Reads a file that was not named on the command line. A pipe or device is refused, because it
     /// could block forever.
     pub(super) fn read_regular(&mut self, path: &Path, kind: FileKind) -> io::Result<Source> {
-        let metadata = fs::metadata(path)?;
-        if metadata.is_dir() {
-            return Err(ErrorKind::IsADirectory.into());
-        }
-        if !metadata.is_file() && !is_same_file(&metadata, Path::new("/dev/null")) {
-            return Err(io::Error::other("it is not a regular file"));
-        }
-        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
-        self.read(file, &self.relative(path), kind)
+        self.read(open_regular(path)?, &self.relative(path), kind)
     }
 
     fn read(&mut self, reader: impl Read, path: &Path, kind: FileKind) -> io::Result<Source> {
@@ -95,6 +87,22 @@ impl Loader for Disk {
     fn load(&mut self, path: &Path, kind: FileKind) -> io::Result<Source> {
         self.read_regular(&clean_path(&self.project.join(path)), kind)
     }
+
+    fn probe(&self, path: &Path) -> io::Result<()> {
+        open_regular(path).map(drop)
+    }
+}
+
+fn open_regular(path: &Path) -> io::Result<File> {
+    let metadata = fs::metadata(path)?;
+    if metadata.is_dir() {
+        return Err(ErrorKind::IsADirectory.into());
+    }
+    if !metadata.is_file() && !is_same_file(&metadata, Path::new("/dev/null")) {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    Ok(File::from(rustix::fs::open(path, flags, Mode::empty())?))
 }
 
 /// The working directory as the shell shows it. `$PWD` keeps the names of symbolic links, but may

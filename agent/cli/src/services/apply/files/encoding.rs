@@ -25,13 +25,13 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
     if rest.is_empty() { Ok(text) } else { Err(invalid(&text, "is not valid UTF-16")) }
 }
 
-/// Decodes UTF-8. In an env file, each invalid byte becomes U+FFFD. Compose does the same with a
-/// Latin-1 file, so the resulting labels match those of the containers.
+/// Decodes UTF-8. In Compose's env files, each invalid byte becomes U+FFFD. Compose does the same
+/// with a Latin-1 file, so the resulting labels match those of the containers.
 fn utf8(bytes: &[u8], kind: FileKind) -> Result<String, String> {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         text += chunk.valid();
-        if kind == FileKind::Compose && !chunk.invalid().is_empty() {
+        if kind != FileKind::Env && !chunk.invalid().is_empty() {
             return Err(invalid(&text, "is not valid UTF-8"));
         }
         text.extend(chunk.invalid().iter().map(|_| char::REPLACEMENT_CHARACTER));

@@ -4,6 +4,7 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 
+use api::types::{Dialect, Project};
 use clap::Parser;
 use rustix::fs::{CWD, Mode};
 use tempfile::TempDir;
@@ -192,4 +193,29 @@ fn included_pipes_devices_and_oversized_files_are_refused() {
         let error = tree.try_read("shop", line).expect_err(line);
         assert!(error.contains(expected), "{error}");
     }
+}
+
+#[test]
+fn a_project_of_stack_deploy_is_read_without_env_and_override_files() -> anyhow::Result<()> {
+    let tree = Tree::new(&[
+        ("shop/compose.yaml", "services: {web: {image: web, labels: {v: '${A:-swarm}'}}}"),
+        ("shop/compose.override.yaml", "services: {debug: {image: debug}}"),
+        ("shop/.env", "A=compose"),
+    ]);
+    for (name, dialect, expected) in [
+        ("shop", Dialect::Swarm, ("swarm", 1)),
+        ("shop", Dialect::Compose, ("compose", 2)),
+        ("other", Dialect::Swarm, ("compose", 2)),
+    ] {
+        let projects = [Project { name: name.into(), dialect, releases: Vec::new() }];
+        let mut args = FileArgs::default();
+        let selection = args.select(tree.root.path().join("shop"), [].into())?;
+        let ParsedFiles::Stack { stack, .. } =
+            parse(args.follow_record(selection, &projects, [].into()))
+        else {
+            panic!("the files are valid");
+        };
+        assert_eq!((&*stack.services["web"].labels["v"], stack.services.len()), expected);
+    }
+    Ok(())
 }

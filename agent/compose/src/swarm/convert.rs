@@ -1,0 +1,153 @@
+//! Rewrites a merged Swarm file into the Compose file that gives the same containers.
+
+use std::collections::BTreeSet;
+
+use super::{networks, storage};
+use crate::diagnostic::Findings;
+use crate::merge::{child, fingerprint, remove_repeats, take, values};
+use crate::node::{Entry, Node, Value};
+use crate::proxies::Proxies;
+
+const USE_UP: &str = "remove it, or deploy with `overlayd up`, which applies it";
+const USE_NAMES: &str = "remove it; services on one network reach each other by name, on all ports";
+const USE_TMPFS: &str = "add a mount with `type: tmpfs` to `volumes`";
+
+/// The keys of a service that Swarm accepts and does not apply, each with its remedy.
+const IGNORED: [(&str, &str); 21] = [
+    ("build", "build the image first, as with `docker compose build`"),
+    ("cgroup_parent", USE_UP),
+    ("cgroupns_mode", USE_UP),
+    ("container_name", "for another DNS name, set `aliases` under the service's network"),
+    ("credential_spec", "remove it; it applies only on Windows"),
+    ("depends_on", "services start in any order, so each must retry its connections"),
+    ("devices", USE_UP),
+    ("domainname", USE_UP),
+    ("expose", USE_NAMES),
+    ("external_links", USE_NAMES),
+    ("ipc", USE_UP),
+    ("links", USE_NAMES),
+    ("mac_address", USE_UP),
+    ("network_mode", "for the host's network, join an external network named `host`"),
+    ("oom_score_adj", USE_UP),
+    ("pid", USE_UP),
+    ("privileged", "grant capabilities with `cap_add`"),
+    ("security_opt", USE_UP),
+    ("shm_size", USE_TMPFS),
+    ("tmpfs", USE_TMPFS),
+    ("userns_mode", USE_UP),
+];
+
+/// Rewrites the file of the stack named `stack`.
+pub(super) fn document(root: &mut Node, stack: &str, findings: &mut Findings) {
+    root.retain(|entry| entry.key != "version" && !entry.key.starts_with("x-"));
+    for entry in child(root, "services").into_iter().flat_map(Node::entries_mut) {
+        service(entry, findings);
+    }
+    networks::convert(root, stack, findings);
+    storage::convert(root, stack, findings);
+}
+
+/// Reports the services that may expect Swarm behind Docker's socket. The CLI advises the known
+/// proxies, which can use a discovery socket instead.
+pub(crate) fn report_sockets(proxies: &Proxies, findings: &mut Findings) {
+    for (key, mount) in proxies.docker_sockets.iter().filter(|(_, mount)| mount.program.is_none()) {
+        findings
+            .notice(&mount.place, format!("service `{key}` mounts Docker's socket, where Swarm's API does not show overlayd's services, tasks or nodes"))
+            .hint("a program that manages Swarm, such as Portainer's agent, will not work; one that needs only its host's containers will");
+    }
+}
+
+fn service(Entry { key, place, node: service }: &mut Entry, findings: &mut Findings) {
+    // A service without containers can still name other backends.
+    let ours = service.get("x-overlayd");
+    let has_backends =
+        ours.is_some_and(|ours| ours.get("external").or(ours.get("select")).is_some());
+    if service.get("image").is_none() && !has_backends {
+        findings
+            .error(place, format!("service `{key}` has no image"))
+            .hint("set `image`, and check that its variables are set; Swarm builds nothing");
+    }
+    service.retain(|Entry { key, place, node }| {
+        if let Some((_, remedy)) = IGNORED.iter().find(|(ignored, _)| ignored == key) {
+            findings.notice(place, format!("`{key}` is ignored, as in Swarm")).hint(*remedy);
+            return false;
+        }
+        // In Compose, an empty `command` or `entrypoint` would clear the image's.
+        !matches!(&node.value, Value::List(items) if items.is_empty())
+    });
+    restart(service, findings);
+    capabilities(service);
+    for key in ["dns", "dns_search", "extra_hosts", "ports"] {
+        remove_repeats(child(service, key), fingerprint);
+    }
+    for limit in values(child(service, "ulimits")).filter(|limit| limit.map().is_none()) {
+        let both = std::mem::replace(limit, Node::mapping(limit.place.clone()));
+        limit.set("soft", both.clone());
+        limit.set("hard", both);
+    }
+    if let Some(check) = service.get("healthcheck").filter(|check| check.is_true("disable"))
+        && let Some(test) = check.get("test").filter(|test| !test.items().is_empty())
+    {
+        findings.error(&test.place, "`test` conflicts with `disable`").hint("remove one of them");
+    }
+    let Some(deploy) = child(service, "deploy") else { return };
+    if let Some(Node { value: Value::Scalar(mode), .. }) = child(deploy, "endpoint_mode") {
+        mode.text.make_ascii_lowercase();
+    }
+    if let (Some("global" | "global-job"), Some(replicas)) =
+        (deploy.word("mode"), deploy.get("replicas"))
+    {
+        findings
+            .error(&replicas.place, "a global service cannot have `replicas`")
+            .hint("remove `replicas` or `mode`");
+    }
+}
+
+/// Docker reports `restart` as ignored, but takes `on-failure` as the default `restart_policy`.
+fn restart(service: &mut Node, findings: &mut Findings) {
+    let Some(node) = take(service, "restart") else { return };
+    let text = node.scalar().unwrap_or_default();
+    let (name, attempts) = text.split_once(':').unwrap_or((text, "0"));
+    if name == "no"
+        || service.get("deploy").is_some_and(|deploy| deploy.get("restart_policy").is_some())
+    {
+        findings
+            .notice(&node.place, "`restart` is ignored, as in Swarm")
+            .hint("`deploy.restart_policy` applies, and restarts always by default");
+        return;
+    }
+    let (condition, attempts) = match (name, attempts.parse::<u32>()) {
+        ("always" | "unless-stopped", Ok(attempts)) => ("any", attempts),
+        ("on-failure", Ok(attempts)) => (name, attempts),
+        _ => {
+            findings
+                .error(&node.place, "invalid restart policy")
+                .hint("use `no`, `always`, `unless-stopped` or `on-failure[:ATTEMPTS]`");
+            return;
+        }
+    };
+    let mut policy = Node::mapping(node.place.clone());
+    policy.set_text("condition", condition);
+    if attempts > 0 {
+        policy.set_plain("max_attempts", attempts);
+    }
+    service.section("deploy").set("restart_policy", policy);
+}
+
+/// Normalises the names. A capability that is both added and dropped is added.
+fn capabilities(service: &mut Node) {
+    let [added, dropped] = ["cap_add", "cap_drop"].map(|key| {
+        let listed = service.get(key).into_iter().flat_map(Node::items).filter_map(Node::scalar);
+        let names = listed.map(|name| name.trim().to_uppercase()).filter(|name| name != "RESET");
+        match names.clone().any(|name| name == "ALL") {
+            true => BTreeSet::from(["ALL".to_owned()]),
+            false => names.map(|name| format!("CAP_{}", name.trim_start_matches("CAP_"))).collect(),
+        }
+    });
+    for (key, names) in [("cap_drop", &dropped - &added), ("cap_add", added)] {
+        if let Some(list) = child(service, key) {
+            let items = names.into_iter().map(|name| Node::text(list.place.clone(), name));
+            list.value = Value::List(items.collect());
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! Diagnostics, restrictions and limits. The `deploy` crate compares resolved values with Docker's.
+
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use api::types::Dialect;
+
+use crate::{
+    FileKind, Interpolation, Loader, ParsedStack, Problems, Request, Source, Stack,
+    merge_swarm_files, read_with,
+};
+
+/// Has the files in `/secrets`, except for those named `absent…`, and three env files.
+struct Disk;
+
+impl Loader for Disk {
+    fn load(&mut self, path: &Path, _: FileKind) -> io::Result<Source> {
+        let name = path.display().to_string();
+        let text = match name.as_str() {
+            "crlf.env" => "A='a$b' \r\n\r\nB=\r\n",
+            "cr.env" => "A=hunter2\rB=b\r",
+            "shell.env" => "A=a\nexport hunter2=hunter2\n",
+            _ => return Err(ErrorKind::NotFound.into()),
+        };
+        Ok(Source { name, text: text.into() })
+    }
+
+    fn probe(&self, path: &Path) -> io::Result<()> {
+        let is_absent = path.to_string_lossy().starts_with("/secrets/absent");
+        if is_absent { Err(ErrorKind::NotFound.into()) } else { Ok(()) }
+    }
+}
+
+fn request(texts: &[&str]) -> Request {
+    let files = texts.iter().zip(1..);
+    let files =
+        files.map(|(text, number)| Source { name: format!("{number}.yml"), text: (*text).into() });
+    Request {
+        files: files.collect(),
+        environment: [("SECRET".into(), "hunter2".into())].into(),
+        project: Some("shop".into()),
+        dialect: Dialect::Swarm,
+        base: "/stack".into(),
+        secrets_dir: Some("/secrets".into()),
+        ..Request::default()
+    }
+}
+
+/// A file whose line 2 has the `settings` of service `web`.
+fn web(settings: &str) -> String {
+    format!("services:\n  web: {{image: web, {settings}}}\n")
+}
+
+fn stack(request: &Request) -> Stack {
+    read_with(request, &mut Disk).unwrap_or_else(|problems| panic!("{problems}")).stack
+}
+
+fn messages(texts: &[&str]) -> String {
+    let (Ok(ParsedStack { notices: found, .. }) | Err(Problems(found))) =
+        read_with(&request(texts), &mut Disk);
+    let text = Problems(found).to_string();
+    assert!(!text.contains("hunter2"), "{text}");
+    text
+}
+
+#[test]
+fn each_problem_has_its_position_and_quotes_no_variable() {
+    let cases = [
+        ("mem_limit: 1g", "error: Swarm does not allow `mem_limit`"),
+        ("port: [80]", "did you mean `ports`"),
+        ("depends_on: {db: {}}", "error: `depends_on` must be a list"),
+        ("user: 'a${SECRET:+b}'", "error: a `$` starts no valid variable"),
+        ("user: $1$SECRET", "notice: a `$` that starts no valid variable"),
+        ("environment: {A: '${B:?}'}", "error: required variable `B`"),
+        ("environment: {A: $B}", "no `.env` file is read"),
+        ("command: a '$SECRET", "error: the command ends inside quotes"),
+        ("ports: !reset []", "error: Swarm files have no `!reset`"),
+        ("ports: [$SECRET]", "error: invalid port `$SECRET`"),
+        ("ports: ['127.0.0.1:80:80']", "notice: this port is published only on its address"),
+        ("ports: [{target: 80, host_ip: ''}]", "error: `host_ip`"),
+        ("volumes: ['$SECRET:/a']", "is not defined"),
+        ("volumes: ['/a:/a', '/b:/a/']", "error: the service already mounts"),
+        ("volumes: ['/a:/a:nocopy']", "error: the mount has options of another type"),
+        ("volumes: [':/a']", "error: the mount has an empty part"),
+        ("volumes: ['/a:/a:$SECRET']", "notice: mount option"),
+        ("volumes: ['./a:/a']", "notice: a relative bind mount"),
+        ("volumes: ['/run/docker.sock:/s']", "notice: service `web` mounts Docker's socket"),
+        ("tty: $SECRET", "error: `tty` must be true or false"),
+        ("restart: 'no'", "notice: `restart` is ignored"),
+        ("deploy: {mode: global, replicas: 1}", "error: a global service"),
+        ("env_file: absent.env", "error: cannot read `absent.env`"),
+    ];
+    for (settings, expected) in cases {
+        let text = messages(&[&web(settings)]);
+        assert!(text.starts_with("1.yml:2:") && text.contains(expected), "{settings}: {text}");
+    }
+    assert_eq!(messages(&[&web("restart: always, ports: [80:80]")]), "");
+}
+
+#[test]
+fn env_files_lose_only_their_line_endings() {
+    let text = stack(&request(&[&web("env_file: crlf.env")])).startup.document.to_yaml();
+    assert!(text.contains("A: \"'a$$b' \"\n      B: \"\"\n"), "{text}");
+    assert!(messages(&[&web("env_file: shell.env")]).starts_with("shell.env:2:1: error"));
+    assert!(messages(&[&web("env_file: cr.env")]).starts_with("cr.env:1:1: notice"));
+}
+
+#[test]
+fn a_merge_reports_what_it_loses() {
+    let restricted = "ports: [{target: 80, published: 80, x-overlayd: {sources: [10.0.0.0/8]}}]";
+    let cases = [
+        ("read_only: true", "read_only: false", "notice: an empty value, 0 or false"),
+        ("ports: ['53:53', '53:53/udp']", "", "notice: merging files keeps only the last"),
+        ("healthcheck: {test: [CMD, a]}", "healthcheck: {test: [CMD, b]}", "is appended"),
+        (restricted, "ports: ['80:80']", "error: this entry replaces a port that has `sources`"),
+    ];
+    for (first, second, expected) in cases {
+        let text = messages(&[&web(first), &web(second)]);
+        assert!(text.contains(expected), "{first}: {text}");
+    }
+}
+
+#[test]
+fn a_later_file_narrows_restrictions_and_drops_none() {
+    let first = web("x-overlayd: {allow_to: [a.example, b.example]}")
+        + "networks: {default: {x-overlayd: {isolated: true}}}";
+    let second = web("x-overlayd: {allow_to: [a.example]}") + "networks: {default: }";
+    let stack = stack(&request(&[&first, &second]));
+    assert!(stack.networks["default"].request.isolated);
+    assert_eq!(stack.services["web"].allow_to.iter().flatten().count(), 1);
+}
+
+#[test]
+fn only_used_networks_are_created_and_any_value_encrypts() {
+    let text =
+        web("networks: [back]") + "networks: {idle: , back: {driver_opts: {encrypted: 'false'}}}";
+    let networks = stack(&request(&[&text])).networks;
+    assert_eq!(Vec::from_iter(networks.keys()), ["back"]);
+    assert_eq!(networks["back"].request.encrypted, Some(true));
+}
+
+#[test]
+fn a_name_in_upper_case_keeps_its_volumes_and_networks() {
+    let text = web("volumes: ['data:/data']") + "volumes: {data: }";
+    let named = |name: &str| Request { project: Some(name.into()), ..request(&[&text]) };
+    let stack = stack(&named("Shop"));
+    assert_eq!(
+        (&*stack.project, &*stack.networks["default"].request.name),
+        ("shop", "Shop_default")
+    );
+    assert!(stack.startup.document.to_yaml().contains("name: Shop_data"));
+    for name in ["", "-a", "a b", "../a"] {
+        assert!(read_with(&named(name), &mut Disk).is_err(), "{name}");
+    }
+}
+
+#[test]
+fn all_missing_external_files_are_reported_and_no_name_leaves_the_directory() {
+    let text = web("secrets: [found, absent1, parent, root], configs: [{source: absent2}, key.v2]")
+        + "
+secrets:
+  found: {external: {name: key.v2}}
+  absent1: {external: true}
+  parent: {external: true, name: a/../../key}
+  root: {external: true, name: /key}
+  absent-and-unused: {external: true}
+configs: {absent2: {external: true}, key.v2: {external: true}}";
+    for dialect in [Dialect::Compose, Dialect::Swarm] {
+        let request = Request { dialect, ..request(&[&text]) };
+        let startup = stack(&request).startup;
+        assert_eq!(startup.document.file("secrets", "found"), Some("/secrets/key.v2"));
+        let names =
+            startup.deploy_errors.iter().filter_map(|error| error.message.split('`').nth(1));
+        assert_eq!(Vec::from_iter(names), ["absent1", "a/../../key", "/key", "absent2", "key.v2"]);
+        assert_eq!(stack(&Request { secrets_dir: None, ..request }).startup.deploy_errors.len(), 6);
+    }
+}
+
+#[test]
+fn output_without_interpolation_is_the_same_stack() {
+    let original = request(&[&web(
+        "command: '${C:-a b}', ports: ['${P:-80}:80'], volumes: ['${D:-/d}:/d'], tty: '${T:-on}', \
+         labels: ['$SECRET=$$'], env_file: crlf.env",
+    )]);
+    let (text, _) = merge_swarm_files(&original, Interpolation::Skip, &mut Disk).expect("valid");
+    assert!(!text.contains("hunter2"), "{text}");
+    let document = |request| stack(request).startup.document.to_yaml();
+    assert_eq!(document(&request(&[&text])), document(&original));
+}
+
+#[test]
+fn port_ranges_cannot_expand_without_limit() {
+    let text = messages(&[&web(&format!("ports: [{}]", "1-65535, ".repeat(1_000)))]);
+    assert!(text.contains("expands to more than the limit"), "{text}");
+}
