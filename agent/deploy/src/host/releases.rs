@@ -18,8 +18,8 @@ pub(crate) const READ_RELEASE: &str = r#"cat -- "$1/$2""#;
 /// is complete and on the disk.
 pub(crate) const WRITE_RELEASE: &str = r#"
 umask 077; mkdir -p "$1" && chmod 700 "$1" && cd "$1" || exit
-cat >partial && [ "$(wc -c <partial)" -eq "$3" ] && sync partial && mv -f partial "$2" && sync . ||
-    { rm -f partial; exit 1; }"#;
+cat >"$2.partial" && [ "$(wc -c <"$2.partial")" -eq "$3" ] && sync "$2.partial" &&
+    mv -f "$2.partial" "$2" && sync . || { rm -f "$2.partial"; exit 1; }"#;
 
 const DIRECTORY: &str = "releases";
 
@@ -34,12 +34,13 @@ impl Host {
     pub(crate) async fn read_release(
         &self,
         script: &'static str,
+        project: &str,
         digest: &str,
         limit_bytes: u64,
     ) -> io::Result<Vec<u8>> {
+        let directory = format!("{}/{project}/{DIRECTORY}", self.state_directory());
         let read = self.shell.repeat(async || {
-            let mut process =
-                self.shell.open(&[script], &[&self.state_path(DIRECTORY), digest]).await?;
+            let mut process = self.shell.open(&[script], &[&directory, digest]).await?;
             let (mut output, mut file) = ((&mut process.output).take(limit_bytes), Vec::new());
             while within(RESPONSE_TIMEOUT, output.read_buf(&mut file)).await? > 0 {}
             within(RESPONSE_TIMEOUT, process.wait()).await.map(|()| file)

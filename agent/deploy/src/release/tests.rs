@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::Path;
 
 use api::types::ReleaseId;
 use serde_json::{Value, json};
@@ -114,18 +113,13 @@ fn any_damage_is_detected() {
 /// The file is a stored format. Never change it; add another for a new format.
 #[test]
 fn format_1_opens_and_reproduces_its_versions() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/release/format-1.txt");
-    if !path.exists() {
-        fs::write(&path, release("/srv/shop", shop("1"), &[]).encode().expect("writable").1)
-            .expect("writable");
-    }
-    let file = fs::read_to_string(path).expect("readable");
+    let file = include_str!("format-1.txt");
     let decode = |file: &str| {
         let digest = digest(&[file.lines().next().expect("a line").as_bytes()]);
         Release::decode(&ReleaseId { number: 4, digest }, file.as_bytes())
     };
     let (_, project) =
-        replay(&decode(&file).expect("intact"), Operation::Rollback(None)).expect("intact");
+        replay(&decode(file).expect("intact"), Operation::Rollback(None)).expect("intact");
     assert_eq!(Vec::from_iter(project.services.keys()), ["Web", "db"]);
     assert!(decode(&file.replace(r#""format":1"#, r#""format":2"#)).is_err());
 }
