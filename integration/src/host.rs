@@ -206,6 +206,8 @@ impl Host {
             .env("PATH", path)
             .current_dir(self.home())
             .env("HOME", self.home())
+            .env_remove("DOCKER_CONFIG")
+            .env_remove("DOCKER_AUTH_CONFIG")
             .env("OVERLAYD_SOCKET", self.run_dir().join("api.sock"))
             .env("OVERLAYD_DATA_DIR", self.data_dir())
             .env("OVERLAYD_RUN_DIR", self.run_dir());

@@ -70,6 +70,14 @@ impl<'a> Registry<'a> {
         Ok(fs::remove_file(self.directory.join("manifests").join(digest))?)
     }
 
+    /// Refuses all further requests that lack `auth`, which is `USER:PASSWORD` in Base64.
+    ///
+    /// # Errors
+    /// A write fails.
+    pub fn require_login(&self, auth: &str) -> Result<()> {
+        Ok(fs::write(self.directory.join("login"), format!("Basic {auth}"))?)
+    }
+
     /// Leaves all further requests for manifests without a response.
     ///
     /// # Errors

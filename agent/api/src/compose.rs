@@ -42,6 +42,8 @@ pub const STARTED_BY_UP: &str = "overlayd.up";
 pub const STANDBY: &str = "overlayd.standby";
 /// The label of the containers whose mounts do not tie them to their host. Its value is `true`.
 pub const STATELESS: &str = "io.overlayd.stateless";
+/// The image's name in the project's files, on a container that was created from a release's tag.
+pub const IMAGE: &str = "io.overlayd.image";
 /// The label of the containers that their agent restarts when they stay unhealthy. Its value is
 /// `true`.
 pub const RESTART_UNHEALTHY: &str = "io.overlayd.restart-unhealthy";

@@ -5,18 +5,25 @@
 
 mod architecture;
 mod choice;
+mod credentials;
 pub(crate) mod delivery;
 pub(crate) mod history;
 mod progress;
 mod reference;
 pub(crate) mod registry;
+pub(crate) mod saved;
+pub(crate) mod stock;
 mod survey;
+pub(crate) mod unused;
 
 use api::error::Failure;
 
 pub(crate) use self::architecture::{check_architecture, runs_on};
-pub(crate) use self::choice::Search;
+pub(crate) use self::choice::{Search, uses_registry};
+pub(crate) use self::credentials::Login;
 pub(crate) use self::delivery::deliver;
+pub(crate) use self::reference::registry as registry_of;
+pub(crate) use self::saved::SavedImage;
 use crate::host::{Host, StoredImage};
 use crate::model::Image;
 

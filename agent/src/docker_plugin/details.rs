@@ -16,8 +16,10 @@ pub(super) fn read(container: &ContainerInspectResponse) -> ContainerDetails {
     let ports = config.and_then(|config| config.exposed_ports.as_ref()).into_iter().flatten();
     let ports: BTreeSet<_> = ports.filter_map(|text| port(text)).collect();
     let health = state.and_then(|state| state.health.as_ref()?.status);
+    // Replicas of one service must not seem to be different applications.
+    let stated = config.and_then(|config| config.labels.as_ref()?.get(api::compose::IMAGE));
     ContainerDetails {
-        image: config.and_then(|config| config.image.clone()).unwrap_or_default(),
+        image: stated.or_else(|| config?.image.as_ref()).cloned().unwrap_or_default(),
         created_unix_ms: container.created.as_deref().and_then(unix_ms).unwrap_or(0),
         started_unix_ms: state.and_then(|it| unix_ms(it.started_at.as_deref()?)).unwrap_or(0),
         has_health_check: matches!(health, Some(STARTING | HEALTHY | UNHEALTHY)),
@@ -77,6 +79,14 @@ const VARIABLES: [&str; 17] = [
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn container_of_a_release_has_the_image_name_of_its_file() {
+        let labels = serde_json::json!({api::compose::IMAGE: "shop/web"});
+        let config = serde_json::json!({"Image": "overlayd.invalid/web:shop-1", "Labels": labels});
+        let inspected = serde_json::from_value(serde_json::json!({"Config": config}));
+        assert_eq!(read(&inspected.expect("as Docker sends it")).image, "shop/web");
+    }
 
     #[test]
     fn only_proxy_variables_are_read_from_the_environment() {

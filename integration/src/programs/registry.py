@@ -5,6 +5,7 @@ publish DIRECTORY VERSION ARCHITECTURE...    moves the tag `latest`, and prints 
 
 An image consists of DIRECTORY/layer.tar and the variable VERSION. Several architectures make a
 multi-platform image. While DIRECTORY/stalled exists, requests for manifests get no response.
+If DIRECTORY/login exists, it is the required Authorization header. A refusal quotes the header.
 """
 
 import gzip
@@ -69,13 +70,19 @@ class Handler(BaseHTTPRequestHandler):
         while folder == "manifests" and Path("stalled").exists():
             time.sleep(0.1)
         status, kind, body = 200, "application/json", b"{}"
-        if Path(folder, name).is_file():
+        login = self.headers["Authorization"]
+        if Path("login").exists() and login != Path("login").read_text():
+            error = {"code": "UNAUTHORIZED", "message": f"refused {login}"}
+            status, body = 401, json.dumps({"errors": [error]}).encode()
+        elif Path(folder, name).is_file():
             body = Path(folder, name).read_bytes()
             kind = json.loads(body)["mediaType"] if folder == "manifests" else kind
         elif self.path != "/v2/":
             error = {"code": "MANIFEST_UNKNOWN", "message": "manifest unknown"}
             status, body = 404, json.dumps({"errors": [error]}).encode()
         self.send_response(status)
+        if status == 401:
+            self.send_header("WWW-Authenticate", 'Basic realm="ovt"')
         self.send_header("Content-Type", kind)
         self.send_header("Content-Length", len(body))
         self.send_header("Docker-Content-Digest", digest(body))

@@ -9,7 +9,9 @@ use std::io;
 use api::error::{Failure, told};
 use futures_util::future::{join_all, try_join_all};
 
+use super::credentials::Login;
 use super::reference::{own_digest, pulled_digest, repository};
+use super::stock::Stock;
 use super::survey::Survey;
 use super::{Choice, Origin, Report, find, history, registry};
 use crate::host::{Host, StoredImage};
@@ -24,6 +26,9 @@ pub(crate) struct Search<'a> {
     pub(crate) containers: &'a [&'a Container],
     /// Whether no host may be changed.
     pub(crate) dry_run: bool,
+    /// Whether the registry is asked about an image that the local host has.
+    pub(crate) follows_tag: bool,
+    pub(crate) login: Option<&'a Login>,
     pub(crate) report: Report<'a>,
 }
 
@@ -59,7 +64,7 @@ impl<'a> Search<'a> {
 
     async fn survey(&self) -> Result<Survey<'a>, Failure> {
         let (local, name) = (self.local(), self.name());
-        let asks = |host: &Host| host.is_manager && self.uses_registry();
+        let asks = |host: &Host| host.is_manager && uses_registry(self.service);
         let (stored, on_managers) = tokio::try_join!(find(local, name), self.other_copies(asks))?;
         let identity = stored.as_ref().map(|stored| &stored.identity);
         let mut deployed = Vec::new();
@@ -71,7 +76,7 @@ impl<'a> Search<'a> {
             // The manager that sent a copy knows where it is from.
             let same = on_managers.iter().filter(|(_, copy)| copy.identity == stored.identity);
             for (host, copy) in [(local, stored)].into_iter().chain(same.map(|(a, b)| (*a, b))) {
-                if digest.is_none() && self.uses_registry() {
+                if digest.is_none() && uses_registry(self.service) {
                     digest = history::known_digest(host, name, copy).await?;
                 }
             }
@@ -98,10 +103,10 @@ impl<'a> Search<'a> {
     async fn verdict(&self, survey: &Survey<'_>) -> Verdict {
         let name = self.name();
         let stored = match (&survey.stored, self.service.pull_policy.as_deref()) {
-            _ if !self.uses_registry() => return Verdict::Keep,
+            _ if !uses_registry(self.service) => return Verdict::Keep,
             (None, _) | (_, Some("always")) => return Verdict::Follow,
             (_, Some("missing" | "if_not_present")) => return Verdict::Keep,
-            _ if name.contains('@') => return Verdict::Keep,
+            _ if name.contains('@') || !self.follows_tag => return Verdict::Keep,
             _ if survey.digest.is_some() => return Verdict::Follow,
             (Some(stored), _) => stored,
         };
@@ -139,7 +144,7 @@ impl<'a> Search<'a> {
             return Verdict::Failed(error);
         }
         // The daemon may have a proxy or a mirror, which the client does not use.
-        match registry::pull(local, digest, self.platform(), report).await {
+        match registry::pull(local, digest, self.platform(), self.login, report).await {
             Ok(_) => Verdict::Follow,
             Err(error) if registry::is_absent(name, &error) => Verdict::Keep,
             Err(error) => Verdict::Failed(error),
@@ -149,11 +154,14 @@ impl<'a> Search<'a> {
     /// Pulls the tag.
     async fn follow(&self, survey: &Survey<'_>) -> Result<Option<Choice>, Failure> {
         let (local, name) = (self.local(), self.name());
-        let digest = match registry::pull(local, name, self.platform(), self.report).await {
+        let before = Stock::read(local).await?;
+        let pull = registry::pull(local, name, self.platform(), self.login, self.report);
+        let digest = match pull.await {
             Ok(digest) => digest,
             Err(error) => return self.fall_back(survey, &error).await,
         };
         let Some(pulled) = find(local, name).await? else { return Ok(None) };
+        before.record_delivery(local, &pulled, name).await;
         if let Some(old) = survey.stored.as_ref().filter(|old| old.identity != pulled.identity) {
             let (new, old) = (self.label(&pulled, digest.as_deref()), self.label(old, None));
             (self.report)(&format!("{name} on {}: pulled {new} in place of {old}", local.name));
@@ -289,7 +297,7 @@ impl<'a> Search<'a> {
     /// Describes a host's copy. `known` is its reference, if it is known to be from the registry.
     fn describe(&self, host: &Host, stored: &StoredImage, known: Option<String>) -> Choice {
         let digest = known.as_deref().or(own_digest(self.name(), stored));
-        let digest = digest.filter(|_| host.is_manager && self.uses_registry());
+        let digest = digest.filter(|_| host.is_manager && uses_registry(self.service));
         Choice {
             image: Image {
                 name: self.name().to_owned(),
@@ -311,10 +319,6 @@ impl<'a> Search<'a> {
         told(digest.or(own_digest(self.name(), stored)).unwrap_or(&stored.id))
     }
 
-    fn uses_registry(&self) -> bool {
-        !self.service.has_build && self.service.pull_policy.as_deref() != Some("never")
-    }
-
     fn local(&self) -> &'a Host {
         self.hosts[0]
     }
@@ -326,6 +330,11 @@ impl<'a> Search<'a> {
     fn platform(&self) -> &'a str {
         self.service.platform.as_deref().unwrap_or_default()
     }
+}
+
+/// Whether the image of a service may be pulled.
+pub(crate) fn uses_registry(service: &Service) -> bool {
+    !service.has_build && service.pull_policy.as_deref() != Some("never")
 }
 
 #[cfg(test)]
@@ -346,6 +355,8 @@ mod tests {
                 service: &service,
                 containers: &[],
                 dry_run: true,
+                follows_tag: true,
+                login: None,
                 report: &|line| lines.borrow_mut().push_str(line),
             };
             let digests = vec![format!("{NAME}@sha256:1")];

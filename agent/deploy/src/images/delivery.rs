@@ -8,9 +8,11 @@ use std::time::Duration;
 use api::error::Failure;
 use tokio::io::{AsyncRead, ReadBuf};
 
+use super::credentials::Login;
 use super::progress::Progress;
 use super::reference::has_digest;
 use super::registry::{self, UNTIL_INPUT_CLOSES};
+use super::stock::Stock;
 use super::{Choice, Origin, Report, check_architecture, find, history, runs_on};
 use crate::host::{Host, StoredImage};
 use crate::model::Image;
@@ -34,31 +36,36 @@ const ARCHIVE_LIMIT: Duration = Duration::from_secs(15 * 60);
 /// The time for which a transfer may stall.
 const STALL_LIMIT: Duration = Duration::from_secs(120);
 
-/// Makes the image's name refer to that image on `to`, whose `uname -m` is `machine`. A host that
-/// cannot pull it, for example without credentials for the registry, receives it from `from`.
+/// Makes the image's name refer to that image on `to`. A host that cannot pull it, for example
+/// without credentials for the registry, receives it from `from`.
 pub(crate) async fn deliver(
     choice: &Choice,
     from: &Host,
     to: &Host,
-    machine: &str,
+    login: Option<&Login>,
     report: Report<'_>,
 ) -> Result<(), Failure> {
     let _receiving = to.receiving.lock().await;
-    let stored = match copy_on(to, machine, &choice.image).await? {
+    let stored = match copy_on(to, &choice.image).await? {
         Some(stored) => stored,
-        None => fetch(choice, from, to, machine, report).await?,
+        None => {
+            let before = Stock::read(to).await?;
+            let stored = fetch(choice, from, to, login, report).await?;
+            before.record_delivery(to, &stored, &choice.image.name).await;
+            stored
+        }
     };
     if choice.origin != Origin::Unknown {
         history::record(to, &Image { identity: stored.identity, ..choice.image.clone() }).await;
     }
-    check_architecture(&choice.image, &stored.architecture, &to.name, machine)
+    check_architecture(&choice.image, &stored.architecture, &to.name, to.machine())
 }
 
 async fn fetch(
     choice: &Choice,
     from: &Host,
     to: &Host,
-    machine: &str,
+    login: Option<&Login>,
     report: Report<'_>,
 ) -> Result<StoredImage, Failure> {
     let (image, name) = (&choice.image, choice.image.name.as_str());
@@ -67,7 +74,7 @@ async fn fetch(
         failure.because_of("the image has changed").hint("run this command again")
     };
     if let Some(digest) = &image.digest {
-        match pull(choice, digest, to, report).await {
+        match pull(choice, digest, to, login, report).await {
             Ok(()) => return find(to, name).await?.ok_or_else(|| changed(failure)),
             Err(error) => failure = failure.because(&error),
         }
@@ -82,47 +89,61 @@ async fn fetch(
         let hint = "build or load the image on this host, or push it to a registry";
         return Err(failure.because_of(cause).hint(hint));
     }
-    if let Err(mut refusal) = check_architecture(image, &choice.architecture, &to.name, machine) {
+    if let Err(mut refusal) =
+        check_architecture(image, &choice.architecture, &to.name, to.machine())
+    {
         refusal.causes.append(&mut failure.causes);
         return Err(refusal);
     }
-    let attempt = async || to.shell.repeat(async || send(name, from, to, report).await).await;
-    match from.shell.repeat(attempt).await {
-        Ok(()) => copy_on(to, machine, image).await?.ok_or_else(|| changed(failure)),
+    match transfer(name, from, to, report).await {
+        Ok(()) => copy_on(to, image).await?.ok_or_else(|| changed(failure)),
         Err(error) => Err(failure.because(&error).hint("check Docker's free space on both hosts")),
     }
 }
 
 /// Returns the host's copy, if the name refers to the chosen image there, or to its variant for
 /// the host's platform.
-async fn copy_on(
-    host: &Host,
-    machine: &str,
-    image: &Image,
-) -> Result<Option<StoredImage>, Failure> {
+async fn copy_on(host: &Host, image: &Image) -> Result<Option<StoredImage>, Failure> {
     let is_chosen = |stored: &StoredImage| {
         stored.identity == image.identity
             || image.platform.is_empty()
                 && has_digest(stored, image.digest.as_deref())
-                && runs_on(image, &stored.architecture, machine)
+                && runs_on(image, &stored.architecture, host.machine())
     };
     Ok(find(host, &image.name).await?.filter(is_chosen))
 }
 
 /// Pulls the image with the reference `digest`. Its tag is preferred, because the containerd store
 /// keeps a pulled digest as a name, which `docker image prune` never removes.
-async fn pull(choice: &Choice, digest: &str, to: &Host, report: Report<'_>) -> io::Result<()> {
+async fn pull(
+    choice: &Choice,
+    digest: &str,
+    to: &Host,
+    login: Option<&Login>,
+    report: Report<'_>,
+) -> io::Result<()> {
     let Image { name, platform, .. } = &choice.image;
     if name.contains('@') {
-        return registry::pull(to, name, platform, report).await.map(drop);
+        return registry::pull(to, name, platform, login, report).await.map(drop);
     }
     if choice.origin == Origin::Pulled
-        && registry::pull(to, name, platform, report).await?.as_deref() == Some(digest)
+        && registry::pull(to, name, platform, login, report).await?.as_deref() == Some(digest)
     {
         return Ok(());
     }
-    registry::pull(to, digest, platform, report).await?;
+    registry::pull(to, digest, platform, login, report).await?;
     to.shell.query(&[TAG], &[digest, name]).await.map(drop)
+}
+
+/// Copies the image `name` over SSH. The caller holds [`Host::receiving`] of `to`.
+pub(super) async fn transfer(
+    name: &str,
+    from: &Host,
+    to: &Host,
+    report: Report<'_>,
+) -> io::Result<()> {
+    let attempt = async || to.shell.repeat(async || send(name, from, to, report).await).await;
+    from.shell.repeat(attempt).await
 }
 
 async fn send(name: &str, from: &Host, to: &Host, report: Report<'_>) -> io::Result<()> {

@@ -27,10 +27,11 @@ pub(crate) const READ_RECORD: &str =
 pub(crate) const TAG_TIME: &str =
     r#"docker image inspect -f '{{json .Metadata.LastTagTime}}' -- "$1" || true"#;
 
-/// Prints the creation time, image ID and image name of those of the containers that exist.
+/// Prints the creation time, image ID and image name of those of the containers that exist. The
+/// [`IMAGE_LABEL`](crate::model::IMAGE_LABEL) stands in for a release tag.
 pub(crate) const CONTAINER_IMAGES: &str = r#"
-docker container inspect -f '{{.Created}} {{.Image}} {{.Config.Image}}' "$@" ||
-    docker version >/dev/null"#;
+name='{{or (index .Config.Labels "io.overlayd.image") .Config.Image}}'
+docker container inspect -f "{{.Created}} {{.Image}} $name" "$@" || docker version >/dev/null"#;
 
 /// An image that containers were created from.
 pub(super) struct Deployed<'a> {

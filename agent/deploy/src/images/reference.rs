@@ -2,6 +2,24 @@
 
 use crate::host::StoredImage;
 
+pub(super) const DOCKER_HUB: &str = "docker.io";
+
+/// Returns the host and port of a reference's registry.
+pub(crate) fn registry(reference: &str) -> &str {
+    let marks_host = |c: char| matches!(c, '.' | ':' | 'A'..='Z');
+    match reference.split_once('/') {
+        Some(("index.docker.io", _)) => DOCKER_HUB,
+        Some((host, _)) if host == "localhost" || host.contains(marks_host) => host,
+        _ => DOCKER_HUB,
+    }
+}
+
+/// Returns what selects the image in its repository, such as `latest` or `sha256:HEX`.
+pub(super) fn tag_or_digest(reference: &str) -> &str {
+    let tagged = reference.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
+    reference.split_once('@').or(tagged).map_or("latest", |(_, selector)| selector)
+}
+
 /// Returns a reference without its tag and digest, in the short form that Docker reports.
 pub(super) fn repository(reference: &str) -> &str {
     let name = reference.split_once('@').map_or(reference, |(name, _)| name);

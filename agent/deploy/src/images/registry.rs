@@ -1,13 +1,19 @@
-//! Pulls from and queries a registry, with a host's Docker and its credentials.
+//! Pulls from and queries a registry, with a host's Docker.
+//!
+//! Docker's client takes a login only from a file or a helper program. A pull with the user's login
+//! is therefore a request to Docker's API, which passes only through pipes and sockets.
 
 use std::io;
 use std::time::Duration;
 
 use api::error::told;
+use serde_json::Value;
+use tokio::io::AsyncWriteExt as _;
 
 use super::Report;
+use super::credentials::Login;
 use super::progress::Progress;
-use super::reference::repository;
+use super::reference::{repository, tag_or_digest};
 use crate::host::Host;
 use crate::host::shell::Process;
 
@@ -23,6 +29,9 @@ exit $status"#;
 
 /// Pulls the reference `$1`, for the platform `$2` unless that is empty.
 pub(crate) const PULL: &str = r#"docker pull ${2:+--platform "$2"} -- "$1" &"#;
+
+/// Connects the input and output to Docker's API. Docker cancels a request when the input closes.
+const DIAL: &str = "exec docker system dial-stdio";
 
 /// Prints the manifest of the reference `$1`. The client contacts the registry itself, so it is
 /// told which registries the daemon uses without TLS.
@@ -41,18 +50,73 @@ const RESPONSE_LIMIT: Duration = Duration::from_secs(40);
 /// downloads a layer.
 const LAYER_LIMIT: Duration = Duration::from_secs(30 * 60);
 const MAX_LINES: usize = 10_000;
+/// The API also reports the progress within a layer, several times a second.
+const MAX_EVENTS: usize = 1_000_000;
 
-/// Pulls an image, and returns its reference by digest.
+/// Pulls an image, and returns its reference by digest. Without `login`, the host uses its own.
 pub(super) async fn pull(
     host: &Host,
     reference: &str,
     platform: &str,
+    login: Option<&Login>,
     report: Report<'_>,
 ) -> io::Result<Option<String>> {
     let action = format!("pulling {reference} on {}", host.name);
-    let lines = run(host, PULL, &[reference, platform], &action, report).await?;
+    let lines = match login.filter(|login| login.applies_to(reference)) {
+        None => run(host, PULL, &[reference, platform], &action, report).await?,
+        Some(login) => {
+            let attempt = async || {
+                let process = host.shell.spawn(&[DIAL], &[]).await?;
+                let progress = Progress::new("waiting for the registry", RESPONSE_LIMIT);
+                let pull = request_pull(process, reference, platform, login, &progress);
+                progress.watch(&action, report, pull).await
+            };
+            Vec::from_iter(host.shell.repeat(attempt).await?)
+        }
+    };
     let hash = lines.iter().find_map(|line| line.strip_prefix("Digest: "));
     Ok(hash.map(|hash| format!("{}@{hash}", repository(reference))))
+}
+
+/// Pulls through a connection to Docker's API, and returns the status line that has the digest.
+async fn request_pull(
+    mut process: Process<'_>,
+    reference: &str,
+    platform: &str,
+    login: &Login,
+    progress: &Progress,
+) -> io::Result<Option<String>> {
+    // Without a tag, Docker would pull all tags of the repository.
+    let [image, tag, platform] = [reference, tag_or_digest(reference), platform]
+        .map(|text| String::from_iter(text.bytes().map(|byte| format!("%{byte:02X}"))));
+    let request = format!(
+        "POST /images/create?fromImage={image}&tag={tag}&platform={platform} HTTP/1.0\r\n\
+         Host: docker\r\nContent-Length: 0\r\nX-Registry-Auth: {}\r\n\r\n",
+        login.header()
+    );
+    // A script that does not read reports the reason itself.
+    let _ = process.input.write_all(request.as_bytes()).await;
+    let (mut digest, mut is_complete) = (None, false);
+    for _ in 0..MAX_EVENTS {
+        let Some(line) = process.line().await? else {
+            process.wait().await?;
+            let incomplete = || io::Error::other("Docker's response to the pull is incomplete");
+            return is_complete.then_some(digest).ok_or_else(incomplete);
+        };
+        // The lines of the HTTP header are not JSON.
+        let event: Value = serde_json::from_str(&line).unwrap_or_default();
+        if let Some(error) = event["errorDetail"]["message"].as_str().or(event["message"].as_str())
+        {
+            return Err(io::Error::other(told(&login.redact(error))));
+        }
+        let Some(status) = event["status"].as_str() else { continue };
+        is_complete |= status.starts_with("Status: ");
+        if status.starts_with("Digest: ") {
+            digest = Some(told(status));
+        }
+        progress.advance(told(&login.redact(status)), LAYER_LIMIT);
+    }
+    Err(io::Error::other(format!("the output exceeds {MAX_EVENTS} lines")))
 }
 
 /// Returns the manifest that the registry has for a reference. The host is not changed.

@@ -1,27 +1,58 @@
 //! The images of one run.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use api::error::Failure;
+use serde_json::json;
 
 use super::fleet::Fleet;
-use super::prepare::{Input, Sources, UpOptions};
+use super::input::{Input, ResolveImage, Sources, UpOptions};
 use crate::host::Host;
-use crate::images::{self, Choice, Search};
-use crate::model::{Container, Image, Plan, Project, Service, State, World};
+use crate::images::saved::{Supply, untag_others};
+use crate::images::{self, Choice, Login, SavedImage, Search};
+use crate::model::{Container, IMAGE_LABEL, Image, Plan, Project, Service, State, World};
 use crate::output::{Output, all, combine};
 use crate::{config, project};
 
 /// The images of the selected services.
+#[derive(Default)]
 pub(super) struct Images {
+    project: String,
+    /// The images that this run has chosen.
     by_name: BTreeMap<String, Choice>,
+    /// The images that a release dictates, by service.
+    saved: BTreeMap<String, SavedImage>,
+    /// In a dry run, the services and nodes whose saved image is neither there nor on a manager.
+    lacking: Vec<(String, String)>,
+    logins: Logins,
     /// The output of `uname -m` by node.
     machines: BTreeMap<String, String>,
 }
 
+/// The user's logins by registry.
+#[derive(Default)]
+struct Logins(BTreeMap<String, Option<Login>>);
+
+impl Logins {
+    async fn read(services: &[&Service]) -> Result<Self, Failure> {
+        let mut logins = BTreeMap::new();
+        for service in services.iter().filter(|service| images::uses_registry(service)) {
+            if let Entry::Vacant(entry) = logins.entry(images::registry_of(&service.image).into()) {
+                entry.insert(Login::read(&service.image).await?);
+            }
+        }
+        Ok(Self(logins))
+    }
+
+    fn for_image(&self, name: &str) -> Option<&Login> {
+        self.0.get(images::registry_of(name))?.as_ref()
+    }
+}
+
 impl Images {
     /// Finds each distinct image. Of the services that share one, a service that builds it decides,
-    /// or else one that always pulls it.
+    /// or else one that always pulls it. The services in `saved` run exactly that image.
     pub(super) async fn find(
         services: &[&Service],
         fleet: &Fleet,
@@ -29,10 +60,19 @@ impl Images {
         input: &Input,
         options: &UpOptions,
         output: Output<'_>,
+        saved: &BTreeMap<String, SavedImage>,
     ) -> Result<Self, Failure> {
-        let mut hosts: Vec<_> = fleet.hosts.iter().collect();
-        hosts.sort_by_key(|host| host.name != world.local);
+        let hosts = local_first(fleet);
+        if !options.dry_run {
+            all(fleet.hosts.iter().map(images::unused::await_prune)).await?;
+        }
+        let logins = match options.registry_auth {
+            true => Logins::read(services).await?,
+            false => Logins::default(),
+        };
+        report_moved_names(services, saved, hosts[0], output).await?;
         let mut ranked = services.to_vec();
+        ranked.retain(|service| !saved.contains_key(&service.key));
         ranked.sort_by_key(|service| {
             (service.has_build, service.pull_policy.as_deref() == Some("always"))
         });
@@ -46,6 +86,8 @@ impl Images {
                 service,
                 containers: &containers,
                 dry_run: options.dry_run,
+                follows_tag: options.resolve_image != ResolveImage::Never,
+                login: logins.for_image(&service.image),
                 report: &|line| output.explain(line),
             };
             find_or_build(&search, input, options, output).await
@@ -55,7 +97,11 @@ impl Images {
             Some((name.clone(), node.inventory.as_ref()?.architecture.clone()))
         });
         Ok(Self {
+            project: input.stack.project.clone(),
             by_name: deciding.into_keys().zip(found).collect(),
+            saved: saved.clone(),
+            lacking: if options.dry_run { find_lacking(saved, &hosts).await? } else { Vec::new() },
+            logins,
             machines: machines.collect(),
         })
     }
@@ -63,6 +109,12 @@ impl Images {
     /// Sets the version of a service. It depends on the image's identity, which differs between the
     /// platforms of one registry image. The identity with which most containers are current is used.
     pub(super) fn seal(&self, service: &mut Service, files_digest: &str, world: &World) {
+        if let Some(saved) = self.saved.get(&service.key) {
+            project::seal(service, &saved.image(), files_digest);
+            service.body["image"] = json!(saved.tag(&self.project));
+            service.body["labels"][IMAGE_LABEL] = json!(saved.name);
+            return;
+        }
         let Choice { image, other_identities, .. } = &self.by_name[&service.image];
         let variants = other_identities.iter().chain([&image.identity]).map(|identity| {
             let (mut variant, identity) = (service.clone(), identity.clone());
@@ -79,6 +131,41 @@ impl Images {
         *service = best.expect("the image has an identity");
     }
 
+    /// Describes the image of a sealed service for a release.
+    pub(super) fn saved(&self, service: &Service) -> SavedImage {
+        let chosen = || SavedImage::new(&self.by_name[&service.image], &service.image_identity);
+        self.saved.get(&service.key).cloned().unwrap_or_else(chosen)
+    }
+
+    /// Gives the hosts' copies of these services' images their release tags, and gives every
+    /// manager a copy. A registry is no substitute, because it may be down or delete the image.
+    pub(super) async fn keep(
+        &self,
+        services: &[&Service],
+        fleet: &Fleet,
+        output: Output<'_>,
+    ) -> Result<(), Failure> {
+        let images = services.iter().map(|service| self.saved(service));
+        let by_tag: BTreeMap<_, _> =
+            images.map(|image| (image.tag(&self.project), image)).collect();
+        let copies =
+            by_tag.values().flat_map(|image| fleet.hosts.iter().map(move |host| (image, host)));
+        let kept = copies.map(async |(image, host)| {
+            if image.protect(host).await?.is_some() || !host.is_manager {
+                return Ok(());
+            }
+            let report = |line: &str| output.explain(line);
+            if let Err(failure) = self.supply(image, fleet, &report).store(host).await {
+                output.explain(&format!(
+                    "warning: a rollback to this release cannot rely on {}: {failure}",
+                    host.name
+                ));
+            }
+            Ok(())
+        });
+        all(kept).await.map(drop)
+    }
+
     /// The names of the images for which the registry may have a newer one.
     pub(super) fn possibly_outdated(&self) -> Vec<&str> {
         let outdated = self.by_name.iter().filter(|(_, choice)| choice.may_be_outdated);
@@ -92,12 +179,26 @@ impl Images {
         plan: &Plan,
         output: Output<'_>,
     ) -> Result<(), Failure> {
-        let mut deliveries = BTreeMap::new();
+        let (mut deliveries, mut failures) = (BTreeMap::new(), Vec::new());
         for planned in plan.waves.iter().flatten() {
             let name = &project.services[&planned.key].image;
-            deliveries.extend(planned.creations().map(|node| ((name, node), &self.by_name[name])));
+            let Some(saved) = self.saved.get(&planned.key) else {
+                deliveries
+                    .extend(planned.creations().map(|node| ((name, node), &self.by_name[name])));
+                continue;
+            };
+            let lacking = self.lacking.iter();
+            for (_, node) in
+                lacking.filter(|(key, node)| *key == planned.key && planned.creates_on(node))
+            {
+                match &saved.digest {
+                    Some(digest) => {
+                        output.notice(&format!("whether {node} can pull {digest} was not checked"))
+                    }
+                    None => failures.push(saved.missing(node)),
+                }
+            }
         }
-        let mut failures = Vec::new();
         for ((name, node), Choice { image, architecture, .. }) in deliveries {
             let machine = self.machine(node);
             if image.digest.is_none() || machine == self.machine(&image.source) {
@@ -119,14 +220,94 @@ impl Images {
         output: Output<'_>,
     ) -> Result<(), Failure> {
         output.explain(&format!("{} on {}: preparing image and files", service.key, host.name));
-        let choice = &self.by_name[&service.image];
-        let (from, machine) = (fleet.host(&choice.image.source)?, self.machine(&host.name));
-        images::deliver(choice, from, host, machine, &|line| output.explain(line)).await
+        let report = |line: &str| output.explain(line);
+        if let Some(saved) = self.saved.get(&service.key) {
+            return Box::pin(self.supply(saved, fleet, &report).deliver(host)).await;
+        }
+        let (choice, login) =
+            (&self.by_name[&service.image], self.logins.for_image(&service.image));
+        images::deliver(choice, fleet.host(&choice.image.source)?, host, login, &report).await
+    }
+
+    fn supply<'a>(
+        &'a self,
+        saved: &'a SavedImage,
+        fleet: &'a Fleet,
+        report: images::Report<'a>,
+    ) -> Supply<'a> {
+        Supply {
+            saved,
+            hosts: local_first(fleet),
+            login: self.logins.for_image(&saved.name),
+            report,
+        }
     }
 
     fn machine(&self, node: &str) -> &str {
         self.machines.get(node).map_or("", String::as_str)
     }
+}
+
+/// Returns those images of the `current` release that a deployment from files does not look up
+/// again: as in Swarm, the registry images of the services whose image name is unchanged.
+pub(super) fn unresolved(
+    mode: ResolveImage,
+    services: &[&Service],
+    current: &BTreeMap<String, SavedImage>,
+) -> BTreeMap<String, SavedImage> {
+    let unchanged = services.iter().filter_map(|service| {
+        let saved = current.get(&service.key).filter(|saved| saved.name == service.image)?;
+        (mode != ResolveImage::Always && saved.digest.is_some())
+            .then(|| (service.key.clone(), saved.clone()))
+    });
+    unchanged.collect()
+}
+
+/// Removes the project's release tags from all hosts, except those of the `kept` images.
+pub(super) async fn release_others(fleet: &Fleet, kept: &[&SavedImage]) -> Result<(), Failure> {
+    all(fleet.hosts.iter().map(|host| untag_others(host, kept))).await.map(drop)
+}
+
+fn local_first(fleet: &Fleet) -> Vec<&Host> {
+    let local = fleet.nodes.iter().find(|node| node.this).map(|node| &node.name);
+    let mut hosts: Vec<_> = fleet.hosts.iter().collect();
+    hosts.sort_by_key(|host| Some(&host.name) != local);
+    hosts
+}
+
+/// Names the services that do not get the image which the user has built or pulled under its name.
+async fn report_moved_names(
+    services: &[&Service],
+    saved: &BTreeMap<String, SavedImage>,
+    local: &Host,
+    output: Output<'_>,
+) -> Result<(), Failure> {
+    for (key, image) in services.iter().filter_map(|service| saved.get_key_value(&service.key)) {
+        if image.has_moved_on(local).await? {
+            output.notice(&format!(
+                "{key} runs the image of the release, although {} is another image on {}",
+                image.name, local.name
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the value of [`Images::lacking`].
+async fn find_lacking(
+    saved: &BTreeMap<String, SavedImage>,
+    hosts: &[&Host],
+) -> Result<Vec<(String, String)>, Failure> {
+    let mut lacking = Vec::new();
+    for (key, image) in saved {
+        let copies = all(hosts.iter().map(|host| image.find_on(host))).await?;
+        let (with, without): (Vec<_>, Vec<_>) =
+            hosts.iter().zip(copies).partition(|(_, copy)| copy.is_some());
+        if !with.iter().any(|(host, _)| host.is_manager) {
+            lacking.extend(without.iter().map(|(host, _)| (key.clone(), host.name.clone())));
+        }
+    }
+    Ok(lacking)
 }
 
 /// Returns the containers of a service that have been started and not replaced.

@@ -37,13 +37,13 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     ]
 }
 
-type Store = fn(&Host) -> Result<Engine<'_>>;
+pub(super) type Store = fn(&Host) -> Result<Engine<'_>>;
 
-fn classic(host: &Host) -> Result<Engine<'_>> {
+pub(super) fn classic(host: &Host) -> Result<Engine<'_>> {
     Engine::start(host)
 }
 
-fn containerd(host: &Host) -> Result<Engine<'_>> {
+pub(super) fn containerd(host: &Host) -> Result<Engine<'_>> {
     Engine::start_with_containerd_store(host)
 }
 
