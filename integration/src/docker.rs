@@ -105,6 +105,8 @@ impl<'a> Engine<'a> {
         command.args(["--config-file", &self.at("daemon.json")]);
         command.args(["--host", &format!("unix://{}", self.at("docker.sock"))]);
         command.args(["--host", "unix:///run/docker.sock"]);
+        // Otherwise Swarm asks a registry for the image of each task.
+        command.env("DOCKER_SERVICE_PREFER_OFFLINE_IMAGE", "1");
         let mut job = self.host.spawn_command(command)?;
         eventually("dockerd answers", PATIENCE, || {
             ensure!(job.is_running()?, "it ended: {}", job.stderr());
@@ -186,9 +188,16 @@ impl<'a> Engine<'a> {
     pub fn form_swarm(&self, workers: &[Self]) -> Result<()> {
         let address = self.host.address();
         self.docker(&["swarm", "init", "--advertise-addr", &address])?;
-        let token = self.docker(&["swarm", "join-token", "--quiet", "worker"])?;
-        let join = ["swarm", "join", "--token", &token, &address];
-        workers.iter().try_for_each(|worker| worker.docker(&join).map(drop))
+        workers.iter().try_for_each(|worker| worker.join_swarm(self))
+    }
+
+    /// Joins the Swarm of `manager` as a worker.
+    ///
+    /// # Errors
+    /// A command fails.
+    pub fn join_swarm(&self, manager: &Self) -> Result<()> {
+        let token = manager.docker(&["swarm", "join-token", "--quiet", "worker"])?;
+        self.docker(&["swarm", "join", "--token", &token, &manager.host.address()]).map(drop)
     }
 
     /// Runs a `docker` command and returns its output.

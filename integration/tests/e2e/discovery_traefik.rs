@@ -155,12 +155,15 @@ fn start_proxy(engine: &Engine<'_>, running: &[&str]) -> Result<Traefik> {
 
 /// Waits until a site has served `page` through every host.
 pub(crate) fn serves(lab: &Lab, site: &str, page: &str) -> Result<()> {
-    addresses(lab)?.into_iter().try_for_each(|address| {
-        eventually(&format!("{address} serves {page:?} for {site}"), PATIENCE, || {
-            let got = HttpClient::connect(lab.fabric(), address, PATIENCE)?.get(site, "/")?;
-            ensure!(got.trim() == page, "{got}");
-            Ok(())
-        })
+    addresses(lab)?.into_iter().try_for_each(|address| serves_at(lab, address, site, page))
+}
+
+/// As [`serves`], for one address.
+pub(crate) fn serves_at(lab: &Lab, address: SocketAddr, site: &str, page: &str) -> Result<()> {
+    eventually(&format!("{address} serves {page:?} for {site}"), PATIENCE, || {
+        let got = HttpClient::connect(lab.fabric(), address, PATIENCE)?.get(site, "/")?;
+        ensure!(got.trim() == page, "{got}");
+        Ok(())
     })
 }
 

@@ -52,12 +52,21 @@ impl<'a> Fleet<'a> {
 
     /// As [`Fleet::start`], with another way to start Docker.
     pub(super) fn start_with(lab: &'a Lab, start: fn(&Host) -> Result<Engine<'_>>) -> Result<Self> {
+        let fleet = Self::without_agents(lab, start)?;
+        lab.form_cluster()?;
+        Ok(fleet)
+    }
+
+    /// Starts Docker and sshd, and leaves it to the caller to form a cluster.
+    pub(super) fn without_agents(
+        lab: &'a Lab,
+        start: fn(&Host) -> Result<Engine<'_>>,
+    ) -> Result<Self> {
         fetch_compose(lab)?;
         let engines = lab.hosts().iter().map(start).collect::<Result<Vec<_>>>()?;
         engines.iter().try_for_each(Engine::install_client)?;
         let servers = lab.hosts().iter().map(|host| Sshd::start(lab, host));
         let servers = servers.collect::<Result<_>>()?;
-        lab.form_cluster()?;
         Ok(Self { lab, engines, servers })
     }
 

@@ -1,0 +1,69 @@
+//! `overlayd stack`, and the commands that work on a deployed project without its files.
+
+mod access;
+mod dead_host;
+mod from_swarm;
+mod images;
+mod listings;
+mod logs;
+mod files;
+mod oracle;
+mod placement;
+mod releases;
+mod restart;
+mod under_load;
+
+use anyhow::Result;
+use integration::{Finished, Scenario};
+
+use super::fleet::Fleet;
+use crate::services::write;
+
+/// The start of a Swarm file. `server` answers on port 80 with `$PAGE`.
+const HEADER: &str = r#"
+version: "3.9"
+x-quick: &quick {update_config: {monitor: 100ms}}
+x-idle: &idle
+  image: image
+  stop_signal: SIGKILL
+  command: [sleep, '3600']
+  deploy: *quick
+x-server: &server
+  <<: *idle
+  command:
+    - sh
+    - -c
+    - |
+      echo "serving $$PAGE"
+      echo "$$PAGE" >/tmp/index.html
+      exec httpd -f -p 80 -h /tmp
+  healthcheck: {test: "busybox wget -qO- http://127.0.0.1/", interval: 2s, retries: 300}
+"#;
+
+/// Deploys `stack.yml`. No registry has the lab's images.
+const DEPLOY: [&str; 6] = ["stack", "deploy", "--resolve-image", "never", "-c", "stack.yml"];
+
+pub(super) fn scenarios() -> Vec<Scenario> {
+    let modules: &[fn() -> Vec<Scenario>] = &[
+        access::scenarios,
+        dead_host::scenarios,
+        from_swarm::scenarios,
+        images::scenarios,
+        files::scenarios, oracle::scenarios,
+        listings::scenarios,
+        logs::scenarios,
+        placement::scenarios,
+        releases::scenarios,
+        restart::scenarios,
+        under_load::scenarios,
+    ];
+    modules.iter().flat_map(|scenarios| scenarios()).collect()
+}
+
+impl Fleet<'_> {
+    /// Writes [`HEADER`] and `stack` to `stack.yml` on host 1, and deploys it as `shop`.
+    fn stack_deploy(&self, stack: &str, flags: &[&str]) -> Result<Finished> {
+        write(self.lab.host(1), "stack.yml", &format!("{HEADER}{stack}"))?;
+        self.overlayd(1, &[&DEPLOY, flags, &["shop"]].concat())
+    }
+}

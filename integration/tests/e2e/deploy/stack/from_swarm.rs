@@ -1,0 +1,70 @@
+//! The steps of the migration guide, on hosts whose Docker daemons stay in a Swarm.
+
+use anyhow::{Result, ensure};
+use integration::{Lab, Scenario, eventually};
+
+use super::{DEPLOY, HEADER};
+use crate::deploy::fleet::{Fleet, RUN};
+use crate::deploy::scenario;
+use crate::services::write;
+
+/// Each start appends the container's hostname to its slot's volume.
+const STACK: &str = r#"
+services:
+  queue:
+    <<: *idle
+    command: [sh, -c, "echo $$HOSTNAME >>/data/starts; exec sleep 3600"]
+    hostname: "queue-{{.Task.Slot}}"
+    volumes: ["data:/data"]
+    deploy: {replicas: 2, endpoint_mode: dnsrr, placement: {max_replicas_per_node: 1}}
+volumes:
+  data: {name: "ovt-queue-{{.Task.Slot}}"}
+"#;
+
+const FILTER: &str = "label=com.docker.stack.namespace=shop";
+
+pub(super) fn scenarios() -> Vec<Scenario> {
+    vec![scenario("stack::a_stack_from_swarm_keeps_its_data", 2, migrate).full_tier()]
+}
+
+fn migrate(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    // Slot 1 starts while host 2 is Swarm's only node. By itself, overlayd would put it on host 1.
+    let manager = &fleet.engines[1];
+    let swarm_deploy = |stack: &str| {
+        write(manager.host, "stack.yml", &format!("{HEADER}{stack}"))?;
+        manager.docker(&[&DEPLOY[..], &["shop"]].concat())
+    };
+    manager.form_swarm(&[])?;
+    swarm_deploy(&STACK.replace("replicas: 2", "replicas: 1"))?;
+    has_starts(lab, 2, "queue-1\n")?;
+    fleet.engines[0].join_swarm(manager)?;
+    swarm_deploy(STACK)?;
+    has_starts(lab, 1, "queue-2\n")?;
+
+    fleet.stack_deploy(STACK, &["--dry-run", "--ports-later"])?.ok()?;
+    manager.docker(&["stack", "rm", "shop"])?;
+    for engine in &fleet.engines {
+        eventually("Swarm has removed the stack", RUN, || {
+            ensure!(engine.docker(&["ps", "-qf", FILTER])?.is_empty());
+            ensure!(engine.docker(&["network", "ls", "-qf", FILTER])?.is_empty());
+            Ok(())
+        })?;
+    }
+    fleet.stack_deploy(STACK, &[])?.ok()?;
+    for engine in &fleet.engines {
+        engine.docker(&["swarm", "leave", "--force"])?;
+    }
+    has_starts(lab, 1, "queue-2\nqueue-2\n")?;
+    has_starts(lab, 2, "queue-1\nqueue-1\n")
+}
+
+/// Waits until the stack's container on a host has these lines in its volume.
+fn has_starts(lab: &Lab, host: usize, expected: &str) -> Result<()> {
+    let script = format!("docker exec $(docker ps -qf {FILTER}) busybox cat /data/starts");
+    eventually(&format!("h{host} has the starts {expected:?}"), RUN, || {
+        let starts = lab.host(host).exec(&["sh", "-c", &script])?;
+        ensure!(starts == expected, "{starts}");
+        Ok(())
+    })
+}
