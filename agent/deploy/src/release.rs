@@ -11,4 +11,5 @@ mod tests;
 pub(crate) use self::changes::describe_changes;
 pub(crate) use self::format::{MAX_BYTES, Manifest, Release, SavedService};
 pub(crate) use self::partial::complete;
+pub(crate) use self::replay::deviations;
 pub use self::replay::{Operation, Replay};

@@ -7,12 +7,23 @@ pub(crate) mod releases;
 use api::client::Client;
 use clap::Subcommand;
 
+use super::apply::files::config;
 use super::listings;
 use crate::terminal::output::Io;
 
+/// Arguments of `overlayd stack`.
+#[derive(Debug, clap::Args)]
+pub struct StackArgs {
+    /// Ignored, as by Docker
+    #[arg(long, global = true, hide = true)]
+    orchestrator: Option<String>,
+    #[command(subcommand)]
+    command: StackCommand,
+}
+
 /// Commands on stacks.
 #[derive(Debug, Subcommand)]
-pub enum StackCommand {
+enum StackCommand {
     /// List the stacks, including the projects of `overlayd up`
     #[command(visible_alias = "list")]
     Ls(listings::FormatArgs),
@@ -28,6 +39,10 @@ pub enum StackCommand {
     /// with its secrets.
     #[command(alias = "up")]
     Deploy(lifecycle::DeployArgs),
+    /// Print the stack files as one, with their variables and env files resolved
+    ///
+    /// Needs no agent. The output can be piped to `stack deploy -c -`, and may contain passwords.
+    Config(config::ConfigArgs),
     /// Remove stacks with their containers, networks and saved releases; volumes stay
     #[command(aliases = ["remove", "down"])]
     Rm(lifecycle::RemoveArgs),
@@ -43,16 +58,16 @@ pub enum StackCommand {
     Rebalance(releases::RebalanceArgs),
 }
 
-pub(crate) async fn run(
-    client: &Client,
-    command: StackCommand,
-    io: &mut Io<'_>,
-) -> anyhow::Result<u8> {
-    match command {
+pub(crate) async fn run(client: &Client, args: StackArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+    if args.orchestrator.is_some() {
+        io.explain("notice: --orchestrator has no effect\n")?;
+    }
+    match args.command {
         StackCommand::Ls(args) => listings::ls(client, args, io).await,
         StackCommand::Services(args) => listings::services(client, args, io).await,
         StackCommand::Ps(args) => listings::ps(client, args, io).await,
         StackCommand::Deploy(args) => lifecycle::deploy(client, args, io).await,
+        StackCommand::Config(args) => config::run(args, io),
         StackCommand::Rm(args) => lifecycle::remove(client, args, io).await,
         StackCommand::History(args) => releases::history(client, args, io).await,
         StackCommand::Rollback(args) => releases::rollback(client, args, io).await,

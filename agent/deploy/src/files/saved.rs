@@ -17,7 +17,7 @@ pub(crate) type Blobs = BTreeMap<String, Bytes>;
 /// The stored form of a [`Bundle`].
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct SavedFiles {
-    digest: String,
+    pub(crate) digest: String,
     /// The service's [`Service::file_digests`].
     file_digests: BTreeMap<String, String>,
     bytes: u64,

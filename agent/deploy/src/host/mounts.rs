@@ -1,5 +1,6 @@
 //! Provides and checks what containers mount on a host, and removes copies that none mounts.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -118,6 +119,22 @@ impl Host {
             if let Source::Relative(path) = &mount.source {
                 let result = self.seed_file(&directory.join(path), &files::join(base, path)).await;
                 result.map_err(self.cannot(&format!("create {path} for {}", service.key)))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Requires the files at `paths` under `base`, which [`Self::seed`] would copy.
+    pub(crate) async fn check_seeded(
+        &self,
+        paths: &BTreeSet<String>,
+        base: &str,
+    ) -> Result<(), Failure> {
+        for path in paths.iter().map(|path| files::join(base, path)) {
+            if self.lacks(&path).await.map_err(self.cannot(&format!("look for {path}")))? {
+                return Err(Failure::new(format!("{} lacks the file {path}", self.name))
+                    .because_of("it is a writable mount, so the saved release does not have it")
+                    .hint("copy it there, or deploy from the files"));
             }
         }
         Ok(())

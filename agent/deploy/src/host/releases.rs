@@ -53,11 +53,14 @@ impl Host {
         self.change(&[WRITE_RELEASE], &[&directory, digest, &length], file).await
     }
 
-    /// Deletes all files except `kept`.
-    pub(crate) async fn retain_releases(&self, kept: &[&str]) -> io::Result<()> {
-        if self.releases().await?.iter().all(|name| kept.contains(&name.as_str())) {
+    /// Deletes the files whose names `is_kept` rejects.
+    pub(crate) async fn retain_releases(&self, is_kept: impl Fn(&str) -> bool) -> io::Result<()> {
+        let names = self.releases().await?;
+        let kept = Vec::from_iter(names.iter().map(String::as_str).filter(|name| is_kept(name)));
+        if kept.len() == names.len() {
             return Ok(());
         }
-        self.change(&[CLEAN], &[&[self.state_path(DIRECTORY).as_str()], kept].concat(), &[]).await
+        self.change(&[CLEAN], &[&[self.state_path(DIRECTORY).as_str()], &kept[..]].concat(), &[])
+            .await
     }
 }

@@ -3,13 +3,15 @@
 
 use std::path::Path;
 
+use compose::Deploy;
 use serde_json::Value;
 
 use super::format::Manifest;
-use crate::project::values::{items, list, scalar};
+use crate::project::values::{items, list};
+use crate::project::{clean, relative};
 
 /// The keys that give a container power over its host, or take it away.
-const PRIVILEGES: [&str; 18] = [
+const PRIVILEGES: [&str; 20] = [
     "privileged",
     "user",
     "group_add",
@@ -19,6 +21,8 @@ const PRIVILEGES: [&str; 18] = [
     "security_opt",
     "sysctls",
     "devices",
+    "gpus",
+    "volumes_from",
     "device_cgroup_rules",
     "network_mode",
     "pid",
@@ -31,10 +35,12 @@ const PRIVILEGES: [&str; 18] = [
 ];
 
 /// One line of the plan for each difference in the services of `to`.
-pub(crate) fn describe_changes(from: &Manifest, to: &Manifest) -> Vec<String> {
+pub(crate) fn describe_changes(project: &str, from: &Manifest, to: &Manifest) -> Vec<String> {
+    let settings = |release: &Manifest| release.stack(project).map(|stack| stack.startup.deploy);
+    let [old, new] = [from, to].map(|release| settings(release).unwrap_or_default());
     let mut lines = Vec::new();
     for key in to.services.keys() {
-        let pairs = facts(from, key).into_iter().zip(facts(to, key));
+        let pairs = facts(from, key, old.get(key)).into_iter().zip(facts(to, key, new.get(key)));
         for ((name, old), (_, new)) in pairs.filter(|(old, new)| old != new) {
             lines.push(format!("{key}: {name}: {old} -> {new}"));
         }
@@ -43,18 +49,24 @@ pub(crate) fn describe_changes(from: &Manifest, to: &Manifest) -> Vec<String> {
 }
 
 /// The name and value of each compared property of a service, in a fixed order.
-fn facts(release: &Manifest, key: &str) -> Vec<(&'static str, String)> {
+fn facts(release: &Manifest, key: &str, deploy: Option<&Deploy>) -> Vec<(&'static str, String)> {
     let service = release.services.get(key);
     let settings = service.map_or(&Value::Null, |_| &release.config["services"][key]);
     let image = service.map(|saved| format!("{} ({:.12})", saved.image.name, saved.image.identity));
-    let binds = items(&settings["volumes"]).filter(|entry| entry["type"] == "bind");
-    let host_paths = binds.map(|entry| {
-        let source = scalar(&entry["source"]);
-        let source = match Path::new(&source).strip_prefix(&release.directory) {
-            Ok(inner) if release.directory.parent().is_some() => format!("./{}", inner.display()),
-            _ => source,
+    let host_paths = items(&settings["volumes"]).filter_map(|entry| {
+        let source = entry["source"].as_str()?;
+        let path = match entry["type"] == "bind" {
+            true => source,
+            false => release.config["volumes"][source]["driver_opts"]["device"].as_str()?,
         };
-        Value::from(source + if entry["read_only"] == true { ":ro" } else { "" })
+        let access = if entry["read_only"] == true { ":ro" } else { "" };
+        let target = clean(entry["target"].as_str()?);
+        // A relative path differs between checkouts.
+        let path = match deploy?.relative_targets.iter().any(|stated| clean(stated) == target) {
+            true => relative(Path::new(path), &release.directory),
+            false => path.to_owned(),
+        };
+        Some(Value::from(path + access))
     });
     let own = [("image", text(&image.into())), ("host paths", text(&list(host_paths.collect())))];
     own.into_iter().chain(PRIVILEGES.map(|name| (name, text(&settings[name])))).collect()

@@ -17,6 +17,7 @@ use serde_json::Value;
 use crate::files::saved::{Blobs, SavedFiles};
 use crate::images::SavedImage;
 use crate::model::digest;
+use crate::project::values::members;
 
 /// The limit of a release's file.
 pub(crate) const MAX_BYTES: u64 = 1 << 30;
@@ -58,6 +59,8 @@ pub(crate) struct SavedService {
     pub(crate) version: String,
     pub(crate) image: SavedImage,
     pub(crate) files: SavedFiles,
+    /// The sources of the writable mounts that were single files. Their content is not saved.
+    pub(crate) writable_files: BTreeSet<String>,
 }
 
 /// The first line of the file.
@@ -115,6 +118,14 @@ impl Manifest {
 
     pub(crate) fn versions(&self) -> impl Iterator<Item = &String> {
         self.services.values().map(|service| &service.version)
+    }
+
+    /// Placeholders for the variables that supplied secrets and configs, whose contents are saved.
+    pub(crate) fn variables(&self) -> BTreeMap<String, String> {
+        let config = &self.config;
+        let definitions = members(&config["secrets"]).chain(members(&config["configs"]));
+        let names = definitions.filter_map(|(_, definition)| definition["environment"].as_str());
+        names.map(|name| (name.to_owned(), String::new())).collect()
     }
 
     pub(crate) fn stack(&self, project: &str) -> Result<Stack, Failure> {

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use api::error::Failure;
-use api::types::ReleaseId;
+use api::types::ProjectState;
 use serde_json::json;
 
-use super::format::Release;
+use super::format::{Manifest, Release};
 use crate::files::Bundle;
 use crate::images::SavedImage;
-use crate::model::{Kind, Project, Scope, Service, World};
-use crate::project::values::members;
+use crate::model::{Container, Kind, Project, Scope, Service, State, World};
+use crate::project;
 
 /// What to do with a project's saved releases. Services are named in any letter case.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,10 +54,12 @@ impl fmt::Display for Operation {
 pub struct Replay {
     pub(crate) release: Release,
     pub(crate) operation: Operation,
-    /// The project's releases when this one was read, which was before the project was locked.
-    pub(crate) based_on: Vec<ReleaseId>,
+    /// The project's records when the release was read, which was before the project was locked.
+    pub(crate) based_on: ProjectState,
     /// The keys of the services that the operation has edited.
     pub(crate) edited: BTreeSet<String>,
+    /// The keys of the services that get their saved version from the unedited release.
+    reproduced: BTreeSet<String>,
 }
 
 impl Replay {
@@ -65,10 +67,12 @@ impl Replay {
         project: &str,
         mut release: Release,
         operation: Operation,
-        based_on: Vec<ReleaseId>,
+        based_on: ProjectState,
     ) -> Result<Self, Failure> {
         let manifest = &mut release.manifest;
-        let (deploy, number) = (manifest.stack(project)?.startup.deploy, manifest.number);
+        let stack = manifest.stack(project)?;
+        let reproduced = reproduced(manifest, &stack)?;
+        let (deploy, number) = (stack.startup.deploy, manifest.number);
         let mut edited = BTreeSet::new();
         let mut find = |name: &str| {
             let key = deploy.keys().find(|key| key.eq_ignore_ascii_case(name));
@@ -102,7 +106,7 @@ impl Replay {
             }
             Operation::Rollback(_) | Operation::Rebalance | Operation::Vacate(_) => {}
         }
-        Ok(Self { release, operation, based_on, edited })
+        Ok(Self { release, operation, based_on, edited, reproduced })
     }
 
     /// The number of the release.
@@ -115,19 +119,12 @@ impl Replay {
         &self.edited
     }
 
-    /// Placeholders for the variables that supplied secrets and configs, whose contents are saved.
-    pub(crate) fn variables(&self) -> BTreeMap<String, String> {
-        let config = &self.release.manifest.config;
-        let definitions = members(&config["secrets"]).chain(members(&config["configs"]));
-        let names = definitions.filter_map(|(_, definition)| definition["environment"].as_str());
-        names.map(|name| (name.to_owned(), String::new())).collect()
-    }
-
-    /// The part of the project that the operation changes.
-    pub(crate) fn scope(&self, project: &Project) -> Result<Scope, Failure> {
+    /// The part of the project that the operation changes. If that is nothing, the project loses
+    /// its services, because an empty scope selects all.
+    pub(crate) fn scope(&self, project: &mut Project) -> Scope {
         let mut scope = Scope { services: self.edited.clone(), ..Scope::default() };
         match &self.operation {
-            Operation::Rollback(_) => return Ok(Scope { prune: true, ..scope }),
+            Operation::Rollback(_) => return Scope { prune: true, ..scope },
             Operation::Rebalance => scope.rebalance = true,
             Operation::Vacate(node) => scope.vacate = Some(node.clone()),
             Operation::Scale(_) | Operation::SetImage { .. } => {}
@@ -144,18 +141,26 @@ impl Replay {
             scope.services.insert(next.key.clone());
         }
         if scope.services.is_empty() {
-            return Err(Failure::new(format!("{} has no replicas to move", project.name))
-                .because_of("its release has only jobs"));
+            project.services.clear();
         }
-        Ok(scope)
+        scope
+    }
+
+    /// Whether the operation only moves replicas, so that the release stays as it is.
+    pub(crate) fn is_move(&self) -> bool {
+        matches!(self.operation, Operation::Rebalance | Operation::Vacate(_))
     }
 
     /// What must stay on the vacated node, because the release does not have it.
     pub(crate) fn unreleased(&self, world: &World) -> Vec<String> {
         let Operation::Vacate(node) = &self.operation else { return Vec::new() };
         let saved = &self.release.manifest.services;
+        let runs = |name: &str| {
+            let mut here = world.all_containers().filter(|container| container.node == *node);
+            here.any(|any| any.state == State::Running && any.service.eq_ignore_ascii_case(name))
+        };
         let placed = world.deployments.values().filter(|record| {
-            record.replicas > 0
+            (record.replicas > 0 || runs(&record.service))
                 && record.nodes.contains_key(node)
                 && !saved.keys().any(|key| key.eq_ignore_ascii_case(&record.service))
         });
@@ -176,12 +181,23 @@ impl Replay {
         bundle.ok_or_else(|| self.not_reproduced(&service.key))
     }
 
-    /// Refuses a sealed service that differs from the saved one.
-    pub(crate) fn verify(&self, Service { key, version, .. }: &Service) -> Result<(), Failure> {
-        match self.release.manifest.services.get(key) {
-            Some(saved) if saved.version == *version || !self.keeps_image(key) => Ok(()),
-            _ => Err(self.not_reproduced(key)),
+    /// Refuses a sealed service that differs from the saved one. Except in a rollback, also refuses
+    /// one that runs another version, because the operation would undo that update.
+    pub(crate) fn verify(&self, service: &Service, world: &World) -> Result<(), Failure> {
+        let (Service { key, version, .. }, manifest) = (service, &self.release.manifest);
+        let saved = manifest.services.get(key).filter(|_| self.reproduced.contains(key));
+        if !saved.is_some_and(|saved| saved.version == *version || !self.keeps_image(key)) {
+            return Err(self.not_reproduced(key));
         }
+        let mut others = deviations(world, manifest);
+        let other = others.find(|any| any.service == *key && any.version.as_ref() != Some(version));
+        let other = other.filter(|_| !matches!(self.operation, Operation::Rollback(_)));
+        let (Some(Container { node, .. }), number) = (other, manifest.number) else {
+            return Ok(());
+        };
+        Err(Failure::new(format!("{key} on {node} runs another version than release {number}"))
+            .because_of("a deployment did not finish or missed that host, or `rollout` has run")
+            .hint(format!("deploy again, or run `overlayd stack rollback STACK --to {number}`")))
     }
 
     fn keeps_image(&self, key: &str) -> bool {
@@ -193,4 +209,34 @@ impl Replay {
             .because_of("a run that left the service out may have changed its networks or volumes")
             .hint("deploy the service from its files")
     }
+}
+
+/// The replicas whose version is not that of `release`, without the services that it leaves out.
+pub(crate) fn deviations<'a>(
+    world: &'a World,
+    release: &'a Manifest,
+) -> impl Iterator<Item = &'a Container> {
+    world.all_containers().filter(|container| {
+        let Container { service, node, version: Some(version), .. } = container else {
+            return false;
+        };
+        let differs = match release.services.get(service) {
+            Some(saved) => saved.version != *version,
+            None => !release.document.keys("services").any(|key| key.eq_ignore_ascii_case(service)),
+        };
+        let record = world.deployments.get(&service.to_lowercase());
+        let is_placed = record.is_some_and(|record| record.nodes.contains_key(node));
+        differs && is_placed && !container.is_standby()
+    })
+}
+
+fn reproduced(release: &Manifest, stack: &compose::Stack) -> Result<BTreeSet<String>, Failure> {
+    let (Manifest { config, directory, .. }, hashes) = (release, BTreeMap::new());
+    let built = project::build(stack, config, &hashes, directory, &release.variables())?;
+    let equal = built.services.into_iter().filter_map(|(key, mut service)| {
+        let saved = release.services.get(&key)?;
+        project::seal(&mut service, &saved.image.image(), &saved.files.digest);
+        (service.version == saved.version).then_some(key)
+    });
+    Ok(equal.collect())
 }

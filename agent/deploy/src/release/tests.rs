@@ -12,7 +12,7 @@ use super::*;
 use crate::files::saved::SavedFiles;
 use crate::files::{self, Contents};
 use crate::images::SavedImage;
-use crate::model::{Image, Project, digest};
+use crate::model::{Project, World, digest};
 use crate::project::{self, tests::resolve_in};
 
 /// The release of a run that deploys all of `file` except the services in `skipped`.
@@ -25,11 +25,12 @@ fn release(directory: &str, file: Value, skipped: &[&str]) -> Release {
         project.services.iter_mut().filter(|(key, _)| !skipped.contains(&key.as_str()))
     {
         let bundle = files::read(service, &mut Contents::default()).expect("readable");
-        project::seal(service, &Image::default(), &bundle.digest);
         let files = SavedFiles::new(service, &bundle, &mut release.blobs);
         let mut image = SavedImage::default();
         (image.name, image.identity) = (service.image.clone(), "0123456789abcdef".into());
-        let saved = SavedService { version: service.version.clone(), image, files };
+        project::seal(service, &image.image(), &bundle.digest);
+        let (version, writable_files) = (service.version.clone(), BTreeSet::new());
+        let saved = SavedService { version, image, files, writable_files };
         release.manifest.services.insert(key.clone(), saved);
     }
     release
@@ -39,15 +40,20 @@ fn release(directory: &str, file: Value, skipped: &[&str]) -> Release {
 fn replay(release: &Release, operation: Operation) -> Result<(Replay, Project), String> {
     let (id, file) = release.encode().expect("encodes");
     let run = || {
-        let replay =
-            Replay::new("shop", Release::decode(&id, &file).expect("intact"), operation, vec![])?;
+        let replay = Replay::new(
+            "shop",
+            Release::decode(&id, &file).expect("intact"),
+            operation,
+            Default::default(),
+        )?;
         let manifest @ Manifest { config, directory, .. } = &replay.release.manifest;
         let (stack, hashes) = (manifest.stack("shop")?, BTreeMap::new());
-        let mut project = project::build(&stack, config, &hashes, directory, &replay.variables())?;
+        let mut project =
+            project::build(&stack, config, &hashes, directory, &manifest.variables())?;
         for service in project.services.values_mut() {
             let bundle = replay.files(service)?;
-            project::seal(service, &Image::default(), &bundle.digest);
-            replay.verify(service)?;
+            project::seal(service, &manifest.services[&service.key].image.image(), &bundle.digest);
+            replay.verify(service, &World::default())?;
         }
         Ok((replay, project))
     };
@@ -157,11 +163,11 @@ fn edits_select_sidecars_and_moves_skip_jobs() {
     let saved = release("/srv/shop", file, &[]);
     let update = Operation::SetImage { service: "web".into(), image: "web:2".into() };
     let (update, project) = replay(&saved, update).expect("valid");
-    assert_eq!(update.scope(&project).expect("a scope").services, keys(&["vpn", "web"]));
+    assert_eq!(update.scope(&mut project.clone()).services, keys(&["vpn", "web"]));
     assert_eq!(BTreeSet::from_iter(update.images().into_keys()), keys(&["db", "migrate", "vpn"]));
     assert!(project.services["web"].image == "web:2" && !project.services["web"].has_build);
     let (rebalance, project) = replay(&saved, Operation::Rebalance).expect("valid");
-    assert_eq!(rebalance.scope(&project).expect("a scope").services, keys(&["db", "vpn", "web"]));
+    assert_eq!(rebalance.scope(&mut project.clone()).services, keys(&["db", "vpn", "web"]));
 }
 
 #[test]
@@ -190,8 +196,11 @@ fn service_that_would_get_another_volume_is_refused() {
     };
     let (old, new) = (release("/srv", file("old"), &[]), release("/srv", file("new"), &["db"]));
     let completed = complete(new, Some(&old), &keys(&["db"]), "shop");
-    let error = replay(&completed, Operation::Rebalance).err().expect("refused");
-    assert!(error.contains("does not reproduce service db"), "{error}");
+    let update = Operation::SetImage { service: "db".into(), image: "db:2".into() };
+    for operation in [Operation::Rebalance, update] {
+        let error = replay(&completed, operation).err().expect("refused");
+        assert!(error.contains("does not reproduce service db"), "{error}");
+    }
 }
 
 #[test]
@@ -204,7 +213,7 @@ fn rollback_names_images_host_paths_and_privileges() {
     });
     let (current, old) = (release("/builds/2", shop("2"), &[]), release("/builds/1", old, &[]));
     assert_eq!(
-        describe_changes(&current.manifest, &old.manifest),
+        describe_changes("shop", &current.manifest, &old.manifest),
         [
             "Web: image: web:2 (0123456789ab) -> web:1 (0123456789ab)",
             "Web: host paths: none -> /etc:ro",

@@ -8,7 +8,7 @@ use api::client::Client;
 use api::compose::PROJECT;
 use api::error::Failure;
 use api::text::some_of;
-use api::types::{Deployment, Dialect, Failover, Network, Project, RemoveRequest};
+use api::types::{Deployment, Dialect, Failover, Network, Project, ReleaseId, RemoveRequest};
 use compose::{Stack, Startup};
 
 use super::cluster::Cluster;
@@ -77,9 +77,9 @@ pub(crate) async fn remove_project(
     print_plan(&waves, &request, output);
     if !request.dry_run {
         // The releases go first, so that no command deploys a project that is half removed.
-        if !std::mem::take(&mut record.releases).is_empty() {
+        if let Some(current) = std::mem::take(&mut record.releases).last() {
             cluster.record_project(&record).await?;
-            report_kept_releases(&fleet, cluster);
+            report_kept_releases(&fleet, cluster, current).await;
         }
         for deployment in &state.deployments {
             cluster.record(&stopping(deployment)).await?;
@@ -98,7 +98,7 @@ pub(crate) async fn remove_project(
             cluster.record(&vacated(deployment, &world)).await?;
         }
         fleet.clean().await?;
-        ReleaseStore(&fleet).retain(&[]).await?;
+        ReleaseStore(&fleet).retain(|_| false).await?;
         release_others(&fleet, &[]).await?;
         all(fleet.hosts.iter().map(Host::delete_saved_logs)).await?;
         all(fleet.hosts.iter().map(Host::remove_engine_networks)).await?;
@@ -131,7 +131,15 @@ async fn saved_startup(fleet: &Fleet, record: &Project) -> Option<Startup> {
     Some(manifest.stack(&record.name).ok()?.startup)
 }
 
-fn report_kept_releases(fleet: &Fleet, cluster: &Cluster<'_>) {
+async fn report_kept_releases(fleet: &Fleet, cluster: &Cluster<'_>, current: &ReleaseId) {
+    for host in ReleaseStore(fleet).holders(current).await.1 {
+        cluster.output.notice(&format!(
+            "{} has no copy of release {}; if another user saved it there, run this command as \
+             that user to delete it",
+            host.login(),
+            current.number
+        ));
+    }
     for node in ReleaseStore(fleet).absent_managers() {
         cluster.output.explain(&format!(
             "warning: {node} cannot be reached, so it keeps the saved releases with their secrets; \

@@ -1,5 +1,6 @@
 //! The connections to a project's hosts, and the state that is observed through them.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::rc::Rc;
@@ -30,6 +31,8 @@ pub(super) struct Fleet {
     /// A notice for each host whose Docker daemon could not be confirmed.
     unconfirmed: Vec<String>,
     pub(super) connector: Rc<Connector>,
+    /// Whether the agent had the records of all reachable hosts when the project was observed.
+    pub(super) has_converged: Cell<bool>,
     leases: Leases,
 }
 
@@ -76,7 +79,16 @@ impl Fleet {
             }
         }
         hosts.retain(|host| !unusable.contains_key(&host.name));
-        Ok(Self { nodes, hosts, unusable, skipped, unconfirmed, connector, leases: leases() })
+        Ok(Self {
+            nodes,
+            hosts,
+            unusable,
+            skipped,
+            unconfirmed,
+            connector,
+            has_converged: Cell::default(),
+            leases: leases(),
+        })
     }
 
     /// Takes the project's lock on each host. All clients use one order, so one of them wins.
@@ -143,6 +155,13 @@ impl Fleet {
         found.ok_or_else(|| Failure::new(format!("{node} is down")).hint("overlayd node ls"))
     }
 
+    pub(super) fn local_first(&self) -> Vec<&Host> {
+        let local = self.nodes.iter().find(|node| node.this).map(|node| &node.name);
+        let mut hosts: Vec<_> = self.hosts.iter().collect();
+        hosts.sort_by_key(|host| Some(&host.name) != local);
+        hosts
+    }
+
     /// Stops and removes a container.
     pub(super) async fn remove(&self, old: &Container, output: Output<'_>) -> Result<(), Failure> {
         self.host(&old.node)?.remove(old).await?;
@@ -184,7 +203,8 @@ impl Fleet {
         let timeout_seconds = Some(10);
         let wait =
             WaitRequest { converged: true, reachable: true, in_sync: false, timeout_seconds };
-        let _ = tokio::time::timeout(Duration::from_secs(20), cluster.agent.wait(&wait)).await;
+        let waited = tokio::time::timeout(Duration::from_secs(20), cluster.agent.wait(&wait)).await;
+        self.has_converged.set(matches!(waited, Ok(Ok(_))));
         let state = cluster.retry(|| cluster.agent.project(cluster.project)).await?;
         world.deployments =
             state.deployments.iter().map(|it| (it.service.clone(), it.clone())).collect();

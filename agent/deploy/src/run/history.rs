@@ -15,9 +15,9 @@ use super::input::{Input, Sources};
 use super::store::ReleaseStore;
 use crate::host::SshOptions;
 use crate::host::lease::with_leases;
-use crate::model::World;
+use crate::model::Container;
 use crate::output::Output;
-use crate::release::{Manifest, Operation, Replay, describe_changes};
+use crate::release::{Manifest, Operation, Replay, describe_changes, deviations};
 
 /// A saved release, without its secrets. The optional fields are absent if no copy can be read.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -94,28 +94,35 @@ pub(crate) async fn load(
     let (world, state) = fleet.observe(cluster, Path::new("/")).await?;
     let (store, mut id) = (ReleaseStore(&fleet), current(project, &state)?);
     let manifests = store.manifests(&state.releases).await;
-    let unfinished = unfinished(&world, &manifests);
+    let latest = manifests.last().and_then(Option::as_ref);
+    let unfinished = Vec::from_iter(latest.iter().flat_map(|latest| deviations(&world, latest)));
     if let Operation::Rollback(wanted) = &mut operation {
-        if wanted.is_none() && !unfinished.is_empty() {
-            output.notice("the last deployment did not finish, so the current release is restored");
+        // The containers of an interrupted rollback have the versions of its target.
+        let previous = manifests.iter().nth_back(1).into_iter().flatten();
+        let previous = BTreeSet::from_iter(previous.flat_map(Manifest::versions).map(Some));
+        let unknown = unfinished.iter().find(|any| !previous.contains(&any.version.as_ref()));
+        if let (None, Some(Container { service, node, .. })) = (*wanted, unknown) {
+            output.notice(&format!(
+                "{} on {node} is from a deployment that did not finish, so the current release \
+                 is restored; --to selects another",
+                told(service)
+            ));
         } else {
             id = rollback_target(project, *wanted, &state.releases, &manifests)?;
         }
         *wanted = Some(id.number);
     }
-    let replay = Replay::new(project, store.release(id).await?, operation, state.releases.clone())?;
+    let replay = Replay::new(project, store.release(id).await?, operation, state.clone())?;
     let manifest = &replay.release.manifest;
     let is_rollback = matches!(replay.operation, Operation::Rollback(_));
     if is_rollback {
         output.answer(&format!("{project}: return to release {}", id.number));
         // The settings of an unfinished deployment are unknown, so all restored ones are shown.
-        let mut running = manifests.last().cloned().flatten().unwrap_or_default();
-        running.services.retain(|key, _| !unfinished.contains(key));
-        describe_changes(&running, manifest).iter().for_each(|line| output.answer(line));
-    } else {
-        check_finished(project, &replay, &unfinished)?;
+        let mut running = latest.cloned().unwrap_or_default();
+        running.services.retain(|key, _| unfinished.iter().all(|any| any.service != *key));
+        describe_changes(project, &running, manifest).iter().for_each(|line| output.answer(line));
     }
-    let (directory, variables) = (manifest.directory.clone(), replay.variables());
+    let (directory, variables) = (manifest.directory.clone(), manifest.variables());
     let sources = Sources { directory, variables, ..Sources::default() };
     let mut input = Input::new(manifest.stack(project)?, sources);
     (input.request.prune, input.replay) = (is_rollback, Some(replay));
@@ -171,41 +178,3 @@ fn rollback_target<'a>(
     })
 }
 
-/// The services that have a container whose version is in no release. A deployment that was
-/// interrupted or paused leaves those, and so does `overlayd rollout`.
-fn unfinished(world: &World, manifests: &[Option<Manifest>]) -> BTreeSet<String> {
-    let Some(Some(current)) = manifests.last() else { return BTreeSet::new() };
-    let known: BTreeSet<_> = manifests.iter().flatten().flat_map(Manifest::versions).collect();
-    let replicas = world.all_containers().filter(|container| !container.is_standby());
-    let unknown = replicas.filter(|container| {
-        let record = world.deployments.get(&container.service.to_lowercase());
-        let is_placed = record.is_some_and(|record| record.nodes.contains_key(&container.node));
-        let mut defined = current.document.keys("services");
-        let is_disabled = !current.services.contains_key(&container.service)
-            && defined.any(|key| key.eq_ignore_ascii_case(&container.service));
-        is_placed
-            && !is_disabled
-            && container.version.as_ref().is_some_and(|version| !known.contains(version))
-    });
-    unknown.map(|container| container.service.clone()).collect()
-}
-
-/// Refuses to scale or move a service if that would also undo an update of it.
-fn check_finished(
-    project: &str,
-    replay: &Replay,
-    unfinished: &BTreeSet<String>,
-) -> Result<(), Failure> {
-    let affected = unfinished.iter().filter(|key| match replay.operation {
-        // A rerun finds the containers of its own image.
-        Operation::SetImage { .. } => false,
-        _ => replay.edited.is_empty() || replay.edited.contains(*key),
-    });
-    let affected = Vec::from_iter(affected.map(|key| told(key)));
-    if affected.is_empty() {
-        return Ok(());
-    }
-    Err(Failure::new(format!("the last deployment of {project} did not finish"))
-        .because_of(format!("no release has the version that runs of {}", some_of(&affected)))
-        .hint(format!("run it again, or undo it with `overlayd stack rollback {project}`")))
-}

@@ -96,7 +96,7 @@ impl Prepared {
         fleet.require(is_needed, cluster.output)?;
         let (services, local_only) = (options.services.clone(), options.ssh.is_none());
         let scope = match &input.replay {
-            Some(replay) => replay.scope(&project)?,
+            Some(replay) => replay.scope(&mut project),
             None => Scope { services, local_only, prune: input.request.prune, ..Scope::default() },
         };
 
@@ -131,7 +131,7 @@ impl Prepared {
         decide_availability(cluster, &mut project, &input.stack, &keys).await?;
         capacity::observe(&fleet.hosts, &project, &scope, &mut world).await?;
         if let Some(replay) = &input.replay {
-            keys.iter().try_for_each(|key| replay.verify(&project.services[key]))?;
+            keys.iter().try_for_each(|key| replay.verify(&project.services[key], &world))?;
         }
         let mut plan = plan::plan(&project, &world, &scope)?;
         plan.blocked.extend(input.replay.iter().flat_map(|replay| replay.unreleased(&world)));
@@ -195,7 +195,7 @@ impl Prepared {
     pub(super) async fn supply(
         &self,
         host: &Host,
-        sources: &Sources,
+        input: &Input,
         output: Output<'_>,
     ) -> Result<Uploads, Failure> {
         let mut uploads = Uploads::new();
@@ -207,7 +207,14 @@ impl Prepared {
             self.images.deliver(service, &self.fleet, host, output).await?;
             let directory = host.upload(&self.bundles[&plan.key]).await?;
             uploads.insert((host.name.clone(), plan.key.clone()), directory);
-            host.seed(service, &sources.directory, &plan.bases[&host.name]).await?;
+            let base = &plan.bases[&host.name];
+            match &input.replay {
+                Some(replay) => {
+                    let saved = &replay.release.manifest.services[&plan.key];
+                    host.check_seeded(&saved.writable_files, base).await?;
+                }
+                None => host.seed(service, &input.sources.directory, base).await?,
+            }
         }
         Ok(uploads)
     }
@@ -222,7 +229,8 @@ fn checked_record(
 ) -> Result<ProjectRecord, Failure> {
     let (name, dialect) = (input.stack.project.clone(), state.dialect);
     if let Some(replay) = &input.replay {
-        if replay.based_on != state.releases {
+        if replay.based_on.releases != state.releases || replay.based_on.services != state.services
+        {
             return Err(Failure::new(format!("another command has just changed {name}"))
                 .hint(format!("check `overlayd stack history {name}`, and run this one again")));
         }

@@ -8,6 +8,7 @@ use std::io;
 use std::time::UNIX_EPOCH;
 
 use api::error::Failure;
+use api::text::some_of;
 use api::types::{Project as ProjectRecord, ReleaseId};
 use futures_util::future::join_all;
 
@@ -17,8 +18,24 @@ use super::input::Input;
 use super::prepare::Prepared;
 use super::store::ReleaseStore;
 use crate::files::saved::{Blobs, SavedFiles};
-use crate::model::random_hex;
-use crate::release::{self, Manifest, Operation, Release, SavedService};
+use crate::model::{Service, Source, random_hex};
+use crate::release::{self, Manifest, Operation, Release, Replay, SavedService};
+
+/// Says where a deployment from files stores its secrets.
+pub(super) fn announce(cluster: &Cluster<'_>, prepared: &Prepared, input: &Input) {
+    if !prepared.saves || prepared.scope.local_only || input.replay.is_some() {
+        return;
+    }
+    let managers = ReleaseStore(&prepared.fleet).managers();
+    let names = some_of(&Vec::from_iter(managers.iter().map(|host| &host.name)));
+    cluster.output.answer(&format!("{}: keep the release on {names}", cluster.project));
+    if managers.iter().any(|host| host.sets_owners() != managers[0].sets_owners()) {
+        cluster.output.notice(
+            "the release belongs to root on only some managers, so a command on another manager \
+             may not find it; use the same user locally and over SSH",
+        );
+    }
+}
 
 /// Writes the run's release to the managers. Returns the project's record for after the run.
 pub(super) async fn stage(
@@ -69,9 +86,15 @@ pub(super) async fn clean(cluster: &Cluster<'_>, prepared: &Prepared, kept: &[Re
         return;
     }
     let store = ReleaseStore(fleet);
-    let (mut result, manifests) = tokio::join!(store.retain(kept), store.manifests(kept));
+    // With old records, an unknown file may be the release that another manager has just saved.
+    let is_informed = fleet.has_converged.get();
+    let is_among = |ids: &[ReleaseId], name: &str| ids.iter().any(|id| id.digest == name);
+    let is_kept = |name: &str| {
+        is_among(kept, name) || !is_informed && !is_among(&prepared.record.releases, name)
+    };
+    let (mut result, manifests) = tokio::join!(store.retain(is_kept), store.manifests(kept));
     // A release that cannot be read may need any of the images.
-    if let Some(manifests) = Option::<Vec<_>>::from_iter(manifests) {
+    if let Some(manifests) = Option::<Vec<_>>::from_iter(manifests).filter(|_| is_informed) {
         let services = manifests.iter().flat_map(|manifest| manifest.services.values());
         let images = Vec::from_iter(services.map(|service| &service.image));
         result = result.and(release_others(fleet, &images).await);
@@ -91,6 +114,9 @@ async fn save(
     let (store, known) = (ReleaseStore(fleet), &record.releases);
     let deployed = Vec::from_iter(bundles.keys().map(|key| &project.services[key]));
     images.keep(&deployed, fleet, cluster.output).await?;
+    if input.replay.as_ref().is_some_and(Replay::is_move) {
+        return Ok(known.clone());
+    }
     let current = match known.last() {
         Some(id) => store.release(id).await.ok(),
         None => None,
@@ -125,7 +151,8 @@ fn describe(prepared: &Prepared, input: &Input) -> io::Result<Release> {
         let service = &project.services[key];
         let (version, image) = (service.version.clone(), images.saved(service));
         let files = SavedFiles::new(service, bundle, &mut blobs);
-        (key.clone(), SavedService { version, image, files })
+        let writable_files = writable_files(service, input);
+        (key.clone(), SavedService { version, image, files, writable_files })
     });
     let operation = input.replay.as_ref().map(|replay| &replay.operation);
     let manifest = Manifest {
@@ -142,6 +169,17 @@ fn describe(prepared: &Prepared, input: &Input) -> io::Result<Release> {
         services: services.collect(),
     };
     Ok(Release { manifest, blobs })
+}
+
+fn writable_files(service: &Service, input: &Input) -> BTreeSet<String> {
+    if let Some(replay) = &input.replay {
+        return replay.release.manifest.services[&service.key].writable_files.clone();
+    }
+    let paths = service.mounts.iter().filter_map(|mount| match &mount.source {
+        Source::Relative(path) if mount.writable => Some(path.clone()),
+        _ => None,
+    });
+    paths.filter(|path| input.sources.directory.join(path).is_file()).collect()
 }
 
 /// The keys of the services that the run neither deploys nor removes.

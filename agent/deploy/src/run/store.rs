@@ -19,7 +19,16 @@ pub(super) struct ReleaseStore<'a>(pub(super) &'a Fleet);
 
 impl<'a> ReleaseStore<'a> {
     pub(super) async fn manifest(self, id: &ReleaseId) -> Result<Manifest, Failure> {
-        self.read(id, READ_MANIFEST, |file| Manifest::decode(id, &file)).await
+        self.read(None, id, READ_MANIFEST, |file| Manifest::decode(id, &file)).await
+    }
+
+    /// As [`Self::manifest`], for any project.
+    pub(super) async fn manifest_of(
+        self,
+        project: &str,
+        id: &ReleaseId,
+    ) -> Result<Manifest, Failure> {
+        self.read(Some(project), id, READ_MANIFEST, |file| Manifest::decode(id, &file)).await
     }
 
     /// The manifest of each release, unless no copy can be read.
@@ -28,13 +37,13 @@ impl<'a> ReleaseStore<'a> {
     }
 
     pub(super) async fn release(self, id: &ReleaseId) -> Result<Release, Failure> {
-        self.read(id, READ_RELEASE, |file| Release::decode(id, &file)).await
+        self.read(None, id, READ_RELEASE, |file| Release::decode(id, &file)).await
     }
 
     /// The managers whose copy of a release has an intact manifest, and the other reachable ones.
     pub(super) async fn holders(self, id: &ReleaseId) -> (Vec<&'a Host>, Vec<&'a Host>) {
         let checks = self.managers().into_iter().map(async |host| {
-            let file = host.read_release(READ_MANIFEST, &id.digest, MAX_BYTES).await;
+            let file = host.read_release(READ_MANIFEST, &host.project, &id.digest, MAX_BYTES).await;
             (host, file.is_ok_and(|file| Manifest::decode(id, &file).is_ok()))
         });
         let (mut holders, mut others) = (Vec::new(), Vec::new());
@@ -58,19 +67,18 @@ impl<'a> ReleaseStore<'a> {
             return;
         }
         let intact = |file: Vec<u8>| Release::decode(id, &file).map(|_| file);
-        let failures = match self.read(id, READ_RELEASE, intact).await {
+        let failures = match self.read(None, id, READ_RELEASE, intact).await {
             Ok(file) => write(&lacking, id, &file).await,
             Err(failure) => vec![failure],
         };
         failures.iter().for_each(|failure| output.explain(&format!("warning: {failure}")));
     }
 
-    /// Deletes all releases except `kept`. A worker keeps none, although it was once a manager.
-    pub(super) async fn retain(self, kept: &[ReleaseId]) -> Result<(), Failure> {
-        let kept = Vec::from_iter(kept.iter().map(|id| id.digest.as_str()));
+    /// Deletes the files whose names `is_kept` rejects, and all on a manager that was demoted.
+    pub(super) async fn retain(self, is_kept: impl Fn(&str) -> bool) -> Result<(), Failure> {
         let cleaned = self.0.hosts.iter().map(async |host| {
-            let kept = if host.is_manager { &kept[..] } else { &[] };
-            host.retain_releases(kept).await.map_err(host.cannot("delete saved releases"))
+            let result = host.retain_releases(|name| host.is_manager && is_kept(name)).await;
+            result.map_err(host.cannot("delete saved releases"))
         });
         all(cleaned).await.map(drop)
     }
@@ -82,23 +90,23 @@ impl<'a> ReleaseStore<'a> {
     }
 
     /// The reachable managers, starting with this host.
-    fn managers(self) -> Vec<&'a Host> {
-        let local = self.0.nodes.iter().find(|node| node.this).map(|node| &node.name);
-        let mut managers: Vec<_> = self.0.hosts.iter().filter(|host| host.is_manager).collect();
-        managers.sort_by_key(|host| Some(&host.name) != local);
-        managers
+    pub(super) fn managers(self) -> Vec<&'a Host> {
+        self.0.local_first().into_iter().filter(|host| host.is_manager).collect()
     }
 
     /// Returns the first copy that `decode` accepts.
     async fn read<T>(
         self,
+        other_project: Option<&str>,
         id: &ReleaseId,
         script: &'static str,
         decode: impl Fn(Vec<u8>) -> io::Result<T>,
     ) -> Result<T, Failure> {
         let mut failure = Failure::new(format!("no reachable manager has release {}", id.number));
         for host in self.managers() {
-            match host.read_release(script, &id.digest, MAX_BYTES).await.and_then(&decode) {
+            let project = other_project.unwrap_or(&host.project);
+            match host.read_release(script, project, &id.digest, MAX_BYTES).await.and_then(&decode)
+            {
                 Ok(found) => return Ok(found),
                 Err(error) => failure = failure.because_of(format!("{}: {error}", host.login())),
             }

@@ -66,6 +66,7 @@ pub(crate) async fn deploy(
     let Prepared { fleet, project, plan, scope, saved, images, .. } = &prepared;
     project.notices.iter().chain(&plan.notices).for_each(|notice| output.notice(notice));
     plan::text(plan).lines().for_each(|line| output.answer(line));
+    saving::announce(cluster, &prepared, input);
     let (mut failures, deployed) = match scope.vacate {
         Some(_) => (Vec::new(), Deployed { staying: plan.blocked.clone() }),
         None => (plan.blocked.iter().map(Failure::new).collect(), Deployed::default()),
@@ -118,7 +119,7 @@ async fn supply(
 ) -> Result<(Uploads, Project), Failure> {
     let supplied = async {
         let hosts = prepared.fleet.hosts.iter();
-        let uploads = all(hosts.map(|host| prepared.supply(host, &input.sources, cluster.output)));
+        let uploads = all(hosts.map(|host| prepared.supply(host, input, cluster.output)));
         let uploads = uploads.await?.into_iter().flatten().collect();
         Ok((uploads, saving::stage(cluster, prepared, input).await?))
     };

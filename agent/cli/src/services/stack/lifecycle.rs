@@ -16,7 +16,7 @@ use crate::terminal::output::Io;
 
 /// Arguments of `overlayd stack deploy`.
 #[derive(Debug, clap::Args)]
-pub struct DeployArgs {
+pub(super) struct DeployArgs {
     /// Name of the stack
     #[arg(value_name = "STACK")]
     stack: String,
@@ -37,7 +37,7 @@ pub struct DeployArgs {
 
 /// Arguments of `overlayd stack rm`.
 #[derive(Debug, clap::Args)]
-pub struct RemoveArgs {
+pub(super) struct RemoveArgs {
     /// Names of the stacks
     #[arg(required = true, value_name = "STACK")]
     stacks: Vec<String>,

@@ -19,7 +19,7 @@ use crate::terminal::output::{Io, ShowFormat, Table, list, span};
 
 /// Arguments of `overlayd stack history`.
 #[derive(Debug, clap::Args)]
-pub struct HistoryArgs {
+pub(super) struct HistoryArgs {
     /// Name of the stack
     #[arg(value_name = "STACK")]
     stack: String,
@@ -31,7 +31,7 @@ pub struct HistoryArgs {
 
 /// Arguments of `overlayd stack rollback`.
 #[derive(Debug, clap::Args)]
-pub struct RollbackArgs {
+pub(super) struct RollbackArgs {
     /// Name of the stack
     #[arg(value_name = "STACK")]
     stack: String,
@@ -44,7 +44,7 @@ pub struct RollbackArgs {
 
 /// Arguments of `overlayd stack rebalance`.
 #[derive(Debug, clap::Args)]
-pub struct RebalanceArgs {
+pub(super) struct RebalanceArgs {
     /// Name of the stack
     #[arg(value_name = "STACK")]
     stack: String,
@@ -162,7 +162,9 @@ pub(crate) async fn vacate(
         }
         let moved = replay(client, &project, Operation::Vacate(name.clone()), &options, io).await;
         if moved.is_err() {
-            io.explain(&format!("{project} could not be moved, so {name} is left as it was.\n"))?;
+            io.explain(&format!(
+                "{project} could not be moved, so this command does not drain {name}.\n"
+            ))?;
         }
         staying.extend(moved?.staying.iter().map(|reason| format!("{project}: {reason}")));
     }
@@ -181,7 +183,7 @@ pub(crate) async fn vacate(
 
 /// Whether a service has replicas or standbys on `node`, or may have after an interrupted move.
 fn has_copies_on(record: &Deployment, node: &str) -> bool {
-    record.replicas > 0 && record.nodes.contains_key(node)
+    record.nodes.contains_key(node)
         || record.failover.as_ref().is_some_and(|failover| {
             failover.updating || failover.standbys.iter().any(|standby| standby.node == node)
         })

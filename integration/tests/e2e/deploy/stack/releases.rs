@@ -144,10 +144,18 @@ fn later_changes(lab: &Lab) -> Result<()> {
     }
     fleet.up(&stack("broken", ""))?.explains(1, &["paused"])?;
     ensure!(modes(&fleet)? == ["600 600", "600 600"], "a failed release stays");
-    refuses(&fleet, 2, "service scale web=2", &["did not finish"])?;
+    for line in ["service scale web=2", "service update --image image web"] {
+        refuses(&fleet, 2, line, &["did not finish"])?;
+    }
     ensure!(run(&fleet, 2, "stack rollback shop")?.contains("return to release 2"));
     fleet.has("web", &[1, 0])?;
     ensure!(fleet.exec(1, "web", "printf %s $PAGE")? == "v2");
+
+    // An interrupted rollback also leaves the version of an earlier release.
+    fleet.write(1, &stack("v1", ""))?;
+    run(&fleet, 1, "rollout")?;
+    refuses(&fleet, 2, "stack rebalance shop", &["another version than release 2"])?;
+    ensure!(run(&fleet, 2, "stack rollback shop")?.contains("return to release 1"));
 
     fleet.write(1, &stack("v2", "x-overlayd: {allow_from: []}"))?;
     run(&fleet, 1, "apply")?;
@@ -155,8 +163,12 @@ fn later_changes(lab: &Lab) -> Result<()> {
         refuses(&fleet, 1, line, &["would undo changes to service shop_web"])?;
     }
     ensure!(lab.host(1).json(&["node", "inspect", "h1"])?["drained"] != true);
-    run(&fleet, 1, "up")?;
-    run(&fleet, 1, "service scale web=2").map(drop)
+
+    // Lab hosts share a file system, so the file is missing on both.
+    let path = write(lab.host(1), "state.json", "{}")?;
+    fleet.up(&stack("v2", "volumes: [./state.json:/state.json]"))?.ok()?;
+    fs::remove_file(path)?;
+    refuses(&fleet, 2, "service scale web=2", &["lacks the file", "state.json"])
 }
 
 fn damaged(lab: &Lab) -> Result<()> {
