@@ -111,7 +111,13 @@ impl Prepared {
         }
         let selected: Vec<_> =
             project.services.values().filter(|it| keys.contains(&it.key)).collect();
-        check_networks(&selected, &world, cluster.project)?;
+        match check_networks(&selected, &world, cluster.project) {
+            // The plan of a migration is needed while the stack still runs in Swarm.
+            Err(failure) if options.dry_run && project.dialect == Dialect::Swarm => {
+                cluster.output.warn(&failure);
+            }
+            checked => checked?,
+        }
         if local_only {
             check_no_failover(&selected, &world)?;
             check_applied(&selected, input, &state.services)?;

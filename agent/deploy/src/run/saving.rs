@@ -100,7 +100,7 @@ pub(super) async fn clean(cluster: &Cluster<'_>, prepared: &Prepared, kept: &[Re
         result = result.and(release_others(fleet, &images).await);
     }
     if let Err(failure) = result {
-        cluster.output.explain(&format!("warning: {failure}"));
+        cluster.output.warn(&failure);
     }
 }
 
@@ -118,7 +118,9 @@ async fn save(
         return Ok(known.clone());
     }
     let current = match known.last() {
-        Some(id) => store.release(id).await.ok(),
+        // A deployment of the whole project is the remedy for a lost release.
+        Some(id) if prepared.scope.services.is_empty() => store.release(id).await.ok(),
+        Some(id) => Some(store.release(id).await?),
         None => None,
     };
     let cannot = |error: io::Error| {

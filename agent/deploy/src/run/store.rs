@@ -71,7 +71,7 @@ impl<'a> ReleaseStore<'a> {
             Ok(file) => write(&lacking, id, &file).await,
             Err(failure) => vec![failure],
         };
-        failures.iter().for_each(|failure| output.explain(&format!("warning: {failure}")));
+        failures.iter().for_each(|failure| output.warn(failure));
     }
 
     /// Deletes the files whose names `is_kept` rejects, and all on a manager that was demoted.
@@ -117,7 +117,7 @@ impl<'a> ReleaseStore<'a> {
         }
         Err(failure.hint(
             "a release is private, so use the local user and the --ssh-user that deployed it; or \
-             deploy the files again",
+             deploy the whole project from its files",
         ))
     }
 }
