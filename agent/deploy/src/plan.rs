@@ -10,6 +10,7 @@ mod eligibility;
 mod groups;
 #[cfg(test)]
 mod laws;
+mod migration;
 pub(crate) mod mounts;
 mod observed;
 mod occupancy;
@@ -62,7 +63,9 @@ pub(crate) fn plan(project: &Project, world: &World, scope: &Scope) -> Result<Pl
         let wave = wave.iter().filter(|it| it.is_selected);
         let planned = wave.map(|observed| {
             let standbys = standbys.remove(observed.key).unwrap_or_default();
-            steps::plan(project, observed, &seating[observed.key], standbys)
+            let planned = steps::plan(project, observed, &seating[observed.key], standbys);
+            plan.warnings.extend(migration::warnings(observed, &planned));
+            planned
         });
         plan.waves.push(planned.collect());
     }

@@ -76,7 +76,8 @@ pub(crate) fn build(
         service.unset_variables = unset.filter(|name| can_be_unset(name)).collect();
         remove_members(&mut service.body, &|_, value| value.is_null());
         if service.is_swarm() {
-            swarm::complete(&mut service, &stack.project, stated)?;
+            let name = stack.startup.document.stack_name(key).unwrap_or(&stack.project);
+            swarm::complete(&mut service, name, stated)?;
         }
         services.insert(key.clone(), service);
     }

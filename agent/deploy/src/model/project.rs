@@ -79,6 +79,11 @@ impl Service {
         self.dialect == compose::Dialect::Swarm
     }
 
+    /// The command that deploys the service, for hints.
+    pub(crate) fn command(&self) -> &'static str {
+        if self.is_swarm() { "overlayd stack deploy" } else { "overlayd up" }
+    }
+
     /// Whether the service's replicas are numbered.
     pub(crate) fn has_slots(&self) -> bool {
         self.is_swarm() && !self.deploy.global

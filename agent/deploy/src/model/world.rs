@@ -83,6 +83,11 @@ impl Container {
         (tag.len() == 16 && tag.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(tag)
     }
 
+    /// The time of the last start, as Docker prints it.
+    pub(crate) fn started_at(&self) -> &str {
+        self.snapshot.0["State"]["StartedAt"].as_str().unwrap_or_default()
+    }
+
     pub(crate) fn is_standby(&self) -> bool {
         self.label(STANDBY).is_some()
     }

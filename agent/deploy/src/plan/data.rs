@@ -9,7 +9,7 @@ use compose::clean_path;
 use super::observed::{self, Observed};
 use super::seats::Seat;
 use crate::model::{Container, Mount, Service, Source};
-use crate::templates::swarm::{Task, slot_sources, with_place};
+use crate::templates::swarm::{Task, names_task, slot_sources, with_place};
 
 /// The nodes that hold data of a service. `all` has every service of the project.
 pub(super) fn nodes<'a>(of: &Observed<'a>, all: &[&Observed<'a>]) -> BTreeSet<&'a str> {
@@ -78,7 +78,7 @@ pub(super) fn record(of: &Observed<'_>, seats: &[Seat<'_>]) -> BTreeMap<String, 
 /// A notice if several replicas on one node write to the same named volume.
 pub(super) fn sharing_notice(of: &Observed<'_>, seats: &[Seat<'_>]) -> Option<String> {
     let volume = of.service.local_mounts().find_map(|mount| match &mount.source {
-        Source::Volume(name) if mount.writable && !name.contains("{{.Task.") => Some(name),
+        Source::Volume(name) if mount.writable && !names_task(name) => Some(name),
         _ => None,
     })?;
     let has_several = |node: &&str| seats.iter().filter(|seat| seat.node == *node).count() > 1;

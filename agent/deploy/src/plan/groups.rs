@@ -11,6 +11,14 @@ pub(super) struct Group<'a> {
     pub(super) eligible: BTreeSet<&'a str>,
 }
 
+impl<'a> Group<'a> {
+    /// The eligible nodes that have what each member mounts.
+    pub(super) fn suited(&self) -> BTreeSet<&'a str> {
+        let suits = |node: &&str| self.members.iter().all(|member| member.suits(node));
+        self.eligible.iter().copied().filter(suits).collect()
+    }
+}
+
 /// A partition of the project's services.
 pub(super) struct Groups<'a>(Vec<Group<'a>>);
 

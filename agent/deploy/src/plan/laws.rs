@@ -224,6 +224,25 @@ fn check_rounds(mut cluster: Cluster, rounds: &[Round]) {
     }
 }
 
+/// The replicas of each service on each node.
+fn shares(cluster: &Cluster) -> Vec<[usize; 3]> {
+    let keys = cluster.project.services.keys();
+    keys.map(|key| NODES.map(|node| nodes(cluster, key).matches(node).count())).collect()
+}
+
+/// Tries every layout in which each service is even, and so is their sum with `load`.
+fn fewest_moves(shares: &[[usize; 3]], load: [usize; 3]) -> Option<usize> {
+    let Some((own, others)) = shares.split_first() else {
+        return (load.iter().max()? - load.iter().min()? <= 1).then_some(0);
+    };
+    let layouts = (0..3).filter_map(|turn| {
+        let even = [0, 1, 2].map(|node| (own.iter().sum::<usize>() + (node + turn) % 3) / 3);
+        let moves: usize = (0..3).map(|node| even[node].saturating_sub(own[node])).sum();
+        Some(moves + fewest_moves(others, [0, 1, 2].map(|node| load[node] + even[node]))?)
+    });
+    layouts.min()
+}
+
 proptest! {
     #[test]
     fn constraints_hold_data_stays_and_a_second_plan_is_empty(
@@ -244,24 +263,20 @@ proptest! {
         services in vec((shapes(true), 1..4_u32, Just(false)), 1..5),
         rounds in vec(rounds(), 1..12),
     ) {
-        let services = services.into_iter().enumerate().map(|(at, shape)| swarm(service(at, shape)));
-        check_rounds(Cluster::new(services), &rounds);
+        let services = services.into_iter().enumerate().map(|(at, shape)| service(at, shape));
+        check_rounds(Cluster::new(services.map(swarm)), &rounds);
     }
 
-    /// No even layout gives the new node fewer replicas, and each of those takes one move.
     #[test]
     fn a_rebalance_onto_a_new_node_is_even_with_the_fewest_moves(counts in vec(1..6_u32, 1..6)) {
-        let services = counts.iter().enumerate();
-        let mut cluster = Cluster::new(services.map(|(at, count)| swarm(stateless(&format!("s{at}"), *count))));
+        let service = |(at, count)| swarm(stateless(&format!("s{at}"), count));
+        let mut cluster = Cluster::new(counts.into_iter().enumerate().map(service));
         cluster.node("h3").drained = true;
         up(&mut cluster);
+        let least = fewest_moves(&shares(&cluster), [0; 3]);
         (cluster.node("h3").drained, cluster.scope.rebalance) = (false, true);
-        let moves = up(&mut cluster).waves.iter().flatten().flat_map(ServicePlan::creations).count();
-        let is_even = |shares: [usize; 3]| shares.iter().all(|a| shares.iter().all(|b| *a <= b + 1));
-        for key in cluster.project.services.keys() {
-            prop_assert!(is_even(NODES.map(|node| nodes(&cluster, key).matches(node).count())));
-        }
-        prop_assert!(is_even(NODES.map(|node| cluster.host(node).containers.len())));
-        prop_assert_eq!(moves, counts.iter().sum::<u32>() as usize / 3);
+        let plan = up(&mut cluster);
+        let moves = plan.waves.iter().flatten().flat_map(ServicePlan::creations).count();
+        prop_assert_eq!((Some(moves), fewest_moves(&shares(&cluster), [0; 3])), (least, Some(0)));
     }
 }

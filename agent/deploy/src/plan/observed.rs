@@ -97,6 +97,18 @@ impl<'a> Observed<'a> {
         !self.world.nodes[node].capacity.unsuited.contains(self.key)
     }
 
+    /// The eligible nodes that have the data path of an unrecorded slot.
+    pub(super) fn nodes_with_paths(&self, slot: u32) -> Vec<&'a str> {
+        let entry = (self.key.to_owned(), slot);
+        let has_path =
+            |node: &&str| self.world.nodes[*node].capacity.slots_with_paths.contains(&entry);
+        self.eligible.iter().copied().filter(has_path).collect()
+    }
+
+    pub(super) fn have_same_architecture(&self, a: &str, b: &str) -> bool {
+        self.world.nodes[a].architecture() == self.world.nodes[b].architecture()
+    }
+
     /// A container's slot, unless the service no longer has slots.
     pub(super) fn slot(&self, container: &Container) -> Option<u32> {
         container.slot.filter(|_| self.service.has_slots())

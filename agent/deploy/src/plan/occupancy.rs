@@ -75,6 +75,17 @@ impl<'a, 's> Occupancy<'a, 's> {
         })
     }
 
+    /// Whether `node` can take a replica of each of the `members` that it lacks.
+    pub(super) fn has_resources_for_all(&self, members: &[&Observed<'_>], node: &str) -> bool {
+        let absent = || members.iter().filter(|own| own.reserves() && self.count(own, node) == 0);
+        let Some(first) = absent().next() else { return true };
+        let rest = absent().try_fold(self.unreserved(first, node), |rest, member| {
+            let needed = member.service.reservation;
+            rest.covers(needed).then(|| rest.without(needed, 1))
+        });
+        rest.is_some()
+    }
+
     /// Whether `node` can meet the reservation of one more replica.
     pub(super) fn has_resources(&self, of: &Observed<'_>, node: &str) -> bool {
         !of.reserves() || self.unreserved(of, node).covers(of.service.reservation)

@@ -36,7 +36,7 @@ pub(super) fn stop_first(project: &Project, of: &Observed<'_>, steps: &[Step]) -
 /// Whether a replica and its replacement may run at the same time on different hosts.
 fn may_overlap(of: &Observed<'_>) -> bool {
     let service = of.service;
-    service.kind == Kind::Server
+    service.kind != Kind::Job
         && service.deploy.update.start_first.unwrap_or(!service.uses_slot)
         && service.exclusive != Some(FIXED_ADDRESS)
         && service.data_mounts().next().is_none()

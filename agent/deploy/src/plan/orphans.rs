@@ -31,10 +31,10 @@ pub(super) fn plan(
             plan.notices.extend(unreachable(world, &name));
             plan.orphans.push(Orphan { key, containers, early });
         } else if let Some(successor) = successor {
-            let (old, new) = (told(&key), successor.key);
+            let (old, new, command) = (told(&key), successor.key, successor.service.command());
             return Err(Failure::new(format!("{new} would write to data that {old} is using"))
                 .because_of(format!("the Compose files no longer define {old}, but it runs or restarts with Docker"))
-                .hint(format!("remove the containers of {old}, or run `overlayd up --prune` for the whole project")));
+                .hint(format!("remove the containers of {old}, or run `{command} --prune` for the whole project")));
         } else {
             let mut running = containers.iter().filter(|container| runs(container));
             if let Some(left) = running.find(|any| scope.vacate.as_ref() == Some(&any.node)) {
@@ -92,6 +92,10 @@ fn check_disabled(
         .find(|of| is_wanted(of.service) && takes_over(of, &containers) && !has_shared(of));
     let Some(new) = new.map(|of| of.key) else { return Ok(()) };
     let (state, hint) = match active {
+        Some(service) if service.is_swarm() => {
+            let name = &project.name;
+            ("has 0 replicas", format!("run `overlayd service scale {name}_{old}=0` first"))
+        }
         Some(_) => {
             ("has 0 replicas", format!("run `overlayd up {old}` first, to remove its containers"))
         }
@@ -152,7 +156,7 @@ fn unreachable(world: &World, name: &str) -> Option<String> {
     };
     let mut down = world.nodes.values().filter(|node| node.inventory.is_none());
     let node = &down.find(|node| has_containers(&node.name))?.name;
-    Some(format!("{name}: {node} is down; run `overlayd up --prune` when it is back"))
+    Some(format!("{name}: {node} is down; run this command again when it is back"))
 }
 
 #[cfg(test)]

@@ -64,8 +64,10 @@ pub(super) fn place<'a>(
         if of.service.deploy.global {
             placer.fill_global(of, &usable, plan)?;
         } else {
-            placer.fill(of, &usable);
+            placer.fill(of, &(&usable & &placer.groups.of(of.key).suited()));
             placer.return_to_drained(of, &usable);
+            // The check of the mounts will say what such a node lacks.
+            placer.fill(of, &usable);
             plan.blocked.extend(placer.settle_shortfall(of)?);
         }
         if of.service.exclusive == Some(FIXED_ADDRESS) && placer.seating[of.key].len() > 1 {
@@ -216,7 +218,8 @@ impl<'a, 's> Placer<'a, 's> {
         let (key, nodes) = (of.key, Nodes::from_iter(seats.iter().map(|seat| seat.node)));
         for node in nodes.into_iter().filter(|node| of.is_down(node)) {
             if of.service.deploy.global {
-                let notice = format!("{key}: {node} is down; run `overlayd up` when it is back");
+                let command = of.service.command();
+                let notice = format!("{key}: {node} is down; run `{command}` when it is back");
                 plan.notices.push(notice);
             } else {
                 plan.blocked.extend(self.tie(of, node).map(|tie| tie.explain(key, node)));
@@ -331,7 +334,7 @@ impl<'a, 's> Placer<'a, 's> {
             let rank = (
                 !is_together,
                 self.is_port_taken(of, node),
-                !of.suits(node),
+                !occupancy.has_resources_for_all(&group.members, node),
                 replicas,
                 Reverse(present),
                 !is_preferred,

@@ -7,7 +7,7 @@ use api::error::Failure;
 use super::observed::Observed;
 use super::seats::{Seat, runs};
 use super::slots::{self, SlotNodes};
-use crate::model::{Container, Kind, Source};
+use crate::model::{Container, Kind, PORTABLE_HINT, Source};
 
 /// The evidence that a seat has the data that is in use. The fields are in order of importance,
 /// and the lowest value is the strongest.
@@ -74,7 +74,8 @@ pub(super) fn keep<'a>(
         return Err(Failure::new(format!("cannot tell which data of {} to use", of.key))
             .because_of(format!("both {} and {} have a copy", kept.node, rival.node))
             .hint(
-                "choose with the constraint `node.hostname == NODE`, or raise `deploy.replicas`",
+                format!("choose with the constraint `node.hostname == NODE`, or raise `deploy.replicas`; or \
+                 {PORTABLE_HINT}")
             ));
     }
     Ok(ranked.into_iter().map(|(_, _, seat)| seat).collect())

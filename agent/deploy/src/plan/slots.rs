@@ -10,7 +10,7 @@ use api::text::some_of;
 
 use super::observed::Observed;
 use super::seats::{Seat, runs};
-use crate::model::{Container, Source};
+use crate::model::{Container, PORTABLE_HINT, Source};
 use crate::templates::swarm::{Task, slot_sources};
 
 /// The node that has the data of each slot.
@@ -54,9 +54,13 @@ fn find_data<'a>(of: &Observed<'a>, slot: u32) -> Result<Option<&'a str>, Failur
     if nodes.len() > 1 && of.is_selected {
         return Err(Failure::new(format!("cannot tell which data of {} to use", of.key))
             .because_of(format!("{} each have a volume of slot {slot}", some_of(&nodes)))
-            .hint("remove the outdated copies with `docker volume rm`"));
+            .hint(format!(
+                "remove the outdated copies with `docker volume rm`; or {PORTABLE_HINT}"
+            )));
     }
-    Ok(nodes.pop())
+    // Swarm needs a path on every host that may get the slot, so several of them show nothing.
+    let with_paths = of.nodes_with_paths(slot);
+    Ok(nodes.pop().or(with_paths.first().copied().filter(|_| with_paths.len() == 1)))
 }
 
 /// Whether `seat` is where its slot has data.

@@ -92,9 +92,8 @@ impl<'a, 'o> Layout<'a, 'o> {
         let substituted = substitutes.iter().map(|standby| standby.node.as_str());
         let replicas = Counts::from_nodes(nodes().chain(substituted));
         // A default must not fail the run on a host that lacks a mount or cannot run the image.
-        let architecture = |node: &str| observed.world.nodes[node].architecture();
         let is_safe = |host: &str| {
-            observed.suits(host) && nodes().any(|node| architecture(node) == architecture(host))
+            observed.suits(host) && nodes().any(|node| observed.have_same_architecture(node, host))
         };
         let mut hosts = observed.eligible.clone();
         hosts.retain(|host| {

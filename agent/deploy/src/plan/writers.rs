@@ -42,10 +42,12 @@ fn check_standbys(observed: &Observed<'_>) -> Result<(), Failure> {
     }
     for mount in service.data_mounts().chain(service.shared_mounts()).filter(|own| own.writable) {
         if let Some(standby) = standbys.iter().find(|any| runs(any) && data::uses(any, mount)) {
-            let (name, node) = (&standby.name, &standby.node);
+            let (name, node, command) = (&standby.name, &standby.node, service.command());
             return Err(Failure::new(format!("{key} would be a second writer to {mount}"))
                 .because_of(format!("its standby {name} runs on {node}"))
-                .hint("run `overlayd up` with `failover` first, so that a replica replaces it"));
+                .hint(format!(
+                    "run `{command}` with `failover` first, so that a replica replaces it"
+                )));
         }
     }
     Ok(())

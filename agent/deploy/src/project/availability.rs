@@ -105,7 +105,9 @@ fn failover_obstacle(
     let common = others().find_map(|other| Some((service.common_mount(other)?, &other.key)));
     let sidecar = others().find(|other| other.shares.contains(&service.key));
     let request = stack.services.get(&service.key);
-    let (reason, remedy) = if service.kind != Kind::Server {
+    let (reason, remedy) = if service.kind == Kind::MayExit {
+        ("it may be a job; set `x-overlayd.failover` if it is not".into(), None)
+    } else if service.kind == Kind::Job {
         ("it is a job".into(), None)
     } else if service.deploy.global {
         ("it is global, so every eligible node already runs it".into(), None)

@@ -32,6 +32,10 @@ pub(super) fn complete(
     if service.reservation != Resources::default() {
         service.body["labels"][RESERVATION_LABEL] = json!(service.reservation.to_label());
     }
+    // Compose would make the reservation a soft limit. Swarm uses it only for placement.
+    if let Some(Value::Object(resources)) = service.body.pointer_mut("/deploy/resources") {
+        resources.remove("reservations");
+    }
     let own = members(&stated["deploy"]["labels"]);
     let mut labels: BTreeMap<_, _> = own.map(|(key, value)| (key.clone(), scalar(value))).collect();
     labels.insert(NAMESPACE_LABEL.into(), project.into());

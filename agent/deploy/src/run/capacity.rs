@@ -3,11 +3,12 @@
 use std::io;
 
 use api::error::Failure;
+use serde_json::Value;
 
 use crate::host::Host;
-use crate::model::{Capacity, Node, Project, Resources, Scope, World};
+use crate::model::{Capacity, Project, Resources, Scope, Service, Source, World};
 use crate::output::all;
-use crate::templates::swarm::{Task, instance};
+use crate::templates::swarm::{Task, instance, names_task, slot_sources};
 
 /// Prints the engine's CPUs, memory and labels, and then the project and the reservation of each
 /// running container. Each line is a JSON array.
@@ -26,23 +27,43 @@ pub(super) async fn observe(
     if !scope.spreads(project.dialect) {
         return Ok(());
     }
-    let read = all(hosts.iter().map(|host| read(host, &world.nodes[&host.name], project))).await?;
+    let read = all(hosts.iter().map(async |host| {
+        read(host, project, world).await.map_err(host.cannot("read the resources and the load"))
+    }))
+    .await?;
     for (host, capacity) in hosts.iter().zip(read) {
         world.nodes.entry(host.name.clone()).and_modify(|node| node.capacity = capacity);
     }
     Ok(())
 }
 
-async fn read(host: &Host, node: &Node, project: &Project) -> Result<Capacity, Failure> {
-    let output = host.shell.query(&[READ_CAPACITY], &[]).await;
-    let capacity = output.and_then(|output| parse(&output, &project.name));
-    let mut capacity = capacity.map_err(host.cannot("read the resources and the load"))?;
-    for service in project.services.values().filter(|service| !service.uses_slot) {
-        if host.check_mounts(&instance(service, Task::planned(node, None))).await.is_err() {
-            capacity.unsuited.insert(service.key.clone());
+async fn read(host: &Host, project: &Project, world: &World) -> io::Result<Capacity> {
+    let mut capacity = parse(&host.shell.query(&[READ_CAPACITY], &[]).await?, &project.name)?;
+    let task = |slot| Task::planned(&world.nodes[&host.name], slot);
+    for (key, service) in &project.services {
+        if host.check_mounts(&instance(&with_common_mounts(service), task(None))).await.is_err() {
+            capacity.unsuited.insert(key.clone());
+        }
+        let path = slot_sources(service).find(|source| matches!(source, Source::Absolute(_)));
+        let Some(path) = path.and_then(Source::name) else { continue };
+        let record = world.deployments.get(&key.to_lowercase());
+        let is_new = |slot: &u32| record.is_none_or(|record| !record.slots.contains_key(slot));
+        for slot in (1..=service.deploy.replicas).filter(is_new) {
+            if !host.lacks(&task(Some(slot)).expand(service, path)).await? {
+                capacity.slots_with_paths.insert((key.clone(), slot));
+            }
         }
     }
     Ok(capacity)
+}
+
+/// The service without the bind mounts that differ between its tasks.
+fn with_common_mounts(service: &Service) -> Service {
+    let mut common = service.clone();
+    if let Some(Value::Array(mounts)) = common.body.get_mut("volumes") {
+        mounts.retain(|mount| !mount["source"].as_str().is_some_and(names_task));
+    }
+    common
 }
 
 fn parse(output: &str, project: &str) -> io::Result<Capacity> {

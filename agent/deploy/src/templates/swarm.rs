@@ -56,6 +56,14 @@ impl<'a> Task<'a> {
         values.collect()
     }
 
+    /// Whether a resolved template names the node otherwise than Swarm did.
+    pub(crate) fn differs_from_swarm(&self, template: &str) -> bool {
+        let is_renamed = self.node.inventory.iter().any(|host| host.hostname != self.node.name);
+        template.contains("{{.Node.ID}}")
+            || self.slot.is_none() && template.contains(SLOT)
+            || is_renamed && template.contains("{{.Node.Hostname}}")
+    }
+
     /// A task without a slot is identified by its node.
     fn slot(&self) -> String {
         self.slot.map_or_else(|| self.node.id.clone(), |slot| slot.to_string())
@@ -113,6 +121,11 @@ pub(crate) fn instance<'a>(service: &'a Service, task: Task<'_>) -> Cow<'a, Serv
 pub(crate) fn slot_sources(service: &Service) -> impl Iterator<Item = &Source> {
     let sources = service.data_mounts().filter(|_| service.has_slots()).map(|mount| &mount.source);
     sources.filter(|source| source.name().is_some_and(|name| name.contains(SLOT)))
+}
+
+/// Whether a resolved template differs between the containers of one host.
+pub(crate) fn names_task(template: &str) -> bool {
+    template.contains("{{.Task.")
 }
 
 /// Inserts a container's node name and slot into a resolved template.

@@ -48,8 +48,12 @@ pub(super) fn even_out<'a>(
 pub(super) fn is_movable(of: &Observed<'_>) -> bool {
     let service = of.service;
     let mut networks = members(&service.networks).filter_map(|(_, entry)| entry["name"].as_str());
+    // Swarm files give many servers `on-failure`. A job with that policy tolerates another start.
+    let may_be_server = service.kind == Kind::MayExit
+        && service.body["restart"] != "no"
+        && of.containers.iter().all(|own| seats::runs(own) || seats::is_spare(own));
     of.is_selected
-        && service.kind == Kind::Server
+        && (service.kind == Kind::Server || may_be_server)
         && !service.deploy.global
         && service.data_mounts().next().is_none()
         && service.single_writer_mount().is_none()
@@ -80,7 +84,7 @@ fn best_move<'a>(
             }
             occupancy.remove(service, from);
             let here = occupancy.crowding(service, from);
-            let target = best_target(service, occupancy).filter(|(there, _)| *there < here);
+            let target = best_target(service, from, occupancy).filter(|(there, _)| *there < here);
             occupancy.add(service, from);
             let Some((there, to)) = target else { continue };
             let seats = seating[service.key].iter().filter(|seat| seat.node == from);
@@ -93,14 +97,17 @@ fn best_move<'a>(
     moves.into_iter().min_by(|a, b| a.0.cmp(&b.0)).map(|(_, best)| best)
 }
 
+/// The image may exist for only one architecture, so a replica keeps the one that it has.
 fn best_target<'a>(
     of: &Observed<'a>,
+    from: &str,
     occupancy: &Occupancy<'a, '_>,
 ) -> Option<(Crowding, &'a str)> {
     let open = of.eligible.iter().copied().filter(|node| {
         !of.is_down(node)
             && !of.is_drained(node)
             && of.suits(node)
+            && of.have_same_architecture(from, node)
             && occupancy.count(of, node) < of.cap()
             && occupancy.has_resources(of, node)
     });

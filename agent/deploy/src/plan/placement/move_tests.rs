@@ -4,7 +4,7 @@ use std::convert::identity;
 
 use compose::Failover;
 
-use crate::model::{FIXED_ADDRESS, Kind, Plan, Service, ServicePlan, Source};
+use crate::model::{FIXED_ADDRESS, Kind, Plan, Service, ServicePlan, Source, State};
 use crate::plan::simulation::{Cluster, hostname, stateful, stateless, swarm};
 use crate::plan::tests::{database, deployed, nodes, up};
 
@@ -54,11 +54,26 @@ fn a_rebalance_leaves_what_a_move_would_interrupt() {
 }
 
 #[test]
+fn a_service_that_may_exit_moves_only_while_it_runs() {
+    for vacate in [None, Some("h1".to_owned())] {
+        let worker = Service { kind: Kind::MayExit, ..stateless("a", 1) };
+        let mut cluster = crowded([worker, database("db")]);
+        (cluster.scope.rebalance, cluster.scope.vacate) = (vacate.is_none(), vacate);
+        assert_eq!(creations(&up(&mut cluster)), 0);
+        cluster.host("h1").containers[0].state = State::Running;
+        assert_eq!(creations(&up(&mut cluster)), 1);
+    }
+}
+
+#[test]
 fn a_rebalance_avoids_busy_and_unsuited_nodes() {
     let mut cluster = crowded([stateless("a", 1), stateless("b", 1)]);
     cluster.scope.rebalance = true;
     cluster.node("h2").capacity.other_containers = 1;
     cluster.node("h3").capacity.unsuited.insert("a".into());
+    cluster.host("h3").architecture = "aarch64".into();
+    assert_eq!(creations(&up(&mut cluster)), 0);
+    cluster.host("h3").architecture.clear();
     up(&mut cluster);
     assert_eq!(["a", "b"].map(|key| nodes(&cluster, key)), ["h1", "h3"]);
 }
@@ -84,6 +99,17 @@ fn vacating_moves_the_stateless_replicas_and_names_the_rest() {
         assert!(fixed.starts_with("fixed: stays on h1; no other node has room"), "{fixed}");
         assert!(plan.notices.concat().contains("agent: stays on h1"));
     }
+}
+
+#[test]
+fn a_replica_stays_on_the_only_node_with_its_mounts() {
+    let mut cluster = crowded([stateless("web", 1)]);
+    for node in ["h2", "h3"] {
+        cluster.node(node).capacity.unsuited.insert("web".into());
+    }
+    cluster.scope.vacate = Some("h1".into());
+    let plan = up(&mut cluster);
+    assert!(creations(&plan) == 0 && plan.blocked[0].contains("the paths"), "{plan:?}");
 }
 
 #[test]

@@ -77,6 +77,16 @@ fn reservations_add_up_and_one_that_fits_nowhere_is_refused() {
 }
 
 #[test]
+fn services_with_one_volume_go_to_a_node_that_fits_them_all() {
+    let reserving = |key| Service { reservation: cpus(1), ..swarm(database(key)) };
+    let mut cluster = Cluster::new(["app", "db"].map(reserving));
+    cluster.node("h1").capacity.unreserved = cpus(1);
+    cluster.node("h2").capacity.unsuited.insert("db".into());
+    up(&mut cluster);
+    assert_eq!(["app", "db"].map(|key| nodes(&cluster, key)), ["h3", "h3"]);
+}
+
+#[test]
 fn a_raised_reservation_moves_only_a_stateless_replica() {
     let [mut stateless, stateful] = [stateless("app", 1), database("app")].map(|service| {
         let mut cluster = deployed([Service { reservation: cpus(1), ..swarm(service) }]);

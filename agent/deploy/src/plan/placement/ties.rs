@@ -76,7 +76,7 @@ pub(super) fn describe(of: &Observed<'_>, group: &Group<'_>, seats: &[Seat<'_>])
     } else if group.eligible.len() == 1 && of.nodes().count() > 1 {
         "its placement allows no other node".to_owned()
     } else {
-        let reason = service.failover_obstacle.as_ref().filter(|_| service.kind == Kind::Server)?;
+        let reason = service.failover_obstacle.as_ref().filter(|_| service.kind != Kind::Job)?;
         return Some(format!("has no failover, because {reason}"));
     };
     let nodes = BTreeSet::from_iter(seats.iter().map(|seat| seat.node));
@@ -103,6 +103,11 @@ pub(super) fn report_drained<'a>(
                 "`up` moves only services with `x-overlayd.failover`; set that, or add the \
                  constraint `node.hostname != {node}`"
             ),
+            _ if of.eligible.iter().any(|other| !of.suits(other)) => {
+                "no other node has room and the paths, volumes and networks that it needs; create \
+                 them on another node"
+                    .to_owned()
+            }
             _ if of.is_selected => {
                 "no other node has room for it; add a node, or change its placement".to_owned()
             }

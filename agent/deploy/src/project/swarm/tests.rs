@@ -129,3 +129,12 @@ fn placement_has_swarms_keys_but_not_its_node_ids() {
     assert_eq!(startup.deploy["web"].spread, [Attribute::Label("zone".into())]);
     assert!(startup.deploy_errors[0].to_string().contains("overlayd node ls"));
 }
+
+#[test]
+fn a_reservation_becomes_a_label_and_no_soft_limit() -> Result<(), Failure> {
+    let reservations = json!({"cpus": "0.25", "memory": "1024"});
+    let web = sealed(json!({"deploy": {"resources": {"reservations": reservations}}}))?;
+    assert_eq!(web.body["labels"][RESERVATION_LABEL], "250,1024");
+    assert_eq!(web.body["deploy"]["resources"], json!({}));
+    Ok(())
+}

@@ -1,0 +1,110 @@
+//! Warns if the first deployment of a Swarm file may not find the data that Swarm has left.
+
+use api::text::some_of;
+
+use super::observed::Observed;
+use crate::model::{ServicePlan, Source};
+use crate::templates::swarm::{Task, slot_sources};
+
+/// The warnings about a service whose data no record describes yet.
+pub(super) fn warnings(of: &Observed<'_>, planned: &ServicePlan) -> Vec<String> {
+    if !of.service.is_swarm() || of.deployment.is_some_and(|record| !record.data.is_empty()) {
+        return Vec::new();
+    }
+    let places = planned.steps.iter().filter_map(|step| Some(step.new.as_ref()?.place()));
+    let tasks =
+        Vec::from_iter(places.map(|(node, slot)| Task::planned(&of.world.nodes[node], slot)));
+    let found = [new_volume(of, &tasks), guessed_slots(of, &tasks)].into_iter().flatten();
+    found.map(|warning| format!("{}: {warning}", of.key)).collect()
+}
+
+/// A volume that is created, although it may exist elsewhere or under another name.
+fn new_volume(of: &Observed<'_>, tasks: &[Task<'_>]) -> Option<String> {
+    let down = Vec::from_iter(of.eligible.iter().filter(|node| of.is_down(node)));
+    let mounts = |task| of.service.data_mounts().map(move |mount| (task, &mount.source));
+    let mut missing = tasks
+        .iter()
+        .copied()
+        .flat_map(mounts)
+        .filter(|(task, source)| !of.has_source(*task, source));
+    missing.find_map(|(task, source)| {
+        let Source::Volume(template) = source else { return None };
+        let advice = if task.differs_from_swarm(template) {
+            "Swarm had another ID or name for the node, so copy any data from its volume".to_owned()
+        } else if !down.is_empty() && !of.service.deploy.global {
+            let down = some_of(&down);
+            format!("{down} cannot be searched for it, so copy any data from there later")
+        } else {
+            return None;
+        };
+        let (name, node) = (task.expand(of.service, template), &task.node.name);
+        Some(format!("volume {name} starts empty on {node}; {advice}"))
+    })
+}
+
+/// Slots that are given to existing data, although nothing shows which slot has written it.
+fn guessed_slots(of: &Observed<'_>, tasks: &[Task<'_>]) -> Option<String> {
+    let service = of.service;
+    let is_guess = |task: &Task<'_>| match (task.slot, slot_sources(service).next()) {
+        (None, _) => false,
+        (Some(slot), Some(_)) => of.nodes_with_paths(slot).len() > 1,
+        (Some(_), None) => {
+            let exists = |source: &Source| {
+                matches!(source, Source::Absolute(_)) || of.has_source(*task, source)
+            };
+            tasks.len() > 1 && service.data_mounts().any(|mount| exists(&mount.source))
+        }
+    };
+    let slots =
+        tasks.iter().filter_map(|task| Some(format!("{} on {}", task.slot?, task.node.name)));
+    (service.uses_slot && tasks.iter().any(is_guess)).then(|| {
+        format!(
+            "existing data may belong to other slots than {}; to choose, name the mount's source \
+             by slot, and keep each one on only one host",
+            some_of(&Vec::from_iter(slots))
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::model::{Service, Source};
+    use crate::plan::simulation::{Cluster, stateful, swarm};
+    use crate::plan::tests::{nodes, up};
+
+    fn cluster(replicas: u32, source: Source) -> Cluster {
+        Cluster::new([Service { uses_slot: true, ..swarm(stateful("db", replicas, source)) }])
+    }
+
+    fn assert_warns_once(mut cluster: Cluster, words: &str) {
+        let warnings = up(&mut cluster).warnings.concat();
+        assert!(warnings.contains(words), "{warnings}");
+        cluster.service("db").version = "2".into();
+        assert_eq!(up(&mut cluster).warnings.concat(), "");
+    }
+
+    #[test]
+    fn data_that_may_be_missed_gets_a_warning_in_the_first_deployment() {
+        let with_volume = |name: &str| cluster(2, Source::Volume(name.into()));
+        assert_eq!(up(&mut with_volume("v")).warnings.concat(), "");
+        assert_warns_once(with_volume("v{{.Node.ID}}"), "Swarm had another ID");
+        let (mut partial, mut existing) = (with_volume("v"), with_volume("v"));
+        partial.down = vec!["h3"];
+        assert_warns_once(partial, "volume v starts empty on h1; h3 cannot be searched");
+        existing.host("h2").volumes.insert("v".into());
+        assert_warns_once(existing, "other slots than 1 on h2");
+    }
+
+    #[test]
+    fn a_slot_goes_to_the_only_host_with_its_path() {
+        let [mut single, both] = [&["h3"][..], &["h1", "h3"]].map(|hosts| {
+            let mut cluster = cluster(1, Source::Absolute("/srv/{{.Task.Slot}}".into()));
+            for host in hosts {
+                cluster.node(host).capacity.slots_with_paths.insert(("db".into(), 1));
+            }
+            cluster
+        });
+        assert_eq!((up(&mut single).warnings.len(), &*nodes(&single, "db")), (0, "h3"));
+        assert_warns_once(both, "other slots than 1 on h1");
+    }
+}
