@@ -18,7 +18,7 @@ id=$1 directory=$2 service=$3 run=$4 number=$5
 umask 077
 mkdir -p "$directory" && cd "$directory" || exit
 for file in "./$service"@*; do
-    case $file in *@"$id") rm -f "$file" ;; *@"$run"@*) ;; *) rm -f "$file"; esac
+    case $file in *@"$run"@*) ;; *) rm -f "$file"; esac
 done
 file=./$service@$run@$number@$id
 timeout 30 docker logs --timestamps --tail 10000 "$id" 2>&1 | tail -c 4194304 |

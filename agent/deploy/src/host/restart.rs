@@ -21,8 +21,7 @@ impl Host {
     pub(crate) async fn restart(&self, containers: &[Container]) -> Result<(), Failure> {
         let (mut arguments, mut names, mut grace) = (Vec::new(), Vec::new(), Duration::ZERO);
         for container in containers {
-            let started = inspect::text(&container.snapshot.0["State"]["StartedAt"]);
-            arguments.extend([&container.id, started]);
+            arguments.extend([&container.id, container.started_at()]);
             names.push(container.name.as_str());
             grace = grace.saturating_add(inspect::grace_period(container));
         }

@@ -1,12 +1,13 @@
 //! `overlayd logs`: prints the logs of a project's containers on all hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use api::client::Client;
 use api::error::Failure;
 use api::names::check_project_name;
 use futures_util::future::join_all;
+use tokio::time::{Instant, timeout};
 
 use super::cluster::Cluster;
 use super::fleet::{Fleet, is_down};
@@ -15,6 +16,9 @@ use crate::host::lease::with_leases;
 use crate::host::logs::{LogQuery, LogStream};
 use crate::host::{Host, LogPosition, SshOptions};
 use crate::output::Output;
+
+/// How long one host's earlier lines may keep `--follow` from the other hosts' lines, in all.
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The options of [`logs`].
 #[derive(Clone, Debug)]
@@ -84,7 +88,9 @@ async fn print_logs(
         };
         stream.map_err(host.cannot("read the logs")).inspect_err(warn)
     });
-    let positions = merge(join_all(streams).await.into_iter().flatten(), &printer, output).await;
+    let limit = if options.follow { BACKLOG_TIMEOUT } else { Duration::MAX };
+    let positions =
+        merge(join_all(streams).await.into_iter().flatten(), limit, &printer, output).await;
     if options.follow {
         match follow(&cluster, fleet, &options.ssh, query, &printer, positions).await {}
     }
@@ -134,17 +140,28 @@ async fn find_logs<'a>(
 
 /// Prints the hosts' lines in time order, and holds only one of each host. Returns how far each was
 /// printed. A position has [`LogPosition::began`] only if its host's lines were complete.
+/// Reading from a host ends once it has taken `limit`.
 async fn merge(
     streams: impl Iterator<Item = LogStream<'_>>,
+    limit: Duration,
     printer: &Printer<'_>,
     output: Output<'_>,
 ) -> BTreeMap<String, LogPosition> {
     let mut streams: Vec<_> = streams.map(|stream| (stream, LogPosition::default())).collect();
+    let mut time_left = vec![limit; streams.len()];
     let (mut unread, mut heads) = (Vec::from_iter(0..streams.len()), BTreeMap::new());
     loop {
         for index in unread.drain(..) {
             let (stream, position) = &mut streams[index];
-            match stream.next_in_time().await {
+            let (began, left) = (Instant::now(), &mut time_left[index]);
+            let read = timeout(*left, stream.next_in_time()).await;
+            *left = left.saturating_sub(began.elapsed());
+            let Some(read) = read.ok().filter(|_| !left.is_zero()) else {
+                let node = &stream.host.name;
+                output.notice(&format!("{node} is slow, so its earlier lines follow out of order"));
+                continue;
+            };
+            match read {
                 Ok(Some(line)) => _ = heads.insert((line.time.clone(), index), line),
                 Ok(None) => position.began = Some(stream.began),
                 Err(error) => output.warn(&stream.host.cannot("read the logs")(error)),

@@ -167,7 +167,12 @@ impl<'a> Restart<'a> {
     /// copies, which have their volumes.
     async fn restart_members(&self, members: &mut [Container]) -> Result<(), Failure> {
         let host = self.run.host(&members[0])?;
-        if members[0].is_standby() && is_idle_standby(&host.inspect(&members[0].id).await?) {
+        // Docker or the agent may have restarted or stopped one since the command began.
+        for member in &mut *members {
+            let current = host.inspect(&member.id).await?;
+            (member.state, member.snapshot) = (current.state, current.snapshot);
+        }
+        if is_idle_standby(&members[0]) {
             return Ok(());
         }
         if let Err(failure) = host.restart(members).await {
@@ -194,8 +199,7 @@ impl<'a> Restart<'a> {
     ) -> Result<Option<Replica<'a>>, Failure> {
         let run = self.run;
         let current = run.host(container)?.inspect(&container.id).await?;
-        let started = |any: &Container| any.snapshot.0["State"]["StartedAt"].clone();
-        if is_idle_standby(&current) && started(&current) == started(container) {
+        if is_idle_standby(&current) && current.started_at() == container.started_at() {
             return self.release(container).await.map(|()| None);
         }
         let kind = run.prepared.project.services[&container.service].kind;

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::faults::{Fault, Step};
-use super::state::{LAG, Records, Retained, Seen, State, pin, restrictions};
+use super::state::{LAG, Records, Retained, Seen, State, pin, restrictions, stored};
 use super::world::World;
 use crate::agent::Agent;
 
@@ -162,7 +162,7 @@ impl Agent for World {
                         changes.push(change("network", &network.name));
                     }
                 }
-                for next in &request.services {
+                for next in &stored(&request.services) {
                     let before = records.services.insert(next.name.clone(), Rc::new(next.clone()));
                     if before.as_deref() != Some(next) {
                         retain(records, before.as_deref(), Some(next), &request.retain_for);

@@ -198,7 +198,9 @@ impl Case {
                     found.extend(untidy_releases(&run.state));
                 }
                 if !command.removes() {
-                    found.extend(record_differences(before, &run.state, file));
+                    // A restart creates nothing, so it does not replace pruned standbys.
+                    let pruned = if command == Command::Restart { &State::new() } else { before };
+                    found.extend(record_differences(pruned, &run.state, file));
                     found.extend(operation_differences(before, &run.state, command, file));
                 }
             }

@@ -70,6 +70,17 @@ fn scaling_down() {
 }
 
 #[test]
+fn scaling_keeps_the_other_services_in_the_only_copy() {
+    let file = |count| {
+        let mut file = with(web("one"), "deploy", replicas(count));
+        file["services"]["other"] = service("one", json!({}));
+        file
+    };
+    Case { setup: |state| state.worker = Some("h2"), ..case(Command::Scale, file(1), file(2)) }
+        .sample();
+}
+
+#[test]
 fn new_image() {
     case(Command::SetImage, web("one"), with(web("one"), "image", json!("app:2"))).sample();
 }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use api::types::Dialect;
 use serde_json::{Value, json};
 
-use super::state::restrictions;
+use super::state::{restrictions, stored};
 use crate::{Input, Sources};
 
 /// A Compose file in the long syntax. One with a `version` is a Swarm file.
@@ -43,6 +43,7 @@ impl File {
         let sources = Sources { directory: "/nonexistent/shop".into(), ..Sources::default() };
         let mut input = Input::new(stack, sources);
         input.request.prune = true;
+        input.request.services = stored(&input.request.services);
         Rc::new(Self { input, config })
     }
 

@@ -59,12 +59,14 @@ fn a_replica_that_stays_unhealthy_spares_the_others() {
 #[test]
 fn an_unfinished_update_is_refused() {
     with_paused_clock(async {
-        let state = up(&State::new(), database("one")).await.state;
-        let steps = up(&state, database("two")).await.steps;
-        let stop = steps.iter().position(|(name, _)| name.contains("Stop")).expect("a stop");
-        let (next, fault) = (File::new(database("two")), Some((stop, Fault::Death)));
-        let killed = run(&state, Command::Up, &next, fault).await.state;
-        let Outcome { output, has_changed, .. } = restart(&killed, database("one")).await;
-        assert!(output.contains("update is unfinished") && !has_changed, "{output}");
+        for (file, last) in [(database as fn(&str) -> Value, "Stop"), (web, "Start")] {
+            let state = up(&State::new(), file("one")).await.state;
+            let steps = up(&state, file("two")).await.steps;
+            let step = steps.iter().position(|(name, _)| name.contains(last)).expect("that step");
+            let (next, fault) = (File::new(file("two")), Some((step, Fault::Death)));
+            let killed = run(&state, Command::Up, &next, fault).await.state;
+            let Outcome { output, has_changed, .. } = restart(&killed, file("one")).await;
+            assert!(output.contains("update is unfinished") && !has_changed, "{output}");
+        }
     });
 }

@@ -14,7 +14,7 @@ use super::images;
 use super::state::State;
 use crate::config;
 use crate::host::{self, containers, link, listeners, logs, mounts, parking};
-use crate::images::{delivery, saved, stock};
+use crate::images::{delivery, history, saved, stock, unused};
 use crate::run::{capacity, daemons, storage};
 
 /// One thing that a script does. The actions from [`Action::LoadImage`] on change something.
@@ -97,8 +97,9 @@ pub(super) fn actions(script: &[&str]) -> &'static [Action] {
             delivery::LOAD => &[LoadImage],
             delivery::TAG => &[TagImage],
             saved::UNTAG => &[UntagImages],
+            history::READ_RECORD | history::TAG_TIME | history::CONTAINER_IMAGES => &[Check],
             stock::LIST => &[ListImages],
-            stock::RECORD_DELIVERY => &[Check],
+            stock::RECORD_DELIVERY | unused::AWAIT_PRUNE => &[Check],
             mounts::LACKS => &[FindFiles],
             mounts::UPLOAD => &[UploadFiles],
             mounts::CLEAN => &[CleanFiles],

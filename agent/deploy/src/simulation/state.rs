@@ -241,6 +241,13 @@ impl State {
     }
 }
 
+/// Definitions as the agent stores them: without their positions in the files.
+pub(super) fn stored(definitions: &[ServiceRequest]) -> Vec<ServiceRequest> {
+    let mut stored = definitions.to_vec();
+    stored.iter_mut().flat_map(|service| &mut service.ports).for_each(|port| port.place = None);
+    stored
+}
+
 /// The network through which a service's ports go. The first name stands for the oldest network.
 pub(super) fn active_network(definition: &ServiceRequest) -> Option<&String> {
     definition.labels.get("overlayd.networks.active").or(definition.networks.keys().next())

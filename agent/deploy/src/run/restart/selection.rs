@@ -97,7 +97,12 @@ pub(super) fn project(name: &str, world: &World) -> Project {
             ..Service::default()
         }
     };
-    let services = world.all_containers().map(|any| (any.service.clone(), describe(any)));
+    // The last one decides: a replica that the records place, and no leftover.
+    let mut containers = Vec::from_iter(world.all_containers());
+    containers.sort_by_key(|any| {
+        (is_eligible(world, any), has_replicas(world, &[any.service.to_lowercase()], &any.node))
+    });
+    let services = containers.into_iter().map(|any| (any.service.clone(), describe(any)));
     Project { name: name.to_owned(), services: services.collect(), ..Project::default() }
 }
 
@@ -119,10 +124,16 @@ fn check_no_update(world: &World, name: &str) -> Result<(), Failure> {
         true => !world.listed_standbys(name).contains(&container.as_standby()),
         false => container.parked || container.is_half_parked || container.state == State::Created,
     };
-    let mut own = world.all_containers().filter(|any| belongs(any, name));
-    let Some(left) = own.find(is_left_over) else { return Ok(()) };
+    let own = || world.all_containers().filter(|any| belongs(any, name));
+    let count = own().filter(|any| !any.is_standby() && is_eligible(world, any)).count();
+    let wanted = world.deployments.get(name).map_or(0, |record| record.replicas as usize);
+    let cause = match own().find(is_left_over) {
+        Some(left) => format!("it has left {} on {}", left.name, left.node),
+        None if wanted > 0 && count > wanted => format!("it has {count} replicas, not {wanted}"),
+        None => return Ok(()),
+    };
     Err(Failure::new(format!("cannot restart {name}, because its last update is unfinished"))
-        .because_of(format!("it has left {} on {}", left.name, left.node))
+        .because_of(cause)
         .hint("run `overlayd up` or `overlayd stack deploy` again first"))
 }
 

@@ -93,7 +93,6 @@ pub(super) fn full_disk(lab: &Lab) -> Result<()> {
     h1.fill_disk()?;
     cured.exec(": >/sick")?;
     eventually("the restart has failed", PATIENCE, || {
-        h1.fill_disk()?;
         ensure!(h1.agent_log()?.contains("cannot restart an unhealthy container"));
         Ok(())
     })?;

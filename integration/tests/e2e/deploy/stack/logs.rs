@@ -10,6 +10,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         scenario("stack::logs::are_merged_and_outlive_their_containers", 2, merged),
         scenario("stack::logs::of_a_rollback_are_kept_if_the_disk_allows", 1, saved).full_tier(),
+        scenario("stack::logs::are_followed_despite_a_slow_host", 2, slow_host).full_tier(),
     ]
 }
 
@@ -87,4 +88,18 @@ fn saved(lab: &Lab) -> Result<()> {
     // A file in place of the directory makes the write fail, as a full disk does.
     fleet.intercept_docker(1, r#"[ "$1" != stop ] || : >~/.local/state/overlayd/h1/shop/logs"#)?;
     deploy("two")?.explains(0, &["notice: cannot save the log"])
+}
+
+fn slow_host(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    fleet.up(TALKERS)?.ok()?;
+    fleet.exec(1, "Talk", "printf '%0100000d\\n' 0 >/proc/1/fd/1")?;
+    fleet.exec(2, "Talk", "echo late >/proc/1/fd/1")?;
+    fleet.intercept_docker(2, r#"[ "$1 $2" != "logs --timestamps" ] || sleep 3600"#)?;
+    let mut follower = lab.host(1).spawn(&["service", "logs", "-f", "talk"])?;
+    follower.until("a notice", RUN, |output| output.find("h2 is slow"))?;
+    follower.until("the line of h2", RUN, |output| output.find("| late"))?;
+    let printed = texts(&follower.stdout()).replace(',', "");
+    ensure!(printed == "0".repeat(100_000) + "late", "{}", printed.replace("000", ""));
+    Ok(())
 }
