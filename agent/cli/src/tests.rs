@@ -12,6 +12,7 @@ use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use clap::CommandFactory;
+use codes::ErrorCode;
 
 use super::fixtures::policies;
 use super::terminal::output::unix_ms;
@@ -99,6 +100,7 @@ fn agent() -> Served {
             .route("/v1/endpoints", get(|| async { Json(fixtures::endpoints()) }).post(endpoint))
             .route("/v1/endpoints/{endpoint}", get(endpoint).delete(nothing))
             .route("/v1/drain", post(|| async { Json(Drained { grace_ms: 5 }) }))
+            .route("/v1/projects", get(answer_as_older_agent))
             .route("/v1/apply", post(answer_apply))
             .route("/v1/remove", post(answer_remove))
             .route("/v1/services", get(|| async { Json(fixtures::services()) }))
@@ -145,6 +147,10 @@ fn lines<T: serde::Serialize>(items: &[T]) -> String {
         .iter()
         .map(|item| serde_json::to_string(item).expect("the API's types are JSON") + "\n")
         .collect()
+}
+
+async fn answer_as_older_agent() -> (StatusCode, Json<Failure>) {
+    (StatusCode::NOT_FOUND, Json(Failure::not_found(ErrorCode::UnknownRoute, "unknown route")))
 }
 
 async fn answer_apply(Json(request): Json<ApplyRequest>) -> Json<ApplyAnswer> {

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use api::names::resolvable_alias;
-use api::types::ServiceOnNetwork;
+use api::types::{Dialect, ServiceOnNetwork};
 
 use super::checks::AddressOf;
 use super::diagnostic::{Findings, Place, suggest};
@@ -47,6 +47,10 @@ impl Reader<'_> {
         let own = [("`container_name`", "container_name"), ("`hostname`", "hostname")];
         let further = own.into_iter().filter_map(|(what, key)| {
             let node = map.get(key)?;
+            // Each container registers its own expanded hostname.
+            if self.dialect == Dialect::Swarm && node.scalar()?.contains("{{") {
+                return None;
+            }
             Some((alias(what, node, self.findings)?, &node.place))
         });
         let further: Vec<_> = further.collect();

@@ -9,6 +9,9 @@ use super::interpolate::Interpolation;
 use super::node::{Entry, Map, Node, Scalar, Value};
 use super::{merge, print, profiles};
 
+/// The key of a service that holds [`Document::stack_name`].
+pub(super) const STACK_NAME: &str = "x-stack-name";
+
 /// The merged and interpolated files. Its serialized form is part of saved releases. It may contain
 /// secrets, so `Debug` omits it.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,10 +60,12 @@ impl Document {
     /// The `file` of an entry of `secrets` or `configs`. An external one has its file in the
     /// secrets directory.
     pub fn file(&self, section: &str, key: &str) -> Option<&str> {
-        match self.0.map(section)?.map(key)?.get("file")? {
-            Tree::Plain(path) | Tree::Quoted(path) => Some(path),
-            _ => None,
-        }
+        self.0.map(section)?.map(key)?.text("file")
+    }
+
+    /// The name that a service's Swarm stack was given. Unlike the project's, it keeps upper case.
+    pub fn stack_name(&self, service: &str) -> Option<&str> {
+        self.0.map("services")?.map(service)?.text(STACK_NAME)
     }
 
     /// Sets the number of a service's replicas. A new `deploy` section would change the default
@@ -114,6 +119,13 @@ impl fmt::Debug for Document {
 impl Members {
     fn get(&self, key: &str) -> Option<&Tree> {
         self.0.iter().find(|(name, _)| name == key).map(|(_, value)| value)
+    }
+
+    fn text(&self, key: &str) -> Option<&str> {
+        match self.get(key)? {
+            Tree::Plain(text) | Tree::Quoted(text) => Some(text),
+            _ => None,
+        }
     }
 
     fn map(&self, key: &str) -> Option<&Self> {

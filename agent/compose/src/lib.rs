@@ -261,7 +261,7 @@ fn read_stack(request: &Request, files: &mut Files<'_>) -> Option<Stack> {
     stack.startup.environments = env_file::list(root.map()?, &profiles, &variables, files);
     stack.startup.document = Document::new(root, &profiles);
     if request.dialect == Dialect::Swarm {
-        swarm::report_sockets(&stack.startup.proxies, files.findings);
+        swarm::report_sockets(&stack, files.findings);
     }
     disclosure::warn(&stack, files.findings);
     Some(stack)
@@ -346,6 +346,7 @@ fn model(
     let (mut services, mut containers) = (BTreeMap::new(), BTreeSet::new());
     let mut reader = service::Reader {
         project: &project,
+        dialect: request.dialect,
         networks: &networks,
         foreign: &foreign,
         profiles: &profiles,

@@ -28,7 +28,9 @@ impl Printer {
         for Entry { key, node, .. } in node.entries() {
             let is_block = !node.items().is_empty() || !node.entries().is_empty();
             self.start(&(string(key) + if is_block { ":\n" } else { ": " }), depth);
-            self.node(self.as_list(key, node).as_ref().unwrap_or(node), depth + 1);
+            // The first two levels are a section and a name.
+            let list = self.as_list(key, node).filter(|_| depth >= 2);
+            self.node(list.as_ref().unwrap_or(node), depth + 1);
         }
     }
 

@@ -40,7 +40,10 @@ fn table(name: &str) -> Option<&'static Keys> {
 fn parse(text: &str) -> Stack {
     let files = vec![Source { name: "f".into(), text: text.into() }];
     let request = Request { files, project: Some("shop".into()), ..Request::default() };
-    read(&request).unwrap_or_else(|problems| panic!("{problems}")).stack
+    let mut stack = read(&request).unwrap_or_else(|problems| panic!("{problems}")).stack;
+    // The tests compare what files mean, not how they are written.
+    stack.startup.document = crate::Document::default();
+    stack
 }
 
 #[test]

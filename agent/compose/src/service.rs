@@ -6,7 +6,7 @@ use std::time::Duration;
 use api::compose::default_select;
 use api::names::{check_service_name, resolvable_alias};
 use api::types::{
-    Affinity, EndpointMode, HealthCheck, HealthGate, PortRequest, Probe, ServiceOnNetwork,
+    Affinity, Dialect, EndpointMode, HealthCheck, HealthGate, PortRequest, Probe, ServiceOnNetwork,
     ServiceRequest,
 };
 use types::spec::Party;
@@ -27,6 +27,7 @@ use super::select;
 /// The context that all services of a stack are parsed in.
 pub(super) struct Reader<'a> {
     pub(super) project: &'a str,
+    pub(super) dialect: Dialect,
     pub(super) networks: &'a BTreeMap<String, Network>,
     /// Keys of networks that are left to the container engine.
     pub(super) foreign: &'a BTreeSet<String>,

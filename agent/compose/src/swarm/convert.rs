@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use super::{networks, storage};
 use crate::diagnostic::Findings;
+use crate::document::STACK_NAME;
 use crate::merge::{child, fingerprint, remove_repeats, take, values};
+use crate::model::Stack;
 use crate::node::{Entry, Node, Value};
-use crate::proxies::Proxies;
 
 const USE_UP: &str = "remove it, or deploy with `overlayd up`, which applies it";
 const USE_NAMES: &str = "remove it; services on one network reach each other by name, on all ports";
@@ -42,15 +43,19 @@ pub(super) fn document(root: &mut Node, stack: &str, findings: &mut Findings) {
     root.retain(|entry| entry.key != "version" && !entry.key.starts_with("x-"));
     for entry in child(root, "services").into_iter().flat_map(Node::entries_mut) {
         service(entry, findings);
+        entry.node.set_text(STACK_NAME, stack);
     }
     networks::convert(root, stack, findings);
     storage::convert(root, stack, findings);
 }
 
 /// Reports the services that may expect Swarm behind Docker's socket. The CLI advises the known
-/// proxies, which can use a discovery socket instead.
-pub(crate) fn report_sockets(proxies: &Proxies, findings: &mut Findings) {
-    for (key, mount) in proxies.docker_sockets.iter().filter(|(_, mount)| mount.program.is_none()) {
+/// proxies, which can use a network's discovery socket instead.
+pub(crate) fn report_sockets(stack: &Stack, findings: &mut Findings) {
+    let sockets = stack.startup.proxies.docker_sockets.iter();
+    for (key, mount) in
+        sockets.filter(|(_, mount)| mount.program.is_none() || stack.networks.is_empty())
+    {
         findings
             .notice(&mount.place, format!("service `{key}` mounts Docker's socket, where Swarm's API does not show overlayd's services, tasks or nodes"))
             .hint("a program that manages Swarm, such as Portainer's agent, will not work; one that needs only its host's containers will");

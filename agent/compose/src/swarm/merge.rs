@@ -3,7 +3,7 @@
 //! Docker merges Go structs, in which `false`, 0 and an empty string mean "not set". `x-overlayd`
 //! is merged as in Compose, so that a later file can narrow a restriction and never drops one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::diagnostic::Findings;
 use crate::duration;
@@ -73,7 +73,11 @@ fn merge(mut base: Node, mut over: Node, path: &[&str], findings: &mut Findings)
                     Entry { node: merge(base.node, over.node, &path, findings), ..base }
                 })
             });
-            Value::Map(Map { entries: entries.collect() })
+            let mut entries: Vec<_> = entries.collect();
+            if let ["services", _, "environment"] = path {
+                entries.sort_by(|first, second| first.key.cmp(&second.key));
+            }
+            Value::Map(Map { entries })
         }
         (Value::List(earlier), Value::List(later)) => Value::List([earlier, later].concat()),
         (_, value) => return Node::new(over.place, value),
@@ -108,13 +112,19 @@ fn definition(mut base: Node, mut over: Node, path: &[&str], findings: &mut Find
         let later = take(&mut over, "x-overlayd").unwrap_or(Node::null(over.place.clone()));
         over.set("x-overlayd", inherit(earlier, later, &[path, &["x-overlayd"]].concat()));
     }
-    let mut settings = base.entries().iter().filter(|entry| !entry.key.starts_with("x-"));
-    if let Some(lost) = settings.find(|entry| over.get(&entry.key).is_none()) {
+    let kept: BTreeSet<_> = settings(&over).map(|entry| &entry.key).collect();
+    for Entry { key, place, .. } in settings(&base).filter(|entry| !kept.contains(&entry.key)) {
         findings
-            .notice(&over.place, "this definition replaces all of an earlier one, as in Swarm")
-            .related(&lost.place, format!("`{}` no longer applies", lost.key));
+            .notice(place, format!("`{key}` no longer applies, as in Swarm"))
+            .related(&over.place, "this replaces the whole definition");
     }
     over
+}
+
+/// The keys of a definition, and its driver's options.
+fn settings(definition: &Node) -> impl Iterator<Item = &Entry> {
+    let options = definition.get("driver_opts").into_iter().flat_map(Node::entries);
+    definition.entries().iter().filter(|entry| !entry.key.starts_with("x-")).chain(options)
 }
 
 fn discard(over: &mut Node, key: &str, findings: &mut Findings) {
@@ -134,10 +144,9 @@ fn by_field(base: Node, over: &Node, field: &str, findings: &mut Findings) -> No
     for item in base.items().iter().chain(over.items()) {
         let identity = item.word(field).or(item.scalar()).unwrap_or("0");
         let Some(lost) = kept.insert(identity, item) else { continue };
-        let mut restrictions = lost.get("x-overlayd").into_iter().flat_map(Node::entries);
-        let is_repeated = |key| item.get("x-overlayd").is_some_and(|ours| ours.get(key).is_some());
+        let repeated: BTreeSet<_> = restrictions(item).collect();
         let protocol = |port: &Node| port.word("protocol").unwrap_or("tcp").to_owned();
-        if let Some(Entry { key, .. }) = restrictions.find(|entry| !is_repeated(&entry.key)) {
+        if let Some(key) = restrictions(lost).find(|key| !repeated.contains(key)) {
             findings
                 .error(&item.place, format!("this entry replaces a port that has `{key}`"))
                 .related(&lost.place, "repeat the settings of this entry, or remove one of them");
@@ -152,4 +161,10 @@ fn by_field(base: Node, over: &Node, field: &str, findings: &mut Findings) -> No
     }
     let items = kept.into_values().cloned().collect();
     Node::new(base.place, Value::List(items))
+}
+
+/// The keys with which a port is restricted.
+fn restrictions(port: &Node) -> impl Iterator<Item = &str> {
+    let ours = port.get("x-overlayd").into_iter().flat_map(Node::entries);
+    ours.map(|entry| entry.key.as_str()).chain(port.get("host_ip").map(|_| "host_ip"))
 }

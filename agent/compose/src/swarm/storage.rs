@@ -77,7 +77,11 @@ fn mount(mount: &mut Node, findings: &mut Findings) {
         }
         ("bind", None) => "a bind mount needs a `source`",
         ("tmpfs", Some(_)) => "a tmpfs mount cannot have a `source`",
-        ("bind", Some(_)) => return mount.section("bind").set_plain("create_host_path", false),
+        ("bind", Some(source)) => {
+            // The agent may create a discovery directory only once the container has joined.
+            let creates = source.scalar().is_some_and(|path| path.contains("/overlayd/discovery/"));
+            return mount.section("bind").set_plain("create_host_path", creates);
+        }
         ("volume", None) => {
             if let Some(options) = take(mount, "volume") {
                 findings.notice(

@@ -94,7 +94,7 @@ fn each_problem_has_its_position_and_quotes_no_variable() {
         let text = messages(&[&web(settings)]);
         assert!(text.starts_with("1.yml:2:") && text.contains(expected), "{settings}: {text}");
     }
-    assert_eq!(messages(&[&web("restart: always, ports: [80:80]")]), "");
+    assert_eq!(messages(&[&web("restart: always, hostname: 'web-{{.Task.Slot}}'")]), "");
 }
 
 #[test]
@@ -106,18 +106,30 @@ fn env_files_lose_only_their_line_endings() {
 }
 
 #[test]
+fn only_a_discovery_directory_is_created_for_a_bind_mount() {
+    for (source, creates) in [("/srv/data", false), ("/run/overlayd/discovery/edge", true)] {
+        let stack = stack(&request(&[&web(&format!("volumes: ['{source}:/a']"))]));
+        assert_eq!(stack.startup.deploy["web"].create_host_path["/a"], creates);
+    }
+}
+
+#[test]
 fn a_merge_reports_what_it_loses() {
     let restricted = "ports: [{target: 80, published: 80, x-overlayd: {sources: [10.0.0.0/8]}}]";
     let cases = [
         ("read_only: true", "read_only: false", "notice: an empty value, 0 or false"),
         ("ports: ['53:53', '53:53/udp']", "", "notice: merging files keeps only the last"),
         ("healthcheck: {test: [CMD, a]}", "healthcheck: {test: [CMD, b]}", "is appended"),
+        ("ports: ['127.0.0.1:80:80']", "ports: ['80:80']", "replaces a port that has `host_ip`"),
         (restricted, "ports: ['80:80']", "error: this entry replaces a port that has `sources`"),
     ];
     for (first, second, expected) in cases {
         let text = messages(&[&web(first), &web(second)]);
         assert!(text.contains(expected), "{first}: {text}");
     }
+    let first = web("") + "networks: {default: {internal: true, driver_opts: {encrypted: ''}}}";
+    let text = messages(&[&first, "networks: {default: {driver_opts: {}}}"]);
+    assert!(text.contains("`internal` no longer") && text.contains("`encrypted` no longer"));
 }
 
 #[test]
@@ -149,6 +161,7 @@ fn a_name_in_upper_case_keeps_its_volumes_and_networks() {
         ("shop", "Shop_default")
     );
     assert!(stack.startup.document.to_yaml().contains("name: Shop_data"));
+    assert_eq!(stack.startup.document.stack_name("web"), Some("Shop"));
     for name in ["", "-a", "a b", "../a"] {
         assert!(read_with(&named(name), &mut Disk).is_err(), "{name}");
     }

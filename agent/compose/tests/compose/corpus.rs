@@ -79,6 +79,9 @@ fn stored_documents_give_the_same_stacks() {
         let again = again.unwrap_or_else(|problems| panic!("{}: {problems}", path.display()));
         assert_eq!(again.startup.deploy, stack.startup.deploy, "{}", path.display());
         assert_eq!(again.startup.lifecycle, stack.startup.lifecycle, "{}", path.display());
+        for port in stack.services.values_mut().flat_map(|service| &mut service.ports) {
+            port.place = Some("release:1:1".into());
+        }
         stack.startup = again.startup.clone();
         assert_eq!(again, stack, "{}", path.display());
     }

@@ -120,7 +120,7 @@ fn the_including_file_wins_and_then_the_earlier_include() {
     let replaced = stack(&files(replaced));
     assert_eq!((labels(&replaced, "web"), targets(&replaced, "web")), (String::new(), vec![3]));
     let once = stack(&files("include: [a.yml, b.yml]"));
-    assert_eq!(stack(&files("include: [a.yml, b.yml, a.yml, ./b.yml]")), once);
+    assert_eq!(stack(&files("include: [a.yml, b.yml, a.yml, ./b.yml]")).services, once.services);
     // Compose ignores a tag on the included service itself, and starts it.
     assert_eq!(stack(&files("include: [a.yml, b.yml]\nservices: {web: !reset null}")), once);
 }

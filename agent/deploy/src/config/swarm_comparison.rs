@@ -98,7 +98,9 @@ impl Tools {
                 found.push((verdict, format!("{path}: Docker {docker:?}, overlayd {ours:?}")));
             }
         }
-        if piped(request)?.stack.startup.document != parsed.stack.startup.document {
+        if piped(request)?.stack.startup.document.to_yaml()
+            != parsed.stack.startup.document.to_yaml()
+        {
             found
                 .push((Verdict::Different, "the output of `stack config` is another stack".into()));
         }

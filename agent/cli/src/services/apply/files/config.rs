@@ -10,7 +10,7 @@ use crate::terminal::output::Io;
 
 /// Arguments of `overlayd stack config`.
 #[derive(Debug, clap::Args)]
-pub struct ConfigArgs {
+pub(crate) struct ConfigArgs {
     /// Stack file, or `-` for standard input; later files override earlier ones
     #[arg(short = 'c', long = "compose-file", value_name = "FILE")]
     #[arg(required = true, value_delimiter = ',')]
