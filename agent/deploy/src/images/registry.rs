@@ -30,8 +30,16 @@ exit $status"#;
 /// Pulls the reference `$1`, for the platform `$2` unless that is empty.
 pub(crate) const PULL: &str = r#"docker pull ${2:+--platform "$2"} -- "$1" &"#;
 
-/// Connects the input and output to Docker's API. Docker cancels a request when the input closes.
-const DIAL: &str = "exec docker system dial-stdio";
+/// Connects the input and output to Docker's API, until the input closes. The client itself would
+/// go on waiting for a stalled pull.
+const DIAL: &str = r#"
+pipes=$(mktemp -d) && mkfifo "$pipes/request" && exec 7<>"$pipes/request" 3<&0 || exit
+rm -rf "$pipes"
+docker system dial-stdio <&7 & job=$!
+(cat <&3 >&7; kill -KILL $job) >/dev/null 2>&1 &
+wait $job; status=$?
+kill $! 2>/dev/null
+exit $status"#;
 
 /// Prints the manifest of the reference `$1`. The client contacts the registry itself, so it is
 /// told which registries the daemon uses without TLS.

@@ -4,7 +4,9 @@
 //! image therefore has a tag of its own, `overlayd.invalid/web:PROJECT-IDENTITY`. That release tag
 //! protects the image from `docker image prune`, and transfers and containers use only that tag.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::io;
 
 use api::error::Failure;
 use serde::{Deserialize, Serialize};
@@ -13,7 +15,7 @@ use super::credentials::Login;
 use super::delivery::{TAG, transfer};
 use super::reference::{has_digest, repository};
 use super::stock::Stock;
-use super::{Choice, Origin, Report, check_architecture, find, registry, runs_on};
+use super::{Choice, Origin, Report, check_architecture, find, registry, registry_of, runs_on};
 use crate::host::{Host, StoredImage};
 use crate::model::Image;
 
@@ -116,12 +118,16 @@ impl SavedImage {
     }
 }
 
+/// The nodes and registries whose pull has timed out. A run waits for each pair only once.
+pub(crate) type Stalled = RefCell<BTreeSet<(String, String)>>;
+
 /// Where the hosts can get a saved image.
 pub(crate) struct Supply<'a> {
     pub(crate) saved: &'a SavedImage,
     /// The usable hosts, starting with the local one.
     pub(crate) hosts: Vec<&'a Host>,
     pub(crate) login: Option<&'a Login>,
+    pub(crate) stalled: &'a Stalled,
     pub(crate) report: Report<'a>,
 }
 
@@ -191,8 +197,16 @@ impl Supply<'_> {
         errors: &mut Vec<String>,
     ) -> Result<Option<StoredImage>, Failure> {
         let SavedImage { digest: Some(digest), platform, .. } = self.saved else { return Ok(None) };
+        let route = (host.name.clone(), registry_of(digest).to_owned());
+        if self.stalled.borrow().contains(&route) {
+            errors.push(format!("an earlier pull on {} has timed out", host.name));
+            return Ok(None);
+        }
         let before = Stock::read(host).await?;
         if let Err(error) = registry::pull(host, digest, platform, self.login, self.report).await {
+            self.stalled
+                .borrow_mut()
+                .extend((error.kind() == io::ErrorKind::TimedOut).then_some(route));
             errors.push(format!("the pull on {} failed: {error}", host.name));
             return Ok(None);
         }

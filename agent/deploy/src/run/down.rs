@@ -99,7 +99,9 @@ pub(crate) async fn remove_project(
         }
         fleet.clean().await?;
         ReleaseStore(&fleet).retain(|_| false).await?;
-        release_others(&fleet, &[]).await?;
+        if let Err(failure) = release_others(&fleet, &[]).await {
+            output.explain(&format!("warning: {failure}; `overlayd image prune` removes them"));
+        }
         all(fleet.hosts.iter().map(Host::delete_saved_logs)).await?;
         all(fleet.hosts.iter().map(Host::remove_engine_networks)).await?;
         cluster.remove(&request).await?;

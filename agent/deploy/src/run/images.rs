@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use api::error::Failure;
+use futures_util::future::join_all;
 use serde_json::json;
 
 use super::fleet::Fleet;
 use super::input::{Input, ResolveImage, Sources, UpOptions};
 use crate::host::Host;
-use crate::images::saved::{Supply, untag_others};
+use crate::images::saved::{Stalled, Supply, untag_others};
 use crate::images::{self, Choice, Login, SavedImage, Search};
 use crate::model::{Container, IMAGE_LABEL, Image, Plan, Project, Service, State, World};
 use crate::output::{Output, all, combine};
@@ -26,6 +27,7 @@ pub(super) struct Images {
     /// In a dry run, the services and nodes whose saved image is neither there nor on a manager.
     lacking: Vec<(String, String)>,
     logins: Logins,
+    stalled: Stalled,
     /// The output of `uname -m` by node.
     machines: BTreeMap<String, String>,
 }
@@ -62,7 +64,7 @@ impl Images {
         output: Output<'_>,
         saved: &BTreeMap<String, SavedImage>,
     ) -> Result<Self, Failure> {
-        let hosts = local_first(fleet);
+        let hosts = fleet.local_first();
         if !options.dry_run {
             all(fleet.hosts.iter().map(images::unused::await_prune)).await?;
         }
@@ -102,6 +104,7 @@ impl Images {
             saved: saved.clone(),
             lacking: if options.dry_run { find_lacking(saved, &hosts).await? } else { Vec::new() },
             logins,
+            stalled: Stalled::default(),
             machines: machines.collect(),
         })
     }
@@ -138,32 +141,28 @@ impl Images {
     }
 
     /// Gives the hosts' copies of these services' images their release tags, and gives every
-    /// manager a copy. A registry is no substitute, because it may be down or delete the image.
-    pub(super) async fn keep(
-        &self,
-        services: &[&Service],
-        fleet: &Fleet,
-        output: Output<'_>,
-    ) -> Result<(), Failure> {
+    /// manager those that no registry has. A failure is a warning, so that a host with a full disk
+    /// does not block the move of its replicas.
+    pub(super) async fn keep(&self, services: &[&Service], fleet: &Fleet, output: Output<'_>) {
         let images = services.iter().map(|service| self.saved(service));
         let by_tag: BTreeMap<_, _> =
             images.map(|image| (image.tag(&self.project), image)).collect();
         let copies =
             by_tag.values().flat_map(|image| fleet.hosts.iter().map(move |host| (image, host)));
         let kept = copies.map(async |(image, host)| {
-            if image.protect(host).await?.is_some() || !host.is_manager {
-                return Ok(());
-            }
             let report = |line: &str| output.explain(line);
-            if let Err(failure) = self.supply(image, fleet, &report).store(host).await {
-                output.explain(&format!(
-                    "warning: a rollback to this release cannot rely on {}: {failure}",
-                    host.name
+            let failure = match host.is_manager && image.digest.is_none() {
+                true => self.supply(image, fleet, &report).store(host).await.err(),
+                false => image.protect(host).await.err(),
+            };
+            if let Some(failure) = failure {
+                let node = &host.name;
+                report(&format!(
+                    "warning: a rollback to this release cannot rely on {node}: {failure}"
                 ));
             }
-            Ok(())
         });
-        all(kept).await.map(drop)
+        join_all(kept).await;
     }
 
     /// The names of the images for which the registry may have a newer one.
@@ -237,8 +236,9 @@ impl Images {
     ) -> Supply<'a> {
         Supply {
             saved,
-            hosts: local_first(fleet),
+            hosts: fleet.local_first(),
             login: self.logins.for_image(&saved.name),
+            stalled: &self.stalled,
             report,
         }
     }
@@ -266,13 +266,6 @@ pub(super) fn unresolved(
 /// Removes the project's release tags from all hosts, except those of the `kept` images.
 pub(super) async fn release_others(fleet: &Fleet, kept: &[&SavedImage]) -> Result<(), Failure> {
     all(fleet.hosts.iter().map(|host| untag_others(host, kept))).await.map(drop)
-}
-
-fn local_first(fleet: &Fleet) -> Vec<&Host> {
-    let local = fleet.nodes.iter().find(|node| node.this).map(|node| &node.name);
-    let mut hosts: Vec<_> = fleet.hosts.iter().collect();
-    hosts.sort_by_key(|host| Some(&host.name) != local);
-    hosts
 }
 
 /// Names the services that do not get the image which the user has built or pulled under its name.

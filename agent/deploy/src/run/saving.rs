@@ -113,7 +113,7 @@ async fn save(
     let Prepared { fleet, project, images, bundles, record, .. } = prepared;
     let (store, known) = (ReleaseStore(fleet), &record.releases);
     let deployed = Vec::from_iter(bundles.keys().map(|key| &project.services[key]));
-    images.keep(&deployed, fleet, cluster.output).await?;
+    images.keep(&deployed, fleet, cluster.output).await;
     if input.replay.as_ref().is_some_and(Replay::is_move) {
         return Ok(known.clone());
     }

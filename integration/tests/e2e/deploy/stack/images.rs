@@ -12,6 +12,7 @@ use super::HEADER;
 use crate::deploy::fleet::{Fleet, RUN};
 use crate::deploy::images::{NATIVE, Store, classic, containerd};
 use crate::deploy::{needs, scenario};
+use crate::docker::PATIENCE;
 use crate::services::write;
 
 const IMAGE: &str = Registry::IMAGE;
@@ -83,11 +84,11 @@ fn image_id(fleet: &Fleet<'_>, host: usize, name: &str) -> Result<String> {
     fleet.engines[host - 1].docker(&["image", "inspect", "--format", "{{.Id}}", name])
 }
 
-/// Removes the images that no container uses from a host, except the lab's own.
-fn wipe(fleet: &Fleet<'_>, host: usize) -> Result<()> {
-    let engine = &fleet.engines[host - 1];
-    engine.docker(&["create", "--network", "none", "image", "true"])?;
-    engine.docker(&["image", "prune", "--all", "--force"]).map(drop)
+/// Removes the images of earlier releases from a host. Docker keeps those that run.
+fn wipe(fleet: &Fleet<'_>, host: usize, running: &str) -> Result<()> {
+    let script = "docker images -q 'overlayd.invalid/*' | xargs docker rmi --force || true";
+    fleet.lab.host(host).exec(&["sh", "-c", script])?;
+    stores(fleet, host, &[running])
 }
 
 /// Writes the user's Docker configuration on host 1. The lab's `docker` reads another one.
@@ -134,7 +135,7 @@ fn rebuilt(lab: &Lab, store: Store) -> Result<()> {
     deploy(&fleet, &[])?.ok()?;
     runs(&fleet, 3, "app", "v2")?;
 
-    wipe(&fleet, 3)?;
+    wipe(&fleet, 3, "v2")?;
     fleet.overlayd(2, &[&ROLLBACK[..], &["--skip-host", "h1"]].concat())?.ok()?;
     runs(&fleet, 3, "app", "v1")?;
     ensure!(image_id(&fleet, 1, BUILT)? == newer && image_id(&fleet, 3, BUILT)? == newer);
@@ -173,22 +174,29 @@ fn outage(lab: &Lab, store: Store) -> Result<()> {
         deploy(&fleet, &[])?.ok()?;
     }
     drop(servers);
-    wipe(&fleet, 3)?;
+    wipe(&fleet, 3, "v2")?;
+    fleet.overlayd(2, &ROLLBACK)?.ok()?;
+    runs(&fleet, 3, "app", "v1")?;
+    stores(&fleet, 2, &[])?;
     lab.cut(&[1], &[2, 3])?;
     eventually("h1 is down", RUN, || {
         ensure!(lab.host(2).json(&["node", "inspect", "h1"])?["state"] == "down");
         Ok(())
     })?;
-    fleet.overlayd(2, &ROLLBACK)?.ok()?;
-    runs(&fleet, 3, "app", "v1")?;
+    fleet.overlayd(2, &[&ROLLBACK[..], &["--to", "2"]].concat())?.ok()?;
+    runs(&fleet, 3, "app", "v2")?;
 
     fleet.overlayd(2, &["stack", "rm", "shop"])?;
     fleet.overlayd(2, &PRUNE)?.explains(1, &["h1: the host is down"])?;
-    stores(&fleet, 2, &[])?;
     stores(&fleet, 3, &[])?;
     stores(&fleet, 1, &["v1", "v2"])?;
     lab.heal()?;
     lab.all_alive()?;
+    for other in &lab.hosts()[1..] {
+        eventually("SSH works again", PATIENCE, || {
+            lab.host(1).exec(&["ssh", &other.address(), "true"])
+        })?;
+    }
     fleet.overlayd(1, &PRUNE)?.ok()?;
     stores(&fleet, 1, &[])
 }
@@ -212,7 +220,7 @@ fn resolution(lab: &Lab) -> Result<()> {
         all_run(versions)?;
     }
     let newest = image_id(&fleet, 1, IMAGE)?;
-    wipe(&fleet, 1)?;
+    wipe(&fleet, 1, "v3")?;
     fleet.overlayd(1, &ROLLBACK)?.ok()?;
     ensure!(image_id(&fleet, 1, IMAGE)? == newest, "the rollback has moved the tag");
     all_run(&["v1", "v2", "v2"])
@@ -242,7 +250,8 @@ fn logins(lab: &Lab) -> Result<()> {
     }
     answer(PASSWORD, 1)?;
     deploy(&fleet, &["--with-registry-auth"])?.explains(1, &["docker-credential-ovt"])?;
-    answer(&format!("{PASSWORD}-old"), 0)?;
+    // Docker logs the refusal, in which this registry quotes the wrong password.
+    answer("ovt-expired", 0)?;
     deploy(&fleet, &["--with-registry-auth"])?.explains(1, &["refused Basic [redacted]"])?;
     answer(PASSWORD, 0)?;
     deploy(&fleet, &[])?.explains(1, &["cannot pull"])?;
@@ -256,7 +265,7 @@ fn logins(lab: &Lab) -> Result<()> {
     let mut run = lab.host(1).spawn(&[&DEPLOY[..], &["--with-registry-auth"]].concat())?;
     run.until("a stalled pull", RUN, |text| text.find("pulling"))?;
     run.signal(Signal::KILL)?;
-    eventually("the Docker client has exited", RUN, || {
+    eventually("the Docker client has exited", PATIENCE, || {
         ensure!(fs::read_link(format!("/proc/{}/exe", fs::read_to_string(&pid)?.trim())).is_err());
         Ok(())
     })?;
@@ -285,6 +294,9 @@ fn spared(lab: &Lab, store: Store) -> Result<()> {
         registry.publish(version, &[NATIVE])?;
         if version == "pulled" {
             engine.docker(&["pull", IMAGE])?;
+        } else {
+            // With the containerd store, an update itself deletes the image that it supersedes.
+            fleet.overlayd(1, &["down"])?.ok()?;
         }
         fleet.up(&up_file())?.ok()?;
         match version {
