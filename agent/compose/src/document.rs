@@ -1,5 +1,6 @@
 //! A stack's files as one merged and interpolated document, which can be stored and read again.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -28,6 +29,9 @@ enum Tree {
     Plain(String),
     Quoted(String),
     List(Vec<Tree>),
+    /// A list from several files, with a number for each item's file. A port replaces the same one
+    /// of another file, and its restrictions depend on that.
+    Merged(Vec<(usize, Tree)>),
     Map(Members),
 }
 
@@ -168,6 +172,14 @@ impl Tree {
         match node.value {
             Value::Scalar(Scalar { text, plain: true }) => Self::Plain(text),
             Value::Scalar(Scalar { text, plain: false }) => Self::Quoted(text),
+            Value::List(items) if items.iter().any(|any| any.place.file != items[0].place.file) => {
+                let mut numbers = BTreeMap::new();
+                let numbered = items.into_iter().map(|item| {
+                    let next = numbers.len();
+                    (*numbers.entry(item.place.file.clone()).or_insert(next), Self::from_node(item))
+                });
+                Self::Merged(numbered.collect())
+            }
             Value::List(items) => Self::List(items.into_iter().map(Self::from_node).collect()),
             Value::Map(Map { entries }) => {
                 let member = |entry: Entry| (entry.key, Self::from_node(entry.node));
@@ -182,6 +194,10 @@ impl Tree {
             Self::Quoted(text) => Value::Scalar(Scalar { text: text.clone(), plain: false }),
             Self::List(items) => {
                 Value::List(items.iter().map(|item| item.to_node(place)).collect())
+            }
+            Self::Merged(items) => {
+                let in_file = |number| Place { file: format!("release-{number}").into(), ..*place };
+                Value::List(items.iter().map(|(file, item)| item.to_node(&in_file(file))).collect())
             }
             Self::Map(members) => Value::Map(members.to_map(place)),
         };

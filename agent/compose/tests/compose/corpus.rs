@@ -70,20 +70,22 @@ fn good_files_become_their_models() {
 
 #[test]
 fn stored_documents_give_the_same_stacks() {
-    for path in corpus("good") {
-        let mut stack =
-            try_read(&fs::read_to_string(&path).expect("readable")).expect("readable").stack;
+    let restricted_later = "
+services: {web: {image: web, ports: ['8080:80']}}
+#### production.yaml
+services: {web: {ports: [{published: 8080, target: 80, x-overlayd: {interface: eth1}}]}}";
+    let files = corpus("good").into_iter().map(|path| fs::read_to_string(path).expect("readable"));
+    for text in files.chain([restricted_later.to_owned()]) {
+        let mut stack = try_read(&text).expect("valid").stack;
         let stored = serde_json::to_string(&stack.startup.document).expect("JSON");
         let document = serde_json::from_str(&stored).expect("JSON");
         let again = compose::read_document(&document, &stack.project, stack.startup.dialect);
-        let again = again.unwrap_or_else(|problems| panic!("{}: {problems}", path.display()));
-        assert_eq!(again.startup.deploy, stack.startup.deploy, "{}", path.display());
-        assert_eq!(again.startup.lifecycle, stack.startup.lifecycle, "{}", path.display());
-        for port in stack.services.values_mut().flat_map(|service| &mut service.ports) {
-            port.place = Some("release:1:1".into());
-        }
-        stack.startup = again.startup.clone();
-        assert_eq!(again, stack, "{}", path.display());
+        let mut again = again.expect(&text);
+        assert_eq!(again.startup.deploy, stack.startup.deploy, "{text}");
+        assert_eq!(again.startup.lifecycle, stack.startup.lifecycle, "{text}");
+        let services = stack.services.values_mut().chain(again.services.values_mut());
+        services.flat_map(|service| &mut service.ports).for_each(|port| port.place = None);
+        assert_eq!(again.to_request(), stack.to_request(), "{text}");
     }
 }
 

@@ -120,7 +120,10 @@ fn the_including_file_wins_and_then_the_earlier_include() {
     let replaced = stack(&files(replaced));
     assert_eq!((labels(&replaced, "web"), targets(&replaced, "web")), (String::new(), vec![3]));
     let once = stack(&files("include: [a.yml, b.yml]"));
-    assert_eq!(stack(&files("include: [a.yml, b.yml, a.yml, ./b.yml]")).services, once.services);
+    let mut twice = stack(&files("include: [a.yml, b.yml, a.yml, ./b.yml]"));
+    // The document has the entries of lists as often as the files do.
+    twice.startup.document = once.startup.document.clone();
+    assert_eq!(twice, once);
     // Compose ignores a tag on the included service itself, and starts it.
     assert_eq!(stack(&files("include: [a.yml, b.yml]\nservices: {web: !reset null}")), once);
 }
