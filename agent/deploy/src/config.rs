@@ -2,8 +2,6 @@
 
 mod env_files;
 mod repair;
-#[cfg(test)]
-mod swarm_comparison;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -174,7 +172,7 @@ fn parse_yaml(output: &str) -> io::Result<Value> {
 }
 
 /// Parses the output of `compose config`, which doubles each `$` in keys and values.
-fn parse(output: &str) -> io::Result<Value> {
+pub(crate) fn parse(output: &str) -> io::Result<Value> {
     Ok(serde_json::from_str(&output.replace("$$", "$"))?)
 }
 

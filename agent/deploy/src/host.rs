@@ -87,7 +87,7 @@ pub(crate) struct Host {
     /// The command that runs Compose. Scripts split it into words.
     compose: String,
     facts: Facts,
-    lock_prefix: String,
+    pub(crate) lock_prefix: String,
     lock: OnceCell<Lease>,
 }
 

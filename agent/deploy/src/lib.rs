@@ -16,6 +16,8 @@ mod run;
 #[cfg(test)]
 mod simulation;
 mod supervisor;
+#[cfg(test)]
+mod swarm_comparison;
 mod templates;
 
 pub use config::DOCUMENT_FLAGS;
@@ -30,6 +32,7 @@ pub use run::fleet::is_down;
 pub use run::forward::forward;
 pub use run::logs::{LogOptions, logs};
 pub use run::input::{Input, ResolveImage, Sources, UpOptions};
+pub use run::prune::{PruneReport, PrunedImage, prune_images};
 pub use run::restart::{RestartOptions, restart};
 pub use run::status::report::{ContainerRole, ContainerState, ContainerStatus, ServiceStatus};
 pub use run::status::{service_names, status};

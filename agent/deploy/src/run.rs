@@ -18,6 +18,7 @@ mod images;
 pub(crate) mod logs;
 mod omissions;
 pub(crate) mod prepare;
+pub(crate) mod prune;
 mod readiness;
 mod replica;
 pub(crate) mod restart;

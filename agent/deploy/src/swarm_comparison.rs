@@ -17,7 +17,7 @@ use api::types::Dialect;
 use compose::{FileKind, Interpolation, Loader, ParsedStack, Problems, Request, Source};
 use serde_json::Value;
 
-use super::{DOCUMENT_FLAGS, parse};
+use crate::config::{DOCUMENT_FLAGS, parse};
 use crate::project;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
