@@ -2,11 +2,11 @@
 
 mod access;
 mod dead_host;
+mod files;
 mod from_swarm;
 mod images;
 mod listings;
 mod logs;
-mod files;
 mod oracle;
 mod placement;
 mod releases;
@@ -49,7 +49,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         dead_host::scenarios,
         from_swarm::scenarios,
         images::scenarios,
-        files::scenarios, oracle::scenarios,
+        files::scenarios,
+        oracle::scenarios,
         listings::scenarios,
         logs::scenarios,
         placement::scenarios,

@@ -1,11 +1,12 @@
 //! The steps of the migration guide, on hosts whose Docker daemons stay in a Swarm.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use integration::{Lab, Scenario, eventually};
 
 use super::{DEPLOY, HEADER};
 use crate::deploy::fleet::{Fleet, RUN};
 use crate::deploy::scenario;
+use crate::docker::PATIENCE;
 use crate::services::write;
 
 /// Each start appends the container's hostname to its slot's volume.
@@ -41,6 +42,7 @@ fn migrate(lab: &Lab) -> Result<()> {
     fleet.engines[0].join_swarm(manager)?;
     swarm_deploy(STACK)?;
     has_starts(lab, 1, "queue-2\n")?;
+    resolves_its_peer(lab).context("in Swarm")?;
 
     fleet.stack_deploy(STACK, &["--dry-run", "--ports-later"])?.ok()?;
     manager.docker(&["stack", "rm", "shop"])?;
@@ -56,15 +58,29 @@ fn migrate(lab: &Lab) -> Result<()> {
         engine.docker(&["swarm", "leave", "--force"])?;
     }
     has_starts(lab, 1, "queue-2\nqueue-2\n")?;
-    has_starts(lab, 2, "queue-1\nqueue-1\n")
+    has_starts(lab, 2, "queue-1\nqueue-1\n")?;
+    resolves_its_peer(lab)
+}
+
+/// Waits until slot 2 resolves the hostname of slot 1, as the members of a cluster do.
+fn resolves_its_peer(lab: &Lab) -> Result<()> {
+    eventually("queue-1 resolves on h1", PATIENCE, || {
+        let answer = exec(lab, 1, "nslookup -type=a queue-1.")?;
+        ensure!(answer.contains("Name:"), "{answer}");
+        Ok(())
+    })
 }
 
 /// Waits until the stack's container on a host has these lines in its volume.
 fn has_starts(lab: &Lab, host: usize, expected: &str) -> Result<()> {
-    let script = format!("docker exec $(docker ps -qf {FILTER}) busybox cat /data/starts");
     eventually(&format!("h{host} has the starts {expected:?}"), RUN, || {
-        let starts = lab.host(host).exec(&["sh", "-c", &script])?;
+        let starts = exec(lab, host, "busybox cat /data/starts")?;
         ensure!(starts == expected, "{starts}");
         Ok(())
     })
+}
+
+/// Runs a command in the stack's container on a host, whichever tool created it.
+fn exec(lab: &Lab, host: usize, command: &str) -> Result<String> {
+    lab.host(host).exec(&["sh", "-c", &format!("docker exec $(docker ps -qf {FILTER}) {command}")])
 }

@@ -30,13 +30,14 @@ const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/deploy/stack
 const VARIABLES: [(&str, &str); 4] =
     [("SET", "from the shell"), ("EMPTY", ""), ("DOLLARS", "a$b$$c${d}"), ("TWO", "2")];
 
-/// Builds an image that has a default for each setting that a file can override.
+/// Builds an image that has a default for each setting that a file can override. Its shell stays
+/// the first process, because `exec` would drop variables with unusual names.
 const IMAGE: &str = r#"
 mkdir -p root/bin root/seeded
 cp /bin/busybox root/bin/
 for program in sh sleep true; do ln -s busybox root/bin/$program; done
 echo seed >root/seeded/seed
-printf '#!/bin/sh\nexec sleep 3600\n' >root/bin/idle
+printf '#!/bin/sh\nsleep 3600\nexit\n' >root/bin/idle
 chmod +x root/bin/idle
 tar -C root -c . | docker import -c 'ENTRYPOINT ["idle", "image-entrypoint"]' \
     -c 'CMD ["image-command"]' -c 'ENV IN_IMAGE=image' -c 'LABEL in-image=image' \
