@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use api::client::Client;
 use api::error::Failure;
-use clap::{ArgMatches, Command};
+use clap::{Arg, ArgMatches, Command};
 use clap_complete::Shell;
 
 use crate::services::lookup::stack_services;
@@ -66,8 +66,8 @@ pub(crate) async fn run(
         return Ok(1);
     };
     let found = tokio::time::timeout(TIMEOUT, names(&Client::new(socket), subject, typed)).await;
-    // Bash starts a new word after `=`.
-    let flag = if args.shell == Shell::Bash { "" } else { flag };
+    // The other shells complete only the part after `=`.
+    let flag = if args.shell == Shell::Zsh { flag } else { "" };
     for name in found.into_iter().flatten().flatten() {
         // Other nodes choose names, and bash inserts them without quotes.
         let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
@@ -88,8 +88,32 @@ fn script(mut command: Command, shell: Shell) -> String {
     match shell {
         Shell::Bash => wrap(include_str!("completions/names.bash")),
         Shell::Zsh => wrap(include_str!("completions/names.zsh")),
-        Shell::Fish => script + include_str!("completions/names.fish"),
+        Shell::Fish => {
+            let flags = String::from_iter(flags_with_names(&command));
+            script + &include_str!("completions/names.fish").replace(" FLAGS", &flags)
+        }
         _ => script,
+    }
+}
+
+/// The flags that take a name in some command, as arguments of fish's `complete`.
+fn flags_with_names(command: &Command) -> BTreeSet<String> {
+    let mut flags: BTreeSet<_> = command.get_subcommands().flat_map(flags_with_names).collect();
+    for argument in command.get_arguments().filter(|argument| subject(argument).is_some()) {
+        flags.extend(argument.get_long().map(|long| format!(" -l {long}")));
+        flags.extend(argument.get_short().map(|short| format!(" -s {short}")));
+    }
+    flags
+}
+
+fn subject(argument: &Arg) -> Option<Subject> {
+    match argument.get_value_names()?.first()?.split('=').next()? {
+        _ if !argument.get_action().takes_values() => None,
+        _ if argument.get_id() == "project" => Some(Subject::Stack),
+        "STACK" => Some(Subject::Stack),
+        "NODE" => Some(Subject::Node),
+        "SERVICE" => Some(Subject::Service),
+        _ => None,
     }
 }
 
@@ -104,25 +128,19 @@ fn locate(command: Command, before: &[String], flag: &str) -> Option<Position> {
     }
     let is_at_cursor = |id: &str| last_value(matches, id) == Some(CURSOR);
     let argument = command.get_arguments().find(|any| is_at_cursor(any.get_id().as_str()))?;
-    let value_name = argument.get_value_names()?.first()?;
-    let (name, suffix) =
-        value_name.split_once('=').map_or((&**value_name, ""), |(name, _)| (name, "="));
-    let subject = match name {
-        _ if argument.get_id() == "project" => Subject::Stack,
-        "STACK" => Subject::Stack,
-        "NODE" => Subject::Node,
-        "SERVICE" if command.get_arguments().any(|any| any.get_id() == "project") => {
+    let suffix = if argument.get_value_names()?.first()?.contains('=') { "=" } else { "" };
+    let subject = match subject(argument)? {
+        Subject::Service if command.get_arguments().any(|any| any.get_id() == "project") => {
             Subject::ServiceKey(last_value(matches, "project").map(str::to_owned))
         }
-        "SERVICE" => Subject::Service,
-        _ => return None,
+        subject => subject,
     };
     Some(Position { subject, suffix, socket: last_value(&all, "socket")?.into() })
 }
 
 /// Makes every argument accept any text.
 fn lenient(command: Command) -> Command {
-    let any_text = |argument: clap::Arg| match argument.get_action().takes_values() {
+    let any_text = |argument: Arg| match argument.get_action().takes_values() {
         true => argument.value_parser(clap::value_parser!(String)),
         false => argument,
     };

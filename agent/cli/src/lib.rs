@@ -129,8 +129,10 @@ pub enum Command {
     /// Podman and remote builds are not supported.
     Up(containers::UpArgs),
     /// Deploy Swarm stack files; list, roll back and remove stacks
+    Stack(stack::StackArgs),
+    /// Remove the unused images of deployments
     #[command(subcommand)]
-    Stack(stack::StackCommand),
+    Image(services::image::ImageCommand),
     /// Replace a stack's changed containers on this host only
     ///
     /// Does the rolling replacement of `overlayd up` without SSH, for Ansible and other deployers.
@@ -140,7 +142,7 @@ pub enum Command {
     /// Print the logs of a stack's containers on all hosts
     ///
     /// Each line starts with its host. With --project, no Compose file is read.
-    Logs(services::apply::logs::LogsArgs),
+    Logs(apply::logs::LogsArgs),
     /// Remove a stack's containers, services and networks; volumes stay
     Down(containers::DownArgs),
     /// Create or update networks and services from Compose files
@@ -285,9 +287,10 @@ impl Cli {
             Command::Key(command) => key::run(&client, command, io).await,
             Command::Network(command) => network::run(&client, command, io).await,
             Command::Up(args) => containers::up(&client, args, io).await,
-            Command::Stack(command) => Box::pin(stack::run(&client, command, io)).await,
+            Command::Stack(args) => Box::pin(stack::run(&client, args, io)).await,
+            Command::Image(command) => services::image::run(&client, command, io).await,
             Command::Rollout(args) => containers::rollout(&client, args, io).await,
-            Command::Logs(args) => services::apply::logs::for_project(&client, args, io).await,
+            Command::Logs(args) => apply::logs::for_project(&client, args, io).await,
             Command::Down(args) => containers::down(&client, args, io).await,
             Command::Apply(args) => apply::apply(&client, args, io).await,
             Command::Diff(args) => apply::diff(&client, args, io).await,

@@ -6,3 +6,4 @@ function __fish_overlayd_names
 end
 
 complete -c overlayd -n '__fish_overlayd_names >/dev/null' -f -a '(__fish_overlayd_names)'
+complete -c overlayd -n '__fish_overlayd_names >/dev/null' -x -a '(__fish_overlayd_names)' FLAGS

@@ -19,7 +19,7 @@ use crate::terminal::template::{Field, render};
 
 /// How to print a listing. These are all arguments of `overlayd stack ls`.
 #[derive(Debug, clap::Args)]
-pub struct FormatArgs {
+pub(crate) struct FormatArgs {
     /// Format as Docker does: `table`, `table TEMPLATE`, `json` or a Go template
     #[arg(long, value_name = "FORMAT", overrides_with = "format")]
     format: Option<String>,
@@ -33,7 +33,7 @@ pub struct FormatArgs {
 
 /// Arguments of `overlayd stack services`.
 #[derive(Debug, clap::Args)]
-pub struct ServicesArgs {
+pub(crate) struct ServicesArgs {
     /// Name of the stack or project
     stack: String,
     /// Filter by `id`, `label`, `mode` or `name`; repeatable
@@ -47,7 +47,7 @@ pub struct ServicesArgs {
 
 /// Arguments of `overlayd stack ps`.
 #[derive(Debug, clap::Args)]
-pub struct PsArgs {
+pub(crate) struct PsArgs {
     /// Name of the stack or project
     stack: String,
     /// Filter by `desired-state`, `id`, `label`, `name`, `node` or `service`; repeatable

@@ -45,7 +45,11 @@ impl<'a> Tunnel<'a> {
         let mut process = self.start(&[endpoint, &port.to_string()]).await?;
         // A client may reset its connection. The script reports every other cause.
         let _ = relay(client, &mut process.output, &mut process.input).await;
-        within(RESPONSE_TIMEOUT, process.wait()).await.map_err(self.cannot_forward())
+        let Err(error) = within(RESPONSE_TIMEOUT, process.wait()).await else { return Ok(()) };
+        let mut failure = self.cannot_forward()(error);
+        // The other `overlayd` may have given its own hint.
+        failure.hint.take_if(|_| failure.causes.iter().any(|cause| cause.contains("try: ")));
+        Err(failure)
     }
 
     async fn start(&self, arguments: &[&str]) -> Result<Process<'static>, Failure> {

@@ -121,6 +121,7 @@ impl Task<'_> {
             ContainerRole::Replaced => "Shutdown",
             _ if self.is_idle_standby() => "Ready",
             _ if self.service.is_job() => "Complete",
+            _ if self.container.state == ContainerState::Exited => "Shutdown",
             _ => "Running",
         }
     }

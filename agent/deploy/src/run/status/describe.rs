@@ -11,6 +11,8 @@ use super::report::{ContainerRole, ContainerState, ContainerStatus, ServiceStatu
 use crate::model::{Container, Health, IMAGE_LABEL, MODE_LABEL, State};
 use crate::run::fleet::is_down;
 
+const MODES: [&str; 4] = ["replicated", "global", "replicated-job", "global-job"];
+
 /// The project's containers on each node that was read.
 pub(super) type Listings = BTreeMap<String, Vec<Container>>;
 
@@ -37,18 +39,13 @@ pub(super) fn describe(records: &Records, nodes: &[Node], listings: &Listings) -
     let mut active: Vec<_> = containers.iter().filter(|any| any.is_active()).collect();
     active.sort_by_key(|container| Reverse(&container.created));
     let placed = deployment.nodes.values().map(|count| *count as usize).sum();
-    let mut own = listings.values().flatten().filter(is_own);
-    let is_global = own.any(|container| {
-        !container.parked
-            && matches!(container.label(MODE_LABEL), Some("global" | "global-job"))
-    });
-    let is_job = deployment.replicas == 0 && placed > 0;
+    let current = listings.values().flatten().filter(|any| is_own(any) && !any.parked);
+    let mode = current.filter_map(|any| any.label(MODE_LABEL)).find(|mode| MODES.contains(mode));
     let definition = detail.as_ref().map(|detail| &detail.service);
     let service = ServiceStatus {
         id: definition.map(|service| service.id.clone()),
         name,
-        mode: [if is_global { "global" } else { "replicated" }, if is_job { "-job" } else { "" }]
-            .concat(),
+        mode: mode.unwrap_or("replicated").to_owned(),
         desired: match (deployment.replicas, placed) {
             (0, 0) => active.len(),
             (0, placed) => placed,

@@ -135,9 +135,13 @@ fn database(lab: &Lab) -> Result<()> {
     psql("select 'after a new login'")?;
     job.stop(Signal::TERM, RUN)?;
 
+    fleet.overlayd(1, &["node", "drain", "h2"])?.ok()?;
+    lab.converged()?;
+    shell(lab, "overlayd service forward db 0:5432")?.explains(1, &["no ready replica"])?;
+
     // This container has no program left, and listens only on loopback.
     fleet.exec(2, "bare", "busybox rm -r /bin")?;
-    let (job, address) = start_forward(lab, &["bare", "0:80"])?;
+    let (job, address) = start_forward(lab, &["bare", "0:80", "--node", "h2"])?;
     let page =
         lab.host(1).exec(&["curl", "-fs", "--noproxy", "*", &format!("http://{address}/hosts")])?;
     ensure!(page.contains("localhost"), "{page}");

@@ -1,16 +1,20 @@
 //! `stack ls`, `services` and `ps`, and the completion of names.
 
-use anyhow::{Result, ensure};
-use integration::{Feature, Lab, Scenario, eventually};
+use anyhow::{Context, Result, ensure};
+use integration::{Engine, Feature, Lab, Scenario, eventually};
 use rustix::process::Signal;
 
 use crate::deploy::fleet::{Fleet, RUN};
 use crate::deploy::{needs, scenario};
 
 pub(super) fn scenarios() -> Vec<Scenario> {
+    let current = [&needs()[..], &[Feature::CurrentDocker]].concat();
     let shells = [&needs()[..], &[Feature::Packages]].concat();
     vec![
         scenario("stack::listings::scripts_get_the_output_of_docker", 2, as_docker),
+        scenario("stack::listings::real_swarm_prints_the_same", 1, real_swarm)
+            .full_tier()
+            .needs(&current),
         scenario("stack::listings::mixed_versions_and_failures_show", 2, failures).full_tier(),
         scenario("stack::listings::names_complete_in_zsh_and_fish", 1, other_shells)
             .full_tier()
@@ -90,6 +94,45 @@ fn as_docker(lab: &Lab) -> Result<()> {
     fleet.overlayd(1, &["stack", "services", "shop"])?.explains(0, &["cannot connect to h2"])
 }
 
+/// The host's network keeps the two tools from sharing a network's name.
+const SHARED: &str = r#"
+x-task: &task {<<: *idle, networks: [host]}
+services:
+  web2: {<<: *task}
+  web10: {<<: *task}
+  monitor: {<<: *task, deploy: {<<: *quick, mode: global}}
+  job: {<<: *task, command: ["true"], deploy: {mode: replicated-job}}
+  jobs: {<<: *task, command: ["true"], deploy: {mode: global-job}}
+  once: {<<: *task, command: ["true"], deploy: {restart_policy: {condition: none}}}
+networks:
+  host: {external: true}
+"#;
+
+const COMPARED: [&str; 7] = [
+    r"ls --orchestrator swarm --format 'table {{.Name}}\t{{.Services}}' | tail -2",
+    r"services shop --format 'table {{.Name}}\t{{.Mode}}\t{{.Replicas}}\t{{upper .Image}}'",
+    "services shop -q -f mode=global -f MODE=global-job -f '' --format '{{json .Name}}'",
+    "services shop -f name=web",
+    r#"ps shop --format '{{index (split .Name ".") 0}} {{.DesiredState}} {{printf "%.7s" .CurrentState}}'"#,
+    "ps shop -f name=shop_web -f desired-state=running --format '{{.Name}} {{.Image}} {{len .ID}}'",
+    "ps shop -f desired-state=accepted",
+];
+
+fn real_swarm(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start_with(lab, |host| Engine::start_current(host))?;
+    fleet.stack_deploy(SHARED, &[])?.ok()?;
+    fleet.engines[0].form_swarm(&[])?;
+    fleet.engines[0].docker(&[&super::DEPLOY[..], &["shop"]].concat())?;
+    for arguments in COMPARED {
+        let arguments = format!("{arguments}; echo exit $?");
+        eventually("both tools print the same", RUN, || {
+            let expected = lab.host(1).exec(&["sh", "-c", &format!("docker stack {arguments}")])?;
+            lists(lab, &arguments, &Vec::from_iter(expected.lines())).context(expected)
+        })?;
+    }
+    fleet.engines[0].docker(&["swarm", "leave", "--force"]).map(drop)
+}
+
 const PROJECT: &str = r#"
 services:
   web:
@@ -156,6 +199,7 @@ fn other_shells(lab: &Lab) -> Result<()> {
         ("service restart", "shop_a", "shop_alone"),
         ("service scale", "shop_w", "shop_web="),
         ("service exec web", "--node=", "--node=h1"),
+        ("logs -p", "", "shop"),
     ] {
         let line = format!("overlayd {before} {typed}");
         let fish = format!("overlayd completions fish | source; complete -C '{line}' | cut -f1");
