@@ -251,7 +251,9 @@ impl Cli {
     pub fn failure_code(&self) -> u8 {
         match &self.command {
             Command::Run(_) | Command::SandboxExec(_) | Command::SandboxCheck(_) => sandbox::FAILED,
-            Command::Exec(_) | Command::Service(service::ServiceCommand::Exec(_)) => sandbox::FAILED,
+            Command::Exec(_) | Command::Service(service::ServiceCommand::Exec(_)) => {
+                sandbox::FAILED
+            }
             Command::Demo(args) if args.is_exec() => sandbox::FAILED,
             // `diff` fails with 2, because its exit code 1 means that there are differences.
             Command::Diff(_) => 2,

@@ -3,6 +3,7 @@
 pub(crate) mod access;
 pub(crate) mod apply;
 pub(crate) mod hosts;
+pub(crate) mod image;
 mod listings;
 pub(crate) mod lookup;
 mod restart;

@@ -73,4 +73,3 @@ fn parse_destination(text: &str) -> Result<(String, String), String> {
     let (node, destination) = parts.ok_or("expected NODE=DESTINATION")?;
     Ok((node.to_owned(), destination.to_owned()))
 }
-

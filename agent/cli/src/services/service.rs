@@ -9,9 +9,9 @@ use api::types::{
 use clap::Subcommand;
 use gossip::Level;
 
+use super::access;
 use super::apply::logs;
 use super::stack::releases;
-use super::access;
 use crate::terminal::output::{
     Fields, Io, ListFormat, ShowFormat, Table, labels, list, list_or_none, short,
 };

@@ -177,4 +177,3 @@ fn rollback_target<'a>(
             .hint(format!("choose from {}", some_of(&numbers)))
     })
 }
-

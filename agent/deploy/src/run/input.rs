@@ -82,4 +82,3 @@ pub enum ResolveImage {
     /// Only when the deploying host lacks the image.
     Never,
 }
-

@@ -121,7 +121,8 @@ networks:
     })?;
     cured.engine.docker(&["cp", "busybox", &busybox])?;
     service.runs(1, 0)?;
-    let address = cured.field("NetworkSettings.Networks.shop_own.IPAddress")?;
-    ensure!(address == "10.77.0.77", "{address}");
+    // A dynamic address can be the same, so the address alone would prove nothing.
+    let requested = cured.field("NetworkSettings.Networks.shop_own.IPAMConfig")?;
+    ensure!(requested.contains("10.77.0.77"), "it requests {requested}");
     Ok(())
 }
