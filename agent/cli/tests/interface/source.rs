@@ -73,7 +73,9 @@ pub(crate) fn workspace() -> Vec<Crate> {
         let roots = roots.iter().filter(|root| root.is_file());
         Crate::new(name, roots.flat_map(|root| flatten(parse(root), &source)).collect())
     };
-    members.filter(|it| it.starts_with("agent") || it.starts_with("gossip")).map(read).collect()
+    let is_read =
+        |path: &str| ["agent", "client", "gossip"].iter().any(|top| path.starts_with(top));
+    members.filter(|member| is_read(member)).map(read).collect()
 }
 
 /// The crate in the directory `name`.

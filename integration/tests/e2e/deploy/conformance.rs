@@ -1,6 +1,6 @@
 //! Runs with real Docker the steps that the deployer's fault model runs too.
 
-#[path = "../../../../agent/deploy/src/simulation/conformance/script.rs"]
+#[path = "../../../../client/deploy/src/simulation/conformance/script.rs"]
 mod script;
 
 use anyhow::{Result, ensure};
