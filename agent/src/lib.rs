@@ -35,7 +35,6 @@ mod membership;
 mod rpc_server;
 
 pub use host::nss;
-pub use storage::recovery_key as recovery;
 
 /// What `overlayd teardown` needs of the Docker Engine client.
 pub mod dockerd {

@@ -5,6 +5,8 @@
 pub mod client;
 pub mod compose;
 pub mod conntrack;
+#[cfg(feature = "io")]
+pub mod encoding;
 pub mod error;
 pub mod events;
 mod failure;
@@ -17,6 +19,7 @@ pub mod records;
 pub mod route;
 #[cfg(feature = "io")]
 pub mod routes;
+pub mod secret;
 #[cfg(any(all(test, feature = "io"), feature = "testing"))]
 pub mod testing;
 pub mod text;

@@ -24,10 +24,10 @@ use std::ffi::OsString;
 
 use api::error::Failure;
 use clap::{Args, Subcommand};
+use client::terminal::output::Io;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::directory::DemoLock;
-use crate::terminal::output::Io;
 
 /// Arguments of `overlayd demo`.
 #[derive(Debug, Args)]

@@ -2,67 +2,56 @@
 #![forbid(unsafe_code)]
 
 mod cluster;
-mod completions;
 mod demo;
 mod diagnostics;
-#[cfg(test)]
-mod fixtures;
-mod help;
 mod host;
 mod networks;
-mod services;
-mod terminal;
 #[cfg(test)]
 mod tests;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use agent::pairs::probe;
-use api::client::Client;
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, Subcommand};
+use client::terminal::output::Io;
+use client::{Cli, ConnectionArgs, help};
 use config::{DEFAULT_RUN_DIR, Flags};
 
-use cluster::{backup, key, node, setup, token};
-use diagnostics::{
-    bugreport, capture, connectivity, doctor, events, exec, flows, reconcile, status, wait, why,
-};
-use help::man;
-pub use help::{COMMAND_GROUPS, command, parse};
+use cluster::{backup, setup};
+use diagnostics::{bugreport, capture, doctor, exec};
 use host::{install, pre_remove, teardown};
-use networks::{endpoint, ipam, network, policy, run};
-use services::apply::containers;
-use services::{apply, service, stack, top};
-pub use terminal::output::Io;
+use networks::{attach, forward, run};
 
-/// The command line of `overlayd`.
-#[derive(Debug, Parser)]
-#[command(
-    name = "overlayd",
-    version,
-    about = "Multi-host container networking with DNS, load balancing and policies",
-    max_term_width = 100,
-    disable_help_subcommand = true,
-    subcommand_required = true,
-    arg_required_else_help = true
-)]
-pub struct Cli {
-    /// Path of the agent's API socket
-    #[arg(
-        long,
-        global = true,
-        display_order = 900,
-        env = "OVERLAYD_SOCKET",
-        hide_env_values = true,
-        default_value = "/run/overlayd/api.sock",
-        value_name = "PATH"
-    )]
-    pub socket: PathBuf,
-    /// The command to run.
-    #[command(subcommand)]
-    pub command: Command,
+/// The order in the man page and in completions, which mixes the commands of both crates.
+const COMMAND_ORDER: &str = "\
+    agent keeper sandbox-exec sandbox-check sandbox-try forward-stdio pre-remove init join \
+    status wait events flows plan verify cluster node key network up stack image rollout logs \
+    down apply diff rm run attach detach endpoint service policy top token ipam why dashboard \
+    test doctor exec capture bugreport backup restore teardown install uninstall demo \
+    completions man";
+
+/// The definition of the full binary's command line.
+pub fn command() -> clap::Command {
+    let mut root = Cli::<Command>::command();
+    for (position, name) in COMMAND_ORDER.split(' ').enumerate() {
+        // This also moves the command to the end of the list.
+        root = root.mut_subcommand(name, |command| command.display_order(position));
+    }
+    help::apply(root)
 }
 
-/// A command of `overlayd`.
+/// Parses a command line, including the program name.
+///
+/// # Errors
+/// A usage error, or the text of `--help` or `--version`. [`clap::Error::exit`] prints either.
+pub fn parse(
+    args: impl IntoIterator<Item = impl Into<OsString>>,
+) -> Result<Cli<Command>, clap::Error> {
+    help::parse(command(), args)
+}
+
+/// A command of the full binary.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Run the overlayd daemon on this host
@@ -81,7 +70,7 @@ pub enum Command {
     SandboxTry(probe::ProbeArgs),
     /// Relay one connection of `overlayd service forward` over the standard streams
     #[command(hide = true)]
-    ForwardStdio(services::access::StdioArgs),
+    ForwardStdio(forward::StdioArgs),
     /// Warn about attached containers, for the removal scripts of packages
     #[command(hide = true)]
     PreRemove,
@@ -89,70 +78,12 @@ pub enum Command {
     Init(setup::InitArgs),
     /// Join this host to a cluster, by token or by approval
     Join(setup::JoinArgs),
-    /// Show this node's state, the cluster's health and the problems of all hosts
-    Status(status::StatusArgs),
-    /// Wait until the cluster, the data plane or a service is ready
-    Wait(wait::WaitArgs),
-    /// Stream cluster events, or show their history
-    Events(events::EventsArgs),
-    /// Show which workloads connected to which, on all hosts
-    ///
-    /// A flow is the traffic from one source to one port of a destination. An external address is
-    /// shown as the name that the container resolved. A worker sees only the flows of its own
-    /// endpoints. To turn observed traffic into policies, use `overlayd policy learn`.
-    Flows(flows::FlowsArgs),
-    /// Show the kernel changes that the agent would make now
-    Plan(reconcile::PlanArgs),
-    /// Compare the kernel with the desired state; exit 1 if they differ
-    Verify(reconcile::VerifyArgs),
-    /// Change cluster settings and finish upgrades
-    #[command(subcommand)]
-    Cluster(setup::ClusterCommand),
-    /// Manage nodes
-    #[command(subcommand)]
-    Node(node::NodeCommand),
-    /// Manage this node's WireGuard key
-    #[command(subcommand)]
-    Key(key::KeyCommand),
-    /// Manage networks
-    #[command(subcommand)]
-    Network(network::NetworkCommand),
-    /// Deploy or update a stack on all hosts, with rolling replacement
-    ///
-    /// Applies the files, places the replicas, and starts them with Docker Compose over SSH. An old
-    /// container is drained and stopped once its replacement is ready. A service with writable
-    /// data, or a fixed name, address or host port, stops first. If a new container fails, the
-    /// update is rolled back. Run it on a manager, and run it again to finish an interrupted update
-    /// or to replace the replicas of a failed host. With `x-overlayd.failover`, standbys on other
-    /// hosts replace them automatically, and a partition can run extra copies.
-    ///
-    /// Podman and remote builds are not supported.
-    Up(containers::UpArgs),
-    /// Deploy Swarm stack files; list, roll back and remove stacks
-    Stack(stack::StackArgs),
-    /// Remove the unused images of deployments
-    #[command(subcommand)]
-    Image(services::image::ImageCommand),
     /// Replace a stack's changed containers on this host only
     ///
     /// Does the rolling replacement of `overlayd up` without SSH, for Ansible and other deployers.
     /// Run `overlayd apply` first. Without SERVICE, it updates the services that have containers
     /// here.
-    Rollout(containers::RolloutArgs),
-    /// Print the logs of a stack's containers on all hosts
-    ///
-    /// Each line starts with its host. With --project, no Compose file is read.
-    Logs(apply::logs::LogsArgs),
-    /// Remove a stack's containers, services and networks; volumes stay
-    Down(containers::DownArgs),
-    /// Create or update networks and services from Compose files
-    ///
-    /// Starts no containers. `overlayd up` applies the files and also deploys the containers.
-    Apply(apply::ApplyArgs),
-    /// Show what `apply` would change; exit 1 if something would
-    Diff(apply::DiffArgs),
-    /// Remove the networks and services that Compose files define
-    Rm(apply::RmArgs),
+    Rollout(client::RolloutArgs),
     /// Run a host program (not a container image) on a network
     ///
     /// The program comes from this host's file system and runs in a new network namespace. To run a
@@ -163,40 +94,9 @@ pub enum Command {
     /// executable and 127 if it is not found.
     Run(run::RunArgs),
     /// Attach a running container, process or network namespace to a network
-    Attach(endpoint::AttachArgs),
+    Attach(attach::AttachArgs),
     /// Detach a local endpoint from its network
-    Detach(endpoint::DetachArgs),
-    /// List and inspect endpoints (the attachments to networks)
-    #[command(subcommand)]
-    Endpoint(endpoint::EndpointCommand),
-    /// Manage load-balanced services
-    #[command(subcommand)]
-    Service(service::ServiceCommand),
-    /// Manage network policies
-    #[command(subcommand)]
-    Policy(policy::PolicyCommand),
-    /// Show live traffic statistics
-    #[command(subcommand)]
-    Top(top::TopCommand),
-    /// Manage join tokens
-    #[command(subcommand)]
-    Token(token::TokenCommand),
-    /// Show how address ranges are allocated to nodes
-    #[command(subcommand)]
-    Ipam(ipam::IpamCommand),
-    /// Explain why a connection works or fails; exit 1 unless it works
-    ///
-    /// Follows the connection from DNS to the listening socket, and ends with a real connection
-    /// from the client's own network namespace. The first FAIL is the root cause. A manager can
-    /// probe from any endpoint, a worker only from its own.
-    Why(why::WhyArgs),
-    /// Serve a read-only web page with problems, hosts, services and a live service map
-    ///
-    /// Prints a URL with a random token, and runs until Ctrl-C. To open it from another machine,
-    /// forward the port with `ssh -L`.
-    Dashboard(diagnostics::dashboard::DashboardArgs),
-    /// Test connectivity, DNS and MTU between hosts; exit 1 on a failure
-    Test(connectivity::TestArgs),
+    Detach(attach::DetachArgs),
     /// Check this host; exit 1 if a requirement is missing or traffic is broken
     Doctor(doctor::DoctorArgs),
     /// Run a host program in a local endpoint's network namespace, with its DNS
@@ -229,10 +129,9 @@ pub enum Command {
     Uninstall(install::UninstallArgs),
     /// Run a demo cluster in network namespaces on this machine
     Demo(demo::DemoArgs),
-    /// Print a shell completion script
-    Completions(completions::CompletionsArgs),
-    /// Print a man page, or write all of them to a directory
-    Man(man::ManArgs),
+    /// A command that the client has too.
+    #[command(flatten)]
+    Client(client::Command),
 }
 
 /// Arguments of the hidden `overlayd keeper`.
@@ -246,17 +145,15 @@ pub struct KeeperArgs {
     pub docker_plugin: Option<PathBuf>,
 }
 
-impl Cli {
+impl Command {
     /// The exit code for a failure of overlayd itself.
     pub fn failure_code(&self) -> u8 {
-        match &self.command {
-            Command::Run(_) | Command::SandboxExec(_) | Command::SandboxCheck(_) => sandbox::FAILED,
-            Command::Exec(_) | Command::Service(service::ServiceCommand::Exec(_)) => {
+        match self {
+            Self::Run(_) | Self::Exec(_) | Self::SandboxExec(_) | Self::SandboxCheck(_) => {
                 sandbox::FAILED
             }
-            Command::Demo(args) if args.is_exec() => sandbox::FAILED,
-            // `diff` fails with 2, because its exit code 1 means that there are differences.
-            Command::Diff(_) => 2,
+            Self::Demo(args) if args.is_exec() => sandbox::FAILED,
+            Self::Client(command) => command.failure_code(),
             _ => 1,
         }
     }
@@ -266,63 +163,35 @@ impl Cli {
     ///
     /// # Errors
     /// The command failed. Print the error with [`report`](api::error::report).
-    pub async fn run(self, io: &mut Io<'_>) -> anyhow::Result<u8> {
-        let client = Client::new(self.socket);
-        match self.command {
-            Command::Agent(_)
-            | Command::Keeper(_)
-            | Command::SandboxExec(_)
-            | Command::SandboxCheck(_)
-            | Command::SandboxTry(_) => {
+    pub async fn run(self, connection: &ConnectionArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+        let client = connection.client();
+        match self {
+            Self::Agent(_)
+            | Self::Keeper(_)
+            | Self::SandboxExec(_)
+            | Self::SandboxCheck(_)
+            | Self::SandboxTry(_) => {
                 unreachable!("main dispatches this command")
             }
-            Command::Init(args) => setup::init(&client, args, io).await,
-            Command::Join(args) => setup::join(&client, args, io).await,
-            Command::Status(args) => status::status(&client, args, io).await,
-            Command::Wait(args) => wait::run(&client, args).await,
-            Command::Events(args) => events::events(&client, args, io).await,
-            Command::Flows(args) => flows::flows(&client, args, io).await,
-            Command::Plan(args) => reconcile::plan(&client, args, io).await,
-            Command::Verify(args) => reconcile::verify(&client, args, io).await,
-            Command::Cluster(command) => setup::run(&client, command, io).await,
-            Command::Node(command) => node::run(&client, command, io).await,
-            Command::Key(command) => key::run(&client, command, io).await,
-            Command::Network(command) => network::run(&client, command, io).await,
-            Command::Up(args) => containers::up(&client, args, io).await,
-            Command::Stack(args) => Box::pin(stack::run(&client, args, io)).await,
-            Command::Image(command) => services::image::run(&client, command, io).await,
-            Command::Rollout(args) => containers::rollout(&client, args, io).await,
-            Command::Logs(args) => apply::logs::for_project(&client, args, io).await,
-            Command::Down(args) => containers::down(&client, args, io).await,
-            Command::Apply(args) => apply::apply(&client, args, io).await,
-            Command::Diff(args) => apply::diff(&client, args, io).await,
-            Command::Rm(args) => apply::rm(&client, args, io).await,
-            Command::Run(args) => run::run(&client, args, io).await,
-            Command::Attach(args) => endpoint::attach(&client, args, io).await,
-            Command::Detach(args) => endpoint::detach(&client, args, io).await,
-            Command::Endpoint(command) => endpoint::run(&client, command, io).await,
-            Command::Service(command) => service::run(&client, command, io).await,
-            Command::Policy(command) => policy::run(&client, command, io).await,
-            Command::Top(command) => top::run(&client, command, io).await,
-            Command::Token(command) => token::run(&client, command, io).await,
-            Command::Ipam(command) => ipam::run(&client, command, io).await,
-            Command::Why(args) => why::why(&client, args, io).await,
-            Command::Dashboard(args) => diagnostics::dashboard::run(client, args, io).await,
-            Command::Test(args) => connectivity::test(&client, args, io).await,
-            Command::Doctor(args) => doctor::doctor(&client, args, io).await,
-            Command::Exec(args) => exec::exec(&client, args, io).await,
-            Command::Capture(args) => capture::capture(&client, args, io).await,
-            Command::Bugreport(args) => bugreport::bugreport(&client, args, io).await,
-            Command::Backup(args) => backup::backup(&client, args, io).await,
-            Command::Restore(args) => backup::restore(args, io),
-            Command::Teardown(args) => teardown::teardown(args, io).await,
-            Command::Install(args) => install::install(&args, io),
-            Command::Uninstall(args) => install::uninstall(&client, &args, io).await,
-            Command::ForwardStdio(args) => services::access::forward_stdio(&client, args).await,
-            Command::PreRemove => pre_remove::warn(&client, io).await,
-            Command::Demo(args) => demo::run(args, io).await,
-            Command::Completions(args) => completions::run(Self::command(), args, io).await,
-            Command::Man(args) => man::man(&args, io),
+            Self::Client(portable) => portable.run(connection, command, io).await,
+            Self::Init(args) => setup::init(&client, args, io).await,
+            Self::Join(args) => setup::join(&client, args, io).await,
+            Self::Rollout(args) => client::rollout(&client, args, io).await,
+            Self::Run(args) => run::run(&client, args, io).await,
+            Self::Attach(args) => attach::attach(&client, args, io).await,
+            Self::Detach(args) => attach::detach(&client, args, io).await,
+            Self::Doctor(args) => doctor::doctor(&client, args, io).await,
+            Self::Exec(args) => exec::exec(&client, args, io).await,
+            Self::Capture(args) => capture::capture(&client, args, io).await,
+            Self::Bugreport(args) => bugreport::bugreport(&client, args, io).await,
+            Self::Backup(args) => backup::backup(&client, args, io).await,
+            Self::Restore(args) => backup::restore(args, io),
+            Self::Teardown(args) => teardown::teardown(args, io).await,
+            Self::Install(args) => install::install(&args, io),
+            Self::Uninstall(args) => install::uninstall(&client, &args, io).await,
+            Self::ForwardStdio(args) => forward::forward_stdio(&client, args).await,
+            Self::PreRemove => pre_remove::warn(&client, io).await,
+            Self::Demo(args) => demo::run(args, io).await,
         }
     }
 }

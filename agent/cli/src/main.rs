@@ -7,7 +7,9 @@ use std::process::ExitCode;
 use agent::{daemon, pairs};
 use anyhow::Context;
 use api::error::report;
-use cli::{Cli, Command, Io};
+use cli::Command;
+use client::Cli;
+use client::terminal::output::{Io, reader_is_gone};
 use config::{Config, logging};
 use plugins::Plugin;
 use tokio::runtime::{Builder, Runtime};
@@ -20,7 +22,7 @@ fn main() -> ExitCode {
         });
     }
     let cli = cli::parse(std::env::args_os()).unwrap_or_else(|error| error.exit());
-    let failure_code = cli.failure_code();
+    let failure_code = cli.command.failure_code();
     match dispatch(cli) {
         Ok(code) => code.into(),
         Err(error) if reader_is_gone(&error) => ExitCode::SUCCESS,
@@ -40,7 +42,7 @@ fn run_plugin(plugin: Plugin) -> anyhow::Result<ExitCode> {
     Ok(answer.code.into())
 }
 
-fn dispatch(cli: Cli) -> anyhow::Result<u8> {
+fn dispatch(cli: Cli<Command>) -> anyhow::Result<u8> {
     match cli.command {
         // Namespaces are per thread, so the sandbox commands run before any other thread starts.
         Command::SandboxExec(args) => Ok(sandbox::exec(&args)),
@@ -63,19 +65,14 @@ fn dispatch(cli: Cli) -> anyhow::Result<u8> {
             runtime(Builder::new_current_thread())?.block_on(keeper)?;
             Ok(0)
         }
-        _ => {
+        command => {
             let (mut out, mut err) = (io::stdout(), io::stderr());
             let mut io = Io { out: &mut out, err: &mut err };
-            runtime(Builder::new_current_thread())?.block_on(cli.run(&mut io))
+            runtime(Builder::new_current_thread())?.block_on(command.run(&cli.connection, &mut io))
         }
     }
 }
 
 fn runtime(mut builder: Builder) -> anyhow::Result<Runtime> {
     builder.enable_all().build().context("cannot start the runtime")
-}
-
-/// Whether stdout is a pipe that its reader has closed, as in `overlayd node ls | head -1`.
-fn reader_is_gone(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe)
 }

@@ -1,8 +1,6 @@
-//! Commands for networks, their endpoints and their policies.
+//! Commands for the endpoints of this host.
 
+pub(crate) mod attach;
 pub(crate) mod container;
-pub(crate) mod endpoint;
-pub(crate) mod ipam;
-pub(crate) mod network;
-pub(crate) mod policy;
+pub(crate) mod forward;
 pub(crate) mod run;

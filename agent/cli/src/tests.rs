@@ -1,22 +1,13 @@
-//! Snapshot tests: runs each command against a mock agent that serves the fixtures.
+//! Tests of the full command line, and of host-only commands against a mock agent.
 
-use std::time::SystemTime;
-
-use api::error::{Failure, report};
 use api::testing::{Served, serve};
-use api::types::{
-    ApplyAnswer, ApplyRequest, Drained, Event, FlowHistory, FlowQuery, JoinProgress, RemoveRequest,
-};
-use axum::Json;
-use axum::Router;
-use axum::http::StatusCode;
-use axum::routing::{get, post};
-use clap::CommandFactory;
-use codes::ErrorCode;
-
-use super::fixtures::policies;
-use super::terminal::output::unix_ms;
-use super::{Cli, Io, fixtures};
+use api::types::{Drained, JoinProgress};
+use axum::routing::{delete, get, post};
+use axum::{Json, Router};
+use clap::Command;
+use client::fixtures;
+use client::fixtures::transcript::{lines, outcome};
+use client::help::{COMMAND_GROUPS, EXAMPLES, host_only};
 
 /// Runs one command line, without the program name, and returns its stdout, stderr and exit code.
 async fn overlayd(agent: &Served, line: &str) -> String {
@@ -26,31 +17,11 @@ async fn overlayd(agent: &Served, line: &str) -> String {
         Ok(cli) => cli,
         Err(error) => return format!("{error}[exit {}]\n", error.exit_code()),
     };
-    let failure_code = cli.failure_code();
-    let (mut out, mut err) = (Vec::new(), Vec::new());
-    let code = match cli.run(&mut Io { out: &mut out, err: &mut err }).await {
-        Ok(code) => code,
-        Err(error) => {
-            err.extend(report(&error).as_bytes());
-            failure_code
-        }
-    };
-    let text = |bytes| String::from_utf8(bytes).expect("what is printed is text");
-    let (out, mut err) = (text(out), text(err));
-    if !err.is_empty() {
-        err = format!("[stderr]\n{err}");
-    }
-    format!("{out}{err}[exit {code}]\n")
+    let failure_code = cli.command.failure_code();
+    outcome(failure_code, async |io| cli.command.run(&cli.connection, io).await).await
 }
 
 fn agent() -> Served {
-    let status = || async { Json(fixtures::status()) };
-    let cluster_status = || async {
-        Json(api::types::Status {
-            cluster_problems: Some(Default::default()),
-            ..fixtures::status()
-        })
-    };
     let joined = JoinProgress::Joined {
         cluster: fixtures::cluster(),
         node: fixtures::nodes().swap_remove(1),
@@ -58,358 +29,105 @@ fn agent() -> Served {
     let waiting = JoinProgress::Waiting { code: "7q4kx2".into(), manager: "h1".into() };
     let contacting = JoinProgress::Contacting { peer: "192.0.2.1".into() };
     let steps = lines(&[contacting, waiting, JoinProgress::Syncing, joined]);
-    let events = lines(&[Event {
-        at_unix_ms: 1_795_528_925_120,
-        subject: "endpoint".into(),
-        name: "app/web".into(),
-        action: "attached".into(),
-        ..Event::default()
-    }]);
-    let endpoint = || async { Json(fixtures::endpoints().swap_remove(1)) };
     serve(
         Router::new()
-            .route("/v1/status", get(status))
-            .route("/v1/status/cluster", get(cluster_status))
             .route("/v1/join", post(|| async { steps }))
-            .route("/v1/leave", post(nothing))
-            .route("/v1/new-identity", post(nothing))
-            .route("/v1/trust-disk", post(nothing))
-            .route("/v1/settings", post(nothing))
-            .route("/v1/nodes", get(|| async { Json(fixtures::nodes()) }))
-            .route(
-                "/v1/nodes/{node}",
-                axum::routing::delete(|| async { Json(fixtures::removed()) }),
-            )
-            .route("/v1/joins/{code}/approve", post(|| async { Json(fixtures::pending_join()) }))
-            .route("/v1/joins/{code}/reject", post(|| async { Json(fixtures::pending_join()) }))
-            .route(
-                "/v1/tokens",
-                get(|| async { Json(fixtures::tokens()) })
-                    .post(|| async { Json(fixtures::minted()) }),
-            )
-            .route("/v1/tokens/{id}", axum::routing::delete(nothing))
-            .route(
-                "/v1/networks",
-                get(|| async { Json(fixtures::networks()) })
-                    .post(|| async { Json(fixtures::networks().swap_remove(1)) }),
-            )
-            .route(
-                "/v1/networks/{network}",
-                get(|| async { Json(fixtures::detail()) }).delete(nothing),
-            )
-            .route("/v1/endpoints", get(|| async { Json(fixtures::endpoints()) }).post(endpoint))
-            .route("/v1/endpoints/{endpoint}", get(endpoint).delete(nothing))
+            .route("/v1/endpoints", post(|| async { Json(fixtures::endpoints().swap_remove(1)) }))
+            .route("/v1/endpoints/{endpoint}", delete(|| async { Json(serde_json::json!({})) }))
             .route("/v1/drain", post(|| async { Json(Drained { grace_ms: 5 }) }))
-            .route("/v1/projects", get(answer_as_older_agent))
-            .route("/v1/apply", post(answer_apply))
-            .route("/v1/remove", post(answer_remove))
-            .route("/v1/services", get(|| async { Json(fixtures::services()) }))
-            .route(
-                "/v1/services/{service}",
-                get(|| async { Json(fixtures::service_detail()) }).delete(nothing),
-            )
-            .route("/v1/networks/{network}/isolate", post(nothing))
-            .route(
-                "/v1/policies",
-                get(|| async { Json(policies::policies()) })
-                    .post(|| async { Json(policies::policies().swap_remove(1)) }),
-            )
-            .route("/v1/policies/{policy}", axum::routing::delete(nothing))
-            .route("/v1/policies/test", post(|| async { Json(policies::verdict()) }))
-            .route("/v1/flows", post(answer_flows))
-            .route("/v1/flows/refused", get(|| async { Json(policies::flows()) }))
-            .route("/v1/traffic", get(|| async { Json(fixtures::traffic()) }))
-            .route("/v1/services/{service}/ps", get(|| async { Json(fixtures::backends()) }))
-            .route(
-                "/v1/services/{service}/backends/{backend}/drain",
-                post(|| async { Json(fixtures::backends().swap_remove(0)) }),
-            )
-            .route("/v1/services/{service}/move", post(nothing))
-            .route("/v1/nodes/{node}/drain", post(nothing))
-            .route(
-                "/v1/nodes/{node}/promote",
-                post(|| async { Json(fixtures::nodes().swap_remove(1)) }),
-            )
-            .route(
-                "/v1/nodes/{node}/demote",
-                post(|| async { Json(fixtures::nodes().swap_remove(2)) }),
-            )
-            .route("/v1/ipam", get(|| async { Json(fixtures::rings()) }))
-            .route("/v1/plan", get(|| async { Json(fixtures::plan()) }))
-            .route("/v1/verify", post(|| async { Json(fixtures::plan()) }))
-            .route("/v1/wait", post(|| async { (StatusCode::SERVICE_UNAVAILABLE, Json(late())) }))
-            .route("/v1/events", get(|| async { events })),
+            .route("/v1/services", get(|| async { Json(fixtures::services()) })),
     )
 }
 
-fn lines<T: serde::Serialize>(items: &[T]) -> String {
-    items
-        .iter()
-        .map(|item| serde_json::to_string(item).expect("the API's types are JSON") + "\n")
-        .collect()
-}
-
-async fn answer_as_older_agent() -> (StatusCode, Json<Failure>) {
-    (StatusCode::NOT_FOUND, Json(Failure::not_found(ErrorCode::UnknownRoute, "unknown route")))
-}
-
-async fn answer_apply(Json(request): Json<ApplyRequest>) -> Json<ApplyAnswer> {
-    Json(if request.dry_run { fixtures::planned() } else { fixtures::applied() })
-}
-
-async fn answer_remove(Json(request): Json<RemoveRequest>) -> Json<ApplyAnswer> {
-    // Simulates objects that disappear between the dry run and the removal.
-    let mut answer = if request.dry_run { fixtures::planned() } else { fixtures::applied() };
-    answer.changes.retain(|change| change.action == "remove" && request.dry_run);
-    answer.notices.clear();
-    Json(answer)
-}
-
-/// Only the query without conditions has flows. They are hours old, so that their printed age does
-/// not depend on the test's speed.
-async fn answer_flows(Json(query): Json<FlowQuery>) -> Json<FlowHistory> {
-    Json(match query == FlowQuery::default() {
-        true => fixtures::flows::history(unix_ms(SystemTime::now()) - 2 * 3_600_000),
-        false => FlowHistory::default(),
-    })
-}
-
-async fn nothing() -> Json<serde_json::Value> {
-    Json(serde_json::json!({}))
-}
-
-fn late() -> Failure {
-    Failure {
-        code: "timeout".into(),
-        message: "not converged after 60 s".into(),
-        causes: vec!["h3 is unreachable, last contact 3 h ago".into()],
-        hint: Some("leave it out: --reachable".into()),
-        ..Failure::default()
-    }
-}
-
-/// Runs the commands of one golden file, and returns their transcript.
-async fn transcript(commands: &[&str]) -> String {
-    let agent = agent();
-    let mut text = String::new();
-    for line in commands {
+#[tokio::test]
+async fn host_commands_are_golden() {
+    let (agent, mut text) = (agent(), String::new());
+    for line in [
+        "join 192.0.2.1",
+        "join 192.0.2.1 --quiet",
+        "join 192.0.2.1 --json",
+        "attach --network app --name web --pid 4242",
+        "attach --network app --pid 4242 --service web -q",
+        "attach --network app --pid 4242 --service shop_web -q",
+        "attach --network app --pid 4242 --service wbe -q",
+        "detach app/web",
+        "detach app/web --drain",
+        "join",
+        "attach --network app",
+        "attach --network app --pid 1 --netns /x",
+        "run --network app",
+    ] {
         text.push_str(&format!("$ overlayd {line}\n{}\n", overlayd(&agent, line).await));
     }
-    text
+    insta::assert_snapshot!("host_commands", text);
 }
 
 #[tokio::test]
-async fn lists_and_details_are_golden() {
-    insta::assert_snapshot!(
-        "answers",
-        transcript(&[
-            "node ls",
-            "node ls -q",
-            "node inspect h1",
-            "node inspect ccc",
-            "node inspect nobody",
-            "network ls",
-            "network inspect app",
-            "endpoint ls",
-            "endpoint ls --network app -q",
-            "endpoint inspect web",
-            "service ls",
-            "service ls -q",
-            "service inspect shop_web",
-            "service ps web",
-            "service ps web -q",
-            "token ls",
-            "ipam status",
-            "plan",
-            "verify",
-            "verify --repair",
-            "status",
-            "events",
-        ])
-        .await
-    );
-}
-
-#[tokio::test]
-async fn changes_are_golden() {
-    insta::assert_snapshot!(
-        "changes",
-        transcript(&[
-            "join 192.0.2.1",
-            "join 192.0.2.1 --quiet",
-            "join 192.0.2.1 --json",
-            "node approve 7q4kx2",
-            "node approve 7q4kx2 --role manager --json",
-            "node reject 7q4kx2",
-            "node promote h2",
-            "node demote h3",
-            "node rm h3",
-            "node leave",
-            "node new-identity",
-            "node trust-disk",
-            "node drain h3",
-            "cluster set workers-may=networks=4,services",
-            "service drain web web1",
-            "service drain web web1 --undo -q",
-            "service move db h2",
-            "service rm shop_web db",
-            "network create app",
-            "network create app -q",
-            "network create -d overlay --attachable app",
-            "network create --attachable=false app",
-            "network rm app db",
-            "attach --network app --name web --pid 4242",
-            "attach --network app --pid 4242 --service web -q",
-            "attach --network app --pid 4242 --service shop_web -q",
-            "attach --network app --pid 4242 --service wbe -q",
-            "detach app/web",
-            "detach app/web --drain",
-            "token create",
-            "token create -q",
-            "token create -q --ttl 1h30m",
-            "token revoke tokenid1 tokenid2",
-            "wait --converged",
-        ])
-        .await
-    );
-}
-
-#[tokio::test]
-async fn a_token_that_is_revoked_by_its_secret_is_not_printed() {
-    let line = format!("token revoke OVL1-{0}-{0}", "a".repeat(52));
-    assert_eq!(overlayd(&agent(), &line).await, "OVL1-…\n[exit 0]\n");
-}
-
-#[tokio::test]
-async fn policies_are_golden() {
-    insta::assert_snapshot!(
-        "policies",
-        transcript(&[
-            "policy ls",
-            "policy ls -q",
-            "policy allow web db:5432,9187",
-            "policy allow web db:5432,9187 -q",
-            "policy allow web db:post",
-            "policy test cron db 5432",
-            "policy test cron db:1,2",
-            "policy refused",
-            "policy isolate app",
-            "policy isolate app --undo",
-            "policy rm pppppppp",
-        ])
-        .await
-    );
-}
-
-#[tokio::test]
-async fn flows_are_golden() {
-    insta::assert_snapshot!(
-        "flows",
-        transcript(&[
-            "flows",
-            "flows --from web --to db --since 10m --denied",
-            "flows --denied --json",
-            "flows --since 0s",
-            "flows --from=",
-        ])
-        .await
-    );
-}
-
-#[tokio::test]
-async fn stacks_are_golden() {
-    insta::assert_snapshot!(
-        "stacks",
-        transcript(&[
-            "apply -f tests/apply/shop.yaml",
-            "apply -f tests/apply/shop.yaml --prune --dry-run",
-            "apply -f tests/apply/shop.yaml -q",
-            "diff -f tests/apply/shop.yaml",
-            "diff -f tests/apply/shop.yaml -q",
-            "rm -f tests/apply/shop.yaml",
-            "rm -f tests/apply/shop.yaml --dry-run",
-            "apply -f tests/apply/wrong.yaml",
-            "diff -f tests/apply/wrong.yaml",
-            "apply -f tests/apply/none.yaml",
-            "apply",
-        ])
-        .await
-    );
-}
-
-#[tokio::test]
-async fn json_output_is_the_api_response() {
-    let agent = agent();
-    for (line, answer) in [
-        ("node ls --json", serde_json::to_value(fixtures::nodes())),
-        ("status --local --json", serde_json::to_value(fixtures::status())),
-        ("network inspect app --json", serde_json::to_value(fixtures::detail())),
-        ("service ls --json", serde_json::to_value(fixtures::services())),
-        ("service inspect web --json", serde_json::to_value(fixtures::service_detail())),
-        ("top services --json", serde_json::to_value(fixtures::traffic())),
-        ("service ps web --json", serde_json::to_value(fixtures::backends())),
-        ("apply -f tests/apply/shop.yaml --json", serde_json::to_value(fixtures::applied())),
-        (
-            "apply -f tests/apply/shop.yaml --dry-run --json",
-            serde_json::to_value(fixtures::planned()),
-        ),
-        ("ipam status --json", serde_json::to_value(fixtures::rings())),
-    ] {
-        let text = overlayd(&agent, line).await;
-        let json = text.strip_suffix("[exit 0]\n").expect("it succeeds");
-        let json = json.split("[stderr]").next().expect("a first part");
-        let printed: serde_json::Value = serde_json::from_str(json).expect("JSON");
-        assert_eq!(printed, answer.expect("JSON"), "{line}");
-    }
-}
-
-#[tokio::test]
-async fn usage_errors_are_golden() {
-    insta::assert_snapshot!(
-        "usage",
-        transcript(&[
-            "nod",
-            "node inspect",
-            "node approve 7q4kx2 --role king",
-            "join",
-            "attach --network app",
-            "attach --network app --pid 1 --netns /x",
-            "wait",
-            "token create --ttl 5",
-            "network create app --subnet 10.0.0.0/33",
-            "run --network app",
-            "service drain web",
-            "cluster set workers-may=everything",
-            "cluster set colour=red",
-            "token create --ttl 0s",
-            "swarm init",
-            "stack deploy -c stack.yml shop",
-            "ps -a",
-            "service create --name web nginx",
-            "service scale web=3",
-        ])
-        .await
-    );
-}
-
-#[tokio::test]
-async fn without_an_agent_every_command_says_how_to_start_one() {
+async fn commands_of_both_crates_fail_without_an_agent() {
     let gone = agent();
     std::fs::remove_file(&gone.socket).expect("the test's own");
-    for line in [
-        "status",
-        "status --check",
-        "node ls",
-        "join 192.0.2.1",
-        "events",
-        "flows --follow",
-        "network create app",
-    ] {
+    for (line, code) in [("join 192.0.2.1", 1), ("service exec web", sandbox::FAILED)] {
         let text = overlayd(&gone, line).await;
-        assert!(text.contains("the agent is not running"), "{line}: {text}");
         assert!(text.contains("systemctl start overlayd"), "{line}: {text}");
-        assert!(text.ends_with("[exit 1]\n"), "{line}: {text}");
+        assert!(text.ends_with(&format!("[exit {code}]\n")), "{line}: {text}");
     }
+}
+
+#[test]
+fn every_command_is_either_in_the_client_or_host_only() {
+    let portable = client::command();
+    for name in crate::command().get_subcommands().map(Command::get_name) {
+        let is_portable = portable.find_subcommand(name).is_some();
+        assert_eq!(host_only::find(name).is_none(), is_portable, "update `host_only` for {name}");
+    }
+}
+
+#[test]
+fn every_command_has_a_position() {
+    let root = crate::command();
+    let names = Vec::from_iter(root.get_subcommands().map(Command::get_name));
+    assert_eq!(names.join(" "), crate::COMMAND_ORDER, "update COMMAND_ORDER");
+    root.debug_assert();
+}
+
+#[test]
+fn every_visible_command_is_in_exactly_one_group() {
+    let root = crate::command();
+    let visible = root.get_subcommands().filter(|command| !command.is_hide_set());
+    let mut visible: Vec<_> = visible.map(Command::get_name).collect();
+    let mut grouped: Vec<_> =
+        COMMAND_GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+    visible.sort_unstable();
+    grouped.sort_unstable();
+    assert_eq!(grouped, visible, "update COMMAND_GROUPS");
+}
+
+#[test]
+fn the_list_fits_the_help_width() {
+    // clap does not wrap the text of a template.
+    for line in crate::command().render_help().to_string().lines() {
+        assert!(line.chars().count() <= 100, "shorten this summary: {line}");
+    }
+}
+
+#[test]
+fn every_example_parses() {
+    for example in EXAMPLES {
+        let words = example.split(' ').map(|word| word.trim_matches('\''));
+        if let Err(error) = crate::parse(["overlayd"].into_iter().chain(words)) {
+            panic!("{example}: {error}");
+        }
+    }
+}
+
+#[test]
+fn every_visible_command_has_an_example() {
+    fn check(command: &Command) {
+        let has_example = command.get_after_help().is_some();
+        assert!(has_example || command.has_subcommands(), "{}", command.get_name());
+        command.get_subcommands().filter(|sub| !sub.is_hide_set()).for_each(check);
+    }
+    check(&crate::command());
 }
 
 #[test]
@@ -421,24 +139,10 @@ fn help_is_golden() {
     insta::assert_snapshot!("help", text);
 }
 
-fn help(command: &mut clap::Command, path: &str, text: &mut String) {
+fn help(command: &mut Command, path: &str, text: &mut String) {
     let path = format!("{path}{}", command.get_name());
     text.push_str(&format!("$ {path} --help\n{}\n", command.render_help()));
     for sub in command.get_subcommands_mut().filter(|sub| !sub.is_hide_set()) {
         help(sub, &format!("{path} "), text);
     }
-}
-
-#[test]
-fn completions_know_the_commands() {
-    let mut script = Vec::new();
-    clap_complete::generate(
-        clap_complete::Shell::Bash,
-        &mut Cli::command(),
-        "overlayd",
-        &mut script,
-    );
-    let script = String::from_utf8(script).expect("a script is text");
-    assert!(script.contains("approve") && script.contains("--network"));
-    Cli::command().debug_assert();
 }

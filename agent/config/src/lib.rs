@@ -7,7 +7,7 @@ mod flags;
 pub mod logging;
 pub mod secret;
 mod settings;
-pub mod text;
+mod text;
 mod values;
 mod yaml;
 
@@ -183,7 +183,7 @@ pub enum ConfigError {
         /// The file, flag or variable.
         origin: String,
         /// Where the tokens are.
-        source: secret::AmbiguousSecret,
+        source: api::secret::AmbiguousSecret,
     },
 }
 
@@ -216,7 +216,7 @@ impl Config {
             .clone()
             .or(environment.get("OVERLAYD_CONFIG").map(|text| settings::path(&text)));
         let path = given.clone().unwrap_or_else(|| DEFAULT_CONFIG.into());
-        let mut config = match text::read(&path) {
+        let mut config = match api::encoding::read(&path) {
             Ok(text) => Self { config: Some(path.clone()), ..Self::from_yaml(&text, &path)? },
             Err(error) if error.kind() == std::io::ErrorKind::NotFound && given.is_none() => {
                 Self::default()

@@ -5,12 +5,12 @@ mod journal;
 use std::backtrace::Backtrace;
 use std::io::Write as _;
 
+use api::secret::redact;
 use tracing::Level;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::{Directive, LevelFilter};
 
 use self::journal::Stderr;
-use crate::secret::redact;
 use crate::{Log, LogFormat};
 
 /// Installs the global log subscriber. A second call has no effect.

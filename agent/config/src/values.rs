@@ -5,9 +5,9 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
+use api::secret::{has_token, redact};
 use gossip::NodeFacts;
 
-use crate::secret::{has_token, redact};
 use crate::text::unquote;
 
 /// A value that does not have the expected syntax.

@@ -71,7 +71,7 @@ pub(crate) fn parse(text: &str) -> Result<Option<Rc<Node>>, Problem> {
 pub(crate) fn quote_key(key: &str) -> String {
     let is_name = key.len() <= 32
         && key.chars().all(|c| c.is_ascii_alphanumeric() || "_-. ".contains(c))
-        && crate::secret::redact(key) == key;
+        && api::secret::redact(key) == key;
     if is_name { format!("`{key}`") } else { "this key".into() }
 }
 
@@ -231,7 +231,7 @@ fn syntax(text: &str, error: &ScanError) -> Problem {
     };
     Problem(
         at,
-        format!("invalid YAML ({}); {advice}", crate::secret::redact(&error.info().to_string())),
+        format!("invalid YAML ({}); {advice}", api::secret::redact(&error.info().to_string())),
     )
 }
 

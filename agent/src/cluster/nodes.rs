@@ -16,7 +16,6 @@ use crate::cluster::joined::{CHAIN_HINT, Joined, not_written};
 use crate::cluster::levels;
 use crate::cluster::reachability::{self, HostStatus};
 use crate::cluster::tokens::{parse_role, role_name};
-use crate::storage::recovery_key;
 
 /// Lists the members, sorted by name.
 pub(crate) fn list(joined: &Joined) -> Vec<Node> {
@@ -162,7 +161,7 @@ pub(crate) async fn promote(
     let id = find_node(&joined.state(), name)?;
     match &request.recovery_key {
         Some(seed) => {
-            let key = recovery_key::decode_seed(seed).ok_or_else(|| {
+            let key = decode_recovery_key(seed).ok_or_else(|| {
                 Failure::bad_request(ErrorCode::BadKey, "invalid recovery key")
                     .hint("use the file that overlayd init wrote: overlayd-recovery-CLUSTER.key")
             })?;
@@ -199,6 +198,12 @@ pub(crate) async fn promote(
         }
     }
     Ok(describe(joined, id, &joined.state(), &joined.members()))
+}
+
+/// Parses the content of a recovery key's file: the seed in base32.
+fn decode_recovery_key(text: &str) -> Option<gossip::NodeKey> {
+    let seed = data_encoding::BASE32_NOPAD.decode(text.trim().to_ascii_uppercase().as_bytes());
+    seed.ok()?.try_into().ok().map(gossip::NodeKey::from_seed)
 }
 
 /// Demotes a manager to a worker, permanently.

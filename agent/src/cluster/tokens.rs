@@ -97,7 +97,7 @@ pub(crate) async fn revoke(joined: &Joined, id: &str) -> Result<(), Failure> {
 
 /// The error omits a secret, which may be valid in another cluster or only slightly mistyped.
 fn not_found(id: &str) -> Failure {
-    let message = format!("token {} not found", config::secret::redact(id));
+    let message = format!("token {} not found", api::secret::redact(id));
     Failure::not_found(ErrorCode::UnknownToken, message).hint("overlayd token ls")
 }
 

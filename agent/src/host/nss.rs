@@ -45,7 +45,7 @@ pub fn group_id(name: &str) -> io::Result<Option<u32>> {
 }
 
 /// `$HOME`, or else the user's home directory in the user database.
-pub(crate) fn home_dir() -> Option<PathBuf> {
+pub fn home_dir() -> Option<PathBuf> {
     if std::env::var_os("HOME").is_none_or(|home| home.is_empty())
         && let Some(entry) = query_if_static("passwd", &getuid().as_raw().to_string()).ok()?
     {

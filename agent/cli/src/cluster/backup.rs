@@ -4,9 +4,8 @@ use std::path::PathBuf;
 
 use agent::backup::{Backup, Summary};
 use api::client::Client;
+use client::terminal::output::{Io, count, span};
 use config::{Config, Flags};
-
-use crate::terminal::output::{Io, count, span};
 
 /// Arguments of `overlayd backup`.
 #[derive(Debug, clap::Args)]

@@ -1,22 +1,20 @@
-//! `overlayd init`, `join` and `cluster`: create a cluster, join one, and change its settings.
+//! `overlayd init` and `join`: create a cluster, or join one.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use agent::recovery::{self, RecoveryKey, TemporaryKeyFile};
 use api::client::{Client, ClientError};
 use api::error::{Failure, Hint};
-use api::types::{
-    InitAnswer, InitRequest, JoinProgress, JoinRequest, RaisedLevel, SettingsRequest,
-};
+use api::secret::has_token;
+use api::types::{InitAnswer, InitRequest, JoinProgress, JoinRequest};
+use client::recovery::{self, RecoveryKey, TemporaryKeyFile};
+use client::terminal::output::{Io, short};
+use client::terminal::secret;
+use client::terminal::values::parse_seconds;
 use config::Advertise;
-use config::secret::{has_token, read_token_file, token};
-use gossip::{ParseWorkerPermissionsError, WorkerPermissions};
+use config::secret::{read_token_file, token};
+use gossip::WorkerPermissions;
 use ipam::subnet::Pool;
-
-use crate::terminal::output::{Io, ShowFormat, short};
-use crate::terminal::secret;
-use crate::terminal::values::parse_seconds;
 
 /// Arguments of `overlayd init`.
 #[derive(Debug, clap::Args)]
@@ -96,77 +94,12 @@ pub struct JoinArgs {
     quiet: bool,
 }
 
-/// Commands on the cluster as a whole.
-#[derive(Debug, clap::Subcommand)]
-pub enum ClusterCommand {
-    /// Change a cluster setting, on a manager
-    Set {
-        /// `encrypted=BOOL` sets whether new networks are encrypted by default. `workers-may=LIST`
-        /// replaces the worker permissions: networks=NUMBER (own that many networks each), serve
-        /// (run backends of other nodes' services that list no nodes), services (create services),
-        /// ports (publish ports on all nodes), names (assign DNS names with a dot), discovery
-        /// (define proxy routes with their own labels); or nothing
-        #[arg(value_name = "SETTING=VALUE", value_parser = parse_setting)]
-        setting: SettingsRequest,
-    },
-    /// Finish an upgrade: raise the cluster's protocol level, on a manager
-    ///
-    /// Raises it to the highest level that every host supports. This cannot be undone: afterwards
-    /// no host can be rolled back to a version below that level.
-    RaiseLevel(ShowFormat),
-}
-
-pub(crate) async fn run(
-    client: &Client,
-    command: ClusterCommand,
-    io: &mut Io<'_>,
-) -> anyhow::Result<u8> {
-    match command {
-        ClusterCommand::Set { setting } => set(client, setting, io).await,
-        ClusterCommand::RaiseLevel(format) => {
-            let text = |&RaisedLevel { level, previous }: &RaisedLevel| match level == previous {
-                true => format!("The cluster is already at protocol level {level}.\n"),
-                false => {
-                    format!("Raised the cluster's protocol level from {previous} to {level}.\n")
-                }
-            };
-            format.print(&client.raise_level().await?, text, io)
-        }
-    }
-}
-
-async fn set(client: &Client, setting: SettingsRequest, io: &mut Io<'_>) -> anyhow::Result<u8> {
-    client.set(&setting).await?;
-    if let Some(workers_may) = setting.workers_may {
-        io.answer(&format!("workers-may={workers_may}\n"))?;
-    }
-    if let Some(encrypted) = setting.encrypted {
-        io.answer(&format!("encrypted={encrypted}\n"))?;
-    }
-    Ok(0)
-}
-
-fn parse_setting(text: &str) -> Result<SettingsRequest, String> {
-    match text.split_once('=') {
-        Some(("workers-may", value)) => {
-            let may: WorkerPermissions =
-                value.parse().map_err(|error: ParseWorkerPermissionsError| error.to_string())?;
-            Ok(SettingsRequest { workers_may: Some(may.to_string()), encrypted: None })
-        }
-        Some(("encrypted", value)) => {
-            let encrypted = value.parse().map_err(|_| "encrypted must be true or false")?;
-            Ok(SettingsRequest { workers_may: None, encrypted: Some(encrypted) })
-        }
-        _ => Err("unknown setting; use encrypted=BOOL or workers-may=LIST".into()),
-    }
-}
-
 pub(crate) async fn init(client: &Client, args: InitArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let key = RecoveryKey::generate()?;
     let file = args.recovery_key.as_ref().map(std::path::absolute).transpose()?;
     let dir = match file.as_deref().and_then(Path::parent) {
         Some(dir) => dir.to_owned(),
-        None => recovery::home().hint(KEY_HINT)?,
+        None => recovery::default_directory(agent::nss::home_dir()).hint(KEY_HINT)?,
     };
     let saved = key.save(&dir).hint(KEY_HINT)?;
     let request = InitRequest {
@@ -337,8 +270,9 @@ const FROM_STDIN: &str = "-";
 
 #[cfg(test)]
 mod tests {
+    use client::fixtures;
+
     use super::*;
-    use crate::fixtures;
 
     #[test]
     fn the_managers_command_comes_first() {

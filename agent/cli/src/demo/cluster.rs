@@ -2,15 +2,15 @@
 
 use std::path::Path;
 
-use agent::recovery::{self, RecoveryKey};
 use api::error::Failure;
 use api::types::{ApproveRequest, InitAnswer, InitRequest, JoinProgress, JoinRequest};
+use client::recovery::{self, RecoveryKey};
+use client::terminal::output::Io;
 
 use super::directory;
 use super::fabric::{self, Fabric};
 use super::host::Host;
 use super::progress::{DEADLINE, eventually, step};
-use crate::terminal::output::Io;
 
 /// Builds a cluster of `count` hosts, at least two. The caller holds the demo's lock and cleans up.
 pub(super) async fn build(count: u8, io: &mut Io<'_>) -> anyhow::Result<Vec<Host>> {

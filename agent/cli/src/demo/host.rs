@@ -11,13 +11,13 @@ use anyhow::Context;
 use api::client::Client;
 use api::error::{Failure, report};
 use api::types::Status;
+use client::terminal::output::Io;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use sandbox::{NOT_EXECUTABLE, NOT_FOUND};
 use tokio::time::{Instant, sleep};
 
 use super::progress::{DEADLINE, POLL};
 use super::{directory, fabric};
-use crate::terminal::output::Io;
 
 /// A host with a running agent.
 #[derive(Debug)]

@@ -4,9 +4,8 @@
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
+use client::terminal::output::Io;
 use indicatif::{ProgressBar, ProgressStyle};
-
-use crate::terminal::output::Io;
 
 /// Runs a step, and prints its progress and duration.
 pub(super) async fn step<T>(

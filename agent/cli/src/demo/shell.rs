@@ -4,11 +4,11 @@ use std::process::Output;
 
 use anyhow::Context;
 use api::error::Failure;
+use client::terminal::output::Io;
 use tokio::time::timeout;
 
 use super::progress::{DEADLINE, eventually};
 use super::{fabric, host};
-use crate::terminal::output::Io;
 
 /// Runs exactly the command lines that it prints.
 pub(super) struct Shell<'a, 'io>(pub(super) &'a mut Io<'io>);

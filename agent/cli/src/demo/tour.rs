@@ -7,6 +7,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use api::error::Failure;
+use client::terminal::output::Io;
 use dashboard::Dashboard;
 
 use super::cluster;
@@ -15,7 +16,6 @@ use super::fabric::{self, CLIENT};
 use super::host::{self, Host};
 use super::progress::eventually;
 use super::shell::Shell;
-use crate::terminal::output::Io;
 
 /// Fails if a program that the demo runs is not installed.
 pub(super) fn check_programs() -> anyhow::Result<()> {

@@ -13,6 +13,8 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context as _;
 use api::client::{API_SOCKET, Client};
 use api::error::told;
+use client::terminal::output::{Io, Table, bytes, count};
+use client::terminal::values::parse_seconds;
 use config::{Config, ConfigError, DEFAULT_RUN_DIR, Flags};
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -20,8 +22,6 @@ use futures_util::{StreamExt as _, stream};
 use tokio::time::{Instant, timeout};
 
 use super::private_file;
-use crate::terminal::output::{Io, Table, bytes, count};
-use crate::terminal::values::parse_seconds;
 use items::{Item, Sources};
 
 /// Arguments of `overlayd bugreport`.

@@ -13,14 +13,14 @@ use std::time::Duration;
 use anyhow::Context as _;
 use api::client::Client;
 use api::error::Failure;
+use client::terminal::output::{Io, count, list};
+use client::terminal::values::parse_duration;
 use overlay::kernel::packet_socket::PacketSocket;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::{local_sandbox, private_file};
-use crate::terminal::output::{Io, count, list};
-use crate::terminal::values::parse_duration;
 use recorder::{Limits, Recorder, StopReason, Summary};
 
 /// Arguments of `overlayd capture`.

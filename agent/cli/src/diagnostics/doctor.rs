@@ -17,6 +17,7 @@ use api::client::API_SOCKET;
 use api::client::{Client, ClientError};
 use api::error::{Chain, Failure};
 use api::types::{Encryption, Problem, Status};
+use client::terminal::output::{Io, count};
 use codes::{ProblemCode, Severity};
 use config::{Config, DEFAULT_RUN_DIR, Firewall, Flags};
 use firewall::Interfaces;
@@ -27,8 +28,6 @@ use overlay::kernel::{
 };
 use tokio::time::timeout;
 
-use super::status;
-use crate::terminal::output::{Io, count};
 use check::{Check, Outcome, render};
 use usage::Usage;
 
@@ -317,9 +316,9 @@ fn encrypted_networks(encryption: Option<&Encryption>) -> Vec<Check> {
     };
     let is_up = encryption.tunnels.iter().all(|tunnel| tunnel.handshake_seconds.is_some());
     let tunnels = match is_up {
-        true => Check::new(Outcome::Good, subject, status::tunnels(encryption)),
+        true => Check::new(Outcome::Good, subject, client::tunnels(encryption)),
         false => {
-            Check::new(Outcome::Bad, subject, status::tunnels(encryption)).hint("overlayd status")
+            Check::new(Outcome::Bad, subject, client::tunnels(encryption)).hint("overlayd status")
         }
     };
     let to = ("127.0.0.1", encryption.inner_port);
@@ -386,8 +385,9 @@ mod tests {
     use overlay::forwarding::ForwardingMode::{self, Off, Unrestricted};
     use overlay::forwarding::HostForwarding;
 
+    use client::fixtures;
+
     use super::*;
-    use crate::fixtures;
 
     fn forwarding(ipv4: ForwardingMode, ipv6: ForwardingMode) -> Check {
         let mut settings = HostForwarding::default();

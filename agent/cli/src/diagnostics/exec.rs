@@ -4,9 +4,9 @@ use std::ffi::OsString;
 
 use api::client::Client;
 use api::error::report;
+use client::terminal::output::Io;
 
 use super::local_sandbox;
-use crate::terminal::output::Io;
 
 /// Arguments of `overlayd exec`.
 #[derive(Debug, clap::Args)]

@@ -7,13 +7,13 @@ use std::time::Duration;
 use api::client::Client;
 use api::error::Failure;
 use api::types::Endpoint;
+use client::terminal::output::{list, short};
 use codes::ErrorCode;
 use keeper::FileId;
 use overlay::kernel::netns::Netns;
 use tokio::time::timeout;
 
 use crate::networks::container;
-use crate::terminal::output::{list, short};
 
 /// An open sandbox on this host.
 pub(super) struct LocalSandbox {
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     fn endpoint(network: &str, netns: Option<&str>, pid: Option<u32>) -> Endpoint {
-        let web = crate::fixtures::endpoints().into_iter().find(|e| e.name == "web");
+        let web = client::fixtures::endpoints().into_iter().find(|e| e.name == "web");
         let web = web.expect("the fixtures have one");
         Endpoint { network: network.into(), netns: netns.map(Into::into), pid, ..web }
     }

@@ -10,6 +10,7 @@ use std::process::Command;
 use anyhow::Context;
 use api::client::Client;
 use api::error::{Failure, Hint};
+use client::terminal::output::Io;
 use rustix::fs::Mode;
 use rustix::process::umask;
 
@@ -17,7 +18,6 @@ use self::layout::Layout;
 use self::programs::{require, run};
 use super::pre_remove;
 use super::teardown::{self, TeardownArgs};
-use crate::terminal::output::Io;
 
 /// Arguments of `overlayd install`.
 #[derive(Debug, clap::Args)]

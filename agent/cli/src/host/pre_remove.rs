@@ -2,9 +2,8 @@
 
 use api::client::Client;
 use api::text::some_of;
+use client::terminal::output::{Io, count};
 use codes::ErrorCode;
-
-use crate::terminal::output::{Io, count};
 
 /// Prints the warning, unless it is known that nothing is attached.
 pub(crate) async fn warn(client: &Client, io: &mut Io<'_>) -> anyhow::Result<u8> {

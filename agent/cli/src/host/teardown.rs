@@ -12,6 +12,7 @@ use agent::dockerd;
 use anyhow::Context;
 use api::client::API_SOCKET;
 use api::error::{Chain, Failure};
+use client::terminal::output::{Io, count};
 use config::{Config, Flags};
 use keeper::FileId;
 use overlay::NetnsKey;
@@ -20,7 +21,6 @@ use plugins::PendingDetach;
 use sandbox::ENDPOINT_VARIABLE;
 
 use super::processes;
-use crate::terminal::output::{Io, count};
 
 /// Arguments of `overlayd teardown`.
 #[derive(Debug, Default, clap::Args)]

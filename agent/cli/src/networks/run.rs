@@ -8,12 +8,12 @@ use std::time::Duration;
 use api::client::Client;
 use api::error::{Failure, report};
 use api::types::{AttachRequest, Network};
+use client::terminal::output::Io;
+use client::terminal::values::parse_duration;
 use codes::ErrorCode;
 use tokio::time::{sleep, timeout};
 
-use super::endpoint::EndpointArgs;
-use crate::terminal::output::Io;
-use crate::terminal::values::parse_duration;
+use super::attach::EndpointArgs;
 
 /// Arguments of `overlayd run`.
 #[derive(Debug, clap::Args)]

@@ -23,12 +23,12 @@ fn page(root: &Command) -> String {
     );
     page += &table(root.get_arguments().filter(|arg| arg.is_global_set()));
     page += "\n| Task | Commands |\n|---|---|\n";
-    for (heading, names) in cli::COMMAND_GROUPS {
+    for (heading, names) in client::help::COMMAND_GROUPS {
         let link = |name: &&str| format!("[`{name}`](#overlayd-{name})");
         let links: Vec<_> = names.iter().map(link).collect();
         page += &format!("| {heading} | {} |\n", links.join(", "));
     }
-    for name in cli::COMMAND_GROUPS.iter().flat_map(|(_, names)| *names) {
+    for name in client::help::COMMAND_GROUPS.iter().flat_map(|(_, names)| *names) {
         section(root.find_subcommand(name).expect("a grouped command exists"), "##", &mut page);
     }
     page

@@ -22,8 +22,6 @@ mod types;
 
 use std::{env, fs};
 
-use clap::CommandFactory;
-
 use snapshot::Interface;
 
 const APPEND: &str = "OVERLAYD_INTERFACE=append cargo test --workspace --test interface";
@@ -54,7 +52,7 @@ fn current() -> Interface {
     let crates = source::workspace();
     let named = |name: &str| source::named(&crates, name);
     let mut interface = Interface::default();
-    commands::add(&mut interface, cli::Cli::command());
+    commands::add(&mut interface, cli::command());
     types::add_routes(&mut interface, &[named("agent/api"), named("gossip/types")]);
     configuration::add(&mut interface, named("agent/config"));
     compose::add(&mut interface, include_str!("../../../../deploy/overlayd.schema.json"));

@@ -146,7 +146,7 @@ fn version() -> String {
 fn kernel() -> String {
     let uname = rustix::system::uname();
     let words = [uname.sysname(), uname.release(), uname.version(), uname.machine()];
-    let release = config::text::read(Path::new("/etc/os-release")).unwrap_or_default();
+    let release = api::encoding::read(Path::new("/etc/os-release")).unwrap_or_default();
     let distribution = release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
     format!(
         "{}\n{}\n",

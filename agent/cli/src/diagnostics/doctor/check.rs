@@ -1,6 +1,6 @@
 //! The result of one check, and the report.
 
-use crate::terminal::output::count;
+use client::terminal::output::count;
 
 /// The result of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

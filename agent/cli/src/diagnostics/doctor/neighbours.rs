@@ -52,8 +52,9 @@ fn check(version: u8, needed: u64, limit: Option<u32>) -> Check {
 
 #[cfg(test)]
 mod tests {
+    use client::fixtures;
+
     use super::*;
-    use crate::fixtures;
 
     #[test]
     fn the_limit_is_compared_with_the_peers_of_local_endpoints() {

@@ -1,0 +1,32 @@
+//! `overlayd forward-stdio`: the host's end of `overlayd service forward`.
+
+use std::io::{stdin, stdout};
+use std::os::fd::{AsFd, OwnedFd};
+
+use api::client::Client;
+use tokio::net::unix::pipe;
+
+/// Arguments of the hidden `overlayd forward-stdio`.
+#[derive(Debug, clap::Args)]
+pub struct StdioArgs {
+    /// ID of an endpoint on this host
+    endpoint: String,
+    /// TCP port of the endpoint
+    port: u16,
+}
+
+/// Serves one connection of a `service forward` on another host.
+pub(crate) async fn forward_stdio(client: &Client, args: StdioArgs) -> anyhow::Result<u8> {
+    let server = client.connect(&args.endpoint, args.port).await?;
+    // Unchecked, because sshd provides either pipes or sockets.
+    let incoming = pipe::Receiver::from_owned_fd_unchecked(nonblocking(stdin())?)?;
+    let mut outgoing = pipe::Sender::from_owned_fd_unchecked(nonblocking(stdout())?)?;
+    // The client or the server may reset its connection.
+    let _ = deploy::relay(server, incoming, &mut outgoing).await;
+    Ok(0)
+}
+
+fn nonblocking(stream: impl AsFd) -> std::io::Result<OwnedFd> {
+    rustix::io::ioctl_fionbio(&stream, true)?;
+    stream.as_fd().try_clone_to_owned()
+}

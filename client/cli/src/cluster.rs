@@ -1,0 +1,8 @@
+//! Commands for cluster membership: settings, nodes, tokens and keys.
+
+pub(crate) mod key;
+pub(crate) mod node;
+pub mod recovery;
+pub(crate) mod settings;
+mod shutdown;
+pub(crate) mod token;

@@ -1,0 +1,401 @@
+//! `overlayd node`: lists members, approves joins, changes roles and labels, and removes nodes.
+
+use std::path::{Path, PathBuf};
+
+use api::client::Client;
+use api::error::Failure;
+use api::types::{
+    ApproveRequest, DrainRequest, Node, NodeLabelsRequest, PendingJoin, PromoteRequest, RemovedNode,
+};
+use clap::{ArgGroup, Subcommand};
+
+use super::recovery;
+use crate::services::stack::flags::RunArgs;
+use crate::services::stack::releases;
+use crate::terminal::output::{
+    Fields, Io, ListFormat, ShowFormat, Table, bytes, count, labels, list, optional, short, span,
+};
+use crate::terminal::values::parse_label;
+
+/// The flags of `node drain` that need `--move`. A dry run must not drain the node.
+const MOVE_FLAGS: [&str; 3] = ["dry_run", "timeout", "skip_host"];
+
+/// Commands on members.
+#[derive(Debug, Subcommand)]
+pub enum NodeCommand {
+    /// List nodes, as seen from this node
+    Ls(ListFormat),
+    /// Show the details of a node
+    Inspect {
+        /// Node name or ID prefix
+        node: String,
+        #[command(flatten)]
+        format: ShowFormat,
+    },
+    /// Approve a pending join request
+    Approve {
+        /// The six-character code that `overlayd join` printed
+        code: String,
+        /// Role of the new node; a manager can also manage nodes and tokens
+        #[arg(long, default_value = "worker", value_parser = ["manager", "worker"])]
+        role: String,
+        #[command(flatten)]
+        format: ShowFormat,
+    },
+    /// Reject a pending join request
+    Reject {
+        /// The six-character code that `overlayd join` printed
+        code: String,
+        #[command(flatten)]
+        format: ShowFormat,
+    },
+    /// Add or remove labels of a node
+    ///
+    /// `overlayd up` matches them with `node.labels` constraints. To change a node's availability
+    /// or role, use `overlayd node drain`, `overlayd node promote` or `overlayd node demote`.
+    Update {
+        /// Node name or ID prefix
+        node: String,
+        /// Add or replace a label (repeatable)
+        #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label, required_unless_present = "label_rm")]
+        label_add: Vec<(String, String)>,
+        /// Remove a label (repeatable)
+        #[arg(long, value_name = "KEY")]
+        label_rm: Vec<String>,
+        #[command(flatten)]
+        format: ShowFormat,
+    },
+    /// Stop sending new service connections to a node's backends
+    ///
+    /// Open connections are closed after each service's grace period. Containers keep running. A
+    /// service with `x-overlayd.failover` starts its standbys if it receives connections, and the
+    /// next `overlayd up` moves its replicas.
+    ///
+    /// With --move, the stateless replicas of all stacks first move to other hosts. The command
+    /// names the replicas that must stay, and then exits with 1.
+    #[command(group = ArgGroup::new("run").args(MOVE_FLAGS).multiple(true).requires("move_replicas"))]
+    Drain {
+        /// Node name or ID prefix
+        node: String,
+        /// Send new connections to the node again
+        #[arg(long, conflicts_with_all = ["move_replicas", "run"])]
+        undo: bool,
+        /// Move the stateless replicas and the standbys off the node, from the saved releases
+        #[arg(long = "move")]
+        move_replicas: bool,
+        #[command(flatten)]
+        run: RunArgs,
+    },
+    /// Drain this host's backends before it shuts down
+    ///
+    /// systemd runs this command at shutdown. It needs no manager, and skips the last backends of a
+    /// service. A container stays drained until it restarts. With `health_listen`, the command
+    /// first fails the health check and waits 15 s for load balancers.
+    PreShutdown,
+    /// Promote a worker to manager
+    Promote {
+        /// Node name or ID prefix [default: this node]
+        node: Option<String>,
+        /// Recovery key file from `overlayd init`, for when no manager is left
+        #[arg(long, value_name = "FILE")]
+        recovery_key: Option<PathBuf>,
+        #[command(flatten)]
+        format: ShowFormat,
+    },
+    /// Permanently demote a manager to worker
+    ///
+    /// Its workloads keep running. Join tokens that it created become invalid.
+    Demote {
+        /// Node name or ID prefix
+        node: String,
+        #[command(flatten)]
+        format: ShowFormat,
+    },
+    /// Permanently remove this node from its cluster
+    Leave,
+    /// Allow cluster changes after a boot when no other member is reachable
+    ///
+    /// Use this only if the node's disk is not a backup, snapshot or copy.
+    TrustDisk,
+    /// Discard this machine's node identity, because another machine uses the same one
+    NewIdentity,
+    /// Permanently remove a node whose machine is off or wiped
+    Rm {
+        /// Node name or ID prefix
+        node: String,
+        /// Remove the node even if it was seen in the last minute
+        #[arg(short, long)]
+        force: bool,
+        #[command(flatten)]
+        format: ShowFormat,
+    },
+}
+
+pub(crate) async fn run(
+    client: &Client,
+    command: NodeCommand,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    match command {
+        NodeCommand::Ls(format) => {
+            let nodes = client.nodes().await?;
+            format.print(&nodes, |node| &node.id, table, io)
+        }
+        NodeCommand::Inspect { node, format } => {
+            let nodes = client.nodes().await?;
+            format.print(find(&nodes, &node)?, details, io)
+        }
+        NodeCommand::Approve { code, role, format } => {
+            let request = ApproveRequest { role: Some(role.clone()) };
+            let joiner = client.approve(&code, &request).await?;
+            format.print(&joiner, |joiner| approved(joiner, &role), io)
+        }
+        NodeCommand::Reject { code, format } => {
+            let joiner = client.reject(&code).await?;
+            format.print(&joiner, rejected, io)
+        }
+        NodeCommand::Update { node, label_add, label_rm, format } => {
+            let (add, remove) = (label_add.into_iter().collect(), label_rm.into_iter().collect());
+            let node = client.label_node(&node, &NodeLabelsRequest { add, remove }).await?;
+            format.print(&node, |node| format!("{}\n", node.name), io)
+        }
+        NodeCommand::Drain { node, move_replicas: true, run, .. } => {
+            Box::pin(releases::vacate(client, find(&client.nodes().await?, &node)?, run, io)).await
+        }
+        NodeCommand::Drain { node, undo, .. } => {
+            client.drain_node(&node, &DrainRequest { undo }).await?;
+            io.answer(&format!("{node}\n"))?;
+            Ok(0)
+        }
+        NodeCommand::PreShutdown => super::shutdown::prepare(client, io).await,
+        NodeCommand::Promote { node, recovery_key, format } => {
+            let recovery_key = recovery_key.as_deref().map(read_key).transpose()?;
+            let node = match node {
+                Some(node) => node,
+                None => {
+                    let nodes = client.nodes().await?;
+                    let this = nodes.into_iter().find(|node| node.this);
+                    this.map(|node| node.id).unwrap_or_default()
+                }
+            };
+            let request = PromoteRequest { recovery_key };
+            let node = client.promote(&node, &request).await?;
+            format.print(&node, role, io)
+        }
+        NodeCommand::Demote { node, format } => {
+            let node = client.demote(&node).await?;
+            format.print(&node, role, io)
+        }
+        NodeCommand::Leave => {
+            client.leave().await?;
+            io.explain("This node has left its cluster.\n")?;
+            Ok(0)
+        }
+        NodeCommand::TrustDisk => {
+            client.trust_disk().await?;
+            io.explain("This node resumes from the state on its disk. You have confirmed that the disk is not a backup, snapshot or copy.\n")?;
+            Ok(0)
+        }
+        NodeCommand::NewIdentity => {
+            client.new_identity().await?;
+            io.explain("Discarded this machine's identity; the other machine keeps it. Restart overlayd there, then join this machine as a new node.\n")?;
+            Ok(0)
+        }
+        NodeCommand::Rm { node, force, format } => {
+            let removed = client.remove_node(&node, force).await?;
+            format.print(&removed, removal, io)
+        }
+    }
+}
+
+/// Reads the recovery key from a file.
+fn read_key(path: &Path) -> Result<String, Failure> {
+    let is_key = |word: &str| recovery::decode_public(word).is_some();
+    let name = path.display().to_string();
+    let failure = || match is_key(&name) {
+        true => Failure::new("--recovery-key takes the name of the key's file, not the key"),
+        false => Failure::new(format!("cannot read the recovery key in {name}")),
+    };
+    let text = api::encoding::read(path).map_err(|error| failure().because_of(error))?;
+    let key = api::secret::find(&text, is_key).map_err(|error| failure().because_of(error))?;
+    Ok(key.to_owned())
+}
+
+/// Finds a member by name or unique id prefix.
+fn find<'a>(nodes: &'a [Node], wanted: &str) -> Result<&'a Node, Failure> {
+    let wanted = wanted.to_ascii_lowercase();
+    // `h2~3fa` is one of several nodes named h2.
+    let is_named = |node: &&Node| {
+        let name = node.name.to_ascii_lowercase();
+        name == wanted || name.split_once('~').is_some_and(|(name, _)| name == wanted)
+    };
+    let mut matching: Vec<_> = nodes.iter().filter(is_named).collect();
+    if matching.is_empty() {
+        matching = nodes.iter().filter(|node| node.id.starts_with(&wanted)).collect();
+    }
+    match matching[..] {
+        [node] => Ok(node),
+        [] => Err(Failure::new(format!("there is no node {wanted}"))
+            .hint("`overlayd node ls` lists the members")),
+        _ => {
+            let which = list(matching.iter().map(|node| format!("{} ({})", node.name, node.id)));
+            Err(Failure::new(format!("{wanted} is ambiguous: it matches {} nodes", matching.len()))
+                .because_of(which)
+                .hint("use a longer ID prefix"))
+        }
+    }
+}
+
+pub(crate) fn table(nodes: &[Node]) -> String {
+    let mut sorted: Vec<_> = nodes.iter().collect();
+    sorted.sort_by_key(|node| (&node.name, &node.id));
+    let mut table =
+        Table::new(["name", "id", "role", "state", "last contact", "address", "version", "level"]);
+    for node in sorted {
+        table.row([
+            if node.this { format!("{} *", node.name) } else { node.name.clone() },
+            short(&node.id).to_owned(),
+            node.role.clone(),
+            node.state.clone(),
+            last_contact(node),
+            optional(node.address.as_ref()),
+            optional(node.version.as_ref()),
+            optional(node.level),
+        ]);
+    }
+    table.render()
+}
+
+fn details(node: &Node) -> String {
+    let mut fields = Fields::default();
+    fields
+        .field(
+            "name",
+            if node.this { format!("{} (this node)", node.name) } else { node.name.clone() },
+        )
+        .field("id", &node.id)
+        .field("role", &node.role)
+        .field("state", &node.state)
+        .field("last contact", last_contact(node))
+        .field("address", optional(node.address.as_ref()))
+        .field("version", optional(node.version.as_ref()))
+        .field("level", optional(node.level))
+        .field("admitted by", &node.admitted)
+        .field("records", quota(node));
+    if !node.labels.is_empty() {
+        fields.field("labels", labels(&node.labels));
+    }
+    if let Some(seconds) = node.ephemeral_seconds {
+        fields
+            .field("ephemeral", format!("leaves after {} without a manager", span(seconds.into())));
+    }
+    fields.render()
+}
+
+/// How much of its record quota a node uses.
+fn quota(node: &Node) -> String {
+    let (written, may) = (node.written, node.may_write);
+    format!(
+        "{} of {}, {} of {}",
+        written.records,
+        may.records,
+        bytes(written.bytes as u64),
+        bytes(may.bytes as u64)
+    )
+}
+
+fn approved(joiner: &PendingJoin, role: &str) -> String {
+    format!(
+        "Admitted {} ({}) at {} as a {role}.\n",
+        joiner.name,
+        short(&joiner.node),
+        joiner.address
+    )
+}
+
+fn rejected(joiner: &PendingJoin) -> String {
+    format!("Rejected {} ({}) at {}.\n", joiner.name, short(&joiner.node), joiner.address)
+}
+
+fn role(node: &Node) -> String {
+    format!("{} is a {} now.\n", node.name, node.role)
+}
+
+fn removal(removed: &RemovedNode) -> String {
+    let node = &removed.node;
+    let mut text = format!("Permanently removed {} ({}).\n", node.name, short(&node.id));
+    text.push_str(
+        "You have confirmed that this machine is off or wiped, as is any machine that only removed nodes knew about.\n",
+    );
+    let contact = match node.last_contact_seconds {
+        Some(seconds) => format!("{} ago", span(seconds)),
+        None => "never".to_owned(),
+    };
+    text.push_str(&format!("Last contact: {contact}.\n"));
+    if !removed.endpoints.is_empty() {
+        text.push_str(&format!(
+            "Removed its {}: {}.\n",
+            count(removed.endpoints.len(), "endpoint"),
+            list(&removed.endpoints)
+        ));
+    }
+    if !removed.admitted.is_empty() {
+        text.push_str(&format!("Nodes that it admitted: {}.\n", list(&removed.admitted)));
+    }
+    text
+}
+
+fn last_contact(node: &Node) -> String {
+    match node.last_contact_seconds {
+        Some(seconds) => format!("{} ago", span(seconds)),
+        None if node.this => String::new(),
+        None => "never".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures;
+
+    #[test]
+    fn a_node_is_found_by_name_or_by_the_start_of_its_id() {
+        let nodes = fixtures::nodes();
+        assert_eq!(find(&nodes, "h2").expect("by name").name, "h2");
+        assert_eq!(find(&nodes, "ccc").expect("by id").name, "h3");
+    }
+
+    #[test]
+    fn the_recovery_key_is_found_in_a_file_saved_on_windows() {
+        let key = "a".repeat(52);
+        let text = format!("\u{feff}# production\r\nKEY=\"{key}\"\r\n");
+        let file = tempfile::NamedTempFile::new().expect("a temporary file");
+        let bytes: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        std::fs::write(&file, bytes).expect("writable");
+        assert_eq!(read_key(file.path()).expect("one key"), key);
+        let error = read_key(key.as_ref()).expect_err("no such file");
+        assert!(!error.message.contains(&key), "{}", error.message);
+    }
+
+    #[test]
+    fn an_ambiguous_prefix_is_refused() {
+        let mut nodes = fixtures::nodes();
+        nodes[2].id = nodes[1].id.clone();
+        let error = find(&nodes, "bbb").expect_err("two match");
+        assert_eq!(error.message, "bbb is ambiguous: it matches 2 nodes");
+        assert!(find(&nodes, "zzz").is_err());
+        nodes[2].name = "h2~ccc".into();
+        assert!(find(&nodes, "h2").is_err(), "two are called so");
+        assert_eq!(find(&nodes, "H2~ccc").expect("that one").name, "h2~ccc");
+    }
+
+    #[test]
+    fn removal_lists_endpoints_and_admitted_nodes() {
+        let mut removed = fixtures::removed();
+        insta::assert_snapshot!("node_rm", removal(&removed));
+        removed.endpoints.clear();
+        removed.admitted.clear();
+        removed.node.last_contact_seconds = None;
+        insta::assert_snapshot!("node_rm_of_an_idle_node", removal(&removed));
+    }
+}

@@ -1,0 +1,82 @@
+//! `overlayd service exec` and `service forward`: reach a replica on any host.
+
+use std::io::{IsTerminal as _, stdin, stdout};
+use std::num::NonZeroU16;
+
+use api::client::Client;
+use api::error::Failure;
+use deploy::{ExecOptions, Output, Target};
+
+use super::hosts::{SshArgs, printer};
+use super::lookup::{StackService, resolve_service};
+use crate::terminal::output::Io;
+
+/// Selects a replica.
+#[derive(Debug, clap::Args)]
+struct TargetArgs {
+    /// Service name, full name (PROJECT_NAME) or ID
+    service: String,
+    /// Use a replica on this node, even one that gets no traffic [default: a working replica,
+    /// preferably on this host]
+    #[arg(long)]
+    node: Option<String>,
+    #[command(flatten)]
+    ssh: SshArgs,
+}
+
+/// Arguments of `overlayd service exec`.
+#[derive(Debug, clap::Args)]
+pub struct ExecArgs {
+    #[command(flatten)]
+    target: TargetArgs,
+    /// User in the container, as NAME or UID[:GID] [default: the container's]
+    #[arg(short, long)]
+    user: Option<String>,
+    /// Do not give the command a terminal
+    #[arg(short = 'T', long)]
+    no_tty: bool,
+    /// Program in the container and its arguments [default: bash, or else sh]
+    #[arg(trailing_var_arg = true, value_name = "CMD")]
+    command: Vec<String>,
+}
+
+/// Arguments of `overlayd service forward`.
+#[derive(Debug, clap::Args)]
+pub struct ForwardArgs {
+    #[command(flatten)]
+    target: TargetArgs,
+    /// TCP port in the container. LOCAL defaults to the same number, and 0 picks a free port
+    #[arg(value_name = "[LOCAL:]PORT", value_parser = parse_ports)]
+    ports: (u16, u16),
+}
+
+impl TargetArgs {
+    async fn resolve(self, client: &Client) -> Result<Target, Failure> {
+        let StackService { project, service } = resolve_service(client, &self.service).await?;
+        Ok(Target { project, service, node: self.node, ssh: self.ssh.into_options() })
+    }
+}
+
+pub(crate) async fn exec(client: &Client, args: ExecArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+    let ExecArgs { target, user, no_tty, command } = args;
+    let terminal = !no_tty && stdin().is_terminal() && stdout().is_terminal();
+    let (target, options) =
+        (target.resolve(client).await?, ExecOptions { command, user, terminal });
+    Ok(Box::pin(deploy::exec(client, &target, &options, Output(&printer(io, || ())))).await?)
+}
+
+pub(crate) async fn forward(
+    client: &Client,
+    args: ForwardArgs,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let (target, (local_port, port)) = (args.target.resolve(client).await?, args.ports);
+    let print = printer(io, || ());
+    match Box::pin(deploy::forward(client, &target, local_port, port, Output(&print))).await? {}
+}
+
+fn parse_ports(text: &str) -> Result<(u16, u16), &'static str> {
+    let (local, port) = text.split_once(':').unwrap_or((text, text));
+    let ports = local.parse().ok().zip(port.parse().ok().map(NonZeroU16::get));
+    ports.ok_or("expected PORT or LOCAL:PORT, such as 5432 or 15432:5432")
+}

@@ -1,0 +1,267 @@
+//! `overlayd up`, `rollout` and `down`: the commands that also act on a stack's containers.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use api::client::{Client, ClientError};
+use api::error::Failure;
+use api::types::{ApplyAnswer, ApplyRequest, Change, FieldChange, RemoveRequest};
+use codes::ErrorCode;
+use compose::{Dialect, Stack};
+use deploy::{Deployed, Input, Output, UpOptions};
+use gossip::Level;
+
+use super::files::{FileArgs, lines};
+use super::{difference, discovery, escaped, limit, notices, plan, request, stack, warnings};
+use crate::services::hosts::{SshArgs, printer, require_manager};
+use crate::terminal::output::Io;
+use crate::terminal::values::parse_duration;
+
+/// Arguments of `overlayd up`.
+#[derive(Debug, clap::Args)]
+pub struct UpArgs {
+    #[command(flatten)]
+    update: UpdateArgs,
+    /// Remove the project's containers, services and networks that the files no longer define
+    #[arg(long, conflicts_with = "services")]
+    prune: bool,
+    /// Save this and all later releases on the managers, with their secrets, for `stack rollback`,
+    /// `service scale` and other commands that need no file
+    #[arg(long)]
+    save: bool,
+    #[command(flatten)]
+    settings: ProjectArgs,
+    #[command(flatten)]
+    ssh: SshArgs,
+}
+
+/// The flags that `overlayd up` and `stack deploy` have in common.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ProjectArgs {
+    /// Accept published ports that are in use on some nodes; those nodes bind them once they are
+    /// free
+    #[arg(long)]
+    ports_later: bool,
+    /// Take over a stack from `overlayd stack deploy` to `overlayd up`, or the other way
+    #[arg(long)]
+    switch_dialect: bool,
+    #[command(flatten)]
+    secrets: SecretsArg,
+}
+
+/// The source of external secrets.
+#[derive(Debug, clap::Args)]
+struct SecretsArg {
+    /// Directory with a file for each external secret and config
+    #[arg(long, value_name = "DIR", env = "OVERLAYD_SECRETS_DIR", hide_env_values = true)]
+    secrets_dir: Option<PathBuf>,
+}
+
+/// Arguments of `overlayd rollout`.
+#[derive(Debug, clap::Args)]
+pub struct RolloutArgs {
+    #[command(flatten)]
+    update: UpdateArgs,
+    #[command(flatten)]
+    secrets: SecretsArg,
+}
+
+/// The arguments that `overlayd up` and `rollout` have in common.
+#[derive(Debug, clap::Args)]
+struct UpdateArgs {
+    /// Services to update [default: all]
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    #[command(flatten)]
+    files: FileArgs,
+    /// Show the plan without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    /// Build images on this host even if they exist
+    #[arg(long)]
+    build: bool,
+    /// How long a container may take to become ready [default: 2m, or as long as its health check
+    /// needs; no limit for a job]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    timeout: Option<Duration>,
+}
+
+/// Arguments of `overlayd down`.
+#[derive(Debug, clap::Args)]
+pub struct DownArgs {
+    #[command(flatten)]
+    files: FileArgs,
+    /// Show what would be removed without removing it
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    ssh: SshArgs,
+}
+
+impl UpdateArgs {
+    fn into_parts(self) -> (FileArgs, UpOptions) {
+        let Self { services, files, dry_run, build, timeout } = self;
+        let services = BTreeSet::from_iter(services);
+        (files, UpOptions { services, dry_run, build, timeout, ..UpOptions::default() })
+    }
+}
+
+pub(crate) async fn up(client: &Client, args: UpArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+    let UpArgs { update, prune, save, settings, ssh } = args;
+    let (mut files, options) = update.into_parts();
+    files.dialect = Some(Dialect::Compose);
+    let options = UpOptions { ssh: Some(ssh.into_options()), save, ..options };
+    deploy_files(client, files, settings, prune, options, io).await
+}
+
+/// Runs `overlayd up` or `stack deploy`.
+pub(crate) async fn deploy_files(
+    client: &Client,
+    mut files: FileArgs,
+    ProjectArgs { ports_later, switch_dialect, secrets }: ProjectArgs,
+    prune: bool,
+    options: UpOptions,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let Some(mut input) = read(client, &mut files, secrets, io).await? else { return Ok(1) };
+    let is_swarm = input.stack.startup.dialect == Dialect::Swarm;
+    require_manager(client, if is_swarm { "stack deploy" } else { "up" }).await?;
+    (input.request.prune, input.request.ports_later) = (prune, ports_later);
+    let planned =
+        plan_definitions(client, &mut input, &options.services, &files.for_compose()).await?;
+    io.explain(&warnings::credentials(&input.stack))?;
+    io.explain(&discovery::notices(client, &input.stack).await?)?;
+    execute(client, &input, &planned, &UpOptions { switch_dialect, ..options }, io).await.map(|_| 0)
+}
+
+/// Returns the changes to the networks, and to the `selected` services or else to all.
+pub(crate) async fn plan_definitions(
+    client: &Client,
+    Input { stack, request, .. }: &mut Input,
+    selected: &BTreeSet<String>,
+    compose_flags: &str,
+) -> anyhow::Result<ApplyAnswer> {
+    limit::check(request)?;
+    let compose = format!("docker compose{compose_flags} -p {}", stack.project);
+    let planned = dry_run(client, stack, request).await;
+    let mut planned = planned.map_err(|error| escaped(plan::with_remedy(error, &compose)))?;
+    planned.changes.retain(|change| is_in_scope(change, stack, selected));
+    planned.changes.iter_mut().flat_map(|change| &mut change.fields).for_each(name_default);
+    Ok(planned)
+}
+
+/// Prints the `planned` definitions, and deploys the project.
+pub(crate) async fn execute(
+    client: &Client,
+    input: &Input,
+    planned: &ApplyAnswer,
+    options: &UpOptions,
+    io: &mut Io<'_>,
+) -> anyhow::Result<Deployed> {
+    notices(planned, io)?;
+    if !planned.changes.is_empty() {
+        // A closed pipe would otherwise exit with 0, although nothing is deployed.
+        let _ = io.answer(&difference::text(planned));
+    }
+    Ok(Box::pin(deploy::up(client, input, options, Output(&printer(io, || ())))).await?)
+}
+
+/// Runs `overlayd rollout`, which only the full binary has. It shares its code with `up`.
+pub async fn rollout(client: &Client, args: RolloutArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+    let (mut files, options) = args.update.into_parts();
+    let Some(input) = read(client, &mut files, args.secrets, io).await? else { return Ok(1) };
+    if client.status().await?.node.is_some_and(|node| node.level < Some(Level::STACKS.0)) {
+        let message = "the running agent is too old for `overlayd rollout`";
+        return Err(Failure::conflict(ErrorCode::UpgradeRequired, message)
+            .hint("upgrade and restart it")
+            .into());
+    }
+    execute(client, &input, &ApplyAnswer::default(), &options, io).await.map(|_| 0)
+}
+
+pub(crate) async fn down(
+    client: &Client,
+    mut args: DownArgs,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(1) };
+    require_manager(client, "down").await?;
+    let request = RemoveRequest { dry_run: args.dry_run, ..request::removal(&stack) };
+    let ssh = args.ssh.into_options();
+    Box::pin(deploy::down(client, Some(&stack), request, &ssh, Output(&printer(io, || ()))))
+        .await?;
+    Ok(0)
+}
+
+/// Reads the files. Returns `None` if they cannot be deployed, after printing the errors.
+async fn read(
+    client: &Client,
+    files: &mut FileArgs,
+    secrets: SecretsArg,
+    io: &mut Io<'_>,
+) -> anyhow::Result<Option<Input>> {
+    files.secrets_dir = secrets.secrets_dir;
+    let (parsed, sources) = files.read_with_sources(client).await?;
+    let Some(stack) = parsed.report(io)? else { return Ok(None) };
+    if !stack.startup.deploy_errors.is_empty() {
+        io.explain(&lines(&stack.startup.deploy_errors))?;
+        return Ok(None);
+    }
+    Ok(Some(Input::new(stack, sources)))
+}
+
+/// Plans the networks and services. The agent refuses to prune what containers still use, but `up`
+/// removes those containers first.
+async fn dry_run(
+    client: &Client,
+    stack: &Stack,
+    request: &mut ApplyRequest,
+) -> Result<ApplyAnswer, ClientError> {
+    let is_in_use = |error: &ClientError| {
+        error.has_code(ErrorCode::NetworkInUse) || error.has_code(ErrorCode::PolicyNeedsIt)
+    };
+    match plan::dry_run(client, stack, request).await {
+        Err(error) if request.prune && is_in_use(&error) => {
+            let mut unpruned = ApplyRequest { prune: false, ..request.clone() };
+            Ok(plan::dry_run(client, stack, &mut unpruned).await.unwrap_or_default())
+        }
+        planned => planned,
+    }
+}
+
+/// Whether `up` makes a change. It keeps unselected services, and those of inactive profiles.
+fn is_in_scope(change: &Change, stack: &Stack, selected: &BTreeSet<String>) -> bool {
+    let is_changed =
+        |key: &String| change.name == format!("{}_{}", stack.project, key.to_lowercase());
+    match (change.subject.as_str(), change.action.as_str()) {
+        ("service", "remove") => {
+            !stack.startup.defined.difference(&stack.startup.engine_only).any(is_changed)
+        }
+        ("service", _) => selected.is_empty() || selected.iter().any(is_changed),
+        _ => true,
+    }
+}
+
+/// Names two defaults, which would otherwise read as the removal of a check or of the replicas.
+fn name_default(change: &mut FieldChange) {
+    let default = match change.field.as_str() {
+        "health" => "checked by Docker",
+        "replicas" => "as planned below",
+        _ => return,
+    };
+    change.after.get_or_insert_with(|| default.into());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_check_that_moves_to_docker_is_not_shown_as_removed() {
+        let before = Some("exec true".into());
+        let mut change = FieldChange { field: "health".into(), before, after: None };
+        name_default(&mut change);
+        assert_eq!(change.after.as_deref(), Some("checked by Docker"));
+    }
+}
