@@ -44,7 +44,7 @@ pub(super) fn resolve(
     }
     let mut errors = findings.into_sorted(&[]);
     if let Some(last) = errors.last_mut() {
-        last.hint("save each as the file DIR/NAME on this host, and pass --secrets-dir DIR or set OVERLAYD_SECRETS_DIR");
+        last.hint("save each as the file DIR/NAME, and pass --secrets-dir DIR or set OVERLAYD_SECRETS_DIR; or replace `external` with `file:`");
     }
     errors
 }
