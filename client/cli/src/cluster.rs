@@ -2,6 +2,8 @@
 
 pub(crate) mod key;
 pub(crate) mod node;
+mod node_lookup;
+mod provision;
 pub mod recovery;
 pub(crate) mod settings;
 mod shutdown;

@@ -9,6 +9,8 @@ use api::types::{
 };
 use clap::{ArgGroup, Subcommand};
 
+use super::node_lookup::find;
+use super::provision::{self, AddArgs, UpgradeArgs};
 use super::recovery;
 use crate::services::stack::flags::RunArgs;
 use crate::services::stack::releases;
@@ -32,6 +34,16 @@ pub enum NodeCommand {
         #[command(flatten)]
         format: ShowFormat,
     },
+    /// Install overlayd on hosts over SSH, and add them to the cluster
+    ///
+    /// The hosts need systemd, Docker and Compose. All are checked before any is changed. After an
+    /// interruption, run the same command again.
+    Add(Box<AddArgs>),
+    /// Upgrade overlayd on the nodes over SSH, one at a time
+    ///
+    /// Stops at the first node that does not become healthy. It never raises the cluster's protocol
+    /// level; see `overlayd cluster raise-level`.
+    Upgrade(UpgradeArgs),
     /// Approve a pending join request
     Approve {
         /// The six-character code that `overlayd join` printed
@@ -145,6 +157,8 @@ pub(crate) async fn run(
             let nodes = client.nodes().await?;
             format.print(find(&nodes, &node)?, details, io)
         }
+        NodeCommand::Add(args) => provision::add(client, *args, io).await,
+        NodeCommand::Upgrade(args) => provision::upgrade(client, args, io).await,
         NodeCommand::Approve { code, role, format } => {
             let request = ApproveRequest { role: Some(role.clone()) };
             let joiner = client.approve(&code, &request).await?;
@@ -219,31 +233,6 @@ fn read_key(path: &Path) -> Result<String, Failure> {
     let text = api::encoding::read(path).map_err(|error| failure().because_of(error))?;
     let key = api::secret::find(&text, is_key).map_err(|error| failure().because_of(error))?;
     Ok(key.to_owned())
-}
-
-/// Finds a member by name or unique id prefix.
-fn find<'a>(nodes: &'a [Node], wanted: &str) -> Result<&'a Node, Failure> {
-    let wanted = wanted.to_ascii_lowercase();
-    // `h2~3fa` is one of several nodes named h2.
-    let is_named = |node: &&Node| {
-        let name = node.name.to_ascii_lowercase();
-        name == wanted || name.split_once('~').is_some_and(|(name, _)| name == wanted)
-    };
-    let mut matching: Vec<_> = nodes.iter().filter(is_named).collect();
-    if matching.is_empty() {
-        matching = nodes.iter().filter(|node| node.id.starts_with(&wanted)).collect();
-    }
-    match matching[..] {
-        [node] => Ok(node),
-        [] => Err(Failure::new(format!("there is no node {wanted}"))
-            .hint("`overlayd node ls` lists the members")),
-        _ => {
-            let which = list(matching.iter().map(|node| format!("{} ({})", node.name, node.id)));
-            Err(Failure::new(format!("{wanted} is ambiguous: it matches {} nodes", matching.len()))
-                .because_of(which)
-                .hint("use a longer ID prefix"))
-        }
-    }
 }
 
 pub(crate) fn table(nodes: &[Node]) -> String {

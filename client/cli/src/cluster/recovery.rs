@@ -5,6 +5,8 @@
 //! The file is written before the cluster is created, and gets its final name once the cluster id
 //! is known.
 
+pub(super) mod pending;
+
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};

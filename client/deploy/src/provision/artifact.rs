@@ -1,0 +1,71 @@
+//! A file with a verified checksum, and its installation on a host.
+
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _};
+
+use api::error::Failure;
+use data_encoding::HEXLOWER;
+use ring::digest::{Context, SHA256};
+
+use super::machine::Machine;
+use crate::host::shell::failed;
+use crate::output::Output;
+
+/// Installs the input, which is the file `$1` with the checksum `$2`. It avoids `/tmp`, which may be
+/// mounted `noexec`.
+const INSTALL: &str = r#"
+staging=$(mktemp -d /var/lib/overlayd-staging.XXXXXX) || exit
+trap 'rm -rf "$staging"' EXIT
+trap 'exit 1' HUP PIPE TERM
+file=$staging/$1
+cat >"$file" || exit
+[ "$(sha256sum <"$file")" = "$2  -" ] || fail "$1 arrived with another checksum"
+case $1 in
+*.deb) change env DEBIAN_FRONTEND=noninteractive dpkg --install --force-confold "$file" ;;
+*.rpm) change rpm --upgrade --replacepkgs "$file" ;;
+*)
+    [ "$1" = overlayd ] || tar -xzOf "$file" "${1%.tar.gz}/overlayd" >"$staging/overlayd" || exit
+    chmod 700 "$staging/overlayd" && change "$staging/overlayd" install ;;
+esac"#;
+
+/// A package, a tarball, or the bare binary named `overlayd`.
+#[derive(Debug)]
+pub(super) struct Artifact {
+    name: String,
+    checksum: String,
+    file: File,
+}
+
+impl Artifact {
+    /// Fails unless `file` has this SHA-256 checksum.
+    pub(super) fn verify(name: &str, checksum: &str, mut file: File) -> io::Result<Self> {
+        let (mut context, mut buffer) = (Context::new(&SHA256), vec![0; 64 << 10]);
+        file.rewind()?;
+        while let length @ 1.. = file.read(&mut buffer)? {
+            context.update(&buffer[..length]);
+        }
+        let actual = HEXLOWER.encode(context.finish().as_ref());
+        if !actual.eq_ignore_ascii_case(checksum) {
+            return Err(io::Error::other(format!("its checksum is {actual}, not {checksum}")));
+        }
+        Ok(Self { name: name.to_owned(), checksum: actual, file })
+    }
+
+    /// Installs the file, which also starts or restarts the agent.
+    pub(super) async fn install(
+        &self,
+        machine: &Machine,
+        output: Output<'_>,
+    ) -> Result<(), Failure> {
+        output.explain(&format!("{}: installing {}", machine.name, self.name));
+        let input = || {
+            (&self.file).rewind()?;
+            let file = tokio::fs::File::from_std(self.file.try_clone()?);
+            Ok(tokio::io::BufReader::with_capacity(1 << 20, file))
+        };
+        let what = format!("cannot install {} on {}", self.name, machine.name);
+        let cannot = failed(what, "correct the cause, then run this command again");
+        let arguments = [&*self.name, &self.checksum];
+        machine.change("the installation", INSTALL, &arguments, input).await.map_err(cannot)
+    }
+}

@@ -1,0 +1,179 @@
+//! The first login to a host. A new host key is confirmed, and then added to `known_hosts`.
+//!
+//! `ssh` itself decides whether a key is known, new or changed, and every login is strict.
+
+use std::ffi::OsString;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use api::error::{Failure, told};
+use data_encoding::{BASE64, BASE64_NOPAD};
+use ring::digest::{SHA256, digest};
+
+use crate::host::link::Connector;
+use crate::host::manager::SshUrl;
+use crate::host::route::{DIRECTLY, THROUGH_MANAGER, open_shell};
+use crate::host::shell::{Dialer as _, Shell, failed};
+use crate::host::{SshOptions, System};
+
+/// Prints the line that `ssh "$@"` would add to `known_hosts`. It offers no credentials.
+const SCAN: &str = r#"
+directory=$(mktemp -d /tmp/overlayd-ssh-XXXXXX) || exit
+trap 'rm -rf "$directory"' EXIT
+trap '' PIPE
+export SSH_ASKPASS="${SSH_ASKPASS:-false}" SSH_ASKPASS_REQUIRE=force
+ssh -n -T -a -x -o UserKnownHostsFile="$directory/keys" -o StrictHostKeyChecking=accept-new \
+    -o PreferredAuthentications=none -o BatchMode=yes -o CheckHostIP=no -o UpdateHostKeys=no \
+    -o ControlPath=none -o ClearAllForwardings=yes -o RemoteCommand=none -o ConnectTimeout=10 \
+    "$@" true >/dev/null
+cat "$directory/keys" 2>/dev/null"#;
+
+const PRINT_CONFIGURATION: &str = r#"ssh -G "$@""#;
+
+/// These options override a configuration that accepts any key, or hides why a login has failed.
+const STRICT: [&str; 4] = ["-o", "StrictHostKeyChecking=yes", "-o", "LogLevel=INFO"];
+
+/// Which host keys are accepted, beyond those in `known_hosts`.
+pub struct HostKeyPolicy<'a> {
+    /// Fingerprints, as `SHA256:BASE64`. If there are any, the user is not asked.
+    pub fingerprints: Vec<String>,
+    /// Asks the user a question; `None` without a terminal.
+    pub confirm: Option<&'a dyn Fn(&str) -> bool>,
+}
+
+/// The key that a host has presented.
+struct HostKey {
+    /// Its entry for `known_hosts`.
+    line: String,
+    algorithm: String,
+    fingerprint: String,
+}
+
+/// Logs in to a host whose key is known, or is new and accepted by `policy`.
+pub(super) async fn log_in(
+    connector: &Rc<Connector>,
+    url: &SshUrl,
+    ssh: &SshOptions,
+    policy: &HostKeyPolicy<'_>,
+) -> Result<Shell, Failure> {
+    let (host, (mut flags, destination)) = (&url.host, url.arguments());
+    flags.extend(STRICT.map(OsString::from));
+    let open = async || Box::pin(open_shell(connector, &destination, ssh, &flags)).await;
+    let hint = format!("check that `ssh {destination}` logs in without a password");
+    let cannot = failed(format!("cannot connect to {host} with SSH"), &hint);
+    let error = match open().await {
+        Ok(shell) => return Ok(shell),
+        Err(error) => error,
+    };
+    let text = error.to_string();
+    if text.contains("has changed and you have requested strict checking") {
+        return Err(Failure::new(format!("the host key of {host} has changed"))
+            .because(&error)
+            .hint("if the host was reinstalled, remove its old key with `ssh-keygen -R`"));
+    }
+    let Some((before, _)) = text.split_once("host key is known for") else {
+        return Err(cannot(error));
+    };
+    let is_behind_manager = before.rfind(THROUGH_MANAGER) > before.rfind(DIRECTLY);
+    let key = scan(url, ssh, is_behind_manager).await.map_err(&cannot)?;
+    policy.accept(host, &key)?;
+    let hint = "make the UserKnownHostsFile of your SSH configuration writable";
+    let save = async { append(&known_hosts(url, ssh).await?, &key.line) };
+    save.await.map_err(failed(format!("cannot save the host key of {host}"), hint))?;
+    open().await.map_err(cannot)
+}
+
+impl HostKeyPolicy<'_> {
+    fn accept(&self, host: &str, key: &HostKey) -> Result<(), Failure> {
+        let HostKey { algorithm, fingerprint, .. } = key;
+        let description = format!("{host} presents the {algorithm} key {fingerprint}");
+        let reason = match self.confirm {
+            _ if self.fingerprints.contains(fingerprint) => return Ok(()),
+            _ if !self.fingerprints.is_empty() => "matches no --fingerprint",
+            Some(confirm) if confirm(&format!("{description}. Trust it?")) => return Ok(()),
+            Some(_) => "was not confirmed",
+            None => "is unknown",
+        };
+        Err(Failure::new(format!("the host key of {host} {reason}")).because_of(description).hint(
+            "run `cat /etc/ssh/*.pub | ssh-keygen -lf -` on the host's console, and pass the \
+             fingerprint of that key with --fingerprint",
+        ))
+    }
+}
+
+impl HostKey {
+    fn parse(line: &str) -> Option<Self> {
+        let [_, algorithm, key] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
+        let hash = digest(&SHA256, &BASE64.decode(key.as_bytes()).ok()?);
+        let fingerprint = format!("SHA256:{}", BASE64_NOPAD.encode(hash.as_ref()));
+        Some(Self { line: line.to_owned(), algorithm: told(algorithm), fingerprint })
+    }
+}
+
+async fn scan(url: &SshUrl, ssh: &SshOptions, is_behind_manager: bool) -> io::Result<HostKey> {
+    let flags = match &ssh.manager {
+        Some(manager) if is_behind_manager => manager.jump_flags().await?,
+        _ => Vec::new(),
+    };
+    let line = run_ssh(SCAN, flags, url, ssh).await?;
+    HostKey::parse(line.trim()).ok_or_else(|| io::Error::other("ssh saved no valid host key"))
+}
+
+/// The file to which `ssh` adds the key of this destination.
+async fn known_hosts(url: &SshUrl, ssh: &SshOptions) -> io::Result<PathBuf> {
+    let settings = run_ssh(PRINT_CONFIGURATION, Vec::new(), url, ssh).await?;
+    let files = settings.lines().find_map(|line| line.strip_prefix("userknownhostsfile "));
+    // The list has no quotes, and a path may contain spaces.
+    let first = files.and_then(|files| files.split(" /").next()?.split(" ~").next());
+    let first = first.filter(|file| !["none", "/dev/null"].contains(file));
+    let file = first.ok_or_else(|| io::Error::other("ssh is configured to keep no host keys"))?;
+    // Older versions of OpenSSH do not expand the tilde here.
+    Ok(match file.strip_prefix("~/").zip(std::env::var_os("HOME")) {
+        Some((relative, home)) => Path::new(&home).join(relative),
+        None => file.into(),
+    })
+}
+
+/// Runs a local script whose arguments are those of `ssh`.
+async fn run_ssh(
+    script: &'static str,
+    mut flags: Vec<OsString>,
+    url: &SshUrl,
+    ssh: &SshOptions,
+) -> io::Result<String> {
+    let (port_flags, destination) = url.arguments();
+    flags.extend(port_flags);
+    flags.extend(ssh.config.iter().flat_map(|file| ["-F".into(), file.into()]));
+    let flags: Vec<_> = flags.iter().map(|flag| flag.to_string_lossy()).collect();
+    let arguments: Vec<_> = flags.iter().map(AsRef::as_ref).chain(["--", &destination]).collect();
+    Shell::new(System.local()).query(&[script], &arguments).await
+}
+
+fn append(path: &Path, line: &str) -> io::Result<()> {
+    if let Some(directory) = path.parent() {
+        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    }
+    let mut file = File::options().append(true).create(true).mode(0o600).open(path)?;
+    let is_terminated = fs::read(path)?.last().is_none_or(|byte| *byte == b'\n');
+    file.write_all(format!("{}{line}\n", if is_terminated { "" } else { "\n" }).as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_starts_its_own_line() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let path = directory.path().join(".ssh/known_hosts");
+        append(&path, "creates the file")?;
+        fs::write(&path, "one")?;
+        append(&path, "two")?;
+        append(&path, "three")?;
+        assert_eq!(fs::read_to_string(path)?, "one\ntwo\nthree\n");
+        Ok(())
+    }
+}
