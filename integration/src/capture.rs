@@ -8,6 +8,7 @@ use anyhow::{Context, Result};
 
 use crate::host::Host;
 use crate::lab::Lab;
+use crate::laptop;
 use crate::namespace::Namespace;
 
 impl Lab {
@@ -35,6 +36,10 @@ impl Lab {
         }
         for host in self.hosts() {
             save_host(host, &place.join(host.name()))?;
+        }
+        let laptop_jobs = self.directory().join(laptop::NAME).join("jobs");
+        if laptop_jobs.exists() {
+            copy_files(&laptop_jobs, &place.join(laptop::NAME))?;
         }
         Ok(place)
     }

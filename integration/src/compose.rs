@@ -20,7 +20,10 @@ pub fn fetch_compose(lab: &Lab) -> Result<()> {
 }
 
 /// The binary behind `docker compose`: `OVERLAYD_COMPOSE_BINARY`, or else the downloaded one.
-pub(crate) fn plugin() -> Result<PathBuf> {
+///
+/// # Errors
+/// The test is not in a target directory.
+pub fn plugin() -> Result<PathBuf> {
     let downloaded =
         target_directory()?.join("compose/trixie/usr/libexec/docker/cli-plugins/docker-compose");
     Ok(std::env::var_os("OVERLAYD_COMPOSE_BINARY").map_or(downloaded, PathBuf::from))

@@ -337,7 +337,7 @@ const DOCKER: &[&str] = &[
     "unshare",
 ];
 
-const SSH: &[&str] = &["/usr/bin/ssh", "flock", "ssh-keygen"];
+const SSH: &[&str] = &["/usr/bin/ssh", "flock", "pivot_root", "setpriv", "ssh-keygen"];
 
 const RECIPES: &[&str] = &["haproxy"];
 
@@ -424,7 +424,10 @@ pub fn recipe_program(name: &str) -> Result<PathBuf> {
 }
 
 /// The directory into which OpenSSH's server is unpacked.
-pub(crate) fn sshd_root() -> Result<PathBuf> {
+///
+/// # Errors
+/// It has not been unpacked.
+pub fn sshd_root() -> Result<PathBuf> {
     let root = target_directory()?.join("sshd");
     ensure!(root.is_dir(), "no SSH server: run integration/sshd.sh");
     Ok(root)

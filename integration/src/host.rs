@@ -127,7 +127,7 @@ impl Host {
     }
 
     /// Puts a shell script into [`Host::programs`].
-    pub(crate) fn add_program(&self, name: &str, script: &str) -> Result<()> {
+    pub fn add_program(&self, name: &str, script: &str) -> Result<()> {
         fs::create_dir_all(self.programs())?;
         let path = self.programs().join(name);
         fs::write(&path, format!("#!/bin/sh\n{script}\n"))?;

@@ -13,7 +13,7 @@
 //!
 //! Commands enter only a host's network namespace and share the machine's mount namespace. A
 //! namespace that an agent mounts is therefore visible to later commands and outlives the agent, as
-//! on a real host.
+//! on a real host. A [`Laptop`] and a [`BareHost`] have root filesystems of their own instead.
 //!
 //! This crate knows overlayd only by its command line and JSON output.
 //!
@@ -34,6 +34,7 @@
 
 #![forbid(unsafe_code)]
 
+mod bare_host;
 mod browser;
 mod capture;
 mod cluster;
@@ -48,11 +49,13 @@ mod host;
 mod http;
 mod internet;
 mod lab;
+mod laptop;
 mod machine;
 mod namespace;
 mod outside;
 mod owner;
 mod power;
+mod private_root;
 mod process;
 mod reaper;
 pub mod recipes;
@@ -64,23 +67,25 @@ mod ssh;
 mod traces;
 mod traefik;
 
+pub use bare_host::BareHost;
 pub use browser::Browser;
-pub use compose::{COMPOSE, fetch_compose};
+pub use compose::{COMPOSE, fetch_compose, plugin as compose_plugin};
 pub use docker::{Engine, docker_client, make_root};
 pub use eventually::eventually;
-pub use features::{Feature, missing, recipe_program};
+pub use features::{Feature, missing, recipe_program, sshd_root};
 pub use harness::{Scenario, is_full_run, main};
 pub use host::Host;
 pub use http::{HttpClient, HttpLoad};
 pub use internet::Internet;
 pub use lab::Lab;
+pub use laptop::Laptop;
 pub use namespace::{Namespace, within};
 pub use outside::NameServer;
 pub use owner::Owner;
 pub use process::{Finished, Job};
 pub use reaper::{Namespaces, reap, wreck};
 pub use registry::Registry;
-pub use release::{Release, binary};
+pub use release::{Release, binary, client_binary};
 pub use sandbox::Sandbox;
 pub use servers::{Nginx, Postgres, ask, echo, iperf};
 pub use ssh::Sshd;

@@ -79,6 +79,16 @@ pub fn binary() -> Result<PathBuf> {
     Ok(path)
 }
 
+/// The client-only build, which is beside the binary under test.
+///
+/// # Errors
+/// It has not been built.
+pub fn client_binary() -> Result<PathBuf> {
+    let path = binary()?.with_file_name("overlayd-client");
+    ensure!(path.is_file(), "no binary at {}: run cargo build --workspace", path.display());
+    Ok(path)
+}
+
 /// Cargo's target directory, where the scripts put releases and downloaded programs.
 pub(crate) fn target_directory() -> Result<PathBuf> {
     let test = std::env::current_exe()?;

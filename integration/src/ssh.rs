@@ -37,10 +37,11 @@ impl<'a> Sshd<'a> {
 
         let (key, home, programs) = (key.display(), host.home(), host.programs());
         let config = format!(
-            "ListenAddress {}\nHostKey {key}\nAuthorizedKeysFile {key}.pub\n\
+            "ListenAddress {}\nHostKey {key}\nAuthorizedKeysFile {key}.pub {}.pub\n\
              AuthenticationMethods publickey\nStrictModes no\nPidFile none\n\
              SetEnv PATH={}:/usr/bin:/bin\n",
             host.address(),
+            laptop_key(lab)?.display(),
             programs.display()
         );
         fs::write(directory.join("sshd_config"), config)?;
@@ -95,9 +96,19 @@ impl Drop for Sshd<'_> {
     }
 }
 
-/// The key that all of a lab's servers and clients use. The first call generates it.
-fn lab_key(lab: &Lab) -> Result<PathBuf> {
-    let key = lab.directory().join("ssh-key");
+/// The key of all of a lab's servers, and of the clients on its hosts.
+pub(crate) fn lab_key(lab: &Lab) -> Result<PathBuf> {
+    key_named(lab, "ssh-key")
+}
+
+/// The key of the laptop's user.
+pub(crate) fn laptop_key(lab: &Lab) -> Result<PathBuf> {
+    key_named(lab, "laptop-key")
+}
+
+/// The first call for a name generates the key.
+fn key_named(lab: &Lab, name: &str) -> Result<PathBuf> {
+    let key = lab.directory().join(name);
     if !key.exists() {
         output(lab.command("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&key))?;
     }
