@@ -109,6 +109,34 @@ impl Document {
         self.0.map(section).into_iter().flat_map(|entries| &entries.0).map(|(key, _)| key.as_str())
     }
 
+    /// The document without the paths that depend on where the project is checked out: the files of
+    /// secrets and configs, and the sources of bind mounts in the long syntax.
+    #[must_use]
+    pub fn without_paths(&self) -> Self {
+        let mut document = self.clone();
+        for section in ["secrets", "configs"] {
+            for key in self.keys(section) {
+                document.0.map_mut(section).map_mut(key).0.retain(|(key, _)| key != "file");
+            }
+        }
+        for key in self.keys("services") {
+            let volumes = document.service(key).0.iter_mut().find(|(key, _)| key == "volumes");
+            let mounts: Vec<_> = match volumes {
+                Some((_, Tree::List(mounts))) => mounts.iter_mut().collect(),
+                Some((_, Tree::Merged(mounts))) => mounts.iter_mut().map(|(_, any)| any).collect(),
+                _ => continue,
+            };
+            for mount in mounts {
+                if let Tree::Map(mount) = mount
+                    && mount.text("type") == Some("bind")
+                {
+                    mount.0.retain(|(key, _)| key != "source");
+                }
+            }
+        }
+        document
+    }
+
     fn service(&mut self, key: &str) -> &mut Members {
         self.0.map_mut("services").map_mut(key)
     }

@@ -20,9 +20,9 @@ use crate::host::shell::{Process, Shell, Writer, failed, within};
 use crate::supervisor::waiting_for;
 
 /// Defines `compose ARGUMENT…`, which runs the command `$1` on the first `$2` bytes of the input.
-/// When the input closes, the script's process group is killed.
+/// When the input closes, the script's process group is killed. BSD's `head` refuses a count of 0.
 pub(crate) const DEFINE_COMPOSE: &str = r#"
-program=$1 input=$(head -c "$2"; echo .); shift 2
+program=$1 input=$([ "$2" = 0 ] || head -c "$2"; echo .); shift 2
 exec 3<&0
 { cat <&3; kill -KILL -$$; } >/dev/null 2>&1 &
 compose() { printf %s "${input%.}" | $program "$@" 3<&-; }"#;

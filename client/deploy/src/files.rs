@@ -5,7 +5,7 @@
 pub(crate) mod saved;
 
 use std::collections::hash_map::Entry::{Occupied, Vacant};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
 use std::io::{self, Read as _};
 use std::os::unix::ffi::OsStrExt as _;
@@ -103,6 +103,14 @@ pub(crate) fn read(service: &mut Service, contents: &mut Contents) -> Result<Bun
     Ok(bundle)
 }
 
+/// The owner of copies from a machine whose user IDs mean nothing on the hosts: the service's `user`
+/// if that is a number, or else root.
+pub(crate) fn portable_owner(service: &Service) -> (u32, u32) {
+    let mut ids = service.body["user"].as_str().unwrap_or_default().split(':');
+    let mut next = || ids.next().and_then(|id| id.parse().ok()).unwrap_or(0);
+    (next(), next())
+}
+
 /// A digest of `settings` and the entries, whose paths count from `root`.
 fn digest_entries(settings: &str, entries: &[Entry], root: &Path) -> String {
     let mut parts = vec![settings.as_bytes()];
@@ -113,6 +121,22 @@ fn digest_entries(settings: &str, entries: &[Entry], root: &Path) -> String {
 impl Bundle {
     pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
+    }
+
+    /// Gives the [`portable_owner`] to the files that have the owner of their source. Returns the
+    /// targets with something that only root can read as a result.
+    pub(crate) fn disown<'a>(&mut self, service: &'a Service) -> BTreeSet<&'a str> {
+        let (owner, mut private) = (portable_owner(service), BTreeSet::new());
+        for file in &service.files {
+            let File { target, content: Content::Path(_), owner: None, .. } = file else {
+                continue;
+            };
+            for entry in self.entries.iter_mut().filter(|entry| entry.target == *target) {
+                entry.owner = owner;
+                private.extend((owner.0 == 0 && entry.mode & 0o004 == 0).then_some(&**target));
+            }
+        }
+        private
     }
 
     /// The approximate size of the archive.

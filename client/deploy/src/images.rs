@@ -15,15 +15,17 @@ pub(crate) mod saved;
 pub(crate) mod stock;
 mod survey;
 pub(crate) mod unused;
+mod workstation;
 
 use api::error::Failure;
 
-pub(crate) use self::architecture::{check_architecture, runs_on};
+pub(crate) use self::architecture::{check_architecture, check_unsent, runs_on};
 pub(crate) use self::choice::{Search, uses_registry};
 pub(crate) use self::credentials::Login;
 pub(crate) use self::delivery::deliver;
 pub(crate) use self::reference::registry as registry_of;
 pub(crate) use self::saved::SavedImage;
+pub(crate) use self::workstation::Workstation;
 use crate::host::{Host, StoredImage};
 use crate::model::Image;
 
@@ -40,6 +42,10 @@ pub(crate) struct Choice {
     pub(crate) other_identities: Vec<String>,
     /// Whether the registry may have a newer image, which the run does not deploy.
     pub(crate) may_be_outdated: bool,
+    /// The image's ID on the [`Workstation`], if [`Image::source`] must first receive it from there.
+    pub(crate) unsent: Option<String>,
+    /// The Unix time of the build, unless only a worker reports it.
+    built: Option<i64>,
     /// The digest or ID that names the image in messages.
     label: String,
     origin: Origin,

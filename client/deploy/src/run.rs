@@ -1,6 +1,7 @@
 //! The commands. Everything runs on one task, so concurrent steps share their state in cells.
 
 pub(crate) mod capacity;
+mod checkout;
 pub(crate) mod cluster;
 mod context;
 pub(crate) mod daemons;

@@ -106,6 +106,11 @@ pub(crate) async fn apply(
         let steps = next::steps(&stack, &observed, &compose);
         if !steps.is_empty() && !stack.containers.is_empty() {
             io.explain("\nRun `overlayd up` to deploy on all hosts, or follow these steps.\n")?;
+            if client.remote().is_some() {
+                io.explain(
+                    "Run `docker` and `overlayd run` on the hosts, in a copy of the project.\n",
+                )?;
+            }
         }
         io.explain(&steps)?;
     }

@@ -10,6 +10,7 @@ use api::compose::SERVICE;
 use api::error::{Failure, told};
 
 use super::inspect::{self, StoredImage};
+use super::shell::Shell;
 use super::{Host, parking};
 use crate::model::{Container, Inventory, Service, State};
 
@@ -142,6 +143,9 @@ done
 [ -f "$2/.$4" ] && ! grep -qsF -e "$3" "$2"/* || exit 0
 docker rmi --no-prune -- "$4" >/dev/null 2>&1 && rm -f "$2/.$4" || true"#;
 
+/// The base of relative mounts on a host that lacks the project directory, in the project's state.
+pub(crate) const DEFAULT_BASE: &str = "data/project";
+
 /// How often a container is created if a prune removes it, or the listing of it is tried.
 const CREATE_ATTEMPTS: usize = 3;
 
@@ -154,7 +158,7 @@ echo "$all" | while read -r id driver; do
 done"#;
 
 impl Host {
-    /// Reads what the host has. `directory` is the project directory where the command runs.
+    /// Reads what the host has. `directory` is the project directory, or empty if no host has it.
     pub(crate) async fn observe(&self, directory: &Path) -> Result<Inventory, Failure> {
         let directory = directory.to_string_lossy();
         let arguments = [&*directory];
@@ -168,7 +172,7 @@ impl Host {
             standbys,
             hostname: self.facts.hostname.clone(),
             architecture: self.facts.architecture.clone(),
-            default_base: self.state_path("data/project"),
+            default_base: self.state_path(DEFAULT_BASE),
             ..Inventory::default()
         };
         for line in resources.map_err(self.cannot("list volumes and networks"))?.lines() {
@@ -208,8 +212,7 @@ impl Host {
         if names.is_empty() {
             return Ok(Vec::new());
         }
-        let output = self.shell.query(&[INSPECT_IMAGES], names).await;
-        output.and_then(|output| inspect::images(&output)).map_err(self.cannot("inspect images"))
+        inspect_images(&self.shell, names).await.map_err(self.cannot("inspect images"))
     }
 
     /// Creates one more container of a service from a Compose file, and does not start it.
@@ -335,6 +338,11 @@ impl Host {
         });
         Ok(containers.collect())
     }
+}
+
+/// Returns those of the named images that the Docker daemon of a shell has.
+pub(crate) async fn inspect_images(shell: &Shell, names: &[&str]) -> io::Result<Vec<StoredImage>> {
+    inspect::images(&shell.query(&[INSPECT_IMAGES], names).await?)
 }
 
 /// Whether Compose failed because a container was removed while it worked.

@@ -75,6 +75,11 @@ impl Host {
         result.map_err(self.cannot("store the service's files"))
     }
 
+    /// The home directory of the user that scripts run as.
+    pub(crate) fn home(&self) -> &str {
+        &self.facts.home
+    }
+
     /// Whether copied files get their owners on this host.
     pub(crate) fn sets_owners(&self) -> bool {
         self.facts.is_root
@@ -109,15 +114,18 @@ impl Host {
 
     /// Copies each writable single-file mount from `directory`, if the host has nothing at that
     /// path under `base`. Docker would otherwise mount a new directory in place of the file.
+    /// Without `owner`, a copy gets that of its source.
     pub(crate) async fn seed(
         &self,
         service: &Service,
         directory: &Path,
         base: &str,
+        owner: Option<(u32, u32)>,
     ) -> Result<(), Failure> {
         for mount in service.mounts.iter().filter(|mount| mount.writable) {
             if let Source::Relative(path) = &mount.source {
-                let result = self.seed_file(&directory.join(path), &files::join(base, path)).await;
+                let (source, target) = (directory.join(path), files::join(base, path));
+                let result = self.seed_file(&source, &target, owner).await;
                 result.map_err(self.cannot(&format!("create {path} for {}", service.key)))?;
             }
         }
@@ -158,7 +166,12 @@ impl Host {
         Ok(!self.shell.query(&[DEFINE_MISSING, LACKS], &[path]).await?.is_empty())
     }
 
-    async fn seed_file(&self, source: &Path, target: &str) -> io::Result<()> {
+    async fn seed_file(
+        &self,
+        source: &Path,
+        target: &str,
+        owner: Option<(u32, u32)>,
+    ) -> io::Result<()> {
         let Some(metadata) = fs::metadata(source).ok().filter(fs::Metadata::is_file) else {
             return Ok(());
         };
@@ -167,7 +180,8 @@ impl Host {
         }
         let content = files::read_file(source, files::MAX_BYTES)?;
         let (size, mode) = (content.len().to_string(), format!("{:o}", metadata.mode() & 0o777));
-        let owner = format!("{}:{}", metadata.uid(), metadata.gid());
+        let (user, group) = owner.unwrap_or((metadata.uid(), metadata.gid()));
+        let owner = format!("{user}:{group}");
         self.change(&[SEED], &[target, &size, &mode, &owner], &content).await
     }
 }

@@ -36,6 +36,33 @@ pub(crate) fn check_architecture(
         )))
 }
 
+/// As [`check_architecture`], for an image that was built on the machine that runs the command.
+pub(crate) fn check_unsent(
+    image: &Image,
+    architecture: &str,
+    node: &str,
+    machine: &str,
+) -> Result<(), Failure> {
+    let platform = format!("linux/{}", docker_name(machine));
+    check_architecture(image, architecture, node, machine).map_err(|failure| {
+        failure.hint(format!(
+            "add `platform: {platform}` to a service with `build`, or run `docker build --platform \
+             {platform}`; for hosts with different CPUs, push a multi-platform image to a registry"
+        ))
+    })
+}
+
+/// Docker's name for an architecture as `uname -m` prints it.
+pub(super) fn docker_name(machine: &str) -> &str {
+    match machine {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        "armv6l" | "armv7l" | "armv8l" => "arm",
+        "i386" | "i686" => "386",
+        other => other,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -81,7 +81,8 @@ impl<'a> Search<'a> {
                 }
             }
             if !deployed.is_empty() {
-                tagged = history::tag_time(local, stored).await?;
+                let time = history::tag_time(&local.shell, stored).await;
+                tagged = time.map_err(local.cannot("inspect images"))?;
             }
         }
         Ok(Survey { name, stored, digest, tagged, deployed, on_managers })
@@ -133,8 +134,8 @@ impl<'a> Search<'a> {
     async fn ask_origin(&self, digest: &str) -> Verdict {
         let (local, name, report) = (self.local(), self.name(), self.report);
         let error = match tokio::join!(
-            registry::manifest(local, digest, report),
-            registry::manifest(local, name, report)
+            registry::manifest(local, digest, self.login, report),
+            registry::manifest(local, name, self.login, report)
         ) {
             (Ok(_), _) => return Verdict::Follow,
             (_, Ok(_)) => return Verdict::Diverged,
@@ -174,7 +175,7 @@ impl<'a> Search<'a> {
     /// Predicts the result of [`Search::follow`] from the registry's manifests.
     async fn preview(&self, survey: &Survey<'_>) -> Result<Option<Choice>, Failure> {
         let (local, name) = (self.local(), self.name());
-        let current = match registry::manifest(local, name, self.report).await {
+        let current = match registry::manifest(local, name, self.login, self.report).await {
             Ok(current) => current,
             Err(error) => return self.fall_back(survey, &error).await,
         };
@@ -183,7 +184,7 @@ impl<'a> Search<'a> {
         let on_managers = survey.on_managers.iter().map(|(host, copy)| (*host, copy, None));
         for (host, copy, digest) in stored.chain(latest).chain(on_managers) {
             let Some(digest) = digest.or(own_digest(name, copy)) else { continue };
-            let manifest = registry::manifest(local, digest, self.report).await;
+            let manifest = registry::manifest(local, digest, self.login, self.report).await;
             if manifest.is_ok_and(|manifest| manifest == current) {
                 return Ok(Some(self.describe(host, copy, Some(digest.to_owned()))));
             }
@@ -295,7 +296,12 @@ impl<'a> Search<'a> {
     }
 
     /// Describes a host's copy. `known` is its reference, if it is known to be from the registry.
-    fn describe(&self, host: &Host, stored: &StoredImage, known: Option<String>) -> Choice {
+    pub(super) fn describe(
+        &self,
+        host: &Host,
+        stored: &StoredImage,
+        known: Option<String>,
+    ) -> Choice {
         let digest = known.as_deref().or(own_digest(self.name(), stored));
         let digest = digest.filter(|_| host.is_manager && uses_registry(self.service));
         Choice {
@@ -308,6 +314,7 @@ impl<'a> Search<'a> {
                 source: host.name.clone(),
             },
             architecture: stored.architecture.clone(),
+            built: history::build_time(stored).filter(|_| host.is_manager),
             label: self.label(stored, known.as_deref()),
             origin: if known.is_some() { Origin::Registry } else { Origin::Unknown },
             ..Choice::default()

@@ -14,6 +14,7 @@ use super::reference::has_digest;
 use super::registry::{self, UNTIL_INPUT_CLOSES};
 use super::stock::Stock;
 use super::{Choice, Origin, Report, check_architecture, find, history, runs_on};
+use crate::host::shell::Shell;
 use crate::host::{Host, StoredImage};
 use crate::model::Image;
 
@@ -86,7 +87,7 @@ async fn fetch(
     }
     if !from.is_manager {
         let cause = format!("images are not sent from a worker such as {}", from.name);
-        let hint = "build or load the image on this host, or push it to a registry";
+        let hint = "build or load the image where this command runs, or push it to a registry";
         return Err(failure.because_of(cause).hint(hint));
     }
     if let Err(mut refusal) =
@@ -95,7 +96,7 @@ async fn fetch(
         refusal.causes.append(&mut failure.causes);
         return Err(refusal);
     }
-    match transfer(name, from, to, report).await {
+    match transfer(name, (&from.shell, &from.name), to, report).await {
         Ok(()) => copy_on(to, image).await?.ok_or_else(|| changed(failure)),
         Err(error) => Err(failure.because(&error).hint("check Docker's free space on both hosts")),
     }
@@ -138,18 +139,26 @@ async fn pull(
 /// Copies the image `name` over SSH. The caller holds [`Host::receiving`] of `to`.
 pub(super) async fn transfer(
     name: &str,
-    from: &Host,
+    (from, sender): (&Shell, &str),
     to: &Host,
     report: Report<'_>,
 ) -> io::Result<()> {
-    let attempt = async || to.shell.repeat(async || send(name, from, to, report).await).await;
-    from.shell.repeat(attempt).await
+    let action = format!("sending {name} from {sender} to {}", to.name);
+    let attempt =
+        async || to.shell.repeat(async || send(name, from, to, &action, report).await).await;
+    from.repeat(attempt).await
 }
 
-async fn send(name: &str, from: &Host, to: &Host, report: Report<'_>) -> io::Result<()> {
+async fn send(
+    name: &str,
+    from: &Shell,
+    to: &Host,
+    action: &str,
+    report: Report<'_>,
+) -> io::Result<()> {
     // A host receives one image at a time, so taking its session first cannot cause a deadlock.
     let load = to.shell.spawn(&[LOAD], &[]).await?;
-    let mut save = from.shell.spawn(&[SAVE, UNTIL_INPUT_CLOSES], &[name]).await?;
+    let mut save = from.spawn(&[SAVE, UNTIL_INPUT_CLOSES], &[name]).await?;
     let progress = Progress::new("waiting for docker save", ARCHIVE_LIMIT);
     let transfer = async {
         let archive = Metered { archive: &mut save.output, bytes: 0, progress: &progress };
@@ -160,8 +169,7 @@ async fn send(name: &str, from: &Host, to: &Host, report: Report<'_>) -> io::Res
         }
         loaded.map(drop)
     };
-    let action = format!("sending {name} from {} to {}", from.name, to.name);
-    progress.watch(&action, report, transfer).await
+    progress.watch(action, report, transfer).await
 }
 
 /// An archive whose reads count as progress.

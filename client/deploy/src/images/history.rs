@@ -5,10 +5,12 @@
 //! host therefore has one file for each image name, with the last registry image that it got.
 
 use std::cmp::Reverse;
+use std::io;
 
 use api::error::Failure;
 
 use super::reference::{has_digest, pulled_digest};
+use crate::host::shell::Shell;
 use crate::host::{Host, StoredImage};
 use crate::model::{Container, Image, digest};
 
@@ -65,9 +67,9 @@ pub(super) fn build_time(stored: &StoredImage) -> Option<i64> {
 }
 
 /// Returns the Unix time of [`TAG_TIME`].
-pub(super) async fn tag_time(host: &Host, stored: &StoredImage) -> Result<Option<i64>, Failure> {
-    let tagged = host.shell.query(&[TAG_TIME], &[&stored.id]).await;
-    Ok(unix_time(tagged.map_err(host.cannot("inspect images"))?.trim().trim_matches('"')))
+pub(super) async fn tag_time(shell: &Shell, stored: &StoredImage) -> io::Result<Option<i64>> {
+    let tagged = shell.query(&[TAG_TIME], &[&stored.id]).await?;
+    Ok(unix_time(tagged.trim().trim_matches('"')))
 }
 
 /// Returns the images of those `containers` that were created from `name`, latest deployment first.

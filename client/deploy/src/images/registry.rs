@@ -1,7 +1,7 @@
 //! Pulls from and queries a registry, with a host's Docker.
 //!
-//! Docker's client takes a login only from a file or a helper program. A pull with the user's login
-//! is therefore a request to Docker's API, which passes only through pipes and sockets.
+//! Docker's client takes a login only from a file or a helper program. A pull or a lookup with the
+//! user's login is therefore a request to Docker's API, which passes only through pipes and sockets.
 
 use std::io;
 use std::time::Duration;
@@ -95,15 +95,9 @@ async fn request_pull(
     progress: &Progress,
 ) -> io::Result<Option<String>> {
     // Without a tag, Docker would pull all tags of the repository.
-    let [image, tag, platform] = [reference, tag_or_digest(reference), platform]
-        .map(|text| String::from_iter(text.bytes().map(|byte| format!("%{byte:02X}"))));
-    let request = format!(
-        "POST /images/create?fromImage={image}&tag={tag}&platform={platform} HTTP/1.0\r\n\
-         Host: docker\r\nContent-Length: 0\r\nX-Registry-Auth: {}\r\n\r\n",
-        login.header()
-    );
-    // A script that does not read reports the reason itself.
-    let _ = process.input.write_all(request.as_bytes()).await;
+    let [image, tag, platform] = [reference, tag_or_digest(reference), platform].map(escape);
+    let route = format!("POST /images/create?fromImage={image}&tag={tag}&platform={platform}");
+    send_request(&mut process, &route, login).await;
     let (mut digest, mut is_complete) = (None, false);
     for _ in 0..MAX_EVENTS {
         let Some(line) = process.line().await? else {
@@ -127,13 +121,59 @@ async fn request_pull(
     Err(io::Error::other(format!("the output exceeds {MAX_EVENTS} lines")))
 }
 
-/// Returns the manifest that the registry has for a reference. The host is not changed.
+/// Returns what identifies the registry's manifest for a reference: its lines, or its digest with
+/// a `login`. The host is not changed.
 pub(super) async fn manifest(
     host: &Host,
     reference: &str,
+    login: Option<&Login>,
     report: Report<'_>,
 ) -> io::Result<Vec<String>> {
-    run(host, MANIFEST, &[reference], &format!("looking up {reference}"), report).await
+    let action = format!("looking up {reference}");
+    let Some(login) = login.filter(|login| login.applies_to(reference)) else {
+        return run(host, MANIFEST, &[reference], &action, report).await;
+    };
+    let attempt = async || {
+        let process = host.shell.spawn(&[DIAL], &[]).await?;
+        let progress = Progress::new("waiting for the registry", RESPONSE_LIMIT);
+        progress.watch(&action, report, request_digest(process, reference, login)).await
+    };
+    Ok(vec![host.shell.repeat(attempt).await?])
+}
+
+/// Looks up a manifest's digest through a connection to Docker's API.
+async fn request_digest(
+    mut process: Process<'_>,
+    reference: &str,
+    login: &Login,
+) -> io::Result<String> {
+    send_request(&mut process, &format!("GET /distribution/{}/json", escape(reference)), login)
+        .await;
+    while let Some(line) = process.line().await? {
+        let response: Value = serde_json::from_str(&line).unwrap_or_default();
+        if let Some(digest) = response["Descriptor"]["digest"].as_str() {
+            return Ok(told(digest));
+        }
+        if let Some(error) = response["message"].as_str() {
+            return Err(io::Error::other(told(&login.redact(error))));
+        }
+    }
+    process.wait().await?;
+    Err(io::Error::other("Docker's response has no digest"))
+}
+
+async fn send_request(process: &mut Process<'_>, route: &str, login: &Login) {
+    let request = format!(
+        "{route} HTTP/1.0\r\nHost: docker\r\nContent-Length: 0\r\nX-Registry-Auth: {}\r\n\r\n",
+        login.header()
+    );
+    // A script that does not read reports the reason itself.
+    let _ = process.input.write_all(request.as_bytes()).await;
+}
+
+/// Encodes text for a URL.
+fn escape(text: &str) -> String {
+    String::from_iter(text.bytes().map(|byte| format!("%{byte:02X}")))
 }
 
 /// Whether a failed pull shows that no registry has the image. A denial can also mean an expired

@@ -153,7 +153,7 @@ impl Supply<'_> {
         };
         let (tag, before) = (self.saved.tag(&to.project), Stock::read(to).await?);
         let failure = Failure::new(missing.message);
-        if let Err(error) = transfer(&tag, from, to, self.report).await {
+        if let Err(error) = transfer(&tag, (&from.shell, &from.name), to, self.report).await {
             return Err(failure.because(&error).hint("check Docker's free space on both hosts"));
         }
         let Some(stored) = find(to, &tag).await?.filter(|sent| sent.identity == copy.identity)

@@ -112,7 +112,9 @@ impl Manifest {
 
     /// Whether both releases have the same containers and definitions.
     pub(crate) fn deploys_same_as(&self, other: &Self) -> bool {
-        (self.dialect, &self.document) == (other.dialect, &other.document)
+        // The versions cover what the paths refer to.
+        self.dialect == other.dialect
+            && self.document.without_paths() == other.document.without_paths()
             && self.versions().eq(other.versions())
     }
 

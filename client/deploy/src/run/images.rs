@@ -7,11 +7,13 @@ use api::error::Failure;
 use futures_util::future::join_all;
 use serde_json::json;
 
+use super::cluster::Cluster;
 use super::fleet::Fleet;
 use super::input::{Input, ResolveImage, Sources, UpOptions};
 use crate::host::Host;
+use crate::host::shell::Shell;
 use crate::images::saved::{Stalled, Supply, untag_others};
-use crate::images::{self, Choice, Login, SavedImage, Search};
+use crate::images::{self, Choice, Login, SavedImage, Search, Workstation};
 use crate::model::{Container, IMAGE_LABEL, Image, Plan, Project, Service, State, World};
 use crate::output::{Output, all, combine};
 use crate::{config, project};
@@ -61,10 +63,12 @@ impl Images {
         world: &World,
         input: &Input,
         options: &UpOptions,
-        output: Output<'_>,
+        cluster: &Cluster<'_>,
         saved: &BTreeMap<String, SavedImage>,
     ) -> Result<Self, Failure> {
-        let hosts = fleet.local_first();
+        let (hosts, output) = (fleet.local_first(), cluster.output);
+        let shell = Shell::new(cluster.dialer.local());
+        let workstation = fleet.is_remote.then_some(Workstation(&shell));
         if !options.dry_run {
             all(fleet.hosts.iter().map(images::unused::await_prune)).await?;
         }
@@ -92,7 +96,7 @@ impl Images {
                 login: logins.for_image(&service.image),
                 report: &|line| output.explain(line),
             };
-            find_or_build(&search, input, options, output).await
+            Box::pin(find_or_build(&search, workstation.as_ref(), input, options, output)).await
         });
         let found = all(found).await?;
         let machines = world.nodes.iter().filter_map(|(name, node)| {
@@ -198,9 +202,11 @@ impl Images {
                 }
             }
         }
-        for ((name, node), Choice { image, architecture, .. }) in deliveries {
+        for ((name, node), Choice { image, architecture, unsent, .. }) in deliveries {
             let machine = self.machine(node);
-            if image.digest.is_none() || machine == self.machine(&image.source) {
+            if unsent.is_some() {
+                failures.extend(images::check_unsent(image, architecture, node, machine).err());
+            } else if image.digest.is_none() || machine == self.machine(&image.source) {
                 failures
                     .extend(images::check_architecture(image, architecture, node, machine).err());
             } else if !images::runs_on(image, architecture, machine) {
@@ -208,6 +214,26 @@ impl Images {
             }
         }
         combine(failures)
+    }
+
+    /// Gives the manager the images that only this machine has, if their hosts can run them.
+    pub(super) async fn upload(
+        &self,
+        cluster: &Cluster<'_>,
+        fleet: &Fleet,
+        project: &Project,
+        plan: &Plan,
+    ) -> Result<(), Failure> {
+        let unsent = Vec::from_iter(self.by_name.values().filter(|choice| choice.unsent.is_some()));
+        if !unsent.is_empty() {
+            self.preview(project, plan, Output(&|_, _| {}))?;
+        }
+        for choice in unsent {
+            let (shell, manager) =
+                (Shell::new(cluster.dialer.local()), fleet.host(&choice.image.source)?);
+            Workstation(&shell).send(choice, manager, &|line| cluster.output.explain(line)).await?;
+        }
+        Ok(())
     }
 
     /// Gives `host` the image of a service.
@@ -315,13 +341,21 @@ fn started<'a>(service: &'a Service, world: &'a World) -> impl Iterator<Item = &
 
 async fn find_or_build(
     search: &Search<'_>,
+    workstation: Option<&Workstation<'_>>,
     input: &Input,
     options: &UpOptions,
     output: Output<'_>,
 ) -> Result<Choice, Failure> {
     let Service { key, image: name, has_build, pull_policy, .. } = search.service;
     let rebuilds = *has_build && (options.build || pull_policy.as_deref() == Some("build"));
-    let mut found = if rebuilds { None } else { search.choose().await? };
+    let mut found = match workstation {
+        _ if rebuilds => None,
+        Some(workstation) => workstation.choose(search).await?,
+        None => search.choose().await?,
+    };
+    if let Some(workstation) = workstation.filter(|_| found.is_none() && *has_build) {
+        workstation.require(search.service).await?;
+    }
     let may_appear = *has_build || pull_policy.as_deref() != Some("never");
     if found.is_none() && options.dry_run && may_appear {
         let action = if *has_build { "built" } else { "pulled" };
@@ -333,12 +367,21 @@ async fn find_or_build(
     if found.is_none() && *has_build {
         output.explain(&format!("{key}: building {name}"));
         let Sources { compose_flags, stdin, .. } = &input.sources;
-        let shell = &search.hosts[0].shell;
+        let shell = workstation.map_or(&search.hosts[0].shell, |workstation| workstation.0);
         config::build(shell, &input.stack.project, compose_flags, stdin.as_deref(), key).await?;
-        found = search.choose().await?;
+        found = match workstation {
+            Some(workstation) => workstation.built(search).await?,
+            None => search.choose().await?,
+        };
     }
+    let hint = match workstation {
+        Some(_) if !options.registry_auth => {
+            "check its name, add --with-registry-auth after `docker login`, or build it here"
+        }
+        _ => "check its name and `docker login`, or build or load it on this host",
+    };
     found.ok_or_else(|| {
         Failure::new(format!("image {name} of service {key} was not found, so nothing was changed"))
-            .hint("check its name and `docker login`, or build or load it on this host")
+            .hint(hint)
     })
 }

@@ -10,13 +10,14 @@ use crate::files::{self, Bundle, Widening};
 use crate::host::Host;
 use crate::model::{Container, Plan, Project, Source, World};
 
-/// Notices about nodes that are down, drained containers, and files in the project's `directory` that other
-/// nodes do not get.
+/// Notices about nodes that are down, drained containers, and files in the project's `directory`
+/// that other nodes do not get. With `is_remote`, that directory is on no node.
 pub(super) fn notices(
     project: &Project,
     world: &World,
     plan: &Plan,
     directory: &Path,
+    is_remote: bool,
 ) -> Vec<String> {
     let down = world.nodes.values().filter(|node| node.inventory.is_none());
     let mut notices: Vec<_> = down
@@ -37,17 +38,22 @@ pub(super) fn notices(
                 service.to_lowercase()
             )
         }));
-        let others = Vec::from_iter(planned.after.nodes.keys().filter(|it| **it != world.local));
+        let nodes = planned.after.nodes.keys();
+        let others = Vec::from_iter(nodes.filter(|node| is_remote || **node != world.local));
         for mount in &project.services[&planned.key].mounts {
             if let Source::Relative(path) = &mount.source
-                && mount.writable
+                && (mount.writable || is_remote)
                 && !others.is_empty()
                 && has_content(&directory.join(path))
             {
                 let (key, others) = (&planned.key, some_of(&others));
+                let (why, remedy) = match mount.writable {
+                    true => ("is writable", "add `:ro`"),
+                    false => ("overlaps a writable mount", "separate them"),
+                };
                 notices.push(format!(
-                    "{key}: {path} is writable, so it counts as data and is not kept in sync on \
-                     {others}; add `:ro` to deploy this host's version"
+                    "{key}: {path} {why}, so it counts as data and is not kept in sync on \
+                     {others}; {remedy} to deploy this host's version"
                 ));
             }
         }
@@ -170,13 +176,16 @@ mod tests {
         let project = Project { services: [("web".into(), web)].into(), ..Project::default() };
         let nodes = [("h3".into(), Node { name: "h3".into(), ..Node::default() })].into();
         let world = World { local: "h1".into(), nodes, ..World::default() };
-        let on = |node: &str| {
+        let on = |node: &str, is_remote| {
             let mut web = ServicePlan { key: "web".into(), ..ServicePlan::default() };
             web.after.nodes.insert(node.into(), 1);
             let plan = Plan { waves: vec![vec![web]], ..Plan::default() };
-            notices(&project, &world, &plan, directory.path())
+            notices(&project, &world, &plan, directory.path(), is_remote)
         };
-        assert_eq!(on("h1"), ["h3 is down, so the plan leaves it out"]);
-        assert!(matches!(&on("h2")[..], [_, it] if it.starts_with("web: ./html is writable")));
+        assert!(on("h1", true)[1].contains("not kept in sync on h1"));
+        assert_eq!(on("h1", false), ["h3 is down, so the plan leaves it out"]);
+        assert!(
+            matches!(&on("h2", false)[..], [_, it] if it.starts_with("web: ./html is writable"))
+        );
     }
 }

@@ -2,6 +2,7 @@
 //! and observes the hosts, plans, and delivers images and files.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
 use api::error::Failure;
 use api::types::{
@@ -13,6 +14,7 @@ use gossip::Level;
 use serde_json::Value;
 use types::spec::Party;
 
+use super::checkout::Checkout;
 use super::cluster::Cluster;
 use super::fleet::Fleet;
 use super::images::{Images, unresolved};
@@ -52,6 +54,8 @@ pub(super) struct Prepared {
     pub(super) record: ProjectRecord,
     /// The project as Docker Compose has resolved it.
     pub(super) config: Value,
+    /// The project directory that the relative mounts in `config` start at.
+    pub(super) directory: PathBuf,
 }
 
 impl Prepared {
@@ -69,7 +73,9 @@ impl Prepared {
             if !options.dry_run {
                 fleet.lock().await?;
             }
-            let (world, state) = fleet.observe(cluster, directory).await?;
+            // That a host has the path of another machine's checkout is a coincidence.
+            let base = if is_checkout(&fleet, input) { Path::new("") } else { directory };
+            let (world, state) = fleet.observe(cluster, base).await?;
             Ok::<_, Failure>((fleet, world, state))
         };
         let config = async {
@@ -81,16 +87,12 @@ impl Prepared {
             }
         };
         let (config, observed) = tokio::join!(config, observe);
-        let (config, (fleet, mut world, state)) = (config?, observed?);
+        let (mut config, (fleet, mut world, state)) = (config?, observed?);
         let record = checked_record(&state, &world, input, options)?;
-        let inventories = world.nodes.values().filter_map(|node| node.inventory.as_ref());
-        let adopts = inventories.flat_map(|it| &it.containers).any(|it| it.version.is_none());
-        let hashes = if adopts {
-            config::hashes(&shell, cluster.project, &config).await?
-        } else {
-            BTreeMap::new()
-        };
-        let mut project = project::build(&input.stack, &config, &hashes, directory, variables)?;
+        let checkout = Box::pin(translate(&mut config, &fleet, &world, &record, input)).await?;
+        let base = checkout.as_ref().map_or(directory, |checkout| &checkout.directory).clone();
+        let hashes = compose_hashes(&shell, cluster.project, &config, &world).await?;
+        let mut project = project::build(&input.stack, &config, &hashes, &base, variables)?;
         project.notices.extend(env_files.notices(&config));
         let is_needed = |node: &str| node == world.local || plan::concerns(&project, &world, node);
         fleet.require(is_needed, cluster.output)?;
@@ -101,14 +103,10 @@ impl Prepared {
         };
 
         let keys = plan::selected(&project, &world, &scope)?;
-        let (mut bundles, mut contents) = (BTreeMap::new(), Contents::default());
-        for service in project.services.values_mut().filter(|service| keys.contains(&service.key)) {
-            let bundle = match &input.replay {
-                Some(replay) => replay.files(service)?,
-                None => files::read(service, &mut contents)?,
-            };
-            bundles.insert(service.key.clone(), bundle);
+        if let Some(checkout) = checkout {
+            checkout.complete(&mut project, &keys)?;
         }
+        let bundles = read_files(&mut project, &keys, &fleet, input)?;
         let selected: Vec<_> =
             project.services.values().filter(|it| keys.contains(&it.key)).collect();
         match check_networks(&selected, &world, cluster.project) {
@@ -128,7 +126,7 @@ impl Prepared {
         }
         let saved = saved_images(&fleet, &record, &selected, input, options).await;
         let images =
-            Images::find(&selected, &fleet, &world, input, options, cluster.output, &saved).await?;
+            Images::find(&selected, &fleet, &world, input, options, cluster, &saved).await?;
         for service in project.services.values_mut() {
             if let Some(bundle) = bundles.get(&service.key) {
                 images.seal(service, &bundle.digest, &world);
@@ -141,7 +139,13 @@ impl Prepared {
         }
         let mut plan = plan::plan(&project, &world, &scope)?;
         plan.blocked.extend(input.replay.iter().flat_map(|replay| replay.unreleased(&world)));
-        plan.notices.extend(omissions::notices(&project, &world, &plan, directory));
+        plan.notices.extend(omissions::notices(
+            &project,
+            &world,
+            &plan,
+            directory,
+            fleet.is_remote,
+        ));
         let empty = fleet
             .hosts
             .iter()
@@ -170,6 +174,7 @@ impl Prepared {
             bundles,
             record,
             config,
+            directory: base,
         })
     }
 
@@ -194,6 +199,7 @@ impl Prepared {
             bundles,
             record,
             config,
+            directory: PathBuf::new(),
         }
     }
 
@@ -219,11 +225,81 @@ impl Prepared {
                     let saved = &replay.release.manifest.services[&plan.key];
                     host.check_seeded(&saved.writable_files, base).await?;
                 }
-                None => host.seed(service, &input.sources.directory, base).await?,
+                None => {
+                    let owner = self.fleet.is_remote.then(|| files::portable_owner(service));
+                    host.seed(service, &input.sources.directory, base, owner).await?;
+                }
             }
         }
         Ok(uploads)
     }
+}
+
+/// Whether the run deploys files that are on no host.
+fn is_checkout(fleet: &Fleet, input: &Input) -> bool {
+    fleet.is_remote && input.replay.is_none()
+}
+
+/// Translates the paths in `config`, if the run [`is_checkout`]. A manager that cannot be used is
+/// reported later.
+async fn translate(
+    config: &mut Value,
+    fleet: &Fleet,
+    world: &World,
+    record: &ProjectRecord,
+    input: &Input,
+) -> Result<Option<Checkout>, Failure> {
+    let (true, Ok(manager)) = (is_checkout(fleet, input), fleet.host(&world.local)) else {
+        return Ok(None);
+    };
+    let saved = match record.releases.last() {
+        Some(id) => ReleaseStore(fleet).manifest(id).await.ok().map(|current| current.directory),
+        None => None,
+    };
+    let mut checkout = Checkout::new(&input.sources.directory, saved, manager, world);
+    checkout.translate(config, &input.stack, &fleet.hosts, world).await?;
+    Ok(Some(checkout))
+}
+
+/// Compose's hash of each service, if there are containers to adopt.
+async fn compose_hashes(
+    shell: &Shell,
+    project: &str,
+    config: &Value,
+    world: &World,
+) -> Result<BTreeMap<String, String>, Failure> {
+    match world.all_containers().any(|container| container.version.is_none()) {
+        true => config::hashes(shell, project, config).await,
+        false => Ok(BTreeMap::new()),
+    }
+}
+
+/// Reads the files of the services in `keys`, from the disk or from the release.
+fn read_files(
+    project: &mut Project,
+    keys: &BTreeSet<String>,
+    fleet: &Fleet,
+    input: &Input,
+) -> Result<BTreeMap<String, Bundle>, Failure> {
+    let (mut bundles, mut contents) = (BTreeMap::new(), Contents::default());
+    for (key, service) in project.services.iter_mut().filter(|(key, _)| keys.contains(*key)) {
+        let mut bundle = match &input.replay {
+            Some(replay) => replay.files(service)?,
+            None => files::read(service, &mut contents)?,
+        };
+        if is_checkout(fleet, input) {
+            let private = bundle.disown(service).into_iter();
+            let private = private.filter(|_| fleet.hosts.iter().any(Host::sets_owners));
+            project.notices.extend(private.map(|target| {
+                format!(
+                    "{key}: only root can read all of {target}; for another user, set a numeric \
+                     `user`, or widen the permissions"
+                )
+            }));
+        }
+        bundles.insert(key.clone(), bundle);
+    }
+    Ok(bundles)
 }
 
 /// Returns the project's record, if it allows the run.

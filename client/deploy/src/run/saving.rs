@@ -165,7 +165,7 @@ fn describe(prepared: &Prepared, input: &Input) -> io::Result<Release> {
         description: operation.map_or_else(|| "deploy".into(), Operation::to_string),
         restores: if let Some(Operation::Rollback(number)) = operation { *number } else { None },
         dialect: project.dialect,
-        directory: input.sources.directory.clone(),
+        directory: prepared.directory.clone(),
         document: input.stack.startup.document.clone(),
         config: config.clone(),
         services: services.collect(),

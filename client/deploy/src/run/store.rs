@@ -116,8 +116,8 @@ impl<'a> ReleaseStore<'a> {
             failure = failure.because_of(format!("unreachable: {}", some_of(&absent)));
         }
         Err(failure.hint(
-            "a release is private, so use the local user and the --ssh-user that deployed it; or \
-             deploy the whole project from its files",
+            "a release is private, so use the user that deployed it, locally or in -H, and the same \
+             --ssh-user; or deploy the whole project from its files",
         ))
     }
 }

@@ -75,6 +75,7 @@ pub(crate) async fn deploy(
         failures.extend(images.preview(project, plan, output).err());
         return combine(failures).map(|()| deployed);
     }
+    Box::pin(images.upload(cluster, fleet, project, plan)).await?;
     let (uploads, record) = supply(cluster, &prepared, input).await?;
     let definitions = (!scope.local_only).then(|| Definitions::new(cluster, &input.request, saved));
     let run = Run::new(cluster, &prepared, definitions, uploads, options.timeout);

@@ -13,7 +13,7 @@ use crate::docker::PATIENCE;
 const IMAGE: &str = Registry::IMAGE;
 const IS_AMD64: bool = cfg!(target_arch = "x86_64");
 pub(super) const NATIVE: &str = if IS_AMD64 { "amd64" } else { "arm64" };
-const FOREIGN: &str = if IS_AMD64 { "arm64" } else { "amd64" };
+pub(super) const FOREIGN: &str = if IS_AMD64 { "arm64" } else { "amd64" };
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     let current = [&needs()[..], &[Feature::CurrentDocker]].concat();

@@ -30,6 +30,9 @@ pub struct UpArgs {
     /// `service scale` and other commands that need no file
     #[arg(long)]
     save: bool,
+    /// Send your registry credentials to the hosts for their pulls; they are not stored
+    #[arg(long)]
+    with_registry_auth: bool,
     #[command(flatten)]
     settings: ProjectArgs,
     #[command(flatten)]
@@ -78,7 +81,7 @@ struct UpdateArgs {
     /// Show the plan without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Build images on this host even if they exist
+    /// Build images on this machine even if they exist
     #[arg(long)]
     build: bool,
     /// How long a container may take to become ready [default: 2m, or as long as its health check
@@ -108,10 +111,10 @@ impl UpdateArgs {
 }
 
 pub(crate) async fn up(client: &Client, args: UpArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
-    let UpArgs { update, prune, save, settings, ssh } = args;
+    let UpArgs { update, prune, save, with_registry_auth: registry_auth, settings, ssh } = args;
     let (mut files, options) = update.into_parts();
     files.dialect = Some(Dialect::Compose);
-    let options = UpOptions { ssh: Some(ssh.into_options()), save, ..options };
+    let options = UpOptions { ssh: Some(ssh.into_options(client)), save, registry_auth, ..options };
     deploy_files(client, files, settings, prune, options, io).await
 }
 
@@ -188,7 +191,7 @@ pub(crate) async fn down(
     let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(1) };
     require_manager(client, "down").await?;
     let request = RemoveRequest { dry_run: args.dry_run, ..request::removal(&stack) };
-    let ssh = args.ssh.into_options();
+    let ssh = args.ssh.into_options(client);
     Box::pin(deploy::down(client, Some(&stack), request, &ssh, Output(&printer(io, || ()))))
         .await?;
     Ok(0)

@@ -71,7 +71,7 @@ pub struct UpdateArgs {
     /// The image to run
     #[arg(long, value_parser = parse_image)]
     image: String,
-    /// Use this host's copy of the image without asking the registry
+    /// Use the manager's copy of the image without asking the registry
     #[arg(long, docker_switch())]
     no_resolve_image: bool,
     #[command(flatten)]
@@ -83,7 +83,7 @@ pub(super) async fn history(
     args: HistoryArgs,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    let (project, ssh) = (project_name(&args.stack)?, args.ssh.into_options());
+    let (project, ssh) = (project_name(&args.stack)?, args.ssh.into_options(client));
     require_manager(client, "stack history").await?;
     let releases =
         Box::pin(deploy::history(client, &project, &ssh, Output(&printer(io, || ())))).await?;
@@ -96,7 +96,7 @@ pub(super) async fn rollback(
     args: RollbackArgs,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    let (project, options) = (project_name(&args.stack)?, args.run.into_options(io)?);
+    let (project, options) = (project_name(&args.stack)?, args.run.into_options(client, io)?);
     require_manager(client, "stack rollback").await?;
     replay(client, &project, Operation::Rollback(args.to), &options, io).await.map(|_| 0)
 }
@@ -106,13 +106,13 @@ pub(super) async fn rebalance(
     args: RebalanceArgs,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    let (project, options) = (project_name(&args.stack)?, args.run.into_options(io)?);
+    let (project, options) = (project_name(&args.stack)?, args.run.into_options(client, io)?);
     require_manager(client, "stack rebalance").await?;
     replay(client, &project, Operation::Rebalance, &options, io).await.map(|_| 0)
 }
 
 pub(crate) async fn scale(client: &Client, args: ScaleArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
-    let options = args.run.into_options(io)?;
+    let options = args.run.into_options(client, io)?;
     require_manager(client, "service scale").await?;
     let mut projects: BTreeMap<String, BTreeMap<String, u32>> = BTreeMap::new();
     for (name, count) in args.counts {
@@ -132,7 +132,7 @@ pub(crate) async fn update(
 ) -> anyhow::Result<u8> {
     let UpdateArgs { service, image, no_resolve_image, run } = args;
     let resolve_image = if no_resolve_image { ResolveImage::Never } else { ResolveImage::Always };
-    let options = UpOptions { resolve_image, ..run.into_options(io)? };
+    let options = UpOptions { resolve_image, ..run.into_options(client, io)? };
     require_manager(client, "service update").await?;
     let found = resolve_service(client, &service).await?;
     let operation = Operation::SetImage { service: found.service, image };
@@ -147,7 +147,7 @@ pub(crate) async fn vacate(
     run: RunArgs,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    let options = run.into_options(io)?;
+    let options = run.into_options(client, io)?;
     require_manager(client, "node drain --move").await?;
     let mut staying = Vec::new();
     for project in client.projects().await? {
