@@ -3,10 +3,12 @@
 
 mod error;
 mod lines;
+mod remote;
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,6 +25,7 @@ use tokio::time::timeout;
 
 pub use error::ClientError;
 pub use lines::Lines;
+pub use remote::Remote;
 
 /// The file name of the API socket in the agent's run directory.
 pub const API_SOCKET: &str = "api.sock";
@@ -31,15 +34,26 @@ pub const API_SOCKET: &str = "api.sock";
 #[derive(Clone, Debug)]
 pub struct Client {
     socket: PathBuf,
+    remote: Option<Arc<dyn Remote>>,
 }
 
 impl Client {
     /// Creates a client for the API socket at `socket`. It does not connect yet.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
-        Self { socket: socket.into() }
+        Self { socket: socket.into(), remote: None }
     }
 
-    /// The path of the API socket.
+    /// Creates a client for the API socket that has the path `socket` on another machine.
+    pub fn through(remote: Arc<dyn Remote>, socket: PathBuf) -> Self {
+        Self { socket, remote: Some(remote) }
+    }
+
+    /// The tunnel to the agent, if that runs on another machine.
+    pub fn remote(&self) -> Option<&dyn Remote> {
+        self.remote.as_deref()
+    }
+
+    /// The path of the API socket on the agent's machine.
     pub fn socket(&self) -> &Path {
         &self.socket
     }
@@ -76,7 +90,17 @@ impl Client {
             }
             hyper::upgrade::on(response).await.map(TokioIo::new).map_err(broken)
         };
-        timeout(DEADLINE, upgrade).await.map_err(|_| ClientError::Timeout { after: DEADLINE })?
+        let late = |_| ClientError::Timeout { after: DEADLINE };
+        self.explained(timeout(DEADLINE, upgrade).await.map_err(late)?).await
+    }
+
+    /// Gets the agent's version, even if this release cannot parse the rest of its status.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn version(&self) -> Result<String, ClientError> {
+        let status: serde_json::Value = self.call((Method::GET, "/v1/status".into(), None)).await?;
+        Ok(status["version"].as_str().unwrap_or_default().to_owned())
     }
 
     /// As [`network_summary`](Self::network_summary), and also works with an older agent, which
@@ -99,7 +123,8 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn metrics(&self) -> Result<String, ClientError> {
-        let response = self.exchange((Method::GET, "/metrics".into(), None), DEADLINE).await?;
+        let response = self.exchange((Method::GET, "/metrics".into(), None), DEADLINE).await;
+        let response = self.explained(response).await?;
         Ok(String::from_utf8_lossy(&response.body).into_owned())
     }
 
@@ -107,7 +132,7 @@ impl Client {
         &self,
         raw: RawRequest,
     ) -> Result<A, ClientError> {
-        self.exchange(raw, DEADLINE).await?.parse()
+        self.explained(self.exchange(raw, DEADLINE).await.and_then(RawResponse::parse)).await
     }
 
     /// Sends a request that may take longer on an overloaded host. A hung agent is reported as
@@ -116,7 +141,10 @@ impl Client {
         &self,
         raw: RawRequest,
     ) -> Result<A, ClientError> {
-        self.exchange_while_responsive(raw, DEADLINE).await?.parse()
+        self.explained(
+            self.exchange_while_responsive(raw, DEADLINE).await.and_then(RawResponse::parse),
+        )
+        .await
     }
 
     /// Waits up to [`MAX_DEADLINE`], and checks that the agent responds to another request once in
@@ -145,14 +173,14 @@ impl Client {
         &self,
         raw: RawRequest,
     ) -> Result<A, ClientError> {
-        self.exchange(raw, Duration::MAX).await?.parse()
+        self.explained(self.exchange(raw, Duration::MAX).await.and_then(RawResponse::parse)).await
     }
 
     pub(crate) async fn lines<T: DeserializeOwned>(
         &self,
         raw: RawRequest,
     ) -> Result<Lines<T>, ClientError> {
-        let (request, response) = self.send_checked(raw).await?;
+        let (request, response) = self.explained(self.send_checked(raw).await).await?;
         Ok(Lines::new(request, response.into_body()))
     }
 
@@ -180,12 +208,18 @@ impl Client {
         }
     }
 
-    async fn send(
-        &self,
-        (method, path, body): RawRequest,
-        headers: &[(&str, &str)],
-    ) -> Result<Response<Incoming>, ClientError> {
-        let stream = UnixStream::connect(&self.socket).await.map_err(|source| {
+    async fn explained<T>(&self, result: Result<T, ClientError>) -> Result<T, ClientError> {
+        match (result, &self.remote) {
+            (Err(error), Some(remote)) => Err(remote.explain(error).await),
+            (result, _) => result,
+        }
+    }
+
+    async fn open(&self) -> Result<UnixStream, ClientError> {
+        if let Some(remote) = &self.remote {
+            return remote.connect().await;
+        }
+        UnixStream::connect(&self.socket).await.map_err(|source| {
             let socket = self.socket.clone();
             match source.kind() {
                 io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
@@ -194,7 +228,15 @@ impl Client {
                 io::ErrorKind::PermissionDenied => ClientError::Denied { socket },
                 _ => ClientError::Connect { socket, source },
             }
-        })?;
+        })
+    }
+
+    async fn send(
+        &self,
+        (method, path, body): RawRequest,
+        headers: &[(&str, &str)],
+    ) -> Result<Response<Incoming>, ClientError> {
+        let stream = self.open().await?;
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
         // The task exits when the connection closes, at the latest when the response body is

@@ -48,7 +48,7 @@ pub fn command() -> clap::Command {
 pub fn parse(
     args: impl IntoIterator<Item = impl Into<OsString>>,
 ) -> Result<Cli<Command>, clap::Error> {
-    help::parse(command(), args)
+    Cli::parse_with(command(), args)
 }
 
 /// A command of the full binary.

@@ -1,6 +1,6 @@
 //! The commands that run on any machine, and their dispatch.
 
-use clap::{Parser, Subcommand};
+use clap::Subcommand;
 
 use crate::cluster::{key, node, settings, token};
 use crate::completions;
@@ -14,26 +14,6 @@ use crate::terminal::output::Io;
 
 /// The exit code of `service exec` for a failure of overlayd itself, as with `docker run`.
 const EXEC_FAILED: u8 = 125;
-
-/// The command line of `overlayd`, with the commands of one binary.
-#[derive(Debug, Parser)]
-#[command(
-    name = "overlayd",
-    version,
-    about = "Multi-host container networking with DNS, load balancing and policies",
-    max_term_width = 100,
-    disable_help_subcommand = true,
-    subcommand_required = true,
-    arg_required_else_help = true
-)]
-pub struct Cli<C: Subcommand> {
-    /// The global flags.
-    #[command(flatten)]
-    pub connection: ConnectionArgs,
-    /// The command to run.
-    #[command(subcommand)]
-    pub command: C,
-}
 
 /// A command that both binaries have.
 #[derive(Debug, Subcommand)]
@@ -156,6 +136,9 @@ impl Command {
         io: &mut Io<'_>,
     ) -> anyhow::Result<u8> {
         let client = connection.client();
+        if let Some(remote) = &connection.remote {
+            remote.announce(&client, io).await?;
+        }
         match self {
             Self::Status(args) => status::status(&client, args, io).await,
             Self::Wait(args) => wait::run(&client, args).await,

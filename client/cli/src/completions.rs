@@ -4,7 +4,6 @@
 //! line up to the cursor. It prints the names for the last word, or exits with 1 if that is no name.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use api::client::Client;
@@ -12,6 +11,7 @@ use api::error::Failure;
 use clap::{Arg, ArgMatches, Command};
 use clap_complete::Shell;
 
+use crate::remote::Selection;
 use crate::services::lookup::stack_services;
 use crate::terminal::output::Io;
 
@@ -19,6 +19,8 @@ use crate::terminal::output::Io;
 const CURSOR: &str = "\0";
 /// A hung agent must not hang the shell.
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// The same with `-H`, which first logs in.
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Arguments of `overlayd completions`.
 #[derive(Debug, clap::Args)]
@@ -45,7 +47,7 @@ struct Position {
     subject: Subject,
     /// What follows the name: `=` in `NODE=DESTINATION`.
     suffix: &'static str,
-    socket: PathBuf,
+    client: Client,
 }
 
 pub(crate) async fn run(
@@ -62,10 +64,11 @@ pub(crate) async fn run(
         (true, Some(equals)) => word.split_at(equals + 1),
         _ => return Ok(1),
     };
-    let Some(Position { subject, suffix, socket }) = locate(command, before, flag) else {
+    let Some(Position { subject, suffix, client }) = locate(command, before, flag) else {
         return Ok(1);
     };
-    let found = tokio::time::timeout(TIMEOUT, names(&Client::new(socket), subject, typed)).await;
+    let limit = if client.remote().is_some() { REMOTE_TIMEOUT } else { TIMEOUT };
+    let found = tokio::time::timeout(limit, names(&client, subject, typed)).await;
     // The other shells complete only the part after `=`.
     let flag = if args.shell == Shell::Zsh { flag } else { "" };
     for name in found.into_iter().flatten().flatten() {
@@ -135,7 +138,12 @@ fn locate(command: Command, before: &[String], flag: &str) -> Option<Position> {
         }
         subject => subject,
     };
-    Some(Position { subject, suffix, socket: last_value(&all, "socket")?.into() })
+    let socket = last_value(&all, "socket")?;
+    let client = match Selection::from_matches(&all).ok()? {
+        Some(remote) => remote.manager.client(socket),
+        None => Client::new(socket),
+    };
+    Some(Position { subject, suffix, client })
 }
 
 /// Makes every argument accept any text.
@@ -206,6 +214,6 @@ mod tests {
     #[test]
     fn socket_and_suffix_come_from_the_command_line() {
         let position = after("up --socket /x --ssh-host").expect("a node");
-        assert_eq!((position.suffix, position.socket), ("=", "/x".into()));
+        assert_eq!((position.suffix, position.client.socket()), ("=", "/x".as_ref()));
     }
 }

@@ -1,8 +1,11 @@
 //! The global flags, which select the agent that a command talks to.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use api::client::Client;
+
+use crate::remote::{HOST_ID, Selection};
 
 /// The flags that every command takes.
 #[derive(Debug, clap::Args)]
@@ -18,11 +21,29 @@ pub struct ConnectionArgs {
         value_name = "PATH"
     )]
     pub socket: PathBuf,
+    /// Manager to use over SSH instead of the local agent: `ssh://[USER@]HOST[:PORT]`
+    #[arg(
+        id = HOST_ID,
+        short = 'H',
+        long = "host",
+        global = true,
+        display_order = 899,
+        env = "OVERLAYD_HOST",
+        hide_env_values = true,
+        value_name = "URL"
+    )]
+    _host: Option<OsString>,
+    /// What `-H` means for the command. Some commands ignore even an invalid value.
+    #[arg(skip)]
+    pub(crate) remote: Option<Selection>,
 }
 
 impl ConnectionArgs {
     /// The API client for a command of either binary.
     pub fn client(&self) -> Client {
-        Client::new(&self.socket)
+        match &self.remote {
+            Some(remote) => remote.manager.client(&self.socket),
+            None => Client::new(&self.socket),
+        }
     }
 }

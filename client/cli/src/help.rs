@@ -9,8 +9,7 @@ mod swarm;
 
 use std::ffi::OsString;
 
-use clap::error::ErrorKind;
-use clap::{Command, FromArgMatches};
+use clap::Command;
 
 pub use self::examples::EXAMPLES;
 pub use self::groups::COMMAND_GROUPS;
@@ -20,25 +19,11 @@ pub fn apply(root: Command) -> Command {
     groups::apply(examples::apply(root, ""))
 }
 
-/// Parses a command line, including the program name.
-///
-/// # Errors
-/// A usage error, or the text of `--help` or `--version`. [`clap::Error::exit`] prints either.
-pub fn parse<Cli: FromArgMatches>(
-    mut command: Command,
-    args: impl IntoIterator<Item = impl Into<OsString>>,
-) -> Result<Cli, clap::Error> {
-    let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
-    match command.try_get_matches_from_mut(&args) {
-        Ok(matches) => Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command)),
-        Err(error) if error.kind() == ErrorKind::InvalidSubcommand => {
-            let words = words(&command, &args);
-            let pointer =
-                swarm::equivalent(&words).or_else(|| host_only::refusal(&command, words.first()?));
-            Err(pointer.map_or(error, |text| clap::Error::raw(ErrorKind::InvalidSubcommand, text)))
-        }
-        Err(error) => Err(error),
-    }
+/// The error message for a Docker command, or for a host-only command that `root` lacks. `args`
+/// includes the program name.
+pub(crate) fn pointer(root: &Command, args: &[OsString]) -> Option<String> {
+    let words = words(root, args);
+    swarm::equivalent(&words).or_else(|| host_only::refusal(root, words.first()?))
 }
 
 /// The arguments without the program name, the flags, and the values of global flags.

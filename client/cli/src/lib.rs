@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod cluster;
+mod command_line;
 mod commands;
 mod completions;
 mod connection;
@@ -10,6 +11,7 @@ mod diagnostics;
 pub mod fixtures;
 pub mod help;
 mod networks;
+mod remote;
 mod services;
 pub mod terminal;
 #[cfg(test)]
@@ -20,7 +22,8 @@ use std::ffi::OsString;
 use clap::CommandFactory;
 
 pub use cluster::recovery;
-pub use commands::{Cli, Command};
+pub use command_line::Cli;
+pub use commands::Command;
 pub use connection::ConnectionArgs;
 pub use diagnostics::status::tunnels;
 pub use networks::endpoint::attached;
@@ -38,5 +41,5 @@ pub fn command() -> clap::Command {
 pub fn parse(
     args: impl IntoIterator<Item = impl Into<OsString>>,
 ) -> Result<Cli<Command>, clap::Error> {
-    help::parse(command(), args)
+    Cli::parse_with(command(), args)
 }

@@ -1,5 +1,6 @@
 //! A host of the cluster, on which one project is changed with `docker` and Docker Compose.
 
+mod api_tunnel;
 pub(crate) mod containers;
 mod inspect;
 pub(crate) mod lease;
@@ -10,21 +11,20 @@ pub(crate) mod log_archive;
 pub(crate) mod log_line;
 mod log_position;
 pub(crate) mod logs;
+pub(crate) mod manager;
+mod master;
 pub(crate) mod mounts;
 pub(crate) mod parking;
 pub(crate) mod relay;
 pub(crate) mod releases;
 pub(crate) mod restart;
+pub(crate) mod route;
 pub(crate) mod shell;
 mod system;
 pub(crate) mod tunnel;
 
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
 use std::io;
-use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -34,9 +34,10 @@ use tokio::sync::Mutex;
 
 pub(crate) use self::inspect::StoredImage;
 use self::lease::Lease;
-use self::link::{Connector, Link, Route};
+use self::link::Connector;
 use self::lock::{Claim, Refusal};
 pub(crate) use self::log_position::LogPosition;
+pub use self::route::SshOptions;
 use self::shell::{MAX_ATTEMPTS, Shell, failed, within};
 pub(crate) use self::system::System;
 use crate::supervisor::waiting_for;
@@ -59,19 +60,6 @@ const MIN_COMPOSE: (u32, u32) = (2, 16);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(180);
 /// The slowest transfer of a change's input that its time limit allows for.
 const MIN_BYTES_PER_SECOND: u64 = 32 << 10;
-
-/// How to reach the other hosts.
-#[derive(Clone, Debug, Default)]
-pub struct SshOptions {
-    /// The user to log in as, unless a destination names one.
-    pub user: Option<String>,
-    /// The file that `ssh` reads instead of `~/.ssh/config`.
-    pub config: Option<PathBuf>,
-    /// SSH destinations by node name. Other nodes are reached at their advertised addresses.
-    pub addresses: BTreeMap<String, String>,
-    /// The nodes that count as down, and are not contacted.
-    pub skipped: BTreeSet<String>,
-}
 
 /// A connected host that has Docker and Compose.
 pub(crate) struct Host {
@@ -111,10 +99,7 @@ impl Host {
         project: &str,
         ssh: &SshOptions,
     ) -> Result<Self, Failure> {
-        let shell = Shell::over(match node.this {
-            true => Link::new(&node.name, connector.dialer.local(), None),
-            false => dial(connector, node, ssh).await?,
-        });
+        let shell = route::node_shell(connector, node, ssh).await?;
         let (facts, compose) = tokio::join!(preflight(&shell), find_compose(&shell, &node.name));
         let hint =
             "install Docker, awk, flock, tar and timeout there, and check that docker ps works";
@@ -139,12 +124,16 @@ impl Host {
     }
 
     /// Locks the project on this host until the host is dropped. Other commands see `owner`, the
-    /// [`Self::login`] of the deploying host.
-    pub(crate) async fn lock(&self, owner: &str) -> Result<(), Failure> {
+    /// [`Self::login`] of the deploying host. With `awaits_lease`, it waits as long as the lock of
+    /// a command whose connection was cut can last.
+    pub(crate) async fn lock(&self, owner: &str, awaits_lease: bool) -> Result<(), Failure> {
         let Self { name, project, lock_prefix, .. } = self;
         let hint = format!("check that /tmp is writable there, and remove {lock_prefix}.*");
         let cannot = failed(format!("cannot lock {project} on {name}"), &hint);
-        let claim = Claim::new(&self.shell, lock_prefix, owner).map_err(&cannot)?;
+        let mut claim = Claim::new(&self.shell, lock_prefix, owner).map_err(&cannot)?;
+        if awaits_lease {
+            claim.release_timeout += lock::LEASE;
+        }
         let lease = Lease::take(claim, self.is_manager).await.map_err(|refusal| match refusal {
             Refusal::Failed(error) => cannot(error),
             Refusal::Taken(holder) => Failure::new(format!(
@@ -271,49 +260,6 @@ async fn preflight(shell: &Shell) -> io::Result<Facts> {
     }
 }
 
-/// Connects to the first of a node's destinations that accepts the login.
-async fn dial(connector: &Rc<Connector>, node: &Node, ssh: &SshOptions) -> Result<Link, Failure> {
-    let name = &node.name;
-    let destinations = match ssh.addresses.get(name) {
-        Some(destination) => vec![destination.clone()],
-        None => advertised_ips(node.address.as_deref().unwrap_or_default()),
-    };
-    let mut failure = Failure::new(format!("cannot connect to {name} with SSH"));
-    let option = format!("--ssh-host {name}=DESTINATION");
-    let Some(first) = destinations.first() else {
-        return Err(failure.because_of("it advertises no address").hint(format!("add {option}")));
-    };
-    for destination in &destinations {
-        let (connector, flags) = (connector.clone(), ssh_flags(ssh, destination));
-        let route = Route { connector, flags, destination: destination.clone() };
-        match waiting_for(|| format!("the SSH login to {name}"), route.connect()).await {
-            Ok(transport) => return Ok(Link::new(name, transport, Some(route))),
-            Err(error) => failure = failure.because(&error),
-        }
-    }
-    Err(failure.hint(format!(
-        "check that `ssh {first}` logs in without asking about a host key or a password, also \
-         for a jump host; for another user or address, add --ssh-user USER or {option}"
-    )))
-}
-
-/// Returns the IP addresses in [`Node::address`]. An entry without a port is a copy of the node.
-fn advertised_ips(addresses: &str) -> Vec<String> {
-    let addresses = addresses.split(", ").filter_map(|entry| entry.parse::<SocketAddr>().ok());
-    addresses.map(|address| address.ip().to_string()).collect()
-}
-
-fn ssh_flags(ssh: &SshOptions, destination: &str) -> Vec<OsString> {
-    let mut flags = Vec::<OsString>::new();
-    if let Some(config) = &ssh.config {
-        flags.extend(["-F".into(), config.into()]);
-    }
-    if let Some(user) = ssh.user.as_ref().filter(|_| !destination.contains('@')) {
-        flags.extend(["-l".into(), user.into()]);
-    }
-    flags
-}
-
 #[cfg(test)]
 impl Host {
     /// Returns an unlocked host whose scripts run in the local shell.
@@ -339,12 +285,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_advertised_addresses_are_destinations() {
-        let addresses = "192.0.2.1:7947, [2001:db8::1]:7947, 192.0.2.9";
-        assert_eq!(advertised_ips(addresses), ["192.0.2.1", "2001:db8::1"]);
-    }
-
-    #[test]
     fn compose_is_too_old_before_2_16() {
         for version in ["1.29.2", "v2.15.1", "2.6.1-4", "2.9.0+ds1"] {
             assert!(is_too_old(version), "{version}");
@@ -352,12 +292,5 @@ mod tests {
         for version in ["v2.16.0", "2.26.1-4", "2.40.3-desktop.1", "5.0.0", "dev"] {
             assert!(!is_too_old(version), "{version}");
         }
-    }
-
-    #[test]
-    fn user_of_a_destination_overrides_the_option() {
-        let ssh = SshOptions { user: Some("deploy".into()), ..SshOptions::default() };
-        assert_eq!(ssh_flags(&ssh, "h2"), ["-l", "deploy"]);
-        assert!(ssh_flags(&ssh, "admin@h2").is_empty());
     }
 }

@@ -31,6 +31,10 @@ pub enum ClientError {
         /// The underlying error.
         source: io::Error,
     },
+    /// The agent of another machine cannot be reached. If the failure is temporary, the agent may
+    /// have completed the request.
+    #[error("{}", .0.message)]
+    Remote(Failure),
     /// The agent returned an error.
     #[error("{}", .0.message)]
     Refused(Failure),
@@ -76,7 +80,7 @@ impl ClientError {
     /// Converts the error to a [`Failure`] with a hint.
     pub(crate) fn failure(&self) -> Failure {
         let hint = match self {
-            Self::Refused(refused) => return refused.clone(),
+            Self::Refused(failure) | Self::Remote(failure) => return failure.clone(),
             Self::NotRunning { .. } => {
                 "start it with `systemctl start overlayd`, or `overlayd agent &` as root; if its socket is elsewhere, \
                  set --socket or OVERLAYD_SOCKET"

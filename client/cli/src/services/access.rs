@@ -53,7 +53,7 @@ pub struct ForwardArgs {
 impl TargetArgs {
     async fn resolve(self, client: &Client) -> Result<Target, Failure> {
         let StackService { project, service } = resolve_service(client, &self.service).await?;
-        Ok(Target { project, service, node: self.node, ssh: self.ssh.into_options() })
+        Ok(Target { project, service, node: self.node, ssh: self.ssh.into_options(client) })
     }
 }
 

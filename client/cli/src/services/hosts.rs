@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use api::client::Client;
 use api::error::Failure;
 use codes::ErrorCode;
-use deploy::{SshOptions, Stream};
+use deploy::{Manager, SshOptions, Stream};
 use gossip::Level;
 
 use crate::terminal::output::Io;
@@ -30,10 +30,11 @@ pub(crate) struct SshArgs {
 }
 
 impl SshArgs {
-    pub(crate) fn into_options(self) -> SshOptions {
+    pub(crate) fn into_options(self, client: &Client) -> SshOptions {
         let addresses = self.ssh_host.into_iter().collect();
         let skipped = self.skip_host.into_iter().collect();
-        SshOptions { user: self.ssh_user, config: self.ssh_config, addresses, skipped }
+        let manager = Manager::for_client(client);
+        SshOptions { user: self.ssh_user, config: self.ssh_config, addresses, skipped, manager }
     }
 }
 

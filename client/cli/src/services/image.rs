@@ -38,7 +38,7 @@ pub(crate) async fn run(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     require_manager(client, "image prune").await?;
-    let ssh = ssh.into_options();
+    let ssh = ssh.into_options(client);
     let report = deploy::prune_images(client, &ssh, dry_run, Output(&printer(io, || ()))).await?;
     match json {
         true => io.json(&report)?,

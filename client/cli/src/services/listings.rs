@@ -145,7 +145,7 @@ async fn read(
     ssh: SshArgs,
     io: &mut Io<'_>,
 ) -> Result<Vec<ServiceStatus>, Failure> {
-    let (ssh, print) = (ssh.into_options(), printer(io, || ()));
+    let (ssh, print) = (ssh.into_options(client), printer(io, || ()));
     let project = stack.to_lowercase();
     let mut services = Box::pin(deploy::status(client, &project, &ssh, Output(&print))).await?;
     services.sort_by_cached_key(|service| cells::natural_order(&service.name));

@@ -4,11 +4,14 @@ use std::cell::Cell;
 use std::ffi::OsString;
 use std::io;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep};
 
+use super::manager::Manager;
+use super::master::{Askpass, Master};
 use super::shell::{Dialer, Process, RESPONSE_TIMEOUT, Transport, within};
 use crate::supervisor::{explain, waiting_for};
 
@@ -28,6 +31,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(4);
 pub(crate) struct Connector {
     pub(super) dialer: Rc<dyn Dialer>,
     logins: Semaphore,
+    /// The logins through the manager, which must not wait behind direct ones that hang.
+    jumps: Semaphore,
 }
 
 /// The arguments of `ssh` that reach a host.
@@ -35,6 +40,18 @@ pub(super) struct Route {
     pub(super) connector: Rc<Connector>,
     pub(super) flags: Vec<OsString>,
     pub(super) destination: String,
+    pub(super) via: Via,
+}
+
+pub(super) enum Via {
+    /// From a host of the cluster, with the connector's dialer.
+    Dialer,
+    /// From a client of `-H`, as its SSH configuration says.
+    Direct,
+    /// With the manager's connection as the jump host.
+    Jump(Manager),
+    /// The host is the manager, whose connection is shared.
+    Shared(Manager),
 }
 
 pub(super) struct Link {
@@ -50,13 +67,19 @@ pub(super) struct Link {
 
 impl Connector {
     pub(crate) fn new(dialer: Rc<dyn Dialer>) -> Rc<Self> {
-        Rc::new(Self { dialer, logins: Semaphore::new(MAX_CONCURRENT_LOGINS) })
+        let [logins, jumps] = [MAX_CONCURRENT_LOGINS; 2].map(Semaphore::new);
+        Rc::new(Self { dialer, logins, jumps })
     }
 }
 
 impl Route {
+    /// Returns a link that reconnects on this route. Messages name it `host`.
+    pub(super) async fn open(self, host: &str) -> io::Result<Link> {
+        Ok(Link::new(host, self.connect().await?, Some(self)))
+    }
+
     /// Logs in, and tries again if a busy server closes the connection.
-    pub(super) async fn connect(&self) -> io::Result<Box<dyn Transport>> {
+    async fn connect(&self) -> io::Result<Box<dyn Transport>> {
         for attempt in 0..MAX_LOGIN_ATTEMPTS - 1 {
             match self.log_in().await {
                 Err(error) if is_throttled(&error.to_string()) => sleep(backoff(attempt)).await,
@@ -79,9 +102,19 @@ impl Route {
     }
 
     async fn log_in(&self) -> io::Result<Box<dyn Transport>> {
-        let Connector { dialer, logins } = &*self.connector;
-        let _login = logins.acquire().await;
-        within(RESPONSE_TIMEOUT, dialer.dial(&self.flags, &self.destination)).await
+        let Connector { dialer, logins, jumps } = &*self.connector;
+        let (_login, jump_flags) = match &self.via {
+            Via::Dialer => {
+                let _login = logins.acquire().await;
+                return within(RESPONSE_TIMEOUT, dialer.dial(&self.flags, &self.destination)).await;
+            }
+            Via::Shared(manager) => return Ok(Box::new(manager.master().await?)),
+            Via::Direct => (logins.acquire().await, Vec::new()),
+            Via::Jump(manager) => (jumps.acquire().await, manager.jump_flags().await?),
+        };
+        let flags = [&jump_flags[..], &self.flags].concat();
+        let login = Master::open(&flags, &self.destination, Askpass::Never);
+        Ok(Box::new(Arc::new(within(RESPONSE_TIMEOUT, login).await?)))
     }
 }
 
@@ -153,9 +186,14 @@ fn backoff(attempt: u32) -> Duration {
 /// Whether the error of `ssh` is what `MaxStartups` causes. The failure of a jump host's own `ssh`
 /// also closes the connection, and would only recur.
 fn is_throttled(error: &str) -> bool {
-    let has = |texts: [&str; 3]| texts.iter().any(|text| error.contains(text));
-    has(["kex_exchange_identification", "Connection closed by", "Connection reset by"])
-        && !has(["forwarding failed", "Permission denied", "Host key"])
+    let has = |texts: &[&str]| texts.iter().any(|text| error.contains(text));
+    has(&["kex_exchange_identification", "Connection closed by", "Connection reset by"])
+        && !has(&[
+            "forwarding failed",
+            "forwarding request failed",
+            "Permission denied",
+            "Host key",
+        ])
 }
 
 fn is_session_refused(error: &io::Error) -> bool {

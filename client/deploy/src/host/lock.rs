@@ -105,6 +105,8 @@ pub(super) struct Claim {
     pub(super) shell: Shell,
     /// How long to wait for earlier scripts. It grows with the limits of this command's changes.
     pub(super) busy_timeout: Rc<Cell<Duration>>,
+    /// How long to wait for another command's lock.
+    pub(super) release_timeout: Duration,
     prefix: String,
     /// The random start of this command's markers.
     command: String,
@@ -145,6 +147,7 @@ impl Claim {
         Ok(Self {
             shell: shell.clone(),
             busy_timeout: Rc::new(Cell::new(BUSY_TIMEOUT)),
+            release_timeout: RELEASE_DELAY,
             prefix: prefix.to_owned(),
             command: random_hex::<8>()?,
             owner: owner.chars().filter(is_plain).take(MAX_OWNER_CHARS).collect(),
@@ -156,6 +159,8 @@ impl Claim {
     /// Takes or retakes the lock. A holder that this command left on a lost connection is awaited.
     pub(super) async fn take(&mut self) -> Result<Holder, Refusal> {
         let shell = self.shell.clone();
+        // A retake fails whenever another command has had the lock.
+        let release_timeout = std::mem::replace(&mut self.release_timeout, RELEASE_DELAY);
         let take = async {
             let mut began = Instant::now();
             let mut own_until = None;
@@ -170,7 +175,7 @@ impl Claim {
                             return Err(Refusal::Failed(io::Error::other(reason)));
                         }
                     }
-                    Attempt::Taken(_) if began.elapsed() < RELEASE_DELAY => {}
+                    Attempt::Taken(_) if began.elapsed() < release_timeout => {}
                     Attempt::Taken(marker) => return Err(Refusal::Taken(describe(&marker))),
                 }
                 sleep(POLL).await;

@@ -330,7 +330,7 @@ async fn read_bounded(output: BufReader<Reader>) -> io::Result<String> {
 }
 
 /// Reads a stream to its end, and returns its last lines in a form that is safe to print.
-async fn tail(mut errors: Reader) -> io::Result<String> {
+pub(super) async fn tail(mut errors: impl AsyncRead + Unpin) -> io::Result<String> {
     let mut bytes = Vec::new();
     while errors.read_buf(&mut bytes).await? > 0 {
         bytes.drain(..bytes.len().saturating_sub(MAX_ERROR_BYTES));

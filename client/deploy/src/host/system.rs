@@ -2,54 +2,26 @@
 
 use std::ffi::OsString;
 use std::io::{self, Write};
-use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{ExitStatus, Stdio};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::process::Command;
 
-use super::shell::{Dialer, Process, Transport, Writer};
+use super::master::{Askpass, Master};
+use super::shell::{Dialer, Process, Transport};
 
 /// The line that precedes a script's output. A login shell may print other lines before it.
 const START: &str = "overlayd-script-start";
 const MAX_GREETING_LINE_BYTES: u64 = 64 << 10;
 const SIGPIPE: i32 = 13;
 
-/// The options of every `ssh`. Batch mode refuses unknown host keys. Workers are untrusted, so
-/// nothing is forwarded to them.
-const SSH_OPTIONS: [&str; 5] = [
-    "BatchMode=yes",
-    "ClearAllForwardings=yes",
-    "ForwardAgent=no",
-    "ForwardX11=no",
-    "RemoteCommand=none",
-];
-
-/// Keeps a master connection open until the input closes, and then removes the socket's directory
-/// `$1`. The master runs no command, so it uses none of sshd's sessions.
-const MASTER: &str = r#"
-directory=$1 ready=$2; shift 2
-trap '' PIPE
-ssh -M -f -N -T -o ControlPersist=no -o ConnectTimeout=10 -o ServerAliveInterval=5 \
-    -o ServerAliveCountMax=3 "$@" </dev/null >/dev/null
-status=$?
-if [ $status = 0 ]; then echo "$ready"; cat >/dev/null; ssh -O exit "$@" 2>/dev/null; fi
-rm -rf "$directory"
-exit $status"#;
-
 /// Reaches hosts with the programs of this system.
 pub(crate) struct System;
 
 struct Local;
-
-/// An SSH connection that all scripts of a host share.
-struct Ssh {
-    /// The arguments of `ssh`, up to and including the destination.
-    arguments: Vec<OsString>,
-    _master: Writer,
-}
 
 #[async_trait(?Send)]
 impl Dialer for System {
@@ -58,25 +30,7 @@ impl Dialer for System {
     }
 
     async fn dial(&self, flags: &[OsString], destination: &str) -> io::Result<Box<dyn Transport>> {
-        // `$TMPDIR` can be too long for the path of a socket.
-        let directory = tempfile::Builder::new()
-            .prefix("overlayd-ssh-")
-            .permissions(std::fs::Permissions::from_mode(0o700))
-            .tempdir_in("/tmp")?
-            .keep();
-        let mut arguments = flags.to_vec();
-        arguments.extend(SSH_OPTIONS.iter().flat_map(|option| ["-o", option]).map(OsString::from));
-        arguments.extend(["-S".into(), directory.join("socket").into()]);
-        arguments.extend(["--".into(), destination.into()]);
-
-        let mut command = Command::new("sh");
-        command.args(["-c", MASTER, "sh"]).arg(directory).arg(START).args(&arguments);
-        // The `ssh` of a jump host does not inherit batch mode. Its prompt would stop it, since it
-        // is not in the terminal's process group.
-        if std::env::var_os("SSH_ASKPASS").is_none() {
-            command.env("SSH_ASKPASS", "false").env("SSH_ASKPASS_REQUIRE", "force");
-        }
-        Ok(Box::new(Ssh { arguments, _master: start(command).await?.input }))
+        Ok(Box::new(Arc::new(Master::open(flags, destination, Askpass::Allowed).await?)))
     }
 }
 
@@ -94,14 +48,9 @@ impl Launcher for Local {
     }
 }
 
-impl Launcher for Ssh {
+impl Launcher for Arc<Master> {
     fn command(&self, words: &[String], is_terminal: bool) -> Command {
-        let mut command = Command::new("ssh");
-        command.args(if is_terminal { &["-t", "-q", "-e", "none"][..] } else { &["-T"] });
-        // Without its master, `ssh` would log in again for each script.
-        command.args(["-o", "ControlMaster=no", "-o", "ProxyCommand=false"]).args(&self.arguments);
-        command.arg(remote_command(words));
-        command
+        self.session(&remote_command(words), is_terminal)
     }
 }
 
@@ -180,14 +129,14 @@ fn announced_words(script: &[&'static str], arguments: &[&str]) -> Vec<String> {
 }
 
 /// Returns the arguments of `sh` that run a script.
-fn words(script: &[&str], arguments: &[&str]) -> Vec<String> {
+pub(super) fn words(script: &[&str], arguments: &[&str]) -> Vec<String> {
     let script = script.join("\n");
     ["-c", &script, "sh"].iter().chain(arguments).map(|word| (*word).to_owned()).collect()
 }
 
 /// Returns the line that makes a login shell run `sh` with exactly these arguments. Backslashes
 /// stay outside the quotes, because fish interprets them inside.
-fn remote_command(words: &[String]) -> String {
+pub(super) fn remote_command(words: &[String]) -> String {
     let mut line = String::from("exec sh");
     for word in words {
         line.push_str(" '");

@@ -10,8 +10,8 @@ use tokio::sync::Mutex;
 
 use super::link::{Connector, Link};
 use super::relay::relay;
+use super::route::{SshOptions, dial};
 use super::shell::{Process, RESPONSE_TIMEOUT, failed, within};
-use super::{SshOptions, dial};
 
 /// Runs the other end of [`relay`], connected to the port `$2` of the endpoint `$1`.
 const RELAY: &str = r#"exec overlayd forward-stdio -- "$1" "$2""#;

@@ -210,6 +210,7 @@ impl<'a> Cluster<'a> {
                     {
                         Some(began)
                     }
+                    Err(ClientError::Remote(failure)) if !failure.is_temporary() => None,
                     Ok(_)
                     | Err(
                         ClientError::Refused(_)

@@ -19,6 +19,8 @@ use crate::host::{Host, SshOptions};
 use crate::model::{Container, Inventory, Node, World};
 use crate::output::{Output, all, combine, wrap};
 
+const MAX_CONCURRENT_REQUESTS: usize = 16;
+
 /// The members of the cluster, with a connection to each usable one.
 pub(super) struct Fleet {
     pub(super) nodes: Vec<api::types::Node>,
@@ -31,6 +33,8 @@ pub(super) struct Fleet {
     /// A notice for each host whose Docker daemon could not be confirmed.
     unconfirmed: Vec<String>,
     pub(super) connector: Rc<Connector>,
+    /// Whether the command runs on another machine than its agent, with `-H`.
+    pub(super) is_remote: bool,
     /// Whether the agent had the records of all reachable hosts when the project was observed.
     pub(super) has_converged: Cell<bool>,
     leases: Leases,
@@ -86,6 +90,7 @@ impl Fleet {
             skipped,
             unconfirmed,
             connector,
+            is_remote: ssh.manager.is_some(),
             has_converged: Cell::default(),
             leases: leases(),
         })
@@ -94,10 +99,13 @@ impl Fleet {
     /// Takes the project's lock on each host. All clients use one order, so one of them wins.
     pub(super) async fn lock(&self) -> Result<(), Failure> {
         let owner = self.login();
-        for host in &self.hosts {
-            host.lock(&owner).await?;
+        // The first host decides between two commands, so a distant client locks the rest at once.
+        let in_turn = if self.is_remote { 1 } else { self.hosts.len() };
+        for host in self.hosts.iter().take(in_turn) {
+            host.lock(&owner, self.is_remote).await?;
         }
-        Ok(())
+        let rest = self.hosts.iter().skip(in_turn);
+        all(rest.map(|host| host.lock(&owner, self.is_remote))).await.map(drop)
     }
 
     /// The user and the node that run the command, as `USER@NODE`.
@@ -141,6 +149,7 @@ impl Fleet {
             let is_local = |node: &&api::types::Node| node.this && is_needed(&node.name);
             let local = self.nodes.iter().find(is_local);
             let action = match local.is_some_and(|node| self.unusable.contains_key(&node.name)) {
+                true if self.is_remote => "name another manager with -H, and add",
                 true => "run `overlayd up` or `down` on another manager with",
                 false => "add",
             };
@@ -208,9 +217,12 @@ impl Fleet {
         let state = cluster.retry(|| cluster.agent.project(cluster.project)).await?;
         world.deployments =
             state.deployments.iter().map(|it| (it.service.clone(), it.clone())).collect();
-        for definition in &state.services {
-            if let Some(detail) = cluster.service(&definition.name).await? {
-                add_service(&mut world, definition.name.to_lowercase(), detail);
+        for definitions in state.services.chunks(MAX_CONCURRENT_REQUESTS) {
+            let details = definitions.iter().map(|definition| cluster.service(&definition.name));
+            for (definition, detail) in definitions.iter().zip(join_all(details).await) {
+                if let Some(detail) = detail? {
+                    add_service(&mut world, definition.name.to_lowercase(), detail);
+                }
             }
         }
         Ok((world, state))
@@ -228,6 +240,10 @@ pub(super) fn check_names(ssh: &SshOptions, nodes: &[api::types::Node]) -> Resul
     }
     match nodes.iter().find(|node| node.this && ssh.skipped.contains(&node.name)) {
         None => Ok(()),
+        Some(node) if ssh.manager.is_some() => {
+            Err(Failure::new(format!("--skip-host names {}, which is the host of -H", node.name))
+                .hint("name another manager with -H"))
+        }
         Some(node) => {
             Err(Failure::new(format!("--skip-host names {}, which is this host", node.name))
                 .hint("run the command on another manager"))

@@ -65,12 +65,17 @@ struct LineArgs {
 }
 
 impl LineArgs {
-    fn into_options(self, services: Vec<String>, follow: bool) -> Result<LogOptions, Failure> {
+    fn into_options(
+        self,
+        client: &Client,
+        services: Vec<String>,
+        follow: bool,
+    ) -> Result<LogOptions, Failure> {
         let Self { tail, since, until, timestamps, previous, ssh } = self;
         check_period(since, until)?;
         let [since, until] =
             [since, until].map(|unix_ms| Some(UNIX_EPOCH + Duration::from_millis(unix_ms?)));
-        let ssh = ssh.into_options();
+        let ssh = ssh.into_options(client);
         Ok(LogOptions { ssh, services, follow, tail, since, until, timestamps, previous })
     }
 }
@@ -89,7 +94,7 @@ pub(crate) async fn for_project(
             None => return Ok(1),
         },
     };
-    print(client, &project, &lines.into_options(services, follow)?, io).await
+    print(client, &project, &lines.into_options(client, services, follow)?, io).await
 }
 
 pub(crate) async fn for_service(
@@ -98,7 +103,7 @@ pub(crate) async fn for_service(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     let found = resolve_service(client, &args.service).await?;
-    let options = args.lines.into_options(vec![found.service], args.follow)?;
+    let options = args.lines.into_options(client, vec![found.service], args.follow)?;
     print(client, &found.project, &options, io).await
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use api::client::Client;
 use clap::ArgAction;
 use clap::builder::BoolishValueParser;
 use deploy::UpOptions;
@@ -55,10 +56,14 @@ impl DockerSwitch for clap::Arg {
 }
 
 impl RunArgs {
-    pub(super) fn into_options(self, io: &mut Io<'_>) -> anyhow::Result<UpOptions> {
+    pub(super) fn into_options(
+        self,
+        client: &Client,
+        io: &mut Io<'_>,
+    ) -> anyhow::Result<UpOptions> {
         let Self { dry_run, timeout, with_registry_auth, quiet, detach, ssh } = self;
         detach.report(io)?;
-        let (ssh, registry_auth) = (Some(ssh.into_options()), with_registry_auth);
+        let (ssh, registry_auth) = (Some(ssh.into_options(client)), with_registry_auth);
         Ok(UpOptions { ssh, dry_run, timeout, registry_auth, quiet, ..UpOptions::default() })
     }
 }

@@ -61,7 +61,7 @@ pub(super) async fn deploy(
         "changed" => ResolveImage::Changed,
         _ => ResolveImage::Always,
     };
-    let options = UpOptions { save: true, resolve_image, ..run.into_options(io)? };
+    let options = UpOptions { save: true, resolve_image, ..run.into_options(client, io)? };
     let files = FileArgs::for_stack(compose_file, stack);
     containers::deploy_files(client, files, project, prune, options, io).await
 }
@@ -75,7 +75,7 @@ pub(super) async fn remove(
     let projects = stacks.iter().map(|name| project_name(name)).collect::<Result<Vec<_>, _>>()?;
     detach.report(io)?;
     require_manager(client, "stack rm").await?;
-    let (ssh, print, mut failures) = (ssh.into_options(), printer(io, || ()), Vec::new());
+    let (ssh, print, mut failures) = (ssh.into_options(client), printer(io, || ()), Vec::new());
     for project in projects {
         let request = RemoveRequest { project, dry_run, ..RemoveRequest::default() };
         let removal = Box::pin(deploy::down(client, None, request, &ssh, Output(&print)));

@@ -71,9 +71,13 @@ impl Transport for Connection {
 async fn connect(server: &Rc<Server>, hosts: usize) -> io::Result<Vec<Shell>> {
     let connector = Connector::new(Rc::new(server.clone()));
     let connect = async |_| {
-        let route =
-            Route { connector: connector.clone(), flags: Vec::new(), destination: String::new() };
-        Ok(Shell::over(Link::new("h2", route.connect().await?, Some(route))))
+        let route = Route {
+            connector: connector.clone(),
+            flags: Vec::new(),
+            destination: String::new(),
+            via: Via::Dialer,
+        };
+        Ok(Shell::over(route.open("h2").await?))
     };
     join_all((0..hosts).map(connect)).await.into_iter().collect()
 }

@@ -1,0 +1,257 @@
+//! Forwards a manager's API socket over SSH, and finds out why a request failed.
+
+use std::any::Any;
+use std::cmp::Ordering;
+use std::io;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::client::{Client, ClientError, Remote};
+use api::error::{Failure, told};
+use codes::ErrorCode;
+use data_encoding::HEXLOWER;
+use futures_util::future::BoxFuture;
+use ring::digest::{SHA256, digest};
+use tokio::net::UnixStream;
+use tokio::sync::{Mutex, OnceCell};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::manager::{Manager, SshUrl};
+use super::master::Master;
+use super::system::{remote_command, words};
+
+/// Prints the state of the agent with the socket `$1`. sshd gives one reason for all refusals.
+const DIAGNOSE: &str = r#"
+unset OVERLAYD_HOST
+echo
+nearest=$1
+while [ ! -e "$nearest" ] && [ "$nearest" != . ]; do nearest=$(dirname -- "$nearest"); done
+if [ -d "$nearest" ] && [ ! -x "$nearest" ]; then echo denied
+elif [ -S "$1" ] && [ ! -w "$1" ]; then echo denied
+elif [ ! -S "$1" ]; then echo stopped
+elif overlayd --socket "$1" node ls 2>&1 | grep -q 'agent is not running'; then echo stopped
+else echo running
+fi"#;
+
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a connection waits for the next request. A stopping agent waits for its connections.
+const SPARE_LIFETIME: Duration = Duration::from_secs(2);
+const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
+
+#[derive(Debug)]
+struct ApiTunnel {
+    manager: Manager,
+    /// The path on the manager.
+    socket: String,
+    /// A connection that was opened in advance, which saves the next request a round trip.
+    spare: Arc<Mutex<Option<(UnixStream, Instant)>>>,
+    /// The agent's version.
+    version: OnceCell<String>,
+}
+
+impl Manager {
+    /// Returns a client for the API socket that has the path `socket` on the manager.
+    pub fn client(&self, socket: impl Into<PathBuf>) -> Client {
+        let (path, (spare, version)) = (socket.into(), Default::default());
+        let socket = path.display().to_string();
+        Client::through(Arc::new(ApiTunnel { manager: self.clone(), socket, spare, version }), path)
+    }
+
+    /// Returns the manager that a client reaches, or `None` if its agent is on this machine.
+    pub fn for_client(client: &Client) -> Option<Self> {
+        let remote: &dyn Any = client.remote()?;
+        remote.downcast_ref::<ApiTunnel>().map(|tunnel| tunnel.manager.clone())
+    }
+}
+
+impl Remote for ApiTunnel {
+    fn connect(&self) -> BoxFuture<'_, Result<UnixStream, ClientError>> {
+        Box::pin(async move {
+            let master = self.master().await.map_err(ClientError::Remote)?;
+            self.open(&master).await.map_err(|error| ClientError::Remote(self.lost(&error)))
+        })
+    }
+
+    fn explain(&self, error: ClientError) -> BoxFuture<'_, ClientError> {
+        Box::pin(async move {
+            let is_unsupported = matches!(error, ClientError::Answer { .. })
+                || error.has_code(ErrorCode::UnknownRoute);
+            if is_unsupported && let Some(advice) = self.upgrade_advice().await {
+                return ClientError::Refused(Failure::from(error).hint(advice));
+            }
+            if matches!(error, ClientError::Broken { .. })
+                && let Ok(Err(failure)) = timeout(DIAGNOSIS_TIMEOUT, self.check()).await
+            {
+                return ClientError::Remote(failure);
+            }
+            error
+        })
+    }
+}
+
+impl ApiTunnel {
+    async fn master(&self) -> Result<Arc<Master>, Failure> {
+        self.manager.master().await.map_err(|error| match self.manager.was_reached() {
+            true => self.lost(&error),
+            false => login_failure(self.manager.url(), &error.to_string()),
+        })
+    }
+
+    fn lost(&self, error: &io::Error) -> Failure {
+        temporary(format!("the SSH connection to {} was lost", self.manager.url()))
+            .because(error)
+            .hint("run this command again when the manager is reachable")
+    }
+
+    /// The local end of the forwarding.
+    fn local_socket(&self, master: &Master) -> PathBuf {
+        let hash = digest(&SHA256, self.socket.as_bytes());
+        master.directory.join(HEXLOWER.encode(&hash.as_ref()[..8]))
+    }
+
+    /// Adds the forwarding to a new connection, and returns its local end.
+    async fn forward(&self, master: &Master) -> io::Result<PathBuf> {
+        let local = self.local_socket(master);
+        if !local.exists() {
+            master.forward(&format!("{}:[{}]", local.display(), self.socket)).await?;
+        }
+        Ok(local)
+    }
+
+    async fn open(&self, master: &Master) -> io::Result<UnixStream> {
+        let mut spare = self.spare.lock().await;
+        let local = self.forward(master).await?;
+        let is_idle = |stream: &UnixStream| {
+            stream.try_read(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+        };
+        let stream = match spare.take() {
+            Some((stream, opened)) if opened.elapsed() < SPARE_LIFETIME && is_idle(&stream) => {
+                stream
+            }
+            _ => UnixStream::connect(&local).await?,
+        };
+        *spare = UnixStream::connect(&local).await.ok().map(|next| (next, Instant::now()));
+        let spare = self.spare.clone();
+        tokio::spawn(async move {
+            sleep(SPARE_LIFETIME).await;
+            spare.lock().await.take_if(|(_, opened)| opened.elapsed() >= SPARE_LIFETIME);
+        });
+        Ok(stream)
+    }
+
+    /// Asks the agent for its version, without a diagnosis of errors.
+    async fn read_version(&self) -> Result<String, ClientError> {
+        let master = self.master().await.map_err(ClientError::Remote)?;
+        let local = self.forward(&master).await.map_err(|error| self.lost(&error));
+        Client::new(local.map_err(ClientError::Remote)?).version().await
+    }
+
+    async fn upgrade_advice(&self) -> Option<String> {
+        let version = self.version.get_or_try_init(|| self.read_version()).await.ok()?;
+        upgrade_advice(OWN_VERSION, version)
+    }
+
+    /// Fails with the reason for which the manager closes the connections, if it still does.
+    async fn check(&self) -> Result<(), Failure> {
+        let (url, socket) = (self.manager.url(), &self.socket);
+        // The agent may stop between the script and the request of one round.
+        for _ in 0..2 {
+            let line = remote_command(&words(&[DIAGNOSE], &[socket]));
+            let mut script = self.master().await?.session(&line, false);
+            let output = script.stdin(Stdio::null()).kill_on_drop(true).output().await;
+            let output = output.map(|output| output.stdout).unwrap_or_default();
+            match String::from_utf8_lossy(&output).lines().last() {
+                Some("denied") => return Err(denied(url, socket)),
+                Some("stopped") => return Err(stopped(url, socket)),
+                _ => {}
+            }
+            if !matches!(self.read_version().await, Err(ClientError::Broken { .. })) {
+                return Ok(());
+            }
+        }
+        Err(Failure::new(format!("the SSH server of {url} refuses to forward {socket}")).hint(
+            "set AllowStreamLocalForwarding and AllowTcpForwarding to yes or local in its \
+             sshd_config, without DisableForwarding or PermitOpen; a key with `restrict` in \
+             authorized_keys needs `port-forwarding`",
+        ))
+    }
+}
+
+/// A failure after which deployments and waits repeat their request.
+fn temporary(message: String) -> Failure {
+    Failure::unavailable("", message)
+}
+
+fn denied(url: &SshUrl, socket: &str) -> Failure {
+    let user = url.user.as_deref().unwrap_or("USER");
+    Failure::new(format!("permission denied on {socket} of {url}")).hint(format!(
+        "log in as root, or run `usermod -aG overlayd {user}` there; the group `overlayd` is as \
+         powerful as root"
+    ))
+}
+
+fn stopped(url: &SshUrl, socket: &str) -> Failure {
+    temporary(format!("the agent is not running on {url}: no process listens on {socket}")).hint(
+        "run `systemctl start overlayd` there, or set up a new host with `overlayd node add \
+         --init`; if its socket is elsewhere, set --socket or OVERLAYD_SOCKET",
+    )
+}
+
+/// Explains the error of the first login.
+fn login_failure(url: &SshUrl, error: &str) -> Failure {
+    let (message, hint) = if error.contains("has changed and you have requested strict") {
+        (
+            format!("the host key of {url}, or of its jump host, has changed"),
+            "confirm the new key with the host's administrator before you replace it in known_hosts"
+                .to_owned(),
+        )
+    } else if error.contains("Host key verification failed") {
+        (
+            format!("the host key of {url}, or of its jump host, is not known"),
+            format!(
+                "run `ssh {url}` once and compare the fingerprint, or add the key to known_hosts"
+            ),
+        )
+    } else if error.contains("Permission denied (") || error.contains("authentication failures") {
+        (
+            format!("the login to {url} was refused"),
+            "check the user and its authorized_keys; passwords are never asked for, so load a key \
+             that has a passphrase with `ssh-add`"
+                .to_owned(),
+        )
+    } else {
+        (
+            format!("cannot connect to {url}"),
+            format!("check -H or OVERLAYD_HOST, and that `ssh {url}` logs in without a question"),
+        )
+    };
+    Failure::new(message).because_of(error).hint(hint)
+}
+
+/// Says which side to upgrade, unless both are the same release.
+fn upgrade_advice(client: &str, manager: &str) -> Option<String> {
+    let numbers = |version: &str| -> Option<Vec<u32>> {
+        version.split(['.', '-', '+', ' ']).take(3).map(|number| number.parse().ok()).collect()
+    };
+    let action = match numbers(manager)?.cmp(&numbers(client)?) {
+        Ordering::Less => "upgrade the hosts with `overlayd node upgrade`",
+        Ordering::Equal => return None,
+        Ordering::Greater => "upgrade this client",
+    };
+    Some(format!("{action}: the manager has version {}, and this client {client}", told(manager)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn older_side_is_the_one_to_upgrade() {
+        let advice = |manager| upgrade_advice("0.4.0", manager).unwrap_or_default();
+        assert!(advice("0.3.0").starts_with("upgrade the hosts"));
+        assert!(advice("0.10.0-rc.1").starts_with("upgrade this client"));
+        assert_eq!(advice("0.4.0"), "");
+    }
+}

@@ -1,0 +1,134 @@
+//! One login of the system's `ssh`, which sessions and tunnels share through its control socket.
+
+use std::ffi::OsString;
+use std::io;
+use std::path::PathBuf;
+use std::process::Stdio;
+
+use tokio::io::AsyncReadExt as _;
+use tokio::net::UnixStream;
+use tokio::process::{ChildStdin, Command};
+
+use super::shell::tail;
+use crate::model::random_hex;
+
+/// The options of every `ssh`. Batch mode refuses unknown host keys. Workers are untrusted, so
+/// nothing is forwarded to them.
+const SSH_OPTIONS: [&str; 5] = [
+    "BatchMode=yes",
+    "ClearAllForwardings=yes",
+    "ForwardAgent=no",
+    "ForwardX11=no",
+    "RemoteCommand=none",
+];
+
+/// Logs in with its sockets in the new directory `$1`, and prints an empty line. When the input
+/// closes, even during the login, it stops `ssh` and its proxies and removes the directory. The
+/// master runs no command, so it uses none of sshd's sessions.
+const MASTER: &str = r#"
+directory=$1; shift
+trap '' PIPE
+trap : HUP INT TERM
+mkdir -m 700 "$directory" || exit
+exec 3<&0
+cat <&3 >/dev/null & reader=$!
+exec 3<&-
+{
+    ssh -M -f -N -T -o ControlPersist=no -o ConnectTimeout=10 -o ServerAliveInterval=5 \
+        -o ServerAliveCountMax=3 "$@" </dev/null >/dev/null && echo || kill $reader
+} &
+exec 2>/dev/null
+wait $reader
+trap '' HUP INT TERM
+kill -TERM -$$
+wait
+ssh -F /dev/null -S "$directory/socket" -O exit master
+rm -rf "$directory""#;
+
+/// Whether the `ssh` of a jump host may ask questions with the user's `SSH_ASKPASS` program.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Askpass {
+    Allowed,
+    Never,
+}
+
+/// A master connection. It closes when this value is dropped, or this process dies.
+#[derive(Debug)]
+pub(super) struct Master {
+    /// A private directory for sockets.
+    pub(super) directory: PathBuf,
+    /// The arguments of `ssh`, up to and including the destination.
+    arguments: Vec<OsString>,
+    _input: ChildStdin,
+}
+
+impl Master {
+    /// Logs in to `destination`, as `ssh` does with `flags`. The error has the text of `ssh`.
+    pub(super) async fn open(
+        flags: &[OsString],
+        destination: &str,
+        askpass: Askpass,
+    ) -> io::Result<Self> {
+        // `$TMPDIR` can be too long for the path of a socket.
+        let directory = PathBuf::from(format!("/tmp/overlayd-ssh-{}", random_hex::<8>()?));
+        let mut arguments = flags.to_vec();
+        arguments.extend(SSH_OPTIONS.iter().flat_map(|option| ["-o", option]).map(OsString::from));
+        arguments.extend(["-S".into(), directory.join("socket").into()]);
+        arguments.extend(["--".into(), destination.into()]);
+
+        let mut command = Command::new("sh");
+        command.args(["-c", MASTER, "sh"]).arg(&directory).args(&arguments).process_group(0);
+        // The `ssh` of a jump host does not inherit batch mode. Its prompt would stop it, since it
+        // is not in the terminal's process group.
+        if askpass == Askpass::Never || std::env::var_os("SSH_ASKPASS").is_none() {
+            command.env("SSH_ASKPASS", "false").env("SSH_ASKPASS_REQUIRE", "force");
+        }
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn()?;
+        let input = child.stdin.take().expect("the input is piped");
+        if child.stdout.take().expect("the output is piped").read_u8().await.is_ok() {
+            return Ok(Self { directory, arguments, _input: input });
+        }
+        let errors = tail(child.stderr.take().expect("the errors are piped")).await?;
+        let errors = if errors.is_empty() { "ssh failed without a message".into() } else { errors };
+        Err(io::Error::new(io::ErrorKind::ConnectionAborted, errors))
+    }
+
+    /// Whether `ssh` still runs. It exits within 20 s when the host stops responding.
+    pub(super) async fn is_open(&self) -> bool {
+        let control = UnixStream::connect(self.directory.join("socket")).await;
+        control.err().is_none_or(|error| error.kind() == io::ErrorKind::WouldBlock)
+    }
+
+    /// The command that runs `line` in the host's login shell.
+    pub(super) fn session(&self, line: &str, is_terminal: bool) -> Command {
+        let mut command = Command::new("ssh");
+        command.args(if is_terminal { &["-t", "-q", "-e", "none"][..] } else { &["-T"] });
+        // Without its master, `ssh` would log in again for each script.
+        command.args(["-o", "ControlMaster=no", "-o", "ProxyCommand=false"]).args(&self.arguments);
+        command.arg(line);
+        command
+    }
+
+    /// Adds a forwarding, as `ssh -L` takes it. The host is not asked until a client connects.
+    pub(super) async fn forward(&self, specification: &str) -> io::Result<()> {
+        let mut command = Command::new("ssh");
+        // The user's configuration could add forwardings, or clear this one.
+        command.args(["-F", "/dev/null", "-S"]).arg(self.directory.join("socket"));
+        command.args(["-O", "forward", "-L", specification, "master"]);
+        let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await?;
+        match output.status.success() {
+            true => Ok(()),
+            false => Err(io::Error::other(tail(&output.stderr[..]).await?)),
+        }
+    }
+
+    /// The flags with which another `ssh` uses this connection as its jump host.
+    pub(super) fn jump_flags(&self) -> Vec<OsString> {
+        let proxy = format!(
+            "ProxyCommand=ssh -F /dev/null -S {}/socket -o ProxyCommand=false -W '[%h]:%p' master",
+            self.directory.display()
+        );
+        ["-o", &proxy, "-o", "ProxyUseFdpass=no"].map(OsString::from).into()
+    }
+}

@@ -1,0 +1,179 @@
+//! The connection of `-H`: its errors, its routes to the hosts, and a manager of another version.
+
+use std::fs::{self, OpenOptions};
+use std::io::Write as _;
+
+use anyhow::{Result, ensure};
+use integration::{Lab, Laptop, Release, Scenario, Sshd, binary};
+use rustix::process::Signal;
+
+use super::{full, leaves_nothing, up, write_stack};
+use crate::deploy::fleet::{Fleet, RUN};
+
+pub(super) fn scenarios() -> Vec<Scenario> {
+    vec![
+        full("connection::errors_name_their_cause", 1, errors),
+        full("connection::only_helpers_ignore_the_variable", 1, local_commands),
+        full("connection::hosts_are_reached_on_any_route", 3, routes),
+        full("connection::a_rerun_waits_for_the_lock_of_a_cut_connection", 1, stale_lock),
+        full("connection::an_older_manager_works_or_asks_for_an_upgrade", 2, older_manager)
+            .needs_release(Release::Previous),
+    ]
+}
+
+const STACK: &str = "
+services:
+  web: {<<: *idle, deploy: {mode: global, update_config: {monitor: 100ms}}}
+";
+
+fn errors(lab: &Lab) -> Result<()> {
+    lab.form_cluster()?;
+    let h1 = lab.host(1);
+    let (mut server, laptop) = (Sshd::start(lab, h1)?, Laptop::new(lab)?);
+    let fails = |words: &[&str]| laptop.overlayd(&["service", "ls"])?.explains(1, words);
+    let listed = laptop.overlayd(&["node", "ls"])?;
+    ensure!(listed.stdout.contains("h1") && listed.stderr.is_empty(), "{listed}");
+    let created = laptop.overlayd(&["network", "create", "ovt-net"])?;
+    created.explains(0, &["Cluster ", "through h1 (ssh://root@192.0.2.1)"])?;
+    laptop.sh("OVERLAYD_HOST= overlayd node ls")?.explains(1, &["name a manager with -H"])?;
+
+    let known_hosts = fs::read_to_string(laptop.home().join(".ssh/known_hosts"))?;
+    laptop.write(".ssh/known_hosts", "")?;
+    fails(&["host key", "is not known"])?;
+    laptop.write(".ssh/known_hosts", &format!("* {}", laptop.public_key()?))?;
+    fails(&["jump host, has changed"])?;
+    laptop.write(".ssh/known_hosts", &known_hosts)?;
+
+    let as_guest = || laptop.overlayd(&["-H", "ssh://ovt-guest@192.0.2.1:22", "service", "ls"]);
+    as_guest()?.explains(1, &["was refused", "authorized_keys"])?;
+    let mut users = OpenOptions::new().append(true).open(h1.home().join("ssh/passwd"))?;
+    writeln!(users, "ovt-guest:*:60901:60901::/:/bin/sh")?;
+    let key = laptop.public_key()?;
+    server.configure(&format!(
+        "AuthorizedKeysCommandUser root\nAuthorizedKeysCommand /bin/echo {key}"
+    ))?;
+    as_guest()?.explains(1, &["permission denied", "usermod -aG overlayd ovt-guest"])?;
+
+    for (setting, forbidden, allowed) in [
+        ("AllowStreamLocalForwarding", "no", "local"),
+        ("AllowTcpForwarding", "no", "local"),
+        ("DisableForwarding", "yes", "no"),
+        ("PermitOpen", "192.0.2.1:22", "any"),
+    ] {
+        server.configure(&format!("{setting} {forbidden}"))?;
+        fails(&["refuses to forward", setting])?;
+        server.configure(&format!("{setting} {allowed}"))?;
+        laptop.overlayd(&["service", "ls"])?.ok()?;
+    }
+
+    h1.kill_agent()?;
+    fails(&["the agent is not running on ssh://root@192.0.2.1"])?;
+    let waiting = laptop.spawn(&["wait", "--in-sync"])?;
+    h1.start_agent(&[])?;
+    waiting.wait(RUN)?.ok()?;
+    h1.stop_agent()?;
+    fails(&["the agent is not running on", "systemctl start overlayd"])?;
+    h1.start_agent(&[])?;
+    leaves_nothing(lab, &laptop)
+}
+
+/// Uses the full binary, on a host.
+fn local_commands(lab: &Lab) -> Result<()> {
+    let h1 = lab.host(1);
+    h1.set_agent_variable("OVERLAYD_HOST", "not a URL");
+    lab.form_cluster()?;
+    let server = Sshd::start(lab, h1)?;
+    let exported = |line: &str| {
+        let mut command = h1.command(binary()?);
+        command.env("OVERLAYD_HOST", "ssh://root@192.0.2.1").args(line.split(' '));
+        h1.spawn_command(command)?.wait(RUN)
+    };
+    for line in ["doctor", "detach web", "node leave", "network disconnect ovt-net web"] {
+        exported(line)?.explains(2, &["the local machine", "unset OVERLAYD_HOST"])?;
+    }
+    for line in ["node pre-shutdown", "pre-remove", "completions bash"] {
+        exported(line)?.ok()?;
+    }
+    ensure!(server.logins() == 0);
+    exported("node ls")?.ok()?;
+    ensure!(server.logins() == 1);
+    Ok(())
+}
+
+/// The manager is h2, behind the jump host h1.
+fn routes(lab: &Lab) -> Result<()> {
+    let (fleet, laptop) = (Fleet::start(lab)?, Laptop::new(lab)?);
+    fleet.overlayd(1, &["node", "promote", "h2"])?.ok()?;
+    fleet.overlayd(2, &["wait", "--converged"])?.ok()?;
+    up(&laptop, STACK)?.ok()?;
+    ensure!(fleet.logins() == [1, 1, 1], "{:?}", fleet.logins());
+
+    let config = "ForwardAgent yes\nControlMaster auto\nControlPath ~/%C\n\
+                  Host prod\nHostName 192.0.2.2\nUser root\nProxyJump root@192.0.2.1\n";
+    laptop.write(".ssh/config", config)?;
+    for host in 1..=3 {
+        fleet.intercept_docker(
+            host,
+            r#"[ -z "$SSH_CLIENT" ] || [ -z "$SSH_AUTH_SOCK" ] || exit 1"#,
+        )?;
+    }
+    let script = "eval $(ssh-agent); trap 'ssh-agent -k' EXIT; overlayd -H ssh://prod up";
+    laptop.sh(script)?.explains(0, &["through h2 (ssh://prod)"])?;
+    let complete = "overlayd completions bash -- overlayd -H ssh://prod node inspect h";
+    let names = laptop.sh(&format!("OVERLAYD_HOST= {complete}"))?.ok()?;
+    ensure!(names == "h1\nh2\nh3\n", "{names}");
+    leaves_nothing(lab, &laptop)?;
+
+    // The hosts know each other's keys, but only the laptop's file decides.
+    let unknown = |host| format!("Host {host}\nUserKnownHostsFile /dev/null\nHost *\n{config}");
+    laptop.write("other", &unknown("192.0.2.1"))?;
+    let script = "OVERLAYD_SSH_CONFIG=other script -qec 'overlayd -H ssh://prod node ls' /dev/null";
+    let asked = laptop.sh(script)?;
+    ensure!(asked.code == 1 && asked.stdout.contains("jump host, is not known"), "{asked}");
+    laptop.allow(lab.host(3))?;
+    laptop.write("other", &unknown("192.0.2.3"))?;
+    let refused = laptop.overlayd(&["up", "--ssh-config", "other"])?;
+    refused.explains(1, &["cannot connect to h3", "through the manager: Host key verification"])?;
+
+    let firewall = "add table ip ovt; add chain ip ovt out { type filter hook output priority 0; }; \
+                    add rule ip ovt out ip daddr 192.0.2.3 tcp dport 22 drop";
+    lab.host(1).exec(&["nft", firewall])?;
+    laptop.overlayd(&["down"])?.ok()?;
+    lab.host(1).exec(&["nft", "delete table ip ovt"])?;
+    fleet.has("web", &[0, 0, 0])?;
+    leaves_nothing(lab, &laptop)
+}
+
+/// A suspended command renews no lease and closes no connection, like one behind a dead network.
+fn stale_lock(lab: &Lab) -> Result<()> {
+    let (_fleet, laptop) = (Fleet::start(lab)?, Laptop::new(lab)?);
+    let unhealthy = "*idle, healthcheck: {test: 'exit 1', interval: 1h}";
+    write_stack(&laptop, &STACK.replace("*idle", unhealthy))?;
+    let mut first = laptop.spawn(&["up"])?;
+    first.until("a started replica", RUN, |output| output.find(": started"))?;
+    first.signal(Signal::STOP)?;
+    up(&laptop, STACK)?.ok()?;
+    first.stop(Signal::KILL, RUN)?;
+    leaves_nothing(lab, &laptop)
+}
+
+fn older_manager(lab: &Lab) -> Result<()> {
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
+    let (fleet, laptop) = (Fleet::start(lab)?, Laptop::new(lab)?);
+    up(&laptop, STACK)?.ok()?;
+    fleet.has("web", &[1, 1])?;
+    for line in [
+        "status",
+        "service ls",
+        "stack ps shop",
+        "logs web",
+        "events --since 1h",
+        "service exec shop_web sh -c :",
+    ] {
+        laptop.sh(&format!("overlayd {line}"))?.ok()?;
+    }
+    laptop.overlayd(&["up", "--save"])?.explains(1, &["upgrade"])?;
+    let version = format!("the manager has version {}", Release::Previous.version());
+    laptop.overlayd(&["stack", "ls"])?.explains(1, &["overlayd node upgrade", &version])?;
+    leaves_nothing(lab, &laptop)
+}
