@@ -1,7 +1,7 @@
 #!/bin/bash
 # Installs missing packages, builds overlayd and runs its tests. Without root, the tests that need it are listed as ignored.
 # Usage: integration/test.sh [--full] [NAME...] [-E FILTERSET]
-#   --full    adds the slow tests: emulated guests, packaging, the oldest nft, long runs, older releases and the benchmarks
+#   --full    adds the slow tests: emulated guests, packaging, the oldest nft, long runs, older releases, the benchmarks and the macOS check
 #   NAME      runs only the tests whose names contain it
 #   -E        runs only the tests that match a nextest filterset
 # Captures of failed tests are in target/lab-failures.
@@ -114,4 +114,5 @@ stage "tests" run_tests
 stage "cores without drivers" cores
 wait "$examples"
 if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then stage "brief benchmarks" cargo test --locked --workspace --bench services -- --brief; fi
+if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then stage "client for macOS" integration/check-macos.sh; fi
 echo "== all stages of test.sh: $SECONDS s"
