@@ -2,6 +2,8 @@
 # Builds a release: a .deb, an .rpm, a tarball and their checksums. See --help.
 set -euo pipefail
 here=$(dirname "${BASH_SOURCE[0]}")
+# With this variable, overlayd refuses the commands that act on this machine.
+unset OVERLAYD_HOST
 
 usage() {
     cat <<'END'

@@ -56,6 +56,8 @@ fi
 %preun
 # An upgrade stops nothing.
 [ "$1" -eq 0 ] || exit 0
+# With this variable, overlayd refuses the commands that act on this machine.
+unset OVERLAYD_HOST
 /usr/bin/overlayd pre-remove || true
 if [ -d /run/systemd/system ]; then
     systemctl stop overlayd-drain.service overlayd.service overlayd-keeper.service || true

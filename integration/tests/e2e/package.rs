@@ -42,7 +42,8 @@ fn deb(lab: &Lab) -> Result<()> {
     let web = Web::start(lab, &machine)?;
     web.survives_upgrade(lab, &machine, &install)?;
 
-    let said = removes_with_warning(&machine, &["dpkg", "--remove", "overlayd"])?;
+    let remove = ["env", "OVERLAYD_HOST=ssh://192.0.2.2", "dpkg", "--remove", "overlayd"];
+    let said = removes_with_warning(&machine, &remove)?;
     ensure!(said.contains("its identity in the cluster stays"), "{said}");
     web.server.wait(PATIENCE)?;
     ensure!(machine.left()? == bare, "left: {}\nbefore: {bare}", machine.left()?);
