@@ -11,6 +11,8 @@ permissions:
 jobs:
   build:
     strategy:
+      # A release needs every platform. The others finish, so only a failed job has to run again.
+      fail-fast: false
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm, macos-15, macos-15-intel]
     runs-on: ${{ matrix.runner }}
