@@ -14,11 +14,22 @@ pub(crate) fn build(lab: &Lab) -> Result<String> {
 
 /// Like `build`, for any package format of `deploy/package.sh`.
 pub(crate) fn build_as(lab: &Lab, format: &str) -> Result<String> {
+    let name = package(lab, format, &share_binary(lab)?, &shared(lab))?;
+    Ok(format!("/mnt/{name}"))
+}
+
+/// Packages `program` as a release in `directory`, and returns the first package's file name.
+pub(crate) fn package(
+    lab: &Lab,
+    formats: &str,
+    program: &Path,
+    directory: &Path,
+) -> Result<String> {
     let mut make = lab.command(repository().join("deploy/package.sh"));
-    make.args(["--quick", "--formats", format]).arg(share_binary(lab)?).arg(shared(lab));
+    make.args(["--quick", "--formats", formats]).arg(program).arg(directory);
     let made = Job::start(make, &lab.directory())?.wait(PATIENCE)?.ok()?;
     let name = Path::new(made.trim()).file_name().context("a path")?;
-    Ok(format!("/mnt/{}", name.to_string_lossy()))
+    Ok(name.to_string_lossy().into_owned())
 }
 
 /// Provides a stripped copy of the binary under test as the machine's `/mnt/overlayd`, and returns
