@@ -7,3 +7,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 # sshd needs the OpenSSL that it was built with. The SSH client's package brings the other libraries.
 unpack_debian bookworm "$(realpath -m "${CARGO_TARGET_DIR:-target}")/sshd" openssh-server libssl3 libwrap0 libnsl2 >&2
+# Tests install sudo on disposable hosts. It must not be setuid on this machine.
+sudo=$(realpath -m "${CARGO_TARGET_DIR:-target}")/sshd/sudo
+unpack_debian bookworm "$sudo" sudo >&2
+chmod u-s "$sudo/usr/bin/sudo"

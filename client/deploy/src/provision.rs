@@ -1,11 +1,12 @@
 //! `overlayd node add` and `node upgrade`: install overlayd on hosts over SSH.
 //!
-//! Both commands check every host and every file before the first change. They keep no journal, so
-//! a rerun inspects the hosts and does what is left.
+//! Both commands check every host and every file before the first change. A rerun inspects the
+//! hosts, and does what is left.
 
 pub(crate) mod add;
 mod artifact;
 pub(crate) mod host_key;
+mod join;
 mod machine;
 pub(crate) mod membership;
 mod source;

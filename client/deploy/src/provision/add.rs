@@ -8,12 +8,14 @@ use api::types::{Cluster, Status};
 
 use super::artifact::Artifact;
 use super::host_key::{HostKeyPolicy, log_in};
+use super::join::Join;
 use super::machine::Machine;
 use super::membership::{self, NewCluster, node_id, settled_status};
 use super::source::Source;
 use super::version::Version;
 use crate::host::link::Connector;
 use crate::host::manager::{Manager, SshUrl};
+use crate::host::route::SSH_LABEL;
 use crate::host::shell::failed;
 use crate::host::{PREFLIGHT, SshOptions, System, find_compose};
 use crate::output::{Output, combine};
@@ -88,11 +90,17 @@ pub async fn add_nodes(
             first.prepare(output).await?;
             // Only a new login has the user's new groups.
             client = as_manager(first.host, options).client(client.socket().to_owned());
-            first.create_cluster(&client, init, output).await?;
+            let result = first.create_cluster(&client, init, output).await;
+            if let Some(file) = init.recovery.pending() {
+                output.notice(&format!("keep {}: it is the only recovery key", file.display()));
+            }
+            result?;
         }
         for candidate in candidates {
             candidate.prepare(output).await?;
-            candidate.join(&client, &options.role, output).await?;
+            let Candidate { host: NewHost { destination, advertise }, machine, .. } = candidate;
+            let (client, role, advertise) = (&client, &*options.role, advertise.as_deref());
+            Join { client, machine, destination, role, advertise }.run(output).await?;
         }
         Ok(())
     };
@@ -217,44 +225,25 @@ impl<'a> Candidate<'a> {
         }
         let (cluster, node) = membership::manager(client).await?;
         // A rerun recognises the cluster by the pending key or by this label, so they overlap.
-        membership::record_destination(client, &node, destination).await?;
+        if !node.labels.contains_key(SSH_LABEL) {
+            if self.is_member() {
+                output.notice(
+                    "the recovery key is that of an interrupted run; it is invalid if the cluster \
+                     was created in another way, such as with `overlayd init`",
+                );
+            }
+            let url = membership::destination_label(client, destination);
+            membership::set_label(client, &node, SSH_LABEL, Some(url)).await?;
+        }
         let event = if self.is_member() { "is already a manager of" } else { "created" };
         output.answer(&format!("{} {event} cluster {}", node.name, cluster.name));
-        if init.recovery.is_pending() {
+        if init.recovery.pending().is_some() {
             output.explain(&format!(
                 "The recovery key is in {}. Store it offline: it overrides every manager.",
                 init.recovery.finish(&cluster.id)?.display()
             ));
         }
         output.explain(&format!("To use the cluster: export OVERLAYD_HOST={destination}"));
-        Ok(())
-    }
-
-    async fn join(&self, client: &Client, role: &str, output: Output<'_>) -> Result<(), Failure> {
-        let (Self { host, machine, .. }, name) = (self, &self.machine.name);
-        let (cluster, _) = membership::manager(client).await?;
-        let (id, is_new) = match node_id(name, settled_status(machine).await?, Some(&cluster.id))? {
-            Some(id) => (id, false),
-            None => {
-                output.explain(&format!("{name}: joining"));
-                let advertise = host.advertise.as_deref();
-                (membership::join(client, machine, role, advertise, output).await?, true)
-            }
-        };
-        let node = membership::reachable(client, name, &id).await?;
-        // The host reports its own ID. A worker must not become the destination of a manager.
-        if node.role == role {
-            membership::record_destination(client, &node, &host.destination).await?;
-        } else if role == "manager" {
-            output
-                .notice(&format!("to change the role, run `overlayd node promote {}`", node.name));
-        }
-        output.answer(&match is_new {
-            true => format!("{} joined cluster {} as a {}", node.name, cluster.name, node.role),
-            false => {
-                format!("{} is already a {} of cluster {}", node.name, node.role, cluster.name)
-            }
-        });
         Ok(())
     }
 }

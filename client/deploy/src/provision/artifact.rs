@@ -11,8 +11,8 @@ use super::machine::Machine;
 use crate::host::shell::failed;
 use crate::output::Output;
 
-/// Installs the input, which is the file `$1` with the checksum `$2`. It avoids `/tmp`, which may be
-/// mounted `noexec`.
+/// Installs the input, which is the file `$1` with the checksum `$2`. It avoids `/tmp`, which may
+/// be mounted `noexec`.
 const INSTALL: &str = r#"
 staging=$(mktemp -d /var/lib/overlayd-staging.XXXXXX) || exit
 trap 'rm -rf "$staging"' EXIT

@@ -74,12 +74,19 @@ pub(super) async fn log_in(
             .because(&error)
             .hint("if the host was reinstalled, remove its old key with `ssh-keygen -R`"));
     }
-    let Some((before, _)) = text.split_once("host key is known for") else {
-        return Err(cannot(error));
-    };
-    let is_behind_manager = before.rfind(THROUGH_MANAGER) > before.rfind(DIRECTLY);
-    let key = scan(url, ssh, is_behind_manager).await.map_err(&cannot)?;
-    policy.accept(host, &key)?;
+    // A private address can be another machine on each route.
+    let mut accepted = Err(cannot(error));
+    for (position, _) in text.match_indices("host key is known for").take(2) {
+        let before = &text[..position];
+        let is_behind_manager = before.rfind(THROUGH_MANAGER) > before.rfind(DIRECTLY);
+        let route = if is_behind_manager { THROUGH_MANAGER } else { DIRECTLY };
+        let key = scan(url, ssh, is_behind_manager).await.map_err(&cannot)?;
+        accepted = policy.accept(host, route, &key).map(|()| key);
+        if accepted.is_ok() {
+            break;
+        }
+    }
+    let key = accepted?;
     let hint = "make the UserKnownHostsFile of your SSH configuration writable";
     let save = async { append(&known_hosts(url, ssh).await?, &key.line) };
     save.await.map_err(failed(format!("cannot save the host key of {host}"), hint))?;
@@ -87,9 +94,9 @@ pub(super) async fn log_in(
 }
 
 impl HostKeyPolicy<'_> {
-    fn accept(&self, host: &str, key: &HostKey) -> Result<(), Failure> {
+    fn accept(&self, host: &str, route: &str, key: &HostKey) -> Result<(), Failure> {
         let HostKey { algorithm, fingerprint, .. } = key;
-        let description = format!("{host} presents the {algorithm} key {fingerprint}");
+        let description = format!("{host}, reached {route}, has the {algorithm} key {fingerprint}");
         let reason = match self.confirm {
             _ if self.fingerprints.contains(fingerprint) => return Ok(()),
             _ if !self.fingerprints.is_empty() => "matches no --fingerprint",

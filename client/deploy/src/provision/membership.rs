@@ -1,11 +1,11 @@
-//! Makes a host with a running agent a member: it creates a cluster, or joins one.
+//! The membership of hosts, and the creation of a cluster.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use api::client::Client;
+use api::client::{Client, ClientError};
 use api::error::{Failure, told};
-use api::types::{Cluster, InitRequest, Node, NodeLabelsRequest, Status, TokenRequest};
+use api::types::{Cluster, InitRequest, Node, NodeLabelsRequest, Status};
 use codes::ErrorCode;
 
 use super::machine::Machine;
@@ -13,19 +13,15 @@ use super::wait::{alive, until};
 use crate::host::manager::{Manager, SshUrl};
 use crate::host::route::SSH_LABEL;
 use crate::host::shell::failed;
-use crate::output::{Output, wrap};
+use crate::output::wrap;
 
-/// Joins through the peers `$1` with the token on the input, and advertises `$2` unless it is empty.
-const JOIN: &str = r#"change overlayd join --quiet --token - ${2:+"--advertise=$2"} -- "$1""#;
-
-const TOKEN_SECONDS: u64 = 10 * 60;
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Keeps a new cluster's recovery key on this machine. The key is pending from before the cluster
 /// exists until its file has the final name.
 pub trait RecoveryStore {
-    /// Whether an interrupted run has left a key.
-    fn is_pending(&self) -> bool;
+    /// The file of the pending key, if there is one.
+    fn pending(&self) -> Option<&Path>;
 
     /// Checks that a key can be saved.
     fn check(&self) -> Result<(), Failure>;
@@ -55,7 +51,7 @@ impl NewCluster<'_> {
     pub(super) fn is_created(&self, cluster: &Cluster, node: &Node) -> bool {
         node.admitted == "genesis"
             && self.name.as_ref().is_none_or(|name| *name == cluster.name)
-            && (self.recovery.is_pending() || node.labels.contains_key(SSH_LABEL))
+            && (self.recovery.pending().is_some() || node.labels.contains_key(SSH_LABEL))
     }
 
     /// Creates the cluster through the API, which gets only the public half of the recovery key.
@@ -64,7 +60,7 @@ impl NewCluster<'_> {
         client: &Client,
         advertise: Option<&str>,
     ) -> Result<(), Failure> {
-        let is_resumed = self.recovery.is_pending();
+        let is_resumed = self.recovery.pending().is_some();
         let request = InitRequest {
             name: self.name.clone(),
             recovery: self.recovery.begin()?,
@@ -74,7 +70,7 @@ impl NewCluster<'_> {
             encrypted: false,
         };
         let answer = client.init(&request).await.inspect_err(|error| {
-            if !is_resumed && error.has_code(ErrorCode::BadRequest) {
+            if !is_resumed && matches!(error, ClientError::Refused(_)) {
                 self.recovery.discard();
             }
         })?;
@@ -136,35 +132,6 @@ pub(super) fn node_id(
     Err(Failure::new(message).hint("to reuse the host, run `overlayd node leave` there"))
 }
 
-/// Joins a host with a token of its own, and returns the ID of its node.
-pub(super) async fn join(
-    client: &Client,
-    machine: &Machine,
-    role: &str,
-    advertise: Option<&str>,
-    output: Output<'_>,
-) -> Result<String, Failure> {
-    let (host, (cluster, manager)) = (&machine.name, manager(client).await?);
-    let peers = manager.address.unwrap_or_default().replace(' ', "");
-    let request =
-        TokenRequest { role: Some(role.into()), ttl_seconds: Some(TOKEN_SECONDS), uses: Some(1) };
-    let minted = client.create_token(&request).await?;
-    let arguments = [&peers, advertise.unwrap_or_default()];
-    let result =
-        machine.change("the join", JOIN, &arguments, || Ok(minted.secret.as_bytes())).await;
-    if let Err(error) = client.revoke_token(&minted.token.id).await {
-        let message = format!("cannot revoke the token of {host}, which expires in 10 minutes");
-        let hint = format!("overlayd token revoke {}", minted.token.id);
-        output.warn(&wrap(message, error.into(), &hint));
-    }
-    // The status decides, because a join that is repeated after a lost connection fails.
-    node_id(host, settled_status(machine).await?, Some(&cluster.id))?.ok_or_else(|| {
-        let hint = "correct the cause, then run this command again";
-        let failure = Failure::new(format!("{host} could not join through {peers}")).hint(hint);
-        result.err().iter().fold(failure, |failure, error| failure.because(error))
-    })
-}
-
 /// Waits until the manager reaches a new member.
 pub(super) async fn reachable(client: &Client, host: &str, id: &str) -> Result<Node, Failure> {
     let what = format!("the manager to reach {host}");
@@ -174,21 +141,25 @@ pub(super) async fn reachable(client: &Client, host: &str, id: &str) -> Result<N
     })
 }
 
-/// Stores how later commands log in to a node, unless that is known.
-pub(super) async fn record_destination(
-    client: &Client,
-    node: &Node,
-    destination: &SshUrl,
-) -> Result<(), Failure> {
-    if node.labels.contains_key(SSH_LABEL) {
-        return Ok(());
-    }
-    // The user of `-H` is the default, and differs between operators.
+/// The value of [`SSH_LABEL`]. It omits the user of `-H`, who is the default and differs between
+/// operators.
+pub(super) fn destination_label(client: &Client, destination: &SshUrl) -> String {
     let default_user = Manager::for_client(client).and_then(|manager| manager.url().user.clone());
     let mut destination = destination.clone();
     destination.user.take_if(|user| Some(&*user) == default_user.as_ref());
-    let add = [(SSH_LABEL.to_owned(), destination.to_string())].into();
-    match client.label_node(&node.id, &NodeLabelsRequest { add, remove: [].into() }).await {
+    destination.to_string()
+}
+
+/// Sets or removes a node's label.
+pub(super) async fn set_label(
+    client: &Client,
+    node: &Node,
+    key: &str,
+    value: Option<String>,
+) -> Result<(), Failure> {
+    let add = value.into_iter().map(|value| (key.to_owned(), value)).collect();
+    let request = NodeLabelsRequest { add, remove: [key.to_owned()].into() };
+    match client.label_node(&node.id, &request).await {
         // A cluster whose level has no labels has no deployments either.
         Err(error) if !error.has_code(ErrorCode::UpgradeRequired) => Err(error.into()),
         _ => Ok(()),

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Stdio;
 use std::rc::Rc;
@@ -184,15 +185,15 @@ fn parse_index(text: &str) -> io::Result<(Version, BTreeMap<String, String>)> {
 
 /// Opens a file of a release. A download fails beyond `max_bytes`.
 async fn open(location: &str, name: &str, max_bytes: u64) -> io::Result<File> {
-    // A redirect must not leave HTTPS.
-    let protocols = match location.split_once("://") {
+    match location.split_once("://") {
         None => return File::open(Path::new(location).join(name)),
-        Some(("http", _)) => "=http,https",
-        Some(_) => "=https",
-    };
+        Some(("https", _)) => {}
+        Some(("http", rest)) if is_loopback(rest) => {}
+        Some(_) => return Err(io::Error::other("a release is unsigned, so its URL needs HTTPS")),
+    }
     let mut curl = Command::new("curl");
     curl.args(["--fail", "--silent", "--show-error", "--location", "--globoff"]);
-    curl.args(["--connect-timeout", "30", "--speed-time", "60", "--proto", protocols]);
+    curl.args(["--connect-timeout", "30", "--speed-time", "60", "--proto-redir", "=https"]);
     curl.arg("--url").arg(format!("{}/{name}", location.trim_end_matches('/')));
     curl.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut curl =
@@ -203,6 +204,12 @@ async fn open(location: &str, name: &str, max_bytes: u64) -> io::Result<File> {
         true => Ok(file),
         false => Err(io::Error::other(told(String::from_utf8_lossy(&result.stderr).trim()))),
     }
+}
+
+/// Whether a URL without its scheme starts with a loopback address and a port.
+fn is_loopback(url: &str) -> bool {
+    let authority = url.split('/').next().unwrap_or_default();
+    authority.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
 }
 
 async fn copy_binary(shell: &Shell) -> io::Result<Artifact> {

@@ -19,6 +19,7 @@ use crate::host::route::node_shell;
 use crate::host::shell::failed;
 use crate::host::{SshOptions, System};
 use crate::output::{Output, all, wrap};
+use crate::run::fleet::is_down;
 use crate::supervisor::supervise;
 
 const WAIT_FOR_SYNC: &str = "overlayd wait --converged --reachable --in-sync --timeout 5s";
@@ -49,7 +50,8 @@ struct HealthCheck<'a> {
     client: &'a Client,
     version: &'a Version,
     timeout: Duration,
-    /// The problems of the hosts that run an older version, which the new one has not caused.
+    /// The problems that are tolerated: those that the hosts to upgrade had at the start, or all if
+    /// there is no such host.
     known: Vec<&'a Problem>,
 }
 
@@ -88,13 +90,13 @@ async fn upgrade(
     }
 
     let version = &source.version;
-    let known = outdated.iter().flat_map(|member| &member.problems).collect();
+    let baseline = if outdated.is_empty() { &current } else { &outdated };
+    let known = baseline.iter().flat_map(|member| &member.problems).collect();
     let health = HealthCheck { client, version, timeout: *timeout, known };
     for member in current {
         // A rerun must not continue past the host that stopped an earlier run.
-        if !outdated.is_empty() {
-            health.wait(member).await.map_err(|cause| stopped(member, &outdated, cause))?;
-        } else if let Some(problem) = new_problem(&member.problems, &[]) {
+        health.wait(member).await.map_err(|cause| stopped(member, &outdated, cause))?;
+        if let Some(problem) = new_problem(&member.problems, &[]) {
             output.notice(&format!("{} reports {problem}", member.node.name));
         }
         output.answer(&format!("{} already runs {version}", member.node.name));
@@ -122,7 +124,14 @@ impl<'a> Member<'a> {
         ssh: &SshOptions,
     ) -> Result<Self, Failure> {
         let name = &node.name;
-        let machine = Machine::inspect(name, node_shell(connector, node, ssh).await?).await?;
+        let shell =
+            node_shell(connector, node, ssh).await.map_err(|failure| match is_down(node) {
+                true => {
+                    failure.hint(format!("{name} is down; start it, or add --skip-host {name}"))
+                }
+                false => failure,
+            })?;
+        let machine = Machine::inspect(name, shell).await?;
         let hint = repair_hint(name);
         let cannot = failed(format!("the agent on {name} does not respond"), &hint);
         machine.status().await.map_err(cannot)?;

@@ -1,5 +1,5 @@
-//! The recovery key of `node add --init`. Until the cluster exists, its file has a name that a rerun
-//! of the command finds.
+//! The recovery key of `node add --init`. Until the cluster exists, its file has a name that a
+//! rerun of the command finds.
 
 use std::fs;
 use std::io;
@@ -53,8 +53,8 @@ impl KeyFiles {
 }
 
 impl RecoveryStore for KeyFiles {
-    fn is_pending(&self) -> bool {
-        self.pending.exists()
+    fn pending(&self) -> Option<&Path> {
+        self.pending.exists().then_some(&self.pending)
     }
 
     fn check(&self) -> Result<(), Failure> {
@@ -67,7 +67,7 @@ impl RecoveryStore for KeyFiles {
     }
 
     fn begin(&self) -> Result<String, Failure> {
-        if !self.is_pending() {
+        if !self.pending.exists() {
             self.save_new_key()?.name(&self.pending).map_err(unsaved)?;
         }
         let key = self.read().map_err(|error| {
