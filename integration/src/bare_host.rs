@@ -13,7 +13,7 @@ use crate::host::Host;
 use crate::lab::Lab;
 use crate::private_root::{GOGC, Pids, PrivateRoot};
 use crate::process::Job;
-use crate::ssh::{lab_key, laptop_key};
+use crate::ssh::{host_key, laptop_key};
 
 /// A lab host with a disposable root filesystem and a stand-in for `systemctl`. The key of the
 /// [`crate::Laptop`] logs in as any user, and no other key does. Dropping the host kills all its
@@ -36,7 +36,6 @@ impl<'a> BareHost<'a> {
     pub fn start_all(lab: &'a Lab) -> Result<Vec<Self>> {
         // The threads must not race to create these.
         fetch_compose(lab)?;
-        lab_key(lab)?;
         laptop_key(lab)?;
         thread::scope(|scope| {
             let start = |host| scope.spawn(move || Self::start(lab, host));
@@ -54,7 +53,7 @@ impl<'a> BareHost<'a> {
         let mut root = PrivateRoot::new(lab, host.name(), host.namespace(), Pids::Private)?;
         root.start_docker(host, &[])?;
         root.copy_tree(&sshd_root()?, "/usr/local/sshd")?;
-        root.install(&lab_key(lab)?, "/etc/ssh/host_key")?;
+        root.install(&host_key(lab, host)?, "/etc/ssh/host_key")?;
         let authorized = fs::read_to_string(laptop_key(lab)?.with_extension("pub"))?;
         let config = format!(
             "ListenAddress {}\nHostKey /etc/ssh/host_key\nAuthenticationMethods publickey\n\
@@ -70,7 +69,8 @@ impl<'a> BareHost<'a> {
         Ok(Self { host, root, _sshd: sshd })
     }
 
-    /// Runs a script as root with `sh -e`, and returns its stdout.
+    /// Runs a script as root with `sh -e`, and returns its stdout. `/dev`, `/sys` and the kernel
+    /// are this machine's, so the script must not change them.
     ///
     /// # Errors
     /// The script fails.

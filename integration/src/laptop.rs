@@ -17,7 +17,7 @@ use crate::private_root::{Pids, PrivateRoot};
 use crate::process::{Finished, Job, output};
 use crate::reaper::processes_in;
 use crate::release::client_binary;
-use crate::ssh::{lab_key, laptop_key};
+use crate::ssh::{host_key, lab_key, laptop_key};
 
 /// The name of the laptop's directory, namespace and link on the fabric.
 pub(crate) const NAME: &str = "laptop";
@@ -27,7 +27,7 @@ pub(crate) const NAME: &str = "laptop";
 /// the SSH port of host 1.
 ///
 /// Its user's key logs in to every [`crate::Sshd`] and [`crate::BareHost`], and `known_hosts` has
-/// their key.
+/// their keys.
 #[derive(Debug)]
 pub struct Laptop<'a> {
     lab: &'a Lab,
@@ -48,8 +48,7 @@ impl<'a> Laptop<'a> {
         let ssh = root.home().join(".ssh");
         fs::create_dir(&ssh)?;
         fs::copy(laptop_key(lab)?, ssh.join("id_ed25519"))?;
-        let host_key = fs::read_to_string(lab_key(lab)?.with_extension("pub"))?;
-        fs::write(ssh.join("known_hosts"), format!("* {host_key}"))?;
+        fs::write(ssh.join("known_hosts"), known_hosts(lab)?)?;
         root.sh(SET_UP, &[USER, UID, &root.home().to_string_lossy()])?;
         let laptop = Self { lab, namespace, root };
         laptop.allow(lab.host(1))?;
@@ -86,7 +85,9 @@ impl<'a> Laptop<'a> {
     /// Builds a command of the user. `OVERLAYD_HOST` names root on host 1.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = self.root.command("setpriv");
-        command.args(["--reuid", UID, "--regid", UID, "--clear-groups", "env", "-C"]);
+        command.args(["--reuid", UID, "--regid", UID, "--clear-groups"]);
+        // A test run in the background of a shell inherits an ignored SIGINT.
+        command.args(["env", "--default-signal", "-C"]);
         command.arg(self.home()).arg(program).env("HOME", self.home()).env("USER", USER);
         command.env("OVERLAYD_HOST", format!("ssh://root@{}", self.lab.host(1).address()));
         command
@@ -195,6 +196,14 @@ fn connect(lab: &Lab) -> Result<Namespace> {
     namespace.ip(&["route", "add", "default", "via", GATEWAY])?;
     fabric.exec(&["nft", FIREWALL])?;
     Ok(namespace)
+}
+
+fn known_hosts(lab: &Lab) -> Result<String> {
+    let line = |pattern: &str, key: PathBuf| {
+        Ok(format!("{pattern} {}", fs::read_to_string(key.with_extension("pub"))?))
+    };
+    let bare_hosts = lab.hosts().iter().map(|host| line(&host.address(), host_key(lab, host)?));
+    bare_hosts.chain([line("*", lab_key(lab)?)]).collect()
 }
 
 /// The command line of a process, if it is the user's.

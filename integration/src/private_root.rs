@@ -27,7 +27,8 @@ pub(crate) enum Pids {
     Private,
 }
 
-/// Mount and UTS namespaces with Docker's client and Compose. Their writes are kept in memory.
+/// Mount and UTS namespaces with Docker's client and Compose. Their writes are kept in memory,
+/// except those to `/dev`, `/sys` and [`PrivateRoot::home`].
 #[derive(Debug)]
 pub(crate) struct PrivateRoot {
     /// The process that keeps the namespaces alive.
@@ -53,7 +54,7 @@ impl PrivateRoot {
         }
         command.args(["sh", "-c", include_str!("programs/private-root.sh"), "sh"]);
         command.arg(directory.join("root")).arg(name).arg(directory.join("home"));
-        command.arg(fabric::ROUTER);
+        command.arg(fabric::ROUTER).arg(fs::read_link("/proc/self/ns/mnt")?);
         let mut holder = Job::start(command, &directory.join("jobs"))?;
         holder.until("a private root", TIMEOUT, |log| log.find("the root is ready"))?;
 

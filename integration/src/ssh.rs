@@ -51,7 +51,7 @@ impl<'a> Sshd<'a> {
 
         let mut command = host.command("unshare");
         command.args(["--mount", "--propagation", "slave", "sh", "-ec", SERVE, "sh"]);
-        command.arg(sshd_root()?).arg(directory);
+        command.arg(sshd_root()?).arg(directory).arg(host.run_dir());
         let mut job = host.spawn_command(command)?;
         job.until("a listening sshd", PATIENCE, |log| log.find("Server listening"))?;
         Ok(Self { host, job })
@@ -96,9 +96,14 @@ impl Drop for Sshd<'_> {
     }
 }
 
-/// The key of all of a lab's servers, and of the clients on its hosts.
+/// The key of every [`Sshd`] of a lab, and of the clients on their hosts.
 pub(crate) fn lab_key(lab: &Lab) -> Result<PathBuf> {
     key_named(lab, "ssh-key")
+}
+
+/// The host key of a [`crate::BareHost`].
+pub(crate) fn host_key(lab: &Lab, host: &Host) -> Result<PathBuf> {
+    key_named(lab, &format!("{}-key", host.name()))
 }
 
 /// The key of the laptop's user.
@@ -132,11 +137,13 @@ fn install_client(host: &Host, directory: &Path, key: &Path) -> Result<()> {
 
 /// Runs the server that is unpacked in `$1` with the files in `$2`. Private mounts provide the user
 /// and the directory that its package would create, and make the host's home that of root.
+/// The agent's run directory `$3` gets its standard path, where `-H` expects the socket.
 const SERVE: &str = r#"
 mount --no-mtab --bind "$2/passwd" /etc/passwd
 mount --no-mtab --bind "$2/shadow" /etc/shadow
 mount --no-mtab -t tmpfs tmpfs /run
 mkdir -m 755 /run/sshd
+ln -s "$3" /run/overlayd
 LD_LIBRARY_PATH=$(echo "$1"/usr/lib/*-linux-*) exec "$1/usr/sbin/sshd" -D -e -f "$2/sshd_config"
 "#;
 

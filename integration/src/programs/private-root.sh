@@ -4,7 +4,9 @@
 #   $2  the host name
 #   $3  a directory that stays shared with the machine, at the same path
 #   $4  the address of the DNS server
+#   $5  the machine's mount namespace, in which this script refuses to run
 set -eu
+[ "$(readlink /proc/self/ns/mnt)" != "$5" ] || { echo "this needs a new mount namespace" >&2 && exit 1; }
 umask 022
 mount --no-mtab -t tmpfs ovt-root "$1"
 cd "$1"

@@ -12,6 +12,7 @@ mod lifecycle;
 mod lists;
 mod portable;
 mod recovery;
+mod remote;
 mod stack;
 mod traffic;
 mod under_load;
@@ -54,6 +55,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     all.extend(failover::scenarios());
     all.extend(images::scenarios());
     all.extend(recovery::scenarios());
+    all.extend(remote::scenarios());
     all.extend(stack::scenarios());
     all.extend(traffic::scenarios());
     all.extend(values::scenarios());

@@ -15,7 +15,7 @@ pub(super) const RUN: Duration = Duration::from_secs(120);
 pub(super) const SITE: &str = "shop.example";
 
 /// The start of every file. `server` answers on `$PORT` with `$PAGE` and the files in `/page`.
-const HEADER: &str = r#"
+pub(super) const HEADER: &str = r#"
 name: shop
 x-idle: &idle
   image: image
