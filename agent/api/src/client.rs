@@ -6,6 +6,7 @@ mod lines;
 mod remote;
 
 use std::io;
+use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
@@ -34,7 +35,7 @@ pub const API_SOCKET: &str = "api.sock";
 #[derive(Clone, Debug)]
 pub struct Client {
     socket: PathBuf,
-    remote: Option<Arc<dyn Remote>>,
+    remote: Option<Arc<AssertUnwindSafe<Box<dyn Remote>>>>,
 }
 
 impl Client {
@@ -44,13 +45,13 @@ impl Client {
     }
 
     /// Creates a client for the API socket that has the path `socket` on another machine.
-    pub fn through(remote: Arc<dyn Remote>, socket: PathBuf) -> Self {
-        Self { socket, remote: Some(remote) }
+    pub fn through(remote: Box<dyn Remote>, socket: PathBuf) -> Self {
+        Self { socket, remote: Some(Arc::new(AssertUnwindSafe(remote))) }
     }
 
     /// The tunnel to the agent, if that runs on another machine.
     pub fn remote(&self) -> Option<&dyn Remote> {
-        self.remote.as_deref()
+        self.remote.as_ref().map(|remote| &*remote.0)
     }
 
     /// The path of the API socket on the agent's machine.

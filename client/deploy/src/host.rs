@@ -4,6 +4,7 @@ mod api_tunnel;
 pub(crate) mod containers;
 mod inspect;
 pub(crate) mod lease;
+mod limits;
 pub(crate) mod link;
 pub(crate) mod listeners;
 pub(crate) mod lock;
@@ -211,6 +212,11 @@ impl Host {
     pub(crate) fn state_directory(&self) -> String {
         let (home, node) = (self.facts.home.trim_end_matches('/'), self.name.replace('/', "_"));
         format!("{home}/.local/state/overlayd/{node}")
+    }
+
+    /// Whether the host was reached at its advertised address from outside of the cluster.
+    pub(crate) fn is_guessed(&self) -> bool {
+        self.shell.link.is_guessed()
     }
 
     /// The output of `uname -m`.

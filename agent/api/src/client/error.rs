@@ -31,10 +31,6 @@ pub enum ClientError {
         /// The underlying error.
         source: io::Error,
     },
-    /// The agent of another machine cannot be reached. If the failure is temporary, the agent may
-    /// have completed the request.
-    #[error("{}", .0.message)]
-    Remote(Failure),
     /// The agent returned an error.
     #[error("{}", .0.message)]
     Refused(Failure),
@@ -77,10 +73,22 @@ impl ClientError {
         self.code() == Some(code.as_str())
     }
 
+    /// The failure of a [`Remote`](super::Remote), which is the source of `Connect` or `Broken`.
+    pub fn remote_failure(&self) -> Option<&Failure> {
+        match self {
+            Self::Connect { source, .. } => source.get_ref()?.downcast_ref(),
+            Self::Broken { source } => source.downcast_ref(),
+            _ => None,
+        }
+    }
+
     /// Converts the error to a [`Failure`] with a hint.
     pub(crate) fn failure(&self) -> Failure {
+        if let Some(failure) = self.remote_failure() {
+            return failure.clone();
+        }
         let hint = match self {
-            Self::Refused(failure) | Self::Remote(failure) => return failure.clone(),
+            Self::Refused(refused) => return refused.clone(),
             Self::NotRunning { .. } => {
                 "start it with `systemctl start overlayd`, or `overlayd agent &` as root; if its socket is elsewhere, \
                  set --socket or OVERLAYD_SOCKET"

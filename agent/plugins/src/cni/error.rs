@@ -45,7 +45,6 @@ impl From<ClientError> for CniError {
         let code = match &error {
             ClientError::NotRunning { .. }
             | ClientError::Connect { .. }
-            | ClientError::Remote(_)
             | ClientError::Timeout { .. }
             | ClientError::Broken { .. } => TRY_AGAIN,
             ClientError::Refused(refused) => match refused.code.parse() {

@@ -27,7 +27,6 @@ pub(crate) async fn run(
         Err(error @ (ClientError::Denied { .. } | ClientError::Connect { .. })) => {
             return Err(error.into());
         }
-        Err(ClientError::Remote(failure)) if !failure.is_temporary() => return Err(failure.into()),
         Err(error) => io.explain(&format!("warning: {error}\n"))?,
         Ok(_) => {}
     }

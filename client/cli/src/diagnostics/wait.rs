@@ -58,7 +58,6 @@ pub(crate) async fn run(client: &Client, args: WaitArgs) -> anyhow::Result<u8> {
 fn is_between_runs(error: &ClientError) -> bool {
     let codes = [ErrorCode::Ending, ErrorCode::Starting, ErrorCode::Joining];
     matches!(error, ClientError::NotRunning { .. } | ClientError::Broken { .. })
-        || matches!(error, ClientError::Remote(failure) if failure.is_temporary())
         || codes.into_iter().any(|code| error.has_code(code))
 }
 

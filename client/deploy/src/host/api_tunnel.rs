@@ -56,7 +56,7 @@ impl Manager {
     pub fn client(&self, socket: impl Into<PathBuf>) -> Client {
         let (path, (spare, version)) = (socket.into(), Default::default());
         let socket = path.display().to_string();
-        Client::through(Arc::new(ApiTunnel { manager: self.clone(), socket, spare, version }), path)
+        Client::through(Box::new(ApiTunnel { manager: self.clone(), socket, spare, version }), path)
     }
 
     /// Returns the manager that a client reaches, or `None` if its agent is on this machine.
@@ -69,8 +69,8 @@ impl Manager {
 impl Remote for ApiTunnel {
     fn connect(&self) -> BoxFuture<'_, Result<UnixStream, ClientError>> {
         Box::pin(async move {
-            let master = self.master().await.map_err(ClientError::Remote)?;
-            self.open(&master).await.map_err(|error| ClientError::Remote(self.lost(&error)))
+            let master = self.master().await?;
+            self.open(&master).await.map_err(|error| self.lost(&error))
         })
     }
 
@@ -82,9 +82,10 @@ impl Remote for ApiTunnel {
                 return ClientError::Refused(Failure::from(error).hint(advice));
             }
             if matches!(error, ClientError::Broken { .. })
-                && let Ok(Err(failure)) = timeout(DIAGNOSIS_TIMEOUT, self.check()).await
+                && error.remote_failure().is_none()
+                && let Ok(Err(cause)) = timeout(DIAGNOSIS_TIMEOUT, self.check()).await
             {
-                return ClientError::Remote(failure);
+                return cause;
             }
             error
         })
@@ -92,28 +93,27 @@ impl Remote for ApiTunnel {
 }
 
 impl ApiTunnel {
-    async fn master(&self) -> Result<Arc<Master>, Failure> {
+    /// An error that a repeated request would only get again.
+    fn permanent(&self, failure: Failure) -> ClientError {
+        ClientError::Connect { socket: (&self.socket).into(), source: io::Error::other(failure) }
+    }
+
+    async fn master(&self) -> Result<Arc<Master>, ClientError> {
         self.manager.master().await.map_err(|error| match self.manager.was_reached() {
             true => self.lost(&error),
-            false => login_failure(self.manager.url(), &error.to_string()),
+            false => self.permanent(login_failure(self.manager.url(), &error.to_string())),
         })
     }
 
-    fn lost(&self, error: &io::Error) -> Failure {
-        temporary(format!("the SSH connection to {} was lost", self.manager.url()))
-            .because(error)
-            .hint("run this command again when the manager is reachable")
-    }
-
-    /// The local end of the forwarding.
-    fn local_socket(&self, master: &Master) -> PathBuf {
-        let hash = digest(&SHA256, self.socket.as_bytes());
-        master.directory.join(HEXLOWER.encode(&hash.as_ref()[..8]))
+    fn lost(&self, error: &io::Error) -> ClientError {
+        let lost = Failure::new(format!("the SSH connection to {} was lost", self.manager.url()));
+        temporary(lost.because(error).hint("run this command again when the manager is reachable"))
     }
 
     /// Adds the forwarding to a new connection, and returns its local end.
     async fn forward(&self, master: &Master) -> io::Result<PathBuf> {
-        let local = self.local_socket(master);
+        let hash = digest(&SHA256, self.socket.as_bytes());
+        let local = master.directory.join(HEXLOWER.encode(&hash.as_ref()[..8]));
         if !local.exists() {
             master.forward(&format!("{}:[{}]", local.display(), self.socket)).await?;
         }
@@ -143,9 +143,9 @@ impl ApiTunnel {
 
     /// Asks the agent for its version, without a diagnosis of errors.
     async fn read_version(&self) -> Result<String, ClientError> {
-        let master = self.master().await.map_err(ClientError::Remote)?;
-        let local = self.forward(&master).await.map_err(|error| self.lost(&error));
-        Client::new(local.map_err(ClientError::Remote)?).version().await
+        let master = self.master().await?;
+        let local = self.forward(&master).await.map_err(|error| self.lost(&error))?;
+        Client::new(local).version().await
     }
 
     async fn upgrade_advice(&self) -> Option<String> {
@@ -154,7 +154,7 @@ impl ApiTunnel {
     }
 
     /// Fails with the reason for which the manager closes the connections, if it still does.
-    async fn check(&self) -> Result<(), Failure> {
+    async fn check(&self) -> Result<(), ClientError> {
         let (url, socket) = (self.manager.url(), &self.socket);
         // The agent may stop between the script and the request of one round.
         for _ in 0..2 {
@@ -163,25 +163,30 @@ impl ApiTunnel {
             let output = script.stdin(Stdio::null()).kill_on_drop(true).output().await;
             let output = output.map(|output| output.stdout).unwrap_or_default();
             match String::from_utf8_lossy(&output).lines().last() {
-                Some("denied") => return Err(denied(url, socket)),
-                Some("stopped") => return Err(stopped(url, socket)),
+                Some("denied") => return Err(self.permanent(denied(url, socket))),
+                Some("stopped") => return Err(temporary(stopped(url, socket))),
                 _ => {}
             }
-            if !matches!(self.read_version().await, Err(ClientError::Broken { .. })) {
-                return Ok(());
+            match self.read_version().await {
+                Err(error @ ClientError::Broken { .. }) if error.remote_failure().is_none() => {}
+                _ => return Ok(()),
             }
         }
-        Err(Failure::new(format!("the SSH server of {url} refuses to forward {socket}")).hint(
-            "set AllowStreamLocalForwarding and AllowTcpForwarding to yes or local in its \
-             sshd_config, without DisableForwarding or PermitOpen; a key with `restrict` in \
-             authorized_keys needs `port-forwarding`",
-        ))
+        Err(self.permanent(forbidden(url, socket)))
     }
 }
 
-/// A failure after which deployments and waits repeat their request.
-fn temporary(message: String) -> Failure {
-    Failure::unavailable("", message)
+/// An error after which deployments and waits repeat their request.
+fn temporary(failure: Failure) -> ClientError {
+    ClientError::Broken { source: failure.into() }
+}
+
+fn forbidden(url: &SshUrl, socket: &str) -> Failure {
+    Failure::new(format!("the SSH server of {url} refuses to forward {socket}")).hint(
+        "set AllowStreamLocalForwarding and AllowTcpForwarding to yes or local in its \
+         sshd_config, without DisableForwarding or PermitOpen; a key with `restrict` in \
+         authorized_keys needs `port-forwarding`",
+    )
 }
 
 fn denied(url: &SshUrl, socket: &str) -> Failure {
@@ -193,7 +198,7 @@ fn denied(url: &SshUrl, socket: &str) -> Failure {
 }
 
 fn stopped(url: &SshUrl, socket: &str) -> Failure {
-    temporary(format!("the agent is not running on {url}: no process listens on {socket}")).hint(
+    Failure::new(format!("the agent is not running on {url}: no process listens on {socket}")).hint(
         "run `systemctl start overlayd` there, or set up a new host with `overlayd node add \
          --init`; if its socket is elsewhere, set --socket or OVERLAYD_SOCKET",
     )
@@ -235,8 +240,9 @@ fn upgrade_advice(client: &str, manager: &str) -> Option<String> {
     let numbers = |version: &str| -> Option<Vec<u32>> {
         version.split(['.', '-', '+', ' ']).take(3).map(|number| number.parse().ok()).collect()
     };
-    let action = match numbers(manager)?.cmp(&numbers(client)?) {
-        Ordering::Less => "upgrade the hosts with `overlayd node upgrade`",
+    let rank = |version: &str| Some((numbers(version)?, !version.contains('-')));
+    let action = match rank(manager)?.cmp(&rank(client)?) {
+        Ordering::Less => "upgrade the hosts with `overlayd node upgrade --from DIR|URL`",
         Ordering::Equal => return None,
         Ordering::Greater => "upgrade this client",
     };
@@ -251,6 +257,7 @@ mod tests {
     fn older_side_is_the_one_to_upgrade() {
         let advice = |manager| upgrade_advice("0.4.0", manager).unwrap_or_default();
         assert!(advice("0.3.0").starts_with("upgrade the hosts"));
+        assert!(advice("0.4.0-rc.1").starts_with("upgrade the hosts"));
         assert!(advice("0.10.0-rc.1").starts_with("upgrade this client"));
         assert_eq!(advice("0.4.0"), "");
     }

@@ -16,6 +16,7 @@ use futures_util::future::{AbortHandle, abortable};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
+use super::link::Link;
 use super::lock::{Claim, Holder, LEASE, Refusal};
 use crate::output::Output;
 use crate::supervisor;
@@ -158,7 +159,7 @@ impl Lease {
                     };
                     tenure = leases.begin(&host, &holder);
                 };
-                leases.set(&host, after_refusal(&host, refusal, is_manager));
+                leases.set(&host, after_refusal(&claim.shell.link, refusal, is_manager));
             }
         });
         supervisor::spawn(keep.map(drop));
@@ -200,7 +201,9 @@ impl Drop for Lease {
     }
 }
 
-fn after_refusal(host: &str, refusal: Refusal, is_manager: bool) -> State {
+fn after_refusal(link: &Link, refusal: Refusal, is_manager: bool) -> State {
+    let host = &link.host;
+    let elsewhere = if link.carries_api() { " and another manager in -H" } else { "" };
     let lost = Failure::new(format!("this command has lost its lock on {host}"));
     match refusal {
         Refusal::Taken(rival) => State::Lost(
@@ -209,7 +212,7 @@ fn after_refusal(host: &str, refusal: Refusal, is_manager: bool) -> State {
             ),
         ),
         Refusal::Failed(error) if is_manager => State::Lost(lost.because(&error).hint(format!(
-            "run this command again when {host} is reachable, or with --skip-host {host}"
+            "run this command again when {host} is reachable, or with --skip-host {host}{elsewhere}"
         ))),
         Refusal::Failed(error) => State::Unreachable(error.to_string()),
     }

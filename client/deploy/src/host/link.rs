@@ -48,6 +48,8 @@ pub(super) enum Via {
     Dialer,
     /// From a client of `-H`, as its SSH configuration says.
     Direct,
+    /// The same, to an advertised address. In the client's network, that may be another machine.
+    Guess,
     /// With the manager's connection as the jump host.
     Jump(Manager),
     /// The host is the manager, whose connection is shared.
@@ -103,16 +105,17 @@ impl Route {
 
     async fn log_in(&self) -> io::Result<Box<dyn Transport>> {
         let Connector { dialer, logins, jumps } = &*self.connector;
-        let (_login, jump_flags) = match &self.via {
+        let (_login, route_flags) = match &self.via {
             Via::Dialer => {
                 let _login = logins.acquire().await;
                 return within(RESPONSE_TIMEOUT, dialer.dial(&self.flags, &self.destination)).await;
             }
             Via::Shared(manager) => return Ok(Box::new(manager.master().await?)),
             Via::Direct => (logins.acquire().await, Vec::new()),
+            Via::Guess => (logins.acquire().await, vec!["-oStrictHostKeyChecking=yes".into()]),
             Via::Jump(manager) => (jumps.acquire().await, manager.jump_flags().await?),
         };
-        let flags = [&jump_flags[..], &self.flags].concat();
+        let flags = [&route_flags[..], &self.flags].concat();
         let login = Master::open(&flags, &self.destination, Askpass::Never);
         Ok(Box::new(Arc::new(within(RESPONSE_TIMEOUT, login).await?)))
     }
@@ -122,6 +125,15 @@ impl Link {
     pub(super) fn new(host: &str, transport: Box<dyn Transport>, route: Option<Route>) -> Self {
         let transport = Mutex::new(Ok(transport.into()));
         Self { host: host.to_owned(), route, transport, generation: Cell::new(0) }
+    }
+
+    pub(super) fn is_guessed(&self) -> bool {
+        matches!(self.route, Some(Route { via: Via::Guess, .. }))
+    }
+
+    /// Whether the host is the manager of `-H`.
+    pub(super) fn carries_api(&self) -> bool {
+        matches!(self.route, Some(Route { via: Via::Shared(_), .. }))
     }
 
     pub(super) fn generation(&self) -> u32 {

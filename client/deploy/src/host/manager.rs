@@ -16,8 +16,8 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 pub use self::url::SshUrl;
+use super::limits::within;
 use super::master::{Askpass, Master};
-use super::shell::within;
 
 /// Shorter than a request's deadline, so that the error names the login.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(45);

@@ -9,7 +9,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
 use tokio::process::{ChildStdin, Command};
 
-use super::shell::tail;
+use super::limits::tail;
 use crate::model::random_hex;
 
 /// The options of every `ssh`. Batch mode refuses unknown host keys. Workers are untrusted, so
@@ -25,25 +25,29 @@ const SSH_OPTIONS: [&str; 5] = [
 /// Logs in with its sockets in the new directory `$1`, and prints an empty line. When the input
 /// closes, even during the login, it stops `ssh` and its proxies and removes the directory. The
 /// master runs no command, so it uses none of sshd's sessions.
+///
+/// The script leaves this process's tree, as `ssh -f` does, so it survives a kill of that tree.
 const MASTER: &str = r#"
 directory=$1; shift
-trap '' PIPE
-trap : HUP INT TERM
-mkdir -m 700 "$directory" || exit
 exec 3<&0
-cat <&3 >/dev/null & reader=$!
-exec 3<&-
 {
-    ssh -M -f -N -T -o ControlPersist=no -o ConnectTimeout=10 -o ServerAliveInterval=5 \
-        -o ServerAliveCountMax=3 "$@" </dev/null >/dev/null && echo || kill $reader
-} &
-exec 2>/dev/null
-wait $reader
-trap '' HUP INT TERM
-kill -TERM -$$
-wait
-ssh -F /dev/null -S "$directory/socket" -O exit master
-rm -rf "$directory""#;
+    trap '' PIPE
+    trap : HUP INT TERM
+    mkdir -m 700 "$directory" || exit
+    cat <&3 >/dev/null & reader=$!
+    exec 3<&-
+    {
+        ssh -M -f -N -T -o ControlPersist=no -o ConnectTimeout=10 -o ServerAliveInterval=5 \
+            -o ServerAliveCountMax=3 "$@" </dev/null >/dev/null && echo || kill $reader
+    } &
+    exec 2>/dev/null
+    wait $reader
+    trap '' HUP INT TERM
+    kill -TERM -$$
+    wait
+    ssh -F /dev/null -S "$directory/socket" -O exit master
+    rm -rf "$directory"
+} &"#;
 
 /// Whether the `ssh` of a jump host may ask questions with the user's `SSH_ASKPASS` program.
 #[derive(Clone, Copy, PartialEq, Eq)]

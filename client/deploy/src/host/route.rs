@@ -153,7 +153,8 @@ impl Login<'_> {
             async |label: &str, via| open(via).await.map_err(|error| format!("{label}: {error}"));
         let login = async {
             let Some(manager) = &ssh.manager else { return open(Via::Dialer).await };
-            let direct = labelled(DIRECTLY, Via::Direct);
+            let direct =
+                labelled(DIRECTLY, if self.is_advertised { Via::Guess } else { Via::Direct });
             let jump = labelled(THROUGH_MANAGER, Via::Jump(manager.clone()));
             let (preferred, other) =
                 if self.is_advertised { (jump, direct) } else { (direct, jump) };

@@ -16,13 +16,15 @@ use std::process::ExitStatus;
 use std::rc::Rc;
 use std::time::Duration;
 
-use api::error::{Failure, told};
+use api::error::Failure;
 use async_trait::async_trait;
 use futures_util::future::LocalBoxFuture;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, BufReader};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep};
 
+use super::limits::tail;
+pub(crate) use super::limits::within;
 use super::link::{Link, PROBE};
 use crate::supervisor::waiting_for;
 
@@ -30,8 +32,6 @@ use crate::supervisor::waiting_for;
 const MAX_SESSIONS: usize = 6;
 const MAX_OUTPUT_BYTES: u64 = 64 << 20;
 const MAX_LINE_BYTES: u64 = 64 << 10;
-const MAX_ERROR_BYTES: usize = 8 << 10;
-const MAX_ERROR_LINES: usize = 8;
 /// How often a script is run when its connection keeps dropping.
 pub(super) const MAX_ATTEMPTS: u32 = 5;
 /// The exit status of `ssh` for its own errors.
@@ -309,17 +309,6 @@ pub(crate) fn failed(what: String, hint: &str) -> impl Fn(io::Error) -> Failure 
     move |error| Failure::new(&what).because(&error).hint(hint)
 }
 
-/// Gives up on `work` after `limit`.
-pub(crate) async fn within<T>(
-    limit: Duration,
-    work: impl Future<Output = io::Result<T>>,
-) -> io::Result<T> {
-    let late = |_| {
-        io::Error::new(io::ErrorKind::TimedOut, format!("no response in {} s", limit.as_secs()))
-    };
-    tokio::time::timeout(limit, work).await.map_err(late)?
-}
-
 async fn read_bounded(output: BufReader<Reader>) -> io::Result<String> {
     let (mut output, mut bytes) = (output.take(MAX_OUTPUT_BYTES), Vec::new());
     output.read_to_end(&mut bytes).await?;
@@ -329,20 +318,10 @@ async fn read_bounded(output: BufReader<Reader>) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Reads a stream to its end, and returns its last lines in a form that is safe to print.
-pub(super) async fn tail(mut errors: impl AsyncRead + Unpin) -> io::Result<String> {
-    let mut bytes = Vec::new();
-    while errors.read_buf(&mut bytes).await? > 0 {
-        bytes.drain(..bytes.len().saturating_sub(MAX_ERROR_BYTES));
-    }
-    let text = String::from_utf8_lossy(&bytes);
-    let lines: Vec<_> = text.trim().lines().map(|line| told(line.trim())).collect();
-    Ok(lines[lines.len().saturating_sub(MAX_ERROR_LINES)..].join("\n"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::host::limits::MAX_ERROR_LINES;
 
     #[tokio::test]
     async fn script_that_ignores_its_input_fails_with_its_last_lines_escaped() {

@@ -210,7 +210,11 @@ impl<'a> Cluster<'a> {
                     {
                         Some(began)
                     }
-                    Err(ClientError::Remote(failure)) if !failure.is_temporary() => None,
+                    Err(error @ ClientError::Connect { .. })
+                        if error.remote_failure().is_some() =>
+                    {
+                        None
+                    }
                     Ok(_)
                     | Err(
                         ClientError::Refused(_)
@@ -231,7 +235,7 @@ impl<'a> Cluster<'a> {
                 sleep(RETRY_INTERVAL).await;
             }
         };
-        waiting_for(|| "the agent on this host".into(), Box::pin(attempts)).await
+        waiting_for(|| "the agent".into(), Box::pin(attempts)).await
     }
 
     fn full_name(&self, key: &str) -> String {

@@ -78,6 +78,12 @@ impl Fleet {
         for (host, verdict) in hosts.iter().zip(verdicts) {
             match verdict {
                 Verdict::Confirmed => {}
+                Verdict::Unconfirmed(reason) if host.is_guessed() => {
+                    let failure = Failure::new(reason)
+                        .because_of("from here, its advertised address may be another machine")
+                        .hint(format!("add --ssh-host {}=DESTINATION", host.name));
+                    unusable.insert(host.name.clone(), failure);
+                }
                 Verdict::Unconfirmed(notice) => unconfirmed.push(notice),
                 Verdict::Refused(failure) => _ = unusable.insert(host.name.clone(), failure),
             }

@@ -10,6 +10,7 @@ pub(super) async fn report_containers(run: &Run<'_>) {
     let (prepared, output) = (run.prepared, run.output);
     let hosts = &prepared.fleet.hosts;
     let listed = join_all(hosts.iter().map(|host| host.all_containers())).await;
+    let is_any_known = listed.iter().any(Result::is_ok);
     let mut running = Vec::new();
     for (host, containers) in hosts.iter().zip(listed) {
         match containers {
@@ -23,7 +24,7 @@ pub(super) async fn report_containers(run: &Run<'_>) {
     for key in changed.map(|plan| &plan.key).chain(orphans) {
         let wanted = prepared.project.services.get(key).map(|service| &service.version);
         let own: Vec<_> = running.iter().filter(|container| container.service == *key).collect();
-        if own.is_empty() {
+        if own.is_empty() && is_any_known {
             output.explain(&format!("{key}: no container runs"));
         }
         for container in own {

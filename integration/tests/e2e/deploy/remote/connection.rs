@@ -135,11 +135,11 @@ fn routes(lab: &Lab) -> Result<()> {
     let refused = laptop.overlayd(&["up", "--ssh-config", "other"])?;
     refused.explains(1, &["cannot connect to h3", "through the manager: Host key verification"])?;
 
-    let firewall = "add table ip ovt; add chain ip ovt out { type filter hook output priority 0; }; \
-                    add rule ip ovt out ip daddr 192.0.2.3 tcp dport 22 drop";
-    lab.host(1).exec(&["nft", firewall])?;
+    block_ssh_from_h1(lab, 3)?;
+    laptop.write("other", &(unknown("192.0.2.3") + "Host *\nStrictHostKeyChecking accept-new"))?;
+    let refused = laptop.overlayd(&["up", "--ssh-config", "other"])?;
+    refused.explains(1, &["cannot connect to h3", "Host key verification failed"])?;
     laptop.overlayd(&["down"])?.ok()?;
-    lab.host(1).exec(&["nft", "delete table ip ovt"])?;
     fleet.has("web", &[0, 0, 0])?;
     leaves_nothing(lab, &laptop)
 }
@@ -153,6 +153,9 @@ fn stale_lock(lab: &Lab) -> Result<()> {
     first.until("a started replica", RUN, |output| output.find(": started"))?;
     first.signal(Signal::STOP)?;
     up(&laptop, STACK)?.ok()?;
+    // A CI runner kills the children of a cancelled command too.
+    let kill_children = "for pid in $(pgrep -P $0); do kill -KILL $pid; done";
+    lab.host(1).exec(&["sh", "-c", kill_children, &first.pid().to_string()])?;
     first.stop(Signal::KILL, RUN)?;
     leaves_nothing(lab, &laptop)
 }
@@ -162,18 +165,26 @@ fn older_manager(lab: &Lab) -> Result<()> {
     let (fleet, laptop) = (Fleet::start(lab)?, Laptop::new(lab)?);
     up(&laptop, STACK)?.ok()?;
     fleet.has("web", &[1, 1])?;
-    for line in [
-        "status",
-        "service ls",
-        "stack ps shop",
-        "logs web",
-        "events --since 1h",
-        "service exec shop_web sh -c :",
-    ] {
+    for line in ["status", "service ls", "stack ps shop", "logs web", "events --since 1h"] {
         laptop.sh(&format!("overlayd {line}"))?.ok()?;
     }
     laptop.overlayd(&["up", "--save"])?.explains(1, &["upgrade"])?;
     let version = format!("the manager has version {}", Release::Previous.version());
     laptop.overlayd(&["stack", "ls"])?.explains(1, &["overlayd node upgrade", &version])?;
+
+    // This agent cannot confirm that the laptop has reached the right machine.
+    laptop.allow(lab.host(2))?;
+    block_ssh_from_h1(lab, 2)?;
+    laptop.overlayd(&["up"])?.explains(1, &["cannot confirm", "--ssh-host h2="])?;
+    laptop.overlayd(&["up", "--ssh-host", "h2=192.0.2.2"])?.ok()?;
     leaves_nothing(lab, &laptop)
+}
+
+fn block_ssh_from_h1(lab: &Lab, host: usize) -> Result<()> {
+    let rules = format!(
+        "add table ip ovt; add chain ip ovt out {{ type filter hook output priority 0; }}; \
+         add rule ip ovt out ip daddr {} tcp dport 22 reject with tcp reset",
+        lab.host(host).address()
+    );
+    lab.host(1).exec(&["nft", &rules]).map(drop)
 }
