@@ -36,6 +36,8 @@ done"#;
 
 pub(crate) const LACKS: &str = r#"if missing "$1"; then echo missing; fi"#;
 
+const HAS_DIRECTORY: &str = r#"if [ -d "$1" ]; then echo directory; fi"#;
+
 pub(crate) const UPLOAD: &str =
     r#"umask 077; mkdir -p "$1" && cd "$1" && tar -xpf - --numeric-owner"#;
 
@@ -164,6 +166,12 @@ impl Host {
     /// Whether the host is known to have nothing at `path`.
     pub(crate) async fn lacks(&self, path: &str) -> io::Result<bool> {
         Ok(!self.shell.query(&[DEFINE_MISSING, LACKS], &[path]).await?.is_empty())
+    }
+
+    /// Whether the user sees a directory at `path`.
+    pub(crate) async fn has_directory(&self, path: &str) -> Result<bool, Failure> {
+        let output = self.shell.query(&[HAS_DIRECTORY], &[path]).await;
+        Ok(!output.map_err(self.cannot(&format!("look for {path}")))?.is_empty())
     }
 
     async fn seed_file(

@@ -59,6 +59,24 @@ impl Checkout {
         }
     }
 
+    /// Makes [`Self::directory`] the default base of relative mounts on the hosts that have it, as
+    /// it is for a command on the manager.
+    pub(super) async fn set_bases(&self, hosts: &[Host], world: &mut World) -> Result<(), Failure> {
+        if self.directory.starts_with(NOWHERE) {
+            return Ok(());
+        }
+        let directory = self.directory.to_string_lossy();
+        let found = all(hosts.iter().map(|host| host.has_directory(&directory))).await?;
+        for (host, _) in hosts.iter().zip(found).filter(|(_, has_it)| *has_it) {
+            if let Some(inventory) =
+                world.nodes.get_mut(&host.name).and_then(|node| node.inventory.as_mut())
+            {
+                inventory.default_base = directory.to_string();
+            }
+        }
+        Ok(())
+    }
+
     /// Rewrites the host paths in Compose's output.
     pub(super) async fn translate(
         &mut self,
@@ -132,24 +150,29 @@ impl Checkout {
         }
         // The file may also state the path literally.
         let candidates = || [&source].into_iter().chain(&translations);
-        let mut found =
-            candidates().find(|path| mounted.iter().any(|bind| is_instance(bind, path)));
-        for path in candidates() {
-            if found.is_none() && exists(fixed_part(path), hosts).await? {
-                found = Some(path);
+        let in_use = candidates().find(|path| mounted.iter().any(|bind| is_instance(bind, path)));
+        let mut found = Vec::from_iter(in_use);
+        for path in candidates().filter(|_| in_use.is_none()) {
+            if !found.contains(&path) && exists(fixed_part(path), hosts).await? {
+                found.push(path);
             }
         }
-        match found {
-            Some(path) if *path == source => {}
-            Some(path) => {
-                let shown = told(path);
-                self.notices.insert(format!(
-                    "{key}: {source} stands for {shown} on the hosts, and is not copied"
-                ));
+        let failure = match found[..] {
+            [] => refusal(key, &source, mounted),
+            [path] => {
+                let shown = if *path == source { "the same path".into() } else { told(path) };
+                let notice =
+                    format!("{key}: {source} stands for {shown} on the hosts, and is not copied");
+                self.notices.extend((in_use != Some(&source)).then_some(notice));
                 return Ok(path.clone());
             }
-            None => self.refusals.push((key.to_owned(), refusal(key, &source, mounted))),
-        }
+            [first, second, ..] => Failure::new(format!(
+                "{key} mounts {source}, which is ambiguous, so nothing was changed"
+            ))
+            .because_of(format!("the hosts have both {} and {}", told(first), told(second)))
+            .hint("rename the one that is not meant, or deploy once on a manager"),
+        };
+        self.refusals.push((key.to_owned(), failure));
         Ok(source)
     }
 
@@ -284,6 +307,20 @@ mod tests {
         assert_eq!(version(&project), version(&deployed));
         let copied = &project.services["web"].files[0].content;
         assert_eq!(*copied, Content::Path(Path::new(LAPTOP).join("conf")));
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn existing_directories_decide_only_if_they_are_unambiguous() -> Result<(), Failure> {
+        let [ours, theirs] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        let (hosts, mut world) = ([Host::stub("h1", true)], running(true, &[]));
+        let mut checkout =
+            Checkout::new(ours.path(), Some(theirs.path().into()), &hosts[0], &world);
+        checkout.set_bases(&hosts, &mut world).await?;
+        let inventory = world.nodes["h1"].inventory.as_ref().expect("h1 is up");
+        assert_eq!(Path::new(&inventory.default_base), theirs.path());
+        checkout.resolve("web", ours.path().display().to_string(), &[], &hosts).await?;
+        assert!(checkout.refusals[0].1.message.contains("ambiguous"));
         Ok(())
     }
 

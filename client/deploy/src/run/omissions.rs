@@ -62,14 +62,16 @@ pub(super) fn notices(
 }
 
 /// Notices about the mounts that have content in `directory`, but would be empty on `host`.
+/// With `is_remote`, every relative mount that is new there is named.
 pub(super) async fn empty_mounts(
     host: &Host,
     project: &Project,
     plan: &Plan,
     directory: &Path,
+    is_remote: bool,
 ) -> Result<Vec<String>, Failure> {
     let mut notices = Vec::new();
-    for (path, notice) in uncopied(&host.name, project, plan, directory) {
+    for (path, notice) in uncopied(&host.name, project, plan, directory, is_remote) {
         if host.lacks(&path).await.map_err(host.cannot(&format!("look for {path}")))? {
             notices.push(notice);
         }
@@ -109,7 +111,13 @@ pub(super) fn wider_permissions(
 }
 
 /// The paths on `node` that do not get their content, each with the notice for its absence.
-fn uncopied(node: &str, project: &Project, plan: &Plan, directory: &Path) -> Vec<(String, String)> {
+fn uncopied(
+    node: &str,
+    project: &Project,
+    plan: &Plan,
+    directory: &Path,
+    is_remote: bool,
+) -> Vec<(String, String)> {
     let mut found = Vec::new();
     for planned in plan.waves.iter().flatten() {
         let Some(base) = planned.bases.get(node) else { continue };
@@ -123,6 +131,13 @@ fn uncopied(node: &str, project: &Project, plan: &Plan, directory: &Path) -> Vec
                     "{key}: {path} {why} and is not copied, so {node} gets an empty directory; \
                      copy it to {there} there, or use a `:ro` mount that overlaps no writable one"
                 );
+                found.push((there, notice));
+            } else if is_remote {
+                let content = match is_seeded {
+                    true => "a copy; if the container cannot write to it, change its owner there",
+                    false => "an empty directory",
+                };
+                let notice = format!("{key}: {path} is {there} on {node}, and starts as {content}");
                 found.push((there, notice));
             }
         }
@@ -154,13 +169,15 @@ mod tests {
         let bases = [("h2".into(), "/base".into())].into();
         let web = ServicePlan { key: "web".into(), bases, ..ServicePlan::default() };
         let plan = Plan { waves: vec![vec![web]], ..Plan::default() };
-        let on = |node: &str| uncopied(node, &project, &plan, directory.path());
+        let on = |node: &str| uncopied(node, &project, &plan, directory.path(), false);
         let (paths, notices): (Vec<_>, Vec<_>) = on("h2").into_iter().unzip();
         assert_eq!(paths, ["/base", "/base/html"]);
         assert!(
             notices[0].starts_with("web: . overlaps a writable mount and is not copied, so h2")
         );
         assert!(on("h3").is_empty());
+        let remote = uncopied("h2", &project, &plan, directory.path(), true);
+        assert!(remote[3].1.contains("/base/seeded on h2, and starts as a copy"), "{remote:?}");
     }
 
     #[test]

@@ -89,7 +89,7 @@ impl Prepared {
         let (config, observed) = tokio::join!(config, observe);
         let (mut config, (fleet, mut world, state)) = (config?, observed?);
         let record = checked_record(&state, &world, input, options)?;
-        let checkout = Box::pin(translate(&mut config, &fleet, &world, &record, input)).await?;
+        let checkout = Box::pin(translate(&mut config, &fleet, &mut world, &record, input)).await?;
         let base = checkout.as_ref().map_or(directory, |checkout| &checkout.directory).clone();
         let hashes = compose_hashes(&shell, cluster.project, &config, &world).await?;
         let mut project = project::build(&input.stack, &config, &hashes, &base, variables)?;
@@ -146,10 +146,9 @@ impl Prepared {
             directory,
             fleet.is_remote,
         ));
-        let empty = fleet
-            .hosts
-            .iter()
-            .map(|host| omissions::empty_mounts(host, &project, &plan, directory));
+        let empty = fleet.hosts.iter().map(|host| {
+            omissions::empty_mounts(host, &project, &plan, directory, is_checkout(&fleet, input))
+        });
         let empty = all(empty).await?;
         plan.notices.extend(empty.into_iter().flatten());
         plan.notices.extend(omissions::wider_permissions(&fleet.hosts, &bundles, &plan));
@@ -245,7 +244,7 @@ fn is_checkout(fleet: &Fleet, input: &Input) -> bool {
 async fn translate(
     config: &mut Value,
     fleet: &Fleet,
-    world: &World,
+    world: &mut World,
     record: &ProjectRecord,
     input: &Input,
 ) -> Result<Option<Checkout>, Failure> {
@@ -257,6 +256,7 @@ async fn translate(
         None => None,
     };
     let mut checkout = Checkout::new(&input.sources.directory, saved, manager, world);
+    checkout.set_bases(&fleet.hosts, world).await?;
     checkout.translate(config, &input.stack, &fleet.hosts, world).await?;
     Ok(Some(checkout))
 }

@@ -59,7 +59,7 @@ fn deploys(lab: &Lab) -> Result<()> {
         Ok(run)
     };
     job(r#"KNOWN_HOSTS="* $(cat deploy_key.pub)""#, "")?.explains(1, &["Host key"])?;
-    job("unset DB_PASSWORD", "")?.explains(1, &["DB_PASSWORD"])?;
+    job("DB_PASSWORD=", "")?.explains(1, &["DB_PASSWORD"])?;
     job("", "--ovt-unknown")?.explains(2, &["--ovt-unknown"])?;
     fleet.has("web", &[0, 0])?;
 

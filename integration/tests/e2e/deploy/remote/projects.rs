@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use integration::{Finished, Lab, Laptop, Release, Scenario};
+use serde_json::json;
 
 use super::{full, up};
 use crate::deploy::fleet::{Fleet, HEADER, RUN};
@@ -117,24 +118,30 @@ fn local_images(lab: &Lab) -> Result<()> {
     laptop.write("app/Dockerfile", "FROM image\nENV VERSION=built\n")?;
     up(&laptop, &stack("build: app,"))?.explains(1, &["needs Docker on this machine"])?;
     laptop.start_docker()?;
-    let import = |version: &str, architecture: &str| {
+    let import = |version: &str| {
         let script = format!(
             "docker export $(docker create --network none image true) | docker import \
-             --platform linux/{architecture} --change 'ENV VERSION={version}' - {BUILT}"
+             --change 'ENV VERSION={version}' - {BUILT}"
         );
         laptop.sh(&script)?.ok()
     };
 
-    import("foreign", FOREIGN)?;
+    // Docker 20.10 gives every import its own architecture.
+    let settings =
+        json!({"architecture": FOREIGN, "os": "linux", "config": {}, "rootfs": {"type": "layers"}});
+    let manifest = json!([{"Config": "image.json", "RepoTags": [format!("{BUILT}:latest")]}]);
+    laptop.write("image.json", &settings.to_string())?;
+    laptop.write("manifest.json", &manifest.to_string())?;
+    laptop.sh("tar -c image.json manifest.json | docker load")?.ok()?;
     let platform = format!("platform: linux/{NATIVE}");
     up(&laptop, &stack(""))?.explains(1, &["cannot run on h2", &platform])?;
     up(&laptop, &stack(&format!("{platform},")))?.explains(1, &["is not for linux/"])?;
-    import("v1", NATIVE)?;
+    import("v1")?;
     laptop.overlayd(&["up", "--dry-run"])?.ok()?;
     ensure!(fleet.engines[0].docker(&["images", "-q", BUILT])?.is_empty(), "the image was sent");
 
     for version in ["v1", "v2"] {
-        import(version, NATIVE)?;
+        import(version)?;
         up(&laptop, &stack(""))?.explains(0, &["sending"])?;
         runs(version)?;
     }
