@@ -28,6 +28,7 @@ mod names;
 mod net;
 mod records;
 mod recover;
+mod remote;
 mod retry;
 mod scale;
 mod spread;
@@ -163,6 +164,7 @@ const PARTS: &[(&str, Part)] = &[
     ("records", records::run),
     ("discovery", discovery::run),
     ("up", up::run),
+    ("remote", remote::run),
     ("failover", failover::recovery),
     ("standbys", failover::idle_cost),
 ];

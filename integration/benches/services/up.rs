@@ -125,8 +125,12 @@ fn update_swarm(manager: &Engine<'_>, image: &str, release: u32) -> Result<()> {
 }
 
 fn write_stack(host: &Host, image: &str, release: u32) -> Result<()> {
-    let text = STACK.replace("IMAGE", image).replace("NUMBER", &release.to_string());
-    Ok(fs::write(host.home().join(FILE), text)?)
+    Ok(fs::write(host.home().join(FILE), stack(image, release))?)
+}
+
+/// The file of a service with three replicas.
+pub(crate) fn stack(image: &str, release: u32) -> String {
+    STACK.replace("IMAGE", image).replace("NUMBER", &release.to_string())
 }
 
 pub(crate) const FILE: &str = "stack.yml";
