@@ -1,6 +1,6 @@
 //! Joins a host with a token of its own.
 //!
-//! A host reports its node's ID itself, and must not become the SSH destination of another node. The
+//! A host reports its node's ID itself, and must not become another node's SSH destination. The
 //! ID is therefore trusted only if it was no member before the join. While a join is unfinished, a
 //! label of the manager has the token's ID and a digest of those members, for a rerun.
 
