@@ -13,7 +13,7 @@ mod systemd;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Finished, Job, Lab, Laptop, Scenario, eventually};
+use integration::{Finished, Host, Job, Lab, Laptop, Scenario, eventually};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::fleet::HEADER;
@@ -63,21 +63,25 @@ fn press_ctrl_c(job: Job) -> Result<Finished> {
     job.wait(EXIT_TIMEOUT)
 }
 
-/// Waits until the laptop has no leftovers, and no host has an SSH connection or a process that one
-/// has started.
+/// Waits until the laptop has no leftovers, and no host has any [`ssh_activity`].
 fn leaves_nothing(lab: &Lab, laptop: &Laptop<'_>) -> Result<()> {
+    laptop.has_no_leftovers()?;
+    eventually("the hosts have no leftovers", EXIT_TIMEOUT, || {
+        for host in lab.hosts() {
+            let left = ssh_activity(host)?;
+            ensure!(left.is_empty(), "{}: {left}", host.name());
+        }
+        Ok(())
+    })
+}
+
+/// Lists a host's SSH connections, and the processes that any have started.
+fn ssh_activity(host: &Host) -> Result<String> {
     let script = r#"
         ss -Htnp state established state close-wait '( sport = :22 or dport = :22 )'
         pids=$(pgrep --ns $$ --nslist net)
         for file in $(grep -slzx "SSH_CONNECTION=.* $0 22" $(printf '/proc/%s/environ ' $pids)); do
             tr '\0' ' ' <"${file%environ}cmdline"; echo
         done"#;
-    laptop.has_no_leftovers()?;
-    eventually("the hosts have no leftovers", EXIT_TIMEOUT, || {
-        for host in lab.hosts() {
-            let left = host.exec(&["sh", "-ec", script, &host.address()])?;
-            ensure!(left.is_empty(), "{}: {left}", host.name());
-        }
-        Ok(())
-    })
+    host.exec(&["sh", "-ec", script, &host.address()])
 }

@@ -1,9 +1,9 @@
 //! Daily operations from a laptop, on a Swarm stack with an encrypted network.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use integration::{Lab, Laptop, Scenario, eventually};
 
-use super::{full, leaves_nothing, press_ctrl_c};
+use super::{full, leaves_nothing, press_ctrl_c, ssh_activity};
 use crate::deploy::fleet::{Fleet, RUN};
 use crate::docker::PATIENCE;
 
@@ -52,6 +52,7 @@ fn encrypted_stack(lab: &Lab) -> Result<()> {
     let closed = laptop.overlayd(&["why", "shop_client", "web:81"])?;
     ensure!(closed.code == 1 && closed.stdout.contains("listen"), "{closed}");
     serves_the_dashboard(&fleet, &laptop)?;
+    leftover_checks_see_a_running_command(lab, &laptop)?;
 
     laptop.sh("unset OVERLAYD_HOST; overlayd -H ssh://root@192.0.2.1 stack rm shop")?.ok()?;
     fleet.has("web", &[0, 0, 0])?;
@@ -92,4 +93,16 @@ fn serves_the_dashboard(fleet: &Fleet<'_>, laptop: &Laptop<'_>) -> Result<()> {
     fleet.overlayd(1, &["network", "create", "ovt-later"])?.ok()?;
     shows("networks", "ovt-later")?;
     press_ctrl_c(dashboard).map(drop)
+}
+
+fn leftover_checks_see_a_running_command(lab: &Lab, laptop: &Laptop<'_>) -> Result<()> {
+    let logs = laptop.spawn(&["logs", "-p", "shop", "web", "--follow"])?;
+    eventually("h3 has a connection and its process", PATIENCE, || {
+        let found = ssh_activity(lab.host(3))?;
+        ensure!(found.contains("sshd") && found.contains("docker logs"), "{found}");
+        Ok(())
+    })?;
+    let found = format!("{:#}", laptop.has_no_leftovers().err().context("nothing was found")?);
+    ensure!(found.contains("\"ssh") && found.contains("\n/tmp/overlayd-ssh-"), "{found}");
+    press_ctrl_c(logs).map(drop)
 }
