@@ -2,6 +2,7 @@
 
 pub(crate) mod capacity;
 mod checkout;
+mod checks;
 pub(crate) mod cluster;
 mod context;
 pub(crate) mod daemons;

@@ -29,4 +29,3 @@ pub(super) fn find<'a>(nodes: &'a [Node], wanted: &str) -> Result<&'a Node, Fail
         }
     }
 }
-

@@ -30,4 +30,3 @@ pub(super) async fn tail(mut errors: impl AsyncRead + Unpin) -> io::Result<Strin
     let lines: Vec<_> = text.trim().lines().map(|line| told(line.trim())).collect();
     Ok(lines[lines.len().saturating_sub(MAX_ERROR_LINES)..].join("\n"))
 }
-

@@ -1,0 +1,205 @@
+//! The checks by which a deployment is refused before it is planned.
+
+use std::collections::BTreeSet;
+
+use api::error::Failure;
+use api::types::{
+    ApplyRequest, Dialect, Network, Project as ProjectRecord, ProjectState, Protocol,
+    ServiceRequest,
+};
+use codes::ErrorCode;
+use gossip::Level;
+use types::spec::Party;
+
+use super::cluster::Cluster;
+use super::input::{Input, UpOptions};
+use crate::model::{Service, World};
+use crate::output::combine;
+use crate::project;
+
+/// Returns the project's record, if it allows the run.
+pub(super) fn checked_record(
+    state: &ProjectState,
+    world: &World,
+    input: &Input,
+    options: &UpOptions,
+) -> Result<ProjectRecord, Failure> {
+    let (name, dialect) = (input.stack.project.clone(), state.dialect);
+    if let Some(replay) = &input.replay {
+        if replay.based_on.releases != state.releases || replay.based_on.services != state.services
+        {
+            return Err(Failure::new(format!("another command has just changed {name}"))
+                .hint(format!("check `overlayd stack history {name}`, and run this one again")));
+        }
+    } else if dialect != input.stack.startup.dialect
+        && world.is_deployed()
+        && !options.switch_dialect
+    {
+        let command = match dialect {
+            Dialect::Compose => "overlayd up",
+            Dialect::Swarm => "overlayd stack deploy",
+        };
+        return Err(Failure::new(format!("{name} was deployed with `{command}`"))
+            .because_of(
+                "this command reads files by other rules, so passwords and mounts may change",
+            )
+            .hint(format!("use `{command}`; or add --switch-dialect, first with --dry-run")));
+    }
+    Ok(ProjectRecord { name, dialect, releases: state.releases.clone() })
+}
+
+/// Refuses what the cluster's oldest agents would ignore.
+pub(super) async fn check_level(
+    cluster: &Cluster<'_>,
+    stack: &compose::Stack,
+    saves: bool,
+) -> Result<(), Failure> {
+    let mut used = stack.startup.deploy.iter().flat_map(|(service, deploy)| {
+        let keys = [
+            deploy.failover.is_some().then_some("failover"),
+            deploy.restart_unhealthy.then_some("restart_unhealthy"),
+            (!deploy.shared.is_empty()).then_some("shared"),
+            (!deploy.disposable.is_empty()).then_some("disposable"),
+        ];
+        keys.into_iter().flatten().map(move |key| (service, key))
+    });
+    let (feature, alternative) = match (stack.startup.dialect, used.next()) {
+        (Dialect::Swarm, _) => ("`overlayd stack deploy`".into(), "use `overlayd up`"),
+        (_, Some((service, key))) => {
+            (format!("`x-overlayd.{key}` of service {service}"), "remove the key")
+        }
+        _ if saves => ("--save".into(), "omit the flag"),
+        _ => return Ok(()),
+    };
+    if cluster.retry(|| cluster.agent.level()).await? >= Some(Level::OPERATIONS.0) {
+        return Ok(());
+    }
+    let message = format!("{feature} needs protocol level {}", Level::OPERATIONS);
+    Err(Failure::conflict(ErrorCode::UpgradeRequired, message).hint(format!(
+        "upgrade all hosts, and then run `overlayd cluster raise-level`; or {alternative}"
+    )))
+}
+
+/// Refuses the rollout of a service that has or should have standbys.
+pub(super) fn check_no_failover(services: &[&Service], world: &World) -> Result<(), Failure> {
+    for Service { key, deploy, .. } in services {
+        let record = world.deployments.get(&key.to_lowercase());
+        if deploy.failover.is_some() || record.is_some_and(|record| record.failover.is_some()) {
+            return Err(Failure::new(format!("cannot roll out {key}, which has `failover`"))
+                .because_of("its standbys on other hosts would keep the old version")
+                .hint("run `overlayd up` on a manager, or name only other services"));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a host-local network that has the name of one of the cluster's.
+pub(super) fn check_networks(
+    services: &[&Service],
+    world: &World,
+    project: &str,
+) -> Result<(), Failure> {
+    let mut failures = Vec::new();
+    for (node, observed) in &world.nodes {
+        for (name, driver) in observed.inventory.iter().flat_map(|it| &it.networks) {
+            if driver != "overlayd" && services.iter().any(|it| it.overlay_networks.contains(name))
+            {
+                let message = format!("{node} has a network {name} with the driver {driver}");
+                failures.push(Failure::new(message).because_of("the cluster's network needs that name").hint(format!(
+                    "on {node}, run `docker compose -p {project} down` or `docker stack rm {project}`, and then `docker network rm {name}` if it remains; new containers keep named volumes, but not anonymous ones"
+                )));
+            }
+        }
+    }
+    combine(failures)
+}
+
+/// Refuses a rollout whose containers would not work under the live definitions.
+pub(super) fn check_applied(
+    services: &[&Service],
+    input: &Input,
+    live: &[ServiceRequest],
+) -> Result<(), Failure> {
+    for wanted in services.iter().filter_map(|it| input.stack.services.get(&it.key)) {
+        let problem = match live.iter().find(|it| it.name.eq_ignore_ascii_case(&wanted.name)) {
+            Some(live) if !have_same_lists(live, wanted) => {
+                "was applied with other `allow_from`, `allow_to` or `sources`"
+            }
+            Some(live) if project::contract(live) == project::contract(wanted) => continue,
+            Some(_) => "was applied with other ports, networks or probes",
+            None => "has not been applied",
+        };
+        return Err(Failure::new(format!("service {} {problem}", wanted.name)).hint(APPLY_FIRST));
+    }
+    Ok(())
+}
+
+/// Compares the lists of two definitions, whatever the order and numbers of their host ports.
+fn have_same_lists(a: &ServiceRequest, b: &ServiceRequest) -> bool {
+    let [a, b] = [a, b].map(|service| {
+        // The agent drops SCTP ports.
+        let own =
+            service.ports.iter().filter(|it| it.sources.is_some() && it.protocol != Protocol::Sctp);
+        let own: BTreeSet<_> = own.map(|it| (it.target, it.protocol, &it.sources)).collect();
+        let clients = service.allow_from.as_ref().map(|clients| {
+            clients.iter().filter_map(|client| client.parse().ok()).collect::<BTreeSet<Party>>()
+        });
+        (clients, &service.allow_to, &service.sources, own)
+    });
+    a == b
+}
+
+/// Refuses a rollout whose containers would not get the restrictions of the files' networks.
+pub(super) fn check_network_lists(request: &ApplyRequest, live: &[Network]) -> Result<(), Failure> {
+    for wanted in &request.networks {
+        let live = live.iter().find(|it| it.name.eq_ignore_ascii_case(&wanted.name));
+        let list = live.and_then(|it| it.allow_to.clone()).map(BTreeSet::from_iter);
+        let key = if wanted.allow_to.is_some() && list != wanted.allow_to {
+            "allow_to"
+        } else if wanted.isolated && !live.is_some_and(|network| network.isolated) {
+            "isolated"
+        } else {
+            continue;
+        };
+        let message = format!("the `{key}` of network {} has not been applied", wanted.name);
+        return Err(Failure::new(message).hint(APPLY_FIRST));
+    }
+    Ok(())
+}
+
+const APPLY_FIRST: &str =
+    "run `overlayd apply` with these files first, or `overlayd up` on a manager";
+
+#[cfg(test)]
+mod tests {
+    use api::types::{NetworkRequest, PortRequest, Published};
+
+    use super::*;
+
+    #[test]
+    fn a_rollout_refuses_failover_in_the_file_or_in_the_record() {
+        let (mut web, mut world) =
+            (Service { key: "Web".into(), ..Service::default() }, World::default());
+        assert!(check_no_failover(&[&web], &world).is_ok());
+        world.deployments.entry("web".into()).or_default().failover = Some(Default::default());
+        assert!(check_no_failover(&[&web], &world).is_err());
+        web.deploy.failover = Some(Default::default());
+        assert!(check_no_failover(&[&web], &World::default()).is_err());
+    }
+
+    #[test]
+    fn a_rollout_detects_lists_that_were_not_applied() {
+        let web = |published, sources| ServiceRequest {
+            ports: vec![PortRequest { published, sources, ..PortRequest::to(80) }],
+            ..ServiceRequest::default()
+        };
+        let wanted = web(Published::Dynamic, Some([].into()));
+        assert!(have_same_lists(&wanted, &web(Published::Fixed(30_000), Some([].into()))));
+        assert!(!have_same_lists(&wanted, &web(Published::Dynamic, None)));
+        let mut request =
+            ApplyRequest { networks: vec![NetworkRequest::default()], ..ApplyRequest::default() };
+        assert!(check_network_lists(&request, &[]).is_ok());
+        request.networks[0].allow_to = Some([].into());
+        assert!(check_network_lists(&request, &[]).is_err());
+    }
+}
