@@ -34,7 +34,9 @@ fn long_outage(lab: &Lab) -> Result<()> {
 
     let up = update_one_replica(&fleet, &laptop, "two")?;
     laptop.disconnect()?;
-    up.wait(RUN)?.explains(1, &["connection", "again"])?;
+    let failed = up.wait(RUN)?;
+    ensure!(!failed.stderr.contains("no container runs"), "{}", failed.stderr);
+    failed.explains(1, &["connection", "again"])?;
     laptop.has_no_leftovers()?;
 
     laptop.reconnect()?;
