@@ -126,10 +126,13 @@ impl Host {
         self.directory.join("programs")
     }
 
-    /// Puts a shell script into [`Host::programs`].
+    /// Puts a shell script into [`Host::programs`]. A link of that name is replaced, not followed.
     pub fn add_program(&self, name: &str, script: &str) -> Result<()> {
         fs::create_dir_all(self.programs())?;
         let path = self.programs().join(name);
+        if path.is_symlink() {
+            fs::remove_file(&path)?;
+        }
         fs::write(&path, format!("#!/bin/sh\n{script}\n"))?;
         Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o755))?)
     }
