@@ -92,7 +92,7 @@ echo o >/proc/sysrq-trigger
 sleep 60
 EOF
 chmod +x "$root/init"
-realpath . "$kernel/.." >"$root/places"
+realpath . "$kernel/.." "$(dirname "${OVERLAYD_BIN:-.}")" >"$root/places"
 {
     printf 'cd %q\n' "$PWD"
     # what the tests and overlayd go by

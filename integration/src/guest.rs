@@ -6,6 +6,7 @@ use crate::fabric::configure_nic;
 use crate::features::Feature;
 use crate::lab::Lab;
 use crate::process::run;
+use crate::release::binary;
 
 impl Lab {
     /// Runs scenarios of the calling test program in one boot of Debian's kernel. Each scenario's
@@ -26,6 +27,8 @@ impl Lab {
         command.arg(std::env::current_exe()?).args(scenarios.iter().map(|(name, _)| name));
         let features: Vec<_> = scenarios.iter().map(|(_, feature)| feature.to_string()).collect();
         let output = command
+            .env("OVERLAYD_BIN", binary()?.canonicalize()?)
+            .env("OVERLAYD_TEST_FULL", "1")
             .env("OVERLAYD_TEST_EXPECT", features.join(","))
             .env("OVERLAYD_TEST_SLOWNESS", "5")
             .output()?;

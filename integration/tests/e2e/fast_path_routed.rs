@@ -11,7 +11,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Lab, Scenario, eventually};
+use integration::{Feature, Lab, Scenario, eventually};
 use rustix::process::Signal;
 
 use site::Site;
@@ -25,6 +25,16 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             use_older_servers(lab).and_then(|()| every_path(lab))
         })
         .full_tier(),
+        Scenario::new(WITHOUT_OFFLOADS, 2, |lab| {
+            lab.use_nic_links()?;
+            transfer_on_every_path(&Site::start(lab)?)
+        })
+        .full_tier(),
+        Scenario::new("fast_path_routed::skips_routers_on_the_kernel_of_a_guest", 0, |lab| {
+            lab.in_a_guest(&[(WITHOUT_OFFLOADS, Feature::Vxlan)])
+        })
+        .needs(&[Feature::Root, Feature::Programs, Feature::Guest])
+        .full_tier(),
     ];
     all.extend(high_ports::scenarios().map(Scenario::full_tier));
     all.extend(published::scenarios().map(Scenario::full_tier));
@@ -33,6 +43,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
 }
 
 const SOON: Duration = Duration::from_secs(20);
+/// Receivers verify the checksums of translated packets only on links without offloads.
+const WITHOUT_OFFLOADS: &str = "fast_path_routed::skips_routers_without_offloads";
 
 fn use_older_servers(lab: &Lab) -> Result<()> {
     lab.use_nic_links()?;
@@ -42,12 +54,7 @@ fn use_older_servers(lab: &Lab) -> Result<()> {
 
 fn every_path(lab: &Lab) -> Result<()> {
     let site = Site::start(lab)?;
-    for connection in site.open_fast("")? {
-        connection.transfer(End::Server)?;
-        if connection.route.protocol == TCP {
-            connection.close(End::Client)?;
-        }
-    }
+    transfer_on_every_path(&site)?;
     handshakes_skip_the_routers(&site)?;
     published::services_are_counted(&site)?;
     published::resets_close_conntrack_entries(&site)?;
@@ -56,6 +63,16 @@ fn every_path(lab: &Lab) -> Result<()> {
     encrypted_traffic_stays_encrypted(&site)?;
     site.revocation_cuts([site.open_fast("allowed")?, site.open("allowed")?])?;
     denials_are_counted(lab)
+}
+
+fn transfer_on_every_path(site: &Site<'_>) -> Result<()> {
+    for connection in site.open_fast("")? {
+        connection.transfer(End::Server)?;
+        if connection.route.protocol == TCP {
+            connection.close(End::Client)?;
+        }
+    }
+    Ok(())
 }
 
 fn handshakes_skip_the_routers(site: &Site<'_>) -> Result<()> {
