@@ -83,7 +83,8 @@ fn description(arg: &Arg) -> String {
     if let Some(variable) = arg.get_env() {
         text += &format!(" [env: {}]", variable.display());
     }
-    if matches!(arg.get_action(), ArgAction::Append) && !arg.is_positional() {
+    let is_repeatable = matches!(arg.get_action(), ArgAction::Append) && !arg.is_positional();
+    if is_repeatable && !text.contains("repeatable") {
         text += " [repeatable]";
     }
     text
