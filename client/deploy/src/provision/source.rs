@@ -67,8 +67,9 @@ impl Source {
             "--from takes the directory or the URL that has a release's files and SHA256SUMS";
         let cannot = failed(format!("cannot read the release's {INDEX}"), hint);
         let file = open(location, INDEX, MAX_INDEX_BYTES).await.map_err(&cannot)?;
-        let text = io::read_to_string(file.take(MAX_INDEX_BYTES)).map_err(&cannot)?;
-        let (version, checksums) = parse_index(&text).map_err(cannot)?;
+        let mut index = Vec::new();
+        file.take(MAX_INDEX_BYTES).read_to_end(&mut index).map_err(&cannot)?;
+        let (version, checksums) = parse_index(&index).map_err(cannot)?;
         let origin = Origin::Release { location: location.to_owned(), checksums };
         Ok(Self { version, origin, fetched: BTreeMap::new() })
     }
@@ -167,10 +168,13 @@ fn version_in(name: &str) -> Option<Version> {
 }
 
 /// Returns the release's version, and the checksums of its files for hosts by name.
-fn parse_index(text: &str) -> io::Result<(Version, BTreeMap<String, String>)> {
+fn parse_index(index: &[u8]) -> io::Result<(Version, BTreeMap<String, String>)> {
     let (mut versions, mut checksums) = (BTreeSet::new(), BTreeMap::new());
-    for (checksum, name) in text.lines().filter_map(|line| line.split_once(' ')) {
-        let name = name.trim_start_matches([' ', '*']);
+    for line in api::encoding::decode(index).split(['\r', '\n']) {
+        let mut words = line.split_whitespace();
+        let (Some(checksum), Some(name)) = (words.next(), words.next()) else { continue };
+        // `sha256sum --binary ./*` prints both prefixes.
+        let name = name.trim_start_matches('*').trim_start_matches("./");
         if let Some(version) = version_in(name) {
             versions.insert(version);
             checksums.insert(name.to_owned(), told(checksum));
@@ -248,7 +252,7 @@ mod tests {
 
     #[test]
     fn host_gets_only_the_file_for_its_cpu_and_package_manager() -> io::Result<()> {
-        let (version, checksums) = parse_index(LISTING)?;
+        let (version, checksums) = parse_index(LISTING.as_bytes())?;
         let origin = Origin::Release { location: String::new(), checksums: checksums.clone() };
         let mut source = Source { version, origin, fetched: BTreeMap::new() };
         let chosen = |format, cpu| Some(&*checksums[&source.file_for(&machine(format, cpu)).ok()?]);
@@ -267,8 +271,23 @@ mod tests {
 
     #[test]
     fn index_has_exactly_one_version() {
-        parse_index("<html> </html>").expect_err("no version");
-        parse_index(&format!("{LISTING}e  overlayd_0.3.0_amd64.deb")).expect_err("two versions");
+        parse_index(b"<html> </html>").expect_err("no version");
+        parse_index(format!("{LISTING}e  overlayd_0.3.0_amd64.deb").as_bytes())
+            .expect_err("two versions");
+    }
+
+    #[test]
+    fn index_may_come_from_other_tools() -> io::Result<()> {
+        let (_, expected) = parse_index(LISTING.as_bytes())?;
+        for index in [
+            format!("\u{feff}{LISTING}").into_bytes(),
+            LISTING.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            LISTING.replace("overlayd", "./overlayd").into_bytes(),
+            LISTING.replace("  ", "\t").replace('\n', " \n ").into_bytes(),
+        ] {
+            assert_eq!(parse_index(&index)?.1, expected);
+        }
+        Ok(())
     }
 
     #[tokio::test]
