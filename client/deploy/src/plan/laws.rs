@@ -45,7 +45,7 @@ enum Edit {
 }
 
 /// What happens around one `overlayd up`.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Round {
     edits: Vec<(usize, Edit)>,
     down: Option<&'static str>,
@@ -251,6 +251,37 @@ fn fewest_moves(shares: &[[usize; 3]], load: [usize; 3]) -> Option<usize> {
     layouts.min()
 }
 
+fn check_rebalance(counts: Vec<u32>) {
+    let service = |(at, count)| swarm(stateless(&format!("s{at}"), count));
+    let mut cluster = Cluster::new(counts.into_iter().enumerate().map(service));
+    cluster.node("h3").drained = true;
+    up(&mut cluster);
+    let least = fewest_moves(&shares(&cluster), [0; 3]);
+    (cluster.node("h3").drained, cluster.scope.rebalance) = (false, true);
+    let plan = up(&mut cluster);
+    let moves = plan.waves.iter().flatten().flat_map(ServicePlan::creations).count();
+    assert_eq!((Some(moves), fewest_moves(&shares(&cluster), [0; 3])), (least, Some(0)));
+}
+
+#[test]
+fn a_rebalance_makes_forced_moves_first() {
+    check_rebalance(vec![3, 1, 4, 3]);
+}
+
+#[test]
+fn a_down_node_without_data_displaces_no_slot() {
+    let shapes = [Shape::HostPort, Shape::SlotVolume].into_iter().enumerate();
+    let services = shapes.map(|(at, shape)| swarm(service(at, (shape, 2, false))));
+    let outage = Round { down: Some("h3"), ..Round::default() };
+    let rounds = [
+        Round { killed_after: Some(5), ..Round::default() },
+        outage.clone(),
+        Round { edits: vec![(1, Edit::Replicas(1))], ..Round::default() },
+        outage,
+    ];
+    check_rounds(Cluster::new(services), &rounds);
+}
+
 proptest! {
     #[test]
     fn constraints_hold_data_stays_and_a_second_plan_is_empty(
@@ -278,14 +309,6 @@ proptest! {
 
     #[test]
     fn a_rebalance_onto_a_new_node_is_even_with_the_fewest_moves(counts in vec(1..6_u32, 1..6)) {
-        let service = |(at, count)| swarm(stateless(&format!("s{at}"), count));
-        let mut cluster = Cluster::new(counts.into_iter().enumerate().map(service));
-        cluster.node("h3").drained = true;
-        up(&mut cluster);
-        let least = fewest_moves(&shares(&cluster), [0; 3]);
-        (cluster.node("h3").drained, cluster.scope.rebalance) = (false, true);
-        let plan = up(&mut cluster);
-        let moves = plan.waves.iter().flatten().flat_map(ServicePlan::creations).count();
-        prop_assert_eq!((Some(moves), fewest_moves(&shares(&cluster), [0; 3])), (least, Some(0)));
+        check_rebalance(counts);
     }
 }

@@ -31,23 +31,33 @@ pub(super) fn with_data<'a>(of: &Observed<'a>) -> Result<SlotNodes<'a>, Failure>
     Ok(found)
 }
 
+fn has_volume(of: &Observed<'_>, slot: u32, node: &str) -> bool {
+    let task = Task::planned(&of.world.nodes[node], Some(slot));
+    slot_sources(of.service).any(|source| of.has_source(task, source))
+}
+
+/// Whether the record of a slot's own data still holds. It lapses once the container and the volumes
+/// have been removed.
+fn may_have_data(of: &Observed<'_>, slot: u32, node: &str) -> bool {
+    slot_sources(of.service).any(|source| !matches!(source, Source::Volume(_)))
+        || of.is_down(node)
+        || has_volume(of, slot, node)
+        || of
+            .containers
+            .iter()
+            .any(|container| container.slot == Some(slot) && container.node == node)
+}
+
 fn find_data<'a>(of: &Observed<'a>, slot: u32) -> Result<Option<&'a str>, Failure> {
-    let has_volume = |node: &&str| {
-        let task = Task::planned(&of.world.nodes[*node], Some(slot));
-        slot_sources(of.service).any(|source| of.has_source(task, source))
-    };
-    let holders = || of.containers.iter().filter(|container| container.slot == Some(slot));
-    let has_paths = slot_sources(of.service).any(|source| !matches!(source, Source::Volume(_)));
-    // A record lapses once the container and the volumes have been removed.
-    let may_remain = |node: &&str| {
-        has_paths || of.is_down(node) || has_volume(node) || holders().any(|any| any.node == *node)
-    };
-    let recorded = recorded(of).find(|(other, _)| *other == slot).map(|(_, node)| node);
-    let holder = holders().min_by_key(|container| container.condition());
-    if let Some(node) = recorded.filter(may_remain).or(holder.map(|holder| holder.node.as_str())) {
+    let recorded =
+        recorded(of).find(|(other, node)| *other == slot && may_have_data(of, slot, node));
+    let holders = of.containers.iter().filter(|container| container.slot == Some(slot));
+    let holder = holders.min_by_key(|container| container.condition());
+    if let Some(node) = recorded.map(|(_, node)| node).or(holder.map(|holder| holder.node.as_str()))
+    {
         return Ok(Some(node));
     }
-    let mut nodes = Vec::from_iter(of.nodes().filter(has_volume));
+    let mut nodes = Vec::from_iter(of.nodes().filter(|node| has_volume(of, slot, node)));
     if nodes.iter().any(|node| of.eligible.contains(node)) {
         nodes.retain(|node| of.eligible.contains(node));
     }
@@ -139,7 +149,11 @@ pub(super) fn assign(
 
 /// The node of each slot. A slot that is scaled away keeps its entry if it may leave data behind.
 pub(super) fn record(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> BTreeMap<u32, String> {
-    let former = recorded(of).filter(|_| of.service.data_mounts().next().is_some());
+    // A lapsed entry would apply again while its node is down, and displace a slot that has data.
+    let former = recorded(of).filter(|(slot, node)| match slot_sources(of.service).next() {
+        Some(_) => may_have_data(of, *slot, node),
+        None => of.service.data_mounts().next().is_some(),
+    });
     let current = replicas.iter().filter_map(|replica| Some((replica.slot?, replica.node)));
     let mut slots = BTreeMap::from_iter(former.map(|(slot, node)| (slot, node.to_owned())));
     slots.extend(current.map(|(slot, node)| (slot, node.to_owned())));

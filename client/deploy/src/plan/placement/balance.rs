@@ -69,7 +69,8 @@ struct Move<'a> {
 }
 
 /// The moves that spread a service come first, because they may also even out the load. Then come
-/// those of replica slots that need a new container anyway.
+/// those of replica slots that need a new container anyway. A service that can leave either of two nodes
+/// chooses last, when their loads are known.
 fn best_move<'a>(
     movable: &[&'a Observed<'a>],
     assignments: &Assignments<'a>,
@@ -90,7 +91,11 @@ fn best_move<'a>(
             let replicas = assignments[service.key].iter().filter(|replica| replica.node == from);
             let is_costly = count <= replicas.filter(|replica| replica.current.is_some()).count();
             let spreads = (there.replicas < here.replicas).then_some(here.replicas);
-            let rank = (Reverse(spreads), is_costly, Reverse(here.load), there.load);
+            let has_choice = spreads.is_some()
+                && service
+                    .nodes()
+                    .any(|node| node != from && occupancy.count(service, node) == count);
+            let rank = (Reverse(spreads), is_costly, has_choice, Reverse(here.load), there.load);
             moves.push((rank, Move { service, from, to }));
         }
     }
