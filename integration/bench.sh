@@ -5,7 +5,7 @@
 # OVERLAYD_BENCH_PATHS limits fast-path to the paths whose names contain one of its substrings, such as isolated/default,outbound, and their baselines.
 # Docker's paths run only if they match. For `perf report --comms`, each path and workload has its own thread name, such as 3-Requests.
 # OVERLAYD_BENCH_WIREGUARD_GO is the absolute path of the wireguard-go that encryption compares with (default: that of Debian's testing suite).
-# OVERLAYD_BENCH_STARTS, OVERLAYD_BENCH_HOSTS and OVERLAYD_BENCH_RECORDS list the sizes of burst, hosts and records, such as 10,25.
+# OVERLAYD_BENCH_STARTS, OVERLAYD_BENCH_HOSTS and OVERLAYD_BENCH_RECORDS list the sizes of burst, hosts (and crowd) and records, such as 10,25.
 # remote runs the overlayd-client that is beside OVERLAYD_BIN.
 set -euo pipefail
 # cargo runs the benchmarks in another directory.

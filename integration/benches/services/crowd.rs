@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use integration::{Host, Job, Lab, eventually};
 
-use crate::{Effort, work};
+use crate::{Effort, sizes, work};
 
 pub(crate) fn run(effort: &Effort) -> Result<()> {
     println!("\n### Many hosts at once\n");
@@ -17,10 +17,10 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         "| Hosts | Event | Duration, s | False failures | CPU, first {third} s | CPU, next {third} s | CPU, last {third} s |\n|---|---|---|---|---|---|---|",
         third = (effort.calm / 3).as_secs()
     );
-    for count in effort.hosts {
-        let lab = Lab::quiet(*count)?;
+    for count in sizes("OVERLAYD_BENCH_HOSTS", effort.hosts)? {
+        let lab = Lab::quiet(count)?;
         let agents = start(&lab)?;
-        watch(effort, "join", &agents, join(&lab, *count)?)?;
+        watch(effort, "join", &agents, join(&lab, count)?)?;
 
         drop(agents);
         lab.hosts().iter().try_for_each(Host::forget_boot)?;
