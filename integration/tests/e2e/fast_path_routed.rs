@@ -11,7 +11,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Feature, Lab, Scenario, eventually};
+use integration::{Feature, Host, Lab, Scenario, eventually};
 use rustix::process::Signal;
 
 use site::Site;
@@ -72,6 +72,25 @@ fn transfer_on_every_path(site: &Site<'_>) -> Result<()> {
             connection.close(End::Client)?;
         }
     }
+    site.lab.hosts().iter().try_for_each(|host| host_uses_its_own_ports(site, host))
+}
+
+/// Only these requests belong to a socket of the host, as forged VXLAN packets do. TCP would hide
+/// their loss by retransmitting.
+fn host_uses_its_own_ports(site: &Site<'_>, host: &Host) -> Result<()> {
+    let client = Station::new(host.namespace().clone(), &host.address(), &host.address_v6())?;
+    let mut routes = site.routes("published")?;
+    routes.retain(|route| client.addresses.contains(&route.target.ip()));
+    let connections = eventually("the host's connections skip the routers", SOON, || {
+        let open = routes
+            .iter()
+            .map(|route| Route { client: &client, source: route.target.ip(), ..*route }.open());
+        let connections = open.collect::<Result<Vec<_>>>()?;
+        site.are_fast(&connections).map(|()| connections)
+    })?;
+    connections.iter().try_for_each(|connection| connection.transfer(End::Client))?;
+    let forged = host.exec(&["nft", "list counter inet overlayd forged_tunnel"])?;
+    ensure!(forged.contains("packets 0 "), "{} dropped its own packets: {forged}", host.name());
     Ok(())
 }
 

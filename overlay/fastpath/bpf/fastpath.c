@@ -357,10 +357,13 @@ static __always_inline int send_to_backend(struct __sk_buff *skb, const struct n
 		return deliver(skb, routed_step(frame), to->port);
 	clear_metadata(skb);
 	pin_source_port(skb);
-	if (routed_step(frame) == TO_PORT)
-		return hand_off(skb, network->handoff, TO_TUNNEL);
 	skb->cb[0] = TO_TUNNEL;
-	return bpf_redirect(network->handoff, 0);
+	/* The client is the host itself, whose rules drop a VXLAN packet that belongs to one of its sockets. A clone has no socket. */
+	if (skb->sk) {
+		bpf_clone_redirect(skb, network->handoff, 0);
+		return TC_ACT_STOLEN;
+	}
+	return routed_step(frame) == TO_PORT ? bpf_redirect_peer(network->handoff, 0) : bpf_redirect(network->handoff, 0);
 }
 
 /* On the network's end of the uplink. Delivers the requests of published ports, and the replies of outbound connections. */
