@@ -195,7 +195,7 @@ impl Case {
                 found.extend(differences(run, command, file));
                 found.extend(release_differences(&run.state, command, file));
                 if demand != Demand::Safety || command.removes() {
-                    found.extend(untidy_releases(&run.state));
+                    found.extend(untidy_releases(run));
                 }
                 if !command.removes() {
                     // A restart creates nothing, so it does not replace pruned standbys.

@@ -6,7 +6,7 @@ use api::types::Dialect;
 
 use crate::model::VERSION_LABEL;
 use crate::release::Release;
-use crate::simulation::outcome::Command;
+use crate::simulation::outcome::{Command, Outcome};
 use crate::simulation::project::File;
 use crate::simulation::state::State;
 
@@ -74,13 +74,20 @@ pub(in crate::simulation) fn release_differences(
     found
 }
 
-/// After a command without a lasting fault, each manager has exactly the recorded releases.
-pub(in crate::simulation) fn untidy_releases(state: &State) -> Vec<String> {
+/// After a command without a lasting fault, each manager has exactly the recorded releases. Tags
+/// must not block a removal, so they may remain on a host that a warning names.
+pub(in crate::simulation) fn untidy_releases(run: &Outcome) -> Vec<String> {
+    let state = &run.state;
+    let has_warned = |node: &str| {
+        run.output
+            .lines()
+            .any(|line| line.contains("`overlayd image prune`") && line.contains(node))
+    };
     let recorded =
         BTreeSet::from_iter(state.records().project.releases.iter().map(|id| &id.digest));
     let untidy = state.hosts.iter().filter(|(node, host)| {
         state.worker != Some(node) && BTreeSet::from_iter(host.releases.keys()) != recorded
-            || recorded.is_empty() && !host.release_tags.is_empty()
+            || recorded.is_empty() && !host.release_tags.is_empty() && !has_warned(node)
     });
     untidy
         .map(|(node, _)| format!("the releases or tags on {node} differ from the record"))
