@@ -141,6 +141,10 @@ impl<'a> Case<'a> {
         let (network, service) = (format!("{project}_default"), format!("{project}_app"));
         let sandbox =
             host.run_with(&network, "app1", &["--service", &service], &["sleep", "3600"])?;
+        // Cases on one host share its address, and would otherwise use up its ports for masquerading.
+        let first = 32_768 + number * CLIENT_PORTS;
+        let range = format!("net.ipv4.ip_local_port_range={first} {}", first + CLIENT_PORTS - 1);
+        Namespace::of_process(sandbox.pid()).exec(&["sysctl", "-qw", &range])?;
         Ok(Self { lab, kind, sandbox, to: to.parse()? })
     }
 
@@ -171,4 +175,6 @@ impl<'a> Case<'a> {
     }
 }
 
+/// How many source ports each case has.
+const CLIENT_PORTS: u16 = 4000;
 const SOON: Duration = Duration::from_secs(30);
