@@ -141,7 +141,7 @@ impl<'a> Case<'a> {
         let (network, service) = (format!("{project}_default"), format!("{project}_app"));
         let sandbox =
             host.run_with(&network, "app1", &["--service", &service], &["sleep", "3600"])?;
-        // Cases on one host share its address, and would otherwise use up its ports for masquerading.
+        // Cases on one host share its address, and would otherwise use up its ports for NAT.
         let first = 32_768 + number * CLIENT_PORTS;
         let range = format!("net.ipv4.ip_local_port_range={first} {}", first + CLIENT_PORTS - 1);
         Namespace::of_process(sandbox.pid()).exec(&["sysctl", "-qw", &range])?;

@@ -36,8 +36,8 @@ fn has_volume(of: &Observed<'_>, slot: u32, node: &str) -> bool {
     slot_sources(of.service).any(|source| of.has_source(task, source))
 }
 
-/// Whether the record of a slot's own data still holds. It lapses once the container and the volumes
-/// have been removed.
+/// Whether the record of a slot's own data still holds. It lapses once the container and the
+/// volumes have been removed.
 fn may_have_data(of: &Observed<'_>, slot: u32, node: &str) -> bool {
     slot_sources(of.service).any(|source| !matches!(source, Source::Volume(_)))
         || of.is_down(node)

@@ -69,8 +69,8 @@ struct Move<'a> {
 }
 
 /// The moves that spread a service come first, because they may also even out the load. Then come
-/// those of replica slots that need a new container anyway. A service that can leave either of two nodes
-/// chooses last, when their loads are known.
+/// those of replica slots that need a new container anyway. A service that can leave either of two
+/// nodes chooses last, when their loads are known.
 fn best_move<'a>(
     movable: &[&'a Observed<'a>],
     assignments: &Assignments<'a>,
