@@ -37,7 +37,8 @@ fn wait(lab: &Lab) -> Result<()> {
     lab.cut(&[1], &[2])?;
     h2.overlayd(&["network", "create", "later"])?.ok()?;
     let waiting = h1.spawn(&["wait", "--converged", "--timeout", "1h"])?;
-    h1.overlayd(&["wait", "--converged", "--timeout", "1s"])?.explains(1, &["timed out"])?;
+    // Host 2 becomes suspect within this time, which must not end the wait.
+    h1.overlayd(&["wait", "--converged", "--timeout", "5s"])?.explains(1, &["timed out"])?;
     lab.heal()?;
     waiting.wait(SOON)?.ok()?;
     h1.overlayd(&["network", "inspect", "later"])?.ok()?;

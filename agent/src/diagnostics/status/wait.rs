@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use api::error::Failure;
 use api::types::WaitRequest;
 use codes::ErrorCode;
-use gossip::{Members, NodeId, OwnLog};
+use gossip::{MemberState, Members, NodeId, OwnLog};
 
 use super::convergence;
 use crate::cluster::joined::Joined;
@@ -35,7 +35,7 @@ pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Fai
             members.borrow_and_update();
             reconciled.borrow_and_update();
             if request.converged {
-                fetch_records(&joined, start, &mut fetched).await;
+                fetch_records(&joined, request, start, &mut fetched).await;
             }
             if missing(agent, &joined, request).is_none() {
                 if !request.in_sync {
@@ -73,20 +73,30 @@ pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Fai
 
 /// Waits for the records that each live member had at `since`, because the last comparison says
 /// nothing about later writes. The members in `fetched` are skipped, and the others are added.
-async fn fetch_records(joined: &Joined, since: Instant, fetched: &mut BTreeSet<NodeId>) {
+async fn fetch_records(
+    joined: &Joined,
+    request: &WaitRequest,
+    since: Instant,
+    fetched: &mut BTreeSet<NodeId>,
+) {
     let (known, mut members) = (joined.members(), joined.gossip.members());
     if known.0.len() > MAX_FETCHED_MEMBERS {
         return;
     }
     for node in known.0.keys().copied() {
-        let is_alive = |members: &Members| members.is_alive(node);
-        if fetched.contains(&node) || !is_alive(&known) {
+        // `missing` still counts a suspect member as equal, so only `reachable` may skip it.
+        let is_awaited = |members: &Members| match members.0.get(&node).map(|member| member.state) {
+            Some(MemberState::Alive) => true,
+            Some(MemberState::Suspect) => !request.reachable,
+            _ => false,
+        };
+        if fetched.contains(&node) || !is_awaited(&known) {
             continue;
         }
         // cancel-safe: both only wait on watches
         tokio::select! {
             () = joined.gossip.caught_up_with(node, Some(since)) => { fetched.insert(node); }
-            _ = members.wait_for(|members| !is_alive(members)) => {}
+            _ = members.wait_for(|members| !is_awaited(members)) => {}
         }
     }
 }
