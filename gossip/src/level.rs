@@ -26,8 +26,10 @@ impl Level {
     pub const STACKS: Self = Self(4);
     /// Restrictions that outlive their service, failover, and the records of projects.
     pub const OPERATIONS: Self = Self(5);
+    /// The history of deployments: their runs, their completed jobs and the age of their data.
+    pub const HISTORY: Self = Self(6);
     /// The highest level that this build supports.
-    pub const CURRENT: Self = Self::OPERATIONS;
+    pub const CURRENT: Self = Self::HISTORY;
 
     /// Whether a connection that was negotiated at this level is refused in a cluster at level
     /// `cluster`.
