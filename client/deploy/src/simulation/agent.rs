@@ -89,10 +89,11 @@ impl Agent for World {
 
     async fn networks(&self) -> Answer<Vec<Network>> {
         self.request("list the networks".into(), |state| {
-            let networks = state.records().networks.iter().map(|name| {
+            let networks = state.records().networks.iter().map(|(name, network)| {
                 parse(json!({
                     "id": name, "name": name, "driver": "overlay", "vni": 1, "subnets": [],
                     "gateways": [], "encrypted": false, "internal": false,
+                    "isolated": network.isolated, "allow_to": network.allow_to,
                     "labels": {api::compose::PROJECT: "shop"}, "endpoints": 0, "state": "active",
                 }))
             });
@@ -158,7 +159,9 @@ impl Agent for World {
             let mut changes = Vec::new();
             state.write(|records| {
                 for network in &request.networks {
-                    if records.networks.insert(network.name.clone()) {
+                    let next = Rc::new(network.clone());
+                    let before = records.networks.insert(network.name.clone(), next);
+                    if before.as_deref() != Some(network) {
                         changes.push(change("network", &network.name));
                     }
                 }
@@ -176,7 +179,7 @@ impl Agent for World {
                     request.networks.iter().any(|network| network.name == *name)
                         || services.values().any(|service| service.networks.contains_key(name))
                 };
-                let unused = networks.iter().filter(|name| !is_used(name)).cloned().collect();
+                let unused = networks.keys().filter(|name| !is_used(name)).cloned().collect();
                 remove_networks(state, &unused)?;
                 changes.extend(unused.iter().map(|name| change("network", name)));
             }
@@ -308,7 +311,7 @@ fn remove_networks(state: &mut State, names: &BTreeSet<String>) -> Result<(), Fa
     {
         return Err(Failure::conflict(ErrorCode::NetworkInUse, "the network is in use"));
     }
-    state.write(|records| records.networks.retain(|name| !names.contains(name)));
+    state.write(|records| records.networks.retain(|name, _| !names.contains(name)));
     Ok(())
 }
 

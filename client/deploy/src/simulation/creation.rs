@@ -89,7 +89,7 @@ pub(super) fn recreate(call: &Call<'_>, state: &mut State) -> Result<(), String>
 
 /// The scripts wait for a network, so it is enough that its record has been written.
 fn check_networks(networks: &[String], call: &Call<'_>, state: &State) -> Result<(), String> {
-    match networks.iter().find(|name| !state.records().networks.contains(*name)) {
+    match networks.iter().find(|name| !state.records().networks.contains_key(*name)) {
         Some(name) => Err(format!("{} has no network {name}", call.node)),
         None => Ok(()),
     }

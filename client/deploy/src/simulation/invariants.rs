@@ -249,8 +249,8 @@ pub(super) fn differences(outcome: &Outcome, command: Command, file: &File) -> V
     if !records.services.values().map(|definition| &**definition).eq(wanted) {
         found.push(format!("the definitions are {:?}", records.services));
     }
-    let networks = request.networks.iter().filter(|_| is_up).map(|network| &network.name);
-    if !records.networks.iter().eq(networks) {
+    let networks = request.networks.iter().filter(|_| is_up);
+    if !records.networks.values().map(|network| &**network).eq(networks) {
         found.push(format!("the networks are {:?}", records.networks));
     }
     for (key, record) in

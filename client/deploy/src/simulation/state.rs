@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use api::types::{Deployment, Failover, ServiceRequest};
+use api::types::{Deployment, Failover, NetworkRequest, ServiceRequest};
 use tokio::time::Instant;
 
 use super::docker::{Container, Docker, Status};
@@ -21,7 +21,7 @@ const RETENTION: Duration = Duration::from_secs(3);
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Records {
     pub(super) project: api::types::Project,
-    pub(super) networks: BTreeSet<String>,
+    pub(super) networks: BTreeMap<String, Rc<NetworkRequest>>,
     pub(super) services: BTreeMap<String, Rc<ServiceRequest>>,
     pub(super) deployments: BTreeMap<String, Deployment>,
     pub(super) pins: BTreeMap<String, String>,
