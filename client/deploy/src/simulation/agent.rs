@@ -72,10 +72,11 @@ impl Agent for World {
         self.request("list the nodes".into(), |state| {
             let nodes = state.hosts.keys().map(|name| {
                 let role = if state.worker == Some(name) { "worker" } else { "manager" };
+                let liveness = if state.down.contains(name) { "down" } else { "alive" };
                 parse(json!({
                     "id": name, "name": name, "this": *name == state.local, "role": role,
-                    "state": "alive", "address": format!("192.0.2.{}:7946", &name[1..]),
-                    "admitted": "token", "level": 5,
+                    "state": liveness, "address": format!("192.0.2.{}:7946", &name[1..]),
+                    "drained": state.drained.contains(name), "admitted": "token", "level": 5,
                 }))
             });
             Ok(nodes.collect())

@@ -90,6 +90,10 @@ pub(super) struct State {
     pub(super) level: u16,
     /// The node that commands name in `--skip-host`.
     pub(super) skipped: Option<&'static str>,
+    /// The nodes whose hosts are down. Their backends are not listed.
+    pub(super) down: BTreeSet<&'static str>,
+    /// The drained nodes. Their backends get no traffic.
+    pub(super) drained: BTreeSet<&'static str>,
     /// The versions of the records, oldest first.
     history: Vec<(Instant, Rc<Records>)>,
     /// The number of IDs that have been given out.
@@ -107,6 +111,8 @@ impl State {
             worker: None,
             level: 5,
             skipped: None,
+            down: BTreeSet::new(),
+            drained: BTreeSet::new(),
             history: vec![(Instant::now(), Rc::default())],
             serial: 0,
         }
@@ -206,6 +212,9 @@ impl State {
         let mesh = active_network(definition);
         let mut backends = Vec::new();
         for (node, host) in self.hosts.iter().filter(|(node, _)| allows(definition, node)) {
+            if self.down.contains(node) {
+                continue;
+            }
             let at = known_until(viewer, node);
             let is_replaced =
                 records.deployments.get(key).is_some_and(|record| record.replaced.contains(*node));
@@ -217,7 +226,9 @@ impl State {
                 let rule = rules.find(|rule| has_labels(container, &rule.backends.labels));
                 let weight = rule.map_or(1, |rule| rule.weight);
                 let (health, is_draining) = (container.health(at), container.is_draining(at));
-                let is_fit = matches!(health, "healthy" | "unchecked") && !is_draining;
+                let is_fit = matches!(health, "healthy" | "unchecked")
+                    && !is_draining
+                    && !self.drained.contains(node);
                 let is_ready = is_fit
                     && weight > 0
                     && !is_replaced
