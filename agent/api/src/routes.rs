@@ -264,6 +264,8 @@ routes! {
     ///
     /// - `name`: The project's name.
     project: GET "/v1/projects/{name}" (name) => ProjectState;
+    /// List the deployments of all projects, including removed projects whose data remains.
+    deployments: GET "/v1/deployments" () => Vec<Deployment>;
     /// Record where `overlayd up` placed the containers of a service.
     ///
     /// Managers only. It needs protocol level 4.

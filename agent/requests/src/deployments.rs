@@ -41,13 +41,22 @@ pub fn update(
         fitting.map(|(name, ids)| Ok((id(name)?, ids.clone()))).collect::<Result<_, Failure>>()
     };
     let known = state.deployment(&request.project, &request.service);
+    let mut data: BTreeMap<NodeId, String> = data.collect::<Result<_, Failure>>()?;
+    if let Some(known) = known
+        && !request.lost_data.is_empty()
+    {
+        data.extend(
+            lost_data(state, known).into_iter().map(|node| (node, known.data[&node].clone())),
+        );
+    }
     let record = DeploymentRecord {
         project: request.project.clone(),
         service: request.service.clone(),
         revision: known.map_or(0, |known| known.revision),
         replicas: request.replicas,
         nodes: nodes.collect::<Result<_, _>>()?,
-        data: data.collect::<Result<_, _>>()?,
+        data,
+        data_ranks: data_ranks(state, request, known)?,
         replaced: request.replaced.iter().map(id).collect::<Result<_, _>>()?,
         failover: request.failover.as_ref().map(|given| failover_record(given, id)).transpose()?,
         containers: by_node(&request.containers)?,
@@ -56,6 +65,33 @@ pub fn update(
     };
     let revision = record.revision + 1;
     Ok((known != Some(&record)).then_some(DeploymentRecord { revision, ..record }))
+}
+
+/// The removed nodes that held the service's data.
+fn lost_data(state: &ClusterState, record: &DeploymentRecord) -> Vec<NodeId> {
+    record.data.keys().copied().filter(|node| !state.nodes.contains_key(node)).collect()
+}
+
+/// The ranks to store. A client that does not know the field keeps those of the `known` record.
+fn data_ranks(
+    state: &ClusterState,
+    request: &Deployment,
+    known: Option<&DeploymentRecord>,
+) -> Result<BTreeMap<String, u32>, Failure> {
+    if let Some(key) = request.data_ranks.keys().find(|key| key.len() > MAX_RANK_KEY_BYTES) {
+        let message = format!("the key {} of data_ranks is too long", told(key));
+        return Err(Failure::bad_request(ErrorCode::BadRequest, message)
+            .hint(format!("give its first {MAX_RANK_KEY_BYTES} bytes")));
+    }
+    if state.level() < Level::HISTORY || request.data.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    if request.data_ranks.is_empty() {
+        return Ok(known.map(|known| known.data_ranks.clone()).unwrap_or_default());
+    }
+    let mut ranks = Vec::from_iter(request.data_ranks.clone());
+    ranks.sort_by_key(|(_, rank)| *rank);
+    Ok(ranks.into_iter().take(MAX_RANKS).collect())
 }
 
 fn failover_record(
@@ -105,7 +141,12 @@ pub fn is_stopping(state: &ClusterState, service: &Service) -> bool {
         .is_some_and(|deployment| deployment.nodes.values().max() == Some(&0))
 }
 
-/// A deployment in its API form, without removed nodes.
+/// The deployments of all projects.
+pub fn list(state: &ClusterState) -> Vec<Deployment> {
+    state.deployments.values().map(|record| describe(state, record)).collect()
+}
+
+/// A deployment in its API form. Only `lost_data` names removed nodes.
 pub(crate) fn describe(state: &ClusterState, record: &DeploymentRecord) -> Deployment {
     let name = |id: &NodeId| state.nodes.contains_key(id).then(|| state.node_name(*id));
     let standby = |gossip::Standby { node, container }: &gossip::Standby| {
@@ -120,6 +161,8 @@ pub(crate) fn describe(state: &ClusterState, record: &DeploymentRecord) -> Deplo
         replicas: record.replicas,
         nodes: record.nodes.iter().filter_map(|(id, count)| Some((name(id)?, *count))).collect(),
         data: record.data.iter().filter_map(|(id, base)| Some((name(id)?, base.clone()))).collect(),
+        data_ranks: record.data_ranks.clone(),
+        lost_data: state.node_names(lost_data(state, record)).into_iter().collect(),
         replaced: record.replaced.iter().filter_map(name).collect(),
         failover: record.failover.as_ref().map(|failover| Failover {
             standbys: failover.standbys.iter().filter_map(standby).collect(),
@@ -181,6 +224,9 @@ fn running(
 
 /// The most container IDs in each list of a record. Both lists then fit beside 1,000 nodes.
 const MAX_CONTAINERS: usize = 500;
+/// The most ranked copies of a service's data. The others count as the newest.
+const MAX_RANKS: usize = 256;
+const MAX_RANK_KEY_BYTES: usize = 12;
 
 #[cfg(test)]
 mod tests {

@@ -67,6 +67,10 @@ pub struct Deployment {
     /// The node of each replica slot, so that a volume that is named by its slot keeps its host.
     #[serde(skip)]
     pub slots: BTreeMap<u32, NodeId>,
+    /// The rank of each copy of its data; the lowest has been in use the longest. A key is the
+    /// start of a node's ID or of an anonymous volume's name.
+    #[serde(skip)]
+    pub data_ranks: BTreeMap<String, u32>,
 }
 
 /// The stopped containers that agents start in place of a service's missing replicas.
@@ -129,7 +133,8 @@ extension!(Deployment, tagged: [
     2 => failover since Level::OPERATIONS,
     4 => containers since Level::OPERATIONS,
     6 => replaced_containers since Level::OPERATIONS,
-    8 => slots since Level::OPERATIONS
+    8 => slots since Level::OPERATIONS,
+    14 => data_ranks since Level::HISTORY
 ]);
 
 impl Body for Deployment {

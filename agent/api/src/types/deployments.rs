@@ -41,6 +41,14 @@ pub struct Deployment {
     /// The node of each replica slot, in the Swarm dialect. It needs protocol level 5.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub slots: BTreeMap<u32, String>,
+    /// The rank of each copy of the service's data; the lowest has been in use the longest. A key
+    /// is the first 12 bytes of a node's ID or of an anonymous volume's name. The lowest 256 are
+    /// stored, from protocol level 6. A request with `data` and without ranks keeps the stored ones.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub data_ranks: BTreeMap<String, u32>,
+    /// The removed nodes that held the service's data. A request keeps them if it lists any.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub lost_data: BTreeSet<String>,
 }
 
 /// The stopped containers that agents start in place of a service's missing replicas.
@@ -169,7 +177,7 @@ pub struct ProjectState {
     /// The services, sorted by name. Applying them changes nothing.
     #[serde(default)]
     pub services: Vec<ServiceRequest>,
-    /// The deployments, sorted by service. They omit removed nodes.
+    /// The deployments, sorted by service. Only `lost_data` names removed nodes.
     #[serde(default)]
     pub deployments: Vec<Deployment>,
     /// The rules by which the project's files are read.
