@@ -15,6 +15,7 @@ mod ports;
 mod problems;
 mod reachability;
 mod services;
+mod states;
 mod traffic;
 mod why;
 
@@ -52,6 +53,7 @@ pub use services::{
     MoveRequest, Probe, Protocol, PublishMode, RemoveRequest, Selector, Service, ServiceDetail,
     ServiceNetwork, ServiceOnNetwork, ServiceRequest, SourceIp, Weight,
 };
+pub use states::{BackendHealth, EndpointState, NetworkState, NodeRole, NodeState, ServiceState};
 pub use traffic::{Traffic, TrafficOfBackend};
 pub use why::{StageResult, WhyAnswer, WhyRequest, WhyStage};
 
@@ -505,8 +507,8 @@ pub struct Endpoint {
     pub service: Option<String>,
     /// Ports of its node that are forwarded to this endpoint only.
     pub ports: Vec<Port>,
-    /// `up`, `starting` (reported only by its own node), `pending`, `contested`, `conflicted`,
-    /// `replaced` or `failed`.
+    /// `up`, `starting` (reported only by its own node), `down`, `pending`, `contested`,
+    /// `conflicted`, `replaced` or `failed`.
     pub state: String,
     /// Why the state is not `up`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use api::compose;
 use api::error::Failure;
-use api::types::Network;
+use api::types::{Network, NetworkState};
 use codes::ErrorCode;
 use desired::addresses::gateway;
 use gossip::ClusterState;
@@ -57,12 +57,12 @@ pub fn shown(network: &gossip::Network, state: &ClusterState) -> Network {
         labels: network.settings.labels.clone(),
         endpoints: state.endpoints.count_on(network.id),
         state: match (network.removing, network.conflict) {
-            (true, _) => "removing",
-            _ if network.vni_conflict.is_some() => "suspended",
-            (false, Some(_)) => "conflicted",
-            (false, None) => "active",
+            (true, _) => NetworkState::Removing,
+            _ if network.vni_conflict.is_some() => NetworkState::Suspended,
+            (false, Some(_)) => NetworkState::Conflicted,
+            (false, None) => NetworkState::Active,
         }
-        .into(),
+        .to_string(),
     }
 }
 

@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use api::error::Failure;
-use api::types::{Backend, Port, PortConflict, Service, ServiceDetail, ServiceNetwork};
+use api::types::{
+    Backend, BackendHealth, Port, PortConflict, Service, ServiceDetail, ServiceNetwork,
+    ServiceState,
+};
 use desired::Unreachable;
 use desired::addresses::{ClaimState, Rings, claim_states, vips_on};
 use desired::services::{Ineligible, is_starting};
@@ -163,14 +166,20 @@ impl<'a> View<'a> {
                 &service.body.spec.health,
                 self.state.health.get(&id).map(|known| known.health),
             ) {
-                _ if selected.ineligible == Some(Ineligibility::NotChecked) => "unchecked",
-                (HealthGate::Disabled, _) | (HealthGate::Engine, None) => "unchecked",
-                (HealthGate::Check(_), None) if selected.ineligible.is_none() => "unchecked",
-                (_, Some(Health::Healthy)) => "healthy",
-                (_, Some(Health::Unhealthy)) => "unhealthy",
-                (_, Some(Health::Starting)) | (HealthGate::Check(_), None) => "starting",
+                _ if selected.ineligible == Some(Ineligibility::NotChecked) => {
+                    BackendHealth::Unchecked
+                }
+                (HealthGate::Disabled, _) | (HealthGate::Engine, None) => BackendHealth::Unchecked,
+                (HealthGate::Check(_), None) if selected.ineligible.is_none() => {
+                    BackendHealth::Unchecked
+                }
+                (_, Some(Health::Healthy)) => BackendHealth::Healthy,
+                (_, Some(Health::Unhealthy)) => BackendHealth::Unhealthy,
+                (_, Some(Health::Starting)) | (HealthGate::Check(_), None) => {
+                    BackendHealth::Starting
+                }
             }
-            .into(),
+            .to_string(),
             weight: selected.weight,
             ready: reason.is_none(),
             reason,
@@ -215,9 +224,9 @@ impl<'a> View<'a> {
             })
         };
         let (word, detail) = match (contested.or_else(on_nodes), vip()) {
-            (Some(detail), _) => ("conflicted", Some(detail)),
-            (None, Some(detail)) => ("pending", Some(detail)),
-            (None, None) => ("active", None),
+            (Some(detail), _) => (ServiceState::Conflicted, Some(detail)),
+            (None, Some(detail)) => (ServiceState::Pending, Some(detail)),
+            (None, None) => (ServiceState::Active, None),
         };
         let deployment = state.deployment_of(service).filter(|deployment| deployment.replicas > 0);
         let shortfall = deployment.map(|deployment| {
@@ -235,7 +244,7 @@ impl<'a> View<'a> {
                 replicas: deployment.map(|deployment| deployment.replicas),
                 missing: shortfall.map_or(0, |shortfall| shortfall.missing),
                 failover: crate::failover::status(state, self.unreachable, service),
-                state: word.into(),
+                state: word.to_string(),
                 detail,
                 revision: body.revision,
                 requested_by: state.node_name(body.requested_by),

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use api::error::Failure;
 use api::types::{
-    ApproveRequest, Node, NodeLabelsRequest, PendingJoin, PromoteRequest, RemovedNode,
+    ApproveRequest, Node, NodeLabelsRequest, NodeState, PendingJoin, PromoteRequest, RemovedNode,
 };
 use codes::ErrorCode;
 use gossip::net::{AdmitError, ApproveError, WriteError};
@@ -44,16 +44,16 @@ pub(crate) fn describe(
         this,
         role: node.map_or_else(|| "-".into(), |node| node.role.as_str().into()),
         state: match member.map_or(MemberState::Unknown, |member| member.state) {
-            _ if state.forked.contains_key(&id) => "forked",
-            _ if this => "alive",
-            MemberState::Alive if host == HostStatus::NoTunnel => "no-tunnel",
-            MemberState::Alive => "alive",
-            MemberState::Suspect => "suspect",
-            MemberState::Down if host == HostStatus::AgentLost => "agent-lost",
-            MemberState::Down => "down",
-            MemberState::Unknown => "unknown",
+            _ if state.forked.contains_key(&id) => NodeState::Forked,
+            _ if this => NodeState::Alive,
+            MemberState::Alive if host == HostStatus::NoTunnel => NodeState::NoTunnel,
+            MemberState::Alive => NodeState::Alive,
+            MemberState::Suspect => NodeState::Suspect,
+            MemberState::Down if host == HostStatus::AgentLost => NodeState::AgentLost,
+            MemberState::Down => NodeState::Down,
+            MemberState::Unknown => NodeState::Unknown,
         }
-        .into(),
+        .to_string(),
         address: facts.map(|facts| {
             let forked = state.forked.get(&id).into_iter().flat_map(|forked| &forked.addresses);
             let others = forked.filter(|other| facts.addresses().all(|said| said.ip() != **other));

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use api::error::Failure;
-use api::types::Endpoint;
+use api::types::{Endpoint, EndpointState};
 use desired::addresses::{ClaimState, claim_state, claim_states, own_claim_states};
 use gossip::ClusterState;
 use overlay::NetnsKey;
@@ -56,22 +56,26 @@ pub(super) fn shown(
     let body = &endpoint.body;
     let local = agent.local.kept().endpoints.get(&body.id).cloned();
     let (word, detail) = if endpoint.node == joined.id && local.is_none() {
-        ("failed", Some("its sandbox no longer exists".into()))
+        (EndpointState::Failed, Some("its sandbox no longer exists".into()))
     } else {
         let (carried, left_out) = {
             let pass = agent.dataplane.reconcile.status();
             let left_out = pass.left_out.get(&body.id).filter(|_| local.is_some()).cloned();
             (local.is_none() || pass.ready.contains(&body.id), left_out)
         };
+        let has_exited = || agent.backends.unreachable.borrow().ended.contains(&body.id);
+        let is_host_lost = || reachability::host(joined, endpoint.node) == HostStatus::Lost;
         match standing.shown(state, endpoint) {
-            ("up", None) if left_out.is_some() => ("failed", left_out),
-            ("up", None) if !carried => ("starting", None),
-            ("up", None) if agent.backends.unreachable.borrow().ended.contains(&body.id) => {
+            (EndpointState::Up, None) if left_out.is_some() => (EndpointState::Failed, left_out),
+            (EndpointState::Up, None) if !carried => (EndpointState::Starting, None),
+            (EndpointState::Up, None) if has_exited() => {
                 let node = state.node_name(endpoint.node);
-                ("down", Some(format!("it has exited, and the agent on {node} is down")))
+                let detail = format!("it has exited, and the agent on {node} is down");
+                (EndpointState::Down, Some(detail))
             }
-            ("up", None) if reachability::host(joined, endpoint.node) == HostStatus::Lost => {
-                ("down", Some(format!("{} is unreachable", state.node_name(endpoint.node))))
+            (EndpointState::Up, None) if is_host_lost() => {
+                let node = state.node_name(endpoint.node);
+                (EndpointState::Down, Some(format!("{node} is unreachable")))
             }
             shown => shown,
         }
@@ -93,7 +97,7 @@ pub(super) fn shown(
         labels: body.labels.clone(),
         service: body.service.clone(),
         ports: body.ports.iter().map(Into::into).collect(),
-        state: word.into(),
+        state: word.to_string(),
         detail,
         pid: local.as_ref().and_then(|l| l.process).map(|p| p.pid),
         ifname: local.map(|l| l.ifname),

@@ -4,7 +4,8 @@
 use api::client::Client;
 use api::error::Failure;
 use api::types::{
-    Endpoint, FlowEdge, FlowPeer, FlowPeerKind, Node, Port, Protocol, ServiceDetail, WhyRequest,
+    Endpoint, EndpointState, FlowEdge, FlowPeer, FlowPeerKind, Node, NodeState, Port, Protocol,
+    ServiceDetail, WhyRequest,
 };
 
 use crate::source::ask;
@@ -125,15 +126,15 @@ fn choose_client<'a>(
     }
     let host = |endpoint: &Endpoint| nodes.iter().find(|node| node.name == endpoint.node);
     let is_local = |endpoint: &Endpoint| host(endpoint).is_some_and(|node| node.this);
-    let is_manager = nodes.iter().any(|node| node.this && node.role == "manager");
+    let is_manager = nodes.iter().any(|node| node.this && node.is_manager());
     let best = from
         .endpoints
         .iter()
         .filter(|endpoint| is_manager || is_local(endpoint))
         .min_by_key(|endpoint| {
             let shares_network = to.endpoints.iter().any(|other| other.network == endpoint.network);
-            let is_alive = host(endpoint).is_some_and(|node| node.state == "alive");
-            (endpoint.state != "up", !is_alive, !shares_network, !is_local(endpoint))
+            let is_alive = host(endpoint).is_some_and(|node| node.state() == NodeState::Alive);
+            (endpoint.state() != EndpointState::Up, !is_alive, !shares_network, !is_local(endpoint))
         });
     best.ok_or_else(|| {
         Failure::new(format!(

@@ -110,7 +110,7 @@ impl Host {
             facts,
             compose: compose?,
             name: node.name.clone(),
-            is_manager: node.role == "manager",
+            is_manager: node.is_manager(),
             shell,
             receiving: Mutex::default(),
             scaling: Mutex::default(),

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use api::error::Failure;
+use api::types::EndpointState;
 use client::terminal::output::Io;
 use dashboard::Dashboard;
 
@@ -147,7 +148,7 @@ async fn start_server(
 async fn wait_until_up(host: &Host, network: &str, name: &str) -> anyhow::Result<()> {
     let up = eventually(async || {
         let endpoint = host.client.endpoint(&format!("{network}/{name}")).await?;
-        if endpoint.state == "up" {
+        if endpoint.state() == EndpointState::Up {
             return Ok(());
         }
         let failure = Failure::new(format!("its state is {}", endpoint.state));

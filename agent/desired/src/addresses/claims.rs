@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 
+use api::types::EndpointState;
 use gossip::service::Claim;
 use gossip::service::EndpointHealth;
 use gossip::{ClusterState, Endpoint, EndpointId, Network, NetworkId, NodeId, ServiceId, Tag};
@@ -71,25 +72,25 @@ impl ClaimState {
         &self,
         state: &ClusterState,
         endpoint: &Endpoint,
-    ) -> (&'static str, Option<String>) {
+    ) -> (EndpointState, Option<String>) {
         let word = match self {
             Self::Held => match state.name_rival(endpoint) {
                 None if state.has_lost_interface(endpoint.body.id) => {
-                    return ("failed", Some(EndpointHealth::LOST_INTERFACE.into()));
+                    return (EndpointState::Failed, Some(EndpointHealth::LOST_INTERFACE.into()));
                 }
-                None => "up",
+                None => EndpointState::Up,
                 Some(holder) => {
                     let (id, node) = (holder.body.id.short(), state.node_name(holder.node));
                     let word = match endpoint.replaced_for.is_empty() {
-                        true => "conflicted",
-                        false => "replaced",
+                        true => EndpointState::Conflicted,
+                        false => EndpointState::Replaced,
                     };
                     return (word, Some(format!("its name is held by {id} on {node}")));
                 }
             },
-            Self::Pending { .. } | Self::Superseded { .. } => "pending",
-            Self::HeldContested { .. } | Self::Lost { .. } => "contested",
-            Self::Impossible { .. } | Self::Unaddressed => "failed",
+            Self::Pending { .. } | Self::Superseded { .. } => EndpointState::Pending,
+            Self::HeldContested { .. } | Self::Lost { .. } => EndpointState::Contested,
+            Self::Impossible { .. } | Self::Unaddressed => EndpointState::Failed,
         };
         (word, self.reason(state))
     }
@@ -311,7 +312,7 @@ mod tests {
         let pending = ClaimState::Pending { address, owner: cluster.node(0) };
         assert_eq!(claim_states(&cluster.state)[&web], pending);
         let shown = pending.shown(&cluster.state, &cluster.state.endpoints[&web]);
-        assert_eq!(shown.0, "pending");
+        assert_eq!(shown.0, EndpointState::Pending);
         assert_eq!(
             shown.1.as_deref(),
             Some("10.0.0.200 belongs to host0 until its range grant arrives")
@@ -336,7 +337,10 @@ mod tests {
         assert_eq!(claims[&holds], ClaimState::HeldContested { address });
         assert_eq!(claims[&loses], ClaimState::Lost { address, owner: cluster.node(1) });
         let word = |id| claims[&id].shown(&cluster.state, &cluster.state.endpoints[&id]).0;
-        assert_eq!((word(holds), word(loses)), ("contested", "contested"));
+        assert_eq!(
+            (word(holds), word(loses)),
+            (EndpointState::Contested, EndpointState::Contested)
+        );
     }
 
     #[test]
@@ -371,7 +375,7 @@ mod tests {
         cluster.edit(second).conflict = Some(first);
         let endpoint = &cluster.state.endpoints[&second];
         let (word, reason) = claim_states(&cluster.state)[&second].shown(&cluster.state, endpoint);
-        assert_eq!(word, "conflicted");
+        assert_eq!(word, EndpointState::Conflicted);
         assert!(reason.expect("a reason").ends_with("on host0"));
     }
 
@@ -391,8 +395,8 @@ mod tests {
             }
             ClaimState::Held.shown(&cluster.state, &cluster.state.endpoints[&other]).0
         };
-        assert_eq!(word(["shop_web"; 2]), "up");
-        assert_eq!(word(["blue", "green"]), "up");
-        assert_eq!(word(["blue", "blog_web"]), "conflicted");
+        assert_eq!(word(["shop_web"; 2]), EndpointState::Up);
+        assert_eq!(word(["blue", "green"]), EndpointState::Up);
+        assert_eq!(word(["blue", "blog_web"]), EndpointState::Conflicted);
     }
 }

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use api::client::Client;
-use api::types::Endpoint;
+use api::types::{Endpoint, EndpointState};
 use ipnet::IpNet;
 use serde_json::{Map, Value};
 
@@ -76,7 +76,10 @@ pub(super) fn differences(
         }
     };
     let detail = endpoint.detail.as_deref().unwrap_or("no details");
-    unless(endpoint.state == "up", format!("the endpoint is {}: {detail}", endpoint.state));
+    unless(
+        endpoint.state() == EndpointState::Up,
+        format!("the endpoint is {}: {detail}", endpoint.state),
+    );
     let addresses: Vec<IpAddr> = previous.ips.iter().map(IpNet::addr).collect();
     for address in &addresses {
         let known = endpoint.ips.contains(address);

@@ -1,7 +1,7 @@
 //! The CNI STATUS command: reports whether an ADD can succeed.
 
 use api::client::Client;
-use api::types::{NetworkDetail, Status};
+use api::types::{NetworkDetail, NetworkState, Status};
 
 use super::config::Config;
 use super::error::{self, CniError};
@@ -26,7 +26,7 @@ pub(super) async fn status(client: &Client, config: &Config) -> Result<(), CniEr
 /// also have limited connectivity.
 pub(super) fn check_available(status: &Status, network: &NetworkDetail) -> Result<(), CniError> {
     let name = &network.network.name;
-    if network.network.state != "active" {
+    if network.network.state() != NetworkState::Active {
         let message = format!("network {name} is {}", network.network.state);
         return Err(CniError::new(error::NOT_AVAILABLE, message));
     }

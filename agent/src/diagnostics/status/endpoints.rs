@@ -1,6 +1,6 @@
 //! Endpoints that are not up.
 
-use api::types::Problem;
+use api::types::{EndpointState, Problem};
 use codes::ProblemCode;
 use desired::addresses::claim_states;
 use gossip::{ClusterState, NodeId};
@@ -23,15 +23,17 @@ pub(super) fn problems(
         let Some(standing) = claims.get(&endpoint.body.id) else { continue };
         let own = left_out.get(&endpoint.body.id).filter(|_| endpoint.node == this);
         let (word, detail) = match (standing.shown(state, endpoint), own) {
-            (("up", None), Some(reason)) => ("failed", Some(reason.clone())),
+            ((EndpointState::Up, None), Some(reason)) => {
+                (EndpointState::Failed, Some(reason.clone()))
+            }
             (shown, _) => shown,
         };
         let code = match word {
-            "up" => continue,
-            "conflicted" => ProblemCode::EndpointConflicted,
-            "replaced" => ProblemCode::EndpointReplaced,
-            "pending" => ProblemCode::EndpointPending,
-            "contested" => ProblemCode::EndpointContested,
+            EndpointState::Up => continue,
+            EndpointState::Conflicted => ProblemCode::EndpointConflicted,
+            EndpointState::Replaced => ProblemCode::EndpointReplaced,
+            EndpointState::Pending => ProblemCode::EndpointPending,
+            EndpointState::Contested => ProblemCode::EndpointContested,
             _ => ProblemCode::EndpointFailed,
         };
         let name = full_name(endpoint, state);

@@ -1,7 +1,7 @@
 //! Member counts, and problems with other members: unreachable nodes, too few managers and clock
 //! skew.
 
-use api::types::{MemberCounts, Problem};
+use api::types::{MemberCounts, NodeState, Problem};
 use codes::ProblemCode;
 use gossip::{ClusterState, MemberState, Members, NodeId};
 
@@ -27,11 +27,11 @@ pub(super) fn unreachable_problems(problems: &mut Vec<Problem>, joined: &Joined,
     let has_contact = joined.members().0.values().any(|member| member.last_heard.is_some());
     let down: Vec<_> = nodes::list(joined)
         .into_iter()
-        .filter(|node| match node.state.as_str() {
-            "down" | "agent-lost" | "suspect" => true,
+        .filter(|node| match node.state() {
+            NodeState::Down | NodeState::AgentLost | NodeState::Suspect => true,
             // A member is unknown for a moment after startup. Report it only if no peer responds at
             // all.
-            "unknown" => alive == 1 && !has_contact,
+            NodeState::Unknown => alive == 1 && !has_contact,
             _ => false,
         })
         .map(|node| format!("{} ({})", node.name, node.state))

@@ -6,7 +6,9 @@ use std::net::IpAddr;
 
 use api::client::Client;
 use api::error::Failure;
-use api::types::{AttachRequest, Network, NetworkDetail, NetworkRequest, NetworkUpdate};
+use api::types::{
+    AttachRequest, Network, NetworkDetail, NetworkRequest, NetworkState, NetworkUpdate,
+};
 use clap::{ArgAction, Subcommand};
 use codes::ErrorCode;
 use gossip::Level;
@@ -379,7 +381,7 @@ async fn connect(client: &Client, args: ConnectArgs, io: &mut Io<'_>) -> anyhow:
 
 fn created(network: &Network) -> String {
     let mut text = format!("Created network {} with {}.\n", network.name, list(&network.subnets));
-    if network.state != "active" {
+    if network.state() != NetworkState::Active {
         text.push_str(&format!(
             "Its state is {}, because another network has the same name. Refer to it by its ID, {}.\n",
             network.state, network.id

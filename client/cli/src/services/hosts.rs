@@ -41,7 +41,7 @@ impl SshArgs {
 /// Requires a manager in a cluster that can record deployments.
 pub(crate) async fn require_manager(client: &Client, command: &str) -> Result<(), Failure> {
     let status = client.status().await?;
-    if status.node.is_some_and(|node| node.role != "manager") {
+    if status.node.is_some_and(|node| !node.is_manager()) {
         let message = format!("`overlayd {command}` needs a manager, and this node is a worker");
         return Err(Failure::forbidden(ErrorCode::NotAManager, message).hint(
             "run it on a manager; `overlayd rollout` replaces containers on this host only",

@@ -1,6 +1,6 @@
 //! The hosts: the connectivity matrix and the list of members.
 
-use api::types::{Node, Reachability};
+use api::types::{Node, NodeState, Reachability};
 use maud::{Markup, html};
 
 use super::matrix;
@@ -49,10 +49,10 @@ fn row(node: &Node) -> Markup {
 }
 
 fn tone(node: &Node) -> Tone {
-    match node.state.as_str() {
-        "alive" => Tone::Good,
-        "suspect" | "agent-lost" => Tone::Warn,
-        "unknown" => Tone::Neutral,
+    match node.state() {
+        NodeState::Alive => Tone::Good,
+        NodeState::Suspect | NodeState::AgentLost => Tone::Warn,
+        NodeState::Unknown => Tone::Neutral,
         _ => Tone::Bad,
     }
 }

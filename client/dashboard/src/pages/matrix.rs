@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::types::{Node, PeerReachability, ProbeState, Reachability};
+use api::types::{Node, NodeRole, PeerReachability, ProbeState, Reachability};
 use maud::{Markup, html};
 
 use super::widgets::{Tone, badge, gaps, missing};
@@ -18,7 +18,7 @@ pub(super) fn render(matching: &[&Node], all: &[Node], reachability: &Reachabili
             report.peers.iter().map(|peer| ((report.node.as_str(), peer.node.as_str()), peer)),
         );
     }
-    let is_worker = all.iter().any(|node| node.this && node.role == "worker");
+    let is_worker = all.iter().any(|node| node.this && node.role() == NodeRole::Worker);
     let rows: BTreeSet<_> = matching
         .iter()
         .filter(|node| node.this || !is_worker)

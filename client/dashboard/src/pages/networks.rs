@@ -1,7 +1,7 @@
 //! The list of networks, and one network with its endpoints.
 
 use api::text::comma_separated;
-use api::types::{Endpoint, Network, NetworkDetail};
+use api::types::{Endpoint, EndpointState, Network, NetworkDetail, NetworkState};
 use maud::{Markup, html};
 
 use super::widgets::{Tone, badge, labels, lines, link, table, toolbar};
@@ -58,9 +58,9 @@ pub(crate) fn detail(detail: &NetworkDetail, params: &Params) -> Markup {
 }
 
 fn row(endpoint: &Endpoint) -> Markup {
-    let tone = match endpoint.state.as_str() {
-        "up" => Tone::Good,
-        "starting" | "pending" | "replaced" => Tone::Neutral,
+    let tone = match endpoint.state() {
+        EndpointState::Up => Tone::Good,
+        EndpointState::Starting | EndpointState::Pending | EndpointState::Replaced => Tone::Neutral,
         _ => Tone::Bad,
     };
     html! {
@@ -76,9 +76,9 @@ fn row(endpoint: &Endpoint) -> Markup {
 }
 
 fn state(network: &Network) -> Markup {
-    let tone = match network.state.as_str() {
-        "active" => Tone::Good,
-        "conflicted" | "suspended" => Tone::Bad,
+    let tone = match network.state() {
+        NetworkState::Active => Tone::Good,
+        NetworkState::Conflicted | NetworkState::Suspended => Tone::Bad,
         _ => Tone::Neutral,
     };
     badge(tone, &network.state)

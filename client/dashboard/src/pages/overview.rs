@@ -1,7 +1,7 @@
 //! The first page: totals, the first problems, the service map and the table of flows.
 
 use api::text::{bytes, count};
-use api::types::{FlowEdge, FlowHistory, Network, Service, Status};
+use api::types::{FlowEdge, FlowHistory, Network, NodeRole, Service, Status};
 use maud::{Markup, html};
 
 use super::widgets::{Tone, ago, badge, explain, gaps, missing, periods, table, toolbar};
@@ -101,7 +101,7 @@ fn notes(status: &Status, traffic: &Traffic<'_>, params: &Params) -> Markup {
         } @else if shown < all {
             p.note { "The map shows " (shown) " of " (all) " flows: denied ones first, then the busiest. Filter, or select a box to focus on it." }
         }
-        @if status.node.as_ref().is_some_and(|node| node.role == "worker") {
+        @if status.node.as_ref().is_some_and(|node| node.role() == NodeRole::Worker) {
             p.note { "This host is a worker, so it sees only the flows of its own endpoints." }
         }
         @if let Ok(history) = traffic.history {

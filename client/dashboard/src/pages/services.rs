@@ -1,7 +1,7 @@
 //! The list of services, and one service with its backends.
 
 use api::text::health_text;
-use api::types::{Backend, Deployment, EndpointMode, Service, ServiceDetail};
+use api::types::{Backend, Deployment, EndpointMode, Service, ServiceDetail, ServiceState};
 use maud::{Markup, html};
 
 use super::deployments;
@@ -107,10 +107,12 @@ fn row(backend: &Backend, with_output: bool) -> Markup {
 
 pub(super) fn tone(service: &Service) -> Tone {
     match (service.ready, expected(service)) {
-        _ if service.state == "conflicted" => Tone::Bad,
+        _ if service.state() == ServiceState::Conflicted => Tone::Bad,
         (_, 0) => Tone::Neutral,
         (0, _) => Tone::Bad,
-        (ready, all) if ready < all || service.missing > 0 || service.state != "active" => {
+        (ready, all)
+            if ready < all || service.missing > 0 || service.state() != ServiceState::Active =>
+        {
             Tone::Warn
         }
         _ => Tone::Good,
@@ -119,7 +121,7 @@ pub(super) fn tone(service: &Service) -> Tone {
 
 pub(super) fn readiness(service: &Service) -> String {
     match expected(service) {
-        _ if service.state != "active" => service.state.clone(),
+        _ if service.state() != ServiceState::Active => service.state.clone(),
         0 => "no backend".into(),
         all => format!("{}/{all} ready", service.ready),
     }

@@ -86,7 +86,7 @@ impl NewCluster<'_> {
 pub(super) async fn manager(client: &Client) -> Result<(Cluster, Node), Failure> {
     let Status { cluster, node, .. } = client.status().await?;
     match cluster.zip(node) {
-        Some((cluster, node)) if node.role == "manager" => Ok((cluster, node)),
+        Some((cluster, node)) if node.is_manager() => Ok((cluster, node)),
         Some((_, node)) => {
             let message = format!("this command needs a manager, and {} is a worker", node.name);
             Err(Failure::forbidden(ErrorCode::NotAManager, message)

@@ -78,7 +78,7 @@ async fn upgrade(
     let connector = Connector::new(Rc::new(System));
     let mut source = Source::open(release.as_deref(), client, &connector, ssh).await?;
     let mut members = all(nodes.iter().map(|node| Member::inspect(&connector, node, ssh))).await?;
-    members.sort_by_key(|member| (member.node.this, member.node.role == "manager"));
+    members.sort_by_key(|member| (member.node.this, member.node.is_manager()));
     for member in &members {
         source.refuse_downgrade(&member.node.name, &member.version)?;
     }

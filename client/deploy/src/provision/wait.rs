@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use api::client::Client;
 use api::error::{Failure, told};
-use api::types::Node;
+use api::types::{Node, NodeState};
 use tokio::time::{Instant, sleep};
 
 use crate::supervisor::waiting_for;
@@ -34,7 +34,7 @@ pub(super) async fn alive(client: &Client, id: &str) -> Result<Node, Failure> {
     let reason = match client.nodes().await?.into_iter().find(|node| node.id == id) {
         None => "the manager does not list it".to_owned(),
         Some(node) if node.address.is_none() => "the manager has no address for it".to_owned(),
-        Some(node) if node.state == "alive" => return Ok(node),
+        Some(node) if node.state() == NodeState::Alive => return Ok(node),
         Some(node) => format!("the manager lists it as {}", told(&node.state)),
     };
     Err(Failure::new(reason))

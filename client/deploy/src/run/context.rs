@@ -93,9 +93,8 @@ impl<'a> Run<'a> {
         self.proceed()?;
         let (own, others) = self.cluster.backends(container).await?;
         // Without another backend, a drain would only lengthen the outage.
-        let can_serve = |health: &str| matches!(health, "healthy" | "unchecked");
         if own.is_empty()
-            || !others.iter().any(|backend| !backend.draining && can_serve(&backend.health))
+            || !others.iter().any(|backend| !backend.draining && backend.health().can_serve())
         {
             return Ok(());
         }

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use api::error::Failure;
-use api::types::{ProjectState, ServiceDetail, WaitRequest};
+use api::types::{NodeState, ProjectState, ServiceDetail, WaitRequest};
 
 use super::cluster::{Cluster, is_backend_of};
 use super::daemons::{self, Verdict};
@@ -221,7 +221,7 @@ impl Fleet {
             let observed = Node {
                 id: node.id.clone(),
                 name: node.name.clone(),
-                manager: node.role == "manager",
+                manager: node.is_manager(),
                 drained: node.drained,
                 labels: node.labels.clone(),
                 inventory: inventories.remove(&node.name),
@@ -276,7 +276,7 @@ async fn known_nodes<F: Future<Output = Result<Vec<api::types::Node>, Failure>>>
 ) -> Result<Vec<api::types::Node>, Failure> {
     for _ in 0..100 {
         let nodes = list().await?;
-        if nodes.iter().all(|node| node.state != "unknown" && node.address.is_some()) {
+        if nodes.iter().all(|node| node.state() != NodeState::Unknown && node.address.is_some()) {
             return Ok(nodes);
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -286,7 +286,8 @@ async fn known_nodes<F: Future<Output = Result<Vec<api::types::Node>, Failure>>>
 
 /// Whether commands treat a node as down, and do not contact it.
 pub fn is_down(node: &api::types::Node) -> bool {
-    !node.this && matches!(node.state.as_str(), "down" | "unknown" | "agent-lost")
+    !node.this
+        && matches!(node.state(), NodeState::Down | NodeState::Unknown | NodeState::AgentLost)
 }
 
 fn add_service(

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api::compose::{RESTART_UNHEALTHY, SERVICE};
-use api::types::{HealthGate, ServiceDetail};
+use api::types::{BackendHealth, HealthGate, ServiceDetail};
 use tokio::time::Instant;
 
 use super::cluster::is_backend_of;
@@ -82,15 +82,15 @@ pub(super) fn as_backend(
     let is_standby =
         service.one_replica && (is_pinned_elsewhere || others.iter().any(|backend| backend.ready));
     for backend in own.into_iter().filter(|backend| !backend.ready) {
-        let is_fit =
-            matches!(backend.health.as_str(), "healthy" | "unchecked") && !backend.draining;
+        let is_fit = backend.health().can_serve() && !backend.draining;
         if is_fit && (is_standby || is_on_drained_node || backend.weight == 0) {
             continue;
         }
         let reason =
             format!("gets no traffic ({})", backend.reason.as_ref().unwrap_or(&backend.health));
         // Docker's own verdict is read from Docker, because its copy in gossip may be older.
-        return match backend.health == "unhealthy" && matches!(service.health, HealthGate::Check(_))
+        return match backend.health() == BackendHealth::Unhealthy
+            && matches!(service.health, HealthGate::Check(_))
         {
             true => Verdict::Failing(reason),
             false => Verdict::Waiting(reason),

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use api::error::Failure;
-use api::types::HealthGate;
+use api::types::{BackendHealth, HealthGate};
 use tokio::time::Instant;
 
 pub(super) use self::expected_ports::{ExpectedPorts, listening_ports, targets};
@@ -224,7 +224,7 @@ impl<'a> Replica<'a> {
         {
             let is_starting = match detail.serving.iter().find(|own| is_backend_of(own, container))
             {
-                Some(backend) => backend.health == "starting",
+                Some(backend) => backend.health() == BackendHealth::Starting,
                 None => uptime.since.elapsed() < MIN_INTERVAL,
             };
             if !is_starting {

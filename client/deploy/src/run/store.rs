@@ -94,7 +94,7 @@ impl<'a> ReleaseStore<'a> {
 
     /// The managers that are down, skipped or unusable.
     pub(super) fn absent_managers(self) -> Vec<&'a str> {
-        let managers = self.0.nodes.iter().filter(|node| node.role == "manager");
+        let managers = self.0.nodes.iter().filter(|node| node.is_manager());
         managers.map(|node| node.name.as_str()).filter(|name| self.0.host(name).is_err()).collect()
     }
 

@@ -1,6 +1,6 @@
 //! Judges a service's backends, and the policies between the client and the servers.
 
-use api::types::Backend;
+use api::types::{Backend, BackendHealth};
 use desired::Unreachable;
 use desired::rules::{Rules, Verdict};
 use gossip::service::{Exposed, Service};
@@ -113,7 +113,9 @@ fn health(service: &str, network: &str, rows: &[Backend]) -> Finding {
     let groups = groups.collect::<Vec<_>>().join("; not ");
     let message = format!("{} of {} healthy: {groups}", ready.len(), rows.len());
     // Only unhealthy or starting backends indicate a fault. The other reasons are intentional.
-    let is_sick = others.iter().any(|row| matches!(row.health.as_str(), "unhealthy" | "starting"));
+    let is_sick = others
+        .iter()
+        .any(|row| matches!(row.health(), BackendHealth::Unhealthy | BackendHealth::Starting));
     let action = if is_sick { "Make the health check pass" } else { "Put a backend into service" };
     let hint = format!("{action}; for details, run overlayd service ps {service}");
     match (ready.is_empty(), is_sick) {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::client::{Client, ClientError};
 use api::compose::{PROJECT, SERVICE};
-use api::types::{Change, Endpoint, Service, Status, WaitRequest};
+use api::types::{Change, Endpoint, NetworkState, Service, Status, WaitRequest};
 use codes::ProblemCode;
 use compose::Stack;
 
@@ -36,7 +36,7 @@ impl Observed {
         let mut endpoints = client.endpoints(false).await?;
         endpoints.retain(|endpoint| endpoint.labels.get(PROJECT) == project);
         let mut networks = client.networks().await?;
-        networks.retain(|n| n.labels.get(PROJECT) == project && n.state == "active");
+        networks.retain(|n| n.labels.get(PROJECT) == project && n.state() == NetworkState::Active);
         let networks = networks.into_iter().map(|network| network.name).collect();
         let mut observed = Self { changes, services, networks, endpoints, ..Self::default() };
         if stack.containers.is_empty() {

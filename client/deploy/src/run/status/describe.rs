@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::error::told;
-use api::types::Node;
+use api::types::{BackendHealth, Node};
 
 use super::records::Records;
 use super::report::{ContainerRole, ContainerState, ContainerStatus, ServiceStatus};
@@ -155,11 +155,11 @@ fn from_records(
     let absent = replicas.into_iter().chain(standbys.iter().copied().filter(|id| !is_found(id)));
     let describe = |id: &str| {
         let backend = backends().find(|backend| backend.container.as_deref() == Some(id));
-        let state = match backend.filter(|_| !is_down(node)).map(|any| any.health.as_str()) {
+        let state = match backend.filter(|_| !is_down(node)).map(|backend| backend.health()) {
             _ if blank.observed => ContainerState::Missing,
             None => ContainerState::Unknown,
-            Some("starting") => ContainerState::Starting,
-            Some("unhealthy") => ContainerState::Unhealthy,
+            Some(BackendHealth::Starting) => ContainerState::Starting,
+            Some(BackendHealth::Unhealthy) => ContainerState::Unhealthy,
             Some(_) => ContainerState::Running,
         };
         let role = role(records.has_replaced(&node.name, id), standbys.contains(id));
