@@ -57,6 +57,7 @@ pub fn update(
         nodes: nodes.collect::<Result<_, _>>()?,
         data,
         data_ranks: data_ranks(state, request, known)?,
+        disposable: disposable_paths(state, request),
         replaced: request.replaced.iter().map(id).collect::<Result<_, _>>()?,
         failover: request.failover.as_ref().map(|given| failover_record(given, id)).transpose()?,
         containers: by_node(&request.containers)?,
@@ -92,6 +93,15 @@ fn data_ranks(
     let mut ranks = Vec::from_iter(request.data_ranks.clone());
     ranks.sort_by_key(|(_, rank)| *rank);
     Ok(ranks.into_iter().take(MAX_RANKS).collect())
+}
+
+/// The disposable paths to store. The volume at a path that is left out counts as data.
+fn disposable_paths(state: &ClusterState, request: &Deployment) -> BTreeSet<String> {
+    if state.level() < Level::HISTORY {
+        return BTreeSet::new();
+    }
+    let fitting = request.disposable.iter().filter(|path| path.len() <= MAX_PATH_BYTES);
+    fitting.take(MAX_DISPOSABLE_PATHS).cloned().collect()
 }
 
 fn failover_record(
@@ -162,6 +172,7 @@ pub(crate) fn describe(state: &ClusterState, record: &DeploymentRecord) -> Deplo
         nodes: record.nodes.iter().filter_map(|(id, count)| Some((name(id)?, *count))).collect(),
         data: record.data.iter().filter_map(|(id, base)| Some((name(id)?, base.clone()))).collect(),
         data_ranks: record.data_ranks.clone(),
+        disposable: record.disposable.clone(),
         lost_data: state.node_names(lost_data(state, record)).into_iter().collect(),
         replaced: record.replaced.iter().filter_map(name).collect(),
         failover: record.failover.as_ref().map(|failover| Failover {
@@ -227,6 +238,8 @@ const MAX_CONTAINERS: usize = 500;
 /// The most ranked copies of a service's data. The others count as the newest.
 const MAX_RANKS: usize = 256;
 const MAX_RANK_KEY_BYTES: usize = 12;
+const MAX_DISPOSABLE_PATHS: usize = 16;
+const MAX_PATH_BYTES: usize = 255;
 
 #[cfg(test)]
 mod tests {
@@ -254,6 +267,18 @@ mod tests {
         for wrong in [request("../web", 1, 5_000), request(id, 2, 5_000), request(id, 1, 4_999)] {
             let refusal = update(&cluster.state, &wrong).expect_err("it is invalid");
             assert_eq!(refusal.code, ErrorCode::BadRequest);
+        }
+    }
+
+    #[test]
+    fn disposable_paths_are_bounded_and_stored_only_from_level_6() {
+        let mut cluster = Cluster::new(2);
+        let mut request = request("0123456789ab", 1, 5_000);
+        request.disposable = ["/cache".into(), "/long".repeat(60)].into();
+        for (level, expected) in [(Level::HISTORY, 1), (Level::OPERATIONS, 0)] {
+            cluster.state.compatibility.level = level;
+            let record = update(&cluster.state, &request).expect("it is valid").expect("it is new");
+            assert_eq!(describe(&cluster.state, &record).disposable.len(), expected);
         }
     }
 

@@ -71,6 +71,9 @@ pub struct Deployment {
     /// start of a node's ID or of an anonymous volume's name.
     #[serde(skip)]
     pub data_ranks: BTreeMap<String, u32>,
+    /// The container paths whose anonymous volumes are deleted with their containers.
+    #[serde(skip)]
+    pub disposable: BTreeSet<String>,
 }
 
 /// The stopped containers that agents start in place of a service's missing replicas.
@@ -134,7 +137,8 @@ extension!(Deployment, tagged: [
     4 => containers since Level::OPERATIONS,
     6 => replaced_containers since Level::OPERATIONS,
     8 => slots since Level::OPERATIONS,
-    14 => data_ranks since Level::HISTORY
+    14 => data_ranks since Level::HISTORY,
+    16 => disposable since Level::HISTORY
 ]);
 
 impl Body for Deployment {

@@ -49,6 +49,10 @@ pub struct Deployment {
     /// The removed nodes that held the service's data. A request keeps them if it lists any.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub lost_data: BTreeSet<String>,
+    /// The container paths whose anonymous volumes are deleted with their containers. Up to 16
+    /// paths of at most 255 bytes are stored, from protocol level 6.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub disposable: BTreeSet<String>,
 }
 
 /// The stopped containers that agents start in place of a service's missing replicas.

@@ -209,6 +209,7 @@ fn record_after(
         replaced: replaced.map(str::to_owned).collect(),
         data: data::record(of, replicas),
         data_ranks: BTreeMap::new(),
+        disposable: BTreeSet::new(),
         lost_data: BTreeSet::new(),
         slots: slots::record(of, replicas),
         nodes,
