@@ -45,14 +45,26 @@ pub(super) async fn run(
     file: &Rc<File>,
     fault: Option<(usize, Fault)>,
 ) -> Outcome {
-    let ((sender, arrivals), mut steps) = (mpsc::unbounded_channel(), Steps::default());
+    let mut steps = Steps::default();
     steps.fault = fault;
+    run_with(state, command, file, steps, Some(Watch::new(state, command, file))).await
+}
+
+/// As [`run`]. Without `watch`, the outcome reports neither changes nor violated invariants.
+pub(super) async fn run_with(
+    state: &State,
+    command: Command,
+    file: &Rc<File>,
+    steps: Steps,
+    watch: Option<Watch>,
+) -> Outcome {
+    let (sender, arrivals) = mpsc::unbounded_channel();
     let world = Rc::new(World {
         file: file.clone(),
         agent_returns: Cell::default(),
         state: state.clone().into(),
         steps: steps.into(),
-        watch: Watch::new(state, command, file).into(),
+        watch: watch.map(RefCell::new),
         arrivals: sender,
         has_changed: Cell::default(),
         death: Notify::new(),
@@ -83,7 +95,7 @@ pub(super) async fn run(
                 }
             };
             sleep(QUIET_TIME).await;
-            world.act(|state| world.watch.borrow_mut().check(state));
+            world.check();
             result
         })
         .await;
@@ -91,7 +103,9 @@ pub(super) async fn run(
     if let Some(Err(failure)) = &result {
         output.push_str(&format!("error: {failure}\n"));
     }
-    violations.extend(world.watch.borrow().violations(&output));
+    if let Some(watch) = &world.watch {
+        violations.extend(watch.borrow().violations(&output));
+    }
     let (steps, state) = (world.steps.take().taken, world.state.borrow().clone());
     Outcome { result, output, steps, state, has_changed: world.has_changed.get(), violations }
 }
@@ -106,13 +120,16 @@ async fn execute(
     let mut removal = RemoveRequest { project: "shop".into(), ..RemoveRequest::default() };
     let options = UpOptions {
         ssh: Some(ssh.clone()),
-        save: command == Command::Save,
+        save: matches!(command, Command::Save | Command::Switch),
+        switch_dialect: command == Command::Switch,
         // The model has no registry, and a Swarm file has no `pull_policy`.
         resolve_image: if file.is_swarm() { ResolveImage::Never } else { ResolveImage::Always },
         ..UpOptions::default()
     };
     let operation = match command {
-        Command::Up | Command::Save => return deploy(cluster, input, &options).await.map(drop),
+        Command::Up | Command::Save | Command::Switch => {
+            return deploy(cluster, input, &options).await.map(drop);
+        }
         Command::Down => {
             removal.networks.extend(input.request.networks.iter().map(|own| own.name.clone()));
             return remove_project(cluster, Some(&input.stack), removal, &ssh).await;
@@ -125,9 +142,11 @@ async fn execute(
         }
         Command::Rollback(number) => Operation::Rollback(number),
         Command::Scale => Operation::Scale([(web, file.replicas("web"))].into()),
+        Command::ScaleTo(key, count) => Operation::Scale([(key.into(), count)].into()),
         Command::SetImage => Operation::SetImage { service: web, image: file.image("web").into() },
         Command::Rebalance => Operation::Rebalance,
         Command::Vacate => Operation::Vacate("h2".into()),
+        Command::VacateNode(node) => Operation::Vacate(node.into()),
     };
     deploy(cluster, &load(cluster, operation, &ssh).await?, &options).await.map(drop)
 }

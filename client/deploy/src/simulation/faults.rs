@@ -48,6 +48,8 @@ impl Step {
 pub(super) struct Steps {
     /// The fault, and the number of its step.
     pub(super) fault: Option<(usize, Fault)>,
+    /// Only the steps whose names contain this text are numbered.
+    pub(super) filter: &'static str,
     /// The name of each step so far, with the faults that can strike it.
     pub(super) taken: Vec<(String, Vec<Fault>)>,
     seen: BTreeSet<(u64, String)>,

@@ -13,6 +13,8 @@ pub(super) enum Command {
     Up,
     /// `up --prune --save`, or `stack deploy --prune` for a Swarm file.
     Save,
+    /// As [`Command::Save`], with `--switch-dialect`.
+    Switch,
     Down,
     /// `stack rm`. It and the following commands do not get the file, which says what they must leave.
     Remove,
@@ -21,11 +23,15 @@ pub(super) enum Command {
     Rollback(Option<u32>),
     /// `service scale` of `web`.
     Scale,
+    /// `service scale` of this service.
+    ScaleTo(&'static str, u32),
     /// `service update --image` of `web`.
     SetImage,
     Rebalance,
     /// `node drain --move` of h2.
     Vacate,
+    /// `node drain --move` of this node.
+    VacateNode(&'static str),
 }
 
 impl Command {

@@ -153,6 +153,12 @@ impl State {
         self.history.len()
     }
 
+    /// Drops the old records and the removed containers. All hosts must know the current state.
+    pub(super) fn forget_past(&mut self) {
+        self.history.drain(..self.history.len() - 1);
+        self.hosts.values_mut().for_each(|host| host.removed.clear());
+    }
+
     /// Changes the records, and returns whether they differ.
     pub(super) fn write(&mut self, change: impl FnOnce(&mut Records)) -> bool {
         let mut records = self.records().clone();

@@ -20,7 +20,8 @@ pub(super) struct World {
     pub(super) agent_returns: Cell<Option<Instant>>,
     pub(super) state: RefCell<State>,
     pub(super) steps: RefCell<Steps>,
-    pub(super) watch: RefCell<Watch>,
+    /// `None` if the test checks only the state after the command, which is much faster.
+    pub(super) watch: Option<RefCell<Watch>>,
     /// The times at which changes reach the other hosts.
     pub(super) arrivals: mpsc::UnboundedSender<Instant>,
     pub(super) has_changed: Cell<bool>,
@@ -30,6 +31,9 @@ pub(super) struct World {
 impl World {
     /// Counts a step. Returns the fault that its caller must carry out.
     pub(super) fn step(&self, step: Step) -> Option<Fault> {
+        if !step.name.contains(self.steps.borrow().filter) {
+            return None;
+        }
         let fault = {
             let state = self.state.borrow();
             let can_prune = state.containers().any(|(_, any)| !any.is_active(Instant::now()));
@@ -49,14 +53,24 @@ impl World {
     pub(super) fn act<T>(&self, action: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.borrow_mut();
         state.maintain();
+        let Some(watch) = &self.watch else { return action(&mut state) };
         let before = revision(&state);
         let result = action(&mut state);
         if revision(&state) != before {
             self.has_changed.set(true);
-            self.watch.borrow_mut().check(&state);
+            watch.borrow_mut().check(&state);
             self.arrivals.send(Instant::now() + LAG).expect("the watcher runs");
         }
         result
+    }
+
+    /// Lets the agents act, and checks the invariants.
+    pub(super) fn check(&self) {
+        self.act(|state| {
+            if let Some(watch) = &self.watch {
+                watch.borrow_mut().check(state);
+            }
+        });
     }
 
     pub(super) async fn follow_arrivals(
@@ -65,7 +79,7 @@ impl World {
     ) {
         while let Some(time) = arrivals.recv().await {
             sleep_until(time).await;
-            self.act(|state| self.watch.borrow_mut().check(state));
+            self.check();
         }
     }
 }
