@@ -22,7 +22,7 @@ use std::time::Duration;
 use api::error::Failure;
 use api::names::check_project_name;
 use api::routes;
-use api::types::{ApplyAnswer, ApplyRequest, Deployment, Project, RemoveRequest};
+use api::types::{ApplyAnswer, ApplyRequest, Deployment, Project, RemoveRequest, RunHistory};
 use gossip::{Body as _, ClusterState, Level};
 use requests::allowed;
 use requests::names::find_one_service;
@@ -171,6 +171,23 @@ pub(crate) async fn set_project(joined: &Joined, request: &Project) -> Result<()
         joined.write(vec![record.draft()]).await?;
     }
     Ok(())
+}
+
+/// Replaces the runs of a project if `request` has their revision. Returns the stored runs.
+pub(crate) async fn set_runs(
+    joined: &Joined,
+    project: &str,
+    request: &RunHistory,
+) -> Result<RunHistory, Failure> {
+    joined.require_manager("deploy stacks")?;
+    let _writing = joined.locks.objects.lock().await;
+    let state = joined.state();
+    let supported = levels::require(&state, Level::HISTORY);
+    supported.map_err(|failure| failure.within("cannot record a run"))?;
+    if let Some(record) = requests::runs::update(&state, project, request)? {
+        joined.write(vec![record.draft()]).await?;
+    }
+    Ok(requests::runs::describe(&joined.state(), project))
 }
 
 /// The timeout for a relayed apply. It is long, because the manager queries many nodes for ports

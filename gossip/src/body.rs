@@ -18,6 +18,7 @@ mod placement;
 mod policies;
 mod reports;
 mod retirement;
+mod runs;
 mod services;
 
 pub use authority::{
@@ -36,8 +37,9 @@ pub use policies::PolicyBody;
 pub use reports::{
     FailedProbes, FailoverReport, FloatingClaims, LostUplinks, ProbeFailure, Reports, StandbyState,
 };
-pub(crate) use retirement::content_id;
+pub(crate) use retirement::{KeyId, content_id, key_id};
 pub use retirement::{Manifest, Retirement, RetirementAck, RingBase};
+pub use runs::RunHistory;
 pub use services::{
     Claim, Drain, EndpointHealth, Health, PinnedNode, PriorClaims, ServiceBody, ServiceNetwork,
     ServiceRemoval,

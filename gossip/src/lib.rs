@@ -53,7 +53,7 @@ pub use body::{
     Removal, RingId, Role, SignedRangeGrant, TokenBody, TokenRevocation, TunnelKey,
 };
 pub use body::{ContainerDetails, DetailsLimit};
-pub use body::{Deployment, Failover, NodeLabels, Project, Standby};
+pub use body::{Deployment, Failover, NodeLabels, Project, RunHistory, Standby};
 pub use body::{
     FailedProbes, FailoverReport, FloatingClaims, LostUplinks, ProbeFailure, Reports, StandbyState,
 };

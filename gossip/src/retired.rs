@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use types::{Hash, NetworkId, NodeId, ServiceId};
 
 use crate::body::{
-    Body, Kind, PolicyBody, RangeGrantBody, Reclamation, Retirement, RingBase, RingId,
-    SignedRangeGrant, content_id,
+    Body, Deployment, KeyId, Kind, PolicyBody, Project, RangeGrantBody, Reclamation, Retirement,
+    RingBase, RingId, RunHistory, SignedRangeGrant, content_id, key_id,
 };
 use crate::chain::is_chained;
 use crate::keys::PublicKey;
@@ -38,6 +38,8 @@ pub struct Retired {
     pub bases: BTreeMap<Hash, RingBase>,
     /// SHA-256 over the keys of the records; `None` if there are none.
     pub digest: Option<Hash>,
+    /// The last dead revision of each retired key.
+    revisions: BTreeMap<KeyId, u64>,
     /// The keys of the retirements, ring bases and manifests that current managers store.
     held_by_managers: BTreeSet<Hash>,
     /// A hash of everything that this was built from.
@@ -81,6 +83,10 @@ impl Retired {
             retired.networks.extend(&list.networks);
             retired.vnis.extend(&list.vnis);
             retired.services.extend(&list.services);
+            for (key, revision) in &list.revisions {
+                let highest = retired.revisions.entry(*key).or_default();
+                *highest = (*highest).max(*revision);
+            }
             for (token, nodes) in &list.nodes {
                 for node in nodes.difference(managers) {
                     retired.nodes.insert(*node);
@@ -94,6 +100,21 @@ impl Retired {
         let keys: Vec<_> = distinct.keys().map(|(id, _)| id.as_bytes().as_slice()).collect();
         retired.digest = (!keys.is_empty()).then(|| Hash::of(&keys));
         retired
+    }
+
+    /// The last dead revision of a key, or 0. A new record needs a higher one.
+    pub fn revision(&self, kind: Kind, key: &[u8]) -> u64 {
+        self.revisions.get(&key_id(kind, key)).copied().unwrap_or_default()
+    }
+
+    /// Whether a retirement lists the key of `record`, with its revision or a later one.
+    pub(crate) fn has_dead_revision<B: Body>(&self, record: &Record) -> bool {
+        if self.revisions.is_empty() {
+            return false;
+        }
+        let last_dead = self.revisions.get(&key_id(B::KIND, record.key()));
+        let revision = B::read(record).and_then(|body| body.revision());
+        revision.zip(last_dead).is_some_and(|(revision, last_dead)| revision <= *last_dead)
     }
 
     /// Whether `record` only concerns what is retired or overridden.
@@ -140,6 +161,9 @@ impl Retired {
                 base.ring.network().is_some_and(network)
                     || self.overrides(base.ring, base.generation, &base.ranges)
             }),
+            Some(Kind::Deployment) => self.has_dead_revision::<Deployment>(record),
+            Some(Kind::Project) => self.has_dead_revision::<Project>(record),
+            Some(Kind::RunHistory) => self.has_dead_revision::<RunHistory>(record),
             Some(Kind::Kept) => {
                 original(record).is_some_and(|copied| self.is_dead_except(&copied, in_use))
             }
@@ -166,8 +190,6 @@ impl Retired {
                 | Kind::Settings
                 | Kind::NameHolders
                 | Kind::PinnedNode
-                | Kind::Deployment
-                | Kind::Project
                 | Kind::ClusterLevel
                 | Kind::Retirement
                 | Kind::Manifest,

@@ -21,7 +21,7 @@ use types::{ClusterId, EndpointId, Hash, NetworkId, NodeId, PolicyId, ServiceId,
 use crate::body::{
     AdmissionMethod, Body as _, Deployment, EndpointBody, EndpointHealth, Genesis, HostNetworks,
     NetworkBody, NetworkSettings, NodeFacts, NodeLabels, PolicyBody, Project, RangeGrantBody,
-    ReclaimPromise, Reports, Role, SignedRangeGrant, TokenBody,
+    ReclaimPromise, Reports, Role, RunHistory, SignedRangeGrant, TokenBody,
 };
 use crate::hlc::Hlc;
 use crate::keys::{PublicKey, SealPublicKey};
@@ -88,6 +88,8 @@ pub struct ClusterState {
     pub deployments: Shared<BTreeMap<Vec<u8>, Deployment>>,
     /// The winning project records, by name.
     pub projects: Shared<BTreeMap<String, Project>>,
+    /// The recent runs of each project.
+    pub runs: Shared<BTreeMap<String, RunHistory>>,
     /// Every range grant with a valid signature, by id, from any log (also those of removed nodes).
     pub range_grants: OrdMap<Hash, RangeGrant>,
     /// The grants by which managers have reclaimed the ranges of removed nodes, by id.
@@ -294,6 +296,7 @@ impl ClusterState {
             drain_revisions: Default::default(),
             node_labels: Default::default(),
             projects: Default::default(),
+            runs: Default::default(),
             deployments: Default::default(),
             range_grants: Default::default(),
             reclaimed: Default::default(),

@@ -172,6 +172,7 @@ impl<'a> View<'a> {
     /// The value with the highest (revision, HLC, NodeId) for each `key` of a cluster-scope kind.
     fn latest<B: Body + Clone, K: Ord>(&mut self, key: impl Fn(&B) -> K) -> BTreeMap<K, B> {
         let mut stated = self.cluster_scope::<B>();
+        stated.retain(|(record, _)| !self.authority.retired.has_dead_revision::<B>(record));
         stated.sort_by_key(|(record, body)| (body.revision(), record.hlc, record.origin));
         let mut latest = BTreeMap::new();
         for (_, body) in stated {

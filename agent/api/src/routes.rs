@@ -264,6 +264,12 @@ routes! {
     ///
     /// - `name`: The project's name.
     project: GET "/v1/projects/{name}" (name) => ProjectState;
+    /// Replace the recent runs of a project, unless they have changed since the given revision.
+    ///
+    /// The response has the stored runs in either case. Managers only. It needs protocol level 6.
+    ///
+    /// - `name`: The project's name.
+    set_runs: POST "/v1/projects/{name}/runs" (name), request: RunHistory => RunHistory;
     /// List the deployments of all projects, including removed projects whose data remains.
     deployments: GET "/v1/deployments" () => Vec<Deployment>;
     /// Record where `overlayd up` placed the containers of a service.

@@ -14,6 +14,7 @@ mod policies;
 mod ports;
 mod problems;
 mod reachability;
+mod runs;
 mod services;
 mod states;
 mod traffic;
@@ -47,6 +48,7 @@ pub use ports::run;
 pub use ports::{Port, PortConflict, PortNotHeld, PortRequest, Published};
 pub use problems::{ClusterProblems, Problem, SharedProblem};
 pub use reachability::{PeerReachability, ProbeState, Reachability, ReachabilityReport};
+pub use runs::RunHistory;
 pub use services::{
     Affinity, ApplyAnswer, ApplyRequest, Backend, Change, DrainEndpointRequest, DrainRequest,
     Drained, EndpointMode, Exposed, FieldChange, HealthCheck, HealthGate, MAX_REQUEST_BYTES,
@@ -55,6 +57,7 @@ pub use services::{
 };
 pub use states::{BackendHealth, EndpointState, NetworkState, NodeRole, NodeState, ServiceState};
 pub use traffic::{Traffic, TrafficOfBackend};
+pub use types::runs::{Run, RunOperation, RunOutcome};
 pub use why::{StageResult, WhyAnswer, WhyRequest, WhyStage};
 
 /// An empty object, returned by operations that have no result.

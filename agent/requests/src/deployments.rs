@@ -8,7 +8,7 @@ use api::types::{Deployment, Failover, Standby};
 use codes::ErrorCode;
 use desired::Unreachable;
 use gossip::service::Service;
-use gossip::{ClusterState, Deployment as DeploymentRecord, Level, NodeId, ServiceId};
+use gossip::{ClusterState, Deployment as DeploymentRecord, Kind, Level, NodeId, ServiceId};
 
 use crate::containers;
 use crate::failover::runs_containers;
@@ -49,10 +49,12 @@ pub fn update(
             lost_data(state, known).into_iter().map(|node| (node, known.data[&node].clone())),
         );
     }
+    let key = DeploymentRecord::key_of(&request.project, &request.service);
+    let retired = state.retired.revision(Kind::Deployment, &key);
     let record = DeploymentRecord {
         project: request.project.clone(),
         service: request.service.clone(),
-        revision: known.map_or(0, |known| known.revision),
+        revision: known.map_or(retired, |known| known.revision),
         replicas: request.replicas,
         nodes: nodes.collect::<Result<_, _>>()?,
         data,

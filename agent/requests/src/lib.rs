@@ -17,5 +17,6 @@ pub mod node_labels;
 pub mod plan;
 pub mod policies;
 pub mod projects;
+pub mod runs;
 pub mod service_keys;
 pub mod services;

@@ -13,10 +13,10 @@ use api::types::{
 use codes::ErrorCode;
 use desired::addresses::{Rings, vips_on};
 use gossip::service::{PublishedPort, Service, SourceList};
-use gossip::{ClusterState, NetworkId, NodeId, ServiceId};
+use gossip::{ClusterState, Kind, Level, NetworkId, NodeId, ServiceId};
 
-use crate::deployments;
 use crate::service_keys::with_plain_keys;
+use crate::{deployments, runs};
 
 /// The services and deployments of `project`.
 pub fn describe(state: &ClusterState, project: &str) -> ProjectState {
@@ -31,6 +31,7 @@ pub fn describe(state: &ClusterState, project: &str) -> ProjectState {
     ProjectState {
         dialect,
         releases,
+        history: (state.level() >= Level::HISTORY).then(|| runs::describe(state, project)),
         services: services.iter().map(|service| request(state, service, &vips)).collect(),
         deployments: records.map(|record| deployments::describe(state, record)).collect(),
     }
@@ -65,8 +66,9 @@ pub fn update(state: &ClusterState, request: &Project) -> Result<Option<gossip::
                 Project::MAX_RELEASES
             )));
     }
+    let retired = state.retired.revision(Kind::Project, name.as_bytes());
     Ok((summary(state, &name) != *request).then(|| gossip::Project {
-        revision: state.projects.get(&name).map_or(0, |known| known.revision) + 1,
+        revision: state.projects.get(&name).map_or(retired, |known| known.revision) + 1,
         is_swarm: dialect == Dialect::Swarm,
         releases: releases.into_iter().map(|release| (release.number, release.digest)).collect(),
         name,
@@ -84,7 +86,7 @@ fn summary(state: &ClusterState, name: &str) -> Project {
     }
 }
 
-fn is_digest(text: &str) -> bool {
+pub(crate) fn is_digest(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 

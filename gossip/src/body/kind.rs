@@ -88,6 +88,8 @@ pub enum Kind {
     Deployment = 51,
     /// [`Project`](super::Project).
     Project = 52,
+    /// [`RunHistory`](super::RunHistory).
+    RunHistory = 53,
 }
 
 impl Kind {
@@ -151,6 +153,7 @@ impl Kind {
             50 => Self::NodeLabels,
             51 => Self::Deployment,
             52 => Self::Project,
+            53 => Self::RunHistory,
             _ => return None,
         })
     }
@@ -199,6 +202,7 @@ macro_rules! with_body_type {
             Kind::NodeLabels => $($function)::+::<$crate::body::NodeLabels>($($argument),*),
             Kind::Deployment => $($function)::+::<$crate::body::Deployment>($($argument),*),
             Kind::Project => $($function)::+::<$crate::body::Project>($($argument),*),
+            Kind::RunHistory => $($function)::+::<$crate::body::RunHistory>($($argument),*),
             Kind::Kept => $kept,
         }
     };

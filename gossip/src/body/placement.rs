@@ -100,7 +100,21 @@ pub struct Standby {
     pub container: String,
 }
 
+impl Project {
+    /// Whether the record says no more than its absence.
+    pub fn is_empty(&self) -> bool {
+        !self.is_swarm && self.releases.is_empty()
+    }
+}
+
 impl Deployment {
+    /// Whether the record expects no replica, and names no container and no data.
+    pub fn is_empty(&self) -> bool {
+        let unnamed =
+            Self { project: String::new(), service: String::new(), revision: 0, ..self.clone() };
+        unnamed == Self::default()
+    }
+
     /// The key of a service's record. Project names have no slash, so keys are unambiguous.
     pub fn key_of(project: &str, service: &str) -> Vec<u8> {
         format!("{project}/{service}").to_lowercase().into_bytes()

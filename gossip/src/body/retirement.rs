@@ -7,11 +7,10 @@ use serde::{Deserialize, Serialize};
 use types::{Hash, NetworkId, NodeId, ServiceId};
 
 use super::{Body, Kind, RingId};
-use crate::extension::Extension;
+use crate::extension::{Extension, Fields, encode, extension};
 use crate::keys::PublicKey;
 use crate::level::Level;
 use crate::record::Record;
-use crate::wire;
 
 /// The compact form of many removals. Each listed id is removed permanently. Key: SHA-256 of the
 /// value.
@@ -25,6 +24,16 @@ pub struct Retirement {
     pub services: BTreeSet<ServiceId>,
     /// Removed workers, by the token that admitted them. They still count against its use limit.
     pub nodes: BTreeMap<Option<PublicKey>, BTreeSet<NodeId>>,
+    /// The keys of removed stacks' records, each with its last dead revision.
+    #[serde(skip)]
+    pub revisions: BTreeMap<KeyId, u64>,
+}
+
+/// A digest of a record's kind and key.
+pub(crate) type KeyId = [u8; 16];
+
+pub(crate) fn key_id(kind: Kind, key: &[u8]) -> KeyId {
+    Hash::of(&[&(kind as u16).to_le_bytes(), key]).truncated()
 }
 
 impl Retirement {
@@ -82,13 +91,11 @@ pub struct RetirementAck {
 
 macro_rules! content_addressed {
     ($name:ident) => {
-        impl Extension for $name {}
-
         impl Body for $name {
             const KIND: Kind = Kind::$name;
 
             fn key(&self) -> Vec<u8> {
-                Hash::of(&[&wire::encode(self)]).as_bytes().to_vec()
+                Hash::of(&[&encode(self, Fields::default())]).as_bytes().to_vec()
             }
 
             fn matches_key(&self, record: &Record) -> bool {
@@ -101,6 +108,10 @@ macro_rules! content_addressed {
         }
     };
 }
+
+extension!(Retirement, tagged: [2 => revisions since Level::HISTORY]);
+impl Extension for RingBase {}
+impl Extension for Manifest {}
 
 content_addressed!(Retirement);
 content_addressed!(RingBase);

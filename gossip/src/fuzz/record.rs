@@ -245,6 +245,8 @@ fn service_drafts() -> Vec<Draft> {
         draft::<PinnedNode>(("web", 1u64, Some(NODE), BTreeSet::from([NODE]))),
         draft::<NodeLabels>((NODE, 1u64, labels())),
         Project { releases: [(1, "ab".into())].into(), ..Project::default() }.draft(),
+        RunHistory { runs: vec![Default::default()], ..RunHistory::default() }.draft(),
+        Retirement { revisions: [([1; 16], 2)].into(), ..Default::default() }.draft(),
         Deployment { nodes: [(NODE, 2)].into(), ..Deployment::default() }.draft(),
     ]
 }

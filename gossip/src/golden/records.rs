@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 
+use types::runs::{Run, RunOperation, RunOutcome};
+
 use super::{check, genesis, key, variants};
 use crate::service::*;
 use crate::*;
@@ -303,6 +305,26 @@ fn placement(samples: &mut Samples) {
     samples.body("deployment-with-slots", &Deployment { slots: [(1, NODE)].into(), ..deployment });
     let (name, releases) = ("shop".into(), [(7, "ab".repeat(32))].into());
     samples.body("project", &Project { name, revision: 3, is_swarm: true, releases });
+    let runs = [
+        (RunOperation::Deploy, RunOutcome::Preparing),
+        (RunOperation::Rollback, RunOutcome::Running),
+        (RunOperation::Scale, RunOutcome::Succeeded),
+        (RunOperation::Update, RunOutcome::Aborted),
+        (RunOperation::Move, RunOutcome::RolledBack),
+        (RunOperation::Deploy, RunOutcome::Failed),
+    ];
+    let runs = runs.map(|(operation, outcome)| Run {
+        id: 9,
+        operation,
+        started_unix_seconds: 1_700_000_000,
+        author: Some("root@h1".into()),
+        source: Some(7),
+        target: Some(8),
+        unfinished_release: Some("ab".into()),
+        outcome,
+    });
+    let history = RunHistory { project: "shop".into(), revision: 3, runs: runs.into() };
+    samples.body("run-history", &history);
 }
 
 fn cluster(samples: &mut Samples) {
@@ -325,8 +347,11 @@ fn cluster(samples: &mut Samples) {
         vnis: [1 << 20].into(),
         services: [SERVICE].into(),
         nodes: [(None, [NODE].into()), (Some(self::key().public()), [NODE].into())].into(),
+        revisions: [].into(),
     };
     samples.body("retirement", &retirement);
+    let revisions = [([5; 16], 3)].into();
+    samples.body("retirement-with-revisions", &Retirement { revisions, ..retirement });
     samples.body("retirement-ack", &RetirementAck { digest: HASH });
     let (ring, ranges) = (RingId::Addresses6(NETWORK), vec![(2, 1 << 70)]);
     samples.body("ring-base", &RingBase { ring, generation: 3, holder: NODE, ranges });

@@ -11,6 +11,7 @@
 //!   peers follow its listing.
 
 mod nodes;
+mod projects;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -83,7 +84,8 @@ impl Replica {
                 return Some(RetirementAck { digest }.draft());
             }
             if self.compaction.nothing_to_list != progress {
-                match old_removals(&self.store, log, state) {
+                let removals = old_removals(&self.store, log, state);
+                match removals.or_else(|| projects::old_empty_records(log, state)) {
                     Some(list) => return Some(list.draft()),
                     None => self.compaction.nothing_to_list = progress,
                 }
@@ -237,7 +239,7 @@ fn old_removals(store: &Store, log: &Log, state: &ClusterState) -> Option<Retire
 
     let networks: BTreeSet<_> = batch(networks);
     let vnis = networks.iter().filter_map(|id| vnis.get(id)).copied().collect();
-    let list = Retirement { networks, vnis, services: batch(services), nodes: BTreeMap::new() };
+    let list = Retirement { networks, vnis, services: batch(services), ..Retirement::default() };
     (list != Retirement::default()).then_some(list)
 }
 

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use types::{NetworkId, NodeId};
 
-use crate::body::{AdmissionMethod, Body as _, Deployment, Kind, NodeLabels, Project};
+use crate::body::{AdmissionMethod, Body as _, Deployment, Kind, NodeLabels, Project, RunHistory};
 use crate::state::{ClusterState, Endpoints, RejectedRecord};
 use crate::store::Store;
 
@@ -233,6 +233,7 @@ impl Derivation {
         state.node_labels.set(view.latest_of_members(|labels: &NodeLabels| labels.node));
         state.deployments.set(view.latest(Deployment::key));
         state.projects.set(view.latest(|project: &Project| project.name.clone()));
+        state.runs.set(view.latest(|history: &RunHistory| history.project.clone()));
         state.reclaimed.set(view.reclaimed());
         state.revoked.set(view.revoked());
         state.tokens.set(view.tokens(&state.revoked));

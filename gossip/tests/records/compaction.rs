@@ -4,6 +4,7 @@ mod cluster;
 mod faults;
 mod limits;
 mod managers;
+mod projects;
 
 use std::time::Instant;
 

@@ -9,6 +9,7 @@ mod id;
 mod mac;
 mod packed;
 pub mod proxy_labels;
+pub mod runs;
 mod size;
 pub mod spec;
 

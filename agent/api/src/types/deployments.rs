@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use super::ServiceRequest;
+use super::{RunHistory, ServiceRequest};
 
 /// Where `overlayd up` placed the containers of a service. Nodes are given by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -190,6 +190,9 @@ pub struct ProjectState {
     /// The saved releases, oldest first.
     #[serde(default)]
     pub releases: Vec<ReleaseId>,
+    /// The recent runs. They are absent below protocol level 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<RunHistory>,
 }
 
 /// How a project was deployed.

@@ -53,6 +53,7 @@ pub(crate) fn has_same_owners(before: &ClusterState, now: &ClusterState) -> bool
         drain_revisions: _,
         node_labels: _,
         projects: _,
+        runs: _,
         deployments: _,
         vnis: _,
         tokens: _,

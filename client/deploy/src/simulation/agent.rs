@@ -126,6 +126,7 @@ impl Agent for World {
                 deployments: deployments.values().cloned().collect(),
                 dialect: project.dialect,
                 releases: project.releases.clone(),
+                history: None,
             })
         })
         .await

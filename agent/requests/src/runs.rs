@@ -1,0 +1,87 @@
+//! Converts the runs of a project between their API form and their record.
+
+use api::error::Failure;
+use api::names::check_project_name;
+use api::types::{Run, RunHistory};
+use codes::ErrorCode;
+use gossip::{ClusterState, Kind};
+
+use crate::projects::is_digest;
+
+/// The runs of `project`.
+pub fn describe(state: &ClusterState, project: &str) -> RunHistory {
+    match state.runs.get(project) {
+        Some(record) => RunHistory { revision: record.revision, runs: record.runs.clone() },
+        None => {
+            let revision = state.retired.revision(Kind::RunHistory, project.as_bytes());
+            RunHistory { revision, runs: Vec::new() }
+        }
+    }
+}
+
+/// The record that stores `request`, or `None` if nothing changes or its revision is outdated.
+///
+/// # Errors
+/// The name or the list of runs is invalid.
+pub fn update(
+    state: &ClusterState,
+    project: &str,
+    request: &RunHistory,
+) -> Result<Option<gossip::RunHistory>, Failure> {
+    check_project_name(project)?;
+    if request.runs.len() > RunHistory::MAX_RUNS || !request.runs.iter().all(is_valid) {
+        let hint = format!(
+            "give at most {}, with authors of at most {} bytes and digests of 64 hexadecimal digits",
+            RunHistory::MAX_RUNS,
+            RunHistory::MAX_AUTHOR_BYTES
+        );
+        let failure = Failure::bad_request(ErrorCode::BadRequest, "the list of runs is invalid");
+        return Err(failure.hint(hint));
+    }
+    let known = describe(state, project);
+    if known.revision != request.revision || known.runs == request.runs {
+        return Ok(None);
+    }
+    Ok(Some(gossip::RunHistory {
+        project: project.to_owned(),
+        revision: known.revision.saturating_add(1),
+        runs: request.runs.clone(),
+    }))
+}
+
+fn is_valid(run: &Run) -> bool {
+    run.author.as_ref().is_none_or(|author| author.len() <= RunHistory::MAX_AUTHOR_BYTES)
+        && run.unfinished_release.as_deref().is_none_or(is_digest)
+}
+
+#[cfg(test)]
+mod tests {
+    use desired::testing::Cluster;
+
+    use super::*;
+
+    #[test]
+    fn request_with_an_outdated_revision_changes_nothing() {
+        let mut state = Cluster::new(1).state;
+        let request =
+            |revision, id| RunHistory { revision, runs: vec![Run { id, ..Run::default() }] };
+        let record = update(&state, "shop", &request(0, 7)).unwrap().unwrap();
+        state.runs.insert("shop".into(), record);
+        assert_eq!(describe(&state, "shop"), request(1, 7));
+        assert_eq!(update(&state, "shop", &request(0, 8)).unwrap(), None);
+        assert_eq!(update(&state, "shop", &request(1, 8)).unwrap().unwrap().revision, 2);
+    }
+
+    #[test]
+    fn unbounded_runs_are_refused() {
+        let state = Cluster::new(1).state;
+        for runs in [
+            vec![Run::default(); 17],
+            vec![Run { author: Some("a".repeat(129)), ..Run::default() }],
+            vec![Run { unfinished_release: Some("../a".into()), ..Run::default() }],
+        ] {
+            let refusal = update(&state, "shop", &RunHistory { revision: 0, runs }).unwrap_err();
+            assert_eq!(refusal.code, ErrorCode::BadRequest);
+        }
+    }
+}
