@@ -57,6 +57,7 @@ pub use body::{Deployment, Failover, NodeLabels, Project, RunHistory, Standby};
 pub use body::{
     FailedProbes, FailoverReport, FloatingClaims, LostUplinks, ProbeFailure, Reports, StandbyState,
 };
+pub use body::{JobStage, JobTask, JobVersion, TaskState};
 pub use body::{Manifest, Retirement, RetirementAck, RingBase};
 pub use extension::{Extension, Fields, Reader, Writer};
 pub use fork::Fork;

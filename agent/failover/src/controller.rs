@@ -214,7 +214,7 @@ impl Controller {
         };
         let listed = self.listed(state);
         let states = listed.filter_map(|(record, id)| Some((id.clone(), state_of(record, id)?)));
-        FailoverReport { is_docker_down: false, standbys: states.collect() }
+        FailoverReport { standbys: states.collect(), ..FailoverReport::default() }
     }
 
     /// Only a host with copies of a service that fails over reports that its Docker is down.
@@ -225,7 +225,7 @@ impl Controller {
         let listed = self.listed(state);
         let standbys = listed.filter_map(|(_, id)| Some((id.clone(), self.reported(state, id)?)));
         let is_docker_down = has_replicas || self.listed(state).next().is_some();
-        FailoverReport { is_docker_down, standbys: standbys.collect() }
+        FailoverReport { is_docker_down, standbys: standbys.collect(), ..FailoverReport::default() }
     }
 
     /// The short IDs of the standbys that deployments list on this node, as many as a report holds.

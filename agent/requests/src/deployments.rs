@@ -10,9 +10,9 @@ use desired::Unreachable;
 use gossip::service::Service;
 use gossip::{ClusterState, Deployment as DeploymentRecord, Kind, Level, NodeId, ServiceId};
 
-use crate::containers;
 use crate::failover::runs_containers;
 use crate::names::find_node;
+use crate::{containers, jobs};
 
 /// The record that stores `request`, or `None` if nothing changes.
 ///
@@ -65,6 +65,7 @@ pub fn update(
         containers: by_node(&request.containers)?,
         replaced_containers: by_node(&request.replaced_containers)?,
         slots: slots.collect::<Result<_, _>>()?,
+        job_versions: jobs::record(state, &request.job_versions, id)?,
     };
     let revision = record.revision + 1;
     Ok((known != Some(&record)).then_some(DeploymentRecord { revision, ..record }))
@@ -129,7 +130,7 @@ fn failover_record(
     Ok(gossip::Failover { standbys, delay_ms, receives_connections, ports, updating })
 }
 
-fn check_container_id(id: &str) -> Result<(), Failure> {
+pub(crate) fn check_container_id(id: &str) -> Result<(), Failure> {
     if containers::is_short_id(id) {
         return Ok(());
     }
@@ -186,6 +187,7 @@ pub(crate) fn describe(state: &ClusterState, record: &DeploymentRecord) -> Deplo
         }),
         containers: by_name(&record.containers),
         replaced_containers: by_name(&record.replaced_containers),
+        job_versions: record.job_versions.iter().map(|job| jobs::describe(state, job)).collect(),
         slots: record.slots.iter().filter_map(|(slot, id)| Some((*slot, name(id)?))).collect(),
     }
 }
@@ -207,13 +209,17 @@ pub fn shortfall(
     deployment: &DeploymentRecord,
     service: Option<&Service>,
 ) -> Shortfall {
-    let mut running = service
-        .map_or_else(|| deployment.nodes.clone(), |service| running(state, unreachable, service));
+    let mut expected = deployment.nodes.clone();
+    for node in jobs::completed(state, deployment).iter().filter_map(|task| task.node) {
+        expected.entry(node).and_modify(|count| *count = count.saturating_sub(1));
+    }
+    let wanted = deployment.replicas.saturating_sub(jobs::count_completed(state, deployment));
+    let mut running =
+        service.map_or_else(|| expected.clone(), |service| running(state, unreachable, service));
     running.retain(|node, _| runs_containers(state, unreachable, *node));
-    let short =
-        deployment.nodes.iter().filter(|&(id, placed)| running.get(id).unwrap_or(&0) < placed);
+    let short = expected.iter().filter(|&(id, placed)| running.get(id).unwrap_or(&0) < placed);
     Shortfall {
-        missing: running.values().copied().fold(deployment.replicas, u32::saturating_sub),
+        missing: running.values().copied().fold(wanted, u32::saturating_sub),
         nodes: short.map(|(id, _)| *id).collect(),
     }
 }

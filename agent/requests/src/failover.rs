@@ -8,7 +8,7 @@ use desired::Unreachable;
 use gossip::service::{Backend, Ineligibility, Service};
 use gossip::{ClusterState, Deployment, Failover, NodeId, Standby, StandbyState as Reported};
 
-use crate::containers;
+use crate::{containers, jobs};
 
 /// The replicas and standbys of one service, as this host sees them.
 #[derive(Debug)]
@@ -55,13 +55,9 @@ impl<'a> Census<'a> {
                 && !state.is_replaced_by_up(endpoint)
                 && !unreachable.ended.contains(&endpoint.body.id)
         });
-        let counter = Counter { state, unreachable, settings, backends };
+        let counter = Counter { state, unreachable, deployment, settings, backends };
         let mut census = Self {
-            replicas: match deployment.replicas {
-                // `service rm` clears the count but not the placement, and `apply` restores neither.
-                0 => deployment.nodes.values().copied().fold(0, u32::saturating_add),
-                replicas => replicas,
-            },
+            replicas: jobs::count_unfinished(state, deployment),
             settings,
             standbys: settings.standbys.iter().map(|standby| counter.standby(standby)).collect(),
             ready_replicas: 0,
@@ -71,7 +67,7 @@ impl<'a> Census<'a> {
                 counter.is_vacated(standby.node) && counter.backends_of(standby).next().is_some()
             })),
         };
-        counter.add_replicas(deployment, &mut census);
+        counter.add_replicas(&mut census);
         Some(census)
     }
 
@@ -113,13 +109,16 @@ impl<'a> Census<'a> {
     }
 }
 
-/// How well the standbys of `service` protect it. `None` unless it fails over.
+/// How well the standbys of `service` protect it. `None` unless it fails over and has work left.
 pub fn status(
     state: &ClusterState,
     unreachable: &Unreachable,
     service: &Service,
 ) -> Option<FailoverStatus> {
     let census = Census::take(state, unreachable, service)?;
+    if jobs::is_complete(state, service) && census.running_standbys() == 0 {
+        return None;
+    }
     let members = census.standbys.iter().filter(|one| state.nodes.contains_key(&one.standby.node));
     let standbys = members.map(|counted| StandbyStatus {
         node: state.node_name(counted.standby.node),
@@ -144,13 +143,14 @@ pub(crate) fn runs_containers(
 struct Counter<'a> {
     state: &'a ClusterState,
     unreachable: &'a Unreachable,
+    deployment: &'a Deployment,
     settings: &'a Failover,
     /// The backends whose containers run.
     backends: Vec<Backend<'a>>,
 }
 
 impl<'a> Counter<'a> {
-    fn add_replicas(&self, deployment: &Deployment, census: &mut Census<'_>) {
+    fn add_replicas(&self, census: &mut Census<'_>) {
         let mut readiness = BTreeMap::<NodeId, BTreeMap<String, bool>>::new();
         for backend in self.backends.iter().filter(|backend| !backend.endpoint.is_standby()) {
             let (node, name) = containers::key(backend.endpoint);
@@ -159,7 +159,7 @@ impl<'a> Counter<'a> {
         }
         // A node counts for at most what was placed there, so that a worker cannot prevent the
         // failover of another host's replicas by announcing endpoints.
-        for (&node, &placed) in &deployment.nodes {
+        for (&node, &placed) in &self.deployment.nodes {
             let here = readiness.remove(&node).unwrap_or_default();
             let running = count(here.values()).min(placed);
             if self.is_vacated(node) {
@@ -182,8 +182,9 @@ impl<'a> Counter<'a> {
             matches!(backend.ineligible, Some(Ineligibility::Unhealthy { .. }))
         };
         let is_up = runs_containers(self.state, self.unreachable, node);
+        let has_completed = jobs::has_completed(self.state, self.deployment, &standby.container);
         let state = match reported {
-            _ if !is_up || self.is_vacated(node) => StandbyState::Unavailable,
+            _ if has_completed || !is_up || self.is_vacated(node) => StandbyState::Unavailable,
             // A standby that crashes in a loop must not delay the next one each time it runs.
             Some(Reported::Failed) => StandbyState::Failed,
             _ if own().any(is_unhealthy) => StandbyState::Failed,

@@ -10,6 +10,7 @@ pub mod endpoints;
 pub mod failover;
 pub mod host_binding;
 pub mod isolation;
+pub mod jobs;
 pub mod lists;
 pub mod names;
 pub mod networks;

@@ -228,7 +228,9 @@ impl<'a> View<'a> {
             (None, Some(detail)) => (ServiceState::Pending, Some(detail)),
             (None, None) => (ServiceState::Active, None),
         };
-        let deployment = state.deployment_of(service).filter(|deployment| deployment.replicas > 0);
+        let deployment = state.deployment_of(service);
+        let completed = deployment.map_or(0, |record| crate::jobs::count_completed(state, record));
+        let deployment = deployment.filter(|deployment| deployment.replicas > completed);
         let shortfall = deployment.map(|deployment| {
             deployments::shortfall(state, self.unreachable, deployment, Some(service))
         });
@@ -241,7 +243,8 @@ impl<'a> View<'a> {
                 nodes: body.nodes.iter().map(|node| state.node_name(*node)).collect(),
                 backends: count(state, backends.iter()),
                 ready: count(state, backends.iter().filter(|backend| backend.ready)),
-                replicas: deployment.map(|deployment| deployment.replicas),
+                replicas: deployment.map(|deployment| deployment.replicas - completed),
+                completed: (completed > 0).then_some(completed),
                 missing: shortfall.map_or(0, |shortfall| shortfall.missing),
                 failover: crate::failover::status(state, self.unreachable, service),
                 state: word.to_string(),

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use types::NodeId;
 
 use super::codec::{body, revision};
-use super::{Body, Kind};
+use super::{Body, JobVersion, Kind};
 use crate::extension::extension;
 use crate::level::Level;
 
@@ -67,6 +67,9 @@ pub struct Deployment {
     /// The node of each replica slot, so that a volume that is named by its slot keeps its host.
     #[serde(skip)]
     pub slots: BTreeMap<u32, NodeId>,
+    /// The versions whose containers may complete, oldest first.
+    #[serde(skip)]
+    pub job_versions: Vec<JobVersion>,
     /// The rank of each copy of its data; the lowest has been in use the longest. A key is the
     /// start of a node's ID or of an anonymous volume's name.
     #[serde(skip)]
@@ -151,6 +154,7 @@ extension!(Deployment, tagged: [
     4 => containers since Level::OPERATIONS,
     6 => replaced_containers since Level::OPERATIONS,
     8 => slots since Level::OPERATIONS,
+    10 => job_versions since Level::HISTORY,
     14 => data_ranks since Level::HISTORY,
     16 => disposable since Level::HISTORY
 ]);

@@ -1,5 +1,5 @@
 //! The records in which a node reports what only its host can observe: lost uplinks, failed probes,
-//! floating addresses and standbys.
+//! floating addresses, standbys and completed jobs.
 //!
 //! A node writes none of them until it has something to report. None restricts anything, so older
 //! builds may ignore them.
@@ -9,10 +9,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use types::{EndpointId, NetworkId};
+use types::{EndpointId, NetworkId, NodeId};
 
-use super::Family;
 use super::codec::body;
+use super::{Body, Family, Kind, TaskState};
+use crate::extension::extension;
 use crate::level::Level;
 
 /// A node's current reports. A missing record is an empty report.
@@ -61,13 +62,19 @@ pub enum ProbeFailure {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FloatingClaims(pub BTreeMap<(EndpointId, IpAddr), u64>);
 
-/// What this node contributes to the services that fail over. Key: empty.
+/// What this node contributes to the services that fail over or complete. Key: empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailoverReport {
     /// Whether the Docker daemon does not respond. The node's replicas then count as missing.
     pub is_docker_down: bool,
     /// The standbys that deployments list on this node, by short container ID.
     pub standbys: BTreeMap<String, StandbyState>,
+    /// This node's tasks whose state differs from their deployment's record, by short container ID.
+    #[serde(skip)]
+    pub tasks: BTreeMap<String, TaskState>,
+    /// A manager's copy of the other nodes' `tasks`, which outlasts their removal.
+    #[serde(skip)]
+    pub peer_tasks: BTreeMap<(NodeId, String), TaskState>,
 }
 
 /// The state of a standby, as its own agent sees it.
@@ -90,11 +97,20 @@ pub enum StandbyState {
 body!(LostUplinks, LostUplinks, |_this| Vec::new());
 body!(FailedProbes, FailedProbes, |_this| Vec::new());
 body!(FloatingClaims, FloatingClaims, |_this| Vec::new());
-body!(
-    FailoverReport,
-    FailoverReport,
-    |_this| Vec::new(),
+
+extension!(FailoverReport, tagged: [
+    2 => tasks since Level::HISTORY,
+    4 => peer_tasks since Level::HISTORY
+]);
+
+impl Body for FailoverReport {
+    const KIND: Kind = Kind::FailoverReport;
+
+    fn key(&self) -> Vec<u8> {
+        Vec::new()
+    }
+
     fn level(&self) -> Level {
         Level::OPERATIONS
     }
-);
+}

@@ -147,6 +147,8 @@ pub(super) fn drafts() -> Vec<Draft> {
         FailoverReport {
             is_docker_down: true,
             standbys: [("0123456789ab".into(), StandbyState::Idle)].into(),
+            tasks: [("123456789abc".into(), crate::TaskState::Completed)].into(),
+            ..FailoverReport::default()
         }
         .draft(),
         draft::<TokenBody>((public, Role::Manager, 1u64 << 40, Some(3u32))),

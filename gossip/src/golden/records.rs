@@ -161,7 +161,12 @@ fn own(samples: &mut Samples) {
         StandbyState::OtherNetworks,
     ];
     let standbys = (0..).map(|index| format!("{index:012}")).zip(states).collect();
-    samples.body("failover-report", &FailoverReport { is_docker_down: true, standbys });
+    let report = FailoverReport { is_docker_down: true, standbys, ..FailoverReport::default() };
+    samples.body("failover-report", &report);
+    let states = [TaskState::Pending, TaskState::Completed, TaskState::Stopped];
+    let tasks = (0..).map(|index| format!("{index:012}")).zip(states).collect();
+    let peer_tasks = [((NODE, "0123456789ab".into()), TaskState::Completed)].into();
+    samples.body("failover-report-with-tasks", &FailoverReport { tasks, peer_tasks, ..report });
 }
 
 fn networks(samples: &mut Samples) {
@@ -291,6 +296,16 @@ fn placement(samples: &mut Samples) {
         ..Deployment::default()
     };
     samples.body("deployment", &deployment);
+    let task = JobTask { node: Some(NODE), slot: Some(2), state: TaskState::Completed };
+    let stages = [JobStage::Attempted, JobStage::Deployed, JobStage::Superseded];
+    let job_versions = Vec::from(stages.map(|stage| JobVersion {
+        id: "ab-cd".into(),
+        stage,
+        is_current: stage == JobStage::Deployed,
+        mode: "global-job".into(),
+        tasks: [("0123456789ab".into(), task.clone())].into(),
+    }));
+    samples.body("deployment-with-jobs", &Deployment { job_versions, ..deployment.clone() });
     let failover = Some(Failover {
         standbys: vec![Standby { node: NODE, container: "0123456789ab".into() }],
         delay_ms: 10_000,

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use super::{RunHistory, ServiceRequest};
+use super::{JobVersion, RunHistory, ServiceRequest};
 
 /// Where `overlayd up` placed the containers of a service. Nodes are given by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +41,10 @@ pub struct Deployment {
     /// The node of each replica slot, in the Swarm dialect. It needs protocol level 5.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub slots: BTreeMap<u32, String>,
+    /// The versions whose containers may complete, oldest first. There are at most 12. Up to 500 of
+    /// their tasks are stored, from protocol level 6.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub job_versions: Vec<JobVersion>,
     /// The rank of each copy of the service's data; the lowest has been in use the longest. A key
     /// is the first 12 bytes of a node's ID or of an anonymous volume's name. The lowest 256 are
     /// stored, from protocol level 6. A request with `data` and without ranks keeps the stored ones.
@@ -145,7 +149,7 @@ pub enum StandbyState {
     Missing,
     /// Its last start failed, it exited, or it is unhealthy.
     Failed,
-    /// Its host is unreachable or drained, or that host's Docker daemon is down.
+    /// Its host is unreachable or drained, that host's Docker daemon is down, or it has completed.
     Unavailable,
 }
 

@@ -321,6 +321,9 @@ pub struct Service {
     /// How many of the `replicas` are not running, or are on an unreachable node.
     #[serde(default)]
     pub missing: u32,
+    /// The number of containers that have completed, if any. They are not among the `replicas`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub completed: Option<u32>,
     /// Its standbys; absent unless it fails over.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<FailoverStatus>,

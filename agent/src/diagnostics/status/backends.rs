@@ -224,7 +224,10 @@ fn assess(
             history: histories.get(&service.id).copied(),
         }
     };
-    let is_wanted = |service: &&Service| !requests::deployments::is_stopping(state, service);
+    let is_wanted = |service: &&Service| {
+        !requests::deployments::is_stopping(state, service)
+            && !requests::jobs::is_complete(state, service)
+    };
     state.services.values().filter(is_known).filter(is_wanted).map(health).collect()
 }
 

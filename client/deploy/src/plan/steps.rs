@@ -212,6 +212,7 @@ fn record_after(
         disposable: BTreeSet::new(),
         lost_data: BTreeSet::new(),
         slots: slots::record(of, replicas),
+        job_versions: Vec::new(),
         nodes,
         failover,
         containers,
