@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::OnceLock;
 
-use gossip::service::{Exposed, Ineligibility, Service, ServiceSpec};
+use gossip::service::{Exposed, Ineligibility, Service};
 use gossip::{ClusterState, Endpoint, EndpointId, NetworkId, Party, PolicyBody, PolicyId, Tag};
 use ipnet::IpNet;
 use types::ServiceId;
@@ -186,8 +186,9 @@ impl<'a> PublisherLists<'_, 'a> {
         let of_services = |by_manager: bool| {
             let services =
                 self.services.iter().filter(move |service| service.by_manager == by_manager);
+            let services = services.filter(move |service| !self.is_overruled(service, on, number));
             services.filter_map(move |&service| {
-                Some((ListOrigin::Service(service.id), list_in(&service.body.spec, on, number)?))
+                Some((ListOrigin::Service(service.id), list_in(service, on, number)?))
             })
         };
         let covers = |ports: &Exposed| {
@@ -200,24 +201,29 @@ impl<'a> PublisherLists<'_, 'a> {
         // A worker's list must not widen a manager's.
         if trusted.is_empty() { of_services(false).collect() } else { trusted }
     }
+
+    /// Whether another record of the same service decides about a container's port. The lists of a
+    /// definition and of its retained restrictions do not add up.
+    fn is_overruled(&self, service: &Service, on: &NodePort<'_>, number: u16) -> bool {
+        self.services.iter().any(|other| {
+            let is_preferred = match (service.body.is_retained, other.body.is_retained) {
+                (false, true) => other.keeps_sources(service, on.port, number),
+                (true, false) => !service.keeps_sources(other, on.port, number),
+                _ => false,
+            };
+            is_preferred && other.by_manager == service.by_manager && other.name() == service.name()
+        })
+    }
 }
 
 /// A service's list for a port that it or one of its containers publishes.
-fn list_in<'a>(spec: &'a ServiceSpec, on: &NodePort<'_>, number: u16) -> Option<&'a SourceList> {
+fn list_in<'a>(service: &'a Service, on: &NodePort<'_>, number: u16) -> Option<&'a SourceList> {
     let port = on.port;
     if let Publisher::Service(_) = on.publisher {
+        let spec = &service.body.spec;
         return spec.sources_of(spec.ports.iter().position(|own| own == port)?);
     }
-    let target = port.target.checked_add(number.checked_sub(port.published)?)?;
-    // Among the entries with this target, prefer the same number, then the same host address, then
-    // one with a list.
-    let ranked = spec.ports.iter().enumerate().filter_map(|(index, own)| {
-        let offset = target.checked_sub(own.target).filter(|offset| *offset < own.count)?;
-        let has_number = own.published.checked_add(offset) == Some(number);
-        let rank = (has_number, has_number && own.host_ip == port.host_ip);
-        (own.protocol == port.protocol).then(|| (rank, spec.sources_of(index)))
-    });
-    ranked.max().map_or(spec.sources.as_ref(), |(_, list)| list)
+    service.sources_for(port, number)
 }
 
 impl Restriction<'_> {

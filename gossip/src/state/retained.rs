@@ -5,6 +5,8 @@
 //! [`ServiceBody::is_retained`] set. The copy keeps the selectors instead of listing endpoints, so
 //! it also covers containers that restart, and those that a partition hides from the writer.
 
+mod own_ports;
+
 use types::NetworkId;
 use types::spec::Party;
 
@@ -23,10 +25,12 @@ impl ClusterState {
         let (spec, networks) = (&retained.body.spec, || retained.body.networks.keys().copied());
         // Policies find the containers by the service's names, which another service lacks.
         let needs_name = self.is_policy_target(&retained.body);
+        // The lists of single ports concern only the endpoints that publish those ports.
+        let is_per_port = |key: &&str| *key == "sources" && spec.sources.is_none();
         let may_take_over = |service: &&Service| {
             (service.by_manager || !retained.by_manager)
                 && (!needs_name || service.body.spec.full_name() == spec.full_name())
-                && spec.restrictions_missing_in(&service.body.spec).is_empty()
+                && spec.restrictions_missing_in(&service.body.spec).iter().all(is_per_port)
         };
         let successors: Vec<_> = self.services.values().filter(may_take_over).collect();
         let mut endpoints = self.selected(spec, networks());
@@ -36,6 +40,7 @@ impl ClusterState {
             let takes_over = |service: &&Service| {
                 service.matches(endpoint)
                     && (self.is_allowed(service, endpoint.node) || !was_allowed)
+                    && !keeps_a_port(retained, service, endpoint)
             };
             (retained.by_manager || was_allowed) && !successors.iter().any(takes_over)
         });
@@ -53,4 +58,13 @@ impl ClusterState {
             matches!(policy.target(), Party::Named(name) if service.names_on(policy.network).contains(name))
         })
     }
+}
+
+/// Whether `endpoint` publishes a port whose retained list `successor` does not replace.
+fn keeps_a_port(retained: &Service, successor: &Service, endpoint: &Endpoint) -> bool {
+    retained.body.spec.has_sources()
+        && endpoint.body.ports.iter().any(|port| {
+            let mut numbers = (port.published..=u16::MAX).take(port.count.into());
+            numbers.any(|number| retained.keeps_sources(successor, port, number))
+        })
 }
