@@ -85,6 +85,17 @@ impl Document {
         }
     }
 
+    /// Removes a service's number of replicas, so that documents can be compared without it.
+    pub fn remove_replicas(&mut self, service: &str) {
+        let service = self.service(service);
+        let deploy = service.map_mut("deploy");
+        deploy.0.retain(|(key, _)| key != "replicas");
+        if deploy.0.is_empty() {
+            service.0.retain(|(key, _)| key != "deploy");
+        }
+        service.0.retain(|(key, _)| key != "scale");
+    }
+
     /// Makes a service run `image`, which is not built.
     pub fn set_image(&mut self, service: &str, image: &str) {
         let service = self.service(service);

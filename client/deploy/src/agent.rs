@@ -3,7 +3,8 @@
 use api::client::{Client, ClientError};
 use api::types::{
     ApplyAnswer, ApplyRequest, Backend, Deployment, DockerDaemon, Done, DrainRequest, MoveRequest,
-    Network, Node, Policy, Project, ProjectState, RemoveRequest, ServiceDetail, WaitRequest,
+    Network, Node, Policy, Project, ProjectState, RemoveRequest, RunHistory, ServiceDetail,
+    WaitRequest,
 };
 use async_trait::async_trait;
 
@@ -12,7 +13,7 @@ use crate::host::lease::leases;
 /// An agent that is written to only while the command has its locks.
 pub(crate) struct Fenced<'a>(pub(crate) &'a dyn Agent);
 
-/// The routes that change the cluster's records.
+/// The routes that change the cluster's records. `set_runs` needs no lock.
 const WRITES: [&str; 6] =
     ["apply", "remove", "set_project", "set_deployment", "move_service", "drain_backend"];
 
@@ -63,6 +64,7 @@ agent! {
     apply(request: ApplyRequest) -> ApplyAnswer;
     remove(request: RemoveRequest) -> ApplyAnswer;
     set_project(project: Project) -> Done;
+    set_runs(name: str, history: RunHistory) -> RunHistory;
     set_deployment(deployment: Deployment) -> Done;
     move_service(name: str, request: MoveRequest) -> Done;
     drain_backend(name: str, backend: str, request: DrainRequest) -> Backend;

@@ -2,13 +2,16 @@
 //! The module does no I/O.
 
 mod changes;
+mod eviction;
 mod format;
 mod partial;
 mod replay;
+pub(crate) mod runs;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use self::changes::describe_changes;
+pub(crate) use self::eviction::kept_beside;
 pub(crate) use self::format::{MAX_BYTES, Manifest, Release, SavedService};
 pub(crate) use self::partial::complete;
 pub(crate) use self::replay::deviations;

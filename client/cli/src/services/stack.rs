@@ -1,6 +1,7 @@
 //! `overlayd stack`: the commands of `docker stack`, and those that work on saved releases.
 
 pub(crate) mod flags;
+mod history;
 mod lifecycle;
 pub(crate) mod releases;
 
@@ -46,8 +47,8 @@ enum StackCommand {
     /// Remove stacks with their containers, networks and saved releases; volumes stay
     #[command(aliases = ["remove", "down"])]
     Rm(lifecycle::RemoveArgs),
-    /// List the last three releases of a stack
-    History(releases::HistoryArgs),
+    /// List a stack's three saved releases, and the runs that did not finish
+    History(history::HistoryArgs),
     /// Return to an earlier release with a rolling update
     ///
     /// Restores the release's images, settings, secrets and replica counts, and removes the
@@ -69,7 +70,7 @@ pub(crate) async fn run(client: &Client, args: StackArgs, io: &mut Io<'_>) -> an
         StackCommand::Deploy(args) => lifecycle::deploy(client, args, io).await,
         StackCommand::Config(args) => config::run(args, io),
         StackCommand::Rm(args) => lifecycle::remove(client, args, io).await,
-        StackCommand::History(args) => releases::history(client, args, io).await,
+        StackCommand::History(args) => history::run(client, args, io).await,
         StackCommand::Rollback(args) => releases::rollback(client, args, io).await,
         StackCommand::Rebalance(args) => releases::rebalance(client, args, io).await,
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use api::error::Failure;
-use api::types::ProjectState;
+use api::types::{ProjectState, RunOperation};
 use serde_json::json;
 
 use super::format::{Manifest, Release};
@@ -31,6 +31,17 @@ pub enum Operation {
     Rebalance,
     /// Move the stateless replicas off this drained node.
     Vacate(String),
+}
+
+impl From<&Operation> for RunOperation {
+    fn from(operation: &Operation) -> Self {
+        match operation {
+            Operation::Rollback(_) => Self::Rollback,
+            Operation::Scale(_) => Self::Scale,
+            Operation::SetImage { .. } => Self::Update,
+            Operation::Rebalance | Operation::Vacate(_) => Self::Move,
+        }
+    }
 }
 
 /// Formats as the description of a release.

@@ -14,6 +14,7 @@ use compose::{Stack, Startup};
 use super::cluster::Cluster;
 use super::fleet::Fleet;
 use super::images::release_others;
+use super::journal;
 use super::store::ReleaseStore;
 use crate::agent::Fenced;
 use crate::host::lease::with_leases;
@@ -82,6 +83,9 @@ pub(crate) async fn remove_project(
         if let Some(current) = std::mem::take(&mut record.releases).last() {
             cluster.record_project(&record).await?;
             report_kept_releases(&fleet, cluster, current).await;
+        }
+        if let Some(history) = state.history.filter(|history| !history.runs.is_empty()) {
+            journal::update(cluster, history, Vec::clear).await?;
         }
         for deployment in &state.deployments {
             cluster.record(&stopping(deployment)).await?;

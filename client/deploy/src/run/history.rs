@@ -18,6 +18,7 @@ use crate::host::SshOptions;
 use crate::host::lease::with_leases;
 use crate::model::{Container, World};
 use crate::output::Output;
+use crate::release::runs::{self, DefaultTarget};
 use crate::release::{Manifest, Operation, Replay, describe_changes, deviations};
 
 /// A saved release, without its secrets. The optional fields are absent if no copy can be read.
@@ -102,19 +103,8 @@ pub(crate) async fn load(
     let latest = manifests.last().and_then(Option::as_ref);
     let unfinished = Vec::from_iter(latest.iter().flat_map(|latest| deviations(&world, latest)));
     if let Operation::Rollback(wanted) = &mut operation {
-        // The containers of an interrupted rollback have the versions of its target.
-        let previous = manifests.iter().nth_back(1).into_iter().flatten();
-        let previous = BTreeSet::from_iter(previous.flat_map(Manifest::versions).map(Some));
-        let unknown = unfinished.iter().find(|any| !previous.contains(&any.version.as_ref()));
-        if let (None, Some(Container { service, node, .. })) = (*wanted, unknown) {
-            output.notice(&format!(
-                "{} on {node} is from a deployment that did not finish, so the current release \
-                 is restored; --to selects another",
-                told(service)
-            ));
-        } else {
-            id = rollback_target(project, *wanted, &state.releases, &manifests)?;
-        }
+        let number = wanted.or_else(|| default_number(&state, &manifests, &unfinished, output));
+        id = rollback_target(project, number, &state.releases, &manifests)?;
         *wanted = Some(id.number);
     }
     let replay = Replay::new(project, store.release(id).await?, operation, state.clone())?;
@@ -131,6 +121,44 @@ pub(crate) async fn load(
     let mut input = Input::new(manifest.stack(project)?, sources);
     (input.request.prune, input.replay) = (is_rollback, Some(replay));
     Ok(input)
+}
+
+/// The release that a rollback restores without `--to`, or `None` for the previous one. `deviating`
+/// are the containers whose version is not that of the current release.
+fn default_number(
+    state: &ProjectState,
+    manifests: &[Option<Manifest>],
+    deviating: &[&Container],
+    output: Output<'_>,
+) -> Option<u32> {
+    let recorded = state.history.as_ref().map_or(&[][..], |history| &history.runs);
+    let unrecorded = match runs::default_target(recorded, &state.releases) {
+        Some(DefaultTarget::Resumed(number)) => return Some(number),
+        Some(DefaultTarget::Finished(id, run)) => {
+            output.notice(&format!(
+                "the last run ({}) did not finish, so release {}, the last one that did, is \
+                 restored; --to selects another",
+                run.operation.as_str(),
+                id.number
+            ));
+            return Some(id.number);
+        }
+        // `rollout` also runs on workers, which cannot record it.
+        Some(DefaultTarget::Previous) => deviating.iter().find(|container| !container.by_up),
+        None => {
+            // The containers of an interrupted rollback have the versions of its target.
+            let previous = manifests.iter().nth_back(1).into_iter().flatten();
+            let previous = BTreeSet::from_iter(previous.flat_map(Manifest::versions).map(Some));
+            deviating.iter().find(|container| !previous.contains(&container.version.as_ref()))
+        }
+    };
+    let Container { service, node, .. } = unrecorded?;
+    output.notice(&format!(
+        "{} on {node} is from a deployment that did not finish, so the current release is \
+         restored; --to selects another",
+        told(service)
+    ));
+    state.releases.last().map(|current| current.number)
 }
 
 fn summarize(manifest: Manifest) -> ReleaseSummary {

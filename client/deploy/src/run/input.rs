@@ -8,6 +8,7 @@ use std::time::Duration;
 use api::types::ApplyRequest;
 
 use super::definitions::use_engine_checks;
+use super::journal::Journal;
 use crate::host::SshOptions;
 use crate::release::Replay;
 
@@ -69,6 +70,8 @@ pub struct UpOptions {
     pub switch_dialect: bool,
     /// Whether to omit the progress of single containers.
     pub quiet: bool,
+    /// The entry that [`record_run`](crate::record_run) has begun.
+    pub journal: Option<Journal>,
 }
 
 /// When an image's tag is looked up in its registry.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use api::error::Failure;
-use api::types::{Dialect, Project as ProjectRecord, ServiceRequest};
+use api::types::{Dialect, Project as ProjectRecord, ReleaseId, RunHistory, ServiceRequest};
 use serde_json::Value;
 
 use super::checkout::Checkout;
@@ -28,6 +28,7 @@ use crate::images::SavedImage;
 use crate::model::{Plan, Project, Scope, Service, World};
 use crate::output::{Output, all};
 use crate::plan::mounts::{self, Questions, Storage};
+use crate::release::runs;
 use crate::{config, plan, project};
 
 /// The directory of the copied files, by node and service.
@@ -53,6 +54,8 @@ pub(super) struct Prepared {
     pub(super) bundles: BTreeMap<String, Bundle>,
     /// The project's dialect and releases before the run.
     pub(super) record: ProjectRecord,
+    /// The recorded runs, or `None` below protocol level 6.
+    pub(super) history: Option<RunHistory>,
     /// The project as Docker Compose has resolved it.
     pub(super) config: Value,
     /// The project directory that the relative mounts in `config` start at.
@@ -170,6 +173,7 @@ impl Prepared {
             saves: !local_only && (options.save || !record.releases.is_empty()),
             existing: service_names(&state),
             saved: state.services,
+            history: state.history,
             images,
             proxied,
             bundles,
@@ -200,9 +204,16 @@ impl Prepared {
             bundles,
             record,
             config,
+            history: None,
             existing: BTreeSet::new(),
             directory: PathBuf::new(),
         }
+    }
+
+    /// The release that `stack rollback` restores if this run fails.
+    pub(super) fn last_finished(&self) -> Option<&ReleaseId> {
+        let recorded = self.history.as_ref().map_or(&[][..], |history| &history.runs);
+        runs::last_finished(recorded, &self.record.releases)
     }
 
     /// Gives a host the images and files of the containers that it will create.

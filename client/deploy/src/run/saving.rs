@@ -141,12 +141,10 @@ async fn save(
     }
     let (id, file) = new.encode().map_err(cannot)?;
     store.add(&id, &file).await?;
-    // A rollback would otherwise fill the history with copies.
-    let earlier = known.iter().zip(store.manifests(known).await).filter(|(_, manifest)| {
-        !manifest.as_ref().is_some_and(|manifest| manifest.deploys_same_as(&new.manifest))
-    });
-    let mut releases: Vec<_> = earlier.map(|(id, _)| id.clone()).chain([id]).collect();
-    Ok(releases.split_off(releases.len().saturating_sub(ProjectRecord::MAX_RELEASES)))
+    let earlier = known.iter().zip(store.manifests(known).await).collect();
+    let mut releases = release::kept_beside(&new.manifest, earlier, prepared.last_finished());
+    releases.push(id);
+    Ok(releases)
 }
 
 /// Fails unless the run can do without the current release. A deployment of all services is the

@@ -6,14 +6,16 @@ use std::time::Duration;
 
 use api::client::Client;
 use api::error::Failure;
-use api::types::{Deployment, Failover, Project, ServiceRequest};
+use api::types::{Deployment, Failover, Project, RunOperation, ServiceRequest};
 use compose::OnFailure;
 
 use super::cluster::Cluster;
 use super::context::Run;
 use super::definitions::Definitions;
 use super::input::{Input, UpOptions};
+use super::journal::Journal;
 use super::prepare::{Prepared, Uploads};
+use super::recording::{intent, recorded};
 use super::rollback::roll_back;
 use super::saving;
 use super::survey::report_containers;
@@ -61,7 +63,19 @@ pub(crate) async fn deploy(
     input: &Input,
     options: &UpOptions,
 ) -> Result<Deployed, Failure> {
+    let replayed = input.replay.as_ref().map(|replay| RunOperation::from(&replay.operation));
+    let operation = replayed.unwrap_or(RunOperation::Deploy);
+    let command = async |options| plan_and_execute(cluster, input, &options).await;
+    recorded(cluster, operation, options, command).await
+}
+
+async fn plan_and_execute(
+    cluster: &Cluster<'_>,
+    input: &Input,
+    options: &UpOptions,
+) -> Result<Deployed, Failure> {
     let output = cluster.output;
+    let journal = options.journal.as_ref();
     let prepared = Box::pin(Prepared::new(cluster, input, options)).await?;
     let Prepared { fleet, project, plan, scope, saved, images, .. } = &prepared;
     project.notices.iter().chain(&plan.notices).for_each(|notice| output.notice(notice));
@@ -76,10 +90,10 @@ pub(crate) async fn deploy(
         return combine(failures).map(|()| deployed);
     }
     Box::pin(images.upload(cluster, fleet, project, plan)).await?;
-    let (uploads, record) = supply(cluster, &prepared, input).await?;
+    let (uploads, record) = supply(cluster, &prepared, input, journal).await?;
     let definitions = (!scope.local_only).then(|| Definitions::new(cluster, &input.request, saved));
     let run = Run::new(cluster, &prepared, definitions, uploads, options.timeout);
-    let result = Box::pin(execute(&run)).await;
+    let result = Box::pin(execute(&run, journal)).await;
     let (name, has_changed) = (&project.name, has_changed(&run));
     if has_changed {
         cluster.report_retained().await;
@@ -101,7 +115,13 @@ pub(crate) async fn deploy(
         saved.map_err(|cause| wrap(message, cause, RETRY))?;
         failures.extend(run.tolerated.take());
         combine(failures)
-            .map_err(|cause| wrap(format!("{name} is only partly deployed"), cause, RETRY))
+            .map_err(|cause| wrap(format!("{name} is only partly deployed"), cause, RETRY))?;
+        let Some(journal) = journal else { return Ok(()) };
+        let message = format!("{name} is updated, but its success may not be recorded");
+        journal
+            .succeed(cluster, &record.releases)
+            .await
+            .map_err(|cause| wrap(message, cause, RETRY))
     };
     if let Err(failure) = settle.await {
         report_containers(&run).await;
@@ -112,17 +132,22 @@ pub(crate) async fn deploy(
     Ok(deployed)
 }
 
-/// Gives the hosts their images and files, and the managers the release.
+/// Gives the hosts their images and files, and the managers the release. Then records the run.
 async fn supply(
     cluster: &Cluster<'_>,
     prepared: &Prepared,
     input: &Input,
+    journal: Option<&Journal>,
 ) -> Result<(Uploads, Project), Failure> {
     let supplied = async {
         let hosts = prepared.fleet.hosts.iter();
         let uploads = all(hosts.map(|host| prepared.supply(host, input, cluster.output)));
         let uploads = uploads.await?.into_iter().flatten().collect();
-        Ok((uploads, saving::stage(cluster, prepared, input).await?))
+        let record = saving::stage(cluster, prepared, input).await?;
+        if let Some(journal) = journal {
+            journal.start(cluster, intent(prepared, input, &record.releases)).await?;
+        }
+        Ok((uploads, record))
     };
     let supplied = supplied.await;
     if supplied.is_err() {
@@ -153,7 +178,7 @@ fn summary(project: &str, has_changed: bool, outdated: &[&str], drained: &[&str]
     }
 }
 
-async fn execute<'a>(run: &'a Run<'a>) -> Result<(), Failure> {
+async fn execute<'a>(run: &'a Run<'a>, journal: Option<&Journal>) -> Result<(), Failure> {
     let name = run.cluster.project;
     let plans = run.prepared.plan.waves.iter();
     let waves: Vec<Vec<_>> =
@@ -193,7 +218,12 @@ async fn execute<'a>(run: &'a Run<'a>) -> Result<(), Failure> {
     }
     run.output.explain(&format!("Rolling back: {}", cause.message));
     Err(match Box::pin(roll_back(run, &updates)).await {
-        Ok(()) => wrap(format!("the update of {name} failed and was rolled back"), cause, RETRY),
+        Ok(()) => {
+            if let Some(journal) = journal {
+                journal.note_rollback();
+            }
+            wrap(format!("the update of {name} failed and was rolled back"), cause, RETRY)
+        }
         Err(left) => wrap(
             format!("the update of {name} failed and was only partly rolled back"),
             cause,

@@ -10,7 +10,7 @@ use api::error::Failure;
 use api::types::{
     ApplyAnswer, ApplyRequest, Backend, Change, Deployment, DockerDaemon, Done, DrainRequest,
     FailoverStatus, MoveRequest, Network, Node, Policy, Project, ProjectState, RemoveRequest,
-    ServiceDetail, ServiceRequest, Standby, StandbyState, StandbyStatus, WaitRequest,
+    RunHistory, ServiceDetail, ServiceRequest, Standby, StandbyState, StandbyStatus, WaitRequest,
 };
 use async_trait::async_trait;
 use codes::ErrorCode;
@@ -126,7 +126,7 @@ impl Agent for World {
                 deployments: deployments.values().cloned().collect(),
                 dialect: project.dialect,
                 releases: project.releases.clone(),
-                history: None,
+                history: (state.level >= 6).then(|| state.runs.clone()),
             })
         })
         .await
@@ -209,6 +209,17 @@ impl Agent for World {
         self.request("record the project".into(), |state| {
             state.write(|records| records.project = project.clone());
             Ok(Done {})
+        })
+        .await
+    }
+
+    async fn set_runs(&self, _: &str, history: &RunHistory) -> Answer<RunHistory> {
+        self.request("record the run".into(), |state| {
+            assert!(state.level >= 6 && history.runs.len() <= RunHistory::MAX_RUNS);
+            if history.revision == state.runs.revision && history.runs != state.runs.runs {
+                state.runs = RunHistory { revision: history.revision + 1, ..history.clone() };
+            }
+            Ok(state.runs.clone())
         })
         .await
     }

@@ -24,6 +24,7 @@ use crate::host::lease::with_leases;
 use crate::run::cluster::Cluster;
 use crate::run::down::remove_project;
 use crate::run::history::load;
+use crate::run::recording::recorded;
 use crate::run::restart::restart_services;
 use crate::run::up::deploy;
 use crate::{Operation, Output, ResolveImage, RestartOptions, SshOptions, UpOptions};
@@ -148,5 +149,8 @@ async fn execute(
         Command::Vacate => Operation::Vacate("h2".into()),
         Command::VacateNode(node) => Operation::Vacate(node.into()),
     };
-    deploy(cluster, &load(cluster, operation, &ssh).await?, &options).await.map(drop)
+    recorded(cluster, (&operation).into(), &options, async |options| {
+        deploy(cluster, &load(cluster, operation, &ssh).await?, &options).await.map(drop)
+    })
+    .await
 }

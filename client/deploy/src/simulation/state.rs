@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use api::types::{Deployment, Failover, NetworkRequest, ServiceRequest};
+use api::types::{Deployment, Failover, NetworkRequest, RunHistory, ServiceRequest};
 use tokio::time::Instant;
 
 use super::docker::{Container, Docker, Status};
@@ -94,6 +94,8 @@ pub(super) struct State {
     pub(super) down: BTreeSet<&'static str>,
     /// The drained nodes. Their backends get no traffic.
     pub(super) drained: BTreeSet<&'static str>,
+    /// The recorded runs. A run that changes nothing else writes them too.
+    pub(super) runs: RunHistory,
     /// The versions of the records, oldest first.
     history: Vec<(Instant, Rc<Records>)>,
     /// The number of IDs that have been given out.
@@ -109,10 +111,11 @@ impl State {
             hosts,
             local: "h1",
             worker: None,
-            level: 5,
+            level: 6,
             skipped: None,
             down: BTreeSet::new(),
             drained: BTreeSet::new(),
+            runs: RunHistory::default(),
             history: vec![(Instant::now(), Rc::default())],
             serial: 0,
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use api::client::{Client, ClientError};
 use api::error::Failure;
-use api::types::{ApplyAnswer, ApplyRequest, Change, FieldChange, RemoveRequest};
+use api::types::{ApplyAnswer, ApplyRequest, Change, FieldChange, RemoveRequest, RunOperation};
 use codes::ErrorCode;
 use compose::{Dialect, Stack};
 use deploy::{Deployed, Input, Output, UpOptions};
@@ -121,6 +121,26 @@ pub(crate) async fn up(client: &Client, args: UpArgs, io: &mut Io<'_>) -> anyhow
 /// Runs `overlayd up` or `stack deploy`.
 pub(crate) async fn deploy_files(
     client: &Client,
+    files: FileArgs,
+    settings: ProjectArgs,
+    prune: bool,
+    options: UpOptions,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    // With a stated name, a run that cannot read its files is recorded too.
+    let stated = files.project.as_deref().map(str::to_lowercase);
+    let command =
+        async |options| read_and_deploy(client, files, settings, prune, options, io).await;
+    match stated {
+        Some(name) => {
+            deploy::record_run(client, &name, RunOperation::Deploy, &options, command).await
+        }
+        None => Box::pin(command(options)).await,
+    }
+}
+
+async fn read_and_deploy(
+    client: &Client,
     mut files: FileArgs,
     ProjectArgs { ports_later, switch_dialect, secrets }: ProjectArgs,
     prune: bool,
@@ -131,11 +151,17 @@ pub(crate) async fn deploy_files(
     let is_swarm = input.stack.startup.dialect == Dialect::Swarm;
     require_manager(client, if is_swarm { "stack deploy" } else { "up" }).await?;
     (input.request.prune, input.request.ports_later) = (prune, ports_later);
-    let planned =
-        plan_definitions(client, &mut input, &options.services, &files.for_compose()).await?;
-    io.explain(&warnings::credentials(&input.stack))?;
-    io.explain(&discovery::notices(client, &input.stack).await?)?;
-    execute(client, &input, &planned, &UpOptions { switch_dialect, ..options }, io).await.map(|_| 0)
+    let project = input.stack.project.clone();
+    deploy::record_run(client, &project, RunOperation::Deploy, &options, async |options| {
+        let planned =
+            plan_definitions(client, &mut input, &options.services, &files.for_compose()).await?;
+        io.explain(&warnings::credentials(&input.stack))?;
+        io.explain(&discovery::notices(client, &input.stack).await?)?;
+        execute(client, &input, &planned, &UpOptions { switch_dialect, ..options }, io)
+            .await
+            .map(|_| 0)
+    })
+    .await
 }
 
 /// Returns the changes to the networks, and to the `selected` services or else to all.

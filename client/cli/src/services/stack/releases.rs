@@ -1,33 +1,20 @@
-//! The commands that work on saved releases: `stack history`, `rollback` and `rebalance`,
+//! The commands that deploy a saved release: `stack rollback` and `rebalance`,
 //! `service scale` and `update`, and `node drain --move`.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::UNIX_EPOCH;
+use std::collections::BTreeMap;
 
 use api::client::Client;
 use api::error::Failure;
 use api::text::some_of;
 use api::types::{ApplyAnswer, Deployment, DrainRequest, Node};
-use deploy::{Deployed, Operation, Output, ReleaseSummary, ResolveImage, UpOptions};
+use deploy::{Deployed, Operation, Output, ResolveImage, UpOptions};
 
 use super::flags::{DockerSwitch as _, RunArgs};
 use super::lifecycle::project_name;
 use crate::services::apply::containers;
-use crate::services::hosts::{SshArgs, printer, require_manager};
+use crate::services::hosts::{printer, require_manager};
 use crate::services::lookup::resolve_service;
-use crate::terminal::output::{Io, ShowFormat, Table, list, span};
-
-/// Arguments of `overlayd stack history`.
-#[derive(Debug, clap::Args)]
-pub(super) struct HistoryArgs {
-    /// Name of the stack
-    #[arg(value_name = "STACK")]
-    stack: String,
-    #[command(flatten)]
-    format: ShowFormat,
-    #[command(flatten)]
-    ssh: SshArgs,
-}
+use crate::terminal::output::Io;
 
 /// Arguments of `overlayd stack rollback`.
 #[derive(Debug, clap::Args)]
@@ -35,7 +22,8 @@ pub(super) struct RollbackArgs {
     /// Name of the stack
     #[arg(value_name = "STACK")]
     stack: String,
-    /// Number of the release, from `overlayd stack history` [default: the previous one]
+    /// Number of the release, from `overlayd stack history` [default: the previous one, or the
+    /// last finished one after a run that did not finish]
     #[arg(long, value_name = "N")]
     to: Option<u32>,
     #[command(flatten)]
@@ -76,19 +64,6 @@ pub struct UpdateArgs {
     no_resolve_image: bool,
     #[command(flatten)]
     run: RunArgs,
-}
-
-pub(super) async fn history(
-    client: &Client,
-    args: HistoryArgs,
-    io: &mut Io<'_>,
-) -> anyhow::Result<u8> {
-    let (project, ssh) = (project_name(&args.stack)?, args.ssh.into_options(client));
-    require_manager(client, "stack history").await?;
-    let releases =
-        Box::pin(deploy::history(client, &project, &ssh, Output(&printer(io, || ())))).await?;
-    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    args.format.print(&releases, |releases| table(releases, now), io)
 }
 
 pub(super) async fn rollback(
@@ -197,6 +172,19 @@ async fn replay(
     options: &UpOptions,
     io: &mut Io<'_>,
 ) -> anyhow::Result<Deployed> {
+    deploy::record_run(client, project, (&operation).into(), options, async |options| {
+        load_and_deploy(client, project, operation, &options, io).await
+    })
+    .await
+}
+
+async fn load_and_deploy(
+    client: &Client,
+    project: &str,
+    operation: Operation,
+    options: &UpOptions,
+    io: &mut Io<'_>,
+) -> anyhow::Result<Deployed> {
     let (is_rollback, ssh) = (matches!(operation, Operation::Rollback(_)), options.ssh.clone());
     let mut input = {
         let (ssh, print) = (ssh.unwrap_or_default(), printer(io, || ()));
@@ -231,26 +219,6 @@ fn check_unchanged(project: &str, release: u32, planned: &ApplyAnswer) -> Result
             "deploy the current files to keep them, or run `overlayd stack rollback {project} --to \
              {release}` to undo them"
         )))
-}
-
-/// Each row names the images that the release before it does not have.
-fn table(releases: &[ReleaseSummary], now_unix_seconds: u64) -> String {
-    let mut table = Table::new(["release", "age", "by", "operation", "new images", "saved on"]);
-    let mut earlier = BTreeSet::new();
-    for release in releases {
-        let images = BTreeSet::from_iter(release.images.values());
-        let age = release.created_unix_seconds.map(|at| span(now_unix_seconds.saturating_sub(at)));
-        table.row([
-            format!("{}{}", release.number, if release.current { " (current)" } else { "" }),
-            age.unwrap_or_default(),
-            release.author.clone().unwrap_or_default(),
-            release.description.clone().unwrap_or_default(),
-            some_of(&Vec::from_iter(images.difference(&earlier))),
-            list(&release.managers),
-        ]);
-        earlier = images;
-    }
-    table.render()
 }
 
 fn parse_count(text: &str) -> Result<(String, u32), String> {

@@ -1,0 +1,166 @@
+//! What the recorded runs say about a project's releases, and how a run is added to them.
+
+use api::types::{ReleaseId, Run, RunHistory, RunOperation, RunOutcome};
+
+/// What `stack rollback` deploys without `--to`.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum DefaultTarget<'a> {
+    /// The last run succeeded, so the release before the current one.
+    Previous,
+    /// The last finished release, because this run did not finish.
+    Finished(&'a ReleaseId, &'a Run),
+    /// The number of the release that an unfinished rollback was deploying.
+    Resumed(u32),
+}
+
+/// Returns `None` if no recorded run decides it, as just after an upgrade.
+pub(crate) fn default_target<'a>(
+    runs: &'a [Run],
+    releases: &'a [ReleaseId],
+) -> Option<DefaultTarget<'a>> {
+    let last = &runs[deciding_run(runs)?];
+    if last.outcome == RunOutcome::Succeeded {
+        return Some(DefaultTarget::Previous);
+    }
+    let number_from_end = |index| releases.iter().nth_back(index).map(|id| id.number);
+    if let Some(target) = last.target
+        && last.operation == RunOperation::Rollback
+        && last.source == number_from_end(0)
+        && last.target == number_from_end(1)
+    {
+        return Some(DefaultTarget::Resumed(target));
+    }
+    Some(DefaultTarget::Finished(last_finished(runs, releases)?, last))
+}
+
+/// The newest release that was deployed completely, or else the current one.
+pub(crate) fn last_finished<'a>(runs: &[Run], releases: &'a [ReleaseId]) -> Option<&'a ReleaseId> {
+    let is_finished = |id: &&ReleaseId| !runs.iter().any(|run| left_unfinished(run, id));
+    releases.iter().rfind(is_finished).or(releases.last())
+}
+
+/// Adds `run` or updates its entry, and drops the oldest entries that no decision needs.
+pub(crate) fn record(runs: &mut Vec<Run>, run: &Run, releases: &[ReleaseId]) {
+    // The runs that change something are in the order in which they had the lock.
+    if run.outcome == RunOutcome::Running {
+        runs.retain(|entry| entry.id != run.id || entry.outcome != RunOutcome::Preparing);
+    }
+    match runs.iter_mut().find(|entry| entry.id == run.id) {
+        Some(entry) => entry.clone_from(run),
+        None => runs.push(run.clone()),
+    }
+    if let Some(current) = releases.last()
+        && run.outcome == RunOutcome::Succeeded
+    {
+        let deploys_release =
+            matches!(run.operation, RunOperation::Deploy | RunOperation::Rollback);
+        for entry in runs.iter_mut().filter(|entry| left_unfinished(entry, current)) {
+            if deploys_release || entry.operation == run.operation {
+                entry.unfinished_release = None;
+            }
+        }
+    }
+    while runs.len() > RunHistory::MAX_RUNS {
+        let deciding = deciding_run(&runs[..runs.len() - 1]);
+        let expendable = runs.iter().enumerate().position(|(index, entry)| {
+            Some(index) != deciding && !releases.iter().any(|id| left_unfinished(entry, id))
+        });
+        runs.remove(expendable.unwrap_or_default());
+    }
+}
+
+/// The index of the last run that a rollback would undo or resume.
+fn deciding_run(runs: &[Run]) -> Option<usize> {
+    let mut retried = Vec::new();
+    runs.iter().rposition(|run| match (run.operation, run.outcome) {
+        // These include the rollback that is choosing its target.
+        (RunOperation::Rollback, RunOutcome::Preparing | RunOutcome::Aborted) => false,
+        (RunOperation::Deploy | RunOperation::Rollback, _) => true,
+        // A move, or a scaling to the same count, does not finish a deployment that failed.
+        (operation, RunOutcome::Succeeded) if run.source == run.target => {
+            retried.push(operation);
+            false
+        }
+        (_, RunOutcome::Succeeded) => true,
+        (operation, _) => !retried.contains(&operation),
+    })
+}
+
+fn left_unfinished(run: &Run, release: &ReleaseId) -> bool {
+    run.unfinished_release.as_ref() == Some(&release.digest)
+}
+
+#[cfg(test)]
+mod tests {
+    use RunOperation::{Deploy, Move, Rollback, Scale};
+    use RunOutcome::{Aborted, Failed, Preparing, RolledBack, Running, Succeeded};
+
+    use super::*;
+
+    /// A run's operation, source, target and outcome.
+    type Entry = (RunOperation, u32, u32, RunOutcome);
+
+    /// The number that a rollback chooses among the releases 1 to 3.
+    fn target_after(entries: &[Entry]) -> Option<u32> {
+        let releases = [1, 2, 3].map(|number| ReleaseId { number, digest: number.to_string() });
+        let mut runs = Vec::new();
+        for (id, &(operation, source, target, outcome)) in (0..).zip(entries) {
+            let run = Run {
+                id,
+                operation,
+                source: Some(source),
+                target: Some(target),
+                unfinished_release: (target > source).then(|| target.to_string()),
+                outcome,
+                ..Run::default()
+            };
+            record(&mut runs, &run, &releases);
+            assert!(runs.len() <= RunHistory::MAX_RUNS);
+        }
+        default_target(&runs, &releases).map(|target| match target {
+            DefaultTarget::Previous => 2,
+            DefaultTarget::Finished(id, _) => id.number,
+            DefaultTarget::Resumed(number) => number,
+        })
+    }
+
+    const DEPLOYED: Entry = (Deploy, 2, 3, Succeeded);
+    const PARTLY_DEPLOYED: Entry = (Deploy, 2, 3, Failed);
+    const KILLED: Entry = (Deploy, 3, 4, Running);
+
+    #[test]
+    fn only_a_success_is_undone() {
+        assert_eq!(target_after(&[]), None);
+        assert_eq!(target_after(&[DEPLOYED, (Rollback, 3, 3, Preparing)]), Some(2));
+        for outcome in [Preparing, Running, Aborted, RolledBack, Failed] {
+            assert_eq!(target_after(&[DEPLOYED, (Deploy, 3, 4, outcome)]), Some(3));
+        }
+    }
+
+    #[test]
+    fn partly_deployed_release_is_skipped_until_a_run_finishes_it() {
+        assert_eq!(target_after(&[PARTLY_DEPLOYED, (Deploy, 3, 3, Failed)]), Some(2));
+        assert_eq!(target_after(&[PARTLY_DEPLOYED, (Deploy, 3, 3, Succeeded), KILLED]), Some(3));
+    }
+
+    #[test]
+    fn only_a_rollback_to_the_previous_release_is_resumed() {
+        assert_eq!(target_after(&[DEPLOYED, (Rollback, 3, 2, Running)]), Some(2));
+        assert_eq!(target_after(&[DEPLOYED, (Rollback, 3, 1, Running)]), Some(3));
+    }
+
+    #[test]
+    fn run_without_a_release_makes_up_only_for_its_own_operation() {
+        let failed_move = (Move, 3, 3, Failed);
+        assert_eq!(target_after(&[DEPLOYED, failed_move]), Some(3));
+        assert_eq!(target_after(&[DEPLOYED, failed_move, (Move, 3, 3, Succeeded)]), Some(2));
+        assert_eq!(target_after(&[DEPLOYED, KILLED, (Scale, 3, 3, Succeeded)]), Some(3));
+    }
+
+    #[test]
+    fn many_later_runs_do_not_change_the_target() {
+        let followed_by = |first, later| target_after(&[vec![first], vec![later; 40]].concat());
+        assert_eq!(followed_by(KILLED, (Move, 3, 3, Succeeded)), Some(3));
+        assert_eq!(followed_by(PARTLY_DEPLOYED, KILLED), Some(2));
+    }
+}
