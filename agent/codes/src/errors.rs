@@ -65,7 +65,7 @@ catalogue! {
         "Correct the field or option that the message names.";
     BadService = "bad_service", Caller,
         "A service definition is invalid",
-        "Correct the setting that the message names, and check the file with `overlayd apply --dry-run`.";
+        "Correct the setting that the message names, and check the file with `--dry-run`.";
     BadToken = "bad_token", Caller,
         "The join token is malformed",
         "Copy the whole token, which starts with `OVL1-`. Or create one on a manager with `overlayd token create`.";
@@ -296,8 +296,8 @@ catalogue! {
         "See the message and `overlayd status` for the cause.";
     PortTaken = "port_taken", Caller,
         "The port is used by another process, service or endpoint, or by overlayd itself",
-        "Free the port, or choose another. `overlayd apply --ports-later` publishes a service's port on each host once the \
-         process there releases it.";
+        "Free the port, or choose another. Deploying or applying with `--ports-later` publishes a service's port on each host \
+         once the process there releases it.";
     Refused = "refused", Operator,
         "The record was written, but the cluster's rules reject it",
         "Check `overlayd status`. If this node is no longer a manager, repeat the command on one.";

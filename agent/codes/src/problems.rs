@@ -45,7 +45,7 @@ catalogue! {
          drained until it exits.";
     BackendZeroWeight = "backend_zero_weight", Info,
         "Backends of a service have weight 0, and get no new connections",
-        "To use them, raise their weight in `x-overlayd.weight` and run `overlayd apply`.";
+        "To use them, raise their weight in `x-overlayd.weight`, and deploy or apply the file again.";
     ClocksDiffer = "clocks_differ", Warning,
         "The clocks of some hosts differ by more than a minute",
         "Check `timedatectl` on the named hosts and enable time synchronisation. Until then, one host may reject the tokens \
@@ -60,14 +60,14 @@ catalogue! {
          When the table is full, new connections that need an entry fail: outbound, to isolated endpoints or to published ports.";
     DiscoveryClash = "discovery_clash", Warning,
         "Unrelated containers on a network with discovery have the same project name, or the same Traefik names",
-        "Discovery keeps them apart, as the message says. Rename one project with `docker compose -p`, or give its routers \
+        "Discovery keeps them apart, as the message says. Start one project under another name, or give its routers \
          and services other names.";
     DiscoveryFailed = "discovery_failed", Error,
         "A network's discovery socket is not served on this host, or is out of date",
         "The message gives the reason. Check that `discovery/NETWORK` in the run directory is a writable directory.";
     DiscoveryLabelsIgnored = "discovery_labels_ignored", Warning,
         "Discovery ignores proxy labels, because a worker set them or because their service has other ones",
-        "Run `overlayd apply` on a manager with a file that has the labels, or recreate an outdated container. To let workers \
+        "On a manager, deploy or apply a file that has the labels, or recreate an outdated container. To let workers \
          define routes, add `discovery` to the cluster's `workers-may` setting.";
     DiscoveryWithheld = "discovery_withheld", Warning,
         "A container is missing from a discovery socket, because its proxy labels exceed a limit",
@@ -84,7 +84,7 @@ catalogue! {
          the host's `/etc/resolv.conf`.";
     DockerNameTaken = "docker_name_taken", Warning,
         "A cluster network is missing from this host's Docker, which already uses its name",
-        "Remove Docker's network with `docker network rm NAME`. For a Compose project, run `docker compose down`, then `up`. \
+        "Remove Docker's network with `docker network rm NAME`. Under plain Compose, run `docker compose down`, then `up`. \
          If Docker reserves the name, use `overlayd attach --network ID --container NAME`.";
     DockerNetworkApart = "docker_network_apart", Warning,
         "The cluster rejected a network that was created in Docker with the overlayd driver",
@@ -103,7 +103,7 @@ catalogue! {
     EgressLost = "egress_lost", Error,
         "An egress host of a network is unreachable or has no uplink",
         "Outbound traffic uses the next host in the list, and fails if none is left. Restore the host or its default route, or change \
-         `x-overlayd.egress` and run `overlayd apply`. A network that is not in a Compose file must be recreated with another \
+         `x-overlayd.egress`, and deploy or apply the file again. A network that is not in a file must be recreated with another \
          `--egress`.";
     EncryptionBlocked = "encryption_blocked", Error,
         "There is no WireGuard handshake with a host whose agent responds",
@@ -131,11 +131,11 @@ catalogue! {
          reconnecting them.";
     FailoverActive = "failover_active", Info,
         "Standbys run in place of a service's replicas",
-        "They stop when the replicas return. If the replicas will not return, run `overlayd up` again.";
+        "They stop when the replicas return. If the replicas will not return, replace them as for `replicas_missing`.";
     FailoverAtRisk = "failover_at_risk", Warning,
         "A service with `failover` has too few usable standbys to survive one more host failure",
-        "`overlayd service ps SERVICE` shows the standbys. Run `overlayd up` again. If the problem remains, add an eligible \
-         host or raise `failover.standbys`.";
+        "`overlayd service ps SERVICE` shows the standbys. Replace them as for `replicas_missing`. If the problem remains, add an \
+         eligible host or raise `x-overlayd.failover.standbys`.";
     FastPathUnavailable = "fast_path_unavailable", Warning,
         "`fast_path` is `on`, but this host cannot use the eBPF fast path for some or all of its traffic",
         "Traffic takes the ordinary path meanwhile. Correct the cause in the message, or set `fast_path` to `auto` or `off` and \
@@ -247,9 +247,10 @@ catalogue! {
         "This node was removed from its cluster, and its endpoints are stopped",
         "Run `overlayd node leave`, then `overlayd join` to join as a new node.";
     ReplicasMissing = "replicas_missing", Warning,
-        "A service runs fewer containers than `overlayd up` deployed",
-        "Run `overlayd up` again. It replaces stateless containers. A container with data stays on its host, so bring that \
-         host back. With `x-overlayd.failover`, standbys replace missing replicas automatically.";
+        "A service runs fewer containers than were deployed",
+        "Run the command in the hint: `overlayd stack rebalance STACK` if the saved release is current, and otherwise `overlayd \
+         stack deploy` for Swarm files or `overlayd up` for Compose files. A container with data stays on its host, so bring that \
+         host back. A stateless, replicated service can usually have standbys, with `x-overlayd.failover`.";
     ReplyRouting = "reply_routing", Warning,
         "This host's policy routing may keep published ports from answering some clients",
         "Change the routing rule or sysctl that the hint names.";
@@ -259,7 +260,7 @@ catalogue! {
          plan` shows the pending changes.";
     ServiceConflicted = "service_conflicted", Warning,
         "Another service holds a name, address or port that this service requests",
-        "Run `overlayd service inspect ID`, change one of the two services, and run `overlayd apply`.";
+        "Run `overlayd service inspect ID`, change one of the two services, and deploy or apply its file again.";
     ServiceDegraded = "service_degraded", Warning,
         "Some backends of a service are unhealthy or unreachable",
         "`overlayd service ps SERVICE` gives the reason for each backend.";
@@ -269,18 +270,19 @@ catalogue! {
          service with `overlayd service rm SERVICE`.";
     ServiceEmpty = "service_empty", Warning,
         "A service with ports or a health check has had no backend for 5 minutes",
-        "Start its containers, with the same project name as `overlayd apply`. Or remove it with `overlayd service rm SERVICE`.";
+        "Deploy the project, or start its containers with the same project name as `overlayd apply`. Or remove it with \
+         `overlayd service rm SERVICE`.";
     ServiceOverruled = "service_overruled", Warning,
         "A service was changed on both sides of a partition, and one change was discarded",
-        "Check the result with `overlayd service inspect NAME`, then run `overlayd apply` with the file that should win.";
+        "Check the result with `overlayd service inspect NAME`, then deploy or apply the file that should win.";
     ServiceSecondReplica = "service_second_replica", Warning,
         "A single-replica service has an extra backend, which gets no traffic",
         "Stop the backend whose data you do not want, or switch to it with `overlayd service move SERVICE NODE`. If the \
-         service supports several replicas, raise `deploy.replicas` and run `overlayd apply`.";
+         service supports several replicas, raise `deploy.replicas`, and deploy or apply the file again.";
     ServiceSplitData = "service_split_data", Warning,
         "A service with a writable bind mount is load-balanced across hosts, each with its own data",
         "Stop the backends whose data you do not want, and set `deploy.replicas` to 1. If the hosts share or do not need the \
-         data, set a higher count or `deploy.mode: global`. Then run `overlayd apply`.";
+         data, set a higher count or `deploy.mode: global`. Then deploy or apply the file again.";
     ShareExceeded = "share_exceeded", Error,
         "A node wrote more records than its quota allows, so its endpoints and further records are rejected",
         "An unmodified overlayd never does this, so find out who controls that machine. `overlayd node rm NODE` drops its \
@@ -294,7 +296,7 @@ catalogue! {
          free addresses.";
     StandbyMissing = "standby_missing", Warning,
         "A standby's container was removed, as by `docker system prune`",
-        "Run `overlayd up` again. To keep standbys, prune with `--filter 'label!=overlayd.standby'`.";
+        "Replace it as for `replicas_missing`. To keep standbys, prune with `--filter 'label!=overlayd.standby'`.";
     StepFailed = "step_failed", Error,
         "A kernel change failed in the last reconciliation pass",
         "The message has the error, and `overlayd plan` lists the pending changes. Check the host with `overlayd doctor`.";

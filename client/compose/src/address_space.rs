@@ -56,7 +56,7 @@ pub(super) fn plan(
                 continue;
             }
             let dropped = drop_vips(members, &mut stack.services);
-            let hint = "use a larger `subnet` or `ip_range`";
+            let hint = findings.advice().small_subnet;
             if room.is_short(&stack.services, &stack.containers) {
                 let message =
                     format!("network `{key}` has too few addresses for its containers and VIPs");

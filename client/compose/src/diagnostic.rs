@@ -9,7 +9,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use api::error::harmless;
+use api::types::Dialect;
 
+use super::advice::Advice;
 use super::limits::{Budget, MAX_ERRORS, MAX_NOTICES};
 
 /// A location in a file.
@@ -111,6 +113,7 @@ pub(super) struct UnsetVariables {
 /// Collects findings while files are read.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
+    pub(super) dialect: Dialect,
     pub(super) budget: Budget,
     pub(super) secrets: secrets::Secrets,
     pub(super) unset: UnsetVariables,
@@ -122,6 +125,11 @@ pub(super) struct Findings {
 }
 
 impl Findings {
+    /// The hints that suit the files' dialect.
+    pub(super) fn advice(&self) -> &'static Advice {
+        Advice::for_dialect(self.dialect)
+    }
+
     /// Adds an error.
     pub(super) fn error(&mut self, place: &Place, message: impl Into<String>) -> &mut Diagnostic {
         self.add(Severity::Error, Some(place), message.into())

@@ -132,7 +132,7 @@ impl<'a> Files<'a> {
             // The address is not shown, because it may hold credentials.
             self.findings
                 .error(&node.place, format!("{what} is remote; overlayd reads only local files"))
-                .hint("download the file, or run `docker compose config | overlayd apply -f -`");
+                .hint("download the file, or pipe `docker compose config` to `-f -`");
             self.is_missing = true;
             return None;
         }

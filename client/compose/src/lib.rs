@@ -2,6 +2,7 @@
 
 mod address_space;
 mod addresses;
+mod advice;
 mod attachments;
 mod availability;
 mod checks;
@@ -211,6 +212,7 @@ fn diagnosed<T>(
     read: impl FnOnce(&mut Files<'_>) -> Option<T>,
 ) -> Result<(T, Vec<Diagnostic>), Problems> {
     let mut findings = Findings::default();
+    findings.dialect = request.dialect;
     let mut files = Files::new(loader, &mut findings);
     let result = read(&mut files);
     let loaded = files.names;

@@ -86,10 +86,11 @@ pub(super) fn report_hidden(owner: &Map, hidden: &[Node], findings: &mut Finding
             let message = format!(
                 "`{key}` does not apply, because this `x-overlayd` replaces the one from `<<`"
             );
+            let hint = findings.advice().hidden_list;
             findings
                 .notice(&own.place, message)
                 .related(&list.place, "the list is set here")
-                .hint("repeat the list, or use `extends`");
+                .hint(hint);
         }
     }
 }

@@ -244,9 +244,8 @@ impl<'text> Reader<'_, 'text> {
                 Mark::None
             }
             other => {
-                self.findings
-                    .notice(place, format!("tag `{other}` has no effect"))
-                    .hint("Compose supports `!reset` and `!override`");
+                let hint = self.findings.advice().unknown_tag;
+                self.findings.notice(place, format!("tag `{other}` has no effect")).hint(hint);
                 Mark::None
             }
         }

@@ -55,9 +55,8 @@ impl Reader<'_> {
             let message = format!(
                 "service `{key}` publishes {sum} ports, but the limit is {MOST_PORTS} ports in {MOST_ENTRIES} entries (it has {entries})"
             );
-            self.findings
-                .error(&node.place, message)
-                .hint("publish a smaller range, or use `network_mode: host`");
+            let hint = self.findings.advice().too_many_ports;
+            self.findings.error(&node.place, message).hint(hint);
             return Vec::new();
         }
         // Claim ports only if the service is on an overlay network, which has no `driver`. For any
@@ -97,10 +96,9 @@ fn merged(ports: Ports, findings: &mut Findings) -> Ports {
     let before = restricted(&ports);
     let ports = without_repeats(overridden(ports));
     let after = restricted(&ports);
+    let hint = findings.advice().repeated_port;
     for (_, place) in before.iter().filter(|(port, _)| !after.contains_key(port)) {
-        findings.error(place, "a later entry repeats this port without its `sources`").hint(
-            "remove that entry or give it `sources`; to lift the list, use `ports: !override`",
-        );
+        findings.error(place, "a later entry repeats this port without its `sources`").hint(hint);
     }
     ports
 }

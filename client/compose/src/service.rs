@@ -264,12 +264,13 @@ impl Reader<'_> {
         }
         // The other modes use the ports of the host or of another container.
         if matches!(mode.as_str(), "bridge" | "default") && map.get("ports").is_some() {
+            let hint = self.findings.advice().ports_on_bridge;
             self.findings
                 .notice(
                     &entry.place,
                     "with this `network_mode`, only the container's own host publishes its ports",
                 )
-                .hint("remove `network_mode` to use the routing mesh");
+                .hint(hint);
         }
         true
     }

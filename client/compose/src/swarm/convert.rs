@@ -3,21 +3,21 @@
 use std::collections::BTreeSet;
 
 use super::{networks, storage};
+use crate::advice::USE_UP;
 use crate::diagnostic::Findings;
 use crate::document::STACK_NAME;
 use crate::merge::{child, fingerprint, remove_repeats, take, values};
 use crate::model::Stack;
 use crate::node::{Entry, Node, Value};
 
-const USE_UP: &str = "remove it, or deploy with `overlayd up`, which applies it";
 const USE_NAMES: &str = "remove it; services on one network reach each other by name, on all ports";
 const USE_TMPFS: &str = "add a mount with `type: tmpfs` to `volumes`";
 
 /// The keys of a service that Swarm accepts and does not apply, each with its remedy.
 const IGNORED: [(&str, &str); 21] = [
-    ("build", "build the image first, as with `docker compose build`"),
+    ("build", "build the image first with `docker build`, and tag it as in `image`"),
     ("cgroup_parent", USE_UP),
-    ("cgroupns_mode", USE_UP),
+    ("cgroupns_mode", "remove it; the daemon's `default-cgroupns-mode` applies"),
     ("container_name", "for another DNS name, set `aliases` under the service's network"),
     ("credential_spec", "remove it; it applies only on Windows"),
     ("depends_on", "services start in any order, so each must retry its connections"),

@@ -3,6 +3,7 @@
 //! Invalid values are reported and removed, so later stages can rely on the types. Docker also
 //! refuses a scalar of another type, such as `user: 1000`. Its meaning is clear, so it is accepted.
 
+use crate::advice::USE_UP;
 use crate::diagnostic::{Findings, suggest};
 use crate::interpolate::Interpolation;
 use crate::merge::{list_to_map, split_label};
@@ -51,7 +52,7 @@ pub(super) fn check(root: &mut Node, interpolation: Interpolation, findings: &mu
     {
         findings
             .error(&version.place, "Swarm reads only version 3 of the Compose format")
-            .hint("remove `version`, or deploy the file with `overlayd up`");
+            .hint(USE_UP);
     }
 }
 
@@ -125,7 +126,7 @@ impl Checker<'_> {
         diagnostic
             .maybe_hint(remedy.map(|(_, remedy)| (*remedy).to_owned()))
             .maybe_hint(suggest(key, table.iter().map(|(known, _)| *known)))
-            .maybe_hint(Some("remove it, or deploy a Compose file with `overlayd up`".into()));
+            .maybe_hint(Some(USE_UP.into()));
         false
     }
 
