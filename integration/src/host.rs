@@ -175,7 +175,7 @@ impl Host {
     /// The agent does not respond.
     pub fn local_status(&self) -> Result<Value> {
         let release = *self.release.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_old = release.is_some_and(|release| release < Release::Previous);
+        let is_old = release.is_some_and(|release| release < Release::Fourth);
         self.json(if is_old { &["status"] } else { &["status", "--local"] })
     }
 

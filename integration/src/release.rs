@@ -13,7 +13,9 @@ pub enum Release {
     Second,
     /// The third release, 6f949a0a (0.2.0), with protocol level 3.
     Third,
-    /// The previous release, 033f7ad9 (0.3.0), with protocol level 4.
+    /// The fourth release, 033f7ad9 (0.3.0), with protocol level 4.
+    Fourth,
+    /// The previous release, d38cd084 (0.4.0), with protocol level 5.
     Previous,
 }
 
@@ -24,7 +26,8 @@ impl Release {
             Self::First => "c01ca53",
             Self::Second => "109a418",
             Self::Third => "6f949a0a",
-            Self::Previous => "033f7ad9",
+            Self::Fourth => "033f7ad9",
+            Self::Previous => "d38cd084",
         }
     }
 
@@ -33,7 +36,8 @@ impl Release {
         match self {
             Self::First | Self::Second => "0.1.0",
             Self::Third => "0.2.0",
-            Self::Previous => "0.3.0",
+            Self::Fourth => "0.3.0",
+            Self::Previous => "0.4.0",
         }
     }
 
@@ -43,7 +47,8 @@ impl Release {
             Self::First => 1,
             Self::Second => 2,
             Self::Third => 3,
-            Self::Previous => 4,
+            Self::Fourth => 4,
+            Self::Previous => 5,
         }
     }
 

@@ -2,6 +2,7 @@
 # Records the data directories of a two-host cluster that a released binary created.
 # Usage, as root: integration/tests/data/generate.sh COMMIT BINARY
 # Writes COMMIT.tar.xz (the directories) and COMMIT.json (the cluster as that binary listed it) beside this script.
+# From protocol level 5, it also writes COMMIT.release (a saved release), and COMPOSE must be the absolute path of Docker Compose.
 # The keys in the archive belong to this throwaway cluster only. After a release, record it once; never regenerate data to make a test pass.
 set -euo pipefail
 if [ $# -ne 2 ]; then
@@ -116,7 +117,8 @@ retry docker network inspect app
 docker run --detach --network app --name container --publish 127.0.0.1:5353:53/udp image /bin/sleep infinity
 retry is_up container
 
-if [ "$(overlayd h1 status --json | jq '.cluster.level // 0')" -ge 4 ]; then
+level=$(overlayd h1 status --json | jq '.cluster.level // 0')
+if [ "$level" -ge 4 ]; then
     cat >lists.yaml <<'YAML'
 name: lists
 services:
@@ -134,6 +136,23 @@ YAML
     overlayd h1 node update h2 --label-add disk=ssd
 fi
 
+if [ "$level" -ge 5 ]; then
+    install -D "$COMPOSE" .docker/cli-plugins/docker-compose
+    echo example >password
+    cat >stack.yml <<'YAML'
+version: "3.9"
+x-idle: &idle {image: image, command: [/bin/sleep, infinity], stop_signal: SIGKILL}
+services:
+  front: {<<: *idle, environment: {TASK: "{{.Task.Name}}"}, deploy: {replicas: 2}, x-overlayd: {failover: true}}
+  store: {<<: *idle, volumes: ["data:/data"], secrets: [password]}
+  migrate: {<<: *idle, command: [/bin/sleep, "0"], deploy: {mode: replicated-job}}
+volumes: {data: {}}
+secrets: {password: {file: password}}
+YAML
+    overlayd h1 stack deploy --resolve-image never --skip-host h2 -c stack.yml deployed
+    install -m 644 .local/state/overlayd/h1/deployed/releases/* "$output.release"
+fi
+
 for host in h1 h2; do overlayd "$host" wait --converged; done
 # Fields that depend on the clock or on which hosts are reachable are left out.
 list() { overlayd h1 "$1" ls --json | jq --arg key "$1" "{(\$key): map($2)}"; }
@@ -145,6 +164,7 @@ list() { overlayd h1 "$1" ls --json | jq --arg key "$1" "{(\$key): map($2)}"; }
     list service 'del(.ready)'
     list endpoint 'del(.state)'
     if [ "$commit" != c01ca53 ]; then list policy .; fi
+    if [ "$level" -ge 5 ]; then curl -fsS --unix-socket h1/run/api.sock http://localhost/v1/projects/deployed | jq '{project: .}'; fi
 } | jq --slurp --sort-keys add >"$output.json"
 
 # The endpoints keep running, as they do during an upgrade.

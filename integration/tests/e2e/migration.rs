@@ -26,7 +26,10 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("migration::data_of_6f949a0a_opens_whole", 2, |lab| {
             data_of(lab, Release::Third).map(drop)
         }),
-        Scenario::new("migration::data_of_033f7ad9_opens_whole", 2, data_of_level_4),
+        Scenario::new("migration::data_of_033f7ad9_opens_whole", 2, |lab| {
+            data_of_level_4(lab, Release::Fourth).map(drop)
+        }),
+        Scenario::new("migration::data_of_d38cd084_opens_whole", 2, data_of_level_5),
         Scenario::new("migration::running_endpoints_of_c01ca53_are_adopted", 2, running_endpoints)
             .full_tier()
             .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
@@ -86,8 +89,8 @@ fn data_of_first_release(lab: &Lab) -> Result<()> {
 }
 
 /// The stored lists are enforced, and the discovery socket is served.
-fn data_of_level_4(lab: &Lab) -> Result<()> {
-    let cluster = data_of(lab, Release::Previous)?;
+fn data_of_level_4(lab: &Lab, release: Release) -> Result<ReleasedCluster> {
+    let cluster = data_of(lab, release)?;
     let (h1, h2, web) = (lab.host(1), lab.host(2), cluster.namespace("web1")?);
     let serve = |mut command: Command| {
         command.args(&SERVER[1..]).current_dir(h1.home());
@@ -106,7 +109,20 @@ fn data_of_level_4(lab: &Lab) -> Result<()> {
         let shown = get(h1, &h1.discovery_socket("app"), "/containers/web1/json")?;
         ensure!(shown["Config"]["Labels"]["version"] == "1", "{shown}");
         Ok(())
-    })
+    })?;
+    Ok(cluster)
+}
+
+/// A deployed stack keeps its records at the next level.
+fn data_of_level_5(lab: &Lab) -> Result<()> {
+    let cluster = data_of_level_4(lab, Release::Previous)?;
+    lab.converged()?;
+    lab.host(1).overlayd(&["cluster", "raise-level"])?.ok()?;
+    ensure_contains(&deployed_project(lab.host(1))?, &cluster.listing["project"], "project")
+}
+
+fn deployed_project(host: &Host) -> Result<Value> {
+    get(host, &host.run_dir().join("api.sock"), "/v1/projects/deployed")
 }
 
 fn data_of(lab: &Lab, release: Release) -> Result<ReleasedCluster> {
@@ -215,6 +231,7 @@ impl ReleasedCluster {
             let mut listed = listed.clone();
             let found = match command.as_str() {
                 "status" => host.json(&["status"])?,
+                "project" => deployed_project(host)?,
                 _ => host.json(&[command, "ls"])?,
             };
             // The listing comes from h1. On other hosts, skip the fields that only an endpoint's

@@ -19,6 +19,12 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         })
         .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
         .needs_release(Release::Previous),
+        Scenario::new("upgrade::rolling_upgrade_from_033f7ad9_and_rollback", 3, |lab| {
+            rolling(lab, Release::Fourth)
+        })
+        .full_tier()
+        .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
+        .needs_release(Release::Fourth),
         Scenario::new("upgrade::rolling_upgrade_from_6f949a0a_and_rollback", 3, |lab| {
             rolling(lab, Release::Third)
         })
@@ -33,7 +39,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             .full_tier()
             .needs_release(Release::Second),
         Scenario::new("upgrade::a_raised_level_keeps_an_older_release_out", 3, |lab| {
-            raised(lab, Release::Previous, "protocol level above 4")
+            raised(lab, Release::Previous, "protocol level above 5")
         })
         .needs_release(Release::Previous),
         Scenario::new("upgrade::a_raised_level_keeps_6f949a0a_out", 3, |lab| {
@@ -61,7 +67,7 @@ const SOON: Duration = Duration::from_secs(40);
 const IDLE: &[&str] = &["sleep", "600"];
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The protocol level of the build under test.
-const LEVEL: u64 = 5;
+const LEVEL: u64 = 6;
 const STACK: &str = "name: shop
 services:
   web: {networks: [front], ports: ['8080:80']}

@@ -92,9 +92,9 @@ secrets:
   password: {file: ./password}
 "#;
 
-pub(super) fn previous_release(lab: &Lab) -> Result<()> {
+pub(super) fn older_release(lab: &Lab, release: Release) -> Result<()> {
     let h1 = lab.host(1);
-    h1.install(Some(Release::Previous));
+    h1.install(Some(release));
     let fleet = Fleet::start(lab)?;
     std::fs::create_dir(h1.home().join("static"))?;
     write(h1, "static/page", "page")?;
@@ -105,6 +105,8 @@ pub(super) fn previous_release(lab: &Lab) -> Result<()> {
     fleet.is_up_to_date(1, ALL_SETTINGS).context("with the previous agent")?;
     h1.switch_to(None)?;
     fleet.is_up_to_date(1, ALL_SETTINGS)?;
+    h1.overlayd(&["cluster", "raise-level"])?.ok()?;
+    fleet.is_up_to_date(1, ALL_SETTINGS).context("at the new level")?;
     serves(lab, SITE, "one")
 }
 

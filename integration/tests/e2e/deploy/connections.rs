@@ -24,7 +24,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         scenario("an_update_through_a_jump_host_survives_a_cut_link", 2, cut_link).full_tier(),
         scenario("a_previous_agent_and_deployer_work_with_this_one", 2, previous_release)
             .full_tier()
-            .needs_release(Release::Previous),
+            .needs_release(Release::Fourth),
     ]
 }
 
@@ -86,7 +86,7 @@ fn refuses_wrong_daemons(fleet: &Fleet<'_>) -> Result<()> {
 }
 
 fn previous_release(lab: &Lab) -> Result<()> {
-    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::Fourth)));
     let fleet = Fleet::start(lab)?;
     lab.host(1).switch_to(None)?;
     lab.all_alive()?;

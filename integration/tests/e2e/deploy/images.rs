@@ -27,10 +27,10 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         full("a_loaded_image_is_kept", 1, loaded),
         full("architectures_are_respected", 2, |lab| architectures(lab, classic)),
         full("architectures_with_containerd", 2, |lab| architectures(lab, containerd)),
-        full("the_previous_release_is_continued", 2, |lab| upgrade(lab, classic))
-            .needs_release(Release::Previous),
-        full("the_previous_release_with_containerd", 2, |lab| upgrade(lab, containerd))
-            .needs_release(Release::Previous),
+        full("release_033f7ad9_is_continued", 2, |lab| upgrade(lab, classic))
+            .needs_release(Release::Fourth),
+        full("release_033f7ad9_with_containerd", 2, |lab| upgrade(lab, containerd))
+            .needs_release(Release::Fourth),
         full("superseded_images_can_be_pruned", 2, pruning),
         full("a_stalled_pull_or_transfer_ends", 2, stalls),
         full("a_transfer_survives_a_dropped_connection", 2, dropped_connection),
@@ -174,12 +174,12 @@ fn loaded(lab: &Lab) -> Result<()> {
     app.deploys(1, 1, "v1")?.explains(0, &["warning", "may be older"])
 }
 
-/// The previous release leaves no record of the images that it pulls and sends.
+/// 033f7ad9 leaves no record of the images that it pulls and sends.
 fn upgrade(lab: &Lab, store: Store) -> Result<()> {
     let app = App::start(lab, store)?;
     let (_first, old) = (app.registry.serve(lab.host(1))?, app.publish("v1")?);
     app.place(2, "")?;
-    lab.host(1).install(Some(Release::Previous));
+    lab.host(1).install(Some(Release::Fourth));
     app.deploys(1, 2, "v1")?;
     lab.host(1).install(None);
     let run = app.deploys(1, 2, "v1")?;

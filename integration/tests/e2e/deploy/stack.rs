@@ -11,6 +11,7 @@ mod oracle;
 mod placement;
 mod releases;
 mod restart;
+mod runs;
 mod under_load;
 
 use anyhow::Result;
@@ -56,6 +57,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         placement::scenarios,
         releases::scenarios,
         restart::scenarios,
+        runs::scenarios,
         under_load::scenarios,
     ];
     modules.iter().flat_map(|scenarios| scenarios()).collect()

@@ -22,7 +22,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         }),
         full("a_proxy_and_its_backend_move_together", 1, joint_move),
         full("a_move_with_an_older_agent_gets_a_notice", 2, move_with_older_agent)
-            .needs_release(Release::Previous),
+            .needs_release(Release::Fourth),
     ]
 }
 
@@ -195,7 +195,7 @@ fn joint_move(lab: &Lab) -> Result<()> {
 
 /// Host 2 would publish the port through the oldest network if the service were on both.
 fn move_with_older_agent(lab: &Lab) -> Result<()> {
-    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::Fourth)));
     let fleet = Fleet::start(lab)?;
     lab.host(1).switch_to(None)?;
     lab.all_alive()?;

@@ -21,8 +21,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         scenario("blocking_input_is_refused_and_no_child_remains", 1, leftovers),
         scenario("an_unset_variable_gets_no_value_from_its_host", 2, unset_variable).full_tier(),
         scenario("a_shared_config_is_held_once", 2, shared_config).full_tier(),
-        scenario("files_of_the_previous_release_stay_current", 1, previous_release)
-            .needs_release(Release::Previous)
+        scenario("files_of_033f7ad9_stay_current", 1, previous_release)
+            .needs_release(Release::Fourth)
             .full_tier(),
     ]
 }
@@ -170,7 +170,7 @@ fn previous_release(lab: &Lab) -> Result<()> {
         "devices: [/dev/zero]\n    mem_limit: 64m\n    environment: [UNSET]\n    configs: [";
     let stack = store(lab)?.replace("configs: [", values);
     fleet.write(1, &stack)?;
-    let mut previous = host.command(Release::Previous.binary()?);
+    let mut previous = host.command(Release::Fourth.binary()?);
     previous.arg("up");
     host.spawn_command(previous)?.wait(RUN)?.ok()?;
     fleet.is_up_to_date(1, &stack)?;

@@ -37,7 +37,7 @@ pub(super) async fn run(client: &Client, args: HistoryArgs, io: &mut Io<'_>) -> 
     if args.runs {
         let runs = runs.ok_or_else(|| {
             Failure::conflict(ErrorCode::UpgradeRequired, "runs are recorded from protocol level 6")
-                .hint("upgrade all hosts, and run `overlayd cluster upgrade`")
+                .hint("upgrade all hosts, and run `overlayd cluster raise-level`")
         })?;
         return args.format.print(&runs, |runs| run_table(runs, now), io);
     }

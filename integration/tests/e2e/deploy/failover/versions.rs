@@ -80,7 +80,7 @@ fn have_version(containers: &[Container], version: &str) -> Result<()> {
 }
 
 pub(super) fn older_host(lab: &Lab) -> Result<()> {
-    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::Fourth)));
     let fleet = Fleet::start(lab)?;
     lab.host(1).switch_to(None)?;
     lab.all_alive()?;

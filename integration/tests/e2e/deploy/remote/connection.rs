@@ -17,7 +17,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         full("connection::hosts_are_reached_on_any_route", 3, routes),
         full("connection::a_rerun_waits_for_the_lock_of_a_cut_connection", 1, stale_lock),
         full("connection::an_older_manager_works_or_asks_for_an_upgrade", 2, older_manager)
-            .needs_release(Release::Previous),
+            .needs_release(Release::Fourth),
     ]
 }
 
@@ -161,7 +161,7 @@ fn stale_lock(lab: &Lab) -> Result<()> {
 }
 
 fn older_manager(lab: &Lab) -> Result<()> {
-    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::Fourth)));
     let (fleet, laptop) = (Fleet::start(lab)?, Laptop::new(lab)?);
     up(&laptop, STACK)?.ok()?;
     fleet.has("web", &[1, 1])?;
@@ -169,7 +169,7 @@ fn older_manager(lab: &Lab) -> Result<()> {
         laptop.sh(&format!("overlayd {line}"))?.ok()?;
     }
     laptop.overlayd(&["up", "--save"])?.explains(1, &["upgrade"])?;
-    let version = format!("the manager has version {}", Release::Previous.version());
+    let version = format!("the manager has version {}", Release::Fourth.version());
     laptop.overlayd(&["stack", "ls"])?.explains(1, &["overlayd node upgrade", &version])?;
 
     // This agent cannot confirm that the laptop has reached the right machine.

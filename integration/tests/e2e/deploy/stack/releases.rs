@@ -31,7 +31,7 @@ secrets:
 ";
 
 /// Runs a command line, and returns its standard output.
-fn run(fleet: &Fleet<'_>, host: usize, line: &str) -> Result<String> {
+pub(super) fn run(fleet: &Fleet<'_>, host: usize, line: &str) -> Result<String> {
     fleet.overlayd(host, &Vec::from_iter(line.split(' ')))?.ok()
 }
 
@@ -40,7 +40,7 @@ fn refuses(fleet: &Fleet<'_>, host: usize, line: &str, words: &[&str]) -> Result
 }
 
 /// One field of each release.
-fn history(fleet: &Fleet<'_>, field: &str) -> Result<Value> {
+pub(super) fn history(fleet: &Fleet<'_>, field: &str) -> Result<Value> {
     let releases: Vec<Value> = serde_json::from_str(&run(fleet, 1, "stack history shop --json")?)?;
     Ok(releases.iter().map(|release| release[field].clone()).collect())
 }
@@ -120,7 +120,7 @@ fn releases_of_up(lab: &Lab) -> Result<()> {
     fleet.stack_deploy(&two_services("v3"), &[])?.explains(1, &["--switch-dialect"])?;
     let with_cache = two_services("v3") + "  cache: *idle\n";
     fleet.stack_deploy(&with_cache, &["--switch-dialect"])?.ok()?;
-    refuses(&fleet, 1, "up", &["was deployed with `overlayd stack deploy`"])?;
+    refuses(&fleet, 1, "up --dry-run", &["was deployed with `overlayd stack deploy`"])?;
     run(&fleet, 2, "stack rollback shop")?;
     ensure!([page("web")?, page("api")?] == ["v2", "v1"]);
     fleet.has("cache", &[0, 0])?;
@@ -151,11 +151,11 @@ fn later_changes(lab: &Lab) -> Result<()> {
     fleet.has("web", &[1, 0])?;
     ensure!(fleet.exec(1, "web", "printf %s $PAGE")? == "v2");
 
-    // An interrupted rollback also leaves the version of an earlier release.
+    // A rollout is undone, even if it has the version of an earlier release.
     fleet.write(1, &stack("v1", ""))?;
     run(&fleet, 1, "rollout")?;
-    refuses(&fleet, 2, "stack rebalance shop", &["another version than release 2"])?;
-    ensure!(run(&fleet, 2, "stack rollback shop")?.contains("return to release 1"));
+    refuses(&fleet, 2, "stack rebalance shop --dry-run", &["another version than release 2"])?;
+    ensure!(run(&fleet, 2, "stack rollback shop")?.contains("return to release 2"));
 
     fleet.write(1, &stack("v2", "x-overlayd: {allow_from: []}"))?;
     run(&fleet, 1, "apply")?;
