@@ -6,6 +6,7 @@
 //!
 //! `cargo test -p deploy simulation::cases -- --nocapture` prints the numbers of fault points.
 
+mod access;
 mod agent;
 mod call;
 mod cases;
@@ -18,6 +19,7 @@ mod failover;
 mod faults;
 mod images;
 mod invariants;
+mod networks;
 mod operations;
 mod outcome;
 mod project;

@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::faults::{Fault, Step};
+use super::networks;
 use super::state::{LAG, Records, Retained, Seen, State, pin, restrictions, stored};
 use super::world::World;
 use crate::agent::Agent;
@@ -90,15 +91,8 @@ impl Agent for World {
 
     async fn networks(&self) -> Answer<Vec<Network>> {
         self.request("list the networks".into(), |state| {
-            let networks = state.records().networks.iter().map(|(name, network)| {
-                parse(json!({
-                    "id": name, "name": name, "driver": "overlay", "vni": 1, "subnets": [],
-                    "gateways": [], "encrypted": false, "internal": false,
-                    "isolated": network.isolated, "allow_to": network.allow_to,
-                    "labels": {api::compose::PROJECT: "shop"}, "endpoints": 0, "state": "active",
-                }))
-            });
-            Ok(networks.collect())
+            let stored = state.records().networks.values();
+            Ok(stored.map(|network| networks::describe(network)).collect())
         })
         .await
     }
@@ -157,15 +151,17 @@ impl Agent for World {
     }
 
     async fn apply(&self, request: &ApplyRequest) -> Answer<ApplyAnswer> {
-        self.request("apply".into(), |state| {
-            let mut changes = Vec::new();
+        let step = if request.dry_run { "read the changes of the networks" } else { "apply" };
+        self.request(step.into(), |state| {
+            let plan = |network| networks::plan(state.records(), network);
+            let mut changes = Vec::from_iter(request.networks.iter().filter_map(plan));
+            if request.dry_run {
+                return Ok(ApplyAnswer { changes, ..ApplyAnswer::default() });
+            }
             state.write(|records| {
                 for network in &request.networks {
-                    let next = Rc::new(network.clone());
-                    let before = records.networks.insert(network.name.clone(), next);
-                    if before.as_deref() != Some(network) {
-                        changes.push(change("network", &network.name));
-                    }
+                    let next = Rc::new(networks::applied(records, network));
+                    records.networks.insert(network.name.clone(), next);
                 }
                 for next in &stored(&request.services) {
                     let before = records.services.insert(next.name.clone(), Rc::new(next.clone()));

@@ -250,7 +250,8 @@ pub(super) fn differences(outcome: &Outcome, command: Command, file: &File) -> V
         found.push(format!("the definitions are {:?}", records.services));
     }
     let networks = request.networks.iter().filter(|_| is_up);
-    if !records.networks.values().map(|network| &**network).eq(networks) {
+    let networks = networks.map(|network| super::networks::applied(records, network));
+    if !records.networks.values().map(|network| (**network).clone()).eq(networks) {
         found.push(format!("the networks are {:?}", records.networks));
     }
     for (key, record) in
