@@ -65,11 +65,14 @@ mod tests {
         let mut state = Cluster::new(1).state;
         let request =
             |revision, id| RunHistory { revision, runs: vec![Run { id, ..Run::default() }] };
-        let record = update(&state, "shop", &request(0, 7)).unwrap().unwrap();
+        let record = update(&state, "shop", &request(0, 7)).expect("valid").expect("a change");
         state.runs.insert("shop".into(), record);
         assert_eq!(describe(&state, "shop"), request(1, 7));
-        assert_eq!(update(&state, "shop", &request(0, 8)).unwrap(), None);
-        assert_eq!(update(&state, "shop", &request(1, 8)).unwrap().unwrap().revision, 2);
+        assert_eq!(update(&state, "shop", &request(0, 8)).expect("valid"), None);
+        assert_eq!(
+            update(&state, "shop", &request(1, 8)).expect("valid").expect("a change").revision,
+            2
+        );
     }
 
     #[test]
@@ -80,7 +83,8 @@ mod tests {
             vec![Run { author: Some("a".repeat(129)), ..Run::default() }],
             vec![Run { unfinished_release: Some("../a".into()), ..Run::default() }],
         ] {
-            let refusal = update(&state, "shop", &RunHistory { revision: 0, runs }).unwrap_err();
+            let refusal =
+                update(&state, "shop", &RunHistory { revision: 0, runs }).expect_err("invalid");
             assert_eq!(refusal.code, ErrorCode::BadRequest);
         }
     }

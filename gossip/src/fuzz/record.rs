@@ -147,7 +147,7 @@ pub(super) fn drafts() -> Vec<Draft> {
         FailoverReport {
             is_docker_down: true,
             standbys: [("0123456789ab".into(), StandbyState::Idle)].into(),
-            tasks: [("123456789abc".into(), crate::TaskState::Completed)].into(),
+            tasks: [("123456789abc".into(), TaskState::Completed)].into(),
             ..FailoverReport::default()
         }
         .draft(),
