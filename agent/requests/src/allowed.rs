@@ -16,9 +16,19 @@ use crate::names;
 /// # Errors
 /// The worker has reached its quota.
 pub fn check_network(state: &ClusterState, from: NodeId, name: &str) -> Result<(), Failure> {
+    check_network_after(state, from, name, 0)
+}
+
+/// As [`check_network`], for a request that first creates `earlier` other networks.
+pub(crate) fn check_network_after(
+    state: &ClusterState,
+    from: NodeId,
+    name: &str,
+    earlier: usize,
+) -> Result<(), Failure> {
     let limit = state.settings.workers_may.networks;
     let own = state.networks.values().filter(|network| network.settings.requested_by == from);
-    if state.is_manager(from) || own.count() < limit as usize {
+    if state.is_manager(from) || own.count() + earlier < limit as usize {
         return Ok(());
     }
     let node = state.node_name(from);

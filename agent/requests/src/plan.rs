@@ -4,6 +4,7 @@
 mod addresses;
 mod discovery;
 mod facts;
+mod limits;
 mod lists;
 mod network;
 mod normalise;
@@ -28,6 +29,7 @@ use gossip::{ClusterState, NetworkId, NetworkSettings, NodeId, ServiceId};
 use crate::policies;
 
 pub use facts::overruled;
+pub use limits::check_service;
 pub use planned_service::{NetworkRef, PlannedAttachment, PlannedService};
 pub use quota::{WORKER_PORT_QUOTA, workers_at_quota};
 

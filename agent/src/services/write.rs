@@ -6,10 +6,9 @@ use std::sync::Arc;
 use allocator::Addresses;
 use api::error::Failure;
 use api::types::ApplyAnswer;
-use codes::ErrorCode;
-use gossip::service::{PriorClaims, ServiceBody, ServiceNetwork, ServiceRemoval};
+use gossip::service::{ServiceBody, ServiceNetwork, ServiceRemoval};
 use gossip::{Body as _, ClusterState, Draft, Hash, NetworkId, NetworkRemoval, NodeId, ServiceId};
-use requests::plan::{NetworkRef, Plan, PlannedService};
+use requests::plan::{NetworkRef, Plan, PlannedService, check_service};
 use requests::{deployments, names};
 use tracing::warn;
 
@@ -24,6 +23,10 @@ pub(super) async fn carry_out(
     mut plan: Plan,
     dry_run: bool,
 ) -> Result<ApplyAnswer, Failure> {
+    plan.check_records(&caller.joined.state(), caller.from)?;
+    if dry_run {
+        plan.check_capacity(&caller.joined.state(), caller.joined.id)?;
+    }
     if dry_run || plan.changes.is_empty() {
         // This write only refreshes the records of unchanged services, so a failure is a notice and
         // not an error.
@@ -80,13 +83,7 @@ async fn write(
     take_vips(joined, &state, plan, promised).await?;
     for (n, wanted) in plan.services.iter().enumerate() {
         let body = body(&state, wanted, nonce, from, |network| promised.get(&(n, network)))?;
-        if let Some(wrong) = body.check().err().and_then(|errors| errors.into_iter().next()) {
-            let name = body.spec.full_name();
-            return Err(Failure::bad_request(
-                ErrorCode::BadService,
-                format!("service {name}: {wrong}"),
-            ));
-        }
+        check_service(&body)?;
         drafts.push(body.draft());
     }
     match drafts.is_empty() {
@@ -141,27 +138,8 @@ fn body<'a>(
         let (vip4, vip6) = (on.vip4.or(taken4), on.vip6.or(taken6));
         networks.insert(id, ServiceNetwork { vip4, vip6, aliases: on.aliases.clone() });
     }
-    let existing = wanted.existing.and_then(|id| state.services.get(&id));
-    let nodes = wanted.nodes.clone();
-    if let Some(service) = existing {
-        let requested_by = if wanted.takes_over { from } else { service.body.requested_by };
-        return Ok(ServiceBody {
-            nodes,
-            requested_by,
-            ..service.next(wanted.spec.clone(), networks)
-        });
-    }
-    let id = derived(nonce, "service", &wanted.spec.full_name());
-    Ok(ServiceBody {
-        id: ServiceId::from_bytes(id),
-        revision: 1,
-        requested_by: from,
-        spec: wanted.spec.clone(),
-        networks,
-        nodes,
-        since: PriorClaims::default(),
-        is_retained: false,
-    })
+    let id = ServiceId::from_bytes(derived(nonce, "service", &wanted.spec.full_name()));
+    Ok(wanted.record(state, id, from, networks))
 }
 
 fn resolve(state: &ClusterState, network: &NetworkRef) -> Result<NetworkId, Failure> {

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use api::compose;
-use gossip::service::ServiceSpec;
-use gossip::{NetworkId, NodeId, ServiceId};
+use gossip::service::{PriorClaims, ServiceBody, ServiceNetwork, ServiceSpec};
+use gossip::{ClusterState, NetworkId, NodeId, ServiceId};
 
 /// A service to create or to update.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,6 +22,34 @@ pub struct PlannedService {
     pub nodes: BTreeSet<NodeId>,
     /// The ports that this plan chose, by index, each with a description of its range.
     pub chosen: BTreeMap<usize, String>,
+}
+
+impl PlannedService {
+    /// The record to write. `new_id` is used unless the service exists.
+    pub fn record(
+        &self,
+        state: &ClusterState,
+        new_id: ServiceId,
+        requester: NodeId,
+        networks: BTreeMap<NetworkId, ServiceNetwork>,
+    ) -> ServiceBody {
+        let spec = self.spec.clone();
+        let nodes = self.nodes.clone();
+        if let Some(service) = self.existing.and_then(|id| state.services.get(&id)) {
+            let requested_by = if self.takes_over { requester } else { service.body.requested_by };
+            return ServiceBody { nodes, requested_by, ..service.next(spec, networks) };
+        }
+        ServiceBody {
+            id: new_id,
+            revision: 1,
+            requested_by: requester,
+            spec,
+            networks,
+            nodes,
+            since: PriorClaims::default(),
+            is_retained: false,
+        }
+    }
 }
 
 /// An existing network, or one that the plan creates.

@@ -240,6 +240,15 @@ async fn read(
     Ok(Some(Input::new(stack, sources)))
 }
 
+/// The refusals that remain when the services to prune have given up their ports and names.
+const UNRELATED_TO_ORPHANS: [ErrorCode; 5] = [
+    ErrorCode::BadRecord,
+    ErrorCode::BadService,
+    ErrorCode::HostInRange,
+    ErrorCode::ShareUsed,
+    ErrorCode::UnknownNode,
+];
+
 /// Plans the networks and services. The agent refuses to prune what containers still use, but `up`
 /// removes those containers first.
 async fn dry_run(
@@ -253,7 +262,12 @@ async fn dry_run(
     match plan::dry_run(client, stack, request).await {
         Err(error) if request.prune && is_in_use(&error) => {
             let mut unpruned = ApplyRequest { prune: false, ..request.clone() };
-            Ok(plan::dry_run(client, stack, &mut unpruned).await.unwrap_or_default())
+            match plan::dry_run(client, stack, &mut unpruned).await {
+                Err(error) if UNRELATED_TO_ORPHANS.iter().any(|code| error.has_code(*code)) => {
+                    Err(error)
+                }
+                planned => Ok(planned.unwrap_or_default()),
+            }
         }
         planned => planned,
     }
