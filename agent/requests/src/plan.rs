@@ -2,6 +2,7 @@
 //! request that changes nothing gives an empty plan.
 
 mod addresses;
+mod deleted_ports;
 mod discovery;
 mod facts;
 mod limits;

@@ -1,15 +1,16 @@
 //! Retains the restrictions of containers that a request removes from their service.
 //!
 //! Retained restrictions follow later edits of the service, as if the containers still belonged to
-//! it. Removing a key from the file therefore lifts it for all of the service's containers.
+//! it. Removing a key from the file therefore lifts it for all of the service's containers. The
+//! list of a [deleted port entry](deleted_ports) stays.
 
 use gossip::service::{
-    EndpointMode, PriorClaims, Service, ServiceBody, ServiceNetwork, ServiceSpec,
+    EndpointMode, PriorClaims, PublishedPort, Service, ServiceBody, ServiceNetwork, ServiceSpec,
 };
 use gossip::{Endpoint, Level};
 
-use super::Planner;
 use super::planned_service::{NetworkRef, PlannedService};
+use super::{Planner, deleted_ports};
 
 impl<'a> Planner<'a> {
     /// Retains what the update of `service` to `next`, or its removal, would lift as a side effect.
@@ -21,6 +22,10 @@ impl<'a> Planner<'a> {
         if next.is_none_or(|next| loses_containers(&service.body, next)) {
             let source = next.filter(|_| !is_rollback).map_or(spec, |next| &next.spec);
             self.retain(service, retained_copy(&service.body, source), next);
+        } else if let Some(next) = next
+            && !deleted_ports::find(spec, &next.spec).is_empty()
+        {
+            self.retain(service, retained_copy(&service.body, &next.spec), Some(next));
         }
         if is_rollback
             && next.is_some_and(|next| !spec.restrictions_missing_in(&next.spec).is_empty())
@@ -33,23 +38,24 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Gives the restrictions that an earlier definition has left the values in `next`.
-    pub(super) fn update_retained(&mut self, next: &ServiceSpec) {
-        if !self.retain_for.is_empty() {
-            return;
-        }
-        for retained in self.retained_from(next) {
-            if self.plan.end_services.contains(&retained.id) {
+    /// Gives the restrictions that an earlier definition has left the values in `next`. A rollback
+    /// does so only for the containers that return to the service.
+    pub(super) fn update_retained(&mut self, next: &PlannedService) {
+        let is_rollback = !self.retain_for.is_empty();
+        for retained in self.retained_from(&next.spec) {
+            if self.plan.end_services.contains(&retained.id)
+                || is_rollback && loses_containers(&retained.body, next)
+            {
                 continue;
             }
-            let lifted = retained.body.spec.restrictions_missing_in(next).join(", ");
+            let body = retained_copy(&retained.body, &next.spec);
+            let lifted = retained.body.spec.restrictions_missing_in(&body.spec).join(", ");
             if !lifted.is_empty() && !self.state.retained_endpoints(retained).is_empty() {
                 let text = format!(
                     "this file lifts {lifted} from the containers of an earlier definition"
                 );
                 self.notices.add(&retained.name(), text);
             }
-            let body = retained_copy(&retained.body, next);
             if !self.state.restricts(&body) {
                 self.plan.end_services.insert(retained.id);
             } else if body.spec != retained.body.spec {
@@ -64,11 +70,16 @@ impl<'a> Planner<'a> {
         }
         let (state, keys) = (self.state, body.spec.restrictions());
         let keys = if keys.is_empty() { "their policies".into() } else { keys.join(", ") };
+        let deleted = next.map_or(Vec::new(), |next| deleted_ports::find(&body.spec, &next.spec));
+        let is_deleted = |port: &PublishedPort| {
+            deleted.iter().any(|entry| deleted_ports::shares_a_target(entry, port))
+        };
         let is_left = |endpoint: &&Endpoint| {
             next.is_none_or(|next| {
                 !next.networks.contains_key(&NetworkRef::Known(endpoint.body.network))
                     || !next.nodes.is_empty() && !next.nodes.contains(&endpoint.node)
                     || next.spec.select != body.spec.select
+                    || endpoint.body.ports.iter().any(is_deleted)
             })
         };
         let mut endpoints = state.selected(&body.spec, body.networks.keys().copied());
@@ -94,6 +105,7 @@ impl<'a> Planner<'a> {
             let ServiceBody { spec, networks, nodes, .. } = &earlier.body;
             (networks, nodes, &spec.select) == (&body.networks, &body.nodes, &body.spec.select)
                 && spec.restrictions_missing_in(&body.spec).is_empty()
+                && deleted_ports::find(spec, &body.spec).is_empty()
         };
         let replaced = self.retained_from(&body.spec).into_iter().filter(is_replaced);
         self.plan.end_services.extend(replaced.map(|earlier| earlier.id));
@@ -123,7 +135,7 @@ fn loses_containers(service: &ServiceBody, next: &PlannedService) -> bool {
 
 /// The record that applies the restrictions of `source` to the containers that `scope` selects.
 fn retained_copy(scope: &ServiceBody, source: &ServiceSpec) -> ServiceBody {
-    let spec = ServiceSpec {
+    let mut spec = ServiceSpec {
         project: scope.spec.project.clone(),
         select: scope.spec.select.clone(),
         mode: EndpointMode::Dnsrr,
@@ -135,6 +147,9 @@ fn retained_copy(scope: &ServiceBody, source: &ServiceSpec) -> ServiceBody {
         port_sources: source.port_sources.clone(),
         ..ServiceSpec::new(&scope.spec.name)
     };
+    if !deleted_ports::find(&scope.spec, source).is_empty() {
+        deleted_ports::keep(&mut spec, &scope.spec, source);
+    }
     let networks = scope.networks.iter().map(|(id, on)| {
         (*id, ServiceNetwork { aliases: on.aliases.clone(), ..ServiceNetwork::default() })
     });

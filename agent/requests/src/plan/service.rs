@@ -114,7 +114,7 @@ impl Planner<'_> {
             None => {
                 let fields = facts::created(&facts::of_wanted(&wanted, self.state));
                 self.change("create", "service", (name, None), fields);
-                self.update_retained(&wanted.spec);
+                self.update_retained(&wanted);
                 self.notices_on_check(&wanted.spec, existing);
                 self.plan.services.push(wanted);
             }
@@ -131,7 +131,7 @@ impl Planner<'_> {
                     self.check_demoted_owner(service, &wanted.spec);
                     self.check_lifted_lists(service, Some(&wanted.spec));
                     self.retain_restrictions(service, Some(&wanted));
-                    self.update_retained(&wanted.spec);
+                    self.update_retained(&wanted);
                     let before = facts::of_service(service, self.state);
                     let mut fields =
                         facts::changed(&before, &facts::of_wanted(&wanted, self.state));

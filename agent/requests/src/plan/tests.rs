@@ -1,5 +1,6 @@
 mod compose;
 mod containers;
+mod deleted_ports;
 mod discovery;
 mod dns_family;
 mod isolation;

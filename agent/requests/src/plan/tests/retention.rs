@@ -162,6 +162,15 @@ fn a_rollback_lifts_first_lists_only_from_the_old_containers() {
 }
 
 #[test]
+fn a_rollback_lifts_the_first_lists_that_a_move_has_retained() {
+    let retain_for = [("overlayd.run".to_owned(), "1".to_owned())].into();
+    let mut stack = Stack::new(&file(|_| ()));
+    stack.apply(&file(moved));
+    stack.apply(&ApplyRequest { retain_for, ..file(open) });
+    assert_eq!(stack.enforced(), [""; 0]);
+}
+
+#[test]
 fn a_policy_for_an_alias_outlasts_a_move() {
     let with_alias = |web: &mut ServiceRequest| {
         open(web);
