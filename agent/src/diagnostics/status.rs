@@ -113,8 +113,8 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
             status.notices.extend(levels::notices(&state));
             status.notices.extend(maintenance::notices(&state));
             let (services, now) = (backends::service_health(agent, &state), Instant::now());
-            status.notices.extend(backends::notice(&services, now));
-            status.problems.extend(backends::problems(&services, now));
+            status.notices.extend(backends::notice(&state, &services, now));
+            status.problems.extend(backends::problems(&state, &services, now));
             status.notices.extend(restrictions::notices(&state));
             status.notices.extend(services::retained_notices(&state));
             status.notices.extend(requests::networks::parents::notices(&state, joined.id));

@@ -24,7 +24,8 @@ use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{Missing, fan_out_until};
 use crate::ports::{IN_USE, in_use_here, per_endpoint};
 
-const RECREATE: &str = "running containers keep their old ports until `docker compose up -d` recreates them on their hosts";
+const RECREATE: &str =
+    "running containers keep their old ports until they are recreated on their hosts";
 
 /// The ports that each node is asked for.
 type PortQueries = BTreeMap<NodeId, Vec<PublishedPort>>;
@@ -207,7 +208,7 @@ fn sanitize_reply(asked: &[PublishedPort], mut said: Vec<PortInUse>) -> Vec<Port
 }
 
 fn refused(state: &ClusterState, taken: &[(NodeId, PortInUse)]) -> Failure {
-    let hint = "stop whatever uses the port, publish another port, exclude that node from the port's nodes, or apply with --ports-later";
+    let hint = "stop whatever uses the port, publish another port, exclude that node from the port's nodes, or deploy or apply with --ports-later";
     let refusal = |message| Failure::conflict(ErrorCode::PortTaken, message).hint(hint);
     let refusals = named(state, taken).into_iter().map(refusal).collect();
     Failure::several(refusals).expect("at least one port is taken")

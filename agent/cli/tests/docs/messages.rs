@@ -2,8 +2,8 @@
 //! tests.
 //!
 //! A command in backticks is checked like one in the manual. Without backticks, "overlayd" is often
-//! the subject of a sentence. It is then taken as a command only at the start of a clause, and only
-//! if a known top-level command follows.
+//! the subject of a sentence. It is then taken as a command only at the start of a clause or after
+//! a word such as "run", and only if a known top-level command follows.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,6 +12,9 @@ use clap::Command;
 use proc_macro2::{TokenStream, TokenTree};
 
 use crate::{check, markdown};
+
+/// The words after which "overlayd" begins a command.
+const INTRODUCTIONS: [&str; 9] = ["and", "if", "or", "Run", "run", "see", "sudo", "then", "with"];
 
 #[test]
 fn commands_in_messages_exist() {
@@ -34,13 +37,30 @@ fn commands_in_messages_exist() {
     assert!(errors.is_empty(), "\n{}", errors.join("\n"));
 }
 
+#[test]
+fn commands_in_alerts_exist() {
+    let path = crate::root().join("deploy/examples/prometheus/alerts.yml");
+    let rules = fs::read_to_string(path).expect("a readable file");
+    let summaries =
+        rules.lines().filter_map(|line| line.split_once("summary: \"")?.1.split('"').next());
+    let summaries = Vec::from_iter(summaries);
+    assert!(summaries.len() > 20, "{summaries:?}");
+    assert_eq!(message(&crate::overlayd(), &summaries.join("\n")), [""; 0]);
+}
+
 fn message(root: &Command, text: &str) -> Vec<String> {
     let quoted = markdown::inline_code(text).flat_map(|code| check::shell_line(root, code));
     let clauses =
         text.split([':', ';', ',', '(', ')', '\n', '`']).flat_map(|clause| clause.split(". "));
+    let clauses = clauses.flat_map(|clause| {
+        let starts = clause.match_indices(" overlayd ").map(|(at, _)| clause.split_at(at));
+        let introduced = starts.filter(|(before, _)| {
+            before.rsplit(' ').next().is_some_and(|word| INTRODUCTIONS.contains(&word))
+        });
+        introduced.map(|(_, command)| command).chain([clause])
+    });
     let unquoted = clauses.filter_map(|clause| {
-        let words = clause.trim().trim_end_matches('.').split_whitespace();
-        let mut words = words.skip_while(|word| ["or", "then", "run", "sudo"].contains(word));
+        let mut words = clause.trim().trim_end_matches('.').split_whitespace();
         words.next().filter(|word| *word == "overlayd")?;
         root.find_subcommand(words.clone().next()?)?;
         check::arguments(root, words, true).err()
@@ -90,6 +110,8 @@ fn hints_are_distinguished_from_prose() {
         ("on a manager: overlayd node rm {name}, or overlayd status shows why", 0),
         ("on a manager: overlayd node remove {name}", 1),
         ("overlayd verify --fix", 1),
+        ("remove it with overlayd service delete {name}", 1),
+        ("Run overlayd events --after 1h.", 1),
         ("see `overlayd stats`", 1),
     ] {
         assert_eq!(message(&root, text).len(), errors, "{text}");

@@ -10,6 +10,7 @@ use api::types::NetworkRequest;
 use gossip::{ClusterState, NodeId, Parents};
 
 use super::check;
+use crate::advice::Advice;
 
 /// The parent interfaces to store for a request. Each node name is bound to the member that
 /// currently has the name. If no member has it, the name keeps its binding in `before`, so that
@@ -72,9 +73,10 @@ pub fn notices(state: &ClusterState, own: NodeId) -> Vec<String> {
         let (other, parent) = (parents.ids.get(&name)?, parents.by_node.get(&name)?);
         (state.nodes.contains_key(other) && parents.ids.values().all(|id| *id != own)).then(|| {
             format!(
-                "network {} sets parent {parent} for an earlier node named {name} ({}), not for this host; to use it here, run overlayd apply or recreate the network",
+                "network {} sets parent {parent} for an earlier node named {name} ({}), not for this host; to use it here, run {} or recreate the network",
                 network.settings.name,
-                other.short()
+                other.short(),
+                Advice::for_network(state, network).update_command()
             )
         })
     };

@@ -46,8 +46,7 @@ impl Planner<'_> {
                 // cannot move that VIP, because the service's own Compose file may pin it.
                 if project != self.project || !is_replaced {
                     self.plan.notices.push(format!(
-                        "the static address {vip} is the VIP of service {}, so its container cannot start; \
-                         apply project {project} again to move the VIP, or choose another address",
+                        "the static address {vip} is the VIP of service {}, so its container cannot start; deploy or apply project {project} again to move the VIP, or choose another address",
                         holder.name()
                     ));
                 }

@@ -11,6 +11,7 @@ use ipnet::IpNet;
 use keeper_types::CREATED_IN_LABEL;
 
 use super::{Planner, facts};
+use crate::advice::Advice;
 use crate::networks::{self, check, discovery};
 use crate::{allowed, dns_family, isolation, lists, names};
 
@@ -48,7 +49,8 @@ impl Planner<'_> {
                 "network {wanted} exists as {name}, so Docker Compose will not find it; set `name: {name}` on the network"
             );
             if own.contains_key(wanted) {
-                notice += ", or remove the stack with `overlayd rm` and apply it again";
+                let remove = Advice::new(self.state, self.project).remove_command();
+                notice += &format!(", or remove the stack with `{remove}` and repeat this command");
             }
             self.plan.notices.push(notice);
         }
@@ -128,7 +130,15 @@ impl Planner<'_> {
         }
         let differences = immutable_differences(network, &wanted);
         if !differences.is_empty() {
-            let mut hint = format!("overlayd network rm {name}, then apply again");
+            // A network cannot be removed while it has services.
+            let mut hint = match self.state.services_on(network.id).next() {
+                None => format!("overlayd network rm {name}, then repeat this command"),
+                Some(_) => format!(
+                    "restore the settings; or take the whole project down with {}, then deploy or \
+                     apply its files again",
+                    Advice::new(self.state, self.project).remove_command()
+                ),
+            };
             if wanted.ipv6 == Some(false) && network.body.subnet6.is_some() {
                 hint += "; or, to keep the network and resolve its names to IPv4 only, replace `enable_ipv6: false` with `x-overlayd: {ipv4_only_dns: true}`";
             }

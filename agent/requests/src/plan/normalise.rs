@@ -33,7 +33,7 @@ pub(super) fn request(
         }
         if service.ports.iter().any(|port| port.protocol == Protocol::Sctp) {
             service.ports.retain(|port| port.protocol != Protocol::Sctp);
-            notices.add(&name, "SCTP ports are not published; to reach them from outside, use `network_mode: host`");
+            notices.add(&name, "SCTP ports are not published; to reach them from outside, put the service on the host's network");
         }
         let binding = host_binding::of_service(state, asked, service);
         for port in &mut service.ports {

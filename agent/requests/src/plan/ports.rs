@@ -233,7 +233,7 @@ impl<'a> Planner<'a> {
             let holder = holder.name();
             let hint = if is_leftover {
                 format!(
-                    "if {holder} was renamed, repeat this command with --prune, or run `overlayd service rm {holder}` first; otherwise publish another port"
+                    "if {holder} was renamed, deploy or apply the whole project with --prune, or run `overlayd service rm {holder}` first; otherwise publish another port"
                 )
             } else {
                 format!("publish another port, or overlayd service rm {holder}")

@@ -17,6 +17,7 @@ use desired::addresses::{ClaimState, claim_states};
 use desired::services::Ineligible;
 use gossip::service::{HealthGate, Service};
 use gossip::{ClusterState, EndpointId, ServiceId};
+use requests::advice::Advice;
 use requests::containers;
 
 use super::problem::problem;
@@ -81,8 +82,8 @@ pub(crate) struct Backend {
     name: String,
     /// Why it gets no new connections.
     reason: String,
-    /// Whether the backend itself is drained, as opposed to its whole node.
-    is_drained: bool,
+    /// Its endpoint, if the backend itself is drained, as opposed to its whole node.
+    drained: Option<EndpointId>,
 }
 
 /// One service as this host sees it.
@@ -92,6 +93,10 @@ pub(crate) struct ServiceHealth {
     /// The backends, sorted with the worst state first.
     pub(crate) backends: Vec<Backend>,
     history: Option<ServiceHistory>,
+    /// Its project, or "".
+    project: String,
+    /// Whether its deployment expects replicas.
+    has_replicas: bool,
 }
 
 impl ServiceHealth {
@@ -106,21 +111,25 @@ impl ServiceHealth {
         should_serve && !self.has(State::Ready) && !self.has(State::Starting)
     }
 
-    fn problems(&self, now: Instant) -> Vec<Problem> {
+    fn problems(&self, state: &ClusterState, now: Instant) -> Vec<Problem> {
         let (name, total) = (&self.name, self.backends.len());
         let (mut problems, ps) = (Vec::new(), format!("overlayd service ps {name}"));
         let mut report = |code, what: String, hint: &str| {
             let message = format!("service {name} {what}");
             problems.push(problem(code, message, hint).subject(format!("service/{name}")));
         };
-        let start = format!("start its containers, or remove it with overlayd service rm {name}");
+        let advice = Advice::new(state, &self.project);
+        let start = || match self.has_replicas {
+            true => advice.repair(),
+            false => format!("start its containers, or remove it with overlayd service rm {name}"),
+        };
         let failing =
             self.backends.iter().take_while(|backend| backend.state >= State::Unhealthy).count();
         if self.is_down() && total == 0 {
             report(
                 ProblemCode::ServiceDown,
                 "is down: all its backends have exited or were removed".into(),
-                &start,
+                &start(),
             );
         } else if self.is_down() {
             let what =
@@ -136,7 +145,7 @@ impl ServiceHealth {
             report(
                 ProblemCode::ServiceEmpty,
                 "has no backends, so connections to it fail".into(),
-                &start,
+                &start(),
             );
         }
         let named = |is_listed: fn(&Backend) -> bool| {
@@ -148,16 +157,23 @@ impl ServiceHealth {
                 .collect();
             (!names.is_empty()).then(|| some_of(&names))
         };
-        if let Some(names) = named(|backend| backend.is_drained) {
-            let hint = format!("to resume: overlayd service drain {name} BACKEND --undo");
+        if let Some(names) = named(|backend| backend.drained.is_some()) {
+            let drained =
+                Vec::from_iter(self.backends.iter().filter_map(|backend| backend.drained));
+            let backend = match drained[..] {
+                [only] => only.short(),
+                _ => "BACKEND".to_owned(),
+            };
+            let hint = format!("to resume: overlayd service drain {name} {backend} --undo");
             report(ProblemCode::BackendDrained, format!("has drained backends: {names}"), &hint);
         }
         if let Some(names) = named(|backend| backend.state == State::ZeroWeight) {
-            let hint = "to use them, change x-overlayd.weight and run overlayd apply";
+            let update = advice.update_command();
+            let hint = format!("to use them, change x-overlayd.weight and run {update}");
             report(
                 ProblemCode::BackendZeroWeight,
                 format!("has backends with weight 0: {names}"),
-                hint,
+                &hint,
             );
         }
         problems
@@ -184,15 +200,23 @@ pub(crate) fn service_health(agent: &Agent, state: &ClusterState) -> Vec<Service
     assess(state, &unreachable, &histories)
 }
 
-pub(super) fn problems(services: &[ServiceHealth], now: Instant) -> Vec<Problem> {
-    services.iter().flat_map(|service| service.problems(now)).collect()
+pub(super) fn problems(
+    state: &ClusterState,
+    services: &[ServiceHealth],
+    now: Instant,
+) -> Vec<Problem> {
+    services.iter().flat_map(|service| service.problems(state, now)).collect()
 }
 
 /// Lists the services for which having no backends is normal: new services and jobs.
-pub(super) fn notice(services: &[ServiceHealth], now: Instant) -> Option<String> {
+pub(super) fn notice(
+    state: &ClusterState,
+    services: &[ServiceHealth],
+    now: Instant,
+) -> Option<String> {
     let idle = services
         .iter()
-        .filter(|service| service.backends.is_empty() && service.problems(now).is_empty());
+        .filter(|service| service.backends.is_empty() && service.problems(state, now).is_empty());
     let mut names: Vec<_> = idle.map(|service| &service.name).collect();
     names.sort();
     (!names.is_empty()).then(|| format!("services without backends: {}", some_of(&names)))
@@ -222,6 +246,8 @@ fn assess(
             name: service.name(),
             backends,
             history: histories.get(&service.id).copied(),
+            project: service.body.spec.project.clone().unwrap_or_default(),
+            has_replicas: state.deployment_of(service).is_some_and(|record| record.replicas > 0),
         }
     };
     let is_wanted = |service: &&Service| {
@@ -256,7 +282,7 @@ fn endpoints(
                 state.node_name(endpoint.node)
             ),
             reason: ineligible.map(|reason| reason.describe(state, id)).unwrap_or_default(),
-            is_drained: state.is_draining(id),
+            drained: state.is_draining(id).then_some(id),
         }
     });
     backends.collect()
@@ -267,7 +293,7 @@ fn external(state: &ClusterState, unreachable: &Unreachable, service: &Service) 
         state: if failure.is_some() { State::Unhealthy } else { State::Ready },
         name,
         reason: failure.unwrap_or_default(),
-        is_drained: false,
+        drained: None,
     };
     let networks = service.body.networks.keys();
     let probed =

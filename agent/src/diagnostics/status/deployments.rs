@@ -1,4 +1,4 @@
-//! Services that run fewer containers than `overlayd up` deployed.
+//! Services that run fewer containers than were deployed.
 
 use std::collections::BTreeMap;
 
@@ -7,6 +7,7 @@ use api::types::Problem;
 use codes::ProblemCode;
 use desired::Unreachable;
 use gossip::{ClusterState, Deployment};
+use requests::advice::Advice;
 use requests::deployments::{Shortfall, shortfall};
 
 use super::problem::problem;
@@ -24,7 +25,8 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
             return None;
         }
         let mut what = format!("service {name} is missing {missing} of {replicas} replicas");
-        let mut hint = format!("run overlayd up again for project {project}");
+        let advice = Advice::new(state, project);
+        let mut hint = advice.repair();
         if nodes.iter().any(|node| data.contains_key(node) && unreachable.nodes.contains(node)) {
             hint = format!(
                 "bring back the host that has its data; then, if needed, {hint}; a mount in x-overlayd.shared or x-overlayd.disposable does not tie a service to a host"
@@ -37,8 +39,10 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
                     "idle standbys start after {delay}; if overlayd service ps {name} shows too few, {hint}"
                 ),
             };
-        } else if data.is_empty() {
-            hint += "; with x-overlayd.failover, standbys replace missing replicas automatically";
+        } else if data.is_empty() && !advice.is_swarm() {
+            // The records do not show whether `failover` suits the service. A Swarm stack's
+            // services have it wherever it does.
+            hint += "; docs/reference/failover.md says which services can have standbys";
         }
         if !nodes.is_empty() {
             what = format!("{what}, on {}", some_of(&state.node_names(nodes)));
@@ -95,7 +99,7 @@ mod tests {
         let down = Unreachable { nodes: [far].into(), ..Unreachable::default() };
         let failover = |updating| Some(gossip::Failover { updating, ..Default::default() });
         for (failover, data, expected) in [
-            (None, None, "with x-overlayd.failover"),
+            (None, None, "which services can have standbys"),
             (None, Some((far, "/data".into())), "x-overlayd.shared"),
             (failover(false), None, "idle standbys start"),
             (failover(true), None, "an update is unfinished"),

@@ -8,6 +8,7 @@ use gossip::service::Service;
 use gossip::{
     ClusterState, ContainerDetails, DetailsLimit, Endpoint, Network, NodeId, WorkerPermissions,
 };
+use requests::advice::Advice;
 use requests::names::full_name;
 
 use super::problem::problem;
@@ -43,6 +44,8 @@ fn of_container(state: &ClusterState, endpoint: &Endpoint, finding: Finding) -> 
         problem(ProblemCode::DiscoveryWithheld, message, hint)
     };
     let container = format!("container {name} on {node}");
+    let project = endpoint.body.labels.get(api::compose::PROJECT).map_or("", String::as_str);
+    let update = Advice::new(state, project).update_command();
     let found = match finding {
         Finding::Withheld(DetailsLimit::Container) => withheld(format!(
             "its proxy labels and variables exceed {} KiB, or do not fit beside its aliases",
@@ -54,13 +57,13 @@ fn of_container(state: &ClusterState, endpoint: &Endpoint, finding: Finding) -> 
         )),
         Finding::Clash(clash) => of_clash(state, &container, clash),
         Finding::Untrusted(keys) => {
-            untrusted(state, &container, &keys, "run overlayd apply with these labels")
+            untrusted(state, &container, &keys, &format!("run {update} with these labels"))
         }
         Finding::Overridden(keys) => ignored(
             &container,
             "all containers of a service show one version of them",
             &keys,
-            "run overlayd apply with the current file, or recreate the container from it",
+            &format!("run {update} with the current file, or recreate the container from it"),
         ),
     };
     found.subject(format!("endpoint/{name}"))
@@ -75,7 +78,7 @@ fn of_clash(state: &ClusterState, container: &str, clash: Clash) -> Problem {
             state.node_name(other.node)
         )
     };
-    let rename_project = "start one of the projects under another name, with docker compose -p";
+    let rename_project = "start one of the projects under another name";
     let (message, hint) = match clash {
         Clash::Renamed(other, names) => (
             format!(
@@ -96,7 +99,7 @@ fn of_clash(state: &ClusterState, container: &str, clash: Clash) -> Problem {
             format!(
                 "{container} is a backend of service {service}, but has other sites than its replicas, so discovery keeps it apart"
             ),
-            "if it is a replica, apply its file; otherwise start it under another name, with docker compose -p",
+            "if it is a replica, apply its file; otherwise start its project under another name",
         ),
     };
     problem(ProblemCode::DiscoveryClash, message, hint)
@@ -111,9 +114,10 @@ fn of_service(state: &ClusterState, network: &Network, service: &Service) -> Opt
     let keys = spec.labels.keys().filter(|key| settings.is_discovery_label(key));
     let (keys, name): (Vec<_>, _) = (keys.cloned().collect(), spec.full_name());
     let owner = format!("service {name} on network {}", settings.name);
-    let remedy = "remove the service with overlayd service rm, and apply it again";
+    let update = Advice::for_service(state, service).update_command();
+    let remedy = format!("run overlayd service rm {name}, then {update}");
     (!keys.is_empty())
-        .then(|| untrusted(state, &owner, &keys, remedy).subject(format!("service/{name}")))
+        .then(|| untrusted(state, &owner, &keys, &remedy).subject(format!("service/{name}")))
 }
 
 fn untrusted(state: &ClusterState, owner: &str, keys: &[String], remedy: &str) -> Problem {

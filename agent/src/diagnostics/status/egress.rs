@@ -6,6 +6,7 @@ use desired::Unreachable;
 use desired::addresses::families;
 use desired::egress::{self, Outage};
 use gossip::{ClusterState, Family, Network, Node};
+use requests::advice::Advice;
 
 use super::problem::problem;
 
@@ -47,8 +48,15 @@ fn of_network(
         return None;
     }
     let message = format!("network {name} {}", sentences.join("; it "));
-    let hint = if lacks_uplink { NO_UPLINK_HINT } else { UNREACHABLE_HINT };
-    Some(problem(ProblemCode::EgressLost, message, hint).subject(format!("network/{name}")))
+    let hint = match lacks_uplink {
+        true => NO_UPLINK_HINT.to_owned(),
+        false => format!(
+            "if the host is permanently gone, set other egress hosts in the network's file \
+             (x-overlayd: {{egress: [HOST, …]}}) and run {}, or recreate the network",
+            Advice::for_network(state, network).update_command()
+        ),
+    };
+    Some(problem(ProblemCode::EgressLost, message, &hint).subject(format!("network/{name}")))
 }
 
 /// Whether the network should have outbound connectivity in a family. Networks are dual-stack by
@@ -69,7 +77,6 @@ fn is_expected(state: &ClusterState, network: &Network, family: Family) -> bool 
 }
 
 const NO_UPLINK_HINT: &str = "on the host without an uplink, check the default route (ip route, ip -6 route) and the carrier of its interface (ip link)";
-const UNREACHABLE_HINT: &str = "if the host is permanently gone, set other egress hosts in the Compose file (x-overlayd: {egress: [HOST, …]}) and run overlayd apply, or recreate the network";
 
 #[cfg(test)]
 mod tests {

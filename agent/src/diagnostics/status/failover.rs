@@ -7,6 +7,7 @@ use api::types::{FailoverStatus, Problem, StandbyState, StandbyStatus};
 use codes::ProblemCode;
 use gossip::service::Service;
 use gossip::{ClusterState, Deployment};
+use requests::advice::Advice;
 
 use super::problem::problem;
 use crate::state::Agent;
@@ -29,7 +30,8 @@ pub(super) fn problems(agent: &Agent, state: &ClusterState) -> Vec<Problem> {
     for (service, status) in statuses(agent, state) {
         let Some(deployment) = state.deployment_of(service) else { continue };
         let age = agent.deployment_ages.observe(deployment, Instant::now());
-        problems.extend(service_problems(&service.name(), deployment, age, &status));
+        let advice = Advice::new(state, &deployment.project);
+        problems.extend(service_problems(&service.name(), deployment, age, &status, advice));
     }
     problems
 }
@@ -40,6 +42,7 @@ fn service_problems(
     deployment: &Deployment,
     age: Duration,
     status: &FailoverStatus,
+    advice: Advice<'_>,
 ) -> Vec<Problem> {
     let listed = |state| {
         let place = |standby: &StandbyStatus| format!("{} on {}", standby.container, standby.node);
@@ -51,12 +54,14 @@ fn service_problems(
         let message = format!("service {name} {what}");
         problems.push(problem(code, message, &hint).subject(format!("service/{name}")));
     };
-    let up = format!("run overlayd up again for project {}", deployment.project);
     if let Some(running) = listed(StandbyState::Running) {
         report(
             ProblemCode::FailoverActive,
             format!("has failed over to standby {running}"),
-            format!("standbys stop when the replicas return; if they will not, {up}"),
+            format!(
+                "standbys stop when the replicas return; if they will not, {}",
+                advice.repair()
+            ),
         );
     }
     if age < grace_period(deployment, status) {
@@ -66,7 +71,10 @@ fn service_problems(
         report(
             ProblemCode::StandbyMissing,
             format!("has standbys whose containers were removed: {missing}"),
-            format!("{up}; to keep standbys, prune with --filter 'label!=overlayd.standby'"),
+            format!(
+                "{}; to keep standbys, prune with --filter 'label!=overlayd.standby'",
+                advice.repair()
+            ),
         );
     }
     let failed = listed(StandbyState::Failed).map(|places| format!("{places} (failed)"));
@@ -89,7 +97,11 @@ fn service_problems(
         report(
             ProblemCode::FailoverAtRisk,
             format!("would lack replicas if {any}{nodes} failed (standbys: {})", status.summary()),
-            format!("{up}; if that is not enough, add an eligible host or raise failover.standbys"),
+            format!(
+                "{}; if that is not enough, add an eligible host or raise \
+                 x-overlayd.failover.standbys",
+                advice.repair()
+            ),
         );
     }
     problems
@@ -126,7 +138,9 @@ mod tests {
             standbys: states.iter().map(standby).collect(),
             critical_nodes: Vec::from_iter((!states.contains(&Idle)).then(|| "h1".into())),
         };
-        let problems = service_problems("shop_web", deployment, age, &status);
+        let state = desired::testing::Cluster::new(1).state;
+        let advice = Advice::new(&state, "shop");
+        let problems = service_problems("shop_web", deployment, age, &status, advice);
         problems.into_iter().map(|problem| problem.code).collect()
     }
 

@@ -7,7 +7,8 @@ use api::types::Problem;
 use codes::ProblemCode;
 use desired::Unreachable;
 use gossip::ClusterState;
-use gossip::service::Ineligibility;
+use gossip::service::{Ineligibility, Service};
+use requests::advice::Advice;
 use requests::names::full_name;
 
 use super::problem::problem;
@@ -26,6 +27,7 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
             format!("{} on {}", full_name(endpoint, state), state.node_name(endpoint.node))
         };
         let (name, node) = (service.name(), state.node_name(second.node));
+        let several = allow_several(state, service);
         let again = match state.drained.contains(&home.id) {
             true => format!("overlayd node drain --undo {}", state.node_name(home.id)),
             false => "start it there again".to_owned(),
@@ -33,7 +35,7 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
         let (what, hint) = match first.filter(|first| !unreachable.has(first)) {
             Some(first) => (
                 format!("{} gets all traffic, and {} gets none", on(first), on(second)),
-                format!("stop the replica whose data you do not need; or, {SEVERAL}"),
+                format!("stop the replica whose data you do not need; or, {several}"),
             ),
             None => (
                 format!(
@@ -42,7 +44,7 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
                     on(second)
                 ),
                 format!(
-                    "{again}; or, if the data on {node} is what you want: overlayd service move {name} {node}; or, {SEVERAL}"
+                    "{again}; or, if the data on {node} is what you want: overlayd service move {name} {node}; or, {several}"
                 ),
             ),
         };
@@ -73,12 +75,19 @@ fn split_data(state: &ClusterState) -> impl Iterator<Item = Problem> {
         let what = format!(
             "service {name} has a writable bind mount and is load-balanced across {hosts}, each with its own data"
         );
-        let hint = format!("keep it on one host, and set `deploy: {{replicas: 1}}`; or, {SEVERAL}");
+        let several = allow_several(state, service);
+        let hint = format!("keep it on one host, and set `deploy: {{replicas: 1}}`; or, {several}");
         Some(problem(ProblemCode::ServiceSplitData, what, &hint).subject(format!("service/{name}")))
     })
 }
 
-const SEVERAL: &str = "if the service supports several replicas, set `deploy: {replicas: 2}` in its file and run overlayd apply";
+fn allow_several(state: &ClusterState, service: &Service) -> String {
+    format!(
+        "if the service supports several replicas, set `deploy: {{replicas: 2}}` in its file and \
+         run {}",
+        Advice::for_service(state, service).update_command()
+    )
+}
 
 #[cfg(test)]
 mod tests {

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use api::error::told;
 use gossip::service::{HealthGate, Ineligibility, Service};
 use gossip::{ClusterState, WorkerPermissions};
+use requests::advice::Advice;
 use requests::networks::check::is_reserved;
 
 use crate::services::health::NO_EXECUTOR;
@@ -24,17 +25,20 @@ pub(super) fn notices(state: &ClusterState) -> Vec<String> {
 fn unchecked_backends(state: &ClusterState, service: &Service) -> Option<String> {
     let HealthGate::Check(_) = service.body.spec.health else { return None };
     let name = service.name();
+    let advice = Advice::for_service(state, service);
     state.backends_of(service).iter().find_map(|backend| match backend.ineligible? {
         Ineligibility::NotChecked => {
             let worker = state.node_name(service.body.requested_by);
             Some(format!(
                 "service {name} has a health check and was applied on worker {worker}, so backends on other hosts get no traffic; \
-                 run on a manager: overlayd service rm {name}, then overlayd apply"
+                 run on a manager: overlayd service rm {name}, then {}",
+                advice.update_command()
             ))
         }
         Ineligibility::Unhealthy { output: NO_EXECUTOR } => Some(format!(
             "service {name} has backends that get no traffic because its health check command cannot run in them; \
-             restart them with overlayd run, or set `x-overlayd: {{healthcheck: {{tcp: PORT}}}}` and run overlayd apply"
+             restart them with overlayd run, or set `x-overlayd: {{healthcheck: {{tcp: PORT}}}}` and run {}",
+            advice.update_command()
         )),
         _ => None,
     })

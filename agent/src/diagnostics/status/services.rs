@@ -5,6 +5,7 @@ use api::text::some_of;
 use api::types::Problem;
 use codes::ProblemCode;
 use gossip::ClusterState;
+use requests::advice::Advice;
 use requests::names::place;
 
 use super::problem::problem;
@@ -14,10 +15,11 @@ pub(super) fn conflict_problems(problems: &mut Vec<Problem>, state: &ClusterStat
         let name = service.body.spec.full_name();
         if let Some(others) = requests::plan::overruled(service, state) {
             let by = state.node_name(service.written_by);
+            let update = Advice::for_service(state, service).update_command();
             problems.push(problem(
                 ProblemCode::ServiceOverruled,
                 format!("service {name} was changed on {by} and on {others} during a partition: the version from {by} is in effect"),
-                &format!("overlayd service inspect {name}; then run overlayd apply with the correct file on any of those hosts"),
+                &format!("overlayd service inspect {name}; then run {update} with the correct file on any of those hosts"),
             ).subject(format!("service/{name}")));
         }
         for (what, holder) in service.conflicts() {

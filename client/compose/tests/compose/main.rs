@@ -1,5 +1,6 @@
 //! Tests of reading Compose files.
 
+mod advice;
 mod aliases;
 mod availability;
 mod containers;

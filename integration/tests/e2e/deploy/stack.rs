@@ -4,6 +4,7 @@ mod access;
 mod dead_host;
 mod files;
 mod from_swarm;
+mod hints;
 mod images;
 mod listings;
 mod logs;
@@ -49,6 +50,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         access::scenarios,
         dead_host::scenarios,
         from_swarm::scenarios,
+        hints::scenarios,
         images::scenarios,
         files::scenarios,
         oracle::scenarios,

@@ -53,7 +53,8 @@ impl Scene {
 
     fn problems(&mut self) -> Vec<Problem> {
         observe(&mut self.histories, &self.cluster.state, self.now);
-        problems(&assess(&self.cluster.state, &self.unreachable, &self.histories), self.now)
+        let state = &self.cluster.state;
+        problems(state, &assess(state, &self.unreachable, &self.histories), self.now)
     }
 
     fn codes(&mut self) -> Vec<String> {
