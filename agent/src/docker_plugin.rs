@@ -20,6 +20,7 @@ mod endpoints;
 mod gateways;
 mod health;
 mod ifname;
+mod image_labels;
 mod last_addresses;
 mod listening;
 mod mirror;

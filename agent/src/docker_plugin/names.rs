@@ -22,6 +22,8 @@ pub(super) struct Container {
     pub(super) name: String,
     /// All labels of the container.
     pub(super) labels: BTreeMap<String, String>,
+    /// Whether it has Compose's labels only from its image.
+    pub(super) inherits_service: bool,
     /// Its endpoints on overlayd networks, with their aliases.
     pub(super) endpoints: BTreeMap<EndpointId, BTreeSet<String>>,
     /// What inspecting it has shown, unless that timed out.
@@ -62,6 +64,9 @@ pub(super) fn drafts(state: &ClusterState, node: NodeId, containers: &[Container
                 continue;
             };
             let mut named = named(&endpoint.body, container, aliases);
+            if container.inherits_service && !named.is_one_off() {
+                named = without_inherited_traffic(state, named, container, aliases);
+            }
             named.container = discovered(state, &endpoint.body, container);
             details::enforce_limits(&mut named, &mut quota);
             // Labels make a new endpoint a backend, which is eligible without a health record.
@@ -98,6 +103,50 @@ fn discovered(
     }))
 }
 
+/// Keeps the traffic of a service from a container that only runs its image. The container becomes
+/// a one-off, unless its user has made it a backend.
+fn without_inherited_traffic(
+    state: &ClusterState,
+    body: EndpointBody,
+    container: &Container,
+    aliases: &BTreeSet<String>,
+) -> EndpointBody {
+    let mut is_chosen = container.labels.contains_key(SERVICE_LABEL);
+    let mut joins_by_image = false;
+    for service in state.services.values() {
+        if !service.body.networks.contains_key(&body.network) {
+            continue;
+        }
+        let mut by_user = false;
+        let mut by_image = false;
+        for selector in &service.body.spec.select {
+            let matches = (selector.name.is_none() || selector.name == body.name)
+                && (selector.service.is_none() || selector.service == body.service)
+                && selector.labels.iter().all(|(key, value)| body.label(key) == Some(value));
+            let is_explicit = selector.name.is_some()
+                || selector.service.is_some() && container.labels.contains_key(SERVICE_LABEL)
+                || selector.labels.keys().any(|key| !key.starts_with(compose::PREFIX));
+            by_user |= matches && is_explicit;
+            by_image |= matches && !is_explicit;
+        }
+        is_chosen |= by_user;
+        joins_by_image |= by_image && !by_user;
+    }
+    // Published images have such labels too, and proxies ignore one-off containers.
+    let is_discoverable =
+        state.networks.get(&body.network).is_some_and(|network| network.settings.discovery);
+    if !joins_by_image && (is_chosen || is_discoverable) {
+        return body;
+    }
+    let mut relabelled = container.clone();
+    if is_chosen {
+        relabelled.labels.remove(compose::SERVICE);
+    } else {
+        relabelled.labels.insert(EndpointBody::ONE_OFF.into(), "True".into());
+    }
+    named(&body, &relabelled, aliases)
+}
+
 fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>) -> EndpointBody {
     let label = |name: &str| container.labels.get(name).map(|value| value.to_lowercase());
     let (project, service) = (label(compose::PROJECT), label(compose::SERVICE));
@@ -120,9 +169,7 @@ fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>)
             .take(LABELS)
             .map(|(name, value)| (name.clone(), value.clone()))
             .collect(),
-        service: label("overlayd.service")
-            .or(compose)
-            .filter(|name| check_service_name(name).is_ok()),
+        service: label(SERVICE_LABEL).or(compose).filter(|name| check_service_name(name).is_ok()),
         name,
         ..body.clone()
     };
@@ -132,6 +179,8 @@ fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>)
     }
 }
 
+/// The label that makes a container a backend of a service.
+const SERVICE_LABEL: &str = "overlayd.service";
 /// The most aliases in a record. That many of the longest names fit beside the labels.
 const ALIASES: usize = 200;
 const LABELS: usize = 32;

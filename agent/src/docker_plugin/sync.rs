@@ -29,6 +29,7 @@ use tracing::{debug, info, warn};
 
 use super::compose_events::ComposeEvents;
 use super::endpoints::{own_id, remove_endpoint};
+use super::image_labels::ImageLabels;
 use super::listening::StartingContainers;
 use super::mirror::{create_request, unsupported};
 use super::names::{self, Container};
@@ -68,9 +69,9 @@ pub(crate) async fn run(
         }
     }
     let (status, socket) = (agent.docker.status.clone(), agent.config.docker.socket.clone());
-    let (known, missing, ending, health, starting, processes) = Default::default();
+    let (known, missing, ending, health, starting, processes, images) = Default::default();
     let mut engine =
-        Synchronizer { agent, joined, known, missing, ending, health, starting, processes };
+        Synchronizer { agent, joined, known, missing, ending, health, starting, processes, images };
     let mut said = None;
     let looking = async {
         loop {
@@ -115,6 +116,7 @@ struct Synchronizer {
     starting: StartingContainers,
     /// The first process of each running container, by container ID.
     processes: BTreeMap<String, Process>,
+    images: ImageLabels,
 }
 
 impl Synchronizer {
@@ -350,13 +352,17 @@ impl Synchronizer {
             if endpoints.iter().any(|endpoint| !self.known.contains_key(endpoint)) {
                 self.inspect(docker, &id).await;
             }
+            let labels = summary.labels.unwrap_or_default().into_iter().collect();
+            let image = summary.image_id.unwrap_or_default();
+            let inherits_service = self.images.are_inherited(docker, &image, &labels).await;
             let aliases = |endpoint| {
                 self.known.get(endpoint).map(|(aliases, _)| aliases.clone()).unwrap_or_default()
             };
             containers.push(Container {
                 id,
                 name,
-                labels: summary.labels.unwrap_or_default().into_iter().collect(),
+                labels,
+                inherits_service,
                 endpoints: endpoints.iter().map(|id| (*id, aliases(id))).collect(),
                 details: endpoints.iter().find_map(|id| Some(self.known.get(id)?.1.clone())),
                 health: summary.status.as_deref().and_then(summary::health),
