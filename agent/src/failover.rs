@@ -1,15 +1,16 @@
-//! The task that starts and stops standbys, stops replaced containers and restarts unhealthy ones.
-//! It observes Docker and the cluster, and the `failover` crate decides.
+//! The task that starts and stops standbys, stops replaced containers, restarts unhealthy ones and
+//! reports completed ones. It observes Docker and the cluster, and the `failover` crate decides.
 
 mod actions;
 pub(crate) mod addresses;
+mod exits;
 mod listing;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::error::Chain;
-use failover::{Controller, Inputs};
+use failover::{Controller, ExitLog, Inputs};
 use gossip::{Body as _, FailoverReport, Level};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -26,7 +27,18 @@ use listing::Listing;
 pub(crate) async fn run(
     agent: Arc<Agent>,
     joined: Arc<Joined>,
+    has_addresses: watch::Receiver<HasAddresses>,
+) -> anyhow::Result<()> {
+    let (log, exits) = watch::channel(ExitLog::default());
+    let following = exits::run(agent.clone(), joined.clone(), log);
+    tokio::try_join!(following, control(agent, joined, has_addresses, exits)).map(drop)
+}
+
+async fn control(
+    agent: Arc<Agent>,
+    joined: Arc<Joined>,
     mut has_addresses: watch::Receiver<HasAddresses>,
+    mut exits: watch::Receiver<ExitLog>,
 ) -> anyhow::Result<()> {
     let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
     let (mut own_log, mut provisional) = (joined.gossip.own_log(), joined.gossip.provisional());
@@ -56,12 +68,14 @@ pub(crate) async fn run(
         let (swim, lost) =
             (members.borrow_and_update().clone(), unreachable.borrow_and_update().clone());
         let addresses = has_addresses.borrow_and_update().clone();
+        let exit_log = exits.borrow_and_update().clone();
         let inputs = Inputs {
             state: &state,
             unreachable: &lost,
             members: &swim,
             is_alone: joined.is_alone(),
             containers: containers.as_deref(),
+            exits: &exit_log,
             has_addresses: &addresses,
         };
         let decision = controller.step(Instant::now(), &inputs);
@@ -84,6 +98,7 @@ pub(crate) async fn run(
             changed = unreachable.changed() => changed?,
             changed = statuses.changed() => changed?,
             changed = has_addresses.changed() => changed?,
+            changed = exits.changed() => changed?,
             changed = own_log.changed() => changed?,
             changed = provisional.changed() => changed?,
             // cancel-safe: see its documentation
@@ -110,7 +125,9 @@ async fn write_report(joined: &Joined, report: &FailoverReport) -> bool {
     let is_empty = *report == FailoverReport::default();
     let draft = if is_empty { report.tombstone() } else { report.draft() };
     let written = joined.write(vec![draft]).await;
-    written.inspect_err(|error| warn!(%error, "cannot report this host's standbys")).is_ok()
+    written
+        .inspect_err(|error| warn!(%error, "cannot report this host's standbys and jobs"))
+        .is_ok()
 }
 
 /// Batches bursts of changes.

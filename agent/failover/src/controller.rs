@@ -13,7 +13,9 @@ use requests::failover::Census;
 
 use crate::action::Action;
 use crate::container::Container;
+use crate::exits::ExitLog;
 use crate::standby::{Position, StandbyTimers};
+use crate::tasks::{self, Tasks};
 use crate::unhealthy::Restarts;
 
 /// What one host knows.
@@ -30,6 +32,8 @@ pub struct Inputs<'a> {
     /// The host's containers, listed after the last action [finished](Controller::finish). `None`
     /// while Docker is down.
     pub containers: Option<&'a [Container]>,
+    /// Why they have exited.
+    pub exits: &'a ExitLog,
     /// Whether this host owns a free address for each of its standbys, on the networks where that
     /// is known.
     pub has_addresses: &'a BTreeMap<NetworkId, bool>,
@@ -56,6 +60,7 @@ pub struct Controller {
     /// The containers that have an action in progress, by full ID.
     busy: BTreeSet<String>,
     histories: BTreeMap<String, History>,
+    tasks: Tasks,
 }
 
 /// What the controller remembers about a container.
@@ -73,7 +78,7 @@ impl Controller {
     /// The controller of a node whose agent has just started.
     pub fn new(node: NodeId) -> Self {
         let (clock, last_step, busy, histories) = Default::default();
-        Self { node, clock, last_step, busy, histories }
+        Self { node, clock, last_step, busy, histories, tasks: Tasks::default() }
     }
 
     /// Records that the action on a container has ended. The next step observes its effect.
@@ -88,6 +93,15 @@ impl Controller {
     pub fn step<'a>(&mut self, now: Instant, inputs: &Inputs<'a>) -> Decision<'a> {
         let last = self.last_step.replace(now).unwrap_or(now);
         self.clock += now.saturating_duration_since(last).min(MAX_STEP);
+        self.tasks.step(self.node, inputs, self.clock);
+        let mut decision = self.decide_all(inputs);
+        decision.is_waiting |= self.tasks.is_waiting();
+        decision.report.tasks = self.tasks.report(inputs.state);
+        decision.report.peer_tasks = tasks::peer_report(self.node, inputs.state);
+        decision
+    }
+
+    fn decide_all<'a>(&mut self, inputs: &Inputs<'a>) -> Decision<'a> {
         let Some(containers) = inputs.containers else {
             // A standby that stops together with Docker has not failed.
             self.histories.clear();
@@ -124,6 +138,10 @@ impl Controller {
             let is_done = history.is_policy_off && !container.runs();
             *history = History { is_policy_off: true, ..History::default() };
             return (!is_done).then_some(Action::StopReplaced);
+        }
+        if self.tasks.has_completed(container) {
+            *history = History::default();
+            return None;
         }
         match deployment.filter(|_| container.is_standby() && !inputs.is_alone) {
             Some(deployment) => {

@@ -4,10 +4,14 @@
 mod action;
 mod container;
 mod controller;
+mod exits;
 mod standby;
+mod tasks;
 mod timer;
 mod unhealthy;
 
 pub use action::Action;
 pub use container::{Container, Status};
 pub use controller::{Controller, Decision, Inputs};
+pub use exits::{Event, ExitLog};
+pub use tasks::has_tasks;

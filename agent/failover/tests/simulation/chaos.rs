@@ -1,11 +1,12 @@
-//! Random crashes, partitions, flapping, dead agents and updates, with gossip that lags.
+//! Random crashes, partitions, flapping, dead agents, exits and updates, with gossip that lags.
+//! The service of every second seed may complete.
 
-use api::compose::{STANDBY, STARTED_BY_UP};
+use api::compose::STANDBY;
 use failover::Action;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::host::Workload;
+use crate::host::{Host, Workload};
 use crate::world::{STANDBY_LABELS, World};
 
 #[test]
@@ -36,11 +37,19 @@ fn simulate(seed: u64, size: u8) -> usize {
         [replicas, 4].map(|count| Vec::from_iter((0..count).map(|_| rng.random_range(0..hosts))));
     let mut world = World::new(size, &placed, &standbys);
     (world.rng, world.lag) = (rng, 0.3);
+    if seed % 2 == 1 {
+        world.list_tasks();
+        world.publish(0);
+        world.run(20);
+    }
     let mut begun = Vec::new();
-    for _ in 0..30 {
+    for round in 1..=30 {
         inject(&mut world);
         let seconds = world.rng.random_range(1..45);
         begun.extend(world.run(seconds));
+        if round % 6 == 0 {
+            check_during_faults(&mut world);
+        }
     }
     for host in &mut world.hosts {
         host.side = 0;
@@ -50,27 +59,90 @@ fn simulate(seed: u64, size: u8) -> usize {
             host.set_agent(true);
         }
     }
-    world.run(30);
+    world.run(TAKEOVER_S);
+    let expected = expected_copies(&world);
     // A standby that has flapped stays for up to 15 minutes.
     for _ in 0..960 {
         world.run(1);
-        assert!(world.serving() >= replicas, "too many copies were stopped");
+        assert!(world.serving() >= expected, "too many copies were stopped");
     }
-    assert_eq!(world.running().count(), replicas);
-    assert!(world.running().all(|own| own.version == world.version && !own.has_label(STANDBY)));
-    lose_a_host(&mut world, replicas);
+    assert_eq!(world.running().count(), expected);
+    assert!(world.running().all(|own| own.version == world.version));
+    lose_a_host(&mut world);
     begun.iter().filter(|(.., action)| *action == Action::Start).count()
 }
 
-/// Checks that the history has left the standbys able to replace a host, with no extra copy.
-fn lose_a_host(world: &mut World, replicas: usize) {
-    let victim = world.hosts.iter_mut().find(|host| host.workloads.iter().any(Workload::runs));
-    victim.expect("a replica runs").set_power(false);
+/// The number of copies that have work left.
+fn unfinished(world: &World) -> usize {
+    let all = world.hosts.iter().flat_map(|host| &host.workloads);
+    let finished = all.filter(|own| own.version == world.version && has_completed(world, own));
+    (world.deployment.replicas as usize).saturating_sub(finished.count())
+}
+
+fn has_completed(world: &World, workload: &Workload) -> bool {
+    world.may_complete() && workload.has_finished
+}
+
+/// Whether a container of the current version runs, or its agent could start it.
+fn is_usable(world: &World, workload: &Workload) -> bool {
+    let can_start = workload.has_label(STANDBY) && !has_completed(world, workload);
+    workload.version == world.version && (workload.runs() || can_start)
+}
+
+/// How many copies run in a settled cluster. No agent stops a current replica.
+fn expected_copies(world: &World) -> usize {
     let alive = world.hosts.iter().filter(|host| host.is_on).flat_map(|host| &host.workloads);
-    let usable = alive.filter(|own| own.version == world.version && own.has_label(STARTED_BY_UP));
-    let expected = usable.count().min(replicas);
+    let usable = Vec::from_iter(alive.filter(|own| is_usable(world, own)));
+    let replicas = usable.iter().filter(|own| !own.has_label(STANDBY)).count();
+    usable.len().min(unfinished(world)).max(replicas)
+}
+
+/// Checks that each side of a partition runs as many copies as it can, while the faults last.
+fn check_during_faults(world: &mut World) {
+    world.run(TAKEOVER_S);
+    for side in [0, 1] {
+        let hosts = || world.hosts.iter().filter(|host| host.side == side && host.is_on);
+        let is_informed = |host: &&Host| {
+            host.agent.is_some()
+                && !host.is_alone
+                && host.state.deployment("shop", "web") == Some(&world.deployment)
+        };
+        let (informed, silent): (Vec<_>, Vec<_>) = hosts().partition(is_informed);
+        let working = informed.iter().filter(|host| host.has_docker);
+        let workloads = working.flat_map(|host| &host.workloads);
+        let usable = Vec::from_iter(workloads.filter(|own| is_usable(world, own)));
+        // The copies of a reachable host without an agent count as they were last reported.
+        let unknown = silent.iter().flat_map(|host| &host.workloads);
+        let unknown = unknown.filter(|own| own.version == world.version).count();
+        let least = unfinished(world).saturating_sub(unknown).min(usable.len());
+        let running = usable.iter().filter(|own| own.runs()).count();
+        assert!(running >= least, "side {side} runs {running} of {least} copies");
+    }
+}
+
+/// Checks that the history has left the standbys able to replace a host, with no extra copy.
+fn lose_a_host(world: &mut World) {
+    let victim = world.hosts.iter().position(|host| host.workloads.iter().any(Workload::runs));
+    world.hosts[victim.unwrap_or(0)].set_power(false);
+    let expected = expected_copies(world);
     world.run(60);
     assert_eq!((world.running().count(), world.serving()), (expected, expected));
+}
+
+/// Lets one of a host's containers succeed or fail by itself, or stops it.
+fn exit(world: &mut World, host: usize) {
+    let cause = world.rng.random_range(0..3);
+    let host = &mut world.hosts[host];
+    // A success is lost if no agent reports it before Docker restarts.
+    let is_observed = host.agent.is_some() && !host.is_alone;
+    let Some(workload) = host.workloads.iter_mut().find(|workload| workload.runs()) else { return };
+    match cause {
+        0 if is_observed => workload.exit(0),
+        1 => workload.set_running(false),
+        _ => workload.exit(1),
+    }
+    // A host knows its own report only after gossip's lag.
+    world.run(15);
 }
 
 fn inject(world: &mut World) {
@@ -79,7 +151,7 @@ fn inject(world: &mut World) {
     let used = Vec::from_iter(used);
     let host = used[world.rng.random_range(0..used.len())];
     let is_up = world.rng.random_bool(0.5);
-    match world.rng.random_range(0..9) {
+    match world.rng.random_range(0..12) {
         0 | 1 => world.hosts[host].set_power(is_up),
         2 => world.hosts[host].set_agent(is_up),
         3 => world.hosts[host].set_docker(is_up),
@@ -93,6 +165,7 @@ fn inject(world: &mut World) {
                 world.run(seconds);
             }
         }
+        8..=10 => exit(world, host),
         _ => update(world, host),
     }
 }
@@ -134,6 +207,12 @@ fn update(world: &mut World, manager: usize) {
         world.deployment.replaced_containers.insert(host.id, ids.collect());
         world.deployment.replaced.insert(host.id);
     }
+    if world.may_complete() {
+        world.list_tasks();
+    }
     world.failover().updating = false;
     world.publish(manager);
 }
+
+/// Covers the delay of an isolated host, and the turns of all standbys.
+const TAKEOVER_S: u32 = 120;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use desired::Unreachable;
-use failover::{Action, Container, Controller, Inputs, Status};
+use failover::{Action, Container, Controller, Event, ExitLog, Inputs, Status};
 use gossip::service::{EndpointHealth, Health};
 use gossip::{
     ClusterState, Endpoint, EndpointBody, EndpointId, FailoverReport, Members, NodeId, Tag,
@@ -19,6 +19,10 @@ pub(crate) struct Workload {
     pub(crate) cannot_start: bool,
     pub(crate) ignores_stop: bool,
     pub(crate) uptime_s: u32,
+    /// Whether its last run has ended with 0, and without a stop.
+    pub(crate) has_finished: bool,
+    /// Its events in the current second.
+    pub(crate) events: Vec<Event>,
 }
 
 impl Workload {
@@ -30,7 +34,23 @@ impl Workload {
         self.container.labels.contains_key(label)
     }
 
+    /// Lets it exit by itself. Docker does not start it again.
+    pub(crate) fn exit(&mut self, code: i32) {
+        self.container.status = Status::Stopped;
+        self.container.is_drained = false;
+        self.has_restart_policy = false;
+        self.has_finished = code == 0;
+        self.events.push(Event::Die(code));
+    }
+
+    /// Starts or stops it. It shuts down cleanly.
     pub(crate) fn set_running(&mut self, runs: bool) {
+        if runs {
+            self.has_finished = false;
+            self.events.push(Event::Start);
+        } else if self.runs() {
+            self.events.extend([Event::Kill(15), Event::Die(0)]);
+        }
         self.container.status = if runs { Status::Running } else { Status::Stopped };
         (self.uptime_s, self.container.is_drained) = (0, false);
     }
@@ -66,6 +86,9 @@ pub(crate) struct Host {
     pub(crate) log: Log,
     pub(crate) writes: u32,
     pub(crate) is_waiting: bool,
+    /// The events since Docker's start, which a new agent reads too.
+    exits: ExitLog,
+    clock_s: i64,
     /// The actions in progress, with the seconds that each still takes.
     actions: Vec<(String, Action, u32)>,
 }
@@ -86,6 +109,8 @@ impl Host {
             log: Log::default(),
             writes: 0,
             is_waiting: false,
+            exits: ExitLog::default(),
+            clock_s: 0,
             actions: Vec::new(),
         }
     }
@@ -106,7 +131,9 @@ impl Host {
 
     pub(crate) fn set_docker(&mut self, runs: bool) {
         if std::mem::replace(&mut self.has_docker, runs && self.is_on) != self.has_docker {
+            self.exits = ExitLog::default();
             for workload in &mut self.workloads {
+                workload.events.clear();
                 workload.set_running(self.has_docker && workload.has_restart_policy);
             }
         }
@@ -116,6 +143,7 @@ impl Host {
     pub(crate) fn tick(&mut self, now: Instant) -> Vec<(Workload, Action)> {
         self.workloads.iter_mut().for_each(|workload| workload.uptime_s += 1);
         self.complete_actions();
+        self.log_events();
         let Some(agent) = &mut self.agent else { return Vec::new() };
         let containers: Vec<_> = self.workloads.iter().map(|own| own.container.clone()).collect();
         let inputs = Inputs {
@@ -124,6 +152,7 @@ impl Host {
             members: &self.members,
             is_alone: self.is_alone,
             containers: self.has_docker.then_some(&containers),
+            exits: &self.exits,
             has_addresses: &self.state.networks.keys().map(|id| (*id, true)).collect(),
         };
         let decision = agent.step(now, &inputs);
@@ -146,6 +175,16 @@ impl Host {
             (own.clone(), action)
         };
         decision.actions.into_iter().map(begin).collect()
+    }
+
+    fn log_events(&mut self) {
+        self.clock_s += 1;
+        self.exits.is_gapless = self.has_docker;
+        for workload in &mut self.workloads {
+            for event in workload.events.drain(..) {
+                self.exits.handle(&workload.container.id, event, self.clock_s);
+            }
+        }
     }
 
     fn complete_actions(&mut self) {

@@ -1,6 +1,7 @@
 //! Runs the real controller on modelled hosts, on a virtual clock.
 
 mod chaos;
+mod completion;
 mod host;
 mod loss;
 mod scenarios;

@@ -8,7 +8,7 @@ use api::types::FailoverStatus;
 use desired::testing::{Cluster, member};
 use failover::{Action, Container};
 use gossip::service::Health;
-use gossip::{Deployment, Endpoint, Failover, MemberState, Standby};
+use gossip::{Deployment, Endpoint, Failover, JobTask, JobVersion, MemberState, Standby};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -110,6 +110,22 @@ impl World {
         self.failover().standbys.push(Standby { node, container });
     }
 
+    /// Lets the containers of the current version complete.
+    pub(crate) fn list_tasks(&mut self) {
+        let mut job = JobVersion { is_current: true, ..JobVersion::default() };
+        for host in &self.hosts {
+            for workload in host.workloads.iter().filter(|own| own.version == self.version) {
+                let task = JobTask { node: Some(host.id), ..JobTask::default() };
+                job.tasks.insert(workload.container.short_id().to_owned(), task);
+            }
+        }
+        self.deployment.job_versions = vec![job];
+    }
+
+    pub(crate) fn may_complete(&self) -> bool {
+        !self.deployment.job_versions.is_empty()
+    }
+
     pub(crate) fn failover(&mut self) -> &mut Failover {
         self.deployment.failover.as_mut().expect("the service fails over")
     }
@@ -122,9 +138,10 @@ impl World {
         self.hosts[manager].state.deployments.insert(key, self.deployment.clone());
     }
 
-    /// Lets time pass, and checks that only standbys of the recorded version start.
+    /// Lets time pass, and checks that only unfinished standbys of the recorded version start.
     pub(crate) fn run(&mut self, seconds: u32) -> Vec<Begun> {
         let mut begun = Vec::new();
+        let may_complete = self.may_complete();
         for second in 0..seconds {
             self.now += Duration::from_secs(1);
             for index in 0..self.hosts.len() {
@@ -137,6 +154,7 @@ impl World {
                     if action == Action::Start {
                         assert!(workload.has_label(STANDBY) && workload.has_label(STARTED_BY_UP));
                         assert_eq!(workload.version, self.versions[&revision(host)]);
+                        assert!(!(may_complete && workload.has_finished), "a job runs again");
                     }
                     begun.push((second, index, action));
                 }
