@@ -10,6 +10,8 @@ mod swarm;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod values;
+#[cfg(test)]
+mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
