@@ -16,21 +16,10 @@ use tokio::io::AsyncWriteExt as _;
 pub(crate) use self::env_files::EnvFiles;
 pub(crate) use self::repair::{repair, restore_zero_limits};
 use crate::host::find_compose;
+use crate::host::operation::{ComposeTask, HostOperation};
+use crate::host::script::strings;
 use crate::host::shell::{Process, Shell, Writer, failed, within};
 use crate::supervisor::waiting_for;
-
-/// Defines `compose ARGUMENT…`, which runs the command `$1` on the first `$2` bytes of the input.
-/// When the input closes, the script's process group is killed. BSD's `head` refuses a count of 0.
-pub(crate) const DEFINE_COMPOSE: &str = r#"
-program=$1 input=$([ "$2" = 0 ] || head -c "$2"; echo .); shift 2
-exec 3<&0
-{ cat <&3; kill -KILL -$$; } >/dev/null 2>&1 &
-compose() { printf %s "${input%.}" | $program "$@" 3<&-; }"#;
-pub(crate) const CONFIG: &str = r#"compose "$@" --format json"#;
-pub(crate) const CONFIG_AS_YAML: &str = r#"compose "$@""#;
-pub(crate) const HASHES: &str =
-    r#"compose -p "$1" --env-file /dev/null --profile '*' -f - config --hash '*'"#;
-pub(crate) const BUILD: &str = r#"compose "$@" 2>&1"#;
 
 /// The flags with which Compose reads only its standard input, and no `.env` file.
 pub const DOCUMENT_FLAGS: [&str; 4] = ["--env-file", "/dev/null", "-f", "-"];
@@ -59,17 +48,18 @@ pub(crate) async fn read(
     let flags: Vec<_> = flags.iter().map(|flag| flag.to_string_lossy()).collect();
     let mut arguments = vec!["-p", project];
     arguments.extend(flags.iter().map(|flag| &**flag).chain(["config"]));
-    let mut output = compose.run(CONFIG, &arguments).await;
+    let mut output = compose.run(ComposeTask::Config, &arguments).await;
     if let Err(error) = &output
         && TOLERATED.iter().any(|text| error.to_string().contains(text))
     {
         arguments.push("--no-consistency");
-        output = compose.run(CONFIG, &arguments).await;
+        output = compose.run(ComposeTask::Config, &arguments).await;
     }
     let config = match output {
-        Err(error) if error.to_string().contains(NO_JSON) => {
-            compose.run(CONFIG_AS_YAML, &arguments).await.and_then(|output| parse_yaml(&output))
-        }
+        Err(error) if error.to_string().contains(NO_JSON) => compose
+            .run(ComposeTask::ConfigAsYaml, &arguments)
+            .await
+            .and_then(|output| parse_yaml(&output)),
         output => output.and_then(|output| parse(&output)),
     };
     config.map_err(without_values).map_err(failed(
@@ -91,7 +81,7 @@ pub(crate) async fn hashes(
         services.values_mut().for_each(repair);
     }
     let file = write(config);
-    let hashes = Compose::find(shell, &file).await?.run(HASHES, &[project]).await;
+    let hashes = Compose::find(shell, &file).await?.run(ComposeTask::Hashes, &[project]).await;
     let hashes = hashes.unwrap_or_default();
     let hashes = hashes.lines().filter_map(|line| line.split_once(' '));
     Ok(hashes.map(|(key, hash)| (key.to_owned(), hash.to_owned())).collect())
@@ -110,7 +100,7 @@ pub(crate) async fn build(
     let flags = flags.iter().map(|flag| &**flag);
     let arguments: Vec<_> = flags.chain(["-p", project, "build", "--", service]).collect();
     let run = async {
-        let (mut process, _input) = compose.start(BUILD, &arguments).await?;
+        let (mut process, _input) = compose.start(ComposeTask::Build, &arguments).await?;
         let what = || format!("the build of {service}");
         while let Some(line) = waiting_for(what, within(BUILD_TIMEOUT, process.line())).await? {
             if !line.contains(UNSET_VARIABLE) {
@@ -136,23 +126,27 @@ impl<'a> Compose<'a> {
         Ok(Self { shell, program: find_compose(shell, "this host").await?, input })
     }
 
-    /// Starts a script. It is killed when the returned writer is dropped, or this process dies.
+    /// Starts Compose. It is killed when the returned writer is dropped, or this process dies.
     async fn start(
         &self,
-        script: &'static str,
+        task: ComposeTask,
         arguments: &[&str],
     ) -> io::Result<(Process<'a>, Writer)> {
-        let length = self.input.len().to_string();
-        let arguments = [&[self.program.as_str(), &length], arguments].concat();
-        let mut process = self.shell.spawn(&[DEFINE_COMPOSE, script], &arguments).await?;
+        let compose = HostOperation::Compose {
+            compose_task: task,
+            program: self.program.clone(),
+            input_bytes: self.input.len(),
+            arguments: strings(arguments),
+        };
+        let mut process = self.shell.spawn(&compose).await?;
         let mut input = mem::replace(&mut process.input, Box::new(tokio::io::sink()));
         // A script that stops reading reports the reason itself.
         let _ = input.write_all(self.input.as_bytes()).await;
         Ok((process, input))
     }
 
-    async fn run(&self, script: &'static str, arguments: &[&str]) -> io::Result<String> {
-        let (process, _input) = self.start(script, arguments).await?;
+    async fn run(&self, task: ComposeTask, arguments: &[&str]) -> io::Result<String> {
+        let (process, _input) = self.start(task, arguments).await?;
         let output = within(CONFIG_TIMEOUT, process.finish(tokio::io::empty()));
         waiting_for(|| "docker compose config on this host".into(), output).await
     }
@@ -215,7 +209,7 @@ mod tests {
     async fn compose_gets_exactly_its_input() -> io::Result<()> {
         let (shell, input) = (&Shell::local(), &format!("{}%s\\n.\n\n", "ä".repeat(100_000)));
         let compose = Compose { shell, program: "cat".into(), input };
-        assert!(compose.run(CONFIG_AS_YAML, &[]).await? == *input);
+        assert!(compose.run(ComposeTask::ConfigAsYaml, &[]).await? == *input);
         Ok(())
     }
 
@@ -224,7 +218,7 @@ mod tests {
     -> Result<(), Box<dyn std::error::Error>> {
         let compose = Compose { shell: &Shell::local(), program: "sh -c".into(), input: "" };
         let blocked = ["trap '' TERM; echo started; sleep 100"];
-        let (mut process, input) = compose.start(BUILD, &blocked).await?;
+        let (mut process, input) = compose.start(ComposeTask::Build, &blocked).await?;
         assert_eq!(process.line().await?.as_deref(), Some("started"));
         drop(input);
         // The output ends only when no descendant holds it.

@@ -2,6 +2,7 @@
 
 mod api_tunnel;
 pub(crate) mod containers;
+pub(crate) mod docker_error;
 mod inspect;
 pub(crate) mod lease;
 mod limits;
@@ -15,11 +16,15 @@ pub(crate) mod logs;
 pub(crate) mod manager;
 mod master;
 pub(crate) mod mounts;
+pub(crate) mod operation;
+#[cfg(test)]
+mod operation_tests;
 pub(crate) mod parking;
 pub(crate) mod relay;
 pub(crate) mod releases;
 pub(crate) mod restart;
 pub(crate) mod route;
+pub(crate) mod script;
 pub(crate) mod shell;
 pub(crate) mod ssh_config;
 mod system;
@@ -39,23 +44,11 @@ use self::lease::Lease;
 use self::link::Connector;
 use self::lock::{Claim, Refusal};
 pub(crate) use self::log_position::LogPosition;
+use self::operation::HostOperation;
 pub use self::route::SshOptions;
 use self::shell::{MAX_ATTEMPTS, Shell, failed, within};
 pub(crate) use self::system::System;
-use crate::supervisor::waiting_for;
-
-/// Prints the host's [`Facts`], one on each line.
-pub(crate) const PREFLIGHT: &str = r#"
-for program in docker awk flock tar timeout; do
-    command -v $program >/dev/null || { echo "$program is not in PATH" >&2; exit 1; }
-done
-server=$(docker --version && docker version --format '{{json .Server}}') || exit
-case $server in *[Pp]odman*) echo "Podman is not supported" >&2; exit 1; esac
-id -u; printf '%s\n' "${SUDO_USER:-$(id -un 2>/dev/null)}"; uname -n; uname -m
-printf '%s\n' "${HOME:-$(getent passwd "$(id -u)" | cut -d: -f6)}""#;
-
-/// Prints the version of the Compose command `$1`, or nothing if the host lacks it.
-pub(crate) const FIND_COMPOSE: &str = r#"$1 version --short 2>/dev/null || true"#;
+use crate::supervisor::with_progress;
 
 /// The first version that has `create --scale`.
 const MIN_COMPOSE: (u32, u32) = (2, 16);
@@ -158,42 +151,39 @@ impl Host {
         failed(format!("cannot {action} on {}", self.name), hint)
     }
 
-    /// Runs a script under the lock. The script completes even if this process is killed. If the
+    /// Runs an operation under the lock. It completes even if this process is killed. If the
     /// connection drops, it is run again once it has finished.
-    pub(crate) async fn change(
-        &self,
-        script: &[&'static str],
-        arguments: &[&str],
-        input: &[u8],
-    ) -> io::Result<()> {
-        self.change_slowly(Duration::ZERO, script, arguments, input).await
+    pub(crate) async fn change(&self, operation: &HostOperation, input: &[u8]) -> io::Result<()> {
+        self.change_slowly(Duration::ZERO, operation, input).await
     }
 
     /// As [`Self::change`], with `extra` added to the time limit, such as a stop's grace period.
     pub(crate) async fn change_slowly(
         &self,
         extra: Duration,
-        script: &[&'static str],
-        arguments: &[&str],
+        operation: &HostOperation,
         input: &[u8],
     ) -> io::Result<()> {
         let lease = self.lock.get().ok_or_else(|| io::Error::other(lock::NOT_HELD))?;
         let transfer = Duration::from_secs(input.len() as u64 / MIN_BYTES_PER_SECOND);
         let limit = (CHANGE_TIMEOUT + transfer).saturating_add(extra);
         lease.allow_for(limit);
-        let seconds = limit.as_secs().to_string();
-        let whole = [&[lock::BEGIN_CHANGE], script, &[lock::END_CHANGE]].concat();
         let mut attempts = 1..MAX_ATTEMPTS;
         loop {
             let (tenure, generation) = (lease.tenure().await?, self.shell.link.generation());
-            let all = [&[&*self.lock_prefix, &tenure.marker, &seconds], arguments].concat();
+            let locked = HostOperation::UnderLock {
+                prefix: self.lock_prefix.clone(),
+                marker: tenure.marker.clone(),
+                limit_seconds: limit.as_secs(),
+                operation: Box::new(operation.clone()),
+            };
             let run = async {
-                let process = self.shell.open(&whole, &all).await?;
+                let process = self.shell.open(&locked).await?;
                 // The host enforces the limit, so that the script does not overlap the next one.
                 within(limit.saturating_add(lock::LEASE), process.finish(input)).await
             };
-            let what = || self.shell.describe(script, arguments);
-            let Err(error) = Box::pin(waiting_for(what, run)).await else { return Ok(()) };
+            let what = || self.shell.describe(operation);
+            let Err(error) = Box::pin(with_progress(what, run)).await else { return Ok(()) };
             let is_interrupted = error.to_string().ends_with(lock::NOT_HELD)
                 || self.shell.link.recover(&error, generation).await?;
             if !is_interrupted || attempts.next().is_none() {
@@ -235,7 +225,8 @@ pub(crate) async fn find_compose(shell: &Shell, host: &str) -> Result<String, Fa
     let cannot = failed(format!("cannot run Docker Compose on {host}"), &hint);
     let mut found = Vec::new();
     for command in ["docker compose", "docker-compose"] {
-        let version = shell.query(&[FIND_COMPOSE], &[command]).await.map_err(&cannot)?;
+        let find = HostOperation::FindCompose { compose: command.to_owned() };
+        let version = shell.query(&find).await.map_err(&cannot)?;
         found.push(match version.trim() {
             "" => format!("`{command}` is not installed"),
             version if is_too_old(version) => format!("`{command}` is version {}", told(version)),
@@ -254,7 +245,7 @@ fn is_too_old(version: &str) -> bool {
 }
 
 async fn preflight(shell: &Shell) -> io::Result<Facts> {
-    let output = shell.query(&[PREFLIGHT], &[]).await?;
+    let output = shell.query(&HostOperation::Preflight).await?;
     match output.lines().collect::<Vec<_>>()[..] {
         [uid, user, hostname, architecture, home] if home.starts_with('/') => Ok(Facts {
             is_root: uid == "0",

@@ -59,13 +59,26 @@ pub(crate) fn explain(line: String) {
 }
 
 /// Runs `work`, and prints "waiting for WHAT" while it takes long.
-pub(crate) async fn waiting_for<T>(what: impl Fn() -> String, work: impl Future<Output = T>) -> T {
-    let (began, mut work, mut interval) = (Instant::now(), pin!(work), FIRST_REPORT);
+pub(crate) fn waiting_for<T>(
+    what: impl Fn() -> String,
+    work: impl Future<Output = T>,
+) -> impl Future<Output = T> {
+    with_progress(move || format!("waiting for {}", what()), work)
+}
+
+/// Runs `work`, and prints its `activity`, such as "creating db on h3", while it takes long.
+pub(crate) async fn with_progress<T>(
+    activity: impl Fn() -> String,
+    work: impl Future<Output = T>,
+) -> T {
+    let began = Instant::now();
+    let mut work = pin!(work);
+    let mut interval = FIRST_REPORT;
     loop {
         if let Ok(result) = timeout(interval, &mut work).await {
             return result;
         }
-        explain(format!("waiting for {} ({} s)", what(), began.elapsed().as_secs()));
+        explain(format!("{} ({} s)", activity(), began.elapsed().as_secs()));
         interval = REPORT_INTERVAL;
     }
 }

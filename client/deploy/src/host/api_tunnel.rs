@@ -20,20 +20,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::manager::{Manager, SshUrl};
 use super::master::Master;
+use super::operation::HostOperation;
 use super::system::{remote_command, words};
-
-/// Prints the state of the agent with the socket `$1`. sshd gives one reason for all refusals.
-const DIAGNOSE: &str = r#"
-unset OVERLAYD_HOST
-echo
-nearest=$1
-while [ ! -e "$nearest" ] && [ "$nearest" != . ]; do nearest=$(dirname -- "$nearest"); done
-if [ -d "$nearest" ] && [ ! -x "$nearest" ]; then echo denied
-elif [ -S "$1" ] && [ ! -w "$1" ]; then echo denied
-elif [ ! -S "$1" ]; then echo stopped
-elif overlayd --socket "$1" node ls 2>&1 | grep -q 'agent is not running'; then echo stopped
-else echo running
-fi"#;
 
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a connection waits for the next request. A stopping agent waits for its connections.
@@ -158,7 +146,8 @@ impl ApiTunnel {
         let (url, socket) = (self.manager.url(), &self.socket);
         // The agent may stop between the script and the request of one round.
         for _ in 0..2 {
-            let line = remote_command(&words(&[DIAGNOSE], &[socket]));
+            let diagnose = HostOperation::DiagnoseAgent { socket: socket.clone() };
+            let line = remote_command(&words(diagnose.script()));
             let mut script = self.master().await?.session(&line, false);
             let output = script.stdin(Stdio::null()).kill_on_drop(true).output().await;
             let output = output.map(|output| output.stdout).unwrap_or_default();

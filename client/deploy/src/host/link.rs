@@ -12,11 +12,9 @@ use tokio::time::{Instant, sleep};
 
 use super::manager::Manager;
 use super::master::{Askpass, Master};
+use super::operation::HostOperation;
 use super::shell::{Dialer, Process, RESPONSE_TIMEOUT, Transport, within};
 use crate::supervisor::{explain, waiting_for};
-
-/// Does nothing. It succeeds if the connection works.
-pub(crate) const PROBE: &str = ":";
 
 /// By default, sshd starts to drop logins when ten are in progress. All hosts may be behind one
 /// jump host.
@@ -145,13 +143,9 @@ impl Link {
     }
 
     /// Starts a script. The error's kind is `ResourceBusy` if sshd allows no further session.
-    pub(super) async fn start(
-        &self,
-        script: &[&'static str],
-        arguments: &[&str],
-    ) -> io::Result<Process<'static>> {
+    pub(super) async fn start(&self, operation: &HostOperation) -> io::Result<Process<'static>> {
         let transport = self.transport().await?;
-        within(RESPONSE_TIMEOUT, transport.start(script, arguments)).await.map_err(|error| {
+        within(RESPONSE_TIMEOUT, transport.start(operation)).await.map_err(|error| {
             match is_session_refused(&error) {
                 true => io::Error::new(io::ErrorKind::ResourceBusy, error),
                 false => io::Error::new(io::ErrorKind::ConnectionAborted, error),
@@ -175,7 +169,7 @@ impl Link {
             return Ok(true);
         }
         // A script can exit with 255 too.
-        let probe = async { transport.start(&[PROBE], &[]).await?.wait().await };
+        let probe = async { transport.start(&HostOperation::Probe).await?.wait().await };
         if within(PROBE_TIMEOUT, probe).await.err().is_none_or(|error| is_session_refused(&error)) {
             return Ok(false);
         }

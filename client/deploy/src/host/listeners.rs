@@ -4,25 +4,15 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::Host;
+use super::operation::HostOperation;
 use crate::model::Container;
-
-/// Prints `table` for each socket table of the container `$1` that it can read, and the local
-/// address of each listener in the kernel's format.
-///
-/// The tables of a process are world-readable, so the image needs no program. The cgroup proves
-/// that the process is the container's, because this shell may be in another PID namespace.
-/// Otherwise, as with `hidepid`, the image's own `cat` is tried.
-pub(crate) const LIST_LISTENERS: &str = r#"
-pid=$(docker container inspect -f '{{.State.Pid}}' "$1") || exit
-if grep -qs "$1" "/proc/$pid/cgroup"; then cat "/proc/$pid/net/tcp" "/proc/$pid/net/tcp6"
-else docker exec "$1" cat /proc/net/tcp /proc/net/tcp6
-fi 2>/dev/null | awk '$1 == "sl" { print "table" } $4 == "0A" { print $2 }'"#;
 
 impl Host {
     /// Returns the TCP ports on which a container accepts connections from outside, or `None` if
     /// they cannot be read.
     pub(crate) async fn listening_ports(&self, container: &Container) -> Option<BTreeSet<u16>> {
-        ports(&self.shell.query(&[LIST_LISTENERS], &[&container.id]).await.ok()?)
+        let list = HostOperation::ListListeners { id: container.id.clone() };
+        ports(&self.shell.query(&list).await.ok()?)
     }
 }
 

@@ -19,72 +19,10 @@ use api::error::told;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep};
 
+use super::operation::HostOperation;
 use super::shell::{Process, Shell, within};
 use crate::model::random_hex;
 use crate::supervisor::waiting_for;
-
-/// Takes the lock with the prefix `$1` and the marker `$2`. If `$4` is `first`, it removes the
-/// earlier markers that the user owns.
-///
-/// If the lock is taken, it prints `taken`, with the holder's marker and its time, and exits.
-/// Otherwise it prints `seen MARKER` for each marker. It then prints `busy` or `locked`, and again
-/// for each line of input. It exits when no line arrives for `$3` seconds.
-///
-/// The parent directory is world-writable, so nothing is created below the directories, and `mkdir`
-/// follows no symbolic link. BusyBox's `flock` has no timeout.
-pub(crate) const HOLD: &str = r#"
-umask 022
-for directory in "$1.lock" "$1.busy"; do
-    error=$(mkdir "$directory" 2>&1)
-    if [ -L "$directory" ]; then echo "$directory is a symbolic link" >&2; exit 1; fi
-    if [ ! -d "$directory" ]; then echo "$error" >&2; exit 1; fi
-done
-exec 9<"$1.lock/." 8<"$1.busy/."
-if ! flock -n 9; then
-    for marker in "$1".by.*; do
-        if [ -d "$marker" ] && ! flock -n -s "$marker/." true; then
-            echo "taken ${marker#"$1".by.} $(date -u -r "$marker" '+%F %T UTC')"; exit
-        fi
-    done
-    echo taken; exit
-fi
-mkdir "$1.by.$2" && exec 7<"$1.by.$2/." && flock 7 || exit
-for marker in "$1".by.*; do
-    if [ "$4" = first ] && [ "$marker" != "$1.by.$2" ] && rmdir "$marker" 2>/dev/null; then continue; fi
-    echo "seen ${marker#"$1".by.}"
-done
-state=busy
-while
-    if [ $state = busy ] && flock -n 8; then flock -s 8; state=locked; fi
-    echo $state
-    timeout "$3" sh -c 'read -r line' 7<&- 8<&- 9<&-
-do :; done"#;
-
-/// The start of a script that changes something. It consumes three arguments: the lock's prefix,
-/// the marker, and the time limit in seconds.
-pub(crate) const BEGIN_CHANGE: &str = r#"
-exec 8<"$1.busy/."; flock -s 8
-change_marker=$1.by.$2/. change_limit=$3; shift 3
-if [ ! -d "$change_marker" ] || flock -n -s "$change_marker" true; then
-    echo 'the lock is not held' >&2; exit 1
-fi
-change() {"#;
-
-/// The end of such a script. The output is buffered, because writing to a command that was killed
-/// would end the change halfway. The input closes when the lock is released, because sshd may not
-/// notice a dead client for many minutes. At the time limit, the process group is terminated.
-pub(crate) const END_CHANGE: &str = r#"}
-change_input() {
-    exec 3<&0 8<&-
-    cat <&3 & reader=$!
-    flock -s "$change_marker" sh -c 'kill "$0"' $reader >/dev/null &
-    wait $reader; kill $!
-}
-trap 'echo "the command was terminated; its limit is $change_limit s" >&2; exit 1' TERM
-output=$({ change_input 2>/dev/null | change "$@" 2>&1; echo " $?"; } |
-    { timeout "$change_limit" cat 8<&- || kill -TERM -$$; })
-status=${output##* }
-[ "$status" = 0 ] || { printf '%s\n' "${output% *}" >&2; exit "$status"; }"#;
 
 /// The error of a change that did not start, because its holder has exited.
 pub(crate) const NOT_HELD: &str = "the lock is not held";
@@ -124,7 +62,7 @@ pub(super) enum Refusal {
     Failed(io::Error),
 }
 
-/// The running [`HOLD`] script. Dropping it releases the lock.
+/// The running [`HostOperation::HoldLock`]. Dropping it releases the lock.
 pub(super) struct Holder {
     pub(super) marker: String,
     /// The host's lease began no earlier than this.
@@ -187,9 +125,14 @@ impl Claim {
     async fn attempt(&mut self) -> io::Result<Attempt> {
         self.attempts += 1;
         let marker = format!("{}.{}.{}", self.command, self.attempts, self.owner);
-        let (lease, renewed) = (LEASE.as_secs().to_string(), Instant::now());
-        let mode = if self.earlier.is_none() { "first" } else { "again" };
-        let process = self.shell.start(&[HOLD], &[&self.prefix, &marker, &lease, mode]).await?;
+        let renewed = Instant::now();
+        let hold = HostOperation::HoldLock {
+            prefix: self.prefix.clone(),
+            marker: marker.clone(),
+            lease_seconds: LEASE.as_secs(),
+            is_first: self.earlier.is_none(),
+        };
+        let process = self.shell.start(&hold).await?;
         let (mut holder, mut seen) = (Holder { marker, renewed, process }, BTreeSet::new());
         let mut state = holder.line().await?;
         for _ in 0..MAX_MARKERS {

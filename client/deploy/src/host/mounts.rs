@@ -7,59 +7,15 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use api::compose::SERVICE;
 use api::error::Failure;
 
+use super::operation::HostOperation;
+use super::script::strings;
 use super::shell::{failed, within};
 use super::{Host, MIN_BYTES_PER_SECOND};
 use crate::files::{self, Bundle};
 use crate::model::{Service, Source, random_hex};
 use crate::supervisor::waiting_for;
-
-/// Defines `missing PATH`. A path below a directory that the user cannot search is not known to be
-/// missing, and Docker can still mount it.
-pub(crate) const DEFINE_MISSING: &str = r#"
-missing() {
-    if [ -e "$1" ] || [ -L "$1" ]; then return 1; fi
-    until [ -e "$1" ]; do set -- "$(dirname -- "$1")"; done
-    [ -x "$1" ]
-}"#;
-
-/// Checks pairs of a kind (`path`, `volume` or `network`) and a name.
-pub(crate) const CHECK: &str = r#"
-while [ $# -gt 0 ]; do
-    if [ "$1" != path ]; then docker "$1" inspect -- "$2" >/dev/null || exit
-    elif missing "$2"; then printf '%s does not exist\n' "$2" >&2; exit 1
-    fi
-    shift 2
-done"#;
-
-pub(crate) const LACKS: &str = r#"if missing "$1"; then echo missing; fi"#;
-
-const HAS_DIRECTORY: &str = r#"if [ -d "$1" ]; then echo directory; fi"#;
-
-pub(crate) const UPLOAD: &str =
-    r#"umask 077; mkdir -p "$1" && cd "$1" && tar -xpf - --numeric-owner"#;
-
-/// Writes the input to the path `$1`, with the size, mode and owner that follow. The file appears
-/// only when it is complete, and `ln` never replaces one.
-pub(crate) const SEED: &str = r#"
-mkdir -p -- "$(dirname -- "$1")" && partial=$(mktemp -- "$1.XXXXXX") || exit
-trap 'rm -f "$partial"' EXIT
-cat >"$partial" && [ "$(wc -c <"$partial")" -eq "$2" ] && chmod "$3" "$partial" || exit
-chown "$4" "$partial" 2>/dev/null
-ln -T "$partial" "$1" || [ -e "$1" ]"#;
-
-/// Removes the entries of the directory `$1`, except for those that the other arguments name.
-pub(crate) const CLEAN: &str = r#"
-[ -d "$1" ] || exit 0
-cd "$1" || exit
-shift
-for copy in *; do
-    for used; do [ "$copy" != "$used" ] || continue 2; done
-    chmod -R u+rwX "./$copy" 2>/dev/null
-    rm -rf "./$copy" || exit
-done"#;
 
 /// The time limit of an upload, besides the time that its size needs.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(180);
@@ -91,7 +47,8 @@ impl Host {
     async fn unpack(&self, bundle: &Bundle) -> io::Result<String> {
         // The name is random, because a digest would allow guessing a weak secret.
         let directory = self.state_path(&format!("files/{}", random_hex::<8>()?));
-        let process = self.shell.open(&[UPLOAD], &[&directory]).await?;
+        let upload = HostOperation::Upload { directory: directory.clone() };
+        let process = self.shell.open(&upload).await?;
         let (writer, reader) = tokio::io::duplex(UPLOAD_BUFFER_BYTES);
         let (written, unpacked) =
             tokio::join!(bundle.write_archive(self.sets_owners(), writer), process.finish(reader));
@@ -109,7 +66,7 @@ impl Host {
             return Ok(());
         }
         let hint = "create it there, or add a placement constraint that excludes the host";
-        let result = self.shell.query(&[DEFINE_MISSING, CHECK], required.as_flattened()).await;
+        let result = self.shell.query(&HostOperation::CheckMounts { required }).await;
         let what = format!("cannot run {} on {}", service.key, self.name);
         result.map(drop).map_err(failed(what, hint))
     }
@@ -156,21 +113,21 @@ impl Host {
         if self.lacks(&directory).await.map_err(self.cannot("look for unused files"))? {
             return Ok(());
         }
-        let containers = self.list(SERVICE).await?;
+        let containers = self.list().await?;
         let binds = containers.iter().flat_map(|(container, _)| container.binds.values());
-        let mut arguments = vec![directory.as_str()];
-        arguments.extend(binds.filter_map(|path| path.rsplit('/').nth(1)));
-        self.change(&[CLEAN], &arguments, &[]).await.map_err(self.cannot("remove unused files"))
+        let kept = strings(binds.filter_map(|path| path.rsplit('/').nth(1)));
+        let clean = HostOperation::CleanDirectory { directory, kept };
+        self.change(&clean, &[]).await.map_err(self.cannot("remove unused files"))
     }
 
     /// Whether the host is known to have nothing at `path`.
     pub(crate) async fn lacks(&self, path: &str) -> io::Result<bool> {
-        Ok(!self.shell.query(&[DEFINE_MISSING, LACKS], &[path]).await?.is_empty())
+        Ok(!self.shell.query(&HostOperation::LacksPath { path: path.to_owned() }).await?.is_empty())
     }
 
     /// Whether the user sees a directory at `path`.
     pub(crate) async fn has_directory(&self, path: &str) -> Result<bool, Failure> {
-        let output = self.shell.query(&[HAS_DIRECTORY], &[path]).await;
+        let output = self.shell.query(&HostOperation::HasDirectory { path: path.to_owned() }).await;
         Ok(!output.map_err(self.cannot(&format!("look for {path}")))?.is_empty())
     }
 
@@ -187,23 +144,27 @@ impl Host {
             return Ok(());
         }
         let content = files::read_file(source, files::MAX_BYTES)?;
-        let (size, mode) = (content.len().to_string(), format!("{:o}", metadata.mode() & 0o777));
         let (user, group) = owner.unwrap_or((metadata.uid(), metadata.gid()));
-        let owner = format!("{user}:{group}");
-        self.change(&[SEED], &[target, &size, &mode, &owner], &content).await
+        let seed = HostOperation::Seed {
+            path: target.to_owned(),
+            size: content.len(),
+            mode: format!("{:o}", metadata.mode() & 0o777),
+            owner: format!("{user}:{group}"),
+        };
+        self.change(&seed, &content).await
     }
 }
 
-/// Returns the arguments of [`CHECK`]. Paths that appear later are left out: those under `/run`,
+/// Returns what the host must have. Paths that appear later are left out: those under `/run`,
 /// discovery directories in any run directory, and those that another service creates by writing.
-fn prerequisites(service: &Service) -> Vec<[&str; 2]> {
+fn prerequisites(service: &Service) -> Vec<[String; 2]> {
     let mut required = Vec::new();
     for (kind, entries) in [("volume", &service.volumes), ("network", &service.networks)] {
         for (key, entry) in entries.as_object().into_iter().flatten() {
             let name = entry["name"].as_str().unwrap_or(key);
             let is_provided = kind == "network" && service.overlay_networks.contains(name);
             if entry["external"] == true && !is_provided {
-                required.push([kind, name]);
+                required.push([kind, name].map(str::to_owned));
             }
         }
     }
@@ -219,7 +180,7 @@ fn prerequisites(service: &Service) -> Vec<[&str; 2]> {
         let is_input = mount["read_only"] == true && !is_data;
         let must_exist = is_shared || (is_input || is_never_created) && !is_runtime;
         if source.starts_with('/') && must_exist {
-            required.push(["path", source]);
+            required.push(["path", source].map(str::to_owned));
         }
     }
     required
@@ -234,10 +195,15 @@ mod tests {
     async fn seeding_never_overwrites_a_file_or_leaves_a_partial_one() -> io::Result<()> {
         let (directory, shell) = (tempfile::tempdir()?, Shell::local());
         let path = format!("{}/acme.json", directory.path().display());
-        let arguments = [path.as_str(), "3", "640", "0:0"];
-        assert!(shell.run(&[SEED], &arguments, b"o").await.is_err());
-        shell.run(&[SEED], &arguments, b"one").await?;
-        shell.run(&[SEED], &arguments, b"two").await?;
+        let seed = HostOperation::Seed {
+            path: path.clone(),
+            size: 3,
+            mode: "640".into(),
+            owner: "0:0".into(),
+        };
+        assert!(shell.run(&seed, b"o").await.is_err());
+        shell.run(&seed, b"one").await?;
+        shell.run(&seed, b"two").await?;
         assert_eq!(fs::read_to_string(&path)?, "one");
         assert_eq!(fs::read_dir(directory.path())?.count(), 1);
         Ok(())

@@ -10,88 +10,15 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use api::compose::SERVICE;
 use api::error::Failure;
 use serde_json::{Value, json};
 
 use super::Host;
-use super::containers::{DEFINE_AWAIT_NETWORKS, DEFINE_SET_NAME, DEFINE_STATE};
+use super::docker_error::DockerError;
 use super::inspect::{self, text};
+use super::operation::HostOperation;
+use super::script::{Words, strings};
 use crate::model::{Container, State};
-
-/// Prints the snapshots in the directory `$1`, one on each line.
-pub(crate) const READ_SNAPSHOTS: &str = r#"
-for file in "$1"/*; do
-    case $file in *.partial) ;; *) [ ! -f "$file" ] || { cat "$file" && echo; } || exit; esac
-done"#;
-
-/// Saves the input of `size` bytes as the snapshot of a container, and tags its image if that is
-/// dangling, which a hidden file records. Then it stops the container, turns its restart policy off, and renames it.
-///
-/// A full disk must not block a fix, so the script continues if it cannot save. `docker update`
-/// fails while a process has just exited, so it follows the stop. A dead container cannot be
-/// updated at all. The second stop is for an agent that was restarting the container meanwhile.
-pub(crate) const PARK: &str = r#"
-id=$1 name=$2 directory=$3 size=$4 image=$5 tag=$6
-umask 077
-partial=$directory/$id.partial
-{
-    mkdir -p "$directory" && cat >"$partial" && [ "$(wc -c <"$partial")" -eq "$size" ] &&
-        mv "$partial" "$directory/$id" || rm -f "$partial"
-    [ -z "$tag" ] || [ "$(docker image inspect -f '{{len .RepoTags}}' -- "$image")" != 0 ] ||
-        { true >"$directory/.$tag"; docker tag -- "$image" "$tag"; }
-} >/dev/null 2>&1
-for attempt in 1 2 3 4 5; do
-    error=$({ docker stop "$id" && docker update --restart no "$id"; } 2>&1 >/dev/null &&
-        set_name "$id" "$name" && docker stop "$id" 2>&1 >/dev/null) && exit
-    now=$(state "$id") || exit
-    case $now in
-        '') exit 0 ;;
-        dead) docker rm -f "$id" || set_name "$id" "$name"; exit 0 ;;
-        paused) docker unpause "$id" >/dev/null ;;
-    esac
-    sleep 0.25
-done
-echo "$error"; exit 1"#;
-
-/// Gives a container its name and, unless `policy` is empty, its restart policy. Then it starts the
-/// container if `action` is `start`, and deletes the file `snapshot`.
-pub(crate) const UNPARK: &str = r#"
-id=$1 name=$2 policy=$3 action=$4 snapshot=$5
-set_name "$id" "$name" || exit
-attempts=5
-until [ -z "$policy" ] || error=$(docker update --restart "$policy" "$id" 2>&1); do
-    if [ $((attempts -= 1)) = 0 ]; then echo "$error"; exit 1; fi
-    sleep 0.25
-done
-[ "$action" != start ] || docker start "$id" >/dev/null || exit
-[ ! -f "$snapshot" ] || rm -f "$snapshot""#;
-
-/// Creates the container `name` in place of `stale` and of any container with that name. `volumes`
-/// must exist, and the other arguments are the networks to wait for. Each line of the input is the
-/// path and the body of a POST request to Docker's API.
-///
-/// Docker cancels a request when its connection is half closed, so the client reads from a FIFO
-/// that stays open.
-pub(crate) const RECREATE: &str = r#"
-name=$1 stale=$2 volumes=$3; shift 3
-[ -z "$volumes" ] || docker volume inspect -- $volumes >/dev/null || exit
-await_networks "$@" || exit
-docker rm -f -- "$name" $stale >/dev/null 2>&1
-pipes=$(mktemp -d) || exit
-trap 'rm -rf "$pipes"' EXIT
-while read -r path body; do
-    rm -f "$pipes/request"; mkfifo "$pipes/request" || exit
-    exec 7<>"$pipes/request"
-    printf 'POST %s HTTP/1.0\r\nHost: docker\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n%s' \
-        "$path" $(printf %s "$body" | wc -c) "$body" >&7 2>/dev/null &
-    answer=$(docker system dial-stdio <&7)
-    kill $! 2>/dev/null
-    case $answer in HTTP/1.?\ 2*) ;; *) printf '%s\n' "$answer" | tail -n 1; exit 1; esac
-done"#;
-
-/// Pulls the image with the digest `$1`.
-pub(crate) const PULL_AGAIN: &str = r#"docker pull -q -- "$1""#;
 
 const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
@@ -107,13 +34,18 @@ impl Host {
         // Removing the tag would delete an image that a Compose file names by its ID.
         let image = inspect::image_id(container);
         let is_named = container.original.is_some() || snapshot["Config"]["Image"] != image;
-        let tag = if is_named { image_tag(container) } else { String::new() };
-        let (snapshot, name) = (snapshot.to_string(), inspect::parked_name(container));
-        let (directory, size) = (self.snapshot_directory(), snapshot.len().to_string());
-        let arguments = [&container.id, &name, &directory, &size, image, &tag];
-        let script = [DEFINE_STATE, DEFINE_SET_NAME, PARK];
+        let snapshot = snapshot.to_string();
+        let park = HostOperation::Park {
+            id: container.id.clone(),
+            name: container.name.clone(),
+            parked_name: inspect::parked_name(container),
+            directory: self.snapshot_directory(),
+            size: snapshot.len(),
+            image: image.to_owned(),
+            tag: is_named.then(|| image_tag(container)),
+        };
         let grace = inspect::grace_period(container);
-        let result = self.change_slowly(grace, &script, &arguments, snapshot.as_bytes()).await;
+        let result = self.change_slowly(grace, &park, snapshot.as_bytes()).await;
         result.map_err(self.cannot(&format!("stop {}", container.name)))
     }
 
@@ -127,11 +59,9 @@ impl Host {
         let mut result = self.try_unpark(old, must_run, false).await;
         for _ in 1..UNPARK_ATTEMPTS {
             let Err(failure) = &result else { break };
-            let cause = failure.causes.concat().to_lowercase();
-            // A stopped container refers to its networks by ID, and a pruned one has a new ID.
-            let lost_network = cause.contains("network") && cause.contains("not found");
-            let was_pruned = ["no such container", "marked for removal"];
-            if !lost_network && !was_pruned.iter().any(|words| cause.contains(words)) {
+            let cause = failure.causes.concat();
+            let lost_network = DockerError::NetworkGone.matches(&cause);
+            if !lost_network && !DockerError::ContainerGone.matches(&cause) {
                 break;
             }
             result = self.try_unpark(old, must_run, lost_network).await;
@@ -151,16 +81,15 @@ impl Host {
         self.state_path("parked")
     }
 
-    /// Returns the saved containers that match a label filter, as they were before their parking.
-    pub(super) async fn saved(&self, label: &str) -> Result<Vec<Container>, Failure> {
-        let output = self.shell.query(&[READ_SNAPSHOTS], &[&self.snapshot_directory()]).await;
+    /// Returns the saved containers, as they were before their parking.
+    pub(super) async fn saved(&self) -> Result<Vec<Container>, Failure> {
+        let read = HostOperation::ReadSnapshots { directory: self.snapshot_directory() };
+        let output = self.shell.query(&read).await;
         let output = output.map_err(self.cannot("read the snapshots of parked containers"))?;
         // A crash of the host can leave an empty file.
         let snapshots = output.lines().filter_map(|line| serde_json::from_str(line).ok());
         let saved = snapshots.filter_map(|json| inspect::container(&json, &self.name).ok());
-        let matches =
-            |saved: &Container| label == SERVICE || label == format!("{SERVICE}={}", saved.service);
-        Ok(saved.filter(matches).collect())
+        Ok(saved.collect())
     }
 
     async fn try_unpark(
@@ -189,12 +118,16 @@ impl Host {
             _ => old.name.clone(),
         };
         let has_policy = !current.parked && current.restart_policy == old.restart_policy;
-        let policy = if has_policy { "" } else { &old.restart_policy };
         let runs = matches!(current.state, State::Running | State::Restarting);
-        let action = if must_run && !runs { "start" } else { "leave" };
-        let snapshot = format!("{}/{}", self.snapshot_directory(), old.id);
-        let arguments = [&current.id, &name, policy, action, &snapshot];
-        let result = self.change(&[DEFINE_SET_NAME, UNPARK], &arguments, &[]).await;
+        let unpark = HostOperation::Unpark {
+            id: current.id.clone(),
+            name,
+            policy: (!has_policy).then(|| old.restart_policy.clone()),
+            start: must_run && !runs,
+            directory: self.snapshot_directory(),
+            original: old.id.clone(),
+        };
+        let result = self.change(&unpark, &[]).await;
         result.map_err(self.cannot(&format!("restore {}", old.name)))?;
         let restored = self.inspect(&current.id).await?;
         Ok(Container { image_digests: old.image_digests.clone(), ..restored })
@@ -212,12 +145,14 @@ impl Host {
         let requests = requests::to_recreate(old, &name, &image, copies);
         let input: String =
             requests.iter().map(|(path, body)| format!("{path} {body}\n")).collect();
-        let volumes = Vec::from_iter(old.volumes.values().map(String::as_str)).join(" ");
-        let mut arguments = vec![name.as_str(), stale.map_or("", |stale| &stale.id), &volumes];
-        arguments.extend(requests::networks(&old.snapshot.0).map(|(network, _)| network));
+        let recreate = HostOperation::Recreate {
+            name,
+            stale: stale.map(|stale| stale.id.clone()),
+            volumes: Words(strings(old.volumes.values())),
+            networks: strings(requests::networks(&old.snapshot.0).map(|(network, _)| network)),
+        };
         let _scaling = self.scaling.lock().await;
-        let script = [DEFINE_AWAIT_NETWORKS, RECREATE];
-        self.change(&script, &arguments, input.as_bytes()).await.map_err(&cannot)?;
+        self.change(&recreate, input.as_bytes()).await.map_err(&cannot)?;
         let mut existing = self.containers(&old.service).await?.into_iter();
         let copy = existing.find(|copy| copy.original.as_ref() == Some(&old.id));
         copy.ok_or_else(|| cannot(io::Error::other("no such container after its creation")))
@@ -234,7 +169,8 @@ impl Host {
         }
         let mut error = io::Error::other("it came from no registry");
         for digest in &old.image_digests {
-            match self.change_slowly(PULL_TIMEOUT, &[PULL_AGAIN], &[digest], &[]).await {
+            let pull = HostOperation::PullAgain { digest: digest.clone() };
+            match self.change_slowly(PULL_TIMEOUT, &pull, &[]).await {
                 Ok(()) => return Ok(digest.clone()),
                 Err(refusal) => error = refusal,
             }

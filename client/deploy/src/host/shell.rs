@@ -1,7 +1,4 @@
-//! Runs shell scripts on a host, through a [`Transport`] that tests replace with a model.
-//!
-//! Scripts are constants. Names and paths are passed as arguments and secrets on standard input, so
-//! no shell parses text from a Compose file.
+//! Runs operations on a host, through a [`Transport`] that tests replace with a model.
 //!
 //! A long-running script exits when its standard input closes. It therefore does not outlive this
 //! process, even after `kill -9`.
@@ -16,7 +13,7 @@ use std::process::ExitStatus;
 use std::rc::Rc;
 use std::time::Duration;
 
-use api::error::Failure;
+use api::error::{Failure, told};
 use async_trait::async_trait;
 use futures_util::future::LocalBoxFuture;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, BufReader};
@@ -25,8 +22,9 @@ use tokio::time::{Instant, sleep};
 
 use super::limits::tail;
 pub(crate) use super::limits::within;
-use super::link::{Link, PROBE};
-use crate::supervisor::waiting_for;
+use super::link::Link;
+use super::operation::HostOperation;
+use crate::supervisor::with_progress;
 
 /// The limit of concurrent scripts. By default, sshd allows ten sessions on a connection.
 const MAX_SESSIONS: usize = 6;
@@ -58,18 +56,13 @@ pub(crate) trait Dialer {
 /// A connection to one host. Everything that a command does on a host goes through it.
 #[async_trait(?Send)]
 pub(crate) trait Transport {
-    /// Starts the script that consists of the given parts.
-    async fn start(
-        &self,
-        script: &[&'static str],
-        arguments: &[&str],
-    ) -> io::Result<Process<'static>>;
+    /// Starts the script of an operation.
+    async fn start(&self, operation: &HostOperation) -> io::Result<Process<'static>>;
 
     /// Runs a script on the standard streams of this process, which may be a terminal.
     async fn attach(
         &self,
-        _script: &[&'static str],
-        _arguments: &[&str],
+        _operation: &HostOperation,
         _is_terminal: bool,
     ) -> io::Result<ExitStatus> {
         Err(io::ErrorKind::Unsupported.into())
@@ -106,28 +99,23 @@ impl Shell {
         Self::new(super::System.local())
     }
 
-    /// Starts the script that consists of the given parts. The caller limits its duration, and can
+    /// Starts the script of an operation. The caller limits its duration, and can
     /// use [`Self::repeat`] in case the connection drops later.
-    pub(crate) async fn spawn(
-        &self,
-        script: &[&'static str],
-        arguments: &[&str],
-    ) -> io::Result<Process<'_>> {
-        self.repeat(async || self.open(script, arguments).await).await
+    pub(crate) async fn spawn(&self, operation: &HostOperation) -> io::Result<Process<'_>> {
+        self.repeat(async || self.open(operation).await).await
     }
 
     /// Runs a script on the standard streams of this process, and returns its exit code. It has no
     /// time limit, and is never repeated.
     pub(crate) async fn attach(
         &self,
-        script: &[&'static str],
-        arguments: &[&str],
+        operation: &HostOperation,
         is_terminal: bool,
     ) -> io::Result<u8> {
-        let status = self.link.transport().await?.attach(script, arguments, is_terminal).await?;
+        let status = self.link.transport().await?.attach(operation, is_terminal).await?;
         if status.code() == Some(SSH_FAILED) {
             // A script can exit with 255 too.
-            let probe = self.run_once(&[PROBE], &[], &[]).await;
+            let probe = self.run_once(&HostOperation::Probe, &[]).await;
             probe.map_err(|_| io::Error::other("the SSH connection was lost"))?;
         }
         Ok(status.code().unwrap_or(128 + status.signal().unwrap_or(0)) as u8)
@@ -135,22 +123,13 @@ impl Shell {
 
     /// As [`Self::query`], with an input.
     #[cfg(test)]
-    pub(crate) async fn run(
-        &self,
-        script: &[&'static str],
-        arguments: &[&str],
-        input: &[u8],
-    ) -> io::Result<String> {
-        self.repeat(async || self.run_once(script, arguments, input).await).await
+    pub(crate) async fn run(&self, operation: &HostOperation, input: &[u8]) -> io::Result<String> {
+        self.repeat(async || self.run_once(operation, input).await).await
     }
 
     /// Runs a script that only reads, and gives up if it hangs.
-    pub(crate) async fn query(
-        &self,
-        script: &[&'static str],
-        arguments: &[&str],
-    ) -> io::Result<String> {
-        self.repeat(async || self.run_once(script, arguments, &[]).await).await
+    pub(crate) async fn query(&self, operation: &HostOperation) -> io::Result<String> {
+        self.repeat(async || self.run_once(operation, &[]).await).await
     }
 
     /// Runs `work`, and runs it again on a new connection if it fails because this one has dropped.
@@ -171,30 +150,20 @@ impl Shell {
         }
     }
 
-    async fn run_once(
-        &self,
-        script: &[&'static str],
-        arguments: &[&str],
-        input: &[u8],
-    ) -> io::Result<String> {
-        let run = async {
-            within(RESPONSE_TIMEOUT, self.open(script, arguments).await?.finish(input)).await
-        };
-        waiting_for(|| self.describe(script, arguments), run).await
+    async fn run_once(&self, operation: &HostOperation, input: &[u8]) -> io::Result<String> {
+        let run =
+            async { within(RESPONSE_TIMEOUT, self.open(operation).await?.finish(input)).await };
+        with_progress(|| self.describe(operation), run).await
     }
 
     /// Starts a script once a session is free.
-    pub(super) async fn open(
-        &self,
-        script: &[&'static str],
-        arguments: &[&str],
-    ) -> io::Result<Process<'_>> {
+    pub(super) async fn open(&self, operation: &HostOperation) -> io::Result<Process<'_>> {
         let Sessions { permits, limit } = &*self.sessions;
         loop {
             let session = permits.acquire().await.map_err(io::Error::other)?;
             let process = match limit.get() {
-                1 => self.start(script, arguments).await?,
-                _ => match self.link.start(script, arguments).await {
+                1 => self.start(operation).await?,
+                _ => match self.link.start(operation).await {
                     Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
                         if limit.get() > 1 {
                             limit.set(limit.get() - 1);
@@ -210,14 +179,10 @@ impl Shell {
     }
 
     /// Starts a script without waiting behind the others.
-    pub(super) async fn start(
-        &self,
-        script: &[&'static str],
-        arguments: &[&str],
-    ) -> io::Result<Process<'static>> {
+    pub(super) async fn start(&self, operation: &HostOperation) -> io::Result<Process<'static>> {
         let began = Instant::now();
         while began.elapsed() < SESSION_TIMEOUT {
-            match self.link.start(script, arguments).await {
+            match self.link.start(operation).await {
                 Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {}
                 result => return result,
             }
@@ -226,28 +191,9 @@ impl Shell {
         Err(io::Error::other("sshd refuses another session; set its MaxSessions to at least 2"))
     }
 
-    /// Names a running script by its Docker commands, such as "docker stop, docker rename on h2".
-    pub(super) fn describe(&self, script: &[&'static str], arguments: &[&str]) -> String {
-        let text = script.join("\n");
-        let words: Vec<_> = text.split([' ', '\n', '(', ')', ';', '"']).collect();
-        let words: Vec<_> = words.into_iter().filter(|word| !word.is_empty()).collect();
-        let mut commands = Vec::new();
-        for pair in words.windows(2) {
-            let position = pair[1].strip_prefix('$').and_then(|digit| digit.parse::<usize>().ok());
-            let argument = position.and_then(|position| arguments.get(position.checked_sub(1)?));
-            let command = match (pair[0], argument.unwrap_or(&pair[1])) {
-                ("$compose", _) => "docker compose".to_owned(),
-                ("docker", verb) if verb.bytes().all(|byte| byte.is_ascii_lowercase()) => {
-                    format!("docker {verb}")
-                }
-                _ => continue,
-            };
-            if !commands.contains(&command) {
-                commands.push(command);
-            }
-        }
-        let commands = if commands.is_empty() { "a command".into() } else { commands.join(", ") };
-        format!("{commands} on {}", self.link.host)
+    /// The progress text of an operation, such as "creating db on h3".
+    pub(crate) fn describe(&self, operation: &HostOperation) -> String {
+        format!("{} on {}", told(&operation.to_string()), self.link.host)
     }
 }
 
@@ -326,7 +272,8 @@ mod tests {
     #[tokio::test]
     async fn script_that_ignores_its_input_fails_with_its_last_lines_escaped() {
         let script = r"seq 30000 >&2; printf 'full\033\n' >&2; exit 1";
-        let result = Shell::local().run(&[script], &[], &vec![0; 1 << 20]).await;
+        let result =
+            Shell::local().run(&HostOperation::custom(script, &[]), &vec![0; 1 << 20]).await;
         let error = result.expect_err("the script fails").to_string();
         assert!(error.ends_with("30000\nfull\\u{1b}"), "{error}");
         assert_eq!(error.lines().count(), MAX_ERROR_LINES);

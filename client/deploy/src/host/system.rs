@@ -11,6 +11,8 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::process::Command;
 
 use super::master::{Askpass, Master};
+use super::operation::HostOperation;
+use super::script::Script;
 use super::shell::{Dialer, Process, Transport};
 
 /// The line that precedes a script's output. A login shell may print other lines before it.
@@ -56,24 +58,15 @@ impl Launcher for Arc<Master> {
 
 #[async_trait(?Send)]
 impl<T: Launcher> Transport for T {
-    async fn start(
-        &self,
-        script: &[&'static str],
-        arguments: &[&str],
-    ) -> io::Result<Process<'static>> {
-        start(self.command(&announced_words(script, arguments), false)).await
+    async fn start(&self, operation: &HostOperation) -> io::Result<Process<'static>> {
+        start(self.command(&announced_words(operation), false)).await
     }
 
-    async fn attach(
-        &self,
-        script: &[&'static str],
-        arguments: &[&str],
-        is_terminal: bool,
-    ) -> io::Result<ExitStatus> {
+    async fn attach(&self, operation: &HostOperation, is_terminal: bool) -> io::Result<ExitStatus> {
         if is_terminal {
-            return self.command(&words(script, arguments), true).status().await;
+            return self.command(&words(operation.script()), true).status().await;
         }
-        let command = self.command(&announced_words(script, arguments), false);
+        let command = self.command(&announced_words(operation), false);
         match copy_output(command, &mut io::stdout()).await {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
                 Ok(ExitStatus::from_raw(SIGPIPE))
@@ -124,14 +117,17 @@ async fn start(mut command: Command) -> io::Result<Process<'static>> {
 }
 
 /// Returns the arguments of `sh` that print [`START`] and run a script.
-fn announced_words(script: &[&'static str], arguments: &[&str]) -> Vec<String> {
-    words(&[&[format!("echo {START}").as_str()], script].concat(), arguments)
+fn announced_words(operation: &HostOperation) -> Vec<String> {
+    let mut script = operation.script();
+    script.text.insert_str(0, &format!("echo {START}\n"));
+    words(script)
 }
 
 /// Returns the arguments of `sh` that run a script.
-pub(super) fn words(script: &[&str], arguments: &[&str]) -> Vec<String> {
-    let script = script.join("\n");
-    ["-c", &script, "sh"].iter().chain(arguments).map(|word| (*word).to_owned()).collect()
+pub(super) fn words(script: Script) -> Vec<String> {
+    let mut words = vec!["-c".to_owned(), script.text, "sh".to_owned()];
+    words.extend(script.arguments);
+    words
 }
 
 /// Returns the line that makes a login shell run `sh` with exactly these arguments. Backslashes
@@ -159,7 +155,8 @@ mod tests {
     async fn arguments_stay_text_in_a_login_shell_that_prints_a_greeting() -> io::Result<()> {
         let arguments =
             ["it's", "$(echo x) `echo y` $HOME", r"a\'b\\", "two\nlines", "", "*", "-n"];
-        let line = remote_command(&announced_words(&[r#"printf '%s|' "$@""#], &arguments));
+        let print = HostOperation::custom(r#"printf '%s|' "$@""#, &arguments);
+        let line = remote_command(&announced_words(&print));
         let mut login = Command::new("sh");
         login.arg("-c").arg(format!("printf 'hello\nthere'; {line}"));
         let output = start(login).await?.finish(tokio::io::empty()).await?;

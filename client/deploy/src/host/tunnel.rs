@@ -9,12 +9,10 @@ use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 
 use super::link::{Connector, Link};
+use super::operation::HostOperation;
 use super::relay::relay;
 use super::route::{SshOptions, dial};
 use super::shell::{Process, RESPONSE_TIMEOUT, failed, within};
-
-/// Runs the other end of [`relay`], connected to the port `$2` of the endpoint `$1`.
-const RELAY: &str = r#"exec overlayd forward-stdio -- "$1" "$2""#;
 
 /// The SSH connections to one host. Another is opened whenever sshd allows no further session.
 pub(crate) struct Tunnel<'a> {
@@ -42,7 +40,8 @@ impl<'a> Tunnel<'a> {
         endpoint: &str,
         port: u16,
     ) -> Result<(), Failure> {
-        let mut process = self.start(&[endpoint, &port.to_string()]).await?;
+        let operation = HostOperation::Relay { endpoint: endpoint.to_owned(), port };
+        let mut process = self.start(&operation).await?;
         // A client may reset its connection. The script reports every other cause.
         let _ = relay(client, &mut process.output, &mut process.input).await;
         let Err(error) = within(RESPONSE_TIMEOUT, process.wait()).await else { return Ok(()) };
@@ -52,17 +51,17 @@ impl<'a> Tunnel<'a> {
         Err(failure)
     }
 
-    async fn start(&self, arguments: &[&str]) -> Result<Process<'static>, Failure> {
+    async fn start(&self, operation: &HostOperation) -> Result<Process<'static>, Failure> {
         let mut links = self.links.lock().await;
         for index in (0..links.len()).rev() {
-            match links[index].start(&[RELAY], arguments).await {
+            match links[index].start(operation).await {
                 Ok(process) => return Ok(process),
                 Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {}
                 Err(_) => _ = links.remove(index),
             }
         }
         let link = dial(&self.connector, &self.node, self.ssh).await?;
-        let process = link.start(&[RELAY], arguments).await.map_err(self.cannot_forward())?;
+        let process = link.start(operation).await.map_err(self.cannot_forward())?;
         links.push(link);
         Ok(process)
     }

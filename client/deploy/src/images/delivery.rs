@@ -11,26 +11,13 @@ use tokio::io::{AsyncRead, ReadBuf};
 use super::credentials::Login;
 use super::progress::Progress;
 use super::reference::has_digest;
-use super::registry::{self, UNTIL_INPUT_CLOSES};
+use super::registry;
 use super::stock::Stock;
 use super::{Choice, Origin, Report, check_architecture, find, history, runs_on};
+use crate::host::operation::HostOperation;
 use crate::host::shell::Shell;
 use crate::host::{Host, StoredImage};
 use crate::model::Image;
-
-/// Gives the image `$1` the name `$2`.
-pub(crate) const TAG: &str = r#"exec docker tag -- "$1" "$2""#;
-/// Prints the archive of the image `$1`.
-pub(crate) const SAVE: &str = r#"docker save -- "$1" &"#;
-/// Loads an archive. The input closes before Docker has unpacked it, so the script ends the job
-/// when its output closes.
-pub(crate) const LOAD: &str = r#"
-exec 3<&0
-docker load -q <&3 & job=$!
-(trap '' PIPE; while sleep 1 >/dev/null && echo; do :; done; kill $job) 2>/dev/null 3<&- &
-wait $job; status=$?
-kill $! 2>/dev/null
-exit $status"#;
 
 /// The time for Docker to assemble or to unpack an archive, during which nothing is transferred.
 const ARCHIVE_LIMIT: Duration = Duration::from_secs(15 * 60);
@@ -133,7 +120,13 @@ async fn pull(
         return Ok(());
     }
     registry::pull(to, digest, platform, login, report).await?;
-    to.shell.query(&[TAG], &[digest, name]).await.map(drop)
+    tag_image(to, digest, name).await
+}
+
+/// Gives an image a name on a host.
+pub(super) async fn tag_image(host: &Host, image: &str, name: &str) -> io::Result<()> {
+    let tag = HostOperation::TagImage { image: image.to_owned(), name: name.to_owned() };
+    host.shell.query(&tag).await.map(drop)
 }
 
 /// Copies the image `name` over SSH. The caller holds [`Host::receiving`] of `to`.
@@ -157,8 +150,8 @@ async fn send(
     report: Report<'_>,
 ) -> io::Result<()> {
     // A host receives one image at a time, so taking its session first cannot cause a deadlock.
-    let load = to.shell.spawn(&[LOAD], &[]).await?;
-    let mut save = from.spawn(&[SAVE, UNTIL_INPUT_CLOSES], &[name]).await?;
+    let load = to.shell.spawn(&HostOperation::LoadImage).await?;
+    let mut save = from.spawn(&HostOperation::SaveImage { name: name.to_owned() }).await?;
     let progress = Progress::new("waiting for docker save", ARCHIVE_LIMIT);
     let transfer = async {
         let archive = Metered { archive: &mut save.output, bytes: 0, progress: &progress };

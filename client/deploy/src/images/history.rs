@@ -10,30 +10,11 @@ use std::io;
 use api::error::Failure;
 
 use super::reference::{has_digest, pulled_digest};
+use crate::host::operation::HostOperation;
+use crate::host::script::strings;
 use crate::host::shell::Shell;
 use crate::host::{Host, StoredImage};
 use crate::model::{Container, Image, digest};
-
-/// Writes the line `$3` as the record `$2` of the node `$1`.
-pub(crate) const WRITE_RECORD: &str = r#"
-umask 077
-directory=${HOME:?}/.local/state/overlayd/$1/.images
-mkdir -p -- "$directory" && printf '%s\n' "$3" >"$directory/$2""#;
-
-/// Prints the record `$2` of the node `$1`, if there is one.
-pub(crate) const READ_RECORD: &str =
-    r#"cat -- "$HOME/.local/state/overlayd/$1/.images/$2" 2>/dev/null || true"#;
-
-/// Prints when the image `$1` was built or tagged on this host. The containerd store also counts a
-/// pull or a load.
-pub(crate) const TAG_TIME: &str =
-    r#"docker image inspect -f '{{json .Metadata.LastTagTime}}' -- "$1" || true"#;
-
-/// Prints the creation time, image ID and image name of those of the containers that exist. The
-/// [`IMAGE_LABEL`](crate::model::IMAGE_LABEL) stands in for a release tag.
-pub(crate) const CONTAINER_IMAGES: &str = r#"
-name='{{or (index .Config.Labels "io.overlayd.image") .Config.Image}}'
-docker container inspect -f "{{.Created}} {{.Image}} $name" "$@" || docker version >/dev/null"#;
 
 /// An image that containers were created from.
 pub(super) struct Deployed<'a> {
@@ -66,9 +47,9 @@ pub(super) fn build_time(stored: &StoredImage) -> Option<i64> {
     unix_time(&stored.created)
 }
 
-/// Returns the Unix time of [`TAG_TIME`].
+/// Returns the Unix time of [`HostOperation::ReadTagTime`].
 pub(super) async fn tag_time(shell: &Shell, stored: &StoredImage) -> io::Result<Option<i64>> {
-    let tagged = shell.query(&[TAG_TIME], &[&stored.id]).await?;
+    let tagged = shell.query(&HostOperation::ReadTagTime { image: stored.id.clone() }).await?;
     Ok(unix_time(tagged.trim().trim_matches('"')))
 }
 
@@ -95,7 +76,7 @@ async fn deployed_on<'a>(
     if ids.is_empty() {
         return Ok(Vec::new());
     }
-    let output = host.shell.query(&[CONTAINER_IMAGES], &ids).await;
+    let output = host.shell.query(&HostOperation::ListContainerImages { ids: strings(&ids) }).await;
     let output = output.map_err(host.cannot("inspect containers"))?;
     let (mut times, mut images) = (Vec::new(), Vec::new());
     for line in output.lines().take(ids.len()) {
@@ -118,10 +99,10 @@ async fn deployed_on<'a>(
 /// Records that the host's copy of `image` is from its registry.
 pub(super) async fn record(host: &Host, image: &Image) {
     let Some(reference) = &image.digest else { return };
-    let ([node, file], line) =
-        (place(host, &image.name), format!("{} {reference}", image.identity));
+    let [node, file] = place(host, &image.name);
+    let line = format!("{} {reference}", image.identity);
     // Without the record, a later run keeps the copy and says so.
-    let _ = host.shell.query(&[WRITE_RECORD], &[&node, &file, &line]).await;
+    let _ = host.shell.query(&HostOperation::WriteImageOrigin { node, file, line }).await;
 }
 
 /// Returns the registry's reference of a host's copy of `name`, if the copy is known to be from
@@ -135,7 +116,7 @@ pub(super) async fn known_digest(
         return Ok(Some(digest.to_owned()));
     }
     let [node, file] = place(host, name);
-    let record = host.shell.query(&[READ_RECORD], &[&node, &file]).await;
+    let record = host.shell.query(&HostOperation::ReadImageOrigin { node, file }).await;
     let record = record.map_err(host.cannot("read the origin of an image"))?;
     let record = record.trim().split_once(' ').filter(|(identity, _)| *identity == stored.identity);
     Ok(record.map(|(_, reference)| reference.to_owned()))

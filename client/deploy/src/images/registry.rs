@@ -15,42 +15,9 @@ use super::credentials::Login;
 use super::progress::Progress;
 use super::reference::{repository, tag_or_digest};
 use crate::host::Host;
+use crate::host::docker_error::DockerError;
+use crate::host::operation::HostOperation;
 use crate::host::shell::Process;
-
-/// Follows a script that has started one background job. Waits for the job, and ends it when the
-/// input closes.
-pub(crate) const UNTIL_INPUT_CLOSES: &str = r#"
-job=$!
-exec 3<&0
-(read -r line <&3; kill $job) >/dev/null 2>&1 &
-wait $job; status=$?
-kill $! 2>/dev/null
-exit $status"#;
-
-/// Pulls the reference `$1`, for the platform `$2` unless that is empty.
-pub(crate) const PULL: &str = r#"docker pull ${2:+--platform "$2"} -- "$1" &"#;
-
-/// Connects the input and output to Docker's API, until the input closes. The client itself would
-/// go on waiting for a stalled pull.
-const DIAL: &str = r#"
-pipes=$(mktemp -d) && mkfifo "$pipes/request" && exec 7<>"$pipes/request" 3<&0 || exit
-rm -rf "$pipes"
-docker system dial-stdio <&7 & job=$!
-(cat <&3 >&7; kill -KILL $job) >/dev/null 2>&1 &
-wait $job; status=$?
-kill $! 2>/dev/null
-exit $status"#;
-
-/// Prints the manifest of the reference `$1`. The client contacts the registry itself, so it is
-/// told which registries the daemon uses without TLS.
-pub(crate) const MANIFEST: &str = r#"
-format='{{range .RegistryConfig.IndexConfigs}}{{if not .Secure}} {{.Name}} {{end}}{{end}}'
-registry=${1%%/*} insecure=
-case ${registry%:*} in
-    localhost|127.0.0.1) insecure=--insecure ;;
-    *) case $(docker info --format "$format") in *" $registry "*) insecure=--insecure; esac
-esac
-docker manifest inspect $insecure -- "$1" &"#;
 
 /// The time in which a registry must provide a manifest.
 const RESPONSE_LIMIT: Duration = Duration::from_secs(40);
@@ -71,10 +38,16 @@ pub(super) async fn pull(
 ) -> io::Result<Option<String>> {
     let action = format!("pulling {reference} on {}", host.name);
     let lines = match login.filter(|login| login.applies_to(reference)) {
-        None => run(host, PULL, &[reference, platform], &action, report).await?,
+        None => {
+            let pull = HostOperation::PullImage {
+                reference: reference.to_owned(),
+                platform: platform.to_owned(),
+            };
+            run(host, &pull, &action, report).await?
+        }
         Some(login) => {
             let attempt = async || {
-                let process = host.shell.spawn(&[DIAL], &[]).await?;
+                let process = host.shell.spawn(&HostOperation::DialDocker).await?;
                 let progress = Progress::new("waiting for the registry", RESPONSE_LIMIT);
                 let pull = request_pull(process, reference, platform, login, &progress);
                 progress.watch(&action, report, pull).await
@@ -131,10 +104,11 @@ pub(super) async fn manifest(
 ) -> io::Result<Vec<String>> {
     let action = format!("looking up {reference}");
     let Some(login) = login.filter(|login| login.applies_to(reference)) else {
-        return run(host, MANIFEST, &[reference], &action, report).await;
+        let read = HostOperation::ReadImageManifest { reference: reference.to_owned() };
+        return run(host, &read, &action, report).await;
     };
     let attempt = async || {
-        let process = host.shell.spawn(&[DIAL], &[]).await?;
+        let process = host.shell.spawn(&HostOperation::DialDocker).await?;
         let progress = Progress::new("waiting for the registry", RESPONSE_LIMIT);
         progress.watch(&action, report, request_digest(process, reference, login)).await
     };
@@ -179,19 +153,18 @@ fn escape(text: &str) -> String {
 /// Whether a failed pull shows that no registry has the image. A denial can also mean an expired
 /// login, except for a name such as `web`, which would be one of Docker Hub's public images.
 pub(super) fn is_absent(reference: &str, error: &io::Error) -> bool {
-    let error = error.to_string();
-    error.ends_with("not found") || error.contains("denied") && !repository(reference).contains('/')
+    DockerError::ImageNotFound.matches(error)
+        || DockerError::AccessDenied.matches(error) && !repository(reference).contains('/')
 }
 
 async fn run(
     host: &Host,
-    script: &'static str,
-    arguments: &[&str],
+    operation: &HostOperation,
     action: &str,
     report: Report<'_>,
 ) -> io::Result<Vec<String>> {
     let attempt = async || {
-        let process = host.shell.spawn(&[script, UNTIL_INPUT_CLOSES], arguments).await?;
+        let process = host.shell.spawn(operation).await?;
         read_lines(process, action, report).await
     };
     host.shell.repeat(attempt).await
@@ -228,11 +201,12 @@ mod tests {
     #[tokio::test]
     async fn job_keeps_its_status_and_ends_with_its_input() -> io::Result<()> {
         let shell = Shell::local();
-        let mut failing = shell.spawn(&["sh -c 'exit 3' &", UNTIL_INPUT_CLOSES], &[]).await?;
+        let save = HostOperation::SaveImage { name: "web".into() };
+        let mut failing = shell.spawn(&save.with_stubs("docker() { exit 3; }")).await?;
         assert_eq!(failing.line().await?, None);
         assert_eq!(failing.wait().await.expect_err("it fails").to_string(), "exit status: 3");
 
-        let endless = shell.spawn(&["sleep 60 &", UNTIL_INPUT_CLOSES], &[]).await?;
+        let endless = shell.spawn(&save.with_stubs("docker() { exec sleep 60; }")).await?;
         endless.wait().await.expect_err("the job is terminated");
         Ok(())
     }

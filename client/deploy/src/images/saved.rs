@@ -12,23 +12,17 @@ use api::error::Failure;
 use serde::{Deserialize, Serialize};
 
 use super::credentials::Login;
-use super::delivery::{TAG, transfer};
+use super::delivery::{tag_image, transfer};
 use super::reference::{has_digest, repository};
 use super::stock::Stock;
 use super::{Choice, Origin, Report, check_architecture, find, registry, registry_of, runs_on};
+use crate::host::operation::HostOperation;
+use crate::host::script::strings;
 use crate::host::{Host, StoredImage};
 use crate::model::Image;
 
 /// The start of every release tag. No registry can have this domain.
 pub(crate) const TAG_PREFIX: &str = "overlayd.invalid/";
-
-/// Removes the tags, and no image. `docker rmi` deletes an image with its last tag, so the tags are
-/// first moved to an empty image.
-pub(crate) const UNTAG: &str = r#"
-empty=$(head -c 1024 /dev/zero | docker import -) || exit
-status=0
-for tag; do docker tag -- "$empty" "$tag" || status=1; done
-docker rmi -f -- "$empty" >/dev/null && exit $status"#;
 
 /// The image of a service in a release. This is a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,8 +107,8 @@ impl SavedImage {
     }
 
     async fn add_tag(&self, host: &Host, id: &str) -> Result<(), Failure> {
-        let tagged = host.shell.query(&[TAG], &[id, &self.tag(&host.project)]).await;
-        tagged.map(drop).map_err(host.cannot(&format!("tag the image {}", self.name)))
+        let tagged = tag_image(host, id, &self.tag(&host.project)).await;
+        tagged.map_err(host.cannot(&format!("tag the image {}", self.name)))
     }
 }
 
@@ -234,7 +228,7 @@ pub(super) async fn untag(host: &Host, tags: &[&str]) -> Result<(), Failure> {
     if tags.is_empty() {
         return Ok(());
     }
-    let removed = host.change(&[UNTAG], tags, &[]).await;
+    let removed = host.change(&HostOperation::UntagImages { tags: strings(tags) }, &[]).await;
     removed.map_err(host.cannot("remove the image tags of deleted releases"))
 }
 

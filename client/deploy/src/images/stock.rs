@@ -9,18 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::error::{Failure, told};
 
 use super::reference::{repository, tag_or_digest};
+use crate::host::operation::HostOperation;
 use crate::host::{Host, StoredImage};
-
-/// Prints the ID, size and name of each image, once for each of its names.
-pub(crate) const LIST: &str =
-    "exec docker images --all --no-trunc --format '{{.ID}} {{.Size}} {{.Repository}}:{{.Tag}}'";
-
-/// Adds the name `$3` to the record of the image `$2` in the directory `$1`. The record is created
-/// only if `$4` is `true`.
-pub(crate) const RECORD_DELIVERY: &str = r#"
-umask 077
-[ "$4" = true ] || [ -f "$1/$2" ] || exit 0
-grep -qsxF -e "$3" "$1/$2" || { mkdir -p -- "$1" && printf '%s\n' "$3" >>"$1/$2"; }"#;
 
 /// The images of a host by ID.
 #[derive(Debug, Default)]
@@ -36,7 +26,7 @@ pub(crate) struct ListedImage {
 
 impl Stock {
     pub(crate) async fn read(host: &Host) -> Result<Self, Failure> {
-        let output = host.shell.query(&[LIST], &[]).await;
+        let output = host.shell.query(&HostOperation::ListImages).await;
         Ok(Self::parse(&output.map_err(host.cannot("list images"))?))
     }
 
@@ -64,10 +54,14 @@ impl Stock {
         if !is_image_id(&stored.id) || before.is_some_and(|image| image.tags.contains(&name)) {
             return;
         }
-        let (directory, is_new) = (records_directory(host), before.is_none().to_string());
-        let arguments = [&*directory, &stored.id, &name, &is_new];
+        let record = HostOperation::RecordDelivery {
+            records: records_directory(host),
+            image: stored.id.clone(),
+            name,
+            is_new: before.is_none(),
+        };
         // Without the record, the image counts as the user's and is never pruned.
-        let _ = host.shell.query(&[RECORD_DELIVERY], &arguments).await;
+        let _ = host.shell.query(&record).await;
     }
 }
 

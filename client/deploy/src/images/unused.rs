@@ -12,57 +12,14 @@ use api::error::{Failure, told};
 use super::saved::{SavedImage, project_of_tag, untag};
 use super::stock::{ListedImage, Stock, is_image_id, records_directory};
 use crate::host::Host;
+use crate::host::docker_error::DockerError;
+use crate::host::operation::HostOperation;
 use crate::host::shell::within;
 use crate::supervisor::waiting_for;
 
 /// The name under which a prune locks the hosts. No real project can have it.
 pub(crate) const PRUNE_PROJECT: &str = ".images";
 const PRUNE_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// Waits until the lock with the prefix `$1` has no holder and no running script.
-pub(crate) const AWAIT_PRUNE: &str = r#"[ ! -d "$1.busy" ] || exec flock "$1.busy/." true"#;
-
-/// Prints the projects whose locks start with `$1` and have a holder or a running script.
-const LOCKED_PROJECTS: &str = r#"
-for busy in "$1"[!.]*.busy; do
-    project=${busy#"$1"}
-    [ ! -d "$busy" ] || flock -n "$busy/." true || echo "${project%.busy}"
-done"#;
-
-/// Prints `delivered ID NAME` for each line of the records in `$1`. Prints `used ID` for the image
-/// of each container, and of each parked container's snapshot in the projects' directories in `$2`.
-const READ_USAGE: &str = r#"
-for file in "$1"/sha256:*; do
-    [ ! -f "$file" ] || awk -v id="${file##*/}" '{ print "delivered", id, $0 }' "$file" || exit
-done
-for file in "$2"/*/parked/*; do
-    [ ! -f "$file" ] || awk -v RS='"' '/^sha256:[0-9a-f]+$/ { print "used", $0 }' "$file" || exit
-done
-for attempt in 1 2 3 4 5; do
-    ids=$(docker ps -aq) || exit
-    if [ -z "$ids" ] || docker container inspect -f 'used {{.Image}}' $ids; then exit 0; fi
-done
-exit 1"#;
-
-/// Removes the image `$2` by its ID, since its names may have moved. It refuses if the image has a
-/// container by now, or a name that its record in `$1` lacks.
-const REMOVE: &str = r#"
-tags=$(docker image inspect -f '{{range .RepoTags}}{{.}} {{end}}' -- "$2") ||
-    { docker version >/dev/null; exit; }
-for tag in $tags; do
-    case $tag in *@*) continue; esac
-    grep -qxF -e "$tag" "$1/$2" || { echo 'it is in use'; exit 1; }
-done
-users=$(docker ps -aq -f "ancestor=$2") || exit
-[ -z "$users" ] || { echo 'it is in use'; exit 1; }
-docker rmi --force --no-prune -- "$2""#;
-
-/// Deletes the records in `$1` whose images are gone, so that a later pull counts as the user's.
-const FORGET: &str = r#"
-ids=$(docker images --all --quiet --no-trunc) || exit
-for file in "$1"/sha256:*; do
-    case $ids in *"${file##*/}"*) ;; *) rm -f -- "$file" || exit; esac
-done"#;
 
 /// The images of each project's releases, or `None` if they could not all be read.
 pub(crate) type Released = BTreeMap<String, Option<Vec<SavedImage>>>;
@@ -82,13 +39,17 @@ pub(crate) struct Usage {
 impl Usage {
     /// Reads a host's images, unless a deployment is running there.
     pub(crate) async fn read(host: &Host) -> Result<Self, Failure> {
-        let locked = host.shell.query(&[LOCKED_PROJECTS], &[lock_stem(host)]).await;
+        let list = HostOperation::ListLockedProjects { stem: lock_stem(host).to_owned() };
+        let locked = host.shell.query(&list).await;
         if let Some(project) = locked.map_err(host.cannot("inspect the locks"))?.lines().next() {
             return Err(Failure::new(format!("another command is changing {}", told(project))));
         }
         let mut usage = Self { stock: Stock::read(host).await?, ..Self::default() };
-        let (records, state) = (records_directory(host), host.state_directory());
-        let output = host.shell.query(&[READ_USAGE], &[&records, &state]).await;
+        let read = HostOperation::ReadImageUsage {
+            records: records_directory(host),
+            projects: host.state_directory(),
+        };
+        let output = host.shell.query(&read).await;
         for line in output.map_err(host.cannot("find the images in use"))?.lines() {
             match line.split(' ').collect::<Vec<_>>()[..] {
                 ["delivered", id, name] if is_image_id(id) => {
@@ -146,26 +107,29 @@ impl Usage {
 
 /// Removes an image. Returns `false` if it has come into use, or another image is built on it.
 pub(crate) async fn remove(host: &Host, id: &str) -> Result<bool, Failure> {
-    let Err(error) = host.change(&[REMOVE], &[&records_directory(host), id], &[]).await else {
+    let remove =
+        HostOperation::RemoveImage { records: records_directory(host), image: id.to_owned() };
+    let Err(error) = host.change(&remove, &[]).await else {
         return Ok(true);
     };
-    let text = error.to_string();
-    match text.ends_with("it is in use") || text.contains("cannot be forced") {
+    match DockerError::ImageInUse.matches(&error) {
         true => Ok(false),
         false => Err(host.cannot(&format!("remove the image {id:.19}"))(error)),
     }
 }
 
-/// Runs [`FORGET`].
+/// Deletes the records whose images are gone.
 pub(crate) async fn forget_removed(host: &Host) -> Result<(), Failure> {
-    let result = host.change(&[FORGET], &[&records_directory(host)], &[]).await;
+    let forget = HostOperation::ForgetImages { records: records_directory(host) };
+    let result = host.change(&forget, &[]).await;
     result.map_err(host.cannot("delete the records of removed images"))
 }
 
 /// Returns once no prune can remove an image from a host whose project is locked.
 pub(crate) async fn await_prune(host: &Host) -> Result<(), Failure> {
     let prefix = format!("{}{PRUNE_PROJECT}", lock_stem(host));
-    let attempt = async || host.shell.spawn(&[AWAIT_PRUNE], &[&prefix]).await?.wait().await;
+    let operation = HostOperation::AwaitUnlocked { prefix };
+    let attempt = async || host.shell.spawn(&operation).await?.wait().await;
     let wait = within(PRUNE_TIMEOUT, host.shell.repeat(attempt));
     let waited = waiting_for(|| format!("`overlayd image prune` on {}", host.name), wait).await;
     waited.map_err(host.cannot("wait for `overlayd image prune`"))

@@ -11,7 +11,7 @@ use api::error::Failure;
 
 use super::architecture::docker_name;
 use super::choice::{Search, uses_registry};
-use super::delivery::{TAG, transfer};
+use super::delivery::{tag_image, transfer};
 use super::history::{build_time, tag_time};
 use super::reference::{has_digest, pulled_digest};
 use super::stock::Stock;
@@ -112,7 +112,7 @@ impl Workstation<'_> {
         let before = Stock::read(manager).await?;
         let cannot = manager.cannot(&format!("store the image {name}"));
         if before.0.contains_key(id) {
-            manager.shell.query(&[TAG], &[id, name]).await.map_err(&cannot)?;
+            tag_image(manager, id, name).await.map_err(&cannot)?;
         } else {
             report(&format!("sending {name} to {}", manager.name));
             transfer(name, (self.0, "this machine"), manager, report).await.map_err(&cannot)?;

@@ -15,27 +15,12 @@ use super::source::Source;
 use super::version::Version;
 use crate::host::link::Connector;
 use crate::host::manager::{Manager, SshUrl};
+use crate::host::operation::HostOperation;
 use crate::host::route::SSH_LABEL;
 use crate::host::shell::failed;
-use crate::host::{PREFLIGHT, SshOptions, System, find_compose};
+use crate::host::{SshOptions, System, find_compose};
 use crate::output::{Output, combine};
 use crate::supervisor::supervise;
-
-/// Fails with the blocking problems and their hints.
-const DOCTOR: &str = r#"
-report=$(overlayd doctor) && exit
-printf '%s\n' "$report" | awk '/^[^ ]/ { is_bad = /^BAD/ } is_bad' >&2
-exit 1"#;
-
-/// Lets the user who ran `sudo` use the agent and Docker. Prints the groups that it adds.
-const ADD_GROUPS: &str = r#"
-[ "${SUDO_UID:-0}" != 0 ] || exit 0
-for group in overlayd docker; do
-    case " $(id -nG "$SUDO_USER") " in *" $group "*) continue; esac
-    getent group $group >/dev/null || continue
-    change usermod -aG $group "$SUDO_USER"
-    echo $group
-done"#;
 
 /// What `overlayd node add` does.
 pub struct AddOptions<'a> {
@@ -162,7 +147,7 @@ impl<'a> Candidate<'a> {
     async fn inspect(host: &'a NewHost, machine: Machine) -> Result<Self, Failure> {
         let name = &machine.name;
         let cannot = failed(format!("cannot use Docker on {name}"), "install and start it there");
-        machine.query(PREFLIGHT, &[]).await.map_err(cannot)?;
+        machine.query(HostOperation::CheckDocker).await.map_err(cannot)?;
         find_compose(&machine.shell, name).await?;
         let status = match machine.status().await {
             Ok(_) => Some(settled_status(&machine).await?),
@@ -198,7 +183,8 @@ impl<'a> Candidate<'a> {
         }
         let hint = "add the user to the groups overlayd and docker, then run this command again";
         let cannot = failed(format!("cannot change the user's groups on {name}"), hint);
-        for group in machine.query(ADD_GROUPS, &[]).await.map_err(cannot)?.lines().take(2) {
+        for group in machine.query(HostOperation::AddGroups).await.map_err(cannot)?.lines().take(2)
+        {
             output.explain(&format!("{name}: added the user to the group {group}"));
         }
         if !self.is_member() {
@@ -206,7 +192,7 @@ impl<'a> Candidate<'a> {
             output.explain(&format!("{name}: running overlayd doctor"));
             let hint = "correct them, then run this command again";
             let cannot = failed(format!("`overlayd doctor` found problems on {name}"), hint);
-            machine.query(DOCTOR, &[]).await.map_err(cannot)?;
+            machine.query(HostOperation::Doctor).await.map_err(cannot)?;
         }
         Ok(())
     }

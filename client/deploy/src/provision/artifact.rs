@@ -8,25 +8,9 @@ use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA256};
 
 use super::machine::Machine;
+use crate::host::operation::HostOperation;
 use crate::host::shell::failed;
 use crate::output::Output;
-
-/// Installs the input, which is the file `$1` with the checksum `$2`. It avoids `/tmp`, which may
-/// be mounted `noexec`.
-const INSTALL: &str = r#"
-staging=$(mktemp -d /var/lib/overlayd-staging.XXXXXX) || exit
-trap 'rm -rf "$staging"' EXIT
-trap 'exit 1' HUP PIPE TERM
-file=$staging/$1
-cat >"$file" || exit
-[ "$(sha256sum <"$file")" = "$2  -" ] || fail "$1 arrived with another checksum"
-case $1 in
-*.deb) change env DEBIAN_FRONTEND=noninteractive dpkg --install --force-confold "$file" ;;
-*.rpm) change rpm --upgrade --replacepkgs "$file" ;;
-*)
-    [ "$1" = overlayd ] || tar -xzOf "$file" "${1%.tar.gz}/overlayd" >"$staging/overlayd" || exit
-    chmod 700 "$staging/overlayd" && change "$staging/overlayd" install ;;
-esac"#;
 
 /// A package, a tarball, or the bare binary named `overlayd`.
 #[derive(Debug)]
@@ -65,7 +49,8 @@ impl Artifact {
         };
         let what = format!("cannot install {} on {}", self.name, machine.name);
         let cannot = failed(what, "correct the cause, then run this command again");
-        let arguments = [&*self.name, &self.checksum];
-        machine.change("the installation", INSTALL, &arguments, input).await.map_err(cannot)
+        let install =
+            HostOperation::Install { name: self.name.clone(), checksum: self.checksum.clone() };
+        machine.change(install, input).await.map_err(cannot)
     }
 }

@@ -15,21 +15,11 @@ use ring::digest::{SHA256, digest};
 
 use crate::host::link::Connector;
 use crate::host::manager::SshUrl;
+use crate::host::operation::HostOperation;
 use crate::host::route::{DIRECTLY, THROUGH_MANAGER, open_shell};
+use crate::host::script::strings;
 use crate::host::shell::{Dialer as _, Shell, failed};
 use crate::host::{SshOptions, System, ssh_config};
-
-/// Prints the line that `ssh "$@"` would add to `known_hosts`. It offers no credentials.
-const SCAN: &str = r#"
-directory=$(mktemp -d /tmp/overlayd-ssh-XXXXXX) || exit
-trap 'rm -rf "$directory"' EXIT
-trap '' PIPE
-export SSH_ASKPASS="${SSH_ASKPASS:-false}" SSH_ASKPASS_REQUIRE=force
-ssh -n -T -a -x -o UserKnownHostsFile="$directory/keys" -o StrictHostKeyChecking=accept-new \
-    -o PreferredAuthentications=none -o BatchMode=yes -o CheckHostIP=no -o UpdateHostKeys=no \
-    -o ControlPath=none -o ClearAllForwardings=yes -o RemoteCommand=none -o ConnectTimeout=10 \
-    "$@" true >/dev/null
-cat "$directory/keys" 2>/dev/null"#;
 
 /// These options override a configuration that accepts any key, or hides why a login has failed.
 const STRICT: [&str; 4] = ["-o", "StrictHostKeyChecking=yes", "-o", "LogLevel=INFO"];
@@ -124,9 +114,9 @@ async fn scan(url: &SshUrl, ssh: &SshOptions, is_behind_manager: bool) -> io::Re
     if let Some(manager) = ssh.manager.as_ref().filter(|_| is_behind_manager) {
         flags.extend(manager.jump_flags().await?);
     }
-    let flags: Vec<_> = flags.iter().map(|flag| flag.to_string_lossy()).collect();
-    let arguments: Vec<_> = flags.iter().map(AsRef::as_ref).chain(["--", &destination]).collect();
-    let line = Shell::new(System.local()).query(&[SCAN], &arguments).await?;
+    let mut arguments = strings(flags.iter().map(|flag| flag.to_string_lossy()));
+    arguments.extend(strings(["--", &destination]));
+    let line = Shell::new(System.local()).query(&HostOperation::ScanHostKey { arguments }).await?;
     HostKey::parse(line.trim()).ok_or_else(|| io::Error::other("ssh saved no valid host key"))
 }
 

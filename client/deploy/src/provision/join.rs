@@ -16,11 +16,9 @@ use ring::digest::{SHA256, digest};
 use super::machine::Machine;
 use super::membership::{self, destination_label, node_id, set_label, settled_status};
 use crate::host::manager::SshUrl;
+use crate::host::operation::HostOperation;
 use crate::host::route::SSH_LABEL;
 use crate::output::Output;
-
-/// Joins through the peers `$1` with the token on the input. It advertises `$2`, if that is set.
-const JOIN: &str = r#"change overlayd join --quiet --token - ${2:+"--advertise=$2"} -- "$1""#;
 
 const TOKEN_SECONDS: u64 = 10 * 60;
 
@@ -96,9 +94,9 @@ impl Join<'_> {
         set_label(client, manager, &self.label(), Some(unfinished)).await?;
 
         let peers = manager.address.as_deref().unwrap_or_default().replace(' ', "");
-        let arguments = [&peers, advertise.unwrap_or_default()];
-        let result =
-            machine.change("the join", JOIN, &arguments, || Ok(minted.secret.as_bytes())).await;
+        let join =
+            HostOperation::Join { peers: peers.clone(), advertise: advertise.map(str::to_owned) };
+        let result = machine.change(join, || Ok(minted.secret.as_bytes())).await;
         self.revoke(&minted.token.id).await?;
         // The status decides, because a join that is repeated after a lost connection fails.
         if let Some(id) = node_id(&machine.name, settled_status(machine).await?, Some(cluster_id))?

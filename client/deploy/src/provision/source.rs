@@ -14,18 +14,15 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, BufReader};
 use tokio::process::Command;
 
 use super::artifact::Artifact;
-use super::machine::{Format, Machine, PRELUDE};
+use super::machine::{Format, Machine};
 use super::membership;
 use super::version::Version;
 use crate::host::SshOptions;
 use crate::host::link::Connector;
+use crate::host::operation::HostOperation;
 use crate::host::route::node_shell;
 use crate::host::shell::{Shell, failed};
 use crate::supervisor::waiting_for;
-
-const DESCRIBE_BINARY: &str = "uname -m && overlayd --version";
-/// Prints a line with the installed binary's checksum, and then the binary.
-const SEND_BINARY: &str = r#"file=$(command -v overlayd) && sha256sum <"$file" && cat "$file""#;
 
 const INDEX: &str = "SHA256SUMS";
 const BINARY: &str = "overlayd";
@@ -77,7 +74,7 @@ impl Source {
     /// Finds the binary that is installed on the manager.
     async fn manager(shell: Shell) -> Result<Self, Failure> {
         let cannot = failed("cannot find the manager's binary".into(), NAME_A_RELEASE);
-        let facts = shell.query(&[PRELUDE, DESCRIBE_BINARY], &[]).await.map_err(&cannot)?;
+        let facts = shell.query(&HostOperation::DescribeBinary).await.map_err(&cannot)?;
         let mut words = facts.split_whitespace();
         let (cpu, version) = (words.next().map(told))
             .zip(words.nth(1).and_then(Version::parse))
@@ -217,7 +214,7 @@ fn is_loopback(url: &str) -> bool {
 }
 
 async fn copy_binary(shell: &Shell) -> io::Result<Artifact> {
-    let mut process = shell.spawn(&[PRELUDE, SEND_BINARY], &[]).await?;
+    let mut process = shell.spawn(&HostOperation::SendBinary).await?;
     let line = process.line().await?.unwrap_or_default();
     let file = spool(&mut process.output, MAX_FILE_BYTES).await?;
     process.wait().await?;

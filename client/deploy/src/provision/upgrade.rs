@@ -15,14 +15,13 @@ use super::source::Source;
 use super::version::Version;
 use super::wait::{alive, until};
 use crate::host::link::Connector;
+use crate::host::operation::HostOperation;
 use crate::host::route::node_shell;
 use crate::host::shell::failed;
 use crate::host::{SshOptions, System};
 use crate::output::{Output, all, wrap};
 use crate::run::fleet::is_down;
 use crate::supervisor::supervise;
-
-const WAIT_FOR_SYNC: &str = "overlayd wait --converged --reachable --in-sync --timeout 5s";
 
 /// What `overlayd node upgrade` does.
 #[derive(Debug)]
@@ -158,7 +157,7 @@ impl HealthCheck<'_> {
 
     async fn probe(&self, Member { node, machine, .. }: &Member<'_>) -> Result<(), Failure> {
         // The status comes second, so that it has the problems of the first reconciliation.
-        let synced = machine.query(WAIT_FOR_SYNC, &[]).await;
+        let synced = machine.query(HostOperation::AwaitSync).await;
         let status = (machine.status().await)
             .map_err(|error| Failure::new("its agent does not respond").because(&error))?;
         if status.version != self.version.to_string() {

@@ -6,16 +6,10 @@ use api::error::Failure;
 use serde_json::Value;
 
 use crate::host::Host;
+use crate::host::operation::HostOperation;
 use crate::model::{Capacity, Project, Resources, Scope, Service, Source, World};
 use crate::output::all;
 use crate::templates::swarm::{Task, instance, names_task, slot_sources};
-
-/// Prints the engine's CPUs, memory and labels, and then the project and the reservation of each
-/// running container. Each line is a JSON array.
-pub(crate) const READ_CAPACITY: &str = r#"
-docker info --format '[{{.NCPU}},{{.MemTotal}},{{json .Labels}}]' &&
-docker ps --format \
-    '[{{json (.Label "com.docker.compose.project")}},{{json (.Label "io.overlayd.reservation")}}]'"#;
 
 /// Adds the capacities of the hosts to `world`, if the plan depends on them.
 pub(super) async fn observe(
@@ -38,7 +32,8 @@ pub(super) async fn observe(
 }
 
 async fn read(host: &Host, project: &Project, world: &World) -> io::Result<Capacity> {
-    let mut capacity = parse(&host.shell.query(&[READ_CAPACITY], &[]).await?, &project.name)?;
+    let mut capacity =
+        parse(&host.shell.query(&HostOperation::ReadCapacity).await?, &project.name)?;
     let task = |slot| Task::planned(&world.nodes[&host.name], slot);
     for (key, service) in &project.services {
         if host.check_mounts(&instance(&with_common_mounts(service), task(None))).await.is_err() {

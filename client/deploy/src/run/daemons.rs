@@ -10,9 +10,7 @@ use tokio::time::timeout;
 use super::cluster::Cluster;
 use crate::concurrent::join_all;
 use crate::host::Host;
-
-/// Prints the IDs that identify a daemon, one on each line.
-pub(crate) const BUILTIN_NETWORKS: &str = "exec docker network ls -q --no-trunc -f type=builtin";
+use crate::host::operation::HostOperation;
 
 /// Longer than the agent waits for another node.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -49,7 +47,7 @@ pub(super) async fn check(cluster: &Cluster<'_>, hosts: &[Host]) -> Vec<Verdict>
 
 async fn gather(cluster: &Cluster<'_>, host: &Host) -> Result<Evidence, Failure> {
     let (reached, served) = tokio::join!(
-        host.shell.query(&[BUILTIN_NETWORKS], &[]),
+        host.shell.query(&HostOperation::IdentifyDaemon),
         timeout(AGENT_TIMEOUT, cluster.agent.docker_daemon(&host.name))
     );
     let reached = reached.map_err(host.cannot("list Docker's networks"))?;

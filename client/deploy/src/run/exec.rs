@@ -7,11 +7,12 @@ use super::cluster::{Cluster, is_backend_of};
 use super::status::{Records, read_hosts};
 use super::target::Target;
 use crate::host::lease::with_leases;
+use crate::host::operation::HostOperation;
+use crate::host::script::strings;
 use crate::host::shell::failed;
 use crate::model::State;
 use crate::output::Output;
 
-const EXEC: &str = r#"exec docker exec -i "$@""#;
 const DEFAULT_COMMAND: [&str; 3] = ["sh", "-c", "command -v bash >/dev/null && exec bash; exec sh"];
 
 /// The options of [`exec`].
@@ -78,7 +79,8 @@ async fn exec_in_replica(
         cluster.output.progress("entering", container);
     }
     let shell = &fleet.host(&container.node)?.shell;
-    shell.attach(&[EXEC], &arguments, options.terminal).await.map_err(failed(
+    let exec = HostOperation::Exec { arguments: strings(arguments) };
+    shell.attach(&exec, options.terminal).await.map_err(failed(
         format!("the command in {} on {} was interrupted", container.name, container.node),
         "it may still run there; check its effect before you repeat it",
     ))

@@ -15,9 +15,10 @@ use tokio::time::{sleep, timeout};
 use super::cluster::Cluster;
 use super::daemons::{self, Verdict};
 use super::fleet::{Fleet, is_down};
-use crate::host::link::{Connector, PROBE};
+use crate::host::link::Connector;
 use crate::host::log_line::LogLine;
 use crate::host::logs::LogQuery;
+use crate::host::operation::HostOperation;
 use crate::host::{Host, LogPosition, SshOptions};
 use crate::output::Output;
 
@@ -133,7 +134,7 @@ impl Follower<'_> {
                 ));
             }
             sleep(POLL).await;
-            if host.shell.query(&[PROBE], &[]).await.is_ok() {
+            if host.shell.query(&HostOperation::Probe).await.is_ok() {
                 connected = Some(host);
             }
         }

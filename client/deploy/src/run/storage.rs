@@ -8,14 +8,12 @@ use api::error::told;
 use serde_json::Value;
 
 use crate::host::Host;
+use crate::host::operation::HostOperation;
+use crate::host::script::strings;
 use crate::plan::mounts::{Mounted, Mounts, Origin, Questions, Storage, Volume};
 use crate::project::clean;
 use crate::project::values::{items, members, scalar};
 use crate::render::mount_label::{MOUNTS_LABEL, MountLabel};
-
-/// Inspects those of the named volumes that exist.
-pub(crate) const INSPECT_VOLUMES: &str =
-    r#"docker volume inspect -- "$@" || docker version >/dev/null"#;
 
 impl Host {
     /// Answers the planner's questions about this host. What has disappeared is left out.
@@ -39,8 +37,8 @@ impl Host {
         if names.is_empty() {
             return Ok(Vec::new());
         }
-        let arguments: Vec<_> = names.iter().map(String::as_str).collect();
-        Ok(serde_json::from_str(&self.shell.query(&[INSPECT_VOLUMES], &arguments).await?)?)
+        let inspect = HostOperation::InspectVolumes { names: strings(names) };
+        Ok(serde_json::from_str(&self.shell.query(&inspect).await?)?)
     }
 }
 

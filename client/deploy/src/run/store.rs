@@ -9,7 +9,7 @@ use api::types::ReleaseId;
 use super::fleet::Fleet;
 use crate::concurrent::join_all;
 use crate::host::Host;
-use crate::host::releases::{CHECK_RELEASE, READ_MANIFEST, READ_RELEASE};
+use crate::host::operation::ReleasePart;
 use crate::output::{Output, all, combine};
 use crate::release::{MAX_BYTES, Manifest, Release};
 
@@ -22,13 +22,14 @@ impl<'a> ReleaseStore<'a> {
         if let Some(known) = self.0.manifests.borrow().get(&id.digest) {
             return Ok(known.clone());
         }
-        let read = self.read(None, id, READ_MANIFEST, |file| Manifest::decode(id, &file)).await;
+        let read =
+            self.read(None, id, ReleasePart::Manifest, |file| Manifest::decode(id, &file)).await;
         read.inspect(|manifest| self.remember(id, manifest))
     }
 
     /// As [`Self::manifest`], from a copy whose contents are intact.
     pub(super) async fn checked_manifest(self, id: &ReleaseId) -> Result<Manifest, Failure> {
-        self.read(None, id, CHECK_RELEASE, |summary| self.check(id, &summary)).await
+        self.read(None, id, ReleasePart::Summary, |summary| self.check(id, &summary)).await
     }
 
     /// As [`Self::manifest`], for any project.
@@ -37,7 +38,8 @@ impl<'a> ReleaseStore<'a> {
         project: &str,
         id: &ReleaseId,
     ) -> Result<Manifest, Failure> {
-        self.read(Some(project), id, READ_MANIFEST, |file| Manifest::decode(id, &file)).await
+        self.read(Some(project), id, ReleasePart::Manifest, |file| Manifest::decode(id, &file))
+            .await
     }
 
     /// The manifest of each release, unless no copy can be read.
@@ -46,13 +48,14 @@ impl<'a> ReleaseStore<'a> {
     }
 
     pub(super) async fn release(self, id: &ReleaseId) -> Result<Release, Failure> {
-        self.read(None, id, READ_RELEASE, |file| Release::decode(id, &file)).await
+        self.read(None, id, ReleasePart::Whole, |file| Release::decode(id, &file)).await
     }
 
     /// The managers that have an intact copy of a release, and the other reachable ones.
     pub(super) async fn holders(self, id: &ReleaseId) -> (Vec<&'a Host>, Vec<&'a Host>) {
         let checks = self.managers().into_iter().map(async |host| {
-            let file = host.read_release(CHECK_RELEASE, &host.project, &id.digest, MAX_BYTES).await;
+            let file =
+                host.read_release(ReleasePart::Summary, &host.project, &id.digest, MAX_BYTES).await;
             (host, file.is_ok_and(|file| self.check(id, &file).is_ok()))
         });
         let (mut holders, mut others) = (Vec::new(), Vec::new());
@@ -76,7 +79,7 @@ impl<'a> ReleaseStore<'a> {
             return;
         }
         let intact = |file: Vec<u8>| Release::decode(id, &file).map(|_| file);
-        let failures = match self.read(None, id, READ_RELEASE, intact).await {
+        let failures = match self.read(None, id, ReleasePart::Whole, intact).await {
             Ok(file) => write(&lacking, id, &file).await,
             Err(failure) => vec![failure],
         };
@@ -116,14 +119,13 @@ impl<'a> ReleaseStore<'a> {
         self,
         other_project: Option<&str>,
         id: &ReleaseId,
-        script: &'static str,
+        part: ReleasePart,
         decode: impl Fn(Vec<u8>) -> io::Result<T>,
     ) -> Result<T, Failure> {
         let mut failure = Failure::new(format!("no reachable manager has release {}", id.number));
         for host in self.managers() {
             let project = other_project.unwrap_or(&host.project);
-            match host.read_release(script, project, &id.digest, MAX_BYTES).await.and_then(&decode)
-            {
+            match host.read_release(part, project, &id.digest, MAX_BYTES).await.and_then(&decode) {
                 Ok(found) => return Ok(found),
                 Err(error) => failure = failure.because_of(format!("{}: {error}", host.login())),
             }

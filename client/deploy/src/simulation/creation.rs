@@ -6,18 +6,23 @@ use api::compose::SERVICE;
 use serde_json::Value;
 
 use super::call::Call;
-use super::docker::Spec;
+use super::docker::{Docker, Spec};
 use super::images;
 use super::state::State;
 use crate::project::values::{items, members, scalar};
 
 const NUMBER_LABEL: &str = "com.docker.compose.container-number";
 
-/// Runs [`CREATE`](crate::host::containers::CREATE).
-pub(super) fn create(call: &Call<'_>, state: &mut State) -> Result<(), String> {
-    let [_, project, base, key, known, networks @ ..] = call.arguments else {
-        panic!("the arguments are {:?}", call.arguments)
-    };
+/// Adds a container of the service `key` to the `known` ones, unless there is one already.
+pub(super) fn create(
+    project: &str,
+    base: &str,
+    key: &str,
+    known: &[String],
+    networks: &[String],
+    call: &Call<'_>,
+    state: &mut State,
+) -> Result<(), String> {
     check_networks(networks, call, state)?;
     let file: Value = serde_json::from_str(call.input).map_err(|error| error.to_string())?;
     let (body, id) = (&file["services"][key], state.new_id());
@@ -25,6 +30,9 @@ pub(super) fn create(call: &Call<'_>, state: &mut State) -> Result<(), String> {
     let own = || docker.containers.iter().filter(|container| container.service() == key);
     if own().any(|container| !known.contains(&container.id)) {
         return Ok(());
+    }
+    if own().any(|container| container.is_paused) {
+        return Err("cannot start a paused container".into());
     }
     images::require(docker, &scalar(&body["image"]))?;
     let numbers = own().filter_map(|container| container.spec.labels[NUMBER_LABEL].parse().ok());
@@ -38,9 +46,9 @@ pub(super) fn create(call: &Call<'_>, state: &mut State) -> Result<(), String> {
         ..Spec::default()
     };
     let labels = [
-        (SERVICE, key.clone()),
+        (SERVICE, key.to_owned()),
         (NUMBER_LABEL, number.to_string()),
-        ("com.docker.compose.project.working_dir", base.clone()),
+        ("com.docker.compose.project.working_dir", base.to_owned()),
     ];
     spec.labels.extend(labels.map(|(label, value)| (label.to_owned(), value)));
     for mount in items(&body["volumes"]) {
@@ -48,25 +56,43 @@ pub(super) fn create(call: &Call<'_>, state: &mut State) -> Result<(), String> {
         match mount["source"].as_str() {
             Some(path) if mount["type"] == "bind" => spec.binds.insert(target, path.to_owned()),
             Some(volume) => spec.volumes.insert(target, scalar(&file["volumes"][volume]["name"])),
-            None => spec.volumes.insert(target, id.replace('c', "f")),
+            None => spec.volumes.insert(target, anonymous_volume(&id)),
         };
     }
     let policy = body["restart"].as_str().unwrap_or("no").to_owned();
     docker.create(id, format!("{project}-{key}-{number}"), policy, spec)
 }
 
-/// Runs [`RECREATE`](crate::host::parking::RECREATE) for a container with at most one network.
-pub(super) fn recreate(call: &Call<'_>, state: &mut State) -> Result<(), String> {
-    let [name, stale, _, networks @ ..] = call.arguments else {
-        panic!("the arguments are {:?}", call.arguments)
-    };
+/// The name of the anonymous volume that is created with a container.
+fn anonymous_volume(id: &str) -> String {
+    id.replace('c', "f")
+}
+
+/// Removes the anonymous volume of a removed container, unless another container has inherited it.
+pub(super) fn remove_anonymous_volume(docker: &mut Docker, id: &str) {
+    let volume = anonymous_volume(id);
+    let mut mounted = docker.containers.iter().flat_map(|other| other.spec.volumes.values());
+    if !mounted.any(|name| *name == volume) {
+        docker.volumes.remove(&volume);
+    }
+}
+
+/// Creates a container with at most one network from a request to Docker's API.
+pub(super) fn recreate(
+    name: &str,
+    stale: Option<&str>,
+    networks: &[String],
+    call: &Call<'_>,
+    state: &mut State,
+) -> Result<(), String> {
     check_networks(networks, call, state)?;
     let (_, body) = call.input.split_once(' ').ok_or("no request")?;
     let body: Value = serde_json::from_str(body).map_err(|error| error.to_string())?;
     let (settings, id) = (&body["HostConfig"], state.new_id());
     let docker = state.docker(call.node);
     images::require(docker, &scalar(&body["Image"]))?;
-    let replaced = docker.containers.iter().filter(|old| old.name == *name || old.id == *stale);
+    let replaced =
+        docker.containers.iter().filter(|old| old.name == name || Some(&*old.id) == stale);
     for old in Vec::from_iter(replaced.map(|old| old.id.clone())) {
         docker.stop(&old).and_then(|()| docker.remove(&old))?;
     }
@@ -84,7 +110,7 @@ pub(super) fn recreate(call: &Call<'_>, state: &mut State) -> Result<(), String>
         owner: owner(&settings["NetworkMode"]),
         has_check: body["Healthcheck"].is_object(),
     };
-    docker.create(id, name.clone(), scalar(&settings["RestartPolicy"]["Name"]), spec)
+    docker.create(id, name.to_owned(), scalar(&settings["RestartPolicy"]["Name"]), spec)
 }
 
 /// The scripts wait for a network, so it is enough that its record has been written.

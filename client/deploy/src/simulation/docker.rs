@@ -59,6 +59,7 @@ pub(super) struct Container {
     pub(super) behaviour: Behaviour,
     pub(super) started: Option<Instant>,
     pub(super) stopped: Option<Instant>,
+    pub(super) is_paused: bool,
     /// The changes of the drain state since the start.
     pub(super) drains: Vec<(Instant, bool)>,
 }
@@ -115,6 +116,7 @@ impl Container {
     /// Whether the container responds to requests.
     pub(super) fn works(&self, at: Instant) -> bool {
         self.behaviour == Behaviour::Serves
+            && !self.is_paused
             && self.status(at) == Status::Running
             && self.started.is_some_and(|started| started + START_TIME <= at)
     }
@@ -139,6 +141,7 @@ impl Container {
         let Spec { labels, variables, networks, volumes, binds, owner, has_check } = &*self.spec;
         let (status, code) = match self.status(now) {
             Status::Created => ("created", 0),
+            Status::Running if self.is_paused => ("paused", 0),
             Status::Running => ("running", 0),
             Status::Restarting => ("restarting", 3),
             Status::Exited(code) => ("exited", code),
@@ -206,6 +209,12 @@ pub(super) struct Docker {
     /// Whether the host has the image under its name.
     pub(super) has_image: bool,
     pub(super) release_tags: BTreeSet<String>,
+    /// The tag that parking gave the image while it had no name.
+    pub(super) parked_tag: Option<String>,
+    /// The names under which the image was delivered.
+    pub(super) delivered_names: BTreeSet<String>,
+    /// The contents of seeded files and of the records of image origins.
+    pub(super) files: BTreeMap<String, String>,
     /// Whether it has saved logs of removed containers.
     pub(super) has_logs: bool,
     /// The saved releases, by digest.
@@ -243,8 +252,17 @@ impl Docker {
         };
         self.volumes.extend(spec.volumes.values().cloned());
         let (spec, started, stopped, drains) = (Rc::new(spec), None, None, Vec::new());
-        let container =
-            Container { id, name, spec, restart_policy, behaviour, started, stopped, drains };
+        let container = Container {
+            id,
+            name,
+            spec,
+            restart_policy,
+            behaviour,
+            started,
+            stopped,
+            is_paused: false,
+            drains,
+        };
         self.containers.push(container);
         Ok(())
     }
@@ -272,6 +290,7 @@ impl Docker {
         let (now, container) = (Instant::now(), self.find(id)?);
         if container.is_active(now) {
             container.stopped = Some(now);
+            container.is_paused = false;
         }
         Ok(())
     }

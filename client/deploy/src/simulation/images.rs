@@ -2,30 +2,37 @@
 
 use serde_json::{Value, json};
 
-use super::call::Call;
+use super::call::lines;
 use super::docker::{Docker, IMAGE_ID};
 use crate::images::saved::TAG_PREFIX;
+
+const NAME: &str = "app:latest";
+
+fn tags(docker: &Docker) -> Vec<&str> {
+    let mut tags = Vec::from_iter(docker.release_tags.iter().map(String::as_str));
+    tags.extend(docker.parked_tag.as_deref());
+    if docker.has_image {
+        tags.push(NAME);
+    }
+    tags
+}
 
 /// Whether `reference` refers to the image on a host.
 fn resolves(docker: &Docker, reference: &str) -> bool {
     match reference {
-        IMAGE_ID => {
-            docker.has_image || !docker.release_tags.is_empty() || !docker.containers.is_empty()
-        }
+        IMAGE_ID => !tags(docker).is_empty() || !docker.containers.is_empty(),
         tag if tag.starts_with(TAG_PREFIX) => docker.release_tags.contains(tag),
         _ => docker.has_image,
     }
 }
 
-pub(super) fn inspect(call: &Call<'_>, docker: &Docker) -> String {
-    let exists = call.arguments.iter().any(|reference| resolves(docker, reference));
+pub(super) fn inspect(docker: &Docker, references: &[String]) -> String {
+    let exists = references.iter().any(|reference| resolves(docker, reference));
     Value::from_iter(exists.then(|| json!({"Id": IMAGE_ID, "Architecture": "amd64"}))).to_string()
 }
 
 pub(super) fn list(docker: &Docker) -> String {
-    let tags = docker.release_tags.iter().map(String::as_str);
-    let tags = tags.chain(docker.has_image.then_some("app:latest"));
-    tags.map(|tag| format!("{IMAGE_ID} 1MB {tag}\n")).collect()
+    lines(tags(docker).iter().map(|tag| format!("{IMAGE_ID} 1MB {tag}")))
 }
 
 /// Returns `reference` if the host has it. It also stands for the archive of `docker save`.
@@ -41,5 +48,55 @@ pub(super) fn add_name(docker: &mut Docker, name: &str) {
     match name.starts_with(TAG_PREFIX) {
         true => _ = docker.release_tags.insert(name.to_owned()),
         false => docker.has_image |= !name.is_empty(),
+    }
+}
+
+pub(super) fn untag(docker: &mut Docker, tags: &[String]) {
+    docker.release_tags.retain(|tag| !tags.contains(tag));
+    if tags.iter().any(|tag| tag == NAME) {
+        docker.has_image = false;
+    }
+}
+
+pub(super) fn tag_if_dangling(docker: &mut Docker, tag: &str) {
+    if resolves(docker, IMAGE_ID) && tags(docker).is_empty() {
+        docker.parked_tag = Some(tag.to_owned());
+    }
+}
+
+/// Docker refuses to remove the last tag of an image that has a container.
+pub(super) fn remove_parked_tag(docker: &mut Docker, tag: &str) {
+    let is_refused = tags(docker) == [tag] && !docker.containers.is_empty();
+    if docker.snapshots.is_empty() && !is_refused {
+        docker.parked_tag.take_if(|parked| parked == tag);
+    }
+}
+
+pub(super) fn record_delivery(docker: &mut Docker, name: &str, is_new: bool) {
+    if is_new || !docker.delivered_names.is_empty() {
+        docker.delivered_names.insert(name.to_owned());
+    }
+}
+
+pub(super) fn usage(docker: &Docker) -> String {
+    let delivered =
+        docker.delivered_names.iter().map(|name| format!("delivered {IMAGE_ID} {name}"));
+    let users = docker.snapshots.len() + docker.containers.len();
+    lines(delivered) + &format!("used {IMAGE_ID}\n").repeat(users)
+}
+
+pub(super) fn remove(docker: &mut Docker) -> Result<(), String> {
+    let has_foreign_name = tags(docker).iter().any(|tag| !docker.delivered_names.contains(*tag));
+    if has_foreign_name || !docker.containers.is_empty() {
+        return Err("it is in use".into());
+    }
+    docker.has_image = false;
+    docker.release_tags.clear();
+    Ok(())
+}
+
+pub(super) fn forget(docker: &mut Docker) {
+    if !resolves(docker, IMAGE_ID) {
+        docker.delivered_names.clear();
     }
 }

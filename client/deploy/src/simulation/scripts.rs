@@ -1,264 +1,342 @@
-//! The model of each script that a deployment runs on a host.
-//!
-//! A script is a sequence of actions, and a fault can strike each of them. A script that the model
-//! lacks fails the test.
+//! The model of each host operation, as the sequence of actions that its script takes.
 
-use api::compose::SERVICE;
 use data_encoding::HEXLOWER;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::call::Call;
-use super::creation;
+use super::call::{Action, Call, Reply, lines, read, receive, try_write, write};
 use super::docker::{Container, Docker, Status};
-use super::images;
-use super::state::State;
-use crate::config;
-use crate::host::{self, containers, link, listeners, logs, mounts, parking};
-use crate::images::{delivery, history, saved, stock, unused};
-use crate::run::{capacity, daemons, storage};
+use super::{creation, images};
+use crate::host::operation::{ComposeTask, HostOperation, ReleasePart};
 
-/// One thing that a script does. The actions from [`Action::LoadImage`] on change something.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
-pub(super) enum Action {
-    Preflight,
-    FindCompose,
-    ReadConfig,
-    Identify,
-    /// A check or a clean-up that always succeeds, and prints nothing.
-    Check,
-    ListIds,
-    ListImages,
-    ListResources,
-    ReadCapacity,
-    ListListeners,
-    Inspect,
-    InspectAll,
-    InspectImage,
-    InspectVolumes,
-    ReadSnapshots,
-    ListReleases,
-    ReadManifest,
-    CheckRelease,
-    ReadRelease,
-    SaveImage,
-    FindFiles,
-    LoadImage,
-    TagImage,
-    UntagImages,
-    UploadFiles,
-    CleanFiles,
-    SaveLog,
-    DeleteLogs,
-    WriteRelease,
-    Create,
-    Discard,
-    Recreate,
-    Name,
-    Start,
-    Stop,
-    StopUnlessRestarted,
-    Remove,
-    SaveSnapshot,
-    ClearPolicy,
-    NameParked,
-    RestorePolicy,
-    Restart,
-    DeleteSnapshot,
-}
-
-/// The actions of a script. Its other parts only define shell functions.
-pub(super) fn actions(script: &[&str]) -> &'static [Action] {
-    use Action::*;
-    let known = script.iter().find_map(|part| -> Option<&'static [Action]> {
-        Some(match *part {
-            host::PREFLIGHT => &[Preflight],
-            host::FIND_COMPOSE => &[FindCompose],
-            config::CONFIG => &[ReadConfig],
-            daemons::BUILTIN_NETWORKS => &[Identify],
-            link::PROBE | mounts::CHECK | containers::REMOVE_NETWORKS => &[Check],
-            logs::LOG_TAIL | logs::STATE => &[Check],
-            containers::LIST_IDS => &[ListIds],
-            capacity::READ_CAPACITY => &[ReadCapacity],
-            containers::LIST_RESOURCES => &[ListResources],
-            containers::INSPECT_ONE => &[Inspect],
-            containers::INSPECT_ALL => &[InspectAll],
-            containers::INSPECT_IMAGES => &[InspectImage],
-            containers::CREATE => &[Create],
-            containers::DISCARD => &[Discard],
-            containers::START => &[Name, Start],
-            containers::STOP => &[Stop],
-            containers::REMOVE => &[Remove, DeleteSnapshot],
-            listeners::LIST_LISTENERS => &[ListListeners],
-            parking::READ_SNAPSHOTS => &[ReadSnapshots],
-            parking::PARK => &[SaveSnapshot, Stop, ClearPolicy, NameParked],
-            parking::UNPARK => &[Name, RestorePolicy, Restart, DeleteSnapshot],
-            parking::RECREATE => &[Recreate],
-            storage::INSPECT_VOLUMES => &[InspectVolumes],
-            delivery::SAVE => &[SaveImage],
-            delivery::LOAD => &[LoadImage],
-            delivery::TAG => &[TagImage],
-            saved::UNTAG => &[UntagImages],
-            history::READ_RECORD | history::TAG_TIME | history::CONTAINER_IMAGES => &[Check],
-            stock::LIST => &[ListImages],
-            stock::RECORD_DELIVERY | unused::AWAIT_PRUNE => &[Check],
-            mounts::LACKS => &[FindFiles],
-            mounts::UPLOAD => &[UploadFiles],
-            mounts::CLEAN => &[CleanFiles],
-            host::restart::RESTART => &[StopUnlessRestarted, Start],
-            host::releases::LIST_RELEASES => &[ListReleases],
-            host::releases::READ_MANIFEST => &[ReadManifest],
-            host::releases::CHECK_RELEASE => &[CheckRelease],
-            host::releases::READ_RELEASE => &[ReadRelease],
-            host::releases::WRITE_RELEASE => &[WriteRelease],
-            host::log_archive::SAVE_LOG => &[SaveLog],
-            host::log_archive::DELETE_LOGS => &[DeleteLogs],
-            _ => return None,
-        })
-    });
-    known.unwrap_or_else(|| panic!("the model lacks this script:\n{}", script.join("\n")))
-}
-
-impl Action {
-    pub(super) fn is_write(self) -> bool {
-        self >= Self::LoadImage
-    }
-
-    pub(super) fn reads_input(self) -> bool {
-        use Action::*;
-        matches!(self, Create | Recreate | SaveSnapshot | UploadFiles | LoadImage | WriteRelease)
-    }
-
-    /// Carries the action out, and returns its output or its error.
-    pub(super) fn run(self, call: &Call<'_>, state: &mut State) -> Result<String, String> {
-        match self {
-            Self::Create => creation::create(call, state)?,
-            Self::Recreate => creation::recreate(call, state)?,
-            _ => match self.read(call, state.docker(call.node))? {
-                Some(output) => return Ok(output),
-                None => self.change(call, state.docker(call.node))?,
-            },
+/// The actions of an operation that starts on `host`.
+pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Action<'a>> {
+    use HostOperation::*;
+    match operation {
+        Preflight => vec![Action::new("Preflight", |call, _| {
+            Ok(lines(["0", "root", call.node, "x86_64", "/root"]))
+        })],
+        FindCompose { .. } => vec![read("FindCompose", |_| Ok("2.26.1".into()))],
+        Compose { compose_task: ComposeTask::Config, .. } => {
+            vec![Action::new("ReadConfig", |call, _| Ok(call.file.config.to_string()))]
         }
-        Ok(String::new())
-    }
+        IdentifyDaemon => vec![Action::new("Identify", |call, _| Ok(call.node.into()))],
+        ReadCapacity => vec![read("ReadCapacity", |_| Ok("[2,1073741824,[]]".into()))],
+        ListResources { .. } => vec![read("ListResources", |docker| {
+            Ok(lines(docker.volumes.iter().map(|name| format!("volume {name}"))))
+        })],
+        InspectVolumes { names } => vec![read("InspectVolumes", |docker| {
+            let found = names.iter().filter(|name| docker.volumes.contains(*name));
+            let inspected = found.map(|name| json!({"Name": name, "Driver": "local"}));
+            Ok(Value::from_iter(inspected).to_string())
+        })],
 
-    /// Returns the output of an action that only reads.
-    fn read(self, call: &Call<'_>, docker: &Docker) -> Result<Option<String>, String> {
-        let (now, arguments) = (Instant::now(), call.arguments);
-        let listed = || {
-            let service =
-                arguments[1].strip_prefix(SERVICE).and_then(|rest| rest.strip_prefix('='));
-            let all = docker.containers.iter();
-            all.filter(move |container| service.is_none_or(|key| key == container.service()))
-        };
-        let inspect = |container: &Container| container.inspect(now);
-        let release = || docker.releases.get(&arguments[1]).ok_or("No such file");
-        Ok(Some(match self {
-            Self::Preflight => format!("0\nroot\n{}\nx86_64\n/root\n", call.node),
-            Self::FindCompose => "2.26.1".into(),
-            Self::ReadConfig => call.file.config.to_string(),
-            Self::Identify => call.node.into(),
-            Self::Check => String::new(),
-            Self::ListIds => listed().map(|container| container.id.clone() + "\n").collect(),
-            Self::ReadCapacity => "[2,1073741824,[]]".to_owned(),
-            Self::ListResources => {
-                docker.volumes.iter().map(|name| format!("volume {name}\n")).collect()
+        ListContainerIds { service, .. } => {
+            let list = read("ListIds", |docker| {
+                Ok(lines(listed(docker, Some(service)).map(|container| &container.id)))
+            });
+            vec![list.for_service(service)]
+        }
+        InspectContainer { id } => {
+            let inspect = read("Inspect", |docker| {
+                Ok(json!([docker.get(id)?.inspect(Instant::now())]).to_string())
+            });
+            vec![inspect.for_container(id)]
+        }
+        InspectContainers { service, .. } => {
+            let inspect = read("InspectAll", |docker| {
+                let containers = listed(docker, service.as_deref());
+                let inspected = containers.map(|container| container.inspect(Instant::now()));
+                Ok(Value::from_iter(inspected).to_string())
+            });
+            vec![inspect.for_service(service.as_deref().unwrap_or_default())]
+        }
+        ListListeners { id } => {
+            vec![read("ListListeners", |docker| docker.get(id).map(listeners)).for_container(id)]
+        }
+        Create { project, base, service, known, networks, .. } => {
+            let create = receive("Create", |call, state| {
+                creation::create(project, base, service, &known.0, networks, call, state)
+            });
+            while_unpaused(host, service, create.for_service(service))
+        }
+        Discard { service, known, .. } => {
+            let discard = write("Discard", move |docker| {
+                let is_unknown = |container: &mut Container| {
+                    container.service() == service
+                        && container.started.is_none()
+                        && !known.0.contains(&container.id)
+                };
+                docker.removed.extend(docker.containers.extract_if(.., is_unknown));
+            });
+            vec![discard.for_service(service)]
+        }
+        Start { id, name, rename, once } => {
+            let set_name =
+                try_write("Name", |docker| if *rename { docker.rename(id, name) } else { Ok(()) });
+            let start = try_write("Start", |docker| {
+                let has_run = docker.get(id)?.status(Instant::now()) != Status::Created;
+                if *once && has_run { Ok(()) } else { docker.start(id) }
+            });
+            vec![set_name.for_container(id), start.for_container(id)]
+        }
+        Stop { id, .. } => vec![unless_gone("Stop", id, |docker| docker.stop(id))],
+        Restart { containers, .. } => {
+            containers.iter().flat_map(|[id, started_at]| restart(id, started_at)).collect()
+        }
+        Remove { id, tag, with_anonymous_volumes, .. } => {
+            let remove = unless_gone("Remove", id, |docker| {
+                docker.remove(id)?;
+                if *with_anonymous_volumes {
+                    creation::remove_anonymous_volume(docker, id);
+                }
+                Ok(())
+            });
+            let forget = write("DeleteSnapshot", move |docker| {
+                docker.snapshots.remove(id);
+                images::remove_parked_tag(docker, tag);
+            });
+            vec![remove, forget.for_container(id)]
+        }
+        ReadSnapshots { .. } => {
+            vec![read("ReadSnapshots", |docker| Ok(lines(docker.snapshots.values())))]
+        }
+        Park { id, parked_name, size, tag, .. } => park(id, parked_name, *size, tag.as_deref()),
+        Unpark { id, name, policy, start, original, .. } => {
+            let actions = [
+                try_write("Name", |docker| docker.rename(id, name)),
+                try_write("RestorePolicy", move |docker| match policy {
+                    Some(policy) => set_policy(docker, id, policy),
+                    None => Ok(()),
+                }),
+                try_write("Restart", |docker| if *start { docker.start(id) } else { Ok(()) }),
+                write("DeleteSnapshot", |docker| _ = docker.snapshots.remove(original)),
+            ];
+            actions.map(|action| action.for_container(id)).into()
+        }
+        Recreate { name, stale, networks, .. } => vec![receive("Recreate", |call, state| {
+            creation::recreate(name, stale.as_deref(), networks, call, state)
+        })],
+
+        SaveLog { id, .. } => {
+            vec![write("SaveLog", |docker| docker.has_logs = true).for_container(id)]
+        }
+        DeleteLogs { .. } => vec![write("DeleteLogs", |docker| docker.has_logs = false)],
+
+        LacksPath { path } => vec![read("FindFiles", |docker| {
+            let is_missing = docker.copies.is_empty() && !docker.files.contains_key(path);
+            Ok(lines(is_missing.then_some("missing")))
+        })],
+        Upload { directory } => vec![receive("UploadFiles", |call, state| {
+            state.docker(call.node).copies.insert(directory.clone());
+            Ok(())
+        })],
+        Seed { path, size, .. } => vec![receive("Seed", |call, state| {
+            let content = complete_input(call, *size)?;
+            state.docker(call.node).files.entry(path.clone()).or_insert(content.into());
+            Ok(())
+        })],
+        ListDirectory { directory } if holds_releases(directory) => {
+            vec![read("ListReleases", |docker| Ok(lines(docker.releases.keys())))]
+        }
+        CleanDirectory { directory, kept } => vec![write("CleanFiles", |docker| {
+            if holds_releases(directory) {
+                docker.releases.retain(|name, _| kept.contains(name));
+            } else {
+                docker.copies.retain(|copy| kept.iter().any(|name| copy.ends_with(name)));
             }
-            Self::ListListeners => {
-                let container = docker.get(&arguments[0])?;
-                let port = container.variable("PORT").parse::<u16>().ok();
-                let port = port.filter(|_| container.works(now));
-                format!(
-                    "table\n{}",
-                    port.map_or(String::new(), |port| format!("00000000:{port:04X}"))
-                )
+        })],
+        ReadRelease { digest, part, .. } => vec![read_release(digest, *part)],
+        WriteRelease { digest, size, .. } => vec![receive("WriteRelease", |call, state| {
+            let release = complete_input(call, *size)?;
+            state.docker(call.node).releases.insert(digest.clone(), release.into());
+            Ok(())
+        })],
+
+        ListImages => vec![read("ListImages", |docker| Ok(images::list(docker)))],
+        InspectImages { references } => {
+            vec![read("InspectImage", |docker| Ok(images::inspect(docker, references)))]
+        }
+        TagImage { image, name } => vec![try_write("TagImage", |docker| {
+            images::require(docker, image)?;
+            images::add_name(docker, name);
+            Ok(())
+        })],
+        UntagImages { tags } => vec![write("UntagImages", |docker| images::untag(docker, tags))],
+        SaveImage { name } => vec![read("SaveImage", |docker| images::require(docker, name))],
+        LoadImage => vec![receive("LoadImage", |call, state| {
+            images::add_name(state.docker(call.node), call.input);
+            Ok(())
+        })],
+        WriteImageOrigin { file, line, .. } => vec![write("WriteOrigin", |docker| {
+            docker.files.insert(file.clone(), line.clone());
+        })],
+        ReadImageOrigin { file, .. } => {
+            vec![read("ReadOrigin", |docker| Ok(lines(docker.files.get(file))))]
+        }
+        RecordDelivery { name, is_new, .. } => {
+            vec![write("RecordDelivery", |docker| images::record_delivery(docker, name, *is_new))]
+        }
+        ReadImageUsage { .. } => vec![read("ReadImageUsage", |docker| Ok(images::usage(docker)))],
+        RemoveImage { .. } => vec![try_write("RemoveImage", images::remove)],
+        ForgetImages { .. } => vec![write("ForgetImages", images::forget)],
+
+        // A modelled host has every mount. It has no log lines, tag times or networks of other
+        // drivers, and no image prune runs beside a command.
+        ReadLogTail { id } | InspectState { id } => vec![read("Check", nothing).for_container(id)],
+        Probe
+        | CheckMounts { .. }
+        | RemoveNetworks { .. }
+        | ReadTagTime { .. }
+        | ListContainerImages { .. }
+        | AwaitUnlocked { .. } => vec![read("Check", nothing)],
+
+        HoldLock { .. } | UnderLock { .. } => unreachable!("the transport models the lock"),
+        // The model has no registry, build or laptop, and runs no command that streams or installs.
+        Compose { .. }
+        | PullImage { .. }
+        | PullAgain { .. }
+        | ReadImageManifest { .. }
+        | DialDocker
+        | HasDirectory { .. }
+        | ListDirectory { .. }
+        | ListLockedProjects { .. }
+        | DiagnoseAgent { .. }
+        | Relay { .. }
+        | Exec { .. }
+        | ReadLogs { .. }
+        | FollowLogs { .. }
+        | ReadSavedLogs { .. }
+        | AsRoot { .. }
+        | ScanHostKey { .. }
+        | InspectMachine
+        | CheckDocker
+        | DescribeBinary
+        | SendBinary
+        | Install { .. }
+        | AddGroups
+        | Doctor
+        | Join { .. }
+        | ReadStatus
+        | AwaitSync
+        | Custom { .. } => panic!("the model lacks {operation:?}"),
+    }
+}
+
+fn nothing(_: &Docker) -> Reply {
+    Ok(String::new())
+}
+
+fn listed<'a>(docker: &'a Docker, service: Option<&'a str>) -> impl Iterator<Item = &'a Container> {
+    let all = docker.containers.iter();
+    all.filter(move |container| service.is_none_or(|key| key == container.service()))
+}
+
+fn listeners(container: &Container) -> String {
+    match container.variable("PORT").parse::<u16>() {
+        Ok(port) if container.works(Instant::now()) => format!("table\n00000000:{port:04X}"),
+        _ => "table\n".to_owned(),
+    }
+}
+
+/// A change that counts as done if its container is gone.
+fn unless_gone<'a>(
+    name: &'static str,
+    id: &'a str,
+    change: impl Fn(&mut Docker) -> Result<(), String> + 'a,
+) -> Action<'a> {
+    let action =
+        try_write(name, move |docker| if docker.get(id).is_ok() { change(docker) } else { Ok(()) });
+    action.for_container(id)
+}
+
+/// Unpauses the paused containers of a service for the time of `action`.
+fn while_unpaused<'a>(host: &Docker, service: &str, action: Action<'a>) -> Vec<Action<'a>> {
+    let paused = listed(host, Some(service)).filter(|container| container.is_paused);
+    let ids = Vec::from_iter(paused.map(|container| container.id.clone()));
+    if ids.is_empty() {
+        return vec![action];
+    }
+    let set_paused = |name, is_paused| {
+        let ids = ids.clone();
+        write(name, move |docker| {
+            for container in &mut docker.containers {
+                if ids.contains(&container.id) && container.is_active(Instant::now()) {
+                    container.is_paused = is_paused;
+                }
             }
-            Self::Inspect => json!([inspect(docker.get(&arguments[0])?)]).to_string(),
-            Self::InspectAll => Value::from_iter(listed().map(inspect)).to_string(),
-            Self::InspectImage => images::inspect(call, docker),
-            Self::ListImages => images::list(docker),
-            Self::InspectVolumes => {
-                let found = arguments.iter().filter(|name| docker.volumes.contains(*name));
-                Value::from_iter(found.map(|name| json!({"Name": name, "Driver": "local"})))
-                    .to_string()
-            }
-            Self::ReadSnapshots => {
-                docker.snapshots.values().map(|json| json.clone() + "\n").collect()
-            }
-            Self::ListReleases => docker.releases.keys().map(|name| name.clone() + "\n").collect(),
-            Self::ReadManifest => release()?.split_inclusive('\n').take(1).collect(),
-            Self::CheckRelease => {
-                let (line, contents) = release()?.split_once('\n').unwrap_or_default();
+        })
+    };
+    let pause = Action { is_cleanup: true, ..set_paused("Pause", true) };
+    vec![set_paused("Unpause", false), action, pause]
+}
+
+fn restart<'a>(id: &'a str, started_at: &'a str) -> [Action<'a>; 2] {
+    let step = move |name, change: fn(&mut Docker, &str) -> Result<(), String>| {
+        try_write(name, move |docker| {
+            let has_restarted = docker.get(id)?.started_at() != started_at;
+            if has_restarted { Ok(()) } else { change(docker, id) }
+        })
+    };
+    let actions = [step("StopUnlessRestarted", Docker::stop), step("Start", Docker::start)];
+    actions.map(|action| action.for_container(id))
+}
+
+fn park<'a>(
+    id: &'a str,
+    parked_name: &'a str,
+    size: usize,
+    tag: Option<&'a str>,
+) -> Vec<Action<'a>> {
+    let save = receive("SaveSnapshot", move |call, state| {
+        let docker = state.docker(call.node);
+        if let Ok(snapshot) = complete_input(call, size) {
+            docker.snapshots.insert(id.to_owned(), snapshot.to_owned());
+        }
+        if let Some(tag) = tag {
+            images::tag_if_dangling(docker, tag);
+        }
+        Ok(())
+    });
+    vec![
+        save.for_container(id),
+        unless_gone("Stop", id, |docker| docker.stop(id)),
+        unless_gone("ClearPolicy", id, |docker| set_policy(docker, id, "no")),
+        unless_gone("NameParked", id, |docker| docker.rename(id, parked_name)),
+        unless_gone("StopAgain", id, |docker| docker.stop(id)),
+    ]
+}
+
+fn set_policy(docker: &mut Docker, id: &str, policy: &str) -> Result<(), String> {
+    policy.clone_into(&mut docker.find(id)?.restart_policy);
+    Ok(())
+}
+
+fn complete_input<'a>(call: &Call<'a>, size: usize) -> Result<&'a str, String> {
+    if call.input.len() == size { Ok(call.input) } else { Err("the input is incomplete".into()) }
+}
+
+fn holds_releases(directory: &str) -> bool {
+    directory.ends_with("/releases")
+}
+
+fn read_release(file: &str, part: ReleasePart) -> Action<'_> {
+    let name = match part {
+        ReleasePart::Manifest => "ReadManifest",
+        ReleasePart::Summary => "CheckRelease",
+        ReleasePart::Whole => "ReadRelease",
+    };
+    read(name, move |docker| {
+        let release = docker.releases.get(file).ok_or("No such file")?;
+        Ok(match part {
+            ReleasePart::Manifest => release.split_inclusive('\n').take(1).collect(),
+            ReleasePart::Summary => {
+                let (line, contents) = release.split_once('\n').unwrap_or_default();
                 let checksum = digest(&SHA256, contents.as_bytes());
                 format!("{line}\n{}  -\n", HEXLOWER.encode(checksum.as_ref()))
             }
-            Self::ReadRelease => release()?.to_string(),
-            Self::SaveImage => images::require(docker, &arguments[0])?,
-            Self::FindFiles => if docker.copies.is_empty() { "missing" } else { "" }.into(),
-            _ => return Ok(None),
-        }))
-    }
-
-    fn change(self, call: &Call<'_>, docker: &mut Docker) -> Result<(), String> {
-        let argument = |index: usize| call.arguments.get(index).map_or("", String::as_str);
-        let (id, now) = (argument(0), Instant::now());
-        let status = docker.get(id).map(|container| container.status(now));
-        match self {
-            Self::LoadImage => images::add_name(docker, call.input),
-            Self::TagImage => {
-                images::require(docker, id)?;
-                images::add_name(docker, argument(1));
-            }
-            Self::UntagImages => docker.release_tags.retain(|tag| !call.arguments.contains(tag)),
-            Self::UploadFiles => _ = docker.copies.insert(argument(0).to_owned()),
-            Self::SaveLog => docker.has_logs = true,
-            Self::DeleteLogs => docker.has_logs = false,
-            Self::WriteRelease if call.input.len().to_string() != argument(2) => {
-                return Err("the input is incomplete".into());
-            }
-            Self::WriteRelease => _ = docker.releases.insert(argument(1).into(), call.input.into()),
-            Self::CleanFiles if argument(0).ends_with("/releases") => {
-                docker.releases.retain(|name, _| call.arguments.contains(name));
-            }
-            Self::CleanFiles => {
-                let used = &call.arguments[1..];
-                docker.copies.retain(|copy| used.iter().any(|name| copy.ends_with(name)));
-            }
-            Self::Discard => {
-                let is_unknown = |container: &mut Container| {
-                    argument(1) == format!("{SERVICE}={}", container.service())
-                        && container.started.is_none()
-                        && !argument(2).contains(&container.id)
-                };
-                docker.removed.extend(docker.containers.extract_if(.., is_unknown));
-            }
-            Self::SaveSnapshot => _ = docker.snapshots.insert(id.to_owned(), call.input.to_owned()),
-            Self::DeleteSnapshot => {
-                // The last argument of `UNPARK` is the file, whose container may be a copy.
-                let file = call.arguments.get(4).and_then(|path| Some(path.rsplit_once('/')?.1));
-                docker.snapshots.remove(file.unwrap_or(id));
-            }
-            Self::Stop | Self::Remove | Self::ClearPolicy | Self::NameParked if status.is_err() => {
-            }
-            Self::Stop => docker.stop(id)?,
-            Self::StopUnlessRestarted if docker.get(id)?.started_at() == argument(1) => {
-                docker.stop(id)?
-            }
-            Self::Remove => docker.remove(id)?,
-            Self::ClearPolicy => "no".clone_into(&mut docker.find(id)?.restart_policy),
-            Self::Name | Self::NameParked if !argument(1).is_empty() => {
-                docker.rename(id, argument(1))?;
-            }
-            Self::Start if argument(2) != "once" || status? == Status::Created => {
-                docker.start(id)?
-            }
-            Self::RestorePolicy if !argument(2).is_empty() => {
-                argument(2).clone_into(&mut docker.find(id)?.restart_policy);
-            }
-            Self::Restart if argument(3) == "start" => docker.start(id)?,
-            _ => {}
-        }
-        Ok(())
-    }
+            ReleasePart::Whole => release.to_string(),
+        })
+    })
 }

@@ -1,6 +1,7 @@
 //! The model of the connections to the hosts, of their locks, and of the faults of a script.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::future::pending;
 use std::io;
@@ -15,12 +16,12 @@ use tokio::sync::watch;
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
-use super::call::Call;
+use super::call::{Action, Call, Reply};
 use super::faults::{Fault, Step};
 use super::scripts::actions;
 use super::world::World;
 use crate::host::lock;
-use crate::host::restart::RESTART;
+use crate::host::operation::HostOperation;
 use crate::host::shell::{Dialer, Process, Transport};
 
 const ACTION_TIME: Duration = Duration::from_millis(20);
@@ -32,7 +33,8 @@ const INJECTED: &str = "a fault";
 /// The network between the deployer and the hosts.
 pub(super) struct Network {
     local: Rc<Machine>,
-    remote: Rc<Machine>,
+    /// The other hosts, by address.
+    remote: BTreeMap<String, Rc<Machine>>,
 }
 
 /// What a host has only while the command runs.
@@ -57,12 +59,19 @@ struct Pipes(DuplexStream, DuplexStream);
 
 impl Network {
     pub(super) fn new(world: &Rc<World>) -> Self {
-        let nodes = if world.state.borrow().local == "h1" { ["h1", "h2"] } else { ["h2", "h1"] };
-        let [local, remote] = nodes.map(|node| {
-            let (is_cut_off, holder, changes) = Default::default();
-            Rc::new(Machine { world: world.clone(), node, is_cut_off, holder, changes })
-        });
-        Self { local, remote }
+        let machine = |node| {
+            Rc::new(Machine {
+                world: world.clone(),
+                node,
+                is_cut_off: Cell::default(),
+                holder: RefCell::default(),
+                changes: Cell::default(),
+            })
+        };
+        let state = world.state.borrow();
+        let others = state.hosts.keys().copied().filter(|node| *node != state.local);
+        let remote = others.map(|node| (format!("192.0.2.{}", &node[1..]), machine(node)));
+        Self { local: machine(state.local), remote: remote.collect() }
     }
 }
 
@@ -77,8 +86,8 @@ impl Dialer for Network {
     }
 
     async fn dial(&self, _: &[OsString], destination: &str) -> io::Result<Box<dyn Transport>> {
-        let Machine { world, node, is_cut_off, .. } = &*self.remote;
-        assert_eq!(destination, format!("192.0.2.{}", &node[1..]));
+        let machine = &self.remote[destination];
+        let Machine { world, node, is_cut_off, .. } = &**machine;
         let fault = world.step(Step {
             name: format!("{node}: connect"),
             is_write: false,
@@ -91,31 +100,32 @@ impl Dialer for Network {
             Some(Fault::Hang) => pending().await,
             Some(Fault::Error) => "Permission denied (publickey).",
             Some(Fault::Drop) => "kex_exchange_identification: Connection closed by remote host",
-            _ => return Ok(connect(&self.remote)),
+            _ => return Ok(connect(machine)),
         }))
     }
 }
 
 #[async_trait(?Send)]
 impl Transport for Connection {
-    async fn start(
-        &self,
-        script: &[&'static str],
-        arguments: &[&str],
-    ) -> io::Result<Process<'static>> {
+    async fn start(&self, operation: &HostOperation) -> io::Result<Process<'static>> {
         if *self.has_dropped.borrow() {
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "Connection closed"));
         }
         let [(input, stdin), (output, stdout), (errors, mut stderr)] = [PIPE_BYTES; 3].map(duplex);
-        let arguments: Vec<_> = arguments.iter().map(|argument| (*argument).to_owned()).collect();
-        let (connection, script) = (self.clone(), script.to_vec());
+        let connection = self.clone();
+        let operation = operation.clone();
         // A script is a task of its own, so it outlives the deployer and the connection.
         let task = spawn_local(async move {
             let mut pipes = Pipes(stdin, stdout);
-            let result = match script[0] {
-                lock::HOLD => connection.hold(&arguments, &mut pipes).await,
-                lock::BEGIN_CHANGE => connection.change(&script, &arguments, &mut pipes).await,
-                _ => connection.run(&script, &arguments, &mut pipes).await,
+            let result = match &operation {
+                HostOperation::HoldLock { marker, lease_seconds, .. } => {
+                    connection.hold(marker, Duration::from_secs(*lease_seconds), &mut pipes).await
+                }
+                HostOperation::UnderLock { marker, limit_seconds, operation, .. } => {
+                    let limit = Duration::from_secs(*limit_seconds);
+                    connection.change(marker, limit, operation, &mut pipes).await
+                }
+                _ => connection.run(&operation, &mut pipes).await,
             };
             match result {
                 _ if *connection.has_dropped.borrow() => SSH_FAILED,
@@ -147,63 +157,51 @@ impl Connection {
         Ok(fault == Some(Fault::LostReply))
     }
 
-    async fn run(
-        &self,
-        script: &[&str],
-        arguments: &[String],
-        pipes: &mut Pipes,
-    ) -> Result<String, String> {
+    async fn run(&self, operation: &HostOperation, pipes: &mut Pipes) -> Reply {
         let Machine { world, node, .. } = &*self.machine;
-        let subject = arguments.iter().find_map(|argument| match argument.split_once("service=") {
-            Some((_, service)) => Some(service),
-            None => argument.get(..12).filter(|start| start.starts_with("c0000000")),
-        });
-        let (mut input, mut output) = (Vec::new(), String::new());
-        for action in actions(script) {
-            if action.reads_input() {
-                pipes.0.read_to_end(&mut input).await.map_err(|error| error.to_string())?;
-            }
-            let is_lost = self
-                .step(&format!("{action:?} {}", subject.unwrap_or_default()), action.is_write())
-                .await?;
-            let input = String::from_utf8_lossy(&input);
-            let call = Call { node, arguments, input: &input, file: &world.file };
-            output = world.act(|state| action.run(&call, state))?;
-            if is_lost {
-                return Err(INJECTED.into());
+        let actions = actions(operation, &world.state.borrow().hosts[node]);
+        let mut reply = Ok(String::new());
+        for action in actions {
+            if reply.is_ok() || action.is_cleanup {
+                reply = reply.and(self.act(&action, pipes).await);
             }
         }
-        Ok(output)
+        reply
     }
 
-    /// Runs a script between [`lock::BEGIN_CHANGE`] and [`lock::END_CHANGE`].
+    async fn act(&self, action: &Action<'_>, pipes: &mut Pipes) -> Reply {
+        let Machine { world, node, .. } = &*self.machine;
+        let mut input = Vec::new();
+        if action.reads_input {
+            pipes.0.read_to_end(&mut input).await.map_err(|error| error.to_string())?;
+        }
+        let name = format!("{} {}", action.name, action.subject);
+        let is_lost = self.step(&name, action.is_write).await?;
+        let call = Call { node, input: &String::from_utf8_lossy(&input), file: &world.file };
+        let output = world.act(|state| (action.run)(&call, state))?;
+        if is_lost { Err(INJECTED.into()) } else { Ok(output) }
+    }
+
+    /// Runs an operation if `marker` holds the lock.
     async fn change(
         &self,
-        script: &[&str],
-        arguments: &[String],
+        marker: &str,
+        limit: Duration,
+        operation: &HostOperation,
         pipes: &mut Pipes,
-    ) -> Result<String, String> {
+    ) -> Reply {
         let Machine { holder, changes, .. } = &*self.machine;
-        if holder.borrow().as_ref() != Some(&arguments[1]) {
+        if holder.borrow().as_deref() != Some(marker) {
             return Err(lock::NOT_HELD.into());
         }
         changes.set(changes.get() + 1);
-        let run = async {
-            if !script.contains(&RESTART) {
-                return self.run(script, &arguments[3..], pipes).await;
-            }
-            for container in arguments[3..].chunks(2) {
-                self.run(script, container, pipes).await?;
-            }
-            Ok(String::new())
-        };
-        let result = timeout(seconds(&arguments[2]), run).await;
+        let result = timeout(limit, self.run(operation, pipes)).await;
         changes.set(changes.get() - 1);
         result.unwrap_or_else(|_| Err("the command was terminated".into()))
     }
 
-    /// Runs [`lock::HOLD`].
-    async fn hold(&self, arguments: &[String], pipes: &mut Pipes) -> Result<String, String> {
+    /// Takes the lock, and holds it while its lease is renewed.
+    async fn hold(&self, marker: &str, lease: Duration, pipes: &mut Pipes) -> Reply {
         let Machine { holder, changes, .. } = &*self.machine;
         if self.step("lock", true).await? {
             return Err(INJECTED.into());
@@ -211,13 +209,13 @@ impl Connection {
         if let Some(marker) = &*holder.borrow() {
             return Ok(format!("taken {marker}\n"));
         }
-        holder.replace(Some(arguments[1].clone()));
+        holder.replace(Some(marker.to_owned()));
         let renew = async {
             let mut is_locked = false;
             loop {
                 is_locked |= changes.get() == 0;
                 pipes.1.write_all(if is_locked { b"locked\n" } else { b"busy\n" }).await.ok()?;
-                timeout(seconds(&arguments[2]), pipes.0.read_u8()).await.ok()?.ok()?;
+                timeout(lease, pipes.0.read_u8()).await.ok()?.ok()?;
             }
         };
         let mut has_dropped = self.has_dropped.subscribe();
@@ -230,8 +228,4 @@ impl Connection {
         holder.take();
         Ok(String::new())
     }
-}
-
-fn seconds(argument: &str) -> Duration {
-    Duration::from_secs(argument.parse().expect("a number of seconds"))
 }

@@ -12,8 +12,6 @@ use crate::host::shell::Shell;
 use crate::output::Output;
 use crate::supervisor::supervise;
 
-const HANGS: &str = r#"id=$(docker ps -q) && docker "$2" "$1""#;
-
 #[derive(Default)]
 struct Server {
     pending: Cell<usize>,
@@ -51,12 +49,12 @@ impl Dialer for Rc<Server> {
 
 #[async_trait(?Send)]
 impl Transport for Connection {
-    async fn start(&self, script: &[&'static str], _: &[&str]) -> io::Result<Process<'static>> {
+    async fn start(&self, operation: &HostOperation) -> io::Result<Process<'static>> {
         let Self(server, login) = self;
-        let code = match script {
+        let code = match operation {
             _ if *login <= server.dropped.get() => 255,
-            [PROBE] => 0,
-            [HANGS] => return std::future::pending().await,
+            HostOperation::Probe => 0,
+            HostOperation::Stop { .. } => return std::future::pending().await,
             _ => {
                 server.scripts.set(server.scripts.get() + 1);
                 server.exit_code.get()
@@ -88,7 +86,7 @@ async fn thirty_hosts_connect_and_reconnect_within_max_startups() -> io::Result<
     server.refusals.set(("kex_exchange_identification: read: Connection reset by peer", 5));
     let shells = connect(&server, 30).await?;
     server.dropped.set(30);
-    let queries = shells.iter().chain(&shells).map(|shell| shell.query(&["docker ps"], &[]));
+    let queries = shells.iter().chain(&shells).map(|shell| shell.query(&HostOperation::ListImages));
     assert!(join_all(queries).await.iter().all(Result::is_ok));
     assert_eq!(server.logins.get(), 60, "each host reconnects once");
     assert!(server.most_pending.get() < 10);
@@ -107,7 +105,7 @@ async fn script_that_exits_with_255_is_not_repeated() -> io::Result<()> {
     let server = Rc::<Server>::default();
     let shells = connect(&server, 1).await?;
     server.exit_code.set(255);
-    assert!(shells[0].query(&["exit 255"], &[]).await.is_err());
+    assert!(shells[0].query(&HostOperation::ListImages).await.is_err());
     assert_eq!((server.scripts.get(), server.logins.get()), (1, 1));
     Ok(())
 }
@@ -119,7 +117,8 @@ async fn unreachable_host_is_awaited_once() -> io::Result<()> {
     server.dropped.set(1);
     server.refusals.set(("No route to host", u32::MAX));
     for _ in 0..3 {
-        let error = shells[0].query(&["docker ps"], &[]).await.expect_err("the host is gone");
+        let error =
+            shells[0].query(&HostOperation::ListImages).await.expect_err("the host is gone");
         assert!(error.to_string().ends_with("for 60 s: No route to host"), "{error}");
     }
     assert!((60..70).contains(&began.elapsed().as_secs()));
@@ -130,9 +129,10 @@ async fn unreachable_host_is_awaited_once() -> io::Result<()> {
 async fn hung_script_is_named_and_given_up() -> io::Result<()> {
     let (shells, printed) = (connect(&Rc::default(), 1).await?, RefCell::new(String::new()));
     let output = Output(&|_, line| printed.borrow_mut().push_str(line));
-    let result = supervise(output, shells[0].run(&[HANGS], &["abc", "stop"], &[])).await;
+    let stop = HostOperation::Stop { id: "abc".into(), name: "shop-db-1".into() };
+    let result = supervise(output, shells[0].query(&stop)).await;
     assert!(result.expect_err("it hangs").to_string().starts_with("no response in"));
     let printed = printed.take();
-    assert!(printed.starts_with("waiting for docker ps, docker stop on h2 (10 s)\n"), "{printed}");
+    assert!(printed.starts_with("stopping shop-db-1 on h2 (10 s)\n"), "{printed}");
     Ok(())
 }

@@ -28,9 +28,14 @@ impl Place {
         Claim::new(&self.shell, &self.prefix, owner).expect("random numbers")
     }
 
-    async fn change(&self, marker: &str, limit: &str, script: &'static str) -> Process<'_> {
-        let arguments = [&self.prefix, marker, limit, &self.prefix];
-        let mut process = self.shell.spawn(&[BEGIN_CHANGE, script, END_CHANGE], &arguments).await;
+    async fn change(&self, marker: &str, limit_seconds: u64, script: &'static str) -> Process<'_> {
+        let locked = HostOperation::UnderLock {
+            prefix: self.prefix.clone(),
+            marker: marker.to_owned(),
+            limit_seconds,
+            operation: Box::new(HostOperation::custom(script, &[&self.prefix])),
+        };
+        let mut process = self.shell.spawn(&locked).await;
         if let Ok(process) = &mut process {
             let _ = process.input.write_all(b"input\n").await;
         }
@@ -87,7 +92,13 @@ async fn overtaken_command_starts_no_change_and_writes_no_record() -> io::Result
 #[tokio::test]
 async fn lock_expires_although_its_input_stays_open() -> io::Result<()> {
     let place = Place::new()?;
-    let mut frozen = place.shell.spawn(&[HOLD], &[&place.prefix, "a.1.a@h1", "1", "first"]).await?;
+    let hold = HostOperation::HoldLock {
+        prefix: place.prefix.clone(),
+        marker: "a.1.a@h1".into(),
+        lease_seconds: 1,
+        is_first: true,
+    };
+    let mut frozen = place.shell.spawn(&hold).await?;
     while within(LEASE, frozen.line()).await?.is_some() {}
     assert!(place.claim("bob@h2").take().await.is_ok());
     Ok(())
@@ -97,12 +108,13 @@ async fn lock_expires_although_its_input_stays_open() -> io::Result<()> {
 async fn holder_without_a_marker_excludes_and_is_excluded() -> io::Result<()> {
     const PREVIOUS: &str = r#"mkdir -p "$1.lock"; exec 9<"$1.lock"; flock -n 9 && echo && cat"#;
     let place = Place::new()?;
-    let mut previous = place.shell.spawn(&[PREVIOUS], &[&place.prefix]).await?;
+    let mut previous =
+        place.shell.spawn(&HostOperation::custom(PREVIOUS, &[&place.prefix])).await?;
     previous.line().await?;
     assert!(rival(&mut place.claim("ann@h1")).await.contains("older release"));
     previous.wait().await?;
     let _holder = place.claim("ann@h1").take().await.expect("the lock is free");
-    assert!(place.shell.query(&[PREVIOUS], &[&place.prefix]).await.is_err());
+    assert!(place.shell.query(&HostOperation::custom(PREVIOUS, &[&place.prefix])).await.is_err());
     Ok(())
 }
 
@@ -113,13 +125,13 @@ async fn next_holder_waits_for_a_change_whose_input_never_closes() -> io::Result
     let holder = claim.take().await.expect("the lock is free");
     let marker = holder.marker.clone();
     let script = r#": >"$1-began"; cat >"$1-partial"; sleep 0.3; mv "$1-partial" "$1-done""#;
-    let _stalled = place.change(&marker, "60", script).await;
+    let _stalled = place.change(&marker, 60, script).await;
     place.await_file("shop-began").await;
     drop(holder);
     let _holder = claim.take().await.expect("the change has finished");
     assert!(place.directory.path().join("shop-done").exists());
 
-    let late = place.change(&marker, "60", r#": >"$1-late""#).await.wait().await;
+    let late = place.change(&marker, 60, r#": >"$1-late""#).await.wait().await;
     assert_eq!(late.expect_err("the tenure has ended").to_string(), NOT_HELD);
     assert!(!place.directory.path().join("shop-late").exists());
     Ok(())
@@ -139,8 +151,8 @@ async fn retake_waits_for_an_own_change_beyond_the_busy_timeout() -> io::Result<
             lease.end(&lease.tenure().await?);
             lease.tenure().await.map(drop)
         };
-        let (script, arguments) = ([r#": >"$1-began"; sleep 2"#], [&*place.prefix]);
-        tokio::try_join!(host.change(&script, &arguments, &[]), retake).map(drop)
+        let slow = HostOperation::custom(r#": >"$1-began"; sleep 2"#, &[&place.prefix]);
+        tokio::try_join!(host.change(&slow, &[]), retake).map(drop)
     };
     with_leases(Output(&|_, _| {}), command).await
 }
@@ -150,9 +162,9 @@ async fn change_reports_its_error_and_is_terminated_at_its_limit() -> io::Result
     let place = Place::new()?;
     let mut claim = place.claim("ann@h1");
     let holder = claim.take().await.expect("the lock is free");
-    let failed = place.change(&holder.marker, "60", "cat; echo no space >&2; exit 3").await;
+    let failed = place.change(&holder.marker, 60, "cat; echo no space >&2; exit 3").await;
     assert_eq!(failed.wait().await.expect_err("it exits with 3").to_string(), "input\nno space");
-    let hung = place.change(&holder.marker, "1", "sleep 600").await.wait().await;
+    let hung = place.change(&holder.marker, 1, "sleep 600").await.wait().await;
     let error = hung.expect_err("it is terminated").to_string();
     assert!(error.ends_with("its limit is 1 s"), "{error}");
     drop(holder);

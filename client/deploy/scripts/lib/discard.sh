@@ -1,0 +1,9 @@
+# `discard PROJECT SERVICE KNOWN` removes the containers that were never started and whose IDs are
+# not in `KNOWN`.
+
+discard() {
+    ids=$(list "$1" "$2" created) || return
+    for id in $ids; do
+        case $3 in *"$id"*) ;; *) docker rm "$id" || return; esac
+    done
+}

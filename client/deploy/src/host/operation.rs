@@ -1,0 +1,474 @@
+//! Everything that a command can do on a host: each operation's fields, progress text and script.
+//!
+//! A script gets each field as the shell variable of that name, and a list as `"$@"`. A file in
+//! `scripts/` declares its variables as `"${name?}"`, for ShellCheck and for the shell.
+//!
+//! An operation may run twice, or fail after it took effect. Each one therefore succeeds if its
+//! work is already done. The end-to-end tests include this file, so it imports only `script`.
+
+use std::fmt;
+
+use super::script::{Field, Script, Words};
+
+/// The text of a file in `scripts/`.
+macro_rules! sh {
+    ($name:literal) => {
+        include_str!(concat!("../../scripts/", $name, ".sh"))
+    };
+}
+
+/// Declares each operation as `Name { fields } => "progress text", [parts of the script];`.
+macro_rules! operations {
+    ($(
+        $(#[doc = $doc:literal])*
+        $(#[cfg($condition:meta)])?
+        $name:ident $({ $($field:ident: $type:ty),* $(,)? })? => $progress:literal, $parts:expr;
+    )*) => {
+        /// One script that runs on a host. It is displayed as its progress text.
+        #[derive(Clone, Debug)]
+        pub(crate) enum HostOperation {
+            $($(#[doc = $doc])* $(#[cfg($condition)])? $name $({ $($field: $type),* })?,)*
+        }
+
+        impl HostOperation {
+            /// The script that carries the operation out.
+            pub(crate) fn script(&self) -> Script {
+                let mut script = Script::default();
+                let parts: &[&'static str] = match self {
+                    $($(#[cfg($condition)])? Self::$name $({ $($field),* })? => {
+                        $($($field.bind(stringify!($field), &mut script);)*)?
+                        &$parts
+                    })*
+                };
+                script.append(&parts.join("\n"));
+                script
+            }
+
+            /// The name, the fields and the parts of the script of each operation.
+            #[cfg(test)]
+            pub(crate) const DECLARATIONS: &[(&str, &[&str], &[&str])] =
+                &[$((stringify!($name), &[$($(stringify!($field)),*)?], &$parts)),*];
+        }
+
+        impl fmt::Display for HostOperation {
+            #[expect(unused_variables, reason = "a progress text names only some fields")]
+            fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+                match self {
+                    $($(#[cfg($condition)])? Self::$name $({ $($field),* })? => {
+                        write!(formatter, $progress)
+                    })*
+                }
+            }
+        }
+    };
+}
+
+operations! {
+    // Hosts and locks
+
+    /// Does nothing. It succeeds if the connection works.
+    Probe => "checking the connection", [":"];
+
+    /// Prints the user's ID and name, the hostname, the architecture and the home directory.
+    Preflight => "checking Docker", [sh!("host/preflight")];
+
+    /// Prints the version of the command `compose`, or nothing if the host lacks it.
+    FindCompose { compose: String }
+        => "looking for Docker Compose", ["$compose version --short 2>/dev/null || true"];
+
+    /// Runs Compose as `program` on the first `input_bytes` of the input, until the input closes.
+    Compose {
+        compose_task: ComposeTask, program: String, input_bytes: usize, arguments: Vec<String>,
+    } => "running Docker Compose", [sh!("host/compose")];
+
+    /// Prints the IDs of the builtin networks, which identify a daemon.
+    IdentifyDaemon
+        => "identifying the Docker daemon", ["exec docker network ls -q --no-trunc -f type=builtin"];
+
+    /// Prints the engine's CPUs, memory and labels, and then the project and the reservation of
+    /// each running container, as lines of JSON.
+    ReadCapacity => "reading the resources and the load", [sh!("host/read_capacity")];
+
+    /// Prints the volumes and the networks, and whether `directory` exists.
+    ListResources { directory: String }
+        => "listing volumes and networks", [sh!("host/list_resources")];
+
+    /// Inspects those of the volumes that exist.
+    InspectVolumes { names: Vec<String> }
+        => "inspecting volumes", [r#"docker volume inspect -- "$@" || docker version >/dev/null"#];
+
+    /// Removes the project's networks of other drivers. As with Compose, one that is in use stays.
+    RemoveNetworks { project: String }
+        => "removing the networks of {project}", [sh!("host/remove_networks")];
+
+    /// Prints the state of the agent that has this API socket.
+    DiagnoseAgent { socket: String } => "checking the agent", [sh!("host/diagnose_agent")];
+
+    /// Runs the other end of a relay, connected to a port of an endpoint.
+    Relay { endpoint: String, port: u16 }
+        => "forwarding to {endpoint}", [r#"exec overlayd forward-stdio -- "$endpoint" "$port""#];
+
+    /// Takes a lock, and holds it for `lease_seconds` after each line of input.
+    HoldLock { prefix: String, marker: String, lease_seconds: u64, is_first: bool }
+        => "taking the lock", [sh!("lock/hold")];
+
+    /// Runs an operation to its end or its time limit, if `marker` still holds the lock.
+    UnderLock { prefix: String, marker: String, limit_seconds: u64, operation: Box<HostOperation> }
+        => "{operation}", [sh!("lock/change")];
+
+    /// Waits until a lock has no holder and no running script.
+    AwaitUnlocked { prefix: String }
+        => "waiting for a lock", [r#"[ ! -d "$prefix.busy" ] || exec flock "$prefix.busy/." true"#];
+
+    /// Prints the projects whose locks start with `stem` and have a holder or a running script.
+    ListLockedProjects { stem: String } => "inspecting the locks", [sh!("lock/list_projects")];
+
+    // Containers
+
+    /// Prints the IDs of a service's containers.
+    ListContainerIds { project: String, service: String }
+        => "listing the containers of {service}", [sh!("lib/list"), r#"list "$project" "$service""#];
+
+    /// Inspects a container, and fails if it is gone.
+    InspectContainer { id: String }
+        => "inspecting container {id:.12}", [r#"exec docker container inspect "$id""#];
+
+    /// Inspects the containers of a project, or of one of its services.
+    InspectContainers { project: String, service: Option<String> }
+        => "inspecting the containers of {project}", [sh!("lib/list"), sh!("containers/inspect")];
+
+    /// Prints a container's `State`.
+    InspectState { id: String } => "inspecting container {id:.12}",
+        [r#"docker container inspect -f '{{json .State}}' "$id""#];
+
+    /// Prints `table` for each readable socket table of a container, and the local address of each
+    /// listener in the kernel's format.
+    ListListeners { id: String }
+        => "reading the ports of container {id:.12}", [sh!("containers/list_listeners")];
+
+    /// Adds one container to the `known` ones, unless there is one already. It first waits for the
+    /// `networks`. The input is the Compose file, and `base` is its project directory.
+    Create {
+        compose: String, project: String, base: String, service: String, known: Words,
+        networks: Vec<String>,
+    } => "creating {service}",
+        [sh!("lib/list"), sh!("lib/await_networks"), sh!("lib/discard"), sh!("containers/create")];
+
+    /// Removes a service's containers that were never started and are not `known`.
+    Discard { project: String, service: String, known: Words }
+        => "removing the unused containers of {service}",
+        [sh!("lib/list"), sh!("lib/discard"), r#"discard "$project" "$service" "$known""#];
+
+    /// Starts a container, after giving it `name` if `rename` is set. With `once`, a container that
+    /// has run is not started again, because it may be a job.
+    Start { id: String, name: String, rename: bool, once: bool }
+        => "starting {name}", [sh!("lib/state"), sh!("lib/set_name"), sh!("containers/start")];
+
+    /// Stops a container, unless it is gone or has exited.
+    Stop { id: String, name: String }
+        => "stopping {name}", [sh!("lib/state"), sh!("containers/stop")];
+
+    /// Restarts containers in order. Each is its ID and the time of its last start, by which a
+    /// second attempt skips what the first has done.
+    Restart { names: String, containers: Vec<[String; 2]> }
+        => "restarting {names}", [sh!("containers/restart")];
+
+    /// Removes a stopped container and its snapshot in `directory`. Then it removes the `tag` that
+    /// parking gave its `image`, unless another snapshot or container needs it.
+    Remove {
+        id: String, name: String, directory: String, image: String, tag: String,
+        with_anonymous_volumes: bool,
+    } => "removing {name}", [sh!("lib/state"), sh!("containers/remove")];
+
+    /// Prints the snapshots of parked containers, one on each line.
+    ReadSnapshots { directory: String }
+        => "reading the snapshots of parked containers", [sh!("containers/read_snapshots")];
+
+    /// Saves the input of `size` bytes as a container's snapshot, and tags its image if that is
+    /// dangling. Then it stops the container, turns its restart policy off, and renames it.
+    Park {
+        id: String, name: String, parked_name: String, directory: String, size: usize,
+        image: String, tag: Option<String>,
+    } => "stopping {name}", [sh!("lib/state"), sh!("lib/set_name"), sh!("containers/park")];
+
+    /// Gives a container its name and restart policy, and starts it if `start` is set. Then it
+    /// deletes the snapshot of `original`, of which the container may be a copy.
+    Unpark {
+        id: String, name: String, policy: Option<String>, start: bool, directory: String,
+        original: String,
+    } => "restoring {name}", [sh!("lib/set_name"), sh!("containers/unpark")];
+
+    /// Creates a container in place of `stale` and of any container with its name. The `volumes`
+    /// must exist. Each line of the input is the path and the body of a POST to Docker's API.
+    Recreate { name: String, stale: Option<String>, volumes: Words, networks: Vec<String> }
+        => "creating {name} again", [sh!("lib/await_networks"), sh!("containers/recreate")];
+
+    /// Runs `docker exec`.
+    Exec { arguments: Vec<String> } => "running a command", [r#"exec docker exec -i "$@""#];
+
+    // Logs
+
+    /// Prints the host's time, and then the lines between two times as `ID NAME | TIMESTAMP TEXT`.
+    ReadLogs { selection: LogSelection, since: Option<String>, until: Option<String> }
+        => "reading logs", [sh!("logs/begin"), sh!("logs/merge"), sh!("logs/read")];
+
+    /// As [`Self::ReadLogs`], until Docker stops. To resume, `first` is the time of the first
+    /// attempt, and `cursors` has `ID=TIME` for each container.
+    FollowLogs { selection: LogSelection, first: Option<u64>, cursors: String }
+        => "reading logs", [sh!("logs/begin"), sh!("logs/follow")];
+
+    /// As [`Self::ReadLogs`], for the saved logs.
+    ReadSavedLogs { selection: LogSelection, directory: String }
+        => "reading saved logs", [sh!("logs/begin"), sh!("logs/merge"), sh!("logs/read_saved")];
+
+    /// Prints the end of a container's log.
+    ReadLogTail { id: String } => "reading the log of container {id:.12}",
+        [r#"docker logs --tail 50 "$id" 2>&1 | tail -c 65536"#];
+
+    /// Saves a container's last 10,000 lines, up to 4 MiB, in place of those of earlier runs.
+    SaveLog { id: String, directory: String, service: String, run: String, number: u32 }
+        => "saving the log of {service}", [sh!("logs/save")];
+
+    /// Deletes the directory of the saved logs.
+    DeleteLogs { directory: String } => "deleting the saved logs", [r#"rm -rf "$directory""#];
+
+    // Files
+
+    /// Requires each pair of a kind (`path`, `volume` or `network`) and a name to exist.
+    CheckMounts { required: Vec<[String; 2]> }
+        => "checking mounts", [sh!("lib/missing"), sh!("files/check_mounts")];
+
+    /// Prints a line if the host is known to have nothing at `path`.
+    LacksPath { path: String } => "looking for {path}",
+        [sh!("lib/missing"), r#"if missing "$path"; then echo missing; fi"#];
+
+    /// Prints a line if the user sees a directory at `path`.
+    HasDirectory { path: String }
+        => "looking for {path}", [r#"if [ -d "$path" ]; then echo directory; fi"#];
+
+    /// Prints the entries of a directory, if it exists.
+    ListDirectory { directory: String }
+        => "listing {directory}", [r#"[ ! -d "$directory" ] || ls -- "$directory""#];
+
+    /// Unpacks the input, a tar archive, in a private directory.
+    Upload { directory: String } => "storing files", [sh!("files/upload")];
+
+    /// Writes the input of `size` bytes to `path`, unless a file is there. `mode` is octal.
+    Seed { path: String, size: usize, mode: String, owner: String }
+        => "creating {path}", [sh!("files/seed")];
+
+    /// Removes the entries of a directory, except for the `kept` ones.
+    CleanDirectory { directory: String, kept: Vec<String> }
+        => "removing unused files", [sh!("files/clean")];
+
+    /// Prints a part of a saved release.
+    ReadRelease { directory: String, digest: String, part: ReleasePart }
+        => "reading the saved release", [sh!("files/read_release")];
+
+    /// Writes the input of `size` bytes to the file `digest`.
+    WriteRelease { directory: String, digest: String, size: usize }
+        => "saving the release", [sh!("files/write_release")];
+
+    // Images
+
+    /// Prints the ID, size and name of each image, once for each of its names.
+    ListImages => "listing images",
+        ["exec docker images --all --no-trunc --format '{{.ID}} {{.Size}} {{.Repository}}:{{.Tag}}'"];
+
+    /// Inspects those of the images that exist, and fails only if Docker does not respond.
+    InspectImages { references: Vec<String> }
+        => "inspecting images", [r#"docker image inspect -- "$@" || docker version >/dev/null"#];
+
+    /// Prints when an image was built or tagged on this host. The containerd store also counts a
+    /// pull or a load.
+    ReadTagTime { image: String } => "inspecting an image",
+        [r#"docker image inspect -f '{{json .Metadata.LastTagTime}}' -- "$image" || true"#];
+
+    /// Prints the creation time, image ID and image name of those of the containers that exist.
+    ListContainerImages { ids: Vec<String> }
+        => "inspecting containers", [sh!("images/list_for_containers")];
+
+    /// Gives an image a name.
+    TagImage { image: String, name: String }
+        => "tagging {name}", [r#"exec docker tag -- "$image" "$name""#];
+
+    /// Removes the tags, and no image.
+    UntagImages { tags: Vec<String> } => "removing image tags", [sh!("images/untag")];
+
+    /// Prints the archive of an image.
+    SaveImage { name: String }
+        => "saving {name}", [r#"docker save -- "$name" &"#, sh!("lib/until_input_closes")];
+
+    /// Loads the archive on the input.
+    LoadImage => "loading an image", [sh!("images/load")];
+
+    /// Pulls an image with the host's login, for `platform` unless that is empty.
+    PullImage { reference: String, platform: String } => "pulling {reference}", [
+        r#"docker pull ${platform:+--platform "$platform"} -- "$reference" &"#,
+        sh!("lib/until_input_closes"),
+    ];
+
+    /// Pulls the image of a removed container, even after the input has closed.
+    PullAgain { digest: String } => "pulling {digest}", [r#"docker pull -q -- "$digest""#];
+
+    /// Prints the registry's manifest of an image.
+    ReadImageManifest { reference: String }
+        => "looking up {reference}", [sh!("images/manifest"), sh!("lib/until_input_closes")];
+
+    /// Connects the input and output to Docker's API, until the input closes.
+    DialDocker => "calling Docker's API", [sh!("images/dial")];
+
+    /// Writes the record of where a node's copy of an image came from.
+    WriteImageOrigin { node: String, file: String, line: String }
+        => "recording the origin of an image", [sh!("images/write_origin")];
+
+    /// Prints that record, if there is one.
+    ReadImageOrigin { node: String, file: String } => "reading the origin of an image",
+        [r#"cat -- "$HOME/.local/state/overlayd/$node/.images/$file" 2>/dev/null || true"#];
+
+    /// Adds a name to an image's file in `records`. The file is created only if the image `is_new`.
+    RecordDelivery { records: String, image: String, name: String, is_new: bool }
+        => "recording the delivery of {name}", [sh!("images/record_delivery")];
+
+    /// Prints `delivered ID NAME` for each line of the `records`. Prints `used ID` for the image of
+    /// each container, and of each snapshot below the directory `projects`.
+    ReadImageUsage { records: String, projects: String }
+        => "finding the images in use", [sh!("images/read_usage")];
+
+    /// Removes an image by its ID, since its names may have moved. It refuses if the image has a
+    /// container by now, or a name that its record lacks.
+    RemoveImage { records: String, image: String }
+        => "removing the image {image:.19}", [sh!("images/remove")];
+
+    /// Deletes the records whose images are gone, so that a later pull counts as the user's.
+    ForgetImages { records: String }
+        => "deleting the records of removed images", [sh!("images/forget")];
+
+    // Provisioning
+
+    /// Runs an operation as root.
+    AsRoot { operation: Box<HostOperation> } => "{operation}", [sh!("provision/as_root")];
+
+    /// Prints the line that `ssh` with these arguments would add to `known_hosts`.
+    ScanHostKey { arguments: Vec<String> }
+        => "fetching a host key", [sh!("provision/scan_host_key")];
+
+    /// Prints the CPU, the owner of the files, whether an agent has left data, and the version of
+    /// the installed binary.
+    InspectMachine
+        => "inspecting the installation", [sh!("provision/prelude"), sh!("provision/inspect")];
+
+    /// As [`Self::Preflight`], with the system's directories in `PATH`.
+    CheckDocker => "checking Docker", [sh!("provision/prelude"), sh!("host/preflight")];
+
+    /// Prints the CPU and the version of the installed binary.
+    DescribeBinary
+        => "looking for overlayd", [sh!("provision/prelude"), "uname -m && overlayd --version"];
+
+    /// Prints a line with the installed binary's checksum, and then the binary.
+    SendBinary => "reading the binary", [
+        sh!("provision/prelude"),
+        r#"file=$(command -v overlayd) && sha256sum <"$file" && cat "$file""#,
+    ];
+
+    /// Installs the input, which is a package, a tarball or the binary.
+    Install { name: String, checksum: String }
+        => "installing {name}", [sh!("provision/prelude"), sh!("provision/install")];
+
+    /// Lets the user who ran `sudo` use the agent and Docker. Prints the groups that it adds.
+    AddGroups
+        => "adding the user to groups", [sh!("provision/prelude"), sh!("provision/add_groups")];
+
+    /// Fails with the blocking problems and their hints.
+    Doctor => "running overlayd doctor", [sh!("provision/prelude"), sh!("provision/doctor")];
+
+    /// Joins through `peers` with the token on the input.
+    Join { peers: String, advertise: Option<String> }
+        => "joining the cluster", [sh!("provision/prelude"), sh!("provision/join")];
+
+    /// Prints the status of the host's agent.
+    ReadStatus => "reading the agent's status",
+        [sh!("provision/prelude"), "overlayd status --local --json"];
+
+    /// Succeeds if the host's agent converges within a few seconds.
+    AwaitSync => "waiting for the agent", [
+        sh!("provision/prelude"),
+        "overlayd wait --converged --reachable --in-sync --timeout 5s",
+    ];
+
+    /// Runs the script of a test.
+    #[cfg(test)]
+    Custom { text: String, arguments: Vec<String> } => "running a test", [r#"eval "$text""#];
+}
+
+/// What Compose does with the user's files.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ComposeTask {
+    Config,
+    ConfigAsYaml,
+    /// Prints the hash of each service. The only argument is the project.
+    Hashes,
+    Build,
+}
+
+/// What is read of a saved release.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ReleasePart {
+    /// The first line.
+    Manifest,
+    /// The first line, and the checksum of the rest.
+    Summary,
+    Whole,
+}
+
+/// The logs to read.
+#[derive(Clone, Debug)]
+pub(crate) struct LogSelection {
+    pub(crate) project: String,
+    /// An empty list selects all services.
+    pub(crate) services: Words,
+    /// The number of lines from the end of each log.
+    pub(crate) tail: Option<u32>,
+}
+
+impl Field for ComposeTask {
+    fn bind(&self, name: &'static str, script: &mut Script) {
+        script.set(name, format!("{self:?}"));
+    }
+}
+
+impl Field for ReleasePart {
+    fn bind(&self, name: &'static str, script: &mut Script) {
+        script.set(name, format!("{self:?}"));
+    }
+}
+
+impl Field for LogSelection {
+    fn bind(&self, _: &'static str, script: &mut Script) {
+        self.project.bind("project", script);
+        self.services.bind("services", script);
+        self.tail.bind("tail", script);
+    }
+}
+
+/// The variable has the text of the inner script, and `"$@"` has its arguments.
+impl Field for Box<HostOperation> {
+    fn bind(&self, name: &'static str, script: &mut Script) {
+        let inner = self.script();
+        script.set(name, inner.text);
+        script.arguments.extend(inner.arguments);
+    }
+}
+
+#[cfg(test)]
+impl HostOperation {
+    pub(crate) fn custom(text: &str, arguments: &[&str]) -> Self {
+        Self::Custom { text: text.to_owned(), arguments: super::script::strings(arguments) }
+    }
+
+    /// The operation after shell functions that replace programs.
+    pub(crate) fn with_stubs(&self, functions: &str) -> Self {
+        let Script { text, arguments, .. } = self.script();
+        Self::Custom { text: format!("{functions}\n{text}"), arguments }
+    }
+}
