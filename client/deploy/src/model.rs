@@ -3,6 +3,7 @@
 //! A node is identified by its name and a service by its Compose key, unless stated otherwise.
 
 mod image;
+pub(crate) mod inspection;
 mod plan;
 mod project;
 mod resources;
@@ -16,6 +17,7 @@ use ring::digest::{Context, SHA256};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 pub(crate) use self::image::*;
+pub(crate) use self::inspection::Snapshot;
 pub(crate) use self::plan::*;
 pub(crate) use self::project::*;
 pub(crate) use self::resources::*;

@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use api::error::{Failure, told};
+use serde::Deserialize;
 
 use super::docker_error::DockerError;
 use super::inspect::{self, StoredImage};
@@ -18,6 +19,14 @@ pub(crate) const DEFAULT_BASE: &str = "data/project";
 
 /// How often a container is created if a prune removes it, or the listing of it is tried.
 const CREATE_ATTEMPTS: usize = 3;
+
+/// A line of [`HostOperation::ListResources`].
+#[derive(Deserialize)]
+enum Resource {
+    Directory,
+    Volume { name: String },
+    Network { name: String, driver: String },
+}
 
 impl Host {
     /// Reads what the host has. `directory` is the project directory, or empty if no host has it.
@@ -36,13 +45,13 @@ impl Host {
             ..Inventory::default()
         };
         for line in resources.map_err(self.cannot("list volumes and networks"))?.lines() {
-            match line.splitn(3, ' ').collect::<Vec<_>>()[..] {
-                ["directory"] => inventory.default_base = directory.to_string(),
-                ["volume", name] => _ = inventory.volumes.insert(told(name)),
-                ["network", driver, name] => {
-                    _ = inventory.networks.insert(told(name), told(driver))
+            match serde_json::from_str(line) {
+                Ok(Resource::Directory) => inventory.default_base = directory.to_string(),
+                Ok(Resource::Volume { name }) => _ = inventory.volumes.insert(told(&name)),
+                Ok(Resource::Network { name, driver }) => {
+                    inventory.networks.insert(told(&name), told(&driver));
                 }
-                _ => {}
+                Err(_) => {}
             }
         }
         Ok(inventory)
@@ -153,7 +162,7 @@ impl Host {
             id: container.id.clone(),
             name: container.name.clone(),
             directory: self.snapshot_directory(),
-            image: inspect::image_id(container).to_owned(),
+            image: container.snapshot.image.clone(),
             tag: parking::image_tag(container),
             with_anonymous_volumes: container.is_standby(),
         };
@@ -178,15 +187,10 @@ impl Host {
         result.map_err(self.cannot("remove the project's networks"))
     }
 
-    /// Returns the project's containers, with the IDs of their images.
-    /// The parked ones that exist only as snapshots are included.
-    pub(super) async fn list(&self) -> Result<Vec<(Container, String)>, Failure> {
+    /// Returns the project's containers, including the parked ones that exist only as snapshots.
+    pub(super) async fn list(&self) -> Result<Vec<Container>, Failure> {
         let (existing, saved) = tokio::join!(self.all_containers(), self.saved());
-        let with_image = |container: Container| {
-            let image = inspect::image_id(&container).to_owned();
-            (container, image)
-        };
-        Ok(parking::merge(existing?, saved?).into_iter().map(with_image).collect())
+        Ok(parking::merge(existing?, saved?))
     }
 
     async fn existing(&self, service: Option<&str>) -> Result<Vec<Container>, Failure> {
@@ -212,10 +216,10 @@ impl Host {
 
     async fn containers_with_images(&self) -> Result<Vec<Container>, Failure> {
         let found = self.list().await?;
-        let ids: Vec<_> = found.iter().map(|(_, image)| image.as_str()).collect();
+        let ids: Vec<_> = found.iter().map(|container| container.snapshot.image.as_str()).collect();
         let images = self.images(&ids).await?;
-        let containers = found.into_iter().map(|(mut container, id)| {
-            if let Some(image) = images.iter().find(|image| image.id == id) {
+        let containers = found.into_iter().map(|mut container| {
+            if let Some(image) = images.iter().find(|image| image.id == container.snapshot.image) {
                 container.image_identity.clone_from(&image.identity);
                 container.image_digests.clone_from(&image.digests);
             }

@@ -1,14 +1,16 @@
 //! Parses the output of `docker inspect`, which may come from an untrusted worker.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use api::compose::{CONFIG_HASH, SERVICE, STARTED_BY_UP, parking_mark};
 use api::error::told;
 use serde_json::Value;
 
+use crate::model::inspection::{
+    HealthStatus, Healthcheck, HostConfig, MountKind, RestartPolicy, StateView, Status,
+};
 use crate::model::{
     Container, Health, RESERVATION_LABEL, Resources, SLOT_LABEL, Snapshot, State, VERSION_LABEL,
     digest,
@@ -85,63 +87,64 @@ fn digests(json: &Value) -> Vec<String> {
 
 /// Parses the output of `docker container inspect`.
 pub(super) fn containers(output: &str, node: &str) -> io::Result<Vec<Container>> {
-    serde_json::from_str::<Vec<Value>>(output)?.iter().map(|json| container(json, node)).collect()
-}
-
-/// Returns the ID of a container's image.
-pub(super) fn image_id(container: &Container) -> &str {
-    text(&container.snapshot.0["Image"])
+    serde_json::from_str::<Vec<Value>>(output)?
+        .into_iter()
+        .map(|json| container(json, node))
+        .collect()
 }
 
 /// Returns how long `docker stop` may wait for a container, beyond Docker's default.
 pub(super) fn grace_period(container: &Container) -> Duration {
-    Duration::from_secs(container.snapshot.0["Config"]["StopTimeout"].as_u64().unwrap_or(0))
+    Duration::from_secs(container.snapshot.config.stop_timeout)
 }
 
-/// Parses one container. Only a saved snapshot has the `RepoDigests` of its image.
-pub(super) fn container(json: &Value, node: &str) -> io::Result<Container> {
-    let id = text(&json["Id"]);
+/// Parses one container.
+pub(super) fn container(json: Value, node: &str) -> io::Result<Container> {
+    let snapshot = Snapshot::new(json);
+    let id = snapshot.id.as_str();
     if id.len() != 64 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Err(io::Error::other("Docker reported an invalid container ID"));
     }
-    let (labels, settings) = (&json["Config"]["Labels"], &json["HostConfig"]);
-    let name = told(text(&json["Name"]).trim_start_matches('/'));
-    let original = labels[ORIGINAL_LABEL].as_str();
+    let label = |key| snapshot.label(key).unwrap_or_default();
+    let volumes = snapshot.mounts_of_kind(MountKind::Volume);
+    let binds = snapshot.mounts_of_kind(MountKind::Bind);
+    let name = told(snapshot.name.trim_start_matches('/'));
+    let original = snapshot.label(ORIGINAL_LABEL);
     // A copy has the parked name of its original until it is complete.
     let parked = original.into_iter().chain([id]).find_map(|id| name.split_once(&parking_mark(id)));
     Ok(Container {
         id: id.to_owned(),
         name: parked.map_or(name.as_str(), |(name, _)| name).to_owned(),
         node: node.to_owned(),
-        service: told(text(&labels[SERVICE])),
-        number: text(&labels[NUMBER_LABEL]).parse().unwrap_or_default(),
-        slot: text(&labels[SLOT_LABEL]).parse().ok().filter(|slot| *slot > 0),
-        reservation: Resources::from_label(text(&labels[RESERVATION_LABEL])).unwrap_or_default(),
-        state: state(&json["State"]),
-        health: match text(&json["State"]["Health"]["Status"]) {
-            "starting" => Some(Health::Starting),
-            "healthy" => Some(Health::Healthy),
-            "unhealthy" => Some(Health::Unhealthy),
-            _ => None,
+        service: told(label(SERVICE)),
+        number: label(NUMBER_LABEL).parse().unwrap_or_default(),
+        slot: label(SLOT_LABEL).parse().ok().filter(|slot| *slot > 0),
+        reservation: Resources::from_label(label(RESERVATION_LABEL)).unwrap_or_default(),
+        state: state(&snapshot.state),
+        health: match snapshot.state.health.status {
+            HealthStatus::Starting => Some(Health::Starting),
+            HealthStatus::Healthy => Some(Health::Healthy),
+            HealthStatus::Unhealthy => Some(Health::Unhealthy),
+            HealthStatus::None => None,
         },
-        restarts: json["RestartCount"].as_u64().unwrap_or(0).try_into().unwrap_or(u32::MAX),
+        restarts: snapshot.restart_count.try_into().unwrap_or(u32::MAX),
         restart_policy: match parked {
             Some((_, policy)) => policy.replace('.', ":"),
-            None => restart_policy(&settings["RestartPolicy"]),
+            None => restart_policy(&snapshot.host_config.restart_policy),
         },
         parked: parked.is_some(),
-        is_stuck: matches!(text(&json["State"]["Status"]), "paused" | "dead" | "removing"),
+        is_stuck: matches!(snapshot.state.status, Status::Paused | Status::Dead | Status::Removing),
         original: original.map(told),
-        snapshot: Snapshot(Arc::new(json.clone())),
-        image_digests: digests(json),
-        by_up: labels[STARTED_BY_UP].is_string(),
-        version: labels[VERSION_LABEL].as_str().map(str::to_owned),
-        compose_hash: text(&labels[CONFIG_HASH]).to_owned(),
-        directory: text(&labels[DIRECTORY_LABEL]).to_owned(),
-        volumes: mounts(json, "volume", "Name"),
-        binds: mounts(json, "bind", "Source"),
-        shares: shares(settings),
-        check_time: check_time(&json["Config"]["Healthcheck"]),
+        snapshot: snapshot.clone(),
+        image_digests: snapshot.repo_digests.iter().map(|digest| told(digest)).collect(),
+        by_up: snapshot.label(STARTED_BY_UP).is_some(),
+        version: snapshot.label(VERSION_LABEL).map(str::to_owned),
+        compose_hash: label(CONFIG_HASH).to_owned(),
+        directory: label(DIRECTORY_LABEL).to_owned(),
+        volumes: volumes.map(|mount| (mount.destination.clone(), mount.name.clone())).collect(),
+        binds: binds.map(|mount| (mount.destination.clone(), mount.source.clone())).collect(),
+        shares: shares(&snapshot.host_config),
+        check_time: check_time(&snapshot.config.healthcheck),
         ..Container::default()
     })
 }
@@ -153,47 +156,39 @@ pub(super) fn parked_name(container: &Container) -> String {
     format!("{}{}{policy}", container.name, parking_mark(&container.id))
 }
 
-fn state(json: &Value) -> State {
-    match text(&json["Status"]) {
-        "created" => State::Created,
-        "running" | "paused" => State::Running,
-        "restarting" => State::Restarting,
-        _ => State::Exited(json["ExitCode"].as_i64().unwrap_or(-1).try_into().unwrap_or(-1)),
+fn state(state: &StateView) -> State {
+    match state.status {
+        Status::Created => State::Created,
+        Status::Running | Status::Paused => State::Running,
+        Status::Restarting => State::Restarting,
+        Status::Exited | Status::Dead | Status::Removing => {
+            State::Exited(state.exit_code.unwrap_or(-1))
+        }
     }
 }
 
-fn restart_policy(json: &Value) -> String {
-    match (text(&json["Name"]), json["MaximumRetryCount"].as_u64()) {
+fn restart_policy(policy: &RestartPolicy) -> String {
+    match (policy.name.as_str(), policy.maximum_retry_count) {
         ("", _) => "no".to_owned(),
-        ("on-failure", Some(attempts @ 1..)) => format!("on-failure:{attempts}"),
+        ("on-failure", attempts @ 1..) => format!("on-failure:{attempts}"),
         (name, _) => told(name),
     }
 }
 
-/// Returns one field of a container's mounts of one type, by target.
-fn mounts(json: &Value, kind: &str, field: &str) -> BTreeMap<String, String> {
-    items(&json["Mounts"])
-        .filter(|mount| mount["Type"] == kind)
-        .map(|mount| (text(&mount["Destination"]).to_owned(), text(&mount[field]).to_owned()))
-        .collect()
+fn shares(settings: &HostConfig) -> BTreeSet<String> {
+    let volumes = settings.volumes_from.iter().filter_map(|from| from.split(':').next());
+    settings.namespace_owners().chain(volumes).map(str::to_owned).collect()
 }
 
-fn shares(settings: &Value) -> BTreeSet<String> {
-    let modes = ["NetworkMode", "IpcMode", "PidMode"].into_iter();
-    let namespaces = modes.filter_map(|mode| text(&settings[mode]).strip_prefix("container:"));
-    let volumes = items(&settings["VolumesFrom"]).filter_map(|from| text(from).split(':').next());
-    namespaces.chain(volumes).map(str::to_owned).collect()
-}
-
-fn check_time(check: &Value) -> Duration {
-    if matches!(text(&check["Test"][0]), "" | "NONE") {
+fn check_time(check: &Healthcheck) -> Duration {
+    if check.test.first().is_none_or(|kind| kind.is_empty() || kind == "NONE") {
         return Duration::ZERO;
     }
-    let get = |key: &str, default: u64| check[key].as_u64().filter(|n| *n > 0).unwrap_or(default);
-    let attempt =
-        get("Interval", DEFAULT_CHECK_NANOS).saturating_add(get("Timeout", DEFAULT_CHECK_NANOS));
-    let attempts = get("Retries", DEFAULT_CHECK_RETRIES).saturating_add(1);
-    Duration::from_nanos(attempt.saturating_mul(attempts).saturating_add(get("StartPeriod", 0)))
+    let or_default = |value: u64, default| if value == 0 { default } else { value };
+    let interval = or_default(check.interval, DEFAULT_CHECK_NANOS);
+    let attempt = interval.saturating_add(or_default(check.timeout, DEFAULT_CHECK_NANOS));
+    let attempts = or_default(check.retries, DEFAULT_CHECK_RETRIES).saturating_add(1);
+    Duration::from_nanos(attempt.saturating_mul(attempts).saturating_add(check.start_period))
 }
 
 pub(super) fn text(json: &Value) -> &str {
@@ -209,15 +204,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::model::inspection::view;
 
     #[test]
     fn parked_container_keeps_its_name_and_restart_policy() -> io::Result<()> {
         let (id, policy) = ("ab".repeat(32), json!({"Name": "on-failure", "MaximumRetryCount": 3}));
         let json =
             json!({"Id": id, "Name": "/a-replaced-1", "HostConfig": {"RestartPolicy": policy}});
-        let before = container(&json, "h1")?;
+        let before = container(json, "h1")?;
         assert_eq!((before.parked, before.restart_policy.as_str()), (false, "on-failure:3"));
-        let after = container(&json!({"Id": id, "Name": parked_name(&before)}), "h1")?;
+        let after = container(json!({"Id": id, "Name": parked_name(&before)}), "h1")?;
         assert_eq!(after, Container { parked: true, snapshot: after.snapshot.clone(), ..before });
         Ok(())
     }
@@ -229,6 +225,7 @@ mod tests {
 
     #[test]
     fn check_time_uses_defaults_and_does_not_overflow() {
+        let check_time = |json: &Value| check_time(&view(json));
         assert_eq!(check_time(&json!({"Test": ["NONE"]})), Duration::ZERO);
         assert_eq!(check_time(&json!({"Test": ["CMD"]})), Duration::from_secs(240));
         let endless = json!({"Test": ["CMD"], "Retries": u64::MAX});

@@ -3,13 +3,13 @@
 use std::io;
 
 use api::error::told;
-use serde_json::Value;
 
 use super::log_line::{LogLine, printable};
 use super::operation::{HostOperation, LogSelection};
 use super::script::Words;
 use super::shell::{Process, RESPONSE_TIMEOUT, within};
 use super::{Host, LogPosition};
+use crate::model::inspection::{StateView, view};
 use crate::supervisor::{waiting_for, with_progress};
 
 /// Which lines to read.
@@ -125,10 +125,10 @@ impl Host {
 }
 
 fn failed_check(state: &str) -> Option<String> {
-    let state: Value = serde_json::from_str(state).ok()?;
-    let check = state["Health"]["Log"].as_array()?.last()?;
-    let code = check["ExitCode"].as_i64().filter(|code| *code != 0)?;
-    let output = told(check["Output"].as_str()?.trim());
+    let state: StateView = view(&serde_json::from_str(state).ok()?);
+    let check = state.health.log.last().filter(|check| check.exit_code != 0)?;
+    let code = check.exit_code;
+    let output = told(check.output.trim());
     let separator = if output.is_empty() { "" } else { ": " };
     Some(format!("the health check exited with {code}{separator}{output}"))
 }

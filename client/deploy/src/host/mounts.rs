@@ -114,7 +114,7 @@ impl Host {
             return Ok(());
         }
         let containers = self.list().await?;
-        let binds = containers.iter().flat_map(|(container, _)| container.binds.values());
+        let binds = containers.iter().flat_map(|container| container.binds.values());
         let kept = strings(binds.filter_map(|path| path.rsplit('/').nth(1)));
         let clean = HostOperation::CleanDirectory { directory, kept };
         self.change(&clean, &[]).await.map_err(self.cannot("remove unused files"))

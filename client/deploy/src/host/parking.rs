@@ -11,11 +11,11 @@ use std::io;
 use std::time::Duration;
 
 use api::error::Failure;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::Host;
 use super::docker_error::DockerError;
-use super::inspect::{self, text};
+use super::inspect;
 use super::operation::HostOperation;
 use super::script::{Words, strings};
 use crate::model::{Container, State};
@@ -29,11 +29,11 @@ impl Host {
     /// Stops a container, keeps it from restarting with Docker, and frees its name. If it is gone,
     /// only its snapshot is saved.
     pub(crate) async fn park(&self, container: &Container) -> Result<(), Failure> {
-        let mut snapshot = Value::clone(&container.snapshot.0);
+        let mut snapshot = container.snapshot.raw().clone();
         snapshot["RepoDigests"] = json!(container.image_digests);
         // Removing the tag would delete an image that a Compose file names by its ID.
-        let image = inspect::image_id(container);
-        let is_named = container.original.is_some() || snapshot["Config"]["Image"] != image;
+        let image = container.snapshot.image.as_str();
+        let is_named = container.original.is_some() || container.snapshot.config.image != image;
         let snapshot = snapshot.to_string();
         let park = HostOperation::Park {
             id: container.id.clone(),
@@ -88,7 +88,7 @@ impl Host {
         let output = output.map_err(self.cannot("read the snapshots of parked containers"))?;
         // A crash of the host can leave an empty file.
         let snapshots = output.lines().filter_map(|line| serde_json::from_str(line).ok());
-        let saved = snapshots.filter_map(|json| inspect::container(&json, &self.name).ok());
+        let saved = snapshots.filter_map(|json| inspect::container(json, &self.name).ok());
         Ok(saved.collect())
     }
 
@@ -149,7 +149,7 @@ impl Host {
             name,
             stale: stale.map(|stale| stale.id.clone()),
             volumes: Words(strings(old.volumes.values())),
-            networks: strings(requests::networks(&old.snapshot.0).map(|(network, _)| network)),
+            networks: strings(old.snapshot.network_settings.networks.keys()),
         };
         let _scaling = self.scaling.lock().await;
         self.change(&recreate, input.as_bytes()).await.map_err(&cannot)?;
@@ -160,9 +160,9 @@ impl Host {
 
     /// Returns a reference to the image of `old`, after pulling it if it is gone.
     async fn provide_image(&self, old: &Container) -> Result<String, Failure> {
-        let id = inspect::image_id(old);
+        let id = old.snapshot.image.as_str();
         // The update may have moved the name to another image.
-        for reference in [text(&old.snapshot.0["Config"]["Image"]), id] {
+        for reference in [old.snapshot.config.image.as_str(), id] {
             if self.images(&[reference]).await?.iter().any(|image| image.id == id) {
                 return Ok(reference.to_owned());
             }
@@ -190,7 +190,7 @@ pub(crate) fn find<'a>(existing: &'a [Container], id: &str) -> Option<&'a Contai
 
 /// Returns the tag that keeps `docker image prune` from deleting the image of a parked container.
 pub(super) fn image_tag(container: &Container) -> String {
-    format!("overlayd-parked:{:.12}", inspect::image_id(container).trim_start_matches("sha256:"))
+    format!("overlayd-parked:{:.12}", container.snapshot.image.trim_start_matches("sha256:"))
 }
 
 /// Adds what the `saved` containers tell about the parked ones, and adds those that are gone.

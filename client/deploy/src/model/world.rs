@@ -1,15 +1,12 @@
 //! The observed state of the hosts and the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
 
 use api::compose::STANDBY;
 use api::types::{Deployment, Standby, StandbyState};
-use serde_json::Value;
 
-use super::{Capacity, Resources};
+use super::{Capacity, Resources, Snapshot};
 
 /// A container of the project, as Docker reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -74,7 +71,7 @@ impl Container {
     }
 
     pub(crate) fn label(&self, key: &str) -> Option<&str> {
-        self.snapshot.0["Config"]["Labels"][key].as_str()
+        self.snapshot.label(key)
     }
 
     /// The value of [`REPLICA_LABEL`](super::REPLICA_LABEL), if it has the form that `up` writes.
@@ -85,7 +82,7 @@ impl Container {
 
     /// The time of the last start, as Docker prints it.
     pub(crate) fn started_at(&self) -> &str {
-        self.snapshot.0["State"]["StartedAt"].as_str().unwrap_or_default()
+        &self.snapshot.state.started_at
     }
 
     pub(crate) fn is_standby(&self) -> bool {
@@ -139,17 +136,6 @@ pub(crate) enum Condition {
     /// The container crashes in a loop, is unhealthy, or is paused.
     Failing,
     Stopped,
-}
-
-/// The output of `docker container inspect`, from which a container can be created again. It has
-/// the container's environment, so `Debug` omits it.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub(crate) struct Snapshot(pub(crate) Arc<Value>);
-
-impl fmt::Debug for Snapshot {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("Snapshot")
-    }
 }
 
 /// The state of a container.

@@ -3,6 +3,7 @@
 use std::io;
 
 use api::error::Failure;
+use serde::Deserialize;
 use serde_json::Value;
 
 use crate::host::Host;
@@ -10,6 +11,22 @@ use crate::host::operation::HostOperation;
 use crate::model::{Capacity, Project, Resources, Scope, Service, Source, World};
 use crate::output::all;
 use crate::templates::swarm::{Task, instance, names_task, slot_sources};
+
+/// The first line of [`HostOperation::ReadCapacity`], from `docker info`.
+#[derive(Deserialize)]
+struct EngineInfo {
+    cpus: u64,
+    memory_bytes: u64,
+    /// Entries of the form `KEY=VALUE`.
+    labels: Option<Vec<String>>,
+}
+
+/// Each further line. A label that the container lacks is empty.
+#[derive(Deserialize)]
+struct RunningContainer {
+    project: String,
+    reservation: String,
+}
 
 /// Adds the capacities of the hosts to `world`, if the plan depends on them.
 pub(super) async fn observe(
@@ -63,7 +80,7 @@ fn with_common_mounts(service: &Service) -> Service {
 
 fn parse(output: &str, project: &str) -> io::Result<Capacity> {
     let mut lines = output.lines().filter(|line| !line.is_empty());
-    let (cpus, memory_bytes, labels): (u64, u64, Option<Vec<String>>) =
+    let EngineInfo { cpus, memory_bytes, labels } =
         serde_json::from_str(lines.next().unwrap_or_default())?;
     let labels = labels.iter().flatten().filter_map(|label| label.split_once('='));
     let mut capacity = Capacity {
@@ -72,9 +89,9 @@ fn parse(output: &str, project: &str) -> io::Result<Capacity> {
         ..Capacity::default()
     };
     for line in lines {
-        let (owner, reservation): (String, String) = serde_json::from_str(line)?;
-        if owner != project {
-            let reservation = Resources::from_label(&reservation).unwrap_or_default();
+        let container: RunningContainer = serde_json::from_str(line)?;
+        if container.project != project {
+            let reservation = Resources::from_label(&container.reservation).unwrap_or_default();
             capacity.unreserved = capacity.unreserved.without(reservation, 1);
             capacity.other_containers += 1;
         }
@@ -88,14 +105,15 @@ mod tests {
 
     #[test]
     fn only_the_containers_of_other_projects_count() -> io::Result<()> {
-        let output = r#"[2,1000,["disk=a=b"]]
-            ["shop","1000,500"]
-            ["blog","500,18446744073709551615"]
-            ["","nonsense"]"#;
+        let output = r#"{"cpus": 2, "memory_bytes": 1000, "labels": ["disk=a=b"]}
+            {"project": "shop", "reservation": "1000,500"}
+            {"project": "blog", "reservation": "500,18446744073709551615"}
+            {"project": "", "reservation": "nonsense"}"#;
         let capacity = parse(output, "shop")?;
         assert_eq!(capacity.unreserved, Resources { millicpus: 1500, memory_bytes: 0 });
         assert_eq!((capacity.other_containers, &*capacity.engine_labels["disk"]), (2, "a=b"));
-        assert!(parse("[1,1,null]", "shop").is_ok() && parse("", "shop").is_err());
+        assert!(parse(r#"{"cpus": 1, "memory_bytes": 1, "labels": null}"#, "shop").is_ok());
+        assert!(parse("", "shop").is_err());
         Ok(())
     }
 }

@@ -112,7 +112,8 @@ mod tests {
     fn a_container_that_its_agent_restarts_may_recover_from_an_exit() {
         let json = serde_json::json!({"Config": {"Labels": {RESTART_UNHEALTHY: "true"}}});
         let (now, mut seen) = (Instant::now(), Container::default());
-        (seen.state, seen.snapshot.0) = (State::Exited(143), json.into());
+        seen.state = State::Exited(143);
+        seen.snapshot = crate::model::Snapshot::new(json);
         let verdict =
             Uptime { since: now, restarts: 0 }.judge(&seen, Kind::Server, Duration::ZERO, now);
         assert!(matches!(verdict, Verdict::Failing(_)));

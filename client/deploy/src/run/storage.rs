@@ -10,9 +10,9 @@ use serde_json::Value;
 use crate::host::Host;
 use crate::host::operation::HostOperation;
 use crate::host::script::strings;
+use crate::model::inspection::{ContainerView, MountKind, VolumeView, view};
 use crate::plan::mounts::{Mounted, Mounts, Origin, Questions, Storage, Volume};
 use crate::project::clean;
-use crate::project::values::{items, members, scalar};
 use crate::render::mount_label::{MOUNTS_LABEL, MountLabel};
 
 impl Host {
@@ -21,8 +21,8 @@ impl Host {
         let volumes = self.inspect_volumes(&questions.volumes).await?;
         let containers = questions.containers.iter();
         let mut storage = Storage {
-            containers: containers.map(|old| (old.id.clone(), mounts(&old.snapshot.0))).collect(),
-            volumes: volumes.iter().map(|json| (scalar(&json["Name"]), volume(json))).collect(),
+            containers: containers.map(|old| (old.id.clone(), mounts(&old.snapshot))).collect(),
+            volumes: volumes.into_iter().map(|found| (found.name.clone(), volume(found))).collect(),
             missing_paths: BTreeSet::new(),
         };
         for path in &questions.paths {
@@ -33,55 +33,51 @@ impl Host {
         Ok(storage)
     }
 
-    async fn inspect_volumes(&self, names: &BTreeSet<String>) -> io::Result<Vec<Value>> {
+    async fn inspect_volumes(&self, names: &BTreeSet<String>) -> io::Result<Vec<VolumeView>> {
         if names.is_empty() {
             return Ok(Vec::new());
         }
         let inspect = HostOperation::InspectVolumes { names: strings(names) };
-        Ok(serde_json::from_str(&self.shell.query(&inspect).await?)?)
+        let volumes: Vec<Value> = serde_json::from_str(&self.shell.query(&inspect).await?)?;
+        Ok(volumes.iter().map(view).collect())
     }
 }
 
-fn volume(json: &Value) -> Volume {
-    let texts = |map| members(map).map(|(key, value)| (key.clone(), scalar(value))).collect();
-    Volume {
-        driver: told(&scalar(&json["Driver"])),
-        options: texts(&json["Options"]),
-        labels: texts(&json["Labels"]),
-    }
+fn volume(found: VolumeView) -> Volume {
+    Volume { driver: told(&found.driver), options: found.options, labels: found.labels }
 }
 
-fn mounts(container: &Value) -> Mounts {
-    let settings = &container["HostConfig"];
-    let label = scalar(&container["Config"]["Labels"][MOUNTS_LABEL]);
-    let label: Option<MountLabel> = serde_json::from_str(&label).ok();
+fn mounts(container: &ContainerView) -> Mounts {
+    let settings = &container.host_config;
+    let label = container.label(MOUNTS_LABEL).unwrap_or_default();
+    let label: Option<MountLabel> = serde_json::from_str(label).ok();
     let stated: BTreeMap<_, _> =
-        items(&settings["Mounts"]).map(|mount| (clean(&scalar(&mount["Target"])), mount)).collect();
-    let binds = items(&settings["Binds"]).filter_map(|bind| bind.as_str()?.split(':').nth(1));
-    let binds: BTreeSet<_> = binds.map(clean).collect();
-    let borrows = items(&settings["VolumesFrom"]).next().is_some();
+        settings.mounts.iter().map(|mount| (clean(&mount.target), mount)).collect();
+    let binds: BTreeSet<_> = settings.bind_targets().map(clean).collect();
+    let borrows = !settings.volumes_from.is_empty();
 
-    let tmpfs = members(&settings["Tmpfs"]).map(|(target, _)| (clean(target), Mounted::TMPFS));
+    let tmpfs = settings.tmpfs.keys().map(|target| (clean(target), Mounted::TMPFS));
     let mut by_target: BTreeMap<_, _> = tmpfs.collect();
-    for mount in items(&container["Mounts"]) {
-        let (target, name) = (clean(&scalar(&mount["Destination"])), scalar(&mount["Name"]));
+    for mount in &container.mounts {
+        let target = clean(&mount.destination);
+        let name = &mount.name;
         let is_anonymous = match &label {
             Some(label) => label.anonymous.contains(&target),
             None => name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit()),
         };
-        let origin = match mount["Type"].as_str() {
-            Some("volume") if is_anonymous => Origin::Anonymous(Some(told(&name))),
-            Some("volume") => Origin::Volume(told(&name)),
-            Some("bind") => Origin::for_path(&told(&scalar(&mount["Source"]))),
-            Some("tmpfs") => Origin::Tmpfs,
-            _ => continue,
+        let origin = match mount.kind {
+            MountKind::Volume if is_anonymous => Origin::Anonymous(Some(told(name))),
+            MountKind::Volume => Origin::Volume(told(name)),
+            MountKind::Bind => Origin::for_path(&told(&mount.source)),
+            MountKind::Tmpfs => Origin::Tmpfs,
+            MountKind::Other => continue,
         };
-        let subpath = stated.get(&target).map(|mount| scalar(&mount["VolumeOptions"]["Subpath"]));
+        let subpath = stated.get(&target).map(|mount| mount.volume_options.subpath.as_str());
         let mounted = Mounted {
             origin,
             is_borrowed: borrows && subpath.is_none() && !binds.contains(&target),
-            subpath: told(&subpath.unwrap_or_default()),
-            is_writable: mount["RW"] != false,
+            subpath: told(subpath.unwrap_or_default()),
+            is_writable: mount.is_writable(),
         };
         by_target.insert(target, mounted);
     }
@@ -106,7 +102,7 @@ mod tests {
                 {"Type": "bind", "Source": format!("{copy}/0"), "Destination": "/key"},
             ],
         });
-        let found = mounts(&container).by_target;
+        let found = mounts(&view(&container)).by_target;
         assert_eq!(found["/anonymous"].origin, Origin::Anonymous(Some(random)));
         assert_eq!(found["/key"].origin, Origin::Copy(copy.into()));
         assert_eq!(found["/tmp"], Mounted::TMPFS);

@@ -206,6 +206,8 @@ pub(super) struct Docker {
     /// The short IDs of those that a prune has removed.
     pub(super) pruned: BTreeSet<String>,
     pub(super) volumes: BTreeSet<String>,
+    /// The project's unused bridge networks.
+    pub(super) bridges: BTreeSet<String>,
     /// Whether the host has the image under its name.
     pub(super) has_image: bool,
     pub(super) release_tags: BTreeSet<String>,

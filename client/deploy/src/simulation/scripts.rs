@@ -22,10 +22,15 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
             vec![Action::new("ReadConfig", |call, _| Ok(call.file.config.to_string()))]
         }
         IdentifyDaemon => vec![Action::new("Identify", |call, _| Ok(call.node.into()))],
-        ReadCapacity => vec![read("ReadCapacity", |_| Ok("[2,1073741824,[]]".into()))],
-        ListResources { .. } => vec![read("ListResources", |docker| {
-            Ok(lines(docker.volumes.iter().map(|name| format!("volume {name}"))))
+        ReadCapacity => vec![read("ReadCapacity", |_| {
+            Ok(json!({"cpus": 2, "memory_bytes": 1 << 30}).to_string())
         })],
+        ListResources { .. } => vec![read("ListResources", |docker| {
+            let volumes = docker.volumes.iter().map(|name| json!({"Volume": {"name": name}}));
+            let bridge = |name| json!({"Network": {"name": name, "driver": "bridge"}});
+            Ok(lines(volumes.chain(docker.bridges.iter().map(bridge))))
+        })],
+        RemoveNetworks { .. } => vec![write("RemoveNetworks", |docker| docker.bridges.clear())],
         InspectVolumes { names } => vec![read("InspectVolumes", |docker| {
             let found = names.iter().filter(|name| docker.volumes.contains(*name));
             let inspected = found.map(|name| json!({"Name": name, "Driver": "local"}));
@@ -182,12 +187,11 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         RemoveImage { .. } => vec![try_write("RemoveImage", images::remove)],
         ForgetImages { .. } => vec![write("ForgetImages", images::forget)],
 
-        // A modelled host has every mount. It has no log lines, tag times or networks of other
-        // drivers, and no image prune runs beside a command.
+        // A modelled host has every mount. It has no log lines or tag times, and no image prune
+        // runs beside a command.
         ReadLogTail { id } | InspectState { id } => vec![read("Check", nothing).for_container(id)],
         Probe
         | CheckMounts { .. }
-        | RemoveNetworks { .. }
         | ReadTagTime { .. }
         | ListContainerImages { .. }
         | AwaitUnlocked { .. } => vec![read("Check", nothing)],

@@ -1,4 +1,6 @@
 //! Turns the snapshot of a container into the requests to Docker's API that create it again.
+//!
+//! The bodies start from the raw JSON, so that they keep the settings that no view has.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -6,7 +8,8 @@ use std::path::Path;
 use serde_json::{Map, Value, json};
 
 use crate::host::inspect::{ORIGINAL_LABEL, items, text};
-use crate::model::Container;
+use crate::model::inspection::MountKind;
+use crate::model::{Container, Snapshot};
 
 /// Returns the paths and bodies of the requests that create a copy of `old` without a restart
 /// policy. `copies` has the new IDs of other containers that were created again.
@@ -16,15 +19,18 @@ pub(super) fn to_recreate(
     image: &str,
     copies: &BTreeMap<&str, &str>,
 ) -> Vec<(String, Value)> {
-    let snapshot = &*old.snapshot.0;
-    let (mut body, mut settings) = (config(old, image), host_config(snapshot, copies));
+    let snapshot = &old.snapshot;
+    let mut body = config(old, image);
+    let mut settings = host_config(snapshot, copies);
     // Before version 1.44, the API takes only one network at the creation.
-    let (mut connections, mode) = (Vec::new(), text(&snapshot["HostConfig"]["NetworkMode"]));
-    for (network, endpoint) in networks(snapshot) {
-        let wanted = endpoint_config(endpoint, &old.id);
+    let mut connections = Vec::new();
+    let mode = snapshot.host_config.network_mode.as_str();
+    for (network, endpoint) in &snapshot.network_settings.networks {
+        let wanted = endpoint_config(snapshot, network);
+        let network_id = endpoint.as_ref().and_then(|endpoint| endpoint.network_id.as_deref());
         if network == mode
-            || endpoint["NetworkID"] == mode
-            || (network, mode) == ("bridge", "default")
+            || network_id == Some(mode)
+            || (network.as_str(), mode) == ("bridge", "default")
         {
             settings.insert("NetworkMode".into(), json!(network));
             body.insert("NetworkingConfig".into(), json!({"EndpointsConfig": {network: wanted}}));
@@ -38,27 +44,21 @@ pub(super) fn to_recreate(
     [creation].into_iter().chain(connections).collect()
 }
 
-/// Returns the names of a container's networks with its endpoints.
-pub(super) fn networks(snapshot: &Value) -> impl Iterator<Item = (&str, &Value)> {
-    let networks = snapshot["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
-    networks.map(|(name, endpoint)| (name.as_str(), endpoint))
-}
-
 /// Returns the container's `Config` without what Docker has derived and would refuse as input.
 fn config(old: &Container, image: &str) -> Map<String, Value> {
-    let (snapshot, settings) = (&old.snapshot.0, &old.snapshot.0["HostConfig"]);
-    let mut config = object(&snapshot["Config"]);
-    let mut labels = object(&snapshot["Config"]["Labels"]);
-    labels.insert(ORIGINAL_LABEL.into(), json!(old.id));
-    config.insert("Labels".into(), labels.into());
+    let snapshot = &old.snapshot;
+    let mut config = object(&snapshot.raw()["Config"]);
+    let mut labels = snapshot.config.labels.clone();
+    labels.insert(ORIGINAL_LABEL.into(), old.id.clone());
+    config.insert("Labels".into(), json!(labels));
     config.insert("Image".into(), json!(image));
     // `null` would select the image's entry point, although the container had none.
-    if snapshot["Config"]["Entrypoint"].is_null() {
+    if snapshot.config.entrypoint.is_none() {
         config.insert("Entrypoint".into(), json!([]));
     }
-    let is_sidecar = text(&settings["NetworkMode"]).starts_with("container:");
-    let has_default_hostname = old.id.get(..12) == snapshot["Config"]["Hostname"].as_str();
-    if is_sidecar || has_default_hostname || settings["UTSMode"] == "host" {
+    let is_sidecar = snapshot.host_config.network_owner().is_some();
+    let has_default_hostname = snapshot.config.hostname == old.short_id();
+    if is_sidecar || has_default_hostname || snapshot.host_config.uts_mode == "host" {
         config.remove("Hostname");
     }
     if is_sidecar {
@@ -67,36 +67,35 @@ fn config(old: &Container, image: &str) -> Map<String, Value> {
     config
 }
 
-fn host_config(snapshot: &Value, copies: &BTreeMap<&str, &str>) -> Map<String, Value> {
-    let remap = |reference: &Value| {
-        let reference = text(reference).to_owned();
-        copies.iter().fold(reference, |reference, (old, new)| reference.replace(old, new))
+fn host_config(snapshot: &Snapshot, copies: &BTreeMap<&str, &str>) -> Map<String, Value> {
+    let remap = |reference: &String| {
+        copies.iter().fold(reference.clone(), |reference, (old, new)| reference.replace(old, new))
     };
-    let before = &snapshot["HostConfig"];
-    let mut settings = object(before);
-    for mode in ["NetworkMode", "IpcMode", "PidMode"] {
-        settings.insert(mode.into(), json!(remap(&before[mode])));
-    }
-    settings.insert("VolumesFrom".into(), items(&before["VolumesFrom"]).map(remap).collect());
+    let before = &snapshot.host_config;
+    let mut settings = object(&snapshot.raw()["HostConfig"]);
+    settings.insert("NetworkMode".into(), remap(&before.network_mode).into());
+    settings.insert("IpcMode".into(), remap(&before.ipc_mode).into());
+    settings.insert("PidMode".into(), remap(&before.pid_mode).into());
+    settings.insert("VolumesFrom".into(), before.volumes_from.iter().map(remap).collect());
     settings.insert("RestartPolicy".into(), json!({"Name": "no"}));
     settings.insert("Mounts".into(), mounts(snapshot).into());
     settings
 }
 
 /// Returns the container's mounts, in which each anonymous volume has its name.
-fn mounts(snapshot: &Value) -> Vec<Value> {
-    let settings = &snapshot["HostConfig"];
-    let mut mounts: Vec<_> = items(&settings["Mounts"]).map(object).collect();
-    for volume in items(&snapshot["Mounts"]).filter(|mount| mount["Type"] == "volume") {
-        let (name, target) = (&volume["Name"], text(&volume["Destination"]));
+fn mounts(snapshot: &Snapshot) -> Vec<Value> {
+    let mut mounts: Vec<_> = items(&snapshot.raw()["HostConfig"]["Mounts"]).map(object).collect();
+    for volume in snapshot.mounts_of_kind(MountKind::Volume) {
+        let name = &volume.name;
+        let target = &volume.destination;
         let is_target = |path: Option<&str>| path.map(Path::new) == Some(Path::new(target));
-        if items(&settings["Binds"]).any(|bind| is_target(text(bind).split(':').nth(1))) {
+        if snapshot.host_config.bind_targets().any(|path| is_target(Some(path))) {
             continue;
         }
         match mounts.iter_mut().find(|mount| is_target(mount.get("Target").map(text))) {
-            Some(mount) => _ = mount.insert("Source".into(), name.clone()),
+            Some(mount) => _ = mount.insert("Source".into(), json!(name)),
             None => mounts.push(object(&json!({
-                "Type": "volume", "Source": name, "Target": target, "ReadOnly": volume["RW"] == false,
+                "Type": "volume", "Source": name, "Target": target, "ReadOnly": !volume.is_writable(),
             }))),
         }
     }
@@ -104,10 +103,12 @@ fn mounts(snapshot: &Value) -> Vec<Value> {
 }
 
 /// Returns what was requested for an endpoint, without what Docker has assigned to it.
-fn endpoint_config(endpoint: &Value, id: &str) -> Map<String, Value> {
-    let mut config = object(endpoint);
+fn endpoint_config(snapshot: &Snapshot, network: &str) -> Map<String, Value> {
+    let mut config = object(&snapshot.raw()["NetworkSettings"]["Networks"][network]);
     config.retain(|key, _| ["IPAMConfig", "Links", "DriverOpts", "GwPriority"].contains(&&**key));
-    let aliases = items(&endpoint["Aliases"]).filter(|alias| alias.as_str() != id.get(..12));
+    let endpoint = &snapshot.network_settings.networks[network];
+    let aliases = endpoint.iter().flat_map(|endpoint| &endpoint.aliases);
+    let aliases = aliases.filter(|alias| Some(alias.as_str()) != snapshot.id.get(..12));
     config.insert("Aliases".into(), aliases.cloned().collect());
     config
 }
@@ -132,7 +133,7 @@ mod tests {
 
     fn requests(mut snapshot: Value) -> Vec<(String, Value)> {
         snapshot["Id"] = json!("ab".repeat(32));
-        let old = inspect::container(&snapshot, "h1").expect("a container");
+        let old = inspect::container(snapshot, "h1").expect("a container");
         to_recreate(&old, "copy", "sha256:1", &[("owner1", "owner2")].into())
     }
 

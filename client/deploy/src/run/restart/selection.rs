@@ -9,7 +9,6 @@ use api::types::ServiceRequest;
 use serde_json::json;
 
 use crate::model::{Container, Kind, Project, Service, State, World};
-use crate::project::values::members;
 use crate::run::definitions::is_held;
 
 /// The longest drain that a worker's label can ask for.
@@ -52,13 +51,13 @@ pub(super) fn groups<'a>(
                 continue;
             }
             let mut members = vec![first];
-            while let Some(sidecar) = eligible().find(|any| {
-                !members.contains(any) && members.iter().any(|owner| joins(any, owner, &NAMESPACES))
-            }) {
+            while let Some(sidecar) = eligible()
+                .find(|any| !members.contains(any) && members.iter().any(|owner| joins(any, owner)))
+            {
                 members.push(sidecar);
             }
             groups.retain(|group| !members.contains(&group.members[0]));
-            let network_owner = eligible().find(|owner| joins(first, owner, &[NETWORK]));
+            let network_owner = eligible().find(|owner| joins_network(first, owner));
             groups.push(Group { members, network_owner });
         }
     }
@@ -79,12 +78,12 @@ pub(super) fn has_replicas(world: &World, services: &[String], node: &str) -> bo
 /// The settings that draining and waiting need, as far as the containers show them.
 pub(super) fn project(name: &str, world: &World) -> Project {
     let describe = |container: &Container| {
-        let json = &container.snapshot.0;
-        let owner = world.all_containers().find(|owner| joins(container, owner, &[NETWORK]));
-        let mode = owner.map(|owner| json!(format!("service:{}", owner.service)));
-        let mode = mode.unwrap_or_else(|| json["HostConfig"][NETWORK].clone());
-        let exposed =
-            Vec::from_iter(members(&json["Config"]["ExposedPorts"]).map(|(port, _)| port));
+        let settings = &container.snapshot.host_config;
+        let mode = match world.all_containers().find(|owner| joins_network(container, owner)) {
+            Some(owner) => format!("service:{}", owner.service),
+            None => settings.network_mode.clone(),
+        };
+        let exposed = Vec::from_iter(container.snapshot.config.exposed_ports.keys());
         let drain_ms = container.label(DRAIN_MS).and_then(|millis| millis.parse().ok());
         let drain = drain_ms.map(|millis| Duration::from_millis(millis).min(MAX_DRAIN));
         let record = world.deployments.get(&container.service.to_lowercase());
@@ -141,13 +140,13 @@ fn belongs(container: &Container, name: &str) -> bool {
     container.service.eq_ignore_ascii_case(name)
 }
 
-/// Whether `container` uses one of these namespaces of `owner`.
-fn joins(container: &Container, owner: &Container, namespaces: &[&str]) -> bool {
-    let settings = &container.snapshot.0["HostConfig"];
-    let mut modes = namespaces.iter().filter_map(|key| settings[key].as_str());
-    container.node == owner.node
-        && modes.any(|mode| mode.strip_prefix("container:") == Some(&owner.id))
+/// Whether `container` uses a namespace of `owner`.
+fn joins(container: &Container, owner: &Container) -> bool {
+    let mut owners = container.snapshot.host_config.namespace_owners();
+    container.node == owner.node && owners.any(|id| id == owner.id)
 }
 
-const NETWORK: &str = "NetworkMode";
-const NAMESPACES: [&str; 3] = [NETWORK, "IpcMode", "PidMode"];
+fn joins_network(container: &Container, owner: &Container) -> bool {
+    container.node == owner.node
+        && container.snapshot.host_config.network_owner() == Some(&owner.id)
+}

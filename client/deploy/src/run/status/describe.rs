@@ -87,9 +87,8 @@ fn from_docker(
     records: &Records,
     blank: ContainerStatus,
 ) -> ContainerStatus {
-    let text = |pointer: &str| {
-        container.snapshot.0.pointer(pointer)?.as_str().filter(|text| !text.is_empty()).map(told)
-    };
+    let snapshot = &container.snapshot;
+    let text = |text: &str| (!text.is_empty()).then(|| told(text));
     let is_replaced = container.parked || records.has_replaced(&container.node, &container.id);
     ContainerStatus {
         id: container.id.clone(),
@@ -106,14 +105,14 @@ fn from_docker(
             (State::Running, _) => ContainerState::Running,
         },
         exit_code: if let State::Exited(code) = container.state { Some(code) } else { None },
-        error: text("/State/Error"),
-        image: container.label(IMAGE_LABEL).map(told).or_else(|| text("/Config/Image")),
+        error: text(&snapshot.state.error),
+        image: container.label(IMAGE_LABEL).map(told).or_else(|| text(&snapshot.config.image)),
         version: container.version.as_deref().map(told),
-        created: text("/Created"),
+        created: text(&snapshot.created),
         since: text(match container.state {
-            State::Created => "/Created",
-            State::Running => "/State/StartedAt",
-            State::Restarting | State::Exited(_) => "/State/FinishedAt",
+            State::Created => &snapshot.created,
+            State::Running => &snapshot.state.started_at,
+            State::Restarting | State::Exited(_) => &snapshot.state.finished_at,
         }),
         ..blank
     }

@@ -66,9 +66,9 @@ impl Update<'_> {
         let known = known.unwrap_or_default();
         let wanted = run.definitions.as_ref().and_then(|all| all.wanted.get(&key.to_lowercase()));
         // A worker often has a server's image, so its TCP listeners say more than its `EXPOSE`.
-        let exposed = sample.snapshot.0["Config"]["ExposedPorts"].as_object();
+        let exposed = &sample.snapshot.config.exposed_ports;
         failover.receives_connections = known.receives_connections
-            || exposed.is_some_and(|ports| ports.keys().any(|port| port.ends_with("/udp")))
+            || exposed.keys().any(|port| port.ends_with("/udp"))
             || wanted.is_some_and(|wanted| !wanted.ports.is_empty() || !wanted.expose.is_empty())
             || run.prepared.proxied.contains(key);
         let has_check = Replica::new(run, self.service.kind, sample.clone()).has_check().await?;
@@ -78,7 +78,7 @@ impl Update<'_> {
         let listening = listening_ports(run, self.service, replicas, &targets(wanted)).await;
         failover.receives_connections |= match &listening {
             Some(ports) => !ports.is_empty(),
-            None => exposed.is_some_and(|ports| !ports.is_empty()),
+            None => !exposed.is_empty(),
         };
         let listening = listening.unwrap_or_default();
         if !has_check {
