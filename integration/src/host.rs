@@ -287,6 +287,17 @@ impl Host {
         self.spawn_command(command)
     }
 
+    /// As [`Host::spawn`], with the default action for SIGINT, as in a terminal. A test that a shell
+    /// runs in the background would pass on an ignored SIGINT.
+    ///
+    /// # Errors
+    /// The process cannot be started.
+    pub fn spawn_interruptible(&self, args: &[&str]) -> Result<Job> {
+        let mut command = self.command("env");
+        command.arg("--default-signal=INT").arg(self.binary()?).args(args);
+        self.spawn_command(command)
+    }
+
     /// Starts any command made by [`Host::command`] in the background.
     ///
     /// # Errors

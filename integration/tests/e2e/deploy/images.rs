@@ -257,7 +257,7 @@ fn stalls(lab: &Lab) -> Result<()> {
     app.fleet.intercept_docker(1, &format!("[ $1 != pull ] || {note}"))?;
     let ends_with_the_command = |action: &str, signal, count| {
         fs::write(&pids, "")?;
-        let mut run = lab.host(1).spawn(&["up"])?;
+        let mut run = lab.host(1).spawn_interruptible(&["up"])?;
         run.until("what it waits for", PATIENCE, |text| text.find(&format!("{action} {IMAGE}")))?;
         run.signal(signal)?;
         eventually("the Docker clients have exited", PATIENCE, || {
@@ -278,5 +278,5 @@ fn stalls(lab: &Lab) -> Result<()> {
             &format!("[ $1 != {command} ] || {{ {note}; exec sleep 600; }}"),
         )?;
     }
-    ends_with_the_command("sending", Signal::TERM, 2)
+    ends_with_the_command("sending", Signal::INT, 2)
 }

@@ -206,10 +206,10 @@ fn leftovers(lab: &Lab) -> Result<()> {
 
     let blocked = host.home().join("blocked");
     for (step, signal) in
-        [("config", Signal::TERM), ("config", Signal::KILL), ("build", Signal::TERM)]
+        [("config", Signal::INT), ("config", Signal::KILL), ("build", Signal::TERM)]
     {
         write(host, "block", step)?;
-        let up = host.spawn(&["up", "--build"])?;
+        let up = host.spawn_interruptible(&["up", "--build"])?;
         let id: u32 =
             eventually(step, RUN, || Ok(fs::read_to_string(&blocked)?.trim().parse()?))?;
         fs::remove_file(&blocked)?;
