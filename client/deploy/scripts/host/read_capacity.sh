@@ -2,5 +2,6 @@
 
 project='{{json (.Label "com.docker.compose.project")}}'
 reservation='{{json (.Label "io.overlayd.reservation")}}'
-docker info --format '{"cpus": {{.NCPU}}, "memory_bytes": {{.MemTotal}}, "labels": {{json .Labels}} }' &&
+docker info --format \
+    '{"cpus": {{.NCPU}}, "memory_bytes": {{.MemTotal}}, "labels": {{json .Labels}} }' &&
     docker ps --format "{\"project\": $project, \"reservation\": $reservation }"

@@ -1,6 +1,7 @@
 # Prints each line until Docker stops. A container that starts later is followed from its last exit.
 # `compose logs` would miss the containers that an update creates.
-: "${first?}" "${cursors?}" "${tail?}" "${containers?}" "${filter?}" "${began?}" "${key?}" "${count?}"
+: "${first?}" "${cursors?}" "${tail?}"
+: "${containers?}" "${filter?}" "${began?}" "${key?}" "${count?}"
 
 exits=
 show() {

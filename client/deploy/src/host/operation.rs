@@ -82,8 +82,8 @@ operations! {
     } => "running Docker Compose", [sh!("host/compose")];
 
     /// Prints the IDs of the builtin networks, which identify a daemon.
-    IdentifyDaemon
-        => "identifying the Docker daemon", ["exec docker network ls -q --no-trunc -f type=builtin"];
+    IdentifyDaemon => "identifying the Docker daemon",
+        ["exec docker network ls -q --no-trunc -f type=builtin"];
 
     /// Prints the engine's CPUs, memory and labels, and then the project and the reservation of
     /// each running container, as lines of JSON.
@@ -127,7 +127,8 @@ operations! {
 
     /// Prints the IDs of a service's containers.
     ListContainerIds { project: String, service: String }
-        => "listing the containers of {service}", [sh!("lib/list"), r#"list "$project" "$service""#];
+        => "listing the containers of {service}",
+        [sh!("lib/list"), r#"list "$project" "$service""#];
 
     /// Inspects a container, and fails if it is gone.
     InspectContainer { id: String }
@@ -272,8 +273,9 @@ operations! {
     // Images
 
     /// Prints the ID, size and name of each image, once for each of its names.
-    ListImages => "listing images",
-        ["exec docker images --all --no-trunc --format '{{.ID}} {{.Size}} {{.Repository}}:{{.Tag}}'"];
+    ListImages => "listing images", [
+        "exec docker images --all --no-trunc --format '{{.ID}} {{.Size}} {{.Repository}}:{{.Tag}}'"
+    ];
 
     /// Inspects those of the images that exist, and fails only if Docker does not respond.
     InspectImages { references: Vec<String> }

@@ -1,5 +1,7 @@
 //! Runs the steps of `script.json` on the model.
 
+mod model_host;
+mod repetition;
 mod script;
 
 use tokio::time::Instant;
@@ -9,6 +11,7 @@ use super::execution::run;
 use super::outcome::Command;
 use super::project::File;
 use super::state::State;
+use crate::host;
 
 #[test]
 fn model_has_the_results_of_real_docker() {

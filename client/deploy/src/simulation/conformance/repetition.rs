@@ -1,0 +1,386 @@
+//! Runs each operation that changes a host twice, and records its effect. The model and real Docker
+//! must both give `repetition.txt`. The end-to-end tests include this file too.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+
+use super::host::operation::{HostOperation, ReleasePart};
+use super::host::script::{Words, strings};
+
+pub(super) const PROJECT: &str = "shop";
+/// The only name of the host's only image.
+pub(super) const IMAGE: &str = "app:latest";
+const SERVICE: &str = "web";
+const RELEASE_TAG: &str = "overlayd.invalid/app:shop-1";
+const PARKED_TAG: &str = "overlayd-parked:1";
+const BRIDGE: &str = "ovt-bridge";
+
+/// The model of a host, or a real one.
+pub(super) trait Subject {
+    /// Returns the operation's output or its error.
+    fn run(&mut self, operation: &HostOperation, input: &[u8]) -> Result<Vec<u8>, String>;
+    /// The content of a file, or an empty text for a directory.
+    fn read(&mut self, path: &str) -> Option<String>;
+    fn pause(&mut self, id: &str);
+    fn prune_containers(&mut self);
+    fn add_bridge(&mut self, name: &str);
+    /// Starts a container while the next operation parks it, as its agent may.
+    fn start_during_parking(&mut self, id: &str);
+}
+
+/// Panics unless the subject has the recorded results. Its files go into `directory`.
+pub(super) fn check(subject: &mut dyn Subject, directory: &str) {
+    let mut trial = Trial {
+        subject,
+        directory,
+        image: String::new(),
+        observe: Trial::files,
+        facts: Facts::default(),
+        transcript: String::new(),
+    };
+    let images = trial.query(HostOperation::InspectImages { references: strings([IMAGE]) });
+    trial.image = text(&parse(&images)[0]["Id"]);
+    trial.change_files();
+    trial.change_images();
+    trial.change_containers();
+    assert!(trial.transcript == include_str!("repetition.txt"), "it gave:\n{}", trial.transcript);
+}
+
+#[derive(Debug, Default, PartialEq)]
+struct Facts {
+    lines: BTreeSet<String>,
+    /// The times at which containers last started, which differ between subjects.
+    starts: BTreeSet<String>,
+}
+
+struct Trial<'a> {
+    subject: &'a mut dyn Subject,
+    directory: &'a str,
+    /// The ID of the image.
+    image: String,
+    observe: fn(&mut Self) -> Facts,
+    facts: Facts,
+    transcript: String,
+}
+
+impl Trial<'_> {
+    fn change_files(&mut self) {
+        for copy in ["files/a", "files/b"] {
+            let upload = HostOperation::Upload { directory: self.path(copy) };
+            let empty_archive = [0; 10240];
+            self.twice("upload", &upload, &empty_archive);
+        }
+        let seed = HostOperation::Seed {
+            path: self.path("seeded"),
+            size: 3,
+            mode: "600".into(),
+            owner: "0:0".into(),
+        };
+        self.twice("seed from a truncated input", &seed, b"o");
+        self.twice("seed", &seed, b"one");
+        self.twice("seed an existing file", &seed, b"two");
+        let write = HostOperation::WriteRelease {
+            directory: self.path("releases"),
+            digest: "1".into(),
+            size: 3,
+        };
+        self.twice("write a release", &write, b"a\nb");
+        self.twice("write a truncated release", &write, b"c");
+        for name in ["files", "releases"] {
+            let clean =
+                HostOperation::CleanDirectory { directory: self.path(name), kept: strings(["a"]) };
+            self.twice(&format!("clean the {name}"), &clean, b"");
+        }
+        let origin = HostOperation::WriteImageOrigin {
+            node: "h1".into(),
+            file: "app".into(),
+            line: "registry".into(),
+        };
+        self.twice("record an image's origin", &origin, b"");
+    }
+
+    fn change_images(&mut self) {
+        self.watch(Self::images);
+        let archive = self.subject.run(&HostOperation::SaveImage { name: IMAGE.into() }, b"");
+        let records = self.path("delivered");
+        for (title, is_new) in [("record the user's image", false), ("record a new image", true)] {
+            let record = HostOperation::RecordDelivery {
+                records: records.clone(),
+                image: self.image.clone(),
+                name: IMAGE.into(),
+                is_new,
+            };
+            self.twice(title, &record, b"");
+        }
+        let tag = HostOperation::TagImage { image: IMAGE.into(), name: RELEASE_TAG.into() };
+        let remove =
+            HostOperation::RemoveImage { records: records.clone(), image: self.image.clone() };
+        self.twice("tag", &tag, b"");
+        self.twice("remove an image that has another name", &remove, b"");
+        self.twice("untag", &HostOperation::UntagImages { tags: strings([RELEASE_TAG]) }, b"");
+        self.twice("remove an image", &remove, b"");
+        self.twice("forget removed images", &HostOperation::ForgetImages { records }, b"");
+        self.twice("load", &HostOperation::LoadImage, &archive.expect("an archive"));
+    }
+
+    fn change_containers(&mut self) {
+        self.subject.add_bridge(BRIDGE);
+        self.watch(Self::containers);
+        self.twice(
+            "remove networks",
+            &HostOperation::RemoveNetworks { project: PROJECT.into() },
+            b"",
+        );
+        self.create("create", Words::default());
+        let id = text(&self.inspect()[0]["Id"]);
+        let start = |once| HostOperation::Start {
+            id: id.clone(),
+            name: "first".into(),
+            rename: true,
+            once,
+        };
+        self.twice("start once", &start(true), b"");
+
+        let known = Words(vec![id.clone()]);
+        self.subject.pause(&id);
+        self.watch(Self::containers);
+        self.create("create beside a paused container", known.clone());
+        let discard =
+            HostOperation::Discard { project: PROJECT.into(), service: SERVICE.into(), known };
+        self.twice("discard", &discard, b"");
+
+        self.twice("stop", &HostOperation::Stop { id: id.clone(), name: "first".into() }, b"");
+        self.twice("start once after a run", &start(true), b"");
+        self.twice("start again", &start(false), b"");
+        let containers = vec![[id.clone(), text(&self.inspect()[0]["State"]["StartedAt"])]];
+        self.twice("restart", &HostOperation::Restart { names: "first".into(), containers }, b"");
+
+        self.watch(Self::files);
+        let directory = self.path("logs");
+        let save = HostOperation::SaveLog {
+            id: id.clone(),
+            directory: directory.clone(),
+            service: SERVICE.into(),
+            run: "1".into(),
+            number: 1,
+        };
+        self.twice("save a log", &save, b"");
+        self.twice("delete the logs", &HostOperation::DeleteLogs { directory }, b"");
+        self.park_and_restore(&id);
+    }
+
+    fn park_and_restore(&mut self, id: &str) {
+        self.query(HostOperation::UntagImages { tags: strings([IMAGE]) });
+        self.watch(Self::containers);
+        let mut body = self.inspect()[0]["Config"].clone();
+        let park = HostOperation::Park {
+            id: id.into(),
+            name: "first".into(),
+            parked_name: "parked".into(),
+            directory: self.path("parked"),
+            size: 2,
+            image: self.image.clone(),
+            tag: Some(PARKED_TAG.into()),
+        };
+        self.subject.start_during_parking(id);
+        self.twice("park a restarting container whose image has no name", &park, b"{}");
+        self.subject.prune_containers();
+        self.watch(Self::containers);
+        self.twice("park a pruned container", &park, b"{}");
+
+        body["Image"] = json!(self.image);
+        body["Volumes"] = Value::Null;
+        body["HostConfig"] = json!({"NetworkMode": "none", "RestartPolicy": {"Name": "no"}});
+        let request = format!("/containers/create?name=parked {body}\n");
+        let recreate = HostOperation::Recreate {
+            name: "parked".into(),
+            stale: None,
+            volumes: Words::default(),
+            networks: Vec::new(),
+        };
+        self.twice("recreate", &recreate, request.as_bytes());
+        let copy = text(&self.inspect()[0]["Id"]);
+        let unpark = HostOperation::Unpark {
+            id: copy.clone(),
+            name: "first".into(),
+            policy: Some("always".into()),
+            start: true,
+            directory: self.path("parked"),
+            original: id.into(),
+        };
+        self.twice("unpark", &unpark, b"");
+        self.remove("remove a running container", &copy);
+
+        self.query(HostOperation::Stop { id: copy.clone(), name: "first".into() });
+        self.query(HostOperation::TagImage { image: self.image.clone(), name: IMAGE.into() });
+        self.watch(Self::containers);
+        self.remove("remove", &copy);
+        self.create("create", Words::default());
+        let last = text(&self.inspect()[0]["Id"]);
+        self.remove("remove with an anonymous volume", &last);
+    }
+
+    fn create(&mut self, title: &str, known: Words) {
+        let file = json!({"services": {SERVICE: {
+            "image": IMAGE,
+            "pull_policy": "never",
+            "network_mode": "none",
+            "restart": "always",
+            "stop_signal": "SIGKILL",
+            "command": ["sleep", "3600"],
+            "environment": {"PAGE": "one"},
+            "volumes": [{"type": "volume", "target": "/cache"}],
+        }}});
+        let create = HostOperation::Create {
+            compose: "docker compose".into(),
+            project: PROJECT.into(),
+            base: self.path("base"),
+            service: SERVICE.into(),
+            known,
+            networks: Vec::new(),
+        };
+        self.twice(title, &create, file.to_string().as_bytes());
+    }
+
+    fn remove(&mut self, title: &str, id: &str) {
+        let remove = HostOperation::Remove {
+            id: id.into(),
+            name: "first".into(),
+            directory: self.path("parked"),
+            image: self.image.clone(),
+            tag: PARKED_TAG.into(),
+            with_anonymous_volumes: true,
+        };
+        self.twice(title, &remove, b"");
+    }
+
+    /// Records what the first run changes, and requires that the second changes nothing.
+    fn twice(&mut self, title: &str, operation: &HostOperation, input: &[u8]) {
+        let first = self.subject.run(operation, input).map(drop);
+        let facts = (self.observe)(self);
+        let second = self.subject.run(operation, input).map(drop);
+        assert_eq!(first.is_ok(), second.is_ok(), "{title}: {first:?}, then {second:?}");
+        assert_eq!(facts, (self.observe)(self), "{title}: the second run has an effect");
+
+        self.transcript += &format!("{title}: {}\n", if first.is_ok() { "ok" } else { "fails" });
+        for line in self.facts.lines.difference(&facts.lines) {
+            self.transcript += &format!("  - {line}\n");
+        }
+        for line in facts.lines.difference(&self.facts.lines) {
+            self.transcript += &format!("  + {line}\n");
+        }
+        if !facts.starts.is_subset(&self.facts.starts) {
+            self.transcript += "  a container has started\n";
+        }
+        self.facts = facts;
+    }
+
+    /// Selects the facts that the next operations are judged by, and reads them.
+    fn watch(&mut self, observe: fn(&mut Self) -> Facts) {
+        self.observe = observe;
+        self.facts = observe(self);
+    }
+
+    fn files(&mut self) -> Facts {
+        let mut facts = Facts::default();
+        for name in ["files/a", "files/b", "seeded", "logs"] {
+            if let Some(content) = self.subject.read(&self.path(name)) {
+                facts.lines.insert(format!("{name} {content:?}"));
+            }
+        }
+        let directory = self.path("releases");
+        let releases = self.query(HostOperation::ListDirectory { directory: directory.clone() });
+        for digest in releases.lines() {
+            for part in [ReleasePart::Manifest, ReleasePart::Summary, ReleasePart::Whole] {
+                let content = self.query(HostOperation::ReadRelease {
+                    directory: directory.clone(),
+                    digest: digest.into(),
+                    part,
+                });
+                facts.lines.insert(format!("release {digest} {part:?} {content:?}"));
+            }
+        }
+        let origin = HostOperation::ReadImageOrigin { node: "h1".into(), file: "app".into() };
+        facts.add("origin", self.query(origin).lines());
+        facts
+    }
+
+    fn tags(&mut self) -> Facts {
+        let mut facts = Facts::default();
+        let images = self.query(HostOperation::ListImages);
+        let names = images.lines().filter_map(|line| line.rsplit(' ').next());
+        facts.add("tag", names.filter(|name| !name.ends_with("<none>")));
+        facts
+    }
+
+    fn images(&mut self) -> Facts {
+        let mut facts = self.tags();
+        let usage = self.query(HostOperation::ReadImageUsage {
+            records: self.path("delivered"),
+            projects: self.path("projects"),
+        });
+        facts.add("record", usage.replace(&self.image, "as").lines());
+        facts
+    }
+
+    fn containers(&mut self) -> Facts {
+        let mut facts = self.tags();
+        for container in self.inspect() {
+            let status = text(&container["State"]["Status"]);
+            let policy = text(&container["HostConfig"]["RestartPolicy"]["Name"]);
+            facts.lines.insert(format!("container {} {status} {policy}", text(&container["Name"])));
+            if status != "created" {
+                facts.starts.insert(text(&container["State"]["StartedAt"]));
+            }
+        }
+        let snapshots = self.query(HostOperation::ReadSnapshots { directory: self.path("parked") });
+        facts.add("snapshot", snapshots.lines());
+        let resources = self.query(HostOperation::ListResources { directory: String::new() });
+        for resource in resources.lines().map(parse) {
+            if resource["Volume"].is_object() {
+                facts.add("volume", ["anonymous"]);
+            } else if resource["Network"]["name"] == BRIDGE {
+                facts.add("network", resource["Network"]["driver"].as_str());
+            }
+        }
+        facts
+    }
+
+    fn inspect(&mut self) -> Vec<Value> {
+        let inspect = HostOperation::InspectContainers { project: PROJECT.into(), service: None };
+        serde_json::from_str(&self.query(inspect)).expect("a list of containers")
+    }
+
+    fn query(&mut self, operation: HostOperation) -> String {
+        match self.subject.run(&operation, b"") {
+            Ok(output) => String::from_utf8(output).expect("text"),
+            Err(error) => panic!("{operation}: {error}, after:\n{}", self.transcript),
+        }
+    }
+
+    fn path(&self, name: &str) -> String {
+        format!("{}/{name}", self.directory)
+    }
+}
+
+impl Facts {
+    /// Adds a line for each item. A repeated one gets a number.
+    fn add<'a>(&mut self, kind: &str, items: impl IntoIterator<Item = &'a str>) {
+        for item in items {
+            let line = format!("{kind} {item}");
+            match self.lines.iter().filter(|other| other.starts_with(&line)).count() {
+                0 => self.lines.insert(line),
+                earlier => self.lines.insert(format!("{line} #{}", earlier + 1)),
+            };
+        }
+    }
+}
+
+fn parse(json: &str) -> Value {
+    serde_json::from_str(json).expect("valid JSON")
+}
+
+fn text(json: &Value) -> String {
+    json.as_str().expect("a string").to_owned()
+}
