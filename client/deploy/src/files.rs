@@ -106,7 +106,7 @@ pub(crate) fn read(service: &mut Service, contents: &mut Contents) -> Result<Bun
 /// The owner of copies from a machine whose user IDs mean nothing on the hosts: the service's `user`
 /// if that is a number, or else root.
 pub(crate) fn portable_owner(service: &Service) -> (u32, u32) {
-    let mut ids = service.body["user"].as_str().unwrap_or_default().split(':');
+    let mut ids = service.settings().user.split(':');
     let mut next = || ids.next().and_then(|id| id.parse().ok()).unwrap_or(0);
     (next(), next())
 }

@@ -21,6 +21,7 @@ mod supervisor;
 #[cfg(test)]
 mod swarm_comparison;
 mod templates;
+mod view;
 
 pub use config::DOCUMENT_FLAGS;
 pub use host::SshOptions;

@@ -24,6 +24,7 @@ use serde_json::{Value, json};
 
 use crate::config::restore_zero_limits;
 use crate::model::{CONTRACT_LABEL, Image, Project, Service, digest};
+use crate::view::{self, Config, Settings};
 pub(crate) use availability::{apply_default_failover, check, needs_networks};
 use storage::Storage;
 pub(crate) use storage::{clean, may_hold_data, relative, relative_seccomp_profile};
@@ -55,16 +56,17 @@ pub(crate) fn build(
     directory: &Path,
     variables: &BTreeMap<String, String>,
 ) -> Result<Project, Failure> {
-    let storage = Storage::new(config, &stack.startup.document, directory, variables);
+    let resolved: Config<'_> = view::read(config);
+    let storage = Storage::new(config, &resolved, &stack.startup.document, directory, variables);
     let mut services = BTreeMap::new();
     for key in stack.startup.deploy.keys() {
-        let stated = &config["services"][key];
-        if !stated.is_object() {
+        let json = &config["services"][key];
+        let Some(stated) = resolved.services.get(key.as_str()).filter(|_| json.is_object()) else {
             return Err(Failure::new(format!("Docker Compose does not list service {key}"))
                 .hint("check the files and profiles with `docker compose config`"));
-        }
-        let mut service = outline(stack, key, stated);
-        network::complete(&mut service, stack, config);
+        };
+        let mut service = outline(stack, key, stated, json);
+        network::complete(&mut service, stack, stated, config);
         storage.complete(&mut service, stated)?;
         let policy = restart::policy(&service, stated);
         if service.deploy.restart_unhealthy {
@@ -73,8 +75,8 @@ pub(crate) fn build(
             service.compose_hash = hashes.get(key).cloned();
         }
         service.body["restart"] = json!(policy);
-        let unset = members(&stated["environment"]).filter(|(_, value)| value.is_null());
-        let unset = unset.map(|(name, _)| name.clone());
+        let unset = stated.environment.iter().filter(|(_, value)| value.is_none());
+        let unset = unset.map(|(name, _)| (*name).to_owned());
         service.unset_variables = unset.filter(|name| can_be_unset(name)).collect();
         remove_members(&mut service.body, &|_, value| value.is_null());
         if service.is_swarm() {
@@ -86,7 +88,7 @@ pub(crate) fn build(
     let mut project = Project {
         name: stack.project.clone(),
         dialect: stack.startup.dialect,
-        notices: notices::list(&services, config),
+        notices: notices::list(&services, &resolved),
         services,
         defined: stack.startup.defined.clone(),
     };
@@ -144,20 +146,20 @@ pub(crate) fn contract(request: &ServiceRequest) -> String {
     digest(&[terms.as_bytes()])[..16].to_owned()
 }
 
-/// A service without its networks, storage and restart policy.
-fn outline(stack: &Stack, key: &str, stated: &Value) -> Service {
+/// A service without its networks, storage and restart policy. `stated` is a view of `json`.
+fn outline(stack: &Stack, key: &str, stated: &Settings<'_>, json: &Value) -> Service {
     let (startup, request) = (&stack.startup, stack.services.get(key));
-    let text = |key: &str| stated[key].as_str().filter(|text| !text.is_empty()).map(str::to_owned);
-    let image = text("image").unwrap_or_else(|| format!("{}-{key}", stack.project));
-    let mut body: Value = members(stated)
+    let text = |value: Option<&str>| value.filter(|text| !text.is_empty()).map(str::to_owned);
+    let image = text(stated.image).unwrap_or_else(|| format!("{}-{key}", stack.project));
+    let mut body: Value = members(json)
         .filter(|(key, _)| !DROPPED.contains(&key.as_str()) && !key.starts_with("x-"))
         .map(|(key, value)| (key.clone(), value.clone()))
         .collect();
     body["image"] = json!(image);
     // The version ignores empty objects, and must cover a limit of 0.
     restore_zero_limits(&mut body);
-    if members(&stated["deploy"]["resources"]).next().is_some() {
-        body["deploy"]["resources"] = stated["deploy"]["resources"].clone();
+    if members(&json["deploy"]["resources"]).next().is_some() {
+        body["deploy"]["resources"] = json["deploy"]["resources"].clone();
     }
     if let Some(request) = request {
         body["labels"][CONTRACT_LABEL] = json!(contract(request));
@@ -165,8 +167,8 @@ fn outline(stack: &Stack, key: &str, stated: &Value) -> Service {
     let mut depends_on = startup.lifecycle.depends_on.get(key).cloned().unwrap_or_default();
     let mut shares = startup.same_host.get(key).cloned().unwrap_or_default();
     // Compose adds the dependencies that `links` implies.
-    for other in members(&stated["depends_on"]).map(|(other, _)| other).chain(&shares) {
-        depends_on.entry(other.clone()).or_insert("service_started");
+    for other in stated.depends_on.keys().copied().chain(shares.iter().map(String::as_str)) {
+        depends_on.entry(other.to_owned()).or_insert("service_started");
     }
     depends_on.retain(|other, _| startup.deploy.contains_key(other));
     shares.retain(|other| startup.deploy.contains_key(other));
@@ -179,11 +181,11 @@ fn outline(stack: &Stack, key: &str, stated: &Value) -> Service {
         depends_on,
         shares,
         body,
-        container_name: text("container_name"),
+        container_name: text(stated.container_name),
         image,
-        has_build: !stated["build"].is_null(),
-        pull_policy: text("pull_policy"),
-        platform: text("platform"),
+        has_build: stated.build.is_some(),
+        pull_policy: text(stated.pull_policy),
+        platform: text(stated.platform),
         ..Service::default()
     }
 }

@@ -12,6 +12,7 @@ use crate::model::{
     Kind, MODE_LABEL, Node, REPLICA_LABEL, RUN_LABEL, SLOT_LABEL, Service, VERSION_LABEL,
 };
 use crate::templates::swarm::{Task, instance};
+use crate::view::{self, MountKind, Volume};
 use crate::{config, files, project, templates};
 use mount_label::{MOUNTS_LABEL, MountLabel};
 
@@ -69,8 +70,9 @@ pub(crate) fn compose_file(service: &Service, site: &Site<'_>) -> String {
     // Newer versions of Compose offer to delete a volume that differs from its definition.
     let existing = site.node.inventory.as_ref().map(|inventory| &inventory.volumes);
     for volume in volumes.values_mut() {
-        if volume["name"].as_str().zip(existing).is_some_and(|(name, all)| all.contains(name)) {
-            *volume = json!({"name": volume["name"], "external": true});
+        let Volume { name, .. } = view::read(volume);
+        if name.zip(existing).is_some_and(|(name, all)| all.contains(name)) {
+            *volume = json!({"name": name, "external": true});
         }
     }
     for name in site.inherit.values() {
@@ -101,7 +103,7 @@ fn add_labels(labels: &mut Value, service: &Service, site: &Site<'_>) {
     if let Some(drain) = service.deploy.drain {
         labels[DRAIN_MS] = json!(drain.as_millis().to_string());
     }
-    if service.data_mounts().next().is_none() && service.body["volumes_from"][0].is_null() {
+    if service.data_mounts().next().is_none() && service.settings().volumes_from.is_empty() {
         labels[STATELESS] = json!("true");
     }
     let mounts = MountLabel::for_service(service, site.files);
@@ -112,16 +114,19 @@ fn add_labels(labels: &mut Value, service: &Service, site: &Site<'_>) {
 
 fn mounts(service: &Service, site: &Site<'_>) -> Vec<Value> {
     let mut mounts = service.body["volumes"].as_array().cloned().unwrap_or_default();
-    for mount in mounts.iter_mut().filter(|mount| mount["type"] == "bind") {
-        if let Some(path) = mount["source"].as_str().filter(|path| !path.starts_with('/')) {
-            mount["source"] = json!(files::join(site.base, path));
+    for mount in &mut mounts {
+        let view::Mount { kind, source, .. } = view::read(mount);
+        if kind == MountKind::Bind && !source.is_empty() && !source.starts_with('/') {
+            mount["source"] = json!(files::join(site.base, source));
             mount["bind"]["create_host_path"] = json!(true);
         }
     }
     for (target, name) in site.inherit {
         let source = inherited_key(name);
-        let path = Some(Path::new(target));
-        match mounts.iter_mut().find(|mount| mount["target"].as_str().map(Path::new) == path) {
+        let has_target = |mount: &Value| {
+            Path::new(view::read::<view::Mount<'_>>(mount).target) == Path::new(target)
+        };
+        match mounts.iter_mut().find(|mount| has_target(mount)) {
             Some(mount) => mount["source"] = json!(source),
             None => mounts.push(json!({"type": "volume", "source": source, "target": target})),
         }

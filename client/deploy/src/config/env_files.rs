@@ -12,6 +12,7 @@ use compose::{EnvFile, Environment, MAX_FILE_BYTES, Source};
 use serde_json::Value;
 
 use crate::files::read_limited;
+use crate::view::{self, Config};
 
 /// The limit of all env files. Compose copies a file into each service that names it, so a file
 /// counts once for each.
@@ -63,6 +64,7 @@ impl<'a> EnvFiles<'a> {
     /// Names the variables whose value in Compose's `config` is not the text after the `=`. The
     /// notices contain no part of a value.
     pub(crate) fn notices(&self, config: &Value) -> Vec<String> {
+        let config: Config<'_> = view::read(config);
         let mut changed: BTreeMap<&Path, Vec<&str>> = BTreeMap::new();
         for (key, environment) in self.services {
             let mut literal = BTreeMap::new();
@@ -71,8 +73,9 @@ impl<'a> EnvFiles<'a> {
                 literal.extend(pairs.map(|(name, value)| (name, (value, file))));
             }
             for (name, (value, file)) in literal {
-                let actual = config["services"][key]["environment"][name].as_str();
-                let is_changed = actual.is_some_and(|actual| actual != value);
+                let service = config.services.get(key.as_str());
+                let actual = service.and_then(|service| service.environment.get(name)?.as_ref());
+                let is_changed = actual.is_some_and(|actual| actual.0 != value);
                 if is_changed && !file.is_raw && !environment.stated.contains(name) {
                     changed.entry(&file.path).or_default().push(name);
                 }

@@ -3,6 +3,8 @@
 
 use serde_json::{Value, json};
 
+use crate::view::{self, Device};
+
 /// The sizes that Compose prints as strings. Some versions accept only a number for `-1`.
 const SIZES: [&str; 5] =
     ["mem_limit", "mem_reservation", "mem_swappiness", "memswap_limit", "shm_size"];
@@ -49,9 +51,10 @@ pub(crate) fn restore_zero_limits(service: &mut Value) {
 
 /// The short syntax of a device, unless a path has a colon. Older versions know no other.
 fn short_device(device: &Value) -> Option<String> {
-    let source = device["source"].as_str()?;
-    let field = |key: &str| device[key].as_str().filter(|text| !text.is_empty());
-    let (target, permissions) = (field("target").unwrap_or(source), field("permissions"));
+    let device: Device<'_> = view::read(device);
+    let source = device.source?;
+    let target = device.target.filter(|target| !target.is_empty()).unwrap_or(source);
+    let permissions = device.permissions.filter(|permissions| !permissions.is_empty());
     if target == source && !source.starts_with('/') {
         // A CDI name, such as `nvidia.com/gpu=all`.
         return Some(source.to_owned());

@@ -9,6 +9,7 @@ use api::error::told;
 use serde_json::Value;
 
 use super::{Resources, paths_overlap};
+use crate::view::{self, Map, Network, Settings, Volume};
 
 /// What the Compose files ask for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -75,6 +76,26 @@ pub(crate) struct Service {
 }
 
 impl Service {
+    /// A view of [`Self::body`].
+    pub(crate) fn settings(&self) -> Settings<'_> {
+        view::read(&self.body)
+    }
+
+    /// A view of [`Self::volumes`].
+    pub(crate) fn volume_definitions(&self) -> Map<'_, Volume<'_>> {
+        view::read(&self.volumes)
+    }
+
+    /// A view of [`Self::networks`].
+    pub(crate) fn network_definitions(&self) -> Map<'_, Network<'_>> {
+        view::read(&self.networks)
+    }
+
+    pub(crate) fn is_on_host_network(&self) -> bool {
+        self.settings().network_mode == Some("host")
+            || self.network_definitions().values().any(|network| network.name == Some("host"))
+    }
+
     pub(crate) fn is_swarm(&self) -> bool {
         self.dialect == compose::Dialect::Swarm
     }

@@ -12,14 +12,13 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::text::some_of;
-use serde_json::Value;
 
 use self::compare::Replacement;
 pub(crate) use self::mounted::{Mounted, Mounts, Origin};
 use super::observed;
 use crate::model::{Container, New, Plan, Project, Service, ServicePlan, World};
-use crate::project::values::{members, scalar};
 use crate::templates::swarm::{Task, instance};
+use crate::view::{self, texts};
 
 /// What to read from one host.
 #[derive(Debug, Default)]
@@ -166,19 +165,18 @@ impl Report {
 fn check_settings(service: &Service, node: &str, storage: &Storage, report: &mut Report) {
     for (name, defined) in defined_volumes(service) {
         let Some(volume) = storage.volumes.get(name) else { continue };
-        let texts = |key: &str| -> BTreeMap<_, _> {
-            members(&defined[key]).map(|(key, value)| (key.clone(), scalar(value))).collect()
-        };
-        let driver = defined["driver"].as_str().unwrap_or("local");
+        let driver = defined.driver.unwrap_or("local");
         let differences = [
             (
                 "`driver`",
                 driver.trim_end_matches(":latest") != volume.driver.trim_end_matches(":latest"),
             ),
-            ("`driver_opts`", texts("driver_opts") != volume.options),
+            ("`driver_opts`", texts(&defined.driver_opts) != volume.options),
             (
                 "`labels`",
-                texts("labels").iter().any(|(key, value)| volume.labels.get(key) != Some(value)),
+                texts(&defined.labels)
+                    .iter()
+                    .any(|(key, value)| volume.labels.get(key) != Some(value)),
             ),
         ];
         let keys = differences.iter().filter(|(_, differs)| *differs).map(|(key, _)| *key);
@@ -267,15 +265,15 @@ fn replacements(planned: &ServicePlan) -> impl Iterator<Item = (&Container, &New
 }
 
 /// The volumes of a service that are not external, by their Docker names.
-fn defined_volumes(service: &Service) -> impl Iterator<Item = (&str, &Value)> {
-    let defined = members(&service.volumes).filter(|(_, volume)| volume["external"] != true);
-    defined.filter_map(|(_, volume)| Some((volume["name"].as_str()?, volume)))
+fn defined_volumes(service: &Service) -> impl Iterator<Item = (&str, view::Volume<'_>)> {
+    let defined = service.volume_definitions().into_values().filter(|volume| !volume.external);
+    defined.filter_map(|volume| Some((volume.name?, volume)))
 }
 
 /// Whether a new volume of this name shows existing storage, such as an NFS export.
 fn is_backed_elsewhere(service: &Service, name: &str) -> bool {
     let mut volumes = defined_volumes(service);
-    volumes.any(|(other, volume)| other == name && volume["driver_opts"]["device"].is_string())
+    volumes.any(|(other, volume)| other == name && volume.device().is_some())
 }
 
 fn has_volume(world: &World, node: &str, name: &str) -> bool {

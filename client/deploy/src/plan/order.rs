@@ -57,7 +57,7 @@ fn only_moves(of: &Observed<'_>, steps: &[Step]) -> bool {
 /// Whether several replicas get a new contract. They change at once, so that stopping first would
 /// leave none to serve.
 fn switches_several(of: &Observed<'_>) -> bool {
-    let wanted = of.service.body["labels"][CONTRACT_LABEL].as_str();
+    let wanted = of.service.settings().label(CONTRACT_LABEL);
     let differs = |old: &&Container| runs(old) && old.label(CONTRACT_LABEL) != wanted;
     (of.service.deploy.global || of.replicas() > 1) && of.containers.iter().any(differs)
 }

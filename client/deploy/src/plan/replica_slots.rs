@@ -135,7 +135,7 @@ pub(super) fn is_spare(container: &Container) -> bool {
 /// The volumes that only this container and its replacements have.
 fn own_volumes<'a>(service: &'a Service, container: &'a Container) -> Vec<&'a String> {
     let volumes = data::anonymous(service, container).map(|(_, volume)| volume);
-    volumes.filter(|_| service.body["volumes_from"].is_null()).collect()
+    volumes.filter(|_| service.settings().volumes_from.is_empty()).collect()
 }
 
 /// Whether the container can stay.
@@ -168,7 +168,7 @@ fn is_current(of: &Observed<'_>, container: &Container, assignments: &Assignment
 fn is_broken(service: &Service, container: &Container) -> bool {
     // Parking turns the restart policy off before it renames, and may have been interrupted then.
     let lost_policy = container.restart_policy == "no"
-        && service.body["restart"].as_str().is_some_and(|policy| policy != "no");
+        && service.settings().restart.is_some_and(|policy| policy != "no");
     let has_failed = match container.state {
         State::Running => container.health == Some(Health::Unhealthy),
         State::Exited(code) => service.kind == Kind::Job && code != 0,

@@ -8,7 +8,6 @@ use api::types::{Network, Selector};
 use compose::{Failover, Stack};
 
 use super::storage;
-use super::values::items;
 use crate::model::{Kind, PORTABLE_HINT, Project, START_FIRST_HINT, Service, Source};
 
 /// Checks a sealed service. `live` has the cluster's networks, if [`needs_networks`] says so.
@@ -157,7 +156,7 @@ fn restart_obstacle(service: &Service, project: &Project) -> Option<Obstacle> {
 /// Lists the mounts with data. The files do not show those that the image declares.
 fn describe_data(service: &Service) -> String {
     let mounts = service.data_mounts().map(|mount| {
-        match items(&service.body["volumes"]).any(|entry| entry["target"] == mount.target) {
+        match service.settings().volumes.iter().any(|entry| entry.target == mount.target) {
             true => mount.to_string(),
             false => format!("its image's VOLUME {}", told(&mount.target)),
         }
@@ -166,12 +165,13 @@ fn describe_data(service: &Service) -> String {
 }
 
 fn namespace_modes(service: &Service) -> impl Iterator<Item = &str> {
-    ["network_mode", "ipc", "pid"].into_iter().filter_map(|key| service.body[key].as_str())
+    let settings = service.settings();
+    [settings.network_mode, settings.ipc, settings.pid].into_iter().flatten()
 }
 
 /// A service or container whose namespaces or volumes `service` uses.
 fn owner(service: &Service) -> Option<&str> {
-    let lender = service.body["volumes_from"][0].as_str();
+    let lender = service.settings().volumes_from.first().copied();
     let lender = lender.and_then(|entry| entry.trim_start_matches("container:").split(':').next());
     namespace_modes(service).find_map(|mode| Some(mode.split_once(':')?.1)).or(lender)
 }
@@ -191,7 +191,7 @@ fn selects(selector: &Selector, service: &Service, project: &str) -> bool {
         PROJECT => value == project,
         SERVICE => *value == service.key,
         STARTED_BY_UP => value == "true",
-        _ => name.starts_with("overlayd.") && service.body["labels"][name] == *value,
+        _ => name.starts_with("overlayd.") && service.settings().label(name) == Some(value),
     };
     selector.name.is_none() && selector.service.is_none() && selector.labels.iter().all(has_label)
 }

@@ -6,14 +6,20 @@ use api::types::{PortRequest, Published};
 use compose::Stack;
 use serde_json::{Value, json};
 
-use super::values::{items, list, members, scalar};
+use super::values::{items, list};
 use crate::model::{FIXED_ADDRESS, FIXED_NAME, Service};
+use crate::view::{self, Attachment, Port, PortMode, Settings};
 
 /// Sets the service's networks, ports and [`Service::exclusive`].
-pub(super) fn complete(service: &mut Service, stack: &Stack, config: &Value) {
+pub(super) fn complete(
+    service: &mut Service,
+    stack: &Stack,
+    stated: &Settings<'_>,
+    config: &Value,
+) {
     service.networks = json!({});
-    for (key, attachment) in members(&config["services"][&service.key]["networks"]) {
-        if attachment.is_null() {
+    for (&key, attachment) in &stated.networks {
+        if attachment.is_none() {
             service.body["networks"][key] = json!({});
         }
         service.networks[key] = match stack.networks.get(key) {
@@ -25,10 +31,12 @@ pub(super) fn complete(service: &mut Service, stack: &Stack, config: &Value) {
         };
     }
     if service.record.is_some() {
-        strip_mesh_ports(&mut service.body, &contested(stack, &service.key));
+        strip_mesh_ports(&mut service.body, stated, &contested(stack, &service.key));
     }
-    service.host_ports = items(&service.body["ports"])
-        .filter_map(|port| scalar(&port["published"]).parse::<u16>().ok())
+    let ports = service.settings().ports;
+    service.host_ports = ports
+        .iter()
+        .filter_map(|port| port.published.0.parse::<u16>().ok())
         .filter(|port| *port > 0)
         .collect();
     service.exclusive = exclusive(service);
@@ -42,19 +50,20 @@ pub(super) fn targets(port: &PortRequest) -> impl Iterator<Item = String> {
 
 /// Turns routing mesh ports into `expose` entries. The service's record publishes them, so an old
 /// and a new container can run on one host.
-fn strip_mesh_ports(body: &mut Value, contested: &BTreeSet<String>) {
-    let mut exposed: BTreeSet<_> = items(&body["expose"]).map(scalar).collect();
+fn strip_mesh_ports(body: &mut Value, stated: &Settings<'_>, contested: &BTreeSet<String>) {
+    let mut exposed: BTreeSet<_> = stated.expose.iter().map(|port| port.0.clone()).collect();
     let mut kept = Vec::new();
-    for port in items(&body["ports"]) {
-        let protocol = port["protocol"].as_str().unwrap_or("tcp").to_lowercase();
-        let target = format!("{}/{protocol}", scalar(&port["target"]));
-        if port["mode"] == "host" || contested.contains(&target) {
+    for entry in items(&body["ports"]) {
+        let port: Port<'_> = view::read(entry);
+        let protocol = port.protocol.unwrap_or("tcp").to_lowercase();
+        let target = format!("{}/{protocol}", port.target.0);
+        if port.mode == PortMode::Host || contested.contains(&target) {
             // Settings such as `sources` are in the record, so changing them replaces no container.
-            let mut port = port.clone();
-            if let Some(keys) = port.as_object_mut() {
+            let mut entry = entry.clone();
+            if let Some(keys) = entry.as_object_mut() {
                 keys.remove("x-overlayd");
             }
-            kept.push(port);
+            kept.push(entry);
         } else {
             exposed.insert(target);
         }
@@ -80,17 +89,15 @@ fn collide(a: &PortRequest, b: &PortRequest) -> bool {
 }
 
 fn exclusive(service: &Service) -> Option<&'static str> {
-    let body = &service.body;
-    let has_address = |owner: &Value| {
-        ["ipv4_address", "ipv6_address", "mac_address"].iter().any(|key| owner[key].is_string())
+    let settings = service.settings();
+    let has_address = |attachment: &Attachment<'_>| {
+        attachment.ipv4_address.or(attachment.ipv6_address).or(attachment.mac_address).is_some()
     };
-    if has_address(body) || members(&body["networks"]).any(|(_, on)| has_address(on)) {
+    if settings.mac_address.is_some() || settings.networks.values().flatten().any(has_address) {
         Some(FIXED_ADDRESS)
     } else if service.container_name.is_some() {
         Some(FIXED_NAME)
     } else {
-        let is_on_host = body["network_mode"] == "host"
-            || members(&service.networks).any(|(_, network)| network["name"] == "host");
-        (is_on_host || !service.host_ports.is_empty()).then_some("a host port")
+        (service.is_on_host_network() || !service.host_ports.is_empty()).then_some("a host port")
     }
 }

@@ -2,40 +2,40 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::values::{items, members};
 use crate::model::{Kind, Node, Service, Source};
 use crate::templates;
+use crate::view::{Config, Reservations, Settings};
 
 /// Whether a notice applies to a service, whose settings in Compose's output are the second value.
-type Applies = fn(&Service, &Value) -> bool;
+type Applies = fn(&Service, &Settings<'_>) -> bool;
 
 const CHECKS: [(&str, Applies); 11] = [
     (
         "without `restart:`, containers stay down after a reboot; add `restart: unless-stopped`",
-        |service, _| service.kind == Kind::Server && service.body["restart"].is_null(),
+        |service, _| service.kind == Kind::Server && service.settings().restart.is_none(),
     ),
     (
         "with `on-failure`, a container that shuts down cleanly stays down after a reboot or a \
          restart of Docker; use `condition: any` or `restart: unless-stopped`",
         |service, _| {
-            let policy = service.body["restart"].as_str().unwrap_or_default();
+            let policy = service.settings().restart.unwrap_or_default();
             service.kind == Kind::Server && policy.starts_with("on-failure")
         },
     ),
     (
         "`restart_policy.delay` and `window` are ignored; Docker restarts with its own backoff",
         |_, stated| {
-            let policy = &stated["deploy"]["restart_policy"];
-            ["delay", "window"].iter().any(|key| policy[key].is_string() && policy[key] != "0s")
+            let Some(policy) = &stated.deploy.restart_policy else { return false };
+            [policy.delay, policy.window].into_iter().flatten().any(|time| time != "0s")
         },
     ),
     (
         "`restart_policy.max_attempts` is ignored; it applies only with `condition: on-failure`",
         |service, stated| {
-            let attempts = stated["deploy"]["restart_policy"]["max_attempts"].as_u64();
-            let policy = service.body["restart"].as_str().unwrap_or_default();
+            let attempts = stated.deploy.restart_policy.as_ref().map(|policy| policy.max_attempts);
+            let policy = service.settings().restart.unwrap_or_default();
             attempts.is_some_and(|count| count > 0) && policy != "no" && !policy.contains(':')
         },
     ),
@@ -43,27 +43,29 @@ const CHECKS: [(&str, Applies); 11] = [
         "`resources.reservations` does not affect placement, so a host can be overcommitted; use \
          constraints or `max_replicas_per_node`",
         |service, stated| {
-            let reservations = &stated["deploy"]["resources"]["reservations"];
-            !service.is_swarm() && members(reservations).any(|(key, _)| key != "devices")
+            let Reservations { cpus, memory, generic_resources } =
+                &stated.deploy.resources.reservations;
+            !service.is_swarm()
+                && (cpus.is_some() || memory.is_some() || generic_resources.is_some())
         },
     ),
     ("`generic_resources` is ignored; use a constraint on a node label", |service, stated| {
-        let reservations = &stated["deploy"]["resources"]["reservations"];
-        service.is_swarm() && !reservations["generic_resources"].is_null()
+        let reservations = &stated.deploy.resources.reservations;
+        service.is_swarm() && reservations.generic_resources.is_some()
     }),
     ("`placement.preferences` is ignored; replicas are spread over nodes", |service, stated| {
-        service.deploy.spread.is_empty() && !stated["deploy"]["placement"]["preferences"].is_null()
+        service.deploy.spread.is_empty() && stated.deploy.placement.preferences.is_some()
     }),
     ("`rollback_config` is ignored; a rollback reverses the update's steps", |_, stated| {
-        !stated["deploy"]["rollback_config"].is_null()
+        stated.deploy.rollback_config.is_some()
     }),
     (
         "`links` adds no names outside the cluster's networks; use a network with `aliases`",
         |service, stated| {
-            let has_alias = |link: &Value| link.as_str().is_some_and(|link| link.contains(':'));
-            let is_on_bridge = stated["network_mode"] == "bridge";
+            let has_alias = |link: &str| link.contains(':');
+            let is_on_bridge = stated.network_mode == Some("bridge");
             service.overlay_networks.is_empty()
-                && items(&stated["links"]).any(|link| is_on_bridge || has_alias(link))
+                && stated.links.iter().any(|link| is_on_bridge || has_alias(link))
         },
     ),
     ("Swarm templates such as {{.Task.Slot}} are not expanded; use fixed values", |service, _| {
@@ -81,24 +83,27 @@ const CHECKS: [(&str, Applies); 11] = [
 
 /// Whether `source` is a volume that Docker creates in its own directory.
 fn is_on_local_disk(service: &Service, source: &Source) -> bool {
-    members(&service.volumes).any(|(_, volume)| {
-        matches!(source, Source::Volume(name) if volume["name"] == *name)
-            && volume["external"] != true
-            && volume["driver_opts"].is_null()
-            && volume["driver"].as_str().is_none_or(|driver| driver == "local")
+    service.volume_definitions().values().any(|volume| {
+        matches!(source, Source::Volume(name) if volume.name == Some(name))
+            && !volume.external
+            && volume.driver_opts.is_empty()
+            && volume.driver.is_none_or(|driver| driver == "local")
     })
 }
 
 /// Returns one notice for each check that applies, with the services that it applies to.
-pub(super) fn list(services: &BTreeMap<String, Service>, config: &Value) -> Vec<String> {
+pub(super) fn list(services: &BTreeMap<String, Service>, config: &Config<'_>) -> Vec<String> {
     let notices = CHECKS.into_iter().filter_map(|(text, applies)| {
-        let found =
-            services.iter().filter(|(key, service)| applies(service, &config["services"][key]));
+        let found = services
+            .iter()
+            .filter(|(key, service)| applies(service, &config.services[key.as_str()]));
         let keys: Vec<_> = found.map(|(key, _)| key.as_str()).collect();
         (!keys.is_empty()).then(|| format!("{}: {text}", keys.join(", ")))
     });
-    let bare = members(&config["services"])
-        .filter(|(_, stated)| stated["image"].is_null() && stated["build"].is_null());
+    let bare = config
+        .services
+        .iter()
+        .filter(|(_, stated)| stated.image.is_none() && stated.build.is_none());
     let bare = bare.map(|(key, _)| format!("{key}: without `image` or `build`, nothing starts"));
     notices.chain(bare).collect()
 }

@@ -2,17 +2,16 @@
 
 use api::types::HealthGate;
 use compose::Stack;
-use serde_json::Value;
 
-use super::values::items;
 use crate::model::{Kind, Service};
+use crate::view::Settings;
 
 /// Classifies the service `key`, whose settings in Compose's output are `stated`.
-pub(super) fn kind(stack: &Stack, key: &str, stated: &Value) -> Kind {
+pub(super) fn kind(stack: &Stack, key: &str, stated: &Settings<'_>) -> Kind {
     let lifecycle = &stack.startup.lifecycle;
     let mut conditions = lifecycle.depends_on.values().filter_map(|others| others.get(key));
     let is_awaited = conditions.any(|condition| *condition == "service_completed_successfully");
-    if is_awaited || stated["deploy"]["mode"].as_str().is_some_and(|mode| mode.ends_with("-job")) {
+    if is_awaited || stated.deploy.mode.ends_with("-job") {
         Kind::Job
     } else if stack.startup.deploy[key].failover.is_some() {
         Kind::Server
@@ -25,7 +24,7 @@ pub(super) fn kind(stack: &Stack, key: &str, stated: &Value) -> Kind {
 
 /// Whether the service is one container that is not restarted after a success and shows no sign of
 /// serving. Swarm files, which have no `depends_on` conditions, write a migration this way.
-fn resembles_job(stack: &Stack, key: &str, stated: &Value) -> bool {
+fn resembles_job(stack: &Stack, key: &str, stated: &Settings<'_>) -> bool {
     let deploy = &stack.startup.deploy[key];
     let serves = stack.services.get(key).is_none_or(|request| {
         matches!(request.health, HealthGate::Check(_))
@@ -33,14 +32,13 @@ fn resembles_job(stack: &Stack, key: &str, stated: &Value) -> bool {
             || !request.expose.is_empty()
             || !request.labels.is_empty()
     });
-    let mut volumes = items(&stated["volumes"]);
-    let writes = volumes.any(|volume| volume["read_only"] != true);
+    let writes = stated.volumes.iter().any(|volume| !volume.read_only);
     let may_finish = of_compose(stated).is_some_and(|policy| !is_permanent(&policy));
     may_finish && !serves && !writes && !deploy.global && deploy.replicas == 1
 }
 
 /// The value of `restart` for the service's containers. Swarm's default is to restart always.
-pub(super) fn policy(service: &Service, stated: &Value) -> Option<String> {
+pub(super) fn policy(service: &Service, stated: &Settings<'_>) -> Option<String> {
     match (service.kind, of_compose(stated)) {
         (Kind::Job, Some(policy)) if is_permanent(&policy) => Some("on-failure".into()),
         (Kind::Job, None) if service.is_swarm() => Some("on-failure".into()),
@@ -52,15 +50,14 @@ pub(super) fn policy(service: &Service, stated: &Value) -> Option<String> {
 
 /// The policy that Compose would set. `restart_policy` replaces `restart`, even without a
 /// condition.
-pub(super) fn of_compose(stated: &Value) -> Option<String> {
-    let policy = &stated["deploy"]["restart_policy"];
-    if policy.is_null() {
-        return stated["restart"].as_str().map(str::to_owned);
-    }
-    Some(match (policy["condition"].as_str()?, policy["max_attempts"].as_u64()) {
+pub(super) fn of_compose(stated: &Settings<'_>) -> Option<String> {
+    let Some(policy) = &stated.deploy.restart_policy else {
+        return stated.restart.map(str::to_owned);
+    };
+    Some(match (policy.condition?, policy.max_attempts) {
         ("any", _) => "always".into(),
         ("none", _) => "no".into(),
-        ("on-failure", Some(attempts @ 1..)) => format!("on-failure:{attempts}"),
+        ("on-failure", attempts @ 1..) => format!("on-failure:{attempts}"),
         (other, _) => other.into(),
     })
 }

@@ -9,15 +9,17 @@ use api::error::Failure;
 use compose::{Document, clean_path, is_system_path};
 use serde_json::{Value, json};
 
-use super::values::{items, list, members, scalar};
+use super::values::{items, list};
 use crate::model::{Bytes, Content, File, Image, Mount, Service, Source, paths_overlap};
+use crate::view::{self, Config, FileReference, FileSource, Map, MountKind, Settings, Volume};
 
 /// The system directories below which applications keep data of their own.
 const DATA_PARENTS: [&str; 4] = ["/dev/shm/", "/etc/ssl/", "/var/lib/docker/volumes/", "/var/log/"];
 
 /// The project-wide context of mounts and files.
 pub(super) struct Storage<'a> {
-    config: &'a Value,
+    json: &'a Value,
+    config: &'a Config<'a>,
     document: &'a Document,
     directory: PathBuf,
     variables: &'a BTreeMap<String, String>,
@@ -27,37 +29,57 @@ pub(super) struct Storage<'a> {
     texts: RefCell<BTreeSet<Bytes>>,
 }
 
+/// The top-level `secrets` or `configs`.
+struct Section<'a> {
+    key: &'static str,
+    /// The directory in which relative targets are.
+    parent: &'static str,
+    sources: &'a Map<'a, FileSource<'a>>,
+}
+
 impl<'a> Storage<'a> {
     pub(super) fn new(
-        config: &'a Value,
+        json: &'a Value,
+        config: &'a Config<'a>,
         document: &'a Document,
         directory: &Path,
         variables: &'a BTreeMap<String, String>,
     ) -> Self {
         let directory = clean_path(directory);
-        let written = members(&config["services"])
-            .flat_map(|(_, service)| items(&service["volumes"]))
-            .filter(|entry| entry["type"] == "bind" && entry["read_only"] != true)
-            .filter_map(|entry| entry["source"].as_str())
+        let written = config
+            .services
+            .values()
+            .flat_map(|service| &service.volumes)
+            .filter(|mount| mount.kind == MountKind::Bind && !mount.read_only)
+            .map(|mount| mount.source)
             .filter(|path| may_hold_data(path, &directory))
             .collect();
-        Self { config, document, directory, variables, written, texts: RefCell::default() }
+        Self { json, config, document, directory, variables, written, texts: RefCell::default() }
     }
 
     /// Sets the mounts, files and volumes of a service whose Compose settings are `stated`.
-    pub(super) fn complete(&self, service: &mut Service, stated: &Value) -> Result<(), Failure> {
+    pub(super) fn complete(
+        &self,
+        service: &mut Service,
+        stated: &Settings<'_>,
+    ) -> Result<(), Failure> {
         service.volumes = json!({});
-        let entries = items(&stated["volumes"]).filter_map(|entry| self.mount(service, entry));
-        let entries = entries.collect();
+        let entries = service.body["volumes"].take();
+        let entries = items(&entries).filter_map(|entry| self.mount(service, entry)).collect();
         service.body["volumes"] = list(entries);
-        service.seccomp_profile = items(&stated["security_opt"])
-            .find_map(|option| relative_seccomp_profile(option.as_str()?))
+        service.seccomp_profile = stated
+            .security_opt
+            .iter()
+            .find_map(|option| relative_seccomp_profile(option))
             .map(|path| self.directory.join(path));
-        for (section, parent) in [("secrets", "/run/secrets"), ("configs", "/")] {
-            for entry in items(&stated[section]) {
-                let file = self.file(section, parent, entry).map_err(|failure| {
-                    let name = scalar(&entry["source"]);
-                    failure.within(format!("service {}: {section}.{name}", service.key))
+        let secrets =
+            Section { key: "secrets", parent: "/run/secrets", sources: &self.config.secrets };
+        let configs = Section { key: "configs", parent: "/", sources: &self.config.configs };
+        for (section, entries) in [(secrets, &stated.secrets), (configs, &stated.configs)] {
+            for entry in entries {
+                let file = self.file(&section, entry).map_err(|failure| {
+                    let place = format!("{}.{}", section.key, entry.source);
+                    failure.within(format!("service {}: {place}", service.key))
                 })?;
                 service.files.push(file);
             }
@@ -67,32 +89,35 @@ impl<'a> Storage<'a> {
 
     /// Records an entry of `volumes`. Returns what Compose gets, which is nothing for a file.
     fn mount(&self, service: &mut Service, entry: &Value) -> Option<Value> {
-        let (from, target) = (scalar(&entry["source"]), clean(&scalar(&entry["target"])));
+        let mount: view::Mount<'_> = view::read(entry);
+        let from = mount.source;
+        let target = clean(mount.target);
         let is_relative =
             service.deploy.relative_targets.iter().any(|relative| clean(relative) == target);
-        let is_data = may_hold_data(&from, &self.directory)
-            && self.written.iter().any(|written| paths_overlap(written, &from));
-        let writable = entry["read_only"] != true;
+        let is_data = may_hold_data(from, &self.directory)
+            && self.written.iter().any(|written| paths_overlap(written, from));
+        let writable = !mount.read_only;
         let mut kept = entry.clone();
         kept["target"] = json!(target);
         let mut stated = service.deploy.create_host_path.iter();
         if let Some((_, creates)) = stated.find(|(stated, _)| clean(stated) == target) {
             kept["bind"]["create_host_path"] = json!(creates);
         }
-        let source = match entry["type"].as_str() {
-            Some("volume") if from.is_empty() => Source::Anonymous,
-            Some("volume") => {
-                let volume = &self.config["volumes"][&from];
-                service.volumes[&from] = volume.clone();
-                Source::Volume(scalar(&volume["name"]))
+        let source = match mount.kind {
+            MountKind::Volume if from.is_empty() => Source::Anonymous,
+            MountKind::Volume => {
+                let volume = &self.json["volumes"][from];
+                service.volumes[from] = volume.clone();
+                let volume: Volume<'_> = view::read(volume);
+                Source::Volume(volume.name.unwrap_or_default().to_owned())
             }
-            Some("bind") if is_data && is_relative => {
-                let path = relative(Path::new(&from), &self.directory);
+            MountKind::Bind if is_data && is_relative => {
+                let path = relative(Path::new(from), &self.directory);
                 kept["source"] = json!(path);
                 Source::Relative(path)
             }
-            Some("bind") if is_data => Source::Absolute(clean(&from)),
-            Some("bind") if is_relative && !writable && !is_socket(&from) => {
+            MountKind::Bind if is_data => Source::Absolute(clean(from)),
+            MountKind::Bind if is_relative && !writable && !is_socket(from) => {
                 let content = Content::Path(from.into());
                 service.files.push(File { target, content, owner: None, mode: None });
                 return None;
@@ -103,32 +128,33 @@ impl<'a> Storage<'a> {
         Some(kept)
     }
 
-    /// Reads an entry of a service's `secrets` or `configs`. A relative target is below `parent`.
-    fn file(&self, section: &str, parent: &str, entry: &Value) -> Result<File, Failure> {
-        let name = scalar(&entry["source"]);
-        let target = Path::new(parent).join(entry["target"].as_str().unwrap_or(&name));
-        let (user, group) = (number(entry, "uid", 10)?, number(entry, "gid", 10)?);
+    /// Reads an entry of a service's `secrets` or `configs`.
+    fn file(&self, section: &Section<'_>, entry: &FileReference<'_>) -> Result<File, Failure> {
+        let target = Path::new(section.parent).join(entry.target.unwrap_or(entry.source));
+        let user = number(&entry.uid, "uid", 10)?;
+        let group = number(&entry.gid, "gid", 10)?;
         Ok(File {
             target: clean(&target.to_string_lossy()),
-            content: self.content(section, &name)?,
+            content: self.content(section, entry.source)?,
             owner: user.or(group).map(|_| (user.unwrap_or(0), group.unwrap_or(0))),
-            mode: Some(number(entry, "mode", 8)?.unwrap_or(0o444) & 0o777),
+            mode: Some(number(&entry.mode, "mode", 8)?.unwrap_or(0o444) & 0o777),
         })
     }
 
-    fn content(&self, section: &str, name: &str) -> Result<Content, Failure> {
-        let definition = &self.config[section][name];
-        if definition["external"] == true {
-            let file = self.document.file(section, name).map(|path| Content::Path(path.into()));
+    fn content(&self, section: &Section<'_>, name: &str) -> Result<Content, Failure> {
+        let undefined = FileSource::default();
+        let definition = section.sources.get(name).unwrap_or(&undefined);
+        if definition.external {
+            let file = self.document.file(section.key, name).map(|path| Content::Path(path.into()));
             return file.ok_or_else(|| {
                 Failure::new("it is external, and has no file").hint("pass --secrets-dir DIR")
             });
         }
-        if let Some(path) = definition["file"].as_str() {
+        if let Some(path) = definition.file {
             return Ok(Content::Path(self.directory.join(path)));
         }
-        let Some(variable) = definition["environment"].as_str() else {
-            return Ok(self.share(scalar(&definition["content"])));
+        let Some(variable) = definition.environment else {
+            return Ok(self.share(definition.content.0.clone()));
         };
         self.variables.get(variable).map(|text| self.share(text.clone())).ok_or_else(|| {
             Failure::new(format!("variable {variable} is not set"))
@@ -152,8 +178,9 @@ pub(crate) fn relative_seccomp_profile(option: &str) -> Option<&str> {
 
 /// The container paths at which the service mounts anything.
 pub(super) fn targets(service: &Service) -> BTreeSet<String> {
-    let volumes = items(&service.body["volumes"]).filter_map(|entry| entry["target"].as_str());
-    let tmpfs = items(&service.body["tmpfs"]).filter_map(|entry| entry.as_str()?.split(':').next());
+    let settings = service.settings();
+    let volumes = settings.volumes.iter().map(|mount| mount.target);
+    let tmpfs = settings.tmpfs_targets();
     let files = service.files.iter().map(|file| file.target.as_str());
     let mounts = service.mounts.iter().map(|mount| mount.target.as_str());
     volumes.chain(tmpfs).chain(files).chain(mounts).map(clean).collect()
@@ -169,9 +196,9 @@ pub(super) fn add_image_volumes(service: &mut Service, image: &Image) {
     }
 }
 
-/// Reads a number, which may also be a string in the base `radix`.
-fn number(entry: &Value, key: &str, radix: u32) -> Result<Option<u32>, Failure> {
-    let number = match &entry[key] {
+/// Reads the number of `key`, which may also be a string in the base `radix`.
+fn number(value: &Value, key: &str, radix: u32) -> Result<Option<u32>, Failure> {
+    let number = match value {
         Value::Null => return Ok(None),
         Value::String(text) => u32::from_str_radix(text.trim_start_matches("0o"), radix).ok(),
         other => other.as_u64().and_then(|number| u32::try_from(number).ok()),

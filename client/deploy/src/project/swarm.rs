@@ -1,13 +1,11 @@
 //! Gives a service of the Swarm dialect its labels and its reservation, and checks its templates.
 
-use std::collections::BTreeMap;
-
 use api::error::Failure;
 use serde_json::{Value, json};
 
-use super::values::{members, scalar};
 use crate::model::{RESERVATION_LABEL, Resources, Service};
 use crate::templates::swarm::{self, SERVICE_NAME_LABEL};
+use crate::view::{self, Reservations, Scalar, Settings};
 
 const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
 
@@ -18,17 +16,16 @@ const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
 pub(super) fn complete(
     service: &mut Service,
     project: &str,
-    stated: &Value,
+    stated: &Settings<'_>,
 ) -> Result<(), Failure> {
     let name = format!("{project}_{}", service.key);
     service.body["labels"][NAMESPACE_LABEL] = json!(project);
     service.body["labels"][SERVICE_NAME_LABEL] = json!(name);
     service.compose_hash = None;
-    service.reservation =
-        reservation(&stated["deploy"]["resources"]["reservations"]).ok_or_else(|| {
-            Failure::new(format!("{}: `resources.reservations` is invalid", service.key))
-                .hint("use amounts such as `cpus: \"0.5\"` and `memory: 256M`")
-        })?;
+    service.reservation = reservation(&stated.deploy.resources.reservations).ok_or_else(|| {
+        Failure::new(format!("{}: `resources.reservations` is invalid", service.key))
+            .hint("use amounts such as `cpus: \"0.5\"` and `memory: 256M`")
+    })?;
     if service.reservation != Resources::default() {
         service.body["labels"][RESERVATION_LABEL] = json!(service.reservation.to_label());
     }
@@ -36,22 +33,20 @@ pub(super) fn complete(
     if let Some(Value::Object(resources)) = service.body.pointer_mut("/deploy/resources") {
         resources.remove("reservations");
     }
-    let own = members(&stated["deploy"]["labels"]);
-    let mut labels: BTreeMap<_, _> = own.map(|(key, value)| (key.clone(), scalar(value))).collect();
+    let mut labels = view::texts(&stated.deploy.labels);
     labels.insert(NAMESPACE_LABEL.into(), project.into());
     labels.insert("com.docker.stack.image".into(), service.image.clone());
     swarm::resolve(service, &name, &labels)
 }
 
-/// Compose prints the memory in bytes.
-fn reservation(stated: &Value) -> Option<Resources> {
-    let amount = |key: &str| match &stated[key] {
-        Value::Null => Some(0.0),
-        value => scalar(value).parse::<f64>().ok().filter(|amount| *amount >= 0.0),
+fn reservation(stated: &Reservations) -> Option<Resources> {
+    let amount = |value: &Option<Scalar>| match value {
+        None => Some(0.0),
+        Some(Scalar(text)) => text.parse::<f64>().ok().filter(|amount| *amount >= 0.0),
     };
     Some(Resources {
-        millicpus: (amount("cpus")? * 1000.0).round() as u64,
-        memory_bytes: amount("memory")? as u64,
+        millicpus: (amount(&stated.cpus)? * 1000.0).round() as u64,
+        memory_bytes: amount(&stated.memory)? as u64,
     })
 }
 

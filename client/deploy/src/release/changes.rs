@@ -7,8 +7,9 @@ use compose::Deploy;
 use serde_json::Value;
 
 use super::format::Manifest;
-use crate::project::values::{items, list};
+use crate::project::values::list;
 use crate::project::{clean, relative};
+use crate::view::{self, Map, MountKind, Settings, Volume};
 
 /// The keys that give a container power over its host, or take it away.
 const PRIVILEGES: [&str; 20] = [
@@ -53,14 +54,15 @@ fn facts(release: &Manifest, key: &str, deploy: Option<&Deploy>) -> Vec<(&'stati
     let service = release.services.get(key);
     let settings = service.map_or(&Value::Null, |_| &release.config["services"][key]);
     let image = service.map(|saved| format!("{} ({:.12})", saved.image.name, saved.image.identity));
-    let host_paths = items(&settings["volumes"]).filter_map(|entry| {
-        let source = entry["source"].as_str()?;
-        let path = match entry["type"] == "bind" {
-            true => source,
-            false => release.config["volumes"][source]["driver_opts"]["device"].as_str()?,
+    let Settings { volumes: mounts, .. } = view::read(settings);
+    let volumes: Map<'_, Volume<'_>> = view::read(&release.config["volumes"]);
+    let host_paths = mounts.iter().filter_map(|mount| {
+        let path = match mount.kind {
+            MountKind::Bind => mount.source,
+            _ => volumes.get(mount.source)?.device()?,
         };
-        let access = if entry["read_only"] == true { ":ro" } else { "" };
-        let target = clean(entry["target"].as_str()?);
+        let access = if mount.read_only { ":ro" } else { "" };
+        let target = clean(mount.target);
         // A relative path differs between checkouts.
         let path = match deploy?.relative_targets.iter().any(|stated| clean(stated) == target) {
             true => relative(Path::new(path), &release.directory),

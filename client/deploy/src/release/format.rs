@@ -19,7 +19,7 @@ use serde_json::Value;
 use crate::files::saved::{Blobs, SavedFiles};
 use crate::images::SavedImage;
 use crate::model::digest;
-use crate::project::values::members;
+use crate::view::{self, Config};
 
 /// The limit of a release's file.
 pub(crate) const MAX_BYTES: u64 = 1 << 30;
@@ -144,9 +144,9 @@ impl Manifest {
 
     /// Placeholders for the variables that supplied secrets and configs, whose contents are saved.
     pub(crate) fn variables(&self) -> BTreeMap<String, String> {
-        let config = &self.config;
-        let definitions = members(&config["secrets"]).chain(members(&config["configs"]));
-        let names = definitions.filter_map(|(_, definition)| definition["environment"].as_str());
+        let config: Config<'_> = view::read(&self.config);
+        let definitions = config.secrets.values().chain(config.configs.values());
+        let names = definitions.filter_map(|definition| definition.environment);
         names.map(|name| (name.to_owned(), String::new())).collect()
     }
 

@@ -9,8 +9,9 @@ use serde_json::{Value, json};
 
 use super::format::Manifest;
 use crate::files;
-use crate::project::values::{members, scalar};
+use crate::project::values::members;
 use crate::project::{clean, relative};
+use crate::view::{self, Mount};
 
 /// Gives the `untouched` services of `new` the form that they have in `previous`. Those that it
 /// lacks are disabled, so that no command creates or prunes their containers.
@@ -65,9 +66,10 @@ fn add_resources(new: &mut Manifest, old: &Manifest, kept: &BTreeSet<String>) {
 /// Moves the sources of a service's relative mounts to another checkout of the project.
 fn rebase(settings: &mut Value, deploy: &Deploy, from: &Path, to: &Path) {
     for entry in settings.get_mut("volumes").and_then(Value::as_array_mut).into_iter().flatten() {
-        let target = clean(&scalar(&entry["target"]));
+        let mount: Mount<'_> = view::read(entry);
+        let target = clean(mount.target);
         if deploy.relative_targets.iter().any(|stated| clean(stated) == target) {
-            let path = relative(Path::new(&scalar(&entry["source"])), from);
+            let path = relative(Path::new(mount.source), from);
             entry["source"] = json!(files::join(&to.to_string_lossy(), &path));
         }
     }

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::model::{Service, Source, digest};
-use crate::project::values::{items, members, remove_members, scalar};
+use crate::project::values::{items, members, remove_members};
+use crate::view::{self, Mount};
 
 /// The label that holds a [`MountLabel`] as JSON. It lacks the prefix of gossiped labels.
 pub(crate) const MOUNTS_LABEL: &str = "io.overlayd.mounts";
@@ -30,7 +31,10 @@ impl MountLabel {
         let anonymous: BTreeSet<_> = anonymous.map(|mount| mount.target.clone()).collect();
         let declared = anonymous.iter().map(|target| (target.clone(), options(&Value::Null)));
         let stated = items(&service.body["volumes"]);
-        let stated = stated.map(|mount| (scalar(&mount["target"]), options(mount)));
+        let stated = stated.map(|mount| {
+            let Mount { target, .. } = view::read(mount);
+            (target.to_owned(), options(mount))
+        });
         let files = service.file_digests.iter();
         let files = files.map(|(target, content)| (target.clone(), shorten(&[directory, content])));
         Self { digests: declared.chain(stated).chain(files).collect(), anonymous }

@@ -19,8 +19,8 @@ use crate::host::Host;
 use crate::host::containers::DEFAULT_BASE;
 use crate::model::{Content, Project, World};
 use crate::output::{all, combine};
-use crate::project::values::scalar;
 use crate::project::{clean, relative};
+use crate::view::{self, Mount, MountKind, Volume};
 
 /// The parent of a project's directory if no manager has one. No host has this path.
 const NOWHERE: &str = "/nonexistent/overlayd";
@@ -89,8 +89,10 @@ impl Checkout {
             let mut volumes = BTreeSet::new();
             let mounts = config["services"][key].get_mut("volumes").and_then(Value::as_array_mut);
             for mount in mounts.into_iter().flatten() {
-                let (source, target) = (scalar(&mount["source"]), clean(&scalar(&mount["target"])));
-                if mount["type"] != "bind" {
+                let Mount { kind, source, target, .. } = view::read(mount);
+                let source = source.to_owned();
+                let target = clean(target);
+                if kind != MountKind::Bind {
                     volumes.insert(source);
                 } else if deploy.relative_targets.iter().any(|stated| clean(stated) == target) {
                     mount["source"] = json!(self.in_cluster(&source));
@@ -101,12 +103,12 @@ impl Checkout {
                     mount["source"] = json!(self.resolve(key, source, &mounted, hosts).await?);
                 }
             }
-            for volume in volumes {
-                if let Some(options) = config.pointer_mut(&format!("/volumes/{volume}/driver_opts"))
-                    && scalar(&options["o"]).contains("bind")
-                {
-                    let device = scalar(&options["device"]);
-                    options["device"] = json!(self.resolve(key, device, &[], hosts).await?);
+            for name in volumes {
+                let volume: Volume<'_> = view::read(&config["volumes"][&name]);
+                if volume.is_bind() {
+                    let device = volume.device().unwrap_or_default().to_owned();
+                    let device = self.resolve(key, device, &[], hosts).await?;
+                    config["volumes"][&name]["driver_opts"]["device"] = json!(device);
                 }
             }
         }

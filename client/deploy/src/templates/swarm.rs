@@ -39,7 +39,7 @@ impl<'a> Task<'a> {
 
     /// `SERVICE.SLOT.ID`.
     pub(crate) fn name(&self, service: &Service) -> String {
-        let service = service.body["labels"][SERVICE_NAME_LABEL].as_str().unwrap_or_default();
+        let service = service.settings().label(SERVICE_NAME_LABEL).unwrap_or_default();
         format!("{service}.{}.{}", self.slot(), self.id)
     }
 

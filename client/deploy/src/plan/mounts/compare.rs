@@ -104,7 +104,7 @@ impl Replacement<'_> {
     /// `volumes_from`, or from an image that a dry run has not pulled.
     fn may_remain(&self, old: &Mounted) -> bool {
         let is_image_unknown = self.service.image_identity.is_empty();
-        old.is_borrowed && !self.service.body["volumes_from"].is_null()
+        old.is_borrowed && !self.service.settings().volumes_from.is_empty()
             || is_image_unknown && matches!(old.origin, Origin::Anonymous(_))
     }
 

@@ -6,9 +6,9 @@ use std::path::Path;
 
 use crate::files;
 use crate::model::{Container, Project, Service, Source};
-use crate::project::values::{items, scalar};
 use crate::project::{clean, may_hold_data};
 use crate::render::mount_label::MountLabel;
+use crate::view::MountKind;
 
 /// The mounts of a container.
 #[derive(Debug, Default)]
@@ -126,22 +126,25 @@ pub(super) fn wanted(service: &Service, base: &str) -> BTreeMap<String, Mounted>
     for mount in service.mounts.iter().filter(|mount| mount.source == Source::Anonymous) {
         wanted.insert(mount.target.clone(), Mounted::new(Origin::Anonymous(None), mount.writable));
     }
-    for entry in items(&service.body["tmpfs"]).filter_map(|entry| entry.as_str()?.split(':').next())
-    {
-        wanted.insert(clean(entry), Mounted::TMPFS);
+    let settings = service.settings();
+    for target in settings.tmpfs_targets() {
+        wanted.insert(clean(target), Mounted::TMPFS);
     }
-    for entry in items(&service.body["volumes"]) {
-        let source = scalar(&entry["source"]);
-        let origin = match entry["type"].as_str() {
-            Some("volume") if source.is_empty() => Origin::Anonymous(None),
-            Some("volume") => Origin::Volume(scalar(&service.volumes[&source]["name"])),
-            Some("bind") => Origin::Path(files::join(base, &source)),
-            Some("tmpfs") => Origin::Tmpfs,
-            _ => continue,
+    let volumes = service.volume_definitions();
+    for entry in &settings.volumes {
+        let origin = match entry.kind {
+            MountKind::Volume if entry.source.is_empty() => Origin::Anonymous(None),
+            MountKind::Volume => {
+                let name = volumes.get(entry.source).and_then(|volume| volume.name);
+                Origin::Volume(name.unwrap_or_default().to_owned())
+            }
+            MountKind::Bind => Origin::Path(files::join(base, entry.source)),
+            MountKind::Tmpfs => Origin::Tmpfs,
+            MountKind::Other => continue,
         };
-        let mount = Mounted::new(origin, entry["read_only"] != true);
-        let subpath = scalar(&entry["volume"]["subpath"]);
-        wanted.insert(scalar(&entry["target"]), Mounted { subpath, ..mount });
+        let mount = Mounted::new(origin, !entry.read_only);
+        let subpath = entry.volume.subpath.to_owned();
+        wanted.insert(entry.target.to_owned(), Mounted { subpath, ..mount });
     }
     for file in &service.files {
         wanted.insert(file.target.clone(), Mounted::new(Origin::Copy(String::new()), false));

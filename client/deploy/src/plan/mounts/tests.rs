@@ -1,7 +1,7 @@
 //! Tests of the lines and warnings about mounts.
 
 use api::types::Deployment;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
 use crate::model::{Content, File, Inventory, Mount, Node, Source, Step};

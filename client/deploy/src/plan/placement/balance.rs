@@ -10,7 +10,6 @@ use crate::model::{FIXED_NAME, Kind};
 use crate::plan::observed::Observed;
 use crate::plan::occupancy::{Crowding, Occupancy};
 use crate::plan::replica_slots::{self, Assignments};
-use crate::project::values::members;
 
 /// Moves replica slots of the `movable` services, which are among `services`.
 pub(super) fn even_out<'a>(
@@ -47,10 +46,12 @@ pub(super) fn even_out<'a>(
 /// Whether a service that has no companions works alike on every host, and may run twice.
 pub(super) fn is_movable(of: &Observed<'_>) -> bool {
     let service = of.service;
-    let mut networks = members(&service.networks).filter_map(|(_, entry)| entry["name"].as_str());
+    let settings = service.settings();
+    let mut networks =
+        service.network_definitions().into_values().filter_map(|network| network.name);
     // Swarm files give many servers `on-failure`. A job with that policy tolerates another start.
     let may_be_server = service.kind == Kind::MayExit
-        && service.body["restart"] != "no"
+        && settings.restart != Some("no")
         && of.containers.iter().all(|own| replica_slots::runs(own) || replica_slots::is_spare(own));
     of.is_selected
         && (service.kind == Kind::Server || may_be_server)
@@ -58,7 +59,9 @@ pub(super) fn is_movable(of: &Observed<'_>) -> bool {
         && service.data_mounts().next().is_none()
         && service.single_writer_mount().is_none()
         && service.exclusive.is_none_or(|what| what == FIXED_NAME)
-        && ["ports", "network_mode", "volumes_from"].iter().all(|key| service.body[key].is_null())
+        && settings.ports.is_empty()
+        && settings.network_mode.is_none()
+        && settings.volumes_from.is_empty()
         && networks.all(|name| service.overlay_networks.contains(name))
 }
 

@@ -1,6 +1,7 @@
 //! Tests of the Swarm dialect's defaults and templates. One value is both the file and Compose's
 //! output.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use compose::{Attribute, Dialect, Request, Stack};
@@ -53,7 +54,8 @@ fn defaults_apply_where_they_suit_the_service_and_the_file() -> Result<(), Failu
     ] {
         let Service { body, deploy, .. } = sealed(settings.clone())?;
         let restarts = body["labels"][api::compose::RESTART_UNHEALTHY] == "true";
-        let found = (&*scalar(&body["restart"]), deploy.failover.is_some(), restarts);
+        let found =
+            (body["restart"].as_str().unwrap_or_default(), deploy.failover.is_some(), restarts);
         assert_eq!(found, expected, "{settings}");
     }
     Ok(())

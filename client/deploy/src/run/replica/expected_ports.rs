@@ -44,7 +44,7 @@ impl ExpectedPorts {
             Some(all) => (targets(all.saved.get(&name)), targets(all.wanted.get(&name))),
             None => Default::default(),
         };
-        let is_on_host = is_on_host_network(service);
+        let is_on_host = service.is_on_host_network();
         let has_clients = is_on_host || exposed(service).next().is_some() || !new.is_empty();
         let has_predecessor =
             |step: &Step| step.old.as_ref().is_some_and(|old| old.state == State::Running);
@@ -105,8 +105,8 @@ pub(in crate::run) async fn listening_ports(
     Some(without_random(listening?, &stated(service, targets)))
 }
 
-fn exposed(service: &Service) -> impl Iterator<Item = &str> {
-    service.body["expose"].as_array().into_iter().flatten().filter_map(|port| port.as_str())
+fn exposed(service: &Service) -> impl Iterator<Item = String> {
+    service.settings().expose.into_iter().map(|port| port.0)
 }
 
 /// The `targets`, and the TCP ports of `expose`.
@@ -137,19 +137,14 @@ async fn common_ports(run: &Run<'_>, containers: &[&Container]) -> Option<Ports>
     all.reduce(|a, b| if a.is_empty() || b.is_empty() { &a | &b } else { &a & &b })
 }
 
-fn is_on_host_network(service: &Service) -> bool {
-    let mut networks = service.networks.as_object().into_iter().flatten();
-    service.body["network_mode"] == "host" || networks.any(|(_, network)| network["name"] == "host")
-}
-
 /// Whether the listeners of another container are in the same network namespace.
 fn shares_network(run: &Run<'_>, service: &Service) -> bool {
-    let mode = service.body["network_mode"].as_str().unwrap_or_default();
+    let mode = service.settings().network_mode.unwrap_or_default();
     let as_owner = format!("service:{}", service.key);
     let mut services = run.prepared.project.services.values();
     mode.starts_with("service:")
         || mode.starts_with("container:")
-        || services.any(|other| other.body["network_mode"] == as_owner.as_str())
+        || services.any(|other| other.settings().network_mode == Some(&as_owner))
 }
 
 /// The container ports that a definition sends TCP traffic to, directly or through a proxy.
