@@ -36,18 +36,26 @@ fn release(directory: &str, file: Value, skipped: &[&str]) -> Release {
     release
 }
 
-/// Stores a release, reads it, and builds its project as a run does.
 fn replay(release: &Release, operation: Operation) -> Result<(Replay, Project), String> {
+    replay_as("shop", release, operation)
+}
+
+/// Stores a release, reads it, and builds its project as a run does.
+fn replay_as(
+    name: &str,
+    release: &Release,
+    operation: Operation,
+) -> Result<(Replay, Project), String> {
     let (id, file) = release.encode().expect("encodes");
     let run = || {
         let replay = Replay::new(
-            "shop",
+            name,
             Release::decode(&id, &file).expect("intact"),
             operation,
             Default::default(),
         )?;
         let manifest @ Manifest { config, directory, .. } = &replay.release.manifest;
-        let (stack, hashes) = (manifest.stack("shop")?, BTreeMap::new());
+        let (stack, hashes) = (manifest.stack(name)?, BTreeMap::new());
         let mut project =
             project::build(&stack, config, &hashes, directory, &manifest.variables())?;
         for service in project.services.values_mut() {
@@ -129,6 +137,15 @@ fn format_1_opens_and_reproduces_its_versions() {
         replay(&decode(file).expect("intact"), Operation::Rollback(None)).expect("intact");
     assert_eq!(Vec::from_iter(project.services.keys()), ["Web", "db"]);
     assert!(decode(&file.replace(r#""format":1"#, r#""format":2"#)).is_err());
+}
+
+#[test]
+fn release_of_d38cd084_opens_and_reproduces_its_versions() {
+    let file = include_str!("../../../../integration/tests/data/d38cd084.release");
+    let digest = digest(&[file.lines().next().expect("a line").as_bytes()]);
+    let saved = Release::decode(&ReleaseId { number: 1, digest }, file.as_bytes()).expect("intact");
+    let (_, project) = replay_as("deployed", &saved, Operation::Rollback(None)).expect("the same");
+    assert_eq!(Vec::from_iter(project.services.keys()), ["front", "migrate", "store"]);
 }
 
 #[test]

@@ -210,7 +210,11 @@ impl Agent for World {
     }
 
     async fn set_runs(&self, _: &str, history: &RunHistory) -> Answer<RunHistory> {
-        self.request("record the run".into(), |state| {
+        let step = match history.runs.last() {
+            Some(run) => format!("record the run as {:?}", run.outcome),
+            None => "delete the runs".into(),
+        };
+        self.request(step, |state| {
             assert!(state.level >= 6 && history.runs.len() <= RunHistory::MAX_RUNS);
             if history.revision == state.runs.revision && history.runs != state.runs.runs {
                 state.runs = RunHistory { revision: history.revision + 1, ..history.clone() };

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::rc::Rc;
 
+use api::types::RunOutcome;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -125,6 +126,11 @@ impl Case {
                 let outcome = run(&start, self.command, &self.file, Some((number, fault))).await;
                 assert_eq!(&outcome.steps[number].0, step, "the run is not deterministic");
                 let history = format!("-- {fault:?} at step {number}, {step}\n{}", outcome.output);
+                if self.command == Command::Save && self.previous.is_some() {
+                    let is_excused = number == 0 && fault == Fault::Outage;
+                    let is_missing = outcome.state.runs == start.runs && !is_excused;
+                    findings.note(is_missing.then(|| "the run is not recorded".into()), &history);
+                }
                 // Neither of these is a reason to give up.
                 let is_brief = matches!(fault, Fault::Drop | Fault::Prune);
                 let demand = if is_brief { Demand::Completion } else { Demand::Safety };
@@ -148,10 +154,12 @@ impl Case {
         if let Some(previous) = self.previous.as_ref().filter(|_| may_return) {
             recoveries.push(("return", self.deploy_command(), previous));
             let release = start.records().project.releases.last();
-            let has_begun =
-                state.containers().any(|(_, any)| any.page() != previous.page(any.service()));
-            // Without a number, it must undo a deployment whether or not that has finished.
-            let needs_number = self.command != Command::Save || !has_begun;
+            // Without a number, it must undo a run whether or not that has finished. Only an agent
+            // that is down from the start leaves no record.
+            let adds_release =
+                matches!(self.command, Command::Save | Command::Scale | Command::SetImage);
+            let is_unrecorded = summary(state) == summary(start);
+            let needs_number = !adds_release || is_unrecorded;
             let number = release.map(|id| needs_number.then_some(id.number));
             recoveries
                 .extend(number.map(|number| ("rollback", Command::Rollback(number), previous)));
@@ -195,7 +203,7 @@ impl Case {
                 found.extend(differences(run, command, file));
                 found.extend(release_differences(&run.state, command, file));
                 if demand != Demand::Safety || command.removes() {
-                    found.extend(untidy_releases(run));
+                    found.extend(untidy_releases(run, demand == Demand::Safety));
                 }
                 if !command.removes() {
                     // A restart creates nothing, so it does not replace pruned standbys.
@@ -273,7 +281,11 @@ fn summary(state: &State) -> String {
         (host.has_image, host.copies.len(), host.snapshots.len(), releases)
     });
     let numbers = Vec::from_iter(records.project.releases.iter().map(|id| id.number));
-    let project = (records.project.dialect, numbers);
+    // A rollback treats all failures of a deployment alike.
+    let runs =
+        Vec::from_iter(state.runs.runs.iter().map(|run| run.outcome == RunOutcome::Succeeded));
+    let runs = if numbers.is_empty() { Vec::new() } else { runs };
+    let project = (records.project.dialect, numbers, runs);
     let retained = Vec::from_iter(records.retained.iter().map(|retained| &retained.definition));
     let records =
         (&records.networks, &records.services, &records.deployments, &records.pins, project);

@@ -1,14 +1,24 @@
-//! Swarm files and the commands on saved releases, failed at every step.
+//! Swarm files and the commands on saved releases. The full tier fails them at every step, and the
+//! default tier at a sample of the steps.
+
+mod rollback_target;
 
 use serde_json::{Value, json};
 
+use super::docker::Docker;
 use super::exploration::Case;
 use super::outcome::Command;
 use super::project::File;
 use super::stacks::*;
+use super::state::State;
 
 fn case(command: Command, previous: Value, file: Value) -> Case {
     Case { command, ..Case::update(previous, file) }
+}
+
+/// A Swarm file with the default standbys.
+fn with_standbys(page: &str, count: u32) -> Value {
+    swarm(with(web(page), "deploy", replicas(count)))
 }
 
 /// A Swarm file without standbys.
@@ -82,7 +92,7 @@ fn scaling_keeps_the_other_services_in_the_only_copy() {
 
 #[test]
 fn new_image() {
-    case(Command::SetImage, web("one"), with(web("one"), "image", json!("app:2"))).sample();
+    case(Command::SetImage, web("one"), with(web("one"), "image", json!("other:2"))).sample();
 }
 
 #[test]
@@ -105,4 +115,37 @@ fn move_off_a_node() {
 fn removal_of_a_stack() {
     let removal = case(Command::Remove, swarm(web("two")), swarm(web("two")));
     Case { earlier: Some(File::new(swarm(web("one")))), ..removal }.sample();
+}
+
+#[test]
+fn rollback_with_standbys() {
+    let rollback =
+        case(Command::Rollback(Some(1)), with_standbys("two", 1), with_standbys("one", 1));
+    Case { earlier: Some(File::new(with_standbys("one", 1))), ..rollback }.sample();
+}
+
+#[test]
+fn scaling_up_with_standbys() {
+    case(Command::Scale, with_standbys("one", 1), with_standbys("one", 2)).sample();
+}
+
+#[test]
+fn scaling_down_with_standbys() {
+    case(Command::Scale, with_standbys("one", 2), with_standbys("one", 1)).sample();
+}
+
+#[test]
+fn rebalance_with_standbys() {
+    let rebalance = case(Command::Rebalance, with_standbys("one", 3), with_standbys("one", 3));
+    Case { change: add_host, ..rebalance }.sample();
+}
+
+#[test]
+fn move_with_standbys() {
+    let vacate = case(Command::Vacate, with_standbys("one", 2), with_standbys("one", 2));
+    Case { change: add_host, ..vacate }.sample();
+}
+
+fn add_host(state: &mut State) {
+    state.hosts.insert("h3", Docker::default());
 }

@@ -1,16 +1,18 @@
 //! What must hold for saved releases.
 
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 
-use api::types::Dialect;
+use api::types::{Dialect, ReleaseId};
 
 use crate::model::VERSION_LABEL;
-use crate::release::Release;
+use crate::release::{Manifest, Release};
 use crate::simulation::outcome::{Command, Outcome};
 use crate::simulation::project::File;
 use crate::simulation::state::State;
 
-/// At every moment, each release that a host knows of has a copy, and no worker has one.
+/// At every moment, each release that a host knows of has a copy and a tag for each image. No
+/// worker has a copy.
 pub(super) fn unsafe_releases(state: &State) -> Vec<String> {
     let mut found = Vec::new();
     for (node, host) in &state.hosts {
@@ -21,12 +23,29 @@ pub(super) fn unsafe_releases(state: &State) -> Vec<String> {
             if !state.hosts.values().any(|holder| holder.releases.contains_key(&id.digest)) {
                 found.push(format!("{node} knows release {}, which has no copy", id.number));
             }
-            if state.hosts.values().all(|holder| holder.release_tags.is_empty()) {
-                found.push(format!("no tag protects the image of release {}", id.number));
+            for tag in needed_tags(state, id) {
+                // Images are not sent from a worker.
+                let mut managers =
+                    state.hosts.iter().filter(|(name, _)| state.worker != Some(name));
+                if !managers.any(|(_, manager)| manager.release_tags.contains(&tag)) {
+                    found.push(format!("no manager has the tag {tag} of release {}", id.number));
+                }
             }
         }
     }
     found
+}
+
+/// The tags of a release's images. They are cached, because the check follows every change.
+fn needed_tags(state: &State, id: &ReleaseId) -> Vec<String> {
+    thread_local!(static TAGS: RefCell<BTreeMap<String, Vec<String>>> = RefCell::default());
+    let read = || {
+        let mut copies = state.hosts.values().filter_map(|host| host.releases.get(&id.digest));
+        let manifest = copies.find_map(|copy| Manifest::decode(id, copy.as_bytes()).ok());
+        let services = manifest.iter().flat_map(|manifest| manifest.services.values());
+        services.map(|service| service.image.tag("shop")).collect()
+    };
+    TAGS.with_borrow_mut(|tags| tags.entry(id.digest.clone()).or_insert_with(read).clone())
 }
 
 /// After a successful command, the current release describes the file and what runs.
@@ -75,8 +94,11 @@ pub(in crate::simulation) fn release_differences(
 }
 
 /// After a command without a lasting fault, each manager has exactly the recorded releases. Tags
-/// must not block a removal, so they may remain on a host that a warning names.
-pub(in crate::simulation) fn untidy_releases(run: &Outcome) -> Vec<String> {
+/// must not block a removal, so a lasting fault may leave them on a host that a warning names.
+pub(in crate::simulation) fn untidy_releases(
+    run: &Outcome,
+    has_lasting_fault: bool,
+) -> Vec<String> {
     let state = &run.state;
     let has_warned = |node: &str| {
         run.output
@@ -87,7 +109,9 @@ pub(in crate::simulation) fn untidy_releases(run: &Outcome) -> Vec<String> {
         BTreeSet::from_iter(state.records().project.releases.iter().map(|id| &id.digest));
     let untidy = state.hosts.iter().filter(|(node, host)| {
         state.worker != Some(node) && BTreeSet::from_iter(host.releases.keys()) != recorded
-            || recorded.is_empty() && !host.release_tags.is_empty() && !has_warned(node)
+            || recorded.is_empty()
+                && !host.release_tags.is_empty()
+                && !(has_lasting_fault && has_warned(node))
     });
     untidy
         .map(|(node, _)| format!("the releases or tags on {node} differ from the record"))
