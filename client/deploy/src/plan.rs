@@ -6,6 +6,7 @@
 //! between runs, so the plan after an interruption is the rest of the work.
 
 mod data;
+mod data_warnings;
 mod eligibility;
 mod groups;
 #[cfg(test)]
@@ -20,6 +21,7 @@ mod placement;
 pub(crate) mod replaced;
 mod replica_slots;
 mod retention;
+mod seniority;
 #[cfg(test)]
 mod simulation;
 mod slots;
@@ -63,13 +65,19 @@ pub(crate) fn plan(project: &Project, world: &World, scope: &Scope) -> Result<Pl
         let wave = wave.iter().filter(|observed| observed.is_selected);
         let planned = wave.map(|observed| {
             let standbys = standbys.remove(observed.key).unwrap_or_default();
-            let planned = steps::plan(project, observed, &assignments[observed.key], standbys);
+            let replicas = &assignments[observed.key];
+            let planned = steps::plan(project, observed, replicas, standbys);
+            plan.warnings.extend(data_warnings::warnings(observed, replicas, &planned));
             plan.warnings.extend(migration::warnings(observed, &planned));
             planned
         });
         plan.waves.push(planned.collect());
     }
     for of in services.iter().filter(|observed| observed.is_selected) {
+        let mut nodes = assignments[of.key].iter().map(|replica| replica.node);
+        if nodes.any(|node| !of.is_down(node) && !of.is_drained(node)) {
+            plan.available.extend(of.service.record.clone());
+        }
         placement::report_lost_volumes(of, &mut plan);
         plan.notices.extend(data::sharing_notice(of, &assignments[of.key]));
     }

@@ -40,6 +40,9 @@ pub(crate) struct Plan {
     pub(crate) notices: Vec<String>,
     /// The drained nodes on which replicas stay, by service.
     pub(crate) drained: BTreeMap<String, Vec<String>>,
+    /// The full names of the selected services with a replica on a node that is neither down nor
+    /// drained.
+    pub(crate) available: BTreeSet<String>,
     /// Why a service of the Swarm dialect would not survive its hosts, as a line of the plan.
     pub(crate) ties: BTreeMap<String, String>,
     /// What changes in the mounts of each service, as lines of the plan.
@@ -62,6 +65,8 @@ pub(crate) struct ServicePlan {
     pub(crate) standbys: StandbyPlan,
     /// The replaced containers on nodes that are down. Their agents stop them after the commit.
     pub(crate) given_up: ContainerIds,
+    /// Whether they are given up before the first step instead, because others take their slots.
+    pub(crate) gives_up_first: bool,
     /// The stopped containers that no step needs. They are removed last.
     pub(crate) garbage: Vec<Container>,
     /// The node of the only replica, if the service is pinned to another node.

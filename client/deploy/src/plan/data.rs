@@ -140,7 +140,14 @@ pub(super) fn base(of: &Observed<'_>, node: &str) -> Option<String> {
     Some(known.find(|path| path.starts_with('/')).unwrap_or(&host.default_base).clone())
 }
 
-fn has_volume(of: &Observed<'_>, node: &str) -> bool {
+/// Whether all data of the service is in anonymous volumes, which only their containers identify.
+pub(super) fn is_anonymous(service: &Service) -> bool {
+    let mut mounts = service.data_mounts().peekable();
+    mounts.peek().is_some() && mounts.all(|mount| mount.source == Source::Anonymous)
+}
+
+/// Whether `node` has one of the service's named volumes.
+pub(super) fn has_volume(of: &Observed<'_>, node: &str) -> bool {
     let count = slot_sources(of.service).next().map_or(0, |_| of.service.deploy.replicas);
     let recorded = of.deployment.into_iter().flat_map(|record| record.slots.keys().copied());
     (1..=count).chain(recorded).map(Some).chain([None]).any(|slot| {

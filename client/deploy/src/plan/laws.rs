@@ -1,5 +1,8 @@
 //! Property tests of the planner. Generated projects are edited and deployed repeatedly, while runs
-//! are killed and nodes go down and return.
+//! are killed, containers fail, and nodes go down and return.
+
+mod copies;
+mod refusals;
 
 use std::collections::BTreeSet;
 
@@ -8,13 +11,14 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::{option, sample};
 
+use self::copies::Copies;
 use super::simulation::{
     Cluster, NODES, cpus, hostname, stateful, stateless, swarm, with_default_failover,
     with_slot_volume,
 };
 use super::tests::{nodes, up};
 use super::text;
-use crate::model::{Container, New, Plan, Service, ServicePlan, Source};
+use crate::model::{Container, Health, New, Plan, Service, ServicePlan, Source, State};
 
 #[derive(Clone, Copy, Debug)]
 enum Shape {
@@ -44,6 +48,14 @@ enum Edit {
     Hostname(Option<(bool, &'static str)>),
 }
 
+/// What happens to the running containers of a node.
+#[derive(Clone, Copy, Debug)]
+enum Damage {
+    Restarted,
+    Unhealthy,
+    Stopped,
+}
+
 /// What happens around one `overlayd up`.
 #[derive(Clone, Debug, Default)]
 struct Round {
@@ -51,6 +63,7 @@ struct Round {
     down: Option<&'static str>,
     drained: Option<&'static str>,
     killed_after: Option<usize>,
+    damage: Option<(&'static str, Damage)>,
     rebalances: bool,
     vacates: bool,
 }
@@ -68,18 +81,21 @@ fn rounds() -> impl Strategy<Value = Round> {
     let node = || sample::select(NODES.to_vec());
     let edit = prop_oneof![
         4 => (1..4_u8).prop_map(Edit::Version),
-        2 => (0..5_u32).prop_map(Edit::Replicas),
+        4 => (0..5_u32).prop_map(Edit::Replicas),
         1 => option::of(1..3_u32).prop_map(Edit::Cap),
         1 => option::of((any::<bool>(), node())).prop_map(Edit::Hostname),
     ];
     let (down, drained) = (option::weighted(0.3, node()), option::weighted(0.2, node()));
     let moves = (prop::bool::weighted(0.25), any::<bool>());
-    (vec((0..4_usize, edit), 0..3), down, drained, option::of(0..16_usize), moves).prop_map(
-        |(edits, down, drained, killed_after, (rebalances, vacates))| Round {
+    let damage = sample::select(vec![Damage::Restarted, Damage::Unhealthy, Damage::Stopped]);
+    let damage = option::weighted(0.3, (node(), damage));
+    (vec((0..4_usize, edit), 0..3), down, drained, option::of(0..16_usize), damage, moves).prop_map(
+        |(edits, down, drained, killed_after, damage, (rebalances, vacates))| Round {
             edits,
             down,
             drained,
             killed_after,
+            damage,
             rebalances,
             vacates,
         },
@@ -134,6 +150,21 @@ fn prepare(cluster: &mut Cluster, round: &Round) {
     for node in NODES {
         cluster.node(node).drained = round.drained == Some(node);
     }
+    let Some((node, damage)) = round.damage else { return };
+    let containers = cluster.host(node).containers.iter_mut();
+    for container in containers.filter(|container| container.state == State::Running) {
+        match damage {
+            Damage::Restarted => container.restarts += 1,
+            Damage::Unhealthy => container.health = Some(Health::Unhealthy),
+            Damage::Stopped => container.state = State::Exited(1),
+        }
+    }
+}
+
+/// Whether the service's constraints allow `node`.
+fn allows(service: &Service, node: &str) -> bool {
+    let mut constraints = service.deploy.constraints.iter();
+    constraints.all(|constraint| (constraint.value == node) == constraint.equal)
 }
 
 /// A replica with data is given up only to scale down, never for one that starts empty.
@@ -165,12 +196,7 @@ fn assert_deployed(cluster: &Cluster, service: &Service, plan: &Plan) {
         if deploy.global || service.exclusive.is_some() { Some(1) } else { deploy.max_per_node };
     for container in &running {
         assert_eq!(container.version.as_ref(), Some(&service.version));
-        assert!(
-            deploy
-                .constraints
-                .iter()
-                .all(|constraint| (constraint.value == container.node) == constraint.equal)
-        );
+        assert!(allows(service, &container.node));
         let here = running.iter().filter(|other| other.node == container.node).count();
         assert!(cap.is_none_or(|cap| here <= cap as usize), "{running:?}");
         assert!(!cluster.world.deployments[&service.key].replaced.contains(&container.node));
@@ -210,14 +236,22 @@ fn assert_slot_volumes_are_unique(cluster: &Cluster) {
 }
 
 fn check_rounds(mut cluster: Cluster, rounds: &[Round]) {
-    for round in rounds {
+    let mut copies = Copies::default();
+    for (number, round) in rounds.iter().enumerate() {
         let unedited = cluster.project.clone();
         prepare(&mut cluster, round);
-        let Ok(plan) = cluster.plan() else {
-            cluster.project = unedited;
-            continue;
+        let plan = match cluster.plan() {
+            Ok(plan) => plan,
+            Err(refusal) => {
+                refusals::assert_justified(&cluster, &refusal);
+                cluster.project = unedited;
+                continue;
+            }
         };
-        plan.waves.iter().flatten().for_each(|service| assert_data_stays(&cluster, service));
+        for planned in plan.waves.iter().flatten() {
+            assert_data_stays(&cluster, planned);
+            copies.check(&cluster, &plan, planned);
+        }
         let finished = cluster.execute(&plan, round.killed_after.unwrap_or(usize::MAX));
         assert_slot_volumes_are_unique(&cluster);
         if finished.is_none() {
@@ -225,6 +259,7 @@ fn check_rounds(mut cluster: Cluster, rounds: &[Round]) {
             continue;
         }
         cluster.project.services.values().for_each(|own| assert_deployed(&cluster, own, &plan));
+        copies.observe(&cluster, number);
         let second = text(&cluster.plan().expect("a second plan"));
         let states = ["unchanged", "stays on ", "keep standby ", "is tied to ", "has no failover"];
         let is_idle = |line: &str| states.iter().any(|state| line.contains(&format!(": {state}")));

@@ -114,6 +114,11 @@ impl<'a> Observed<'a> {
         container.slot.filter(|_| self.service.has_slots())
     }
 
+    /// Whether two containers of one slot must never run at the same time.
+    pub(super) fn has_exclusive_slots(&self) -> bool {
+        self.service.uses_slot && self.service.deploy.update.start_first != Some(true)
+    }
+
     /// The standbys that the service's record lists.
     pub(super) fn listed(&self) -> &'a [Standby] {
         self.world.listed_standbys(&self.key.to_lowercase())

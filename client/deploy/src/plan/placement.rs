@@ -27,7 +27,7 @@ use super::observed::Observed;
 use super::occupancy::{Crowding, Occupancy};
 use super::replica_slots::{self, Assignments, ReplicaSlot};
 use super::slots::{self, SlotNodes};
-use super::{data, retention};
+use super::{data, retention, seniority};
 use crate::model::{Container, FIXED_ADDRESS, Kind, Plan, State};
 
 type Nodes<'a> = BTreeSet<&'a str>;
@@ -38,12 +38,39 @@ pub(super) fn place<'a>(
     services: &[&'a Observed<'a>],
     plan: &mut Plan,
 ) -> Result<Assignments<'a>, Failure> {
-    let (mut data, mut slot_nodes) = (BTreeMap::new(), BTreeMap::new());
+    let mut data = BTreeMap::new();
+    let mut slot_nodes = BTreeMap::new();
     for of in services {
         let slots = slots::with_data(of)?;
         data.insert(of.key, &data::nodes(of, services) | &slots.values().copied().collect());
         slot_nodes.insert(of.key, slots);
     }
+    // An anonymous volume that loses its replica no longer ties the rest of its group to a node
+    // that they should leave, so they are placed again without it.
+    loop {
+        let mut attempt = plan.clone();
+        let assignments = place_with(services, data.clone(), slot_nodes.clone(), &mut attempt)?;
+        let mut remaining = data.clone();
+        for of in services.iter().filter(|of| of.is_selected && data::is_anonymous(of.service)) {
+            let used = Nodes::from_iter(assignments[of.key].iter().map(|replica| replica.node));
+            let nodes = remaining.entry(of.key).or_default();
+            nodes.retain(|node| used.contains(node) || of.is_down(node) || !of.is_drained(node));
+        }
+        if remaining == data {
+            *plan = attempt;
+            return Ok(assignments);
+        }
+        data = remaining;
+    }
+}
+
+/// Runs [`place`] with the given nodes as those that have data.
+fn place_with<'a>(
+    services: &[&'a Observed<'a>],
+    data: BTreeMap<&'a str, Nodes<'a>>,
+    slot_nodes: BTreeMap<&'a str, SlotNodes<'a>>,
+    plan: &mut Plan,
+) -> Result<Assignments<'a>, Failure> {
     let mut placer = Placer {
         services,
         groups: Groups::new(services, &mut plan.notices),
@@ -96,6 +123,7 @@ pub(super) fn place_locally<'a>(services: &[&'a Observed<'a>]) -> Result<Assignm
     for of in services {
         let node = of.world.local.as_str();
         let mut replicas = replica_slots::held(of, node, &assignments);
+        seniority::sort(of, &mut replicas);
         if of.is_selected {
             if !beside_owners(of, services, &assignments).contains(node) {
                 let owners = some_of(&Vec::from_iter(&of.service.shares));
@@ -172,6 +200,7 @@ impl<'a, 's> Placer<'a, 's> {
     /// The replica slots that containers, data and records give a service on `node`.
     fn claims(&self, of: &Observed<'a>, node: &'a str) -> Vec<ReplicaSlot<'a>> {
         let mut replicas = replica_slots::held(of, node, &self.assignments);
+        seniority::sort(of, &mut replicas);
         slots::claim(&mut replicas, node, &self.slot_nodes[of.key]);
         let least = if self.data[of.key].contains(node) {
             of.recorded(node).max(1)
@@ -390,12 +419,27 @@ impl<'a, 's> Placer<'a, 's> {
             return Err(shortage::explain(of, group, &self.occupancy(), Failure::new(what)));
         }
         for &node in &down {
+            if !self.may_keep_slots(of, node) {
+                continue;
+            }
             while self.missing(of) > 0 && self.count(of.key, node) < of.recorded(node) {
                 self.add(of, node);
             }
         }
         let down = some_of(&down);
         Ok(Some(format!("{what} while {down} is down; bring it back, or change the placement")))
+    }
+
+    /// Whether the containers on a down node may run again when it returns. With exclusive slots,
+    /// all of them need a place, and no new replica may take one of their slots.
+    fn may_keep_slots(&self, of: &Observed<'a>, node: &str) -> bool {
+        let replicas = &self.assignments[of.key];
+        let adds = replicas.iter().any(|replica| replica.is_vacant() && !of.is_down(replica.node));
+        let is_free = |slot| replicas.iter().all(|replica| replica.slot != Some(slot));
+        let known = slots::recorded(of).filter(|(slot, holder)| *holder == node && is_free(*slot));
+        let needed = of.recorded(node);
+        !of.has_exclusive_slots()
+            || self.missing(of) >= needed && (!adds || known.count() >= needed)
     }
 
     fn add(&mut self, of: &Observed<'a>, node: &'a str) {

@@ -2,7 +2,7 @@
 
 use api::types::Deployment;
 
-use crate::model::{ContainerIds, World};
+use crate::model::{Container, ContainerIds, ServicePlan, World};
 
 /// The replicas on the nodes that a record marks as replaced. Gossip supplies those that no
 /// finished run has recorded.
@@ -25,6 +25,37 @@ pub(crate) fn give_up(record: &mut Deployment, containers: &ContainerIds) {
         record.containers.remove(node);
         record.replaced_containers.entry(node.clone()).or_default().extend(ids.iter().cloned());
     }
+}
+
+/// Gives up the plan's down nodes in a record of the unfinished run, if their slots start
+/// elsewhere. A node that returns then stops its containers, even if the run was killed.
+pub(crate) fn give_up_slots(record: &mut Deployment, plan: &ServicePlan) {
+    if plan.gives_up_first {
+        record.replaced.extend(plan.after.replaced.iter().cloned());
+        record.nodes.retain(|node, _| !plan.after.replaced.contains(node));
+        give_up(record, &plan.given_up);
+    }
+}
+
+/// Undoes [`give_up_slots`] after a rollback, on the nodes that have their counts back and whose
+/// slots none of the remaining `replicas` has. Returns those nodes.
+pub(crate) fn return_slots(
+    record: &mut Deployment,
+    plan: &ServicePlan,
+    replicas: &[Container],
+) -> Vec<String> {
+    let before = &plan.during;
+    let slots = replicas.iter().filter_map(|replica| replica.slot);
+    let taken = Vec::from_iter(slots.filter_map(|slot| before.slots.get(&slot)));
+    let mut nodes = Vec::from_iter(record.replaced.difference(&before.replaced).cloned());
+    nodes.retain(|node| record.nodes.contains_key(node) && !taken.contains(&node));
+    for node in &nodes {
+        record.replaced.remove(node);
+        if let Some(ids) = record.replaced_containers.remove(node) {
+            record.containers.insert(node.clone(), ids);
+        }
+    }
+    nodes
 }
 
 /// The record of a service whose containers were removed from all reachable hosts. Those on other

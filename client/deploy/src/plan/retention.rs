@@ -6,18 +6,23 @@ use api::error::Failure;
 
 use super::observed::Observed;
 use super::replica_slots::{ReplicaSlot, runs};
+use super::seniority::{self, Estimate, Seniority};
 use super::slots::{self, SlotNodes};
 use crate::model::{Container, Kind, PORTABLE_HINT, Source, State};
 
 /// The evidence that a replica slot has the data that is in use. The fields are in order of
 /// importance, and the lowest value is the strongest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Claim {
+struct Claim<'a> {
     lacks_slot_data: bool,
     is_ineligible: bool,
     lacks_pinned_data: bool,
     is_unrecorded: bool,
+    /// A container that was started manually after `down` shows which copy is in use.
+    lacks_adopted_container: bool,
+    seniority: Seniority,
     is_alone: bool,
+    estimate: Estimate<'a>,
     presence: Presence,
 }
 
@@ -42,17 +47,26 @@ pub(super) fn keep<'a>(
 ) -> Result<Vec<ReplicaSlot<'a>>, Failure> {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     let mut ranked = Vec::new();
-    for replica in replicas {
+    let seniorities = seniority::of_replicas(of, &replicas);
+    let has_ranks = seniorities.iter().any(|seniority| matches!(seniority, Seniority::Ranked(_)));
+    for (replica, seniority) in replicas.into_iter().zip(seniorities) {
         let node = replica.node;
         let number = *counts.entry(node).and_modify(|count| *count += 1).or_insert(1);
         let is_pinned = of.pin == Some(node);
         let may_still_write = of.is_down(node) && of.service.single_writer_mount().is_some();
+        let is_adopted = has_ranks
+            && !of.is_deployed()
+            && replica.containers().any(|container| runs(container) && !container.by_up);
         let claim = Claim {
             lacks_slot_data: !slots::has_data(&replica, slot_nodes),
             is_ineligible: !of.eligible.contains(node) && !may_still_write,
             lacks_pinned_data: !(wanted == 1 && is_pinned && data.contains(node)),
             is_unrecorded: of.is_deployed() && number > of.recorded(node),
+            lacks_adopted_container: !is_adopted,
+            // Without a record, a volume alone does not show that its data is in use.
+            seniority: if has_ranks || of.is_deployed() { seniority } else { Seniority::Unranked },
             is_alone: !company.contains(node),
+            estimate: seniority::estimate(of, replica, seniority),
             presence: presence(of, replica),
         };
         let is_draining = replica.containers().all(|container| container.draining);
@@ -61,6 +75,8 @@ pub(super) fn keep<'a>(
             (of.is_down(node), replica.condition(), is_draining, current.is_none(), current);
         // Without a health check, the count is the only sign of a crash loop between two crashes.
         let restarts = replica.containers().map(|container| container.restarts).min();
+        // An earlier crash is no reason to give up data.
+        let restarts = restarts.filter(|_| seniority == Seniority::Empty);
         let place = (!is_pinned, replica.slot, node != of.world.local);
         // The rest of the group may depend on the choice that an interrupted run has made.
         let was_chosen = is_updating(replica) && company.contains(node);

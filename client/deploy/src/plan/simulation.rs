@@ -1,12 +1,14 @@
 //! A cluster in memory that executes plans, for the planner's tests.
 
 use api::error::Failure;
+use api::types::Deployment;
 use compose::{Attribute, Constraint, Deploy, Dialect, Failover};
+use serde_json::json;
 
-use super::observed;
+use super::{observed, replaced};
 use crate::model::{
     Capacity, Container, Inventory, Kind, Mount, New, Node, Plan, Project, Resources, Scope,
-    Service, ServicePlan, Source, State, Step, World,
+    Service, ServicePlan, Snapshot, Source, State, Step, World,
 };
 use crate::templates::swarm::{Task, instance};
 
@@ -58,6 +60,10 @@ impl Cluster {
         self.project.services.get_mut(key).expect("a defined service")
     }
 
+    pub(super) fn record(&mut self, key: &str) -> &mut Deployment {
+        self.world.deployments.get_mut(key).expect("a deployed service")
+    }
+
     pub(super) fn node(&mut self, name: &str) -> &mut Node {
         self.world.nodes.get_mut(name).expect("a member")
     }
@@ -88,7 +94,9 @@ impl Cluster {
         let services = || plan.waves.iter().flatten();
         for service in services() {
             service.fenced.iter().try_for_each(|container| self.remove(container))?;
-            self.world.deployments.insert(service.key.clone(), service.during.clone());
+            let mut interim = service.during.clone();
+            replaced::give_up_slots(&mut interim, service);
+            self.world.deployments.insert(service.key.clone(), interim);
             service.steps.iter().try_for_each(|step| self.step(service, step))?;
             self.command()?;
             let mut record = service.after.clone();
@@ -156,6 +164,7 @@ impl Cluster {
             number,
             slot,
             reservation: service.reservation,
+            snapshot: Snapshot::new(json!({"Created": format!("{number:08}")})),
             by_up: true,
             version: Some(service.version),
             ..Container::default()
@@ -185,7 +194,9 @@ impl Cluster {
         let service = self.project.services[&new.service].clone();
         let running = self.running(&new.service);
         let mut twins = running.iter().filter(|other| other.slot == new.slot && other.id != new.id);
-        let twin = twins.find(|twin| !self.down.contains(&twin.node.as_str()));
+        // The agent of a node that was given up stops its containers when it returns.
+        let replaced = &self.world.deployments[&new.service].replaced;
+        let twin = twins.find(|twin| !replaced.contains(&twin.node));
         assert!(!service.uses_slot || twin.is_none(), "{new:?} starts beside {twin:?}");
         let others: Vec<_> =
             running.iter().filter(|container| container.node == new.node).collect();
@@ -198,7 +209,9 @@ impl Cluster {
                 "{new:?}"
             );
         }
-        self.find(new)?.state =
+        let container = self.find(new)?;
+        container.health = None;
+        container.state =
             if service.kind == Kind::Server { State::Running } else { State::Exited(0) };
         Some(())
     }

@@ -161,7 +161,7 @@ pub(super) fn record(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> BTreeMa
 }
 
 /// The recorded slots on nodes that are still members.
-fn recorded<'a>(of: &Observed<'a>) -> impl Iterator<Item = (u32, &'a str)> {
+pub(super) fn recorded<'a>(of: &Observed<'a>) -> impl Iterator<Item = (u32, &'a str)> {
     let slots = of.deployment.into_iter().flat_map(|record| &record.slots);
     let known = slots.filter(|(_, node)| of.world.nodes.contains_key(*node));
     known.map(|(slot, node)| (*slot, node.as_str()))

@@ -8,7 +8,7 @@ use api::types::{Deployment, Failover};
 
 use super::observed::Observed;
 use super::replica_slots::{ReplicaSlot, is_spare, runs};
-use super::{data, order, replaced, slots};
+use super::{data, order, replaced, seniority, slots};
 use crate::model::{
     Container, Health, Kind, New, Project, Service, ServicePlan, StandbyPlan, State, Step,
 };
@@ -60,6 +60,7 @@ pub(super) fn plan(
     let after = record_after(project, of, replicas, &standbys);
     let (mut given_up, data) = (replaced::containers(&after, of.world), data::known_nodes(of));
     given_up.retain(|node, _| !data.contains(node.as_str()));
+    let gives_up_first = of.has_exclusive_slots() && steps.iter().any(|step| step.new.is_some());
     let mut plan = ServicePlan {
         key: of.key.to_owned(),
         stop_first: order::stop_first(project, of, &steps),
@@ -68,11 +69,12 @@ pub(super) fn plan(
         garbage,
         pin: only.filter(|node| of.pin.is_some_and(|pin| pin != *node)).map(str::to_owned),
         bases: bases.collect(),
-        during: record_during(of, &after),
+        during: record_during(of, replicas, &after),
         after,
         settled,
         standbys,
         given_up,
+        gives_up_first,
     };
     let is_updating = plan.changes_failover();
     plan.during.failover.iter_mut().for_each(|failover| failover.updating = is_updating);
@@ -81,8 +83,8 @@ pub(super) fn plan(
 
 /// The containers that leave.
 struct Pairing<'a> {
-    /// Those that repeat a slot which must run only once. A node that returns after an interrupted
-    /// run can have one.
+    /// Those that repeat a slot which must run only once. A node can return with one after an
+    /// interrupted run of an older overlayd.
     duplicates: Vec<&'a Container>,
     /// The container that each replica slot replaces.
     predecessors: Vec<Option<&'a Container>>,
@@ -118,7 +120,7 @@ fn pair<'a>(of: &Observed<'a>, replicas: &[ReplicaSlot<'a>]) -> Pairing<'a> {
         **old = twin.map(|index| running.remove(index)).or(**old);
         twin.is_none()
     });
-    let is_unique = of.service.uses_slot && of.service.deploy.update.start_first != Some(true);
+    let is_unique = of.has_exclusive_slots();
     let mut taken = BTreeSet::from_iter(replicas.iter().filter_map(|replica| replica.slot));
     let (duplicates, mut running): (_, Vec<_>) = running
         .into_iter()
@@ -208,9 +210,9 @@ fn record_after(
         },
         replaced: replaced.map(str::to_owned).collect(),
         data: data::record(of, replicas),
-        data_ranks: BTreeMap::new(),
+        data_ranks: seniority::record(of, replicas),
         disposable: BTreeSet::new(),
-        lost_data: BTreeSet::new(),
+        lost_data: of.deployment.map(|before| before.lost_data.clone()).unwrap_or_default(),
         slots: slots::record(of, replicas),
         job_versions: Vec::new(),
         nodes,
@@ -221,12 +223,17 @@ fn record_after(
 }
 
 /// The record that names every node that may have containers or data if the run is interrupted.
-fn record_during(of: &Observed<'_>, after: &Deployment) -> Deployment {
+fn record_during(
+    of: &Observed<'_>,
+    replicas: &[ReplicaSlot<'_>],
+    after: &Deployment,
+) -> Deployment {
     let mut during = of.deployment.filter(|_| of.is_deployed()).unwrap_or(after).clone();
     // A rollback keeps this record, and the old version's mounts may not be shared or disposable.
     during.data = of.deployment.map(|before| before.data.clone()).unwrap_or_default();
     during.data.retain(|_, _| of.service.data_mounts().next().is_none());
     during.data.extend(after.data.clone());
+    during.data_ranks = seniority::record_during(of, &after.data_ranks, replicas);
     for (node, count) in &after.nodes {
         during.nodes.entry(node.clone()).or_insert(*count);
     }

@@ -1,6 +1,7 @@
 //! `overlayd up` and `rollout`: updates the services in dependency order, and then commits or rolls
 //! back.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -34,6 +35,8 @@ use crate::plan::replaced::vacated;
 pub struct Deployed {
     /// What stays on the node that the run was to vacate, each with its reason.
     pub staying: Vec<String>,
+    /// The full names of the services that such a run leaves with a replica on a usable node.
+    pub available: BTreeSet<String>,
 }
 
 /// Deploys or updates a project.
@@ -82,7 +85,10 @@ async fn plan_and_execute(
     plan::text(plan).lines().for_each(|line| output.answer(line));
     saving::announce(cluster, &prepared, input);
     let (mut failures, deployed) = match scope.vacate {
-        Some(_) => (Vec::new(), Deployed { staying: plan.blocked.clone() }),
+        Some(_) => (
+            Vec::new(),
+            Deployed { staying: plan.blocked.clone(), available: plan.available.clone() },
+        ),
         None => (plan.blocked.iter().map(Failure::new).collect(), Deployed::default()),
     };
     if options.dry_run {

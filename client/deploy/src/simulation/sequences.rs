@@ -1,5 +1,7 @@
 //! Failed runs whose start takes several commands to reach.
 
+mod lost_hosts;
+
 use serde_json::json;
 use tokio::time::Instant;
 

@@ -16,7 +16,7 @@ use super::{Phase, Update};
 use crate::concurrent::join_all;
 use crate::model::{Condition, Container, State, add_ids};
 use crate::output::{all, combine};
-use crate::plan::replaced::give_up;
+use crate::plan::replaced::{give_up, give_up_slots, return_slots};
 
 /// The latest record of a run.
 #[derive(Default)]
@@ -49,18 +49,19 @@ impl Update<'_> {
     /// The record for the time in which containers change.
     pub(in crate::run) fn interim_record(&self) -> Deployment {
         let mut record = self.plan.during.clone();
+        give_up_slots(&mut record, self.plan);
         if let Some(failover) = record.failover.as_mut().filter(|_| self.has_unlisted.get()) {
             failover.standbys.clear();
         }
         record
     }
 
-    /// Writes [`Self::interim_record`], and waits until the agents that start standbys have it.
+    /// Writes [`Self::interim_record`], and waits until the agents that act on it have it.
     pub(in crate::run) async fn announce_update(&self) -> Result<(), Failure> {
         let record = self.interim_record();
-        let is_updating = is_updating(&record);
+        let must_spread = is_updating(&record) || record.replaced != self.plan.during.replaced;
         self.record(record).await?;
-        if is_updating { self.run.cluster.settle().await } else { Ok(()) }
+        if must_spread { self.run.cluster.settle().await } else { Ok(()) }
     }
 
     /// Empties the list of standbys, before the definition gets a contract that they do not have.
@@ -76,6 +77,7 @@ impl Update<'_> {
         let (replicas, interim) = (self.replicas(), self.interim_record().failover);
         let mut record = Deployment { failover: interim.clone(), ..self.plan.after.clone() };
         add_ids(&mut record.containers, &replicas);
+        give_up_slots(&mut record, self.plan);
         if self.plan.changes_failover() && !self.has_abandoned_tasks() {
             // Without any settings, a running standby would lose its traffic before its drain.
             let emptied = interim.map(|old| Failover { standbys: Vec::new(), ..old });
@@ -99,10 +101,22 @@ impl Update<'_> {
         let Some(mut record) = latest.or(interrupted) else { return Ok(()) };
         let mut failures = Vec::new();
         let failover = if ending == Ending::Commit && !self.has_abandoned_tasks() {
+            // Until a replica has replaced it, each plan warns of the data on removed nodes.
+            if !record.nodes.is_empty() {
+                record.lost_data.clear();
+            }
             // The replicas may have begun to listen since their last step.
             self.prepare_failover(&self.replicas()).await?
         } else {
             let replicas = self.survey_replicas(&mut record).await;
+            for node in return_slots(&mut record, self.plan, &replicas) {
+                self.run.output.notice(&format!(
+                    "{}: if the agent on {node} was reachable, it has stopped the replicas there; \
+                     `{}` starts them again",
+                    self.plan.key,
+                    self.service.command()
+                ));
+            }
             self.failover_after_failure(&replicas, ending).await.unwrap_or_else(|failure| {
                 failures.push(failure);
                 record.failover.clone()

@@ -1,0 +1,109 @@
+//! Warns if a plan leaves data without a replica, or starts a replica without its data.
+
+use std::collections::BTreeSet;
+
+use api::error::told;
+use api::text::some_of;
+
+use super::observed::Observed;
+use super::replica_slots::{ReplicaSlot, is_spare};
+use super::{data, seniority};
+use crate::model::{Container, Mount, New, ServicePlan, Source};
+use crate::templates::swarm::{Task, names_task};
+
+/// The warnings about a service that gets these `replicas`.
+pub(super) fn warnings(
+    of: &Observed<'_>,
+    replicas: &[ReplicaSlot<'_>],
+    planned: &ServicePlan,
+) -> Vec<String> {
+    if of.scope.local_only || of.service.data_mounts().next().is_none() {
+        return Vec::new();
+    }
+    let known = data::known_nodes(of);
+    let mut warnings = BTreeSet::new();
+    for node in &known {
+        warnings.extend(left_behind(of, node, replicas));
+    }
+    warnings.extend(of.nodes().filter_map(|node| detached_volumes(of, node)));
+    for step in planned.steps.iter().filter(|step| step.old.is_none()) {
+        warnings.extend(step.new.as_ref().and_then(|new| removed_node(of, new, &known)));
+    }
+    warnings.into_iter().map(|warning| format!("{}: {warning}", of.key)).collect()
+}
+
+/// The data on `node` that loses its last replica.
+fn left_behind(of: &Observed<'_>, node: &str, replicas: &[ReplicaSlot<'_>]) -> Option<String> {
+    let kept = Vec::from_iter(replicas.iter().filter(|replica| replica.node == node));
+    let here = Vec::from_iter(of.containers.iter().filter(|container| container.node == node));
+    let mut names = BTreeSet::new();
+    for mount in of.service.data_mounts() {
+        let is_per_replica = mount.source.name().is_none_or(names_task);
+        if !is_per_replica && !kept.is_empty() {
+            continue;
+        }
+        let staying = kept.iter().flat_map(|replica| replica.containers());
+        let used = BTreeSet::from_iter(staying.filter_map(|container| source(container, mount)));
+        let present = here.iter().filter_map(|container| source(container, mount));
+        names.extend(present.filter(|name| !used.contains(name)));
+        if here.is_empty() && kept.len() < of.recorded(node) {
+            names.insert(mount.to_string());
+        }
+    }
+    (!names.is_empty()).then(|| {
+        format!(
+            "the data in {} stays on {node} without a replica; copy what you need from it, and \
+             delete it when it is no longer needed",
+            some_of(&Vec::from_iter(names))
+        )
+    })
+}
+
+/// The anonymous volumes on `node` whose containers were removed, as by a prune.
+fn detached_volumes(of: &Observed<'_>, node: &str) -> Option<String> {
+    let containers = of.containers.iter().chain(&of.fenced);
+    let used = BTreeSet::from_iter(containers.flat_map(|container| container.volumes.values()));
+    let detached = seniority::ranked_volumes(of, node).filter(|name| !used.contains(name));
+    let names = Vec::from_iter(detached.map(|name| format!("volume {}", told(name))));
+    (!names.is_empty() && of.recorded(node) > 0).then(|| {
+        format!(
+            "the data in {} stays on {node} without a replica, because its container was removed; \
+             copy what you need from it, or use a named volume, which outlives its containers",
+            some_of(&names)
+        )
+    })
+}
+
+/// Names what a container has at the target of `mount`.
+fn source(container: &Container, mount: &Mount) -> Option<String> {
+    match container.volumes.get(&mount.target) {
+        Some(name) => Some(format!("volume {}", told(name))),
+        None => container.binds.get(&mount.target).map(|path| format!("host path {}", told(path))),
+    }
+}
+
+/// A replica that starts after the removal of a node with data.
+fn removed_node(of: &Observed<'_>, new: &New, known: &BTreeSet<&str>) -> Option<String> {
+    let lost = Vec::from_iter(&of.deployment?.lost_data);
+    let has_started = matches!(new, New::Existing(container) if !is_spare(container));
+    if lost.is_empty() || has_started {
+        return None;
+    }
+    let (node, slot) = new.place();
+    let task = Task::planned(&of.world.nodes[node], slot);
+    let has_copy = of.service.data_mounts().any(|mount| match &mount.source {
+        Source::Anonymous | Source::Volume(_) => of.has_source(task, &mount.source),
+        Source::Absolute(path) | Source::Relative(path) => {
+            known.contains(node) && !names_task(path)
+        }
+    });
+    let start = match has_copy {
+        true => format!("starts with the copy on {node}, which may be empty or outdated"),
+        false => format!("starts empty on {node}"),
+    };
+    let verb = if lost.len() == 1 { "was" } else { "were" };
+    Some(format!(
+        "{start}, because its data was on {}, which {verb} removed; restore the data from a backup",
+        some_of(&lost)
+    ))
+}

@@ -1,0 +1,193 @@
+//! Ranks the copies of a service's data by how long they have been in use.
+//!
+//! A node has one copy of the named volumes and host paths, and each replica has its own anonymous
+//! volumes. The record ranks both. Copies that enter service in one run have the same rank, and an
+//! idle copy ranks after all that are in use. A run records only the anonymous volumes that exist
+//! before it, so an unranked one is newer than the ranked ones.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::observed::Observed;
+use super::replica_slots::{ReplicaSlot, is_spare};
+use super::{data, slots};
+use crate::model::Source;
+
+/// How long a replica slot's data has been in use. The lowest value is the longest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Seniority {
+    Ranked(u32),
+    Unranked,
+    /// The replica slot has no data of its own.
+    Empty,
+}
+
+/// What suggests the order of unranked copies, as below protocol level 6.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Estimate<'a> {
+    Slot(u32),
+    /// The time at which the container was created.
+    Created(&'a str),
+    Unknown,
+}
+
+/// Sorts the replica slots of one node by their anonymous volumes, the oldest first.
+pub(super) fn sort<'a>(of: &Observed<'a>, replicas: &mut [ReplicaSlot<'a>]) {
+    replicas.sort_by_key(|replica| {
+        let seniority = of_volumes(of, *replica);
+        // Containers beyond the recorded count may be leftovers, however old they are.
+        let estimate = (of.recorded(replica.node) > 1).then(|| estimate(of, *replica, seniority));
+        (seniority, estimate)
+    });
+}
+
+/// The seniority of each replica slot. Those of a node must be in the order of [`sort`].
+pub(super) fn of_replicas<'a>(of: &Observed<'a>, replicas: &[ReplicaSlot<'a>]) -> Vec<Seniority> {
+    let known = data::known_nodes(of);
+    let is_anonymous = data::is_anonymous(of.service);
+    let mut seen = BTreeSet::new();
+    let seniorities = replicas.iter().map(|replica| {
+        let node = replica.node;
+        let own = of_volumes(of, *replica);
+        let is_first = seen.insert(node);
+        let has_data = known.contains(node) || data::has_volume(of, node);
+        let is_nodes_first_volume =
+            own == Seniority::Unranked && ranked_volumes(of, node).next().is_none();
+        let has_nodes_rank = !is_anonymous || of.is_down(node) || is_nodes_first_volume;
+        if is_first && has_data && has_nodes_rank { recorded(of, &node_key(of, node)) } else { own }
+    });
+    seniorities.collect()
+}
+
+/// Breaks the tie between the unranked copies of a deployed service.
+pub(super) fn estimate<'a>(
+    of: &Observed<'a>,
+    replica: ReplicaSlot<'a>,
+    seniority: Seniority,
+) -> Estimate<'a> {
+    let is_leftover = !replica.is_vacant() && replica.containers().all(is_spare);
+    if seniority != Seniority::Unranked || !of.is_deployed() || is_leftover {
+        return Estimate::Unknown;
+    }
+    let recorded = slots::recorded(of).find(|(_, node)| *node == replica.node);
+    if let Some(slot) = replica.slot.or(recorded.map(|(slot, _)| slot)) {
+        return Estimate::Slot(slot);
+    }
+    let created = replica.containers().map(|container| container.snapshot.created.as_str()).min();
+    created.map_or(Estimate::Unknown, Estimate::Created)
+}
+
+/// The ranks to record for a service that gets these `replicas`.
+pub(super) fn record<'a>(of: &Observed<'a>, replicas: &[ReplicaSlot<'a>]) -> BTreeMap<String, u32> {
+    let before = of.deployment.map(|record| record.data_ranks.clone()).unwrap_or_default();
+    let count = |node: &str| replicas.iter().filter(|replica| replica.node == node).count();
+    let is_unchanged = of.nodes().all(|node| count(node) == of.recorded(node))
+        && replicas.iter().all(|replica| replica.current.is_some() || of.is_down(replica.node));
+    if is_unchanged || replicas.is_empty() || of.service.data_mounts().next().is_none() {
+        return before;
+    }
+    let mut replicas = replicas.to_vec();
+    sort(of, &mut replicas);
+    let mut ranks = rank_in_use(of, &replicas, next_rank(&before));
+    let first_idle = next_rank(&ranks);
+    let known = data::known_nodes(of);
+    for key in known.iter().map(|node| node_key(of, node)) {
+        if let Some(rank) = before.get(&key) {
+            ranks.entry(key).or_insert(first_idle.max(*rank));
+        }
+    }
+    if replicas.iter().any(|replica| of.is_down(replica.node)) {
+        // The volumes that no reachable node has may be in use on that node.
+        let volumes = of.nodes().flat_map(|node| ranked_volumes(of, node)).map(|name| key(name));
+        let seen = BTreeSet::from_iter(volumes.chain(of.nodes().map(|node| node_key(of, node))));
+        ranks.extend(before.into_iter().filter(|(key, _)| !seen.contains(key)));
+    }
+    ranks
+}
+
+/// The ranks to record while the run may still be rolled back. No copy loses its rank yet.
+pub(super) fn record_during(
+    of: &Observed<'_>,
+    after: &BTreeMap<String, u32>,
+    replicas: &[ReplicaSlot<'_>],
+) -> BTreeMap<String, u32> {
+    let mut ranks = after.clone();
+    ranks.extend(of.deployment.into_iter().flat_map(|record| record.data_ranks.clone()));
+    // A node whose data was deleted starts again with a new rank.
+    for key in replicas.iter().map(|replica| node_key(of, replica.node)) {
+        if let Some(rank) = after.get(&key) {
+            ranks.insert(key, *rank);
+        }
+    }
+    ranks
+}
+
+/// The anonymous volumes on `node` that the record ranks.
+pub(super) fn ranked_volumes<'a>(
+    of: &Observed<'a>,
+    node: &str,
+) -> impl Iterator<Item = &'a String> {
+    let volumes = of.world.nodes[node].inventory.iter().flat_map(|host| &host.volumes);
+    volumes.filter(|name| recorded(of, &key(name)) != Seniority::Unranked)
+}
+
+/// Ranks the copies of `replicas`. Those without a rank get one from `first_free` on.
+fn rank_in_use<'a>(
+    of: &Observed<'a>,
+    replicas: &[ReplicaSlot<'a>],
+    first_free: u32,
+) -> BTreeMap<String, u32> {
+    let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (replica, seniority) in replicas.iter().zip(of_replicas(of, replicas)) {
+        let is_idle = seniority == Seniority::Unranked && of.recorded(replica.node) == 0;
+        let order = (seniority, is_idle, estimate(of, *replica, seniority));
+        groups.entry(order).or_default().push(*replica);
+    }
+    let mut ranks = BTreeMap::new();
+    for ((seniority, ..), group) in groups {
+        let rank = match seniority {
+            Seniority::Ranked(rank) => rank,
+            Seniority::Unranked | Seniority::Empty => first_free.max(next_rank(&ranks)),
+        };
+        for replica in group {
+            ranks.entry(node_key(of, replica.node)).or_insert(rank);
+            ranks.extend(volumes(of, replica).into_iter().map(|name| (key(name), rank)));
+        }
+    }
+    ranks
+}
+
+fn of_volumes<'a>(of: &Observed<'a>, replica: ReplicaSlot<'a>) -> Seniority {
+    let seniorities = volumes(of, replica).into_iter().map(|name| recorded(of, &key(name)));
+    seniorities.min().unwrap_or(Seniority::Empty)
+}
+
+/// The replica slot's anonymous volumes that hold data.
+fn volumes<'a>(of: &Observed<'a>, replica: ReplicaSlot<'a>) -> Vec<&'a String> {
+    let mounts = of.service.data_mounts().filter(|mount| mount.source == Source::Anonymous);
+    let names = mounts.filter_map(|mount| {
+        replica.containers().find_map(|container| container.volumes.get(&mount.target))
+    });
+    names.filter(|name| of.has_volume(replica.node, name)).collect()
+}
+
+fn recorded(of: &Observed<'_>, key: &str) -> Seniority {
+    let rank = of.deployment.and_then(|record| record.data_ranks.get(key));
+    rank.map_or(Seniority::Unranked, |rank| Seniority::Ranked(*rank))
+}
+
+fn next_rank(ranks: &BTreeMap<String, u32>) -> u32 {
+    ranks.values().max().map_or(0, |highest| highest.saturating_add(1))
+}
+
+fn node_key(of: &Observed<'_>, node: &str) -> String {
+    key(&of.world.nodes[node].id)
+}
+
+/// The record's form of a node ID or a volume name. A worker chooses the names of its volumes, and
+/// must not make the record invalid.
+fn key(name: &str) -> String {
+    name.chars().filter(char::is_ascii).take(12).collect()
+}
