@@ -21,9 +21,13 @@ while [ $# -gt 0 ]; do
 done
 . deploy/setup.sh
 
-# Property tests try the same cases in every run. CONTRIBUTING.md says how to try others.
-export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
-if [ -z "${OVERLAYD_TEST_FULL:-}" ]; then export PROPTEST_CASES=${PROPTEST_CASES:-64}; fi
+# Property tests try the same cases in every run of the default tier, and new ones in the full tier.
+if [ -z "${OVERLAYD_TEST_FULL:-}" ]; then
+    export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1} PROPTEST_CASES=${PROPTEST_CASES:-64}
+else
+    export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-$((RANDOM * 32768 + RANDOM))}
+fi
+echo "property tests use PROPTEST_RNG_SEED=$PROPTEST_RNG_SEED"
 # Docker's programs start thousands of times, and would collect garbage while they initialise.
 export GOGC=${GOGC:-400}
 # Polling creates many errors, and each would capture a backtrace.

@@ -50,7 +50,7 @@ services:
     <<: *server
     environment: {PAGE: VERSION}
     ports: ["80:80"]
-    deploy: {replicas: 3, update_config: {parallelism: 0, monitor: 1s}}
+    deploy: {replicas: 5, update_config: {parallelism: 0, monitor: 1s}}
 "#;
 
 fn fix_deploys(lab: &Lab) -> Result<()> {
@@ -58,9 +58,10 @@ fn fix_deploys(lab: &Lab) -> Result<()> {
     fleet.up(&REPLICAS.replace("VERSION", "one"))?.ok()?;
     let old = ids(&fleet, "web")?;
     docker(&fleet, &["pause", &old[0]])?;
-    old[1..].iter().try_for_each(|id| crash(&fleet, id))?;
+    docker(&fleet, &["stop", &old[1]])?;
+    old[2..].iter().try_for_each(|id| crash(&fleet, id))?;
     fleet.up(&REPLICAS.replace("VERSION", "two"))?.ok()?;
-    fleet.has("web", &[3])?;
+    fleet.has("web", &[5])?;
     serves(lab, SITE, "two")?;
     has_no_leftovers(&fleet)
 }
