@@ -2,6 +2,7 @@
 
 pub(crate) mod key;
 pub(crate) mod node;
+mod node_data;
 mod node_lookup;
 mod provision;
 pub mod recovery;

@@ -9,18 +9,19 @@ use api::types::{
 };
 use clap::{ArgGroup, Subcommand};
 
+use super::node_data::NodeData;
 use super::node_lookup::find;
 use super::provision::{self, AddArgs, UpgradeArgs};
 use super::recovery;
+use crate::services::stack::drain;
 use crate::services::stack::flags::RunArgs;
-use crate::services::stack::releases;
 use crate::terminal::output::{
     Fields, Io, ListFormat, ShowFormat, Table, bytes, count, labels, list, optional, short, span,
 };
 use crate::terminal::values::parse_label;
 
 /// The flags of `node drain` that need `--move`. A dry run must not drain the node.
-const MOVE_FLAGS: [&str; 3] = ["dry_run", "timeout", "skip_host"];
+const MOVE_FLAGS: [&str; 4] = ["force", "dry_run", "timeout", "skip_host"];
 
 /// Commands on members.
 #[derive(Debug, Subcommand)]
@@ -84,7 +85,8 @@ pub enum NodeCommand {
     /// next `overlayd up` moves its replicas.
     ///
     /// With --move, the stateless replicas of all stacks first move to other hosts. The command
-    /// names the replicas that must stay, and then exits with 1.
+    /// names the replicas that must stay, and then exits with 1. If a service would lose its last
+    /// backend, it changes nothing, unless --force is given.
     #[command(group = ArgGroup::new("run").args(MOVE_FLAGS).multiple(true).requires("move_replicas"))]
     Drain {
         /// Node name or ID prefix
@@ -95,6 +97,9 @@ pub enum NodeCommand {
         /// Move the stateless replicas and the standbys off the node, from the saved releases
         #[arg(long = "move")]
         move_replicas: bool,
+        /// Move and drain even if a service loses its last backend
+        #[arg(short, long)]
+        force: bool,
         #[command(flatten)]
         run: RunArgs,
     },
@@ -173,8 +178,9 @@ pub(crate) async fn run(
             let node = client.label_node(&node, &NodeLabelsRequest { add, remove }).await?;
             format.print(&node, |node| format!("{}\n", node.name), io)
         }
-        NodeCommand::Drain { node, move_replicas: true, run, .. } => {
-            Box::pin(releases::vacate(client, find(&client.nodes().await?, &node)?, run, io)).await
+        NodeCommand::Drain { node, move_replicas: true, force, run, .. } => {
+            let nodes = client.nodes().await?;
+            Box::pin(drain::vacate(client, find(&nodes, &node)?, force, run, io)).await
         }
         NodeCommand::Drain { node, undo, .. } => {
             client.drain_node(&node, &DrainRequest { undo }).await?;
@@ -201,7 +207,13 @@ pub(crate) async fn run(
             format.print(&node, role, io)
         }
         NodeCommand::Leave => {
+            // A node that was removed may be unable to list the members, and must still leave.
+            let nodes = client.nodes().await.unwrap_or_default();
+            let data = NodeData::read(client).await;
             client.leave().await?;
+            if let Some(this) = nodes.iter().find(|node| node.this) {
+                io.explain(&data.warnings(&this.name))?;
+            }
             io.explain("This node has left its cluster.\n")?;
             Ok(0)
         }
@@ -216,7 +228,9 @@ pub(crate) async fn run(
             Ok(0)
         }
         NodeCommand::Rm { node, force, format } => {
+            let data = NodeData::read(client).await;
             let removed = client.remove_node(&node, force).await?;
+            io.explain(&data.warnings(&removed.node.name))?;
             format.print(&removed, removal, io)
         }
     }

@@ -1,5 +1,6 @@
 //! `overlayd stack`: the commands of `docker stack`, and those that work on saved releases.
 
+pub(crate) mod drain;
 pub(crate) mod flags;
 mod history;
 mod lifecycle;

@@ -1,6 +1,7 @@
 //! `overlayd stack`, and the commands that work on a deployed project without its files.
 
 mod access;
+mod data;
 mod dead_host;
 mod files;
 mod from_swarm;
@@ -48,6 +49,7 @@ const DEPLOY: [&str; 6] = ["stack", "deploy", "--resolve-image", "never", "-c", 
 pub(super) fn scenarios() -> Vec<Scenario> {
     let modules: &[fn() -> Vec<Scenario>] = &[
         access::scenarios,
+        data::scenarios,
         dead_host::scenarios,
         from_swarm::scenarios,
         hints::scenarios,

@@ -1,12 +1,12 @@
-//! The commands that deploy a saved release: `stack rollback` and `rebalance`,
-//! `service scale` and `update`, and `node drain --move`.
+//! The commands that deploy a saved release: `stack rollback` and `rebalance`, and
+//! `service scale` and `update`.
 
 use std::collections::BTreeMap;
 
 use api::client::Client;
 use api::error::Failure;
 use api::text::some_of;
-use api::types::{ApplyAnswer, Deployment, DrainRequest, Node};
+use api::types::ApplyAnswer;
 use deploy::{Deployed, Operation, Output, ResolveImage, UpOptions};
 
 use super::flags::{DockerSwitch as _, RunArgs};
@@ -114,58 +114,8 @@ pub(crate) async fn update(
     replay(client, &found.project, operation, &options, io).await.map(|_| 0)
 }
 
-/// Moves the stateless replicas of all projects off a node, and then drains it. In the other order,
-/// a single replica would get no traffic until its replacement is ready.
-pub(crate) async fn vacate(
-    client: &Client,
-    Node { id, name, .. }: &Node,
-    run: RunArgs,
-    io: &mut Io<'_>,
-) -> anyhow::Result<u8> {
-    let options = run.into_options(client, io)?;
-    require_manager(client, "node drain --move").await?;
-    let mut staying = Vec::new();
-    for project in client.projects().await? {
-        let (state, project) = (client.project(&project.name).await?, project.name);
-        if !state.deployments.iter().any(|record| has_copies_on(record, name)) {
-            continue;
-        }
-        if state.releases.is_empty() {
-            staying
-                .push(format!("{project}: no saved release; deploy it with `overlayd up --save`"));
-            continue;
-        }
-        let moved = replay(client, &project, Operation::Vacate(name.clone()), &options, io).await;
-        if moved.is_err() {
-            io.explain(&format!(
-                "{project} could not be moved, so this command does not drain {name}.\n"
-            ))?;
-        }
-        staying.extend(moved?.staying.iter().map(|reason| format!("{project}: {reason}")));
-    }
-    if !options.dry_run {
-        client.drain_node(id, &DrainRequest { undo: false }).await?;
-        io.answer(&format!("{name}\n"))?;
-    }
-    if staying.is_empty() {
-        return Ok(0);
-    }
-    let state = if options.dry_run { "would be" } else { "is" };
-    let failure = Failure::new(format!("{name} {state} drained, but not all replicas can move"))
-        .hint(format!("they get no new connections until `overlayd node drain {name} --undo`"));
-    Err(staying.into_iter().fold(failure, Failure::because_of).into())
-}
-
-/// Whether a service has replicas or standbys on `node`, or may have after an interrupted move.
-fn has_copies_on(record: &Deployment, node: &str) -> bool {
-    record.nodes.contains_key(node)
-        || record.failover.as_ref().is_some_and(|failover| {
-            failover.updating || failover.standbys.iter().any(|standby| standby.node == node)
-        })
-}
-
 /// Deploys a project's saved release, as `operation` selects or changes it.
-async fn replay(
+pub(super) async fn replay(
     client: &Client,
     project: &str,
     operation: Operation,

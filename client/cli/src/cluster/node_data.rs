@@ -1,0 +1,61 @@
+//! Names the services whose data the cluster gives up with a node.
+
+use api::client::{Client, ClientError};
+use api::types::Deployment;
+use codes::ErrorCode;
+
+/// The deployments before a node is removed. A failure to read them does not prevent the removal.
+pub(super) struct NodeData(Result<Vec<Deployment>, ClientError>);
+
+impl NodeData {
+    pub(super) async fn read(client: &Client) -> Self {
+        Self(match deployments(client).await {
+            // An agent that has neither route cannot deploy, and a removed one has nothing to lose.
+            Err(error) if NO_DEPLOYMENTS.into_iter().any(|code| error.has_code(code)) => {
+                Ok(Vec::new())
+            }
+            result => result,
+        })
+    }
+
+    /// One line for each service with data on `node`.
+    pub(super) fn warnings(&self, node: &str) -> String {
+        match &self.0 {
+            Ok(records) => records.iter().filter_map(|record| warning(record, node)).collect(),
+            Err(error) => {
+                format!("warning: cannot tell which services had data on {node}: {error}\n")
+            }
+        }
+    }
+}
+
+const NO_DEPLOYMENTS: [ErrorCode; 2] = [ErrorCode::UnknownRoute, ErrorCode::Removed];
+
+async fn deployments(client: &Client) -> Result<Vec<Deployment>, ClientError> {
+    match client.deployments().await {
+        // An older agent has only the POST route, and lists deployments by project.
+        Err(_) => {
+            let mut records = Vec::new();
+            for project in client.projects().await? {
+                records.extend(client.project(&project.name).await?.deployments);
+            }
+            Ok(records)
+        }
+        listed => listed,
+    }
+}
+
+fn warning(record: &Deployment, node: &str) -> Option<String> {
+    let Deployment { project, service, nodes, data, .. } = record;
+    if !data.contains_key(node) {
+        return None;
+    }
+    let effect = if !nodes.is_empty() && !nodes.contains_key(node) {
+        "no replica was using that copy"
+    } else if data.len() == 1 {
+        "the next deployment starts it empty, unless you restore the data first"
+    } else {
+        "a replacement starts empty, or with another node's copy"
+    };
+    Some(format!("warning: gave up the data of {project}_{service} on {node}; {effect}\n"))
+}
