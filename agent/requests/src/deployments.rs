@@ -291,6 +291,37 @@ mod tests {
     }
 
     #[test]
+    fn data_ranks_need_level_6_and_outlast_an_older_client() {
+        let mut cluster = Cluster::new(2);
+        let mut request = request("0123456789ab", 1, 5_000);
+        request.data.insert("host0".into(), String::new());
+        let data_ranks = BTreeMap::from([("0123456789ab".into(), 1)]);
+        cluster.deployment().data_ranks = data_ranks.clone();
+        for (level, expected) in
+            [(Level::OPERATIONS, BTreeMap::new()), (Level::HISTORY, data_ranks)]
+        {
+            cluster.state.compatibility.level = level;
+            let record = update(&cluster.state, &request).expect("it is valid").expect("it is new");
+            assert_eq!(record.data_ranks, expected);
+        }
+        request.data_ranks.insert("0123456789abc".into(), 0);
+        update(&cluster.state, &request).expect_err("the key is too long");
+    }
+
+    #[test]
+    fn data_on_a_removed_node_is_reported_until_a_request_omits_it() {
+        let mut cluster = Cluster::new(1);
+        let removed = NodeId::from_bytes([0x66; 16]);
+        cluster.deployment().data.insert(removed, "/srv".into());
+        let mut request = list(&cluster.state).remove(0);
+        assert_eq!(request.lost_data, BTreeSet::from([removed.short()]));
+        assert_eq!(update(&cluster.state, &request).expect("it is valid"), None);
+        request.lost_data.clear();
+        let record = update(&cluster.state, &request).expect("it is valid").expect("it differs");
+        assert!(record.data.is_empty());
+    }
+
+    #[test]
     fn container_ids_are_stored_only_from_level_5() {
         let (mut cluster, request) = (Cluster::new(2), request("0123456789ab", 1, 5_000));
         let mut stored_at = |level| {

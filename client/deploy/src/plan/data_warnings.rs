@@ -52,8 +52,8 @@ fn left_behind(of: &Observed<'_>, node: &str, replicas: &[ReplicaSlot<'_>]) -> O
     }
     (!names.is_empty()).then(|| {
         format!(
-            "the data in {} stays on {node} without a replica; copy what you need from it, and \
-             delete it when it is no longer needed",
+            "the data in {} stays on {node} without a replica; no other replica has that data, \
+             so copy what you need from it",
             some_of(&Vec::from_iter(names))
         )
     })
