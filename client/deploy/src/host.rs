@@ -4,6 +4,7 @@ mod api_tunnel;
 pub(crate) mod containers;
 pub(crate) mod docker_error;
 mod inspect;
+mod job_keys;
 pub(crate) mod lease;
 mod limits;
 pub(crate) mod link;

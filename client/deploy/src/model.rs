@@ -4,6 +4,7 @@
 
 mod image;
 pub(crate) mod inspection;
+mod jobs;
 mod plan;
 mod project;
 mod resources;
@@ -18,6 +19,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 
 pub(crate) use self::image::*;
 pub(crate) use self::inspection::Snapshot;
+pub(crate) use self::jobs::*;
 pub(crate) use self::plan::*;
 pub(crate) use self::project::*;
 pub(crate) use self::resources::*;

@@ -9,6 +9,7 @@ mod data;
 mod data_warnings;
 mod eligibility;
 mod groups;
+mod jobs;
 #[cfg(test)]
 mod laws;
 mod migration;
@@ -53,10 +54,11 @@ pub(crate) fn plan(project: &Project, world: &World, scope: &Scope) -> Result<Pl
     orphans::plan(project, world, scope, &services, &mut plan)?;
     let mut changing = services.iter().filter(|any| any.is_selected && !scope.local_only);
     changing.try_for_each(|observed| writers::check(project, observed))?;
-    let assignments = match scope.local_only {
+    let mut assignments = match scope.local_only {
         true => placement::place_locally(&services)?,
         false => placement::place(&services, &mut plan)?,
     };
+    let mut completed = jobs::settle(&services, &mut assignments, &mut plan);
     let mut standbys = match scope.local_only {
         true => BTreeMap::new(),
         false => standbys::place(&services, &assignments, &mut plan),
@@ -65,9 +67,12 @@ pub(crate) fn plan(project: &Project, world: &World, scope: &Scope) -> Result<Pl
         let wave = wave.iter().filter(|observed| observed.is_selected);
         let planned = wave.map(|observed| {
             let standbys = standbys.remove(observed.key).unwrap_or_default();
+            let completed = completed.remove(observed.key).unwrap_or_default();
             let replicas = &assignments[observed.key];
-            let planned = steps::plan(project, observed, replicas, standbys);
-            plan.warnings.extend(data_warnings::warnings(observed, replicas, &planned));
+            let planned = steps::plan(project, observed, replicas, &completed, standbys);
+            if completed.is_empty() {
+                plan.warnings.extend(data_warnings::warnings(observed, replicas, &planned));
+            }
             plan.warnings.extend(migration::warnings(observed, &planned));
             planned
         });

@@ -9,7 +9,7 @@ use api::compose::{DRAIN_MS, STANDBY, STARTED_BY_UP, STATELESS};
 use serde_json::{Value, json};
 
 use crate::model::{
-    Kind, MODE_LABEL, Node, REPLICA_LABEL, RUN_LABEL, SLOT_LABEL, Service, VERSION_LABEL,
+    MODE_LABEL, Node, REPLICA_LABEL, RUN_LABEL, SLOT_LABEL, Service, VERSION_LABEL,
 };
 use crate::templates::swarm::{Task, instance};
 use crate::view::{self, MountKind, Volume};
@@ -87,9 +87,7 @@ pub(crate) fn compose_file(service: &Service, site: &Site<'_>) -> String {
 fn add_labels(labels: &mut Value, service: &Service, site: &Site<'_>) {
     labels[VERSION_LABEL] = json!(service.version);
     labels[REPLICA_LABEL] = json!(site.tag);
-    let mode = if service.deploy.global { "global" } else { "replicated" };
-    let suffix = if service.kind == Kind::Job { "-job" } else { "" };
-    labels[MODE_LABEL] = json!(format!("{mode}{suffix}"));
+    labels[MODE_LABEL] = json!(service.mode());
     if let Some(slot) = site.slot {
         labels[SLOT_LABEL] = json!(slot.to_string());
     }

@@ -15,6 +15,7 @@ pub(crate) mod forward;
 pub(crate) mod history;
 mod images;
 pub(crate) mod input;
+mod jobs;
 pub(crate) mod journal;
 pub(crate) mod logs;
 mod omissions;

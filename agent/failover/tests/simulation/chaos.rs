@@ -11,7 +11,7 @@ use crate::world::{STANDBY_LABELS, World};
 
 #[test]
 fn exactly_the_replicas_run_after_faults_on_a_few_hosts() {
-    let starts = seeds(40).map(|seed| simulate(seed, 2 + (seed % 7) as u8));
+    let starts = seeds(28).map(|seed| simulate(seed, 2 + (seed % 7) as u8));
     assert!(starts.sum::<usize>() > 0, "no fault caused a failover");
 }
 

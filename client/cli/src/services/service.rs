@@ -176,11 +176,15 @@ async fn remaining_restrictions(client: &Client, service: &Service) -> anyhow::R
 /// The ready backends, out of the replicas that `overlayd up` deployed or else out of all backends.
 fn readiness(service: &Service) -> String {
     let Service { ready, backends, missing, .. } = *service;
-    match service.replicas {
+    let running = match service.replicas {
         Some(replicas) if missing > 0 => format!("{ready}/{replicas} ({missing} missing)"),
         Some(replicas) => format!("{ready}/{replicas}"),
-        None if backends == 0 => "no container yet".into(),
+        None if backends == 0 && service.completed.is_none() => "no container yet".into(),
         None => format!("{ready}/{backends}"),
+    };
+    match service.completed {
+        Some(completed) => format!("{running} ({completed} completed)"),
+        None => running,
     }
 }
 
@@ -320,7 +324,7 @@ fn details(detail: &ServiceDetail) -> String {
         .field("requested by", &service.requested_by)
         .field("revision", service.revision)
         .field("backends", format!("{}, {} ready", service.backends, service.ready));
-    if service.replicas.is_some() {
+    if service.replicas.is_some() || service.completed.is_some() {
         fields.field("replicas", readiness(service));
     }
     if let Some(failover) = &service.failover {

@@ -270,6 +270,16 @@ operations! {
     WriteRelease { directory: String, digest: String, size: usize }
         => "saving the release", [sh!("files/write_release")];
 
+    /// Prints the keys of a project's jobs, if there are any.
+    ReadJobKeys { directory: String }
+        => "reading the keys of jobs", [r#"[ ! -e "$directory/keys" ] || head -c 4096 "$directory/keys""#];
+
+    /// Replaces them with the input of `size` bytes, as privately and atomically as a release.
+    WriteJobKeys { directory: String, size: usize }
+        => "saving the keys of jobs", ["digest=keys", sh!("files/write_release")];
+
+    DeleteJobKeys { directory: String } => "deleting the keys of jobs", [r#"rm -rf "$directory""#];
+
     // Images
 
     /// Prints the ID, size and name of each image, once for each of its names.

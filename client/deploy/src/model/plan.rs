@@ -62,6 +62,8 @@ pub(crate) struct ServicePlan {
     pub(crate) steps: Vec<Step>,
     /// The replicas, if the service needs no step.
     pub(crate) settled: Vec<Container>,
+    /// The number of replicas that have completed, and whose containers are gone.
+    pub(crate) completed: usize,
     pub(crate) standbys: StandbyPlan,
     /// The replaced containers on nodes that are down. Their agents stop them after the commit.
     pub(crate) given_up: ContainerIds,

@@ -105,6 +105,13 @@ impl Service {
         if self.is_swarm() { "overlayd stack deploy" } else { "overlayd up" }
     }
 
+    /// The value of `deploy.mode` that describes the service.
+    pub(crate) fn mode(&self) -> String {
+        let mode = if self.deploy.global { "global" } else { "replicated" };
+        let suffix = if self.kind == Kind::Job { "-job" } else { "" };
+        format!("{mode}{suffix}")
+    }
+
     /// Whether the service's replicas are numbered.
     pub(crate) fn has_slots(&self) -> bool {
         self.is_swarm() && !self.deploy.global

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api::compose::STANDBY;
-use api::types::{Deployment, Standby, StandbyState};
+use api::types::{Deployment, JobVersion, Standby, StandbyState};
 
-use super::{Capacity, Resources, Snapshot};
+use super::{Capacity, JobHistory, Resources, Snapshot};
 
 /// A container of the project, as Docker reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -200,6 +200,8 @@ pub(crate) struct World {
     pub(crate) local: String,
     pub(crate) nodes: BTreeMap<String, Node>,
     pub(crate) deployments: BTreeMap<String, Deployment>,
+    /// What has completed of each selected service.
+    pub(crate) jobs: BTreeMap<String, JobHistory>,
     /// The containers in gossip by service, without standbys. Every service record has an entry.
     pub(crate) backends: BTreeMap<String, ContainerIds>,
     /// Pinned nodes by service.
@@ -222,6 +224,11 @@ impl World {
     pub(crate) fn all_containers(&self) -> impl Iterator<Item = &Container> {
         let inventories = self.nodes.values().flat_map(|node| &node.inventory);
         inventories.flat_map(|inventory| inventory.containers.iter().chain(&inventory.standbys))
+    }
+
+    /// The versions that the record of the service `key` lists.
+    pub(crate) fn job_versions(&self, key: &str) -> &[JobVersion] {
+        self.deployments.get(&key.to_lowercase()).map_or(&[], |record| &record.job_versions)
     }
 
     /// The standbys that a service's record lists.

@@ -27,7 +27,7 @@ use super::observed::Observed;
 use super::occupancy::{Crowding, Occupancy};
 use super::replica_slots::{self, Assignments, ReplicaSlot};
 use super::slots::{self, SlotNodes};
-use super::{data, retention, seniority};
+use super::{data, jobs, retention, seniority};
 use crate::model::{Container, FIXED_ADDRESS, Kind, Plan, State};
 
 type Nodes<'a> = BTreeSet<&'a str>;
@@ -86,7 +86,9 @@ fn place_with<'a>(
     for of in services.iter().filter(|of| of.is_selected) {
         let usable = beside_owners(of, services, &placer.assignments);
         let replicas = placer.kept(of, &usable)?;
-        placer.report_down_replicas(of, &replicas, plan);
+        if !jobs::is_complete(of) {
+            placer.report_down_replicas(of, &replicas, plan);
+        }
         placer.reserve(of, replicas)?;
         if of.service.deploy.global {
             placer.fill_global(of, &usable, plan)?;
@@ -108,7 +110,7 @@ fn place_with<'a>(
     let mut movable = services.to_vec();
     movable.retain(|of| of.scope.rebalance && balance::is_movable(of) && placer.is_alone(of));
     balance::even_out(services, &movable, &mut placer.assignments);
-    for of in services {
+    for of in services.iter().filter(|of| !jobs::is_complete(of)) {
         let replicas = &placer.assignments[of.key];
         ties::report_drained(of, replicas, |node| placer.tie(of, node), plan);
         let line = ties::describe(of, placer.groups.containing(of.key), replicas);
@@ -403,7 +405,7 @@ impl<'a, 's> Placer<'a, 's> {
     /// Handles the replicas that found no room. If a node that is down explains that, they keep
     /// their places there, and the result says so.
     fn settle_shortfall(&mut self, of: &Observed<'a>) -> Result<Option<String>, Failure> {
-        if self.missing(of) == 0 {
+        if self.missing(of) <= of.replicas() - jobs::unfinished(of) {
             return Ok(None);
         }
         let what = format!("{}: no node can take {}", of.key, count(self.missing(of), "replica"));

@@ -2,7 +2,7 @@
 
 use api::types::Deployment;
 
-use crate::model::{Container, ContainerIds, ServicePlan, World};
+use crate::model::{Container, ContainerIds, ServicePlan, World, supersede};
 
 /// The replicas on the nodes that a record marks as replaced. Gossip supplies those that no
 /// finished run has recorded.
@@ -68,6 +68,7 @@ pub(crate) fn vacated(before: &Deployment, world: &World) -> Deployment {
     record.containers.retain(|node, _| world.is_down(node));
     record.slots.retain(|_, node| before.data.contains_key(node));
     record.replaced_containers.retain(|node, _| world.is_down(node));
+    supersede(&mut record.job_versions);
     let mut stateless = containers(&record, world);
     stateless.retain(|node, _| !before.data.contains_key(node));
     give_up(&mut record, &stateless);

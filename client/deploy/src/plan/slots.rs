@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::error::Failure;
 use api::text::some_of;
 
+use super::jobs;
 use super::observed::Observed;
 use super::replica_slots::{ReplicaSlot, runs};
 use crate::model::{Container, PORTABLE_HINT, Source};
@@ -130,6 +131,7 @@ pub(super) fn assign(
     }
     let running = of.containers.iter().filter(|container| runs(container));
     taken.extend(running.filter_map(|container| container.slot));
+    taken.extend(jobs::completed(of).filter_map(|(_, task)| task.slot));
     // A rollout does not see the containers of other hosts.
     let unseen = recorded(of).filter(|(_, node)| of.scope.local_only && *node != of.world.local);
     taken.extend(unseen.map(|(slot, _)| slot));

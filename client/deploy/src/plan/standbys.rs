@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::text::some_of;
 use api::types::{Failover, StandbyState};
 
+use super::jobs;
 use super::observed::Observed;
 use super::occupancy::Occupancy;
 use super::replica_slots::{Assignments, ReplicaSlot, runs};
@@ -93,7 +94,8 @@ impl<'a, 'o> Layout<'a, 'o> {
         let serving = nodes().filter(|node| !observed.is_drained(node)).count();
         let running =
             current(observed).filter(|standby| runs(standby) && !observed.vacates(&standby.node));
-        let substitutes = Vec::from_iter(running.take(observed.replicas().saturating_sub(serving)));
+        let substitutes =
+            Vec::from_iter(running.take(jobs::unfinished(observed).saturating_sub(serving)));
         let substituted = substitutes.iter().map(|standby| standby.node.as_str());
         let replicas = Counts::from_nodes(nodes().chain(substituted));
         // A default must not fail the run on a host that lacks a mount or cannot run the image.
@@ -228,6 +230,8 @@ fn defect(observed: &Observed<'_>, standby: &Container) -> Option<&'static str> 
         Some("is outdated")
     } else if !is_listed || standby.parked || standby.is_half_parked {
         Some("is left from an earlier run")
+    } else if jobs::completed(observed).any(|(id, _)| *id == standby.short_id()) {
+        Some("has completed")
     } else if standby.is_stuck || standby.standby_state == Some(StandbyState::Failed) {
         Some("has failed")
     } else {

@@ -8,20 +8,21 @@ use api::types::{Deployment, Failover};
 
 use super::observed::Observed;
 use super::replica_slots::{ReplicaSlot, is_spare, runs};
-use super::{data, order, replaced, seniority, slots};
+use super::{data, jobs, order, replaced, seniority, slots};
 use crate::model::{
-    Container, Health, Kind, New, Project, Service, ServicePlan, StandbyPlan, State, Step,
+    Container, Health, Kind, New, Project, Service, ServicePlan, StandbyPlan, State, Step, Tasks,
 };
 
 /// Plans a current container for each of the replica slots on reachable nodes, and removes the
-/// others.
+/// others. The containers of the `completed` tasks stay as they are.
 pub(super) fn plan(
     project: &Project,
     of: &Observed<'_>,
     replicas: &[ReplicaSlot<'_>],
+    completed: &Tasks,
     standbys: StandbyPlan,
 ) -> ServicePlan {
-    let Pairing { duplicates, predecessors, surplus } = pair(of, replicas);
+    let Pairing { duplicates, predecessors, surplus } = pair(of, replicas, completed);
     let replicas = &mut replicas.to_vec()[..];
     slots::assign(of, replicas, &predecessors);
     let reachable: Vec<_> =
@@ -29,9 +30,14 @@ pub(super) fn plan(
     let removal = |old: &Container| Step { new: None, old: Some(old.clone()) };
     let steps = duplicates.into_iter().map(removal).chain(steps(of, replicas, &predecessors));
     let mut steps = Vec::from_iter(steps.chain(surplus.into_iter().map(removal)));
+    let finished =
+        Vec::from_iter(of.containers.iter().copied().filter(|container| {
+            !container.parked && completed.contains_key(&container.short_id())
+        }));
     let used = steps
         .iter()
         .flat_map(|step| &step.old)
+        .chain(finished.iter().copied())
         .chain(replicas.iter().filter_map(|replica| replica.current));
     let used: BTreeSet<_> = used.map(|container| &container.id).collect();
     let garbage = of
@@ -57,7 +63,7 @@ pub(super) fn plan(
         .map(|replica| replica.node)
         .chain(standbys.added.iter().map(String::as_str));
     let bases = hosts.filter_map(|node| Some((node.to_owned(), data::base(of, node)?)));
-    let after = record_after(project, of, replicas, &standbys);
+    let after = record_after(project, of, replicas, completed, &standbys);
     let (mut given_up, data) = (replaced::containers(&after, of.world), data::known_nodes(of));
     given_up.retain(|node, _| !data.contains(node.as_str()));
     let gives_up_first = of.has_exclusive_slots() && steps.iter().any(|step| step.new.is_some());
@@ -72,6 +78,7 @@ pub(super) fn plan(
         during: record_during(of, replicas, &after),
         after,
         settled,
+        completed: completed.len().saturating_sub(finished.len()),
         standbys,
         given_up,
         gives_up_first,
@@ -92,14 +99,16 @@ struct Pairing<'a> {
     surplus: Vec<&'a Container>,
 }
 
-fn pair<'a>(of: &Observed<'a>, replicas: &[ReplicaSlot<'a>]) -> Pairing<'a> {
+fn pair<'a>(of: &Observed<'a>, replicas: &[ReplicaSlot<'a>], completed: &Tasks) -> Pairing<'a> {
     let assigned: BTreeSet<_> = replicas
         .iter()
         .flat_map(|replica| replica.containers())
         .map(|container| &container.id)
         .collect();
-    let surplus =
-        || of.containers.iter().copied().filter(|container| !assigned.contains(&container.id));
+    let stays = |container: &Container| {
+        assigned.contains(&container.id) || completed.contains_key(&container.short_id())
+    };
+    let surplus = || of.containers.iter().copied().filter(|container| !stays(container));
     // An agent may be about to start an exited container again, so that one is parked too.
     let may_restart = |old: &Container| !is_spare(old) && old.label(RESTART_UNHEALTHY).is_some();
     let mut running: Vec<_> = surplus().filter(|old| runs(old) || may_restart(old)).collect();
@@ -178,20 +187,29 @@ fn record_after(
     project: &Project,
     of: &Observed<'_>,
     replicas: &[ReplicaSlot<'_>],
+    completed: &Tasks,
     standbys: &StandbyPlan,
 ) -> Deployment {
     let mut nodes: BTreeMap<String, u32> = BTreeMap::new();
     for replica in replicas {
         *nodes.entry(replica.node.to_owned()).or_default() += 1;
     }
-    let replaced = of.nodes().filter(|node| of.is_down(node)).filter(|node| {
-        of.deployment.is_some_and(|before| before.replaced.contains(*node))
-            || of.recorded(node) > 0 && !nodes.contains_key(*node)
-    });
     let Deployment { mut containers, mut replaced_containers, .. } =
         of.deployment.cloned().unwrap_or_default();
     containers.retain(|node, _| of.is_down(node));
     replaced_containers.retain(|node, _| of.is_down(node));
+    let mut slots = slots::record(of, replicas);
+    for (id, node) in jobs::placed(of, completed) {
+        *nodes.entry(node.clone()).or_default() += 1;
+        containers.entry(node.clone()).or_default().insert(id.clone());
+        if let Some(slot) = completed[id].slot {
+            slots.entry(slot).or_insert_with(|| node.clone());
+        }
+    }
+    let replaced = of.nodes().filter(|node| of.is_down(node)).filter(|node| {
+        of.deployment.is_some_and(|before| before.replaced.contains(*node))
+            || of.recorded(node) > 0 && !nodes.contains_key(*node)
+    });
     let has_standbys = !standbys.kept.is_empty() || !standbys.added.is_empty();
     let deploy = &of.service.deploy;
     let settings = deploy.failover.filter(|_| has_standbys || !deploy.failover_by_default);
@@ -213,7 +231,7 @@ fn record_after(
         data_ranks: seniority::record(of, replicas),
         disposable: BTreeSet::new(),
         lost_data: of.deployment.map(|before| before.lost_data.clone()).unwrap_or_default(),
-        slots: slots::record(of, replicas),
+        slots,
         job_versions: Vec::new(),
         nodes,
         failover,

@@ -1,7 +1,7 @@
 //! Formats a plan for the terminal.
 
 use api::error::harmless;
-use api::text::millis;
+use api::text::{count, millis};
 use api::types::Standby;
 
 use crate::model::{Container, Health, New, Plan, ServicePlan, StandbyPlan, State, Step};
@@ -52,6 +52,9 @@ fn lines(plan: &ServicePlan, drained: &[String]) -> Vec<String> {
     if lines.is_empty() {
         lines
             .push(if plan.steps.is_empty() { "unchanged" } else { "wait for it to finish" }.into());
+    }
+    if plan.completed > 0 {
+        lines.push(format!("skip {}", count(plan.completed, "completed replica")));
     }
     lines.extend(plan.standbys.kept.iter().map(|standby| match standby.state {
         State::Running => {

@@ -132,7 +132,7 @@ impl Replay {
 
     /// The part of the project that the operation changes. If that is nothing, the project loses
     /// its services, because an empty scope selects all.
-    pub(crate) fn scope(&self, project: &mut Project) -> Scope {
+    pub(crate) fn scope(&self, project: &mut Project, world: &World) -> Scope {
         let mut scope = Scope { services: self.edited.clone(), ..Scope::default() };
         match &self.operation {
             Operation::Rollback(_) => return Scope { prune: true, ..scope },
@@ -143,7 +143,7 @@ impl Replay {
         // A move must not run a migration again. A sidecar is replaced with its owner.
         let is_included = |service: &Service, keys: &BTreeSet<String>| match self.edited.is_empty()
         {
-            true => service.kind != Kind::Job,
+            true => service.kind != Kind::Job && !may_have_completed(service, world),
             false => !service.shares.is_disjoint(keys),
         };
         while let Some(next) = project.services.values().find(|service| {
@@ -160,6 +160,11 @@ impl Replay {
     /// Whether the operation only moves replicas, so that the release stays as it is.
     pub(crate) fn is_move(&self) -> bool {
         matches!(self.operation, Operation::Rebalance | Operation::Vacate(_))
+    }
+
+    /// Whether every service keeps its saved version.
+    pub(crate) fn keeps_versions(&self) -> bool {
+        !matches!(self.operation, Operation::SetImage { .. })
     }
 
     /// What must stay on the vacated node, because the release does not have it.
@@ -220,6 +225,23 @@ impl Replay {
             .because_of("a run that left the service out may have changed its networks or volumes")
             .hint("deploy the service from its files")
     }
+}
+
+/// Whether a service that may exit has lost a container, and its record lists no tasks that would
+/// say why. That is so below protocol level 6.
+fn may_have_completed(service: &Service, world: &World) -> bool {
+    let name = service.key.to_lowercase();
+    let Some(record) = world.deployments.get(&name) else { return false };
+    let present = world.all_containers().filter(|container| container.service == service.key);
+    let backends = world.backends.get(&name).into_iter().flatten();
+    let cut_off = backends.filter(|(node, _)| world.is_down(node)).flat_map(|(_, ids)| ids);
+    let wanted = match service.deploy.global {
+        true => record.nodes.len(),
+        false => service.deploy.replicas as usize,
+    };
+    service.kind == Kind::MayExit
+        && record.job_versions.is_empty()
+        && present.count() + cut_off.count() < wanted
 }
 
 /// The replicas whose version is not that of `release`, without the services that it leaves out.

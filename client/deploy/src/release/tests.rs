@@ -181,11 +181,17 @@ fn edits_select_sidecars_and_moves_skip_jobs() {
     let saved = release("/srv/shop", file, &[]);
     let update = Operation::SetImage { service: "web".into(), image: "web:2".into() };
     let (update, project) = replay(&saved, update).expect("valid");
-    assert_eq!(update.scope(&mut project.clone()).services, keys(&["vpn", "web"]));
+    assert_eq!(
+        update.scope(&mut project.clone(), &Default::default()).services,
+        keys(&["vpn", "web"])
+    );
     assert_eq!(BTreeSet::from_iter(update.images().into_keys()), keys(&["db", "migrate", "vpn"]));
     assert!(project.services["web"].image == "web:2" && !project.services["web"].has_build);
     let (rebalance, project) = replay(&saved, Operation::Rebalance).expect("valid");
-    assert_eq!(rebalance.scope(&mut project.clone()).services, keys(&["db", "vpn", "web"]));
+    assert_eq!(
+        rebalance.scope(&mut project.clone(), &Default::default()).services,
+        keys(&["db", "vpn", "web"])
+    );
 }
 
 #[test]

@@ -16,7 +16,7 @@ use super::definitions::Definitions;
 use super::prepare::{Prepared, Uploads};
 use super::replica::ExpectedPorts;
 use crate::host::Host;
-use crate::model::{Container, State};
+use crate::model::{Container, JobHistory, State};
 use crate::output::Output;
 
 /// One execution of a plan.
@@ -36,6 +36,8 @@ pub(super) struct Run<'a> {
     pub(super) stopped: RefCell<BTreeSet<String>>,
     /// What the containers without a health check must listen on, by service.
     pub(super) expected_ports: RefCell<BTreeMap<String, Rc<ExpectedPorts>>>,
+    /// The tasks to record, by service in lower case.
+    pub(super) jobs: RefCell<BTreeMap<String, JobHistory>>,
 }
 
 impl<'a> Run<'a> {
@@ -58,6 +60,7 @@ impl<'a> Run<'a> {
             tolerated,
             stopped,
             expected_ports,
+            jobs: prepared.world.jobs.clone().into(),
         }
     }
 

@@ -52,7 +52,9 @@ pub(crate) async fn remove_project(
     if !request.dry_run {
         fleet.lock().await?;
     }
-    let (world, state) = fleet.observe(cluster, Path::new("/")).await?;
+    let (world, mut state) = fleet.observe(cluster, Path::new("/")).await?;
+    // The jobs run again in the next deployment.
+    state.deployments.iter_mut().for_each(|deployment| deployment.job_versions.clear());
     fleet.require(|node| has_containers(&world, node), output)?;
     request.services = state.services.into_iter().map(|service| service.name).collect();
     let down = world.nodes.values().filter(|node| node.inventory.is_none()).map(|node| &node.name);
@@ -108,6 +110,7 @@ pub(crate) async fn remove_project(
         if let Err(failure) = release_others(&fleet, &[]).await {
             output.explain(&format!("warning: {failure}; `overlayd image prune` removes them"));
         }
+        all(fleet.hosts.iter().map(Host::delete_job_keys)).await?;
         all(fleet.hosts.iter().map(Host::delete_saved_logs)).await?;
         all(fleet.hosts.iter().map(Host::remove_engine_networks)).await?;
         cluster.remove(&request).await?;

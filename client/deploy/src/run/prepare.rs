@@ -17,6 +17,7 @@ use super::cluster::Cluster;
 use super::fleet::Fleet;
 use super::images::{Images, unresolved};
 use super::input::{Input, ResolveImage, Sources, UpOptions};
+use super::jobs::JobSurvey;
 use super::status::service_names;
 use super::store::ReleaseStore;
 use super::{capacity, omissions};
@@ -102,7 +103,7 @@ impl Prepared {
         fleet.require(is_needed, cluster.output)?;
         let (services, local_only) = (options.services.clone(), options.ssh.is_none());
         let scope = match &input.replay {
-            Some(replay) => replay.scope(&mut project),
+            Some(replay) => replay.scope(&mut project, &world),
             None => Scope { services, local_only, prune: input.request.prune, ..Scope::default() },
         };
 
@@ -140,6 +141,16 @@ impl Prepared {
         capacity::observe(&fleet.hosts, &project, &scope, &mut world).await?;
         if let Some(replay) = &input.replay {
             keys.iter().try_for_each(|key| replay.verify(&project.services[key], &world))?;
+        }
+        if !local_only {
+            let jobs = JobSurvey {
+                cluster,
+                fleet: &fleet,
+                release: record.releases.last(),
+                restores: input.replay.as_ref().is_some_and(|replay| replay.keeps_versions()),
+                is_dry_run: options.dry_run,
+            };
+            Box::pin(jobs.observe(&project, &keys, &mut world)).await?;
         }
         let mut plan = plan::plan(&project, &world, &scope)?;
         plan.blocked.extend(input.replay.iter().flat_map(|replay| replay.unreleased(&world)));

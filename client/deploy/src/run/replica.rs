@@ -54,7 +54,7 @@ pub(super) struct Replica<'a> {
     gate: Cell<Gate>,
     has_announced_wait: Cell<bool>,
     /// Whether the container has exited with 0, after which a prune may remove it.
-    has_completed: Cell<bool>,
+    pub(super) has_completed: Cell<bool>,
     pub(super) has_failed: Cell<bool>,
 }
 
@@ -167,8 +167,7 @@ impl<'a> Replica<'a> {
         let mut began = Instant::now();
         loop {
             self.await_first_check(uptime).await?;
-            let seen = run.host(container)?.inspect(&container.id).await?;
-            let mut verdict = uptime.judge(&seen, *kind, goal.stable, Instant::now());
+            let mut verdict = self.observe(&mut uptime, goal).await?;
             self.uptime.set(Some(uptime));
             if verdict == Verdict::Ready && self.gate.get() != Gate::Open {
                 // This wait has its own limit, after which the update continues.
@@ -209,6 +208,26 @@ impl<'a> Replica<'a> {
                 unstable.max(waited / 20).max(MIN_INTERVAL)
             };
             run.pause(interval.min(MAX_INTERVAL)).await?;
+        }
+    }
+
+    /// Judges Docker's state of the container. For a task, its agent says whether an exit with 0 was
+    /// a completion, also after a prune.
+    async fn observe(&self, uptime: &mut Uptime, goal: Goal) -> Result<Verdict, Failure> {
+        let Self { run, container, kind, .. } = self;
+        let is_task = run.is_task(container);
+        match run.host(container)?.inspect(&container.id).await {
+            Ok(seen) if is_task && seen.state == State::Exited(0) => {
+                Ok(match run.confirm_completion(container, Some(*kind)).await? {
+                    true => Verdict::Completed,
+                    false => Verdict::Failed("was stopped, and exited with code 0".into()),
+                })
+            }
+            Ok(seen) => Ok(uptime.judge(&seen, *kind, goal.stable, Instant::now())),
+            Err(_) if is_task && run.confirm_completion(container, None).await? => {
+                Ok(Verdict::Completed)
+            }
+            Err(failure) => Err(failure),
         }
     }
 

@@ -1,6 +1,7 @@
 //! Reads what a project runs, for `overlayd stack services` and `stack ps`. It takes no lock.
 
 mod describe;
+mod jobs;
 mod records;
 pub(crate) mod report;
 

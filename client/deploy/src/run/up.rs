@@ -14,6 +14,7 @@ use super::cluster::Cluster;
 use super::context::Run;
 use super::definitions::Definitions;
 use super::input::{Input, UpOptions};
+use super::jobs::forget_removed;
 use super::journal::Journal;
 use super::prepare::{Prepared, Uploads};
 use super::recording::{intent, recorded};
@@ -119,6 +120,9 @@ async fn plan_and_execute(
         let saved = Box::pin(saving::commit(cluster, &prepared, &record)).await;
         let message = format!("{name} is updated, but its release may not be recorded");
         saved.map_err(|cause| wrap(message, cause, RETRY))?;
+        if let Err(failure) = Box::pin(forget_removed(cluster, &prepared, &record.releases)).await {
+            output.warn(&failure);
+        }
         failures.extend(run.tolerated.take());
         combine(failures)
             .map_err(|cause| wrap(format!("{name} is only partly deployed"), cause, RETRY))?;

@@ -1,5 +1,6 @@
 //! Carries out the steps of one service.
 
+mod jobs;
 mod records;
 mod standbys;
 
@@ -371,11 +372,14 @@ impl<'a> Update<'a> {
         self.confirm_restrictions(task).await?;
         let Some(new) = task.new.get() else { return Ok(()) };
         let name = self.service.container_name.as_deref();
+        self.record_task(new).await?;
         match new.start(name).await {
             Err(_) if task.new.copy.get().is_none() && new.was_pruned().await => {
                 let copy = self.run.host(&new.container)?.unpark(&new.container, false).await?;
                 let copy = Replica::new(self.run, self.service.kind, copy);
-                task.new.copy.get_or_init(|| copy).start(name).await
+                let copy = task.new.copy.get_or_init(|| copy);
+                self.record_task(copy).await?;
+                copy.start(name).await
             }
             result => result,
         }
@@ -386,7 +390,7 @@ impl<'a> Update<'a> {
         let Some(new) = task.new.get() else { return Ok(()) };
         let stable = if new.has_check().await? { Duration::ZERO } else { UNCHECKED_UPTIME };
         new.wait_until(self.goal(stable)).await?;
-        let event = if self.service.kind == Kind::Job { "completed" } else { "ready" };
+        let event = if new.has_completed.get() { "completed" } else { "ready" };
         self.run.output.progress(event, &new.container);
         Ok(())
     }
@@ -442,7 +446,8 @@ impl<'a> Update<'a> {
     fn only_node(&self) -> Option<&'a str> {
         let after = &self.plan.after;
         let node = self.run.prepared.world.nodes.get(after.nodes.keys().next()?)?;
-        let is_placed = after.replicas == 1 && !self.has_abandoned_tasks();
+        let is_placed =
+            after.replicas == 1 && !self.has_abandoned_tasks() && !self.has_completed_task();
         (is_placed && node.inventory.is_some() && !node.drained).then_some(node.name.as_str())
     }
 

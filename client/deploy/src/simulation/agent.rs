@@ -117,7 +117,10 @@ impl Agent for World {
             let Records { services, deployments, project, .. } = state.records();
             Ok(ProjectState {
                 services: services.values().map(|service| (**service).clone()).collect(),
-                deployments: deployments.values().cloned().collect(),
+                deployments: deployments
+                    .values()
+                    .map(|record| state.with_task_reports(record.clone()))
+                    .collect(),
                 dialect: project.dialect,
                 releases: project.releases.clone(),
                 history: (state.level >= 6).then(|| state.runs.clone()),

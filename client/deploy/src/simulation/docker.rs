@@ -221,6 +221,8 @@ pub(super) struct Docker {
     pub(super) has_logs: bool,
     /// The saved releases, by digest.
     pub(super) releases: BTreeMap<String, Rc<str>>,
+    /// The file with the keys of jobs.
+    pub(super) job_keys: String,
     /// The directories with copied files.
     pub(super) copies: BTreeSet<String>,
     /// The snapshots of parked containers, by ID.

@@ -218,9 +218,7 @@ impl Case {
             }
             Some(Err(_)) => {
                 found.extend(unreported(before, run, file));
-                // The exit code of a pruned job is lost, so the run cannot go on.
-                let may_fail =
-                    is_broken(file) || run.output.contains("cannot inspect") && has_job(file);
+                let may_fail = is_broken(file);
                 if self.damage.is_some() && run.output.contains("stays on") {
                     found.extend(outages(&run.state, file));
                 }
@@ -262,10 +260,6 @@ impl Findings {
 /// Whether a service of the file can never become ready.
 fn is_broken(file: &File) -> bool {
     file.services().any(|(key, _)| matches!(file.page(key), "broken" | "sick"))
-}
-
-fn has_job(file: &File) -> bool {
-    file.services().any(|(key, _)| file.page(key).contains("job"))
 }
 
 /// Describes a state without its times and random names, so that equal states are explored once.

@@ -153,6 +153,12 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
             }
         })],
         ReadRelease { digest, part, .. } => vec![read_release(digest, *part)],
+        ReadJobKeys { .. } => vec![read("ReadJobKeys", |docker| Ok(docker.job_keys.clone()))],
+        WriteJobKeys { size, .. } => vec![receive("WriteJobKeys", |call, state| {
+            state.docker(call.node).job_keys = complete_input(call, *size)?.into();
+            Ok(())
+        })],
+        DeleteJobKeys { .. } => vec![write("DeleteJobKeys", |docker| docker.job_keys.clear())],
         WriteRelease { digest, size, .. } => vec![receive("WriteRelease", |call, state| {
             let release = complete_input(call, *size)?;
             state.docker(call.node).releases.insert(digest.clone(), release.into());

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use api::types::{Deployment, Failover, NetworkRequest, RunHistory, ServiceRequest};
+use api::types::{Deployment, Failover, NetworkRequest, RunHistory, ServiceRequest, TaskState};
 use tokio::time::Instant;
 
 use super::docker::{Container, Docker, Status};
@@ -96,6 +96,8 @@ pub(super) struct State {
     pub(super) drained: BTreeSet<&'static str>,
     /// The recorded runs. A run that changes nothing else writes them too.
     pub(super) runs: RunHistory,
+    /// What the agents have reported about tasks, by short container ID.
+    pub(super) task_reports: BTreeMap<String, TaskState>,
     /// The versions of the records, oldest first.
     history: Vec<(Instant, Rc<Records>)>,
     /// The number of IDs that have been given out.
@@ -117,6 +119,7 @@ impl State {
             drained: BTreeSet::new(),
             runs: RunHistory::default(),
             history: vec![(Instant::now(), Rc::default())],
+            task_reports: BTreeMap::new(),
             serial: 0,
         }
     }
@@ -176,6 +179,7 @@ impl State {
     /// Does what the agents do by themselves: stops unlisted standbys, pins services, and ends
     /// retained restrictions.
     pub(super) fn maintain(&mut self) {
+        self.report_tasks();
         let retired = self
             .containers()
             .filter(|(node, any)| any.is_standby() && self.records_on(node).has_retired(any));
@@ -300,6 +304,6 @@ fn has_labels(container: &Container, labels: &BTreeMap<String, String>) -> bool 
 }
 
 /// The time up to which `viewer` knows the facts of `owner`.
-fn known_until(viewer: &str, owner: &str) -> Instant {
+pub(super) fn known_until(viewer: &str, owner: &str) -> Instant {
     if viewer == owner { Instant::now() } else { Instant::now() - LAG }
 }

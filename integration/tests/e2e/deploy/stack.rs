@@ -7,6 +7,7 @@ mod files;
 mod from_swarm;
 mod hints;
 mod images;
+mod jobs;
 mod listings;
 mod logs;
 mod oracle;
@@ -56,6 +57,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         images::scenarios,
         files::scenarios,
         oracle::scenarios,
+        jobs::scenarios,
         listings::scenarios,
         logs::scenarios,
         placement::scenarios,

@@ -20,7 +20,7 @@ pub(super) async fn restore(
     kind: Kind,
     is_backend: bool,
 ) -> Result<bool, Failure> {
-    let must_run = kind != Kind::Job && used_to_run(old);
+    let must_run = kind != Kind::Job && used_to_run(old) && !run.has_completed(old).await;
     // Without a health check, the replica keeps traffic from the container before it starts it.
     let needs_hold = kind == Kind::Server && old.check_time.is_zero() && !old.is_failing();
     let current = run.host(old)?.unpark(old, must_run && !needs_hold).await?;

@@ -62,7 +62,8 @@ impl<'a> Update<'a> {
                 task.has_touched_old.set(current.is_none());
                 is_failing |= current.is_some_and(Container::is_failing);
             }
-            if is_failing { self.proven_new(task).await } else { Ok(None) }
+            let needs_fix = is_failing && !self.run.has_completed(old).await;
+            if needs_fix { self.proven_new(task).await } else { Ok(None) }
         }))
         .await
     }

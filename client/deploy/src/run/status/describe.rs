@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::error::told;
 use api::types::{BackendHealth, Node};
 
+use super::jobs;
 use super::records::Records;
 use super::report::{ContainerRole, ContainerState, ContainerStatus, ServiceStatus};
 use crate::model::{Container, Health, IMAGE_LABEL, MODE_LABEL, State};
@@ -20,7 +21,8 @@ pub(super) fn describe(records: &Records, nodes: &[Node], listings: &Listings) -
     let Records { deployment, detail } = records;
     let name = format!("{}_{}", deployment.project, deployment.service);
     let is_own = |any: &&Container| any.service.eq_ignore_ascii_case(&deployment.service);
-    let mut containers = Vec::new();
+    let mut containers = jobs::on_removed_nodes(deployment, &name);
+    let unplaced = containers.len();
     for node in nodes {
         let listing = listings.get(&node.name);
         let blank = ContainerStatus {
@@ -38,9 +40,13 @@ pub(super) fn describe(records: &Records, nodes: &[Node], listings: &Listings) -
 
     let mut active: Vec<_> = containers.iter().filter(|any| any.is_active()).collect();
     active.sort_by_key(|container| Reverse(&container.created));
-    let placed = deployment.nodes.values().map(|count| *count as usize).sum();
+    let placed = unplaced + deployment.nodes.values().map(|count| *count as usize).sum::<usize>();
     let current = listings.values().flatten().filter(|any| is_own(any) && !any.parked);
-    let mode = current.filter_map(|any| any.label(MODE_LABEL)).find(|mode| MODES.contains(mode));
+    let recorded = jobs::current(deployment).map(|version| version.mode.as_str());
+    let mode = current
+        .filter_map(|any| any.label(MODE_LABEL))
+        .chain(recorded)
+        .find(|mode| MODES.contains(mode));
     let definition = detail.as_ref().map(|detail| &detail.service);
     let service = ServiceStatus {
         id: definition.map(|service| service.id.clone()),
@@ -52,7 +58,10 @@ pub(super) fn describe(records: &Records, nodes: &[Node], listings: &Listings) -
             (replicas, _) => replicas as usize,
         },
         running: active.iter().filter(|any| any.state == ContainerState::Running).count(),
-        completed: active.iter().filter(|any| any.exit_code == Some(0)).count(),
+        completed: active
+            .iter()
+            .filter(|task| task.exit_code == Some(0) && task.error.is_none())
+            .count(),
         images: distinct(active.iter().flat_map(|container| &container.image)),
         versions: distinct(active.iter().flat_map(|container| &container.version)),
         nodes: active.iter().map(|container| container.node.clone()).collect(),
@@ -90,7 +99,7 @@ fn from_docker(
     let snapshot = &container.snapshot;
     let text = |text: &str| (!text.is_empty()).then(|| told(text));
     let is_replaced = container.parked || records.has_replaced(&container.node, &container.id);
-    ContainerStatus {
+    let mut status = ContainerStatus {
         id: container.id.clone(),
         name: Some(container.name.clone()),
         slot: container.slot,
@@ -115,7 +124,9 @@ fn from_docker(
             State::Restarting | State::Exited(_) => &snapshot.state.finished_at,
         }),
         ..blank
-    }
+    };
+    jobs::apply_task(&records.deployment, container.task_id(), &mut status);
+    status
 }
 
 /// The containers that the records place on a node, other than those `found` there.
@@ -163,7 +174,12 @@ fn from_records(
         };
         let role = role(records.has_replaced(&node.name, id), standbys.contains(id));
         let slot = slot.filter(|_| role == ContainerRole::Replica);
-        ContainerStatus { id: told(id), slot, role, state, ..blank.clone() }
+        let mut status = ContainerStatus { id: told(id), slot, role, state, ..blank.clone() };
+        jobs::apply_task(deployment, id, &mut status);
+        status
     };
-    absent.map(describe).collect()
+    let is_needed = |absent: &ContainerStatus| {
+        absent.role != ContainerRole::Standby || !jobs::is_complete(deployment)
+    };
+    absent.map(describe).filter(is_needed).collect()
 }

@@ -24,6 +24,8 @@ pub(super) struct LatestRecord {
     record: RefCell<Option<Deployment>>,
     /// Whether the agent has confirmed it.
     is_written: Cell<bool>,
+    /// Keeps the writes of concurrent steps in order.
+    turn: tokio::sync::Mutex<()>,
 }
 
 /// How a run ends.
@@ -35,15 +37,23 @@ pub(in crate::run) enum Ending {
 }
 
 impl Update<'_> {
-    /// Writes the service's record, unless this run has just written the same.
-    pub(in crate::run) async fn record(&self, record: Deployment) -> Result<(), Failure> {
-        let LatestRecord { record: latest, is_written } = &self.latest;
+    /// Writes the service's record with its current tasks, unless this run has just written the same.
+    pub(in crate::run) async fn record(&self, mut record: Deployment) -> Result<(), Failure> {
+        let LatestRecord { record: latest, is_written, turn } = &self.latest;
+        let _turn = turn.lock().await;
+        record.job_versions = self.job_history().versions();
         if latest.replace(Some(record.clone())).as_ref() != Some(&record) || !is_written.get() {
             is_written.set(false);
             self.run.cluster.record(&record).await?;
             is_written.set(true);
         }
         Ok(())
+    }
+
+    /// Writes the latest record again, if its tasks have changed.
+    pub(super) async fn repeat_record(&self) -> Result<(), Failure> {
+        let latest = self.latest.record.borrow().clone();
+        self.record(latest.unwrap_or_else(|| self.interim_record())).await
     }
 
     /// The record for the time in which containers change.
@@ -74,6 +84,7 @@ impl Update<'_> {
     pub(super) async fn write_final_records(&self) -> Result<(), Failure> {
         let Some(definitions) = &self.run.definitions else { return Ok(()) };
         definitions.release_all(&self.plan.key).await?;
+        self.job_history().promote();
         let (replicas, interim) = (self.replicas(), self.interim_record().failover);
         let mut record = Deployment { failover: interim.clone(), ..self.plan.after.clone() };
         add_ids(&mut record.containers, &replicas);
@@ -138,6 +149,7 @@ impl Update<'_> {
         if ending != Ending::Rollback {
             give_up(&mut record, &self.plan.given_up);
         }
+        self.conclude_tasks(ending, &record);
         self.record(record).await?;
         failures.extend(all(unlisted.into_iter().map(|old| self.run.remove(old))).await.err());
         combine(failures)

@@ -43,6 +43,7 @@ impl Update<'_> {
                 let new =
                     Replica::create(self.run, self.service, node, base, Role::Standby).await?;
                 self.run.output.progress("created standby", &new.container);
+                self.list_task(&new.container);
                 created.borrow_mut().insert(position, new.container);
             }
             Ok(())

@@ -92,6 +92,10 @@ impl Trial<'_> {
                 HostOperation::CleanDirectory { directory: self.path(name), kept: strings(["a"]) };
             self.twice(&format!("clean the {name}"), &clean, b"");
         }
+        let write = HostOperation::WriteJobKeys { directory: self.path("jobs"), size: 3 };
+        self.twice("write the keys of jobs", &write, b"key");
+        let delete = HostOperation::DeleteJobKeys { directory: self.path("jobs") };
+        self.twice("delete the keys of jobs", &delete, b"");
         let origin = HostOperation::WriteImageOrigin {
             node: "h1".into(),
             file: "app".into(),
@@ -301,6 +305,8 @@ impl Trial<'_> {
                 facts.lines.insert(format!("release {digest} {part:?} {content:?}"));
             }
         }
+        let keys = HostOperation::ReadJobKeys { directory: self.path("jobs") };
+        facts.add("job", self.query(keys).lines());
         let origin = HostOperation::ReadImageOrigin { node: "h1".into(), file: "app".into() };
         facts.add("origin", self.query(origin).lines());
         facts

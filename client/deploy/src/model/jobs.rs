@@ -1,0 +1,123 @@
+//! Which containers of a service have completed, by version, and how a run changes that.
+
+use std::collections::BTreeMap;
+
+use api::types::{JobStage, JobTask, JobVersion, TaskState};
+
+use super::{Container, State};
+
+/// Tasks by short container ID.
+pub(crate) type Tasks = BTreeMap<String, JobTask>;
+
+/// The `job_versions` of one service's record.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct JobHistory {
+    /// The version that the run deploys, unless its containers cannot complete.
+    pub(crate) wanted: Option<JobVersion>,
+    /// The other versions, oldest first.
+    pub(crate) others: Vec<JobVersion>,
+}
+
+impl JobHistory {
+    /// Finds the `wanted` version among the `recorded` ones, or adds it. A superseded version
+    /// counts only if the run `restores` a release: a change back in the files is a change too.
+    pub(crate) fn open(mut recorded: Vec<JobVersion>, wanted: JobVersion, restores: bool) -> Self {
+        let candidates = recorded.iter().enumerate().filter(|(_, version)| {
+            version.id == wanted.id
+                && (restores || version.current || version.stage != JobStage::Superseded)
+        });
+        let best = candidates.max_by_key(|(_, version)| version.completed().count());
+        let wanted = match best.map(|(index, _)| index) {
+            Some(index) => JobVersion { mode: wanted.mode, ..recorded.remove(index) },
+            None => wanted,
+        };
+        recorded.retain(|version| version.stage == JobStage::Deployed || !version.tasks.is_empty());
+        keep_latest(&mut recorded, JobStage::Attempted);
+        Self { wanted: Some(wanted), others: recorded }
+    }
+
+    /// The versions to record.
+    pub(crate) fn versions(&self) -> Vec<JobVersion> {
+        self.others.iter().chain(&self.wanted).cloned().collect()
+    }
+
+    /// The state of a container of the wanted version, if it is listed.
+    pub(crate) fn state(&self, container: &Container) -> Option<TaskState> {
+        Some(self.wanted.as_ref()?.tasks.get(&container.short_id())?.state)
+    }
+
+    /// Lists a container of the wanted version.
+    pub(crate) fn list(&mut self, container: &Container, state: TaskState) {
+        if let Some(wanted) = &mut self.wanted {
+            wanted.tasks.insert(container.short_id(), container.as_task(state));
+        }
+    }
+
+    /// Makes the wanted version the one whose completions agents count.
+    pub(crate) fn promote(&mut self) {
+        self.others.iter_mut().for_each(|version| version.current = false);
+        self.wanted.iter_mut().for_each(|version| version.current = true);
+    }
+
+    /// Undoes [`Self::promote`], and keeps the tasks.
+    pub(crate) fn roll_back(&mut self, before: &Self) {
+        self.others.clone_from(&before.others);
+        if let Some((wanted, before)) = self.wanted.as_mut().zip(before.wanted.as_ref()) {
+            wanted.current = before.current;
+        }
+    }
+
+    /// Ends a successful run. If it has changed the version, only a rollback needs the others.
+    pub(crate) fn commit(&mut self) {
+        self.promote();
+        if let Some(wanted) = &mut self.wanted {
+            if wanted.stage == JobStage::Deployed {
+                return;
+            }
+            wanted.stage = JobStage::Deployed;
+            self.others.retain(|version| version.id != wanted.id);
+        }
+        supersede(&mut self.others);
+    }
+}
+
+impl Container {
+    /// The ID under which the container has run. A rollback's copy of a pruned job never starts.
+    pub(crate) fn task_id(&self) -> &str {
+        self.original.as_ref().filter(|_| self.state == State::Created).unwrap_or(&self.id)
+    }
+
+    /// The container's entry in a list of tasks.
+    pub(crate) fn as_task(&self, state: TaskState) -> JobTask {
+        JobTask { node: Some(self.node.clone()), slot: self.slot, state }
+    }
+}
+
+/// Reduces `versions` to the completions that a rollback may ask for.
+pub(crate) fn supersede(versions: &mut Vec<JobVersion>) {
+    versions.retain(|version| version.stage != JobStage::Attempted);
+    for version in versions.iter_mut() {
+        version.stage = JobStage::Superseded;
+        version.current = false;
+        version.tasks.retain(|_, task| task.state == TaskState::Completed);
+    }
+    versions.retain(|version| !version.tasks.is_empty());
+    keep_latest(versions, JobStage::Superseded);
+}
+
+/// The state of the container with this full or short ID, if one of the `versions` lists it.
+pub(crate) fn task_state(versions: &[JobVersion], id: &str) -> Option<TaskState> {
+    let short_id = format!("{id:.12}");
+    versions.iter().rev().find_map(|version| Some(version.tasks.get(&short_id)?.state))
+}
+
+fn keep_latest(versions: &mut Vec<JobVersion>, stage: JobStage) {
+    while versions.iter().filter(|version| version.stage == stage).count() > MAX_PER_STAGE
+        && let Some(oldest) = versions.iter().position(|version| version.stage == stage)
+    {
+        versions.remove(oldest);
+    }
+}
+
+/// Leaves room for the deployed version and the wanted one. It exceeds the number of releases.
+const MAX_PER_STAGE: usize = (JobVersion::MAX_VERSIONS - 2) / 2;

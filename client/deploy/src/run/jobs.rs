@@ -1,0 +1,275 @@
+//! Reads which jobs have completed, before and during a run.
+
+mod adoption;
+mod keys;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use api::error::Failure;
+use api::types::{Deployment, JobStage, JobVersion, ReleaseId, TaskState};
+use gossip::Level;
+use tokio::time::{Instant, sleep};
+
+use self::keys::Keys;
+use super::cluster::{Cluster, POLL};
+use super::context::Run;
+use super::fleet::Fleet;
+use super::prepare::Prepared;
+use super::store::ReleaseStore;
+use crate::model::{Container, JobHistory, Kind, Project, Service, State, World, task_state};
+use crate::output::{all, combine};
+use crate::release::Manifest;
+
+/// The run for which the jobs are read.
+pub(super) struct JobSurvey<'a> {
+    pub(super) cluster: &'a Cluster<'a>,
+    pub(super) fleet: &'a Fleet,
+    /// The current release.
+    pub(super) release: Option<&'a ReleaseId>,
+    /// Whether the run deploys the versions of a saved release.
+    pub(super) restores: bool,
+    pub(super) is_dry_run: bool,
+}
+
+impl JobSurvey<'_> {
+    /// Fills [`World::jobs`] for the `selected` services, which must be sealed.
+    pub(super) async fn observe(
+        &self,
+        project: &Project,
+        selected: &BTreeSet<String>,
+        world: &mut World,
+    ) -> Result<(), Failure> {
+        let cluster = self.cluster;
+        let services = selected.iter().map(|key| &project.services[key]);
+        let (jobs, servers): (Vec<_>, Vec<_>) =
+            services.partition(|service| may_complete(service, project));
+        for server in servers {
+            let others = world.job_versions(&server.key).to_vec();
+            world.jobs.insert(server.key.to_lowercase(), JobHistory { wanted: None, others });
+        }
+        if jobs.is_empty()
+            || cluster.retry(|| cluster.agent.level()).await? < Some(Level::HISTORY.0)
+        {
+            return Ok(());
+        }
+        let keys = Keys::read(self.fleet).await?;
+        for service in jobs {
+            let mut versions = self.recorded(service, world, &keys).await;
+            self.await_exits(service, world, &mut versions).await?;
+            for version in &mut versions {
+                identify(version, service, world, &keys);
+                forget_lost_tasks(version, service, world);
+            }
+            mark_stopped(&versions, world);
+            let id = keys.id(&service.version);
+            let wanted = JobVersion { id, mode: service.mode(), ..JobVersion::default() };
+            let history = JobHistory::open(versions, wanted, self.restores);
+            self.check_keys(service, &history, &keys)?;
+            world.jobs.insert(service.key.to_lowercase(), history);
+        }
+        if self.is_dry_run { Ok(()) } else { keys.replicate().await }
+    }
+
+    async fn recorded(&self, service: &Service, world: &World, keys: &Keys<'_>) -> Vec<JobVersion> {
+        let Some(record) = world.deployments.get(&service.key.to_lowercase()) else {
+            return Vec::new();
+        };
+        // The counts are 0 once `down` has begun.
+        if !record.job_versions.is_empty() || record.nodes.values().all(|count| *count == 0) {
+            return record.job_versions.clone();
+        }
+        let manifest = match self.release {
+            Some(id) => ReleaseStore(self.fleet).manifest(id).await.unwrap_or_default(),
+            None => Manifest::default(),
+        };
+        let released = manifest.services.get(&service.key).map(|saved| &saved.version);
+        Vec::from_iter(adoption::adopt(service, record, world, released, keys))
+    }
+
+    /// Waits for the reports on the containers that have just exited with 0.
+    async fn await_exits(
+        &self,
+        service: &Service,
+        world: &World,
+        versions: &mut [JobVersion],
+    ) -> Result<(), Failure> {
+        let tasks = versions.iter_mut().flat_map(|version| &mut version.tasks);
+        let pending = tasks.filter(|(_, task)| task.state == TaskState::Pending);
+        let waits = pending.map(async |(id, task)| {
+            let container = find(world, id).filter(|container| !container.parked);
+            if let Some(exited) = container.filter(|found| found.state == State::Exited(0)) {
+                let reported =
+                    await_report(self.cluster, exited, |state| state != TaskState::Pending);
+                task.state = after_exit(reported.await?, service.kind);
+            }
+            Ok(())
+        });
+        all(waits).await.map(drop)
+    }
+
+    /// Says so if the completed version cannot be compared with the wanted one.
+    fn check_keys(
+        &self,
+        service: &Service,
+        history: &JobHistory,
+        keys: &Keys<'_>,
+    ) -> Result<(), Failure> {
+        let is_unknown = |version: &JobVersion| {
+            (self.restores || version.stage != JobStage::Superseded)
+                && version.completed().next().is_some()
+                && !keys.can_read(&version.id)
+        };
+        let is_new = history.wanted.iter().all(|wanted| wanted.tasks.is_empty());
+        if is_new && history.others.iter().any(is_unknown) {
+            combine(keys.failures.clone())?;
+            self.cluster.output.explain(&format!(
+                "warning: {}: counts as changed and runs again, because its container is gone and \
+                 no reachable manager has this user's key to its record; always deploy as one user",
+                service.key
+            ));
+        }
+        Ok(())
+    }
+}
+
+impl Run<'_> {
+    /// Whether the record lists a container of the wanted version, so that it may complete.
+    pub(super) fn is_task(&self, container: &Container) -> bool {
+        let jobs = self.jobs.borrow();
+        let history = jobs.get(&container.service.to_lowercase());
+        history.is_some_and(|history| history.state(container).is_some())
+    }
+
+    /// Waits for the report on a task that has exited with 0, or that is gone. `kind` is `None` if
+    /// the exit code is unknown. Returns whether the task has completed.
+    pub(super) async fn confirm_completion(
+        &self,
+        container: &Container,
+        kind: Option<Kind>,
+    ) -> Result<bool, Failure> {
+        // A report of a stop may be about the container's previous start.
+        let is_final = |state| state == TaskState::Completed;
+        let reported = await_report(self.cluster, container, is_final).await?;
+        let state = kind.map_or(reported, |kind| after_exit(reported, kind));
+        if let Some(history) = self.jobs.borrow_mut().get_mut(&container.service.to_lowercase()) {
+            history.list(container, state);
+        }
+        Ok(state == TaskState::Completed)
+    }
+
+    /// Whether an old container has completed, perhaps since the run began.
+    pub(super) async fn has_completed(&self, old: &Container) -> bool {
+        match task_state(self.prepared.world.job_versions(&old.service), old.task_id()) {
+            None => false,
+            Some(TaskState::Completed) => true,
+            Some(_) => matches!(read_report(self.cluster, old).await, Ok(TaskState::Completed)),
+        }
+    }
+}
+
+/// Forgets the completions of the removed services that none of the `releases` has.
+pub(super) async fn forget_removed(
+    cluster: &Cluster<'_>,
+    prepared: &Prepared,
+    releases: &[ReleaseId],
+) -> Result<(), Failure> {
+    let Prepared { world, fleet, scope, .. } = prepared;
+    let is_unselected = |record: &Deployment| {
+        !record.job_versions.is_empty() && !world.jobs.contains_key(&record.service)
+    };
+    if scope.local_only || !world.deployments.values().any(is_unselected) {
+        return Ok(());
+    }
+    let manifests = ReleaseStore(fleet).manifests(releases).await;
+    let Some(manifests) = Option::<Vec<_>>::from_iter(manifests) else { return Ok(()) };
+    let released = manifests.iter().flat_map(|manifest| manifest.services.keys());
+    let released = BTreeSet::from_iter(released.map(|key| key.to_lowercase()));
+    for record in cluster.retry(|| cluster.agent.project(cluster.project)).await?.deployments {
+        let is_removed = record.job_versions.iter().all(|job| job.stage == JobStage::Superseded);
+        if is_unselected(&record) && is_removed && !released.contains(&record.service) {
+            cluster.record(&Deployment { job_versions: Vec::new(), ..record }).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether an exit with 0 is recorded as completion. A service whose namespaces or volumes another
+/// one uses is left out, because that one needs its container.
+fn may_complete(service: &Service, project: &Project) -> bool {
+    let policy = service.settings().restart.unwrap_or_default();
+    let is_marked_server = service.deploy.failover.is_some() && !service.deploy.failover_by_default;
+    let is_owner = project.services.values().any(|other| other.shares.contains(&service.key));
+    let is_batch = policy.starts_with("on-failure") && !is_marked_server;
+    (service.kind != Kind::Server || is_batch) && !is_owner
+}
+
+/// Gives a version the ID that this run would give it. Its containers stand in for a missing key.
+fn identify(version: &mut JobVersion, service: &Service, world: &World, keys: &Keys<'_>) {
+    if keys.matches(&version.id, &service.version) {
+        version.id = keys.id(&service.version);
+    } else if !keys.can_read(&version.id)
+        && let Some(label) = version.tasks.keys().find_map(|id| find(world, id)?.version.as_ref())
+    {
+        version.id = keys.id(label);
+    }
+}
+
+/// Drops the tasks that can no longer complete, and a global service's tasks on removed nodes.
+fn forget_lost_tasks(version: &mut JobVersion, service: &Service, world: &World) {
+    version.tasks.retain(|id, task| match (&task.node, task.state) {
+        (node, TaskState::Completed) => node.is_some() || !service.deploy.global,
+        (Some(node), _) => world.is_down(node) || find(world, id).is_some(),
+        (None, _) => false,
+    });
+}
+
+/// Lets the containers that have shut down cleanly count as terminated, and not as successful.
+fn mark_stopped(versions: &[JobVersion], world: &mut World) {
+    let inventories = world.nodes.values_mut().flat_map(|node| &mut node.inventory);
+    for container in inventories.flat_map(|inventory| &mut inventory.containers) {
+        let is_stopped = task_state(versions, &container.id) == Some(TaskState::Stopped);
+        if is_stopped && container.state == State::Exited(0) {
+            container.state = TERMINATED;
+        }
+    }
+}
+
+fn find<'a>(world: &'a World, short_id: &str) -> Option<&'a Container> {
+    world.all_containers().find(|container| container.id.starts_with(short_id))
+}
+
+/// The state of a task that has exited with 0. Without a report, only a server is in doubt.
+fn after_exit(reported: TaskState, kind: Kind) -> TaskState {
+    match reported {
+        TaskState::Pending if kind != Kind::Server => TaskState::Completed,
+        reported => reported,
+    }
+}
+
+/// Waits for a limited time until a task's state `is_final`, and returns the last one.
+async fn await_report(
+    cluster: &Cluster<'_>,
+    container: &Container,
+    is_final: fn(TaskState) -> bool,
+) -> Result<TaskState, Failure> {
+    let began = Instant::now();
+    loop {
+        let state = read_report(cluster, container).await?;
+        if is_final(state) || began.elapsed() >= REPORT_TIMEOUT {
+            return Ok(state);
+        }
+        sleep((began.elapsed() / 2).max(POLL)).await;
+    }
+}
+
+async fn read_report(cluster: &Cluster<'_>, container: &Container) -> Result<TaskState, Failure> {
+    let records = cluster.retry(|| cluster.agent.project(cluster.project)).await?.deployments;
+    let own = records.iter().find(|record| record.service.eq_ignore_ascii_case(&container.service));
+    Ok(own.and_then(|record| task_state(&record.job_versions, &container.id)).unwrap_or_default())
+}
+
+/// The state of a process that SIGTERM has ended.
+const TERMINATED: State = State::Exited(143);
+/// How long an agent may take to report an exit.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);

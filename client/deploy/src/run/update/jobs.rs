@@ -1,0 +1,84 @@
+//! Lists a service's containers as tasks, so that their agents report when they complete.
+
+use std::cell::RefMut;
+use std::collections::BTreeSet;
+
+use api::error::Failure;
+use api::types::{Deployment, JobVersion, TaskState};
+
+use super::{Ending, Update};
+use crate::model::{Container, JobHistory, Kind, State};
+use crate::run::replica::Replica;
+
+impl Update<'_> {
+    pub(super) fn job_history(&self) -> RefMut<'_, JobHistory> {
+        let name = self.plan.key.to_lowercase();
+        RefMut::map(self.run.jobs.borrow_mut(), |jobs| jobs.entry(name).or_default())
+    }
+
+    /// Records a replica as a task before it starts, so that its completion outlasts this run.
+    pub(super) async fn record_task(&self, new: &Replica<'_>) -> Result<(), Failure> {
+        if self.job_history().wanted.is_none() || self.replaces_working_server() {
+            return Ok(());
+        }
+        self.list_task(&new.container);
+        self.repeat_record().await
+    }
+
+    /// Lists a container of the wanted version, unless it has completed.
+    pub(super) fn list_task(&self, container: &Container) {
+        let mut history = self.job_history();
+        let has_completed = history.state(container) == Some(TaskState::Completed)
+            || self.service.kind != Kind::Server && container.state == State::Exited(0);
+        history
+            .list(container, if has_completed { TaskState::Completed } else { TaskState::Pending });
+    }
+
+    /// Whether a container of the wanted version has completed.
+    pub(super) fn has_completed_task(&self) -> bool {
+        self.job_history().wanted.iter().flat_map(JobVersion::completed).next().is_some()
+    }
+
+    /// Prepares the tasks for the run's last `record`.
+    pub(super) fn conclude_tasks(&self, ending: Ending, record: &Deployment) {
+        let world = &self.run.prepared.world;
+        match (ending, world.jobs.get(&record.service)) {
+            (Ending::Commit, Some(_)) => self.commit_tasks(record),
+            (Ending::Rollback, Some(before)) => self.job_history().roll_back(before),
+            (Ending::Pause, _) | (_, None) => {}
+        }
+    }
+
+    fn commit_tasks(&self, record: &Deployment) {
+        let finished = self.tasks.iter().filter(|task| !task.is_abandoned.get());
+        let new = finished.filter_map(|task| Some(&task.new.get()?.container));
+        for container in new.chain(&self.plan.settled).chain(&self.plan.standbys.kept) {
+            self.list_task(container);
+        }
+        let mut remaining = BTreeSet::new();
+        for (_, ids) in
+            record.containers.iter().filter(|(node, _)| !record.replaced.contains(*node))
+        {
+            remaining.extend(ids);
+        }
+        let standbys = record.failover.iter().flat_map(|failover| &failover.standbys);
+        remaining.extend(standbys.map(|standby| &standby.container));
+        // A sidecar's earlier completions were for owners that are gone.
+        let keeps_completed = self.service.shares.is_empty();
+        let mut history = self.job_history();
+        if let Some(wanted) = &mut history.wanted {
+            wanted.tasks.retain(|id, task| {
+                remaining.contains(id) || keeps_completed && task.state == TaskState::Completed
+            });
+        }
+        history.commit();
+    }
+
+    /// Whether a new container takes over from one that serves. An exit with 0 then fails the
+    /// update, or a version that only prints its usage would take the service down.
+    fn replaces_working_server(&self) -> bool {
+        let mut old = self.plan.steps.iter().flat_map(|step| &step.old);
+        self.service.kind == Kind::Server
+            && (old.any(|old| !old.is_failing()) || self.plan.standbys.removes_running())
+    }
+}
