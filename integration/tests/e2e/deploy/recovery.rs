@@ -283,7 +283,7 @@ fn rollback_keeps_what_works(lab: &Lab) -> Result<()> {
 /// A `sh` that repeats each script that changes a container, as after a lost reply. The input
 /// arrives only after the output of the script's first line.
 const SHELL_THAT_REPEATS: &str = r#"#!/bin/sh
-case $2 in *'set_name()'*|*'state()'*|*'await_networks()'*)
+case $* in *'set_name()'*|*'state()'*|*'await_networks()'*)
     printf '%s\n' "$2" | head -n 1 | /bin/sh
     input=$(mktemp "$0.XXXXXX"); cat >"$input"
     /bin/sh "$@" <"$input" >/dev/null 2>&1
