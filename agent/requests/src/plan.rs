@@ -27,6 +27,7 @@ use desired::addresses::{ClaimState, Rings, vips_on};
 use gossip::service::{Protocol, Service, ServiceBody};
 use gossip::{ClusterState, NetworkId, NetworkSettings, NodeId, ServiceId};
 
+use crate::advice::Advice;
 use crate::policies;
 
 pub use facts::overruled;
@@ -325,8 +326,14 @@ impl<'a> Planner<'a> {
         };
         names.sort();
         let (subject, project) = (notices::subject(noun, &names), self.project);
+        let advice = Advice::new(self.state, project);
+        // Most commands that act on a deployed project lack the flag.
+        let prune = match advice.is_deployed() {
+            true => format!("`{} --prune`", advice.update_command()),
+            false => "--prune".to_owned(),
+        };
         self.plan.notices.push(format!(
-            "{subject} {is} no longer defined in project {project}; --prune removes {pronoun}"
+            "{subject} {is} no longer defined in project {project}; {prune} removes {pronoun}"
         ));
     }
 

@@ -34,7 +34,7 @@ pub(super) async fn carry_out(
             let drafts = plan.refreshed.iter().map(ServiceBody::draft).collect();
             if let Err(error) = caller.joined.write_for(caller.from, drafts).await {
                 plan.notices.push(format!(
-                    "cannot record the static addresses and bind mounts of services: {error}; run overlayd apply again"
+                    "cannot record the static addresses and bind mounts of services: {error}; run the command again"
                 ));
             }
         }

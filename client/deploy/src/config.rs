@@ -15,6 +15,7 @@ use tokio::io::AsyncWriteExt as _;
 
 pub(crate) use self::env_files::EnvFiles;
 pub(crate) use self::repair::{repair, restore_zero_limits};
+use crate::advice::Advice;
 use crate::host::find_compose;
 use crate::host::operation::{ComposeTask, HostOperation};
 use crate::host::script::strings;
@@ -40,13 +41,13 @@ const UNSET_VARIABLE: &str = "variable is not set. Defaulting to a blank string"
 /// printed.
 pub(crate) async fn read(
     shell: &Shell,
-    project: &str,
+    stack: &compose::Stack,
     flags: &[OsString],
     stdin: Option<&str>,
 ) -> Result<Value, Failure> {
     let compose = Compose::find(shell, stdin.unwrap_or_default()).await?;
     let flags: Vec<_> = flags.iter().map(|flag| flag.to_string_lossy()).collect();
-    let mut arguments = vec!["-p", project];
+    let mut arguments = vec!["-p", &stack.project];
     arguments.extend(flags.iter().map(|flag| &**flag).chain(["config"]));
     let mut output = compose.run(ComposeTask::Config, &arguments).await;
     if let Err(error) = &output
@@ -62,10 +63,11 @@ pub(crate) async fn read(
             .and_then(|output| parse_yaml(&output)),
         output => output.and_then(|output| parse(&output)),
     };
-    config.map_err(without_values).map_err(failed(
-        "Docker Compose cannot read the project".to_owned(),
-        "correct the file, and check it with docker compose config --quiet",
-    ))
+    let check = Advice::for_dialect(stack.startup.dialect).check_files;
+    let hint = format!("correct the file, and check it with `{check}`");
+    config
+        .map_err(without_values)
+        .map_err(failed("Docker Compose cannot read the project".to_owned(), &hint))
 }
 
 /// Returns the hash with which Compose labels the containers of each service of `config`.

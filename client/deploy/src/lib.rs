@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+mod advice;
 mod agent;
 mod concurrent;
 mod config;
@@ -23,6 +24,7 @@ mod swarm_comparison;
 mod templates;
 mod view;
 
+pub use advice::Advice;
 pub use config::DOCUMENT_FLAGS;
 pub use host::SshOptions;
 pub use host::manager::{Manager, SshUrl};

@@ -38,6 +38,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::error::Failure;
 use api::text::some_of;
 
+use crate::advice::Advice;
 use crate::model::{Plan, Project, Scope, Service, ServicePlan, World};
 use observed::Observed;
 pub(crate) use text::text;
@@ -101,7 +102,7 @@ pub(crate) fn selected(
     if let Some(key) = scope.services.iter().find(|key| !project.services.contains_key(*key)) {
         return Err(match project.defined.contains(key) {
             true => Failure::new(format!("service {key} is inactive or has no image"))
-                .hint("enable its profile with --profile, or give it `image` or `build`"),
+                .hint(Advice::for_dialect(project.dialect).activate),
             false => Failure::new(format!("the Compose files define no service {key}"))
                 .hint(format!("choose from {known}")),
         });

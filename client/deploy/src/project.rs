@@ -22,6 +22,7 @@ use api::types::{HealthCheck, HealthGate, Probe, Protocol, ServiceRequest};
 use compose::Stack;
 use serde_json::{Value, json};
 
+use crate::advice::Advice;
 use crate::config::restore_zero_limits;
 use crate::model::{CONTRACT_LABEL, Image, Project, Service, digest};
 use crate::view::{self, Config, Settings};
@@ -62,8 +63,9 @@ pub(crate) fn build(
     for key in stack.startup.deploy.keys() {
         let json = &config["services"][key];
         let Some(stated) = resolved.services.get(key.as_str()).filter(|_| json.is_object()) else {
+            let check = Advice::for_dialect(stack.startup.dialect).check_files;
             return Err(Failure::new(format!("Docker Compose does not list service {key}"))
-                .hint("check the files and profiles with `docker compose config`"));
+                .hint(format!("check the files with `{check}`")));
         };
         let mut service = outline(stack, key, stated, json);
         network::complete(&mut service, stack, stated, config);
@@ -173,6 +175,7 @@ fn outline(stack: &Stack, key: &str, stated: &Settings<'_>, json: &Value) -> Ser
     depends_on.retain(|other, _| startup.deploy.contains_key(other));
     shares.retain(|other| startup.deploy.contains_key(other));
     Service {
+        project: stack.project.clone(),
         key: key.to_owned(),
         record: request.map(|request| format!("{}_{}", stack.project, request.name)),
         deploy: startup.deploy[key].clone(),

@@ -18,6 +18,7 @@ mod execution;
 mod exploration;
 mod failover;
 mod faults;
+mod hints;
 mod images;
 mod invariants;
 mod jobs;

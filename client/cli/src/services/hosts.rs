@@ -43,9 +43,11 @@ pub(crate) async fn require_manager(client: &Client, command: &str) -> Result<()
     let status = client.status().await?;
     if status.node.is_some_and(|node| !node.is_manager()) {
         let message = format!("`overlayd {command}` needs a manager, and this node is a worker");
-        return Err(Failure::forbidden(ErrorCode::NotAManager, message).hint(
-            "run it on a manager; `overlayd rollout` replaces containers on this host only",
-        ));
+        let hint = match command {
+            "up" => "run it on a manager; `overlayd rollout` replaces containers on this host only",
+            _ => "run it on a manager",
+        };
+        return Err(Failure::forbidden(ErrorCode::NotAManager, message).hint(hint));
     }
     if status.cluster.is_some_and(|cluster| cluster.level < Some(Level::STACKS.0)) {
         let message = format!("`overlayd {command}` needs protocol level {}", Level::STACKS.0);

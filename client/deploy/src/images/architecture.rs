@@ -28,12 +28,15 @@ pub(crate) fn check_architecture(
     if runs_on(image, architecture, machine) {
         return Ok(());
     }
+    let mut hint =
+        "push a multi-platform image to a registry, or constrain node.platform.arch".to_owned();
+    if image.can_state_platform {
+        hint +=
+            &format!("; if the host emulates {architecture}, add `platform: linux/{architecture}`");
+    }
     Err(Failure::new(format!("the image {} cannot run on {node}", image.name))
         .because_of(format!("its architecture is {architecture}, but the host is {machine}"))
-        .hint(format!(
-            "push a multi-platform image to a registry, or constrain node.platform.arch; if the \
-             host emulates {architecture}, add `platform: linux/{architecture}`"
-        )))
+        .hint(hint))
 }
 
 /// As [`check_architecture`], for an image that was built on the machine that runs the command.
@@ -44,10 +47,13 @@ pub(crate) fn check_unsent(
     machine: &str,
 ) -> Result<(), Failure> {
     let platform = format!("linux/{}", docker_name(machine));
+    let mut build = format!("run `docker build --platform {platform}`");
+    if image.can_state_platform {
+        build += &format!(", or add `platform: {platform}` to a service with `build`");
+    }
     check_architecture(image, architecture, node, machine).map_err(|failure| {
         failure.hint(format!(
-            "add `platform: {platform}` to a service with `build`, or run `docker build --platform \
-             {platform}`; for hosts with different CPUs, push a multi-platform image to a registry"
+            "{build}; for hosts with different CPUs, push a multi-platform image to a registry"
         ))
     })
 }

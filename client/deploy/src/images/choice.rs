@@ -14,6 +14,7 @@ use super::reference::{own_digest, pulled_digest, repository};
 use super::stock::Stock;
 use super::survey::Survey;
 use super::{Choice, Origin, Report, find, history, registry};
+use crate::advice::Advice;
 use crate::concurrent::join_all;
 use crate::host::{Host, StoredImage};
 use crate::model::{Container, Image, Service};
@@ -124,8 +125,10 @@ impl<'a> Search<'a> {
         {
             (self.report)(&format!(
                 "notice: {name} was built, tagged or loaded on {}, so its tag is not followed; \
-                 set `pull_policy` to `always` to follow it, or to `never` to omit this notice",
-                self.local().name
+                 to follow it, {}; to omit this notice, {}",
+                self.local().name,
+                self.service.advice().follow_tag,
+                self.service.advice().keep_image
             ));
         }
         verdict
@@ -228,8 +231,10 @@ impl<'a> Search<'a> {
             ),
             (Some(Choice { label, image: Image { source, .. }, origin, .. }), _) => {
                 let remedy = match origin {
-                    Origin::Unknown => "; if no registry has it, set `pull_policy: never`",
-                    Origin::Registry | Origin::Pulled => "",
+                    Origin::Unknown => {
+                        format!("; if no registry has it, {}", self.service.advice().keep_image)
+                    }
+                    Origin::Registry | Origin::Pulled => String::new(),
                 };
                 format!("warning: {failed}, so {label} from {source} runs instead: {error}{remedy}")
             }
@@ -274,10 +279,11 @@ impl<'a> Search<'a> {
 
     fn warn_diverged(&self, choice: Choice) -> Choice {
         let (local, name, label) = (&self.local().name, self.name(), &choice.label);
+        let Advice { follow_tag, keep_image, .. } = self.service.advice();
         (self.report)(&format!(
             "warning: the registry has another image for {name}, but {label} runs instead, because \
-             it may have been built or tagged on {local}; run `docker pull {name}` there or set \
-             `pull_policy: always` to follow the tag, or set `pull_policy: never` to keep this image"
+             it may have been built or tagged on {local}; to follow the tag, {follow_tag}; to keep \
+             this image, {keep_image}"
         ));
         Choice { may_be_outdated: true, ..choice }
     }
@@ -312,6 +318,7 @@ impl<'a> Search<'a> {
                 volumes: stored.volumes.clone(),
                 digest: digest.map(str::to_owned),
                 platform: self.platform().to_owned(),
+                can_state_platform: !self.service.is_swarm(),
                 source: host.name.clone(),
             },
             architecture: stored.architecture.clone(),

@@ -53,7 +53,7 @@ impl SavedImage {
     /// Returns the image that gives the service its saved version.
     pub(crate) fn image(&self) -> Image {
         let Self { name, identity, digest, volumes, platform, .. } = self.clone();
-        Image { name, identity, volumes, digest, platform, source: String::new() }
+        Image { name, identity, volumes, digest, platform, ..Image::default() }
     }
 
     pub(crate) fn tag(&self, project: &str) -> String {

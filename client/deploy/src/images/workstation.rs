@@ -153,9 +153,9 @@ fn judge(service: &Service, own: &LocalImage, theirs: Option<&Choice>) -> Verdic
     } else if *may_be_outdated {
         Verdict::Warn("if the registry needs a login, add --with-registry-auth")
     } else if is_from_registry {
-        Verdict::Warn("push it, or set `pull_policy: never` to send it over SSH")
+        Verdict::Warn(service.advice().send_image)
     } else {
-        Verdict::Warn("pull it on the manager, or set `pull_policy: always`")
+        Verdict::Warn(service.advice().follow_tag)
     }
 }
 

@@ -16,6 +16,8 @@ pub(crate) struct Image {
     pub(crate) digest: Option<String>,
     /// The platform that the service states, or "" for each host's own.
     pub(crate) platform: String,
+    /// Whether a hint may name `platform`, which suits neither Swarm files nor saved releases.
+    pub(crate) can_state_platform: bool,
     /// The node that has the image.
     pub(crate) source: String,
 }

@@ -9,6 +9,7 @@ use api::error::told;
 use serde_json::Value;
 
 use super::{Resources, paths_overlap};
+use crate::advice::Advice;
 use crate::view::{self, Map, Network, Settings, Volume};
 
 /// What the Compose files ask for.
@@ -26,6 +27,7 @@ pub(crate) struct Project {
 /// A service's placement, and everything that its containers are created from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Service {
+    pub(crate) project: String,
     pub(crate) key: String,
     /// The full name of the cluster's service, or `None` if the service is left to the engine.
     pub(crate) record: Option<String>,
@@ -38,6 +40,8 @@ pub(crate) struct Service {
     pub(crate) uses_slot: bool,
     /// Why the service does not get the `failover` that is its default.
     pub(crate) failover_obstacle: Option<String>,
+    /// Whether `failover` is known to suit the service, whether or not it has it.
+    pub(crate) suits_failover: bool,
     /// The services that start first, each with its Compose condition.
     pub(crate) depends_on: BTreeMap<String, &'static str>,
     /// The services whose namespaces or volumes (`volumes_from`) this one uses.
@@ -102,7 +106,11 @@ impl Service {
 
     /// The command that deploys the service, for hints.
     pub(crate) fn command(&self) -> &'static str {
-        if self.is_swarm() { "overlayd stack deploy" } else { "overlayd up" }
+        self.advice().deploy
+    }
+
+    pub(crate) fn advice(&self) -> &'static Advice {
+        Advice::for_dialect(self.dialect)
     }
 
     /// The value of `deploy.mode` that describes the service.

@@ -9,6 +9,7 @@ use api::text::some_of;
 use super::data;
 use super::observed::Observed;
 use super::replica_slots::{is_spare, runs};
+use crate::advice::Advice;
 use crate::model::{Container, Kind, Orphan, Plan, Project, Scope, Service, Source, World};
 
 /// Adds the orphans to the plan if it prunes, and otherwise a notice.
@@ -21,6 +22,7 @@ pub(super) fn plan(
 ) -> Result<(), Failure> {
     project.defined.iter().try_for_each(|key| check_disabled(project, world, key, services))?;
     let is_whole = scope.services.is_empty() && !scope.local_only;
+    let command = Advice::for_dialect(project.dialect).deploy;
     let mut kept = Vec::new();
     for (name, containers) in find(project, world) {
         let key = containers.first().map_or(&name, |container| &container.service).clone();
@@ -31,7 +33,8 @@ pub(super) fn plan(
             plan.notices.extend(unreachable(world, &name));
             plan.orphans.push(Orphan { key, containers, early });
         } else if let Some(successor) = successor {
-            let (old, new, command) = (told(&key), successor.key, successor.service.command());
+            let old = told(&key);
+            let new = successor.key;
             return Err(Failure::new(format!("{new} would write to data that {old} is using"))
                 .because_of(format!("the Compose files no longer define {old}, but it runs or restarts with Docker"))
                 .hint(format!("remove the containers of {old}, or run `{command} --prune` for the whole project")));
@@ -40,7 +43,7 @@ pub(super) fn plan(
             if let Some(left) = running.find(|any| scope.vacate.as_ref() == Some(&any.node)) {
                 let (key, node) = (told(&key), &left.node);
                 plan.blocked.push(format!(
-                    "{key}: stays on {node}; the files no longer define it, so remove it with --prune"
+                    "{key}: stays on {node}; the files no longer define it, so remove it with `{command} --prune`"
                 ));
             }
             kept.push(told(&key));
@@ -95,14 +98,21 @@ fn check_disabled(
     let (state, hint) = match active {
         Some(service) if service.is_swarm() => {
             let name = &project.name;
-            ("has 0 replicas", format!("run `overlayd service scale {name}_{old}=0` first"))
+            let hint = format!(
+                "run `overlayd service scale {name}_{old}=0` first; or, if the last deployment did \
+                 not finish, deploy once with 0 replicas of {new} too"
+            );
+            ("has 0 replicas", hint)
         }
         Some(_) => {
             ("has 0 replicas", format!("run `overlayd up {old}` first, to remove its containers"))
         }
         None => (
             "is inactive",
-            format!("remove the containers of {old}, or enable its profile if both should run"),
+            format!(
+                "remove the containers of {old}; or, if both should run, {}",
+                Advice::for_dialect(project.dialect).activate
+            ),
         ),
     };
     Err(Failure::new(format!("{new} would write to data that {old} is using"))

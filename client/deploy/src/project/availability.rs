@@ -65,16 +65,17 @@ pub(crate) fn apply_default_failover(
     live: &[Network],
 ) {
     let service = &project.services[key];
-    if !service.deploy.failover_by_default {
-        return;
-    }
     // A pin would keep traffic from the standbys.
     let is_pinned = stack.services.get(key).is_some_and(|request| request.one_replica);
     let reason = failover_obstacle(service, project, stack, live).map(|obstacle| obstacle.reason);
+    let is_suited = reason.is_none();
     let reason = reason.or_else(|| is_pinned.then(|| "it writes to a host path".into()));
     project.services.entry(key.to_owned()).and_modify(|service| {
-        service.deploy.failover = reason.is_none().then(Failover::default);
-        service.failover_obstacle = reason;
+        service.suits_failover = is_suited;
+        if service.deploy.failover_by_default {
+            service.deploy.failover = reason.is_none().then(Failover::default);
+            service.failover_obstacle = reason;
+        }
     });
 }
 
@@ -104,9 +105,7 @@ fn failover_obstacle(
     let common = others().find_map(|other| Some((service.common_mount(other)?, &other.key)));
     let sidecar = others().find(|other| other.shares.contains(&service.key));
     let request = stack.services.get(&service.key);
-    let (reason, remedy) = if service.kind == Kind::MayExit {
-        ("it may be a job; set `x-overlayd.failover` if it is not".into(), None)
-    } else if service.kind == Kind::Job {
+    let (reason, remedy) = if service.kind == Kind::Job {
         ("it is a job".into(), None)
     } else if service.deploy.global {
         ("it is global, so every eligible node already runs it".into(), None)
@@ -127,7 +126,7 @@ fn failover_obstacle(
         let reason = "it is not a service on an overlay network, where agents count its replicas";
         (reason.into(), Some("attach it to an overlay network"))
     } else if let Some(what) = service.exclusive {
-        let remedy = "do without `container_name`, static addresses and ports in host mode";
+        let remedy = service.advice().share_host;
         (format!("it has {what}"), Some(remedy))
     } else if service.uses_slot {
         let reason = "it uses {{.Task.Slot}}, and a standby has no slot";
@@ -135,6 +134,9 @@ fn failover_obstacle(
     } else if !request?.select.iter().any(|selector| selects(selector, service, &project.name)) {
         let reason = "`x-overlayd.select` would not select its standbys";
         (reason.into(), Some("select by an `overlayd.` label that the service has under `labels`"))
+    } else if service.kind == Kind::MayExit {
+        // This comes last, because the key overcomes no other obstacle.
+        ("it may be a job; set `x-overlayd.failover` if it is not".into(), None)
     } else {
         return None;
     };

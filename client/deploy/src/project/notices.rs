@@ -18,7 +18,7 @@ const CHECKS: [(&str, Applies); 11] = [
     ),
     (
         "with `on-failure`, a container that shuts down cleanly stays down after a reboot or a \
-         restart of Docker; use `condition: any` or `restart: unless-stopped`",
+         restart of Docker; set `deploy.restart_policy.condition: any`",
         |service, _| {
             let policy = service.settings().restart.unwrap_or_default();
             service.kind == Kind::Server && policy.starts_with("on-failure")

@@ -211,9 +211,14 @@ impl Replay {
         let (Some(Container { node, .. }), number) = (other, manifest.number) else {
             return Ok(());
         };
+        let hint = format!(
+            "run `{}` again, or `overlayd stack rollback {} --to {number}`",
+            service.command(),
+            service.project
+        );
         Err(Failure::new(format!("{key} on {node} runs another version than release {number}"))
             .because_of("a deployment did not finish or missed that host, or `rollout` has run")
-            .hint(format!("deploy again, or run `overlayd stack rollback STACK --to {number}`")))
+            .hint(hint))
     }
 
     fn keeps_image(&self, key: &str) -> bool {

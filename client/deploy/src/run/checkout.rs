@@ -244,7 +244,7 @@ fn refusal(key: &str, source: &str, mounted: &[&String]) -> Failure {
         ),
         None => {
             "use a named volume for data and `configs` for files, or a path that exists on the \
-                 service's hosts; `overlayd up` also takes `./PATH`"
+                 service's hosts; only in a Compose file, a relative path works too"
                 .to_owned()
         }
     })

@@ -13,6 +13,7 @@ use types::spec::Party;
 
 use super::cluster::Cluster;
 use super::input::{Input, UpOptions};
+use crate::advice::Advice;
 use crate::model::{Service, World};
 use crate::output::combine;
 use crate::project;
@@ -35,10 +36,7 @@ pub(super) fn checked_record(
         && world.is_deployed()
         && !options.switch_dialect
     {
-        let command = match dialect {
-            Dialect::Compose => "overlayd up",
-            Dialect::Swarm => "overlayd stack deploy",
-        };
+        let command = Advice::for_dialect(dialect).deploy;
         return Err(Failure::new(format!("{name} was deployed with `{command}`"))
             .because_of(
                 "this command reads files by other rules, so passwords and mounts may change",
@@ -82,12 +80,13 @@ pub(super) async fn check_level(
 
 /// Refuses the rollout of a service that has or should have standbys.
 pub(super) fn check_no_failover(services: &[&Service], world: &World) -> Result<(), Failure> {
-    for Service { key, deploy, .. } in services {
+    for service @ Service { key, deploy, .. } in services {
         let record = world.deployments.get(&key.to_lowercase());
         if deploy.failover.is_some() || record.is_some_and(|record| record.failover.is_some()) {
+            let command = service.command();
             return Err(Failure::new(format!("cannot roll out {key}, which has `failover`"))
                 .because_of("its standbys on other hosts would keep the old version")
-                .hint("run `overlayd up` on a manager, or name only other services"));
+                .hint(format!("run `{command}` on a manager, or name only other services")));
         }
     }
     Ok(())
@@ -173,7 +172,7 @@ pub(super) fn check_network_lists(request: &ApplyRequest, live: &[Network]) -> R
 }
 
 const APPLY_FIRST: &str =
-    "run `overlayd apply` with these files first, or `overlayd up` on a manager";
+    "run `overlayd apply` with these files first, or deploy them on a manager";
 
 #[cfg(test)]
 mod tests {

@@ -36,6 +36,8 @@ pub(super) struct Fleet {
     pub(super) connector: Rc<Connector>,
     /// Whether the command runs on another machine than its agent, with `-H`.
     pub(super) is_remote: bool,
+    /// Whether the command uses only this host, and so has no `--skip-host`.
+    is_local_only: bool,
     /// Whether the agent had the records of all reachable hosts when the project was observed.
     pub(super) has_converged: Cell<bool>,
     /// The manifests that have been read, by digest.
@@ -56,6 +58,7 @@ impl Fleet {
         })
         .await?;
         nodes.sort_by(|a, b| a.id.cmp(&b.id));
+        let is_local_only = ssh.is_none();
         let ssh = ssh.cloned().unwrap_or_default();
         check_names(&ssh, &nodes)?;
         let mut skipped = Vec::new();
@@ -100,6 +103,7 @@ impl Fleet {
             unconfirmed,
             connector,
             is_remote: ssh.manager.is_some(),
+            is_local_only,
             has_converged: Cell::default(),
             manifests: RefCell::default(),
             leases: leases(),
@@ -156,11 +160,14 @@ impl Fleet {
         combine(failures).map_err(|cause| {
             let message = "a host cannot be used, so nothing was changed".to_owned();
             let mut failure = wrap(message, cause, "repair the host");
+            if self.is_local_only {
+                return failure;
+            }
             let is_local = |node: &&api::types::Node| node.this && is_needed(&node.name);
             let local = self.nodes.iter().find(is_local);
             let action = match local.is_some_and(|node| self.unusable.contains_key(&node.name)) {
                 true if self.is_remote => "name another manager with -H, and add",
-                true => "run `overlayd up` or `down` on another manager with",
+                true => "run this command on another manager with",
                 false => "add",
             };
             let skip = format!("; to go on without the host, {action} {}", flags.join(" "));

@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout};
 use super::cluster::Cluster;
 use super::fleet::{Fleet, is_down};
 use super::follow::{Printer, follow};
+use crate::advice::Advice;
 use crate::concurrent::join_all;
 use crate::host::lease::with_leases;
 use crate::host::logs::{LogQuery, LogStream};
@@ -124,14 +125,17 @@ async fn find_logs<'a>(
     }
     let project = cluster.project;
     let (what, hint) = if !options.previous {
-        ("containers", "`overlayd service ls` lists services as PROJECT_SERVICE")
-    } else if cluster.retry(|| cluster.agent.project(project)).await?.releases.is_empty() {
-        (
-            "saved logs",
-            "deploy it with `overlayd up --save` to keep the logs of replaced containers",
-        )
+        ("containers", "`overlayd service ls` lists services as PROJECT_SERVICE".to_owned())
     } else {
-        ("saved logs", "a log is saved when a deployment removes its container; omit --previous")
+        let state = cluster.retry(|| cluster.agent.project(project)).await?;
+        let command = Advice::for_dialect(state.dialect).deploy_and_save;
+        let hint = match state.releases.is_empty() {
+            true => format!("deploy it with `{command}` to keep the logs of replaced containers"),
+            false => {
+                "a log is saved when a deployment removes its container; omit --previous".to_owned()
+            }
+        };
+        ("saved logs", hint)
     };
     let service = missing.map(|name| format!("service {name} of ")).unwrap_or_default();
     let message = format!("{service}project {project} has no {what} on the reachable hosts");

@@ -86,9 +86,7 @@ impl Prepared {
         let config = async {
             match &input.replay {
                 Some(replay) => Ok(replay.release.manifest.config.clone()),
-                None => {
-                    config::read(&shell, cluster.project, compose_flags, stdin.as_deref()).await
-                }
+                None => config::read(&shell, &input.stack, compose_flags, stdin.as_deref()).await,
             }
         };
         let (config, observed) = tokio::join!(config, observe);

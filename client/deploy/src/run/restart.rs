@@ -24,6 +24,7 @@ use super::definitions::Definitions;
 use super::fleet::Fleet;
 use super::prepare::Prepared;
 use super::replica::{ExpectedPorts, Goal, Replica, UNCHECKED_UPTIME};
+use crate::advice::Advice;
 use crate::agent::Fenced;
 use crate::host::lease::with_leases;
 use crate::host::{SshOptions, System};
@@ -70,7 +71,7 @@ pub(crate) async fn restart_services(
     let Prepared { fleet, world, saved, .. } = &prepared;
     let is_needed = |node: &str| !ssh.skipped.contains(node) && has_replicas(world, services, node);
     fleet.require(is_needed, output)?;
-    let groups = selection::groups(world, saved, services)?;
+    let groups = selection::groups(world, saved, services, Advice::for_dialect(state.dialect))?;
 
     // A hold changes no port, so one that is in use on some node must not refuse it.
     let request = ApplyRequest { project: project.into(), ports_later: true, ..Default::default() };

@@ -22,6 +22,7 @@ use super::rollback::roll_back;
 use super::saving;
 use super::survey::report_containers;
 use super::update::{Ending, Update};
+use crate::advice::Advice;
 use crate::agent::Fenced;
 use crate::concurrent::join_all;
 use crate::host::System;
@@ -220,7 +221,12 @@ async fn execute<'a>(run: &'a Run<'a>, journal: Option<&Journal>) -> Result<(), 
     if action == OnFailure::Pause {
         let message =
             format!("the update of {name} failed, and is paused as `failure_action` says");
-        let paused = wrap(message, cause, "run the command again with corrected or previous files");
+        let command = Advice::for_dialect(run.prepared.project.dialect).deploy;
+        let mut hint = format!("run `{command}` with corrected or previous files");
+        if let Some(release) = run.prepared.last_finished() {
+            hint += &format!(", or `overlayd stack rollback {name} --to {}`", release.number);
+        }
+        let paused = wrap(message, cause, &hint);
         return Err(match all(updates.iter().map(|update| update.conclude(Ending::Pause))).await {
             Ok(_) => paused,
             Err(left) => paused.because_of(format!("while recording what runs: {left}")),

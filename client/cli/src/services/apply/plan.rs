@@ -34,7 +34,7 @@ pub(super) async fn dry_run(
 pub(super) fn with_remedy(mut error: ClientError, compose: &str) -> ClientError {
     let remedy = if error.has_code(ErrorCode::SubnetTaken) {
         format!(
-            "if this stack has the subnet under plain Compose, run `{compose} down` on that host, then apply again"
+            "if this stack has the subnet under plain Compose, run `{compose} down` on that host, then repeat this command"
         )
     } else if error.has_code(ErrorCode::NetworkInUse) {
         "or apply without --prune, and follow the printed steps".to_owned()

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use api::text::some_of;
-use compose::Stack;
+use compose::{Dialect, Stack};
 
 use super::difference::line;
 use super::files::notice;
@@ -30,7 +30,8 @@ fn host_data(stack: &Stack) -> String {
 
 fn restart(stack: &Stack) -> String {
     let keys = Vec::from_iter(&stack.startup.lifecycle.not_restarted);
-    if keys.is_empty() {
+    // `stack deploy` restarts by default, and reports a policy that does not.
+    if keys.is_empty() || stack.startup.dialect == Dialect::Swarm {
         return String::new();
     }
     notice(

@@ -4,10 +4,8 @@ use std::io::sink;
 
 use api::client::Client;
 use api::error::Failure;
-use api::types::{
-    Backend, BackendHealth, Deployment, Dialect, DrainRequest, Node, Service, StandbyState,
-};
-use deploy::{Operation, UpOptions};
+use api::types::{Backend, BackendHealth, Deployment, DrainRequest, Node, Service, StandbyState};
+use deploy::{Advice, Operation, UpOptions};
 
 use super::flags::RunArgs;
 use super::releases::replay;
@@ -34,10 +32,7 @@ pub(crate) async fn vacate(
             continue;
         }
         if state.releases.is_empty() {
-            let command = match state.dialect {
-                Dialect::Compose => "overlayd up --save",
-                Dialect::Swarm => "overlayd stack deploy",
-            };
+            let command = Advice::for_dialect(state.dialect).deploy_and_save;
             staying.push(format!("{project}: no saved release; deploy it with `{command}`"));
         } else {
             movable.push(project);

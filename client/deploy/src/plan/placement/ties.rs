@@ -95,7 +95,7 @@ pub(super) fn report_drained<'a>(
     tie: impl Fn(&str) -> Option<Tie<'a>>,
     plan: &mut Plan,
 ) {
-    let Service { key, deploy, kind, .. } = of.service;
+    let Service { project, key, deploy, kind, .. } = of.service;
     let will_run = |replica: &&ReplicaSlot<'_>| {
         *kind == Kind::Server && of.is_selected
             || *kind != Kind::Job && replica.containers().any(runs)
@@ -105,6 +105,9 @@ pub(super) fn report_drained<'a>(
         let advice = match tie(node) {
             _ if deploy.global => "a global service runs on every eligible node".to_owned(),
             Some(Tie::Data(holder)) => explain_data(holder),
+            _ if !of.leaves(node) && !of.service.suits_failover => {
+                format!("to move it, add the constraint `node.hostname != {node}`")
+            }
             _ if !of.leaves(node) => format!(
                 "`up` moves only services with `x-overlayd.failover`; set that, or add the \
                  constraint `node.hostname != {node}`"
@@ -117,7 +120,7 @@ pub(super) fn report_drained<'a>(
             _ if of.is_selected => {
                 "no other node has room for it; add a node, or change its placement".to_owned()
             }
-            _ if of.service.is_swarm() => "`overlayd stack rebalance` moves it".to_owned(),
+            _ if of.service.is_swarm() => format!("`overlayd stack rebalance {project}` moves it"),
             _ => format!("run `overlayd up {key}` to move it"),
         };
         if of.vacates(node) && !deploy.global {

@@ -8,6 +8,7 @@ use api::error::Failure;
 use api::types::ServiceRequest;
 use serde_json::json;
 
+use crate::advice::Advice;
 use crate::model::{Container, Kind, Project, Service, State, World};
 use crate::run::definitions::is_held;
 
@@ -27,13 +28,14 @@ pub(super) fn groups<'a>(
     world: &'a World,
     definitions: &[ServiceRequest],
     services: &[String],
+    advice: &Advice,
 ) -> Result<Vec<Group<'a>>, Failure> {
     let eligible = || world.all_containers().filter(|any| is_eligible(world, any));
     let mut groups = Vec::<Group<'_>>::new();
     for name in services {
         let mut own: Vec<_> = eligible().filter(|any| belongs(any, name)).collect();
         if own.is_empty() {
-            check_no_update(world, name)?;
+            check_no_update(world, name, advice)?;
             return Err(Failure::new(format!(
                 "{name} has no container to restart on the reachable hosts"
             ))
@@ -63,7 +65,9 @@ pub(super) fn groups<'a>(
     }
     let mut touched =
         groups.iter().flat_map(|group| group.members.iter().chain(&group.network_owner));
-    touched.try_for_each(|container| check_no_update(world, &container.service.to_lowercase()))?;
+    touched.try_for_each(|container| {
+        check_no_update(world, &container.service.to_lowercase(), advice)
+    })?;
     Ok(groups)
 }
 
@@ -118,7 +122,7 @@ fn is_eligible(world: &World, container: &Container) -> bool {
 }
 
 /// Refuses a service whose update is unfinished. Only a deployment knows which containers stay.
-fn check_no_update(world: &World, name: &str) -> Result<(), Failure> {
+fn check_no_update(world: &World, name: &str, advice: &Advice) -> Result<(), Failure> {
     let is_left_over = |container: &&Container| match container.is_standby() {
         true => !world.listed_standbys(name).contains(&container.as_standby()),
         false => container.parked || container.is_half_parked || container.state == State::Created,
@@ -133,7 +137,7 @@ fn check_no_update(world: &World, name: &str) -> Result<(), Failure> {
     };
     Err(Failure::new(format!("cannot restart {name}, because its last update is unfinished"))
         .because_of(cause)
-        .hint("run `overlayd up` or `overlayd stack deploy` again first"))
+        .hint(format!("run `{}` again first", advice.deploy)))
 }
 
 fn belongs(container: &Container, name: &str) -> bool {
