@@ -148,3 +148,46 @@ pub(crate) fn describe(state: &ClusterState, version: &JobVersion) -> shown::Job
 }
 
 const MAX_TEXT_BYTES: usize = 64;
+
+#[cfg(test)]
+mod tests {
+    use desired::testing::Cluster;
+
+    use super::*;
+
+    fn version(id: &str, tasks: usize) -> shown::JobVersion {
+        let tasks = (0..tasks).map(|index| (format!("{index:012}"), shown::JobTask::default()));
+        shown::JobVersion { id: id.into(), tasks: tasks.collect(), ..Default::default() }
+    }
+
+    /// The number of stored tasks of each version.
+    fn stored(level: Level, versions: &[shown::JobVersion]) -> Result<Vec<usize>, String> {
+        let mut cluster = Cluster::new(1);
+        cluster.state.compatibility.level = level;
+        match record(&cluster.state, versions, |_| Ok(cluster.node(0))) {
+            Ok(records) => Ok(records.iter().map(|record| record.tasks.len()).collect()),
+            Err(failure) => Err(failure.code),
+        }
+    }
+
+    #[test]
+    fn tasks_are_stored_from_level_6_and_the_latest_version_has_precedence() {
+        let versions = [version("old", 300), version("new", 300)];
+        assert_eq!(stored(Level::HISTORY, &versions), Ok(vec![200, 300]));
+        assert_eq!(stored(Level::OPERATIONS, &versions), Ok(Vec::new()));
+    }
+
+    #[test]
+    fn invalid_versions_are_refused() {
+        let current = shown::JobVersion { current: true, ..version("a", 1) };
+        let mut misnamed = version("a", 0);
+        misnamed.tasks.insert("../web".into(), shown::JobTask::default());
+        let long = version(&"a".repeat(65), 1);
+        for versions in [vec![version("a", 1); 13], vec![current; 2], vec![misnamed], vec![long]] {
+            assert_eq!(
+                stored(Level::HISTORY, &versions).expect_err("it is invalid"),
+                ErrorCode::BadRequest
+            );
+        }
+    }
+}

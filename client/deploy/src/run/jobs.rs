@@ -59,12 +59,12 @@ impl JobSurvey<'_> {
             self.await_exits(service, world, &mut versions).await?;
             for version in &mut versions {
                 identify(version, service, world, &keys);
-                forget_lost_tasks(version, service, world);
             }
             mark_stopped(&versions, world);
             let id = keys.id(&service.version);
             let wanted = JobVersion { id, mode: service.mode(), ..JobVersion::default() };
-            let history = JobHistory::open(versions, wanted, self.restores);
+            let mut history = JobHistory::open(versions, wanted, self.restores);
+            history.wanted.iter_mut().for_each(|wanted| forget_lost_tasks(wanted, service, world));
             self.check_keys(service, &history, &keys)?;
             world.jobs.insert(service.key.to_lowercase(), history);
         }

@@ -211,8 +211,8 @@ impl<'a> Replica<'a> {
         }
     }
 
-    /// Judges Docker's state of the container. For a task, its agent says whether an exit with 0 was
-    /// a completion, also after a prune.
+    /// Judges Docker's state of the container. For a task, its agent says whether an exit with 0
+    /// was a completion, also after a prune.
     async fn observe(&self, uptime: &mut Uptime, goal: Goal) -> Result<Verdict, Failure> {
         let Self { run, container, kind, .. } = self;
         let is_task = run.is_task(container);

@@ -116,10 +116,10 @@ fn kinds(page: &str) -> [(Value, usize); 7] {
     ]
 }
 
+/// Adds a service that fails once its time to recover has passed.
 fn failing(mut file: Value) -> Value {
-    file["services"]["web"]["environment"]["PAGE"] = json!("broken");
-    file["services"]["web"]["depends_on"] = json!(["task"]);
-    file
+    file["services"]["last"] = service("broken", json!({}));
+    swarm(file)
 }
 
 fn finish(task: &mut Container) {

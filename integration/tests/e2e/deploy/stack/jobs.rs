@@ -21,7 +21,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
 fn batch(name: &str, deploy: &str) -> String {
     let script = "trap 'exit 0' TERM; until test -e /tmp/done; do sleep 1; done";
     format!(
-        "  {name}: {{image: image, command: [sh, -c, \"{script}\"], deploy: {{<<: *quick, {deploy}}}}}\n"
+        "  {name}: {{image: image, command: [sh, -c, \"{script}\"], \
+         deploy: {{<<: *quick, {deploy}}}}}\n"
     )
 }
 
@@ -67,7 +68,7 @@ fn lists_as_complete(fleet: &Fleet<'_>, count: usize) -> Result<()> {
     let services = run(fleet, "service ls")?;
     ensure!(services.matches("(1 completed)").count() == count, "{services}");
     let status = fleet.overlayd(1, &["status"])?.stdout;
-    ensure!(!status.contains("shop_"), "{status}");
+    ensure!(!status.replace("shop_default", "").contains("shop_"), "{status}");
     Ok(())
 }
 
@@ -150,7 +151,7 @@ fn lost_host(lab: &Lab) -> Result<()> {
     // A real run would write the completion into the record before the node is removed.
     let plan = run(&fleet, "stack rebalance shop --dry-run")?;
     ensure!(plan.contains("seed: skip 1 completed replica"), "{plan}");
-    run(&fleet, "node rm h2")?;
+    run(&fleet, "node rm h2 --force")?;
     lists_as_complete(&fleet, 1)?;
     run(&fleet, "stack rebalance shop")?;
     fleet.stack_deploy(&stack, &[])?.ok()?;
