@@ -28,6 +28,7 @@ pub(crate) mod route;
 pub(crate) mod script;
 pub(crate) mod shell;
 pub(crate) mod ssh_config;
+mod stored_image;
 mod system;
 pub(crate) mod tunnel;
 
@@ -40,7 +41,6 @@ use api::error::{Failure, told};
 use api::types::Node;
 use tokio::sync::Mutex;
 
-pub(crate) use self::inspect::StoredImage;
 use self::lease::Lease;
 use self::link::Connector;
 use self::lock::{Claim, Refusal};
@@ -48,6 +48,7 @@ pub(crate) use self::log_position::LogPosition;
 use self::operation::HostOperation;
 pub use self::route::SshOptions;
 use self::shell::{MAX_ATTEMPTS, Shell, failed, within};
+pub(crate) use self::stored_image::StoredImage;
 pub(crate) use self::system::System;
 use crate::supervisor::with_progress;
 

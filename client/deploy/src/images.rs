@@ -15,7 +15,10 @@ pub(crate) mod saved;
 pub(crate) mod stock;
 mod survey;
 pub(crate) mod unused;
+mod variants;
 mod workstation;
+
+use std::collections::BTreeMap;
 
 use api::error::Failure;
 
@@ -26,6 +29,7 @@ pub(crate) use self::delivery::deliver;
 pub(crate) use self::reference::registry as registry_of;
 pub(crate) use self::saved::SavedImage;
 pub(crate) use self::workstation::Workstation;
+use crate::host::operation::HostOperation;
 use crate::host::{Host, StoredImage};
 use crate::model::Image;
 
@@ -42,8 +46,12 @@ pub(crate) struct Choice {
     pub(crate) other_identities: Vec<String>,
     /// Whether the registry may have a newer image, which the run does not deploy.
     pub(crate) may_be_outdated: bool,
-    /// The image's ID on the [`Workstation`], if [`Image::source`] must first receive it from there.
-    pub(crate) unsent: Option<String>,
+    /// The copy on the [`Workstation`], if [`Image::source`] must first receive it from there.
+    pub(crate) unsent: Option<StoredImage>,
+    /// The variants that [`Image::source`] has for hosts that need another one, by `uname -m`.
+    pub(crate) variants: BTreeMap<String, StoredImage>,
+    /// The value of [`StoredImage::lacks_details`].
+    lacks_details: bool,
     /// The Unix time of the build, unless only a worker reports it.
     built: Option<i64>,
     /// The digest or ID that names the image in messages.
@@ -63,6 +71,17 @@ enum Origin {
     Pulled,
 }
 
+/// Returns a host's copy of an image. One from which no container can be created counts as absent.
 async fn find(host: &Host, name: &str) -> Result<Option<StoredImage>, Failure> {
-    Ok(host.images(&[name]).await?.pop())
+    let Some(stored) = host.images(&[name]).await?.pop() else { return Ok(None) };
+    Ok(is_usable(host, &stored).await?.then_some(stored))
+}
+
+async fn is_usable(host: &Host, stored: &StoredImage) -> Result<bool, Failure> {
+    if !stored.lacks_details {
+        return Ok(true);
+    }
+    let output =
+        host.shell.query(&HostOperation::HasImageConfig { image: stored.id.clone() }).await;
+    Ok(!output.map_err(host.cannot("inspect images"))?.is_empty())
 }

@@ -7,6 +7,7 @@
 
 mod data;
 mod data_warnings;
+pub(crate) mod disposable;
 mod eligibility;
 mod groups;
 mod jobs;

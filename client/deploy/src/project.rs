@@ -124,6 +124,7 @@ pub(crate) fn seal(service: &mut Service, image: &Image, files_digest: &str) {
     service.version =
         digest(&[settings.as_str(), image.identity.as_str(), files_digest].map(str::as_bytes));
     service.image_identity.clone_from(&image.identity);
+    service.image_digest.clone_from(&image.digest);
 }
 
 /// A digest of what a definition expects of its containers: ports, probe and networks. Containers

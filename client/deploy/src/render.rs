@@ -27,7 +27,7 @@ pub(crate) struct Site<'a> {
     pub(crate) base: &'a str,
     /// The host's directory with the copies of the service's files.
     pub(crate) files: &'a str,
-    /// The volumes to take over from the replaced container, by target.
+    /// The replaced container's volumes, by target. Those that are not disposable are taken over.
     pub(crate) inherit: &'a BTreeMap<String, String>,
     /// The IDs of the containers whose namespaces or volumes are shared, by service.
     pub(crate) owners: &'a BTreeMap<String, String>,
@@ -75,7 +75,7 @@ pub(crate) fn compose_file(service: &Service, site: &Site<'_>) -> String {
             *volume = json!({"name": name, "external": true});
         }
     }
-    for name in site.inherit.values() {
+    for (_, name) in inherited(service, site) {
         volumes.insert(inherited_key(name), json!({"name": name, "external": true}));
     }
     let networks = service.networks.as_object().cloned().unwrap_or_default();
@@ -104,7 +104,9 @@ fn add_labels(labels: &mut Value, service: &Service, site: &Site<'_>) {
     if service.data_mounts().next().is_none() && service.settings().volumes_from.is_empty() {
         labels[STATELESS] = json!("true");
     }
-    let mounts = MountLabel::for_service(service, site.files);
+    let mut mounts = MountLabel::for_service(service, site.files);
+    mounts.superseded.clone_from(site.inherit);
+    mounts.superseded.retain(|target, _| service.starts_fresh(target));
     if !mounts.digests.is_empty() {
         labels[MOUNTS_LABEL] = json!(json!(mounts).to_string());
     }
@@ -119,7 +121,7 @@ fn mounts(service: &Service, site: &Site<'_>) -> Vec<Value> {
             mount["bind"]["create_host_path"] = json!(true);
         }
     }
-    for (target, name) in site.inherit {
+    for (target, name) in inherited(service, site) {
         let source = inherited_key(name);
         let has_target = |mount: &Value| {
             Path::new(view::read::<view::Mount<'_>>(mount).target) == Path::new(target)
@@ -150,6 +152,11 @@ fn use_copied_profile(body: &mut Value, directory: &str) {
             *option = json!(format!("seccomp={directory}/{}", files::SECCOMP_PROFILE));
         }
     }
+}
+
+/// The volumes that the container takes over, with their targets.
+fn inherited<'a>(service: &Service, site: &Site<'a>) -> Vec<(&'a String, &'a String)> {
+    site.inherit.iter().filter(|(target, _)| !service.starts_fresh(target)).collect()
 }
 
 fn inherited_key(volume: &str) -> String {

@@ -33,6 +33,7 @@ mod sequences;
 mod stacks;
 mod state;
 mod transport;
+mod volumes;
 mod world;
 
 use std::time::Duration;

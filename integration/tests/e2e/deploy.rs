@@ -8,6 +8,7 @@ mod faults;
 pub(crate) mod fleet;
 mod healthy;
 mod host_operations;
+mod image_contents;
 mod images;
 mod lifecycle;
 mod lists;
@@ -56,6 +57,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     ];
     all.extend(connections::scenarios());
     all.extend(failover::scenarios());
+    all.extend(image_contents::scenarios());
     all.extend(images::scenarios());
     all.extend(recovery::scenarios());
     all.extend(remote::scenarios());

@@ -7,10 +7,11 @@ use api::error::{Failure, told};
 use serde::Deserialize;
 
 use super::docker_error::DockerError;
-use super::inspect::{self, StoredImage};
+use super::inspect;
 use super::operation::HostOperation;
 use super::script::{Words, strings};
 use super::shell::Shell;
+use super::stored_image::StoredImage;
 use super::{Host, parking};
 use crate::model::{Container, Inventory, Service, State};
 
@@ -155,8 +156,12 @@ impl Host {
     }
 
     /// Stops a container gracefully and removes it, with all that was kept to restore it. Its
-    /// volumes stay, except a standby's anonymous ones, which are disposable.
-    pub(crate) async fn remove(&self, container: &Container) -> Result<(), Failure> {
+    /// volumes stay, except for the `disposable` ones and a standby's anonymous ones.
+    pub(crate) async fn remove(
+        &self,
+        container: &Container,
+        disposable: &[&str],
+    ) -> Result<(), Failure> {
         let cannot = self.cannot(&format!("remove {}", container.name));
         let removal = HostOperation::Remove {
             id: container.id.clone(),
@@ -165,6 +170,7 @@ impl Host {
             image: container.snapshot.image.clone(),
             tag: parking::image_tag(container),
             with_anonymous_volumes: container.is_standby(),
+            volumes: strings(disposable),
         };
         let remove = || async {
             let _scaling = self.scaling.lock().await;
@@ -232,5 +238,5 @@ impl Host {
 /// Returns those of the named images that the Docker daemon of a shell has.
 pub(crate) async fn inspect_images(shell: &Shell, names: &[&str]) -> io::Result<Vec<StoredImage>> {
     let inspect = HostOperation::InspectImages { references: strings(names) };
-    inspect::images(&shell.query(&inspect).await?)
+    StoredImage::parse_all(&shell.query(&inspect).await?)
 }

@@ -13,6 +13,8 @@ pub(crate) enum DockerError {
     ImageNotFound,
     /// The registry refuses the login, or hides whether it has the image.
     AccessDenied,
+    /// The classic image store refuses an archive that lacks content.
+    ArchiveIncomplete,
 }
 
 impl DockerError {
@@ -28,6 +30,7 @@ impl DockerError {
             Self::ImageInUse => text.ends_with("it is in use") || text.contains("cannot be forced"),
             Self::ImageNotFound => text.ends_with("not found"),
             Self::AccessDenied => text.contains("denied"),
+            Self::ArchiveIncomplete => text.contains("/blobs/") && text.contains("no such file"),
         }
     }
 }

@@ -13,7 +13,6 @@ use crate::model::inspection::{
 };
 use crate::model::{
     Container, Health, RESERVATION_LABEL, Resources, SLOT_LABEL, Snapshot, State, VERSION_LABEL,
-    digest,
 };
 
 /// The label that holds [`Container::original`].
@@ -23,67 +22,6 @@ const DIRECTORY_LABEL: &str = "com.docker.compose.project.working_dir";
 /// Docker's default for both the interval and the timeout of a health check.
 const DEFAULT_CHECK_NANOS: u64 = 30_000_000_000;
 const DEFAULT_CHECK_RETRIES: u64 = 3;
-
-/// The parts of an image that affect its containers, and that all Docker versions report alike.
-const IMAGE_IDENTITY: [&str; 15] = [
-    "/RootFS/Layers",
-    "/Config/Cmd",
-    "/Config/Entrypoint",
-    "/Config/Env",
-    "/Config/ExposedPorts",
-    "/Config/Healthcheck/Interval",
-    "/Config/Healthcheck/Retries",
-    "/Config/Healthcheck/StartPeriod",
-    "/Config/Healthcheck/Test",
-    "/Config/Healthcheck/Timeout",
-    "/Config/Labels",
-    "/Config/StopSignal",
-    "/Config/User",
-    "/Config/Volumes",
-    "/Config/WorkingDir",
-];
-
-/// An image in a host's image store.
-#[derive(Debug, Default)]
-pub(crate) struct StoredImage {
-    pub(crate) id: String,
-    /// A digest of the image's content. Unlike the ID, it is the same in every image store.
-    pub(crate) identity: String,
-    pub(crate) volumes: BTreeSet<String>,
-    /// The image's references of the form `REPOSITORY@sha256:HEX`.
-    pub(crate) digests: Vec<String>,
-    /// The architecture, as in `amd64`.
-    pub(crate) architecture: String,
-    /// The time of the build, in RFC 3339 format.
-    pub(crate) created: String,
-}
-
-/// Parses the output of `docker image inspect`.
-pub(super) fn images(output: &str) -> io::Result<Vec<StoredImage>> {
-    Ok(serde_json::from_str::<Vec<Value>>(output)?.iter().map(image).collect())
-}
-
-fn image(json: &Value) -> StoredImage {
-    // Docker versions differ in whether they omit an empty setting.
-    let parts = IMAGE_IDENTITY.map(|pointer| {
-        let part = json.pointer(pointer).map(Value::to_string);
-        part.filter(|part| !["null", "0", "\"\"", "[]", "{}"].contains(&part.as_str()))
-            .unwrap_or_default()
-    });
-    let volumes = json["Config"]["Volumes"].as_object().into_iter().flatten();
-    StoredImage {
-        id: text(&json["Id"]).to_owned(),
-        identity: digest(&parts.each_ref().map(String::as_bytes)),
-        volumes: volumes.map(|(path, _)| path.trim_end_matches('/').to_owned()).collect(),
-        digests: digests(json),
-        architecture: told(text(&json["Architecture"])),
-        created: text(&json["Created"]).to_owned(),
-    }
-}
-
-fn digests(json: &Value) -> Vec<String> {
-    items(&json["RepoDigests"]).map(|item| told(text(item))).collect()
-}
 
 /// Parses the output of `docker container inspect`.
 pub(super) fn containers(output: &str, node: &str) -> io::Result<Vec<Container>> {
@@ -230,17 +168,5 @@ mod tests {
         assert_eq!(check_time(&json!({"Test": ["CMD"]})), Duration::from_secs(240));
         let endless = json!({"Test": ["CMD"], "Retries": u64::MAX});
         assert_eq!(check_time(&endless), Duration::from_nanos(u64::MAX));
-    }
-
-    #[test]
-    fn image_identity_depends_on_content_and_not_on_the_docker_version() {
-        let identity = |id: &str, layer: &str, config: Value| {
-            image(&json!({"Id": id, "RootFS": {"Layers": [layer]}, "Config": config})).identity
-        };
-        let old =
-            identity("1", "a", json!({"Cmd": ["x"], "User": "", "Labels": null, "Tty": false}));
-        assert_eq!(old, identity("2", "a", json!({"Cmd": ["x"]})));
-        assert_ne!(old, identity("1", "b", json!({"Cmd": ["x"]})));
-        assert_ne!(old, identity("1", "a", json!({"Entrypoint": ["x"]})));
     }
 }

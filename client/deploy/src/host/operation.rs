@@ -174,11 +174,11 @@ operations! {
     Restart { names: String, containers: Vec<[String; 2]> }
         => "restarting {names}", [sh!("containers/restart")];
 
-    /// Removes a stopped container and its snapshot in `directory`. Then it removes the `tag` that
-    /// parking gave its `image`, unless another snapshot or container needs it.
+    /// Removes a stopped container and its snapshot in `directory`. Then it removes the `volumes`
+    /// and the `tag` that parking gave its `image`, unless another snapshot or container needs them.
     Remove {
         id: String, name: String, directory: String, image: String, tag: String,
-        with_anonymous_volumes: bool,
+        with_anonymous_volumes: bool, volumes: Vec<String>,
     } => "removing {name}", [sh!("lib/state"), sh!("containers/remove")];
 
     /// Prints the snapshots of parked containers, one on each line.
@@ -307,9 +307,26 @@ operations! {
     /// Removes the tags, and no image.
     UntagImages { tags: Vec<String> } => "removing image tags", [sh!("images/untag")];
 
-    /// Prints the archive of an image.
-    SaveImage { name: String }
-        => "saving {name}", [r#"docker save -- "$name" &"#, sh!("lib/until_input_closes")];
+    /// Inspects one platform of an image. The list is empty if the image lacks that platform, or if
+    /// Docker is older than 28.1 and cannot select one.
+    InspectImageVariant { name: String, platform: String } => "inspecting {name}", [
+        r#"json=$(docker image inspect --platform "$platform" -- "$name" 2>/dev/null) || json='[]'"#,
+        r#"printf %s "$json""#,
+    ];
+
+    /// Prints a line if Docker has the configuration of an image, which a container needs.
+    HasImageConfig { image: String } => "inspecting an image",
+        [r#"if docker history -q -- "$image" >/dev/null; then echo yes; else docker version >/dev/null; fi"#];
+
+    /// Removes an image, unless it has a container or several names.
+    DiscardImage { image: String } => "removing the image {image:.19}",
+        [r#"docker rmi --no-prune -- "$image" || docker version >/dev/null"#];
+
+    /// Prints the archive of an image, for `platform` unless that is empty.
+    SaveImage { name: String, platform: String } => "saving {name}", [
+        r#"docker save ${platform:+--platform "$platform"} -- "$name" &"#,
+        sh!("lib/until_input_closes"),
+    ];
 
     /// Loads the archive on the input.
     LoadImage => "loading an image", [sh!("images/load")];

@@ -7,6 +7,16 @@ use crate::model::Image;
 /// Whether a host whose `uname -m` is `machine` executes images built for `architecture`. An
 /// unknown machine is accepted, and so is a stated platform, which may be emulated.
 pub(crate) fn runs_on(image: &Image, architecture: &str, machine: &str) -> bool {
+    !image.platform.is_empty() || runs_natively(architecture, machine)
+}
+
+/// Whether `architecture` is that of a platform such as `linux/amd64`. Any suits an empty platform.
+pub(super) fn is_for_platform(architecture: &str, platform: &str) -> bool {
+    platform.split('/').nth(1).is_none_or(|stated| docker_name(stated) == architecture)
+}
+
+/// As [`runs_on`], without emulation.
+pub(super) fn runs_natively(architecture: &str, machine: &str) -> bool {
     let supported: &[&str] = match machine {
         "x86_64" => &["amd64", "386", "x86_64"],
         "aarch64" | "armv8l" => &["arm64", "arm", "aarch64"],
@@ -15,7 +25,7 @@ pub(crate) fn runs_on(image: &Image, architecture: &str, machine: &str) -> bool 
         "ppc64le" | "riscv64" | "s390x" => &[machine],
         _ => return true,
     };
-    !image.platform.is_empty() || architecture.is_empty() || supported.contains(&architecture)
+    architecture.is_empty() || supported.contains(&architecture)
 }
 
 /// Fails unless the image [`runs_on`] the node.

@@ -4,6 +4,7 @@
 //! or loaded on the deploying host is kept. If the registry cannot be asked, the image that runs is
 //! preferred to a leftover copy.
 
+use std::collections::BTreeSet;
 use std::io;
 
 use api::error::{Failure, told};
@@ -13,11 +14,11 @@ use super::credentials::Login;
 use super::reference::{own_digest, pulled_digest, repository};
 use super::stock::Stock;
 use super::survey::Survey;
-use super::{Choice, Origin, Report, find, history, registry};
+use super::{Choice, Origin, Report, find, history, registry, variants};
 use crate::advice::Advice;
 use crate::concurrent::join_all;
 use crate::host::{Host, StoredImage};
-use crate::model::{Container, Image, Service};
+use crate::model::{Container, Image, Service, includes_digest};
 
 /// The search for one service's image.
 pub(crate) struct Search<'a> {
@@ -60,8 +61,45 @@ impl<'a> Search<'a> {
         };
         if let Some(choice) = &mut choice {
             choice.other_identities = survey.identities(choice.image.digest.as_deref());
+            self.add_variants(choice).await?;
+            if choice.lacks_details {
+                self.accept_without_details(choice);
+            }
         }
         Ok(choice)
+    }
+
+    /// Sets [`Choice::variants`].
+    async fn add_variants(&self, choice: &mut Choice) -> Result<(), Failure> {
+        let source =
+            self.hosts.iter().find(|host| host.is_manager && host.name == choice.image.source);
+        let Some(source) = source else { return Ok(()) };
+        for machine in BTreeSet::from_iter(self.hosts.iter().map(|host| host.machine())) {
+            let platform =
+                variants::needed_platform(self.platform(), &choice.architecture, machine);
+            let found = variants::find(&source.shell, self.name(), platform).await;
+            if let Some(variant) = found.map_err(source.cannot("inspect images"))? {
+                choice.variants.insert(machine.to_owned(), variant);
+            }
+        }
+        Ok(())
+    }
+
+    /// Warns about a copy without details, and keeps the containers that an older release has
+    /// created from it current.
+    fn accept_without_details(&self, choice: &mut Choice) {
+        let Image { name, source, identity, digest, .. } = &choice.image;
+        (self.report)(&format!(
+            "warning: Docker on {source} does not describe {name}, because its pull skipped a layer; \
+             its volumes are unknown, so state each VOLUME with data in `volumes`"
+        ));
+        let runs_it = |container: &&Container| {
+            container.image_identity == *identity
+                || includes_digest(&container.image_digests, digest.as_deref())
+        };
+        if self.containers.iter().all(runs_it) {
+            choice.other_identities.push(StoredImage::blank_identity());
+        }
     }
 
     async fn survey(&self) -> Result<Survey<'a>, Failure> {
@@ -148,7 +186,7 @@ impl<'a> Search<'a> {
         if self.dry_run || error.kind() == io::ErrorKind::TimedOut {
             return Verdict::Failed(error);
         }
-        // The daemon may have a proxy or a mirror, which the client does not use.
+        // Only a pull uses both the host's login and the daemon's proxy or mirror.
         match registry::pull(local, digest, self.platform(), self.login, report).await {
             Ok(_) => Verdict::Follow,
             Err(error) if registry::is_absent(name, &error) => Verdict::Keep,
@@ -186,10 +224,10 @@ impl<'a> Search<'a> {
         let stored = survey.stored.iter().map(|stored| (local, stored, survey.digest.as_deref()));
         let latest = survey.deployed.first().map(|latest| (latest.host, &latest.stored, None));
         let on_managers = survey.on_managers.iter().map(|(host, copy)| (*host, copy, None));
+        let mut compared = BTreeSet::new();
         for (host, copy, digest) in stored.chain(latest).chain(on_managers) {
             let Some(digest) = digest.or(own_digest(name, copy)) else { continue };
-            let manifest = registry::manifest(local, digest, self.login, self.report).await;
-            if manifest.is_ok_and(|manifest| manifest == current) {
+            if compared.insert(digest) && current.matches(digest, local, self.report).await {
                 return Ok(Some(self.describe(host, copy, Some(digest.to_owned()))));
             }
         }
@@ -322,6 +360,7 @@ impl<'a> Search<'a> {
                 source: host.name.clone(),
             },
             architecture: stored.architecture.clone(),
+            lacks_details: stored.lacks_details,
             built: history::build_time(stored).filter(|_| host.is_manager),
             label: self.label(stored, known.as_deref()),
             origin: if known.is_some() { Origin::Registry } else { Origin::Unknown },

@@ -2,6 +2,7 @@
 //!
 //! No error quotes the configuration or the output of a credential helper.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -10,7 +11,9 @@ use std::{env, fmt};
 
 use api::error::{Failure, told};
 use data_encoding::{BASE64, BASE64URL};
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
@@ -24,6 +27,33 @@ const DOCKER_HUB_SERVER: &str = "https://index.docker.io/v1/";
 const MAX_BYTES: u64 = 4 << 20;
 /// A helper may ask the user for a passphrase.
 const HELPER_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The logins in the `config.json` of Docker's client.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ClientConfig {
+    auths: Option<BTreeMap<String, Option<AuthEntry>>>,
+    cred_helpers: Option<BTreeMap<String, Option<String>>>,
+    creds_store: Option<String>,
+}
+
+/// One registry's entry in [`ClientConfig::auths`].
+#[derive(Deserialize)]
+struct AuthEntry {
+    auth: Option<String>,
+    username: Option<String>,
+    password: Option<String>,
+    identitytoken: Option<String>,
+    registrytoken: Option<String>,
+}
+
+/// The output of a credential helper.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct HelperOutput {
+    username: Option<String>,
+    secret: Option<String>,
+}
 
 /// The credentials for one registry.
 #[derive(Clone, Default)]
@@ -106,23 +136,24 @@ impl Login {
         asked.map_err(|error| io::Error::other(format!("{}: {error}", told(&program))))
     }
 
-    fn from_auths(config: &Value, server: &str) -> io::Result<Option<Self>> {
-        let Some(auths) = config["auths"].as_object() else { return Ok(None) };
+    fn from_auths(config: &ClientConfig, server: &str) -> io::Result<Option<Self>> {
+        let Some(auths) = &config.auths else { return Ok(None) };
         // Older clients wrote URLs as keys.
         let by_url = auths.iter().find(|(key, _)| {
             let address = key.split_once("://").map_or(key.as_str(), |(_, address)| address);
             address.split('/').next() == Some(server)
         });
-        let Some(entry) = auths.get(server).or(by_url.map(|(_, entry)| entry)) else {
+        let Some(Some(entry)) = auths.get(server).or(by_url.map(|(_, entry)| entry)) else {
             return Ok(None);
         };
-        let field = |name: &str| entry[name].as_str().unwrap_or_default().to_owned();
-        let (username, password) = match field("auth").as_str() {
-            "" => (field("username"), field("password")),
+        let field = |value: &Option<String>| value.clone().unwrap_or_default();
+        let (username, password) = match field(&entry.auth).as_str() {
+            "" => (field(&entry.username), field(&entry.password)),
             encoded => decode_auth(encoded)
                 .ok_or_else(|| io::Error::other("its `auth` is not USER:PASSWORD in Base64"))?,
         };
-        let (identity_token, registry_token) = (field("identitytoken"), field("registrytoken"));
+        let identity_token = field(&entry.identitytoken);
+        let registry_token = field(&entry.registrytoken);
         Ok(Some(Self { server: server.into(), username, password, identity_token, registry_token }))
     }
 
@@ -139,9 +170,9 @@ impl Login {
             _ if output.starts_with(b"credentials not found") => return Ok(None),
             status => return Err(io::Error::other(status.to_string())),
         }
-        let answer = parse(&output, "its output")?;
-        let [username, secret] =
-            ["Username", "Secret"].map(|name| answer[name].as_str().unwrap_or_default().to_owned());
+        let answer: HelperOutput = parse(&output, "its output")?;
+        let username = answer.username.unwrap_or_default();
+        let secret = answer.secret.unwrap_or_default();
         let login = Self { server: server.into(), ..Self::default() };
         Ok(Some(match username.as_str() {
             "<token>" => Self { identity_token: secret, ..login },
@@ -159,12 +190,13 @@ fn server(image: &str) -> &str {
 }
 
 /// Returns the program that has the login for `server`, unless the configuration has it itself.
-fn helper(config: &Value, server: &str) -> Option<String> {
-    let name = config["credHelpers"][server].as_str().or(config["credsStore"].as_str())?;
+fn helper(config: &ClientConfig, server: &str) -> Option<String> {
+    let own = config.cred_helpers.as_ref().and_then(|helpers| helpers.get(server)?.as_ref());
+    let name = own.or(config.creds_store.as_ref())?;
     (!name.is_empty()).then(|| format!("docker-credential-{name}"))
 }
 
-fn read_config(path: &Path) -> io::Result<Value> {
+fn read_config(path: &Path) -> io::Result<ClientConfig> {
     let name = path.display().to_string();
     match read_limited(path, MAX_BYTES) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -172,11 +204,11 @@ fn read_config(path: &Path) -> io::Result<Value> {
         }
         Ok(None) => Err(io::Error::other(format!("{name} exceeds {} MiB", MAX_BYTES >> 20))),
         Ok(Some(bytes)) if !bytes.trim_ascii().is_empty() => parse(&bytes, &name),
-        _ => Ok(Value::Null),
+        _ => Ok(ClientConfig::default()),
     }
 }
 
-fn parse(bytes: &[u8], origin: &str) -> io::Result<Value> {
+fn parse<T: DeserializeOwned>(bytes: &[u8], origin: &str) -> io::Result<T> {
     serde_json::from_slice(bytes).map_err(|error| {
         io::Error::other(format!("{origin} has invalid JSON in line {}", error.line()))
     })
@@ -191,6 +223,10 @@ fn decode_auth(encoded: &str) -> Option<(String, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn typed(config: &serde_json::Value) -> ClientConfig {
+        ClientConfig::deserialize(config).expect("a configuration")
+    }
 
     #[test]
     fn image_gets_only_the_login_of_its_registry() -> io::Result<()> {
@@ -212,7 +248,7 @@ mod tests {
             ("localhost/web", None),
             ("Registry/web", None),
         ] {
-            let login = Login::from_auths(&config, server(image))?;
+            let login = Login::from_auths(&typed(&config), server(image))?;
             assert_eq!(login.as_ref().map(|login| &*login.password), password, "{image}");
             assert!(!login.is_some_and(|login| login.applies_to("c.example/web")));
         }
@@ -221,7 +257,7 @@ mod tests {
 
     #[test]
     fn helper_of_a_registry_overrides_the_store() {
-        let config = json!({"credsStore": "pass", "credHelpers": {"a": "ecr", "b": ""}});
+        let config = typed(&json!({"credsStore": "pass", "credHelpers": {"a": "ecr", "b": ""}}));
         assert_eq!(helper(&config, "a").as_deref(), Some("docker-credential-ecr"));
         assert_eq!(helper(&config, "b"), None);
         assert_eq!(helper(&config, "c").as_deref(), Some("docker-credential-pass"));
@@ -232,7 +268,7 @@ mod tests {
         let login = Login { username: "me".into(), password: "s3cret".into(), ..Login::default() };
         let quoted = format!("s3cret, Basic {}, {}", BASE64.encode(b"me:s3cret"), login.header());
         assert_eq!(login.redact(&quoted), "[redacted], Basic [redacted], [redacted]");
-        let invalid = Login::from_auths(&json!({"auths": {"a": {"auth": "s3cret"}}}), "a");
+        let invalid = Login::from_auths(&typed(&json!({"auths": {"a": {"auth": "s3cret"}}})), "a");
         assert!(!format!("{login:?} {}", invalid.expect_err("not Base64")).contains("s3cret"));
     }
 }

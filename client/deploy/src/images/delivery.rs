@@ -10,10 +10,11 @@ use tokio::io::{AsyncRead, ReadBuf};
 
 use super::credentials::Login;
 use super::progress::Progress;
-use super::reference::has_digest;
+use super::reference::{has_digest, with_tag};
 use super::registry;
 use super::stock::Stock;
-use super::{Choice, Origin, Report, check_architecture, find, history, runs_on};
+use super::{Choice, Origin, Report, check_architecture, find, history, is_usable, runs_on};
+use crate::host::docker_error::DockerError;
 use crate::host::operation::HostOperation;
 use crate::host::shell::Shell;
 use crate::host::{Host, StoredImage};
@@ -34,15 +35,16 @@ pub(crate) async fn deliver(
     report: Report<'_>,
 ) -> Result<(), Failure> {
     let _receiving = to.receiving.lock().await;
-    let stored = match copy_on(to, &choice.image).await? {
-        Some(stored) => stored,
-        None => {
-            let before = Stock::read(to).await?;
-            let stored = fetch(choice, from, to, login, report).await?;
-            before.record_delivery(to, &stored, &choice.image.name).await;
-            stored
-        }
-    };
+    let stored =
+        match find(to, &choice.image.name).await?.filter(|stored| is_chosen(choice, stored, to)) {
+            Some(stored) => stored,
+            None => {
+                let before = Stock::read(to).await?;
+                let stored = fetch(choice, from, to, login, report).await?;
+                before.record_delivery(to, &stored, &choice.image.name).await;
+                stored
+            }
+        };
     if choice.origin != Origin::Unknown {
         history::record(to, &Image { identity: stored.identity, ..choice.image.clone() }).await;
     }
@@ -77,28 +79,27 @@ async fn fetch(
         let hint = "build or load the image where this command runs, or push it to a registry";
         return Err(failure.because_of(cause).hint(hint));
     }
-    if let Err(mut refusal) =
-        check_architecture(image, &choice.architecture, &to.name, to.machine())
-    {
+    let variant = choice.variants.get(to.machine());
+    let architecture = variant.map_or(&choice.architecture, |variant| &variant.architecture);
+    if let Err(mut refusal) = check_architecture(image, architecture, &to.name, to.machine()) {
         refusal.causes.append(&mut failure.causes);
         return Err(refusal);
     }
-    match transfer(name, (&from.shell, &from.name), to, report).await {
-        Ok(()) => copy_on(to, image).await?.ok_or_else(|| changed(failure)),
-        Err(error) => Err(failure.because(&error).hint("check Docker's free space on both hosts")),
-    }
+    let platform = variant.map_or("", |variant| &variant.platform);
+    let archive = Archive { name, platform, shell: &from.shell, sender: &from.name };
+    let loaded = transfer(&archive, to, failure.clone(), report).await?;
+    loaded.filter(|stored| is_chosen(choice, stored, to)).ok_or_else(|| changed(failure))
 }
 
-/// Returns the host's copy, if the name refers to the chosen image there, or to its variant for
-/// the host's platform.
-async fn copy_on(host: &Host, image: &Image) -> Result<Option<StoredImage>, Failure> {
-    let is_chosen = |stored: &StoredImage| {
-        stored.identity == image.identity
-            || image.platform.is_empty()
-                && has_digest(stored, image.digest.as_deref())
-                && runs_on(image, &stored.architecture, host.machine())
-    };
-    Ok(find(host, &image.name).await?.filter(is_chosen))
+/// Whether a host's copy is the chosen image, or its variant for the host's platform.
+fn is_chosen(choice: &Choice, stored: &StoredImage, host: &Host) -> bool {
+    let image = &choice.image;
+    let variant = choice.variants.get(host.machine());
+    stored.identity == image.identity
+        || variant.is_some_and(|variant| variant.identity == stored.identity)
+        || image.platform.is_empty()
+            && has_digest(stored, image.digest.as_deref())
+            && runs_on(image, &stored.architecture, host.machine())
 }
 
 /// Pulls the image with the reference `digest`. Its tag is preferred, because the containerd store
@@ -129,29 +130,73 @@ pub(super) async fn tag_image(host: &Host, image: &str, name: &str) -> io::Resul
     host.shell.query(&tag).await.map(drop)
 }
 
-/// Copies the image `name` over SSH. The caller holds [`Host::receiving`] of `to`.
+/// An image to send, and the machine that has it.
+pub(super) struct Archive<'a> {
+    pub(super) name: &'a str,
+    /// The value of [`StoredImage::platform`].
+    pub(super) platform: &'a str,
+    pub(super) shell: &'a Shell,
+    pub(super) sender: &'a str,
+}
+
+/// Copies an image over SSH, and returns the new copy. An error becomes the cause of `failure`. The
+/// caller holds [`Host::receiving`] of `to`.
+///
+/// In the containerd store, a pull skips a layer that is unpacked already. `docker save` then omits
+/// the image's content, and `docker load` accepts that. Such a transfer is undone.
 pub(super) async fn transfer(
-    name: &str,
-    (from, sender): (&Shell, &str),
+    archive: &Archive<'_>,
     to: &Host,
+    failure: Failure,
     report: Report<'_>,
-) -> io::Result<()> {
+) -> Result<Option<StoredImage>, Failure> {
+    let Archive { name, sender, shell, .. } = *archive;
+    let previous = find(to, name).await?;
     let action = format!("sending {name} from {sender} to {}", to.name);
-    let attempt =
-        async || to.shell.repeat(async || send(name, from, to, &action, report).await).await;
-    from.repeat(attempt).await
+    let attempt = async || to.shell.repeat(async || send(archive, to, &action, report).await).await;
+    match shell.repeat(attempt).await {
+        Ok(()) => {
+            let Some(loaded) = to.images(&[name]).await?.pop() else { return Ok(None) };
+            if is_usable(to, &loaded).await? {
+                return Ok(Some(loaded));
+            }
+            let cannot = to.cannot(&format!("remove an incomplete copy of {name}"));
+            to.shell
+                .query(&HostOperation::DiscardImage { image: loaded.id })
+                .await
+                .map_err(&cannot)?;
+            if let Some(previous) = previous {
+                tag_image(to, &previous.id, name).await.map_err(&cannot)?;
+            }
+        }
+        Err(error) if DockerError::ArchiveIncomplete.matches(&error) => {}
+        Err(error) => {
+            return Err(failure.because(&error).hint("check Docker's free space on both hosts"));
+        }
+    }
+    let cause = format!(
+        "the copy on {sender} is incomplete: Docker lacks layers that it needs to export the image"
+    );
+    Err(failure.because_of(cause).hint(format!(
+        "let {} pull the image from a registry; if that needs a login, run `docker login` there, or \
+         deploy with --with-registry-auth",
+        to.name
+    )))
 }
 
 async fn send(
-    name: &str,
-    from: &Shell,
+    archive: &Archive<'_>,
     to: &Host,
     action: &str,
     report: Report<'_>,
 ) -> io::Result<()> {
     // A host receives one image at a time, so taking its session first cannot cause a deadlock.
     let load = to.shell.spawn(&HostOperation::LoadImage).await?;
-    let mut save = from.spawn(&HostOperation::SaveImage { name: name.to_owned() }).await?;
+    let save = HostOperation::SaveImage {
+        name: with_tag(archive.name),
+        platform: archive.platform.to_owned(),
+    };
+    let mut save = archive.shell.spawn(&save).await?;
     let progress = Progress::new("waiting for docker save", ARCHIVE_LIMIT);
     let transfer = async {
         let archive = Metered { archive: &mut save.output, bytes: 0, progress: &progress };

@@ -1,6 +1,7 @@
 //! Compares image references, such as `registry:5000/web:1` and `web@sha256:HEX`.
 
 use crate::host::StoredImage;
+use crate::model::includes_digest;
 
 pub(super) const DOCKER_HUB: &str = "docker.io";
 
@@ -18,6 +19,13 @@ pub(crate) fn registry(reference: &str) -> &str {
 pub(super) fn tag_or_digest(reference: &str) -> &str {
     let tagged = reference.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
     reference.split_once('@').or(tagged).map_or("latest", |(_, selector)| selector)
+}
+
+/// Adds `latest` to a name without a tag, which `docker save` takes for the whole repository.
+pub(super) fn with_tag(reference: &str) -> String {
+    let is_id = reference.len() >= 12 && reference.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let has_selector = reference.rsplit('/').next().is_some_and(|last| last.contains(':'));
+    if is_id || has_selector { reference.to_owned() } else { format!("{reference}:latest") }
 }
 
 /// Returns a reference without its tag and digest, in the short form that Docker reports.
@@ -43,15 +51,22 @@ pub(super) fn pulled_digest<'a>(name: &'a str, stored: &'a StoredImage) -> Optio
 
 /// Whether `stored` is the image with the reference `REPOSITORY@sha256:HEX`, on any platform.
 pub(super) fn has_digest(stored: &StoredImage, reference: Option<&str>) -> bool {
-    let Some((_, hash)) = reference.and_then(|reference| reference.split_once('@')) else {
-        return false;
-    };
-    stored.digests.iter().any(|other| other.split_once('@').is_some_and(|(_, own)| own == hash))
+    includes_digest(&stored.digests, reference)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_bare_name_gets_a_tag() {
+        for name in ["app", "db", "registry:5000/team/app"] {
+            assert_eq!(with_tag(name), format!("{name}:latest"));
+        }
+        for reference in ["app:1", "app@sha256:1", "sha256:1", "0123456789ab"] {
+            assert_eq!(with_tag(reference), reference);
+        }
+    }
 
     #[test]
     fn only_a_digest_of_the_own_repository_that_is_not_the_id_proves_a_pull() {

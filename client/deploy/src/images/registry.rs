@@ -7,7 +7,7 @@ use std::io;
 use std::time::Duration;
 
 use api::error::told;
-use serde_json::Value;
+use serde::Deserialize;
 use tokio::io::AsyncWriteExt as _;
 
 use super::Report;
@@ -27,6 +27,62 @@ const LAYER_LIMIT: Duration = Duration::from_secs(30 * 60);
 const MAX_LINES: usize = 10_000;
 /// The API also reports the progress within a layer, several times a second.
 const MAX_EVENTS: usize = 1_000_000;
+
+/// One line of the response of Docker's API to a pull or a lookup.
+#[derive(Default, Deserialize)]
+struct ResponseLine {
+    status: Option<String>,
+    /// Why the request was refused.
+    message: Option<String>,
+    /// Why a pull failed after it had begun.
+    #[serde(rename = "errorDetail")]
+    error_detail: Option<ErrorDetail>,
+    #[serde(rename = "Descriptor")]
+    descriptor: Option<Descriptor>,
+}
+
+#[derive(Deserialize)]
+struct ErrorDetail {
+    message: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Descriptor {
+    digest: String,
+}
+
+impl ResponseLine {
+    /// Fails if the line reports an error. A line of the HTTP header has no fields.
+    fn parse(line: &str, login: Option<&Login>) -> io::Result<Self> {
+        let parsed: Self = serde_json::from_str(line).unwrap_or_default();
+        let detail = parsed.error_detail.as_ref().and_then(|detail| detail.message.as_ref());
+        match (detail.or(parsed.message.as_ref()), login) {
+            (Some(error), Some(login)) => Err(io::Error::other(told(&login.redact(error)))),
+            (Some(error), None) => Err(io::Error::other(told(error))),
+            (None, _) => Ok(parsed),
+        }
+    }
+}
+
+/// What identifies an image in its registry.
+pub(super) enum Manifest {
+    /// Its digest, as in `sha256:HEX`.
+    Digest(String),
+    /// The lines that Docker's client prints, which lack the digest.
+    Text(Vec<String>),
+}
+
+impl Manifest {
+    /// Whether this is the manifest of the reference `REPOSITORY@sha256:HEX`.
+    pub(super) async fn matches(&self, reference: &str, host: &Host, report: Report<'_>) -> bool {
+        match self {
+            Self::Digest(digest) => tag_or_digest(reference) == digest,
+            Self::Text(lines) => {
+                download(host, reference, report).await.is_ok_and(|other| other == *lines)
+            }
+        }
+    }
+}
 
 /// Pulls an image, and returns its reference by digest. Without `login`, the host uses its own.
 pub(super) async fn pull(
@@ -70,7 +126,7 @@ async fn request_pull(
     // Without a tag, Docker would pull all tags of the repository.
     let [image, tag, platform] = [reference, tag_or_digest(reference), platform].map(escape);
     let route = format!("POST /images/create?fromImage={image}&tag={tag}&platform={platform}");
-    send_request(&mut process, &route, login).await;
+    send_request(&mut process, &route, Some(login)).await;
     let (mut digest, mut is_complete) = (None, false);
     for _ in 0..MAX_EVENTS {
         let Some(line) = process.line().await? else {
@@ -78,13 +134,7 @@ async fn request_pull(
             let incomplete = || io::Error::other("Docker's response to the pull is incomplete");
             return is_complete.then_some(digest).ok_or_else(incomplete);
         };
-        // The lines of the HTTP header are not JSON.
-        let event: Value = serde_json::from_str(&line).unwrap_or_default();
-        if let Some(error) = event["errorDetail"]["message"].as_str().or(event["message"].as_str())
-        {
-            return Err(io::Error::other(told(&login.redact(error))));
-        }
-        let Some(status) = event["status"].as_str() else { continue };
+        let Some(status) = &ResponseLine::parse(&line, Some(login))?.status else { continue };
         is_complete |= status.starts_with("Status: ");
         if status.starts_with("Digest: ") {
             digest = Some(told(status));
@@ -94,53 +144,57 @@ async fn request_pull(
     Err(io::Error::other(format!("the output exceeds {MAX_EVENTS} lines")))
 }
 
-/// Returns what identifies the registry's manifest for a reference: its lines, or its digest with
-/// a `login`. The host is not changed.
+/// Looks a reference up in its registry. The host is not changed.
+///
+/// The daemon fetches one manifest. The client fetches that of each platform, and Docker Hub counts
+/// each as a pull. The client is therefore asked only if the host's own login may be needed.
 pub(super) async fn manifest(
     host: &Host,
     reference: &str,
     login: Option<&Login>,
     report: Report<'_>,
-) -> io::Result<Vec<String>> {
+) -> io::Result<Manifest> {
     let action = format!("looking up {reference}");
-    let Some(login) = login.filter(|login| login.applies_to(reference)) else {
-        let read = HostOperation::ReadImageManifest { reference: reference.to_owned() };
-        return run(host, &read, &action, report).await;
-    };
+    let login = login.filter(|login| login.applies_to(reference));
     let attempt = async || {
         let process = host.shell.spawn(&HostOperation::DialDocker).await?;
         let progress = Progress::new("waiting for the registry", RESPONSE_LIMIT);
         progress.watch(&action, report, request_digest(process, reference, login)).await
     };
-    Ok(vec![host.shell.repeat(attempt).await?])
+    match host.shell.repeat(attempt).await {
+        Err(error) if login.is_none() && error.kind() != io::ErrorKind::TimedOut => {
+            download(host, reference, report).await.map(Manifest::Text)
+        }
+        result => result.map(Manifest::Digest),
+    }
+}
+
+async fn download(host: &Host, reference: &str, report: Report<'_>) -> io::Result<Vec<String>> {
+    let read = HostOperation::ReadImageManifest { reference: reference.to_owned() };
+    run(host, &read, &read.to_string(), report).await
 }
 
 /// Looks up a manifest's digest through a connection to Docker's API.
 async fn request_digest(
     mut process: Process<'_>,
     reference: &str,
-    login: &Login,
+    login: Option<&Login>,
 ) -> io::Result<String> {
     send_request(&mut process, &format!("GET /distribution/{}/json", escape(reference)), login)
         .await;
     while let Some(line) = process.line().await? {
-        let response: Value = serde_json::from_str(&line).unwrap_or_default();
-        if let Some(digest) = response["Descriptor"]["digest"].as_str() {
-            return Ok(told(digest));
-        }
-        if let Some(error) = response["message"].as_str() {
-            return Err(io::Error::other(told(&login.redact(error))));
+        if let Some(descriptor) = ResponseLine::parse(&line, login)?.descriptor {
+            return Ok(told(&descriptor.digest));
         }
     }
     process.wait().await?;
     Err(io::Error::other("Docker's response has no digest"))
 }
 
-async fn send_request(process: &mut Process<'_>, route: &str, login: &Login) {
-    let request = format!(
-        "{route} HTTP/1.0\r\nHost: docker\r\nContent-Length: 0\r\nX-Registry-Auth: {}\r\n\r\n",
-        login.header()
-    );
+async fn send_request(process: &mut Process<'_>, route: &str, login: Option<&Login>) {
+    let auth =
+        login.map(|login| format!("X-Registry-Auth: {}\r\n", login.header())).unwrap_or_default();
+    let request = format!("{route} HTTP/1.0\r\nHost: docker\r\nContent-Length: 0\r\n{auth}\r\n");
     // A script that does not read reports the reason itself.
     let _ = process.input.write_all(request.as_bytes()).await;
 }
@@ -201,7 +255,7 @@ mod tests {
     #[tokio::test]
     async fn job_keeps_its_status_and_ends_with_its_input() -> io::Result<()> {
         let shell = Shell::local();
-        let save = HostOperation::SaveImage { name: "web".into() };
+        let save = HostOperation::SaveImage { name: "web".into(), platform: String::new() };
         let mut failing = shell.spawn(&save.with_stubs("docker() { exit 3; }")).await?;
         assert_eq!(failing.line().await?, None);
         assert_eq!(failing.wait().await.expect_err("it fails").to_string(), "exit status: 3");

@@ -12,10 +12,13 @@ use api::error::Failure;
 use serde::{Deserialize, Serialize};
 
 use super::credentials::Login;
-use super::delivery::{tag_image, transfer};
+use super::delivery::{Archive, tag_image, transfer};
 use super::reference::{has_digest, repository};
 use super::stock::Stock;
-use super::{Choice, Origin, Report, check_architecture, find, registry, registry_of, runs_on};
+use super::{
+    Choice, Origin, Report, check_architecture, find, is_usable, registry, registry_of, runs_on,
+    variants,
+};
 use crate::host::operation::HostOperation;
 use crate::host::script::strings;
 use crate::host::{Host, StoredImage};
@@ -71,7 +74,12 @@ impl SavedImage {
             return Ok(Some((tagged, true)));
         }
         let names = Vec::from_iter([&*self.name].into_iter().chain(self.digest.as_deref()));
-        Ok(host.images(&names).await?.into_iter().find(is_same).map(|stored| (stored, false)))
+        for stored in host.images(&names).await? {
+            if is_same(&stored) && is_usable(host, &stored).await? {
+                return Ok(Some((stored, false)));
+            }
+        }
+        Ok(None)
     }
 
     /// Whether the image's name refers to another image on a host.
@@ -145,13 +153,29 @@ impl Supply<'_> {
         let Some((from, copy)) = self.source(to, &mut missing.causes).await? else {
             return Err(missing);
         };
-        let (tag, before) = (self.saved.tag(&to.project), Stock::read(to).await?);
-        let failure = Failure::new(missing.message);
-        if let Err(error) = transfer(&tag, (&from.shell, &from.name), to, self.report).await {
-            return Err(failure.because(&error).hint("check Docker's free space on both hosts"));
+        let tag = self.saved.tag(&to.project);
+        let platform =
+            variants::needed_platform(&self.saved.platform, &copy.architecture, to.machine());
+        let variant = variants::find(&from.shell, &tag, platform).await;
+        let copy = variant.map_err(from.cannot("inspect images"))?.unwrap_or(copy);
+        // A release has the identity of one variant, so `protect` does not recognise the others.
+        if !copy.platform.is_empty() {
+            let mut present = to.images(&[&tag, &self.saved.name]).await?.into_iter();
+            if let Some(stored) = present.find(|stored| stored.identity == copy.identity) {
+                self.saved.add_tag(to, &stored.id).await?;
+                return Ok(stored);
+            }
         }
-        let Some(stored) = find(to, &tag).await?.filter(|sent| sent.identity == copy.identity)
-        else {
+        let before = Stock::read(to).await?;
+        let failure = Failure::new(missing.message);
+        let archive = Archive {
+            name: &tag,
+            platform: &copy.platform,
+            shell: &from.shell,
+            sender: &from.name,
+        };
+        let loaded = transfer(&archive, to, failure.clone(), self.report).await?;
+        let Some(stored) = loaded.filter(|sent| sent.identity == copy.identity) else {
             return Err(failure.because_of("its tag has changed").hint("run this command again"));
         };
         before.record_delivery(to, &stored, &tag).await;

@@ -9,13 +9,13 @@ use std::io;
 
 use api::error::Failure;
 
-use super::architecture::docker_name;
+use super::architecture::{is_for_platform, runs_natively};
 use super::choice::{Search, uses_registry};
-use super::delivery::{tag_image, transfer};
+use super::delivery::{Archive, tag_image, transfer};
 use super::history::{build_time, tag_time};
 use super::reference::{has_digest, pulled_digest};
 use super::stock::Stock;
-use super::{Choice, Origin, Report, find};
+use super::{Choice, Origin, Report, find, variants};
 use crate::host::containers::inspect_images;
 use crate::host::shell::Shell;
 use crate::host::{Host, StoredImage};
@@ -45,7 +45,7 @@ impl Workstation<'_> {
     /// As [`Search::choose`], with this machine's copy as a candidate.
     pub(crate) async fn choose(&self, search: &Search<'_>) -> Result<Option<Choice>, Failure> {
         let service @ Service { image: name, has_build, .. } = search.service;
-        let own = match self.find(name).await {
+        let own = match self.find(search).await {
             Ok(Some(own)) => own,
             // The cluster's copy may be from other sources.
             Ok(None) if *has_build => return Ok(None),
@@ -84,10 +84,13 @@ impl Workstation<'_> {
 
     /// Chooses the image that has just been built.
     pub(crate) async fn built(&self, search: &Search<'_>) -> Result<Option<Choice>, Failure> {
-        match self.require(search.service).await? {
-            Some(stored) => offer(search, stored).await.map(Some),
-            None => Ok(None),
-        }
+        let Some(stored) = self.require(search.service).await? else { return Ok(None) };
+        let variant = self.select_variant(search, stored).await.map_err(|error| {
+            Failure::new(format!("cannot inspect {} on this machine", search.service.image))
+                .because(&error)
+                .hint("check that Docker is running")
+        })?;
+        offer(search, variant).await.map(Some)
     }
 
     /// Returns this machine's copy, and fails if there is no daemon to build it.
@@ -107,7 +110,8 @@ impl Workstation<'_> {
         manager: &Host,
         report: Report<'_>,
     ) -> Result<(), Failure> {
-        let (Some(id), name) = (&choice.unsent, &choice.image.name) else { return Ok(()) };
+        let Some(StoredImage { id, platform, .. }) = &choice.unsent else { return Ok(()) };
+        let name = &choice.image.name;
         let _receiving = manager.receiving.lock().await;
         let before = Stock::read(manager).await?;
         let cannot = manager.cannot(&format!("store the image {name}"));
@@ -115,18 +119,43 @@ impl Workstation<'_> {
             tag_image(manager, id, name).await.map_err(&cannot)?;
         } else {
             report(&format!("sending {name} to {}", manager.name));
-            transfer(name, (self.0, "this machine"), manager, report).await.map_err(&cannot)?;
+            let archive = Archive { name, platform, shell: self.0, sender: "this machine" };
+            let failure = Failure::new(format!("cannot get the image {name} to {}", manager.name));
+            transfer(&archive, manager, failure, report).await?;
         }
-        let stored = find(manager, name).await?.filter(|any| any.identity == choice.image.identity);
+        let stored =
+            find(manager, name).await?.filter(|stored| stored.identity == choice.image.identity);
         let stored = stored.ok_or_else(|| cannot(io::Error::other("the image has changed")))?;
         before.record_delivery(manager, &stored, name).await;
         Ok(())
     }
 
-    async fn find(&self, name: &str) -> io::Result<Option<LocalImage>> {
+    async fn find(&self, search: &Search<'_>) -> io::Result<Option<LocalImage>> {
+        let name = &search.service.image;
         let Some(stored) = inspect_images(self.0, &[name]).await?.pop() else { return Ok(None) };
         let touched = tag_time(self.0, &stored).await?.max(build_time(&stored));
+        let stored = self.select_variant(search, stored).await?;
         Ok(Some(LocalImage { stored, touched }))
+    }
+
+    /// Selects the stated platform of a multi-platform image. Without one, it selects this
+    /// machine's `default` if any host can run that, and otherwise the manager's.
+    async fn select_variant(
+        &self,
+        search: &Search<'_>,
+        default: StoredImage,
+    ) -> io::Result<StoredImage> {
+        let architecture = &default.architecture;
+        let suits_a_host =
+            search.hosts.iter().any(|host| runs_natively(architecture, host.machine()));
+        let preferred = match &search.service.platform {
+            Some(stated) => stated.clone(),
+            None if suits_a_host => format!("linux/{architecture}"),
+            None => String::new(),
+        };
+        let platform =
+            variants::needed_platform(&preferred, architecture, search.hosts[0].machine());
+        Ok(variants::find(self.0, &search.service.image, platform).await?.unwrap_or(default))
     }
 }
 
@@ -197,14 +226,14 @@ async fn offer(search: &Search<'_>, own: StoredImage) -> Result<Choice, Failure>
     let is_there = find(manager, name).await?.is_some_and(|theirs| {
         (&theirs.identity, &theirs.architecture) == (&own.identity, &own.architecture)
     });
-    (choice.image.digest, choice.unsent) = (None, (!is_there).then_some(own.id));
+    choice.image.digest = None;
+    choice.unsent = (!is_there).then_some(own);
     Ok(choice)
 }
 
 /// Whether a copy has the architecture of the service's `platform`, if that is stated.
 fn has_platform(service: &Service, stored: &StoredImage) -> bool {
-    let stated = service.platform.as_deref().and_then(|platform| platform.split('/').nth(1));
-    stated.is_none_or(|stated| docker_name(stated) == stored.architecture)
+    is_for_platform(&stored.architecture, service.platform.as_deref().unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -21,3 +21,11 @@ pub(crate) struct Image {
     /// The node that has the image.
     pub(crate) source: String,
 }
+
+/// Whether any of an image's `digests` has the hash of `reference`, in whichever repository.
+pub(crate) fn includes_digest(digests: &[String], reference: Option<&str>) -> bool {
+    let Some((_, hash)) = reference.and_then(|reference| reference.split_once('@')) else {
+        return false;
+    };
+    digests.iter().any(|other| other.split_once('@').is_some_and(|(_, own)| own == hash))
+}

@@ -75,6 +75,8 @@ pub(crate) struct Service {
     pub(crate) compose_hash: Option<String>,
     /// The [`Image::identity`](super::Image::identity), once the service is sealed.
     pub(crate) image_identity: String,
+    /// The [`Image::digest`](super::Image::digest), once the service is sealed.
+    pub(crate) image_digest: Option<String>,
     /// A digest of the settings, image and files, once the service is sealed.
     pub(crate) version: String,
 }
@@ -128,6 +130,17 @@ impl Service {
     /// The mounts that tie the service to a host: those that are neither shared nor disposable.
     pub(crate) fn data_mounts(&self) -> impl Iterator<Item = &Mount> {
         self.mounts.iter().filter(|mount| !self.deploy.is_portable(&mount.target))
+    }
+
+    /// The paths of the anonymous volumes, including those of the image.
+    pub(crate) fn anonymous_targets(&self) -> impl Iterator<Item = &String> {
+        let anonymous = self.mounts.iter().filter(|mount| mount.source == Source::Anonymous);
+        anonymous.map(|mount| &mount.target)
+    }
+
+    /// Whether `target` is a disposable anonymous volume, of which each container gets a new one.
+    pub(crate) fn starts_fresh(&self, target: &str) -> bool {
+        self.deploy.disposable.contains(target) && self.anonymous_targets().any(|own| own == target)
     }
 
     /// The mounts with the same data on every host.

@@ -15,6 +15,7 @@ use api::text::some_of;
 
 use self::compare::Replacement;
 pub(crate) use self::mounted::{Mounted, Mounts, Origin};
+use super::disposable::Disposal;
 use super::observed;
 use crate::model::{Container, New, Plan, Project, Service, ServicePlan, World};
 use crate::templates::swarm::{Task, instance};
@@ -113,6 +114,8 @@ pub(crate) fn describe(
         let mut report = Report::default();
         for container in &orphan.containers {
             let old = mounts(container).into_iter().flat_map(|old| old.by_target.values());
+            let disposal = Disposal { project: Some(project), world };
+            let old = old.filter(|mount| !mount.is_disposable(container, disposal));
             for mount in old.filter(|mount| mount.is_abandoned(container, project)) {
                 let (origin, node) = (&mount.origin, &container.node);
                 report.warn(format!(

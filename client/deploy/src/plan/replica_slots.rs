@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use super::data;
 use super::observed::{Observed, is_fenced};
 use crate::model::{Condition, Container, Health, Kind, Service, State};
+use crate::render::mount_label::MountLabel;
 
 /// The replica slots of each service.
 pub(super) type Assignments<'a> = BTreeMap<&'a str, Vec<ReplicaSlot<'a>>>;
@@ -58,8 +59,9 @@ pub(super) fn held<'a>(
     let (mut replicas, mut unmatched) = (Vec::<ReplicaSlot<'a>>::new(), Vec::new());
     for (is_current, container) in here {
         let volumes = own_volumes(of.service, container);
-        let is_related =
-            |other: &Container| other.volumes.values().any(|volume| volumes.contains(&volume));
+        let is_related = |other: &Container| {
+            own_volumes(of.service, other).iter().any(|volume| volumes.contains(volume))
+        };
         let slot = of.slot(container);
         let is_own = |replica: &&mut ReplicaSlot<'a>| {
             slot.is_some() && replica.slot == slot || replica.containers().any(is_related)
@@ -132,10 +134,14 @@ pub(super) fn is_spare(container: &Container) -> bool {
     container.parked || container.state == State::Created
 }
 
-/// The volumes that only this container and its replacements have.
-fn own_volumes<'a>(service: &'a Service, container: &'a Container) -> Vec<&'a String> {
-    let volumes = data::anonymous(service, container).map(|(_, volume)| volume);
-    volumes.filter(|_| service.settings().volumes_from.is_empty()).collect()
+/// The volumes that relate a container to its replacements: its anonymous ones, and those for which
+/// it got fresh ones.
+fn own_volumes(service: &Service, container: &Container) -> Vec<String> {
+    if !service.settings().volumes_from.is_empty() {
+        return Vec::new();
+    }
+    let volumes = data::anonymous(service, container).map(|(_, volume)| volume.clone());
+    volumes.chain(MountLabel::for_container(container).superseded.into_values()).collect()
 }
 
 /// Whether the container can stay.

@@ -8,7 +8,7 @@ use api::types::{Deployment, Failover};
 
 use super::observed::Observed;
 use super::replica_slots::{ReplicaSlot, is_spare, runs};
-use super::{data, jobs, order, replaced, seniority, slots};
+use super::{data, disposable, jobs, order, replaced, seniority, slots};
 use crate::model::{
     Container, Health, Kind, New, Project, Service, ServicePlan, StandbyPlan, State, Step, Tasks,
 };
@@ -168,9 +168,15 @@ fn occupant(observed: &Observed<'_>, replica: &ReplicaSlot<'_>) -> New {
     if let Some(container) = replica.current {
         return New::Existing(Box::new(container.clone()));
     }
-    let volumes = replica.old.into_iter().flat_map(|old| data::anonymous(observed.service, old));
-    let volumes = volumes.filter(|(_, volume)| observed.has_volume(replica.node, volume));
-    let inherit = volumes.map(|(target, volume)| (target.clone(), volume.clone())).collect();
+    let mut inherit = BTreeMap::new();
+    for target in observed.service.anonymous_targets() {
+        if let Some(old) = replica.old
+            && let Some(volume) = disposable::handed_over(observed, old, target)
+            && observed.has_volume(replica.node, &volume)
+        {
+            inherit.insert(target.clone(), volume);
+        }
+    }
     New::Create { node: replica.node.to_owned(), slot: replica.slot, inherit }
 }
 
@@ -229,7 +235,7 @@ fn record_after(
         replaced: replaced.map(str::to_owned).collect(),
         data: data::record(of, replicas),
         data_ranks: seniority::record(of, replicas),
-        disposable: BTreeSet::new(),
+        disposable: disposable::paths_after(of),
         lost_data: of.deployment.map(|before| before.lost_data.clone()).unwrap_or_default(),
         slots,
         job_versions: Vec::new(),
@@ -258,6 +264,7 @@ fn record_during(
     if of.service.data_mounts().next().is_some() {
         during.slots.clone_from(&after.slots);
     }
+    during.disposable = disposable::paths_during(of);
     during.replaced.retain(|node| of.is_down(node));
     during.replaced_containers.clone_from(&after.replaced_containers);
     during.failover = of.deployment.and_then(|before| before.failover.clone());

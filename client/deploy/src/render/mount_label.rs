@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::model::{Service, Source, digest};
+use crate::model::{Container, Service, digest};
 use crate::project::values::{items, members, remove_members};
 use crate::view::{self, Mount};
 
@@ -21,14 +21,21 @@ pub(crate) struct MountLabel {
     pub(crate) digests: BTreeMap<String, String>,
     /// The targets of anonymous volumes. One that was taken over may have any name.
     pub(crate) anonymous: BTreeSet<String>,
+    /// The volumes of the replaced container for which this one got fresh ones, by target.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) superseded: BTreeMap<String, String>,
 }
 
 impl MountLabel {
+    /// The label of a container. It is empty if the container has none.
+    pub(crate) fn for_container(container: &Container) -> Self {
+        serde_json::from_str(container.label(MOUNTS_LABEL).unwrap_or_default()).unwrap_or_default()
+    }
+
     /// `directory` holds the copies of the service's files. Its random name salts their digests,
     /// because monitoring tools export labels, and a plain digest would allow guessing a secret.
     pub(crate) fn for_service(service: &Service, directory: &str) -> Self {
-        let anonymous = service.mounts.iter().filter(|mount| mount.source == Source::Anonymous);
-        let anonymous: BTreeSet<_> = anonymous.map(|mount| mount.target.clone()).collect();
+        let anonymous: BTreeSet<_> = service.anonymous_targets().cloned().collect();
         let declared = anonymous.iter().map(|target| (target.clone(), options(&Value::Null)));
         let stated = items(&service.body["volumes"]);
         let stated = stated.map(|mount| {
@@ -37,7 +44,11 @@ impl MountLabel {
         });
         let files = service.file_digests.iter();
         let files = files.map(|(target, content)| (target.clone(), shorten(&[directory, content])));
-        Self { digests: declared.chain(stated).chain(files).collect(), anonymous }
+        Self {
+            digests: declared.chain(stated).chain(files).collect(),
+            anonymous,
+            superseded: BTreeMap::new(),
+        }
     }
 }
 

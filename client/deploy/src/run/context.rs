@@ -18,6 +18,7 @@ use super::replica::ExpectedPorts;
 use crate::host::Host;
 use crate::model::{Container, JobHistory, State};
 use crate::output::Output;
+use crate::plan::disposable::Disposal;
 
 /// One execution of a plan.
 pub(super) struct Run<'a> {
@@ -142,7 +143,9 @@ impl<'a> Run<'a> {
         {
             self.output.notice(&failure.to_string());
         }
-        self.prepared.fleet.remove(container, self.output).await
+        let disposal =
+            Disposal { project: Some(&self.prepared.project), world: &self.prepared.world };
+        self.prepared.fleet.remove(container, disposal, self.output).await
     }
 
     pub(super) async fn define(&self, definition: &ServiceRequest) -> Result<(), Failure> {

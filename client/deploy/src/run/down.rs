@@ -21,6 +21,7 @@ use crate::host::lease::with_leases;
 use crate::host::{Host, SshOptions, System};
 use crate::model::{Container, World};
 use crate::output::{Output, all};
+use crate::plan::disposable::Disposal;
 use crate::plan::replaced::vacated;
 
 /// Removes a project from all hosts, and keeps its volumes. `request` names the stack's networks.
@@ -93,8 +94,10 @@ pub(crate) async fn remove_project(
             cluster.record(&stopping(deployment)).await?;
         }
         cluster.settle().await?;
+        let disposal = Disposal { project: None, world: &world };
         for wave in waves {
-            let removed = all(wave.into_iter().map(|container| fleet.remove(container, output)));
+            let removed =
+                all(wave.into_iter().map(|container| fleet.remove(container, disposal, output)));
             let removed = removed.await;
             fleet.check_locks().and(removed)?;
         }

@@ -18,6 +18,7 @@ use crate::host::link::Connector;
 use crate::host::{Host, SshOptions};
 use crate::model::{Container, Inventory, Node, World};
 use crate::output::{Output, all, combine, wrap};
+use crate::plan::disposable::Disposal;
 use crate::release::Manifest;
 
 const MAX_CONCURRENT_REQUESTS: usize = 16;
@@ -188,9 +189,14 @@ impl Fleet {
         hosts
     }
 
-    /// Stops and removes a container.
-    pub(super) async fn remove(&self, old: &Container, output: Output<'_>) -> Result<(), Failure> {
-        self.host(&old.node)?.remove(old).await?;
+    /// Stops and removes a container, with its disposable anonymous volumes.
+    pub(super) async fn remove(
+        &self,
+        old: &Container,
+        disposal: Disposal<'_>,
+        output: Output<'_>,
+    ) -> Result<(), Failure> {
+        self.host(&old.node)?.remove(old, &disposal.volumes(old)).await?;
         output.progress("removed", old);
         Ok(())
     }

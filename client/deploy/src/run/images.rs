@@ -74,6 +74,10 @@ impl Images {
         }
         let logins = match options.registry_auth {
             true => Logins::read(services).await?,
+            // On a manager, the user's login is the host's. With it, a lookup fetches one manifest.
+            false if options.dry_run && !fleet.is_remote => {
+                Logins::read(services).await.unwrap_or_default()
+            }
             false => Logins::default(),
         };
         report_moved_names(services, saved, hosts[0], output).await?;
@@ -202,8 +206,10 @@ impl Images {
                 }
             }
         }
-        for ((name, node), Choice { image, architecture, unsent, .. }) in deliveries {
+        for ((name, node), Choice { image, architecture, unsent, variants, .. }) in deliveries {
             let machine = self.machine(node);
+            let architecture =
+                variants.get(machine).map_or(architecture, |variant| &variant.architecture);
             if unsent.is_some() {
                 failures.extend(images::check_unsent(image, architecture, node, machine).err());
             } else if image.digest.is_none() || machine == self.machine(&image.source) {

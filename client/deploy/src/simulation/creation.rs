@@ -56,24 +56,28 @@ pub(super) fn create(
         match mount["source"].as_str() {
             Some(path) if mount["type"] == "bind" => spec.binds.insert(target, path.to_owned()),
             Some(volume) => spec.volumes.insert(target, scalar(&file["volumes"][volume]["name"])),
-            None => spec.volumes.insert(target, anonymous_volume(&id)),
+            None => {
+                let name = anonymous_volume(&id, spec.volumes.len());
+                spec.volumes.insert(target, name)
+            }
         };
     }
     let policy = body["restart"].as_str().unwrap_or("no").to_owned();
     docker.create(id, format!("{project}-{key}-{number}"), policy, spec)
 }
 
-/// The name of the anonymous volume that is created with a container.
-fn anonymous_volume(id: &str) -> String {
-    id.replace('c', "f")
+/// The name of one of up to four anonymous volumes that are created with a container.
+fn anonymous_volume(id: &str, index: usize) -> String {
+    id.replace('c', ["f", "e", "d", "b"][index])
 }
 
-/// Removes the anonymous volume of a removed container, unless another container has inherited it.
-pub(super) fn remove_anonymous_volume(docker: &mut Docker, id: &str) {
-    let volume = anonymous_volume(id);
-    let mut mounted = docker.containers.iter().flat_map(|other| other.spec.volumes.values());
-    if !mounted.any(|name| *name == volume) {
-        docker.volumes.remove(&volume);
+/// Removes the volumes that were created with a removed container, unless another has them.
+pub(super) fn remove_anonymous_volumes(docker: &mut Docker, id: &str) {
+    for volume in (0..4).map(|index| anonymous_volume(id, index)) {
+        let mut mounted = docker.containers.iter().flat_map(|other| other.spec.volumes.values());
+        if !mounted.any(|name| *name == volume) {
+            docker.volumes.remove(&volume);
+        }
     }
 }
 
@@ -127,4 +131,15 @@ fn owner(network_mode: &Value) -> Option<String> {
 
 fn texts(map: &Value) -> BTreeMap<String, String> {
     members(map).map(|(key, value)| (key.clone(), scalar(value))).collect()
+}
+
+/// Removes a volume, unless a container or a snapshot has it.
+pub(super) fn remove_unused_volume(docker: &mut Docker, volume: &str) {
+    let mut mounted =
+        docker.containers.iter().flat_map(|container| container.spec.volumes.values());
+    if !mounted.any(|name| name == volume)
+        && !docker.snapshots.values().any(|saved| saved.contains(volume))
+    {
+        docker.volumes.remove(volume);
+    }
 }

@@ -73,7 +73,11 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
                         && container.started.is_none()
                         && !known.0.contains(&container.id)
                 };
-                docker.removed.extend(docker.containers.extract_if(.., is_unknown));
+                for discarded in Vec::from_iter(docker.containers.extract_if(.., is_unknown)) {
+                    let id = discarded.id.clone();
+                    docker.removed.push(discarded);
+                    creation::remove_anonymous_volumes(docker, &id);
+                }
             });
             vec![discard.for_service(service)]
         }
@@ -90,16 +94,19 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         Restart { containers, .. } => {
             containers.iter().flat_map(|[id, started_at]| restart(id, started_at)).collect()
         }
-        Remove { id, tag, with_anonymous_volumes, .. } => {
+        Remove { id, tag, with_anonymous_volumes, volumes, .. } => {
             let remove = unless_gone("Remove", id, |docker| {
                 docker.remove(id)?;
                 if *with_anonymous_volumes {
-                    creation::remove_anonymous_volume(docker, id);
+                    creation::remove_anonymous_volumes(docker, id);
                 }
                 Ok(())
             });
             let forget = write("DeleteSnapshot", move |docker| {
                 docker.snapshots.remove(id);
+                for volume in volumes {
+                    creation::remove_unused_volume(docker, volume);
+                }
                 images::remove_parked_tag(docker, tag);
             });
             vec![remove, forget.for_container(id)]
@@ -175,7 +182,8 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
             Ok(())
         })],
         UntagImages { tags } => vec![write("UntagImages", |docker| images::untag(docker, tags))],
-        SaveImage { name } => vec![read("SaveImage", |docker| images::require(docker, name))],
+        InspectImageVariant { .. } => vec![read("InspectImage", |_| Ok("[]".into()))],
+        SaveImage { name, .. } => vec![read("SaveImage", |docker| images::require(docker, name))],
         LoadImage => vec![receive("LoadImage", |call, state| {
             images::add_name(state.docker(call.node), call.input);
             Ok(())
@@ -209,6 +217,8 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         | PullAgain { .. }
         | ReadImageManifest { .. }
         | DialDocker
+        | HasImageConfig { .. }
+        | DiscardImage { .. }
         | HasDirectory { .. }
         | ListDirectory { .. }
         | ListLockedProjects { .. }

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use super::mounted::{self, Mounted, Mounts, Origin};
 use super::{Report, has_volume, is_backed_elsewhere};
-use crate::model::{Container, Project, Service, World};
+use crate::model::{Container, Project, Service, World, includes_digest};
+use crate::plan::disposable::Disposal;
 use crate::render::mount_label::MountLabel;
 
 /// A container and the service that replaces it.
@@ -43,18 +44,21 @@ impl Replacement<'_> {
             let is_kept = new.iter().any(|(path, mount)| {
                 (self.stays() || deploy.shared.contains(path)) && mount.has_same_content(before)
             });
-            if before.holds_data(self.container) && !is_kept && !deploy.disposable.contains(target)
-            {
+            let disposal = Disposal { project: Some(self.project), world: self.world };
+            let is_disposable = deploy.disposable.contains(target)
+                || before.is_disposable(self.container, disposal);
+            if before.holds_data(self.container) && !is_kept && !is_disposable {
                 self.warn_about_data(target, before, successor, report);
             }
         }
     }
 
-    /// An anonymous mount takes over the volume that the old container has at its target.
+    /// An anonymous mount takes over the old container's volume, unless it is disposable.
     fn new_mounts(&self) -> BTreeMap<String, Mounted> {
         let mut mounts = mounted::wanted(self.service, self.base);
         for (target, mount) in &mut mounts {
             if let Origin::Anonymous(name) = &mut mount.origin
+                && !self.service.starts_fresh(target)
                 && let Some(before) = self.old.by_target.get(target).filter(|_| self.stays())
                 && matches!(before.origin, Origin::Volume(_) | Origin::Anonymous(_))
             {
@@ -78,14 +82,36 @@ impl Replacement<'_> {
                      empty after `down` or scaling to 0; name the volume again to keep its data"
                 ));
             }
+            (Origin::Anonymous(_), Origin::Anonymous(None))
+                if self.service.starts_fresh(target) =>
+            {
+                report.line(format!("start with a fresh {target}, which is disposable"));
+            }
             (Origin::Tmpfs, Origin::Tmpfs) => self.compare_options(target, report),
             _ if old.has_same_content(new) => self.compare_options(target, report),
             _ => report.line(format!("mount {new} at {target} instead of {old}")),
+        }
+        if matches!(new.origin, Origin::Anonymous(Some(_)))
+            && !old.is_borrowed
+            && self.changes_image()
+        {
+            report.warn(format!(
+                "{target} keeps its anonymous volume, which hides the new image's files there; if it \
+                 holds no data, add it to `x-overlayd.disposable`, so that each update starts it \
+                 fresh"
+            ));
         }
         if old.is_writable != new.is_writable && !old.is_borrowed {
             let access = if new.is_writable { "writable" } else { "read-only" };
             report.line(format!("make {target} {access}"));
         }
+    }
+
+    /// The platforms of one registry image have different identities, but one digest.
+    fn changes_image(&self) -> bool {
+        let Self { container, service, .. } = self;
+        container.image_identity != service.image_identity
+            && !includes_digest(&container.image_digests, service.image_digest.as_deref())
     }
 
     fn compare_options(&self, target: &str, report: &mut Report) {

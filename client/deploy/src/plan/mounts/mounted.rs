@@ -6,6 +6,7 @@ use std::path::Path;
 
 use crate::files;
 use crate::model::{Container, Project, Service, Source};
+use crate::plan::disposable::Disposal;
 use crate::project::{clean, may_hold_data};
 use crate::render::mount_label::MountLabel;
 use crate::view::MountKind;
@@ -98,6 +99,11 @@ impl Mounted {
     pub(super) fn holds_data(&self, container: &Container) -> bool {
         matches!(self.origin, Origin::Volume(_) | Origin::Anonymous(_))
             || self.data_path(&container.directory).is_some()
+    }
+
+    /// Whether this mount of `container` is a volume that is deleted with it.
+    pub(super) fn is_disposable(&self, container: &Container, disposal: Disposal<'_>) -> bool {
+        self.origin.name().is_some_and(|name| disposal.includes(container, name))
     }
 
     /// Whether this mount of `container` holds data that no service of the project mounts.

@@ -63,7 +63,12 @@ impl Case {
     /// Returns the lines and the warnings.
     fn describe(self) -> (String, String) {
         let (node, service) = ("h1".to_owned(), "db".to_owned());
-        let container = Container { node: node.clone(), service, ..Container::default() };
+        let container = Container {
+            node: node.clone(),
+            service,
+            image_identity: "x".into(),
+            ..Container::default()
+        };
         let old = self.old.as_ref().map(|_| container);
         let (containers, volumes) = (Vec::from_iter(old.clone()), ["old".into()].into());
         let inventory = Some(Inventory { containers, volumes, ..Inventory::default() });
@@ -182,4 +187,15 @@ fn settings_of_an_existing_volume_are_compared_but_not_shown() {
     assert!(warning("driver_opts", Value::Null).contains("with other `driver_opts`,"));
     let changed = warning("driver_opts", json!({"o": "password=two"}));
     assert!(changed.contains("volume old on h1") && !changed.contains("password"), "{changed}");
+}
+
+#[test]
+fn changed_image_warns_only_about_the_anonymous_volumes_that_it_inherits() {
+    let mounts = [":/www", ":/cache", "old:/named"];
+    let mut case = Case::new(&mounts).replacing(&Case::new(&mounts));
+    case.service.image_identity = "changed".into();
+    case.service.deploy.disposable.insert("/cache".into());
+    let (lines, warnings) = case.describe();
+    assert_eq!(lines, "start with a fresh /cache, which is disposable");
+    assert!(warnings.starts_with("db: /www keeps") && warnings.lines().count() == 1, "{warnings}");
 }

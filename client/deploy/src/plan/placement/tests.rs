@@ -140,14 +140,6 @@ fn only_a_shared_volume_lets_its_services_run_apart() {
 }
 
 #[test]
-fn a_disposable_volume_survives_an_update_on_its_host() {
-    let mut cluster = deployed([disposable(stateful("cache", 1, Source::Anonymous))]);
-    cluster.service("cache").version = "2".into();
-    up(&mut cluster);
-    assert_eq!(cluster.running("cache")[0].volumes["/data"], "anonymous1");
-}
-
-#[test]
 fn a_drain_moves_services_with_failover_and_names_the_others() {
     let job = Service { kind: Kind::Job, ..stateless("job", 1) };
     let web = failing_over(stateless("web", 3));

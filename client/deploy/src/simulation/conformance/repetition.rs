@@ -106,7 +106,9 @@ impl Trial<'_> {
 
     fn change_images(&mut self) {
         self.watch(Self::images);
-        let archive = self.subject.run(&HostOperation::SaveImage { name: IMAGE.into() }, b"");
+        let archive = self
+            .subject
+            .run(&HostOperation::SaveImage { name: IMAGE.into(), platform: String::new() }, b"");
         let records = self.path("delivered");
         for (title, is_new) in [("record the user's image", false), ("record a new image", true)] {
             let record = HostOperation::RecordDelivery {
@@ -249,6 +251,7 @@ impl Trial<'_> {
 
     fn remove(&mut self, title: &str, id: &str) {
         let remove = HostOperation::Remove {
+            volumes: Vec::new(),
             id: id.into(),
             name: "first".into(),
             directory: self.path("parked"),

@@ -1,0 +1,164 @@
+//! Anonymous volumes: those with data are kept, and disposable ones go with their containers.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+
+use super::execution::run;
+use super::faults::Fault;
+use super::outcome::Command;
+use super::project::File;
+use super::stacks::{replicas, service, swarm, with};
+use super::state::State;
+use super::with_paused_clock;
+
+/// A file whose `web` has anonymous volumes at `/cache` and `/data`.
+fn web(page: &str, disposable: &[&str]) -> Value {
+    let volumes = ["/cache", "/data"].map(|target| json!({"type": "volume", "target": target}));
+    let keys = json!({"disposable": disposable, "failover": false});
+    let settings = json!({"volumes": volumes, "deploy": replicas(1), "x-overlayd": keys});
+    json!({"services": {"web": service(page, settings)}})
+}
+
+fn without_web() -> Value {
+    json!({"services": {"other": service("one", json!({"deploy": replicas(1)}))}})
+}
+
+async fn after(state: &State, command: Command, file: &Value) -> State {
+    let outcome = run(state, command, &File::new(file.clone()), None).await;
+    let must_succeed = command.removes() || !file.to_string().contains("broken");
+    assert_eq!(matches!(outcome.result, Some(Ok(()))), must_succeed, "{}", outcome.output);
+    outcome.state
+}
+
+/// The states that a command leaves if it is killed at any step.
+async fn after_kills(state: &State, command: Command, file: &Value) -> Vec<(String, State)> {
+    let file = File::new(file.clone());
+    let mut states = Vec::new();
+    for (number, (name, faults)) in
+        run(state, command, &file, None).await.steps.into_iter().enumerate()
+    {
+        if faults.contains(&Fault::Death) {
+            states
+                .push((name, run(state, command, &file, Some((number, Fault::Death))).await.state));
+        }
+    }
+    states
+}
+
+fn existing(state: &State) -> BTreeSet<String> {
+    state.hosts.values().flat_map(|host| host.volumes.iter().cloned()).collect()
+}
+
+fn mounted(state: &State, target: &str) -> BTreeSet<String> {
+    state
+        .containers()
+        .filter_map(|(_, container)| container.spec.volumes.get(target).cloned())
+        .collect()
+}
+
+#[test]
+fn update_starts_fresh_and_its_rollback_has_the_old_volume() {
+    with_paused_clock(async {
+        let first = after(&State::new(), Command::Up, &web("one", &["/cache"])).await;
+        let failed = after(&first, Command::Up, &web("broken", &["/cache"])).await;
+        assert_eq!(existing(&failed), existing(&first));
+        let second = after(&failed, Command::Up, &web("two", &["/cache"])).await;
+        assert_ne!(mounted(&second, "/cache"), mounted(&first, "/cache"));
+        assert_eq!(mounted(&second, "/data"), mounted(&first, "/data"));
+    });
+}
+
+#[test]
+fn killed_commands_leave_the_data_and_no_disposable_volume() {
+    with_paused_clock(async {
+        let file = |page| web(page, &["/cache"]);
+        let first = after(&State::new(), Command::Up, &file("one")).await;
+        let data = mounted(&first, "/data");
+        let only_data = json!([{"type": "volume", "target": "/data"}]);
+        for (command, next) in [
+            (Command::Up, file("two")),
+            (Command::Up, file("broken")),
+            (Command::Up, with(file("one"), "deploy", replicas(0))),
+            (Command::Up, with(web("two", &[]), "volumes", only_data)),
+            (Command::Up, without_web()),
+            (Command::Down, file("one")),
+        ] {
+            for (step, killed) in after_kills(&first, command, &next).await {
+                let rerun = after(&killed, command, &next).await;
+                assert_eq!(existing(&rerun), &data | &mounted(&rerun, "/cache"), "{step}: {next}");
+                let removed = after(&killed, Command::Remove, &next).await;
+                assert_eq!(existing(&removed), data, "{step}: {next}");
+            }
+        }
+    });
+}
+
+#[test]
+fn moves_scaling_and_rollbacks_leave_no_volume() {
+    with_paused_clock(async {
+        let file = |page| swarm(with(web(page, &["/cache", "/data"]), "deploy", replicas(2)));
+        let mut state = after(&State::new(), Command::Save, &file("one")).await;
+        for command in [
+            Command::Save,
+            Command::Rollback(None),
+            Command::Vacate,
+            Command::Rebalance,
+            Command::ScaleTo("web", 1),
+            Command::Remove,
+        ] {
+            let before = existing(&state);
+            state = after(&state, command, &file("two")).await;
+            assert!(!before.is_subset(&existing(&state)), "{command:?} deleted nothing");
+            assert_eq!(existing(&state), &mounted(&state, "/cache") | &mounted(&state, "/data"));
+        }
+    });
+}
+
+#[test]
+fn volume_that_is_no_longer_listed_is_data() {
+    with_paused_clock(async {
+        let first = after(&State::new(), Command::Up, &web("one", &["/cache", "/data"])).await;
+        let unlisted = after(&first, Command::Up, &web("one", &[])).await;
+        let failed = after(&unlisted, Command::Up, &web("broken", &["/cache", "/data"])).await;
+        for state in [&unlisted, &failed] {
+            for command in [Command::Up, Command::Remove] {
+                assert_eq!(
+                    existing(&after(state, command, &without_web()).await),
+                    existing(&first)
+                );
+            }
+        }
+    });
+}
+
+#[test]
+fn named_volume_stays_even_at_a_disposable_path() {
+    with_paused_clock(async {
+        let name = "ab".repeat(32);
+        let mut named = web("one", &["/data"]);
+        named["services"]["web"]["volumes"][1]["source"] = json!("found");
+        named["volumes"] = json!({"found": {"name": name}});
+        let first = after(&State::new(), Command::Up, &named).await;
+        for command in [Command::Up, Command::Remove] {
+            assert!(
+                existing(&after(&first, command, &web("two", &["/data"])).await).contains(&name)
+            );
+        }
+    });
+}
+
+#[test]
+fn previous_files_get_their_data_back_from_a_killed_run_that_listed_it() {
+    with_paused_clock(async {
+        for dialect in [std::convert::identity, swarm] {
+            let previous = dialect(web("one", &[]));
+            let first = after(&State::new(), Command::Save, &previous).await;
+            let listed = dialect(web("broken", &["/cache", "/data"]));
+            for (step, killed) in after_kills(&first, Command::Save, &listed).await {
+                let restored = after(&killed, Command::Save, &previous).await;
+                assert_eq!(mounted(&restored, "/data"), mounted(&first, "/data"), "{step}");
+            }
+        }
+    });
+}

@@ -1,0 +1,278 @@
+//! What reaches a host and its containers from an image: labels, tags, layers, platforms, volumes.
+
+use anyhow::{Result, ensure};
+use integration::{Engine, Feature, Lab, Registry, Release, Scenario, eventually};
+
+use super::fleet::Fleet;
+use super::images::{FOREIGN, NATIVE, containerd};
+use super::{needs, scenario};
+use crate::docker::PATIENCE;
+
+const IMAGE: &str = Registry::IMAGE;
+
+pub(super) fn scenarios() -> Vec<Scenario> {
+    let current = [&needs()[..], &[Feature::CurrentDocker]].concat();
+    let new = |name: &str, hosts, test| scenario(&format!("image_contents::{name}"), hosts, test);
+    let full = |name: &str, hosts, test| new(name, hosts, test).needs(&current).full_tier();
+    vec![
+        new("labels_of_an_image_make_no_backend", 1, inherited_labels),
+        new("a_name_without_a_tag_sends_only_latest", 2, untagged_name),
+        new("disposable_volumes_start_fresh_and_are_deleted", 1, volumes),
+        new("a_dry_run_fetches_one_manifest", 1, dry_run).full_tier(),
+        full("an_incomplete_copy_is_refused_and_repaired", 2, incomplete_copy),
+        full("a_pull_that_skips_layers_is_deployed", 1, skipped_layers)
+            .needs_release(Release::Previous),
+        full("a_laptop_sends_the_platform_of_the_hosts", 2, |lab| platforms(lab, true)),
+        full("a_manager_sends_the_platform_of_a_host", 2, |lab| platforms(lab, false)),
+    ]
+}
+
+/// Makes an image from the test image, with a shell script and a Dockerfile instruction.
+fn build(engine: &Engine<'_>, name: &str, script: &str, instruction: &str) -> Result<()> {
+    engine.docker(&[
+        "run",
+        "--name",
+        "ovt-build",
+        "--network",
+        "none",
+        "image",
+        "sh",
+        "-c",
+        script,
+    ])?;
+    engine.docker(&["commit", "--change", instruction, "ovt-build", name])?;
+    engine.docker(&["rm", "ovt-build"]).map(drop)
+}
+
+/// A file that runs `image` as the service `app` on a node, with further `keys`.
+fn app(image: &str, node: usize, keys: &str) -> String {
+    format!(
+        "services:\n  app: {{image: '{image}', command: [sleep, '3600'], stop_signal: SIGKILL, \
+         deploy: {{update_config: {{monitor: 1ms, order: stop-first}}}}, network_mode: none, \
+         x-overlayd: {{nodes: [h{node}]}}, {keys}}}"
+    )
+}
+
+fn prints(fleet: &Fleet<'_>, node: usize, script: &str, expected: &str) -> Result<()> {
+    let output = fleet.exec(node, "app", script)?;
+    ensure!(output == expected, "`{script}` prints {output} instead of {expected}");
+    Ok(())
+}
+
+fn inherited_labels(lab: &Lab) -> Result<()> {
+    const PROJECT: &str = "com.docker.compose.project=shop";
+    const SERVICE: &str = "com.docker.compose.service=web";
+    let fleet = Fleet::start(lab)?;
+    let engine = &fleet.engines[0];
+    build(engine, "built", "true", &format!("LABEL {PROJECT} {SERVICE}"))?;
+    let services = "services:\n  web: {<<: *idle, expose: [80]}\n  \
+                    other: {<<: *idle, expose: [80]}\n  \
+                    picky: {<<: *idle, x-overlayd: {select: {name: ovt-picked}}}";
+    fleet.write(1, services)?;
+    fleet.overlayd(1, &["apply"])?.ok()?;
+    engine.has_network("shop_default")?;
+    let cases = [
+        ("ovt-shell", "built".to_owned(), ""),
+        ("ovt-labelled", format!("-l {PROJECT} -l {SERVICE} image"), "web"),
+        ("ovt-added", "-l overlayd.service=shop_web built".into(), "web"),
+        ("ovt-relabelled", "-l com.docker.compose.service=other built".into(), "other"),
+        ("ovt-lent", "-l overlayd.service=shop_other built".into(), "other"),
+        ("ovt-picked", "built".into(), "picky"),
+    ];
+    for (name, arguments, _) in &cases {
+        let command = format!("run -d --name {name} --network shop_default {arguments} sleep 3600");
+        engine.docker(&Vec::from_iter(command.split(' ')))?;
+        lab.host(1).expect_endpoint(name)?;
+    }
+    eventually("each service has its own backends", PATIENCE, || {
+        for service in ["web", "other", "picky"] {
+            let listed =
+                lab.host(1).json(&["service", "ps", &format!("shop_{service}")])?.to_string();
+            for (name, _, own) in &cases {
+                ensure!(listed.contains(name) == (*own == service), "{name}, {service}: {listed}");
+            }
+        }
+        Ok(())
+    })
+}
+
+fn untagged_name(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let receiver = &fleet.engines[1];
+    build(&fleet.engines[0], "app", "true", "ENV VERSION=latest")?;
+    fleet.engines[0].docker(&["tag", "app", "app:stable"])?;
+    fleet.engines[0].docker(&["tag", "image", "app:private"])?;
+    receiver.docker(&["tag", "image", "app:stable"])?;
+    let stable = receiver.docker(&["images", "-q", "app:stable"])?;
+    fleet.up(&app("app", 2, "pull_policy: never"))?.ok()?;
+    prints(&fleet, 2, "echo $VERSION", "latest")?;
+    ensure!(receiver.docker(&["images", "-q", "app:stable"])? == stable, "app:stable has moved");
+    ensure!(receiver.docker(&["images", "-q", "app:private"])?.is_empty(), "app:private was sent");
+    Ok(())
+}
+
+fn volumes(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let engine = &fleet.engines[0];
+    for version in ["v1", "v2"] {
+        let script =
+            format!("for d in www data; do busybox mkdir -p /$d; echo {version} >/$d/page; done");
+        build(engine, &format!("site:{version}"), &script, "VOLUME /www /data")?;
+    }
+    let stack = |image: &str, keys: &str| {
+        app(image, 1, &format!("pull_policy: never, {keys}"))
+            .replace("nodes:", "disposable: [/www], nodes:")
+    };
+    let has = |pages: &str| {
+        prints(&fleet, 1, "echo $(busybox cat /www/page /data/page)", pages)?;
+        let volumes = engine.docker(&["volume", "ls", "-q"])?;
+        ensure!(volumes.lines().count() == 2, "the host has {volumes}");
+        Ok(())
+    };
+    fleet.up(&stack("site:v1", ""))?.ok()?;
+    fleet.exec(1, "app", "echo cached >/www/page")?;
+    fleet.up(&stack("site:v2", "entrypoint: [/absent]"))?.explains(1, &["was rolled back"])?;
+    has("cached v1")?;
+
+    let update = fleet.up(&stack("site:v2", ""))?;
+    has("v2 v1")?;
+    ensure!(!update.stderr.contains("/www"), "{update}");
+    ensure!(update.to_string().contains("warning: app: /data keeps"), "{update}");
+
+    fleet.overlayd(1, &["down"])?.ok()?;
+    let left = engine.docker(&["volume", "ls", "-q"])?;
+    ensure!(left.lines().count() == 1, "the host has {left}");
+    let mount = format!("--volume={left}:/left");
+    let page = engine.docker(&[
+        "run",
+        "--network=none",
+        &mount,
+        "image",
+        "busybox",
+        "cat",
+        "/left/page",
+    ])?;
+    ensure!(page == "v1", "the remaining volume has {page}");
+    Ok(())
+}
+
+fn dry_run(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let registry = Registry::new(lab)?;
+    let server = registry.serve(lab.host(1))?;
+    registry.publish("v1", &[NATIVE, FOREIGN, "s390x"])?;
+    fleet.up(&app(IMAGE, 1, ""))?.ok()?;
+    let downloads = || server.stderr().matches("GET /v2/app/manifests/").count();
+    for (version, plan) in [("v1", "app: unchanged"), ("v2", "replace")] {
+        registry.publish(version, &[NATIVE, FOREIGN, "s390x"])?;
+        let before = downloads();
+        fleet.overlayd(1, &["up", "--dry-run"])?.prints(&[plan])?;
+        ensure!(downloads() - before == 1, "{} manifests were fetched", downloads() - before);
+    }
+
+    // Only the host's Docker client has this login, `me:secret`.
+    registry.require_login("bWU6c2VjcmV0")?;
+    let config = r#"{"auths": {"127.0.0.1:5000": {"auth": "bWU6c2VjcmV0"}}}"#;
+    std::fs::write(fleet.engines[0].at("client/config.json"), config)?;
+    fleet.overlayd(1, &["up", "--dry-run"])?.prints(&["replace"])
+}
+
+/// Gives host 1 the registry's layer with another compression, so that its pulls skip that layer.
+fn unpack_layer(fleet: &Fleet<'_>) -> Result<()> {
+    let layer = fleet.lab.directory().join("registry/layer.tar");
+    fleet.engines[0].docker(&["import", &layer.to_string_lossy(), "ovt-base"]).map(drop)
+}
+
+fn incomplete_copy(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start_with(lab, containerd)?;
+    let receiver = &fleet.engines[1];
+    let registry = Registry::new(lab)?;
+    let _server = registry.serve(lab.host(1))?;
+    registry.publish("v1", &[NATIVE])?;
+    unpack_layer(&fleet)?;
+    receiver.docker(&["tag", "image", IMAGE])?;
+    let images = || receiver.docker(&["images", "--all", "--format", "{{.ID}} {{.Repository}}"]);
+    let before = images()?;
+    let words = ["copy on h1 is incomplete", "--with-registry-auth", "nothing was changed"];
+    fleet.up(&app(IMAGE, 2, ""))?.explains(1, &words)?;
+    ensure!(images()? == before, "h2 has {} instead of {before}", images()?);
+
+    // Docker 29 describes the sender's copy in full, so only the transfer shows what it lacks.
+    let details = r#"'s/"Architecture": ""/"Architecture": "NATIVE"/'"#.replace("NATIVE", NATIVE);
+    let filter = format!(
+        r#"[ "$1$2$INNER" != imageinspect ] || {{ INNER=1 "$0" "$@" | sed {details}; exit; }}"#
+    );
+    fleet.intercept_docker(1, &filter)?;
+    let run = fleet.up(&app(IMAGE, 2, ""))?;
+    ensure!(!run.stderr.contains("does not describe"), "{run}");
+    run.explains(1, &words)?;
+    ensure!(images()? == before, "h2 has {} instead of {before}", images()?);
+
+    // This is what a transfer of release 0.4.0 leaves.
+    let archive = lab.directory().join("image.tar").display().to_string();
+    fleet.engines[0].docker(&["save", "--output", &archive, IMAGE])?;
+    receiver.docker(&["load", "--input", &archive])?;
+    let _second = registry.serve(lab.host(2))?;
+    fleet.up(&app(IMAGE, 2, ""))?.ok()?;
+    prints(&fleet, 2, "echo $VERSION", "v1")
+}
+
+/// Docker 28 can run such an image, but reports neither its layers nor its settings.
+fn skipped_layers(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start_with(lab, containerd)?;
+    let registry = Registry::new(lab)?;
+    let _server = registry.serve(lab.host(1))?;
+    registry.publish("v1", &[NATIVE])?;
+    unpack_layer(&fleet)?;
+    let stack = app(IMAGE, 1, "");
+    lab.host(1).install(Some(Release::Previous));
+    fleet.up(&stack)?.ok()?;
+    lab.host(1).install(None);
+    fleet.is_up_to_date(1, &stack)?;
+    registry.publish("v2", &[NATIVE])?;
+    fleet.up(&stack)?.ok()?;
+    prints(&fleet, 1, "echo $VERSION", "v2")?;
+    fleet.is_up_to_date(1, &stack)
+}
+
+/// Host 2 has an image for two platforms, and deploys it to host 1, which has the classic store.
+fn platforms(lab: &Lab, as_laptop: bool) -> Result<()> {
+    let fleet = Fleet::start_with(lab, |host| match host.name() {
+        "h1" => Engine::start(host),
+        _ => containerd(host),
+    })?;
+    let registry = Registry::new(lab)?;
+    let _server = registry.serve(lab.host(2))?;
+    let manager = format!("ssh://root@{}", lab.host(1).address());
+    let mut command = vec!["up", "--save"];
+    if as_laptop {
+        command.extend(["-H", &manager, "--skip-host", "h2"]);
+    } else {
+        lab.host(1).overlayd(&["node", "promote", "h2"])?.ok()?;
+        lab.converged()?;
+    }
+    let machine = if FOREIGN == "arm64" { "aarch64" } else { "x86_64" };
+    let uname = format!(r#"[ "$1" = -m ] && echo {machine} || exec /bin/uname "$@""#);
+    lab.host(1).add_program("uname", &uname)?;
+    for (version, keys) in [("v1", format!("platform: linux/{FOREIGN}")), ("v2", String::new())] {
+        registry.publish(version, &[NATIVE, FOREIGN])?;
+        for architecture in [NATIVE, FOREIGN] {
+            fleet.engines[1].docker(&[
+                "pull",
+                &format!("--platform=linux/{architecture}"),
+                IMAGE,
+            ])?;
+        }
+        fleet.write(2, &app(IMAGE, 1, &format!("pull_policy: never, {keys}")))?;
+        fleet.overlayd(2, &[&command[..], &["--dry-run"]].concat())?.ok()?;
+        fleet.overlayd(2, &command)?.ok()?;
+        prints(&fleet, 1, "echo $VERSION $ARCHITECTURE", &format!("{version} {FOREIGN}"))?;
+        let again = fleet.overlayd(2, &command)?;
+        ensure!(
+            again.stdout.contains("up to date") && !again.stderr.contains("sending"),
+            "{again}"
+        );
+    }
+    fleet.overlayd(2, &[&["stack", "rollback", "shop"], &command[2..]].concat())?.ok()?;
+    prints(&fleet, 1, "echo $VERSION $ARCHITECTURE", &format!("v1 {FOREIGN}"))
+}
