@@ -4,6 +4,7 @@
 mod changes;
 mod eviction;
 mod format;
+pub(crate) mod network_settings;
 mod partial;
 mod replay;
 pub(crate) mod runs;

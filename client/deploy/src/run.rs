@@ -17,6 +17,7 @@ mod images;
 pub(crate) mod input;
 mod jobs;
 pub(crate) mod journal;
+mod later_files;
 pub(crate) mod logs;
 mod omissions;
 pub(crate) mod prepare;

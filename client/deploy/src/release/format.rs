@@ -16,6 +16,7 @@ use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::network_settings::NetworkSettings;
 use crate::files::saved::{Blobs, SavedFiles};
 use crate::images::SavedImage;
 use crate::model::digest;
@@ -53,6 +54,9 @@ pub(crate) struct Manifest {
     pub(crate) config: Value,
     /// The services that have containers, by key.
     pub(crate) services: BTreeMap<String, SavedService>,
+    /// The network settings that a file may omit, as they were after the deployment.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) networks: NetworkSettings,
 }
 
 /// What a service's containers were created from, besides its settings.

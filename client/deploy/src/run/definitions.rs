@@ -1,7 +1,10 @@
 //! The definitions of a project's services, and the versions that they pass through in an update.
 
+mod access;
 mod holds;
 mod moves;
+mod networks;
+mod switchover;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,15 +12,19 @@ use std::time::SystemTime;
 
 use api::error::Failure;
 use api::types::{
-    ApplyRequest, HealthCheck, HealthGate, PortRequest, Probe, RemoveRequest, Selector,
-    ServiceRequest, Weight,
+    ApplyRequest, HealthCheck, HealthGate, NetworkRequest, PortRequest, Probe, RemoveRequest,
+    Selector, ServiceRequest, Weight,
 };
 use tokio::sync::{Mutex, OnceCell};
 use types::spec::AllowList;
 
 pub(super) use self::holds::is_held;
+use self::moves::InterruptedMoves;
+pub(super) use self::switchover::Names;
+use self::switchover::Switchover;
 use super::cluster::{Cluster, STILL_IN_USE};
 use crate::model::{CONTRACT_LABEL, Container, RUN_LABEL, digest};
+use crate::output::combine;
 use crate::project::contract;
 
 /// Definitions by their names in lower case.
@@ -50,6 +57,10 @@ pub(super) struct Definitions<'a> {
     pub(super) is_rolling_back: Cell<bool>,
     /// Whether all agents support standby networks, once a move has needed to know.
     supports_standby: OnceCell<bool>,
+    /// Whether a request may have changed something. The answer to a repeated one does not tell.
+    has_written: Cell<bool>,
+    moves: InterruptedMoves,
+    switchover: Switchover,
 }
 
 impl<'a> Definitions<'a> {
@@ -63,6 +74,7 @@ impl<'a> Definitions<'a> {
         };
         let (mut saved, wanted) = (by_name(saved), by_name(&request.services));
         let live = Mutex::new(saved.clone());
+        let moves = InterruptedMoves::new(&saved);
         for definition in saved.values_mut() {
             holds::remove_all(definition);
             moves::remove_standby(definition);
@@ -79,6 +91,9 @@ impl<'a> Definitions<'a> {
             run_id,
             is_rolling_back,
             supports_standby,
+            has_written: Cell::new(false),
+            moves,
+            switchover: Switchover::default(),
         }
     }
 
@@ -115,7 +130,7 @@ impl<'a> Definitions<'a> {
         self.define_all([&definition]).await
     }
 
-    /// Applies these definitions and the networks of the files.
+    /// Applies these definitions.
     pub(super) async fn define_all(
         &self,
         definitions: impl IntoIterator<Item = &ServiceRequest>,
@@ -135,6 +150,7 @@ impl<'a> Definitions<'a> {
         let Some(definition) = live.get(&name) else { return Ok(()) };
         let (project, services) = (self.request.project.clone(), [definition.name.clone()].into());
         let request = RemoveRequest { project, services, ..RemoveRequest::default() };
+        self.has_written.set(true);
         self.cluster.remove(&request).await?;
         live.remove(&name);
         self.has_changed.set(true);
@@ -148,17 +164,41 @@ impl<'a> Definitions<'a> {
         self.apply(&mut live, next, true).await
     }
 
-    /// Returns to the saved definitions.
-    pub(super) async fn restore(&self) -> Result<(), Failure> {
-        if !self.has_changed.get() {
+    /// Returns to the saved definitions, except for the `kept` ones.
+    pub(super) async fn restore(&self, kept: ByName) -> Result<(), Failure> {
+        if !self.has_written.get() {
             return Ok(());
         }
-        for name in self.wanted.keys().filter(|name| !self.saved.contains_key(*name)) {
-            self.remove(name).await?;
+        let mut failures = Vec::new();
+        let is_undone = |name: &&String| !kept.contains_key(*name);
+        for name in self.wanted.keys().filter(is_undone) {
+            if !self.saved.contains_key(name) {
+                failures.extend(self.remove(name).await.err());
+            }
         }
-        let saved =
-            self.saved.iter().map(|(name, service)| (name.clone(), without_switch(service)));
-        self.apply(&mut *self.live.lock().await, saved.collect(), false).await
+        // The agent would retain the lists of a service that leaves a network in the same request.
+        let undone = self.saved.keys().filter(is_undone).cloned().collect();
+        failures.extend(self.finish_lists(&undone).await.err());
+        let mut live = self.live.lock().await;
+        let mut next = live.clone();
+        for name in undone {
+            let saved = without_switch(&self.saved[&name]);
+            next.insert(name, saved);
+        }
+        for (name, definition) in kept {
+            self.release_ports(&mut next, &definition);
+            next.insert(name, definition);
+        }
+        failures.extend(self.apply(&mut live, next, false).await.err());
+        combine(failures)
+    }
+
+    /// The services whose live definition is not the saved one.
+    pub(super) async fn unrestored(&self) -> Vec<String> {
+        let live = self.live.lock().await;
+        let mut names = BTreeSet::from_iter(live.keys().chain(self.saved.keys()));
+        names.retain(|name| live.get(*name) != self.saved.get(*name));
+        names.into_iter().cloned().collect()
     }
 
     /// Takes the ports that move to `taker` from the services that have not been updated yet.
@@ -176,14 +216,37 @@ impl<'a> Definitions<'a> {
         }
     }
 
+    /// Sends `next`, together with what the containers of other versions still need.
+    async fn apply(&self, live: &mut ByName, mut next: ByName, prune: bool) -> Result<(), Failure> {
+        next.values_mut().for_each(|definition| self.keep_standby(definition));
+        self.keep_restrictions(live, &mut next);
+        self.send(live, next, self.current_networks(), prune).await
+    }
+
     /// Replaces `live` with `next`. A container may start right afterwards, so a changed
     /// restriction or network is followed by [`Cluster::settle`].
-    async fn apply(&self, live: &mut ByName, next: ByName, prune: bool) -> Result<(), Failure> {
+    async fn send(
+        &self,
+        live: &mut ByName,
+        next: ByName,
+        networks: &[NetworkRequest],
+        prune: bool,
+    ) -> Result<(), Failure> {
         let services = next.values().cloned().collect();
-        let own = self.is_rolling_back.get().then(|| (RUN_LABEL.to_owned(), self.run_id.clone()));
+        // Otherwise, retained restrictions follow the definitions, before the networks replace them.
+        let must_retain = self.is_rolling_back.get() || self.switchover.is_in_progress();
+        let own = must_retain.then(|| (RUN_LABEL.to_owned(), self.run_id.clone()));
         let retain_for = own.into_iter().collect();
-        let request =
-            ApplyRequest { services, prune, retain_for, dry_run: false, ..self.request.clone() };
+        let request = ApplyRequest {
+            project: self.request.project.clone(),
+            networks: networks.to_vec(),
+            services,
+            prune,
+            ports_later: self.request.ports_later,
+            retain_for,
+            dry_run: false,
+        };
+        self.has_written.set(true);
         let codes = if prune { STILL_IN_USE } else { &[] };
         let answer = self.cluster.retry_on(codes, || self.cluster.agent.apply(&request)).await?;
         // The plan has shown the warnings of an update.
@@ -317,7 +380,6 @@ fn switch_rule(definition: &ServiceRequest) -> Option<&Weight> {
 #[cfg(test)]
 mod tests {
     use api::client::Client;
-    use api::types::NetworkRequest;
     use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, copy, sink};
     use tokio::net::UnixListener;
 

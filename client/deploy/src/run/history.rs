@@ -12,6 +12,7 @@ use serde::Serialize;
 use super::cluster::Cluster;
 use super::fleet::Fleet;
 use super::input::{Input, Sources};
+use super::later_files::restore_network_settings;
 use super::status::service_names;
 use super::store::ReleaseStore;
 use crate::host::SshOptions;
@@ -119,6 +120,12 @@ pub(crate) async fn load(
     let (directory, variables) = (manifest.directory.clone(), manifest.variables());
     let sources = Sources { directory, variables, ..Sources::default() };
     let mut input = Input::new(manifest.stack(project)?, sources);
+    if is_rollback {
+        let has_deviations = !unfinished.is_empty();
+        let request = &mut input.request;
+        restore_network_settings(cluster, store, &replay, &manifests, has_deviations, request)
+            .await?;
+    }
     (input.request.prune, input.replay) = (is_rollback, Some(replay));
     Ok(input)
 }

@@ -4,6 +4,7 @@
 //! then counts as partial.
 
 mod containers;
+mod definitions;
 mod orphans;
 mod steps;
 mod switch;
@@ -16,7 +17,7 @@ use api::types::{Deployment, ServiceRequest};
 use self::orphans::restore_orphans;
 use self::steps::{Outcome, stays};
 use super::context::Run;
-use super::definitions::{Definitions, Transition, without_switch};
+use super::definitions::{Transition, without_switch};
 use super::update::{Ending, Phase, Task, Update};
 use crate::model::{Container, New, State};
 use crate::output::{all, combine};
@@ -25,7 +26,7 @@ use crate::output::{all, combine};
 /// container needs its old dependencies.
 pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<(), Failure> {
     if let Some(definitions) = &run.definitions {
-        definitions.is_rolling_back.set(true);
+        definitions::begin(definitions, updates).await;
     }
     let (mut failures, mut kept, mut deferred) =
         (Vec::new(), BTreeMap::new(), Vec::<&Update<'_>>::new());
@@ -36,6 +37,13 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
         let result = Box::pin(update.roll_back(&mut outcome)).await;
         outcome.failures.extend(result.err());
         let definition = update.definition_after(&outcome).await;
+        if let (Some(definitions), None) = (&run.definitions, &definition)
+            && outcome.failures.is_empty()
+            && !outcome.has_deferred_removal
+        {
+            // The old containers of its clients are next. The last step repeats a failed request.
+            let _ = definitions.finish_lists(&[update.plan.key.to_lowercase()].into()).await;
+        }
         kept.extend(definition.map(|definition| (update.plan.key.to_lowercase(), definition)));
         let is_exclusive = !update.service.mounts.is_empty() || update.service.exclusive.is_some();
         may_restore_orphans &= outcome.failures.is_empty() || !is_exclusive;
@@ -54,7 +62,7 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
         }
     }
     if let Some(definitions) = &run.definitions {
-        failures.extend(restore_definitions(definitions, kept).await.err());
+        failures.extend(definitions::finish(definitions, updates, kept).await.err());
     }
     failures
         .extend(all(updates.iter().map(|update| update.conclude(Ending::Rollback))).await.err());
@@ -62,26 +70,15 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
         failures.extend(restore_orphans(run).await.err());
     }
     failures.extend(run.prepared.fleet.clean().await.err());
+    if let Some(definitions) = &run.definitions {
+        if failures.is_empty() {
+            failures.extend(definitions.remove_created_networks().await.err());
+        }
+        if !failures.is_empty() {
+            definitions::report_leftovers(run, definitions).await;
+        }
+    }
     failures.extend(run.cluster.settle().await.err());
-    combine(failures)
-}
-
-/// Returns to the saved definitions, except for those that the `kept` new containers need.
-async fn restore_definitions(
-    definitions: &Definitions<'_>,
-    mut kept: BTreeMap<String, ServiceRequest>,
-) -> Result<(), Failure> {
-    if kept.is_empty() {
-        return definitions.restore().await;
-    }
-    for (name, saved) in &definitions.saved {
-        kept.entry(name.clone()).or_insert_with(|| without_switch(saved));
-    }
-    let mut failures = Vec::new();
-    for name in definitions.wanted.keys().filter(|name| !kept.contains_key(*name)) {
-        failures.extend(definitions.remove(name).await.err());
-    }
-    failures.extend(definitions.define_all(kept.values()).await.err());
     combine(failures)
 }
 

@@ -139,6 +139,8 @@ async fn save(
     if let Some(id) = known.last().filter(|_| new.lacks_contents()) {
         new.blobs.extend(store.release(id).await?.blobs);
     }
+    let existing = cluster.retry(|| cluster.agent.networks()).await?;
+    new.manifest.networks = release::network_settings::after(&input.request, &existing);
     let (id, file) = new.encode().map_err(cannot)?;
     store.add(&id, &file).await?;
     let earlier = known.iter().zip(store.manifests(known).await).collect();
@@ -189,6 +191,7 @@ fn describe(prepared: &Prepared, input: &Input) -> io::Result<Release> {
         document: input.stack.startup.document.clone(),
         config: config.clone(),
         services: services.collect(),
+        networks: Default::default(),
     };
     Ok(Release { manifest, blobs })
 }

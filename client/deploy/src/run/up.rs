@@ -280,6 +280,7 @@ async fn apply_initial(run: &Run<'_>) -> Result<(), Failure> {
         all(orphan.containers.iter().map(|container| run.park(container))).await?;
         definitions.remove(&orphan.key).await?;
     }
+    definitions.apply_networks(run.prepared).await?;
     let is_due = |name: &String, wanted: &ServiceRequest| {
         let planned =
             plan.waves.iter().flatten().find(|planned| planned.key.eq_ignore_ascii_case(name));
@@ -327,6 +328,7 @@ async fn commit(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<(), Failure> {
             run.cluster.record(&vacated(deployment, world)).await?;
         }
     }
+    definitions.finish_lists(&definitions.selected(run.prepared)).await?;
     if scope.prune {
         definitions.prune_networks().await?;
     }

@@ -143,6 +143,16 @@ impl<'a> Update<'a> {
         self.transition().is_some_and(|transition| transition.has_left_behind(container))
     }
 
+    /// Whether other services need the containers that an interrupted move has left running.
+    pub(super) fn serves_on_standby(&self) -> bool {
+        self.plan.stop_first.is_none()
+            && self
+                .run
+                .definitions
+                .as_ref()
+                .is_some_and(|all| all.serves_on_standby(&self.plan.key))
+    }
+
     /// The transition, if all replicas must change at one moment.
     pub(super) fn switch(&self) -> Option<Transition<'a>> {
         self.transition().filter(|transition| transition.changes_contract() && !self.is_additive())
@@ -160,11 +170,19 @@ impl<'a> Update<'a> {
     /// need its old ones. [`Self::finish`] then does the rest.
     pub(super) async fn complete(&self) -> Result<(), Failure> {
         self.begin().await?;
+        self.is_hand_over_deferred.set(self.serves_on_standby());
         match self.switch() {
             Some(transition) => self.replace_at_once(transition).await?,
             None => self.replace_in_batches().await?,
         }
-        if self.is_hand_over_deferred.get() { Ok(()) } else { self.write_final_records().await }
+        if self.is_hand_over_deferred.get() { Ok(()) } else { self.end().await }
+    }
+
+    async fn end(&self) -> Result<(), Failure> {
+        if let Some(definitions) = &self.run.definitions {
+            definitions.end_move(&self.plan.key);
+        }
+        self.write_final_records().await
     }
 
     /// Carries out a deferred hand-over, and watches the new containers until
@@ -172,7 +190,7 @@ impl<'a> Update<'a> {
     pub(super) async fn finish(&self) -> Result<(), Failure> {
         if self.is_hand_over_deferred.get() {
             self.each(&self.tasks, |task| self.hand_over(task)).await?;
-            self.write_final_records().await?;
+            self.end().await?;
         }
         self.each(&self.tasks, |task| async move {
             let Some(new) = task.new.get() else { return Ok(()) };
@@ -260,7 +278,7 @@ impl<'a> Update<'a> {
             if started.is_err() {
                 break;
             }
-            if self.plan.stop_first.is_none() {
+            if self.plan.stop_first.is_none() && !self.is_hand_over_deferred.get() {
                 retiring.push(self.each(batch.iter().copied(), |task| self.hand_over(task)));
             }
         }
@@ -268,6 +286,9 @@ impl<'a> Update<'a> {
         while retiring.next().await.is_some() {}
         self.run.proceed()?;
         self.move_pin().await?;
+        if self.is_hand_over_deferred.get() {
+            return Ok(());
+        }
         self.each(removals, |task| self.retire(task)).await
     }
 
@@ -296,6 +317,7 @@ impl<'a> Update<'a> {
                 Some(all) if all.moves_with_others(&self.plan.key).await => {
                     self.is_hand_over_deferred.set(true);
                 }
+                _ if self.is_hand_over_deferred.get() => {}
                 _ => self.each(tasks, |task| self.hand_over(task)).await?,
             }
         }

@@ -297,18 +297,16 @@ fn retain(
     };
     let edit = next.filter(|_| retain_for.is_empty());
     for retained in &mut records.retained {
-        if let Some(edit) = edit.filter(|edit| edit.name == retained.definition.name) {
+        let returned = next.filter(|next| {
+            retained.labels.is_empty() && !loses_containers(&retained.definition, next)
+        });
+        if let Some(edit) = edit.or(returned).filter(|edit| edit.name == retained.definition.name) {
             retained.definition = with_lists(&retained.definition, edit);
         }
     }
     let Some(before) = before.filter(|before| !restrictions(before).is_empty()) else { return };
     let since = Instant::now();
-    let loses_containers = next.is_none_or(|next| {
-        let keeps_nodes = next.nodes.is_empty()
-            || !before.nodes.is_empty() && before.nodes.is_subset(&next.nodes);
-        !keeps_nodes || before.networks.keys().any(|name| !next.networks.contains_key(name))
-    });
-    if loses_containers {
+    if next.is_none_or(|next| loses_containers(before, next)) {
         let definition = with_lists(before, edit.unwrap_or(before));
         records.retained.push(Retained { definition, labels: BTreeMap::new(), since });
     }
@@ -317,6 +315,12 @@ fn retain(
         let (definition, labels) = (before.clone(), retain_for.clone());
         records.retained.push(Retained { definition, labels, since });
     }
+}
+
+fn loses_containers(before: &ServiceRequest, next: &ServiceRequest) -> bool {
+    let keeps_nodes =
+        next.nodes.is_empty() || !before.nodes.is_empty() && before.nodes.is_subset(&next.nodes);
+    !keeps_nodes || before.networks.keys().any(|name| !next.networks.contains_key(name))
 }
 
 fn remove_networks(state: &mut State, names: &BTreeSet<String>) -> Result<(), Failure> {

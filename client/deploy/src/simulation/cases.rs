@@ -1,5 +1,7 @@
 //! The deployments that are failed at every step.
 
+mod networks;
+
 use serde_json::json;
 
 use super::docker::Behaviour;

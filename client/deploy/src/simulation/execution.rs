@@ -13,7 +13,7 @@ use tokio::task::LocalSet;
 use tokio::time::sleep;
 
 use super::faults::{Fault, Steps};
-use super::invariants::Watch;
+use super::invariants::{FilesInEffect, Watch, unrestored};
 use super::outcome::{Command, Outcome};
 use super::project::File;
 use super::state::State;
@@ -48,7 +48,11 @@ pub(super) async fn run(
 ) -> Outcome {
     let mut steps = Steps::default();
     steps.fault = fault;
-    run_with(state, command, file, steps, Some(Watch::new(state, command, file))).await
+    let watch = Watch::new(state, command, file);
+    let mut outcome = run_with(state, command, file, steps, Some(watch)).await;
+    outcome.violations.extend(unrestored(state, &outcome));
+    outcome.state.files = FilesInEffect::after(&outcome, file);
+    outcome
 }
 
 /// As [`run`]. Without `watch`, the outcome reports neither changes nor violated invariants.

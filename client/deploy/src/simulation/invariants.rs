@@ -3,6 +3,7 @@
 mod operations;
 mod records;
 mod releases;
+mod restrictions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,23 +15,22 @@ pub(super) use self::records::record_differences;
 use self::records::unsafe_standbys;
 use self::releases::unsafe_releases;
 pub(super) use self::releases::{release_differences, untidy_releases};
+pub(super) use self::restrictions::{FilesInEffect, unrestored};
 use super::docker::{Behaviour, Container, Status};
 use super::outcome::{Command, Outcome};
 use super::project::File;
-use super::state::{State, allows, restrictions, selects};
+use super::state::{Seen, State};
 use crate::project::values::members;
 
 /// Checks the invariants that hold at every moment.
 pub(super) struct Watch {
     /// The services that must keep a working backend on every host.
     serving: BTreeSet<String>,
-    /// The services on which each service depends. A run that resumes a move to other networks does
-    /// not keep them connected, as the manual says.
+    /// The services on which each service depends.
     dependencies: Vec<(String, String)>,
     /// The nodes and volumes that hold data, by service and target.
     data: BTreeMap<(String, String), BTreeSet<(&'static str, String)>>,
-    /// The restrictions that the file lifts on purpose, by service.
-    lifted: BTreeSet<(String, &'static str)>,
+    files: FilesInEffect,
     violations: BTreeSet<String>,
     /// The volumes that were replaced by empty ones. The output must name them.
     abandoned: BTreeSet<String>,
@@ -56,21 +56,14 @@ impl Watch {
                 data.entry(place).or_default().insert((node, volume.clone()));
             }
         }
-        let lifted = file.input.request.services.iter().flat_map(|definition| {
-            let all = BTreeSet::from(["allow_to", "allow_from", "sources"]);
-            (&all - &restrictions(definition)).into_iter().map(|key| (definition.name.clone(), key))
-        });
-        let mut definitions = state.records().services.values();
-        let is_moving =
-            definitions.any(|live| live.labels.contains_key("overlayd.networks.active"));
-        let dependencies = file.services().filter(|_| !is_moving).flat_map(|(key, service)| {
+        let dependencies = file.services().flat_map(|(key, service)| {
             members(&service["depends_on"]).map(|(other, _)| (key.clone(), other.clone()))
         });
         Self {
             dependencies: dependencies.collect(),
             serving: file.services().filter(keeps_serving).map(|(key, _)| key.clone()).collect(),
             data,
-            lifted: lifted.collect(),
+            files: FilesInEffect::during(state, file),
             violations: BTreeSet::new(),
             abandoned: BTreeSet::new(),
         }
@@ -79,6 +72,7 @@ impl Watch {
     pub(super) fn check(&mut self, state: &State) {
         self.violations.extend(unsafe_standbys(state));
         self.violations.extend(unsafe_releases(state));
+        self.violations.extend(self.files.violations(state));
         let (now, mut writers) = (Instant::now(), BTreeMap::new());
         for (node, container) in state.containers().filter(|(_, any)| any.is_active(now)) {
             let name = &container.name;
@@ -90,14 +84,6 @@ impl Watch {
                 if let Some(known) = known.filter(|known| !known.contains(&(node, volume.clone())))
                 {
                     self.abandoned.extend(known.iter().map(|(_, volume)| volume.clone()));
-                }
-            }
-            for key in container.variable("RESTRICTIONS").split_whitespace() {
-                let is_lifted = |(service, lifted): &(String, &str)| {
-                    service == container.service() && *lifted == key
-                };
-                if !self.lifted.iter().any(is_lifted) && !is_covered(state, node, container, key) {
-                    self.violations.insert(format!("{name} on {node} runs without its {key}"));
                 }
             }
         }
@@ -114,12 +100,7 @@ impl Watch {
                 }
                 let needed = self.dependencies.iter().filter(|(own, _)| own == key);
                 for (_, other) in needed.filter(|(_, other)| self.serving.contains(other)) {
-                    let is_reachable = |(_, peer): (_, &Container)| {
-                        peer.service() == other
-                            && peer.works(now)
-                            && !peer.spec.networks.is_disjoint(&seen.container.spec.networks)
-                    };
-                    if !state.containers().any(is_reachable) {
+                    if !reaches(state, seen, other) {
                         self.violations.insert(format!("{name} cannot reach {other}"));
                     }
                 }
@@ -146,23 +127,15 @@ fn responds(state: &State, container: &Container, viewer: &str) -> bool {
         && ports.iter().all(|port| port.target.to_string() == container.variable("PORT"))
 }
 
-/// Whether the list `key` applies to a container.
-fn is_covered(state: &State, node: &str, container: &Container, key: &str) -> bool {
-    let service = container.service();
-    if key == "sources" {
-        // Each host filters the connections to its own published ports.
-        return state.hosts.keys().all(|viewer| {
-            let backends = state.backends(service, viewer);
-            !backends.iter().any(|seen| seen.gets_traffic && seen.container.id == container.id)
-                || state.records_on(viewer).services[service].sources.is_some()
-        });
-    }
-    let records = state.records_on(node);
-    let live = records.services.get(service).map(|definition| &**definition);
-    let live = live.filter(|live| selects(live, container) && allows(live, node));
-    let retained = records.retained.iter().filter(|retained| retained.selects(container));
-    let mut all = live.into_iter().chain(retained.map(|retained| &retained.definition));
-    all.any(|definition| restrictions(definition).contains(key))
+/// Whether the name of a service resolves to a working container on one of a client's networks.
+fn reaches(state: &State, client: &Seen<'_>, key: &str) -> bool {
+    let Some(definition) = state.records_on(client.node).services.get(key) else { return false };
+    state.backends(key, client.node).iter().any(|server| {
+        let mut shared =
+            server.container.spec.networks.intersection(&client.container.spec.networks);
+        server.container.works(Instant::now())
+            && shared.any(|name| definition.networks.contains_key(name))
+    })
 }
 
 /// The ways in which the containers that run differ from those that the file asks for.

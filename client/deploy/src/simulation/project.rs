@@ -5,7 +5,7 @@ use std::rc::Rc;
 use api::types::Dialect;
 use serde_json::{Value, json};
 
-use super::state::{restrictions, stored};
+use super::state::stored;
 use crate::{Input, Sources};
 
 /// A Compose file in the long syntax. One with a `version` is a Swarm file.
@@ -32,10 +32,8 @@ impl File {
             if service["networks"].is_null() && service["network_mode"].is_null() {
                 service["networks"] = json!({"default": null});
             }
-            // The variables tell the invariants what each container's own version asks for.
+            // The variable tells the invariants on which port a container listens.
             if let Some(definition) = stack.services.get(key) {
-                let keys = Vec::from_iter(restrictions(definition));
-                service["environment"]["RESTRICTIONS"] = json!(keys.join(" "));
                 let port = definition.ports.first().map(|port| port.target.to_string());
                 service["environment"]["PORT"] = json!(port.unwrap_or_else(|| "80".into()));
             }

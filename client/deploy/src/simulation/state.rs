@@ -11,6 +11,7 @@ use api::types::{Deployment, Failover, NetworkRequest, RunHistory, ServiceReques
 use tokio::time::Instant;
 
 use super::docker::{Container, Docker, Status};
+use super::invariants::FilesInEffect;
 
 /// How long gossip takes. It exceeds the time of a script, so a missing wait shows.
 pub(super) const LAG: Duration = Duration::from_millis(400);
@@ -98,6 +99,8 @@ pub(super) struct State {
     pub(super) runs: RunHistory,
     /// What the agents have reported about tasks, by short container ID.
     pub(super) task_reports: BTreeMap<String, TaskState>,
+    /// What the invariants compare the restrictions with.
+    pub(super) files: FilesInEffect,
     /// The versions of the records, oldest first.
     history: Vec<(Instant, Rc<Records>)>,
     /// The number of IDs that have been given out.
@@ -118,6 +121,7 @@ impl State {
             down: BTreeSet::new(),
             drained: BTreeSet::new(),
             runs: RunHistory::default(),
+            files: FilesInEffect::default(),
             history: vec![(Instant::now(), Rc::default())],
             task_reports: BTreeMap::new(),
             serial: 0,

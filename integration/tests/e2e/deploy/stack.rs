@@ -10,6 +10,7 @@ mod images;
 mod jobs;
 mod listings;
 mod logs;
+mod networks;
 mod oracle;
 mod placement;
 mod releases;
@@ -60,6 +61,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         jobs::scenarios,
         listings::scenarios,
         logs::scenarios,
+        networks::scenarios,
         placement::scenarios,
         releases::scenarios,
         restart::scenarios,

@@ -4,13 +4,14 @@
 //! agents which of them are active. Each host programs the standby networks in advance, and keeps
 //! them for open connections afterwards.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
 use api::error::Failure;
 use api::types::ServiceRequest;
 use gossip::Level;
 
-use super::{ByName, Definitions, Transition, switch_rule, without_switch};
+use super::{ByName, Definitions, Names, Transition, switch_rule, without_switch};
 use crate::project::contract;
 
 /// The label that lists the networks of the version that gets traffic, separated by commas.
@@ -20,7 +21,71 @@ const STANDBY_LABEL: &str = "overlayd.networks.standby";
 /// The default TTL of a service's DNS records.
 const DNS_TTL: Duration = Duration::from_secs(5);
 
+/// The moves that an interrupted run has left.
+pub(super) struct InterruptedMoves {
+    /// Each of their definitions, with only the networks that are not active.
+    standby_sides: ByName,
+    /// The services whose standby networks this run has given up.
+    ended: RefCell<Names>,
+}
+
+impl InterruptedMoves {
+    pub(super) fn new(live: &ByName) -> Self {
+        let mut standby_sides = ByName::new();
+        for (name, staged) in live.iter().filter(|(_, own)| own.labels.contains_key(ACTIVE_LABEL)) {
+            let mut active = staged.clone();
+            remove_standby(&mut active);
+            let mut standby = staged.clone();
+            standby.networks.retain(|network, _| !active.networks.contains_key(network));
+            if !standby.networks.is_empty() {
+                standby_sides.insert(name.clone(), standby);
+            }
+        }
+        Self { standby_sides, ended: RefCell::default() }
+    }
+
+    pub(super) fn standby_side(&self, name: &str) -> Option<&ServiceRequest> {
+        self.standby_sides.get(name)
+    }
+}
+
 impl Definitions<'_> {
+    /// Whether an interrupted move has left another service that reaches this one only on a standby
+    /// network. The containers there stay until all services have moved, and outlast a rollback.
+    pub(in crate::run) fn serves_on_standby(&self, key: &str) -> bool {
+        let name = key.to_lowercase();
+        let Some(standby) = self.moves.standby_side(&name) else { return false };
+        self.saved.values().any(|other| {
+            share_a_network(other, standby) && !share_a_network(other, &self.saved[&name])
+        })
+    }
+
+    /// Lets the next definition of a service drop the standby networks of an interrupted move.
+    pub(in crate::run) fn end_move(&self, key: &str) {
+        self.moves.ended.borrow_mut().insert(key.to_lowercase());
+    }
+
+    /// Adds the standby networks on which a service [still serves](Self::serves_on_standby).
+    pub(super) fn keep_standby(&self, definition: &mut ServiceRequest) {
+        let name = definition.name.to_lowercase();
+        let has_ended = self.moves.ended.borrow().contains(&name) && !self.is_rolling_back.get();
+        if has_ended || !self.serves_on_standby(&name) {
+            return;
+        }
+        let ServiceRequest { networks, labels, .. } = definition;
+        let active = Vec::from_iter(networks.keys().cloned()).join(",");
+        for (network, attachment) in &self.moves.standby_sides[&name].networks {
+            if !networks.keys().any(|known| known.eq_ignore_ascii_case(network)) {
+                networks.insert(network.clone(), attachment.clone());
+                labels.entry(ACTIVE_LABEL.into()).or_insert_with(|| active.clone());
+                labels
+                    .entry(STANDBY_LABEL.into())
+                    .and_modify(|list| *list = format!("{list},{network}"))
+                    .or_insert_with(|| network.clone());
+            }
+        }
+    }
+
     /// Adds the standby networks to a definition that belongs to a switch between networks.
     pub(super) async fn with_standby(
         &self,
@@ -105,6 +170,10 @@ impl Transition<'_> {
         }
         Some(staged)
     }
+}
+
+fn share_a_network(first: &ServiceRequest, second: &ServiceRequest) -> bool {
+    first.networks.keys().any(|name| second.networks.contains_key(name))
 }
 
 /// Reduces a definition that an interrupted move has left to its active networks.

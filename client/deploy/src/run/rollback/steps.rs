@@ -119,7 +119,8 @@ impl<'a> Update<'a> {
         restored.and(self.discard_new(task).await).map(|()| None)
     }
 
-    /// Leaves a working new container in service, and its predecessor parked.
+    /// Leaves a working new container in service. Its predecessor is parked, unless other services
+    /// need it on its network.
     pub(super) async fn keep(
         &self,
         task: &Task<'a>,
@@ -127,7 +128,12 @@ impl<'a> Update<'a> {
         reason: String,
     ) -> Result<Option<Kept>, Failure> {
         let pinned = self.run.move_pin(&self.plan.key, self.plan.pin.as_deref()).await;
-        let reason = match pinned.and(self.set_aside_old(task).await) {
+        let is_needed = |old: &Container| self.serves_on_standby() && !old.is_failing();
+        let old = match task.step.old.as_ref().is_some_and(is_needed) {
+            true => self.restore_old(task, false).await.map(drop),
+            false => self.set_aside_old(task).await,
+        };
+        let reason = match pinned.and(old) {
             Ok(()) => reason,
             Err(failure) => format!("{reason}; {failure}"),
         };
@@ -154,6 +160,9 @@ impl<'a> Update<'a> {
     /// Removes the new container of a step, unless it [`stays`].
     pub(super) async fn discard_new(&self, task: &Task<'a>) -> Result<(), Failure> {
         let Some(new) = task.new.get() else { return Ok(()) };
+        if new.was_started() && !new.has_failed.get() && self.serves_on_standby() {
+            return Ok(());
+        }
         // A standby that serves the old contract is a predecessor too.
         let yields_to_standby = self.switch().is_some() && self.plan.standbys.removes_running();
         if stays(task.step) && !yields_to_standby {

@@ -1,0 +1,125 @@
+//! What a run changes in the networks, and the requests that undo it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::error::Failure;
+use api::text::some_of;
+use api::types::{ApplyRequest, Change, Network, NetworkRequest, NetworkState};
+
+use crate::run::cluster::Cluster;
+
+/// The settings of networks, by their names in lower case.
+pub(super) type Networks = BTreeMap<String, NetworkRequest>;
+
+/// The cluster's networks before and after the files are applied. A new network is on both sides,
+/// because it keeps its settings until it is removed.
+#[derive(Default)]
+pub(super) struct NetworkChanges {
+    pub(super) before: Networks,
+    pub(super) after: Networks,
+    /// The names of the networks that the files add.
+    pub(super) created: BTreeSet<String>,
+    /// The requests that restore the updated networks.
+    pub(super) undo: Vec<NetworkRequest>,
+    /// Each updated network with the settings that change, as text.
+    pub(super) descriptions: Vec<String>,
+}
+
+impl NetworkChanges {
+    /// Asks the agent what `request` would change. Only its plan tells which networks belong to the
+    /// project, and what their MTU is.
+    pub(super) async fn read(
+        cluster: &Cluster<'_>,
+        request: &ApplyRequest,
+    ) -> Result<Self, Failure> {
+        let dry_run = ApplyRequest {
+            project: request.project.clone(),
+            networks: request.networks.clone(),
+            dry_run: true,
+            ..ApplyRequest::default()
+        };
+        let (existing, planned) = tokio::join!(
+            cluster.retry(|| cluster.agent.networks()),
+            cluster.retry(|| cluster.agent.apply(&dry_run))
+        );
+        Ok(Self::new(&existing?, &request.networks, &planned?.changes))
+    }
+
+    fn new(existing: &[Network], wanted: &[NetworkRequest], planned: &[Change]) -> Self {
+        let mut changes = Self::default();
+        for network in existing.iter().filter(|network| network.state() != NetworkState::Conflicted)
+        {
+            let settings = with_settings_of(network, &NetworkRequest::default());
+            changes.before.insert(network.name.to_lowercase(), settings);
+        }
+        changes.after.clone_from(&changes.before);
+        for wanted in wanted {
+            let name = wanted.name.to_lowercase();
+            let change = planned.iter().find(|change| change.name.eq_ignore_ascii_case(&name));
+            let Some(change) = change else { continue };
+            changes.after.insert(name.clone(), wanted.clone());
+            if let Some(old) = existing.iter().find(|old| Some(&old.id) == change.id.as_ref()) {
+                let fields = Vec::from_iter(change.fields.iter().map(|field| &field.field));
+                changes.descriptions.push(format!("{} ({})", old.name, some_of(&fields)));
+                changes.undo.push(undo(old, wanted, change));
+            } else {
+                changes.before.insert(name, wanted.clone());
+                changes.created.insert(wanted.name.clone());
+            }
+        }
+        changes
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.created.is_empty() && self.undo.is_empty()
+    }
+
+    /// Whether the `allow_to` or the isolation of a network changes.
+    pub(super) fn changes_access(&self, name: &str) -> bool {
+        let name = name.to_lowercase();
+        let both = self.before.get(&name).zip(self.after.get(&name));
+        both.is_some_and(|(old, new)| old.allow_to != new.allow_to || old.isolated != new.isolated)
+    }
+}
+
+/// The request that returns a network to `old`, after `wanted` has made `change`.
+fn undo(old: &Network, wanted: &NetworkRequest, change: &Change) -> NetworkRequest {
+    let mut request = with_settings_of(old, wanted);
+    if let Some(mtu) = change.fields.iter().find(|field| field.field == "mtu") {
+        request.mtu = mtu.before.as_ref().and_then(|text| text.parse().ok());
+    }
+    request
+}
+
+/// Gives `base` the listed settings of `network` that `apply` can change. Every field is named, so
+/// that a new setting cannot be missed.
+fn with_settings_of(network: &Network, base: &NetworkRequest) -> NetworkRequest {
+    let base = base.clone();
+    let network = network.clone();
+    NetworkRequest {
+        name: network.name,
+        parent: network.parent,
+        parents: network.parents,
+        routes: network.routes,
+        egress: network.egress,
+        ipv4_only_dns: Some(network.ipv4_only_dns),
+        discovery: Some(network.discovery),
+        discovery_labels: Some(network.discovery_labels),
+        internal: network.internal,
+        isolated: network.isolated,
+        allow_to: network.allow_to.map(BTreeSet::from_iter),
+        multicast: network.multicast,
+        hosts: network.hosts,
+        labels: network.labels,
+        mtu: base.mtu,
+        driver: base.driver,
+        mode: base.mode,
+        subnets: base.subnets,
+        gateways: base.gateways,
+        ip_ranges: base.ip_ranges,
+        aux_addresses: base.aux_addresses,
+        ipv4: base.ipv4,
+        ipv6: base.ipv6,
+        encrypted: base.encrypted,
+    }
+}

@@ -1,0 +1,66 @@
+//! The start and the end of a rollback: the networks, and the definitions of all services.
+
+use std::collections::BTreeMap;
+
+use api::error::Failure;
+use api::text::some_of;
+use api::types::ServiceRequest;
+
+use crate::model::New;
+use crate::output::combine;
+use crate::run::context::Run;
+use crate::run::definitions::{Definitions, Names};
+use crate::run::update::{Task, Update};
+
+/// Restores what the old containers need to become healthy: the networks' settings, and the lists
+/// of the services that have no new container. [`finish`] repeats what fails here.
+pub(super) async fn begin(definitions: &Definitions<'_>, updates: &[&Update<'_>]) {
+    definitions.is_rolling_back.set(true);
+    let _ = restore_networks(definitions, updates).await;
+    let all = Names::from_iter(definitions.saved.keys().cloned());
+    let _ = definitions.finish_lists(&(&all - &services_with(updates, has_started))).await;
+}
+
+/// Returns to the saved definitions, except for the `kept` ones, which new containers need.
+pub(super) async fn finish(
+    definitions: &Definitions<'_>,
+    updates: &[&Update<'_>],
+    kept: BTreeMap<String, ServiceRequest>,
+) -> Result<(), Failure> {
+    let networks = restore_networks(definitions, updates).await;
+    let services = definitions.restore(kept).await;
+    combine(networks.err().into_iter().chain(services.err()).collect())
+}
+
+/// Names the definitions and the networks that a partial rollback leaves.
+pub(super) async fn report_leftovers(run: &Run<'_>, definitions: &Definitions<'_>) {
+    let services = definitions.unrestored().await;
+    if !services.is_empty() {
+        run.output.notice(&format!("the changed definition of {} stays", some_of(&services)));
+    }
+    let networks = Vec::from_iter(definitions.created_networks());
+    if !networks.is_empty() {
+        run.output.notice(&format!("the new network {} stays", some_of(&networks)));
+    }
+}
+
+async fn restore_networks(
+    definitions: &Definitions<'_>,
+    updates: &[&Update<'_>],
+) -> Result<(), Failure> {
+    let started = services_with(updates, has_started);
+    let resumed = services_with(updates, |task| {
+        task.step.old.is_some() && matches!(task.step.new, Some(New::Existing(_)))
+    });
+    definitions.restore_networks(&started, &resumed).await
+}
+
+/// Whether a step's new container may run. A start that has failed may still have taken effect.
+fn has_started(task: &Task<'_>) -> bool {
+    task.new.get().is_some()
+}
+
+fn services_with(updates: &[&Update<'_>], is_match: impl Fn(&Task<'_>) -> bool) -> Names {
+    let matching = updates.iter().filter(|update| update.tasks.iter().any(&is_match));
+    matching.map(|update| update.plan.key.to_lowercase()).collect()
+}

@@ -1,0 +1,89 @@
+//! Rollbacks of deployments that change networks.
+
+use anyhow::{Result, ensure};
+use integration::{Internet, Lab, Release, Scenario, eventually};
+use serde_json::Value;
+
+use super::releases::run;
+use crate::deploy::fleet::{Fleet, RUN};
+use crate::deploy::scenario;
+
+pub(super) fn scenarios() -> Vec<Scenario> {
+    vec![
+        scenario("stack::networks_are_restored_by_both_rollbacks", 1, current_agent),
+        scenario("stack::networks_are_restored_through_the_previous_agent", 1, previous_agent)
+            .needs_release(Release::Previous)
+            .full_tier(),
+    ]
+}
+
+/// `web` tries an unlisted address for as long as it runs.
+const STACK: &str = r#"
+services:
+  web:
+    <<: *idle
+    command: [sh, -c, 'while :; do curl -so /dev/null -m 0.2 198.19.9.9; sleep 0.05; done']
+    healthcheck: {test: 'test VERSION != broken', interval: 300ms, retries: 3}
+    x-overlayd: {WEB}
+  db: {<<: *server, x-overlayd: {DB}}
+"#;
+const LIST: &str = "allow_to: ['198.19.0.2:80']";
+
+fn first() -> String {
+    let services = STACK.replace("WEB", "").replace("DB", "");
+    format!("{services}networks: {{default: {{x-overlayd: {{{LIST}, mtu: 1400}}}}}}\n")
+}
+
+/// Moves the list to `web`, isolates the network, changes its other settings, and adds a network.
+fn second(version: &str) -> String {
+    let services = STACK.replace("WEB", LIST).replace("DB", "allow_from: [web]");
+    services.replace("VERSION", version)
+        + "  cache: {<<: *idle, networks: [added]}
+networks:
+  added: {}
+  default:
+    labels: {tier: back}
+    x-overlayd:
+      {isolated: true, multicast: true, hosts: true, mtu: 1300, egress: [h1], discovery: true,
+       discovery_labels: [tier], ipv4_only_dns: false}
+"
+}
+
+fn networks(lab: &Lab) -> Result<Vec<Value>> {
+    let mut networks = lab.host(1).list(&["network", "ls"])?;
+    networks.iter_mut().for_each(|network| network["endpoints"] = Value::Null);
+    Ok(networks)
+}
+
+fn current_agent(lab: &Lab) -> Result<()> {
+    let internet = Internet::start(lab, "")?;
+    rollbacks(&Fleet::start(lab)?, &internet)
+}
+
+fn previous_agent(lab: &Lab) -> Result<()> {
+    let internet = Internet::start(lab, "")?;
+    lab.host(1).install(Some(Release::Previous));
+    let fleet = Fleet::start(lab)?;
+    lab.host(1).install(None);
+    rollbacks(&fleet, &internet)
+}
+
+fn rollbacks(fleet: &Fleet<'_>, internet: &Internet) -> Result<()> {
+    fleet.stack_deploy(&first(), &[])?.ok()?;
+    let before = networks(fleet.lab)?;
+    let is_restored = || {
+        let after = networks(fleet.lab)?;
+        ensure!(after == before, "{after:?} instead of {before:?}");
+        eventually("web reaches db and its listed destination", RUN, || {
+            fleet.exec(1, "web", "curl -sm 2 db && curl -sm 2 198.19.0.2")
+        })?;
+        ensure!(!internet.take_contacted()?.contains(&"198.19.9.9".parse()?), "a list was lifted");
+        // This is refused if any setting differs from the release.
+        run(fleet, 1, "service scale --dry-run shop_db=2")
+    };
+    fleet.stack_deploy(&second("broken"), &[])?.explains(1, &["failed and was rolled back"])?;
+    is_restored()?;
+    fleet.stack_deploy(&second("working"), &[])?.ok()?;
+    run(fleet, 1, "stack rollback shop")?;
+    is_restored().map(drop)
+}
