@@ -211,6 +211,10 @@ fn after_refusal(link: &Link, refusal: Refusal, is_manager: bool) -> State {
                 "when that command has finished, run this one again if its files are still current",
             ),
         ),
+        // A command cannot skip its own host.
+        Refusal::Failed(error) if is_manager && link.is_local() => {
+            State::Lost(lost.because(&error).hint("run this command again"))
+        }
         Refusal::Failed(error) if is_manager => State::Lost(lost.because(&error).hint(format!(
             "run this command again when {host} is reachable, or with --skip-host {host}{elsewhere}"
         ))),

@@ -129,6 +129,11 @@ impl Link {
         matches!(self.route, Some(Route { via: Via::Guess, .. }))
     }
 
+    /// Whether the command runs on the host.
+    pub(super) fn is_local(&self) -> bool {
+        self.route.is_none()
+    }
+
     /// Whether the host is the manager of `-H`.
     pub(super) fn carries_api(&self) -> bool {
         matches!(self.route, Some(Route { via: Via::Shared(_), .. }))

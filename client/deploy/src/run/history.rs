@@ -6,7 +6,7 @@ use std::path::Path;
 use api::client::Client;
 use api::error::{Failure, told};
 use api::text::some_of;
-use api::types::{Dialect, ProjectState, ReleaseId};
+use api::types::{ProjectState, ReleaseId};
 use serde::Serialize;
 
 use super::cluster::Cluster;
@@ -15,6 +15,7 @@ use super::input::{Input, Sources};
 use super::later_files::restore_network_settings;
 use super::status::service_names;
 use super::store::ReleaseStore;
+use crate::advice::Advice;
 use crate::host::SshOptions;
 use crate::host::lease::with_leases;
 use crate::model::{Container, World};
@@ -185,10 +186,9 @@ fn current<'a>(project: &str, state: &'a ProjectState) -> Result<&'a ReleaseId, 
             return Failure::new(format!("there is no stack {}", told(project)))
                 .hint("`overlayd stack ls` lists the stacks");
         }
-        Failure::new(format!("{project} has no saved release")).hint(match state.dialect {
-            Dialect::Compose => "deploy it once with `overlayd up --save`",
-            Dialect::Swarm => "finish its deployment with `overlayd stack deploy`",
-        })
+        let command = Advice::for_dialect(state.dialect).deploy_and_save;
+        Failure::new(format!("{project} has no saved release"))
+            .hint(format!("finish one deployment with `{command}`"))
     })
 }
 

@@ -143,7 +143,8 @@ fn only_a_shared_volume_lets_its_services_run_apart() {
 fn a_drain_moves_services_with_failover_and_names_the_others() {
     let job = Service { kind: Kind::Job, ..stateless("job", 1) };
     let web = failing_over(stateless("web", 3));
-    let mut cluster = deployed([database("db"), job, stateless("plain", 1), web]);
+    let plain = Service { suits_failover: true, ..stateless("plain", 1) };
+    let mut cluster = deployed([database("db"), job, plain, web]);
     cluster.node("h1").drained = true;
     let plan = up(&mut cluster);
     assert_eq!(["db", "plain", "web"].map(|key| nodes(&cluster, key)), ["h1", "h1", "h2 h2 h3"]);
