@@ -2,6 +2,7 @@
 //! are killed, containers fail, and nodes go down and return.
 
 mod copies;
+mod jobs;
 mod refusals;
 
 use std::collections::BTreeSet;
@@ -18,7 +19,7 @@ use super::simulation::{
 };
 use super::tests::{nodes, up};
 use super::text;
-use crate::model::{Container, Health, New, Plan, Service, ServicePlan, Source, State};
+use crate::model::{Container, Health, Kind, New, Plan, Service, ServicePlan, Source, State};
 
 #[derive(Clone, Copy, Debug)]
 enum Shape {
@@ -33,6 +34,9 @@ enum Shape {
     Cache,
     CommonCache,
     Failover,
+    Job,
+    /// A service that may exit with 0, and does.
+    OneOff,
     /// The shapes from here on exist only in the Swarm dialect.
     DefaultFailover,
     SlotVolume,
@@ -48,12 +52,13 @@ enum Edit {
     Hostname(Option<(bool, &'static str)>),
 }
 
-/// What happens to the running containers of a node.
+/// What happens to the containers of a node.
 #[derive(Clone, Copy, Debug)]
 enum Damage {
     Restarted,
     Unhealthy,
     Stopped,
+    JobsPruned,
 }
 
 /// What happens around one `overlayd up`.
@@ -74,7 +79,8 @@ fn shapes(is_swarm: bool) -> impl Strategy<Value = Shape> {
     let movable = [Shape::Nfs, Shape::Cache, Shape::CommonCache, Shape::Failover];
     let of_swarm =
         [Shape::DefaultFailover, Shape::SlotVolume, Shape::SlotIdentity, Shape::Reserving];
-    sample::select([&plain[..], &movable, if is_swarm { &of_swarm } else { &[] }].concat())
+    let jobs = [Shape::Job, Shape::OneOff];
+    sample::select([&plain[..], &movable, &jobs, if is_swarm { &of_swarm } else { &[] }].concat())
 }
 
 fn rounds() -> impl Strategy<Value = Round> {
@@ -87,7 +93,12 @@ fn rounds() -> impl Strategy<Value = Round> {
     ];
     let (down, drained) = (option::weighted(0.3, node()), option::weighted(0.2, node()));
     let moves = (prop::bool::weighted(0.25), any::<bool>());
-    let damage = sample::select(vec![Damage::Restarted, Damage::Unhealthy, Damage::Stopped]);
+    let damage = sample::select(vec![
+        Damage::Restarted,
+        Damage::Unhealthy,
+        Damage::Stopped,
+        Damage::JobsPruned,
+    ]);
     let damage = option::weighted(0.3, (node(), damage));
     (vec((0..4_usize, edit), 0..3), down, drained, option::of(0..16_usize), damage, moves).prop_map(
         |(edits, down, drained, killed_after, damage, (rebalances, vacates))| Round {
@@ -107,6 +118,8 @@ fn service(index: usize, (shape, replicas, is_sidecar): (Shape, u32, bool)) -> S
     let mut service = match shape {
         Shape::Stateless | Shape::Global | Shape::Failover => stateless(key, replicas),
         Shape::HostPort => Service { exclusive: Some("a host port"), ..stateless(key, replicas) },
+        Shape::Job => return Service { kind: Kind::Job, ..stateless(key, replicas) },
+        Shape::OneOff => return Service { kind: Kind::MayExit, ..stateless(key, replicas) },
         Shape::DefaultFailover => with_default_failover(stateless(key, replicas)),
         Shape::SlotVolume => with_slot_volume(key, replicas),
         Shape::SlotIdentity => Service { uses_slot: true, ..stateless(key, replicas) },
@@ -151,13 +164,16 @@ fn prepare(cluster: &mut Cluster, round: &Round) {
         cluster.node(node).drained = round.drained == Some(node);
     }
     let Some((node, damage)) = round.damage else { return };
-    let containers = cluster.host(node).containers.iter_mut();
-    for container in containers.filter(|container| container.state == State::Running) {
-        match damage {
-            Damage::Restarted => container.restarts += 1,
-            Damage::Unhealthy => container.health = Some(Health::Unhealthy),
-            Damage::Stopped => container.state = State::Exited(1),
+    let jobs = BTreeSet::from_iter(cluster.world.jobs.keys().cloned());
+    let containers = &mut cluster.host(node).containers;
+    let running = containers.iter_mut().filter(|container| container.state == State::Running);
+    match damage {
+        Damage::Restarted => running.for_each(|container| container.restarts += 1),
+        Damage::Unhealthy => {
+            running.for_each(|container| container.health = Some(Health::Unhealthy))
         }
+        Damage::Stopped => running.for_each(|container| container.state = State::Exited(1)),
+        Damage::JobsPruned => containers.retain(|container| !jobs.contains(&container.service)),
     }
 }
 
@@ -221,10 +237,11 @@ fn assert_deployed(cluster: &Cluster, service: &Service, plan: &Plan) {
         .iter()
         .any(|line| line.starts_with(&service.key) && !line.contains(": stays on "));
     assert!(!is_blocked || !cluster.down.is_empty(), "{:?}", plan.blocked);
-    assert!(
-        deploy.global || is_blocked || running.len() == deploy.replicas as usize,
-        "{running:?}"
-    );
+    let is_complete = match service.kind {
+        Kind::Server => running.len() == deploy.replicas as usize,
+        Kind::Job | Kind::MayExit => jobs::unfinished(cluster, service) == 0,
+    };
+    assert!(deploy.global || is_blocked || is_complete, "{running:?}");
 }
 
 /// A volume that is named by slot never starts empty on a second host.
@@ -240,6 +257,7 @@ fn check_rounds(mut cluster: Cluster, rounds: &[Round]) {
     for (number, round) in rounds.iter().enumerate() {
         let unedited = cluster.project.clone();
         prepare(&mut cluster, round);
+        jobs::record(&mut cluster, false);
         let plan = match cluster.plan() {
             Ok(plan) => plan,
             Err(refusal) => {
@@ -250,9 +268,11 @@ fn check_rounds(mut cluster: Cluster, rounds: &[Round]) {
         };
         for planned in plan.waves.iter().flatten() {
             assert_data_stays(&cluster, planned);
+            jobs::assert_none_repeats(&cluster, planned);
             copies.check(&cluster, &plan, planned);
         }
         let finished = cluster.execute(&plan, round.killed_after.unwrap_or(usize::MAX));
+        jobs::record(&mut cluster, finished.is_some());
         assert_slot_volumes_are_unique(&cluster);
         if finished.is_none() {
             cluster.plan().expect("an interrupted run can be resumed");
@@ -261,7 +281,8 @@ fn check_rounds(mut cluster: Cluster, rounds: &[Round]) {
         cluster.project.services.values().for_each(|own| assert_deployed(&cluster, own, &plan));
         copies.observe(&cluster, number);
         let second = text(&cluster.plan().expect("a second plan"));
-        let states = ["unchanged", "stays on ", "keep standby ", "is tied to ", "has no failover"];
+        let states =
+            ["unchanged", "skip ", "stays on ", "keep standby ", "is tied to ", "has no failover"];
         let is_idle = |line: &str| states.iter().any(|state| line.contains(&format!(": {state}")));
         assert!(second.lines().all(is_idle), "{}then\n{second}", text(&plan));
     }
@@ -325,9 +346,10 @@ proptest! {
     ) {
         let mut cluster =
             Cluster::new(services.into_iter().enumerate().map(|(at, spec)| service(at, spec)));
-        // `up` refuses `failover` for a service that has a sidecar.
+        // `up` refuses `failover` for a service that has a sidecar, and a sidecar needs a running owner.
         for owner in cluster.project.services.clone().values().flat_map(|service| &service.shares) {
             cluster.service(owner).deploy.failover = None;
+            cluster.service(owner).kind = Kind::Server;
         }
         check_rounds(cluster, &rounds);
     }
