@@ -2,6 +2,7 @@
 //!
 //! The files are read once, so every host gets the content that the service's version covers.
 
+pub(crate) mod comparison;
 pub(crate) mod saved;
 
 use std::collections::hash_map::Entry::{Occupied, Vacant};
@@ -167,13 +168,24 @@ impl Bundle {
     /// represented by the first such entry in it.
     pub(crate) fn widenings(&self, for_root: bool) -> BTreeMap<&str, Widening> {
         let mut found = BTreeMap::new();
-        for entry in self.entries.iter().filter(|entry| entry.path != Path::new(SECCOMP_PROFILE)) {
+        for entry in self.mounted() {
             let (source_mode, mode) = (entry.source_mode, entry.copied_mode(for_root));
             if mode & !source_mode != 0 {
                 found.entry(entry.target.as_str()).or_insert(Widening { source_mode, mode });
             }
         }
         found
+    }
+
+    /// The targets with permissions that only a copy by root can have.
+    pub(crate) fn private_targets(&self) -> BTreeSet<&str> {
+        let private = self.mounted().filter(|entry| entry.copied_mode(false) != entry.mode);
+        private.map(|entry| entry.target.as_str()).collect()
+    }
+
+    /// The entries that containers mount.
+    fn mounted(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().filter(|entry| entry.path != Path::new(SECCOMP_PROFILE))
     }
 
     /// Adds `source` and everything below it, in the order of their names.
@@ -286,6 +298,11 @@ impl Entry {
             Data::Link(target) => [path, b"link", target.as_os_str().as_bytes()],
         }
     }
+}
+
+/// Fails as [`read_file`] would with all of [`MAX_BYTES`], without reading the content.
+pub(crate) fn check_file(path: &Path) -> io::Result<()> {
+    if fs::File::open(path)?.metadata()?.len() > MAX_BYTES { Err(too_large()) } else { Ok(()) }
 }
 
 /// Reads a file that must fit into what remains of [`MAX_BYTES`].

@@ -133,14 +133,10 @@ fn mounts(service: &Service, site: &Site<'_>) -> Vec<Value> {
     }
     mounts.extend(service.files.iter().enumerate().map(|(index, file)| {
         let source = format!("{}/{index}", site.files);
-        let mut mount =
-            json!({"type": "bind", "source": source, "target": file.target, "read_only": true});
-        // Replicas share the copy, hence `z`. Docker takes a label only in the syntax with colons,
-        // which Compose uses only with `create_host_path`.
-        if !source.contains(':') && !file.target.contains(':') {
-            mount["bind"] = json!({"selinux": "z", "create_host_path": true});
-        }
-        mount
+        // Docker would otherwise start the container with a directory in place of a missing copy.
+        let bind = json!({"create_host_path": false});
+        let target = &file.target;
+        json!({"type": "bind", "source": source, "target": target, "read_only": true, "bind": bind})
     }));
     mounts
 }

@@ -12,6 +12,7 @@ mod call;
 mod cases;
 mod completion;
 mod conformance;
+mod copies;
 mod creation;
 mod docker;
 mod execution;

@@ -3,6 +3,8 @@
 mod adoption;
 mod conformance;
 mod connections;
+mod copies;
+mod dry_run;
 mod failover;
 mod faults;
 pub(crate) mod fleet;
@@ -56,6 +58,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         shop("the_database_and_the_proxy_are_replaced", under_load::database_and_proxy),
     ];
     all.extend(connections::scenarios());
+    all.extend(copies::scenarios());
+    all.extend(dry_run::scenarios());
     all.extend(failover::scenarios());
     all.extend(image_contents::scenarios());
     all.extend(images::scenarios());

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 
+use super::comparison::Permissions;
 use super::{Bundle, Data, Entry, SECCOMP_PROFILE};
 use crate::model::{Bytes, Service, digest};
 
@@ -77,6 +78,14 @@ impl SavedFiles {
             SavedData::File(key) => Some(key),
             SavedData::Directory | SavedData::Link(_) => None,
         })
+    }
+
+    /// The permissions of the mounted entries, which the digest does not cover.
+    pub(crate) fn permissions(&self) -> impl Iterator<Item = Permissions> {
+        let profile = encode(SECCOMP_PROFILE.as_ref());
+        let mounted = self.entries.iter().filter(move |entry| entry.path != profile);
+        let changeable = mounted.filter(|entry| !matches!(entry.data, SavedData::Link(_)));
+        changeable.map(|entry| Permissions { mode: entry.mode, owner: entry.owner })
     }
 
     /// Does what [`read`](super::read) did, without the disk. Returns `None` if a part is missing.

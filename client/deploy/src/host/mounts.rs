@@ -13,6 +13,7 @@ use super::operation::HostOperation;
 use super::script::strings;
 use super::shell::{failed, within};
 use super::{Host, MIN_BYTES_PER_SECOND};
+use crate::files::comparison::{Comparison, Permissions};
 use crate::files::{self, Bundle};
 use crate::model::{Service, Source, random_hex};
 use crate::supervisor::waiting_for;
@@ -31,6 +32,34 @@ impl Host {
         let upload = self.shell.repeat(async || within(limit, self.unpack(bundle)).await);
         let result = waiting_for(|| format!("the upload of files to {}", self.name), upload).await;
         result.map_err(self.cannot("store the service's files"))
+    }
+
+    /// Compares an earlier upload with the files of the same version.
+    pub(crate) async fn compare_copy(
+        &self,
+        directory: &str,
+        bundle: &Bundle,
+    ) -> Result<Comparison, Failure> {
+        let inspect = HostOperation::InspectCopy { directory: directory.to_owned() };
+        let listing = self.shell.run(&inspect, &bundle.paths()).await;
+        Ok(bundle.compare(&listing.map_err(self.cannot("inspect the copied files"))?))
+    }
+
+    /// Changes entries of an upload. Each of the `paths` is followed by a null byte.
+    pub(crate) async fn set_permissions(
+        &self,
+        directory: &str,
+        paths: &[u8],
+        permissions: Permissions,
+    ) -> Result<(), Failure> {
+        let Permissions { mode, owner: (user, group) } = permissions;
+        let set = HostOperation::SetPermissions {
+            directory: directory.to_owned(),
+            size: paths.len(),
+            mode: format!("{mode:o}"),
+            owner: format!("{user}:{group}"),
+        };
+        self.change(&set, paths).await.map_err(self.cannot("set the permissions of copied files"))
     }
 
     /// The home directory of the user that scripts run as.
@@ -86,6 +115,27 @@ impl Host {
                 let (source, target) = (directory.join(path), files::join(base, path));
                 let result = self.seed_file(&source, &target, owner).await;
                 result.map_err(self.cannot(&format!("create {path} for {}", service.key)))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if [`Self::seed`] would have to copy a file that is unreadable or too large.
+    pub(crate) async fn check_seeds(
+        &self,
+        service: &Service,
+        directory: &Path,
+        base: &str,
+    ) -> Result<(), Failure> {
+        for mount in service.mounts.iter().filter(|mount| mount.writable) {
+            let Source::Relative(path) = &mount.source else { continue };
+            let source = directory.join(path);
+            let cannot = self.cannot(&format!("create {path} for {}", service.key));
+            if source.is_file()
+                && let Err(error) = files::check_file(&source)
+                && self.lacks(&files::join(base, path)).await.map_err(&cannot)?
+            {
+                return Err(cannot(error));
             }
         }
         Ok(())
@@ -159,25 +209,27 @@ impl Host {
 /// discovery directories in any run directory, and those that another service creates by writing.
 fn prerequisites(service: &Service) -> Vec<[String; 2]> {
     let mut required = Vec::new();
-    for (kind, entries) in [("volume", &service.volumes), ("network", &service.networks)] {
-        for (key, entry) in entries.as_object().into_iter().flatten() {
-            let name = entry["name"].as_str().unwrap_or(key);
-            let is_provided = kind == "network" && service.overlay_networks.contains(name);
-            if entry["external"] == true && !is_provided {
-                required.push([kind, name].map(str::to_owned));
-            }
+    for (key, volume) in service.volume_definitions() {
+        if volume.external {
+            required.push(["volume", volume.name.unwrap_or(key)].map(str::to_owned));
         }
     }
-    for mount in service.body["volumes"].as_array().into_iter().flatten() {
-        let source = mount["source"].as_str().unwrap_or_default();
+    for (key, network) in service.network_definitions() {
+        let name = network.name.unwrap_or(key);
+        if network.external && !service.overlay_networks.contains(name) {
+            required.push(["network", name].map(str::to_owned));
+        }
+    }
+    for mount in service.settings().volumes {
+        let source = mount.source;
         let is_discovery = |name: &String| Path::new(source).ends_with(format!("discovery/{name}"));
         let is_runtime = ["/run", "/var/run"].iter().any(|run| Path::new(source).starts_with(run))
             || service.overlay_networks.iter().any(is_discovery);
-        let is_data = service.mounts.iter().any(|data| mount["target"] == data.target);
+        let is_data = service.mounts.iter().any(|data| mount.target == data.target);
         // Docker would create an empty directory in place of shared storage that is not mounted.
-        let is_shared = service.shared_mounts().any(|shared| mount["target"] == shared.target);
-        let is_never_created = service.is_swarm() && mount["bind"]["create_host_path"] == false;
-        let is_input = mount["read_only"] == true && !is_data;
+        let is_shared = service.shared_mounts().any(|shared| mount.target == shared.target);
+        let is_never_created = service.is_swarm() && mount.bind.create_host_path == Some(false);
+        let is_input = mount.read_only && !is_data;
         let must_exist = is_shared || (is_input || is_never_created) && !is_runtime;
         if source.starts_with('/') && must_exist {
             required.push(["path", source].map(str::to_owned));

@@ -254,6 +254,15 @@ operations! {
     /// Unpacks the input, a tar archive, in a private directory.
     Upload { directory: String } => "storing files", [sh!("files/upload")];
 
+    /// Prints the types and permissions of uploaded files. The input has their paths in
+    /// `directory`, each followed by a null byte.
+    InspectCopy { directory: String }
+        => "inspecting copied files", [sh!("lib/missing"), sh!("files/inspect_copy")];
+
+    /// Changes uploaded files. The input of `size` bytes is as for `InspectCopy`. `mode` is octal.
+    SetPermissions { directory: String, size: usize, mode: String, owner: String }
+        => "changing the permissions of files", [sh!("files/set_permissions")];
+
     /// Writes the input of `size` bytes to `path`, unless a file is there. `mode` is octal.
     Seed { path: String, size: usize, mode: String, owner: String }
         => "creating {path}", [sh!("files/seed")];

@@ -122,7 +122,6 @@ impl Shell {
     }
 
     /// As [`Self::query`], with an input.
-    #[cfg(test)]
     pub(crate) async fn run(&self, operation: &HostOperation, input: &[u8]) -> io::Result<String> {
         self.repeat(async || self.run_once(operation, input).await).await
     }

@@ -47,6 +47,8 @@ pub(crate) struct Plan {
     pub(crate) ties: BTreeMap<String, String>,
     /// What changes in the mounts of each service, as lines of the plan.
     pub(crate) mount_changes: BTreeMap<String, Vec<String>>,
+    /// The permissions of copied files that change in place, as lines of the plan by service.
+    pub(crate) permission_changes: BTreeMap<String, BTreeSet<String>>,
     /// What leaves data behind, cannot be applied or lacks standbys, each with its remedy.
     pub(crate) warnings: Vec<String>,
 }

@@ -37,6 +37,8 @@ pub(crate) struct Container {
     pub(crate) had_failed: bool,
     /// Whether the container is paused, dead or being removed. Docker cannot start such a one.
     pub(crate) is_stuck: bool,
+    /// Whether a copied file that the container mounts is missing on its host.
+    pub(crate) lacks_files: bool,
     /// The ID of the removed container from which a rollback created this one.
     pub(crate) original: Option<String>,
     pub(crate) snapshot: Snapshot,

@@ -180,5 +180,5 @@ fn is_broken(service: &Service, container: &Container) -> bool {
         State::Exited(code) => service.kind == Kind::Job && code != 0,
         State::Created | State::Restarting => false,
     };
-    lost_policy || has_failed || container.is_stuck
+    lost_policy || has_failed || container.is_stuck || container.lacks_files
 }

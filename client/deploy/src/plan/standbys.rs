@@ -234,6 +234,8 @@ fn defect(observed: &Observed<'_>, standby: &Container) -> Option<&'static str> 
         Some("has completed")
     } else if standby.is_stuck || standby.standby_state == Some(StandbyState::Failed) {
         Some("has failed")
+    } else if standby.lacks_files {
+        Some("lacks its copied files")
     } else {
         None
     }

@@ -17,7 +17,11 @@ pub(crate) fn text(plan: &Plan) -> String {
         let mounts = plan.mount_changes.get(&service.key).into_iter().flatten();
         let drained = plan.drained.get(&service.key).map_or(&[][..], Vec::as_slice);
         let details = mounts.chain(plan.ties.get(&service.key));
-        lines(service, drained).iter().chain(details).for_each(|line| add(&service.key, line));
+        let permissions = plan.permission_changes.get(&service.key).into_iter().flatten();
+        lines(service, drained, permissions.cloned().collect())
+            .iter()
+            .chain(details)
+            .for_each(|line| add(&service.key, line));
     }
     for orphan in &plan.orphans {
         orphan
@@ -29,8 +33,8 @@ pub(crate) fn text(plan: &Plan) -> String {
     text
 }
 
-fn lines(plan: &ServicePlan, drained: &[String]) -> Vec<String> {
-    let mut lines = Vec::new();
+fn lines(plan: &ServicePlan, drained: &[String], permission_changes: Vec<String>) -> Vec<String> {
+    let mut lines = permission_changes;
     for container in &plan.fenced {
         lines.push(format!("remove {}, replaced while its node was down", named(container)));
     }
@@ -90,6 +94,9 @@ fn step(step: &Step) -> Option<String> {
         (Some(New::Create { node, .. }), None) => format!("add a container on {node}"),
         (Some(New::Create { node, .. }), Some(old)) if *node != old.node => {
             format!("replace {} with a container on {node}", named(old))
+        }
+        (Some(New::Create { .. }), Some(old)) if old.lacks_files => {
+            format!("replace {}, which lacks its copied files", named(old))
         }
         (Some(New::Create { .. }), Some(old)) => format!("replace {}", named(old)),
         (Some(New::Existing(_)), Some(old)) => format!("finish replacing {}", named(old)),

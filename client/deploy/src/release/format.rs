@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::network_settings::NetworkSettings;
+use crate::files::comparison::Permissions;
 use crate::files::saved::{Blobs, SavedFiles};
 use crate::images::SavedImage;
 use crate::model::digest;
@@ -140,10 +141,15 @@ impl Manifest {
         self.dialect == other.dialect
             && self.document.without_paths() == other.document.without_paths()
             && self.versions().eq(other.versions())
+            && self.permissions().eq(other.permissions())
     }
 
     pub(crate) fn versions(&self) -> impl Iterator<Item = &String> {
         self.services.values().map(|service| &service.version)
+    }
+
+    fn permissions(&self) -> impl Iterator<Item = Permissions> {
+        self.services.values().flat_map(|service| service.files.permissions())
     }
 
     /// Placeholders for the variables that supplied secrets and configs, whose contents are saved.

@@ -11,6 +11,7 @@ use crate::host::operation::HostOperation;
 use crate::model::{Capacity, Project, Resources, Scope, Service, Source, World};
 use crate::output::all;
 use crate::templates::swarm::{Task, instance, names_task, slot_sources};
+use crate::view::{self, Mount};
 
 /// The first line of [`HostOperation::ReadCapacity`], from `docker info`.
 #[derive(Deserialize)]
@@ -73,7 +74,7 @@ async fn read(host: &Host, project: &Project, world: &World) -> io::Result<Capac
 fn with_common_mounts(service: &Service) -> Service {
     let mut common = service.clone();
     if let Some(Value::Array(mounts)) = common.body.get_mut("volumes") {
-        mounts.retain(|mount| !mount["source"].as_str().is_some_and(names_task));
+        mounts.retain(|mount| !names_task(view::read::<Mount<'_>>(mount).source));
     }
     common
 }

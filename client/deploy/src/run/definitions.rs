@@ -4,6 +4,7 @@ mod access;
 mod holds;
 mod moves;
 mod networks;
+mod sizes;
 mod switchover;
 
 use std::cell::Cell;

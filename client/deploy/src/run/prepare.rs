@@ -14,6 +14,7 @@ use super::checks::{
     checked_record,
 };
 use super::cluster::Cluster;
+use super::copies::Copies;
 use super::fleet::Fleet;
 use super::images::{Images, unresolved};
 use super::input::{Input, ResolveImage, Sources, UpOptions};
@@ -29,6 +30,7 @@ use crate::images::SavedImage;
 use crate::model::{Plan, Project, Scope, Service, World};
 use crate::output::{Output, all};
 use crate::plan::mounts::{self, Questions, Storage};
+use crate::release::Operation;
 use crate::release::runs;
 use crate::{config, plan, project};
 
@@ -53,6 +55,7 @@ pub(super) struct Prepared {
     pub(super) proxied: BTreeSet<String>,
     /// The files of each selected service.
     pub(super) bundles: BTreeMap<String, Bundle>,
+    pub(super) copies: Copies,
     /// The project's dialect and releases before the run.
     pub(super) record: ProjectRecord,
     /// The recorded runs, or `None` below protocol level 6.
@@ -150,6 +153,7 @@ impl Prepared {
             };
             Box::pin(jobs.observe(&project, &keys, &mut world)).await?;
         }
+        let copies = inspect_copies(&fleet, &project, &bundles, &mut world, input).await?;
         let mut plan = plan::plan(&project, &world, &scope)?;
         plan.blocked.extend(input.replay.iter().flat_map(|replay| replay.unreleased(&world)));
         plan.notices.extend(omissions::notices(
@@ -168,6 +172,7 @@ impl Prepared {
         let storage =
             all(fleet.hosts.iter().map(|host| read_storage(host, &project, &world, &plan)));
         let storage = storage.await?.into_iter().collect();
+        copies.describe(&bundles, &mut plan);
         mounts::describe(&project, &world, &storage, &mut plan);
         for warning in &plan.warnings {
             cluster.output.explain(&format!("warning: {warning}"));
@@ -189,6 +194,7 @@ impl Prepared {
             record,
             config,
             directory: base,
+            copies,
         })
     }
 
@@ -216,6 +222,7 @@ impl Prepared {
             history: None,
             existing: BTreeSet::new(),
             directory: PathBuf::new(),
+            copies: Copies::default(),
         }
     }
 
@@ -235,22 +242,13 @@ impl Prepared {
         let mut uploads = Uploads::new();
         for plan in self.plan.waves.iter().flatten().filter(|plan| plan.creates_on(&host.name)) {
             let service = &self.project.services[&plan.key];
-            for instance in mounts::instances(service, plan, &self.world, &host.name) {
-                host.check_mounts(&instance).await?;
-            }
             self.images.deliver(service, &self.fleet, host, output).await?;
             let directory = host.upload(&self.bundles[&plan.key]).await?;
             uploads.insert((host.name.clone(), plan.key.clone()), directory);
-            let base = &plan.bases[&host.name];
-            match &input.replay {
-                Some(replay) => {
-                    let saved = &replay.release.manifest.services[&plan.key];
-                    host.check_seeded(&saved.writable_files, base).await?;
-                }
-                None => {
-                    let owner = self.fleet.is_remote.then(|| files::portable_owner(service));
-                    host.seed(service, &input.sources.directory, base, owner).await?;
-                }
+            if input.replay.is_none() {
+                let owner = self.fleet.is_remote.then(|| files::portable_owner(service));
+                host.seed(service, &input.sources.directory, &plan.bases[&host.name], owner)
+                    .await?;
             }
         }
         Ok(uploads)
@@ -323,6 +321,21 @@ fn read_files(
         bundles.insert(key.clone(), bundle);
     }
     Ok(bundles)
+}
+
+/// Inspects the hosts' copies of the files. Scaling and moves leave their permissions as they are.
+async fn inspect_copies(
+    fleet: &Fleet,
+    project: &Project,
+    bundles: &BTreeMap<String, Bundle>,
+    world: &mut World,
+    input: &Input,
+) -> Result<Copies, Failure> {
+    let copies = Copies::inspect(fleet, project, bundles, world).await?;
+    Ok(match input.replay.as_ref().map(|replay| &replay.operation) {
+        None | Some(Operation::Rollback(_)) => copies,
+        Some(_) => Copies::default(),
+    })
 }
 
 /// The images that services keep from a release, by key.

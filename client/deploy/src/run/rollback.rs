@@ -30,6 +30,7 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
     }
     let (mut failures, mut kept, mut deferred) =
         (Vec::new(), BTreeMap::new(), Vec::<&Update<'_>>::new());
+    failures.extend(run.prepared.copies.restore(&run.prepared.fleet).await.err());
     // A new container that is still there may have the data, the name or the ports of an orphan.
     let mut may_restore_orphans = true;
     for update in updates {

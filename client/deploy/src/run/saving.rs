@@ -37,6 +37,18 @@ pub(super) fn announce(cluster: &Cluster<'_>, prepared: &Prepared, input: &Input
     }
 }
 
+/// Fails if [`stage`] would refuse the run's release.
+pub(super) async fn preview(
+    cluster: &Cluster<'_>,
+    prepared: &Prepared,
+    input: &Input,
+) -> Result<(), Failure> {
+    if prepared.saves {
+        Box::pin(encode(cluster, prepared, input)).await?;
+    }
+    Ok(())
+}
+
 /// Writes the run's release to the managers. Returns the project's record for after the run.
 pub(super) async fn stage(
     cluster: &Cluster<'_>,
@@ -112,10 +124,35 @@ async fn save(
 ) -> Result<Vec<ReleaseId>, Failure> {
     let Prepared { fleet, project, images, bundles, record, .. } = prepared;
     let (store, known) = (ReleaseStore(fleet), &record.releases);
+    let encoded = encode(cluster, prepared, input).await?;
     let deployed = Vec::from_iter(bundles.keys().map(|key| &project.services[key]));
     images.keep(&deployed, fleet, cluster.output).await;
+    let Some(EncodedRelease { id, manifest, file }) = encoded else { return Ok(known.clone()) };
+    store.add(&id, &file).await?;
+    let earlier = known.iter().zip(store.manifests(known).await).collect();
+    let mut releases = release::kept_beside(&manifest, earlier, prepared.last_finished());
+    releases.push(id);
+    Ok(releases)
+}
+
+/// A release that is ready to be written.
+struct EncodedRelease {
+    id: ReleaseId,
+    manifest: Manifest,
+    file: Vec<u8>,
+}
+
+/// Returns the run's release, or `None` if the current one stays. It changes nothing.
+async fn encode(
+    cluster: &Cluster<'_>,
+    prepared: &Prepared,
+    input: &Input,
+) -> Result<Option<EncodedRelease>, Failure> {
+    let Prepared { fleet, project, record, .. } = prepared;
+    let store = ReleaseStore(fleet);
+    let known = &record.releases;
     if input.replay.as_ref().is_some_and(Replay::is_move) {
-        return Ok(known.clone());
+        return Ok(None);
     }
     let current = match known.last() {
         Some(id) => match store.checked_manifest(id).await {
@@ -134,7 +171,7 @@ async fn save(
     release::complete(&mut new.manifest, current.as_ref(), &untouched, &project.name);
     report_omitted(cluster, prepared, &untouched, &new.manifest);
     if current.is_some_and(|current| current.deploys_same_as(&new.manifest)) {
-        return Ok(known.clone());
+        return Ok(None);
     }
     if let Some(id) = known.last().filter(|_| new.lacks_contents()) {
         new.blobs.extend(store.release(id).await?.blobs);
@@ -142,11 +179,7 @@ async fn save(
     let existing = cluster.retry(|| cluster.agent.networks()).await?;
     new.manifest.networks = release::network_settings::after(&input.request, &existing);
     let (id, file) = new.encode().map_err(cannot)?;
-    store.add(&id, &file).await?;
-    let earlier = known.iter().zip(store.manifests(known).await).collect();
-    let mut releases = release::kept_beside(&new.manifest, earlier, prepared.last_finished());
-    releases.push(id);
-    Ok(releases)
+    Ok(Some(EncodedRelease { id, manifest: new.manifest, file }))
 }
 
 /// Fails unless the run can do without the current release. A deployment of all services is the

@@ -16,6 +16,7 @@ use super::definitions::Definitions;
 use super::input::{Input, UpOptions};
 use super::jobs::forget_removed;
 use super::journal::Journal;
+use super::preflight;
 use super::prepare::{Prepared, Uploads};
 use super::recording::{intent, recorded};
 use super::rollback::roll_back;
@@ -93,10 +94,14 @@ async fn plan_and_execute(
         ),
         None => (plan.blocked.iter().map(Failure::new).collect(), Deployed::default()),
     };
+    let checked = Box::pin(preflight::check(cluster, &prepared, input)).await;
     if options.dry_run {
+        failures.extend(checked.err());
+        failures.extend(saving::preview(cluster, &prepared, input).await.err());
         failures.extend(images.preview(project, plan, output).err());
         return combine(failures).map(|()| deployed);
     }
+    checked?;
     Box::pin(images.upload(cluster, fleet, project, plan)).await?;
     let (uploads, record) = supply(cluster, &prepared, input, journal).await?;
     let definitions = (!scope.local_only).then(|| Definitions::new(cluster, &input.request, saved));
@@ -165,8 +170,7 @@ async fn supply(
         // The next run deletes the files that remain.
         let _ = prepared.fleet.clean().await;
     }
-    supplied
-        .map_err(|cause| wrap("a host is not ready, so nothing was changed".into(), cause, RETRY))
+    supplied.map_err(preflight::host_not_ready)
 }
 
 /// Returns the last line of a successful run. `outdated` has the images that were not pulled.
@@ -273,6 +277,7 @@ async fn apply_initial(run: &Run<'_>) -> Result<(), Failure> {
     let inventories = world.nodes.values().flat_map(|node| &node.inventory);
     let halves = inventories.flat_map(|host| &host.containers).filter(|old| old.is_half_parked);
     all(halves.map(|half| async move { run.host(half)?.finish_parking(half).await })).await?;
+    run.prepared.copies.apply(&run.prepared.fleet).await?;
     let Some(definitions) = &run.definitions else { return Ok(()) };
     definitions.undrain_held(world).await?;
     for orphan in plan.orphans.iter().filter(|orphan| orphan.early) {
@@ -344,6 +349,7 @@ fn has_changed(run: &Run<'_>) -> bool {
             || service.pin.is_some()
             || service.changes_failover()
     }) || !plan.orphans.is_empty()
+        || !plan.permission_changes.is_empty()
         || run.definitions.as_ref().is_some_and(|definitions| definitions.has_changed.get())
 }
 

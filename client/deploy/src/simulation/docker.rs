@@ -224,7 +224,7 @@ pub(super) struct Docker {
     /// The file with the keys of jobs.
     pub(super) job_keys: String,
     /// The directories with copied files.
-    pub(super) copies: BTreeSet<String>,
+    pub(super) copies: BTreeMap<String, CopiedFiles>,
     /// The snapshots of parked containers, by ID.
     pub(super) snapshots: BTreeMap<String, String>,
 }
@@ -278,7 +278,7 @@ impl Docker {
         {
             return Err(format!("cannot join network of a non running container: {owner}"));
         }
-        let is_copied = |path: &String| self.copies.iter().any(|copy| path.starts_with(copy));
+        let is_copied = |path: &String| self.copies.keys().any(|copy| path.starts_with(copy));
         if let Some(path) = spec.binds.values().find(|path| !is_copied(path)) {
             return Err(format!("bind source path does not exist: {path}"));
         }

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::call::{Action, Call, Reply, lines, read, receive, try_write, write};
+use super::copies::CopiedFiles;
 use super::docker::{Container, Docker, Status};
 use super::{creation, images};
 use crate::host::operation::{ComposeTask, HostOperation, ReleasePart};
@@ -141,9 +142,25 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
             Ok(lines(is_missing.then_some("missing")))
         })],
         Upload { directory } => vec![receive("UploadFiles", |call, state| {
-            state.docker(call.node).copies.insert(directory.clone());
+            let copy = CopiedFiles::unpack(call.input).map_err(|error| error.to_string())?;
+            state.docker(call.node).copies.insert(directory.clone(), copy);
             Ok(())
         })],
+        InspectCopy { directory } => {
+            let inspect = Action::new("InspectCopy", move |call, state| {
+                let copy = state.docker(call.node).copies.get(directory);
+                Ok(copy.and_then(|copy| copy.inspect(call.input)).unwrap_or("missing".into()))
+            });
+            vec![Action { reads_input: true, ..inspect }]
+        }
+        SetPermissions { directory, size, mode, owner } => {
+            vec![receive("SetPermissions", |call, state| {
+                let paths = complete_input(call, *size)?;
+                let copy = state.docker(call.node).copies.get_mut(directory);
+                let changed = copy.and_then(|copy| copy.set_permissions(paths, mode, owner));
+                changed.ok_or("No such file or directory".into())
+            })]
+        }
         Seed { path, size, .. } => vec![receive("Seed", |call, state| {
             let content = complete_input(call, *size)?;
             state.docker(call.node).files.entry(path.clone()).or_insert(content.into());
@@ -156,7 +173,7 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
             if holds_releases(directory) {
                 docker.releases.retain(|name, _| kept.contains(name));
             } else {
-                docker.copies.retain(|copy| kept.iter().any(|name| copy.ends_with(name)));
+                docker.copies.retain(|copy, _| kept.iter().any(|name| copy.ends_with(name)));
             }
         })],
         ReadRelease { digest, part, .. } => vec![read_release(digest, *part)],

@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use super::syntax::{Part, escape, parse};
 use crate::model::{Node, Service, Source, digest};
+use crate::view::{self, Mount, MountKind};
 
 /// The label that holds a service's name in Swarm, `STACK_KEY`.
 pub(crate) const SERVICE_NAME_LABEL: &str = "com.docker.swarm.service.name";
@@ -200,7 +201,7 @@ fn visit(service: &mut Service, action: &mut dyn FnMut(&str, &mut String)) {
     for mount in service.body.get_mut("volumes").and_then(Value::as_array_mut).into_iter().flatten()
     {
         on_value("`volumes`", mount.get_mut("target"));
-        if mount["type"] == "bind" {
+        if view::read::<Mount<'_>>(mount).kind == MountKind::Bind {
             on_value("`volumes`", mount.get_mut("source"));
         }
     }

@@ -71,7 +71,7 @@ fn same_as_compose(lab: &Lab) -> Result<()> {
     let [found, expected] = [&app, &reference].map(|json| sorted(&json["Config"]["Env"]));
     ensure!(found == expected, "the environment is {found}, not {expected}");
     ensure!(app["Config"]["Labels"]["x-label"] == "c", "{}", app["Config"]["Labels"]);
-    ensure!(app["Mounts"][0]["Mode"] == "ro,z", "no SELinux label: {}", app["Mounts"]);
+    ensure!(app["Mounts"][0]["RW"] == false, "the secret is writable: {}", app["Mounts"]);
     Ok(())
 }
 

@@ -76,7 +76,7 @@ pub(super) fn remove_all(definition: &mut ServiceRequest) {
     definition.weights.retain(|rule| !is_hold(rule));
 }
 
-fn hold_rule(tag: &str) -> Weight {
+pub(super) fn hold_rule(tag: &str) -> Weight {
     let labels = [(REPLICA_LABEL.to_owned(), tag.to_owned())].into();
     Weight { backends: Selector { labels, ..Selector::default() }, weight: 0 }
 }

@@ -47,7 +47,8 @@ impl Subject for ModelHost<'_> {
 
     fn read(&mut self, path: &str) -> Option<String> {
         let docker = self.state.docker(NODE);
-        let is_directory = docker.copies.contains(path) || docker.has_logs && path == "/state/logs";
+        let is_directory =
+            docker.copies.contains_key(path) || docker.has_logs && path == "/state/logs";
         if is_directory { Some(String::new()) } else { docker.files.get(path).cloned() }
     }
 

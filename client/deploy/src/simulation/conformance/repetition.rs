@@ -71,6 +71,14 @@ impl Trial<'_> {
             let empty_archive = [0; 10240];
             self.twice("upload", &upload, &empty_archive);
         }
+        let restrict = HostOperation::SetPermissions {
+            directory: self.path("files/a"),
+            size: 2,
+            mode: "750".into(),
+            owner: "0:7".into(),
+        };
+        self.twice("set permissions from a truncated input", &restrict, b".");
+        self.twice("set permissions", &restrict, b".\0");
         let seed = HostOperation::Seed {
             path: self.path("seeded"),
             size: 3,
@@ -296,6 +304,12 @@ impl Trial<'_> {
                 facts.lines.insert(format!("{name} {content:?}"));
             }
         }
+        let inspect = HostOperation::InspectCopy { directory: self.path("files/a") };
+        let listing = self.subject.run(&inspect, b".\0").expect("a listing");
+        facts.add(
+            "permissions",
+            String::from_utf8_lossy(&listing).lines().filter(|line| *line != "missing"),
+        );
         let directory = self.path("releases");
         let releases = self.query(HostOperation::ListDirectory { directory: directory.clone() });
         for digest in releases.lines() {

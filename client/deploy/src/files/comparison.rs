@@ -1,0 +1,154 @@
+//! Compares a host's copy of a service's files with the [`Bundle`] of the same version. The version
+//! covers their contents, but not the owners and most permissions of their sources.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+
+use super::{Bundle, Data, Entry};
+
+/// The bits of `st_mode` that hold a file's type, and their values on Linux.
+const TYPE_MASK: u32 = 0o170_000;
+pub(crate) const REGULAR: u32 = 0o100_000;
+pub(crate) const DIRECTORY: u32 = 0o040_000;
+pub(crate) const LINK: u32 = 0o120_000;
+
+/// The mode, user and group of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Permissions {
+    pub(crate) mode: u32,
+    pub(crate) owner: (u32, u32),
+}
+
+impl fmt::Display for Permissions {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { mode, owner: (user, group) } = self;
+        write!(formatter, "{mode:04o} {user}:{group}")
+    }
+}
+
+/// The entries of a copy that need the same change.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Change {
+    pub(crate) old: Permissions,
+    pub(crate) new: Permissions,
+    /// Their paths in the copy, each followed by a null byte.
+    pub(crate) paths: Vec<u8>,
+    /// Their paths in the container.
+    pub(crate) targets: Vec<String>,
+}
+
+/// The state of a copy.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Comparison {
+    /// Every entry exists. Only a copy that root has made has the owners of its sources.
+    Complete { changes: Vec<Change>, is_by_root: bool },
+    /// An entry is missing, or has another type.
+    Incomplete,
+    /// The host could not list it.
+    Unknown,
+}
+
+impl Bundle {
+    /// The paths to inspect for [`Self::compare`]: the copy's directory, and then each entry.
+    pub(crate) fn paths(&self) -> Vec<u8> {
+        let mut paths = b".\0".to_vec();
+        self.mounted().for_each(|entry| entry.append_path(&mut paths));
+        paths
+    }
+
+    /// Compares the output of the host operation `InspectCopy`.
+    pub(crate) fn compare(&self, listing: &str) -> Comparison {
+        if listing.trim() == "missing" {
+            return Comparison::Incomplete;
+        }
+        let found = Option::<Vec<_>>::from_iter(listing.lines().map(parse_line));
+        let Some([(_, directory), found @ ..]) = found.as_deref() else {
+            return Comparison::Unknown;
+        };
+        if found.len() != self.mounted().count() {
+            return Comparison::Unknown;
+        }
+        let is_by_root = directory.owner.0 == 0;
+        let mut changes = BTreeMap::new();
+        for (entry, &(file_type, old)) in self.mounted().zip(found) {
+            if file_type != entry.file_type() {
+                return Comparison::Incomplete;
+            }
+            let owner = if is_by_root { entry.owner } else { old.owner };
+            let new = Permissions { mode: entry.copied_mode(is_by_root), owner };
+            // `chmod` would follow a link out of the copy.
+            if new != old && file_type != LINK {
+                let empty = Change { old, new, paths: Vec::new(), targets: Vec::new() };
+                let change = changes.entry((old, new)).or_insert(empty);
+                entry.append_path(&mut change.paths);
+                change.targets.push(entry.container_path());
+            }
+        }
+        Comparison::Complete { changes: changes.into_values().collect(), is_by_root }
+    }
+}
+
+impl Entry {
+    fn append_path(&self, paths: &mut Vec<u8>) {
+        paths.extend_from_slice(self.path.as_os_str().as_bytes());
+        paths.push(0);
+    }
+
+    fn container_path(&self) -> String {
+        let mut path = Path::new(&self.target).to_owned();
+        path.extend(self.path.components().skip(1));
+        path.to_string_lossy().into_owned()
+    }
+
+    fn file_type(&self) -> u32 {
+        match self.data {
+            Data::File(_) => REGULAR,
+            Data::Directory => DIRECTORY,
+            Data::Link(_) => LINK,
+        }
+    }
+}
+
+/// Parses `st_mode` in hex, a user and a group. Returns the file's type and its permissions.
+fn parse_line(line: &str) -> Option<(u32, Permissions)> {
+    let mut words = line.split(' ');
+    let mode = u32::from_str_radix(words.next()?, 16).ok()?;
+    let user = words.next()?.parse().ok()?;
+    let group = words.next()?.parse().ok()?;
+    Some((mode & TYPE_MASK, Permissions { mode: mode & 0o777, owner: (user, group) }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::files::{Contents, read};
+    use crate::model::{Content, File, Service};
+
+    fn compare(listing: &str) -> Comparison {
+        let content = Content::Text(Vec::new().into());
+        let key = File { target: "/key".into(), content, owner: Some((70, 70)), mode: Some(0o400) };
+        let mut service = Service { files: vec![key], ..Service::default() };
+        read(&mut service, &mut Contents::default()).expect("no I/O").compare(listing)
+    }
+
+    #[test]
+    fn copy_by_an_unprivileged_user_stays_readable() {
+        let unchanged = Comparison::Complete { changes: Vec::new(), is_by_root: false };
+        assert_eq!(compare("41c0 1000 1000\n8124 1000 1000\n"), unchanged);
+        let Comparison::Complete { changes, .. } = compare("41c0 0 0\n8124 1000 1000\n") else {
+            panic!("the copy is complete");
+        };
+        assert_eq!(changes[0].new.to_string(), "0400 70:70");
+    }
+
+    #[test]
+    fn only_evidence_of_a_loss_replaces_containers() {
+        assert_eq!(compare("missing\n"), Comparison::Incomplete);
+        assert_eq!(compare("41ed 0 0\n41ed 0 0\n"), Comparison::Incomplete);
+        for listing in ["", "41c0 0 0\n", "41c0 0 0\nstat: Permission denied\n"] {
+            assert_eq!(compare(listing), Comparison::Unknown);
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Checks the sizes of the records and requests that a run would write, before it changes anything.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::error::Failure;
+use api::names::check_service_name;
+use api::types::{ApplyRequest, Deployment, MAX_REQUEST_BYTES, ServiceRequest};
+use gossip::{Body as _, NodeId, Record};
+
+use crate::model::ServicePlan;
+
+/// Room for what the agent limits itself: the IDs of replicas and standbys, and the ranks of data.
+const LISTS_BYTES: usize = 8 << 10;
+
+/// Refuses a service whose placement cannot be recorded.
+pub(super) fn check_placement(plan: &ServicePlan) -> Result<(), Failure> {
+    let key = &plan.key;
+    check_service_name(&plan.after.service)?;
+    for deployment in [&plan.during, &plan.after] {
+        let draft = sample(deployment).draft();
+        if draft.key.len() > Record::MAX_KEY {
+            return Err(Failure::new(format!("the name of service {key} is too long"))
+                .hint(format!("keep PROJECT/SERVICE within {} bytes", Record::MAX_KEY)));
+        }
+        let bytes = draft.value.map_or(0, |value| value.len()) + LISTS_BYTES;
+        if bytes > Record::MAX_VALUE {
+            return Err(Failure::new(format!("the placement of {key} does not fit into a record"))
+                .because_of(format!("it needs {bytes} bytes; the limit is {}", Record::MAX_VALUE))
+                .hint("use fewer replicas, or divide them between several services"));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a run whose requests would be too large. Each has all definitions of the project: the
+/// `saved` or the new one of every service.
+pub(super) fn check_requests(
+    request: &ApplyRequest,
+    saved: &[ServiceRequest],
+) -> Result<(), Failure> {
+    let mut largest = BTreeMap::new();
+    for service in saved.iter().chain(&request.services) {
+        let bytes = largest.entry(service.name.to_lowercase()).or_default();
+        *bytes = json_bytes(service).max(*bytes);
+    }
+    if largest.values().sum::<usize>() + json_bytes(&request.networks) < MAX_REQUEST_BYTES {
+        return Ok(());
+    }
+    let limit = MAX_REQUEST_BYTES >> 20;
+    Err(Failure::new(format!("the old and the new services together exceed {limit} MiB"))
+        .hint("remove the old services first, or divide the project"))
+}
+
+pub(super) fn json_bytes(value: &impl serde::Serialize) -> usize {
+    serde_json::to_vec(value).map_or(0, |json| json.len())
+}
+
+/// The parts of a record that grow with the replicas and the hosts, with placeholders for node IDs.
+fn sample(deployment: &Deployment) -> gossip::Deployment {
+    let ids = || (0u128..).map(|index| NodeId::from_bytes(index.to_be_bytes()));
+    gossip::Deployment {
+        project: deployment.project.clone(),
+        service: deployment.service.clone(),
+        nodes: ids().zip(deployment.nodes.values().copied()).collect(),
+        data: ids().zip(deployment.data.values().cloned()).collect(),
+        replaced: BTreeSet::from_iter(ids().take(deployment.replaced.len())),
+        slots: deployment.slots.keys().copied().zip(ids()).collect(),
+        ..gossip::Deployment::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn services_that_the_files_no_longer_have_count_towards_the_request() {
+        let half = |name: &str| {
+            let labels = [("a".into(), "x".repeat(MAX_REQUEST_BYTES / 2))].into();
+            vec![ServiceRequest { name: name.into(), labels, ..ServiceRequest::default() }]
+        };
+        let request = ApplyRequest { services: half("web"), ..ApplyRequest::default() };
+        assert!(check_requests(&request, &half("web")).is_ok());
+        assert!(check_requests(&request, &half("old")).is_err());
+    }
+}

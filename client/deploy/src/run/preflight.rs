@@ -1,0 +1,56 @@
+//! The checks between the plan and the first change. A dry run makes all of them too.
+
+use api::error::Failure;
+
+use super::cluster::Cluster;
+use super::definitions::Definitions;
+use super::input::Input;
+use super::limits;
+use super::prepare::Prepared;
+use crate::host::Host;
+use crate::output::{all, wrap};
+use crate::plan::mounts;
+
+/// Refuses a plan that exceeds a limit, or needs something that a host lacks.
+pub(super) async fn check(
+    cluster: &Cluster<'_>,
+    prepared: &Prepared,
+    input: &Input,
+) -> Result<(), Failure> {
+    let Prepared { fleet, plan, scope, saved, .. } = prepared;
+    if !scope.local_only {
+        limits::check_requests(&input.request, saved)?;
+        let definitions = Definitions::new(cluster, &input.request, saved);
+        for planned in plan.waves.iter().flatten() {
+            limits::check_placement(planned)?;
+            definitions.check_interim_sizes(planned).await?;
+        }
+    }
+    let checked = all(fleet.hosts.iter().map(|host| check_host(host, prepared, input))).await;
+    checked.map(drop).map_err(host_not_ready)
+}
+
+pub(super) fn host_not_ready(cause: Failure) -> Failure {
+    let hint = "correct the cause, and run the command again";
+    wrap("a host is not ready, so nothing was changed".into(), cause, hint)
+}
+
+/// Checks the mounts of the containers that `host` will create.
+async fn check_host(host: &Host, prepared: &Prepared, input: &Input) -> Result<(), Failure> {
+    let Prepared { project, plan, world, .. } = prepared;
+    for planned in plan.waves.iter().flatten().filter(|planned| planned.creates_on(&host.name)) {
+        let service = &project.services[&planned.key];
+        for instance in mounts::instances(service, planned, world, &host.name) {
+            host.check_mounts(&instance).await?;
+        }
+        let base = &planned.bases[&host.name];
+        match &input.replay {
+            Some(replay) => {
+                let saved = &replay.release.manifest.services[&planned.key];
+                host.check_seeded(&saved.writable_files, base).await?;
+            }
+            None => host.check_seeds(service, &input.sources.directory, base).await?,
+        }
+    }
+    Ok(())
+}
