@@ -41,8 +41,9 @@ pub(crate) fn last_finished<'a>(runs: &[Run], releases: &'a [ReleaseId]) -> Opti
 
 /// Adds `run` or updates its entry, and drops the oldest entries that no decision needs.
 pub(crate) fn record(runs: &mut Vec<Run>, run: &Run, releases: &[ReleaseId]) {
-    // The runs that change something are in the order in which they had the lock.
-    if run.outcome == RunOutcome::Running {
+    // The runs that change something are in the order in which they had the lock. One that fails
+    // earlier moves to the end too, or its rollback would undo a run that has succeeded meanwhile.
+    if run.outcome != RunOutcome::Preparing {
         runs.retain(|entry| entry.id != run.id || entry.outcome != RunOutcome::Preparing);
     }
     match runs.iter_mut().find(|entry| entry.id == run.id) {
@@ -155,6 +156,17 @@ mod tests {
         assert_eq!(target_after(&[DEPLOYED, failed_move]), Some(3));
         assert_eq!(target_after(&[DEPLOYED, failed_move, (Move, 3, 3, Succeeded)]), Some(2));
         assert_eq!(target_after(&[DEPLOYED, KILLED, (Scale, 3, 3, Succeeded)]), Some(3));
+    }
+
+    #[test]
+    fn early_failure_does_not_undo_a_run_that_succeeded_meanwhile() {
+        let releases = [1, 2].map(|number| ReleaseId { number, digest: number.to_string() });
+        let mut runs = Vec::new();
+        for (id, outcome) in [(1, Preparing), (2, Running), (2, Succeeded), (1, Aborted)] {
+            record(&mut runs, &Run { id, outcome, ..Run::default() }, &releases);
+        }
+        let expected = DefaultTarget::Finished(&releases[1], &runs[1]);
+        assert_eq!(default_target(&runs, &releases), Some(expected));
     }
 
     #[test]
