@@ -72,6 +72,11 @@ pub(crate) fn vacated(before: &Deployment, world: &World) -> Deployment {
     let mut stateless = containers(&record, world);
     stateless.retain(|node, _| !before.data.contains_key(node));
     give_up(&mut record, &stateless);
+    // Only a container that remains needs the paths, and they keep the record from being compacted.
+    if record.replaced.is_empty() && record.replaced_containers.is_empty() && record.data.is_empty()
+    {
+        record.disposable.clear();
+    }
     record
 }
 
@@ -80,3 +85,15 @@ fn is_short_id(id: &str) -> bool {
 }
 
 const MAX_PER_NODE: usize = 256;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removed_service_without_data_leaves_an_empty_record() {
+        let disposable = ["/cache".to_owned()].into();
+        let before = Deployment { replicas: 1, disposable, ..Deployment::default() };
+        assert_eq!(vacated(&before, &World::default()), Deployment::default());
+    }
+}
