@@ -53,12 +53,13 @@ fn stack_deploy(lab: &Lab) -> Result<()> {
 
     checkout.sh("rm -r .config/sops; overlayd stack rollback shop")?.ok()?;
     is_delivered(&fleet, "web", "api_key", &old_key)?;
-    for (replicas, releases) in [(2, 1), (3, 0)] {
+    // Scaling keeps the previous version, and so its secrets.
+    for replicas in [2, 3] {
         checkout.sh(&format!("overlayd service scale shop_worker={replicas}"))?.ok()?;
-        has_copies(&fleet, &new_key, &[], releases)?;
+        has_copies(&fleet, &new_key, &[], 1)?;
     }
     checkout.sh("overlayd stack rm shop")?.ok()?;
-    [password, old_key].iter().try_for_each(|token| has_copies(&fleet, token, &[], 0))
+    [password, old_key, new_key].iter().try_for_each(|token| has_copies(&fleet, token, &[], 0))
 }
 
 /// Deploys with the guide's `command`, which saves `releases` each time, and changes the API key.
