@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::time::UNIX_EPOCH;
 
 use api::client::Client;
 use api::error::{Failure, told};
 use api::text::some_of;
-use api::types::{ProjectState, ReleaseId};
+use api::types::{ProjectState, ReleaseId, Run, RunOutcome};
 use serde::Serialize;
 
 use super::cluster::Cluster;
@@ -151,8 +152,9 @@ fn default_number(
             ));
             return Some(id.number);
         }
-        // `rollout` also runs on workers, which cannot record it.
-        Some(DefaultTarget::Previous) => deviating.iter().find(|container| !container.by_up),
+        Some(DefaultTarget::Previous) => {
+            deviating.iter().find(|container| is_unrecorded(container, recorded))
+        }
         None => {
             // The containers of an interrupted rollback have the versions of its target.
             let previous = manifests.iter().nth_back(1).into_iter().flatten();
@@ -167,6 +169,15 @@ fn default_number(
         told(service)
     ));
     state.releases.last().map(|current| current.number)
+}
+
+/// Whether a container of another version is from `rollout` or an older client, which record no
+/// runs. One that precedes the last success is on a host that has missed that run.
+fn is_unrecorded(container: &Container, runs: &[Run]) -> bool {
+    let created = humantime::parse_rfc3339(&container.snapshot.created).unwrap_or(UNIX_EPOCH);
+    let created = created.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let mut successes = runs.iter().filter(|run| run.outcome == RunOutcome::Succeeded);
+    !container.by_up || successes.all(|run| run.started_unix_seconds < created)
 }
 
 fn summarize(manifest: Manifest) -> ReleaseSummary {

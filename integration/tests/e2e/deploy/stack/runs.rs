@@ -15,8 +15,15 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         scenario("stack::runs_that_fail_roll_back_to_the_last_finished_release", 1, failed_runs),
         scenario("stack::runs_continue_a_stack_of_the_previous_release", 2, previous_release)
             .needs_release(Release::Previous),
-        scenario("stack::runs_that_are_killed_are_undone_from_another_manager", 2, killed_run)
-            .full_tier(),
+        scenario("stack::runs_that_are_killed_are_undone_from_another_manager", 2, |lab| {
+            killed_run(lab, None)
+        })
+        .full_tier(),
+        scenario("stack::runs_of_the_previous_client_are_undone_too", 2, |lab| {
+            killed_run(lab, Some(Release::Previous))
+        })
+        .full_tier()
+        .needs_release(Release::Previous),
     ]
 }
 
@@ -104,22 +111,25 @@ fn previous_release(lab: &Lab) -> Result<()> {
 }
 
 /// The killed run deploys the version of the previous release.
-fn killed_run(lab: &Lab) -> Result<()> {
+fn killed_run(lab: &Lab, client: Option<Release>) -> Result<()> {
     let fleet = Fleet::start(lab)?;
     let stack = |page| web(page, "deploy: {replicas: 2, update_config: {monitor: 1s, delay: 10s}}");
     for page in ["bad", "good"] {
         fleet.stack_deploy(&stack(page), &[])?.ok()?;
     }
     write(lab.host(1), "stack.yml", &format!("{HEADER}{}", stack("bad")))?;
+    lab.host(1).install(client);
     let mut deployment = lab.host(1).spawn(&[&DEPLOY[..], &["shop"]].concat())?;
     deployment.until("a new replica", RUN, |output| output.find(": ready "))?;
     drop(deployment);
+    lab.host(1).install(None);
     for host in lab.hosts() {
         host.kill_agent()?;
         host.start_agent(&[])?;
     }
     lab.all_alive()?;
-    ensure!(last_run(&fleet)?["outcome"] == "running");
+    let outcome = if client.is_some() { "succeeded" } else { "running" };
+    ensure!(last_run(&fleet)?["outcome"] == outcome);
     run(&fleet, 2, "stack rollback shop")?;
     has_only(&fleet, "good")
 }
