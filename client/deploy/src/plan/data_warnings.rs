@@ -26,9 +26,14 @@ pub(super) fn warnings(
         warnings.extend(left_behind(of, node, replicas));
     }
     warnings.extend(of.nodes().filter_map(|node| detached_volumes(of, node)));
+    let mut losses = Vec::new();
     for step in planned.steps.iter().filter(|step| step.old.is_none()) {
-        warnings.extend(step.new.as_ref().and_then(|new| removed_node(of, new, &known)));
+        losses.extend(step.new.as_ref().and_then(|new| removed_node(of, new, &known)));
     }
+    if losses.is_empty() {
+        losses.extend(remaining_copies(of, replicas));
+    }
+    warnings.extend(losses);
     warnings.into_iter().map(|warning| format!("{}: {warning}", of.key)).collect()
 }
 
@@ -106,4 +111,33 @@ fn removed_node(of: &Observed<'_>, new: &New, known: &BTreeSet<&str>) -> Option<
         "{start}, because its data was on {}, which {verb} removed; restore the data from a backup",
         some_of(&lost)
     ))
+}
+
+/// The copies that stay in use after the removal of a node with data, which may have been older.
+fn remaining_copies(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> Option<String> {
+    let lost = Vec::from_iter(&of.deployment?.lost_data);
+    if lost.is_empty() || replicas.is_empty() {
+        return None;
+    }
+    let nodes = BTreeSet::from_iter(replicas.iter().map(|replica| replica.node));
+    let nodes = some_of(&Vec::from_iter(nodes));
+    let verb = if lost.len() == 1 { "was" } else { "were" };
+    Some(format!(
+        "continues without its data on {}, which {verb} removed; check that the data on {nodes} is \
+         complete",
+        some_of(&lost)
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::plan::tests::{database, deployed};
+
+    #[test]
+    fn lost_data_is_reported_even_if_no_replica_starts() {
+        let mut cluster = deployed([database("db")]);
+        cluster.record("db").lost_data.insert("h9".into());
+        let warnings = cluster.plan().expect("a plan").warnings.concat();
+        assert!(warnings.contains("db: continues without its data on h9"), "{warnings}");
+    }
 }
