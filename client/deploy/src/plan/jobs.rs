@@ -23,6 +23,13 @@ pub(super) fn unfinished(of: &Observed<'_>) -> usize {
     of.replicas().saturating_sub(completed(of).count())
 }
 
+/// Whether the `replicas` that no completed task holds suffice for those that have yet to run.
+pub(super) fn has_room(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> bool {
+    let is_free =
+        |replica: &&ReplicaSlot<'_>| !completed(of).any(|(id, task)| holds(replica, id, task));
+    replicas.iter().filter(is_free).count() >= unfinished(of)
+}
+
 /// Whether the service needs no host, because all its replicas have completed.
 pub(super) fn is_complete(of: &Observed<'_>) -> bool {
     let is_independent = !of.service.deploy.global && of.service.shares.is_empty();
@@ -86,11 +93,7 @@ fn wanted<'a>(of: &Observed<'a>) -> Option<&'a JobVersion> {
 fn release(replicas: &mut Vec<ReplicaSlot<'_>>, tasks: &[(&String, &JobTask)], wanted: usize) {
     let mut unmatched = Vec::new();
     for (id, task) in tasks {
-        let is_own = |replica: &ReplicaSlot<'_>| {
-            replica.containers().any(|container| container.short_id() == **id)
-                || replica.slot.is_some() && replica.slot == task.slot
-        };
-        match replicas.iter().position(|replica| is_own(replica) && !is_busy(replica)) {
+        match replicas.iter().position(|replica| holds(replica, id, task) && !is_busy(replica)) {
             Some(index) => _ = replicas.remove(index),
             None => unmatched.push(task),
         }
@@ -104,6 +107,11 @@ fn release(replicas: &mut Vec<ReplicaSlot<'_>>, tasks: &[(&String, &JobTask)], w
             replicas.remove(index);
         }
     }
+}
+
+fn holds(replica: &ReplicaSlot<'_>, id: &str, task: &JobTask) -> bool {
+    replica.containers().any(|container| container.short_id() == id)
+        || replica.slot.is_some() && replica.slot == task.slot
 }
 
 /// Whether the replica slot's current container runs. No report of another host stops it.

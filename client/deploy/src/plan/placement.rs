@@ -405,7 +405,7 @@ impl<'a, 's> Placer<'a, 's> {
     /// Handles the replicas that found no room. If a node that is down explains that, they keep
     /// their places there, and the result says so.
     fn settle_shortfall(&mut self, of: &Observed<'a>) -> Result<Option<String>, Failure> {
-        if self.missing(of) <= of.replicas() - jobs::unfinished(of) {
+        if self.missing(of) == 0 || jobs::has_room(of, &self.assignments[of.key]) {
             return Ok(None);
         }
         let what = format!("{}: no node can take {}", of.key, count(self.missing(of), "replica"));
