@@ -338,6 +338,13 @@ fn a_down_node_without_data_displaces_no_slot() {
     check_rounds(Cluster::new(services), &rounds);
 }
 
+#[test]
+fn a_completed_replica_makes_no_room_for_another() {
+    let edits = vec![(0, Edit::Cap(Some(1))), (0, Edit::Replicas(3))];
+    let rounds = [Round::default(), Round { edits, down: Some("h2"), ..Round::default() }];
+    check_rounds(Cluster::new([service(0, (Shape::Job, 1, false))]), &rounds);
+}
+
 proptest! {
     #[test]
     fn constraints_hold_data_stays_and_a_second_plan_is_empty(
@@ -352,6 +359,22 @@ proptest! {
             cluster.service(owner).kind = Kind::Server;
         }
         check_rounds(cluster, &rounds);
+    }
+
+    /// The other laws seldom scale one service up and down again.
+    #[test]
+    fn repeated_scaling_keeps_the_older_data(
+        shape in sample::select(vec![Shape::OwnVolume, Shape::Bind, Shape::Anonymous]),
+        is_swarm in any::<bool>(),
+        counts in vec((1..4_u32, rounds()), 4..12),
+    ) {
+        let db = service(0, (shape, 1, false));
+        let rounds = counts.into_iter().map(|(count, round)| Round {
+            edits: vec![(0, Edit::Replicas(count))],
+            ..round
+        });
+        let cluster = Cluster::new([if is_swarm { swarm(db) } else { db }]);
+        check_rounds(cluster, &Vec::from_iter(rounds));
     }
 
     /// Swarm has no sidecars.

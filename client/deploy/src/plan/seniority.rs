@@ -2,8 +2,8 @@
 //!
 //! A node has one copy of the named volumes and host paths, and each replica has its own anonymous
 //! volumes. The record ranks both. Copies that enter service in one run have the same rank, and an
-//! idle copy ranks after all that are in use. A run records only the anonymous volumes that exist
-//! before it, so an unranked one is newer than the ranked ones.
+//! idle copy ranks after all that are in use. Docker names an anonymous volume when it creates it,
+//! so a run ranks its new ones under placeholders, and the next change records their names.
 
 #[cfg(test)]
 mod tests;
@@ -48,14 +48,19 @@ pub(super) fn of_replicas<'a>(of: &Observed<'a>, replicas: &[ReplicaSlot<'a>]) -
     let known = data::known_nodes(of);
     let is_anonymous = data::is_anonymous(of.service);
     let mut seen = BTreeSet::new();
+    let mut unseen = Vec::from_iter(unseen_volumes(of).into_values());
+    unseen.sort_unstable();
+    // The oldest belongs to a down node's first replica slot, which has the node's rank.
+    let mut unseen = unseen.into_iter().skip(1);
     let seniorities = replicas.iter().map(|replica| {
         let node = replica.node;
         let own = of_volumes(of, *replica);
         let is_first = seen.insert(node);
+        if !is_first && of.is_down(node) {
+            return unseen.next().map_or(Seniority::Empty, Seniority::Ranked);
+        }
         let has_data = known.contains(node) || data::has_volume(of, node);
-        let is_nodes_first_volume =
-            own == Seniority::Unranked && ranked_volumes(of, node).next().is_none();
-        let has_nodes_rank = !is_anonymous || of.is_down(node) || is_nodes_first_volume;
+        let has_nodes_rank = !is_anonymous || of.is_down(node) || own == Seniority::Unranked;
         if is_first && has_data && has_nodes_rank { recorded(of, &node_key(of, node)) } else { own }
     });
     seniorities.collect()
@@ -99,10 +104,7 @@ pub(super) fn record<'a>(of: &Observed<'a>, replicas: &[ReplicaSlot<'a>]) -> BTr
         }
     }
     if replicas.iter().any(|replica| of.is_down(replica.node)) {
-        // The volumes that no reachable node has may be in use on that node.
-        let volumes = of.nodes().flat_map(|node| ranked_volumes(of, node)).map(|name| key(name));
-        let seen = BTreeSet::from_iter(volumes.chain(of.nodes().map(|node| node_key(of, node))));
-        ranks.extend(before.into_iter().filter(|(key, _)| !seen.contains(key)));
+        ranks.extend(unseen_volumes(of));
     }
     ranks
 }
@@ -113,14 +115,10 @@ pub(super) fn record_during(
     after: &BTreeMap<String, u32>,
     replicas: &[ReplicaSlot<'_>],
 ) -> BTreeMap<String, u32> {
-    let mut ranks = after.clone();
-    ranks.extend(of.deployment.into_iter().flat_map(|record| record.data_ranks.clone()));
-    // A node whose data was deleted starts again with a new rank.
-    for key in replicas.iter().map(|replica| node_key(of, replica.node)) {
-        if let Some(rank) = after.get(&key) {
-            ranks.insert(key, *rank);
-        }
-    }
+    let is_idle = |node: &&str| replicas.iter().all(|replica| replica.node != *node);
+    let idle = BTreeSet::from_iter(of.nodes().filter(is_idle).map(|node| node_key(of, node)));
+    let mut ranks = of.deployment.map(|record| record.data_ranks.clone()).unwrap_or_default();
+    ranks.extend(after.clone().into_iter().filter(|(key, _)| !idle.contains(key)));
     ranks
 }
 
@@ -131,6 +129,23 @@ pub(super) fn ranked_volumes<'a>(
 ) -> impl Iterator<Item = &'a String> {
     let volumes = of.world.nodes[node].inventory.iter().flat_map(|host| &host.volumes);
     volumes.filter(|name| recorded(of, &key(name)) != Seniority::Unranked)
+}
+
+/// The ranks of the volumes that no reachable node has. They may be in use on one that is down.
+fn unseen_volumes(of: &Observed<'_>) -> BTreeMap<String, u32> {
+    let mut ranks = of.deployment.map(|record| record.data_ranks.clone()).unwrap_or_default();
+    for node in of.nodes() {
+        ranks.remove(&node_key(of, node));
+        for name in ranked_volumes(of, node) {
+            ranks.remove(&key(name));
+        }
+        if !of.is_down(node) {
+            for key in placeholders(of, node, &ranks) {
+                ranks.remove(&key);
+            }
+        }
+    }
+    ranks
 }
 
 /// Ranks the copies of `replicas`. Those without a rank get one from `first_free` on.
@@ -145,6 +160,8 @@ fn rank_in_use<'a>(
         let order = (seniority, is_idle, estimate(of, *replica, seniority));
         groups.entry(order).or_default().push(*replica);
     }
+    let has_anonymous_data =
+        of.service.data_mounts().any(|mount| mount.source == Source::Anonymous);
     let mut ranks = BTreeMap::new();
     for ((seniority, ..), group) in groups {
         let rank = match seniority {
@@ -153,6 +170,10 @@ fn rank_in_use<'a>(
         };
         for replica in group {
             ranks.entry(node_key(of, replica.node)).or_insert(rank);
+            if has_anonymous_data && volumes(of, replica).is_empty() && !of.is_down(replica.node) {
+                let index = placeholders(of, replica.node, &ranks).len();
+                ranks.insert(placeholder(of, replica.node, index), rank);
+            }
             ranks.extend(volumes(of, replica).into_iter().map(|name| (key(name), rank)));
         }
     }
@@ -161,7 +182,11 @@ fn rank_in_use<'a>(
 
 fn of_volumes<'a>(of: &Observed<'a>, replica: ReplicaSlot<'a>) -> Seniority {
     let seniorities = volumes(of, replica).into_iter().map(|name| recorded(of, &key(name)));
-    seniorities.min().unwrap_or(Seniority::Empty)
+    match seniorities.min() {
+        Some(Seniority::Unranked) => recorded(of, &placeholder(of, replica.node, 0)),
+        Some(ranked) => ranked,
+        None => Seniority::Empty,
+    }
 }
 
 /// The replica slot's anonymous volumes that hold data.
@@ -180,6 +205,16 @@ fn recorded(of: &Observed<'_>, key: &str) -> Seniority {
 
 fn next_rank(ranks: &BTreeMap<String, u32>) -> u32 {
     ranks.values().max().map_or(0, |highest| highest.saturating_add(1))
+}
+
+/// The key for the anonymous volumes of one of the replicas that a run adds on `node`.
+fn placeholder(of: &Observed<'_>, node: &str, index: usize) -> String {
+    key(&format!("{index}+{}", of.world.nodes[node].id))
+}
+
+fn placeholders(of: &Observed<'_>, node: &str, ranks: &BTreeMap<String, u32>) -> Vec<String> {
+    let keys = (0..ranks.len()).map(|index| placeholder(of, node, index));
+    keys.take_while(|key| ranks.contains_key(key)).collect()
 }
 
 fn node_key(of: &Observed<'_>, node: &str) -> String {

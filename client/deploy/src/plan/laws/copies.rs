@@ -40,7 +40,9 @@ impl Copies {
         let service = &cluster.project.services[&planned.key];
         let Some(since) = self.0.get_mut(&service.key) else { return };
         let present = copies(cluster, service);
-        let is_kept = |copy: &DataCopy| is_kept(cluster, planned, copy);
+        let mut oldest_first = Vec::from_iter(&present);
+        oldest_first.sort_by_key(|copy| since.get(*copy).copied().unwrap_or(usize::MAX));
+        let is_kept = |copy: &DataCopy| is_kept(cluster, planned, &oldest_first, copy);
         for (copy, round) in since.iter().filter(|(copy, _)| !is_kept(copy)) {
             let stays = format!("stays on {} without", copy.node);
             let is_warning =
@@ -77,10 +79,18 @@ fn copies(cluster: &Cluster, service: &Service) -> BTreeSet<DataCopy> {
     copies.collect()
 }
 
-fn is_kept(cluster: &Cluster, planned: &ServicePlan, copy: &DataCopy) -> bool {
+fn is_kept(
+    cluster: &Cluster,
+    planned: &ServicePlan,
+    oldest_first: &[&DataCopy],
+    copy: &DataCopy,
+) -> bool {
     let is_reachable = !cluster.down.contains(&copy.node.as_str());
     let Some(volume) = copy.anonymous_volume.as_ref().filter(|_| is_reachable) else {
-        return planned.after.nodes.contains_key(&copy.node);
+        // A down node has only a count, which its oldest copies fill when it returns.
+        let count = planned.after.nodes.get(&copy.node).copied().unwrap_or(0);
+        let here = oldest_first.iter().filter(|other| other.node == copy.node);
+        return here.take_while(|other| **other != copy).count() < count as usize;
     };
     let has_volume = |container: &Container| container.volumes["/data"] == *volume;
     planned.settled.iter().any(has_volume)

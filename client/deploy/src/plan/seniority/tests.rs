@@ -88,6 +88,18 @@ fn the_older_anonymous_volume_of_one_host_survives() {
 }
 
 #[test]
+fn a_down_node_keeps_each_of_its_older_anonymous_volumes() {
+    let mut db = stateful("db", 2, Source::Anonymous);
+    db.deploy.constraints = hostname(true, "h3");
+    let mut cluster = deployed([db]);
+    cluster.service("db").deploy.constraints.clear();
+    cluster.down = vec!["h3"];
+    scale(&mut cluster, 3);
+    scale(&mut cluster, 2);
+    assert_eq!(nodes(&cluster, "db"), "h3 h3");
+}
+
+#[test]
 fn the_order_outlasts_scaling_to_zero() {
     let mut cluster = scaled_up(database("db"));
     scale(&mut cluster, 0);
