@@ -85,7 +85,7 @@ fn without_standbys(lab: &Lab) -> Result<()> {
 fn unfinished(lab: &Lab) -> Result<()> {
     let fleet = Fleet::start(lab)?;
     let working = STACK.replace("failover: true", "failover: false");
-    let broken = working.replace("[httpd, -f]", "[sh, -c, 'sleep 2; exit 3']");
+    let broken = working.clone() + "    healthcheck: {test: exit 1, interval: 1s, retries: 2}";
     // The first failure leaves no release.
     for named in [&[DEPLOY][..], &[DEPLOY, "stack rollback shop --to 1"]] {
         write_file(lab, &broken)?;
