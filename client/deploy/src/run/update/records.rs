@@ -113,7 +113,7 @@ impl Update<'_> {
         let mut failures = Vec::new();
         let failover = if ending == Ending::Commit && !self.has_abandoned_tasks() {
             // Until a replica has replaced it, each plan warns of the data on removed nodes.
-            if !record.nodes.is_empty() {
+            if !record.nodes.is_empty() && self.run.prepared.plan.blocked.is_empty() {
                 record.lost_data.clear();
             }
             // The replicas may have begun to listen since their last step.
