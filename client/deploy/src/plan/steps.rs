@@ -49,7 +49,7 @@ pub(super) fn plan(
         .collect();
     let is_done = |step: &Step| {
         matches!(step, Step { new: Some(New::Existing(container)), old: None }
-            if is_settled(of.service, container))
+            if is_settled(of.service, container) && !jobs::may_crash_again(of, container))
     };
     let mut settled = Vec::new();
     // An interrupted run may have left the traffic with a standby, although the replicas run.

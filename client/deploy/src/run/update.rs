@@ -194,7 +194,10 @@ impl<'a> Update<'a> {
         }
         self.each(&self.tasks, |task| async move {
             let Some(new) = task.new.get() else { return Ok(()) };
-            if task.step.old.is_none() && (new.was_started() || new.has_check().await?) {
+            // A job that Docker has restarted may be between two crashes.
+            let has_crashed = self.service.kind != Kind::Server && new.container.restarts > 0;
+            let is_proven = new.was_started() && !has_crashed;
+            if task.step.old.is_none() && (is_proven || new.has_check().await?) {
                 return Ok(());
             }
             new.wait_until(self.goal(self.monitor_time())).await
