@@ -244,7 +244,8 @@ fn writable_files(service: &Service, input: &Input) -> BTreeSet<String> {
 fn untouched(prepared: &Prepared, input: &Input, current: Option<&Manifest>) -> BTreeSet<String> {
     let Prepared { project, existing, scope, plan, bundles, .. } = prepared;
     let mut keys = project.defined.clone();
-    for name in existing {
+    // An edit of a release must not adopt the services that an unfinished deployment has added.
+    for name in existing.iter().filter(|_| input.replay.is_none()) {
         let matches = |key: &str| key.eq_ignore_ascii_case(name);
         let is_pruned = plan.orphans.iter().any(|orphan| matches(&orphan.key));
         if !is_pruned && !keys.iter().any(|key| matches(key)) {
