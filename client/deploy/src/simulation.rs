@@ -20,6 +20,7 @@ mod exploration;
 mod failover;
 mod faults;
 mod hints;
+mod histories;
 mod images;
 mod invariants;
 mod jobs;

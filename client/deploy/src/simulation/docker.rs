@@ -62,6 +62,8 @@ pub(super) struct Container {
     pub(super) started: Option<Instant>,
     pub(super) stopped: Option<Instant>,
     pub(super) is_paused: bool,
+    /// How often Docker has restarted a container that works otherwise.
+    pub(super) crashes: u32,
     /// The changes of the drain state since the start.
     pub(super) drains: Vec<(Instant, bool)>,
 }
@@ -153,7 +155,7 @@ impl Container {
             (Behaviour::Crashes, Some(uptime)) if self.restart_policy != "no" => {
                 (uptime + CRASH_PERIOD - CRASH_TIME).as_millis() / CRASH_PERIOD.as_millis()
             }
-            _ => 0,
+            _ => self.crashes.into(),
         };
         let health = match status {
             "running" => self.health(now),
@@ -267,6 +269,7 @@ impl Docker {
             started,
             stopped,
             is_paused: false,
+            crashes: 0,
             drains,
         };
         self.containers.push(container);

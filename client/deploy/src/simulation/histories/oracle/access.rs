@@ -1,0 +1,62 @@
+//! Who may connect.
+
+use std::collections::BTreeSet;
+
+use super::{Verdict, require};
+use crate::simulation::access::List;
+use crate::simulation::histories::observation::{Access, Observation};
+use crate::simulation::histories::stack::Stack;
+
+pub(super) fn check(files: &[Stack], seen: &Observation) -> Verdict {
+    for server in &seen.servers {
+        let actual = &server.access;
+        let stated = Vec::from_iter(files.iter().map(|file| stated(file, &server.service)));
+        let evidence = format_args!("{server:?}, and the files say {stated:?}");
+        let is_within = |list: fn(&Access) -> &List| {
+            let allowing = |entry: Option<&String>| {
+                let mut limits = stated.iter().map(list);
+                limits.any(|limit| allows(limit, entry))
+            };
+            match list(actual) {
+                Some(entries) => entries.iter().map(Some).all(allowing),
+                None => allowing(None),
+            }
+        };
+        // The container of a removed service retains the lists of a file that is no longer known.
+        if files.iter().any(|file| file.services.contains_key(&*server.service)) {
+            let is_restricted = is_within(|access| &access.clients)
+                && is_within(|access| &access.destinations)
+                && (!server.gets_traffic || is_within(|access| &access.sources));
+            require(is_restricted, "what all files deny stays denied", &evidence)?;
+        }
+        if let [only] = &stated[..]
+            && server.gets_traffic
+        {
+            require(actual == only, "what the deployed file allows is allowed", &evidence)?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether `list` allows `entry`. `None` stands for a peer that no file names.
+fn allows(list: &List, entry: Option<&String>) -> bool {
+    list.as_ref().is_none_or(|entries| entry.is_some_and(|entry| entries.contains(entry)))
+}
+
+fn stated(file: &Stack, key: &str) -> Access {
+    let service = file.services.get(key).cloned().unwrap_or_default();
+    let clients = match service.allows_only_web {
+        true => list(&[Some("web")]),
+        false => file.is_isolated.then(BTreeSet::new),
+    };
+    Access {
+        clients,
+        destinations: list(&[service.allow_to, file.allow_to]),
+        sources: list(&[file.sources.filter(|_| key == "web")]),
+    }
+}
+
+fn list(entries: &[Option<&str>]) -> List {
+    let entries = BTreeSet::from_iter(entries.iter().flatten().map(ToString::to_string));
+    (!entries.is_empty()).then_some(entries)
+}

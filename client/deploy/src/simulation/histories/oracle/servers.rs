@@ -1,0 +1,69 @@
+//! Which version serves, and with how many replicas.
+
+use super::{Run, Verdict, require};
+use crate::simulation::histories::event::Event;
+use crate::simulation::histories::observation::Observation;
+use crate::simulation::histories::stack::{SERVERS, Stack};
+
+pub(super) fn check_versions(files: &[Stack], seen: &Observation) -> Verdict {
+    for server in seen.servers.iter().filter(|server| server.gets_traffic) {
+        let mut pages = files.iter().filter_map(|file| file.page(&server.service));
+        let is_deployed = pages.any(|page| page == server.page);
+        require(is_deployed, "only a deployed version gets traffic", server)?;
+    }
+    Ok(())
+}
+
+/// Checks the services that a successful command concerns.
+pub(super) fn check_deployed(run: &Run<'_>, target: &Stack, seen: &Observation) -> Verdict {
+    let keys: &[&str] = match run.event {
+        Event::Scale(key, _) => &[key],
+        Event::Rebalance => &["web"],
+        Event::Vacate(node) => {
+            let left = seen.running("web").find(|server| server.node == *node);
+            return require(left.is_none(), "stateless replicas leave a vacated node", &left);
+        }
+        _ => &SERVERS,
+    };
+    for key in keys {
+        let running = Vec::from_iter(seen.running(key).map(|server| server.page.clone()));
+        let wanted = vec![target.page(key).unwrap_or_default(); target.replicas(key)];
+        require(
+            running == wanted,
+            "a successful command leaves the replicas of its target",
+            &format_args!("{key} runs {running:?}, not {wanted:?}"),
+        )?;
+        for server in seen.running(key).filter(|server| !seen.drained.contains(server.node)) {
+            // The drain of an interrupted scale-down is only reported.
+            let is_reported = run.output.lines().any(|line| {
+                line.starts_with(&format!("notice: {key}: "))
+                    && line.contains(&format!("on {} is drained and gets no traffic", server.node))
+            });
+            require(server.gets_traffic || is_reported, "a deployed replica gets traffic", server)?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks a command that claims to have changed nothing, or to have undone its changes.
+pub(super) fn check_restored(before: &Observation, after: &Observation) -> Verdict {
+    for key in SERVERS {
+        let old = before.serving(key).count();
+        let new = after.serving(key).count();
+        let evidence = format_args!("{key} had {old} backends, and has {new}");
+        require(old == new, "a failed command restores the backends", &evidence)?;
+    }
+    Ok(())
+}
+
+/// Checks the first incident after the deployment of `file`.
+pub(super) fn check_failover(file: &Stack, before: &Observation, after: &Observation) -> Verdict {
+    let is_covered = file.has_standbys && before.usable_hosts > 1;
+    let count = after.serving("web").count();
+    let evidence = format_args!("web has {count} backends");
+    require(
+        !is_covered || count >= before.serving("web").count(),
+        "standbys cover any one host",
+        &evidence,
+    )
+}

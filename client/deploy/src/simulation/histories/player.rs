@@ -1,0 +1,208 @@
+//! Plays a history on the model, and shows each result to the oracle.
+
+use std::fmt;
+use std::time::Duration;
+
+use api::types::ServiceRequest;
+use gossip::Level;
+use tokio::time::{Instant, sleep};
+
+use super::event::Event;
+use super::hosts;
+use super::observation::{Exit, Observation};
+use super::oracle::{Oracle, Run, Verdict, Violation};
+use super::stack::Stack;
+use crate::simulation::docker::{Behaviour, Docker};
+use crate::simulation::execution::run_with;
+use crate::simulation::faults::{Fault, Steps};
+use crate::simulation::outcome::Command;
+use crate::simulation::project::File;
+use crate::simulation::state::State;
+use crate::simulation::with_paused_clock;
+
+/// The time after an event in which containers start and records spread.
+const QUIET_TIME: Duration = Duration::from_secs(5);
+
+/// A history up to its first violation.
+#[derive(Default)]
+pub(super) struct Playback {
+    /// The events that were possible.
+    pub(super) events: Vec<Event>,
+    pub(super) exits: Vec<Exit>,
+    pub(super) violation: Option<Violation>,
+    /// The output of the commands, and what ran after each event.
+    transcript: String,
+}
+
+struct Player {
+    state: State,
+    oracle: Oracle,
+    /// What goes wrong in the next command.
+    disturbance: Option<Event>,
+    observed_at: Instant,
+    playback: Playback,
+}
+
+pub(super) fn play(events: &[Event]) -> Playback {
+    with_paused_clock(async {
+        let mut state = State::new();
+        state.level = Level::HISTORY.0;
+        state.hosts.insert("h3", Docker::default());
+        let mut player = Player {
+            state,
+            oracle: Oracle::default(),
+            disturbance: None,
+            observed_at: Instant::now(),
+            playback: Playback::default(),
+        };
+        for event in events {
+            let Some(verdict) = player.play(event).await else { continue };
+            player.playback.events.push(event.clone());
+            if let Err(violation) = verdict {
+                player.playback.violation = Some(violation);
+                break;
+            }
+        }
+        player.playback
+    })
+}
+
+impl Player {
+    /// Returns `None` if the event is impossible.
+    async fn play(&mut self, event: &Event) -> Option<Verdict> {
+        let command = match *event {
+            Event::Deploy(_) => Command::Switch,
+            Event::Rollback => Command::Rollback(None),
+            Event::RollbackBy(age) => {
+                let release = self.state.records().project.releases.iter().nth_back(age)?;
+                Command::Rollback(Some(release.number))
+            }
+            Event::Scale(key, count) => Command::ScaleTo(key, count),
+            Event::Rebalance => Command::Rebalance,
+            Event::Vacate(node) if hosts::can_drain(&self.state, node) => Command::VacateNode(node),
+            Event::KillAt(..) | Event::ErrorAt(..) | Event::Unhealthy(_) => {
+                self.disturbance = Some(event.clone());
+                return Some(Ok(()));
+            }
+            _ => {
+                hosts::apply(&mut self.state, event)?;
+                hosts::fail_over(&mut self.state);
+                let observation = self.observe(event, "").await;
+                return Some(self.oracle.judge_incident(event, observation));
+            }
+        };
+        self.run(event, command).await
+    }
+
+    async fn run(&mut self, event: &Event, command: Command) -> Option<Verdict> {
+        let target = self.oracle.target(event);
+        let file = target.unwrap_or_else(|| Stack::new(&[])).file();
+        if !event.deploys_all() && !has_definitions(&self.state, &file) {
+            return None;
+        }
+        let mut disturbance = self.disturbance.take();
+        let steps = self.disturb(disturbance.as_ref());
+        let fault = steps.fault;
+        let outcome = run_with(&self.state, command, &file, steps, None).await;
+        if fault.is_some_and(|(number, _)| outcome.steps.len() <= number) {
+            disturbance = None;
+        }
+        let exit = Exit::new(&outcome);
+        self.playback.exits.push(exit);
+        self.state = outcome.state;
+        self.heal();
+        if let (Event::Vacate(node), Exit::Succeeded) = (event, exit) {
+            self.state.drained.insert(node);
+        }
+        // After a killed update, the agents wait for 10 min, and the next command comes sooner.
+        if !self.state.records().is_updating("web") {
+            hosts::fail_over(&mut self.state);
+        }
+        let output = &outcome.output;
+        let observation = self.observe(event, &format!("{output}{exit:?}\n")).await;
+        let run = Run { event, disturbance, exit, output };
+        Some(self.oracle.judge_command(&run, observation))
+    }
+
+    fn disturb(&mut self, disturbance: Option<&Event>) -> Steps {
+        let mut steps = Steps::default();
+        // Numbering the steps is slow, and only a fault needs it.
+        steps.filter = "no step";
+        match disturbance {
+            Some(Event::KillAt(name, earlier)) => {
+                steps.filter = name;
+                steps.fault = Some((*earlier, Fault::Death));
+            }
+            Some(Event::ErrorAt(name, earlier)) => {
+                steps.filter = name;
+                steps.fault = Some((*earlier, Fault::Error));
+            }
+            Some(Event::Unhealthy(key)) => {
+                if let Some(container) = hosts::oldest_container(&mut self.state, key) {
+                    container.behaviour = Behaviour::IsUnhealthy;
+                }
+            }
+            _ => {}
+        }
+        steps
+    }
+
+    fn heal(&mut self) {
+        for container in self.state.hosts.values_mut().flat_map(|host| &mut host.containers) {
+            if container.behaviour == Behaviour::IsUnhealthy {
+                container.behaviour = Behaviour::Serves;
+            }
+        }
+    }
+
+    /// Waits until the cluster is quiet, and adds the event to the transcript.
+    async fn observe(&mut self, event: &Event, output: &str) -> Observation {
+        sleep(QUIET_TIME).await;
+        self.state.maintain();
+        sleep(QUIET_TIME).await;
+        let observation = Observation::new(&self.state, self.observed_at);
+        self.observed_at = Instant::now();
+        self.state.forget_past();
+        let servers = observation.servers.iter().map(|server| {
+            let remark = if server.gets_traffic { "" } else { " without traffic" };
+            format!("{} ({}) on {}{remark}", server.service, server.page, server.node)
+        });
+        let servers = Vec::from_iter(servers).join(", ");
+        self.playback.transcript += &format!("-- {event:?}\n{output}running: {servers}\n");
+        observation
+    }
+}
+
+/// Whether the cluster has the file's networks and services. Otherwise the CLI refuses to scale or
+/// move, before it calls the executor.
+fn has_definitions(state: &State, file: &File) -> bool {
+    let records = state.records();
+    let has_service = |wanted: &ServiceRequest| {
+        records.services.get(&wanted.name).is_some_and(|live| {
+            let weights = live.weights.clone();
+            **live == ServiceRequest { weights, one_replica: live.one_replica, ..wanted.clone() }
+        })
+    };
+    let request = &file.input.request;
+    request.services.iter().all(has_service)
+        && request.networks.iter().all(|wanted| {
+            let live = records.networks.get(&wanted.name);
+            live.is_some_and(|live| {
+                live.isolated == wanted.isolated && live.allow_to == wanted.allow_to
+            })
+        })
+}
+
+/// Formats as the violation, the body of a regression test, and the transcript.
+impl fmt::Display for Playback {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(Violation { rule, evidence }) = &self.violation {
+            writeln!(formatter, "rule: {rule}\nbut: {evidence}")?;
+        }
+        writeln!(formatter, "    check(&[")?;
+        for event in &self.events {
+            writeln!(formatter, "        {},", event.source())?;
+        }
+        write!(formatter, "    ]);\n{}", self.transcript)
+    }
+}
