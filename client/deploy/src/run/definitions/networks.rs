@@ -57,15 +57,20 @@ impl NetworkChanges {
             let name = wanted.name.to_lowercase();
             let change = planned.iter().find(|change| change.name.eq_ignore_ascii_case(&name));
             let Some(change) = change else { continue };
-            changes.after.insert(name.clone(), wanted.clone());
+            let mut after = wanted.clone();
             if let Some(old) = existing.iter().find(|old| Some(&old.id) == change.id.as_ref()) {
                 let fields = Vec::from_iter(change.fields.iter().map(|field| &field.field));
+                // A file cannot lift the isolation that `policy isolate` has set.
+                if !change.fields.iter().any(|field| field.field == "isolated") {
+                    after.isolated = old.isolated;
+                }
                 changes.descriptions.push(format!("{} ({})", old.name, some_of(&fields)));
                 changes.undo.push(undo(old, wanted, change));
             } else {
-                changes.before.insert(name, wanted.clone());
+                changes.before.insert(name.clone(), wanted.clone());
                 changes.created.insert(wanted.name.clone());
             }
+            changes.after.insert(name, after);
         }
         changes
     }
@@ -121,5 +126,35 @@ fn with_settings_of(network: &Network, base: &NetworkRequest) -> NetworkRequest 
         ipv4: base.ipv4,
         ipv6: base.ipv6,
         encrypted: base.encrypted,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use api::types::FieldChange;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn isolation_ends_only_if_the_agent_plans_that() {
+        let listed = json!([{
+            "id": "1", "name": "back", "driver": "overlay", "vni": 1, "subnets": [],
+            "gateways": [], "encrypted": false, "internal": false, "isolated": true,
+            "labels": {}, "endpoints": 0, "state": "active",
+        }]);
+        let existing: Vec<Network> = serde_json::from_value(listed).expect("the API's form");
+        let wanted = [NetworkRequest { name: "back".into(), ..NetworkRequest::default() }];
+        for (field, is_opened) in [("mtu", false), ("isolated", true)] {
+            let change = Change {
+                action: "update".into(),
+                subject: "network".into(),
+                name: "back".into(),
+                id: Some("1".into()),
+                fields: vec![FieldChange { field: field.into(), before: None, after: None }],
+            };
+            let changes = NetworkChanges::new(&existing, &wanted, &[change]);
+            assert_eq!(changes.changes_access("back"), is_opened, "{field}");
+        }
     }
 }
