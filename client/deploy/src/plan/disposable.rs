@@ -66,12 +66,14 @@ impl<'a> Disposal<'a> {
         {
             return service.starts_fresh(target);
         }
+        // The label is outdated if the record has data. A run that has parked the container may
+        // have cleared that entry already.
+        let is_stateless = container.label(STATELESS).is_some() && !container.parked;
         // A rollout writes no record.
         let record = self.world.deployments.get(&container.service.to_lowercase());
         record.filter(|_| container.by_up).is_some_and(|record| {
             record.disposable.contains(target)
-                || container.label(STATELESS).is_some()
-                    && !record.data.contains_key(&container.node)
+                || is_stateless && !record.data.contains_key(&container.node)
         })
     }
 

@@ -133,6 +133,23 @@ fn volume_that_is_no_longer_listed_is_data() {
 }
 
 #[test]
+fn unlisted_volume_survives_a_killed_run_that_removes_its_mount() {
+    with_paused_clock(async {
+        let first = after(&State::new(), Command::Up, &web("one", &["/cache", "/data"])).await;
+        let unlisted = after(&first, Command::Up, &web("one", &["/cache"])).await;
+        let data = mounted(&unlisted, "/data");
+        let only_cache = json!([{"type": "volume", "target": "/cache"}]);
+        let next = with(web("two", &["/cache"]), "volumes", only_cache);
+        for (step, killed) in after_kills(&unlisted, Command::Up, &next).await {
+            for command in [Command::Up, Command::Remove] {
+                let left = existing(&after(&killed, command, &next).await);
+                assert!(data.is_subset(&left), "{step}, then {command:?}");
+            }
+        }
+    });
+}
+
+#[test]
 fn named_volume_stays_even_at_a_disposable_path() {
     with_paused_clock(async {
         let name = "ab".repeat(32);
