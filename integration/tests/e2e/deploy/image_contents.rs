@@ -244,9 +244,10 @@ fn platforms(lab: &Lab, as_laptop: bool) -> Result<()> {
     let registry = Registry::new(lab)?;
     let _server = registry.serve(lab.host(2))?;
     let manager = format!("ssh://root@{}", lab.host(1).address());
+    let socket = lab.host(1).run_dir().join("api.sock").display().to_string();
     let mut command = vec!["up", "--save"];
     if as_laptop {
-        command.extend(["-H", &manager, "--skip-host", "h2"]);
+        command.extend(["-H", &manager, "--socket", &socket, "--skip-host", "h2"]);
     } else {
         lab.host(1).overlayd(&["node", "promote", "h2"])?.ok()?;
         lab.converged()?;
