@@ -20,6 +20,7 @@ use crate::networks::{check, routes};
 const RESERVED_ADDRESSES: u64 = 3;
 
 /// The address families of an existing or a planned network.
+#[derive(Default)]
 struct Families<'a> {
     name: &'a str,
     ipv4_prefix: Option<u8>,
@@ -150,7 +151,8 @@ impl Plan {
     fn families<'a>(&self, state: &'a ClusterState, network: &'a NetworkRef) -> Families<'a> {
         match network {
             NetworkRef::Known(id) => {
-                let network = &state.networks[id];
+                // Another manager may have removed it since the plan was made.
+                let Some(network) = state.networks.get(id) else { return Families::default() };
                 Families {
                     name: &network.settings.name,
                     ipv4_prefix: network.body.subnet4.map(|subnet| subnet.prefix_len()),
