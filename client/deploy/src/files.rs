@@ -179,7 +179,7 @@ impl Bundle {
 
     /// The targets with permissions that only a copy by root can have.
     pub(crate) fn private_targets(&self) -> BTreeSet<&str> {
-        let private = self.mounted().filter(|entry| entry.copied_mode(false) != entry.mode);
+        let private = self.mounted().filter(|entry| entry.is_private());
         private.map(|entry| entry.target.as_str()).collect()
     }
 
@@ -259,6 +259,11 @@ impl Bundle {
 impl Entry {
     fn is_executable(&self) -> bool {
         self.mode & 0o100 != 0
+    }
+
+    /// Whether only some users may read or execute it.
+    fn is_private(&self) -> bool {
+        self.copied_mode(false) != self.mode
     }
 
     /// Only root can set owners. For another user, the files become readable by everyone, because a

@@ -43,7 +43,13 @@ pub(crate) struct Change {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Comparison {
     /// Every entry exists. Only a copy that root has made has the owners of its sources.
-    Complete { changes: Vec<Change>, is_by_root: bool },
+    Complete {
+        changes: Vec<Change>,
+        is_by_root: bool,
+        /// The container paths that not every user can read, and that keep another owner than that
+        /// of their sources.
+        kept_owners: Vec<String>,
+    },
     /// An entry is missing, or has another type.
     Incomplete,
     /// The host could not list it.
@@ -72,6 +78,7 @@ impl Bundle {
         }
         let is_by_root = directory.owner.0 == 0;
         let mut changes = BTreeMap::new();
+        let mut kept_owners = Vec::new();
         for (entry, &(file_type, old)) in self.mounted().zip(found) {
             if file_type != entry.file_type() {
                 return Comparison::Incomplete;
@@ -79,14 +86,21 @@ impl Bundle {
             let owner = if is_by_root { entry.owner } else { old.owner };
             let new = Permissions { mode: entry.copied_mode(is_by_root), owner };
             // `chmod` would follow a link out of the copy.
-            if new != old && file_type != LINK {
+            if file_type == LINK {
+                continue;
+            }
+            // Owners differ between checkouts, and another one can lock a running container out of
+            // its file. An owner therefore changes only with the mode.
+            if new.mode != old.mode {
                 let empty = Change { old, new, paths: Vec::new(), targets: Vec::new() };
                 let change = changes.entry((old, new)).or_insert(empty);
                 entry.append_path(&mut change.paths);
                 change.targets.push(entry.container_path());
+            } else if new.owner != old.owner && entry.is_private() {
+                kept_owners.push(entry.container_path());
             }
         }
-        Comparison::Complete { changes: changes.into_values().collect(), is_by_root }
+        Comparison::Complete { changes: changes.into_values().collect(), is_by_root, kept_owners }
     }
 }
 
@@ -135,12 +149,23 @@ mod tests {
 
     #[test]
     fn copy_by_an_unprivileged_user_stays_readable() {
-        let unchanged = Comparison::Complete { changes: Vec::new(), is_by_root: false };
+        let unchanged = Comparison::Complete {
+            changes: Vec::new(),
+            is_by_root: false,
+            kept_owners: Vec::new(),
+        };
         assert_eq!(compare("41c0 1000 1000\n8124 1000 1000\n"), unchanged);
         let Comparison::Complete { changes, .. } = compare("41c0 0 0\n8124 1000 1000\n") else {
             panic!("the copy is complete");
         };
         assert_eq!(changes[0].new.to_string(), "0400 70:70");
+    }
+
+    #[test]
+    fn another_owner_alone_is_reported_and_not_applied() {
+        let kept_owners = vec!["/key".to_owned()];
+        let expected = Comparison::Complete { changes: Vec::new(), is_by_root: true, kept_owners };
+        assert_eq!(compare("41c0 0 0\n8100 999 999\n"), expected);
     }
 
     #[test]

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 
-use super::comparison::Permissions;
 use super::{Bundle, Data, Entry, SECCOMP_PROFILE};
 use crate::model::{Bytes, Service, digest};
 
@@ -80,12 +79,12 @@ impl SavedFiles {
         })
     }
 
-    /// The permissions of the mounted entries, which the digest does not cover.
-    pub(crate) fn permissions(&self) -> impl Iterator<Item = Permissions> {
+    /// The modes of the mounted entries, which the digest does not cover.
+    pub(crate) fn modes(&self) -> impl Iterator<Item = u32> {
         let profile = encode(SECCOMP_PROFILE.as_ref());
         let mounted = self.entries.iter().filter(move |entry| entry.path != profile);
         let changeable = mounted.filter(|entry| !matches!(entry.data, SavedData::Link(_)));
-        changeable.map(|entry| Permissions { mode: entry.mode, owner: entry.owner })
+        changeable.map(|entry| entry.mode)
     }
 
     /// Does what [`read`](super::read) did, without the disk. Returns `None` if a part is missing.

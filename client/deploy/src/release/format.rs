@@ -17,7 +17,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::network_settings::NetworkSettings;
-use crate::files::comparison::Permissions;
 use crate::files::saved::{Blobs, SavedFiles};
 use crate::images::SavedImage;
 use crate::model::digest;
@@ -141,15 +140,15 @@ impl Manifest {
         self.dialect == other.dialect
             && self.document.without_paths() == other.document.without_paths()
             && self.versions().eq(other.versions())
-            && self.permissions().eq(other.permissions())
+            && self.file_modes().eq(other.file_modes())
     }
 
     pub(crate) fn versions(&self) -> impl Iterator<Item = &String> {
         self.services.values().map(|service| &service.version)
     }
 
-    fn permissions(&self) -> impl Iterator<Item = Permissions> {
-        self.services.values().flat_map(|service| service.files.permissions())
+    fn file_modes(&self) -> impl Iterator<Item = u32> {
+        self.services.values().flat_map(|service| service.files.modes())
     }
 
     /// Placeholders for the variables that supplied secrets and configs, whose contents are saved.

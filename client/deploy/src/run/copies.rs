@@ -1,5 +1,5 @@
-//! Checks the copied files of the containers that have the current version. Owners and permissions
-//! are corrected in place. A container whose files are missing is replaced.
+//! Checks the copied files of the containers that have the current version. Modes are corrected in
+//! place. A container whose files are missing is replaced.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -99,6 +99,13 @@ impl Copies {
                              {node}; only a copy by root as the SSH user can be restricted"
                         )
                     }));
+                }
+                Comparison::Complete { kept_owners, .. } if !kept_owners.is_empty() => {
+                    notices.insert(format!(
+                        "{key}: the owner of {} on {node} stays, although the source has another; \
+                         it changes with the mode, or with the service's next version",
+                        some_of(kept_owners)
+                    ));
                 }
                 Comparison::Complete { .. } | Comparison::Incomplete => {}
             }

@@ -63,9 +63,9 @@ fn permissions(lab: &Lab) -> Result<()> {
         Ok(())
     };
     let old = "600:0 700:0 444:0";
-    let new = "644:0 750:1000 444:1000";
+    let new = "644:0 750:1000 444:0";
     let containers = fleet.containers("app")?;
-    shell(&fleet, 1, "chmod 644 app.conf; chmod 750 conf; chown -R 1000 conf key")?;
+    shell(&fleet, 1, "chmod 644 app.conf; chmod 750 conf; chmod 640 conf/a*; chown -R 1000 conf")?;
     let plan = fleet.overlayd(1, &["up", "--dry-run"])?.ok()?;
     ensure!(plan.contains("/app.conf on h1: 0600 0:0 -> 0644 0:0"), "{plan}");
     expect(old)?;
@@ -79,6 +79,12 @@ fn permissions(lab: &Lab) -> Result<()> {
     fleet.exec(1, "app", "busybox cat /app.conf /conf/a*")?;
     ensure!(fleet.containers("app")? == containers, "the container was replaced");
     fleet.is_up_to_date(1, STACK)?;
+
+    // Another user's checkout changes neither the copies nor the releases.
+    shell(&fleet, 1, "chown -R 1001 app.conf conf key")?;
+    fleet.up(STACK)?.explains(0, &["the owner of /conf"])?;
+    expect(new)?;
+    fleet.overlayd(1, &["stack", "rollback", "shop", "--dry-run"])?.prints(&["release 1"])?;
 
     fleet.overlayd(1, &["service", "scale", "shop_app=2"])?.ok()?;
     expect(new)?;
