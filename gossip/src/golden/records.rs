@@ -317,6 +317,12 @@ fn placement(samples: &mut Samples) {
         ["123456789abc", "23456789abcd"].map(|id| [(NODE, [id.into()].into())].into());
     let deployment = Deployment { failover, containers, replaced_containers, ..deployment };
     samples.body("deployment-with-failover", &deployment);
+    let with_ranks = Deployment {
+        data_ranks: [("22222222".into(), 1)].into(),
+        disposable: ["/cache".into()].into(),
+        ..deployment.clone()
+    };
+    samples.body("deployment-with-data-ranks", &with_ranks);
     samples.body("deployment-with-slots", &Deployment { slots: [(1, NODE)].into(), ..deployment });
     let (name, releases) = ("shop".into(), [(7, "ab".repeat(32))].into());
     samples.body("project", &Project { name, revision: 3, is_swarm: true, releases });
