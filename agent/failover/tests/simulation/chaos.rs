@@ -1,5 +1,5 @@
 //! Random crashes, partitions, flapping, dead agents, exits and updates, with gossip that lags.
-//! The service of every second seed may complete.
+//! Each seed runs with a server, or with a service that may complete.
 
 use api::compose::STANDBY;
 use failover::Action;
@@ -11,13 +11,19 @@ use crate::world::{STANDBY_LABELS, World};
 
 #[test]
 fn exactly_the_replicas_run_after_faults_on_a_few_hosts() {
-    let starts = seeds(28).map(|seed| simulate(seed, 2 + (seed % 7) as u8));
+    let starts = seeds(40).map(|seed| simulate(seed, 2 + (seed % 7) as u8, false));
+    assert!(starts.sum::<usize>() > 0, "no fault caused a failover");
+}
+
+#[test]
+fn exactly_the_unfinished_replicas_of_a_batch_run_after_faults() {
+    let starts = seeds(14).map(|seed| simulate(seed, 2 + (seed % 7) as u8, true));
     assert!(starts.sum::<usize>() > 0, "no fault caused a failover");
 }
 
 #[test]
 fn exactly_the_replicas_run_after_faults_on_100_hosts() {
-    assert!(seeds(1).map(|seed| simulate(seed, 100)).sum::<usize>() > 0);
+    assert!(seeds(1).map(|seed| simulate(seed, 100, seed % 2 == 1)).sum::<usize>() > 0);
 }
 
 fn seeds(count: u64) -> std::ops::Range<u64> {
@@ -29,7 +35,7 @@ fn seeds(count: u64) -> std::ops::Range<u64> {
 }
 
 /// Returns the number of standbys that the faults have started.
-fn simulate(seed: u64, size: u8) -> usize {
+fn simulate(seed: u64, size: u8, may_complete: bool) -> usize {
     println!("OVERLAYD_SIM_SEED={seed}");
     let (mut rng, hosts) = (StdRng::seed_from_u64(seed), usize::from(size));
     let replicas = rng.random_range(1..=3) + hosts / 5;
@@ -37,7 +43,7 @@ fn simulate(seed: u64, size: u8) -> usize {
         [replicas, 4].map(|count| Vec::from_iter((0..count).map(|_| rng.random_range(0..hosts))));
     let mut world = World::new(size, &placed, &standbys);
     (world.rng, world.lag) = (rng, 0.3);
-    if seed % 2 == 1 {
+    if may_complete {
         world.list_tasks();
         world.publish(0);
         world.run(20);
