@@ -74,6 +74,9 @@ pub(crate) fn plan(project: &Project, world: &World, scope: &Scope) -> Result<Pl
             let planned = steps::plan(project, observed, replicas, &completed, standbys);
             if completed.is_empty() {
                 plan.warnings.extend(data_warnings::warnings(observed, replicas, &planned));
+            } else {
+                plan.warnings
+                    .extend(data_warnings::dropped_job_volumes(observed, replicas, &completed));
             }
             plan.warnings.extend(migration::warnings(observed, &planned));
             planned

@@ -96,13 +96,18 @@ impl Container {
 /// Reduces `versions` to the completions that a rollback may ask for.
 pub(crate) fn supersede(versions: &mut Vec<JobVersion>) {
     versions.retain(|version| version.stage != JobStage::Attempted);
+    versions.iter_mut().for_each(|version| version.stage = JobStage::Superseded);
+    keep_completions(versions);
+    keep_latest(versions, JobStage::Superseded);
+}
+
+/// Reduces `versions`, whose containers are removed, to their completed tasks.
+pub(crate) fn keep_completions(versions: &mut Vec<JobVersion>) {
     for version in versions.iter_mut() {
-        version.stage = JobStage::Superseded;
         version.current = false;
         version.tasks.retain(|_, task| task.state == TaskState::Completed);
     }
     versions.retain(|version| !version.tasks.is_empty());
-    keep_latest(versions, JobStage::Superseded);
 }
 
 /// The state of the container with this full or short ID, if one of the `versions` lists it.

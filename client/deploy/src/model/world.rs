@@ -213,6 +213,13 @@ pub(crate) struct World {
 }
 
 impl World {
+    /// Whether its service's record lists the container. One that `rollout` created is not listed.
+    pub(crate) fn records_replica(&self, container: &Container) -> bool {
+        let record = self.deployments.get(&container.service.to_lowercase());
+        let ids = record.and_then(|record| record.containers.get(&container.node));
+        ids.is_some_and(|ids| ids.contains(&container.short_id()))
+    }
+
     /// Whether the records place any container.
     pub(crate) fn is_deployed(&self) -> bool {
         self.deployments.values().any(|record| !record.nodes.is_empty())

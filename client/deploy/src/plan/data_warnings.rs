@@ -8,7 +8,7 @@ use api::text::some_of;
 use super::observed::Observed;
 use super::replica_slots::{ReplicaSlot, is_spare};
 use super::{data, seniority};
-use crate::model::{Container, Mount, New, ServicePlan, Source};
+use crate::model::{Container, Mount, New, ServicePlan, Source, Tasks};
 use crate::templates::swarm::{Task, names_task};
 
 /// The warnings about a service that gets these `replicas`.
@@ -35,6 +35,36 @@ pub(super) fn warnings(
     }
     warnings.extend(losses);
     warnings.into_iter().map(|warning| format!("{}: {warning}", of.key)).collect()
+}
+
+/// The anonymous volumes that no container takes over, because a `completed` task needs none.
+pub(super) fn dropped_job_volumes(
+    of: &Observed<'_>,
+    replicas: &[ReplicaSlot<'_>],
+    completed: &Tasks,
+) -> BTreeSet<String> {
+    let mut staying = of.containers.clone();
+    staying.retain(|container| !container.parked && completed.contains_key(&container.short_id()));
+    let held = replicas.iter().flat_map(|replica| replica.containers());
+    let mut used = BTreeSet::from_iter(held.flat_map(|container| container.volumes.values()));
+    used.extend(staying.iter().flat_map(|container| container.volumes.values()));
+    let mut warnings = BTreeSet::new();
+    for mount in of.service.data_mounts().filter(|mount| mount.source == Source::Anonymous) {
+        for container in &of.containers {
+            if let Some(name) = container.volumes.get(&mount.target)
+                && !used.contains(name)
+            {
+                warnings.insert(format!(
+                    "{}: the data in volume {} stays on {} without a replica, and the job's next \
+                     run starts without it; copy what you need from it, or use a named volume",
+                    of.key,
+                    told(name),
+                    container.node
+                ));
+            }
+        }
+    }
+    warnings
 }
 
 /// The data on `node` that loses its last replica.

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use api::text::some_of;
 use api::types::{JobStage, JobTask, JobVersion};
 
 use super::observed::Observed;
@@ -62,6 +63,7 @@ pub(super) fn settle<'a>(
             continue;
         }
         plan.warnings.extend(unprepared_mount(of, services, assignments));
+        plan.warnings.extend(lost_output(of, services));
         let replicas = assignments.entry(of.key).or_default();
         if of.service.deploy.global {
             replicas.retain(|replica| {
@@ -141,11 +143,34 @@ fn has_same_owners(
         let replicas = assignments.get(key).into_iter().flatten();
         replicas.filter(|replica| ran_on(task, replica.node))
     };
-    let is_unchanged = |replica: &ReplicaSlot<'_>| {
-        replica.is_vacant() || replica.current.is_some_and(|current| current.short_id() == id)
+    // A current container names its owners.
+    if beside(of.key).filter_map(|replica| replica.current).any(|own| own.short_id() == id) {
+        return true;
+    }
+    // Without it, the records decide: a run drops the task before it records a new owner.
+    let is_deployed = wanted(of).is_some_and(|version| version.stage == JobStage::Deployed);
+    let is_pruned = beside(of.key).any(|replica| replica.is_vacant());
+    let is_recorded = |replica: &ReplicaSlot<'_>| {
+        replica.current.is_some_and(|current| of.world.records_replica(current))
     };
     of.service.shares.iter().all(|owner| {
-        beside(owner).any(|replica| replica.current.is_some()) && beside(of.key).any(is_unchanged)
+        is_deployed && is_pruned && beside(owner).next().is_some() && beside(owner).all(is_recorded)
+    })
+}
+
+/// A warning if data that the job may have prepared, as a migration does, was on a removed node.
+fn lost_output(of: &Observed<'_>, services: &[&Observed<'_>]) -> Option<String> {
+    let affected = services
+        .iter()
+        .filter(|other| other.deployment.is_some_and(|record| !record.lost_data.is_empty()));
+    let keys = Vec::from_iter(affected.map(|other| &other.service.key));
+    (!keys.is_empty()).then(|| {
+        format!(
+            "{}: has completed and does not run again, although a removed node had data of {}; to \
+             run it again, change one of its `environment` variables",
+            of.key,
+            some_of(&keys)
+        )
     })
 }
 

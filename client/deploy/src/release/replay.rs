@@ -135,16 +135,15 @@ impl Replay {
     pub(crate) fn scope(&self, project: &mut Project, world: &World) -> Scope {
         let mut scope = Scope { services: self.edited.clone(), ..Scope::default() };
         match &self.operation {
-            Operation::Rollback(_) => return Scope { prune: true, ..scope },
+            Operation::Rollback(_) => return Scope { prune: true, is_rollback: true, ..scope },
             Operation::Rebalance => scope.rebalance = true,
             Operation::Vacate(node) => scope.vacate = Some(node.clone()),
             Operation::Scale(_) | Operation::SetImage { .. } => {}
         }
         // A move must not run a migration again. A sidecar is replaced with its owner.
-        let is_included = |service: &Service, keys: &BTreeSet<String>| match self.edited.is_empty()
-        {
-            true => service.kind != Kind::Job && !may_have_completed(service, world),
-            false => !service.shares.is_disjoint(keys),
+        let is_included = |service: &Service, keys: &BTreeSet<String>| {
+            let is_movable = service.kind != Kind::Job && !may_have_completed(service, world);
+            self.edited.is_empty() && is_movable || !service.shares.is_disjoint(keys)
         };
         while let Some(next) = project.services.values().find(|service| {
             !scope.services.contains(&service.key) && is_included(service, &scope.services)
@@ -155,6 +154,22 @@ impl Replay {
             project.services.clear();
         }
         scope
+    }
+
+    /// A notice for each service that a move leaves out, because it may have completed.
+    pub(crate) fn skipped(&self, project: &Project, world: &World) -> Vec<String> {
+        let services = project.services.values().filter(|service| service.shares.is_empty());
+        let skipped =
+            services.filter(|service| self.is_move() && may_have_completed(service, world));
+        let notices = skipped.map(|service| {
+            format!(
+                "{}: is not moved or started, because a missing replica may have completed; `{}` \
+                 starts it again",
+                service.key,
+                service.command()
+            )
+        });
+        notices.collect()
     }
 
     /// Whether the operation only moves replicas, so that the release stays as it is.

@@ -2,6 +2,7 @@
 
 mod adoption;
 mod keys;
+mod sidecars;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -103,6 +103,10 @@ impl Prepared {
         let is_needed = |node: &str| node == world.local || plan::concerns(&project, &world, node);
         fleet.require(is_needed, cluster.output)?;
         let (services, local_only) = (options.services.clone(), options.ssh.is_none());
+        if let Some(replay) = &input.replay {
+            let skipped = replay.skipped(&project, &world);
+            project.notices.extend(skipped);
+        }
         let scope = match &input.replay {
             Some(replay) => replay.scope(&mut project, &world),
             None => Scope { services, local_only, prune: input.request.prune, ..Scope::default() },

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use api::client::Client;
 use api::error::Failure;
-use api::types::{Deployment, Failover, Project, RunOperation, ServiceRequest};
+use api::types::{Deployment, Failover, JobStage, Project, RunOperation, ServiceRequest};
 use compose::OnFailure;
 
 use super::cluster::Cluster;
@@ -28,7 +28,7 @@ use crate::agent::Fenced;
 use crate::concurrent::join_all;
 use crate::host::System;
 use crate::host::lease::with_leases;
-use crate::model::Orphan;
+use crate::model::{Orphan, keep_completions};
 use crate::output::{Output, Stream, all, combine, wrap};
 use crate::plan;
 use crate::plan::replaced::vacated;
@@ -279,6 +279,7 @@ async fn apply_initial(run: &Run<'_>) -> Result<(), Failure> {
     all(halves.map(|half| async move { run.host(half)?.finish_parking(half).await })).await?;
     run.prepared.copies.apply(&run.prepared.fleet).await?;
     let Some(definitions) = &run.definitions else { return Ok(()) };
+    run.forget_sidecar_tasks().await?;
     definitions.undrain_held(world).await?;
     for orphan in plan.orphans.iter().filter(|orphan| orphan.early) {
         unlist_standbys(run, orphan).await?;
@@ -330,7 +331,14 @@ async fn commit(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<(), Failure> {
     for orphan in &plan.orphans {
         definitions.remove(&orphan.key).await?;
         if let Some(deployment) = world.deployments.get(&orphan.key.to_lowercase()) {
-            run.cluster.record(&vacated(deployment, world)).await?;
+            let mut record = vacated(deployment, world);
+            // Undoing an unfinished run is no change of the jobs that it has added.
+            let versions = &deployment.job_versions;
+            if scope.is_rollback && versions.iter().all(|job| job.stage != JobStage::Deployed) {
+                record.job_versions.clone_from(versions);
+                keep_completions(&mut record.job_versions);
+            }
+            run.cluster.record(&record).await?;
         }
     }
     definitions.finish_lists(&definitions.selected(run.prepared)).await?;

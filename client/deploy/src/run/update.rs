@@ -200,7 +200,8 @@ impl<'a> Update<'a> {
             if task.step.old.is_none() && (is_proven || new.has_check().await?) {
                 return Ok(());
             }
-            new.wait_until(self.goal(self.monitor_time())).await
+            new.wait_until(self.goal(self.monitor_time())).await?;
+            self.record_proven_task(new).await
         })
         .await
     }
@@ -452,14 +453,16 @@ impl<'a> Update<'a> {
         let (Some(old), Some(new)) = (task.unparked_old(), task.new.get()) else {
             return self.retire(task).await;
         };
-        if !new.has_check().await? {
+        let is_monitored = !new.has_check().await?;
+        if is_monitored {
             new.wait_until(self.goal(self.monitor_time())).await?;
         }
         task.has_touched_old.set(true);
         self.move_pin().await?;
         self.run.drain(old).await?;
         new.wait_until(self.goal(Duration::ZERO)).await?;
-        self.run.park(old).await
+        self.run.park(old).await?;
+        if is_monitored { self.record_proven_task(new).await } else { Ok(()) }
     }
 
     async fn move_pin(&self) -> Result<(), Failure> {

@@ -1,5 +1,8 @@
 //! How often a job runs in a sequence of commands.
 
+mod interruptions;
+mod warnings;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -33,8 +33,9 @@ pub(super) fn adopt(
     for container in exited.iter().filter(|exited| exited.version.as_ref() == Some(version)) {
         adopted.tasks.insert(container.short_id(), container.as_task(TaskState::Completed));
     }
-    // A release is recorded only after its jobs have completed.
-    for (node, ids) in record.containers.iter().filter(|_| released.is_some()) {
+    // A release is recorded only after its jobs have completed. A sidecar's owner may be newer.
+    let has_completed = released.is_some() && service.shares.is_empty();
+    for (node, ids) in record.containers.iter().filter(|_| has_completed) {
         let exists = |id: &String| world.all_containers().any(|found| found.short_id() == *id);
         let mut slots = record.slots.clone();
         slots.retain(|slot, holder| {

@@ -25,6 +25,16 @@ impl Update<'_> {
         self.repeat_record().await
     }
 
+    /// Records the replacement of a working container as a task, once it has outlasted
+    /// `update_config.monitor`.
+    pub(super) async fn record_proven_task(&self, new: &Replica<'_>) -> Result<(), Failure> {
+        if self.job_history().wanted.is_none() || self.run.is_task(&new.container) {
+            return Ok(());
+        }
+        self.list_task(&new.container);
+        self.repeat_record().await
+    }
+
     /// Lists a container of the wanted version, unless it has completed.
     pub(super) fn list_task(&self, container: &Container) {
         let mut history = self.job_history();
@@ -44,7 +54,11 @@ impl Update<'_> {
         let world = &self.run.prepared.world;
         match (ending, world.jobs.get(&record.service)) {
             (Ending::Commit, Some(_)) => self.commit_tasks(record),
-            (Ending::Rollback, Some(before)) => self.job_history().roll_back(before),
+            (Ending::Rollback, Some(before)) => {
+                let mut history = self.job_history();
+                history.roll_back(before);
+                self.run.drop_outdated_tasks(self.service, &mut history.others);
+            }
             (Ending::Pause, _) | (_, None) => {}
         }
     }

@@ -18,6 +18,10 @@ struct Job {
     completed: BTreeSet<String>,
     /// Those of them that a command may have replaced before it was interrupted in its clean-up.
     repeatable: BTreeSet<String>,
+    /// Whether an unfinished command may have added the job, so that its removal is a change.
+    may_be_added: bool,
+    /// Whether a rollback has removed it before any release had it, so `--prune` finds nothing.
+    is_undone: bool,
 }
 
 impl Jobs {
@@ -47,14 +51,23 @@ impl Jobs {
             if is_done && may_have_reached_clean_up(run, target, seen) {
                 let others = job.completed.iter().filter(|page| Some(*page) != wanted.as_ref());
                 job.repeatable.extend(others.cloned());
+                job.may_be_added |= job.current.is_none() && wanted.is_some();
+            }
+            job.may_be_added |= job.is_undone && wanted.is_some();
+            let is_removed = wanted.is_none() && run.event.deploys_all() && run.exit.has_saved();
+            job.is_undone |= is_removed && !is_from_files && !job.completed.is_empty();
+            if job.may_be_added && is_removed {
+                job.repeatable.clone_from(&job.completed);
             }
             if run.exit.has_saved() && run.event.deploys_all() {
                 job.repeatable.retain(|page| Some(page) != wanted.as_ref());
             }
-            let is_pruned = wanted.is_none() && run.event.deploys_all();
+            let is_pruned = is_removed && !job.is_undone;
             if run.exit.has_saved() && (job.current != wanted || is_pruned) {
                 job.completed = wanted.iter().cloned().collect();
                 job.repeatable.clear();
+                job.may_be_added = false;
+                job.is_undone = false;
                 job.current = wanted;
             }
         }

@@ -1,0 +1,52 @@
+//! What a plan says about the jobs that it does not run.
+
+use super::*;
+
+#[test]
+fn rollback_names_the_anonymous_volume_that_a_job_loses() {
+    with_paused_clock(async {
+        let file = |page| {
+            let mut file = stack(page, json!({"mode": "replicated-job"}));
+            file["services"]["task"]["volumes"] = json!([{"type": "volume", "target": "/data"}]);
+            file
+        };
+        let mut lab = Lab::new();
+        for (page, starts) in [("job 1", 1), ("job 1", 1), ("job 2", 2)] {
+            let output = lab.expect(Command::Save, &file(page), starts).await;
+            assert!(!output.contains("without a replica"), "{output}");
+        }
+        let output = lab.expect(Command::Rollback(None), &file("job 1"), 2).await;
+        assert!(output.contains("next run starts without it"), "{output}");
+    });
+}
+
+#[test]
+fn plan_says_that_lost_data_does_not_repeat_a_job() {
+    with_paused_clock(async {
+        let file = job("job");
+        let mut lab = Lab::new();
+        lab.expect(Command::Save, &file, 1).await;
+        lab.state.write(|records| {
+            records.deployments.get_mut("web").expect("a record").lost_data.insert("h9".into());
+        });
+        for is_due in [true, false] {
+            let output = lab.expect(Command::Save, &file, 1).await;
+            assert_eq!(output.contains("task: has completed and does not run"), is_due, "{output}");
+        }
+    });
+}
+
+#[test]
+fn move_below_level_6_names_the_service_that_it_skips() {
+    with_paused_clock(async {
+        let file = one_off("job");
+        for level in [5, 6] {
+            let mut lab = Lab::new();
+            lab.state.level = level;
+            lab.expect(Command::Save, &file, 1).await;
+            lab.prune();
+            let output = lab.expect(Command::Rebalance, &file, 1).await;
+            assert_eq!(output.contains("task: is not moved or started"), level == 5, "{output}");
+        }
+    });
+}
