@@ -57,7 +57,9 @@ pub(super) fn of_replicas<'a>(of: &Observed<'a>, replicas: &[ReplicaSlot<'a>]) -
         let own = of_volumes(of, *replica);
         let is_first = seen.insert(node);
         if !is_first && of.is_down(node) {
-            return unseen.next().map_or(Seniority::Empty, Seniority::Ranked);
+            // An unseen volume that is older than this node's data belongs to another node.
+            let volume = unseen.next().map_or(Seniority::Empty, Seniority::Ranked);
+            return volume.max(recorded(of, &node_key(of, node)));
         }
         let has_data = known.contains(node) || data::has_volume(of, node);
         let has_nodes_rank = !is_anonymous || of.is_down(node) || own == Seniority::Unranked;

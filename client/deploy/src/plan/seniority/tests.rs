@@ -100,6 +100,20 @@ fn a_down_node_keeps_each_of_its_older_anonymous_volumes() {
 }
 
 #[test]
+fn a_down_node_does_not_inherit_the_rank_of_a_removed_one() {
+    let mut cluster = scaled_up(stateful("db", 1, Source::Anonymous));
+    scale(&mut cluster, 6);
+    assert_eq!(cluster.record("db").nodes["h1"], 2);
+    let ranks = &mut cluster.record("db").data_ranks;
+    ranks.values_mut().for_each(|rank| *rank += 1);
+    ranks.insert("removed-node".into(), 0);
+    ranks.insert("its-volume".into(), 0);
+    cluster.down = vec!["h1"];
+    scale(&mut cluster, 1);
+    assert_eq!(Vec::from_iter(cluster.record("db").nodes.keys()), ["h3"]);
+}
+
+#[test]
 fn the_order_outlasts_scaling_to_zero() {
     let mut cluster = scaled_up(database("db"));
     scale(&mut cluster, 0);
