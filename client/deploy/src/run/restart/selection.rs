@@ -53,9 +53,9 @@ pub(super) fn groups<'a>(
                 continue;
             }
             let mut members = vec![first];
-            while let Some(sidecar) = eligible()
-                .find(|any| !members.contains(any) && members.iter().any(|owner| joins(any, owner)))
-            {
+            while let Some(sidecar) = eligible().find(|other| {
+                !members.contains(other) && members.iter().any(|owner| joins(other, owner))
+            }) {
                 members.push(sidecar);
             }
             groups.retain(|group| !members.contains(&group.members[0]));

@@ -44,7 +44,7 @@ pub(super) fn describe(records: &Records, nodes: &[Node], listings: &Listings) -
     let current = listings.values().flatten().filter(|any| is_own(any) && !any.parked);
     let recorded = jobs::current(deployment).map(|version| version.mode.as_str());
     let mode = current
-        .filter_map(|any| any.label(MODE_LABEL))
+        .filter_map(|container| container.label(MODE_LABEL))
         .chain(recorded)
         .find(|mode| MODES.contains(mode));
     let definition = detail.as_ref().map(|detail| &detail.service);
