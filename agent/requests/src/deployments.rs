@@ -91,7 +91,16 @@ fn data_ranks(
         return Ok(BTreeMap::new());
     }
     if request.data_ranks.is_empty() {
-        return Ok(known.map(|known| known.data_ranks.clone()).unwrap_or_default());
+        let Some(known) = known else { return Ok(BTreeMap::new()) };
+        let mut ranks = known.data_ranks.clone();
+        // Such a client may keep a newer copy in use, which makes the idle ones outdated.
+        for node in known.data.keys().filter(|_| !request.nodes.is_empty()) {
+            if !request.nodes.contains_key(&state.node_name(*node)) {
+                let id = node.to_string();
+                ranks.retain(|key, _| !id.starts_with(key.as_str()));
+            }
+        }
+        return Ok(ranks);
     }
     let mut ranks = Vec::from_iter(request.data_ranks.clone());
     ranks.sort_by_key(|(_, rank)| *rank);
@@ -306,6 +315,21 @@ mod tests {
         }
         request.data_ranks.insert("0123456789abc".into(), 0);
         update(&cluster.state, &request).expect_err("the key is too long");
+    }
+
+    #[test]
+    fn a_copy_that_an_older_client_leaves_idle_loses_its_rank() {
+        let mut cluster = Cluster::new(2);
+        cluster.state.compatibility.level = Level::HISTORY;
+        for (node, rank) in [(cluster.node(0), 0), (cluster.node(1), 1)] {
+            cluster.deployment().data.insert(node, String::new());
+            cluster.deployment().data_ranks.insert(node.to_string()[..12].to_owned(), rank);
+        }
+        let mut request = list(&cluster.state).remove(0);
+        request.data_ranks.clear();
+        request.nodes.insert("host1".into(), 1);
+        let record = update(&cluster.state, &request).expect("it is valid").expect("it differs");
+        assert_eq!(Vec::from_iter(record.data_ranks.into_values()), [1]);
     }
 
     #[test]

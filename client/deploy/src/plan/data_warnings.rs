@@ -138,7 +138,8 @@ fn removed_node(of: &Observed<'_>, new: &New, known: &BTreeSet<&str>) -> Option<
     };
     let verb = if lost.len() == 1 { "was" } else { "were" };
     Some(format!(
-        "{start}, because its data was on {}, which {verb} removed; restore the data from a backup",
+        "{start}, because its data was on {}, which {verb} removed; unless that was only an \
+         idle copy, restore the data from a backup",
         some_of(&lost)
     ))
 }
