@@ -156,6 +156,7 @@ impl Agent for World {
     async fn apply(&self, request: &ApplyRequest) -> Answer<ApplyAnswer> {
         let step = if request.dry_run { "read the changes of the networks" } else { "apply" };
         self.request(step.into(), |state| {
+            request.networks.iter().try_for_each(|network| networks::check(state, network))?;
             let plan = |network| networks::plan(state.records(), network);
             let mut changes = Vec::from_iter(request.networks.iter().filter_map(plan));
             if request.dry_run {

@@ -1,10 +1,11 @@
 //! The model of how the agent changes and lists networks.
 
 use api::compose::PROJECT;
+use api::error::Failure;
 use api::types::{Change, FieldChange, Network, NetworkRequest};
 use serde_json::{Value, json};
 
-use super::state::Records;
+use super::state::{Records, State};
 
 /// The settings after `wanted` is applied. Three of them keep their value if it omits them, and are
 /// stored only if they differ from their default.
@@ -20,6 +21,18 @@ pub(super) fn applied(records: &Records, wanted: &NetworkRequest) -> NetworkRequ
     next.discovery_labels.take_if(|prefixes| prefixes.is_empty());
     next.ipv4_only_dns.take_if(|is_on| *is_on);
     next
+}
+
+/// Refuses routes on a network that is still isolated, and egress nodes that are no members.
+pub(super) fn check(state: &State, wanted: &NetworkRequest) -> Result<(), Failure> {
+    let old = state.records().networks.get(&wanted.name);
+    if !wanted.routes.is_empty() && old.is_some_and(|old| old.isolated) {
+        return Err(Failure::new("a network cannot have both policies and routes"));
+    }
+    if !wanted.egress.iter().all(|node| state.hosts.contains_key(node.as_str())) {
+        return Err(Failure::new("no such node"));
+    }
+    Ok(())
 }
 
 /// The change that applying `wanted` makes, if any.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::error::Failure;
 use api::text::some_of;
-use api::types::{ApplyRequest, Change, Network, NetworkRequest, NetworkState};
+use api::types::{ApplyRequest, Change, Network, NetworkRequest, NetworkState, Node};
 
 use crate::run::cluster::Cluster;
 
@@ -23,6 +23,8 @@ pub(super) struct NetworkChanges {
     pub(super) undo: Vec<NetworkRequest>,
     /// Each updated network with the settings that change, as text.
     pub(super) descriptions: Vec<String>,
+    /// The networks whose old egress nodes have all left the cluster.
+    pub(super) lost_egress: Vec<String>,
 }
 
 impl NetworkChanges {
@@ -42,7 +44,37 @@ impl NetworkChanges {
             cluster.retry(|| cluster.agent.networks()),
             cluster.retry(|| cluster.agent.apply(&dry_run))
         );
-        Ok(Self::new(&existing?, &request.networks, &planned?.changes))
+        let mut changes = Self::new(&existing?, &request.networks, &planned?.changes);
+        if changes.undo.iter().any(|network| !network.egress.is_empty()) {
+            changes.forget_removed_nodes(&cluster.retry(|| cluster.agent.nodes()).await?);
+        }
+        Ok(changes)
+    }
+
+    /// The agent refuses an egress node that is no longer a member.
+    fn forget_removed_nodes(&mut self, members: &[Node]) {
+        for network in self.undo.iter_mut().filter(|network| !network.egress.is_empty()) {
+            network.egress.retain(|name| members.iter().any(|node| node.name == *name));
+            if network.egress.is_empty() {
+                network.egress.clone_from(&self.after[&network.name.to_lowercase()].egress);
+                self.lost_egress.push(network.name.clone());
+            }
+        }
+    }
+
+    /// The requests that undo the changes, in order. The agent accepts routes only once a network
+    /// is no longer isolated.
+    pub(super) fn undo_steps(&self) -> Vec<Vec<NetworkRequest>> {
+        let mut first = self.undo.clone();
+        for network in &mut first {
+            let current = &self.after[&network.name.to_lowercase()];
+            if current.isolated {
+                network.routes.clone_from(&current.routes);
+            }
+        }
+        let mut steps = vec![first, self.undo.clone()];
+        steps.dedup();
+        steps
     }
 
     fn new(existing: &[Network], wanted: &[NetworkRequest], planned: &[Change]) -> Self {

@@ -90,7 +90,7 @@ impl Definitions<'_> {
     }
 
     /// Restores the networks' settings. The `started` services have containers of the files'
-    /// version, and the `resumed` ones had some before this run. A repeated call does nothing.
+    /// version, and the `resumed` ones had some before this run. It can be repeated.
     pub(in crate::run) async fn restore_networks(
         &self,
         started: &Names,
@@ -102,14 +102,21 @@ impl Definitions<'_> {
         confined.replace(resumed.clone());
         if settings.get() != Settings::Saved && !changes.undo.is_empty() {
             let all = self.saved.keys().cloned().collect();
-            self.switch(changes, &all, started, &changes.undo).await.map_err(|cause| {
-                let networks = some_of(&changes.descriptions);
-                let message = format!("the new settings of network {networks} may stay");
-                wrap(message, cause, "deploy the previous files")
-            })?;
+            for step in changes.undo_steps() {
+                self.switch(changes, &all, started, &step).await.map_err(|cause| {
+                    let networks = some_of(&changes.descriptions);
+                    let message = format!("the new settings of network {networks} may stay");
+                    wrap(message, cause, "deploy the previous files")
+                })?;
+            }
         }
         settings.set(Settings::Saved);
-        Ok(())
+        if changes.lost_egress.is_empty() {
+            return Ok(());
+        }
+        let networks = some_of(&changes.lost_egress);
+        Err(Failure::new(format!("the new `egress` of network {networks} stays"))
+            .because_of("its previous nodes have left the cluster"))
     }
 
     /// The names of the networks that this run has added.

@@ -177,6 +177,33 @@ fn both_rollbacks_restore_every_setting() {
 }
 
 #[test]
+fn rollback_restores_the_routes_of_a_network_that_it_opens() {
+    with_paused_clock(async {
+        let previous = file("one", open(), json!({"routes": {"192.0.2.0/24": "web"}}));
+        let start = succeed(&State::new(), Command::Up, &previous).await.state;
+        let failed = up(&start, file("broken", open(), closed_network())).await;
+        assert_eq!(failed.state.records().networks, start.records().networks, "{}", failed.output);
+    });
+}
+
+#[test]
+fn rollback_restores_all_but_a_removed_egress_node() {
+    with_paused_clock(async {
+        for (egress, text) in [
+            (json!(["h2", "h1"]), "failed and was rolled back"),
+            (json!(["h2"]), "the new `egress` of network shop_default stays"),
+        ] {
+            let previous = file("one", open(), json!({"egress": egress}));
+            let mut start = succeed(&State::new(), Command::Up, &previous).await.state;
+            start.hosts.remove("h2");
+            let failed = up(&start, file("broken", open(), closed_network())).await;
+            assert!(failed.output.contains(text), "{}", failed.output);
+            assert!(!failed.state.records().networks["shop_default"].isolated);
+        }
+    });
+}
+
+#[test]
 fn stack_rollback_restores_or_names_the_settings_of_a_killed_run() {
     with_paused_clock(async {
         let previous = file("one", open(), open());
