@@ -13,6 +13,7 @@ pub(crate) fn items(value: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// A string or a number as text. Versions of Compose differ in which of them they print.
+#[cfg(test)]
 pub(crate) fn scalar(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
