@@ -260,4 +260,19 @@ mod tests {
         assert_eq!(fs::read_dir(directory.path())?.count(), 1);
         Ok(())
     }
+
+    #[tokio::test]
+    async fn large_writable_file_is_refused_only_where_it_must_be_copied() -> io::Result<()> {
+        let checkout = tempfile::tempdir()?;
+        fs::File::create(checkout.path().join("large"))?.set_len(files::MAX_BYTES + 1)?;
+        let source = Source::Relative("./large".into());
+        let mount = crate::model::Mount { target: "/large".into(), source, writable: true };
+        let service = Service { mounts: vec![mount], ..Service::default() };
+        let host = Host::stub("h1", true);
+        let base = checkout.path().display().to_string();
+        assert!(host.check_seeds(&service, checkout.path(), &base).await.is_ok());
+        let empty = format!("{base}/empty");
+        assert!(host.check_seeds(&service, checkout.path(), &empty).await.is_err());
+        Ok(())
+    }
 }

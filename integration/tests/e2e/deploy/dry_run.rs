@@ -1,6 +1,6 @@
 //! A dry run reports what the real run would refuse, and that run then changes nothing.
 
-use std::fs::{self, File};
+use std::fs;
 
 use anyhow::{Result, ensure};
 use integration::{Lab, Scenario};
@@ -45,14 +45,12 @@ fn aliases(bytes: usize) -> Value {
 
 fn refusals(lab: &Lab) -> Result<()> {
     let fleet = Fleet::start(lab)?;
-    File::create(write(lab.host(1), "large", "")?)?.set_len(257 << 20)?;
     fleet.overlayd(1, &["network", "create", "small", "--subnet", "10.99.0.0/30"])?.ok()?;
     let crowded = "  other: *idle\nnetworks: {default: {name: small, external: true}}";
     for (stack, reason) in [
         (app(&format!("networks: {}", aliases(50_000))), "bytes long"),
         (app("volumes: ['/ovt-absent:/in:ro']"), "/ovt-absent does not exist"),
         (app("volumes: ['v:/v']") + "volumes: {v: {external: true}}", "cannot run app on h1"),
-        (app("volumes: ['./large:/large']"), "256 MiB"),
         (app("") + "networks: {default: {x-overlayd: {egress: [absent]}}}", "absent"),
         (app("") + crowded, "cannot allocate a VIP for service shop_other"),
     ] {
