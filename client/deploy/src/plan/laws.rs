@@ -345,6 +345,17 @@ fn a_completed_replica_makes_no_room_for_another() {
     check_rounds(Cluster::new([service(0, (Shape::Job, 1, false))]), &rounds);
 }
 
+#[test]
+fn sidecars_follow_an_owner_that_left_while_their_node_was_down() {
+    let shapes = [(Shape::Stateless, 2), (Shape::Global, 1), (Shape::Nfs, 1), (Shape::HostPort, 1)];
+    let services = shapes
+        .into_iter()
+        .enumerate()
+        .map(|(at, (shape, count))| service(at, (shape, count, true)));
+    let outage = Round { down: Some("h1"), ..Round::default() };
+    check_rounds(Cluster::new(services), &[Round::default(), outage, Round::default()]);
+}
+
 proptest! {
     #[test]
     fn constraints_hold_data_stays_and_a_second_plan_is_empty(

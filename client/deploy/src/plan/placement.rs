@@ -90,6 +90,7 @@ fn place_with<'a>(
             placer.report_down_replicas(of, &replicas, plan);
         }
         placer.reserve(of, replicas)?;
+        placer.confine_sidecars(of.key, &usable);
         if of.service.deploy.global {
             placer.fill_global(of, &usable, plan)?;
         } else {
@@ -197,6 +198,20 @@ impl<'a, 's> Placer<'a, 's> {
             }
         }
         Ok(())
+    }
+
+    /// Drops the first pass's replica slots of the sidecars of `owner` outside its `usable` nodes.
+    /// They would otherwise hold it to a node where it cannot run.
+    fn confine_sidecars(&mut self, owner: &str, usable: &Nodes<'a>) {
+        for sidecar in self.services {
+            if sidecar.is_selected && sidecar.service.shares.contains(owner) {
+                let replicas = self.assignments.entry(sidecar.key).or_default();
+                replicas.retain(|replica| {
+                    usable.contains(replica.node) || sidecar.is_down(replica.node)
+                });
+                self.confine_sidecars(sidecar.key, usable);
+            }
+        }
     }
 
     /// The replica slots that containers, data and records give a service on `node`.
