@@ -2,8 +2,8 @@
 
 use compose::Failover;
 
-use crate::model::{Kind, Service, Source};
-use crate::plan::simulation::{Cluster, hostname, stateful, stateless};
+use crate::model::{Kind, Service};
+use crate::plan::simulation::{Cluster, hostname, stateless};
 use crate::plan::tests::{database, deployed, nodes, refusal, up};
 use crate::plan::text;
 
