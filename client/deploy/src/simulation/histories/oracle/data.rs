@@ -40,7 +40,8 @@ impl Data {
             database.planned.extend(planned.map(str::to_owned));
             if let Some(node) = database.lost_on {
                 let is_reported = run.output.lines().any(|line| {
-                    line.contains(key) && line.contains(node) && line.contains("was removed")
+                    let is_removal = line.contains("was removed") || line.contains("were removed");
+                    line.contains(key) && line.contains(node) && is_removal
                 });
                 require(is_reported || !is_first_use, "a plan reports lost data", &used)?;
                 if is_reported {
