@@ -3,41 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use desired::Unreachable;
 use gossip::service::Service;
 use gossip::{
-    ClusterState, Deployment, FailoverReport, MemberState, Members, NetworkId, NodeId, Reports,
-    StandbyState,
+    ClusterState, Deployment, FailoverReport, MemberState, NodeId, Reports, StandbyState,
 };
 use requests::failover::Census;
 
 use crate::action::Action;
 use crate::container::Container;
-use crate::exits::ExitLog;
+use crate::inputs::Inputs;
 use crate::standby::{Position, StandbyTimers};
 use crate::tasks::{self, Tasks};
 use crate::unhealthy::Restarts;
-
-/// What one host knows.
-#[derive(Clone, Copy)]
-pub struct Inputs<'a> {
-    /// The records.
-    pub state: &'a ClusterState,
-    /// The hosts that this one cannot reach.
-    pub unreachable: &'a Unreachable,
-    /// The SWIM state of the other agents.
-    pub members: &'a Members,
-    /// Whether no peer has confirmed the records since this host booted, so that they may be old.
-    pub is_alone: bool,
-    /// The host's containers, listed after the last action [finished](Controller::finish). `None`
-    /// while Docker is down.
-    pub containers: Option<&'a [Container]>,
-    /// Why they have exited.
-    pub exits: &'a ExitLog,
-    /// Whether this host owns a free address for each of its standbys, on the networks where that
-    /// is known.
-    pub has_addresses: &'a BTreeMap<NetworkId, bool>,
-}
 
 /// The result of one step.
 #[derive(Debug, Default)]

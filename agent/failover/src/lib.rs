@@ -5,6 +5,7 @@ mod action;
 mod container;
 mod controller;
 mod exits;
+mod inputs;
 mod standby;
 mod tasks;
 mod timer;
@@ -12,6 +13,7 @@ mod unhealthy;
 
 pub use action::Action;
 pub use container::{Container, Status};
-pub use controller::{Controller, Decision, Inputs};
+pub use controller::{Controller, Decision};
 pub use exits::{Event, ExitLog};
+pub use inputs::Inputs;
 pub use tasks::has_tasks;

@@ -8,7 +8,7 @@ use gossip::{ClusterState, JobTask, NodeId, Reports, TaskState};
 use requests::jobs::task_state;
 
 use crate::container::{Container, Status};
-use crate::controller::Inputs;
+use crate::inputs::Inputs;
 use crate::timer::Timer;
 
 /// The tasks of one host, by short container ID.

@@ -4,7 +4,7 @@ use api::types::{Run, RunOperation, RunOutcome};
 use gossip::service::Service;
 use gossip::{ClusterState, Deployment, Network};
 
-use crate::networks::project_in;
+use crate::names::project_in;
 
 /// The commands that work for one project in its present state.
 #[derive(Clone, Copy)]

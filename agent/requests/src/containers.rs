@@ -1,12 +1,23 @@
 //! Tells from the records which endpoints belong to one container or process. A container or
 //! process has one endpoint on each of its networks.
 
+use api::error::{Failure, told};
 use api::names::resolvable;
+use codes::ErrorCode;
 use gossip::{Endpoint, EndpointBody, NodeId};
 
 /// The short ID of the endpoint's container. The engine integrations record it as an alias.
 pub fn id(body: &EndpointBody) -> Option<&str> {
     ids(body).next()
+}
+
+pub(crate) fn check_container_id(id: &str) -> Result<(), Failure> {
+    if is_short_id(id) {
+        return Ok(());
+    }
+    let message = format!("{} is not a short container ID", told(id));
+    Err(Failure::bad_request(ErrorCode::BadRequest, message)
+        .hint("give the first 12 hexadecimal digits, as `docker ps` shows them"))
 }
 
 /// The aliases that have the form of a short container ID. A host name can have that form too.

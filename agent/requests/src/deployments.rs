@@ -10,9 +10,10 @@ use desired::Unreachable;
 use gossip::service::Service;
 use gossip::{ClusterState, Deployment as DeploymentRecord, Kind, Level, NodeId, ServiceId};
 
+use crate::containers::{self, check_container_id};
 use crate::failover::runs_containers;
+use crate::jobs;
 use crate::names::find_node;
-use crate::{containers, jobs};
 
 /// The record that stores `request`, or `None` if nothing changes.
 ///
@@ -137,15 +138,6 @@ fn failover_record(
     });
     let standbys = standbys.collect::<Result<_, Failure>>()?;
     Ok(gossip::Failover { standbys, delay_ms, receives_connections, ports, updating })
-}
-
-pub(crate) fn check_container_id(id: &str) -> Result<(), Failure> {
-    if containers::is_short_id(id) {
-        return Ok(());
-    }
-    let message = format!("{} is not a short container ID", told(id));
-    Err(Failure::bad_request(ErrorCode::BadRequest, message)
-        .hint("give the first 12 hexadecimal digits, as `docker ps` shows them"))
 }
 
 /// The record to write when a service is removed, so that its replicas are no longer expected.

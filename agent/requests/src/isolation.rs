@@ -8,7 +8,7 @@
 use api::types::NetworkRequest;
 use gossip::{NetworkSettings, NodeId};
 
-use crate::networks::project_in;
+use crate::names::project_in;
 
 /// The label of a project's network that `overlayd policy isolate` has isolated.
 pub const ISOLATED_BY: &str = "overlayd.isolated_by";

@@ -7,7 +7,7 @@ use codes::ErrorCode;
 use gossip::service::Service;
 use gossip::{ClusterState, Deployment, JobStage, JobTask, JobVersion, Level, NodeId, TaskState};
 
-use crate::deployments::check_container_id;
+use crate::containers::check_container_id;
 
 /// The state of the task with this short container ID. A member reports only on its own tasks. The
 /// managers keep what a removed node had reported.

@@ -1,9 +1,20 @@
 //! Display names of endpoints, and lookup of nodes, networks and services by name or id.
 
+use std::collections::BTreeMap;
+
+use api::compose;
 use api::error::Failure;
 use codes::ErrorCode;
 use gossip::service::Service;
 use gossip::{ClusterState, NodeId};
+
+/// The project that a network's labels name.
+pub(crate) fn project_in(labels: &BTreeMap<String, String>) -> Option<&str> {
+    labels.get(compose::PROJECT).or_else(|| labels.get(LEGACY_PROJECT_LABEL)).map(String::as_str)
+}
+
+/// The project label that older versions used instead of Compose's.
+const LEGACY_PROJECT_LABEL: &str = "overlayd.project";
 
 /// The endpoint's name, or its short id if it has none.
 pub fn own_name(endpoint: &gossip::Endpoint) -> String {

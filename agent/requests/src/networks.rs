@@ -5,9 +5,6 @@ pub mod discovery;
 pub mod parents;
 pub mod routes;
 
-use std::collections::BTreeMap;
-
-use api::compose;
 use api::error::Failure;
 use api::types::{Network, NetworkState};
 use codes::ErrorCode;
@@ -95,11 +92,3 @@ pub fn vni_conflict(network: &gossip::Network, state: &ClusterState) -> Option<(
     );
     Some((message, hint))
 }
-
-/// The project that a network's labels name.
-pub(crate) fn project_in(labels: &BTreeMap<String, String>) -> Option<&str> {
-    labels.get(compose::PROJECT).or_else(|| labels.get(LEGACY_PROJECT_LABEL)).map(String::as_str)
-}
-
-/// The project label that older versions used instead of Compose's.
-const LEGACY_PROJECT_LABEL: &str = "overlayd.project";

@@ -15,8 +15,9 @@ use desired::addresses::{Rings, vips_on};
 use gossip::service::{PublishedPort, Service, SourceList};
 use gossip::{ClusterState, Kind, Level, NetworkId, NodeId, ServiceId};
 
+use crate::deployments;
+use crate::runs::{self, is_digest};
 use crate::service_keys::with_plain_keys;
-use crate::{deployments, runs};
 
 /// The services and deployments of `project`.
 pub fn describe(state: &ClusterState, project: &str) -> ProjectState {
@@ -84,10 +85,6 @@ fn summary(state: &ClusterState, name: &str) -> Project {
         dialect: if record.is_swarm { Dialect::Swarm } else { Dialect::Compose },
         releases: releases.map(|(number, digest)| ReleaseId { number, digest }).collect(),
     }
-}
-
-pub(crate) fn is_digest(text: &str) -> bool {
-    text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 type Vips = BTreeMap<(ServiceId, NetworkId), Vec<IpAddr>>;

@@ -6,8 +6,6 @@ use api::types::{Run, RunHistory};
 use codes::ErrorCode;
 use gossip::{ClusterState, Kind};
 
-use crate::projects::is_digest;
-
 /// The runs of `project`.
 pub fn describe(state: &ClusterState, project: &str) -> RunHistory {
     match state.runs.get(project) {
@@ -52,6 +50,10 @@ pub fn update(
 fn is_valid(run: &Run) -> bool {
     run.author.as_ref().is_none_or(|author| author.len() <= RunHistory::MAX_AUTHOR_BYTES)
         && run.unfinished_release.as_deref().is_none_or(is_digest)
+}
+
+pub(crate) fn is_digest(text: &str) -> bool {
+    text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ pub(crate) mod capacity;
 mod checkout;
 mod checks;
 pub(crate) mod cluster;
+mod completions;
 mod context;
 mod copies;
 pub(crate) mod daemons;

@@ -8,6 +8,7 @@
 
 mod access;
 mod agent;
+mod applied;
 mod call;
 mod cases;
 mod completion;

@@ -236,7 +236,7 @@ impl Planner<'_> {
 
 /// The project that a network belongs to.
 pub(super) fn project_of(network: &Network) -> Option<&str> {
-    networks::project_in(&network.settings.labels)
+    names::project_in(&network.settings.labels)
 }
 
 pub(super) fn removing(name: &str) -> Failure {

@@ -11,10 +11,10 @@ use api::types::{Deployment, Failover, JobStage, Project, RunOperation, ServiceR
 use compose::OnFailure;
 
 use super::cluster::Cluster;
+use super::completions::forget_removed;
 use super::context::Run;
 use super::definitions::Definitions;
 use super::input::{Input, UpOptions};
-use super::jobs::forget_removed;
 use super::journal::Journal;
 use super::preflight;
 use super::prepare::{Prepared, Uploads};
@@ -286,7 +286,7 @@ async fn apply_initial(run: &Run<'_>) -> Result<(), Failure> {
         all(orphan.containers.iter().map(|container| run.park(container))).await?;
         definitions.remove(&orphan.key).await?;
     }
-    definitions.apply_networks(run.prepared).await?;
+    definitions.apply_networks(&run.prepared.project, scope, plan).await?;
     let is_due = |name: &String, wanted: &ServiceRequest| {
         let planned =
             plan.waves.iter().flatten().find(|planned| planned.key.eq_ignore_ascii_case(name));
@@ -341,7 +341,7 @@ async fn commit(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<(), Failure> {
             run.cluster.record(&record).await?;
         }
     }
-    definitions.finish_lists(&definitions.selected(run.prepared)).await?;
+    definitions.finish_lists(&definitions.selected(scope, plan)).await?;
     if scope.prune {
         definitions.prune_networks().await?;
     }

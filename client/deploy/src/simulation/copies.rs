@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use super::call::lines;
 use crate::files::comparison::{DIRECTORY, LINK, Permissions, REGULAR};
 
 /// One upload: the type and the permissions of each path.
@@ -32,9 +31,9 @@ impl CopiedFiles {
     pub(super) fn inspect(&self, paths: &str) -> Option<String> {
         let found = paths.split_terminator('\0').map(|path| {
             let (file_type, Permissions { mode, owner: (user, group) }) = self.0.get(path)?;
-            Some(format!("{:x} {user} {group}", file_type | mode))
+            Some(format!("{:x} {user} {group}\n", file_type | mode))
         });
-        Option::<Vec<_>>::from_iter(found).map(lines)
+        found.collect()
     }
 
     pub(super) fn set_permissions(&mut self, paths: &str, mode: &str, owner: &str) -> Option<()> {

@@ -12,8 +12,9 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::LocalSet;
 use tokio::time::sleep;
 
+use super::applied::FilesInEffect;
 use super::faults::{Fault, Steps};
-use super::invariants::{FilesInEffect, Watch, unrestored};
+use super::invariants::{Watch, unrestored};
 use super::outcome::{Command, Outcome};
 use super::project::File;
 use super::state::State;

@@ -10,8 +10,8 @@ use std::time::Duration;
 use api::types::{Deployment, Failover, NetworkRequest, RunHistory, ServiceRequest, TaskState};
 use tokio::time::Instant;
 
+use super::applied::FilesInEffect;
 use super::docker::{Container, Docker, Status};
-use super::invariants::FilesInEffect;
 
 /// How long gossip takes. It exceeds the time of a script, so a missing wait shows.
 pub(super) const LAG: Duration = Duration::from_millis(400);

@@ -16,8 +16,8 @@ use api::types::{NetworkRequest, RemoveRequest, ServiceRequest};
 use super::access::{Access, add_lists};
 use super::networks::{NetworkChanges, Networks};
 use super::{ByName, Definitions};
+use crate::model::{Plan, Project, Scope};
 use crate::output::wrap;
-use crate::run::prepare::Prepared;
 
 /// Service names in lower case.
 pub(in crate::run) type Names = BTreeSet<String>;
@@ -65,15 +65,20 @@ impl<'a> Side<'a> {
 
 impl Definitions<'_> {
     /// The services whose definitions the run applies.
-    pub(in crate::run) fn selected(&self, prepared: &Prepared) -> Names {
-        if prepared.scope.services.is_empty() {
+    pub(in crate::run) fn selected(&self, scope: &Scope, plan: &Plan) -> Names {
+        if scope.services.is_empty() {
             return self.wanted.keys().cloned().collect();
         }
-        prepared.plan.waves.iter().flatten().map(|planned| planned.key.to_lowercase()).collect()
+        plan.waves.iter().flatten().map(|planned| planned.key.to_lowercase()).collect()
     }
 
     /// Applies the networks of the files.
-    pub(in crate::run) async fn apply_networks(&self, prepared: &Prepared) -> Result<(), Failure> {
+    pub(in crate::run) async fn apply_networks(
+        &self,
+        project: &Project,
+        scope: &Scope,
+        plan: &Plan,
+    ) -> Result<(), Failure> {
         let read = NetworkChanges::read(self.cluster, self.request).await?;
         let changes = self.switchover.changes.get_or_init(|| read);
         if changes.is_empty() {
@@ -81,10 +86,10 @@ impl Definitions<'_> {
         }
         self.has_changed.set(true);
         // Pruned services and those of inactive profiles get no list in place of their network's.
-        let pruned = prepared.plan.orphans.iter().map(|orphan| &orphan.key);
-        let known = pruned.chain(&prepared.project.defined).map(|key| key.to_lowercase());
+        let pruned = plan.orphans.iter().map(|orphan| &orphan.key);
+        let known = pruned.chain(&project.defined).map(|key| key.to_lowercase());
         let absent = known.filter(|name| !self.wanted.contains_key(name)).collect();
-        self.switch(changes, &self.selected(prepared), &absent, &self.request.networks).await?;
+        self.switch(changes, &self.selected(scope, plan), &absent, &self.request.networks).await?;
         self.switchover.settings.set(Settings::Wanted);
         Ok(())
     }

@@ -7,28 +7,17 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use api::types::ApplyRequest;
 use tokio::time::Instant;
 
 use crate::model::VERSION_LABEL;
 use crate::simulation::access::{
     List, allowed_clients, allowed_destinations, sum, with_network_lists,
 };
+use crate::simulation::applied::{AppliedFile, FilesInEffect};
 use crate::simulation::docker::Container;
 use crate::simulation::outcome::Outcome;
 use crate::simulation::project::File;
 use crate::simulation::state::{State, pin};
-
-/// The files that are in effect, oldest first.
-#[derive(Clone, Debug, Default)]
-pub(in crate::simulation) struct FilesInEffect(Vec<Rc<AppliedFile>>);
-
-#[derive(Debug)]
-struct AppliedFile {
-    request: ApplyRequest,
-    /// The versions of the containers that existed after its run.
-    versions: BTreeSet<Option<String>>,
-}
 
 /// What a list restricts.
 #[derive(Clone, Copy, Debug)]
