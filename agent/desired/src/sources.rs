@@ -207,9 +207,9 @@ impl<'a> PublisherLists<'_, 'a> {
     fn is_overruled(&self, service: &Service, on: &NodePort<'_>, number: u16) -> bool {
         self.services.iter().any(|other| {
             let is_preferred = match (service.body.is_retained, other.body.is_retained) {
-                (false, true) => other.keeps_sources(service, on.port, number),
+                (_, true) => other.keeps_sources(service, on.port, number),
                 (true, false) => !service.keeps_sources(other, on.port, number),
-                _ => false,
+                (false, false) => false,
             };
             is_preferred && other.by_manager == service.by_manager && other.name() == service.name()
         })
