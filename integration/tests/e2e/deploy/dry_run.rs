@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use integration::{Lab, Scenario};
 use serde_json::{Value, json};
 
@@ -55,7 +55,7 @@ fn refusals(lab: &Lab) -> Result<()> {
         (app("") + crowded, "cannot allocate a VIP for service shop_other"),
     ] {
         fleet.write(1, &stack)?;
-        is_refused(&fleet, &["up"], reason)?;
+        is_refused(&fleet, &["up"], reason).context(reason)?;
     }
     write(lab.host(1), "stack.yml", "services: {app: {image: image, deploy: {replicas: 3700}}}")?;
     let command = ["stack", "deploy", "-c", "stack.yml", "--resolve-image", "never", "shop"];
