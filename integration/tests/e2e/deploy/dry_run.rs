@@ -50,7 +50,10 @@ fn refusals(lab: &Lab) -> Result<()> {
     for (stack, reason) in [
         (app(&format!("networks: {}", aliases(50_000))), "bytes long"),
         (app("volumes: ['/ovt-absent:/in:ro']"), "/ovt-absent does not exist"),
-        (app("volumes: ['v:/v']") + "volumes: {v: {external: true}}", "cannot run app on h1"),
+        (
+            app("volumes: ['data:/data']") + "volumes: {data: {external: true}}",
+            "cannot run app on h1",
+        ),
         (app("") + "networks: {default: {x-overlayd: {egress: [absent]}}}", "absent"),
         (app("") + crowded, "cannot allocate a VIP for service shop_other"),
     ] {
