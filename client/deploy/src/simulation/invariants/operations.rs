@@ -23,7 +23,10 @@ pub(in crate::simulation) fn operation_differences(
                 .containers()
                 .all(|(_, any)| !any.is_active(Instant::now()) || any.started > latest)
         }
-        Command::Rebalance => count("h1").abs_diff(count("h2")) <= 1,
+        Command::Rebalance => {
+            let fewest = state.hosts.keys().map(|host| count(host)).min().unwrap_or_default();
+            state.hosts.keys().all(|host| count(host) <= fewest + 1)
+        }
         Command::Vacate => count("h2") == 0,
         _ => true,
     };

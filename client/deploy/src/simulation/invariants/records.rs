@@ -54,14 +54,20 @@ pub(in crate::simulation) fn record_differences(
         }
     }
     for (key, record) in &records.deployments {
-        // On two hosts, each replica needs its own standby.
         let wanted = file.fails_over(key).then(|| file.replicas(key) as usize);
         let listed = record.failover.as_ref().map(|failover| &failover.standbys);
         let was_pruned = |Standby { node, container }: &Standby| {
             before.hosts[&**node].pruned.contains(container)
         };
+        let has_right_standbys = match (listed, wanted) {
+            (Some(listed), Some(most)) if state.hosts.len() > 2 => {
+                listed.len() <= most && covers_every_host(state, key, listed)
+            }
+            // On two hosts, each replica needs its own standby.
+            _ => listed.map(Vec::len) == wanted,
+        };
         if records.is_updating(key)
-            || listed.map(Vec::len) != wanted
+            || !has_right_standbys
             || listed.into_iter().flatten().any(was_pruned)
         {
             found.push(format!("the failover of {key} is {:?}", record.failover));
@@ -76,4 +82,14 @@ pub(in crate::simulation) fn record_differences(
         }
     }
     found
+}
+
+/// Whether the standbys on the other hosts can replace the replicas of any one host.
+fn covers_every_host(state: &State, key: &str, standbys: &[Standby]) -> bool {
+    state.hosts.keys().all(|failed| {
+        let lost =
+            state.replicas().filter(|(node, replica)| node == failed && replica.service() == key);
+        let remaining = standbys.iter().filter(|standby| standby.node != *failed);
+        lost.count() <= remaining.count()
+    })
 }
