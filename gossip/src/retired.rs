@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use types::{Hash, NetworkId, NodeId, ServiceId};
 
 use crate::body::{
-    Body, Deployment, KeyId, Kind, PolicyBody, Project, RangeGrantBody, Reclamation, Retirement,
-    RingBase, RingId, RunHistory, SignedRangeGrant, content_id, key_id,
+    Body, Deployment, KeyId, Kind, PinnedNode, PolicyBody, Project, RangeGrantBody, Reclamation,
+    Retirement, RingBase, RingId, RunHistory, SignedRangeGrant, content_id, key_id,
 };
 use crate::chain::is_chained;
 use crate::keys::PublicKey;
@@ -162,6 +162,7 @@ impl Retired {
                     || self.overrides(base.ring, base.generation, &base.ranges)
             }),
             Some(Kind::Deployment) => self.has_dead_revision::<Deployment>(record),
+            Some(Kind::PinnedNode) => self.has_dead_revision::<PinnedNode>(record),
             Some(Kind::Project) => self.has_dead_revision::<Project>(record),
             Some(Kind::RunHistory) => self.has_dead_revision::<RunHistory>(record),
             Some(Kind::Kept) => {
@@ -189,7 +190,6 @@ impl Retired {
                 | Kind::TokenRevocation
                 | Kind::Settings
                 | Kind::NameHolders
-                | Kind::PinnedNode
                 | Kind::ClusterLevel
                 | Kind::Retirement
                 | Kind::Manifest,

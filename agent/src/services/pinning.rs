@@ -19,7 +19,7 @@ use api::types::MoveRequest;
 use codes::ErrorCode;
 use desired::Unreachable;
 use gossip::service::{PinnedNode, Service};
-use gossip::{Body as _, ClusterState, Endpoint, NodeId, ServiceId};
+use gossip::{Body as _, ClusterState, Endpoint, Kind, NodeId, ServiceId};
 use requests::names;
 use requests::names::find_one_service;
 use requests::plan;
@@ -118,7 +118,7 @@ impl PinTimers {
                 // Clear the pin. If the service returns to one replica, it is pinned wherever it
                 // runs then.
                 if service.home.as_ref().is_some_and(|home| home.node.is_some()) {
-                    words.push(after(service, None, []));
+                    words.push(after(state, service, None, []));
                 }
                 continue;
             }
@@ -127,7 +127,7 @@ impl PinTimers {
                 continue;
             };
             let Some(said) = service.home.as_ref().filter(|said| said.node == Some(home)) else {
-                words.extend(most.then(|| after(service, Some(home), [])));
+                words.extend(most.then(|| after(state, service, Some(home), [])));
                 continue;
             };
             let fit = backends.iter().filter(|b| b.is_fit() && !gone(b.endpoint));
@@ -149,14 +149,14 @@ impl PinTimers {
                     }
                 }
                 if !others.is_empty() && said.others.len() < PinnedNode::MOST {
-                    words.push(after(service, Some(home), others));
+                    words.push(after(state, service, Some(home), others));
                 }
             } else if most {
                 let since = ended.get(&service.id).copied().unwrap_or(now);
                 self.ended.insert(service.id, since);
                 match fit.iter().filter(is_new).min_by_key(|endpoint| endpoint.claimed) {
                     Some(new) if since + HOLD <= now => {
-                        words.push(after(service, Some(new.node), []));
+                        words.push(after(state, service, Some(new.node), []));
                     }
                     Some(_) => again(since + HOLD),
                     None => {}
@@ -169,17 +169,20 @@ impl PinTimers {
 
 /// The next pin record of a service. `also` lists further nodes that have had a replica.
 fn after(
+    state: &ClusterState,
     service: &Service,
     node: Option<NodeId>,
     also: impl IntoIterator<Item = NodeId>,
 ) -> PinnedNode {
     let before = service.home.as_ref();
     let is_move = before.is_none_or(|home| home.node != node);
-    let revision = before.map_or(0, |home| home.revision) + u64::from(is_move);
+    let name = service.body.spec.full_name();
+    let retired = state.retired.revision(Kind::PinnedNode, name.as_bytes());
+    let revision = before.map_or(retired, |home| home.revision) + u64::from(is_move);
     let known = before.into_iter().flat_map(|home| home.others.iter().copied().chain(home.node));
     let others = known.chain(also).filter(|other| node.is_some_and(|node| node != *other));
     let others = others.collect::<BTreeSet<_>>().into_iter().take(PinnedNode::MOST).collect();
-    PinnedNode { service: service.body.spec.full_name(), revision, node, others }
+    PinnedNode { service: name, revision, node, others }
 }
 
 /// Pins a single-replica service to another node, through a manager if this node is a worker.
@@ -217,7 +220,7 @@ pub(crate) async fn move_to(caller: Caller<'_>, service: &str, node: &str) -> Re
             .hint(format!("start its container there first; overlayd service ps {name}")));
     }
     let elsewhere = backends.iter().filter(|b| b.is_fit()).map(|b| b.endpoint.node);
-    let word = after(service, Some(node), elsewhere);
+    let word = after(&state, service, Some(node), elsewhere);
     // Raise the revision even if the node is unchanged, so that this record overrides a concurrent
     // automatic move.
     let word = PinnedNode { revision: word.revision + 1, ..word };

@@ -85,7 +85,7 @@ impl Replica {
             }
             if self.compaction.nothing_to_list != progress {
                 let removals = old_removals(&self.store, log, state);
-                match removals.or_else(|| projects::old_empty_records(log, state)) {
+                match removals.or_else(|| projects::old_empty_records(&self.store, log, state)) {
                     Some(list) => return Some(list.draft()),
                     None => self.compaction.nothing_to_list = progress,
                 }

@@ -45,7 +45,10 @@ pub(super) fn derive(
     }
     let retained = services.extract_if(.., |_, service| service.body.is_retained).collect();
     let mut homes: BTreeMap<String, PinnedNode> = BTreeMap::new();
-    for (_, home) in view.cluster_scope::<PinnedNode>() {
+    for (record, home) in view.cluster_scope::<PinnedNode>() {
+        if view.authority.retired.has_dead_revision::<PinnedNode>(record) {
+            continue;
+        }
         match homes.get_mut(&home.service) {
             Some(known) if known.revision > home.revision => {}
             Some(known) if known.revision == home.revision => {

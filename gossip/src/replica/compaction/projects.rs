@@ -1,4 +1,4 @@
-//! Finds the empty records that removed stacks have left.
+//! Finds the empty records and the pins that removed stacks have left.
 //!
 //! A stack's name can be used again, so a retirement names a key with a revision. The records up to
 //! that revision are dead in every log, and the next writer continues above it.
@@ -6,15 +6,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{batch, beyond_tail, with_copies};
-use crate::body::{Body, Deployment, KeyId, Project, Retirement, RunHistory, key_id};
+use crate::body::{Body, Deployment, KeyId, PinnedNode, Project, Retirement, RunHistory, key_id};
 use crate::hlc::Hlc;
 use crate::level::Level;
 use crate::log::Log;
 use crate::state::ClusterState;
+use crate::store::Store;
+
+/// The timestamps of records, by key and revision.
+type Candidates = BTreeMap<(KeyId, u64), Hlc>;
 
 /// The next list of keys whose current record is empty and in `log`. `None` unless enough of them
 /// are old to make a batch.
-pub(super) fn old_empty_records(log: &Log, state: &ClusterState) -> Option<Retirement> {
+pub(super) fn old_empty_records(
+    store: &Store,
+    log: &Log,
+    state: &ClusterState,
+) -> Option<Retirement> {
     if state.level() < Level::HISTORY {
         return None;
     }
@@ -25,6 +33,7 @@ pub(super) fn old_empty_records(log: &Log, state: &ClusterState) -> Option<Retir
         let key = record.key();
         record.is_empty() && !in_use.contains(&key) && state.deployments.get(&key) == Some(record)
     });
+    empty.extend(unused_pins(store, state, &empty));
     empty.extend(matching(log, |record: &Project| {
         record.is_empty() && state.projects.get(&record.name) == Some(record)
     }));
@@ -35,8 +44,31 @@ pub(super) fn old_empty_records(log: &Log, state: &ClusterState) -> Option<Retir
     (!revisions.is_empty()).then(|| Retirement { revisions, ..Retirement::default() })
 }
 
-/// The timestamps of the records that satisfy `predicate`, by key and revision.
-fn matching<B: Body>(log: &Log, predicate: impl Fn(&B) -> bool) -> BTreeMap<(KeyId, u64), Hlc> {
+/// The pins of the removed services whose deployments are `empty`, and so have no data. Only the
+/// deployment shows that, so its pin sorts before it and is never listed later.
+fn unused_pins(store: &Store, state: &ClusterState, empty: &Candidates) -> Candidates {
+    let mut emptied_at = BTreeMap::new();
+    for record in state.deployments.values() {
+        if let Some(at) = empty.get(&(key_id(Deployment::KIND, &record.key()), record.revision)) {
+            emptied_at.insert(format!("{}_{}", record.project, record.service), *at);
+        }
+    }
+    for service in state.services.values() {
+        emptied_at.remove(&service.body.spec.full_name());
+    }
+    let logs = store.managers().filter_map(|manager| store.log(manager));
+    let pins = logs.flat_map(|log| with_copies(log, PinnedNode::KIND)).filter_map(|record| {
+        let pin = PinnedNode::read(&record)?;
+        // A later pin belongs to a service that `apply` has defined, and that may have data.
+        let is_unused = record.hlc < *emptied_at.get(&pin.service)?
+            && !state.retired.has_dead_revision::<PinnedNode>(&record);
+        is_unused.then(|| ((key_id(PinnedNode::KIND, record.key()), pin.revision), record.hlc))
+    });
+    pins.collect()
+}
+
+/// The records of `log` that satisfy `predicate`.
+fn matching<B: Body>(log: &Log, predicate: impl Fn(&B) -> bool) -> Candidates {
     let entries = with_copies(log, B::KIND).filter_map(|record| {
         let revision = B::read(&record).filter(|body| predicate(body))?.revision()?;
         Some(((key_id(B::KIND, record.key()), revision), record.hlc))

@@ -72,3 +72,28 @@ fn empty_records_stay_below_level_6() {
     cluster.settle_all();
     assert!(!cluster.written.iter().any(is_of_compaction));
 }
+
+#[test]
+fn pin_is_retired_only_with_a_deployment_that_has_no_data() {
+    let mut cluster = Cluster::new(Level::HISTORY, &[Manager]);
+    let node = cluster.id(1);
+    let pin = |project: &str| {
+        let service = format!("{project}_web");
+        service::PinnedNode { service, revision: 4, node: Some(node), others: [].into() }
+    };
+    cluster.write(1, ["stateless", "database", "applied"].map(|name| pin(name).draft()).into());
+    cluster.settle_all();
+    let data = [(node, String::new())].into();
+    let with_data = Deployment { data, ..deployment("database", 2, 0) };
+    let emptied = [with_data, deployment("stateless", 2, 0), deployment("applied-later", 2, 0)];
+    cluster.write(0, emptied.map(|record| record.draft()).into());
+    cluster.settle_all();
+    cluster.write(1, vec![pin("applied-later").draft()]);
+    churn_stacks(&mut cluster, 100);
+
+    cluster.check(&[0, 1]);
+    let state = cluster.state(1);
+    let retired = ["stateless", "database", "applied", "applied-later"]
+        .map(|name| state.retired.revision(Kind::PinnedNode, &pin(name).key()));
+    assert_eq!(retired, [4, 0, 0, 0]);
+}
