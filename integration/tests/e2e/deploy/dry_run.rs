@@ -60,6 +60,8 @@ fn refusals(lab: &Lab) -> Result<()> {
         fleet.write(1, &stack)?;
         is_refused(&fleet, &["up"], reason).context(reason)?;
     }
+    // The network has room for the VIP of one service.
+    fleet.overlayd(1, &["up", "--dry-run", "app"])?.ok()?;
     write(lab.host(1), "stack.yml", "services: {app: {image: image, deploy: {replicas: 3700}}}")?;
     let command = ["stack", "deploy", "-c", "stack.yml", "--resolve-image", "never", "shop"];
     is_refused(&fleet, &command, "does not fit into a record")

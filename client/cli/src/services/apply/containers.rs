@@ -173,7 +173,17 @@ pub(crate) async fn plan_definitions(
 ) -> anyhow::Result<ApplyAnswer> {
     limit::check(request)?;
     let compose = format!("docker compose{compose_flags} -p {}", stack.project);
-    let planned = dry_run(client, stack, request).await;
+    let networks = request.networks.clone();
+    let planned = match dry_run(client, stack, request).await {
+        Err(error)
+            if !selected.is_empty() && SHORTAGES.iter().any(|code| error.has_code(*code)) =>
+        {
+            // The networks that the first plan has skipped need their notices.
+            let whole = ApplyRequest { networks, ..request.clone() };
+            dry_run_selected(client, stack, &whole, selected).await
+        }
+        planned => planned,
+    };
     let mut planned = planned.map_err(|error| escaped(plan::with_remedy(error, &compose)))?;
     planned.changes.retain(|change| is_in_scope(change, stack, selected));
     planned.changes.iter_mut().flat_map(|change| &mut change.fields).for_each(name_default);
@@ -271,6 +281,24 @@ async fn dry_run(
         }
         planned => planned,
     }
+}
+
+/// The refusals that concern only the services which a run applies.
+const SHORTAGES: [ErrorCode; 3] =
+    [ErrorCode::AddressInUse, ErrorCode::NoSpace, ErrorCode::ShareUsed];
+
+/// Plans the `selected` services beside the current definitions of the others.
+async fn dry_run_selected(
+    client: &Client,
+    stack: &Stack,
+    request: &ApplyRequest,
+    selected: &BTreeSet<String>,
+) -> Result<ApplyAnswer, ClientError> {
+    let is_selected = |name: &str| selected.iter().any(|key| key.eq_ignore_ascii_case(name));
+    let mut services = client.project(&request.project).await?.services;
+    services.retain(|live| !is_selected(&live.name));
+    services.extend(request.services.iter().filter(|wanted| is_selected(&wanted.name)).cloned());
+    dry_run(client, stack, &mut ApplyRequest { services, ..request.clone() }).await
 }
 
 /// Whether `up` makes a change. It keeps unselected services, and those of inactive profiles.
