@@ -203,7 +203,8 @@ impl<'a> PublisherLists<'_, 'a> {
     }
 
     /// Whether another record of the same service decides about a container's port. The lists of a
-    /// definition and of its retained restrictions do not add up.
+    /// definition and of its retained restrictions do not add up: the entry that matches the port
+    /// most closely decides.
     fn is_overruled(&self, service: &Service, on: &NodePort<'_>, number: u16) -> bool {
         self.services.iter().any(|other| {
             let is_preferred = match (service.body.is_retained, other.body.is_retained) {

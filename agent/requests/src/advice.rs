@@ -113,7 +113,8 @@ impl<'a> Advice<'a> {
     }
 
     /// The name as `stack deploy` got it. Volumes and networks keep its upper case, so another
-    /// spelling would start the stack on empty volumes.
+    /// spelling would start the stack on empty volumes. A stack with data therefore gets a
+    /// placeholder if it has no network that shows the spelling.
     fn stack_name(self) -> &'a str {
         let networks = self.state.networks.values().map(|network| &network.settings);
         let mut own = networks.filter(|network| project_in(&network.labels) == Some(self.project));
@@ -122,7 +123,8 @@ impl<'a> Advice<'a> {
             let prefix = network.name.strip_suffix(key.as_str())?.strip_suffix('_')?;
             prefix.eq_ignore_ascii_case(self.project).then_some(prefix)
         });
-        spelled.unwrap_or(self.project)
+        let has_data = self.deployments().any(|record| !record.data.is_empty());
+        spelled.unwrap_or(if has_data { "STACK" } else { self.project })
     }
 
     /// The number and digest of each saved release, oldest first.
@@ -195,5 +197,13 @@ mod tests {
     fn rollback_skips_a_partly_deployed_release() {
         let run = Run { outcome: Failed, unfinished_release: Some("two".into()), ..Run::default() };
         assert!(repair(&stack_after(vec![run])).ends_with("--to 1"));
+    }
+
+    #[test]
+    fn spelling_of_a_stack_with_data_is_not_guessed() {
+        let mut cluster = stack_after(Vec::new());
+        let node = cluster.node(0);
+        cluster.deployment().data.insert(node, String::new());
+        assert!(repair(&cluster).ends_with("-c FILE STACK"));
     }
 }
