@@ -1,4 +1,4 @@
-//! The deployments that are failed at every step.
+//! The deployments that the full tier fails at every step.
 
 mod networks;
 

@@ -76,19 +76,25 @@ impl Case {
         Self { damage: Some(damage), ..self }
     }
 
-    /// Runs the command with each fault at each step, and panics if an invariant is violated.
+    /// Runs the command with each fault at each step, and panics if an invariant is violated. The
+    /// default tier takes one in 11 of these fault points. No step has that many faults, so each
+    /// kind of fault gets its turn.
     pub(super) fn explore(&self) {
-        self.assert_invariants(|_| true);
+        self.explore_with_stride(11);
     }
 
-    /// As [`Self::explore`] in the full tier. The default tier takes a sample of the fault points.
+    /// As [`Self::explore`], with a smaller sample in the default tier.
     pub(super) fn sample(&self) {
-        let stride = if std::env::var_os("OVERLAYD_TEST_FULL").is_some() { 1 } else { 47 };
+        self.explore_with_stride(47);
+    }
+
+    fn explore_with_stride(&self, stride: usize) {
+        let stride = if std::env::var_os("OVERLAYD_TEST_FULL").is_some() { 1 } else { stride };
         let mut numbers = (0..stride).rev().cycle();
         self.assert_invariants(|_| numbers.next() == Some(0));
     }
 
-    /// As [`Self::explore`], but only with these faults.
+    /// Runs the command with each of these faults at each step, in both tiers.
     pub(super) fn check(&self, faults: &[Fault]) {
         self.assert_invariants(|fault| faults.contains(fault));
     }
