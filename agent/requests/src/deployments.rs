@@ -8,7 +8,9 @@ use api::types::{Deployment, Failover, Standby};
 use codes::ErrorCode;
 use desired::Unreachable;
 use gossip::service::Service;
-use gossip::{ClusterState, Deployment as DeploymentRecord, Kind, Level, NodeId, ServiceId};
+use gossip::{
+    Body as _, ClusterState, Deployment as DeploymentRecord, Kind, Level, NodeId, Record, ServiceId,
+};
 
 use crate::containers::{self, check_container_id};
 use crate::failover::runs_containers;
@@ -52,7 +54,7 @@ pub fn update(
     }
     let key = DeploymentRecord::key_of(&request.project, &request.service);
     let retired = state.retired.revision(Kind::Deployment, &key);
-    let record = DeploymentRecord {
+    let mut record = DeploymentRecord {
         project: request.project.clone(),
         service: request.service.clone(),
         revision: known.map_or(retired, |known| known.revision),
@@ -67,9 +69,30 @@ pub fn update(
         replaced_containers: by_node(&request.replaced_containers)?,
         slots: slots.collect::<Result<_, _>>()?,
         job_versions: jobs::record(state, &request.job_versions, id)?,
+        is_unfinished: request.unfinished && state.level() >= Level::HISTORY,
     };
+    shed_lists(&mut record);
     let revision = record.revision + 1;
     Ok((known != Some(&record)).then_some(DeploymentRecord { revision, ..record }))
+}
+
+/// Drops the optional lists, the least important first, until the record fits. That takes about
+/// 2,000 replicas.
+fn shed_lists(record: &mut DeploymentRecord) {
+    let lists: [fn(&mut DeploymentRecord); 5] = [
+        |record| record.disposable.clear(),
+        |record| record.containers.clear(),
+        |record| record.job_versions.clear(),
+        |record| record.data_ranks.clear(),
+        |record| record.replaced_containers.clear(),
+    ];
+    for clear in lists {
+        let largest = DeploymentRecord { revision: u64::MAX, ..record.clone() };
+        if largest.draft().value.is_none_or(|value| value.len() <= Record::MAX_VALUE) {
+            return;
+        }
+        clear(record);
+    }
 }
 
 /// The removed nodes that held the service's data.
@@ -94,7 +117,9 @@ fn data_ranks(
     if request.data_ranks.is_empty() {
         let Some(known) = known else { return Ok(BTreeMap::new()) };
         let mut ranks = known.data_ranks.clone();
-        // Such a client may keep a newer copy in use, which makes the idle ones outdated.
+        // Such a client may keep a newer copy in use, which makes the idle ones outdated. Of the
+        // slots, it keeps the lowest.
+        ranks.retain(|key, _| request.nodes.is_empty() || !key.starts_with('#'));
         for node in known.data.keys().filter(|_| !request.nodes.is_empty()) {
             if !request.nodes.contains_key(&state.node_name(*node)) {
                 let id = node.to_string();
@@ -104,7 +129,8 @@ fn data_ranks(
         return Ok(ranks);
     }
     let mut ranks = Vec::from_iter(request.data_ranks.clone());
-    ranks.sort_by_key(|(_, rank)| *rank);
+    // The length puts slots into their numeric order.
+    ranks.sort_by_key(|(key, rank)| (*rank, key.len()));
     Ok(ranks.into_iter().take(MAX_RANKS).collect())
 }
 
@@ -177,6 +203,7 @@ pub(crate) fn describe(state: &ClusterState, record: &DeploymentRecord) -> Deplo
         data: record.data.iter().filter_map(|(id, base)| Some((name(id)?, base.clone()))).collect(),
         data_ranks: record.data_ranks.clone(),
         disposable: record.disposable.clone(),
+        unfinished: record.is_unfinished,
         lost_data: state.node_names(lost_data(state, record)).into_iter().collect(),
         replaced: record.replaced.iter().filter_map(name).collect(),
         failover: record.failover.as_ref().map(|failover| Failover {
@@ -348,5 +375,19 @@ mod tests {
         assert_eq!(stored_at(Level::OPERATIONS), request);
         let older = stored_at(Level::STACKS);
         assert!(older.containers.is_empty() && older.replaced_containers.is_empty());
+    }
+
+    #[test]
+    fn optional_lists_make_room_for_the_slots() {
+        let cluster = Cluster::new(2);
+        let mut request = request("0123456789ab", 1, 5_000);
+        let ids = (0..MAX_CONTAINERS).map(|number| format!("{number:012x}"));
+        request.containers = [("host0".into(), ids.collect())].into();
+        for (replicas, has_ids) in [(2_000, true), (3_300, false)] {
+            request.slots = (1..=replicas).map(|slot| (slot, "host0".into())).collect();
+            let record = update(&cluster.state, &request).expect("it is valid").expect("it is new");
+            assert!(record.draft().value.expect("a value").len() <= Record::MAX_VALUE);
+            assert_eq!(!record.containers.is_empty(), has_ids);
+        }
     }
 }

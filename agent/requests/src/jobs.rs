@@ -83,6 +83,7 @@ pub(crate) fn record(
                 shown::JobStage::Superseded => JobStage::Superseded,
             },
             is_current: version.current,
+            is_sidecar: version.sidecar,
             mode: version.mode.clone(),
             ..JobVersion::default()
         };
@@ -142,6 +143,7 @@ pub(crate) fn describe(state: &ClusterState, version: &JobVersion) -> shown::Job
             JobStage::Superseded => shown::JobStage::Superseded,
         },
         current: version.is_current,
+        sidecar: version.is_sidecar,
         mode: version.mode.clone(),
         tasks: tasks.collect(),
     }

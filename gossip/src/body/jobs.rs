@@ -14,6 +14,8 @@ pub struct JobVersion {
     pub stage: JobStage,
     /// Whether the deployment's replicas and standbys have this version.
     pub is_current: bool,
+    /// Whether its containers use the namespaces or volumes of other containers.
+    pub is_sidecar: bool,
     /// The service's `deploy.mode`.
     pub mode: String,
     /// Its containers, by short ID.

@@ -71,12 +71,15 @@ pub struct Deployment {
     #[serde(skip)]
     pub job_versions: Vec<JobVersion>,
     /// The rank of each copy of its data; the lowest has been in use the longest. A key is the
-    /// start of a node's ID or of an anonymous volume's name.
+    /// start of a node's ID or of an anonymous volume's name, or `#` and a slot.
     #[serde(skip)]
     pub data_ranks: BTreeMap<String, u32>,
     /// The container paths whose anonymous volumes are deleted with their containers.
     #[serde(skip)]
     pub disposable: BTreeSet<String>,
+    /// Whether a run has begun to change its containers, and has neither finished nor undone that.
+    #[serde(skip)]
+    pub is_unfinished: bool,
 }
 
 /// The stopped containers that agents start in place of a service's missing replicas.
@@ -156,7 +159,8 @@ extension!(Deployment, tagged: [
     8 => slots since Level::OPERATIONS,
     10 => job_versions since Level::HISTORY,
     14 => data_ranks since Level::HISTORY,
-    16 => disposable since Level::HISTORY
+    16 => disposable since Level::HISTORY,
+    18 => is_unfinished since Level::HISTORY
 ]);
 
 impl Body for Deployment {

@@ -302,6 +302,7 @@ fn placement(samples: &mut Samples) {
         id: "ab-cd".into(),
         stage,
         is_current: stage == JobStage::Deployed,
+        is_sidecar: stage == JobStage::Attempted,
         mode: "global-job".into(),
         tasks: [("0123456789ab".into(), task.clone())].into(),
     }));
@@ -323,6 +324,7 @@ fn placement(samples: &mut Samples) {
         ..deployment.clone()
     };
     samples.body("deployment-with-data-ranks", &with_ranks);
+    samples.body("deployment-unfinished", &Deployment { is_unfinished: true, ..with_ranks });
     samples.body("deployment-with-slots", &Deployment { slots: [(1, NODE)].into(), ..deployment });
     let (name, releases) = ("shop".into(), [(7, "ab".repeat(32))].into());
     samples.body("project", &Project { name, revision: 3, is_swarm: true, releases });

@@ -46,8 +46,9 @@ pub struct Deployment {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub job_versions: Vec<JobVersion>,
     /// The rank of each copy of the service's data; the lowest has been in use the longest. A key
-    /// is the first 12 bytes of a node's ID or of an anonymous volume's name. The lowest 256 are
-    /// stored, from protocol level 6. A request with `data` and without ranks keeps the stored ones.
+    /// is the first 12 bytes of a node's ID or of an anonymous volume's name, or `#` and a slot. The
+    /// lowest 256 are stored, from protocol level 6. A request with `data` and without ranks keeps
+    /// the stored ones.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub data_ranks: BTreeMap<String, u32>,
     /// The removed nodes that held the service's data. A request keeps them if it lists any.
@@ -57,6 +58,10 @@ pub struct Deployment {
     /// paths of at most 255 bytes are stored, from protocol level 6.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub disposable: BTreeSet<String>,
+    /// Whether a run has begun to change the service's containers, and has neither finished nor
+    /// undone that. It is stored from protocol level 6.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unfinished: bool,
 }
 
 /// The stopped containers that agents start in place of a service's missing replicas.

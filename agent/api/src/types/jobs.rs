@@ -15,6 +15,9 @@ pub struct JobVersion {
     /// Whether the deployment's replicas and standbys have this version.
     #[serde(default)]
     pub current: bool,
+    /// Whether its containers use the namespaces or volumes of other containers.
+    #[serde(default)]
+    pub sidecar: bool,
     /// The service's `deploy.mode`.
     #[serde(default)]
     pub mode: String,

@@ -1,6 +1,7 @@
 //! Which containers of a service have completed, by version, and how a run changes that.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use api::types::{JobStage, JobTask, JobVersion, TaskState};
 
@@ -23,8 +24,7 @@ impl JobHistory {
     /// counts only if the run `restores` a release: a change back in the files is a change too.
     pub(crate) fn open(mut recorded: Vec<JobVersion>, wanted: JobVersion, restores: bool) -> Self {
         let candidates = recorded.iter().enumerate().filter(|(_, version)| {
-            version.id == wanted.id
-                && (restores || version.current || version.stage != JobStage::Superseded)
+            version.id == wanted.id && (restores || version.stage != JobStage::Superseded)
         });
         let best = candidates.max_by_key(|(_, version)| version.completed().count());
         let wanted = match best.map(|(index, _)| index) {
@@ -53,6 +53,13 @@ impl JobHistory {
         }
     }
 
+    /// Takes a container of the wanted version off the list, so that its exit is no completion.
+    pub(crate) fn unlist(&mut self, container: &Container) {
+        if let Some(wanted) = &mut self.wanted {
+            wanted.tasks.remove(&container.short_id());
+        }
+    }
+
     /// Makes the wanted version the one whose completions agents count.
     pub(crate) fn promote(&mut self) {
         self.others.iter_mut().for_each(|version| version.current = false);
@@ -66,19 +73,6 @@ impl JobHistory {
             wanted.current = before.current;
         }
     }
-
-    /// Ends a successful run. If it has changed the version, only a rollback needs the others.
-    pub(crate) fn commit(&mut self) {
-        self.promote();
-        if let Some(wanted) = &mut self.wanted {
-            if wanted.stage == JobStage::Deployed {
-                return;
-            }
-            wanted.stage = JobStage::Deployed;
-            self.others.retain(|version| version.id != wanted.id);
-        }
-        supersede(&mut self.others);
-    }
 }
 
 impl Container {
@@ -87,14 +81,38 @@ impl Container {
         self.original.as_ref().filter(|_| self.state == State::Created).unwrap_or(&self.id)
     }
 
+    /// How long the container ran, if it has exited with 0.
+    pub(crate) fn time_to_success(&self) -> Option<Duration> {
+        let started = humantime::parse_rfc3339(self.started_at()).ok()?;
+        let finished = humantime::parse_rfc3339(&self.snapshot.state.finished_at).ok()?;
+        finished.duration_since(started).ok().filter(|_| self.state == State::Exited(0))
+    }
+
     /// The container's entry in a list of tasks.
     pub(crate) fn as_task(&self, state: TaskState) -> JobTask {
         JobTask { node: Some(self.node.clone()), slot: self.slot, state }
     }
 }
 
+/// Makes the current version the deployed one, or none if the job is gone. If that is a change, only
+/// a rollback needs the other versions.
+pub(crate) fn commit_versions(versions: &mut Vec<JobVersion>) {
+    if is_committed(versions) {
+        return;
+    }
+    let current = versions.iter().find(|version| version.current).cloned();
+    versions.retain(|version| current.as_ref().is_none_or(|current| current.id != version.id));
+    supersede(versions);
+    versions.extend(current.map(|current| JobVersion { stage: JobStage::Deployed, ..current }));
+}
+
+/// Whether the containers have the version of the last run that finished.
+pub(crate) fn is_committed(versions: &[JobVersion]) -> bool {
+    versions.iter().all(|version| version.current == (version.stage == JobStage::Deployed))
+}
+
 /// Reduces `versions` to the completions that a rollback may ask for.
-pub(crate) fn supersede(versions: &mut Vec<JobVersion>) {
+fn supersede(versions: &mut Vec<JobVersion>) {
     versions.retain(|version| version.stage != JobStage::Attempted);
     versions.iter_mut().for_each(|version| version.stage = JobStage::Superseded);
     keep_completions(versions);

@@ -15,8 +15,6 @@ pub(crate) struct Scope {
     pub(crate) local_only: bool,
     /// Whether services that the files no longer define are removed.
     pub(crate) prune: bool,
-    /// Whether the command returns to a saved release.
-    pub(crate) is_rollback: bool,
     /// Whether stateless replicas move until the hosts have even shares.
     pub(crate) rebalance: bool,
     /// The node that the stateless replicas and the standbys leave. It counts as drained.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::error::told;
 use serde_json::Value;
@@ -82,6 +83,11 @@ pub(crate) struct Service {
 }
 
 impl Service {
+    /// `update_config.monitor`, with Swarm's default.
+    pub(crate) fn monitor_time(&self) -> Duration {
+        self.deploy.update.monitor.unwrap_or(Duration::from_secs(5))
+    }
+
     /// A view of [`Self::body`].
     pub(crate) fn settings(&self) -> Settings<'_> {
         view::read(&self.body)

@@ -10,7 +10,7 @@ use api::types::{JobStage, JobTask, JobVersion};
 
 use super::observed::Observed;
 use super::replica_slots::{Assignments, ReplicaSlot, runs};
-use crate::model::{Container, Plan, Tasks};
+use crate::model::{Plan, Tasks};
 
 /// The completed tasks of the service's wanted version.
 pub(super) fn completed<'a>(
@@ -38,12 +38,6 @@ pub(super) fn is_complete(of: &Observed<'_>) -> bool {
         && of.replicas() > 0
         && unfinished(of) == 0
         && !of.containers.iter().any(|container| runs(container))
-}
-
-/// Whether a container may be between two crashes, and no run has seen its version work.
-pub(super) fn may_crash_again(of: &Observed<'_>, container: &Container) -> bool {
-    let is_unproven = wanted(of).is_some_and(|version| version.stage != JobStage::Deployed);
-    is_unproven && container.restarts > 0 && runs(container)
 }
 
 /// Removes the replica slots that need no container. Returns the tasks that stand in for them.

@@ -141,6 +141,11 @@ impl<'a> Observed<'a> {
         self.deployment.is_some_and(|deployment| !deployment.nodes.is_empty())
     }
 
+    /// Whether a run has begun to change the containers, and has neither finished nor undone that.
+    pub(super) fn is_unfinished(&self) -> bool {
+        self.deployment.is_some_and(|deployment| deployment.unfinished)
+    }
+
     /// The number of replica slots that the last `up` left on `node`. If there was none, the
     /// backends stand in for the containers of a node that is down.
     pub(super) fn recorded(&self, node: &str) -> usize {

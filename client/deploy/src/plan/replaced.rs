@@ -2,7 +2,7 @@
 
 use api::types::Deployment;
 
-use crate::model::{Container, ContainerIds, ServicePlan, World, supersede};
+use crate::model::{Container, ContainerIds, ServicePlan, World, keep_completions};
 
 /// The replicas on the nodes that a record marks as replaced. Gossip supplies those that no
 /// finished run has recorded.
@@ -61,14 +61,15 @@ pub(crate) fn return_slots(
 /// The record of a service whose containers were removed from all reachable hosts. Those on other
 /// hosts get no traffic and are stopped when they return, unless they hold data.
 pub(crate) fn vacated(before: &Deployment, world: &World) -> Deployment {
-    let mut record = Deployment { replicas: 0, failover: None, ..before.clone() };
+    let mut record =
+        Deployment { replicas: 0, failover: None, unfinished: false, ..before.clone() };
     let nodes = std::mem::take(&mut record.nodes).into_keys();
     record.replaced.extend(nodes.filter(|node| !before.data.contains_key(node)));
     record.replaced.retain(|node| world.is_down(node));
     record.containers.retain(|node, _| world.is_down(node));
     record.slots.retain(|_, node| before.data.contains_key(node));
     record.replaced_containers.retain(|node, _| world.is_down(node));
-    supersede(&mut record.job_versions);
+    keep_completions(&mut record.job_versions);
     let mut stateless = containers(&record, world);
     stateless.retain(|node, _| !before.data.contains_key(node));
     give_up(&mut record, &stateless);

@@ -108,6 +108,7 @@ pub(super) fn record<'a>(of: &Observed<'a>, replicas: &[ReplicaSlot<'a>]) -> BTr
     if replicas.iter().any(|replica| of.is_down(replica.node)) {
         ranks.extend(unseen_volumes(of));
     }
+    ranks.extend(slots::next_ranks(of, &replicas));
     ranks
 }
 
@@ -136,6 +137,7 @@ pub(super) fn ranked_volumes<'a>(
 /// The ranks of the volumes that no reachable node has. They may be in use on one that is down.
 fn unseen_volumes(of: &Observed<'_>) -> BTreeMap<String, u32> {
     let mut ranks = of.deployment.map(|record| record.data_ranks.clone()).unwrap_or_default();
+    ranks.retain(|key, _| !key.starts_with(slots::RANK_PREFIX));
     for node in of.nodes() {
         ranks.remove(&node_key(of, node));
         for name in ranked_volumes(of, node) {

@@ -17,19 +17,55 @@ use crate::templates::swarm::{Task, slot_sources};
 /// The node that has the data of each slot.
 pub(super) type SlotNodes<'a> = BTreeMap<u32, &'a str>;
 
-/// Finds the slots that have data of their own, and keeps the lowest one for each replica.
+/// The start of a slot's key in the record's `data_ranks`.
+pub(super) const RANK_PREFIX: char = '#';
+
+/// Finds the slots that have data of their own, and keeps one for each replica: those whose data has
+/// been in use the longest, and then the lowest.
 pub(super) fn with_data<'a>(of: &Observed<'a>) -> Result<SlotNodes<'a>, Failure> {
     let mut found = SlotNodes::new();
     if slot_sources(of.service).next().is_none() {
         return Ok(found);
     }
     let labelled = of.containers.iter().filter_map(|container| container.slot);
-    for slot in BTreeSet::from_iter((1..=of.service.deploy.replicas).chain(labelled)) {
+    let ranks = ranks(of);
+    let mut candidates = Vec::from_iter(1..=of.service.deploy.replicas);
+    candidates.extend(labelled.chain(ranks.keys().copied()));
+    candidates.sort_by_key(|slot| (ranks.get(slot).copied().unwrap_or(u32::MAX), *slot));
+    candidates.dedup();
+    for slot in candidates {
         if found.len() < of.replicas() {
             found.extend(find_data(of, slot)?.map(|node| (slot, node)));
         }
     }
     Ok(found)
+}
+
+/// The recorded rank of each slot whose data is in use.
+fn ranks(of: &Observed<'_>) -> BTreeMap<u32, u32> {
+    let all = of.deployment.into_iter().flat_map(|record| &record.data_ranks);
+    all.filter_map(|(key, rank)| Some((key.strip_prefix(RANK_PREFIX)?.parse().ok()?, *rank)))
+        .collect()
+}
+
+/// The ranks to record for the slots of `replicas`, if slots have data of their own. A slot that
+/// starts empty ranks last, even if it had data on a node that was removed.
+pub(super) fn next_ranks(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> BTreeMap<String, u32> {
+    if slot_sources(of.service).next().is_none() {
+        return BTreeMap::new();
+    }
+    let before = ranks(of);
+    let first_free = before.values().max().map_or(0, |highest| highest.saturating_add(1));
+    let nodes = with_data(of).unwrap_or_default();
+    let entries = replicas.iter().filter_map(|replica| {
+        let slot = replica.slot?;
+        let rank = match has_data(replica, &nodes) {
+            true => before.get(&slot).copied().unwrap_or(first_free),
+            false => first_free.saturating_add(1),
+        };
+        Some((format!("{RANK_PREFIX}{slot}"), rank))
+    });
+    entries.collect()
 }
 
 fn has_volume(of: &Observed<'_>, slot: u32, node: &str) -> bool {

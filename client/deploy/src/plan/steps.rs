@@ -49,7 +49,7 @@ pub(super) fn plan(
         .collect();
     let is_done = |step: &Step| {
         matches!(step, Step { new: Some(New::Existing(container)), old: None }
-            if is_settled(of.service, container) && !jobs::may_crash_again(of, container))
+            if is_settled(of.service, container) && !is_in_doubt(of, container))
     };
     let mut settled = Vec::new();
     // An interrupted run may have left the traffic with a standby, although the replicas run.
@@ -83,6 +83,7 @@ pub(super) fn plan(
         given_up,
         gives_up_first,
     };
+    plan.during.unfinished = of.is_unfinished() || !plan.steps.is_empty();
     let is_updating = plan.changes_failover();
     plan.during.failover.iter_mut().for_each(|failover| failover.updating = is_updating);
     plan
@@ -189,6 +190,12 @@ fn is_settled(service: &Service, container: &Container) -> bool {
     }
 }
 
+/// Whether an unfinished run may have left a running container drained, or between two crashes.
+fn is_in_doubt(of: &Observed<'_>, container: &Container) -> bool {
+    let may_crash_again = container.restarts > 0 && container.health.is_none();
+    of.is_unfinished() && runs(container) && (container.draining || may_crash_again)
+}
+
 fn record_after(
     project: &Project,
     of: &Observed<'_>,
@@ -239,6 +246,7 @@ fn record_after(
         lost_data: of.deployment.map(|before| before.lost_data.clone()).unwrap_or_default(),
         slots,
         job_versions: Vec::new(),
+        unfinished: false,
         nodes,
         failover,
         containers,

@@ -104,6 +104,7 @@ fn step(step: &Step) -> Option<String> {
             (State::Restarting, _) | (State::Running, Some(Health::Starting)) => {
                 format!("wait for {}", named(container))
             }
+            (State::Running, _) if container.draining => format!("undrain {}", named(container)),
             (State::Running, _) => return None,
             (State::Created | State::Exited(_), _) => format!("start {}", named(container)),
         },

@@ -135,7 +135,7 @@ impl Replay {
     pub(crate) fn scope(&self, project: &mut Project, world: &World) -> Scope {
         let mut scope = Scope { services: self.edited.clone(), ..Scope::default() };
         match &self.operation {
-            Operation::Rollback(_) => return Scope { prune: true, is_rollback: true, ..scope },
+            Operation::Rollback(_) => return Scope { prune: true, ..scope },
             Operation::Rebalance => scope.rebalance = true,
             Operation::Vacate(node) => scope.vacate = Some(node.clone()),
             Operation::Scale(_) | Operation::SetImage { .. } => {}

@@ -35,8 +35,28 @@ pub(crate) fn default_target<'a>(
 
 /// The newest release that was deployed completely, or else the current one.
 pub(crate) fn last_finished<'a>(runs: &[Run], releases: &'a [ReleaseId]) -> Option<&'a ReleaseId> {
-    let is_finished = |id: &&ReleaseId| !runs.iter().any(|run| left_unfinished(run, id));
-    releases.iter().rfind(is_finished).or(releases.last())
+    releases.iter().rfind(|id| is_finished(runs, id)).or(releases.last())
+}
+
+/// Whether a run has deployed the release completely.
+pub(crate) fn is_finished(runs: &[Run], release: &ReleaseId) -> bool {
+    !runs.iter().any(|run| left_unfinished(run, release))
+}
+
+/// Whether a run that can add services was left unfinished, and no such run has succeeded since.
+pub(crate) fn may_have_added_services(runs: &[Run]) -> bool {
+    unfinished_deployment(runs).is_some()
+}
+
+fn unfinished_deployment(runs: &[Run]) -> Option<usize> {
+    let last = runs.iter().rposition(|run| {
+        matches!(run.operation, RunOperation::Deploy | RunOperation::Rollback)
+            && matches!(
+                run.outcome,
+                RunOutcome::Running | RunOutcome::Failed | RunOutcome::Succeeded
+            )
+    });
+    last.filter(|index| runs[*index].outcome != RunOutcome::Succeeded)
 }
 
 /// Adds `run` or updates its entry, and drops the oldest entries that no decision needs.
@@ -62,9 +82,10 @@ pub(crate) fn record(runs: &mut Vec<Run>, run: &Run, releases: &[ReleaseId]) {
         }
     }
     while runs.len() > RunHistory::MAX_RUNS {
-        let deciding = deciding_run(&runs[..runs.len() - 1]);
+        let earlier = &runs[..runs.len() - 1];
+        let needed = [deciding_run(earlier), unfinished_deployment(earlier)];
         let expendable = runs.iter().enumerate().position(|(index, entry)| {
-            Some(index) != deciding && !releases.iter().any(|id| left_unfinished(entry, id))
+            !needed.contains(&Some(index)) && !releases.iter().any(|id| left_unfinished(entry, id))
         });
         runs.remove(expendable.unwrap_or_default());
     }

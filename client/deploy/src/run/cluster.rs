@@ -9,7 +9,8 @@ use api::client::{Client, ClientError};
 use api::error::Failure;
 use api::text::some_of;
 use api::types::{
-    Backend, Deployment, DrainRequest, MoveRequest, Project, RemoveRequest, ServiceDetail,
+    Backend, Deployment, DrainRequest, HealthGate, MoveRequest, Project, RemoveRequest,
+    ServiceDetail,
 };
 use codes::ErrorCode;
 use tokio::time::{Instant, sleep, timeout};
@@ -102,6 +103,12 @@ impl<'a> Cluster<'a> {
         }
     }
 
+    /// Whether the agents check the health of the service's containers.
+    pub(super) async fn has_agent_check(&self, key: &str) -> Result<bool, Failure> {
+        let detail = self.service(key).await?;
+        Ok(detail.is_some_and(|detail| matches!(detail.service.health, HealthGate::Check(_))))
+    }
+
     /// The container's own backends, and the other backends of its service.
     pub(super) async fn backends(
         &self,
@@ -153,6 +160,13 @@ impl<'a> Cluster<'a> {
         let answer = self.retry_on(STILL_IN_USE, || self.agent.remove(request)).await?;
         answer.unretained.iter().for_each(|warning| self.output.notice(warning));
         Ok(())
+    }
+
+    /// Whether running containers have restrictions from an earlier definition of the service.
+    pub(super) async fn has_retained(&self, key: &str) -> Result<bool, Failure> {
+        let name = Some(self.full_name(key));
+        let policies = self.retry(|| self.agent.policies()).await?;
+        Ok(policies.iter().any(|row| row.retained_from == name))
     }
 
     /// Names the project's services that have left restrictions on running containers. This only

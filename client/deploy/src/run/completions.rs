@@ -1,18 +1,16 @@
-//! Follows the jobs that complete during a run, and forgets those that no release needs.
+//! Follows the jobs that complete during a run, and commits their versions at its end.
 
 mod sidecars;
 
-use std::collections::BTreeSet;
-
 use api::error::Failure;
-use api::types::{Deployment, JobStage, ReleaseId, TaskState};
+use api::types::{JobStage, ReleaseId, TaskState};
 
 use super::cluster::Cluster;
 use super::context::Run;
 use super::jobs::{after_exit, await_report, read_report};
 use super::prepare::Prepared;
 use super::store::ReleaseStore;
-use crate::model::{Container, Kind, task_state};
+use crate::model::{Container, Kind, commit_versions, keep_completions, task_state};
 
 impl Run<'_> {
     /// Whether the record lists a container of the wanted version, so that it may complete.
@@ -49,28 +47,48 @@ impl Run<'_> {
     }
 }
 
-/// Forgets the completions of the removed services that none of the `releases` has.
-pub(super) async fn forget_removed(
+/// Commits the versions of the jobs that a run has deployed or removed, once its release is recorded.
+/// Forgets the removed jobs that none of the `releases` has.
+pub(super) async fn commit_jobs(
     cluster: &Cluster<'_>,
     prepared: &Prepared,
     releases: &[ReleaseId],
 ) -> Result<(), Failure> {
-    let Prepared { world, fleet, scope, .. } = prepared;
-    let is_unselected = |record: &Deployment| {
-        !record.job_versions.is_empty() && !world.jobs.contains_key(&record.service)
-    };
-    if scope.local_only || !world.deployments.values().any(is_unselected) {
+    let Prepared { world, fleet, scope, project, .. } = prepared;
+    let has_jobs = world.jobs.values().any(|history| history.wanted.is_some())
+        || world.deployments.values().any(|record| !record.job_versions.is_empty());
+    if scope.local_only || !has_jobs {
         return Ok(());
     }
-    let manifests = ReleaseStore(fleet).manifests(releases).await;
-    let Some(manifests) = Option::<Vec<_>>::from_iter(manifests) else { return Ok(()) };
-    let released = manifests.iter().flat_map(|manifest| manifest.services.keys());
-    let released = BTreeSet::from_iter(released.map(|key| key.to_lowercase()));
-    for record in cluster.retry(|| cluster.agent.project(cluster.project)).await?.deployments {
-        let is_removed = record.job_versions.iter().all(|job| job.stage == JobStage::Superseded);
-        if is_unselected(&record) && is_removed && !released.contains(&record.service) {
-            cluster.record(&Deployment { job_versions: Vec::new(), ..record }).await?;
+    let prunes = scope.prune && scope.services.is_empty();
+    let is_undefined =
+        |name: &str| !project.defined.iter().any(|key| key.eq_ignore_ascii_case(name));
+    for stored in cluster.retry(|| cluster.agent.project(cluster.project)).await?.deployments {
+        let mut record = stored.clone();
+        let versions = &mut record.job_versions;
+        let is_selected = world.jobs.contains_key(&stored.service);
+        if is_selected {
+            commit_versions(versions);
+        } else if prunes && stored.nodes.is_empty() && is_undefined(&stored.service) {
+            keep_completions(versions);
+            commit_versions(versions);
+        }
+        let is_removed = !is_selected
+            && !versions.is_empty()
+            && versions.iter().all(|job| job.stage == JobStage::Superseded);
+        if is_removed && !may_be_released(ReleaseStore(fleet), releases, &stored.service).await {
+            versions.clear();
+        }
+        if record != stored {
+            cluster.record(&record).await?;
         }
     }
     Ok(())
+}
+
+/// Whether one of the `releases` has the service, or cannot be read.
+async fn may_be_released(store: ReleaseStore<'_>, releases: &[ReleaseId], name: &str) -> bool {
+    store.manifests(releases).await.into_iter().any(|manifest| {
+        manifest.is_none_or(|saved| saved.services.keys().any(|key| key.eq_ignore_ascii_case(name)))
+    })
 }

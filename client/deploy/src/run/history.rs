@@ -144,9 +144,13 @@ fn default_number(
     let unrecorded = match runs::default_target(recorded, &state.releases) {
         Some(DefaultTarget::Resumed(number)) => return Some(number),
         Some(DefaultTarget::Finished(id, run)) => {
+            let role = match runs::is_finished(recorded, id) {
+                true => "the last one that did",
+                false => "the current one",
+            };
             output.notice(&format!(
-                "the last run ({}) did not finish, so release {}, the last one that did, is \
-                 restored; --to selects another",
+                "the last run ({}) did not finish, so release {}, {role}, is restored; --to \
+                 selects another",
                 run.operation.as_str(),
                 id.number
             ));

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::error::Failure;
-use api::types::{JobStage, JobVersion, ReleaseId, TaskState};
+use api::types::{Deployment, JobStage, JobVersion, ReleaseId, TaskState};
 use gossip::Level;
 use tokio::time::{Instant, sleep};
 
@@ -15,7 +15,10 @@ use self::keys::Keys;
 use super::cluster::{Cluster, POLL};
 use super::fleet::Fleet;
 use super::store::ReleaseStore;
-use crate::model::{Container, JobHistory, Kind, Project, Service, State, World, task_state};
+use crate::model::{
+    Container, JobHistory, Kind, Project, Service, State, World, commit_versions, is_committed,
+    task_state,
+};
 use crate::output::{all, combine};
 use crate::release::Manifest;
 
@@ -39,6 +42,7 @@ impl JobSurvey<'_> {
         world: &mut World,
     ) -> Result<(), Failure> {
         let cluster = self.cluster;
+        self.finish_commit(world).await?;
         let services = selected.iter().map(|key| &project.services[key]);
         let (jobs, servers): (Vec<_>, Vec<_>) =
             services.partition(|service| may_complete(service, project));
@@ -46,9 +50,11 @@ impl JobSurvey<'_> {
             let others = world.job_versions(&server.key).to_vec();
             world.jobs.insert(server.key.to_lowercase(), JobHistory { wanted: None, others });
         }
-        if jobs.is_empty()
-            || cluster.retry(|| cluster.agent.level()).await? < Some(Level::HISTORY.0)
-        {
+        if jobs.is_empty() {
+            self.share_keys(world).await;
+            return Ok(());
+        }
+        if cluster.retry(|| cluster.agent.level()).await? < Some(Level::HISTORY.0) {
             return Ok(());
         }
         let keys = Keys::read(self.fleet).await?;
@@ -59,14 +65,57 @@ impl JobSurvey<'_> {
                 identify(version, service, world, &keys);
             }
             mark_stopped(&versions, world);
-            let id = keys.id(&service.version);
-            let wanted = JobVersion { id, mode: service.mode(), ..JobVersion::default() };
+            let wanted = JobVersion {
+                id: keys.id(&service.version),
+                sidecar: !service.shares.is_empty(),
+                mode: service.mode(),
+                ..JobVersion::default()
+            };
             let mut history = JobHistory::open(versions, wanted, self.restores);
-            history.wanted.iter_mut().for_each(|wanted| forget_lost_tasks(wanted, service, world));
+            if let Some(wanted) = &mut history.wanted {
+                forget_lost_tasks(wanted, service, world);
+                self.forget_doubtful_exits(wanted, service, world).await?;
+            }
             self.check_keys(service, &history, &keys)?;
             world.jobs.insert(service.key.to_lowercase(), history);
         }
         if self.is_dry_run { Ok(()) } else { keys.replicate().await }
+    }
+
+    /// Gives new managers the keys of the jobs that this run leaves out, as it gives them the releases.
+    async fn share_keys(&self, world: &World) {
+        let has_jobs = world.deployments.values().any(|record| !record.job_versions.is_empty());
+        let replicate = async { Keys::read(self.fleet).await?.replicate().await };
+        if has_jobs
+            && !self.is_dry_run
+            && let Err(failure) = replicate.await
+        {
+            self.cluster.output.warn(&failure);
+        }
+    }
+
+    /// Commits the versions of a run that was interrupted just after it had recorded its release.
+    async fn finish_commit(&self, world: &mut World) -> Result<(), Failure> {
+        let records = world.deployments.values_mut();
+        let open = Vec::from_iter(records.filter(|record| !is_committed(&record.job_versions)));
+        let Some(id) = self.release.filter(|_| !open.is_empty()) else { return Ok(()) };
+        // A deployment from files is the remedy for a lost release, so it must work without one.
+        let Ok(manifest) = ReleaseStore(self.fleet).manifest(id).await else { return Ok(()) };
+        let keys = Keys::read(self.fleet).await?;
+        for Deployment { service, job_versions: versions, .. } in open {
+            let saved = manifest.services.iter().find(|(key, _)| key.eq_ignore_ascii_case(service));
+            let agrees_with_release = |version: &JobVersion| {
+                let is_saved =
+                    saved.is_some_and(|(_, own)| keys.matches(&version.id, &own.version));
+                keys.can_read(&version.id) && version.current == is_saved
+            };
+            let mut deciding =
+                versions.iter().filter(|job| job.current || job.stage == JobStage::Deployed);
+            if deciding.all(agrees_with_release) {
+                commit_versions(versions);
+            }
+        }
+        Ok(())
     }
 
     async fn recorded(&self, service: &Service, world: &World, keys: &Keys<'_>) -> Vec<JobVersion> {
@@ -104,6 +153,43 @@ impl JobSurvey<'_> {
             Ok(())
         });
         all(waits).await.map(drop)
+    }
+
+    /// Drops the completions that would remove a working server, and that may have been failures to
+    /// start. A version is current once a run has seen its replicas ready.
+    async fn forget_doubtful_exits(
+        &self,
+        wanted: &mut JobVersion,
+        service: &Service,
+        world: &World,
+    ) -> Result<(), Failure> {
+        let has_predecessor = world.all_containers().any(|old| {
+            old.service == service.key
+                && !old.is_failing()
+                && old.version.as_ref() != Some(&service.version)
+        });
+        let is_attempted = wanted.stage == JobStage::Attempted;
+        let record = world.deployments.get(&service.key.to_lowercase());
+        let is_unproven = is_attempted || record.is_some_and(|record| record.unfinished);
+        if service.kind != Kind::Server
+            || wanted.tasks.is_empty()
+            || !is_unproven
+            || !has_predecessor
+        {
+            return Ok(());
+        }
+        let has_agent_check = self.cluster.has_agent_check(&service.key).await?;
+        let was_ready = wanted.current;
+        wanted.tasks.retain(|id, task| match find(world, id) {
+            _ if task.state != TaskState::Completed => true,
+            None => !is_attempted,
+            Some(container) => {
+                let has_check = has_agent_check || !container.check_time.is_zero();
+                (was_ready || !has_check)
+                    && container.time_to_success() >= Some(service.monitor_time())
+            }
+        });
+        Ok(())
     }
 
     /// Says so if the completed version cannot be compared with the wanted one.

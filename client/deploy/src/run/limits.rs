@@ -9,20 +9,25 @@ use gossip::{Body as _, NodeId, Record};
 
 use crate::model::ServicePlan;
 
-/// Room for what the agent limits itself: the IDs of replicas and standbys, and the ranks of data.
-const LISTS_BYTES: usize = 8 << 10;
+/// Room for a record's revision, counts and failover settings. The agent drops its optional lists
+/// if they do not fit.
+const SETTINGS_BYTES: usize = 96;
+/// A node's ID and a short container ID.
+const STANDBY_BYTES: usize = 29;
 
 /// Refuses a service whose placement cannot be recorded.
 pub(super) fn check_placement(plan: &ServicePlan) -> Result<(), Failure> {
     let key = &plan.key;
     check_service_name(&plan.after.service)?;
+    let standbys = plan.standbys.kept.len() + plan.standbys.added.len();
+    let reserved = SETTINGS_BYTES + standbys * STANDBY_BYTES;
     for deployment in [&plan.during, &plan.after] {
         let draft = sample(deployment).draft();
         if draft.key.len() > Record::MAX_KEY {
             return Err(Failure::new(format!("the name of service {key} is too long"))
                 .hint(format!("keep PROJECT/SERVICE within {} bytes", Record::MAX_KEY)));
         }
-        let bytes = draft.value.map_or(0, |value| value.len()) + LISTS_BYTES;
+        let bytes = draft.value.map_or(0, |value| value.len()) + reserved;
         if bytes > Record::MAX_VALUE {
             return Err(Failure::new(format!("the placement of {key} does not fit into a record"))
                 .because_of(format!("it needs {bytes} bytes; the limit is {}", Record::MAX_VALUE))

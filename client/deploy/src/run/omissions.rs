@@ -25,7 +25,7 @@ pub(super) fn notices(
         .map(|node| format!("{} is down, so the plan leaves it out", node.name))
         .collect();
     for planned in plan.waves.iter().flatten() {
-        // An interrupted scale-down leaves a drain that cannot be told from a manual one.
+        // The drain is manual or, below protocol level 6, that of an interrupted run.
         let inventories = world.nodes.values().flat_map(|node| &node.inventory);
         let drained = inventories.flat_map(|host| &host.containers).filter(|container| {
             container.draining && container.service == planned.key && planned.steps.is_empty()

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use api::error::Failure;
-use api::types::{Dialect, Project as ProjectRecord, ReleaseId, RunHistory, ServiceRequest};
+use api::types::{Dialect, Project as ProjectRecord, ReleaseId, Run, RunHistory, ServiceRequest};
 use serde_json::Value;
 
 use super::checkout::Checkout;
@@ -232,8 +232,12 @@ impl Prepared {
 
     /// The release that `stack rollback` restores if this run fails.
     pub(super) fn last_finished(&self) -> Option<&ReleaseId> {
-        let recorded = self.history.as_ref().map_or(&[][..], |history| &history.runs);
-        runs::last_finished(recorded, &self.record.releases)
+        runs::last_finished(self.runs(), &self.record.releases)
+    }
+
+    /// The recorded runs, oldest first.
+    pub(super) fn runs(&self) -> &[Run] {
+        self.history.as_ref().map_or(&[], |history| &history.runs)
     }
 
     /// Gives a host the images and files of the containers that it will create.

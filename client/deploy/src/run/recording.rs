@@ -8,7 +8,7 @@ use super::input::{Input, UpOptions};
 use super::journal::{Intent, Journal};
 use super::prepare::Prepared;
 use crate::output::Output;
-use crate::release::Operation;
+use crate::release::{Operation, runs};
 
 /// Records a command whose first steps precede [`up`](crate::up), such as reading the files.
 /// `command` must pass on the options that it gets.
@@ -53,11 +53,14 @@ pub(super) fn intent(prepared: &Prepared, input: &Input, staged: &[ReleaseId]) -
         unfinished_release: None,
     };
     // An equal release replaces the last finished one, and is then finished too.
-    let replaces_finished = prepared.last_finished().is_some_and(|id| !staged.contains(id));
+    let mut original = prepared.last_finished().filter(|id| !staged.contains(id));
     if let Some(Operation::Rollback(number)) = input.replay.as_ref().map(|replay| &replay.operation)
     {
         intent.target = *number;
-    } else if !replaces_finished && staged != intent.releases {
+        original = intent.releases.iter().find(|id| Some(id.number) == *number);
+    }
+    let is_finished = original.is_some_and(|id| runs::is_finished(prepared.runs(), id));
+    if !is_finished && staged != intent.releases {
         intent.unfinished_release = staged.last().map(|id| id.digest.clone());
     }
     intent

@@ -17,7 +17,7 @@ use self::gate::Gate;
 use super::cluster::{POLL, is_backend_of};
 use super::context::Run;
 use super::readiness::{Uptime, Verdict, as_backend};
-use crate::model::{Container, Kind, Service, State, digest};
+use crate::model::{Condition, Container, Kind, Service, State, digest};
 use crate::render::{Site, compose_file};
 
 /// What a wait requires, besides Docker's health.
@@ -56,12 +56,27 @@ pub(super) struct Replica<'a> {
     /// Whether the container has exited with 0, after which a prune may remove it.
     pub(super) has_completed: Cell<bool>,
     pub(super) has_failed: Cell<bool>,
+    /// How long a task that replaces a working server must run before it can complete. It must also
+    /// have been ready.
+    pub(super) probation: Cell<Option<Duration>>,
+    pub(super) was_ready: Cell<bool>,
 }
 
 impl<'a> Replica<'a> {
     pub(super) fn new(run: &'a Run<'a>, kind: Kind, container: Container) -> Self {
         let (uptime, gate, has_announced_wait, has_completed, has_failed) = Default::default();
-        Self { run, kind, container, uptime, gate, has_announced_wait, has_completed, has_failed }
+        Self {
+            run,
+            kind,
+            was_ready: Cell::new(container.condition() == Condition::Working),
+            container,
+            uptime,
+            gate,
+            has_announced_wait,
+            has_completed,
+            has_failed,
+            probation: Cell::new(None),
+        }
     }
 
     /// Creates a container on `node` without starting it.
@@ -152,8 +167,7 @@ impl<'a> Replica<'a> {
         if !self.container.check_time.is_zero() {
             return Ok(true);
         }
-        let detail = self.run.cluster.service(&self.container.service).await?;
-        Ok(detail.is_some_and(|detail| matches!(detail.service.health, HealthGate::Check(_))))
+        self.run.cluster.has_agent_check(&self.container.service).await
     }
 
     /// Waits until a started container meets `goal`. If it fails instead, its log is printed.
@@ -183,7 +197,13 @@ impl<'a> Replica<'a> {
             }
             let waited = began.elapsed();
             let reason = match verdict {
-                Verdict::Ready => return Ok(()),
+                Verdict::Ready => {
+                    self.was_ready.set(self.was_ready.get() || goal.is_backend);
+                    if self.may_complete_after(Some(goal.stable)) {
+                        self.probation.set(None);
+                    }
+                    return Ok(());
+                }
                 Verdict::Completed => {
                     self.has_completed.set(true);
                     return Ok(());
@@ -211,20 +231,33 @@ impl<'a> Replica<'a> {
         }
     }
 
+    /// Whether an exit with 0 after this `runtime` can be a completion.
+    fn may_complete_after(&self, runtime: Option<Duration>) -> bool {
+        self.probation.get().is_none_or(|minimum| self.was_ready.get() && runtime >= Some(minimum))
+    }
+
     /// Judges Docker's state of the container. For a task, its agent says whether an exit with 0
     /// was a completion, also after a prune.
     async fn observe(&self, uptime: &mut Uptime, goal: Goal) -> Result<Verdict, Failure> {
         let Self { run, container, kind, .. } = self;
         let is_task = run.is_task(container);
         match run.host(container)?.inspect(&container.id).await {
-            Ok(seen) if is_task && seen.state == State::Exited(0) => {
+            Ok(seen)
+                if is_task
+                    && seen.state == State::Exited(0)
+                    && self.may_complete_after(seen.time_to_success()) =>
+            {
                 Ok(match run.confirm_completion(container, Some(*kind)).await? {
                     true => Verdict::Completed,
                     false => Verdict::Failed("was stopped, and exited with code 0".into()),
                 })
             }
             Ok(seen) => Ok(uptime.judge(&seen, *kind, goal.stable, Instant::now())),
-            Err(_) if is_task && run.confirm_completion(container, None).await? => {
+            Err(_)
+                if is_task
+                    && self.probation.get().is_none()
+                    && run.confirm_completion(container, None).await? =>
+            {
                 Ok(Verdict::Completed)
             }
             Err(failure) => Err(failure),

@@ -26,6 +26,7 @@ use crate::output::{all, combine};
 /// container needs its old dependencies.
 pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<(), Failure> {
     if let Some(definitions) = &run.definitions {
+        definitions::report_replaced_lists(run, definitions).await;
         definitions::begin(definitions, updates).await;
     }
     let (mut failures, mut kept, mut deferred) =
@@ -48,8 +49,9 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
         kept.extend(definition.map(|definition| (update.plan.key.to_lowercase(), definition)));
         let is_exclusive = !update.service.mounts.is_empty() || update.service.exclusive.is_some();
         may_restore_orphans &= outcome.failures.is_empty() || !is_exclusive;
+        let restored = update.restore_deployment(&outcome).await;
         failures.extend(outcome.failures);
-        failures.extend(update.restore_deployment(&outcome.kept).await.err());
+        failures.extend(restored.err());
         deferred.extend(outcome.has_deferred_removal.then_some(*update));
     }
     // A service that has not returned may still need the new containers of the others.
@@ -190,18 +192,27 @@ impl<'a> Update<'a> {
         self.run.prepared.world.pins.get(&self.plan.key.to_lowercase()).map(String::as_str)
     }
 
-    /// Restores the counts, unless new containers are `kept`. The record keeps the nodes on which
+    /// Restores the counts, unless new containers are kept. The record keeps the nodes on which
     /// the run may have written data.
-    async fn restore_deployment(&self, kept: &[Container]) -> Result<(), Failure> {
+    async fn restore_deployment(&self, outcome: &Outcome) -> Result<(), Failure> {
         if self.run.definitions.is_none() || self.phase.get() == Phase::Pending {
             return Ok(());
         }
         let during = self.interim_record();
-        if !kept.is_empty() {
+        if !outcome.kept.is_empty() {
             return self.record(during).await;
         }
         let saved = self.run.prepared.world.deployments.get(&during.service);
         let Deployment { replicas, nodes, .. } = saved.cloned().unwrap_or_default();
-        self.record(Deployment { replicas, nodes, ..during }).await
+        let mut record = Deployment { replicas, nodes, ..during };
+        if outcome.failures.is_empty() {
+            record.unfinished = self.was_unfinished();
+            // The record of a service that the run has added must be empty to be compacted.
+            if record.nodes.is_empty() && record.data.is_empty() && record.replaced.is_empty() {
+                record.slots.clear();
+                record.disposable.clear();
+            }
+        }
+        self.record(record).await
     }
 }

@@ -19,7 +19,7 @@ use super::store::ReleaseStore;
 use crate::concurrent::join_all;
 use crate::files::saved::{Blobs, SavedFiles};
 use crate::model::{Service, Source, random_hex};
-use crate::release::{self, Manifest, Operation, Release, Replay, SavedService};
+use crate::release::{self, Manifest, Operation, Release, Replay, SavedService, runs};
 
 /// Says where a deployment from files stores its secrets.
 pub(super) fn announce(cluster: &Cluster<'_>, prepared: &Prepared, input: &Input) {
@@ -245,7 +245,8 @@ fn untouched(prepared: &Prepared, input: &Input, current: Option<&Manifest>) -> 
     let Prepared { project, existing, scope, plan, bundles, .. } = prepared;
     let mut keys = project.defined.clone();
     // An edit of a release must not adopt the services that an unfinished deployment has added.
-    for name in existing.iter().filter(|_| input.replay.is_none()) {
+    let adopts = input.replay.is_none() || !runs::may_have_added_services(prepared.runs());
+    for name in existing.iter().filter(|_| adopts) {
         let matches = |key: &str| key.eq_ignore_ascii_case(name);
         let is_pruned = plan.orphans.iter().any(|orphan| matches(&orphan.key));
         if !is_pruned && !keys.iter().any(|key| matches(key)) {

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use api::client::Client;
 use api::error::Failure;
-use api::types::{Deployment, Failover, JobStage, Project, RunOperation, ServiceRequest};
+use api::types::{Project, RunOperation, ServiceRequest};
 use compose::OnFailure;
 
 use super::cluster::Cluster;
-use super::completions::forget_removed;
+use super::completions::commit_jobs;
 use super::context::Run;
 use super::definitions::Definitions;
 use super::input::{Input, UpOptions};
@@ -28,7 +28,7 @@ use crate::agent::Fenced;
 use crate::concurrent::join_all;
 use crate::host::System;
 use crate::host::lease::with_leases;
-use crate::model::{Orphan, keep_completions};
+use crate::model::Orphan;
 use crate::output::{Output, Stream, all, combine, wrap};
 use crate::plan;
 use crate::plan::replaced::vacated;
@@ -126,9 +126,9 @@ async fn plan_and_execute(
         let saved = Box::pin(saving::commit(cluster, &prepared, &record)).await;
         let message = format!("{name} is updated, but its release may not be recorded");
         saved.map_err(|cause| wrap(message, cause, RETRY))?;
-        if let Err(failure) = Box::pin(forget_removed(cluster, &prepared, &record.releases)).await {
-            output.warn(&failure);
-        }
+        let committed = Box::pin(commit_jobs(cluster, &prepared, &record.releases)).await;
+        let message = format!("{name} is updated, but its jobs may not be recorded");
+        committed.map_err(|cause| wrap(message, cause, RETRY))?;
         failures.extend(run.tolerated.take());
         combine(failures)
             .map_err(|cause| wrap(format!("{name} is only partly deployed"), cause, RETRY))?;
@@ -282,7 +282,7 @@ async fn apply_initial(run: &Run<'_>) -> Result<(), Failure> {
     run.forget_sidecar_tasks().await?;
     definitions.undrain_held(world).await?;
     for orphan in plan.orphans.iter().filter(|orphan| orphan.early) {
-        unlist_standbys(run, orphan).await?;
+        announce_removal(run, orphan).await?;
         all(orphan.containers.iter().map(|container| run.park(container))).await?;
         definitions.remove(&orphan.key).await?;
     }
@@ -302,13 +302,17 @@ async fn apply_initial(run: &Run<'_>) -> Result<(), Failure> {
     definitions.define_all(due.map(|(_, wanted)| wanted)).await
 }
 
-/// Keeps the agents from starting an orphan's standbys. Those that run keep their traffic.
-async fn unlist_standbys(run: &Run<'_>, orphan: &Orphan) -> Result<(), Failure> {
-    let saved = run.prepared.world.deployments.get(&orphan.key.to_lowercase());
-    let Some(saved @ Deployment { failover: Some(old), .. }) = saved else { return Ok(()) };
-    let failover = Some(Failover { standbys: Vec::new(), updating: true, ..old.clone() });
-    run.cluster.record(&Deployment { failover, ..saved.clone() }).await?;
-    run.cluster.settle().await
+/// Marks an orphan's record as unfinished, and keeps the agents from starting its standbys. Those
+/// that run keep their traffic.
+async fn announce_removal(run: &Run<'_>, orphan: &Orphan) -> Result<(), Failure> {
+    let Some(mut record) = run.saved_record(&orphan.key) else { return Ok(()) };
+    record.unfinished = true;
+    if let Some(failover) = &mut record.failover {
+        failover.standbys.clear();
+        failover.updating = true;
+    }
+    run.cluster.record(&record).await?;
+    if record.failover.is_some() { run.cluster.settle().await } else { Ok(()) }
 }
 
 /// Removes the orphans, and everything that was kept for a rollback.
@@ -316,7 +320,7 @@ async fn commit(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<(), Failure> {
     let Prepared { fleet, plan, scope, world, .. } = run.prepared;
     all(updates.iter().map(|update| update.conclude(Ending::Commit))).await?;
     let remaining = plan.orphans.iter().filter(|orphan| !orphan.early);
-    all(remaining.map(|orphan| unlist_standbys(run, orphan))).await?;
+    all(remaining.map(|orphan| announce_removal(run, orphan))).await?;
     let old = updates.iter().flat_map(|update| update.old().chain(update.garbage()));
     let orphaned = plan.orphans.iter().flat_map(|orphan| &orphan.containers);
     // A renamed service may share a proxy's route with its orphan.
@@ -330,15 +334,8 @@ async fn commit(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<(), Failure> {
     let Some(definitions) = &run.definitions else { return Ok(()) };
     for orphan in &plan.orphans {
         definitions.remove(&orphan.key).await?;
-        if let Some(deployment) = world.deployments.get(&orphan.key.to_lowercase()) {
-            let mut record = vacated(deployment, world);
-            // Undoing an unfinished run is no change of the jobs that it has added.
-            let versions = &deployment.job_versions;
-            if scope.is_rollback && versions.iter().all(|job| job.stage != JobStage::Deployed) {
-                record.job_versions.clone_from(versions);
-                keep_completions(&mut record.job_versions);
-            }
-            run.cluster.record(&record).await?;
+        if let Some(saved) = run.saved_record(&orphan.key) {
+            run.cluster.record(&vacated(&saved, world)).await?;
         }
     }
     definitions.finish_lists(&definitions.selected(scope, plan)).await?;

@@ -194,14 +194,14 @@ impl<'a> Update<'a> {
         }
         self.each(&self.tasks, |task| async move {
             let Some(new) = task.new.get() else { return Ok(()) };
-            // A job that Docker has restarted may be between two crashes.
-            let has_crashed = self.service.kind != Kind::Server && new.container.restarts > 0;
+            // A container that Docker has restarted may be between two crashes.
+            let has_crashed = new.container.restarts > 0
+                && (self.service.kind != Kind::Server || self.was_unfinished());
             let is_proven = new.was_started() && !has_crashed;
             if task.step.old.is_none() && (is_proven || new.has_check().await?) {
                 return Ok(());
             }
-            new.wait_until(self.goal(self.monitor_time())).await?;
-            self.record_proven_task(new).await
+            new.wait_until(self.goal(self.service.monitor_time())).await
         })
         .await
     }
@@ -425,8 +425,11 @@ impl<'a> Update<'a> {
     async fn start_without_traffic(&self, task: &Task<'a>) -> Result<(), Failure> {
         self.start(task).await?;
         let Some(new) = task.new.get() else { return Ok(()) };
-        let stable =
-            if new.container.check_time.is_zero() { self.monitor_time() } else { Duration::ZERO };
+        let stable = if new.container.check_time.is_zero() {
+            self.service.monitor_time()
+        } else {
+            Duration::ZERO
+        };
         new.wait_until(Goal { is_backend: false, ..self.goal(stable) }).await
     }
 
@@ -453,16 +456,14 @@ impl<'a> Update<'a> {
         let (Some(old), Some(new)) = (task.unparked_old(), task.new.get()) else {
             return self.retire(task).await;
         };
-        let is_monitored = !new.has_check().await?;
-        if is_monitored {
-            new.wait_until(self.goal(self.monitor_time())).await?;
+        if !new.has_check().await? {
+            new.wait_until(self.goal(self.service.monitor_time())).await?;
         }
         task.has_touched_old.set(true);
         self.move_pin().await?;
         self.run.drain(old).await?;
         new.wait_until(self.goal(Duration::ZERO)).await?;
-        self.run.park(old).await?;
-        if is_monitored { self.record_proven_task(new).await } else { Ok(()) }
+        self.run.park(old).await
     }
 
     async fn move_pin(&self) -> Result<(), Failure> {
@@ -483,10 +484,6 @@ impl<'a> Update<'a> {
         let may_recover = self.service.kind == Kind::Job || self.is_additive();
         Goal { stable, is_backend: true, may_recover }
     }
-
-    fn monitor_time(&self) -> Duration {
-        self.service.deploy.update.monitor.unwrap_or(DEFAULT_MONITOR)
-    }
 }
 
 impl Task<'_> {
@@ -495,6 +492,3 @@ impl Task<'_> {
         self.step.old.as_ref().filter(|old| !old.parked || old.state == State::Running)
     }
 }
-
-/// Swarm's default for `update_config.monitor`.
-const DEFAULT_MONITOR: Duration = Duration::from_secs(5);

@@ -5,7 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::time::Duration;
+use std::sync::LazyLock;
+use std::time::{Duration, UNIX_EPOCH};
 
 use api::compose::{SERVICE, STANDBY};
 use serde_json::{Value, json};
@@ -59,6 +60,8 @@ pub(super) struct Container {
     pub(super) spec: Rc<Spec>,
     pub(super) restart_policy: String,
     pub(super) behaviour: Behaviour,
+    /// How long it runs, if it finishes.
+    pub(super) work_time: Duration,
     pub(super) started: Option<Instant>,
     pub(super) stopped: Option<Instant>,
     pub(super) is_paused: bool,
@@ -87,7 +90,13 @@ impl Container {
 
     /// A text that differs for each start.
     pub(super) fn started_at(&self) -> String {
-        format!("{:?}", self.started)
+        timestamp(self.started)
+    }
+
+    fn finished_at(&self, now: Instant) -> String {
+        let is_done = self.status(now) == Status::Exited(0);
+        let done = self.started.map(|started| started + self.work_time).filter(|_| is_done);
+        timestamp(self.stopped.or(done))
     }
 
     pub(super) fn page(&self) -> &str {
@@ -101,7 +110,7 @@ impl Container {
         };
         let is_in_backoff = uptime.as_millis() % CRASH_PERIOD.as_millis() >= CRASH_TIME.as_millis();
         match self.behaviour {
-            Behaviour::Finishes if uptime >= START_TIME => Status::Exited(0),
+            Behaviour::Finishes if uptime >= self.work_time => Status::Exited(0),
             Behaviour::Crashes if self.stopped.is_some_and(|end| end <= at) => Status::Exited(3),
             _ if self.stopped.is_some_and(|end| end <= at) => Status::Exited(137),
             Behaviour::Crashes if self.restart_policy == "no" && uptime >= CRASH_TIME => {
@@ -178,6 +187,7 @@ impl Container {
                 "Status": status,
                 "ExitCode": code,
                 "StartedAt": self.started_at(),
+                "FinishedAt": self.finished_at(now),
                 "Health": (*has_check && self.started.is_some()).then(|| json!({"Status": health})),
             },
             "Config": {
@@ -195,6 +205,14 @@ impl Container {
             "Mounts": Vec::from_iter(mounts),
         })
     }
+}
+
+/// A time as Docker prints it. The model's calendar starts shortly before the first call.
+fn timestamp(at: Option<Instant>) -> String {
+    static EPOCH: LazyLock<std::time::Instant> =
+        LazyLock::new(|| std::time::Instant::now() - super::FOREVER);
+    let Some(at) = at else { return "0001-01-01T00:00:00Z".into() };
+    humantime::format_rfc3339_nanos(UNIX_EPOCH + (at.into_std() - *EPOCH)).to_string()
 }
 
 /// The ID of the only image.
@@ -266,6 +284,7 @@ impl Docker {
             spec,
             restart_policy,
             behaviour,
+            work_time: START_TIME,
             started,
             stopped,
             is_paused: false,

@@ -127,6 +127,7 @@ fn failing(mut file: Value) -> Value {
 
 fn finish(task: &mut Container) {
     task.behaviour = Behaviour::Finishes;
+    task.work_time = task.started.expect("it has started").elapsed();
 }
 
 fn shut_down_cleanly(task: &mut Container) {

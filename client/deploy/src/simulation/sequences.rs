@@ -2,6 +2,7 @@
 
 mod lost_hosts;
 
+use api::types::{Deployment, ServiceRequest};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -90,5 +91,46 @@ fn pinned_service_with_a_repeated_slot_moves_to_an_empty_node() {
         let moved = up(&state, file("two", "h2")).await;
         assert_eq!(working(&moved.state), ["web two"], "{}", moved.output);
         assert_eq!(moved.state.records().pins["web"], "h2");
+    });
+}
+
+#[test]
+fn failed_addition_leaves_an_empty_record() {
+    with_paused_clock(async {
+        let failed = up(&State::new(), swarm(web("broken"))).await;
+        let empty =
+            Deployment { project: "shop".into(), service: "web".into(), ..Default::default() };
+        assert_eq!(failed.state.records().deployments["web"], empty);
+    });
+}
+
+#[test]
+fn manual_drain_outlasts_a_deployment_without_changes() {
+    with_paused_clock(async {
+        let deployed = up(&State::new(), web("one")).await.state;
+        let rolled_back = up(&deployed, web("broken")).await.state;
+        for mut state in [deployed, rolled_back] {
+            state.docker("h1").containers[0].drains.push((Instant::now(), true));
+            let again = up(&state, web("one")).await;
+            assert!(!again.has_changed && again.output.contains("is drained"), "{}", again.output);
+        }
+    });
+}
+
+#[test]
+fn rollback_to_a_scaled_release_keeps_a_service_that_was_applied_before() {
+    with_paused_clock(async {
+        let file = File::new(web("one"));
+        let mut state = run(&State::new(), Command::Save, &file, None).await.state;
+        let applied = ServiceRequest { name: "applied".into(), ..ServiceRequest::default() };
+        state.write(|records| _ = records.services.insert(applied.name.clone(), applied.into()));
+        for command in
+            [Command::ScaleTo("web", 3), Command::ScaleTo("web", 1), Command::Rollback(None)]
+        {
+            let outcome = run(&state, command, &file, None).await;
+            assert!(matches!(outcome.result, Some(Ok(()))), "{}", outcome.output);
+            state = outcome.state;
+        }
+        assert!(state.records().services.contains_key("applied"));
     });
 }

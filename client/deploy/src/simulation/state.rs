@@ -199,6 +199,9 @@ impl State {
         let pins: Vec<_> = unpinned
             .filter_map(|(key, _)| {
                 let backends = self.backends(key, self.local).into_iter();
+                let replaced = records.deployments.get(key).map(|record| &record.replaced);
+                let backends =
+                    backends.filter(|seen| replaced.is_none_or(|nodes| !nodes.contains(seen.node)));
                 let first = backends.min_by_key(|backend| backend.container.started)?;
                 Some((key.clone(), first.node.to_owned()))
             })
@@ -209,7 +212,10 @@ impl State {
                 retained.selects(container)
                     && (container.is_active(now) || container.stopped.is_some_and(is_recent))
             };
-            is_recent(retained.since) || self.containers().any(|(_, container)| is_user(container))
+            // A host that is down cannot confirm that its containers have stopped.
+            !self.down.is_empty()
+                || is_recent(retained.since)
+                || self.containers().any(|(_, container)| is_user(container))
         };
         if !pins.is_empty() || !records.retained.iter().all(is_needed) {
             let retained =

@@ -2,7 +2,7 @@
 
 use api::types::{JobVersion, TaskState};
 
-use crate::model::{JobHistory, Kind, Service, ServicePlan, State};
+use crate::model::{JobHistory, Kind, Service, ServicePlan, State, commit_versions};
 use crate::plan::simulation::Cluster;
 
 /// Lists the containers that have completed the wanted version of each job.
@@ -10,7 +10,7 @@ pub(super) fn record(cluster: &mut Cluster, has_finished: bool) {
     for job in cluster.project.services.values().filter(|service| service.kind != Kind::Server) {
         let recorded = cluster.world.jobs.remove(&job.key).unwrap_or_default().versions();
         let wanted = JobVersion { id: job.version.clone(), ..JobVersion::default() };
-        let mut history = JobHistory::open(recorded, wanted, false);
+        let mut history = JobHistory::open(recorded, wanted.clone(), false);
         for container in cluster.world.all_containers() {
             if container.service == job.key
                 && container.version.as_ref() == Some(&job.version)
@@ -20,7 +20,10 @@ pub(super) fn record(cluster: &mut Cluster, has_finished: bool) {
             }
         }
         if has_finished {
-            history.commit();
+            history.promote();
+            let mut versions = history.versions();
+            commit_versions(&mut versions);
+            history = JobHistory::open(versions, wanted, false);
         }
         cluster.world.jobs.insert(job.key.clone(), history);
     }

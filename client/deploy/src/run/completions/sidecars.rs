@@ -4,41 +4,44 @@
 //! must therefore leave the record before a new owner enters it, even if the run is then killed.
 
 use api::error::Failure;
-use api::types::JobVersion;
+use api::types::{Deployment, JobVersion};
 
-use crate::model::{New, Service};
+use crate::model::New;
 use crate::run::context::Run;
+use crate::run::prepare::Prepared;
 
 impl Run<'_> {
     /// Drops the outdated tasks of all sidecars, including those that the run does not select.
     pub(in crate::run) async fn forget_sidecar_tasks(&self) -> Result<(), Failure> {
-        let services = self.prepared.project.services.values();
-        for sidecar in services.filter(|service| !service.shares.is_empty()) {
-            let name = sidecar.key.to_lowercase();
-            if let Some(history) = self.jobs.borrow_mut().get_mut(&name) {
-                self.drop_outdated_tasks(sidecar, history.wanted.as_mut_slice());
-                self.drop_outdated_tasks(sidecar, &mut history.others);
-            }
-            let Some(saved) = self.prepared.world.deployments.get(&name) else { continue };
-            let mut record = saved.clone();
-            self.drop_outdated_tasks(sidecar, &mut record.job_versions);
-            if record != *saved {
+        for (name, history) in self.jobs.borrow_mut().iter_mut() {
+            self.drop_outdated_tasks(name, history.wanted.as_mut_slice());
+            self.drop_outdated_tasks(name, &mut history.others);
+        }
+        for (name, stored) in &self.prepared.world.deployments {
+            if let Some(record) = self.saved_record(name).filter(|record| record != stored) {
                 self.cluster.record(&record).await?;
             }
         }
         Ok(())
     }
 
-    /// Drops the tasks on the nodes on which `sidecar` gets a new owner.
-    pub(in crate::run) fn drop_outdated_tasks(
-        &self,
-        sidecar: &Service,
-        versions: &mut [JobVersion],
-    ) {
-        let world = &self.prepared.world;
-        let planned = self.prepared.plan.waves.iter().flatten();
+    /// A service's record from before the run, without its outdated tasks.
+    pub(in crate::run) fn saved_record(&self, key: &str) -> Option<Deployment> {
+        let mut record = self.prepared.world.deployments.get(&key.to_lowercase())?.clone();
+        self.drop_outdated_tasks(key, &mut record.job_versions);
+        Some(record)
+    }
+
+    /// Drops a sidecar's tasks on the nodes on which it gets a new owner. If the files do not name
+    /// its owners, any service may be one.
+    pub(in crate::run) fn drop_outdated_tasks(&self, key: &str, versions: &mut [JobVersion]) {
+        let Prepared { world, project, plan, .. } = self.prepared;
+        let service = project.services.values().find(|own| own.key.eq_ignore_ascii_case(key));
+        let owners = service.map(|service| &service.shares).filter(|owners| !owners.is_empty());
+        let planned = plan.waves.iter().flatten();
         let mut nodes = Vec::new();
-        for owner in planned.filter(|planned| sidecar.shares.contains(&planned.key)) {
+        for owner in planned.filter(|planned| owners.is_none_or(|keys| keys.contains(&planned.key)))
+        {
             let awaited = owner.steps.iter().filter_map(|step| match &step.new {
                 Some(New::Existing(container)) => Some(&**container),
                 _ => None,
@@ -48,7 +51,7 @@ impl Run<'_> {
             nodes.extend(unrecorded.map(|container| &container.node));
             nodes.extend(owner.creations());
         }
-        for version in versions {
+        for version in versions.iter_mut().filter(|version| version.sidecar) {
             version.tasks.retain(|_, task| task.node.iter().all(|node| !nodes.contains(&node)));
         }
     }

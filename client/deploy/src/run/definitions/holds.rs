@@ -31,6 +31,16 @@ impl Definitions<'_> {
         self.edit(key, remove_all).await
     }
 
+    /// Replaces the restrictions that an unfinished rollback has retained for a service's containers.
+    /// The agent does that only when the definition changes, so this adds a hold that matches nothing.
+    pub(in crate::run) async fn replace_retained(&self, key: &str) -> Result<(), Failure> {
+        if !self.cluster.has_retained(key).await? {
+            return Ok(());
+        }
+        self.hold(key, &self.run_id).await?;
+        self.release(key, &self.run_id).await
+    }
+
     /// Whether this run or an interrupted one holds any container of a service.
     pub(in crate::run) async fn has_holds(&self, key: &str) -> bool {
         let live = self.live.lock().await;

@@ -27,6 +27,7 @@ pub(super) fn adopt(
         id: keys.id(version),
         stage: JobStage::Deployed,
         current: true,
+        sidecar: !service.shares.is_empty(),
         mode: service.mode(),
         ..JobVersion::default()
     };

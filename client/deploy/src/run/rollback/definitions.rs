@@ -44,6 +44,20 @@ pub(super) async fn report_leftovers(run: &Run<'_>, definitions: &Definitions<'_
     }
 }
 
+/// Names the services that the run has added again while containers remained from before their removal.
+pub(super) async fn report_replaced_lists(run: &Run<'_>, definitions: &Definitions<'_>) {
+    for (name, record) in &run.prepared.world.deployments {
+        let was_removed = record.replicas == 0 && !definitions.saved.contains_key(name);
+        if was_removed && !record.containers.is_empty() && definitions.live(name).await.is_some() {
+            let nodes = some_of(&Vec::from_iter(record.containers.keys()));
+            run.output.notice(&format!(
+                "the rollback is partial: the containers of {name} that remain on {nodes} keep the \
+                 lists of the new files, in place of any that they had retained"
+            ));
+        }
+    }
+}
+
 async fn restore_networks(
     definitions: &Definitions<'_>,
     updates: &[&Update<'_>],

@@ -26,8 +26,7 @@ pub(super) async fn restore_orphans(run: &Run<'_>) -> Result<(), Failure> {
 
 /// Writes an orphan's saved record, with the copies of its pruned containers in their place.
 async fn restore_record(run: &Run<'_>, orphan: &Orphan) -> Result<(), Failure> {
-    let saved = run.prepared.world.deployments.get(&orphan.key.to_lowercase());
-    let Some(mut record) = saved.cloned() else { return Ok(()) };
+    let Some(mut record) = run.saved_record(&orphan.key) else { return Ok(()) };
     let copies = all(orphan.containers.iter().map(async |old| {
         let existing = run.host(old)?.containers(&old.service).await?;
         Ok(find(&existing, &old.id).map(|current| (old.short_id(), current.short_id())))

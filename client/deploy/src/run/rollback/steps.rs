@@ -180,6 +180,7 @@ impl<'a> Update<'a> {
     pub(super) async fn proven_new(&self, task: &Task<'a>) -> Result<Option<Container>, Failure> {
         let Some(new) = self.running_new(task).await? else { return Ok(None) };
         let replica = Replica::new(self.run, self.service.kind, new);
+        replica.probation.set(task.new.get().and_then(|new| new.probation.get()));
         replica.start(None).await?;
         let stable = proof_time(&replica.container);
         match replica.wait_until(Goal { stable, is_backend: false, may_recover: false }).await {

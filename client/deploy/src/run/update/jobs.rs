@@ -18,18 +18,17 @@ impl Update<'_> {
 
     /// Records a replica as a task before it starts, so that its completion outlasts this run.
     pub(super) async fn record_task(&self, new: &Replica<'_>) -> Result<(), Failure> {
-        if self.job_history().wanted.is_none() || self.replaces_working_server() {
+        if self.job_history().wanted.is_none() {
             return Ok(());
         }
-        self.list_task(&new.container);
-        self.repeat_record().await
-    }
-
-    /// Records the replacement of a working container as a task, once it has outlasted
-    /// `update_config.monitor`.
-    pub(super) async fn record_proven_task(&self, new: &Replica<'_>) -> Result<(), Failure> {
-        if self.job_history().wanted.is_none() || self.run.is_task(&new.container) {
-            return Ok(());
+        let is_proven =
+            self.run.is_task(&new.container) && new.was_started() && !self.was_unfinished();
+        if self.replaces_working_server() && !is_proven {
+            new.probation.set(Some(self.service.monitor_time()));
+            // Docker's state of an existing container does not show the result of an agent's check.
+            if new.was_started() && self.run.cluster.has_agent_check(&self.plan.key).await? {
+                new.was_ready.set(false);
+            }
         }
         self.list_task(&new.container);
         self.repeat_record().await
@@ -52,12 +51,16 @@ impl Update<'_> {
     /// Prepares the tasks for the run's last `record`.
     pub(super) fn conclude_tasks(&self, ending: Ending, record: &Deployment) {
         let world = &self.run.prepared.world;
+        let started = self.tasks.iter().filter_map(|task| task.new.get());
+        for failed in started.filter(|new| new.has_failed.get() && new.probation.get().is_some()) {
+            self.job_history().unlist(&failed.container);
+        }
         match (ending, world.jobs.get(&record.service)) {
             (Ending::Commit, Some(_)) => self.commit_tasks(record),
             (Ending::Rollback, Some(before)) => {
                 let mut history = self.job_history();
                 history.roll_back(before);
-                self.run.drop_outdated_tasks(self.service, &mut history.others);
+                self.run.drop_outdated_tasks(&self.plan.key, &mut history.others);
             }
             (Ending::Pause, _) | (_, None) => {}
         }
@@ -85,11 +88,11 @@ impl Update<'_> {
                 remaining.contains(id) || keeps_completed && task.state == TaskState::Completed
             });
         }
-        history.commit();
+        history.promote();
     }
 
-    /// Whether a new container takes over from one that serves. An exit with 0 then fails the
-    /// update, or a version that only prints its usage would take the service down.
+    /// Whether a new container takes over from one that serves. An early exit with 0 then fails
+    /// the update, or a version that only prints its usage would take the service down.
     fn replaces_working_server(&self) -> bool {
         let mut old = self.plan.steps.iter().flat_map(|step| &step.old);
         self.service.kind == Kind::Server

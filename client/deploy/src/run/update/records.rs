@@ -6,6 +6,8 @@
 //! | While the contract switches | None | Yes |
 //! | After the last step | The new ones | Yes |
 //! | At the end of the run | Those of the version that serves | No |
+//!
+//! `unfinished` is set before the first step too, but only a commit or a full rollback clears it.
 
 use std::cell::{Cell, RefCell};
 
@@ -56,6 +58,12 @@ impl Update<'_> {
         self.record(latest.unwrap_or_else(|| self.interim_record())).await
     }
 
+    /// Whether an earlier run has left the service unfinished.
+    pub(in crate::run) fn was_unfinished(&self) -> bool {
+        let saved = self.run.prepared.world.deployments.get(&self.plan.after.service);
+        saved.is_some_and(|saved| saved.unfinished)
+    }
+
     /// The record for the time in which containers change.
     pub(in crate::run) fn interim_record(&self) -> Deployment {
         let mut record = self.plan.during.clone();
@@ -87,6 +95,7 @@ impl Update<'_> {
         self.job_history().promote();
         let (replicas, interim) = (self.replicas(), self.interim_record().failover);
         let mut record = Deployment { failover: interim.clone(), ..self.plan.after.clone() };
+        record.unfinished = self.plan.during.unfinished;
         add_ids(&mut record.containers, &replicas);
         give_up_slots(&mut record, self.plan);
         if self.plan.changes_failover() && !self.has_abandoned_tasks() {
@@ -99,6 +108,11 @@ impl Update<'_> {
             self.drain_standbys(&Vec::from_iter(self.plan.standbys.old())).await?;
         }
         if let Some(wanted) = definitions.wanted.get(&self.plan.key.to_lowercase()) {
+            if wanted.one_replica && self.only_node().is_none() {
+                // An agent would otherwise pin the service to a replica that this run gives up.
+                self.record(record.clone()).await?;
+                all(self.old().map(|old| self.run.cluster.await_removal(old))).await?;
+            }
             self.run.define_on(wanted, self.only_node()).await?;
         }
         self.record(record).await
@@ -112,6 +126,11 @@ impl Update<'_> {
         let Some(mut record) = latest.or(interrupted) else { return Ok(()) };
         let mut failures = Vec::new();
         let failover = if ending == Ending::Commit && !self.has_abandoned_tasks() {
+            if let Some(definitions) =
+                self.run.definitions.as_ref().filter(|_| self.was_unfinished())
+            {
+                definitions.replace_retained(&self.plan.key).await?;
+            }
             // Until a replica has replaced it, each plan warns of the data on removed nodes.
             if !record.nodes.is_empty() && self.run.prepared.plan.blocked.is_empty() {
                 record.lost_data.clear();
@@ -148,6 +167,12 @@ impl Update<'_> {
         // An agent stops these at once, which no rollback could undo.
         if ending != Ending::Rollback {
             give_up(&mut record, &self.plan.given_up);
+        }
+        if ending == Ending::Commit {
+            // An earlier run may have drained a replica that this one cannot reach.
+            let world = &self.run.prepared.world;
+            record.unfinished =
+                self.was_unfinished() && record.nodes.keys().any(|node| world.is_down(node));
         }
         self.conclude_tasks(ending, &record);
         self.record(record).await?;

@@ -9,8 +9,8 @@ use super::stack::{ADDRESSES, DATABASES, JOBS, SERVERS, Setting, Stack};
 /// The number of operations in a history. A command and its fault count as one.
 const OPERATIONS: usize = 30;
 const NEW_HOSTS: [&str; 3] = ["h6", "h5", "h4"];
-/// Parts of the names of the steps at which faults strike. All come before a release is recorded.
-const STEPS: [&str; 9] = [
+/// Parts of the names of the steps at which faults strike.
+const STEPS: [&str; 10] = [
     ": Start ",
     ": Start ",
     ": Stop ",
@@ -20,6 +20,7 @@ const STEPS: [&str; 9] = [
     "agent: apply",
     "agent: drain",
     "agent: record web",
+    "agent: record the project",
 ];
 
 struct Generator {
@@ -84,7 +85,9 @@ impl Generator {
             ([.., Event::KillAt(..) | Event::ErrorAt(..), _], 0..35) => Some(Event::Rollback),
             ([.., Event::KillAt(..) | Event::ErrorAt(..), failed], 35..45) => Some(failed.clone()),
             ([_, .., Event::Deploy(_)], 80..) => Some(Event::Rollback),
-            ([.., Event::Rollback], 70..) => self.files.last().cloned().map(Event::Deploy),
+            ([.., Event::Rollback], 70..) | ([.., Event::Remove], _) => {
+                self.files.last().cloned().map(Event::Deploy)
+            }
             _ => None,
         }
     }
@@ -95,7 +98,8 @@ impl Generator {
             45..53 => Event::Rollback,
             53..58 => Event::RollbackBy(self.pick(&[0, 1, 2])),
             58..83 => Event::Scale(self.server(), self.pick(&[0, 1, 1, 1, 2, 2, 2, 3])),
-            83..94 => Event::Rebalance,
+            83..92 => Event::Rebalance,
+            92..94 => Event::Remove,
             _ => {
                 let node = self.member();
                 self.repairs.push(Event::Undrain(node));

@@ -81,10 +81,6 @@ impl Exit {
             Self::Refused
         }
     }
-
-    pub(super) fn has_saved(self) -> bool {
-        matches!(self, Self::Succeeded | Self::PartlyDeployed)
-    }
 }
 
 impl Observation {

@@ -13,7 +13,7 @@ use self::data::Data;
 use self::jobs::Jobs;
 use self::releases::Releases;
 use super::event::Event;
-use super::observation::{Exit, Observation};
+use super::observation::{Exit, Observation, Server};
 use super::stack::Stack;
 
 /// A broken promise.
@@ -31,6 +31,8 @@ pub(super) struct Run<'a> {
     /// The fault that has struck it.
     pub(super) disturbance: Option<Event>,
     pub(super) exit: Exit,
+    /// Whether it has reached the point at which its release is the current one.
+    pub(super) has_saved: bool,
     pub(super) output: &'a str,
 }
 
@@ -41,6 +43,8 @@ pub(super) struct Oracle {
     /// Whether the previous event has deployed a file in full.
     is_fresh: bool,
     before: Observation,
+    /// The databases that ran on a host when it failed.
+    stranded: Vec<Server>,
     releases: Releases,
     jobs: Jobs,
     data: Data,
@@ -63,6 +67,9 @@ impl Oracle {
     }
 
     pub(super) fn judge_command(&mut self, run: &Run<'_>, after: Observation) -> Verdict {
+        if *run.event == Event::Remove {
+            return self.judge_removal(run, after);
+        }
         let target = self.target(run.event);
         self.check_exit(run, target.as_ref())?;
         let target = target.unwrap_or_default();
@@ -75,6 +82,7 @@ impl Oracle {
         self.jobs.follow(run, &target, &after)?;
         self.data.follow(run, &target, &after)?;
         self.follow_files(run, target);
+        self.stranded.retain(|old| !self.is_fresh || after.down.contains(old.node));
         self.check_state(after)
     }
 
@@ -85,7 +93,17 @@ impl Oracle {
         if let Event::HostRemoved(node) = event {
             self.data.give_up(node);
         }
+        let is_stranded = |old: &mut Server| old.volume.is_some() && after.down.contains(old.node);
+        self.stranded.extend(self.before.servers.extract_if(.., is_stranded));
         jobs::check_idle(&after)?;
+        self.check_state(after)
+    }
+
+    /// `stack rm` leaves only the data.
+    fn judge_removal(&mut self, run: &Run<'_>, after: Observation) -> Verdict {
+        let is_gone = after.servers.is_empty() && after.releases.is_empty();
+        require(run.exit == Exit::Succeeded && is_gone, "a removed stack is gone", &after.servers)?;
+        *self = Self { data: std::mem::take(&mut self.data), ..Self::default() };
         self.check_state(after)
     }
 
@@ -96,18 +114,21 @@ impl Oracle {
             return require(exit == Exit::Refused, "a command needs its release", &exit);
         };
         let is_unsettled = self.files.len() > 1;
+        let has_error = matches!(run.disturbance, Some(Event::ErrorAt(..)));
+        // A rollback keeps the replacement of a container that does not work.
+        let may_keep_new = is_unsettled || matches!(run.disturbance, Some(Event::Unhealthy(_)));
         let is_excused = match exit {
             Exit::Succeeded => {
                 let broken = target.broken_service().filter(|key| run.event.deploys(key));
                 return require(broken.is_none(), "a bad file fails", &broken);
             }
-            _ if run.disturbance.is_some() => true,
-            Exit::Killed => false,
+            Exit::Killed => matches!(run.disturbance, Some(Event::KillAt(..))),
+            Exit::Refused | Exit::RolledBack | Exit::Unfinished if has_error => true,
             Exit::PartlyDeployed => self.data.is_unreachable(target, &self.before),
             Exit::Refused if self.data.is_ambiguous(run, target, &self.before) => true,
             Exit::Refused => is_unsettled && !run.event.deploys_all(),
             Exit::RolledBack => target.broken_service().is_some(),
-            Exit::Unfinished => target.broken_service().is_some() && is_unsettled,
+            Exit::Unfinished => target.broken_service().is_some() && may_keep_new,
         };
         require(is_excused, "a command fails only for a documented reason", &exit)
     }
@@ -115,7 +136,8 @@ impl Oracle {
     fn follow_files(&mut self, run: &Run<'_>, target: Stack) {
         self.is_fresh = run.exit == Exit::Succeeded && run.event.deploys_all();
         match run.exit {
-            Exit::Refused | Exit::RolledBack => {}
+            Exit::Refused => {}
+            Exit::RolledBack if !run.output.contains("the rollback is partial") => {}
             Exit::Succeeded if self.is_fresh || self.files.len() == 1 => self.files = vec![target],
             // A single entry would mean that the file is deployed in full.
             _ if self.files.is_empty() => self.files = vec![target.clone(), target],
@@ -124,7 +146,7 @@ impl Oracle {
     }
 
     fn check_state(&mut self, observation: Observation) -> Verdict {
-        servers::check_versions(&self.files, &observation)?;
+        servers::check_versions(&self.files, &self.stranded, &observation)?;
         access::check(&self.files, &observation)?;
         self.data.check_traffic(&self.files, &observation)?;
         self.before = observation;

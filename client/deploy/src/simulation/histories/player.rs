@@ -79,6 +79,9 @@ impl Player {
             }
             Event::Scale(key, count) => Command::ScaleTo(key, count),
             Event::Rebalance => Command::Rebalance,
+            Event::Remove if self.state.down.is_empty() && self.disturbance.is_none() => {
+                Command::Remove
+            }
             Event::Vacate(node) if hosts::can_drain(&self.state, node) => Command::VacateNode(node),
             Event::KillAt(..) | Event::ErrorAt(..) | Event::Unhealthy(_) => {
                 self.disturbance = Some(event.clone());
@@ -97,7 +100,8 @@ impl Player {
     async fn run(&mut self, event: &Event, command: Command) -> Option<Verdict> {
         let target = self.oracle.target(event);
         let file = target.unwrap_or_else(|| Stack::new(&[])).file();
-        if !event.deploys_all() && !has_definitions(&self.state, &file) {
+        let is_edit = !event.deploys_all() && *event != Event::Remove;
+        if is_edit && !has_definitions(&self.state, &file) {
             return None;
         }
         let mut disturbance = self.disturbance.take();
@@ -109,6 +113,11 @@ impl Player {
         }
         let exit = Exit::new(&outcome);
         self.playback.exits.push(exit);
+        let has_saved = matches!(exit, Exit::Succeeded | Exit::PartlyDeployed)
+            || matches!(exit, Exit::Killed | Exit::Unfinished)
+                && disturbance.is_some()
+                && outcome.state.records().project.releases
+                    != self.state.records().project.releases;
         self.state = outcome.state;
         self.heal();
         if let (Event::Vacate(node), Exit::Succeeded) = (event, exit) {
@@ -120,7 +129,7 @@ impl Player {
         }
         let output = &outcome.output;
         let observation = self.observe(event, &format!("{output}{exit:?}\n")).await;
-        let run = Run { event, disturbance, exit, output };
+        let run = Run { event, disturbance, exit, has_saved, output };
         Some(self.oracle.judge_command(&run, observation))
     }
 

@@ -137,3 +137,126 @@ fn scaling_saves_no_service_of_a_killed_deployment() {
         Scale("db", 1),
     ]);
 }
+
+#[test]
+fn job_of_a_deployment_that_was_killed_in_its_clean_up_runs_once() {
+    check(&[
+        Deploy(vec![Service("seed", 0)]),
+        KillAt(": Remove ", 0),
+        Deploy(vec![Service("seed", 1)]),
+        Rollback,
+        Deploy(vec![Service("seed", 1)]),
+    ]);
+}
+
+#[test]
+fn rollback_ends_the_drain_of_a_killed_scale_down() {
+    check(&[
+        Deploy(vec![Replicas("web", 2)]),
+        KillAt("agent: drain", 0),
+        Scale("web", 1),
+        Rollback,
+    ]);
+}
+
+#[test]
+fn rollback_ends_the_drain_of_a_killed_prune() {
+    check(&[Deploy(vec![Service("db", 0)]), KillAt("agent: drain", 0), Deploy(vec![]), Rollback]);
+}
+
+#[test]
+fn killed_rollback_is_no_change_of_a_job() {
+    check(&[
+        Deploy(vec![Swarm, Service("migrate", 1)]),
+        Deploy(vec![Swarm, Service("web", 2), Service("queue", 0)]),
+        KillAt(": Stop ", 1),
+        Rollback,
+        Deploy(vec![Swarm, Service("migrate", 1)]),
+    ]);
+}
+
+#[test]
+fn deployment_lifts_the_list_that_a_partial_rollback_has_retained() {
+    check(&[
+        Deploy(vec![Service("db", 0)]),
+        Unhealthy("db"),
+        Deploy(vec![Swarm, Service("db", 0), NetworkAllowTo("192.0.2.64/26"), Broken("web")]),
+        Deploy(vec![Swarm, Service("db", 0)]),
+    ]);
+}
+
+#[test]
+fn scale_down_onto_a_drained_node_leaves_no_pin_on_the_idle_copy() {
+    check(&[
+        Deploy(vec![Service("db", 0)]),
+        HostRemoved("h1"),
+        Scale("db", 2),
+        Crash("db"),
+        Vacate("h2"),
+        Rollback,
+        Deploy(vec![Service("db", 0)]),
+    ]);
+}
+
+#[test]
+fn partial_rollback_does_not_finish_its_release() {
+    check(&[
+        Deploy(vec![Swarm, Service("queue", 0)]),
+        HostFails("h1"),
+        Deploy(vec![Swarm, Service("queue", 0), Service("web", 1)]),
+        RollbackBy(0),
+        HostReturns("h1"),
+        Rollback,
+    ]);
+}
+
+#[test]
+fn scaling_gives_a_new_manager_the_key_of_a_job() {
+    check(&[
+        Deploy(vec![Service("seed", 0)]),
+        HostRemoved("h1"),
+        HostJoins("h4"),
+        HostFails("h3"),
+        Scale("web", 1),
+        HostFails("h2"),
+        Rebalance,
+    ]);
+}
+
+#[test]
+fn scale_down_drops_the_slot_that_has_lost_its_data() {
+    check(&[
+        Deploy(vec![Swarm, Service("db", 0), Replicas("queue", 3), Service("queue", 2)]),
+        HostRemoved("h2"),
+        Vacate("h3"),
+        Scale("queue", 1),
+    ]);
+}
+
+#[test]
+fn scale_down_leaves_no_pin_on_a_replica_that_it_gives_up() {
+    check(&[
+        Deploy(vec![]),
+        Deploy(vec![Service("db", 0)]),
+        HostFails("h1"),
+        Scale("db", 3),
+        RollbackBy(2),
+        Rollback,
+        HostFails("h3"),
+        Deploy(vec![Service("db", 0)]),
+        HostReturns("h3"),
+        Deploy(vec![Service("db", 0)]),
+    ]);
+}
+
+#[test]
+fn rollback_names_the_retained_list_that_its_run_has_lifted() {
+    check(&[
+        Deploy(vec![Replicas("web", 2), Service("db", 0)]),
+        Deploy(vec![Swarm, NetworkAllowTo("192.0.2.64/26"), Service("queue", 0)]),
+        HostFails("h1"),
+        Rollback,
+        Deploy(vec![Swarm, Service("queue", 0), Broken("web")]),
+        HostReturns("h1"),
+    ]);
+}

@@ -1,6 +1,7 @@
 //! Which completions outlast a killed run.
 
 use super::*;
+use crate::simulation::stacks::{unchecked, web};
 
 /// The clusters that a command leaves if it is killed at any step.
 async fn after_kills(before: &Lab, command: Command, file: &Value) -> Vec<(String, Lab)> {
@@ -98,5 +99,130 @@ fn rollback_keeps_the_completion_of_a_job_that_an_unfinished_run_has_added() {
         lab.attempt(Command::Save, &paused, None).await;
         lab.expect(Command::Rollback(Some(1)), &without, 1).await;
         lab.expect(Command::Save, &job("job"), 1).await;
+    });
+}
+
+#[test]
+fn killed_run_changes_a_job_only_if_it_has_saved_its_release() {
+    with_paused_clock(async {
+        let mut before = Lab::new();
+        before.expect(Command::Save, &job("job 1"), 1).await;
+        for (step, mut lab) in after_kills(&before, Command::Save, &job("job 2")).await {
+            println!("killed at {step}");
+            let starts = lab.starts.len();
+            if lab.state.records().project.releases.len() == 2 {
+                lab.expect(Command::Save, &job("job 1"), 3).await;
+                lab.expect(Command::Rollback(Some(2)), &job("job 2"), 3).await;
+            } else {
+                lab.expect(Command::Save, &job("job 1"), starts).await;
+                lab.expect(Command::Save, &job("job 2"), 2).await;
+            }
+        }
+    });
+}
+
+#[test]
+fn pruned_sidecar_runs_for_an_owner_that_was_deployed_without_it() {
+    with_paused_clock(async {
+        let mut lab = Lab::new();
+        lab.expect(Command::Up, &with_sidecar("one"), 1).await;
+        lab.prune();
+        let mut inactive = with_sidecar("two");
+        inactive["services"]["task"]["profiles"] = json!(["tools"]);
+        lab.expect(Command::Up, &inactive, 1).await;
+        lab.expect(Command::Up, &with_sidecar("two"), 2).await;
+    });
+}
+
+fn stop_first_batch(page: &str) -> Value {
+    let mut file = batch(page, 1);
+    file["services"]["task"]["deploy"]["update_config"] = json!({"order": "stop-first"});
+    file
+}
+
+#[test]
+fn batch_that_has_replaced_a_working_one_completes_after_its_run_is_killed() {
+    with_paused_clock(async {
+        let mut before = Lab::new();
+        before.expect(Command::Save, &stop_first_batch("one"), 1).await;
+        let next = stop_first_batch("two");
+        let mut labs = after_kills(&before, Command::Save, &next).await;
+        labs.retain(|(_, lab)| lab.starts.len() == 2);
+        assert!(!labs.is_empty());
+        for (step, mut lab) in labs {
+            println!("killed at {step}");
+            lab.prune();
+            lab.edit(false, finish).await;
+            lab.expect(Command::Save, &next, 2).await;
+        }
+    });
+}
+
+#[test]
+fn version_that_exits_at_once_also_fails_after_its_run_is_killed() {
+    with_paused_clock(async {
+        let mut before = Lab::new();
+        before.expect(Command::Save, &stop_first_batch("serves"), 1).await;
+        let next = stop_first_batch("job");
+        for (step, mut lab) in after_kills(&before, Command::Save, &next).await {
+            let mut restored = lab.clone();
+            restored.attempt(Command::Rollback(Some(1)), &next, None).await;
+            let output = restored.attempt(Command::Save, &next, None).await.output;
+            assert!(output.contains("exited with code 0"), "killed at {step}\n{output}");
+
+            // A killed rollback can leave the predecessor stopped, as in a first deployment.
+            let host = &lab.state.hosts["h1"];
+            let mut old = host.containers.iter().filter(|container| container.page() == "serves");
+            let replaces_working =
+                !host.snapshots.is_empty() || old.any(|old| old.works(Instant::now()));
+            let output = lab.attempt(Command::Save, &next, None).await.output;
+            assert_eq!(
+                output.contains("exited with code 0"),
+                replaces_working,
+                "killed at {step}\n{output}"
+            );
+        }
+    });
+}
+
+#[test]
+fn crash_loop_that_a_killed_run_has_left_is_not_up_to_date() {
+    with_paused_clock(async {
+        let file = unchecked(web("broken"));
+        let mut lab = Lab::new();
+        let steps = lab.clone().attempt(Command::Up, &file, None).await.steps;
+        let start = steps.iter().rposition(|(name, _)| name.contains(": Start ")).expect("a start");
+        lab.attempt(Command::Up, &file, Some((start, Fault::Death))).await;
+        // The next run finds the containers in each phase of their loop.
+        for phase in 0..7 {
+            let mut lab = lab.clone();
+            for container in lab.state.hosts.values_mut().flat_map(|host| &mut host.containers) {
+                container.started =
+                    Some(Instant::now() - Duration::from_millis(7000 + 100 * phase));
+            }
+            let Outcome { result, output, .. } = lab.attempt(Command::Up, &file, None).await;
+            assert!(matches!(result, Some(Err(_))), "{output}");
+        }
+    });
+}
+
+#[test]
+fn version_that_never_became_healthy_does_not_replace_a_working_server_after_a_kill() {
+    with_paused_clock(async {
+        let file = |page| {
+            let mut file = stop_first_batch(page);
+            file["services"]["task"]["healthcheck"] = json!({"test": ["CMD", "check"]});
+            file
+        };
+        let mut lab = Lab::new();
+        lab.expect(Command::Save, &file("serves"), 1).await;
+        let steps = lab.clone().attempt(Command::Save, &file("sick"), None).await.steps;
+        let start = steps.iter().position(|(name, _)| name.contains(": Start ")).expect("a start");
+        lab.attempt(Command::Save, &file("sick"), Some((start, Fault::Death))).await;
+        sleep(Duration::from_secs(3)).await;
+        lab.prune();
+        lab.edit(false, finish).await;
+        let output = lab.attempt(Command::Save, &file("sick"), None).await.output;
+        assert!(output.contains("exited with code 0") && output.contains("restored"), "{output}");
     });
 }

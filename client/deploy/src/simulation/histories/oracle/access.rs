@@ -10,7 +10,12 @@ use crate::simulation::histories::stack::Stack;
 pub(super) fn check(files: &[Stack], seen: &Observation) -> Verdict {
     for server in &seen.servers {
         let actual = &server.access;
-        let stated = Vec::from_iter(files.iter().map(|file| stated(file, &server.service)));
+        let defining = files.iter().filter(|file| file.services.contains_key(&*server.service));
+        let mut stated = Vec::from_iter(defining.map(|file| stated(file, &server.service)));
+        // The network's list also applies to a service that its file is about to remove.
+        for destinations in stated.iter_mut().flat_map(|access| &mut access.destinations) {
+            destinations.extend(files.iter().filter_map(|file| file.allow_to).map(str::to_owned));
+        }
         let evidence = format_args!("{server:?}, and the files say {stated:?}");
         let is_within = |list: fn(&Access) -> &List| {
             let allowing = |entry: Option<&String>| {
@@ -23,13 +28,14 @@ pub(super) fn check(files: &[Stack], seen: &Observation) -> Verdict {
             }
         };
         // The container of a removed service retains the lists of a file that is no longer known.
-        if files.iter().any(|file| file.services.contains_key(&*server.service)) {
+        if !stated.is_empty() {
             let is_restricted = is_within(|access| &access.clients)
                 && is_within(|access| &access.destinations)
                 && (!server.gets_traffic || is_within(|access| &access.sources));
             require(is_restricted, "what all files deny stays denied", &evidence)?;
         }
         if let [only] = &stated[..]
+            && files.len() == 1
             && server.gets_traffic
         {
             require(actual == only, "what the deployed file allows is allowed", &evidence)?;
@@ -44,7 +50,7 @@ fn allows(list: &List, entry: Option<&String>) -> bool {
 }
 
 fn stated(file: &Stack, key: &str) -> Access {
-    let service = file.services.get(key).cloned().unwrap_or_default();
+    let service = &file.services[key];
     let clients = match service.allows_only_web {
         true => list(&[Some("web")]),
         false => file.is_isolated.then(BTreeSet::new),

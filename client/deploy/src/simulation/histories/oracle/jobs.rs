@@ -16,12 +16,6 @@ struct Job {
     current: Option<String>,
     /// The versions that have completed since that last changed.
     completed: BTreeSet<String>,
-    /// Those of them that a command may have replaced before it was interrupted in its clean-up.
-    repeatable: BTreeSet<String>,
-    /// Whether an unfinished command may have added the job, so that its removal is a change.
-    may_be_added: bool,
-    /// Whether a rollback has removed it before any release had it, so `--prune` finds nothing.
-    is_undone: bool,
 }
 
 impl Jobs {
@@ -35,52 +29,23 @@ impl Jobs {
             let wanted = target.page(key);
             for started in seen.job_runs.iter().filter(|started| started.service == key) {
                 let page = &started.page;
-                let is_due = !job.completed.contains(page) || job.repeatable.contains(page);
-                require(is_due, "a job completes only once", started)?;
+                require(!job.completed.contains(page), "a job completes only once", started)?;
                 if started.has_completed {
                     require(wanted.as_ref() == Some(page), "only the file's job runs", started)?;
                     job.completed.insert(page.clone());
-                    job.repeatable.remove(page);
                 }
             }
             if is_from_files && run.exit == Exit::Succeeded {
                 let has_run = wanted.iter().all(|page| job.completed.contains(page));
                 require(has_run, "a new or changed job runs", &key)?;
             }
-            let is_done = !is_from_files || wanted.iter().all(|page| job.completed.contains(page));
-            if is_done && may_have_reached_clean_up(run, target, seen) {
-                let others = job.completed.iter().filter(|page| Some(*page) != wanted.as_ref());
-                job.repeatable.extend(others.cloned());
-                job.may_be_added |= job.current.is_none() && wanted.is_some();
-            }
-            job.may_be_added |= job.is_undone && wanted.is_some();
-            let is_removed = wanted.is_none() && run.event.deploys_all() && run.exit.has_saved();
-            job.is_undone |= is_removed && !is_from_files && !job.completed.is_empty();
-            if job.may_be_added && is_removed {
-                job.repeatable.clone_from(&job.completed);
-            }
-            if run.exit.has_saved() && run.event.deploys_all() {
-                job.repeatable.retain(|page| Some(page) != wanted.as_ref());
-            }
-            let is_pruned = is_removed && !job.is_undone;
-            if run.exit.has_saved() && (job.current != wanted || is_pruned) {
+            if run.has_saved && job.current != wanted {
                 job.completed = wanted.iter().cloned().collect();
-                job.repeatable.clear();
-                job.may_be_added = false;
-                job.is_undone = false;
                 job.current = wanted;
             }
         }
         Ok(())
     }
-}
-
-/// Whether a command was interrupted, although no old version of its servers gets traffic.
-fn may_have_reached_clean_up(run: &Run<'_>, target: &Stack, seen: &Observation) -> bool {
-    let is_updated = |key: &&str| {
-        seen.serving(key).all(|server| Some(&server.page) == target.page(key).as_ref())
-    };
-    matches!(run.exit, Exit::Killed | Exit::Unfinished) && target.services.keys().all(is_updated)
 }
 
 /// The jobs of each saved release have completed, so only a file can bring one that is due.

@@ -11,7 +11,6 @@ const KEPT_RELEASES: usize = 3;
 pub(super) struct Releases {
     /// Oldest first.
     kept: Vec<Release>,
-    last_finished: Option<Stack>,
     /// The commands that have failed since the last success.
     failures: Vec<FailedRun>,
 }
@@ -20,6 +19,7 @@ struct Release {
     number: u32,
     stack: Stack,
     saved_by: Operation,
+    is_finished: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,25 +44,30 @@ impl Releases {
 
     pub(super) fn rollback_target(&self) -> Option<&Stack> {
         match self.failures.last() {
-            Some(failure) => {
-                failure.resumed.as_ref().or(self.last_finished.as_ref()).or(self.get(0))
-            }
+            Some(failure) => failure.resumed.as_ref().or(self.last_finished()),
             None => self.get(1),
         }
     }
 
     pub(super) fn follow(&mut self, run: &Run<'_>, target: &Stack, seen: &Observation) -> Verdict {
-        let finished_before = self.last_finished.clone();
-        self.follow_outcome(run, target);
+        let finished_before = self.last_finished().cloned();
+        let has_finished = self.follow_outcome(run, target);
         let current = self.kept.last().map_or(0, |release| release.number);
-        if run.exit.has_saved() && self.get(0) != Some(target) {
+        if run.has_saved && self.get(0) != Some(target) {
             self.failures.iter_mut().for_each(|failure| failure.resumed = None);
-            self.kept.retain(|release| release.stack != *target);
+            // A release stays finished if a command returns to it, however that command ends.
+            let returns = Operation::new(run.event) == Operation::Rollback
+                || finished_before.as_ref() == Some(target);
+            let equal = self.kept.extract_if(.., |release| release.stack == *target).next();
             self.kept.push(Release {
                 number: current + 1,
                 stack: target.clone(),
                 saved_by: Operation::new(run.event),
+                is_finished: returns && equal.is_some_and(|equal| equal.is_finished),
             });
+        }
+        if let Some(current) = self.kept.last_mut() {
+            current.is_finished |= has_finished;
         }
         if self.kept.len() > KEPT_RELEASES {
             self.evict(finished_before.as_ref());
@@ -72,12 +77,19 @@ impl Releases {
         require(seen.releases == expected, "the history has the documented releases", &evidence)
     }
 
-    fn follow_outcome(&mut self, run: &Run<'_>, target: &Stack) {
+    /// The last release that finished, or else the current one.
+    fn last_finished(&self) -> Option<&Stack> {
+        let finished = self.kept.iter().rfind(|release| release.is_finished);
+        finished.map(|release| &release.stack).or(self.get(0))
+    }
+
+    /// Returns whether the command has finished the deployment of `target`.
+    fn follow_outcome(&mut self, run: &Run<'_>, target: &Stack) -> bool {
         let operation = Operation::new(run.event);
         let is_rollback = operation == Operation::Rollback;
         let has_begun = run.exit != Exit::Refused
             && !matches!(run.disturbance, Some(Event::KillAt(": WriteRelease ", _)));
-        let mut is_finished = is_rollback && run.exit.has_saved();
+        let mut is_finished = false;
         match run.exit {
             // Without a new release, a command makes up only for its own failed attempts.
             Exit::Succeeded if !run.event.deploys_all() && self.get(0) == Some(target) => {
@@ -94,9 +106,7 @@ impl Releases {
                 self.failures.push(FailedRun { operation, resumed: resumed.cloned() });
             }
         }
-        if is_finished {
-            self.last_finished = Some(target.clone());
-        }
+        is_finished
     }
 
     /// Drops a release that differs from a later one only in its counts, or else the oldest.

@@ -2,14 +2,22 @@
 
 use super::{Run, Verdict, require};
 use crate::simulation::histories::event::Event;
-use crate::simulation::histories::observation::Observation;
+use crate::simulation::histories::observation::{Observation, Server};
 use crate::simulation::histories::stack::{SERVERS, Stack};
 
-pub(super) fn check_versions(files: &[Stack], seen: &Observation) -> Verdict {
+/// A `stranded` database keeps its version until a deployment finishes with its host up.
+pub(super) fn check_versions(files: &[Stack], stranded: &[Server], seen: &Observation) -> Verdict {
     for server in seen.servers.iter().filter(|server| server.gets_traffic) {
         let mut pages = files.iter().filter_map(|file| file.page(&server.service));
         let is_deployed = pages.any(|page| page == server.page);
-        require(is_deployed, "only a deployed version gets traffic", server)?;
+        let is_stranded = stranded.iter().any(|old| {
+            (old.node, &old.service, &old.page) == (server.node, &server.service, &server.page)
+        });
+        require(
+            is_deployed || is_stranded && files.len() > 1,
+            "only a deployed version gets traffic",
+            server,
+        )?;
     }
     Ok(())
 }
@@ -34,12 +42,7 @@ pub(super) fn check_deployed(run: &Run<'_>, target: &Stack, seen: &Observation) 
             &format_args!("{key} runs {running:?}, not {wanted:?}"),
         )?;
         for server in seen.running(key).filter(|server| !seen.drained.contains(server.node)) {
-            // The drain of an interrupted scale-down is only reported.
-            let is_reported = run.output.lines().any(|line| {
-                line.starts_with(&format!("notice: {key}: "))
-                    && line.contains(&format!("on {} is drained and gets no traffic", server.node))
-            });
-            require(server.gets_traffic || is_reported, "a deployed replica gets traffic", server)?;
+            require(server.gets_traffic, "a deployed replica gets traffic", server)?;
         }
     }
     Ok(())
