@@ -27,7 +27,7 @@ use crate::output::{all, combine};
 pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<(), Failure> {
     if let Some(definitions) = &run.definitions {
         definitions::report_replaced_lists(run, definitions).await;
-        definitions::begin(definitions, updates).await;
+        definitions::begin(run, definitions, updates).await;
     }
     let (mut failures, mut kept, mut deferred) =
         (Vec::new(), BTreeMap::new(), Vec::<&Update<'_>>::new());
@@ -65,7 +65,7 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
         }
     }
     if let Some(definitions) = &run.definitions {
-        failures.extend(definitions::finish(definitions, updates, kept).await.err());
+        failures.extend(definitions::finish(run, definitions, updates, kept).await.err());
     }
     failures
         .extend(all(updates.iter().map(|update| update.conclude(Ending::Rollback))).await.err());

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use api::error::Failure;
 use api::text::some_of;
-use api::types::ServiceRequest;
+use api::types::{Deployment, ServiceRequest};
 
 use crate::model::New;
 use crate::output::combine;
@@ -14,20 +14,21 @@ use crate::run::update::{Task, Update};
 
 /// Restores what the old containers need to become healthy: the networks' settings, and the lists
 /// of the services that have no new container. [`finish`] repeats what fails here.
-pub(super) async fn begin(definitions: &Definitions<'_>, updates: &[&Update<'_>]) {
+pub(super) async fn begin(run: &Run<'_>, definitions: &Definitions<'_>, updates: &[&Update<'_>]) {
     definitions.is_rolling_back.set(true);
-    let _ = restore_networks(definitions, updates).await;
+    let _ = restore_networks(run, definitions, updates).await;
     let all = Names::from_iter(definitions.saved.keys().cloned());
     let _ = definitions.finish_lists(&(&all - &services_with(updates, has_started))).await;
 }
 
 /// Returns to the saved definitions, except for the `kept` ones, which new containers need.
 pub(super) async fn finish(
+    run: &Run<'_>,
     definitions: &Definitions<'_>,
     updates: &[&Update<'_>],
     kept: BTreeMap<String, ServiceRequest>,
 ) -> Result<(), Failure> {
-    let networks = restore_networks(definitions, updates).await;
+    let networks = restore_networks(run, definitions, updates).await;
     let services = definitions.restore(kept).await;
     combine(networks.err().into_iter().chain(services.err()).collect())
 }
@@ -44,11 +45,11 @@ pub(super) async fn report_leftovers(run: &Run<'_>, definitions: &Definitions<'_
     }
 }
 
-/// Names the services that the run has added again while containers remained from before their removal.
+/// Names the services whose retained lists the run has replaced.
 pub(super) async fn report_replaced_lists(run: &Run<'_>, definitions: &Definitions<'_>) {
-    for (name, record) in &run.prepared.world.deployments {
-        let was_removed = record.replicas == 0 && !definitions.saved.contains_key(name);
-        if was_removed && !record.containers.is_empty() && definitions.live(name).await.is_some() {
+    for record in removed_with_containers(run, definitions) {
+        let name = &record.service;
+        if definitions.live(name).await.is_some() {
             let nodes = some_of(&Vec::from_iter(record.containers.keys()));
             run.output.notice(&format!(
                 "the rollback is partial: the containers of {name} that remain on {nodes} keep the \
@@ -58,11 +59,26 @@ pub(super) async fn report_replaced_lists(run: &Run<'_>, definitions: &Definitio
     }
 }
 
+/// The services that were removed before the run, and have left containers behind.
+fn removed_with_containers<'a>(
+    run: &'a Run<'_>,
+    definitions: &'a Definitions<'_>,
+) -> impl Iterator<Item = &'a Deployment> {
+    run.prepared.world.deployments.values().filter(|record| {
+        record.replicas == 0
+            && !record.containers.is_empty()
+            && !definitions.saved.contains_key(&record.service)
+    })
+}
+
 async fn restore_networks(
+    run: &Run<'_>,
     definitions: &Definitions<'_>,
     updates: &[&Update<'_>],
 ) -> Result<(), Failure> {
-    let started = services_with(updates, has_started);
+    let mut started = services_with(updates, has_started);
+    // If the run has added such a service again, only the networks may restrict its containers.
+    started.extend(removed_with_containers(run, definitions).map(|record| record.service.clone()));
     let resumed = services_with(updates, |task| {
         task.step.old.is_some() && matches!(task.step.new, Some(New::Existing(_)))
     });

@@ -260,3 +260,15 @@ fn rollback_names_the_retained_list_that_its_run_has_lifted() {
         HostReturns("h1"),
     ]);
 }
+
+#[test]
+fn failed_addition_leaves_a_stranded_container_restricted() {
+    check(&[
+        Deploy(vec![Replicas("web", 2), Service("migrate", 0)]),
+        Deploy(vec![Swarm, NetworkAllowTo("192.0.2.64/26"), Service("queue", 0)]),
+        HostFails("h1"),
+        Rollback,
+        Deploy(vec![Swarm, NetworkAllowTo("192.0.2.64/26"), Service("queue", 0), Broken("web")]),
+        HostReturns("h1"),
+    ]);
+}
