@@ -157,12 +157,18 @@ impl Images {
             images.map(|image| (image.tag(&self.project), image)).collect();
         let copies =
             by_tag.values().flat_map(|image| fleet.hosts.iter().map(move |host| (image, host)));
+        let managers = fleet.hosts.iter().filter(|host| host.is_manager).count();
         let kept = copies.map(async |(image, host)| {
             let report = |line: &str| output.explain(line);
-            let failure = match host.is_manager && image.digest.is_none() {
+            let attempt = async || match host.is_manager && image.digest.is_none() {
                 true => self.supply(image, fleet, &report).store(host).await.err(),
                 false => image.protect(host).await.err(),
             };
+            let mut failure = attempt().await;
+            // No other manager can supply a rollback, so the only one gets a second attempt.
+            if failure.is_some() && host.is_manager && managers == 1 {
+                failure = attempt().await;
+            }
             if let Some(failure) = failure {
                 let node = &host.name;
                 report(&format!(
