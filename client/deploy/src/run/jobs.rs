@@ -163,31 +163,31 @@ impl JobSurvey<'_> {
         service: &Service,
         world: &World,
     ) -> Result<(), Failure> {
-        let has_predecessor = world.all_containers().any(|old| {
-            old.service == service.key
-                && !old.is_failing()
-                && old.version.as_ref() != Some(&service.version)
-        });
+        let Some(record) = world.deployments.get(&service.key.to_lowercase()) else {
+            return Ok(());
+        };
+        let own = world.all_containers().filter(|old| old.service == service.key);
+        let working = Vec::from_iter(own.filter(|old| !old.is_failing()));
+        let is_update = working.iter().any(|old| old.version.as_ref() != Some(&service.version));
+        let completed = wanted.completed().count();
+        let replicas = record.replicas.max(service.deploy.replicas) as usize;
+        let is_move = !working.is_empty() && working.len() + completed > replicas;
         let is_attempted = wanted.stage == JobStage::Attempted;
-        let record = world.deployments.get(&service.key.to_lowercase());
-        let is_unproven = is_attempted || record.is_some_and(|record| record.unfinished);
-        if service.kind != Kind::Server
-            || wanted.tasks.is_empty()
-            || !is_unproven
-            || !has_predecessor
+        let is_unproven = is_attempted || record.unfinished;
+        if service.kind != Kind::Server || completed == 0 || !is_unproven || !(is_update || is_move)
         {
             return Ok(());
         }
         let has_agent_check = self.cluster.has_agent_check(&service.key).await?;
-        let was_ready = wanted.current;
-        wanted.tasks.retain(|id, task| match find(world, id) {
-            _ if task.state != TaskState::Completed => true,
-            None => !is_attempted,
-            Some(container) => {
-                let has_check = has_agent_check || !container.check_time.is_zero();
-                (was_ready || !has_check)
-                    && container.time_to_success() >= Some(service.monitor_time())
+        wanted.tasks.retain(|id, task| {
+            let is_recorded = record.containers.values().any(|ids| ids.contains(id));
+            if task.state != TaskState::Completed || !is_update && is_recorded {
+                return true;
             }
+            let Some(container) = find(world, id) else { return is_update && !is_attempted };
+            let was_ready = is_update && wanted.current;
+            let has_check = has_agent_check || !container.check_time.is_zero();
+            (was_ready || !has_check) && container.time_to_success() >= Some(service.monitor_time())
         });
         Ok(())
     }

@@ -64,9 +64,12 @@ fn removed_with_containers<'a>(
     run: &'a Run<'_>,
     definitions: &'a Definitions<'_>,
 ) -> impl Iterator<Item = &'a Deployment> {
-    run.prepared.world.deployments.values().filter(|record| {
+    let world = &run.prepared.world;
+    world.deployments.values().filter(|record| {
+        // The run removes the containers of a replaced node that has returned.
+        let may_remain = |node: &String| world.is_down(node) || !record.replaced.contains(node);
         record.replicas == 0
-            && !record.containers.is_empty()
+            && record.containers.keys().any(may_remain)
             && !definitions.saved.contains_key(&record.service)
     })
 }

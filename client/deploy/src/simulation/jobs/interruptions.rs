@@ -226,3 +226,21 @@ fn version_that_never_became_healthy_does_not_replace_a_working_server_after_a_k
         assert!(output.contains("exited with code 0") && output.contains("restored"), "{output}");
     });
 }
+
+#[test]
+fn early_exit_after_a_killed_move_is_no_completion() {
+    with_paused_clock(async {
+        let file = stop_first_batch("serves");
+        let vacate = Command::VacateNode("h1");
+        let mut lab = Lab::new();
+        lab.expect(Command::Save, &file, 1).await;
+        let steps = lab.clone().attempt(vacate, &file, None).await.steps;
+        let start = steps.iter().position(|(name, _)| name.contains(": Start ")).expect("a start");
+        lab.attempt(vacate, &file, Some((start, Fault::Death))).await;
+        let mut moved = lab.state.docker("h2").containers.iter_mut();
+        let new = moved.find(|new| new.service() == "task" && !new.is_standby());
+        new.expect("the new replica").behaviour = Behaviour::Finishes;
+        let output = lab.attempt(vacate, &file, None).await.output;
+        assert!(output.contains("exited with code 0") && output.contains("restored"), "{output}");
+    });
+}
