@@ -379,7 +379,8 @@ mod tests {
 
     #[test]
     fn optional_lists_make_room_for_the_slots() {
-        let cluster = Cluster::new(2);
+        let mut cluster = Cluster::new(2);
+        cluster.state.compatibility.level = Level::HISTORY;
         let mut request = request("0123456789ab", 1, 5_000);
         let ids = (0..MAX_CONTAINERS).map(|number| format!("{number:012x}"));
         request.containers = [("host0".into(), ids.collect())].into();
