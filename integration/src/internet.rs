@@ -1,7 +1,7 @@
 //! An internet in the fabric's namespace: BIND, and servers on whole address ranges.
 
 use std::fs;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -39,6 +39,7 @@ impl Internet {
         }
         namespace.exec(&["sysctl", "-qw", "net.ipv6.ip_nonlocal_bind=1"])?;
         namespace.exec(&["nft", CONTACTS])?;
+        namespace.exec(&["nft", DIALS])?;
 
         fs::create_dir(&directory)?;
         let (config_file, zone_file) = (directory.join("named.conf"), directory.join("root.zone"));
@@ -115,6 +116,20 @@ impl Internet {
         Ok(text.split([' ', ',', '\t', '\n']).filter_map(|word| word.parse().ok()).collect())
     }
 
+    /// The addresses and ports that a TCP SYN has reached since the last call.
+    ///
+    /// # Errors
+    /// `nft` fails.
+    pub fn take_dialled(&self) -> Result<Vec<SocketAddr>> {
+        let text = self.namespace.exec(&["nft", "list table inet dials"])?;
+        self.namespace.exec(&["nft", "flush set inet dials v4; flush set inet dials v6"])?;
+        let elements = text.split([',', '{', '}']).filter_map(|element| {
+            let (address, port) = element.trim().split_once(" . ")?;
+            Some(SocketAddr::new(address.parse().ok()?, port.parse().ok()?))
+        });
+        Ok(elements.collect())
+    }
+
     fn has_serial(&self, serial: u32) -> Result<()> {
         let query = ["dig", "+short", "+tries=1", "+time=1", &format!("@{ROUTER}"), ".", "SOA"];
         let answer = self.namespace.exec(&query).unwrap_or_default();
@@ -137,6 +152,16 @@ const CONTACTS: &str = "table inet contacts {
         tcp flags & syn == 0 accept
         add @v4 { ip daddr }
         add @v6 { ip6 daddr }
+    }
+}";
+
+const DIALS: &str = "table inet dials {
+    set v4 { type ipv4_addr . inet_service; flags dynamic; size 65535; }
+    set v6 { type ipv6_addr . inet_service; flags dynamic; size 65535; }
+    chain record {
+        type filter hook prerouting priority -450;
+        tcp flags & syn != 0 add @v4 { ip daddr . tcp dport }
+        tcp flags & syn != 0 add @v6 { ip6 daddr . tcp dport }
     }
 }";
 

@@ -93,10 +93,15 @@ pub(super) fn shared_addresses(lab: &Lab) -> Result<()> {
             let earlier = mem::replace(&mut policy, site.allow("client", entries)?);
             site.overlayd(&format!("policy rm {earlier}"))?;
             site.settle()?;
-            eventually("the rest is denied", SOON, || site.denies(&client, denied))
+            eventually("the rest is denied", SOON, || site.denies(&client, denied))?;
+            site.denies(&client, denied).context("a denial has not lasted")
         })
         .context(entries)?;
         Connections::open(&client, API).context(entries)?;
+        let dialled = site.internet.take_dialled()?;
+        for server in API {
+            ensure!(dialled.contains(&server.parse()?), "{server} is not in {dialled:?}");
+        }
         open.survive(entries)?;
     }
     removed.are_cut(&site)

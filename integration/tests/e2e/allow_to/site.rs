@@ -50,29 +50,31 @@ impl<'a> Site<'a> {
         self.lab.hosts().iter().try_for_each(in_sync)
     }
 
-    /// Checks that TCP connections are reset, and that no packet reaches these listening servers.
+    /// Checks that TCP connections are reset, and that no SYN reaches these listening servers. Other
+    /// ports of their addresses may be in use meanwhile.
     pub(super) fn denies(&self, client: &Sandbox, servers: &[&str]) -> Result<()> {
-        self.never_reached(servers, |server| {
+        self.internet.take_dialled()?;
+        for server in servers {
             let error = connect(client, server)?.err().map(|error| error.kind());
             ensure!(error == Some(ErrorKind::ConnectionRefused), "{server}: error {error:?}");
-            Ok(())
-        })
+        }
+        let dialled = self.internet.take_dialled()?;
+        for server in servers {
+            ensure!(!dialled.contains(&server.parse()?), "a SYN has reached {server}");
+        }
+        Ok(())
     }
 
     /// Checks that no datagram or fragment reaches these servers. ICMP errors are rate-limited, so
     /// the client waits for the reset of a later connection instead.
     pub(super) fn denies_udp(&self, client: &Sandbox, servers: &[&str]) -> Result<()> {
-        self.never_reached(servers, |server| {
+        self.internet.take_contacted()?;
+        for server in servers {
             for size in [10, 4000] {
                 udp_socket(client, server)?.send(&vec![b'x'; size])?;
             }
-            connect(client, "203.0.113.254:1").map(drop)
-        })
-    }
-
-    fn never_reached(&self, servers: &[&str], probe: impl Fn(&str) -> Result<()>) -> Result<()> {
-        self.internet.take_contacted()?;
-        servers.iter().try_for_each(|server| probe(server))?;
+            connect(client, "203.0.113.254:1").map(drop)?;
+        }
         let contacted = self.internet.take_contacted()?;
         for server in servers {
             let address = server.parse::<SocketAddr>()?.ip();
