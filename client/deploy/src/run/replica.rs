@@ -145,21 +145,27 @@ impl<'a> Replica<'a> {
         if self.uptime.get().is_some() {
             return Ok(());
         }
+        if self.was_started() {
+            return self.resume().await;
+        }
         run.proceed()?;
-        let restarts = if self.was_started() {
-            if container.state == State::Running {
-                run.cluster.set_draining(container, false).await?;
-            }
-            container.restarts
-        } else {
-            self.hold().await?;
-            run.host(container)?.start(container, name).await?;
-            run.output.progress("started", container);
-            // `docker start` resets the count.
-            0
-        };
-        self.uptime.set(Some(Uptime { since: Instant::now(), restarts }));
+        self.hold().await?;
+        run.host(container)?.start(container, name).await?;
+        run.output.progress("started", container);
+        // `docker start` resets the count of restarts.
+        self.uptime.set(Some(Uptime { since: Instant::now(), restarts: 0 }));
         self.drain_unless_held().await
+    }
+
+    /// Takes over a container that has been started, and undrains it if it runs.
+    pub(super) async fn resume(&self) -> Result<(), Failure> {
+        let Self { run, container, .. } = self;
+        run.proceed()?;
+        if container.state == State::Running {
+            run.cluster.set_draining(container, false).await?;
+        }
+        self.uptime.set(Some(Uptime { since: Instant::now(), restarts: container.restarts }));
+        Ok(())
     }
 
     /// Whether Docker or the agent checks the container's health.

@@ -22,7 +22,7 @@ pub(super) enum Gate {
 
 impl Replica<'_> {
     /// Holds a container that is about to start, if another one can serve meanwhile.
-    pub(super) async fn hold(&self) -> Result<(), Failure> {
+    pub(in crate::run) async fn hold(&self) -> Result<(), Failure> {
         let Self { run, container, .. } = self;
         let Some(definitions) = &run.definitions else { return Ok(()) };
         if self.needs_cover().await?.is_some()
@@ -37,7 +37,7 @@ impl Replica<'_> {
     /// backend. The predecessor must still run, because only then does a rerun undo the drain.
     pub(super) async fn drain_unless_held(&self) -> Result<(), Failure> {
         let Self { run, container, .. } = self;
-        if run.definitions.is_some() || self.was_started() {
+        if run.definitions.is_some() {
             return Ok(());
         }
         let expected = self.needs_cover().await?;

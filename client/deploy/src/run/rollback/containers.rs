@@ -21,9 +21,12 @@ pub(super) async fn restore(
     is_backend: bool,
 ) -> Result<bool, Failure> {
     let must_run = kind != Kind::Job && used_to_run(old) && !run.has_completed(old).await;
-    // Without a health check, the replica keeps traffic from the container before it starts it.
-    let needs_hold = kind == Kind::Server && old.check_time.is_zero() && !old.is_failing();
-    let current = run.host(old)?.unpark(old, must_run && !needs_hold).await?;
+    if must_run && kind == Kind::Server && old.check_time.is_zero() && !old.is_failing() {
+        hold_unless_running(run, old).await?;
+    }
+    // One operation starts the container and then deletes its snapshot. If it were left stopped
+    // without one, the next run would not know that it had worked.
+    let current = run.host(old)?.unpark(old, must_run).await?;
     // The container has new namespaces, so its sidecars must restart too.
     if old.parked || current.id != old.id {
         run.stopped.borrow_mut().insert(old.id.clone());
@@ -31,25 +34,28 @@ pub(super) async fn restore(
     if !must_run {
         return Ok(false);
     }
-    let mut replica = Replica::new(run, kind, current);
+    let replica = Replica::new(run, kind, current);
     // A container that was failing before the run would never become ready.
     if old.is_failing() {
         run.cluster.set_draining(&replica.container, false).await?;
     } else {
-        match replica.start(None).await {
-            Err(_) if replica.was_pruned().await => {
-                replica = Replica::new(run, kind, run.host(old)?.unpark(old, true).await?);
-                run.stopped.borrow_mut().insert(old.id.clone());
-                replica.start(None).await?;
-            }
-            started => started?,
-        }
+        replica.resume().await?;
         replica.wait_until(Goal { stable: proof_time(old), is_backend, may_recover: true }).await?;
     }
     if is_backend {
         run.output.progress("restored", &replica.container);
     }
     Ok(!old.is_failing())
+}
+
+/// Keeps traffic from a server without a health check that is about to start.
+async fn hold_unless_running(run: &Run<'_>, old: &Container) -> Result<(), Failure> {
+    let existing = run.host(old)?.containers(&old.service).await?;
+    let state = find(&existing, &old.id).map(|current| current.state);
+    if matches!(state, Some(State::Running | State::Restarting)) {
+        return Ok(());
+    }
+    Replica::new(run, Kind::Server, old.clone()).hold().await
 }
 
 /// Parks `old` or its copy, unless it is parked or gone.
