@@ -3,7 +3,8 @@
 mod sidecars;
 
 use api::error::Failure;
-use api::types::{JobStage, ReleaseId, TaskState};
+use api::types::{Deployment, JobStage, JobVersion, ReleaseId, TaskState};
+use tokio::sync::OnceCell;
 
 use super::cluster::Cluster;
 use super::context::Run;
@@ -11,6 +12,7 @@ use super::jobs::{after_exit, await_report, read_report};
 use super::prepare::Prepared;
 use super::store::ReleaseStore;
 use crate::model::{Container, Kind, commit_versions, keep_completions, task_state};
+use crate::release::Manifest;
 
 impl Run<'_> {
     /// Whether the record lists a container of the wanted version, so that it may complete.
@@ -63,6 +65,8 @@ pub(super) async fn commit_jobs(
     let prunes = scope.prune && scope.services.is_empty();
     let is_undefined =
         |name: &str| !project.defined.iter().any(|key| key.eq_ignore_ascii_case(name));
+    let manifests = OnceCell::new();
+    let store = ReleaseStore(fleet);
     for stored in cluster.retry(|| cluster.agent.project(cluster.project)).await?.deployments {
         let mut record = stored.clone();
         let versions = &mut record.job_versions;
@@ -76,8 +80,20 @@ pub(super) async fn commit_jobs(
         let is_removed = !is_selected
             && !versions.is_empty()
             && versions.iter().all(|job| job.stage == JobStage::Superseded);
-        if is_removed && !may_be_released(ReleaseStore(fleet), releases, &stored.service).await {
-            versions.clear();
+        if is_removed {
+            let manifests = manifests.get_or_init(|| store.manifests(releases)).await;
+            if !may_be_released(manifests, &stored.service) {
+                versions.clear();
+            }
+        }
+        let is_job = world.jobs.get(&stored.service).is_some_and(|job| job.wanted.is_some());
+        if is_job && lacks_room_for_tasks(&stored) {
+            cluster.output.explain(&format!(
+                "warning: {}: has too many replicas to record all completions, so some may run \
+                 again; split it into services of at most {} replicas",
+                stored.service,
+                JobVersion::MAX_TASKS
+            ));
         }
         if record != stored {
             cluster.record(&record).await?;
@@ -86,9 +102,36 @@ pub(super) async fn commit_jobs(
     Ok(())
 }
 
-/// Whether one of the `releases` has the service, or cannot be read.
-async fn may_be_released(store: ReleaseStore<'_>, releases: &[ReleaseId], name: &str) -> bool {
-    store.manifests(releases).await.into_iter().any(|manifest| {
-        manifest.is_none_or(|saved| saved.services.keys().any(|key| key.eq_ignore_ascii_case(name)))
+/// Whether the agent has cut or dropped the tasks of a deployed job, to make its record fit.
+fn lacks_room_for_tasks(stored: &Deployment) -> bool {
+    let replicas: usize = stored.nodes.values().map(|count| *count as usize).sum();
+    replicas > JobVersion::MAX_TASKS || replicas > 0 && stored.job_versions.is_empty()
+}
+
+/// Whether one of the releases has the service, or cannot be read.
+fn may_be_released(manifests: &[Option<Manifest>], name: &str) -> bool {
+    manifests.iter().any(|manifest| {
+        manifest
+            .as_ref()
+            .is_none_or(|saved| saved.services.keys().any(|key| key.eq_ignore_ascii_case(name)))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cut_and_dropped_tasks_are_noticed() {
+        for (replicas, versions, expected) in
+            [(0, 0, false), (250, 1, false), (251, 1, true), (1, 0, true)]
+        {
+            let stored = Deployment {
+                nodes: [("h1".into(), replicas), ("h2".into(), replicas)].into(),
+                job_versions: vec![JobVersion::default(); versions],
+                ..Deployment::default()
+            };
+            assert_eq!(lacks_room_for_tasks(&stored), expected, "{stored:?}");
+        }
+    }
 }

@@ -47,6 +47,9 @@ pub(super) fn old_empty_records(
 /// The pins of the removed services whose deployments are `empty`, and so have no data. Only the
 /// deployment shows that, so its pin sorts before it and is never listed later.
 fn unused_pins(store: &Store, state: &ClusterState, empty: &Candidates) -> Candidates {
+    if empty.is_empty() {
+        return Candidates::new();
+    }
     let mut emptied_at = BTreeMap::new();
     for record in state.deployments.values() {
         if let Some(at) = empty.get(&(key_id(Deployment::KIND, &record.key()), record.revision)) {

@@ -35,6 +35,9 @@ impl Run<'_> {
     /// Drops a sidecar's tasks on the nodes on which it gets a new owner. If the files do not name
     /// its owners, any service may be one.
     pub(in crate::run) fn drop_outdated_tasks(&self, key: &str, versions: &mut [JobVersion]) {
+        if !versions.iter().any(|version| version.sidecar) {
+            return;
+        }
         let Prepared { world, project, plan, .. } = self.prepared;
         let service = project.services.values().find(|own| own.key.eq_ignore_ascii_case(key));
         let owners = service.map(|service| &service.shares).filter(|owners| !owners.is_empty());
