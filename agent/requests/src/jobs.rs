@@ -89,6 +89,7 @@ pub(crate) fn record(
         };
         for (container, task) in version.tasks.iter().take(room) {
             let task = JobTask {
+                is_on_probation: task.on_probation,
                 node: task.node.as_ref().map(&node_id).transpose()?,
                 slot: task.slot,
                 state: match task.state {
@@ -125,6 +126,7 @@ pub(crate) fn describe(state: &ClusterState, version: &JobVersion) -> shown::Job
     let tasks = version.tasks.iter().map(|(container, task)| {
         let member = task.node.filter(|node| state.nodes.contains_key(node));
         let task = shown::JobTask {
+            on_probation: task.is_on_probation,
             node: member.map(|node| state.node_name(node)),
             slot: task.slot,
             state: match task_state(state, container, task) {

@@ -43,6 +43,8 @@ pub struct JobTask {
     pub slot: Option<u32>,
     /// Its state when the record was written. Its node reports later changes.
     pub state: TaskState,
+    /// Whether it replaces a working server in a run that has not finished.
+    pub is_on_probation: bool,
 }
 
 /// Whether a [`JobTask`] has completed.

@@ -296,7 +296,12 @@ fn placement(samples: &mut Samples) {
         ..Deployment::default()
     };
     samples.body("deployment", &deployment);
-    let task = JobTask { node: Some(NODE), slot: Some(2), state: TaskState::Completed };
+    let task = JobTask {
+        node: Some(NODE),
+        slot: Some(2),
+        state: TaskState::Completed,
+        is_on_probation: true,
+    };
     let stages = [JobStage::Attempted, JobStage::Deployed, JobStage::Superseded];
     let job_versions = Vec::from(stages.map(|stage| JobVersion {
         id: "ab-cd".into(),

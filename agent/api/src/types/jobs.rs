@@ -63,6 +63,10 @@ pub struct JobTask {
     /// Whether it has completed. A response includes what its agent has reported.
     #[serde(default)]
     pub state: TaskState,
+    /// Whether it replaces a working server in a run that has not finished. An early exit with 0 is
+    /// then a failure to start.
+    #[serde(default)]
+    pub on_probation: bool,
 }
 
 /// Whether a container has completed.

@@ -49,7 +49,17 @@ impl JobHistory {
     /// Lists a container of the wanted version.
     pub(crate) fn list(&mut self, container: &Container, state: TaskState) {
         if let Some(wanted) = &mut self.wanted {
-            wanted.tasks.insert(container.short_id(), container.as_task(state));
+            let task = wanted.tasks.entry(container.short_id()).or_default();
+            *task = JobTask { on_probation: task.on_probation, ..container.as_task(state) };
+        }
+    }
+
+    /// Notes that a listed container replaces a working server.
+    pub(crate) fn put_on_probation(&mut self, container: &Container) {
+        if let Some(wanted) = &mut self.wanted
+            && let Some(task) = wanted.tasks.get_mut(&container.short_id())
+        {
+            task.on_probation = true;
         }
     }
 
@@ -90,7 +100,7 @@ impl Container {
 
     /// The container's entry in a list of tasks.
     pub(crate) fn as_task(&self, state: TaskState) -> JobTask {
-        JobTask { node: Some(self.node.clone()), slot: self.slot, state }
+        JobTask { node: Some(self.node.clone()), slot: self.slot, state, on_probation: false }
     }
 }
 

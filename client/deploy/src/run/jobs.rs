@@ -156,7 +156,7 @@ impl JobSurvey<'_> {
     }
 
     /// Drops the completions that would remove a working server, and that may have been failures to
-    /// start. A version is current once a run has seen its replicas ready.
+    /// start. Once a run has seen its replicas ready, it records them and makes their version current.
     async fn forget_doubtful_exits(
         &self,
         wanted: &mut JobVersion,
@@ -180,12 +180,12 @@ impl JobSurvey<'_> {
         }
         let has_agent_check = self.cluster.has_agent_check(&service.key).await?;
         wanted.tasks.retain(|id, task| {
-            let is_recorded = record.containers.values().any(|ids| ids.contains(id));
-            if task.state != TaskState::Completed || !is_update && is_recorded {
+            if task.state != TaskState::Completed || !is_update && !task.on_probation {
                 return true;
             }
             let Some(container) = find(world, id) else { return is_update && !is_attempted };
-            let was_ready = is_update && wanted.current;
+            let is_recorded = record.containers.values().any(|ids| ids.contains(id));
+            let was_ready = if is_update { wanted.current } else { is_recorded };
             let has_check = has_agent_check || !container.check_time.is_zero();
             (was_ready || !has_check) && container.time_to_success() >= Some(service.monitor_time())
         });

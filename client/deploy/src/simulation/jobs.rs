@@ -40,6 +40,7 @@ impl Lab {
         let mut steps = Steps::default();
         steps.fault = fault;
         let outcome = run_with(&self.state, command, &File::new(file.clone()), steps, None).await;
+        assert!(!outcome.output.contains("too many replicas"), "{}", outcome.output);
         self.state = outcome.state.clone();
         for host in self.state.hosts.values() {
             let all = host.containers.iter().chain(&host.removed);

@@ -44,7 +44,12 @@ pub(super) fn adopt(
         });
         for id in ids.iter().filter(|id| !exists(id)) {
             let slot = slots.pop_first().map(|(slot, _)| slot);
-            let task = JobTask { node: Some(node.clone()), slot, state: TaskState::Completed };
+            let task = JobTask {
+                node: Some(node.clone()),
+                slot,
+                state: TaskState::Completed,
+                on_probation: false,
+            };
             adopted.tasks.insert(id.clone(), task);
         }
     }

@@ -23,14 +23,15 @@ impl Update<'_> {
         }
         let is_proven =
             self.run.is_task(&new.container) && new.was_started() && !self.was_unfinished();
+        self.list_task(&new.container);
         if self.replaces_working_server() && !is_proven {
+            self.job_history().put_on_probation(&new.container);
             new.probation.set(Some(self.service.monitor_time()));
             // Docker's state of an existing container does not show the result of an agent's check.
             if new.was_started() && self.run.cluster.has_agent_check(&self.plan.key).await? {
                 new.was_ready.set(false);
             }
         }
-        self.list_task(&new.container);
         self.repeat_record().await
     }
 
@@ -87,6 +88,9 @@ impl Update<'_> {
             wanted.tasks.retain(|id, task| {
                 remaining.contains(id) || keeps_completed && task.state == TaskState::Completed
             });
+            for task in wanted.tasks.values_mut() {
+                task.on_probation = false;
+            }
         }
         history.promote();
     }

@@ -140,13 +140,15 @@ fn scaling_saves_no_service_of_a_killed_deployment() {
 
 #[test]
 fn job_of_a_deployment_that_was_killed_in_its_clean_up_runs_once() {
-    check(&[
-        Deploy(vec![Service("seed", 0)]),
-        KillAt(": Remove ", 0),
-        Deploy(vec![Service("seed", 1)]),
-        Rollback,
-        Deploy(vec![Service("seed", 1)]),
-    ]);
+    for kill in [KillAt(": Remove ", 0), KillAt("agent: apply", 1)] {
+        check(&[
+            Deploy(vec![Service("seed", 0)]),
+            kill,
+            Deploy(vec![Service("seed", 1)]),
+            Rollback,
+            Deploy(vec![Service("seed", 1)]),
+        ]);
+    }
 }
 
 #[test]

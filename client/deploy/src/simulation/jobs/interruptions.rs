@@ -170,17 +170,8 @@ fn version_that_exits_at_once_also_fails_after_its_run_is_killed() {
             let output = restored.attempt(Command::Save, &next, None).await.output;
             assert!(output.contains("exited with code 0"), "killed at {step}\n{output}");
 
-            // A killed rollback can leave the predecessor stopped, as in a first deployment.
-            let host = &lab.state.hosts["h1"];
-            let mut old = host.containers.iter().filter(|container| container.page() == "serves");
-            let replaces_working =
-                !host.snapshots.is_empty() || old.any(|old| old.works(Instant::now()));
             let output = lab.attempt(Command::Save, &next, None).await.output;
-            assert_eq!(
-                output.contains("exited with code 0"),
-                replaces_working,
-                "killed at {step}\n{output}"
-            );
+            assert!(output.contains("exited with code 0"), "killed at {step}\n{output}");
         }
     });
 }
@@ -227,20 +218,49 @@ fn version_that_never_became_healthy_does_not_replace_a_working_server_after_a_k
     });
 }
 
+/// The clusters that a killed move from h1 leaves while it monitors the new replica.
+async fn after_unfinished_moves(before: &Lab, file: &Value) -> Vec<(String, Lab)> {
+    let mut labs = after_kills(before, Command::VacateNode("h1"), file).await;
+    labs.retain(|(_, lab)| {
+        lab.starts.len() > before.starts.len() && lab.state.records().deployments["task"].unfinished
+    });
+    assert!(!labs.is_empty());
+    labs
+}
+
 #[test]
 fn early_exit_after_a_killed_move_is_no_completion() {
     with_paused_clock(async {
         let file = stop_first_batch("serves");
-        let vacate = Command::VacateNode("h1");
-        let mut lab = Lab::new();
-        lab.expect(Command::Save, &file, 1).await;
-        let steps = lab.clone().attempt(vacate, &file, None).await.steps;
-        let start = steps.iter().position(|(name, _)| name.contains(": Start ")).expect("a start");
-        lab.attempt(vacate, &file, Some((start, Fault::Death))).await;
-        let mut moved = lab.state.docker("h2").containers.iter_mut();
-        let new = moved.find(|new| new.service() == "task" && !new.is_standby());
-        new.expect("the new replica").behaviour = Behaviour::Finishes;
-        let output = lab.attempt(vacate, &file, None).await.output;
-        assert!(output.contains("exited with code 0") && output.contains("restored"), "{output}");
+        let mut before = Lab::new();
+        before.expect(Command::Save, &file, 1).await;
+        for (step, mut lab) in after_unfinished_moves(&before, &file).await {
+            let mut moved = lab.state.docker("h2").containers.iter_mut();
+            let new = moved.find(|new| new.service() == "task" && !new.is_standby());
+            new.expect("the new replica").behaviour = Behaviour::Finishes;
+            let output = lab.attempt(Command::VacateNode("h1"), &file, None).await.output;
+            assert!(
+                output.contains("exited with code 0") && output.contains("restored"),
+                "killed at {step}\n{output}"
+            );
+        }
+    });
+}
+
+#[test]
+fn killed_move_casts_no_doubt_on_an_earlier_completion() {
+    with_paused_clock(async {
+        let file = batch("serves", 2);
+        let mut before = Lab::new();
+        before.expect(Command::Save, &file, 2).await;
+        let mut staying = before.state.docker("h2").containers.iter_mut();
+        let quick = staying.find(|task| task.service() == "task" && !task.is_standby());
+        quick.expect("a replica on h2").behaviour = Behaviour::Finishes;
+        before.state.maintain();
+        before.prune();
+        for (step, mut lab) in after_unfinished_moves(&before, &file).await {
+            println!("killed at {step}");
+            lab.expect(Command::VacateNode("h1"), &file, 3).await;
+        }
     });
 }
