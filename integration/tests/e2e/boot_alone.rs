@@ -18,6 +18,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("boot_alone::a_stack_serves_before_and_after_its_peer_returns", 2, stack)
             .needs(&docker),
         Scenario::new("boot_alone::an_old_disk_gives_up_taken_addresses", 2, old_disk)
+            .full_tier()
             .needs(Feature::SERVICES),
     ]
 }

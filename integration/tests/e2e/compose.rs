@@ -17,6 +17,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             .full_tier()
             .needs(&needs),
         Scenario::new("compose::the_first_to_read_a_file_makes_its_networks", 2, either_first)
+            .full_tier()
             .needs(&needs),
     ]
 }

@@ -8,7 +8,11 @@ use crate::docker::PATIENCE;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::SERVICES, &[Feature::Docker]].concat();
-    vec![Scenario::new("compose_dns::own_names_and_links", 1, own_names_and_links).needs(&needs)]
+    vec![
+        Scenario::new("compose_dns::own_names_and_links", 1, own_names_and_links)
+            .full_tier()
+            .needs(&needs),
+    ]
 }
 
 /// As soon as they start, `broker` binds a socket to its own name, and `job` connects to `db`. Each

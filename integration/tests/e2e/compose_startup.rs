@@ -16,6 +16,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let docker = [Feature::SERVICES, &[Feature::Docker]].concat();
     vec![
         Scenario::new("compose_startup::setup_containers_one_offs_and_port_53", 1, stack)
+            .full_tier()
             .needs(&docker),
         Scenario::new("compose_startup::members_find_their_starting_peers", 2, peers)
             .needs(Feature::SERVICES),

@@ -10,7 +10,11 @@ use crate::docker::PATIENCE;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::SERVICES, &[Feature::Docker]].concat();
-    vec![Scenario::new("compose_steps::the_printed_steps_follow_each_edit", 1, run).needs(&needs)]
+    vec![
+        Scenario::new("compose_steps::the_printed_steps_follow_each_edit", 1, run)
+            .full_tier()
+            .needs(&needs),
+    ]
 }
 
 /// The cluster refuses the network `unused`, because it contains the host's address.

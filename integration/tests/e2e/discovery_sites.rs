@@ -16,6 +16,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let traefik = [&docker[..], &[Feature::Traefik]].concat();
     vec![
         Scenario::new("discovery_sites::projects_with_one_name_stay_apart", 2, projects)
+            .full_tier()
             .needs(&traefik),
         Scenario::new(
             "discovery_sites::shared_definitions_outlast_their_container",

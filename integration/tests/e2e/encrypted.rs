@@ -15,7 +15,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("encrypted::no_endpoint_without_a_tunnel", 2, no_tunnel),
         Scenario::new("encrypted::early_probes_are_not_counted_as_drops", 2, early_probes)
             .full_tier(),
-        Scenario::new("encrypted::from_behind_nat", 4, from_behind_translators),
+        Scenario::new("encrypted::from_behind_nat", 4, from_behind_translators).full_tier(),
         Scenario::new(BY_THE_KERNEL, 2, by_the_kernel)
             .needs(&[Feature::OVERLAY, &[Feature::Wireguard]].concat()),
         Scenario::new("encrypted::by_the_kernel_of_a_guest", 0, by_the_kernel_of_a_guest)

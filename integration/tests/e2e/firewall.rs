@@ -17,7 +17,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         scenario("firewall::dockers_place_in_iptables_legacy", |lab| dockers_place(lab, "legacy"))
             .full_tier(),
         scenario("firewall::docker_itself", docker_itself),
-        scenario("firewall::firewalld_itself", firewalld_itself),
+        scenario("firewall::firewalld_itself", firewalld_itself).full_tier(),
         scenario("firewall::ufw_itself", ufw_itself),
         scenario("firewall::a_chain_without_a_place_is_named_and_left", named_and_left),
         scenario("firewall::the_operators_own_table_is_honoured", operators_own_table),

@@ -10,7 +10,11 @@ use crate::docker::PATIENCE;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::SERVICES, &[Feature::Docker]].concat();
-    vec![Scenario::new("ipv4_servers::work_with_a_file_that_omits_ipv6", 1, stack).needs(&needs)]
+    vec![
+        Scenario::new("ipv4_servers::work_with_a_file_that_omits_ipv6", 1, stack)
+            .full_tier()
+            .needs(&needs),
+    ]
 }
 
 const STACK: &str = "

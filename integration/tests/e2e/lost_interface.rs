@@ -16,6 +16,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             2,
             docker,
         )
+        .full_tier()
         .needs(&needs),
         Scenario::new("lost_interface::a_managed_interface_is_restored_or_withdrawn", 2, managed)
             .full_tier()

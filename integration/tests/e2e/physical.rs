@@ -18,7 +18,9 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("physical::endpoints_are_machines_of_the_hosts_network", 3, macvlan),
         Scenario::new("physical::invalid_settings_are_refused_at_once", 3, errors),
-        Scenario::new("physical::containers_of_docker_are_on_it_too", 2, containers).needs(&docker),
+        Scenario::new("physical::containers_of_docker_are_on_it_too", 2, containers)
+            .full_tier()
+            .needs(&docker),
         Scenario::new("physical::a_range_serves_all_hosts", 2, ranges),
         Scenario::new(IN_A_GUEST, 2, vlans_and_ipvlan)
             .needs(&[Feature::OVERLAY, &[Feature::Ipvlan]].concat()),

@@ -20,7 +20,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("restored::all_hosts_booted_at_once", 3, all_booted),
         Scenario::new("restored::a_boot_with_the_clock_set_back", 2, clock_set_back)
             .needs_fake_clock(),
-        Scenario::new("restored::a_copy_that_runs_beside_the_original", 4, copy_beside_original),
+        Scenario::new("restored::a_copy_that_runs_beside_the_original", 4, copy_beside_original)
+            .full_tier(),
     ]
 }
 

@@ -11,26 +11,26 @@ use crate::world::{STANDBY_LABELS, World};
 
 #[test]
 fn exactly_the_replicas_run_after_faults_on_a_few_hosts() {
-    let starts = seeds(40).map(|seed| simulate(seed, 2 + (seed % 7) as u8, false));
+    let starts = seeds(14, 400).map(|seed| simulate(seed, 2 + (seed % 7) as u8, false));
     assert!(starts.sum::<usize>() > 0, "no fault caused a failover");
 }
 
 #[test]
 fn exactly_the_unfinished_replicas_of_a_batch_run_after_faults() {
-    let starts = seeds(14).map(|seed| simulate(seed, 2 + (seed % 7) as u8, true));
+    let starts = seeds(7, 140).map(|seed| simulate(seed, 2 + (seed % 7) as u8, true));
     assert!(starts.sum::<usize>() > 0, "no fault caused a failover");
 }
 
 #[test]
 fn exactly_the_replicas_run_after_faults_on_100_hosts() {
-    assert!(seeds(1).map(|seed| simulate(seed, 100, seed % 2 == 1)).sum::<usize>() > 0);
+    assert!(seeds(1, 10).map(|seed| simulate(seed, 100, seed % 2 == 1)).sum::<usize>() > 0);
 }
 
-fn seeds(count: u64) -> std::ops::Range<u64> {
+fn seeds(default_count: u64, full_count: u64) -> std::ops::Range<u64> {
     match std::env::var("OVERLAYD_SIM_SEED") {
         Ok(seed) => seed.parse().map(|seed| seed..seed + 1).expect("the seed is a number"),
-        Err(_) if std::env::var_os("OVERLAYD_TEST_FULL").is_some() => 0..count * 10,
-        Err(_) => 0..count,
+        Err(_) if std::env::var_os("OVERLAYD_TEST_FULL").is_some() => 0..full_count,
+        Err(_) => 0..default_count,
     }
 }
 

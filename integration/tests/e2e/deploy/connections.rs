@@ -18,7 +18,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             "wrong_daemons_are_refused_and_a_dropped_connection_resumes",
             2,
             dropped_connection,
-        ),
+        )
+        .full_tier(),
         scenario("a_frozen_deployer_loses_its_lock_and_stops", 2, frozen_deployer).full_tier(),
         scenario("logs_resume_and_a_broken_host_is_skipped", 2, broken_host).full_tier(),
         scenario("an_update_through_a_jump_host_survives_a_cut_link", 2, cut_link).full_tier(),

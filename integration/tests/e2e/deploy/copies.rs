@@ -8,8 +8,8 @@ use super::scenario;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
-        scenario("copies::permissions_change_in_place", 1, permissions),
-        scenario("copies::missing_secret_is_restored", 1, missing_secret),
+        scenario("copies::permissions_change_in_place", 1, permissions).full_tier(),
+        scenario("copies::missing_secret_is_restored", 1, missing_secret).full_tier(),
         scenario("copies::standby_follows_its_files", 2, standby).full_tier(),
     ]
 }

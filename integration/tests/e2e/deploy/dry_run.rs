@@ -12,7 +12,7 @@ use crate::services::write;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
-        scenario("dry_run::refuses_what_the_run_refuses", 1, refusals),
+        scenario("dry_run::refuses_what_the_run_refuses", 1, refusals).full_tier(),
         scenario("dry_run::knows_the_exact_size_of_a_service", 1, exact_size),
         scenario("dry_run::counts_the_definitions_of_an_update", 1, update).full_tier(),
         scenario("dry_run::checks_the_saved_release", 1, release).full_tier(),

@@ -19,7 +19,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         default("the_only_managers_replicas_are_replaced", 3, dead_manager::outage_and_return)
             .needs(&[&needs()[..], &[Feature::Traefik]].concat()),
-        default("a_record_controls_only_labelled_containers", 2, authority::forged_record),
+        full("a_record_controls_only_labelled_containers", 2, authority::forged_record),
         default("an_unhealthy_container_restarts_on_request", 1, restarts::unhealthy),
         full("a_restart_outlives_its_agent_and_its_service", 1, restarts::interrupted),
         full("a_restart_waits_for_disk_space", 1, restarts::full_disk),

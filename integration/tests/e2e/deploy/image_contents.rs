@@ -16,7 +16,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     let full = |name: &str, hosts, test| new(name, hosts, test).needs(&current).full_tier();
     vec![
         new("labels_of_an_image_make_no_backend", 1, inherited_labels),
-        new("a_name_without_a_tag_sends_only_latest", 2, untagged_name),
+        new("a_name_without_a_tag_sends_only_latest", 2, untagged_name).full_tier(),
         new("disposable_volumes_start_fresh_and_are_deleted", 1, volumes),
         new("a_dry_run_fetches_one_manifest", 1, dry_run).full_tier(),
         full("an_incomplete_copy_is_refused_and_repaired", 2, incomplete_copy),

@@ -21,7 +21,9 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     let full = |name: &str, hosts, test| new(name, hosts, test).needs(&current).full_tier();
     vec![
         new("a_tag_is_followed", 1, |lab| tag(lab, classic)),
-        new("a_tag_is_followed_with_containerd", 1, |lab| tag(lab, containerd)).needs(&current),
+        new("a_tag_is_followed_with_containerd", 1, |lab| tag(lab, containerd))
+            .full_tier()
+            .needs(&current),
         full("a_second_manager_deploys_no_older_image", 2, |lab| managers(lab, classic)),
         full("a_second_manager_with_containerd", 2, |lab| managers(lab, containerd)),
         full("a_loaded_image_is_kept", 1, loaded),

@@ -17,8 +17,9 @@ use crate::services::write;
 pub(super) fn scenarios() -> Vec<Scenario> {
     let full = |name: &str, test| scenario(name, 1, test).full_tier();
     vec![
-        scenario("a_fix_replaces_broken_containers", 1, fix_deploys),
-        scenario("a_rollback_survives_a_prune", 1, |lab| pruned(&start_with_store(lab)?)),
+        scenario("a_fix_replaces_broken_containers", 1, fix_deploys).full_tier(),
+        scenario("a_rollback_survives_a_prune", 1, |lab| pruned(&start_with_store(lab)?))
+            .full_tier(),
         scenario("a_stack_of_the_previous_release_is_up_to_date", 1, |lab| {
             adoption::older_release(lab, Release::Previous)
         })

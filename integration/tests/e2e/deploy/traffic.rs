@@ -15,7 +15,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         scenario("an_unchecked_container_gets_no_request_before_it_listens", 1, slow_start),
         full("unchecked_updates_survive_a_kill_a_rollback_and_a_timeout", 1, unchecked_faults),
-        scenario("a_move_to_another_network_loses_no_request", 2, one_move),
+        full("a_move_to_another_network_loses_no_request", 2, one_move),
         full("moves_and_their_rollbacks_lose_no_request", 2, |lab| moves(lab, "")),
         full("restricted_moves_and_their_rollbacks_lose_no_request", 2, |lab| {
             moves(lab, "allow_to: [], allow_from: [client]")

@@ -36,7 +36,8 @@ const UNTRUSTED: i32 = 60;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     let programs = [Feature::Docker, Feature::Ssh, Feature::Traefik, Feature::Pebble];
-    let scenario = Scenario::new("recipes::https::edges_serve_the_issuers_certificates", 2, run);
+    let scenario =
+        Scenario::new("recipes::https::edges_serve_the_issuers_certificates", 2, run).full_tier();
     vec![scenario.needs(&[Feature::OVERLAY, &programs].concat())]
 }
 

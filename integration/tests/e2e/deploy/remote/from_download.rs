@@ -11,7 +11,10 @@ use crate::deploy::scenario;
 use crate::discovery_traefik::serves;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
-    vec![scenario("remote::a_laptop_sets_up_three_bare_hosts_and_deploys", 3, from_download)]
+    vec![
+        scenario("remote::a_laptop_sets_up_three_bare_hosts_and_deploys", 3, from_download)
+            .full_tier(),
+    ]
 }
 
 const STACK: &str = r#"

@@ -8,7 +8,7 @@ use crate::deploy::scenario;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
-        scenario("stack::data_is_not_given_up_silently", 2, swarm_database),
+        scenario("stack::data_is_not_given_up_silently", 2, swarm_database).full_tier(),
         scenario("stack::data_of_a_compose_project_is_not_given_up_silently", 2, compose_database)
             .full_tier(),
     ]

@@ -9,7 +9,7 @@ use crate::deploy::scenario;
 use crate::services::write;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
-    vec![scenario("stack::files_are_read_in_the_recorded_dialect", 1, recorded_dialect)]
+    vec![scenario("stack::files_are_read_in_the_recorded_dialect", 1, recorded_dialect).full_tier()]
 }
 
 /// Compose would take `WHO` from `.env`, expand the env file, and leave the service off the network.

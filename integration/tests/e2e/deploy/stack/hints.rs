@@ -36,7 +36,7 @@ const REBALANCE: &str = "stack rebalance shop";
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
-        scenario("stack::hints_repair_a_swarm_stack", 2, swarm_stack),
+        scenario("stack::hints_repair_a_swarm_stack", 2, swarm_stack).full_tier(),
         scenario("stack::hints_repair_a_compose_project", 2, compose_project).full_tier(),
         scenario("stack::hints_repair_services_without_standbys", 1, without_standbys).full_tier(),
         scenario("stack::hints_repair_unfinished_deployments", 1, unfinished).full_tier(),

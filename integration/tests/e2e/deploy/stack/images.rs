@@ -30,7 +30,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     let new = |name: &str, hosts, test| scenario(&format!("stack::images::{name}"), hosts, test);
     let full = |name: &str, hosts, test| new(name, hosts, test).needs(&current).full_tier();
     vec![
-        new("a_private_image_is_restored_and_pruned", 1, |lab| lifecycle(lab, classic)),
+        new("a_private_image_is_restored_and_pruned", 1, |lab| lifecycle(lab, classic)).full_tier(),
         full("a_private_image_with_containerd", 1, |lab| lifecycle(lab, containerd)),
         full("a_rebuilt_image_is_restored", 3, |lab| rebuilt(lab, classic)),
         full("a_rebuilt_image_with_containerd", 3, |lab| rebuilt(lab, containerd)),

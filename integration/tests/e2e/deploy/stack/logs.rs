@@ -8,7 +8,7 @@ use crate::deploy::scenario;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
-        scenario("stack::logs::are_merged_and_outlive_their_containers", 2, merged),
+        scenario("stack::logs::are_merged_and_outlive_their_containers", 2, merged).full_tier(),
         scenario("stack::logs::of_a_rollback_are_kept_if_the_disk_allows", 1, saved).full_tier(),
         scenario("stack::logs::are_followed_despite_a_slow_host", 2, slow_host).full_tier(),
     ]

@@ -10,7 +10,7 @@ use crate::deploy::scenario;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
-        scenario("stack::networks_are_restored_by_both_rollbacks", 1, current_agent),
+        scenario("stack::networks_are_restored_by_both_rollbacks", 1, current_agent).full_tier(),
         scenario("stack::networks_are_restored_through_the_previous_agent", 1, previous_agent)
             .needs_release(Release::Previous)
             .full_tier(),

@@ -51,7 +51,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         scenario(&format!("stack::swarm_agrees_on_{name}"), 2, test).needs(&needs)
     };
     vec![
-        group("common_rules", |lab| compare_group(lab, "common-")),
+        group("common_rules", |lab| compare_group(lab, "common-")).full_tier(),
         group("loading", |lab| compare_group(lab, "load-")).full_tier(),
         group("processes", |lab| compare_group(lab, "process-")).full_tier(),
         group("mounts", |lab| compare_group(lab, "mount-")).full_tier(),

@@ -9,7 +9,7 @@ use crate::services::write;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
-        scenario("stack::placement_spreads_and_slots_keep_their_volumes", 2, slots),
+        scenario("stack::placement_spreads_and_slots_keep_their_volumes", 2, slots).full_tier(),
         scenario("stack::placement_counts_other_projects_and_follows_a_drain", 2, moves)
             .full_tier(),
         scenario("stack::placement_finds_the_hosts_with_the_bind_sources", 2, paths).full_tier(),

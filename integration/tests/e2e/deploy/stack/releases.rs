@@ -12,7 +12,8 @@ use crate::services::write;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
-        scenario("stack::releases_scale_update_and_roll_back_without_files", 3, daily_work),
+        scenario("stack::releases_scale_update_and_roll_back_without_files", 3, daily_work)
+            .full_tier(),
         scenario("stack::releases_of_up_describe_what_runs", 2, releases_of_up).full_tier(),
         scenario("stack::releases_never_undo_later_changes", 2, later_changes).full_tier(),
         scenario("stack::releases_come_only_from_intact_copies_on_managers", 3, damaged)

@@ -10,7 +10,7 @@ use crate::discovery_traefik::addresses;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
-        scenario("stack::restart::loses_no_request", 2, under_load),
+        scenario("stack::restart::loses_no_request", 2, under_load).full_tier(),
         scenario("stack::restart::is_killed_and_stops_at_a_failure", 2, failures).full_tier(),
         scenario("stack::restart::covers_sidecars_and_standbys", 2, companions).full_tier(),
     ]

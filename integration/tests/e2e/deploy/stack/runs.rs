@@ -14,6 +14,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         scenario("stack::runs_that_fail_roll_back_to_the_last_finished_release", 1, failed_runs),
         scenario("stack::runs_continue_a_stack_of_the_previous_release", 2, previous_release)
+            .full_tier()
             .needs_release(Release::Previous),
         scenario("stack::runs_that_are_killed_are_undone_from_another_manager", 2, |lab| {
             killed_run(lab, None)
