@@ -156,7 +156,7 @@ impl JobSurvey<'_> {
     }
 
     /// Drops the completions that would remove a working server, and that may have been failures to
-    /// start. Once a run has seen its replicas ready, it records them and makes their version current.
+    /// start. A task on probation is among the recorded containers only once it has been ready.
     async fn forget_doubtful_exits(
         &self,
         wanted: &mut JobVersion,
@@ -166,26 +166,18 @@ impl JobSurvey<'_> {
         let Some(record) = world.deployments.get(&service.key.to_lowercase()) else {
             return Ok(());
         };
-        let own = world.all_containers().filter(|old| old.service == service.key);
-        let working = Vec::from_iter(own.filter(|old| !old.is_failing()));
-        let is_update = working.iter().any(|old| old.version.as_ref() != Some(&service.version));
-        let completed = wanted.completed().count();
-        let replicas = record.replicas.max(service.deploy.replicas) as usize;
-        let is_move = !working.is_empty() && working.len() + completed > replicas;
-        let is_attempted = wanted.stage == JobStage::Attempted;
-        let is_unproven = is_attempted || record.unfinished;
-        if service.kind != Kind::Server || completed == 0 || !is_unproven || !(is_update || is_move)
-        {
+        let mut own = world.all_containers().filter(|old| old.service == service.key);
+        let has_working = own.any(|old| !old.is_failing());
+        if !has_working || !wanted.completed().any(|(_, task)| task.on_probation) {
             return Ok(());
         }
         let has_agent_check = self.cluster.has_agent_check(&service.key).await?;
         wanted.tasks.retain(|id, task| {
-            if task.state != TaskState::Completed || !is_update && !task.on_probation {
+            if task.state != TaskState::Completed || !task.on_probation {
                 return true;
             }
-            let Some(container) = find(world, id) else { return is_update && !is_attempted };
-            let is_recorded = record.containers.values().any(|ids| ids.contains(id));
-            let was_ready = if is_update { wanted.current } else { is_recorded };
+            let Some(container) = find(world, id) else { return false };
+            let was_ready = record.containers.values().any(|ids| ids.contains(id));
             let has_check = has_agent_check || !container.check_time.is_zero();
             (was_ready || !has_check) && container.time_to_success() >= Some(service.monitor_time())
         });

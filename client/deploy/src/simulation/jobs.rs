@@ -40,7 +40,6 @@ impl Lab {
         let mut steps = Steps::default();
         steps.fault = fault;
         let outcome = run_with(&self.state, command, &File::new(file.clone()), steps, None).await;
-        assert!(!outcome.output.contains("too many replicas"), "{}", outcome.output);
         self.state = outcome.state.clone();
         for host in self.state.hosts.values() {
             let all = host.containers.iter().chain(&host.removed);
@@ -56,6 +55,7 @@ impl Lab {
         let context = format!("{command:?} of {}\n{output}", file["services"]["task"]);
         assert!(matches!(result, Some(Ok(()))), "{context}");
         assert_eq!(self.starts.len(), starts, "{context}");
+        assert!(!output.contains("too many replicas"), "{context}");
         output
     }
 

@@ -21,11 +21,12 @@ impl Update<'_> {
         if self.job_history().wanted.is_none() {
             return Ok(());
         }
-        let is_proven =
-            self.run.is_task(&new.container) && new.was_started() && !self.was_unfinished();
+        let is_known = self.run.is_task(&new.container) && new.was_started();
         self.list_task(&new.container);
-        if self.replaces_working_server() && !is_proven {
-            self.job_history().put_on_probation(&new.container);
+        if self.replaces_working_server() && (!is_known || self.was_unfinished()) {
+            if !is_known {
+                self.job_history().put_on_probation(&new.container);
+            }
             new.probation.set(Some(self.service.monitor_time()));
             // Docker's state of an existing container does not show the result of an agent's check.
             if new.was_started() && self.run.cluster.has_agent_check(&self.plan.key).await? {
@@ -53,8 +54,10 @@ impl Update<'_> {
     pub(super) fn conclude_tasks(&self, ending: Ending, record: &Deployment) {
         let world = &self.run.prepared.world;
         let started = self.tasks.iter().filter_map(|task| task.new.get());
-        for failed in started.filter(|new| new.has_failed.get() && new.probation.get().is_some()) {
-            self.job_history().unlist(&failed.container);
+        for new in started.filter(|new| new.probation.get().is_some()) {
+            if new.has_failed.get() || !new.was_ready.get() {
+                self.job_history().unlist(&new.container);
+            }
         }
         match (ending, world.jobs.get(&record.service)) {
             (Ending::Commit, Some(_)) => self.commit_tasks(record),

@@ -264,3 +264,25 @@ fn killed_move_casts_no_doubt_on_an_earlier_completion() {
         }
     });
 }
+
+#[test]
+fn two_killed_moves_cast_no_doubt_on_the_replica_that_stays() {
+    with_paused_clock(async {
+        let file = batch("serves", 2);
+        let vacate = Command::VacateNode("h1");
+        let mut before = Lab::new();
+        before.expect(Command::Save, &file, 2).await;
+        before.state.write(|records| {
+            records.deployments.get_mut("task").expect("a record").unfinished = true;
+        });
+        for (step, mut lab) in after_unfinished_moves(&before, &file).await {
+            println!("killed at {step}");
+            let mut all = lab.state.docker("h2").containers.iter_mut();
+            let staying = all.find(|task| task.service() == "task" && !task.is_standby());
+            finish(staying.expect("the older replica on h2"));
+            lab.state.maintain();
+            lab.prune();
+            lab.expect(vacate, &file, 3).await;
+        }
+    });
+}

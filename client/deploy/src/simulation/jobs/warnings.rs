@@ -50,3 +50,24 @@ fn move_below_level_6_names_the_service_that_it_skips() {
         }
     });
 }
+
+#[test]
+fn deployment_warns_of_more_tasks_than_a_record_holds() {
+    with_paused_clock(async {
+        let mut file = job("job");
+        let mut lab = Lab::new();
+        lab.expect(Command::Save, &file, 1).await;
+        lab.state.write(|records| {
+            let record = records.deployments.get_mut("task").expect("a record");
+            let tasks = &mut record.job_versions[0].tasks;
+            let mut task = tasks.values().next().expect("a task").clone();
+            for slot in 2..=500 {
+                task.slot = Some(slot);
+                tasks.insert(format!("{slot:012}"), task.clone());
+            }
+        });
+        file["services"]["task"]["deploy"]["replicas"] = json!(501);
+        let output = lab.attempt(Command::Save, &file, None).await.output;
+        assert!(output.contains("task: has too many replicas"), "{output}");
+    });
+}
