@@ -54,6 +54,11 @@ impl JobHistory {
         }
     }
 
+    pub(crate) fn is_on_probation(&self, container: &Container) -> bool {
+        let task = self.wanted.as_ref().and_then(|wanted| wanted.tasks.get(&container.short_id()));
+        task.is_some_and(|task| task.on_probation)
+    }
+
     /// Notes that a listed container replaces a working server.
     pub(crate) fn put_on_probation(&mut self, container: &Container) {
         if let Some(wanted) = &mut self.wanted

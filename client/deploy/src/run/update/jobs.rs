@@ -54,8 +54,11 @@ impl Update<'_> {
     pub(super) fn conclude_tasks(&self, ending: Ending, record: &Deployment) {
         let world = &self.run.prepared.world;
         let started = self.tasks.iter().filter_map(|task| task.new.get());
-        for new in started.filter(|new| new.probation.get().is_some()) {
-            if new.has_failed.get() || !new.was_ready.get() {
+        for new in started {
+            let is_unproven = self.job_history().is_on_probation(&new.container)
+                && !new.was_ready.get()
+                && !new.has_completed.get();
+            if is_unproven || new.has_failed.get() && new.probation.get().is_some() {
                 self.job_history().unlist(&new.container);
             }
         }
