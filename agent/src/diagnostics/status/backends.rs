@@ -16,14 +16,15 @@ use desired::Unreachable;
 use desired::addresses::{ClaimState, claim_states};
 use desired::services::Ineligible;
 use gossip::service::{HealthGate, Service};
-use gossip::{ClusterState, EndpointId, ServiceId};
+use gossip::{ClusterState, Deployment, EndpointId, Level, ServiceId};
 use requests::advice::Advice;
 use requests::containers;
 
+use super::failover::UPDATE_GRACE;
 use super::problem::problem;
 use crate::cluster::joined::Joined;
-use crate::state::Agent;
 use crate::state::status_cache::ServiceHistory;
+use crate::state::{Agent, DeploymentAges};
 
 type Histories = BTreeMap<ServiceId, ServiceHistory>;
 
@@ -97,6 +98,8 @@ pub(crate) struct ServiceHealth {
     project: String,
     /// Whether its deployment expects replicas.
     has_replicas: bool,
+    /// Whether the records show that a replica should run now.
+    must_run: bool,
 }
 
 impl ServiceHealth {
@@ -106,8 +109,9 @@ impl ServiceHealth {
 
     /// Whether the service should accept connections and cannot.
     pub(crate) fn is_down(&self) -> bool {
-        let should_serve =
-            !self.backends.is_empty() || self.history == Some(ServiceHistory::HadBackends);
+        let should_serve = self.must_run
+            || !self.backends.is_empty()
+            || self.history == Some(ServiceHistory::HadBackends);
         should_serve && !self.has(State::Ready) && !self.has(State::Starting)
     }
 
@@ -197,7 +201,7 @@ fn reasons(backends: &[Backend]) -> String {
 pub(crate) fn service_health(agent: &Agent, state: &ClusterState) -> Vec<ServiceHealth> {
     let unreachable = agent.backends.unreachable.borrow().clone();
     let histories = agent.status_cache.services.borrow().clone();
-    assess(state, &unreachable, &histories)
+    assess(state, &unreachable, &histories, &agent.deployment_ages, Instant::now())
 }
 
 pub(super) fn problems(
@@ -226,6 +230,8 @@ fn assess(
     state: &ClusterState,
     unreachable: &Unreachable,
     histories: &Histories,
+    ages: &DeploymentAges,
+    now: Instant,
 ) -> Vec<ServiceHealth> {
     if state.services.is_empty() {
         return Vec::new();
@@ -234,6 +240,13 @@ fn assess(
     // Only hosts on a service's networks probe its external backends.
     let is_known = |service: &&Service| {
         service.external().all(|external| unreachable.outside.contains_key(external))
+    };
+    // Below level 6, no record tells a stopped server from a completed batch or a running update.
+    let must_run = |record: &Deployment| {
+        let is_changing = record.is_unfinished || record.is_updating();
+        state.level() >= Level::HISTORY
+            && record.replicas > 0
+            && (!is_changing || ages.observe(record, now) >= UPDATE_GRACE)
     };
     let health = |service: &Service| {
         let mut backends = endpoints(state, unreachable, &claims, service);
@@ -248,6 +261,7 @@ fn assess(
             history: histories.get(&service.id).copied(),
             project: service.body.spec.project.clone().unwrap_or_default(),
             has_replicas: state.deployment_of(service).is_some_and(|record| record.replicas > 0),
+            must_run: state.deployment_of(service).is_some_and(must_run),
         }
     };
     let is_wanted = |service: &&Service| {

@@ -122,7 +122,7 @@ fn grace_period(deployment: &Deployment, status: &FailoverStatus) -> Duration {
     }
 }
 
-const UPDATE_GRACE: Duration = Duration::from_secs(600);
+pub(super) const UPDATE_GRACE: Duration = Duration::from_secs(600);
 const PREPARATION_GRACE: Duration = Duration::from_secs(30);
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ struct Scene {
     web: ServiceId,
     unreachable: Unreachable,
     histories: Histories,
+    ages: DeploymentAges,
     now: Instant,
 }
 
@@ -25,8 +26,8 @@ impl Scene {
         let app = cluster.network(0, "app", "10.0.0.0/24");
         cluster.deed(0, 1, app, (128, 191));
         let web = cluster.service(0, app, "web", "10.0.0.100");
-        let (unreachable, histories) = Default::default();
-        Self { cluster, app, web, unreachable, histories, now: Instant::now() }
+        let (unreachable, histories, ages) = Default::default();
+        Self { cluster, app, web, unreachable, histories, ages, now: Instant::now() }
     }
 
     fn spec(&mut self) -> &mut ServiceSpec {
@@ -54,7 +55,11 @@ impl Scene {
     fn problems(&mut self) -> Vec<Problem> {
         observe(&mut self.histories, &self.cluster.state, self.now);
         let state = &self.cluster.state;
-        problems(state, &assess(state, &self.unreachable, &self.histories), self.now)
+        problems(
+            state,
+            &assess(state, &self.unreachable, &self.histories, &self.ages, self.now),
+            self.now,
+        )
     }
 
     fn codes(&mut self) -> Vec<String> {
@@ -134,4 +139,21 @@ fn external_backends_count_only_where_they_are_probed() {
     assert_eq!(probed(&[None]), NONE);
     assert_eq!(probed(&[Some("timed out")]), [ServiceDown]);
     assert_eq!(probed(&[]), [ServiceDown], "its name does not resolve");
+}
+
+#[test]
+fn a_deployed_server_without_ports_is_down_without_its_replicas() {
+    let mut scene = Scene::new();
+    scene.spec().project = Some("shop".into());
+    scene.cluster.deployment().replicas = 1;
+    assert_eq!(scene.codes(), NONE, "it may have completed");
+    scene.cluster.state.compatibility.level = Level::HISTORY;
+    assert_eq!(scene.codes(), [ServiceDown]);
+
+    scene.cluster.deployment().is_unfinished = true;
+    assert_eq!(scene.codes(), NONE, "an update may stop it");
+    scene.now += UPDATE_GRACE;
+    assert_eq!(scene.codes(), [ServiceDown], "the update was killed");
+    scene.cluster.deployment().replicas = 0;
+    assert_eq!(scene.codes(), NONE, "it is a job, or is scaled to zero");
 }
