@@ -1,9 +1,11 @@
-//! The task that starts and stops standbys, stops replaced containers, restarts unhealthy ones and
-//! reports completed ones. It observes Docker and the cluster, and the `failover` crate decides.
+//! The task that starts and stops standbys, stops replaced containers, restarts unhealthy ones,
+//! retries failed starts and reports completed jobs. It observes Docker and the cluster, and the
+//! `failover` crate decides.
 
 mod actions;
 pub(crate) mod addresses;
 mod exits;
+mod failed_starts;
 mod listing;
 
 use std::sync::Arc;
@@ -47,7 +49,8 @@ async fn control(
     states.wait_for(|state| state.level() >= Level::OPERATIONS).await?;
     statuses.wait_for(|status| status.answers || status.is_unreachable).await?;
 
-    let mut listing = Listing::new(agent.docker.events.subscribe(), joined.host.pending.clone());
+    let mut listing =
+        Listing::new(joined.id, agent.docker.events.subscribe(), joined.host.pending.clone());
     let (mut controller, mut running) = (Controller::new(joined.id), JoinSet::new());
     let mut deployments = joined.state().deployments.clone();
     loop {

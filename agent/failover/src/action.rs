@@ -15,4 +15,6 @@ pub enum Action {
     StopReplaced,
     /// Drains, stops and starts an unhealthy container.
     Restart,
+    /// Starts a replica that Docker has failed to restart.
+    RetryStart,
 }

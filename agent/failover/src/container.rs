@@ -7,7 +7,7 @@ use api::compose::{
     DRAIN_MS, PROJECT, RESTART_UNHEALTHY, SERVICE, STANDBY, STARTED_BY_UP, STATELESS,
 };
 use gossip::service::Service;
-use gossip::{ClusterState, Deployment, NodeId};
+use gossip::{ClusterState, Deployment, Level, NodeId};
 
 /// A container, as Docker lists it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,6 +32,9 @@ pub struct Container {
     pub is_drained: bool,
     /// Whether a [restart](crate::Action::Restart) has begun to stop it, and not started it yet.
     pub is_restart_pending: bool,
+    /// Whether it has a restart policy, and is stopped because its last start failed. It need only
+    /// be set for a [listed replica](Self::is_listed_replica).
+    pub has_failed_start: bool,
 }
 
 /// Whether a container runs.
@@ -81,6 +84,34 @@ impl Container {
     /// Whether it has processes.
     pub fn runs(&self) -> bool {
         matches!(self.status, Status::Running | Status::Paused)
+    }
+
+    /// Whether its deployment expects it to run on `node`.
+    pub fn is_listed_replica(&self, state: &ClusterState, node: NodeId) -> bool {
+        let Some(record) = self.deployment(state) else { return false };
+        record.containers.get(&node).is_some_and(|ids| ids.contains(self.short_id()))
+            && record.nodes.get(&node).is_some_and(|count| *count > 0)
+            && !record.replaced.contains(&node)
+            && !self.has_label(STANDBY)
+            && !requests::jobs::has_completed(state, record, self.short_id())
+    }
+
+    /// Whether its restrictions would apply after a start. Those that are retained for a removed
+    /// service or an unfinished update expire when their containers stop. Only level 6 records
+    /// every unfinished update.
+    pub(crate) fn has_current_definition(&self, state: &ClusterState) -> bool {
+        let Some(record) = self.deployment(state) else { return false };
+        if state.level() < Level::HISTORY || record.is_unfinished || record.is_updating() {
+            return false;
+        }
+        let mut services = state.services.values().filter(|service| service.conflict.is_none());
+        match services.find(|service| state.deployment_of(service) == Some(record)) {
+            Some(service) => self.is_covered_by(state, service),
+            None => !state
+                .networks
+                .values()
+                .any(|network| self.networks.contains(&network.settings.name)),
+        }
     }
 
     /// The deployment that may name this container. `None` unless `overlayd up` created it.

@@ -11,6 +11,7 @@ use requests::failover::Census;
 
 use crate::action::Action;
 use crate::container::Container;
+use crate::failed_starts::StartRetries;
 use crate::inputs::Inputs;
 use crate::standby::{Position, StandbyTimers};
 use crate::tasks::{self, Tasks};
@@ -45,6 +46,7 @@ pub struct Controller {
 struct History {
     standby: Option<StandbyTimers>,
     restarts: Restarts,
+    retries: StartRetries,
     is_policy_off: bool,
 }
 
@@ -95,6 +97,7 @@ impl Controller {
                 decision.actions.push((container, action));
             }
             decision.is_waiting |= history.restarts.is_waiting()
+                || history.retries.is_waiting()
                 || history.standby.as_ref().is_some_and(StandbyTimers::is_waiting);
             self.histories.insert(container.id.clone(), history);
         }
@@ -136,6 +139,15 @@ impl Controller {
             return Some(Action::Undrain);
         }
         let all = inputs.containers.unwrap_or_default();
+        let needs_start = container.has_failed_start
+            && !container.is_restart_pending
+            && !inputs.is_alone
+            && !container.is_being_replaced(all)
+            && container.is_listed_replica(inputs.state, self.node)
+            && container.has_current_definition(inputs.state);
+        if history.retries.step(needs_start, self.clock) {
+            return Some(Action::RetryStart);
+        }
         if !container.restarts_when_unhealthy() || container.is_being_replaced(all) {
             history.restarts = Restarts::default();
             return None;

@@ -5,6 +5,7 @@ mod action;
 mod container;
 mod controller;
 mod exits;
+mod failed_starts;
 mod inputs;
 mod standby;
 mod tasks;

@@ -1,6 +1,6 @@
-//! Reads the entries of Docker's container listing.
+//! Reads Docker's descriptions of containers.
 
-use bollard::models::ContainerSummary;
+use bollard::models::{ContainerInspectResponse, ContainerSummary, RestartPolicyNameEnum};
 use gossip::service::Health;
 
 /// A container's own name. Its other names are legacy links, such as `/web/db`.
@@ -18,6 +18,15 @@ pub(crate) fn health(status: &str) -> Option<Health> {
         "health: starting)" => Some(Health::Starting),
         _ => None,
     }
+}
+
+/// The error of a container's last start, if it has a restart policy. Docker clears the error when a
+/// start succeeds, so a container that a user has stopped has none.
+pub(crate) fn restart_error(details: &ContainerInspectResponse) -> Option<&str> {
+    use RestartPolicyNameEnum::{ALWAYS, ON_FAILURE, UNLESS_STOPPED};
+    let policy = details.host_config.as_ref()?.restart_policy.as_ref()?.name?;
+    let error = details.state.as_ref()?.error.as_deref().filter(|error| !error.is_empty());
+    error.filter(|_| matches!(policy, ALWAYS | UNLESS_STOPPED | ON_FAILURE))
 }
 
 #[cfg(test)]

@@ -9,9 +9,7 @@ use std::collections::BTreeMap;
 use api::error::Chain;
 use bollard::Docker;
 use bollard::errors::Error;
-use bollard::models::{
-    ContainerInspectResponse, ContainerSummary, ContainerSummaryStateEnum, RestartPolicyNameEnum,
-};
+use bollard::models::{ContainerInspectResponse, ContainerSummary, ContainerSummaryStateEnum};
 use bollard::query_parameters::{
     InspectContainerOptions, ListContainersOptions, StartContainerOptions,
 };
@@ -19,6 +17,8 @@ use gossip::NetworkId;
 use tracing::{info, warn};
 
 use keeper::docker::DRIVER;
+
+use crate::docker_engine::summary::restart_error;
 
 /// What decides whether and when a container is started.
 #[derive(Debug, Default)]
@@ -28,8 +28,7 @@ struct Container {
     names: Vec<String>,
     is_running: bool,
     is_on_overlayd: bool,
-    /// The error of its last start, if it has a restart policy. Docker clears it when a start
-    /// succeeds.
+    /// The error of its last start, if it has a restart policy.
     error: String,
     /// The names or ID prefixes of the containers whose namespaces it joins.
     owners: Vec<String>,
@@ -113,12 +112,8 @@ impl Container {
     }
 
     fn add_details(&mut self, details: ContainerInspectResponse) {
-        use RestartPolicyNameEnum::{ALWAYS, ON_FAILURE, UNLESS_STOPPED};
+        self.error = restart_error(&details).unwrap_or_default().to_owned();
         let host = details.host_config.unwrap_or_default();
-        let policy = host.restart_policy.and_then(|policy| policy.name);
-        if matches!(policy, Some(ALWAYS | UNLESS_STOPPED | ON_FAILURE)) {
-            self.error = details.state.and_then(|state| state.error).unwrap_or_default();
-        }
         let modes = [host.network_mode, host.pid_mode, host.ipc_mode].into_iter().flatten();
         self.owners =
             modes.filter_map(|mode| mode.strip_prefix("container:").map(str::to_owned)).collect();

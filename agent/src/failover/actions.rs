@@ -16,6 +16,7 @@ use tracing::{info, warn};
 use super::listing;
 use crate::cluster::joined::Joined;
 use crate::diagnostics::status::settle;
+use crate::docker_engine::summary::restart_error;
 use crate::services::drain_container_for;
 use crate::state::Agent;
 use crate::storage::pending_changes::Change;
@@ -39,6 +40,7 @@ impl Executor {
             Action::Stop => ("stop a standby", self.stop().await),
             Action::StopReplaced => ("stop a replaced container", self.stop_replaced().await),
             Action::Restart => ("restart an unhealthy container", self.restart().await),
+            Action::RetryStart => ("start a replica", self.retry_start().await),
         };
         let container = &self.container.name;
         match &result {
@@ -143,11 +145,24 @@ impl Executor {
             self.forget(Change::Drain);
             sleep(PARKING_TIME).await;
         }
+        self.start_unless_replaced("unhealthy").await
+    }
+
+    async fn retry_start(&self) -> anyhow::Result<()> {
+        // A user may have turned the restart policy off since the listing.
+        let details = self.docker.inspect_container(&self.container.id, None).await?;
+        if restart_error(&details).is_none() {
+            return Ok(());
+        }
+        self.start_unless_replaced("its last start had failed").await
+    }
+
+    async fn start_unless_replaced(&self, reason: &str) -> anyhow::Result<()> {
         if self.status_unless_replaced().await?.is_none() {
             return Ok(());
         }
         self.start().await?;
-        self.announce("restarted", "unhealthy");
+        self.announce("restarted", reason);
         // `overlayd up` stops a container again after renaming it, so one of the two sees the other.
         let all = listing::list(&self.docker).await?;
         match all.iter().any(|listed| listed.id == self.container.id && listed.is_parked()) {

@@ -8,16 +8,19 @@ use bollard::errors::Error;
 use bollard::models::{ContainerSummary, ContainerSummaryStateEnum as State, MountPoint};
 use bollard::query_parameters::ListContainersOptions;
 use failover::{Container, Status};
-use gossip::ClusterState;
 use gossip::service::Health;
+use gossip::{ClusterState, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
+use super::failed_starts::ReplicaProcesses;
 use crate::docker_engine::{DockerState, summary};
 use crate::storage::pending_changes::{Change, PendingChanges};
 
 /// A cache of Docker's containers.
 pub(super) struct Listing {
+    node: NodeId,
+    processes: ReplicaProcesses,
     events: watch::Receiver<()>,
     pending: PendingChanges,
     cached: Option<Vec<Container>>,
@@ -26,8 +29,9 @@ pub(super) struct Listing {
 }
 
 impl Listing {
-    pub(super) fn new(events: watch::Receiver<()>, pending: PendingChanges) -> Self {
-        Self { events, pending, cached: None, settled_at: None }
+    pub(super) fn new(node: NodeId, events: watch::Receiver<()>, pending: PendingChanges) -> Self {
+        let processes = ReplicaProcesses::default();
+        Self { node, processes, events, pending, cached: None, settled_at: None }
     }
 
     pub(super) fn invalidate(&mut self) {
@@ -61,7 +65,15 @@ impl Listing {
             self.invalidate();
         }
         if self.cached.is_none() {
-            self.cached = Some(self.list_with_changes(client).await?);
+            let mut listed = self.list_with_changes(client).await?;
+            let replicas = listed
+                .iter_mut()
+                .filter(|container| container.is_listed_replica(state, self.node))
+                .collect();
+            if !self.processes.mark_failed_starts(client, replicas).await {
+                self.settled_at.get_or_insert(Instant::now() + WHILE_RESTARTING);
+            }
+            self.cached = Some(listed);
         }
         let mut containers = self.cached.clone();
         for container in containers.iter_mut().flatten() {
@@ -122,4 +134,5 @@ fn container(summary: ContainerSummary) -> Container {
     }
 }
 
+const WHILE_RESTARTING: Duration = Duration::from_secs(5);
 const SETTLED: Duration = Duration::from_secs(1);

@@ -47,6 +47,7 @@ impl Workload {
     pub(crate) fn set_running(&mut self, runs: bool) {
         if runs {
             self.has_finished = false;
+            self.container.has_failed_start = false;
             self.events.push(Event::Start);
         } else if self.runs() {
             self.events.extend([Event::Kill(15), Event::Die(0)]);
@@ -194,7 +195,7 @@ impl Host {
             let own = self.workloads.iter_mut().find(|own| own.container.id == id);
             let Some(own) = own.filter(|_| self.has_docker) else { continue };
             match action {
-                Action::Start | Action::Restart => {
+                Action::Start | Action::Restart | Action::RetryStart => {
                     own.set_running(!own.cannot_start);
                     own.container.is_restart_pending =
                         own.cannot_start && action == Action::Restart;

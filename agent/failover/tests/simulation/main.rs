@@ -2,6 +2,7 @@
 
 mod chaos;
 mod completion;
+mod failed_starts;
 mod host;
 mod loss;
 mod scenarios;

@@ -3,6 +3,7 @@
 mod authority;
 mod causes;
 mod dead_manager;
+mod failed_starts;
 mod false_starts;
 mod moves;
 mod restarts;
@@ -21,6 +22,9 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             .needs(&[&needs()[..], &[Feature::Traefik]].concat()),
         full("a_record_controls_only_labelled_containers", 2, authority::forged_record),
         default("an_unhealthy_container_restarts_on_request", 1, restarts::unhealthy),
+        default("a_replica_starts_once_its_mount_is_back", 1, failed_starts::late_mount),
+        full("a_replica_starts_once_the_disk_has_space", 1, failed_starts::full_disk),
+        full("a_replica_starts_once_docker_has_space", 1, failed_starts::full_docker_disk),
         full("a_restart_outlives_its_agent_and_its_service", 1, restarts::interrupted),
         full("a_restart_waits_for_disk_space", 1, restarts::full_disk),
         full("a_restart_keeps_a_static_address", 1, restarts::static_address),

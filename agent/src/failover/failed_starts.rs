@@ -1,0 +1,67 @@
+//! Finds the replicas that Docker has failed to restart.
+//!
+//! No event tells of such a failure. Docker's listing may not either: a container that exits while
+//! Docker's disk is full stays listed as running. Each replica is therefore inspected, unless its
+//! last known process is alive.
+
+use std::collections::BTreeMap;
+use std::mem;
+use std::time::Duration;
+
+use bollard::Docker;
+use failover::{Container, Status};
+use futures_util::future::join_all;
+use keeper::process::{Process, ProcessExt as _};
+use tokio::time::timeout;
+
+use crate::docker_engine::summary::restart_error;
+
+/// The first process of each running replica, by container ID.
+#[derive(Default)]
+pub(super) struct ReplicaProcesses(BTreeMap<String, Process>);
+
+impl ReplicaProcesses {
+    /// Sets [`Container::has_failed_start`]. Returns whether the result holds until the next event.
+    pub(super) async fn mark_failed_starts(
+        &mut self,
+        docker: &Docker,
+        replicas: Vec<&mut Container>,
+    ) -> bool {
+        let mut before = mem::take(&mut self.0);
+        let mut inspections = Vec::new();
+        for replica in replicas {
+            if let Some(process) = before.remove(&replica.id).filter(Process::is_alive) {
+                self.0.insert(replica.id.clone(), process);
+                continue;
+            }
+            inspections.push(async move {
+                let details = timeout(TIMEOUT, docker.inspect_container(&replica.id, None)).await;
+                (replica, details)
+            });
+        }
+        let mut is_final = true;
+        for (replica, details) in join_all(inspections).await {
+            let Ok(Ok(details)) = details else {
+                is_final = false;
+                continue;
+            };
+            let has_error = restart_error(&details).is_some();
+            let state = details.state.unwrap_or_default();
+            if state.restarting == Some(true) {
+                is_final = false;
+            } else if state.running == Some(true) {
+                let pid = state.pid.and_then(|pid| u32::try_from(pid).ok());
+                if let Some(process) = pid.and_then(|pid| Process::from_pid(pid).ok()) {
+                    self.0.insert(replica.id.clone(), process);
+                }
+            } else if has_error && replica.status != Status::Created {
+                replica.status = Status::Stopped;
+                replica.has_failed_start = true;
+            }
+        }
+        is_final
+    }
+}
+
+/// Docker delays an inspection while the container starts, which must not delay a failover.
+const TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,0 +1,123 @@
+//! Replicas that Docker has failed to restart.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use integration::{Internet, Lab, eventually, eventually_contains};
+
+use super::service::{Container, Service, with_anchors};
+use crate::deploy::fleet::Fleet;
+use crate::docker::PATIENCE;
+
+const STACK: &str = "
+services:
+  db: &db
+    <<: *idle
+    restart: unless-stopped
+    deploy: *quick
+    volumes: [{type: bind, source: DISK, target: /data, bind: {create_host_path: false}}]
+    x-overlayd: {allow_to: []}
+  other: *db
+";
+
+/// Returns the containers of `db` and `other`.
+fn deploy<'a>(fleet: &'a Fleet<'a>) -> Result<[Container<'a>; 2]> {
+    let disk = fleet.lab.directory().join("disk");
+    fs::create_dir(&disk)?;
+    fleet.up(&with_anchors(STACK).replace("DISK", &disk.to_string_lossy()))?.ok()?;
+    let db = Service::new(fleet, "db").runs(1, 0)?.remove(0);
+    let other = Service::new(fleet, "other").runs(1, 0)?.remove(0);
+    Ok([db, other])
+}
+
+/// Kills the container's process, and waits until Docker has given up.
+fn crash(container: &Container<'_>) -> Result<()> {
+    let pid = container.field("State.Pid")?;
+    ensure!(pid.parse::<u32>()? > 1, "the container does not run");
+    container.engine.host.exec(&["sh", "-c", "kill -9 $0", &pid])?;
+    eventually("Docker has failed to restart it", PATIENCE, || {
+        ensure!(container.field("State.Status")? == "exited");
+        ensure!(!container.field("State.Error")?.is_empty());
+        Ok(())
+    })
+}
+
+fn await_failed_retry(lab: &Lab) -> Result<()> {
+    eventually("a retry of db fails", PATIENCE, || {
+        let log = lab.host(1).agent_log()?;
+        ensure!(
+            log.lines()
+                .any(|line| line.contains("cannot start a replica") && line.contains("shop-db"))
+        );
+        Ok(())
+    })
+}
+
+pub(super) fn late_mount(lab: &Lab) -> Result<()> {
+    let _internet = Internet::start(lab, "")?;
+    let fleet = Fleet::start(lab)?;
+    let h1 = lab.host(1);
+    let [db, other] = deploy(&fleet)?;
+    other.docker(&["stop"])?;
+    fs::remove_dir(lab.directory().join("disk"))?;
+    crash(&db)?;
+    await_failed_retry(lab)?;
+
+    h1.kill_agent()?;
+    h1.start_agent(&[])?;
+    h1.expect_problem_text("service shop_db is down", PATIENCE)?;
+    fs::create_dir(lab.directory().join("disk"))?;
+    Service::new(&fleet, "db").has_ready(1)?;
+    let probe = "curl -so /dev/null -m 5 203.0.113.1 && echo open || echo denied";
+    ensure!(db.exec(probe)? == "denied", "the start has lifted allow_to");
+    ensure!(h1.exec(&["sh", "-c", probe])?.trim() == "open", "the server is down");
+    eventually_contains("the start is an event", PATIENCE, "its last start had failed", || {
+        fleet.overlayd(1, &["events", "--since", "1h", "--json"])?.ok()
+    })?;
+    ensure!(other.field("State.Status")? == "exited", "a user's stop was undone");
+    Ok(())
+}
+
+pub(super) fn full_disk(lab: &Lab) -> Result<()> {
+    let h1 = lab.host(1);
+    h1.give_disk()?;
+    let fleet = Fleet::start(lab)?;
+    let [db, other] = deploy(&fleet)?;
+    h1.fill_disk()?;
+    crash(&other)?;
+    other.docker(&["update", "--restart", "no"])?;
+    crash(&db)?;
+    await_failed_retry(lab)?;
+    h1.free_disk()?;
+    Service::new(&fleet, "db").runs(1, 0)?;
+    Service::new(&fleet, "db").has_ready(1)?;
+    ensure!(other.field("State.Status")? == "exited", "it has started without a restart policy");
+    Ok(())
+}
+
+/// Docker cannot save the container's state, and so keeps listing it as running.
+pub(super) fn full_docker_disk(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let root = fleet.engines[0].docker(&["info", "--format", "{{.DockerRootDir}}"])?;
+    let daemon = fs::read_to_string(fleet.engines[0].at("pid"))?;
+    let run = |script: &str| {
+        lab.host(1).exec(&[
+            "nsenter",
+            "--mount",
+            "--target",
+            daemon.trim(),
+            "sh",
+            "-ec",
+            script,
+            &root,
+        ])
+    };
+    run("mount -t tmpfs -o size=4m ovt-disk $0/containers")?;
+    let [db, _] = deploy(&fleet)?;
+    run("! cat /dev/zero >$0/containers/filler")?;
+    crash(&db)?;
+    await_failed_retry(lab)?;
+    run("rm $0/containers/filler")?;
+    eventually("db runs", PATIENCE, || db.exec("true"))?;
+    Service::new(&fleet, "db").has_ready(1)
+}
