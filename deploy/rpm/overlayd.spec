@@ -56,6 +56,8 @@ fi
 %preun
 # An upgrade stops nothing.
 [ "$1" -eq 0 ] || exit 0
+# An interrupted `node upgrade` keeps the previous binary.
+rm -f /usr/bin/.overlayd-previous.*
 # With this variable, overlayd refuses the commands that act on this machine.
 unset OVERLAYD_HOST
 /usr/bin/overlayd pre-remove || true

@@ -5,9 +5,11 @@
 
 pub(crate) mod add;
 mod artifact;
+mod health;
 pub(crate) mod host_key;
 mod join;
 mod machine;
+mod member;
 pub(crate) mod membership;
 mod source;
 pub(crate) mod upgrade;

@@ -42,8 +42,8 @@ pub enum NodeCommand {
     Add(Box<AddArgs>),
     /// Upgrade overlayd on the nodes over SSH, one at a time
     ///
-    /// Stops at the first node that does not become healthy. It never raises the cluster's protocol
-    /// level; see `overlayd cluster raise-level`.
+    /// Stops at the first node that does not stay healthy, and restores its previous version. It
+    /// never raises the cluster's protocol level; see `overlayd cluster raise-level`.
     Upgrade(UpgradeArgs),
     /// Approve a pending join request
     Approve {

@@ -73,6 +73,9 @@ pub struct UpgradeArgs {
     /// How long each host may take to become healthy
     #[arg(long, value_name = "DURATION", value_parser = parse_seconds, default_value = "2m")]
     timeout: u64,
+    /// How long each host must then stay healthy, or else get its previous version back
+    #[arg(long, value_name = "DURATION", value_parser = parse_seconds, default_value = "30s")]
+    monitor: u64,
     #[command(flatten)]
     ssh: SshArgs,
 }
@@ -117,7 +120,8 @@ pub(super) async fn upgrade(
         (named.is_empty() || named.contains(&node.id)) && !skipped.contains(&node.id)
     });
     let timeout = Duration::from_secs(args.timeout);
-    let options = UpgradeOptions { nodes, release: args.from, timeout, ssh };
+    let monitor = Duration::from_secs(args.monitor);
+    let options = UpgradeOptions { nodes, release: args.from, timeout, monitor, ssh };
     Box::pin(deploy::upgrade_nodes(client, &options, Output(&printer(io, || ())))).await?;
     Ok(0)
 }

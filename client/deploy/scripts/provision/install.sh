@@ -1,15 +1,28 @@
-# Installs the input. It avoids `/tmp`, which may be mounted `noexec`.
+# Installs the input. It avoids `/tmp`, which may be mounted `noexec`. It waits up to 10 minutes for
+# dpkg's lock, which automatic updates often hold.
 : "${name?}" "${checksum?}"
 
 staging=$(mktemp -d /var/lib/overlayd-staging.XXXXXX) || exit
 trap 'rm -rf "$staging"' EXIT
 trap 'exit 1' HUP PIPE TERM
 file=$staging/$name
+# A script whose connection has dropped may still wait for dpkg's lock.
+change rm -f /var/lib/overlayd-staging.*/*.deb
 cat >"$file" || exit
 [ "$(sha256sum <"$file")" = "$checksum  -" ] || fail "$name arrived with another checksum"
 case $name in
-*.deb) change env DEBIAN_FRONTEND=noninteractive dpkg --install --force-confold "$file" ;;
-*.rpm) change rpm --upgrade --replacepkgs "$file" ;;
+*.deb)
+    export DEBIAN_FRONTEND=noninteractive LC_ALL=C
+    attempts=300
+    until error=$(change dpkg --install --force-confold "$file" 2>&1); do
+        case $error in *'locked by'*) ;; *) fail "$error" ;; esac
+        [ $((attempts -= 1)) != 0 ] || fail "$error"
+        sleep 2
+        # This write ends the script if the command has been interrupted.
+        echo || exit
+    done ;;
+# After a restoration, rpm lists a newer version than its files have.
+*.rpm) change rpm --upgrade --replacepkgs --oldpackage "$file" ;;
 *)
     [ "$name" = overlayd ] ||
         tar -xzOf "$file" "${name%.tar.gz}/overlayd" >"$staging/overlayd" || exit

@@ -413,6 +413,29 @@ operations! {
     Install { name: String, checksum: String }
         => "installing {name}", [sh!("provision/prelude"), sh!("provision/install")];
 
+    /// Keeps the last confirmed binary, before the version `target` is installed.
+    KeepPrevious { level: u16, target: String } => "keeping the previous binary",
+        [sh!("provision/prelude"), sh!("provision/previous"), sh!("provision/keep_previous")];
+
+    /// Prints the version of the previous binary, if there is one.
+    DescribePrevious { level: u16 } => "looking for the previous binary", [
+        sh!("provision/prelude"),
+        sh!("provision/previous"),
+        r#"[ ! -e "$previous" ] || "$previous" --version"#,
+    ];
+
+    /// Puts the previous binary back, and restarts the agent.
+    RestorePrevious { level: u16 } => "restoring the previous binary",
+        [sh!("provision/prelude"), sh!("provision/previous"), sh!("provision/restore")];
+
+    /// Deletes the previous binary.
+    DiscardPrevious { level: u16 } => "deleting the previous binary",
+        [sh!("provision/prelude"), sh!("provision/previous"), "discard_previous"];
+
+    /// Prints the process ID of the agent, or 0.
+    ReadAgentPid => "looking for the agent's process",
+        [sh!("provision/prelude"), "systemctl show -p MainPID --value overlayd.service"];
+
     /// Lets the user who ran `sudo` use the agent and Docker. Prints the groups that it adds.
     AddGroups
         => "adding the user to groups", [sh!("provision/prelude"), sh!("provision/add_groups")];

@@ -4,23 +4,20 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use api::client::Client;
-use api::error::{Failure, told};
+use api::error::Failure;
 use api::text::some_of;
-use api::types::{Node, Problem};
-use codes::{ProblemCode, Severity};
+use api::types::Node;
+use codes::ProblemCode;
 
-use super::machine::Machine;
+use super::artifact::Artifact;
+use super::health::{AgentProcess, HealthCheck, new_problem};
+use super::member::Member;
 use super::membership;
 use super::source::Source;
 use super::version::Version;
-use super::wait::{alive, until};
 use crate::host::link::Connector;
-use crate::host::operation::HostOperation;
-use crate::host::route::node_shell;
-use crate::host::shell::failed;
 use crate::host::{SshOptions, System};
 use crate::output::{Output, all, wrap};
-use crate::run::fleet::is_down;
 use crate::supervisor::supervise;
 
 /// What `overlayd node upgrade` does.
@@ -32,33 +29,31 @@ pub struct UpgradeOptions {
     pub release: Option<String>,
     /// How long a host may take to become healthy after the installation.
     pub timeout: Duration,
+    /// How long it must then stay healthy.
+    pub monitor: Duration,
     /// How to reach the hosts.
     pub ssh: SshOptions,
 }
 
-/// A member, as it was before the first change.
-struct Member<'a> {
-    node: &'a Node,
-    machine: Machine,
-    version: Version,
-    problems: Vec<Problem>,
+/// One member's part of an upgrade.
+struct Step<'a> {
+    member: &'a Member<'a>,
+    /// The file to install, unless the member already runs the release.
+    artifact: Option<Rc<Artifact>>,
 }
 
-/// What a host must reach before the next one is changed.
-struct HealthCheck<'a> {
-    client: &'a Client,
-    version: &'a Version,
-    timeout: Duration,
-    /// The problems that are tolerated: those that the hosts to upgrade had at the start, or all if
-    /// there is no such host.
-    known: Vec<&'a Problem>,
+struct Upgrade<'a> {
+    health: HealthCheck<'a>,
+    monitor: Duration,
+    output: Output<'a>,
 }
 
-/// Upgrades the workers, then the managers, and last the manager of `client`.
+/// Repairs the members whose agents are down. Then it upgrades the workers, the managers, and last
+/// the manager of `client`.
 ///
 /// # Errors
-/// A check fails, and no host is changed. Or a host does not become healthy, and the later hosts
-/// are unchanged.
+/// A check fails, and no host is changed. Or a host does not stay healthy: it gets its previous
+/// version back, and the later hosts are unchanged.
 pub async fn upgrade_nodes(
     client: &Client,
     options: &UpgradeOptions,
@@ -72,41 +67,44 @@ async fn upgrade(
     options: &UpgradeOptions,
     output: Output<'_>,
 ) -> Result<(), Failure> {
-    let UpgradeOptions { nodes, release, timeout, ssh } = options;
+    let UpgradeOptions { nodes, release, timeout, monitor, ssh } = options;
     let (cluster, _) = membership::manager(client).await?;
+    let level = cluster.level.unwrap_or_default();
     let connector = Connector::new(Rc::new(System));
     let mut source = Source::open(release.as_deref(), client, &connector, ssh).await?;
-    let mut members = all(nodes.iter().map(|node| Member::inspect(&connector, node, ssh))).await?;
-    members.sort_by_key(|member| (member.node.this, member.node.is_manager()));
+    let version = &source.version.clone();
+    let inspections = nodes.iter().map(|node| Member::inspect(&connector, node, ssh, level));
+    let mut members = all(inspections).await?;
+    // Current hosts precede outdated ones, so that a rerun cannot pass the host that stopped a run.
+    members.sort_by_key(|member| {
+        (member.version.is_some(), !member.has(version), member.node.this, member.node.is_manager())
+    });
     for member in &members {
-        source.refuse_downgrade(&member.node.name, &member.version)?;
+        if let Some(running) = &member.version {
+            source.refuse_downgrade(&member.node.name, running)?;
+        }
     }
-    let (current, outdated): (Vec<_>, Vec<_>) =
-        members.iter().partition(|member| member.version == source.version);
-    let mut artifacts = Vec::new();
-    for member in &outdated {
-        artifacts.push(source.artifact(&member.machine).await?);
+    let mut steps = Vec::new();
+    for member in &members {
+        let artifact = match member.has(version) {
+            true => None,
+            false => Some(source.artifact(&member.machine).await?),
+        };
+        steps.push(Step { member, artifact });
     }
 
-    let version = &source.version;
-    let baseline = if outdated.is_empty() { &current } else { &outdated };
-    let known = baseline.iter().flat_map(|member| &member.problems).collect();
+    // The new version cannot have caused the problems that outdated agents report.
+    let confirmed =
+        members.iter().filter(|member| member.version.is_some() && !member.is_unconfirmed);
+    let (current, outdated): (Vec<_>, Vec<_>) = confirmed.partition(|member| member.has(version));
+    let baseline = if outdated.is_empty() { current } else { outdated };
+    let mut fallback =
+        if baseline.is_empty() { client.status().await?.problems } else { Vec::new() };
+    fallback.retain(|problem| problem.code != ProblemCode::KeeperVersion.as_str());
+    let known = baseline.iter().flat_map(|member| &member.problems).chain(&fallback);
+    let known = &Vec::from_iter(known);
     let health = HealthCheck { client, version, timeout: *timeout, known };
-    for member in current {
-        // A rerun must not continue past the host that stopped an earlier run.
-        health.wait(member).await.map_err(|cause| stopped(member, &outdated, cause))?;
-        if let Some(problem) = new_problem(&member.problems, &[]) {
-            output.notice(&format!("{} reports {problem}", member.node.name));
-        }
-        output.answer(&format!("{} already runs {version}", member.node.name));
-    }
-    for (position, (member, artifact)) in outdated.iter().zip(artifacts).enumerate() {
-        let stop = |cause| stopped(member, &outdated[position + 1..], cause);
-        artifact.install(&member.machine, output).await.map_err(stop)?;
-        health.wait(member).await.map_err(stop)?;
-        let (name, before) = (&member.node.name, &member.version);
-        output.answer(&format!("{name} was upgraded from {before} to {version}"));
-    }
+    Upgrade { health, monitor: *monitor, output }.run(&steps).await?;
     if client.nodes().await?.iter().all(|node| node.level > cluster.level) {
         output.notice(
             "the protocol level is unchanged; `overlayd cluster raise-level` enables the new \
@@ -116,107 +114,149 @@ async fn upgrade(
     Ok(())
 }
 
-impl<'a> Member<'a> {
-    async fn inspect(
-        connector: &Rc<Connector>,
-        node: &'a Node,
-        ssh: &SshOptions,
-    ) -> Result<Self, Failure> {
-        let name = &node.name;
-        let shell =
-            node_shell(connector, node, ssh).await.map_err(|failure| match is_down(node) {
-                true => {
-                    failure.hint(format!("{name} is down; start it, or add --skip-host {name}"))
+impl Upgrade<'_> {
+    /// The first monitored host is checked again after each later one, because its new agent has
+    /// run the longest. It keeps its previous binary until the end.
+    async fn run(&self, steps: &[Step<'_>]) -> Result<(), Failure> {
+        let mut canary = None;
+        for (position, step) in steps.iter().enumerate() {
+            let remaining = &steps[position + 1..];
+            let Some(outcome) = self.perform(step).await.transpose() else { continue };
+            match (&canary, outcome) {
+                (Some(canary), outcome) => {
+                    self.conclude(step.member, outcome, canary, remaining).await?;
                 }
-                false => failure,
-            })?;
-        let machine = Machine::inspect(name, shell).await?;
-        let hint = repair_hint(name);
-        let cannot = failed(format!("the agent on {name} does not respond"), &hint);
-        machine.status().await.map_err(cannot)?;
-        let status = membership::settled_status(&machine).await?;
-        if status.node.is_none_or(|found| found.id != node.id) {
-            return Err(Failure::new(format!("the SSH destination of {name} is not that node"))
-                .hint(format!("add --ssh-host {name}=DESTINATION or --skip-host {name}")));
+                (None, Ok(process)) => canary = Some((step.member, process)),
+                (None, Err(cause)) => return Err(self.stop(step.member, remaining, cause).await),
+            }
         }
-        let version = Version::parse(&status.version).ok_or_else(|| {
-            Failure::new(format!("{name} has the invalid version {}", told(&status.version)))
-                .hint(format!("upgrade it manually, and add --skip-host {name}"))
-        })?;
-        Ok(Self { node, machine, version, problems: status.problems })
-    }
-}
-
-impl HealthCheck<'_> {
-    async fn wait(&self, member: &Member<'_>) -> Result<(), Failure> {
-        let what = format!("{} to become healthy", member.node.name);
-        let late = format!("it was not healthy after {} s", self.timeout.as_secs());
-        let result = until(&what, self.timeout, async || self.probe(member).await).await;
-        result.map_err(|cause| cause.within(late))
-    }
-
-    async fn probe(&self, Member { node, machine, .. }: &Member<'_>) -> Result<(), Failure> {
-        // The status comes second, so that it has the problems of the first reconciliation.
-        let synced = machine.query(HostOperation::AwaitSync).await;
-        let status = (machine.status().await)
-            .map_err(|error| Failure::new("its agent does not respond").because(&error))?;
-        if status.version != self.version.to_string() {
-            return Err(Failure::new(format!("its agent runs {}", told(&status.version))));
+        if let Some((first, _)) = canary {
+            self.confirm(first).await;
         }
-        if let Some(problem) = new_problem(&status.problems, &self.known) {
-            return Err(Failure::new(format!("it reports {problem}")));
+        Ok(())
+    }
+
+    /// Confirms a later member, or restores the host that is at fault. A dead agent on either host
+    /// also fails the probes of the other.
+    async fn conclude(
+        &self,
+        member: &Member<'_>,
+        outcome: Result<AgentProcess, Failure>,
+        (first, monitored): &(&Member<'_>, AgentProcess),
+        remaining: &[Step<'_>],
+    ) -> Result<(), Failure> {
+        let health = &self.health;
+        if let Err(cause) = monitored.still_runs(first).await {
+            let failure = self.stop(first, remaining, cause).await;
+            if let Err(cause) = health.wait(member).await {
+                self.output.warn(&self.stop(member, &[], cause).await);
+            }
+            return Err(failure);
         }
-        synced.map_err(|error| Failure::new("it is not in sync").because(&error))?;
-        alive(self.client, &node.id).await.map(drop)
-    }
-}
-
-/// Describes the first error that is not among `known`. An outdated keeper counts as one.
-fn new_problem(problems: &[Problem], known: &[&Problem]) -> Option<String> {
-    let is_new = |problem: &&Problem| {
-        !known.iter().any(|old| old.code == problem.code && old.subject == problem.subject)
-    };
-    let problem = problems.iter().filter(is_new).find(|problem| {
-        problem.severity.as_deref() == Some(Severity::Error.as_str())
-            || problem.code == ProblemCode::KeeperVersion.as_str()
-    })?;
-    Some(told(&format!("{}: {}", problem.code, problem.message)))
-}
-
-fn stopped(member: &Member<'_>, remaining: &[&Member<'_>], cause: Failure) -> Failure {
-    let name = &member.node.name;
-    let remaining: Vec<_> = remaining.iter().map(|member| &member.node.name).collect();
-    let mut message = format!("the upgrade stopped at {name}");
-    if !remaining.is_empty() {
-        message += &format!(", and did not change {}", some_of(&remaining));
-    }
-    wrap(message, Failure { hint: None, ..cause }, &repair_hint(name))
-}
-
-fn repair_hint(name: &str) -> String {
-    format!(
-        "read `journalctl -u overlayd` on {name}; repair it or roll it back \
-         (docs/guides/upgrade.md), then run this command again, or add --skip-host {name}"
-    )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn problem(code: &str, severity: &str, subject: &str) -> Problem {
-        let (severity, subject) = (Some(severity.into()), Some(subject.into()));
-        let (code, message) = (code.into(), String::new());
-        Problem { code, message, hint: None, severity, subject, since: None }
+        let process = match outcome {
+            Ok(process) => process,
+            Err(cause) => {
+                let failure = self.stop(member, remaining, cause).await;
+                if health.recheck(first, monitored).await.is_ok() {
+                    self.confirm(first).await;
+                }
+                return Err(failure);
+            }
+        };
+        if let Err(cause) = health.recheck(first, monitored).await {
+            return Err(match health.recheck(member, &process).await {
+                Ok(()) => self.stop(first, remaining, cause).await,
+                Err(cause) => self.stop(member, remaining, cause).await,
+            });
+        }
+        self.confirm(member).await;
+        Ok(())
     }
 
-    #[test]
-    fn only_new_errors_and_an_outdated_keeper_stop_an_upgrade() {
-        let known = problem("service_down", "error", "service/old");
-        let stops = |problem| new_problem(&[problem], &[&known]).is_some();
-        assert!(!stops(known.clone()));
-        assert!(!stops(problem("clock_skew", "warning", "node/h2")));
-        assert!(stops(problem("service_down", "error", "service/web")));
-        assert!(stops(problem("keeper_version", "warning", "node/h2")));
+    /// Returns the agent's process, unless the member's upgrade was confirmed before this run.
+    async fn perform(&self, step: &Step<'_>) -> Result<Option<AgentProcess>, Failure> {
+        let Self { health, output, .. } = self;
+        let Step { member, artifact } = step;
+        if let Some(artifact) = artifact {
+            member.keep_previous(health.version).await?;
+            artifact.install(&member.machine, *output).await?;
+        }
+        let process = if artifact.is_some() || member.is_unconfirmed {
+            Some(health.monitor(member, self.monitor).await?)
+        } else {
+            health.wait(member).await?;
+            None
+        };
+        let name = &member.node.name;
+        let version = health.version;
+        match &member.version {
+            None => output.answer(&format!("{name} was repaired, and runs {version}")),
+            Some(before) if before != version => {
+                output.answer(&format!("{name} was upgraded from {before} to {version}"));
+            }
+            Some(_) => {
+                if let Some(problem) = new_problem(&member.problems, &[]) {
+                    output.notice(&format!("{name} reports {problem}"));
+                }
+                output.answer(&format!("{name} already runs {version}"));
+            }
+        }
+        Ok(process)
+    }
+
+    async fn confirm(&self, member: &Member<'_>) {
+        if let Err(failure) = member.discard_previous().await {
+            self.output.warn(&failure);
+        }
+    }
+
+    /// Restores the member that has failed, and describes the state of the upgrade.
+    async fn stop(&self, member: &Member<'_>, remaining: &[Step<'_>], cause: Failure) -> Failure {
+        let name = &member.node.name;
+        let unchanged = remaining.iter().filter(|step| step.artifact.is_some());
+        let unchanged = Vec::from_iter(unchanged.map(|step| &step.member.node.name));
+        let mut message = format!("the upgrade stopped at {name}");
+        if !unchanged.is_empty() {
+            message += &format!(", and did not change {}", some_of(&unchanged));
+        }
+        let cause = Failure { hint: None, ..cause };
+        // Only the new binary can become the new keeper.
+        if self.health.needs_keeper_restart(member).await {
+            let hint = format!(
+                "run `systemctl restart overlayd-keeper` on {name}, and then this command again"
+            );
+            return wrap(message, cause, &hint);
+        }
+        let is_unchanged = !member.has(self.health.version) && member.runs_same_version().await;
+        let restored = self.restore(member).await.unwrap_or_else(|failure| {
+            self.output.warn(&failure.within(format!("{name} has not recovered")));
+            None
+        });
+        let remedy = match restored {
+            Some(version) => {
+                message += &format!("; {name} runs {version} again");
+                "correct the cause"
+            }
+            None if is_unchanged => "correct the cause",
+            None => "repair it or roll it back (docs/guides/upgrade.md)",
+        };
+        let hint = format!(
+            "read `journalctl -u overlayd` on {name}; {remedy}, then run this command again, or \
+             add --skip-host {name}"
+        );
+        wrap(message, cause, &hint)
+    }
+
+    /// Returns the previous version once it is healthy, or `None` if the host has none.
+    async fn restore(&self, member: &Member<'_>) -> Result<Option<Version>, Failure> {
+        let Some(version) = member.previous_version().await? else {
+            // An installation that failed early has left an unused link.
+            return member.discard_previous().await.map(|()| None);
+        };
+        self.output.explain(&format!("{}: restoring {version}", member.node.name));
+        member.restore_previous().await?;
+        self.confirm(member).await;
+        HealthCheck { version: &version, ..self.health }.wait(member).await?;
+        Ok(Some(version))
     }
 }

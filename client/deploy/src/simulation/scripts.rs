@@ -252,6 +252,11 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         | DescribeBinary
         | SendBinary
         | Install { .. }
+        | KeepPrevious { .. }
+        | DescribePrevious { .. }
+        | RestorePrevious { .. }
+        | DiscardPrevious { .. }
+        | ReadAgentPid
         | AddGroups
         | Doctor
         | Join { .. }

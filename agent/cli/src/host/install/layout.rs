@@ -94,6 +94,7 @@ impl Layout {
         files.push(self.in_root(NETWORKD_DROP_IN));
         files.extend(purge.then(|| config.clone()));
         files.extend(PLUGIN_LINKS.map(|link| self.in_root(link)));
+        files.extend(self.previous_binaries());
         files.push(self.binary());
         for file in files {
             removed(&file, fs::remove_file(&file))?;
@@ -101,6 +102,15 @@ impl Layout {
         // The directory stays if it holds the configuration or the administrator's own files.
         let _ = config.parent().map(fs::remove_dir);
         Ok(())
+    }
+
+    /// The binaries that an interrupted `node upgrade` has kept.
+    fn previous_binaries(&self) -> Vec<PathBuf> {
+        let entries = fs::read_dir(self.in_prefix("bin")).into_iter().flatten().flatten();
+        entries
+            .filter(|entry| entry.file_name().to_string_lossy().starts_with(".overlayd-previous."))
+            .map(|entry| entry.path())
+            .collect()
     }
 
     fn write_completions(&self, binary: &Path) -> anyhow::Result<()> {

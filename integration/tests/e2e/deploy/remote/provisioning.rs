@@ -197,14 +197,20 @@ fn upgrade_stops(lab: &Lab) -> Result<()> {
     let add = format!("new node add 192.0.2.2 --fingerprint {}", hosts[1].fingerprint()?);
     hosts[0].sh(&format!("chmod 600 /root/.ssh/id_ed25519; {add}"))?;
 
-    let (old, upgrade) = (Release::Previous.version(), "overlayd node upgrade --from dist");
+    let (old, upgrade) =
+        (Release::Previous.version(), "overlayd node upgrade --monitor 1s --from dist");
     hosts[1].add_program("systemctl", BLOCKS_GOSSIP)?;
-    // In the second run, the unhealthy host is already current.
-    for _ in 0..2 {
-        let words = ["stopped at h2, and did not change h1", "not healthy", "journalctl"];
-        laptop.sh(&format!("{upgrade} --timeout 2s"))?.explains(1, &words)?;
-        hosts[0].sh(&format!("overlayd --version | grep -F {old}"))?;
+    let words = ["stopped at h2, and did not change h1", "not healthy", "journalctl"];
+    let words = [&words[..], &["h2 has not recovered"]].concat();
+    laptop.sh(&format!("{upgrade} --timeout 2s"))?.explains(1, &words)?;
+    for host in &hosts {
+        host.sh(&format!("overlayd --version | grep -F {old}"))?;
     }
+    // An unhealthy host that is already current stops a run too.
+    hosts[1].install(&binary()?, "/usr/local/bin/new")?;
+    hosts[1].sh("new install")?;
+    laptop.sh(&format!("{upgrade} --timeout 2s"))?.explains(1, &words[..3])?;
+    hosts[0].sh(&format!("overlayd --version | grep -F {old}"))?;
     laptop.sh(&format!("{upgrade} --timeout 2s h2"))?.explains(1, &["stopped at h2"])?;
     hosts[1].sh("nft delete table ip ovt")?;
     let output = laptop.sh(upgrade)?.ok()?;

@@ -1,5 +1,7 @@
 //! `node add` and `node upgrade` on machines with systemd and dpkg.
 
+mod failed_upgrades;
+
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -19,6 +21,9 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         full("systemd::node_add_installs_and_joins_units", 2, add).needs(&needs),
         full("systemd::node_upgrade_loses_no_request", 2, upgrade)
+            .needs(&needs)
+            .needs_release(Release::Previous),
+        full("systemd::node_upgrade_restores_and_repairs_hosts", 2, failed_upgrades::run)
             .needs(&needs)
             .needs_release(Release::Previous),
     ]
@@ -64,7 +69,7 @@ fn upgrade(lab: &Lab) -> Result<()> {
     let inside = machines.iter().map(request_from_container).collect::<Result<Vec<_>>>()?;
     outside.has_lost_nothing()?;
 
-    laptop.overlayd(&["node", "upgrade", "--from", "dist/"])?.ok()?;
+    laptop.overlayd(&["node", "upgrade", "--monitor", "3s", "--from", "dist/"])?.ok()?;
 
     runs_this_build(manager, "/usr/bin/overlayd")?;
     runs_this_build(worker, "/usr/local/bin/overlayd")?;
