@@ -68,6 +68,8 @@ pub enum Feature {
     /// A git URL in `OVERLAYD_TEST_GIT_URL`, which enables the test that builds overlayd with
     /// `cargo install`.
     GitUrl,
+    /// A duration in `OVERLAYD_SOAK_MINUTES`, which `integration/soak.sh` sets.
+    Soak,
     /// A dynamically linked binary under test. libfaketime cannot set the clock of a static one.
     FakeClock,
     /// The binary of a released commit.
@@ -122,6 +124,7 @@ impl fmt::Display for Feature {
             Self::Virtio => "virtio",
             Self::Guest => "guest",
             Self::GitUrl => "git-url",
+            Self::Soak => "soak",
             Self::FakeClock => "fake-clock",
             Self::Released(release) => release.commit(),
             Self::NoVxlan => "no-vxlan",
@@ -141,7 +144,7 @@ pub fn missing(needed: &[Feature]) -> Option<(Feature, String)> {
 
 /// Whether `OVERLAYD_TEST_EXPECT` requires this feature, which makes its absence a failure. The
 /// variable is a comma-separated list, or `all`. `all` excludes `no-vxlan`, `netavark`,
-/// `wireguard`, `ipvlan`, `virtio`, `git-url` and `fake-clock`.
+/// `wireguard`, `ipvlan`, `virtio`, `git-url`, `soak` and `fake-clock`.
 pub(crate) fn is_expected(feature: Feature) -> bool {
     let expected = std::env::var("OVERLAYD_TEST_EXPECT").unwrap_or_default();
     let others = [
@@ -151,6 +154,7 @@ pub(crate) fn is_expected(feature: Feature) -> bool {
         Feature::Ipvlan,
         Feature::Virtio,
         Feature::GitUrl,
+        Feature::Soak,
         Feature::FakeClock,
     ];
     let of_all = !others.contains(&feature);
@@ -183,6 +187,9 @@ fn probe() -> BTreeMap<Feature, String> {
     }
     if std::env::var_os("OVERLAYD_TEST_GIT_URL").is_none() {
         lacking.insert(Feature::GitUrl, "a full build: set OVERLAYD_TEST_GIT_URL".to_owned());
+    }
+    if std::env::var_os("OVERLAYD_SOAK_MINUTES").is_none() {
+        lacking.insert(Feature::Soak, "needs integration/soak.sh".to_owned());
     }
     if !Path::new("/sys/class/net/ovt-nic1").exists() {
         lacking.insert(Feature::Virtio, "runs only in the QEMU guest".to_owned());

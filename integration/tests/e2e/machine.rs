@@ -1,11 +1,18 @@
 //! A machine with systemd, and overlayd's package for it.
 
+mod nic;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Finished, Host, Job, Lab, Namespace, binary, eventually};
+use integration::{
+    Finished, Host, Job, Lab, Laptop, Namespace, binary, compose_plugin, eventually, make_root,
+    sshd_root,
+};
+
+pub(crate) use self::nic::Nic;
 
 /// Makes the Debian package of the binary under test, and returns its path on the machine.
 pub(crate) fn build(lab: &Lab) -> Result<String> {
@@ -41,6 +48,31 @@ pub(crate) fn share_binary(lab: &Lab) -> Result<PathBuf> {
     strip.arg("-o").arg(&program).arg(binary()?);
     Job::start(strip, &lab.directory())?.wait(PATIENCE)?.ok()?;
     Ok(program)
+}
+
+/// Boots a machine with Docker, Compose and sshd for each host. The laptop knows their host keys.
+pub(crate) fn boot_all<'a>(lab: &'a Lab, laptop: &Laptop<'_>) -> Result<Vec<Machine<'a>>> {
+    share(lab, &sshd_root()?, "sshd")?;
+    share(lab, &compose_plugin()?, "docker-compose")?;
+    let (mut machines, mut known_hosts) = (Vec::new(), Vec::new());
+    for host in lab.hosts() {
+        make_root(host, &shared(lab).join(host.name()))?;
+        let machine = Machine::boot(lab, host)?;
+        let (address, image) = (host.address(), format!("/mnt/{}", host.name()));
+        let script = include_str!("machine/servers.sh");
+        machine.run(&["sh", "-c", script, "sh", &address, &laptop.public_key()?, &image])?;
+        known_hosts.push(format!("{address} {}", machine.run(&["cat", "/root/host_key.pub"])?));
+        machines.push(machine);
+    }
+    laptop.write(".ssh/known_hosts", &known_hosts.concat())?;
+    Ok(machines)
+}
+
+/// Copies a file or directory into the machines' `/mnt`.
+pub(crate) fn share(lab: &Lab, source: &Path, name: &str) -> Result<()> {
+    let mut copy = lab.command("cp");
+    copy.arg("-RH").arg(source).arg(shared(lab).join(name));
+    Job::start(copy, &lab.directory())?.wait(PATIENCE)?.ok().map(drop)
 }
 
 /// A container that runs systemd with this machine's files, in a host's network namespace. It stops
@@ -145,7 +177,7 @@ pub(crate) fn disk(lab: &Lab, host: &Host) -> Result<PathBuf> {
 }
 
 /// The machine's host name, which is also the name of its cgroup.
-fn name(lab: &Lab, host: &Host) -> String {
+pub(crate) fn name(lab: &Lab, host: &Host) -> String {
     format!("{}-{}", lab.owner(), host.name())
 }
 

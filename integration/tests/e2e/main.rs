@@ -109,6 +109,7 @@ mod servers;
 mod services;
 mod several_links;
 mod several_networks;
+mod soak;
 mod sources;
 mod stacks;
 mod starved;
@@ -244,6 +245,7 @@ fn main() -> ExitCode {
         demo::scenarios(),
         deploy::scenarios(),
         upgrade::scenarios(),
+        soak::scenarios(),
     ];
     integration::main(groups.into_iter().flatten().collect())
 }

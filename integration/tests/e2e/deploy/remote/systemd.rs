@@ -4,17 +4,13 @@ mod failed_upgrades;
 
 use std::fs;
 use std::net::SocketAddr;
-use std::path::Path;
 
 use anyhow::{Result, ensure};
-use integration::{
-    Feature, HttpLoad, Job, Lab, Laptop, Release, Scenario, compose_plugin, eventually, make_root,
-    sshd_root,
-};
+use integration::{Feature, HttpLoad, Job, Lab, Laptop, Release, Scenario, eventually};
 use serde_json::Value;
 
 use super::{full, up};
-use crate::machine::{Machine, PATIENCE, package, share_binary, shared};
+use crate::machine::{Machine, PATIENCE, boot_all, package, share, share_binary, shared};
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::OVERLAY, &[Feature::Docker, Feature::Ssh, Feature::Systemd]].concat();
@@ -90,31 +86,6 @@ fn upgrade(lab: &Lab) -> Result<()> {
     let pages = outside.has_lost_nothing()?;
     ensure!(pages.len() == machines.len(), "{pages:?}");
     Ok(())
-}
-
-/// Boots a machine with Docker, Compose and sshd for each host. The laptop knows their host keys.
-fn boot_all<'a>(lab: &'a Lab, laptop: &Laptop<'_>) -> Result<Vec<Machine<'a>>> {
-    share(lab, &sshd_root()?, "sshd")?;
-    share(lab, &compose_plugin()?, "docker-compose")?;
-    let (mut machines, mut known_hosts) = (Vec::new(), Vec::new());
-    for host in lab.hosts() {
-        make_root(host, &shared(lab).join(host.name()))?;
-        let machine = Machine::boot(lab, host)?;
-        let (address, image) = (host.address(), format!("/mnt/{}", host.name()));
-        let script = include_str!("../../machine/servers.sh");
-        machine.run(&["sh", "-c", script, "sh", &address, &laptop.public_key()?, &image])?;
-        known_hosts.push(format!("{address} {}", machine.run(&["cat", "/root/host_key.pub"])?));
-        machines.push(machine);
-    }
-    laptop.write(".ssh/known_hosts", &known_hosts.concat())?;
-    Ok(machines)
-}
-
-/// Copies a file or directory into the machines' `/mnt`.
-fn share(lab: &Lab, source: &Path, name: &str) -> Result<()> {
-    let mut copy = lab.command("cp");
-    copy.arg("-RH").arg(source).arg(shared(lab).join(name));
-    Job::start(copy, &lab.directory())?.wait(PATIENCE)?.ok().map(drop)
 }
 
 fn start_previous_cluster(lab: &Lab, manager: &Machine<'_>, worker: &Machine<'_>) -> Result<()> {
