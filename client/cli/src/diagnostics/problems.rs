@@ -1,13 +1,15 @@
 //! The problems in `overlayd status`: how they are printed, and which of them fail `--check`.
 
+mod causes;
+
 use std::collections::BTreeSet;
 
 use api::error::harmless;
 use api::text::some_of;
 use api::types::{SharedProblem, Status};
-use codes::{ProblemCode, Severity};
+use codes::Severity;
 
-use crate::terminal::output::{count, list, timestamp};
+use crate::terminal::output::{count, timestamp};
 
 /// The least severity that fails `--check`.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -46,31 +48,24 @@ pub(super) fn failed_check(status: &Status, threshold: Threshold) -> Option<Stri
 /// The `problems` section, and the hosts that it does not cover.
 pub(super) fn render(status: &Status) -> String {
     let all = api::problems::cluster_wide(status);
-    let codes: BTreeSet<_> = all.iter().map(|shared| shared.problem.code.as_str()).collect();
-    let is_own = |shared: &SharedProblem| {
-        status.node.as_ref().is_none_or(|own| shared.nodes.contains(&own.name))
-    };
+    let roots = causes::roots(&all);
     let shows_hosts = status
         .cluster_problems
         .as_ref()
         .is_some_and(|others| status.members.alive > 1 || !others.problems.is_empty());
-    let mut lines = Vec::new();
-    for same_code in all.chunk_by(|a, b| a.problem.code == b.problem.code) {
-        // Limit the entries from other hosts. Messages that name the reporting host cannot be
-        // merged, so a large cluster has one for each host.
-        let (mut shown, others): (Vec<_>, Vec<_>) =
-            same_code.iter().partition(|shared| is_own(shared));
-        let (first, rest) = others.split_at(others.len().min(OTHERS_PER_CODE));
-        shown.extend(first);
-        lines.extend(shown.into_iter().flat_map(|shared| entry(shared, shows_hosts, &codes)));
-        if !rest.is_empty() {
-            let hosts = Vec::from_iter(
-                rest.iter().flat_map(|shared| &shared.nodes).collect::<BTreeSet<_>>(),
-            );
-            let (code, more) = (&same_code[0].problem.code, rest.len());
-            lines.push(format!("  {code}: {more} more on {}; --json lists them", some_of(&hosts)));
+    let causes: Vec<_> = (0..all.len()).filter(|index| roots[*index] == *index).collect();
+    let lines = abridge(status, &all, &causes, |cause| {
+        let mut lines = entry(&all[cause], shows_hosts);
+        let effects: Vec<_> =
+            (0..all.len()).filter(|index| roots[*index] == cause && *index != cause).collect();
+        if !effects.is_empty() {
+            lines.push("    likely effects:".into());
         }
-    }
+        let nested =
+            abridge(status, &all, &effects, |index| effect(status, &all[index], shows_hosts));
+        lines.extend(nested.iter().map(|line| format!("    {line}")));
+        lines
+    });
     let mut text = section("problems", &lines);
     if let Some(others) = &status.cluster_problems {
         let missing = [
@@ -92,8 +87,49 @@ pub(super) fn render(status: &Status) -> String {
     text
 }
 
-/// Formats one problem. `codes` holds the codes of all listed problems, to name possible causes.
-fn entry(shared: &SharedProblem, shows_hosts: bool, codes: &BTreeSet<&str>) -> Vec<String> {
+/// Formats the `selected` problems, but only the first few of other hosts for each code. Messages
+/// that name the reporting host cannot be merged, so a large cluster has one for each host.
+fn abridge(
+    status: &Status,
+    all: &[SharedProblem],
+    selected: &[usize],
+    format: impl Fn(usize) -> Vec<String>,
+) -> Vec<String> {
+    let mut lines = Vec::new();
+    for same_code in selected.chunk_by(|a, b| all[*a].problem.code == all[*b].problem.code) {
+        let (own, others): (Vec<usize>, Vec<usize>) =
+            same_code.iter().partition(|index| is_own(status, &all[**index]));
+        let (first, rest) = others.split_at(others.len().min(OTHERS_PER_CODE));
+        lines.extend(own.iter().chain(first).flat_map(|index| format(*index)));
+        if !rest.is_empty() {
+            let hosts: BTreeSet<_> = rest.iter().flat_map(|index| &all[*index].nodes).collect();
+            let hosts = some_of(&Vec::from_iter(hosts));
+            let code = &all[rest[0]].problem.code;
+            lines.push(format!("  {code}: {} more on {hosts}; --json lists them", rest.len()));
+        }
+    }
+    lines
+}
+
+fn is_own(status: &Status, shared: &SharedProblem) -> bool {
+    status.node.as_ref().is_none_or(|own| shared.nodes.contains(&own.name))
+}
+
+/// Formats a problem under its cause. Unless it is an error, it gets one line.
+fn effect(status: &Status, shared: &SharedProblem, shows_hosts: bool) -> Vec<String> {
+    let SharedProblem { problem, nodes } = shared;
+    if problem.effective_severity() == Severity::Error {
+        return entry(shared, shows_hosts);
+    }
+    let mut line = format!("  {}: {}", problem.code, problem.message);
+    if !is_own(status, shared) {
+        line += &format!(" (reported by {})", some_of(nodes));
+    }
+    vec![line]
+}
+
+/// Formats a problem with all its details.
+fn entry(shared: &SharedProblem, shows_hosts: bool) -> Vec<String> {
     let SharedProblem { problem, nodes } = shared;
     let mut lines = vec![format!("  {}: {}", problem.code, problem.message)];
     if let Some((severity, since)) = problem.severity.as_ref().zip(problem.since) {
@@ -101,11 +137,6 @@ fn entry(shared: &SharedProblem, shows_hosts: bool, codes: &BTreeSet<&str>) -> V
     }
     if shows_hosts {
         lines.push(format!("    reported by: {}", some_of(nodes)));
-    }
-    let causes = problem.code.parse().map_or(&[][..], ProblemCode::causes);
-    let causes = list(causes.iter().filter(|cause| codes.contains(cause.as_str())));
-    if !causes.is_empty() {
-        lines.push(format!("    possible cause: {causes}"));
     }
     lines.extend(problem.hint.iter().map(|hint| format!("    try: {hint}")));
     lines
@@ -122,6 +153,7 @@ const OTHERS_PER_CODE: usize = 5;
 #[cfg(test)]
 mod tests {
     use api::types::{ClusterProblems, Problem};
+    use codes::ProblemCode;
 
     use super::*;
     use crate::fixtures;
