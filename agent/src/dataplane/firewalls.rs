@@ -27,6 +27,7 @@ pub(crate) async fn run(
     let (mut links, mut rules) = (kernel.notices().await, kernel.ruleset_notices().await);
     let may_add = config.firewall == Firewall::Integrate;
     let mut before = None;
+    let mut blocks = BlockLog::default();
     loop {
         let begun = Instant::now();
         let ours = Interfaces::read();
@@ -36,6 +37,7 @@ pub(crate) async fn run(
         if !idle {
             let status = reconcile(&config.run_dir, may_add, &ours, &held).await;
             before = status.failed.is_empty().then_some(ours.clone());
+            blocks.observe(&status.blocked, Instant::now());
             publish_status(&told, &Arc::new(status));
         }
         let next = begun + rest_after(begun.elapsed());
@@ -85,12 +87,32 @@ fn publish_status(told: &watch::Sender<Arc<FirewallStatus>>, status: &Arc<Firewa
     for failed in status.failed.iter().filter(|failed| !before.failed.contains(failed)) {
         warn!(failed, "cannot update another firewall's rules");
     }
-    for blocked in status.blocked.iter().filter(|blocked| !before.blocked.contains(blocked)) {
-        let (BlockingChain { table, chain, .. }, what) = (blocked, blocked.traffic());
-        warn!(table, chain, what, "another firewall drops overlay traffic");
-    }
-    if status.blocked.is_empty() && !before.blocked.is_empty() {
-        info!("other firewalls no longer drop overlay traffic");
+}
+
+/// Logs the chains that keep dropping traffic. A starting Docker sets its `DROP` policy before it
+/// creates the chain for overlayd's rules, so a short block is normal.
+#[derive(Default)]
+struct BlockLog {
+    since: Option<Instant>,
+    logged: Vec<BlockingChain>,
+}
+
+impl BlockLog {
+    fn observe(&mut self, blocked: &[BlockingChain], now: Instant) {
+        if blocked.is_empty() {
+            if !std::mem::take(self).logged.is_empty() {
+                info!("other firewalls no longer drop overlay traffic");
+            }
+            return;
+        }
+        if now - *self.since.get_or_insert(now) < POLL_INTERVAL {
+            return;
+        }
+        for new in blocked.iter().filter(|chain| !self.logged.contains(chain)) {
+            let BlockingChain { table, chain, .. } = new;
+            warn!(table, chain, what = new.traffic(), "another firewall drops overlay traffic");
+        }
+        self.logged = blocked.to_vec();
     }
 }
 
@@ -113,5 +135,25 @@ mod tests {
     fn a_slow_check_delays_the_next_by_at_most_the_polling_interval() {
         let took = Duration::from_secs(4);
         assert_eq!(rest_after(took), took + POLL_INTERVAL);
+    }
+
+    #[test]
+    fn only_a_lasting_block_is_logged() {
+        let blocked = [BlockingChain {
+            table: "filter".into(),
+            chain: "FORWARD".into(),
+            outbound: true,
+            inbound: true,
+            ipv4: true,
+            ipv6: false,
+            returned_by: None,
+            command: String::new(),
+        }];
+        let began = Instant::now();
+        let mut log = BlockLog::default();
+        for (second, chains, logged) in [(0, 1, 0), (2, 0, 0), (20, 1, 0), (35, 1, 1), (36, 0, 0)] {
+            log.observe(&blocked[..chains], began + Duration::from_secs(second));
+            assert_eq!(log.logged.len(), logged, "at {second} s");
+        }
     }
 }
