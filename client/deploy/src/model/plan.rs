@@ -123,6 +123,8 @@ impl ServicePlan {
 /// The changes to a service's standbys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StandbyPlan {
+    /// Whether too few fit, but more may once a host is back. `status` must then report the risk.
+    pub(crate) awaits_hosts: bool,
     /// The standbys that stay, in the order in which they start.
     pub(crate) kept: Vec<Container>,
     /// The node of each new standby. They rank after the kept ones.

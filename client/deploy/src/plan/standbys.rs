@@ -28,12 +28,14 @@ pub(super) fn place<'a>(
     let mut plans = BTreeMap::new();
     for observed in services.iter().filter(|observed| observed.is_selected) {
         let mut layout = Layout::new(observed, &assignments[observed.key], &occupancy);
+        let mut awaits_hosts = false;
         if let Some(failover) = &observed.service.deploy.failover {
             let wanted = failover.standbys.map(|count| count as usize);
             layout.keep_current();
             layout.fill(wanted, &load);
             layout.trim(wanted);
-            if !observed.service.deploy.failover_by_default {
+            awaits_hosts = layout.awaits_hosts();
+            if awaits_hosts || !observed.service.deploy.failover_by_default {
                 plan.warnings.extend(layout.warning(wanted));
             } else if layout.substitutes.is_empty() && !layout.critical_nodes().is_empty() {
                 // With too few standbys, `status` would warn about a key that no file states.
@@ -45,7 +47,7 @@ pub(super) fn place<'a>(
             }
         }
         layout.standbys.iter().for_each(|(node, _)| load.add(node));
-        plans.insert(observed.key, layout.into_plan());
+        plans.insert(observed.key, StandbyPlan { awaits_hosts, ..layout.into_plan() });
     }
     plans
 }
@@ -168,6 +170,13 @@ impl<'a, 'o> Layout<'a, 'o> {
     fn critical_nodes(&self) -> Vec<&'a str> {
         let hosts = self.replicas.0.keys().copied();
         hosts.filter(|host| self.copies(host) > self.standbys.len()).collect()
+    }
+
+    /// Whether standbys are lacking while an eligible host is down or drained.
+    fn awaits_hosts(&self) -> bool {
+        let is_away = |host: &&str| self.observed.is_down(host) || self.observed.is_drained(host);
+        let eligible = &self.observed.eligible;
+        eligible.len() > 1 && eligible.iter().any(is_away) && !self.critical_nodes().is_empty()
     }
 
     fn warning(&self, wanted: Option<usize>) -> Option<String> {

@@ -225,7 +225,9 @@ fn record_after(
     });
     let has_standbys = !standbys.kept.is_empty() || !standbys.added.is_empty();
     let deploy = &of.service.deploy;
-    let settings = deploy.failover.filter(|_| has_standbys || !deploy.failover_by_default);
+    let settings = deploy
+        .failover
+        .filter(|_| has_standbys || standbys.awaits_hosts || !deploy.failover_by_default);
     let failover = settings.map(|settings| Failover {
         standbys: standbys.kept.iter().map(Container::as_standby).collect(),
         delay_ms: settings.delay.as_millis().try_into().unwrap_or(u64::MAX),

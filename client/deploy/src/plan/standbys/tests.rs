@@ -144,3 +144,22 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn default_failover_outlasts_the_maintenance_of_other_hosts() {
+    for (replicas, drained, expected) in [(1, &NODES[1..], [0, 0, 0]), (3, &NODES[2..], [0, 1, 0])]
+    {
+        let mut web = stateless("web", replicas);
+        web.deploy.failover = Some(compose::Failover::default());
+        web.deploy.failover_by_default = true;
+        web.deploy.max_per_node = Some(2);
+        let mut cluster = Cluster::new([web]);
+        for node in drained {
+            cluster.world.nodes.get_mut(*node).expect("a node").drained = true;
+        }
+        let plan = up(&mut cluster);
+        assert!(plan.warnings.concat().contains("would not survive"), "{:?}", plan.warnings);
+        assert!(cluster.world.deployments["web"].failover.is_some());
+        assert_eq!(listed(&cluster), expected);
+    }
+}
