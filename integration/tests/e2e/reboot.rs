@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Feature, Host, Job, Lab, Namespace, Scenario, eventually, make_root};
+use integration::{Feature, Host, Job, Lab, Scenario, eventually, make_root};
 use serde_json::Value;
 
-use crate::machine::{self, Machine, PATIENCE, shared};
+use crate::machine::{self, Machine, Nic, PATIENCE, shared};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::OVERLAY, &[Feature::Systemd, Feature::Docker]].concat();
@@ -18,7 +18,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
 fn reboots(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
     let package = machine::build(lab)?;
-    let (mut first, mut second) = (Server::new(lab, h1)?, Server::new(lab, h2)?);
+    let (mut first, mut second) = (prepare(lab, h1)?, prepare(lab, h2)?);
     let (m1, m2) = (first.boot()?, second.boot()?);
     for machine in [&m1, &m2] {
         machine.run(&["dpkg", "--install", &package])?;
@@ -105,43 +105,15 @@ fn drained_first(machine: &Machine<'_>, message: &str) -> Result<()> {
     Ok(())
 }
 
-/// The disk and the NIC of a host. Each boot has a new network namespace, so no kernel state
-/// survives.
-struct Server<'a> {
-    lab: &'a Lab,
-    host: &'a Host,
-    network: Namespace,
-    resets: usize,
-}
-
-impl<'a> Server<'a> {
-    fn new(lab: &'a Lab, host: &'a Host) -> Result<Self> {
-        let files = machine::disk(lab, host)?.join("up");
-        fs::create_dir_all(files.join("var/log/journal"))?;
-        let mut podman = lab.command(concat!(env!("CARGO_MANIFEST_DIR"), "/podman.sh"));
-        podman.arg(files);
-        Job::start(podman, &lab.directory())?.wait(PATIENCE)?.ok()?;
-        make_root(host, &shared(lab).join(host.name()))?;
-        let network = Namespace::at(host.namespace().path());
-        Ok(Self { lab, host, network, resets: 0 })
-    }
-
-    /// Moves the NIC to a new namespace, where it is down until the next boot.
-    fn unplug(&mut self) -> Result<()> {
-        self.resets += 1;
-        let next = self.lab.namespace(&format!("{}r{}", self.host.name(), self.resets))?;
-        self.network.ip(&["link", "set", "eth0", "netns", &next.path().to_string_lossy()])?;
-        self.network = next;
-        Ok(())
-    }
-
-    fn boot(&self) -> Result<Machine<'a>> {
-        let address = format!("{}/24", self.host.address());
-        self.network.ip(&["addr", "replace", &address, "dev", "eth0"])?;
-        self.network.ip(&["link", "set", "eth0", "up"])?;
-        self.network.ip(&["route", "replace", "default", "via", self.lab.router()])?;
-        Machine::boot_in(self.lab, self.host, &self.network)
-    }
+/// Fills a host's disk with what its machine needs, and returns its NIC.
+fn prepare<'a>(lab: &'a Lab, host: &'a Host) -> Result<Nic<'a>> {
+    let files = machine::disk(lab, host)?.join("up");
+    fs::create_dir_all(files.join("var/log/journal"))?;
+    let mut podman = lab.command(concat!(env!("CARGO_MANIFEST_DIR"), "/podman.sh"));
+    podman.arg(files);
+    Job::start(podman, &lab.directory())?.wait(PATIENCE)?.ok()?;
+    make_root(host, &shared(lab).join(host.name()))?;
+    Ok(Nic::new(lab, host))
 }
 
 const STACK: &str = "\
