@@ -42,8 +42,9 @@
 #fast_path: auto
 
 # Docker integration, which makes every network available to Docker. Docker looks for the plugin at `plugin_socket`.
+# `save_images` keeps archives of the deployed images, so that standbys survive `docker system prune -a`.
 # After changing these settings, also run `systemctl restart overlayd-keeper`.
-#docker: {enabled: true, plugin_socket: /run/docker/plugins/overlayd.sock, socket: /run/docker.sock}
+#docker: {enabled: true, plugin_socket: /run/docker/plugins/overlayd.sock, socket: /run/docker.sock, save_images: true}
 
 # Flow collection for `overlayd flows` and the dashboard.
 #flows: {enabled: true}

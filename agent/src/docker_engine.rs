@@ -4,6 +4,7 @@
 mod containers;
 mod exec;
 mod identity;
+pub(crate) mod raw;
 mod requester;
 mod state;
 pub(crate) mod summary;

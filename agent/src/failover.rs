@@ -1,18 +1,21 @@
 //! The task that starts and stops standbys, stops replaced containers, restarts unhealthy ones,
-//! retries failed starts and reports completed jobs. It observes Docker and the cluster, and the
-//! `failover` crate decides.
+//! retries failed starts, recreates pruned containers, and reports crashes and completed jobs. It
+//! observes Docker and the cluster, and the `failover` crate decides.
 
 mod actions;
 pub(crate) mod addresses;
+mod crashes;
 mod exits;
 mod failed_starts;
 mod listing;
+mod recreation;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::error::Chain;
-use failover::{Controller, ExitLog, Inputs};
+use failover::{Container, Controller, ExitLog, Inputs, Inventory};
 use gossip::{Body as _, FailoverReport, Level};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -20,6 +23,7 @@ use tokio::time::sleep;
 use tracing::{debug, warn};
 
 use crate::cluster::joined::Joined;
+use crate::runtime::watches::publish;
 use crate::state::Agent;
 use actions::Executor;
 use addresses::HasAddresses;
@@ -33,7 +37,11 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     let (log, exits) = watch::channel(ExitLog::default());
     let following = exits::run(agent.clone(), joined.clone(), log);
-    tokio::try_join!(following, control(agent, joined, has_addresses, exits)).map(drop)
+    let listings = watch::Sender::new(None);
+    let (settled, saved) = watch::channel(BTreeSet::new());
+    let recreating = Box::pin(recreation::run(&agent, &joined, listings.subscribe(), settled));
+    let controlling = control(agent.clone(), joined.clone(), has_addresses, exits, listings, saved);
+    tokio::try_join!(following, recreating, controlling).map(drop)
 }
 
 async fn control(
@@ -41,8 +49,10 @@ async fn control(
     joined: Arc<Joined>,
     mut has_addresses: watch::Receiver<HasAddresses>,
     mut exits: watch::Receiver<ExitLog>,
+    listings: watch::Sender<Option<Vec<Container>>>,
+    mut saved: watch::Receiver<BTreeSet<String>>,
 ) -> anyhow::Result<()> {
-    let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
+    let mut states = joined.gossip.state();
     let (mut own_log, mut provisional) = (joined.gossip.own_log(), joined.gossip.provisional());
     let mut unreachable = agent.backends.unreachable.subscribe();
     let mut statuses = agent.docker.status.subscribe();
@@ -64,18 +74,22 @@ async fn control(
         let listed = listing.read(docker.as_ref(), &agent.docker, &state).await;
         let is_listed = listed.is_ok();
         // A daemon that accepts connections but cannot list its containers counts as down.
-        let containers = listed.unwrap_or_else(|error| {
+        let mut containers = listed.unwrap_or_else(|error| {
             debug!(error = %Chain(&error), "cannot list containers");
             None
         });
-        let (swim, lost) =
-            (members.borrow_and_update().clone(), unreachable.borrow_and_update().clone());
+        publish(&listings, containers.clone());
+        let records = Inventory { state: &state, node: joined.id, containers: None };
+        for container in containers.iter_mut().flatten() {
+            container.is_being_saved =
+                records.should_save(container) && !saved.borrow().contains(&container.id);
+        }
+        let lost = unreachable.borrow_and_update().clone();
         let addresses = has_addresses.borrow_and_update().clone();
         let exit_log = exits.borrow_and_update().clone();
         let inputs = Inputs {
             state: &state,
             unreachable: &lost,
-            members: &swim,
             is_alone: joined.is_alone(),
             containers: containers.as_deref(),
             exits: &exit_log,
@@ -97,11 +111,11 @@ async fn control(
         tokio::select! {
             // cancel-safe: watches
             changed = states.changed() => changed?,
-            changed = members.changed(), if decision.is_waiting => changed?,
             changed = unreachable.changed() => changed?,
             changed = statuses.changed() => changed?,
             changed = has_addresses.changed() => changed?,
             changed = exits.changed() => changed?,
+            changed = saved.changed() => changed?,
             changed = own_log.changed() => changed?,
             changed = provisional.changed() => changed?,
             // cancel-safe: see its documentation

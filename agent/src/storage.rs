@@ -4,4 +4,5 @@ pub(crate) mod data_dir;
 pub(crate) mod last_addresses;
 pub(crate) mod local;
 pub(crate) mod pending_changes;
+mod reserve;
 pub(crate) mod space;

@@ -37,7 +37,8 @@ pub use nodes::{HostNetworks, Lease, NodeFacts, TunnelKey};
 pub use placement::{Deployment, Failover, NodeLabels, Project, Standby};
 pub use policies::PolicyBody;
 pub use reports::{
-    FailedProbes, FailoverReport, FloatingClaims, LostUplinks, ProbeFailure, Reports, StandbyState,
+    Crash, FailedProbes, FailoverReport, FloatingClaims, LostUplinks, ProbeFailure, Reports,
+    StandbyState,
 };
 pub(crate) use retirement::{KeyId, content_id, key_id};
 pub use retirement::{Manifest, Retirement, RetirementAck, RingBase};

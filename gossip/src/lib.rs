@@ -53,10 +53,11 @@ pub use body::{
     Removal, RingId, Role, SignedRangeGrant, TokenBody, TokenRevocation, TunnelKey,
 };
 pub use body::{ContainerDetails, DetailsLimit};
-pub use body::{Deployment, Failover, NodeLabels, Project, RunHistory, Standby};
 pub use body::{
-    FailedProbes, FailoverReport, FloatingClaims, LostUplinks, ProbeFailure, Reports, StandbyState,
+    Crash, FailedProbes, FailoverReport, FloatingClaims, LostUplinks, ProbeFailure, Reports,
+    StandbyState,
 };
+pub use body::{Deployment, Failover, NodeLabels, Project, RunHistory, Standby};
 pub use body::{JobStage, JobTask, JobVersion, TaskState};
 pub use body::{Manifest, Retirement, RetirementAck, RingBase};
 pub use extension::{Extension, Fields, Reader, Writer};

@@ -85,6 +85,8 @@ pub struct ClusterState {
     /// The winning label record of each member that has one.
     pub node_labels: Shared<BTreeMap<NodeId, NodeLabels>>,
     /// The winning deployment records, by [key](Deployment::key_of). They may name removed nodes.
+    pub recorded_deployments: Shared<BTreeMap<Vec<u8>, Deployment>>,
+    /// The same, with the current IDs of the containers that their nodes have recreated.
     pub deployments: Shared<BTreeMap<Vec<u8>, Deployment>>,
     /// The winning project records, by name.
     pub projects: Shared<BTreeMap<String, Project>>,
@@ -297,6 +299,7 @@ impl ClusterState {
             node_labels: Default::default(),
             projects: Default::default(),
             runs: Default::default(),
+            recorded_deployments: Default::default(),
             deployments: Default::default(),
             range_grants: Default::default(),
             reclaimed: Default::default(),

@@ -37,6 +37,7 @@ mod levels;
 mod members;
 mod networks;
 mod nodes;
+mod recreated;
 mod services;
 mod validation;
 

@@ -37,10 +37,20 @@ impl Host {
     /// # Errors
     /// A write fails for a reason other than lack of space.
     pub fn fill_disk(&self) -> Result<()> {
-        match io::copy(&mut io::repeat(0), &mut fs::File::create(self.rest())?) {
+        let mut filler = fs::File::options().append(true).create(true).open(self.rest())?;
+        match io::copy(&mut io::repeat(0), &mut filler) {
             Err(error) if error.kind() != io::ErrorKind::StorageFull => Err(error.into()),
             _ => Ok(()),
         }
+    }
+
+    /// As [`Host::fill_disk`], and also takes the space that the agent keeps for its local state.
+    ///
+    /// # Errors
+    /// The agent has no reserve, or a write fails for a reason other than lack of space.
+    pub fn fill_disk_and_reserve(&self) -> Result<()> {
+        fs::remove_file(self.data_dir().join("reserve"))?;
+        self.fill_disk()
     }
 
     /// Frees the space that `fill_disk` used.

@@ -50,6 +50,15 @@ pub const IMAGE: &str = "io.overlayd.image";
 pub const RESTART_UNHEALTHY: &str = "io.overlayd.restart-unhealthy";
 /// The label with `x-overlayd.drain` in milliseconds, on the containers that an agent may drain.
 pub const DRAIN_MS: &str = "io.overlayd.drain-ms";
+/// The label with the ID of the pruned container that a rollback has created this one for.
+pub const ORIGINAL: &str = "io.overlayd.original";
+/// The label with the short ID of the pruned container that an agent has created this one for.
+pub const RECREATED_FROM: &str = "io.overlayd.recreated-from";
+
+/// The start of the paths that lock a project on a node.
+pub fn lock_prefix(node_id: &str, project: &str) -> String {
+    format!("/tmp/overlayd-{node_id}-{project}")
+}
 
 /// What `overlayd up` puts into the name of a container that it has parked.
 pub fn parking_mark(container_id: &str) -> String {

@@ -30,7 +30,7 @@ use types::Size;
 use crate::failure::Failure;
 
 pub use deployments::{
-    Deployment, Dialect, Failover, FailoverStatus, NodeLabelsRequest, Project, ProjectState,
+    Crash, Deployment, Dialect, Failover, FailoverStatus, NodeLabelsRequest, Project, ProjectState,
     ReleaseId, Standby, StandbyState, StandbyStatus,
 };
 pub use encryption::{Encryption, Tunnel};

@@ -11,20 +11,21 @@ impl ProblemCode {
             AddressDuplicated | Flapping => &[TunnelBlocked, EncryptionBlocked, PacketLoss],
             DockerNetworkApart | DockerUnreachable | EndpointConflicted | PortNotHeld
             | SandboxLeftAlone | ServiceSecondReplica | StepFailed => &[WaitingForPeer],
+            ContainerNotSaved | CrashLoop => &[Disk],
             EgressLost => &[MembersDown, TunnelBlocked, EncryptionBlocked, Flapping],
             EncryptionBlocked => &[FirewallDrops, Apart, Keeper],
             EndpointContested => &[Forked],
             EndpointFailed => &[StepFailed, ShareExceeded],
             EndpointPending => &[MembersDown, WaitingForPeer],
             CompactionBlocked | EndpointReplaced | FewManagers | WaitingForPeer => &[MembersDown],
-            FailoverActive => &[MembersDown, DockerUnreachable, NodeDrained],
+            FailoverActive => &[MembersDown, DockerUnreachable, NodeDrained, CrashLoop],
             FailoverAtRisk => {
                 &[MembersDown, DockerUnreachable, NodeDrained, StandbyFailed, StandbyMissing]
             }
             Keeper => &[KeeperVersion, WaitingForPeer],
             MembersDown => &[MemberOutdated, UpgradeRequired, AddressMissing],
             RecordRefused => &[ShareExceeded],
-            ReplicasMissing => &[MembersDown, DockerUnreachable, WaitingForPeer],
+            ReplicasMissing => &[MembersDown, DockerUnreachable, WaitingForPeer, CrashLoop],
             ServiceDegraded => &[
                 MembersDown,
                 TunnelBlocked,
@@ -44,6 +45,7 @@ impl ProblemCode {
                 NodeDrained,
                 BackendDrained,
                 BackendZeroWeight,
+                CrashLoop,
                 DockerUnreachable,
                 EgressLost,
                 EndpointFailed,

@@ -58,6 +58,13 @@ catalogue! {
         "The conntrack table of this host, or of a network on it, is at least 90% full",
         "Find the source with the `conntrack -L` command in the hint, or raise the sysctl `net.netfilter.nf_conntrack_max`. \
          When the table is full, new connections that need an entry fail: outbound, to isolated endpoints or to published ports.";
+    ContainerNotSaved = "container_not_saved", Info,
+        "The agent cannot save a deployed container's settings or image, so it could not undo a prune",
+        "Correct the cause in the message, usually by freeing space in the data directory. Until then, prune with \
+         `--filter 'label!=overlayd.up'`.";
+    CrashLoop = "crash_loop", Warning,
+        "A deployed container has crashed three times within 15 minutes, and has not recovered",
+        "Read `overlayd service logs SERVICE`. If it ran out of memory, compare its use and its limit in `overlayd stack stats`.";
     DiscoveryClash = "discovery_clash", Warning,
         "Unrelated containers on a network with discovery have the same project name, or the same Traefik names",
         "Discovery keeps them apart, as the message says. Start one project under another name, or give its routers \
@@ -296,7 +303,7 @@ catalogue! {
          free addresses.";
     StandbyMissing = "standby_missing", Warning,
         "A standby's container was removed, as by `docker system prune`",
-        "Replace it as for `replicas_missing`. To keep standbys, prune with `--filter 'label!=overlayd.standby'`.";
+        "From protocol level 6, its agent recreates it, or logs why it cannot. Otherwise, replace it as for `replicas_missing`.";
     StepFailed = "step_failed", Error,
         "A kernel change failed in the last reconciliation pass",
         "The message has the error, and `overlayd plan` lists the pending changes. Check the host with `overlayd doctor`.";

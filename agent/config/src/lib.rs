@@ -107,6 +107,8 @@ pub struct Docker {
     plugin_socket: Option<PathBuf>,
     /// Docker's API socket.
     pub socket: PathBuf,
+    /// Whether the agent keeps archives of the deployed containers' images, to undo a prune.
+    pub save_images: bool,
 }
 
 /// Settings for flow collection.
@@ -296,6 +298,7 @@ impl Default for Config {
                 enabled: None,
                 plugin_socket: None,
                 socket: DEFAULT_DOCKER_SOCKET.into(),
+                save_images: true,
             },
             flows: Flows { enabled: true },
         }

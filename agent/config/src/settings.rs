@@ -74,6 +74,7 @@ pub(crate) const SETTINGS: &[Setting] = settings! {
     "docker.enabled", "false", false, |text| docker.enabled = Some(boolean(unquote(text))?);
     "docker.plugin_socket", "/run/docker/plugins/overlayd.sock", false, |text| docker.plugin_socket = Some(socket(text));
     "docker.socket", "/run/docker.sock", false, |text| docker.socket = socket(text);
+    "docker.save_images", "false", false, |text| docker.save_images = boolean(unquote(text))?;
     "flows.enabled", "false", false, |text| flows.enabled = boolean(unquote(text))?;
     "log.level", "debug", true, |text| log.level = unquote(text).to_owned();
     "log.format", "json", false, |text| log.format = unquote(text).parse()?;

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api::compose::{
-    DRAIN_MS, PROJECT, RESTART_UNHEALTHY, SERVICE, STANDBY, STARTED_BY_UP, STATELESS,
+    DRAIN_MS, PROJECT, RECREATED_FROM, RESTART_UNHEALTHY, SERVICE, STANDBY, STARTED_BY_UP,
+    STATELESS,
 };
 use gossip::service::Service;
-use gossip::{ClusterState, Deployment, Level, NodeId};
+use gossip::{ClusterState, Crash, Deployment, Level, NodeId};
 
 /// A container, as Docker lists it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,9 +33,14 @@ pub struct Container {
     pub is_drained: bool,
     /// Whether a [restart](crate::Action::Restart) has begun to stop it, and not started it yet.
     pub is_restart_pending: bool,
-    /// Whether it has a restart policy, and is stopped because its last start failed. It need only
-    /// be set for a [listed replica](Self::is_listed_replica).
+    /// Whether it has a restart policy, and is stopped because its last start failed, or that of the
+    /// container that it was recreated for. It need only be set for a [listed
+    /// replica](Self::is_listed_replica).
     pub has_failed_start: bool,
+    /// Whether the agent is still saving its settings or its image.
+    pub is_being_saved: bool,
+    /// Its last crash that this agent knows of.
+    pub last_crash: Option<Crash>,
 }
 
 /// Whether a container runs.
@@ -89,9 +95,7 @@ impl Container {
     /// Whether its deployment expects it to run on `node`.
     pub fn is_listed_replica(&self, state: &ClusterState, node: NodeId) -> bool {
         let Some(record) = self.deployment(state) else { return false };
-        record.containers.get(&node).is_some_and(|ids| ids.contains(self.short_id()))
-            && record.nodes.get(&node).is_some_and(|count| *count > 0)
-            && !record.replaced.contains(&node)
+        record.lists_replica(node, self.short_id())
             && !self.has_label(STANDBY)
             && !requests::jobs::has_completed(state, record, self.short_id())
     }
@@ -120,7 +124,32 @@ impl Container {
         state.deployment(project, service).filter(|_| self.has_label(STARTED_BY_UP))
     }
 
-    pub(crate) fn is_standby(&self) -> bool {
+    /// The name of its copy, until that has all its networks and its restart policy.
+    pub fn incomplete_name(&self) -> String {
+        format!("{}{INCOMPLETE}", self.name)
+    }
+
+    /// The reverse of [`Self::incomplete_name`].
+    pub fn complete_name(name: &str) -> &str {
+        name.trim_end_matches(INCOMPLETE)
+    }
+
+    pub(crate) fn is_incomplete(&self) -> bool {
+        self.name.ends_with(INCOMPLETE)
+    }
+
+    /// The short ID of the container that an agent has created this one for.
+    pub(crate) fn recreated_from(&self) -> Option<&str> {
+        self.labels.get(RECREATED_FROM).map(String::as_str)
+    }
+
+    /// The short IDs under which a deployment may list it.
+    pub(crate) fn known_ids(&self) -> impl Iterator<Item = &str> {
+        [self.short_id()].into_iter().chain(self.recreated_from())
+    }
+
+    /// Whether it was created as a standby, and is not parked.
+    pub fn is_standby(&self) -> bool {
         self.has_label(STANDBY) && !self.is_parked()
     }
 
@@ -157,3 +186,5 @@ impl Container {
         self.labels.get(key).is_some_and(|value| value == "true")
     }
 }
+
+const INCOMPLETE: &str = "-overlayd-incomplete";

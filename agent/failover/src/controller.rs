@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use gossip::service::Service;
 use gossip::{
-    ClusterState, Deployment, FailoverReport, MemberState, NodeId, Reports, StandbyState,
+    ClusterState, Crash, Deployment, FailoverReport, Level, NodeId, Reports, StandbyState,
 };
 use requests::failover::Census;
 
@@ -13,6 +13,7 @@ use crate::action::Action;
 use crate::container::Container;
 use crate::failed_starts::StartRetries;
 use crate::inputs::Inputs;
+use crate::recreation::Inventory;
 use crate::standby::{Position, StandbyTimers};
 use crate::tasks::{self, Tasks};
 use crate::unhealthy::Restarts;
@@ -77,6 +78,9 @@ impl Controller {
         decision.is_waiting |= self.tasks.is_waiting();
         decision.report.tasks = self.tasks.report(inputs.state);
         decision.report.peer_tasks = tasks::peer_report(self.node, inputs.state);
+        let Inputs { state, containers, .. } = *inputs;
+        decision.report.recreated = Inventory { state, node: self.node, containers }.report();
+        decision.report.crashes = self.report_crashes(inputs).unwrap_or_default();
         decision
     }
 
@@ -163,7 +167,7 @@ impl Controller {
         inputs: &Inputs<'_>,
         services: &Services<'_>,
     ) -> Option<Action> {
-        let Inputs { state, unreachable, members, .. } = inputs;
+        let Inputs { state, unreachable, .. } = inputs;
         let rank = deployment.standbys().iter().position(|standby| {
             standby.node == self.node && standby.container == container.short_id()
         });
@@ -179,13 +183,10 @@ impl Controller {
         let mut peers = state.nodes.keys().filter(|node| **node != self.node);
         let is_isolated =
             state.nodes.len() >= 3 && peers.all(|peer| unreachable.nodes.contains(peer));
-        let is_agent_down = &|node: NodeId| {
-            node != self.node
-                && members.0.get(&node).is_some_and(|member| member.state == MemberState::Down)
-        };
         let has_failed = self.reported(state, container.short_id()) == Some(StandbyState::Failed);
         let timers = history.standby.get_or_insert_with(|| StandbyTimers::resume(has_failed));
-        timers.step(container, &Position { census, rank, is_isolated, is_agent_down }, self.clock)
+        let has_exited = inputs.exits.has_exited_by_itself(container.short_id());
+        timers.step(container, has_exited, &Position { census, rank, is_isolated }, self.clock)
     }
 
     fn report(
@@ -214,6 +215,10 @@ impl Controller {
             }
             let networks = service.body.networks.keys();
             match networks.map(|network| has_addresses.get(network)).min()? {
+                // A deployment waits for the first report, and a prune may follow it at once.
+                Some(true) if container.is_being_saved && self.reported(state, id).is_none() => {
+                    None
+                }
                 Some(true) => Some(StandbyState::Idle),
                 Some(false) => Some(StandbyState::NoAddress),
                 None => self.reported(state, id),
@@ -222,6 +227,18 @@ impl Controller {
         let listed = self.listed(state);
         let states = listed.filter_map(|(record, id)| Some((id.clone(), state_of(record, id)?)));
         FailoverReport { standbys: states.collect(), ..FailoverReport::default() }
+    }
+
+    /// The last report stands in for the crashes that an earlier agent saw.
+    fn report_crashes(&self, inputs: &Inputs<'_>) -> Option<BTreeMap<String, Crash>> {
+        let state = Some(inputs.state).filter(|state| state.level() >= Level::HISTORY)?;
+        let reported = &state.nodes.get(&self.node)?.reports.failover.crashes;
+        let Some(containers) = inputs.containers else { return Some(reported.clone()) };
+        let crashes = containers.iter().filter_map(|container| {
+            let id = container.short_id();
+            Some((id.to_owned(), container.last_crash.or(reported.get(id).copied())?))
+        });
+        Some(crashes.take(Reports::MAX_CONTAINERS).collect())
     }
 
     /// Only a host with copies of a service that fails over reports that its Docker is down.

@@ -32,6 +32,7 @@ struct Run {
     state: TaskState,
     /// The time until which a signal explains an exit.
     signalled_until_unix_s: Option<i64>,
+    has_exited_by_itself: bool,
     changed_unix_s: i64,
 }
 
@@ -53,10 +54,20 @@ impl ExitLog {
             }
             Event::Die(_) | Event::Stop => run.state = TaskState::Stopped,
         }
+        run.has_exited_by_itself |= matches!(event, Event::Die(_)) && !run.is_signalled(unix_s);
         run.changed_unix_s = unix_s;
         if self.runs.len() > MAX_CONTAINERS {
             self.forget_oldest();
         }
+    }
+
+    /// Whether a command explains an exit of the container at this time.
+    pub fn was_signalled(&self, container: &str, unix_s: i64) -> bool {
+        self.runs.get(&format!("{container:.12}")).is_some_and(|run| run.is_signalled(unix_s))
+    }
+
+    pub(crate) fn has_exited_by_itself(&self, short_id: &str) -> bool {
+        self.runs.get(short_id).is_some_and(|run| run.has_exited_by_itself)
     }
 
     pub(crate) fn state(&self, short_id: &str) -> Option<TaskState> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use desired::Unreachable;
-use gossip::{ClusterState, Members, NetworkId};
+use gossip::{ClusterState, NetworkId};
 
 use crate::container::Container;
 use crate::exits::ExitLog;
@@ -15,8 +15,6 @@ pub struct Inputs<'a> {
     pub state: &'a ClusterState,
     /// The hosts that this one cannot reach.
     pub unreachable: &'a Unreachable,
-    /// The SWIM state of the other agents.
-    pub members: &'a Members,
     /// Whether no peer has confirmed the records since this host booted, so that they may be old.
     pub is_alone: bool,
     /// The host's containers, listed after the last action [finished](crate::Controller::finish).

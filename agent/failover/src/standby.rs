@@ -8,7 +8,6 @@
 use std::time::Duration;
 
 use api::types::StandbyState;
-use gossip::NodeId;
 use requests::failover::{Census, CountedStandby};
 use types::Backoff;
 
@@ -25,7 +24,6 @@ pub(crate) struct Position<'a> {
     /// Whether this host reaches none of at least two other members. The fault is then probably its
     /// own.
     pub(crate) is_isolated: bool,
-    pub(crate) is_agent_down: &'a dyn Fn(NodeId) -> bool,
 }
 
 /// The timers and the history of one standby.
@@ -49,8 +47,10 @@ pub(crate) struct StandbyTimers {
     failures: u32,
     /// The number of recent stops.
     flaps: u32,
-    /// Whether this agent expects the container to run.
-    should_run: bool,
+    /// Whether this agent has begun a start, and has not seen the container run since.
+    is_starting: bool,
+    /// Whether the container has run, and the end of that run has not been counted.
+    has_run: bool,
     /// Whether this agent had drained the container when it last ran.
     has_drained: bool,
 }
@@ -61,9 +61,11 @@ impl StandbyTimers {
         Self { failures: has_failed.into(), ..Self::default() }
     }
 
+    /// A standby that a command or Docker's shutdown has stopped has not failed.
     pub(crate) fn step(
         &mut self,
         container: &Container,
+        has_exited_by_itself: bool,
         position: &Position<'_>,
         now: Duration,
     ) -> Option<Action> {
@@ -76,14 +78,17 @@ impl StandbyTimers {
         }
         if container.runs() {
             (self.short, self.needed, self.first, self.backoff) = Default::default();
-            (self.should_run, self.has_drained) = (true, container.is_drained);
+            self.is_starting = false;
+            self.has_run = !container.is_drained;
+            self.has_drained = container.is_drained;
             return self.step_running(container, position, now);
         }
         (self.surplus, self.drained) = Default::default();
         if std::mem::take(&mut self.has_drained) {
             (self.flaps, self.stopped) = (self.flaps + 1, Timer::default());
             self.stopped.observe(true, now);
-        } else if self.should_run {
+        } else if self.is_starting || self.has_run && has_exited_by_itself {
+            self.has_run = false;
             self.failures += 1;
             self.backoff.observe(true, now);
         }
@@ -91,9 +96,9 @@ impl StandbyTimers {
         let may_retry = self.backoff.has_reached(RETRY.delay(self.failures.saturating_sub(1)), now);
         self.backoff.observe(self.backoff.is_running() && !may_retry, now);
         // A standby that has just exited does not wait for the delay again.
-        self.should_run =
+        self.is_starting =
             may_retry && self.first.is_running() || is_due && !self.backoff.is_running();
-        self.should_run.then_some(Action::Start)
+        self.is_starting.then_some(Action::Start)
     }
 
     pub(crate) fn has_failed(&self) -> bool {
@@ -149,7 +154,8 @@ impl StandbyTimers {
         if !self.has_drained {
             return Some(Action::Drain);
         }
-        self.drained.has_reached(container.drain_time(), now).then_some(Action::Stop)
+        let drain_time = container.drain_time().saturating_add(SLOW_PROXY_MARGIN);
+        self.drained.has_reached(drain_time, now).then_some(Action::Stop)
     }
 }
 
@@ -158,7 +164,6 @@ impl Position<'_> {
     /// that are likely to fail come last.
     fn standbys_ahead(&self) -> Option<u32> {
         let order = |(rank, counted): (usize, &CountedStandby<'_>)| match counted.state {
-            _ if (self.is_agent_down)(counted.standby.node) => None,
             StandbyState::Idle | StandbyState::Pending => Some((0, rank)),
             StandbyState::NoAddress => Some((1, rank)),
             StandbyState::Failed => Some((2, rank)),
@@ -189,6 +194,9 @@ const ISOLATED_FACTOR: u32 = 4;
 const UPDATE: Duration = Duration::from_secs(600);
 /// How long a standby must be surplus, by the number of recent stops.
 const SURPLUS: Backoff = Backoff { first: Duration::from_secs(30), max: Duration::from_secs(900) };
+/// Traefik generates an RSA key each time it applies a change, which takes seconds on a busy host.
+/// Nothing waits for a standby to stop, so the margin can be wide.
+const SLOW_PROXY_MARGIN: Duration = Duration::from_secs(10);
 const FLAP_WINDOW: Duration = Duration::from_secs(3600);
 /// The pause after a failed start or an exit.
 const RETRY: Backoff = Backoff { first: Duration::from_secs(5), max: Duration::from_secs(300) };

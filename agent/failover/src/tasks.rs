@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use gossip::{ClusterState, JobTask, NodeId, Reports, TaskState};
+use requests::containers::is_short_id;
 use requests::jobs::task_state;
 
 use crate::container::{Container, Status};
@@ -75,20 +76,20 @@ pub(crate) fn peer_report(
         let peer = task.node.filter(|peer| *peer != node)?;
         let current = task_state(state, id, task);
         let differs = (current == TaskState::Completed) != (task.state == TaskState::Completed);
-        differs.then(|| ((peer, id.clone()), current))
+        // The record's own ID of a recreated container applies again once its node is removed.
+        let member = state.nodes.get(&peer).into_iter();
+        let recreated = member.flat_map(|member| &member.reports.failover.recreated);
+        let recorded = recreated.filter(move |(_, new)| *new == id).map(|(old, _)| old);
+        let ids = recorded.filter(|old| is_short_id(old)).take(1).chain([id]);
+        differs.then(|| ids.map(move |id| ((peer, id.clone()), current)))
     });
-    changed.take(Reports::MAX_ENTRIES).collect()
-}
-
-/// Whether a deployment lists a task on `node`, whose agent then needs Docker's events.
-pub fn has_tasks(state: &ClusterState, node: NodeId) -> bool {
-    listed(state).any(|(_, task)| task.node == Some(node))
+    changed.flatten().take(Reports::MAX_ENTRIES).collect()
 }
 
 fn listed(state: &ClusterState) -> impl Iterator<Item = (&String, &JobTask)> {
     let versions = state.deployments.values().flat_map(|deployment| &deployment.job_versions);
     let tasks = versions.flat_map(|version| &version.tasks);
-    tasks.filter(|(id, _)| requests::containers::is_short_id(id))
+    tasks.filter(|(id, _)| is_short_id(id))
 }
 
 /// How long an exit's event may lag behind Docker's listing.

@@ -185,6 +185,9 @@ impl<'a> Counter<'a> {
         let has_completed = jobs::has_completed(self.state, self.deployment, &standby.container);
         let state = match reported {
             _ if has_completed || !is_up || self.is_vacated(node) => StandbyState::Unavailable,
+            _ if self.unreachable.agents.contains(&node) && own().next().is_none() => {
+                StandbyState::Unavailable
+            }
             // A standby that crashes in a loop must not delay the next one each time it runs.
             Some(Reported::Failed) => StandbyState::Failed,
             _ if own().any(is_unhealthy) => StandbyState::Failed,

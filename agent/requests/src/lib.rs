@@ -5,6 +5,7 @@ pub mod advice;
 pub mod aliases;
 pub mod allowed;
 pub mod containers;
+pub mod crashes;
 pub mod deployments;
 pub mod dns_family;
 pub mod endpoints;

@@ -32,6 +32,7 @@ pub fn describe(state: &ClusterState, project: &str) -> ProjectState {
     ProjectState {
         dialect,
         releases,
+        crashes: crate::crashes::in_project(state, project),
         history: (state.level() >= Level::HISTORY).then(|| runs::describe(state, project)),
         services: services.iter().map(|service| request(state, service, &vips)).collect(),
         deployments: records.map(|record| deployments::describe(state, record)).collect(),

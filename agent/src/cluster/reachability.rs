@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use desired::Unreachable;
 use desired::test_networks::shared_networks;
-use gossip::{ClusterState, EndpointId, MemberState, NodeId, Tag};
+use gossip::{ClusterState, EndpointId, MemberState, Members, NodeId, Tag};
 use reachability::{Tracker, Verdicts, joined_networks};
 use tokio::sync::{mpsc, watch};
 use tracing::{debug, info, warn};
@@ -111,6 +111,7 @@ impl Prober {
             };
             if !is_same_state || !is_same_swim {
                 tracker.set_members(now, &state, &swim);
+                self.publish_dead_agents(&swim);
             }
             if !is_same_state || was_here != here {
                 tracker.set_paths(now, &state, &here, |network| sockets.is_open(network));
@@ -193,6 +194,14 @@ impl Prober {
                 }
                 next = next.min(now + TURN);
             }
+        }
+    }
+
+    fn publish_dead_agents(&self, members: &Members) {
+        let down = members.0.iter().filter(|(_, member)| member.state == MemberState::Down);
+        let agents: BTreeSet<_> = down.map(|(node, _)| *node).collect();
+        if self.unreachable.borrow().agents != agents {
+            self.unreachable.send_modify(|now| Arc::make_mut(now).agents = agents);
         }
     }
 

@@ -5,6 +5,7 @@
 //! Label values are operator-chosen names or come from a small fixed set.
 
 mod cluster;
+mod containers;
 mod format;
 mod listen;
 
@@ -49,6 +50,8 @@ pub(crate) async fn text(agent: &Agent) -> String {
         families.extend(of_services(&services));
         families.extend(cluster::of_backends(&status::backends::service_health(agent, &state)));
         families.extend(cluster::of_failover(&status::failover::statuses(agent, &state)));
+        let deployed = requests::crashes::services_on(&state, joined.id);
+        families.extend(containers::families(&agent.docker.crashes.lock(), &deployed));
         families.extend(cluster::of_settings(&state));
         families.push(cluster::of_compaction(&state, &joined.members()));
     }

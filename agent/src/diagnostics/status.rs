@@ -8,6 +8,7 @@ mod allow_to;
 pub(crate) mod backends;
 pub(crate) mod compaction;
 mod connections;
+pub(crate) mod containers;
 mod deployments;
 mod discovery;
 mod disk;
@@ -183,6 +184,7 @@ fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
     problems.extend(replicas::problems(&state, &agent.backends.unreachable.borrow()));
     problems.extend(deployments::problems(&state, &agent.backends.unreachable.borrow()));
     problems.extend(failover::problems(agent, &state));
+    problems.extend(containers::problems(agent, &state.node_name(joined.id)));
     services::conflict_problems(problems, &state);
     endpoints::problems(problems, &state, joined.id, &agent.dataplane.reconcile.status());
     problems.extend(routing::problems(&state, &agent.local_node(joined, &state)));

@@ -48,6 +48,10 @@ pub(crate) struct DockerState {
     pub(crate) containers: watch::Sender<Option<Containers>>,
     /// Notified after each of Docker's events that can concern a Compose container, except `exec`.
     pub(crate) events: watch::Sender<()>,
+    /// The crashes of the deployed containers.
+    pub(crate) crashes: parking_lot::Mutex<failover::CrashLog>,
+    /// Why a service's containers could not be recreated after a prune, by its full name.
+    pub(crate) unsaved: parking_lot::Mutex<BTreeMap<String, String>>,
     /// Held while a network that a user created or removed in Docker is created or removed in the
     /// cluster.
     ///

@@ -1,6 +1,9 @@
 //! Reads Docker's descriptions of containers.
 
-use bollard::models::{ContainerInspectResponse, ContainerSummary, RestartPolicyNameEnum};
+use api::compose::RECREATED_FROM;
+use bollard::models::{
+    ContainerInspectResponse, ContainerStateStatusEnum, ContainerSummary, RestartPolicyNameEnum,
+};
 use gossip::service::Health;
 
 /// A container's own name. Its other names are legacy links, such as `/web/db`.
@@ -23,10 +26,24 @@ pub(crate) fn health(status: &str) -> Option<Health> {
 /// The error of a container's last start, if it has a restart policy. Docker clears the error when a
 /// start succeeds, so a container that a user has stopped has none.
 pub(crate) fn restart_error(details: &ContainerInspectResponse) -> Option<&str> {
+    let error = details.state.as_ref()?.error.as_deref()?;
+    (!error.is_empty() && has_restart_policy(details)).then_some(error)
+}
+
+/// Whether Docker has failed to restart a container, or the one that it was recreated for.
+pub(crate) fn awaits_start(details: &ContainerInspectResponse) -> bool {
+    let status = details.state.as_ref().and_then(|state| state.status);
+    if status != Some(ContainerStateStatusEnum::CREATED) {
+        return restart_error(details).is_some();
+    }
+    let labels = details.config.as_ref().and_then(|config| config.labels.as_ref());
+    labels.is_some_and(|labels| labels.contains_key(RECREATED_FROM)) && has_restart_policy(details)
+}
+
+fn has_restart_policy(details: &ContainerInspectResponse) -> bool {
     use RestartPolicyNameEnum::{ALWAYS, ON_FAILURE, UNLESS_STOPPED};
-    let policy = details.host_config.as_ref()?.restart_policy.as_ref()?.name?;
-    let error = details.state.as_ref()?.error.as_deref().filter(|error| !error.is_empty());
-    error.filter(|_| matches!(policy, ALWAYS | UNLESS_STOPPED | ON_FAILURE))
+    let policy = details.host_config.as_ref().and_then(|host| host.restart_policy.as_ref()?.name);
+    matches!(policy, Some(ALWAYS | UNLESS_STOPPED | ON_FAILURE))
 }
 
 #[cfg(test)]

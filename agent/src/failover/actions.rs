@@ -13,10 +13,10 @@ use failover::{Action, Container, Status};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use super::listing;
+use super::{listing, recreation};
 use crate::cluster::joined::Joined;
 use crate::diagnostics::status::settle;
-use crate::docker_engine::summary::restart_error;
+use crate::docker_engine::summary::awaits_start;
 use crate::services::drain_container_for;
 use crate::state::Agent;
 use crate::storage::pending_changes::Change;
@@ -54,6 +54,7 @@ impl Executor {
     }
 
     async fn start(&self) -> anyhow::Result<()> {
+        recreation::restore_networks(&self.agent, &self.docker, &self.container.id).await?;
         self.reconnect().await?;
         self.docker.start_container(&self.container.id, None).await?;
         self.forget(Change::Restart);
@@ -107,8 +108,8 @@ impl Executor {
 
     async fn set_draining(&self, draining: bool) -> anyhow::Result<()> {
         self.agent.docker.containers.subscribe().wait_for(Option::is_some).await?;
-        if let Some(endpoint) = self.agent.docker.endpoints_of(&self.container.id).first() {
-            drain_container_for(&self.joined, *endpoint, draining, self.joined.id).await?;
+        for endpoint in self.agent.docker.endpoints_of(&self.container.id) {
+            drain_container_for(&self.joined, endpoint, draining, self.joined.id).await?;
         }
         Ok(())
     }
@@ -151,7 +152,7 @@ impl Executor {
     async fn retry_start(&self) -> anyhow::Result<()> {
         // A user may have turned the restart policy off since the listing.
         let details = self.docker.inspect_container(&self.container.id, None).await?;
-        if restart_error(&details).is_none() {
+        if !awaits_start(&details) {
             return Ok(());
         }
         self.start_unless_replaced("its last start had failed").await

@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use keeper::process::{Process, ProcessExt as _};
 use tokio::time::timeout;
 
-use crate::docker_engine::summary::restart_error;
+use crate::docker_engine::summary::awaits_start;
 
 /// The first process of each running replica, by container ID.
 #[derive(Default)]
@@ -45,7 +45,7 @@ impl ReplicaProcesses {
                 is_final = false;
                 continue;
             };
-            let has_error = restart_error(&details).is_some();
+            let awaits_start = awaits_start(&details);
             let state = details.state.unwrap_or_default();
             if state.restarting == Some(true) {
                 is_final = false;
@@ -54,7 +54,7 @@ impl ReplicaProcesses {
                 if let Some(process) = pid.and_then(|pid| Process::from_pid(pid).ok()) {
                     self.0.insert(replica.id.clone(), process);
                 }
-            } else if has_error && replica.status != Status::Created {
+            } else if awaits_start {
                 replica.status = Status::Stopped;
                 replica.has_failed_start = true;
             }

@@ -77,6 +77,7 @@ impl Listing {
         }
         let mut containers = self.cached.clone();
         for container in containers.iter_mut().flatten() {
+            container.last_crash = docker.crashes.lock().container(&container.id).last;
             let endpoints = docker.endpoints_of(&container.id);
             let records: Vec<_> = endpoints.iter().filter_map(|id| state.health.get(id)).collect();
             // A record also has the service's own check, and Docker's verdict is wrong after a pause.

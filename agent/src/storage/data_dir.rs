@@ -11,6 +11,8 @@
 //! | `underlay` | 0600 | the addresses of the last start, for a start without the interface |
 //! | `cluster.redb` | 0600 | every record of the cluster |
 //! | `local` | 0600 | the host-local state |
+//! | `reserve` | 0600 | disk space for rewriting `local` |
+//! | `containers/` | 0700 | the settings and images of the deployed containers |
 //! | `events` | 0600 | the event log |
 //! | `restored` | 0600 | nothing; exists from a restore until the database is confirmed |
 //! | `NAME.damaged`, `replaced.N/` | | what a repair or a restore has replaced |
@@ -244,6 +246,9 @@ impl DataDir {
         allow_missing(fs::rename(&passport, &left))
             .map_err(|source| DataDirError::Io { path: passport, source })?;
         self.sync()?;
+        let path = self.path.join(SAVED_CONTAINERS);
+        allow_missing(fs::remove_dir_all(&path))
+            .map_err(|source| DataDirError::Io { path, source })?;
         self.remove(&["underlay", "events"])?;
         self.remove(&["cluster.redb", "advertise", "node.key", "seal.key", "tunnel.key", LEFT])
     }
@@ -376,6 +381,8 @@ const HALF_WRITTEN: [&str; 9] = [
     "tunnel.new",
     "recovery.new",
 ];
+/// The directory from which pruned containers are recreated.
+pub(crate) const SAVED_CONTAINERS: &str = "containers";
 const LEFT: &str = "passport.left";
 /// The marker that a restore leaves for the agent.
 pub(crate) const RESTORED: &str = "restored";

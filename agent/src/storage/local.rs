@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use api::error::Failure;
 use desired::local::PersistentState;
 
-use crate::storage::data_dir::write_whole;
+use super::reserve;
 
 /// The host-local state. It is stored as one file, and can be watched.
 #[derive(Debug)]
@@ -89,7 +89,7 @@ impl LocalStore {
 
     /// Rewrites the whole state. It is small, because a host has only hundreds of endpoints.
     fn save(&self, kept: &PersistentState) -> Result<(), LocalStoreError> {
-        let written = write_whole(&self.path, &format::encode(kept));
+        let written = reserve::write(&self.path, &format::encode(kept));
         self.refused.store(written.is_err(), Ordering::Relaxed);
         Ok(written?)
     }

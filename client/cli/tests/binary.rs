@@ -4,8 +4,18 @@ use std::collections::BTreeSet;
 use std::process::Command;
 
 /// The crates of this workspace that may run on a laptop.
-const PORTABLE: [&str; 9] =
-    ["api", "client", "codes", "compose", "dashboard", "deploy", "gossip", "ipam", "types"];
+const PORTABLE: [&str; 10] = [
+    "api",
+    "client",
+    "codes",
+    "compose",
+    "dashboard",
+    "deploy",
+    "gossip",
+    "inspection",
+    "ipam",
+    "types",
+];
 /// Parts of the names of crates for eBPF, netlink, nftables, QUIC, DNS servers, WireGuard and the
 /// agent's database.
 const HOST_ONLY: [&str; 11] = [

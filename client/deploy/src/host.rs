@@ -110,7 +110,7 @@ impl Host {
             receiving: Mutex::default(),
             scaling: Mutex::default(),
             project: project.to_owned(),
-            lock_prefix: format!("/tmp/overlayd-{}-{project}", node.id),
+            lock_prefix: api::compose::lock_prefix(&node.id, project),
             lock: OnceCell::new(),
         })
     }

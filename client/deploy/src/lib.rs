@@ -47,6 +47,7 @@ pub use run::prune::{PruneReport, PrunedImage, prune_images};
 pub use run::recording::record_run;
 pub use run::restart::{RestartOptions, restart};
 pub use run::status::report::{ContainerRole, ContainerState, ContainerStatus, ServiceStatus};
+pub use run::status::usage::{ContainerUsage, usage};
 pub use run::status::{service_names, status};
 pub use run::target::Target;
 pub use run::up::{Deployed, up};

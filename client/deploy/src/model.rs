@@ -3,7 +3,6 @@
 //! A node is identified by its name and a service by its Compose key, unless stated otherwise.
 
 mod image;
-pub(crate) mod inspection;
 mod jobs;
 mod plan;
 mod project;
@@ -18,12 +17,12 @@ use ring::digest::{Context, SHA256};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 pub(crate) use self::image::*;
-pub(crate) use self::inspection::Snapshot;
 pub(crate) use self::jobs::*;
 pub(crate) use self::plan::*;
 pub(crate) use self::project::*;
 pub(crate) use self::resources::*;
 pub(crate) use self::world::*;
+pub(crate) use inspection::Snapshot;
 
 /// The label that holds [`Service::version`]. The version depends on secrets, so the label lacks
 /// the prefix `overlayd.` of gossiped labels.

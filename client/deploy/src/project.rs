@@ -187,6 +187,7 @@ fn outline(stack: &Stack, key: &str, stated: &Settings<'_>, json: &Value) -> Ser
         body,
         container_name: text(stated.container_name),
         image,
+        has_restart_window: restart::has_window(stated),
         has_build: stated.build.is_some(),
         pull_policy: text(stated.pull_policy),
         platform: text(stated.platform),

@@ -31,6 +31,11 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "Service {{ $labels.service }} has {{ $value }} failing backends. Run overlayd service ps {{ $labels.service }}."}
+      - alert: OverlaydCrashLoop
+        expr: sum by (job, service) (overlayd_container_crash_loops) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "Service {{ $labels.service }} has {{ $value }} containers that keep crashing. Run overlayd status."}
       - alert: OverlaydFailoverAtRisk
         expr: max by (job, service) (overlayd_service_critical_nodes) > 0
         for: 15m
@@ -53,7 +58,7 @@ groups:
         annotations: {summary: "{{ $labels.instance }} reports {{ $labels.code }}. Run overlayd status there."}
       # The second term covers 0.1.0 agents, which report no severity.
       - alert: OverlaydWarning
-        expr: overlayd_problem_info{severity="warning", code!~"service_degraded|failover_at_risk|standby_missing|standby_failed"} or (overlayd_problems unless on (job, instance, code) overlayd_problem_info)
+        expr: overlayd_problem_info{severity="warning", code!~"crash_loop|service_degraded|failover_at_risk|standby_missing|standby_failed"} or (overlayd_problems unless on (job, instance, code) overlayd_problem_info)
         for: 30m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} reports {{ $labels.code }}. Run overlayd status there."}

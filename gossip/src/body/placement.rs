@@ -130,6 +130,27 @@ impl Deployment {
     pub fn standbys(&self) -> &[Standby] {
         self.failover.as_ref().map_or(&[], |failover| &failover.standbys)
     }
+
+    /// Whether the container with this short ID is a standby on `node`.
+    pub fn lists_standby(&self, node: NodeId, id: &str) -> bool {
+        self.standbys().iter().any(|standby| standby.node == node && standby.container == id)
+    }
+
+    /// Whether the container with this short ID is a replica that belongs on `node`.
+    pub fn lists_replica(&self, node: NodeId, id: &str) -> bool {
+        self.containers.get(&node).is_some_and(|ids| ids.contains(id))
+            && self.nodes.get(&node).is_some_and(|count| *count > 0)
+            && !self.replaced.contains(&node)
+    }
+
+    /// The node and the short ID of each container that the record names. One may repeat.
+    pub fn container_ids(&self) -> impl Iterator<Item = (NodeId, &str)> {
+        let lists = self.containers.iter().chain(&self.replaced_containers);
+        let replicas = lists.flat_map(|(node, ids)| ids.iter().map(|id| (*node, id.as_str())));
+        let standbys = self.standbys().iter().map(|standby| (standby.node, &*standby.container));
+        let tasks = self.job_versions.iter().flat_map(|version| &version.tasks);
+        replicas.chain(standbys).chain(tasks.filter_map(|(id, task)| Some((task.node?, &**id))))
+    }
 }
 
 body!(

@@ -32,6 +32,8 @@ pub struct Reports {
 impl Reports {
     /// The most entries that a node writes into one report. That many always fit into a record.
     pub const MAX_ENTRIES: usize = 1_000;
+    /// The most recreated containers, and the most crashed ones, in a [`FailoverReport`].
+    pub const MAX_CONTAINERS: usize = 500;
 }
 
 /// The networks and address families for which this egress host has no usable route to the outside.
@@ -75,6 +77,22 @@ pub struct FailoverReport {
     /// A manager's copy of the other nodes' `tasks`, which outlasts their removal.
     #[serde(skip)]
     pub peer_tasks: BTreeMap<(NodeId, String), TaskState>,
+    /// The short IDs of the containers that this node has recreated, by their recorded IDs.
+    #[serde(skip)]
+    pub recreated: BTreeMap<String, String>,
+    /// The last crash of each deployed container, by short ID. It has no time or count, so a crash
+    /// loop causes no writes.
+    #[serde(skip)]
+    pub crashes: BTreeMap<String, Crash>,
+}
+
+/// An exit of a container with another code than 0, which no command asked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Crash {
+    /// The exit code.
+    pub exit_code: i32,
+    /// Whether the kernel killed the container for lack of memory.
+    pub is_out_of_memory: bool,
 }
 
 /// The state of a standby, as its own agent sees it.
@@ -100,7 +118,9 @@ body!(FloatingClaims, FloatingClaims, |_this| Vec::new());
 
 extension!(FailoverReport, tagged: [
     2 => tasks since Level::HISTORY,
-    4 => peer_tasks since Level::HISTORY
+    4 => peer_tasks since Level::HISTORY,
+    6 => recreated since Level::HISTORY,
+    8 => crashes since Level::HISTORY
 ]);
 
 impl Body for FailoverReport {

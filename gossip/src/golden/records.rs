@@ -167,6 +167,13 @@ fn own(samples: &mut Samples) {
     let tasks = (0..).map(|index| format!("{index:012}")).zip(states).collect();
     let peer_tasks = [((NODE, "0123456789ab".into()), TaskState::Completed)].into();
     samples.body("failover-report-with-tasks", &FailoverReport { tasks, peer_tasks, ..report });
+    let crash = Crash { exit_code: 137, is_out_of_memory: true };
+    let report = FailoverReport {
+        recreated: [("0123456789ab".into(), "ba9876543210".into())].into(),
+        crashes: [("ba9876543210".into(), crash)].into(),
+        ..FailoverReport::default()
+    };
+    samples.body("failover-report-with-containers", &report);
 }
 
 fn networks(samples: &mut Samples) {

@@ -27,7 +27,7 @@ use super::forks::ForkReporters;
 use super::grants::PendingGrants;
 use super::members::AuthorityCache;
 use super::validation::{Rejections, Validator};
-use super::{SignatureCache, View, health, kept, levels, networks, nodes, services};
+use super::{SignatureCache, View, health, kept, levels, networks, nodes, recreated, services};
 
 /// Results that one derivation keeps for the next, which may be of a different store. Clones share
 /// them.
@@ -111,6 +111,10 @@ impl Derivation {
             self.rejections.remove(record);
         }
         let nodes = nodes::changed(validator!(self, store), &changes);
+        let has_new_containers = nodes.iter().any(|node| {
+            let before = self.state.nodes.get(&node.id).map(|old| &old.reports.failover.recreated);
+            before != Some(&node.reports.failover.recreated)
+        });
         self.state.nodes.extend(nodes.into_iter().map(|node| (node.id, node)));
 
         let mut derives_cluster_scope =
@@ -129,6 +133,10 @@ impl Derivation {
             if derives_cluster_scope {
                 self.derive_cluster_scope(store, &Changes::default());
             }
+        }
+        if derives_cluster_scope || has_new_containers {
+            let deployments = recreated::deployments(&self.state);
+            self.state.deployments.set(deployments);
         }
 
         health::update(
@@ -231,7 +239,7 @@ impl Derivation {
         state.drained.set(drained);
         state.drain_revisions.set(drain_revisions);
         state.node_labels.set(view.latest_of_members(|labels: &NodeLabels| labels.node));
-        state.deployments.set(view.latest(Deployment::key));
+        state.recorded_deployments.set(view.latest(Deployment::key));
         state.projects.set(view.latest(|project: &Project| project.name.clone()));
         state.runs.set(view.latest(|history: &RunHistory| history.project.clone()));
         state.reclaimed.set(view.reclaimed());

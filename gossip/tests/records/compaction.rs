@@ -1,6 +1,6 @@
 //! History stays bounded, and compaction neither loses nor revives anything.
 
-mod cluster;
+pub(crate) mod cluster;
 mod faults;
 mod limits;
 mod managers;

@@ -9,6 +9,7 @@ mod demoted_managers;
 mod laws;
 mod levels;
 mod policies;
+mod recreated;
 mod removed_managers;
 mod service_encoding;
 mod service_laws;

@@ -98,6 +98,8 @@ fn full_disk(lab: &Lab) -> Result<()> {
     })?;
 
     h2.fill_disk()?;
+    h2.overlayd(&["run", "--network", "app", "--", "true"])?.ok()?;
+    h2.fill_disk_and_reserve()?;
     drop(passing);
     eventually_contains("its status says what is wrong", soon, "No space left", || {
         Ok(h2.overlayd(&["status"])?.to_string())

@@ -202,6 +202,25 @@ pub struct ProjectState {
     /// The recent runs. They are absent below protocol level 6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history: Option<RunHistory>,
+    /// The last crash of each listed container, by short ID. There are none below protocol level 6.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub crashes: BTreeMap<String, Crash>,
+}
+
+/// An exit of a container with another code than 0, which no command asked for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Crash {
+    /// The exit code.
+    pub exit_code: i32,
+    /// Whether the kernel killed the container for lack of memory.
+    pub oom_killed: bool,
+}
+
+impl std::fmt::Display for Crash {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let cause = if self.oom_killed { " (out of memory)" } else { "" };
+        write!(formatter, "exit {}{cause}", self.exit_code)
+    }
 }
 
 /// How a project was deployed.

@@ -190,7 +190,7 @@ const RUN_FILES: [&str; 16] = [
 ];
 /// The files that the agent creates in the data directory. The recovery key is not listed, because
 /// it belongs to the cluster.
-const DATA_FILES: [&str; 17] = [
+const DATA_FILES: [&str; 18] = [
     "passport",
     "passport.left",
     "advertise",
@@ -206,6 +206,7 @@ const DATA_FILES: [&str; 17] = [
     "node.key",
     "seal.key",
     "tunnel.key",
+    "reserve",
     "restored",
     "lock",
 ];

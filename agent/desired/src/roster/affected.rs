@@ -54,6 +54,7 @@ pub(crate) fn has_same_owners(before: &ClusterState, now: &ClusterState) -> bool
         node_labels: _,
         projects: _,
         runs: _,
+        recorded_deployments: _,
         deployments: _,
         vnis: _,
         tokens: _,

@@ -7,7 +7,7 @@ use gossip::{Level, TaskState};
 use crate::world::{REPLICA_LABELS, World};
 
 /// One recorded replica, which has crashed and whose restart has failed.
-fn after_a_failed_start() -> World {
+pub(crate) fn after_a_failed_start() -> World {
     let mut world = World::new(1, &[0], &[]);
     world.hosts[0].state.compatibility.level = Level::HISTORY;
     let id = replica(&mut world).short_id().to_owned();

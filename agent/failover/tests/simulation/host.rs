@@ -6,9 +6,7 @@ use std::time::Instant;
 use desired::Unreachable;
 use failover::{Action, Container, Controller, Event, ExitLog, Inputs, Status};
 use gossip::service::{EndpointHealth, Health};
-use gossip::{
-    ClusterState, Endpoint, EndpointBody, EndpointId, FailoverReport, Members, NodeId, Tag,
-};
+use gossip::{ClusterState, Endpoint, EndpointBody, EndpointId, FailoverReport, NodeId, Tag};
 
 /// A container, with the facts that an agent cannot see.
 #[derive(Clone, Default)]
@@ -83,7 +81,6 @@ pub(crate) struct Host {
     pub(crate) workloads: Vec<Workload>,
     pub(crate) state: ClusterState,
     pub(crate) unreachable: Unreachable,
-    pub(crate) members: Members,
     pub(crate) log: Log,
     pub(crate) writes: u32,
     pub(crate) is_waiting: bool,
@@ -106,7 +103,6 @@ impl Host {
             workloads: Vec::new(),
             state,
             unreachable: Unreachable::default(),
-            members: Members::default(),
             log: Log::default(),
             writes: 0,
             is_waiting: false,
@@ -150,7 +146,6 @@ impl Host {
         let inputs = Inputs {
             state: &self.state,
             unreachable: &self.unreachable,
-            members: &self.members,
             is_alone: self.is_alone,
             containers: self.has_docker.then_some(&containers),
             exits: &self.exits,

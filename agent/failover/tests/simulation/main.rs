@@ -5,5 +5,6 @@ mod completion;
 mod failed_starts;
 mod host;
 mod loss;
+mod recreation;
 mod scenarios;
 mod world;

@@ -37,12 +37,12 @@ fn states(world: &World, host: usize) -> Vec<StandbyState> {
 fn standby_yields_to_a_returned_replica_and_waits_longer_when_it_flaps() {
     let mut world = failed_over();
     world.hosts[0].set_power(true);
-    assert_eq!(world.run(100), [(33, 1, Drain), (37, 1, Stop)]);
+    assert_eq!(world.run(100), [(33, 1, Drain), (47, 1, Stop)]);
     world.hosts[0].set_power(false);
     assert_eq!(world.run(100), [(10, 1, Start)]);
     first_container(&mut world, 1).labels.insert(DRAIN_MS.into(), "20000".into());
     world.hosts[0].set_power(true);
-    assert_eq!(world.run(100), [(63, 1, Drain), (87, 1, Stop)]);
+    assert_eq!(world.run(100), [(63, 1, Drain), (97, 1, Stop)]);
     assert_eq!(states(&world, 0), [StandbyState::Idle; 2]);
 }
 
@@ -51,7 +51,7 @@ fn stop_that_takes_effect_late_is_repeated_and_is_no_failure() {
     let mut world = failed_over();
     world.hosts[1].workloads[0].ignores_stop = true;
     world.hosts[0].set_power(true);
-    assert_eq!(world.run(39), [(33, 1, Drain), (37, 1, Stop), (38, 1, Stop)]);
+    assert_eq!(world.run(49), [(33, 1, Drain), (47, 1, Stop), (48, 1, Stop)]);
     world.hosts[1].workloads[0].set_running(false);
     world.run(5);
     assert_eq!(states(&world, 0), [StandbyState::Idle; 2]);
@@ -138,7 +138,7 @@ fn pruned_standby_and_one_without_an_agent_cost_no_time() {
     world.hosts[1].workloads.clear();
     world.hosts[2].set_agent(false);
     world.run(2);
-    assert_eq!(states(&world, 3)[0], StandbyState::Missing);
+    assert_eq!(states(&world, 3)[..2], [StandbyState::Missing, StandbyState::Unavailable]);
     world.hosts[0].set_power(false);
     assert_eq!(world.run(100), [(10, 3, Start)]);
 }
@@ -163,10 +163,20 @@ fn next_standby_takes_over_from_one_whose_host_sees_no_fault() {
 }
 
 #[test]
+fn standby_that_a_restart_of_docker_stops_has_not_failed() {
+    let mut world = failed_over();
+    world.hosts[0].set_power(true);
+    world.run(10);
+    world.hosts[1].workloads[0].set_running(false);
+    assert_eq!(world.run(100), []);
+    assert_eq!(states(&world, 0), [StandbyState::Idle; 2]);
+}
+
+#[test]
 fn unhealthy_standby_is_replaced_by_the_next() {
     let mut world = failed_over();
     first_container(&mut world, 1).is_unhealthy = true;
-    assert_eq!(world.run(100), [(11, 2, Start), (46, 1, Drain), (50, 1, Stop)]);
+    assert_eq!(world.run(100), [(11, 2, Start), (46, 1, Drain), (60, 1, Stop)]);
 }
 
 #[test]
@@ -217,7 +227,7 @@ fn standby_that_exits_does_not_wait_for_the_delay_again() {
     let mut world = World::new(2, &[0], &[1]);
     world.hosts[0].set_power(false);
     world.run(30);
-    world.hosts[1].workloads[0].set_running(false);
+    world.hosts[1].workloads[0].exit(1);
     assert_eq!(world.run(30), [(5, 1, Start)]);
 }
 
@@ -245,7 +255,7 @@ fn unlisted_standby_serves_until_the_update_ends() {
     world.deployment.failover = None;
     world.publish(2);
     assert!(is_fenced(&world));
-    assert_eq!(world.run(100), [(0, 1, Drain), (4, 1, Stop)]);
+    assert_eq!(world.run(100), [(0, 1, Drain), (14, 1, Stop)]);
 }
 
 #[test]

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use api::compose::{PROJECT, SERVICE, STANDBY, STARTED_BY_UP};
 use api::types::FailoverStatus;
-use desired::testing::{Cluster, member};
+use desired::testing::Cluster;
 use failover::{Action, Container};
 use gossip::service::Health;
-use gossip::{Deployment, Endpoint, Failover, JobTask, JobVersion, MemberState, Standby};
+use gossip::{Deployment, Endpoint, Failover, JobTask, JobVersion, Standby};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -171,7 +171,7 @@ impl World {
             let (id, is_reachable) = (other.id, other.is_on && other.side == own.side);
             if !is_reachable || other.agent.is_none() {
                 lost.extend((!is_reachable).then_some(id));
-                down.push((id, member(MemberState::Down)));
+                down.push(id);
                 continue;
             }
             let newer = (revision(other) > revision(own)).then(|| other.state.deployments.clone());
@@ -186,7 +186,7 @@ impl World {
         }
         if self.detects_failures {
             self.hosts[index].unreachable.nodes = lost.into_iter().collect();
-            self.hosts[index].members = down.into_iter().collect();
+            self.hosts[index].unreachable.agents = down.into_iter().collect();
         }
     }
 

@@ -72,7 +72,7 @@ fn service_problems(
             ProblemCode::StandbyMissing,
             format!("has standbys whose containers were removed: {missing}"),
             format!(
-                "{}; to keep standbys, prune with --filter 'label!=overlayd.standby'",
+                "if their agents do not recreate them (see journalctl -u overlayd), {}",
                 advice.repair()
             ),
         );

@@ -85,7 +85,8 @@ fn swap(data: &Path, ready: &Path) -> io::Result<Option<PathBuf>> {
     Ok(kept)
 }
 
-/// Deletes the copies that restores and repairs have left in a data directory. They hold keys.
+/// Deletes the copies that restores and repairs have left in a data directory, and the saved
+/// containers. They hold keys and secrets.
 ///
 /// # Errors
 /// A copy cannot be deleted.
@@ -97,7 +98,7 @@ pub fn remove_copies(data_dir: &Path) -> io::Result<()> {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let is_replaced = name.strip_prefix(REPLACED).is_some_and(|n| n.parse::<u32>().is_ok());
-        if is_replaced || name == STAGED || name == READY {
+        if is_replaced || [STAGED, READY, super::SAVED_CONTAINERS].contains(&name.as_str()) {
             fs::remove_dir_all(entry.path())?;
         } else if is_damaged_copy(&name) {
             fs::remove_file(entry.path())?;

@@ -141,6 +141,7 @@ pub const EXAMPLES: &[&str] = &[
     "stack ps shop",
     "stack ps shop --filter node=host2 --no-trunc",
     "stack services shop",
+    "stack stats",
     "status",
     "status --local --check=error",
     "teardown",

@@ -1,10 +1,12 @@
-//! `overlayd stack ls`, `services` and `ps`. Their flags, first columns and exit codes are Docker's.
+//! `overlayd stack ls`, `services`, `ps` and `stats`. The first three have Docker's flags, first
+//! columns and exit codes.
 
 mod cells;
 mod filter;
 mod services;
 mod stacks;
 mod tasks;
+mod usage;
 
 use api::client::Client;
 use api::error::Failure;
@@ -59,6 +61,17 @@ pub(crate) struct PsArgs {
     /// Show the IDs of services and nodes instead of their names
     #[arg(long)]
     no_resolve: bool,
+    #[command(flatten)]
+    output: FormatArgs,
+    #[command(flatten)]
+    ssh: SshArgs,
+}
+
+/// Arguments of `overlayd stack stats`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct StatsArgs {
+    /// Name of the stack or project [default: all]
+    stack: Option<String>,
     #[command(flatten)]
     output: FormatArgs,
     #[command(flatten)]
@@ -133,10 +146,33 @@ pub(crate) async fn ps(client: &Client, args: PsArgs, io: &mut Io<'_>) -> anyhow
     }
     found.retain(|task| shows_standbys || !task.is_idle_standby());
     if found.is_empty() {
-        let hint = "`overlayd stack ls` lists the stacks";
-        return Err(Failure::new(format!("nothing found in stack: {stack}")).hint(hint).into());
+        return Err(nothing_found(&stack).into());
     }
     output.print(&tasks::fields(), tasks::COLUMNS, &found, io)
+}
+
+pub(crate) async fn stats(client: &Client, args: StatsArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+    let StatsArgs { stack, output, ssh } = args;
+    let mut projects = client.projects().await?;
+    if let Some(stack) = &stack {
+        projects.retain(|project| project.name.eq_ignore_ascii_case(stack));
+        if projects.is_empty() {
+            return Err(nothing_found(stack).into());
+        }
+    }
+    let ssh = ssh.into_options(client);
+    let mut found = Vec::new();
+    for project in projects {
+        let print = printer(io, || ());
+        found.extend(Box::pin(deploy::usage(client, &project.name, &ssh, Output(&print))).await?);
+    }
+    found.sort_by_cached_key(|usage| cells::natural_order(&usage.name));
+    output.print(usage::FIELDS, usage::COLUMNS, &found, io)
+}
+
+fn nothing_found(stack: &str) -> Failure {
+    Failure::new(format!("nothing found in stack: {stack}"))
+        .hint("`overlayd stack ls` lists the stacks")
 }
 
 async fn read(

@@ -33,6 +33,8 @@ enum StackCommand {
     Services(listings::ServicesArgs),
     /// List a stack's containers and standbys on all hosts
     Ps(listings::PsArgs),
+    /// Show the CPU and memory use of running containers on all hosts, with their limits
+    Stats(listings::StatsArgs),
     /// Deploy or update a stack from files for `docker stack deploy`
     ///
     /// Reads the files as Docker Swarm does, spreads the replicas over the hosts, and starts them
@@ -68,6 +70,7 @@ pub(crate) async fn run(client: &Client, args: StackArgs, io: &mut Io<'_>) -> an
         StackCommand::Ls(args) => listings::ls(client, args, io).await,
         StackCommand::Services(args) => listings::services(client, args, io).await,
         StackCommand::Ps(args) => listings::ps(client, args, io).await,
+        StackCommand::Stats(args) => listings::stats(client, args, io).await,
         StackCommand::Deploy(args) => lifecycle::deploy(client, args, io).await,
         StackCommand::Config(args) => config::run(args, io),
         StackCommand::Rm(args) => lifecycle::remove(client, args, io).await,

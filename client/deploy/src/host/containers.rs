@@ -180,10 +180,15 @@ impl Host {
         if remove().await.is_ok() {
             return Ok(());
         }
-        let grace = inspect::grace_period(container);
-        let stop = HostOperation::Stop { id: container.id.clone(), name: container.name.clone() };
-        self.change_slowly(grace, &stop, &[]).await.map_err(&cannot)?;
+        self.stop(container).await?;
         remove().await.map_err(cannot)
+    }
+
+    /// Stops a container gracefully.
+    pub(crate) async fn stop(&self, container: &Container) -> Result<(), Failure> {
+        let stop = HostOperation::Stop { id: container.id.clone(), name: container.name.clone() };
+        let result = self.change_slowly(inspect::grace_period(container), &stop, &[]).await;
+        result.map_err(self.cannot(&format!("stop {}", container.name)))
     }
 
     /// Removes the unused networks that Compose created for the project on this host alone.

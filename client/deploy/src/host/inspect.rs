@@ -4,19 +4,17 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
-use api::compose::{CONFIG_HASH, SERVICE, STARTED_BY_UP, parking_mark};
+use api::compose::{CONFIG_HASH, ORIGINAL, SERVICE, STARTED_BY_UP, parking_mark};
 use api::error::told;
-use serde_json::Value;
-
-use crate::model::inspection::{
+use inspection::{
     HealthStatus, Healthcheck, HostConfig, MountKind, RestartPolicy, StateView, Status,
 };
+use serde_json::Value;
+
 use crate::model::{
     Container, Health, RESERVATION_LABEL, Resources, SLOT_LABEL, Snapshot, State, VERSION_LABEL,
 };
 
-/// The label that holds [`Container::original`].
-pub(super) const ORIGINAL_LABEL: &str = "io.overlayd.original";
 const NUMBER_LABEL: &str = "com.docker.compose.container-number";
 const DIRECTORY_LABEL: &str = "com.docker.compose.project.working_dir";
 /// Docker's default for both the interval and the timeout of a health check.
@@ -47,7 +45,7 @@ pub(super) fn container(json: Value, node: &str) -> io::Result<Container> {
     let volumes = snapshot.mounts_of_kind(MountKind::Volume);
     let binds = snapshot.mounts_of_kind(MountKind::Bind);
     let name = told(snapshot.name.trim_start_matches('/'));
-    let original = snapshot.label(ORIGINAL_LABEL);
+    let original = snapshot.label(ORIGINAL);
     // A copy has the parked name of its original until it is complete.
     let parked = original.into_iter().chain([id]).find_map(|id| name.split_once(&parking_mark(id)));
     Ok(Container {
@@ -129,20 +127,12 @@ fn check_time(check: &Healthcheck) -> Duration {
     Duration::from_nanos(attempt.saturating_mul(attempts).saturating_add(check.start_period))
 }
 
-pub(super) fn text(json: &Value) -> &str {
-    json.as_str().unwrap_or_default()
-}
-
-pub(super) fn items(json: &Value) -> impl Iterator<Item = &Value> {
-    json.as_array().into_iter().flatten()
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::model::inspection::view;
+    use inspection::view;
 
     #[test]
     fn parked_container_keeps_its_name_and_restart_policy() -> io::Result<()> {

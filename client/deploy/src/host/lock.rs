@@ -4,7 +4,8 @@
 //!
 //! - A command holds `PREFIX.lock` exclusively, for as long as it renews its lease.
 //! - Each script that changes something shares `PREFIX.busy`, so the next holder waits for the
-//!   scripts that the previous one left running.
+//!   scripts that the previous one left running. An agent holds it exclusively while it recreates a
+//!   container.
 //! - The holder creates and locks a marker, `PREFIX.by.COMMAND.TENURE.USER@NODE`. A change starts
 //!   only while its marker is locked. The marker outlasts the holder, so a command that retakes the
 //!   lock sees whether another one had it meanwhile. Release 0.3.0 creates no marker.

@@ -3,13 +3,13 @@
 use std::io;
 
 use api::error::told;
+use inspection::{StateView, view};
 
 use super::log_line::{LogLine, printable};
 use super::operation::{HostOperation, LogSelection};
 use super::script::Words;
 use super::shell::{Process, RESPONSE_TIMEOUT, within};
 use super::{Host, LogPosition};
-use crate::model::inspection::{StateView, view};
 use crate::supervisor::{waiting_for, with_progress};
 
 /// Which lines to read.

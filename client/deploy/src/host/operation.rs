@@ -147,6 +147,14 @@ operations! {
     ListListeners { id: String }
         => "reading the ports of container {id:.12}", [sh!("containers/list_listeners")];
 
+    /// Prints the CPU and memory use of all running containers, as lines of JSON.
+    ReadUsage => "reading the use of CPU and memory",
+        ["exec docker stats --no-stream --no-trunc --format '{{json .}}'"];
+
+    /// Changes a container's restart policy, without a restart.
+    SetRestartPolicy { id: String, policy: String }
+        => "updating container {id:.12}", [r#"docker update --restart "$policy" "$id""#];
+
     /// Adds one container to the `known` ones, unless there is one already. It first waits for the
     /// `networks`. The input is the Compose file, and `base` is its project directory.
     Create {

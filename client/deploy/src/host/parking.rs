@@ -4,13 +4,13 @@
 //! the container in the project's private directory, and tags its image if that has no name. The
 //! snapshot counts as the parked container until that is restored or removed.
 
-mod requests;
-
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
+use api::compose::{ORIGINAL, RECREATED_FROM};
 use api::error::Failure;
+use inspection::Recreation;
 use serde_json::json;
 
 use super::Host;
@@ -33,7 +33,9 @@ impl Host {
         snapshot["RepoDigests"] = json!(container.image_digests);
         // Removing the tag would delete an image that a Compose file names by its ID.
         let image = container.snapshot.image.as_str();
-        let is_named = container.original.is_some() || container.snapshot.config.image != image;
+        let is_named = container.original.is_some()
+            || container.label(RECREATED_FROM).is_some()
+            || container.snapshot.config.image != image;
         let snapshot = snapshot.to_string();
         let park = HostOperation::Park {
             id: container.id.clone(),
@@ -142,7 +144,18 @@ impl Host {
     ) -> Result<Container, Failure> {
         let cannot = self.cannot(&format!("create the removed container {} again", old.name));
         let (name, image) = (inspect::parked_name(old), self.provide_image(old).await?);
-        let requests = requests::to_recreate(old, &name, &image, copies);
+        let mut labels = old.snapshot.config.labels.clone();
+        labels.insert(ORIGINAL.into(), old.id.clone());
+        labels.remove(RECREATED_FROM);
+        let recreation = Recreation {
+            snapshot: &old.snapshot,
+            name: &name,
+            image: &image,
+            labels: &labels,
+            copies,
+            keeps_anonymous_volumes: true,
+        };
+        let requests = recreation.requests();
         let input: String =
             requests.iter().map(|(path, body)| format!("{path} {body}\n")).collect();
         let recreate = HostOperation::Recreate {

@@ -1,4 +1,4 @@
-//! Restarts containers in place.
+//! Restarts containers in place, and changes their restart policies.
 
 use std::time::Duration;
 
@@ -23,5 +23,16 @@ impl Host {
         let cannot = self.cannot(&format!("restart {names}"));
         let restart = HostOperation::Restart { names, containers: starts };
         self.change_slowly(grace, &restart, &[]).await.map_err(cannot)
+    }
+
+    pub(crate) async fn set_restart_policy(
+        &self,
+        container: &Container,
+        policy: &str,
+    ) -> Result<(), Failure> {
+        let update =
+            HostOperation::SetRestartPolicy { id: container.id.clone(), policy: policy.to_owned() };
+        let result = self.change(&update, &[]).await;
+        result.map_err(self.cannot(&format!("change the restart policy of {}", container.name)))
     }
 }

@@ -70,6 +70,8 @@ pub(crate) struct Service {
     pub(crate) host_ports: BTreeSet<u16>,
     pub(crate) image: String,
     pub(crate) has_build: bool,
+    /// Whether the files state a `restart_policy.window`.
+    pub(crate) has_restart_window: bool,
     pub(crate) pull_policy: Option<String>,
     pub(crate) platform: Option<String>,
     /// Compose's hash of the service, or `None` if no container made by Compose is current.

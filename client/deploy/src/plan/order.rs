@@ -50,7 +50,8 @@ fn only_moves(of: &Observed<'_>, steps: &[Step]) -> bool {
         New::Create { node, .. } => Some(node),
         New::Existing(container) => (!runs(container)).then_some(&container.node),
     });
-    leaving().all(|old| old.version.as_ref() == Some(&of.service.version))
+    let standbys = of.standbys.iter().copied().filter(|standby| runs(standby));
+    leaving().chain(standbys).all(|old| old.version.as_ref() == Some(&of.service.version))
         && targets.all(|node| leaving().all(|old| old.node != *node))
 }
 
@@ -59,5 +60,6 @@ fn only_moves(of: &Observed<'_>, steps: &[Step]) -> bool {
 fn switches_several(of: &Observed<'_>) -> bool {
     let wanted = of.service.settings().label(CONTRACT_LABEL);
     let differs = |old: &&Container| runs(old) && old.label(CONTRACT_LABEL) != wanted;
-    (of.service.deploy.global || of.replicas() > 1) && of.containers.iter().any(differs)
+    (of.service.deploy.global || of.replicas() > 1)
+        && of.containers.iter().chain(&of.standbys).any(differs)
 }

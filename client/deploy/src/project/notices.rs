@@ -11,7 +11,7 @@ use crate::view::{Config, Reservations, Settings};
 /// Whether a notice applies to a service, whose settings in Compose's output are the second value.
 type Applies = fn(&Service, &Settings<'_>) -> bool;
 
-const CHECKS: [(&str, Applies); 11] = [
+const CHECKS: [(&str, Applies); 13] = [
     (
         "without `restart:`, containers stay down after a reboot; add `restart: unless-stopped`",
         |service, _| service.kind == Kind::Server && service.settings().restart.is_none(),
@@ -24,11 +24,23 @@ const CHECKS: [(&str, Applies); 11] = [
             service.kind == Kind::Server && policy.starts_with("on-failure")
         },
     ),
+    ("`restart_policy.delay` is ignored; Docker restarts with its own backoff", |_, stated| {
+        let delay = stated.deploy.restart_policy.as_ref().and_then(|policy| policy.delay);
+        delay.is_some_and(|time| time != "0s")
+    }),
     (
-        "`restart_policy.delay` and `window` are ignored; Docker restarts with its own backoff",
-        |_, stated| {
-            let Some(policy) = &stated.deploy.restart_policy else { return false };
-            [policy.delay, policy.window].into_iter().flatten().any(|time| time != "0s")
+        "with `restart_policy.window`, `max_attempts` applies only during the deployment; \
+         `overlayd status` reports a later crash loop",
+        |service, _| {
+            let policy = service.settings().restart.unwrap_or_default();
+            service.has_restart_window && policy.contains(':') && service.kind != Kind::Job
+        },
+    ),
+    (
+        "`restart_policy.window` is ignored in jobs, and without a limit of attempts",
+        |service, _| {
+            let policy = service.settings().restart.unwrap_or_default();
+            service.has_restart_window && (!policy.contains(':') || service.kind == Kind::Job)
         },
     ),
     (

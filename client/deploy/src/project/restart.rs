@@ -62,6 +62,11 @@ pub(super) fn of_compose(stated: &Settings<'_>) -> Option<String> {
     })
 }
 
+pub(super) fn has_window(stated: &Settings<'_>) -> bool {
+    let window = stated.deploy.restart_policy.as_ref().and_then(|policy| policy.window);
+    window.is_some_and(|time| time != "0s")
+}
+
 fn is_permanent(policy: &str) -> bool {
     matches!(policy, "always" | "unless-stopped")
 }

@@ -4,6 +4,7 @@ mod describe;
 mod jobs;
 mod records;
 pub(crate) mod report;
+pub(crate) mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,18 +34,24 @@ pub async fn status(
     ssh: &SshOptions,
     output: Output<'_>,
 ) -> Result<Vec<ServiceStatus>, Failure> {
-    check_project_name(project)?;
-    let (cluster, state) = (Cluster::new(client, project, output), client.project(project).await?);
-    let mut services = Vec::new();
-    for name in service_names(&state) {
-        services.push(Records::read(&cluster, &state, &name).await?);
-    }
+    let cluster = Cluster::new(client, project, output);
+    let services = read_records(&cluster).await?;
     if services.is_empty() {
         return Ok(Vec::new());
     }
     let wanted = services.iter().flat_map(Records::nodes).collect();
     let (fleet, listings) = with_leases(output, read_hosts(&cluster, &wanted, ssh)).await?;
     Ok(services.iter().map(|records| describe(records, &fleet.nodes, &listings)).collect())
+}
+
+async fn read_records(cluster: &Cluster<'_>) -> Result<Vec<Records>, Failure> {
+    check_project_name(cluster.project)?;
+    let state = cluster.agent.project(cluster.project).await?;
+    let mut services = Vec::new();
+    for name in service_names(&state) {
+        services.push(Records::read(cluster, &state, &name).await?);
+    }
+    Ok(services)
 }
 
 /// Lists the project's containers on the `wanted` nodes, and warns about each node that fails.

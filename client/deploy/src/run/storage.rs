@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use api::error::told;
+use inspection::{ContainerView, MountKind, VolumeView, view};
 use serde_json::Value;
 
 use crate::host::Host;
 use crate::host::operation::HostOperation;
 use crate::host::script::strings;
-use crate::model::inspection::{ContainerView, MountKind, VolumeView, view};
 use crate::plan::mounts::{Mounted, Mounts, Origin, Questions, Storage, Volume};
 use crate::project::clean;
 use crate::render::mount_label::{MOUNTS_LABEL, MountLabel};

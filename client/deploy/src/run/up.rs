@@ -319,6 +319,7 @@ async fn announce_removal(run: &Run<'_>, orphan: &Orphan) -> Result<(), Failure>
 async fn commit(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<(), Failure> {
     let Prepared { fleet, plan, scope, world, .. } = run.prepared;
     all(updates.iter().map(|update| update.conclude(Ending::Commit))).await?;
+    join_all(updates.iter().map(|update| update.correct_restart_limits())).await;
     let remaining = plan.orphans.iter().filter(|orphan| !orphan.early);
     all(remaining.map(|orphan| announce_removal(run, orphan))).await?;
     let old = updates.iter().flat_map(|update| update.old().chain(update.garbage()));

@@ -2,6 +2,8 @@
 
 mod jobs;
 mod records;
+mod restart_limits;
+mod running_standbys;
 mod standbys;
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -38,7 +40,7 @@ pub(super) struct Update<'a> {
     is_hand_over_deferred: Cell<bool>,
     latest: LatestRecord,
     standbys: standbys::Progress,
-    /// Whether the old standbys were taken off the list for a change of the contract.
+    /// Whether the old standbys were taken off the list.
     has_unlisted: Cell<bool>,
 }
 
@@ -55,6 +57,8 @@ pub(super) enum Phase {
 pub(super) struct Task<'a> {
     pub(super) step: &'a Step,
     pub(super) new: Newcomer<'a>,
+    /// The running standbys that must stop before the new container starts.
+    standbys: Vec<&'a Container>,
     /// Whether the old container may be drained or stopped.
     pub(super) has_touched_old: Cell<bool>,
     /// Whether the step has failed and was undone alone.
@@ -87,9 +91,16 @@ impl<'a> Update<'a> {
             let new = Newcomer { first, copy: OnceCell::new() };
             // An interrupted run may have drained or parked the old container.
             let is_resumed = new.get().is_some() || step.old.as_ref().is_some_and(|old| old.parked);
-            Task { step, new, has_touched_old: is_resumed.into(), is_abandoned: false.into() }
+            Task {
+                step,
+                new,
+                standbys: Vec::new(),
+                has_touched_old: is_resumed.into(),
+                is_abandoned: false.into(),
+            }
         };
-        let tasks = plan.steps.iter().map(task).collect();
+        let mut tasks: Vec<_> = plan.steps.iter().map(task).collect();
+        running_standbys::assign(&mut tasks, service, plan);
         let (revived, has_read_ports, is_hand_over_deferred) = Default::default();
         let (latest, standbys, has_unlisted) = Default::default();
         let phase = Cell::new(Phase::Pending);
@@ -171,6 +182,7 @@ impl<'a> Update<'a> {
     pub(super) async fn complete(&self) -> Result<(), Failure> {
         self.begin().await?;
         self.is_hand_over_deferred.set(self.serves_on_standby());
+        self.withdraw_old_standbys().await?;
         match self.switch() {
             Some(transition) => self.replace_at_once(transition).await?,
             None => self.replace_in_batches().await?,
@@ -227,8 +239,10 @@ impl<'a> Update<'a> {
                 definitions.define(&transition.both()).await
             }
             Some(transition) if self.is_additive() => {
+                self.create_standbys().await?;
                 self.unlist_standbys().await?;
-                definitions.define(&transition.only_new()).await
+                definitions.define(&transition.only_new()).await?;
+                self.list_new_standbys(transition.new).await
             }
             _ => Ok(()),
         }
@@ -251,7 +265,8 @@ impl<'a> Update<'a> {
         let (removals, rest): (Vec<_>, Vec<_>) =
             tasks.iter().partition(|task| task.step.new.is_none());
         let (first, replacements): (Vec<_>, Vec<_>) = rest.into_iter().partition(|task| {
-            task.step.old.is_none() || task.new.get().is_some_and(Replica::was_started)
+            task.step.old.is_none() && task.standbys.is_empty()
+                || task.new.get().is_some_and(Replica::was_started)
         });
         let config = &self.service.deploy.update;
         let size = if config.parallelism == 0 { usize::MAX } else { config.parallelism };
@@ -300,6 +315,7 @@ impl<'a> Update<'a> {
     async fn replace_at_once(&self, transition: Transition<'_>) -> Result<(), Failure> {
         let (run, tasks) = (self.run, &self.tasks);
         self.each(tasks, |task| self.create(task)).await?;
+        self.create_standbys().await?;
         if self.plan.stop_first.is_some() {
             self.each(tasks, |task| self.retire(task)).await?;
         } else {
@@ -311,6 +327,7 @@ impl<'a> Update<'a> {
         self.unlist_standbys().await?;
         self.phase.set(Phase::Switched);
         run.define(&transition.only_new()).await?;
+        self.list_new_standbys(transition.new).await?;
         self.each(tasks, |task| self.start_until_ready(task)).await?;
         self.move_pin().await?;
         if self.plan.stop_first.is_none() {
@@ -443,6 +460,7 @@ impl<'a> Update<'a> {
 
     /// Drains and parks an old container that has no running replacement.
     async fn retire(&self, task: &Task<'a>) -> Result<(), Failure> {
+        self.park_standbys(task).await?;
         let Some(old) = task.unparked_old() else { return Ok(()) };
         // The old container keeps running if its replacement would be refused.
         self.confirm_restrictions(task).await?;

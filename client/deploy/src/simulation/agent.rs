@@ -116,6 +116,7 @@ impl Agent for World {
         self.request("read the project".into(), |state| {
             let Records { services, deployments, project, .. } = state.records();
             Ok(ProjectState {
+                crashes: Default::default(),
                 services: services.values().map(|service| (**service).clone()).collect(),
                 deployments: deployments
                     .values()

@@ -65,6 +65,58 @@ fn a_switch_away_from_a_running_standby_can_be_resumed_and_rolled_back() {
 }
 
 #[test]
+fn a_killed_switch_lacks_standbys_only_between_two_writes() {
+    with_paused_clock(async {
+        let deployed = up(&State::new(), failing_over("one")).await.state;
+        let file = File::new(on_port(failing_over("two"), 81));
+        let steps = run(&deployed, Command::Up, &file, None).await.steps;
+        let mut unprotected = Vec::new();
+        for (number, (name, faults)) in steps.iter().enumerate() {
+            if faults.contains(&Fault::Death) {
+                let killed = run(&deployed, Command::Up, &file, Some((number, Fault::Death))).await;
+                if settings(&killed.state).standbys.is_empty() {
+                    unprotected.push(name);
+                }
+            }
+        }
+        // The old standbys are unlisted, and then the definition changes.
+        assert_eq!(unprotected.len(), 2, "{unprotected:?}");
+    });
+}
+
+#[test]
+fn stop_first_stops_a_running_standby_and_a_rollback_starts_it_again() {
+    let deploy = json!({"replicas": 1, "update_config": {"order": "stop-first"}});
+    let next = with(failing_over("two"), "deploy", deploy);
+    with_paused_clock(async {
+        let mut state = up(&State::new(), failing_over("one")).await.state;
+        fail_over(&mut state);
+        for file in [next.clone(), on_port(next.clone(), 81)] {
+            let mut updated = up(&state, file.clone()).await;
+            let started = updated.state.replicas().find_map(|(_, replica)| replica.started);
+            let stopped = updated.state.docker("h2").removed[0].stopped;
+            assert!(stopped.is_some() && stopped <= started, "{}", updated.output);
+            assert_eq!(listed_pages(&updated.state), ["two"]);
+
+            let failed = up(&state, with_failure(file)).await;
+            assert_eq!(listed_pages(&failed.state), ["one"], "{}", failed.output);
+            let now = tokio::time::Instant::now();
+            let mut remaining = failed.state.containers();
+            assert!(remaining.all(|(_, standby)| standby.works(now)), "{}", failed.output);
+        }
+    });
+}
+
+#[test]
+fn a_stop_first_take_over_from_a_standby_survives_faults() {
+    let deploy = json!({"replicas": 1, "update_config": {"order": "stop-first", "monitor": "1s"}});
+    let next = with(failing_over("two"), "deploy", deploy);
+    for file in [with_failure(next.clone()), next] {
+        Case::update(failing_over("one"), file).after(fail_over).sample();
+    }
+}
+
+#[test]
 fn an_unfinished_rollback_to_a_running_standby_leaves_a_backend() {
     let file = with_failure(failing_over("two"));
     Case::update(failing_over("one"), file).after(fail_over).check(&[Fault::Error]);

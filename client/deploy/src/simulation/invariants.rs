@@ -42,6 +42,7 @@ impl Watch {
         let keeps_serving = |(key, service): &(&String, &Value)| {
             // These commands interrupt a service that has one replica.
             let stops_first = command == Command::Restart
+                || service["deploy"]["update_config"]["order"] == "stop-first"
                 || file.is_swarm()
                     && !matches!(command, Command::Vacate | Command::Rebalance | Command::Scale);
             !command.removes()

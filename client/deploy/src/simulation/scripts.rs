@@ -92,6 +92,9 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
             vec![set_name.for_container(id), start.for_container(id)]
         }
         Stop { id, .. } => vec![unless_gone("Stop", id, |docker| docker.stop(id))],
+        SetRestartPolicy { id, policy } => {
+            vec![try_write("SetPolicy", |docker| set_policy(docker, id, policy)).for_container(id)]
+        }
         Restart { containers, .. } => {
             containers.iter().flat_map(|[id, started_at]| restart(id, started_at)).collect()
         }
@@ -234,6 +237,7 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         | PullAgain { .. }
         | ReadImageManifest { .. }
         | DialDocker
+        | ReadUsage
         | HasImageConfig { .. }
         | DiscardImage { .. }
         | HasDirectory { .. }

@@ -20,7 +20,7 @@ pub(super) struct Host {
     pub(super) replica: Replica,
 }
 
-pub(super) struct Cluster {
+pub(crate) struct Cluster {
     pub(super) hosts: Vec<Host>,
     /// Every record that was ever written.
     pub(super) written: Vec<Record>,
@@ -37,7 +37,7 @@ pub(super) fn recovery_key() -> NodeKey {
 
 impl Cluster {
     /// A cluster at `level`, in which host 0 has admitted one host for each of `roles`.
-    pub(super) fn new(level: Level, roles: &[Role]) -> Self {
+    pub(crate) fn new(level: Level, roles: &[Role]) -> Self {
         let (hosts, written, departed) = Default::default();
         let (via, now) = (AdmissionMethod::Approval, Instant::now());
         let mut cluster = Self { hosts, written, departed, via, now, counter: 0 };
@@ -101,7 +101,7 @@ impl Cluster {
         NodeKey::from_seed(*Hash::of(&[&self.tick().to_le_bytes()]).as_bytes())
     }
 
-    pub(super) fn id(&self, host: usize) -> NodeId {
+    pub(crate) fn id(&self, host: usize) -> NodeId {
         self.hosts[host].key.id()
     }
 
@@ -109,11 +109,11 @@ impl Cluster {
         self.hosts[host].replica.store()
     }
 
-    pub(super) fn state(&mut self, host: usize) -> std::sync::Arc<ClusterState> {
+    pub(crate) fn state(&mut self, host: usize) -> std::sync::Arc<ClusterState> {
         self.hosts[host].replica.state()
     }
 
-    pub(super) fn write(&mut self, host: usize, drafts: Vec<Draft>) -> Vec<Record> {
+    pub(crate) fn write(&mut self, host: usize, drafts: Vec<Draft>) -> Vec<Record> {
         let unix_ms = self.tick();
         self.state(host);
         let Host { replica, disk, .. } = &mut self.hosts[host];
@@ -218,7 +218,7 @@ impl Cluster {
     }
 
     #[track_caller]
-    pub(super) fn settle_all(&mut self) {
+    pub(crate) fn settle_all(&mut self) {
         self.settle(&(0..self.hosts.len()).collect::<Vec<_>>());
     }
 

@@ -2,16 +2,19 @@
 
 mod authority;
 mod causes;
+mod crashes;
 mod dead_manager;
 mod failed_starts;
 mod false_starts;
 mod moves;
+pub(super) mod prunes;
 mod restarts;
 mod service;
 mod versions;
 
-use integration::{Feature, Release, Scenario};
+use integration::{Engine, Feature, Release, Scenario};
 
+use super::images::containerd;
 use super::{needs, scenario};
 
 pub(super) fn scenarios() -> Vec<Scenario> {
@@ -20,10 +23,22 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         default("the_only_managers_replicas_are_replaced", 3, dead_manager::outage_and_return)
             .needs(&[&needs()[..], &[Feature::Traefik]].concat()),
+        default("a_pruned_standby_returns_unchanged", 2, prunes::same_settings),
+        full("prunes_do_not_end_failover", 3, |lab| {
+            prunes::manager_dies(lab, |host| Engine::start(host))
+        }),
+        full("prunes_do_not_end_failover_with_containerd", 3, |lab| {
+            prunes::manager_dies(lab, containerd)
+        })
+        .needs(&[&needs()[..], &[Feature::CurrentDocker]].concat()),
+        full("a_removed_container_never_returns", 2, prunes::removals_last),
+        full("a_pruned_replica_returns_only_with_its_data", 1, prunes::failed_replicas),
+        full("crashes_and_resource_use_are_shown", 1, crashes::out_of_memory),
+        full("stop_first_stops_a_running_standby", 2, versions::stop_first),
         full("a_record_controls_only_labelled_containers", 2, authority::forged_record),
         default("an_unhealthy_container_restarts_on_request", 1, restarts::unhealthy),
         default("a_replica_starts_once_its_mount_is_back", 1, failed_starts::late_mount),
-        full("a_replica_starts_once_the_disk_has_space", 1, failed_starts::full_disk),
+        full("a_replica_restarts_on_a_full_disk", 1, failed_starts::full_disk),
         full("a_replica_starts_once_docker_has_space", 1, failed_starts::full_docker_disk),
         full("a_restart_outlives_its_agent_and_its_service", 1, restarts::interrupted),
         full("a_restart_waits_for_disk_space", 1, restarts::full_disk),

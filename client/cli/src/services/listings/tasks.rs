@@ -12,8 +12,19 @@ use crate::terminal::template::Field;
 pub(super) const FILTERS: &[&str] =
     &["desired-state", "id", "label", "name", "node", "runtime", "service"];
 
-pub(super) const COLUMNS: &[&str] =
-    &["ID", "Name", "Image", "Node", "DesiredState", "CurrentState", "Error", "Ports", "Version"];
+pub(super) const COLUMNS: &[&str] = &[
+    "ID",
+    "Name",
+    "Image",
+    "Node",
+    "DesiredState",
+    "CurrentState",
+    "Error",
+    "Ports",
+    "Version",
+    "Restarts",
+    "LastCrash",
+];
 
 /// The states of Swarm's tasks. A filter may name those that do not occur here.
 const TASK_STATES: &str = "new pending assigned accepted preparing ready starting running complete \
@@ -38,7 +49,7 @@ pub(super) struct Task<'a> {
     pub(super) style: Style,
 }
 
-pub(super) fn fields<'a>() -> [Field<Task<'a>>; 12] {
+pub(super) fn fields<'a>() -> [Field<Task<'a>>; 14] {
     [
         ("ID", |task| task.shorten(&task.container.id, 12)),
         ("Name", |task| {
@@ -64,6 +75,10 @@ pub(super) fn fields<'a>() -> [Field<Task<'a>>; 12] {
             _ => String::new(),
         }),
         ("Version", |task| task.shorten(task.container.version.as_deref().unwrap_or_default(), 8)),
+        ("Restarts", |task| optional(task.container.restarts)),
+        ("LastCrash", |task| {
+            task.container.last_crash.map(|crash| crash.to_string()).unwrap_or_default()
+        }),
         ("Age", |task| cells::age(task.container.created.as_deref())),
         ("Slot", |task| optional(task.container.slot)),
         ("Container", |task| optional(task.container.name.as_ref())),
@@ -140,14 +155,15 @@ impl Task<'_> {
     }
 
     fn error(&self) -> Option<String> {
-        let ContainerStatus { state, role, exit_code, error, .. } = self.container;
+        let ContainerStatus { state, role, exit_code, error, node_down, .. } = self.container;
         let text = match (state, exit_code) {
             _ if error.is_some() => return error.clone(),
             (ContainerState::Unhealthy, _) => "unhealthy container",
             (ContainerState::Paused, _) => "the container is paused",
             (ContainerState::Restarting, _) => "the container is restarting",
             (ContainerState::Missing, _) => "the container was removed",
-            (ContainerState::Unknown, _) => "the host is unreachable",
+            (ContainerState::Unknown, _) if *node_down => "the host is unreachable",
+            (ContainerState::Unknown, _) => "the host is up, but not read",
             (_, Some(code)) if *code != 0 && *role == ContainerRole::Replica => {
                 return Some(format!("task: non-zero exit ({code})"));
             }

@@ -141,7 +141,8 @@ impl<'a> Update<'a> {
     }
 
     pub(super) async fn set_aside_old(&self, task: &Task<'a>) -> Result<(), Failure> {
-        all(task.step.old.iter().map(|old| set_aside(self.run, old))).await.map(drop)
+        let predecessors = task.step.old.iter().chain(self.parked_standbys(task));
+        all(predecessors.map(|old| set_aside(self.run, old))).await.map(drop)
     }
 
     /// Stops the new container of a step. One that works is only parked, and is returned.
@@ -149,7 +150,8 @@ impl<'a> Update<'a> {
         &self,
         task: &Task<'a>,
     ) -> Result<Option<Container>, Failure> {
-        let running = if task.step.old.is_some() { self.running_new(task).await? } else { None };
+        let has_predecessor = task.step.old.is_some() || !self.parked_standbys(task).is_empty();
+        let running = if has_predecessor { self.running_new(task).await? } else { None };
         let Some(new) = running.filter(|new| new.condition() == Condition::Working) else {
             return self.discard_new(task).await.map(|()| None);
         };
@@ -242,14 +244,28 @@ impl<'a> Update<'a> {
         task: &Task<'a>,
         is_backend: bool,
     ) -> Result<bool, Failure> {
-        let Some(old) = &task.step.old else { return Ok(false) };
+        let has_standby = self.restore_standbys(task, is_backend).await?;
+        let Some(old) = &task.step.old else { return Ok(has_standby) };
         if !task.has_touched_old.get() {
-            return Ok(!old.is_failing());
+            return Ok(has_standby || !old.is_failing());
         }
         let runs = restore(self.run, old, self.service.kind, is_backend).await?;
         let node = Some(old.node.as_str())
             .filter(|node| self.old_pin() == Some(*node) || old.parked || old.draining);
-        self.run.move_pin(&self.plan.key, node.filter(|_| runs && is_backend)).await.map(|()| runs)
+        self.run.move_pin(&self.plan.key, node.filter(|_| runs && is_backend)).await?;
+        Ok(runs || has_standby)
+    }
+
+    /// Starts the standbys that a step has parked, unless its replica stays. Returns whether one
+    /// works.
+    async fn restore_standbys(&self, task: &Task<'a>, is_backend: bool) -> Result<bool, Failure> {
+        if stays(task.step) && self.switch().is_none() {
+            return Ok(false);
+        }
+        let parked = self.parked_standbys(task).into_iter();
+        let restored =
+            parked.map(|standby| restore(self.run, standby, self.service.kind, is_backend));
+        Ok(all(restored).await?.contains(&true))
     }
 }
 

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::error::told;
-use api::types::{BackendHealth, Node};
+use api::types::{BackendHealth, Crash, Node};
 
 use super::jobs;
 use super::records::Records;
@@ -18,7 +18,7 @@ const MODES: [&str; 4] = ["replicated", "global", "replicated-job", "global-job"
 pub(super) type Listings = BTreeMap<String, Vec<Container>>;
 
 pub(super) fn describe(records: &Records, nodes: &[Node], listings: &Listings) -> ServiceStatus {
-    let Records { deployment, detail } = records;
+    let Records { deployment, detail, .. } = records;
     let name = format!("{}_{}", deployment.project, deployment.service);
     let is_own = |any: &&Container| any.service.eq_ignore_ascii_case(&deployment.service);
     let mut containers = jobs::on_removed_nodes(deployment, &name);
@@ -30,6 +30,7 @@ pub(super) fn describe(records: &Records, nodes: &[Node], listings: &Listings) -
             node: node.name.clone(),
             node_id: node.id.clone(),
             observed: listing.is_some(),
+            node_down: is_down(node),
             ..ContainerStatus::default()
         };
         let own = listing.into_iter().flatten().filter(is_own);
@@ -114,6 +115,8 @@ fn from_docker(
             (State::Running, _) => ContainerState::Running,
         },
         exit_code: if let State::Exited(code) = container.state { Some(code) } else { None },
+        restarts: Some(container.restarts),
+        last_crash: last_crash(container, records),
         error: text(&snapshot.state.error),
         image: container.label(IMAGE_LABEL).map(told).or_else(|| text(&snapshot.config.image)),
         version: container.version.as_deref().map(told),
@@ -127,6 +130,16 @@ fn from_docker(
     };
     jobs::apply_task(&records.deployment, container.task_id(), &mut status);
     status
+}
+
+/// Docker knows of a crash only until the next start, and agents report it only from level 6.
+fn last_crash(container: &Container, records: &Records) -> Option<Crash> {
+    let state = &container.snapshot.state;
+    let exit_code = state.exit_code.unwrap_or(0);
+    match exit_code != 0 && (state.oom_killed || container.state == State::Restarting) {
+        true => Some(Crash { exit_code, oom_killed: state.oom_killed }),
+        false => records.crashes.get(&container.short_id()).copied(),
+    }
 }
 
 /// The containers that the records place on a node, other than those `found` there.
@@ -175,6 +188,7 @@ fn from_records(
         let role = role(records.has_replaced(&node.name, id), standbys.contains(id));
         let slot = slot.filter(|_| role == ContainerRole::Replica);
         let mut status = ContainerStatus { id: told(id), slot, role, state, ..blank.clone() };
+        status.last_crash = records.crashes.get(id).copied();
         jobs::apply_task(deployment, id, &mut status);
         status
     };

@@ -1,9 +1,9 @@
 //! What the cluster's records say about a service's containers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::error::Failure;
-use api::types::{Backend, Deployment, ProjectState, ServiceDetail, Standby};
+use api::types::{Backend, Crash, Deployment, ProjectState, ServiceDetail, Standby};
 
 use crate::run::cluster::Cluster;
 
@@ -21,6 +21,8 @@ pub(in crate::run) struct Records {
     pub(super) deployment: Deployment,
     /// `None` if the service is on no overlayd network.
     pub(super) detail: Option<ServiceDetail>,
+    /// The last crash of each of the project's containers, by short ID.
+    pub(super) crashes: BTreeMap<String, Crash>,
 }
 
 impl Records {
@@ -35,7 +37,11 @@ impl Records {
             service: service.to_owned(),
             ..Deployment::default()
         });
-        Ok(Self { deployment, detail: cluster.service(service).await? })
+        Ok(Self {
+            deployment,
+            detail: cluster.service(service).await?,
+            crashes: state.crashes.clone(),
+        })
     }
 
     /// The nodes that may have a container of the service.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::types::{FailoverStatus, Port};
+use api::types::{Crash, FailoverStatus, Port};
 use serde::Serialize;
 
 /// A service of a project.
@@ -60,6 +60,8 @@ pub struct ContainerStatus {
     pub node_id: String,
     /// Whether its host was read. Otherwise, only the records describe it.
     pub observed: bool,
+    /// Whether its node is down or skipped. A host that is up can still refuse the SSH login.
+    pub node_down: bool,
     /// Its slot, for a replicated service of `stack deploy`.
     pub slot: Option<u32>,
     /// What it is for.
@@ -68,6 +70,10 @@ pub struct ContainerStatus {
     pub state: ContainerState,
     /// Its exit code, if it has exited.
     pub exit_code: Option<i32>,
+    /// How often Docker has restarted it since a command last started it.
+    pub restarts: Option<u32>,
+    /// Its last crash, also if it runs again.
+    pub last_crash: Option<Crash>,
     /// Why Docker could not start it.
     pub error: Option<String>,
     /// The name of its image.

@@ -3,7 +3,8 @@
 //! | When | Listed standbys | `updating` |
 //! |---|---|---|
 //! | Before the first step | The old ones | Yes |
-//! | While the contract switches | None | Yes |
+//! | Just before the contract switches, or a running standby stops | None | Yes |
+//! | Once the definition suits them | The new ones | Yes |
 //! | After the last step | The new ones | Yes |
 //! | At the end of the run | Those of the version that serves | No |
 //!
@@ -14,6 +15,7 @@ use std::cell::{Cell, RefCell};
 use api::error::Failure;
 use api::types::{Deployment, Failover};
 
+use super::standbys::TAKE_OVER_DELAY_MS;
 use super::{Phase, Update};
 use crate::concurrent::join_all;
 use crate::model::{Condition, Container, State, add_ids};
@@ -82,7 +84,7 @@ impl Update<'_> {
         if must_spread { self.run.cluster.settle().await } else { Ok(()) }
     }
 
-    /// Empties the list of standbys, before the definition gets a contract that they do not have.
+    /// Empties the list of standbys, so that no agent starts one of the old ones.
     pub(super) async fn unlist_standbys(&self) -> Result<(), Failure> {
         self.has_unlisted.set(true);
         self.announce_update().await
@@ -181,7 +183,7 @@ impl Update<'_> {
     }
 
     /// The container that each step has left in service.
-    fn replicas(&self) -> Vec<Container> {
+    pub(super) fn replicas(&self) -> Vec<Container> {
         let remaining = self.tasks.iter().filter_map(|task| match task.is_abandoned.get() {
             true => task.step.old.as_ref(),
             false => task.new.get().map(|new| &new.container),
@@ -241,6 +243,14 @@ impl Update<'_> {
             }
         }
         failover.standbys.truncate(Failover::MAX_STANDBYS);
+        self.unpark_standbys(&mut failover).await;
+        // An interrupted run may have left its own delay.
+        if self.was_unfinished()
+            && failover.delay_ms == TAKE_OVER_DELAY_MS
+            && let Some(wanted) = &self.plan.after.failover
+        {
+            failover.delay_ms = wanted.delay_ms;
+        }
         Ok(Some(failover))
     }
 

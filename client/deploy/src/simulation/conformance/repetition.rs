@@ -224,6 +224,9 @@ impl Trial<'_> {
             original: id.into(),
         };
         self.twice("unpark", &unpark, b"");
+        let update =
+            HostOperation::SetRestartPolicy { id: copy.clone(), policy: "on-failure".into() };
+        self.twice("set the restart policy", &update, b"");
         self.remove("remove a running container", &copy);
 
         self.query(HostOperation::Stop { id: copy.clone(), name: "first".into() });

@@ -24,6 +24,7 @@ pub(super) fn unusable_standbys(lab: &Lab) -> Result<()> {
     let web = Service::new(&fleet, "web");
 
     let standbys = web.idle_standbys()?;
+    super::prunes::delete_saved_settings(standbys[0].engine.host)?;
     standbys[0].engine.docker(&["system", "prune", "--force"])?;
     h1.expect_problem("standby_missing", true)?;
     web.runs(1, 0)?[0].docker(&["rm", "--force"])?;

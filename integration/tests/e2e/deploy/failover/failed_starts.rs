@@ -30,11 +30,15 @@ fn deploy<'a>(fleet: &'a Fleet<'a>) -> Result<[Container<'a>; 2]> {
     Ok([db, other])
 }
 
-/// Kills the container's process, and waits until Docker has given up.
-fn crash(container: &Container<'_>) -> Result<()> {
+fn kill_process(container: &Container<'_>) -> Result<()> {
     let pid = container.field("State.Pid")?;
     ensure!(pid.parse::<u32>()? > 1, "the container does not run");
-    container.engine.host.exec(&["sh", "-c", "kill -9 $0", &pid])?;
+    container.engine.host.exec(&["sh", "-c", "kill -9 $0", &pid]).map(drop)
+}
+
+/// Kills the container's process, and waits until Docker has given up.
+pub(super) fn crash(container: &Container<'_>) -> Result<()> {
+    kill_process(container)?;
     eventually("Docker has failed to restart it", PATIENCE, || {
         ensure!(container.field("State.Status")? == "exited");
         ensure!(!container.field("State.Error")?.is_empty());
@@ -83,7 +87,17 @@ pub(super) fn full_disk(lab: &Lab) -> Result<()> {
     h1.give_disk()?;
     let fleet = Fleet::start(lab)?;
     let [db, other] = deploy(&fleet)?;
-    h1.fill_disk()?;
+    for restarts in ["1", "2", "3"] {
+        h1.fill_disk()?;
+        kill_process(&db)?;
+        eventually("db has restarted on the full disk", PATIENCE, || {
+            ensure!(db.field("RestartCount")? == restarts);
+            db.exec("true")
+        })?;
+        Service::new(&fleet, "db").has_ready(1)?;
+    }
+
+    h1.fill_disk_and_reserve()?;
     crash(&other)?;
     other.docker(&["update", "--restart", "no"])?;
     crash(&db)?;

@@ -108,3 +108,32 @@ pub(super) fn older_host(lab: &Lab) -> Result<()> {
     fleet.overlayd(1, &["up"])?.ok()?;
     web.idle_standbys().map(drop)
 }
+
+const STOP_FIRST: &str = r#"
+services:
+  web:
+    <<: *server
+    ports: ["80:80"]
+    environment: {PAGE: first-page}
+    deploy: {update_config: {monitor: 100ms, order: stop-first}}
+    x-overlayd: {failover: {delay: 5s}}
+"#;
+
+pub(super) fn stop_first(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    fleet.up(STOP_FIRST)?.ok()?;
+    let web = Service::new(&fleet, "web");
+    web.runs(1, 0)?[0].docker(&["rm", "--force"])?;
+    let standby = web.runs(0, 1)?.remove(0);
+    web.has_ready(1)?;
+
+    let started = standby.field("State.StartedAt")?;
+    fleet.up(&STOP_FIRST.replace("first-page", "broken"))?.explains(1, &["was rolled back"])?;
+    ensure!(standby.field("State.StartedAt")? != started, "it ran beside the new version");
+    web.reports(&["running"])?;
+    web.has_ready(1)?;
+
+    fleet.up(&STOP_FIRST.replace("first-page", "second-page"))?.ok()?;
+    web.runs(1, 0)?;
+    web.idle_standbys().map(drop)
+}

@@ -4,6 +4,7 @@ use anyhow::{Context, Result, ensure};
 use integration::{Lab, Scenario, eventually};
 
 use super::HEADER;
+use crate::deploy::failover::prunes::delete_saved_settings;
 use crate::deploy::fleet::{Fleet, RUN};
 use crate::deploy::scenario;
 use crate::services::write;
@@ -133,8 +134,9 @@ fn write_file(lab: &Lab, stack: &str) -> Result<()> {
     write(lab.host(1), "compose.yaml", &format!("{HEADER}{stack}")).map(drop)
 }
 
-/// Removes the containers that match a filter of `docker ps`, on all hosts.
+/// Removes the containers that match a filter of `docker ps` permanently, on all hosts.
 fn remove(fleet: &Fleet<'_>, filter: &str) -> Result<()> {
+    fleet.lab.hosts().iter().try_for_each(delete_saved_settings)?;
     let script = format!("docker ps -aq --filter {filter} | xargs -r docker rm --force");
     fleet.lab.hosts().iter().try_for_each(|host| host.exec(&["sh", "-c", &script]).map(drop))
 }

@@ -7,57 +7,79 @@ use std::path::Path;
 
 use serde_json::{Map, Value, json};
 
-use crate::host::inspect::{ORIGINAL_LABEL, items, text};
-use crate::model::inspection::MountKind;
-use crate::model::{Container, Snapshot};
+use crate::views::{MountKind, Snapshot};
 
-/// Returns the paths and bodies of the requests that create a copy of `old` without a restart
-/// policy. `copies` has the new IDs of other containers that were created again.
-pub(super) fn to_recreate(
-    old: &Container,
-    name: &str,
-    image: &str,
-    copies: &BTreeMap<&str, &str>,
-) -> Vec<(String, Value)> {
-    let snapshot = &old.snapshot;
-    let mut body = config(old, image);
-    let mut settings = host_config(snapshot, copies);
-    // Before version 1.44, the API takes only one network at the creation.
-    let mut connections = Vec::new();
-    let mode = snapshot.host_config.network_mode.as_str();
-    for (network, endpoint) in &snapshot.network_settings.networks {
-        let wanted = endpoint_config(snapshot, network);
-        let network_id = endpoint.as_ref().and_then(|endpoint| endpoint.network_id.as_deref());
-        if network == mode
-            || network_id == Some(mode)
-            || (network.as_str(), mode) == ("bridge", "default")
-        {
-            settings.insert("NetworkMode".into(), json!(network));
-            body.insert("NetworkingConfig".into(), json!({"EndpointsConfig": {network: wanted}}));
-        } else {
-            let path = format!("/networks/{}/connect", escape(network));
-            connections.push((path, json!({"Container": name, "EndpointConfig": wanted})));
+/// A copy of a container, without a restart policy.
+#[derive(Debug)]
+pub struct Recreation<'a> {
+    /// The original.
+    pub snapshot: &'a Snapshot,
+    /// The copy's name.
+    pub name: &'a str,
+    /// A reference to the original's image.
+    pub image: &'a str,
+    /// All of the copy's labels.
+    pub labels: &'a BTreeMap<String, String>,
+    /// The new IDs of other containers that were created again.
+    pub copies: &'a BTreeMap<&'a str, &'a str>,
+    /// Whether the copy gets the original's anonymous volumes, rather than new ones.
+    pub keeps_anonymous_volumes: bool,
+}
+
+impl Recreation<'_> {
+    /// Returns the paths and bodies of the POST requests that create the copy.
+    pub fn requests(&self) -> Vec<(String, Value)> {
+        let Self { snapshot, name, .. } = *self;
+        let mut body = config(snapshot);
+        body.insert("Labels".into(), json!(self.labels));
+        body.insert("Image".into(), json!(self.image));
+        let mut settings = host_config(snapshot, self.copies);
+        if self.keeps_anonymous_volumes {
+            settings.insert("Mounts".into(), mounts(snapshot).into());
         }
+        // Before version 1.44, the API takes only one network at the creation.
+        let mut connections = Vec::new();
+        let primary = primary_network(snapshot);
+        for network in snapshot.network_settings.networks.keys() {
+            let wanted = endpoint_config(snapshot, network);
+            if Some(network) == primary {
+                settings.insert("NetworkMode".into(), json!(network));
+                body.insert(
+                    "NetworkingConfig".into(),
+                    json!({"EndpointsConfig": {network: wanted}}),
+                );
+            } else {
+                let path = format!("/networks/{}/connect", escape(network));
+                connections.push((path, json!({"Container": name, "EndpointConfig": wanted})));
+            }
+        }
+        body.insert("HostConfig".into(), settings.into());
+        let creation = (format!("/containers/create?name={}", escape(name)), body.into());
+        [creation].into_iter().chain(connections).collect()
     }
-    body.insert("HostConfig".into(), settings.into());
-    let creation = (format!("/containers/create?name={}", escape(name)), body.into());
-    [creation].into_iter().chain(connections).collect()
+}
+
+/// The network that `NetworkMode` names. Compose may name it by an ID, which a prune changes and
+/// which the endpoints have only after a start. Any network can then take its place.
+fn primary_network(snapshot: &Snapshot) -> Option<&String> {
+    let mode = snapshot.host_config.network_mode.as_str();
+    let networks = &snapshot.network_settings.networks;
+    let named = networks.iter().find(|(name, endpoint)| {
+        let id = endpoint.as_ref().and_then(|endpoint| endpoint.network_id.as_deref());
+        *name == mode || id == Some(mode) || (name.as_str(), mode) == ("bridge", "default")
+    });
+    named.or(networks.first_key_value()).map(|(name, _)| name)
 }
 
 /// Returns the container's `Config` without what Docker has derived and would refuse as input.
-fn config(old: &Container, image: &str) -> Map<String, Value> {
-    let snapshot = &old.snapshot;
+fn config(snapshot: &Snapshot) -> Map<String, Value> {
     let mut config = object(&snapshot.raw()["Config"]);
-    let mut labels = snapshot.config.labels.clone();
-    labels.insert(ORIGINAL_LABEL.into(), old.id.clone());
-    config.insert("Labels".into(), json!(labels));
-    config.insert("Image".into(), json!(image));
     // `null` would select the image's entry point, although the container had none.
     if snapshot.config.entrypoint.is_none() {
         config.insert("Entrypoint".into(), json!([]));
     }
     let is_sidecar = snapshot.host_config.network_owner().is_some();
-    let has_default_hostname = snapshot.config.hostname == old.short_id();
+    let has_default_hostname = snapshot.id.get(..12) == Some(&snapshot.config.hostname);
     if is_sidecar || has_default_hostname || snapshot.host_config.uts_mode == "host" {
         config.remove("Hostname");
     }
@@ -78,7 +100,6 @@ fn host_config(snapshot: &Snapshot, copies: &BTreeMap<&str, &str>) -> Map<String
     settings.insert("PidMode".into(), remap(&before.pid_mode).into());
     settings.insert("VolumesFrom".into(), before.volumes_from.iter().map(remap).collect());
     settings.insert("RestartPolicy".into(), json!({"Name": "no"}));
-    settings.insert("Mounts".into(), mounts(snapshot).into());
     settings
 }
 
@@ -92,7 +113,7 @@ fn mounts(snapshot: &Snapshot) -> Vec<Value> {
         if snapshot.host_config.bind_targets().any(|path| is_target(Some(path))) {
             continue;
         }
-        match mounts.iter_mut().find(|mount| is_target(mount.get("Target").map(text))) {
+        match mounts.iter_mut().find(|mount| is_target(mount.get("Target").and_then(Value::as_str))) {
             Some(mount) => _ = mount.insert("Source".into(), json!(name)),
             None => mounts.push(object(&json!({
                 "Type": "volume", "Source": name, "Target": target, "ReadOnly": !volume.is_writable(),
@@ -113,6 +134,10 @@ fn endpoint_config(snapshot: &Snapshot, network: &str) -> Map<String, Value> {
     config
 }
 
+fn items(json: &Value) -> impl Iterator<Item = &Value> {
+    json.as_array().into_iter().flatten()
+}
+
 fn object(json: &Value) -> Map<String, Value> {
     json.as_object().cloned().unwrap_or_default()
 }
@@ -129,12 +154,18 @@ fn escape(part: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::inspect;
 
     fn requests(mut snapshot: Value) -> Vec<(String, Value)> {
         snapshot["Id"] = json!("ab".repeat(32));
-        let old = inspect::container(snapshot, "h1").expect("a container");
-        to_recreate(&old, "copy", "sha256:1", &[("owner1", "owner2")].into())
+        let recreation = Recreation {
+            snapshot: &Snapshot::new(snapshot),
+            name: "copy",
+            image: "sha256:1",
+            labels: &BTreeMap::new(),
+            copies: &[("owner1", "owner2")].into(),
+            keeps_anonymous_volumes: true,
+        };
+        recreation.requests()
     }
 
     #[test]
@@ -146,7 +177,7 @@ mod tests {
             "Mounts": [volume("a", "/named"), volume("b", "/own"), volume("c", "/image")],
         }));
         let mounts = items(&requests[0].1["HostConfig"]["Mounts"]);
-        assert!(mounts.map(|mount| text(&mount["Source"])).eq(["b", "c"]));
+        assert!(mounts.map(|mount| &mount["Source"]).eq(["b", "c"]));
     }
 
     #[test]
@@ -176,5 +207,15 @@ mod tests {
         assert_eq!(body["HostConfig"]["NetworkMode"], "container:owner2");
         assert_eq!(body["HostConfig"]["VolumesFrom"], json!(["owner2:ro"]));
         assert!(body["Hostname"].is_null() && body["ExposedPorts"].is_null());
+    }
+
+    #[test]
+    fn copy_of_an_unstarted_container_refers_to_no_network_id() {
+        let requests = requests(json!({
+            "HostConfig": {"NetworkMode": "id-of-a"},
+            "NetworkSettings": {"Networks": {"a": {"NetworkID": ""}}},
+        }));
+        assert_eq!(requests.len(), 1);
+        assert_eq!(requests[0].1["HostConfig"]["NetworkMode"], "a");
     }
 }

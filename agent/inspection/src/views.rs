@@ -3,6 +3,8 @@
 //! Docker's versions differ in whether an unset field is absent, null or empty, and a worker can
 //! print anything. A field that does not have its type therefore reads as its default.
 
+#![expect(missing_docs, reason = "the names are those of Docker's API")]
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Deref;
@@ -14,18 +16,18 @@ use serde_json::Value;
 /// The output of `docker container inspect`, from which a container can be created again. It has
 /// the container's environment, so `Debug` omits it.
 #[derive(Clone, Default)]
-pub(crate) struct Snapshot {
+pub struct Snapshot {
     raw: Arc<Value>,
     view: Arc<ContainerView>,
 }
 
 impl Snapshot {
-    pub(crate) fn new(raw: Value) -> Self {
+    pub fn new(raw: Value) -> Self {
         Self { view: Arc::new(view(&raw)), raw: Arc::new(raw) }
     }
 
     /// The whole output, to be stored or sent back to Docker.
-    pub(crate) fn raw(&self) -> &Value {
+    pub fn raw(&self) -> &Value {
         &self.raw
     }
 }
@@ -53,7 +55,7 @@ impl fmt::Debug for Snapshot {
 }
 
 /// Reads a view. It takes parsed JSON, because a parser cannot go on after a field of another type.
-pub(crate) fn view<'a, T: Deserialize<'a> + Default>(json: &'a Value) -> T {
+pub fn view<'a, T: Deserialize<'a> + Default>(json: &'a Value) -> T {
     T::deserialize(json).unwrap_or_default()
 }
 
@@ -70,10 +72,10 @@ macro_rules! views {
         struct $name:ident { $($(#[$attribute:meta])* $field:ident: $type:ty,)* }
     )*) => {$(
         $(#[$about])*
-        #[derive(Default, Deserialize)]
+        #[derive(Debug, Default, Deserialize)]
         #[serde(default, rename_all = "PascalCase")]
-        pub(crate) struct $name {
-            $($(#[$attribute])* #[serde(deserialize_with = "or_default")] pub(crate) $field: $type,)*
+        pub struct $name {
+            $($(#[$attribute])* #[serde(deserialize_with = "or_default")] pub $field: $type,)*
         }
     )*};
 }
@@ -99,6 +101,8 @@ views! {
     struct StateView {
         status: Status,
         exit_code: Option<i32>,
+        #[serde(rename = "OOMKilled")]
+        oom_killed: bool,
         error: String,
         started_at: String,
         finished_at: String,
@@ -139,6 +143,10 @@ views! {
 
     struct HostConfig {
         restart_policy: RestartPolicy,
+        /// The limit in bytes, or 0.
+        memory: u64,
+        /// The limit in billionths of a CPU, or 0.
+        nano_cpus: u64,
         network_mode: String,
         ipc_mode: String,
         pid_mode: String,
@@ -198,9 +206,9 @@ views! {
     }
 }
 
-#[derive(Clone, Copy, Default, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Status {
+pub enum Status {
     Created,
     Running,
     Paused,
@@ -211,9 +219,9 @@ pub(crate) enum Status {
     Exited,
 }
 
-#[derive(Clone, Copy, Default, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum HealthStatus {
+pub enum HealthStatus {
     #[default]
     None,
     Starting,
@@ -221,9 +229,9 @@ pub(crate) enum HealthStatus {
     Unhealthy,
 }
 
-#[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum MountKind {
+pub enum MountKind {
     Volume,
     Bind,
     Tmpfs,
@@ -232,34 +240,41 @@ pub(crate) enum MountKind {
 }
 
 impl ContainerView {
-    pub(crate) fn label(&self, key: &str) -> Option<&str> {
+    pub fn label(&self, key: &str) -> Option<&str> {
         self.config.labels.get(key).map(String::as_str)
     }
 
-    pub(crate) fn mounts_of_kind(&self, kind: MountKind) -> impl Iterator<Item = &MountPoint> {
+    pub fn mounts_of_kind(&self, kind: MountKind) -> impl Iterator<Item = &MountPoint> {
         self.mounts.iter().filter(move |mount| mount.kind == kind)
     }
 }
 
 impl HostConfig {
     /// The container whose network namespace this one uses.
-    pub(crate) fn network_owner(&self) -> Option<&str> {
+    pub fn network_owner(&self) -> Option<&str> {
         self.network_mode.strip_prefix("container:")
     }
 
     /// The containers whose network, IPC or PID namespaces this one uses.
-    pub(crate) fn namespace_owners(&self) -> impl Iterator<Item = &str> {
+    pub fn namespace_owners(&self) -> impl Iterator<Item = &str> {
         let modes = [&self.network_mode, &self.ipc_mode, &self.pid_mode];
         modes.into_iter().filter_map(|mode| mode.strip_prefix("container:"))
     }
 
-    pub(crate) fn bind_targets(&self) -> impl Iterator<Item = &str> {
+    pub fn bind_targets(&self) -> impl Iterator<Item = &str> {
         self.binds.iter().filter_map(|bind| bind.split(':').nth(1))
     }
 }
 
 impl MountPoint {
-    pub(crate) fn is_writable(&self) -> bool {
+    /// Whether Docker has chosen the volume's name.
+    pub fn is_anonymous_volume(&self) -> bool {
+        self.kind == MountKind::Volume
+            && self.name.len() == 64
+            && self.name.bytes().all(|byte| byte.is_ascii_hexdigit())
+    }
+
+    pub fn is_writable(&self) -> bool {
         self.read_write.unwrap_or(true)
     }
 }
