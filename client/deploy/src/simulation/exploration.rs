@@ -226,7 +226,9 @@ impl Case {
                 found.extend(unreported(before, run, file));
                 let may_fail = is_broken(file);
                 if self.damage.is_some() && run.output.contains("stays on") {
-                    found.extend(outages(&run.state, file));
+                    // A broken file may add a service that can never work.
+                    let working = self.previous.as_ref().filter(|_| may_fail).unwrap_or(file);
+                    found.extend(outages(&run.state, working));
                 }
                 // A run that claims a complete rollback must have made one.
                 let is_claimed = run.output.contains("failed and was rolled back");
