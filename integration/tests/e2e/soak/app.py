@@ -12,7 +12,10 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 ROLE = sys.argv[1]
-DATABASE = b"host=db user=postgres sslmode=disable gssencmode=disable connect_timeout=15 keepalives_idle=5 tcp_user_timeout=15000"
+DATABASE = (
+    b"host=db user=postgres sslmode=disable gssencmode=disable "
+    b"connect_timeout=15 keepalives_idle=5 tcp_user_timeout=15000"
+)
 COMMAND_OK, TUPLES_OK = 1, 2
 
 libpq = ctypes.CDLL("libpq.so.5")
