@@ -227,7 +227,7 @@ impl Case {
                 let may_fail = is_broken(file);
                 if self.damage.is_some() && run.output.contains("stays on") {
                     // A broken file may add a service that can never work.
-                    let working = self.previous.as_ref().filter(|_| may_fail).unwrap_or(file);
+                    let working = self.previous.as_deref().filter(|_| may_fail).unwrap_or(file);
                     found.extend(outages(&run.state, working));
                 }
                 // A run that claims a complete rollback must have made one.
