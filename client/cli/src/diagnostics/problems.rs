@@ -61,8 +61,7 @@ pub(super) fn render(status: &Status) -> String {
         if !effects.is_empty() {
             lines.push("    likely effects:".into());
         }
-        let nested =
-            abridge(status, &all, &effects, |index| effect(status, &all[index], shows_hosts));
+        let nested = abridge(status, &all, &effects, |index| entry(&all[index], shows_hosts));
         lines.extend(nested.iter().map(|line| format!("    {line}")));
         lines
     });
@@ -115,20 +114,7 @@ fn is_own(status: &Status, shared: &SharedProblem) -> bool {
     status.node.as_ref().is_none_or(|own| shared.nodes.contains(&own.name))
 }
 
-/// Formats a problem under its cause. Unless it is an error, it gets one line.
-fn effect(status: &Status, shared: &SharedProblem, shows_hosts: bool) -> Vec<String> {
-    let SharedProblem { problem, nodes } = shared;
-    if problem.effective_severity() == Severity::Error {
-        return entry(shared, shows_hosts);
-    }
-    let mut line = format!("  {}: {}", problem.code, problem.message);
-    if !is_own(status, shared) {
-        line += &format!(" (reported by {})", some_of(nodes));
-    }
-    vec![line]
-}
-
-/// Formats a problem with all its details.
+/// Formats one problem.
 fn entry(shared: &SharedProblem, shows_hosts: bool) -> Vec<String> {
     let SharedProblem { problem, nodes } = shared;
     let mut lines = vec![format!("  {}: {}", problem.code, problem.message)];
