@@ -31,14 +31,15 @@ impl Turn {
         api::names::check_project_name(project)?;
         let path = format!("{}.busy", api::compose::lock_prefix(&joined.id.to_string(), project));
         let is_new = fs::create_dir(&path).is_ok();
-        // Any user can create the path.
-        let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let lock = rustix::fs::open(&path, flags, Mode::empty());
-        let lock = File::from(lock.with_context(|| format!("cannot open {path}"))?);
+        let lock = open(&path).with_context(|| format!("cannot open {path}"))?;
         if is_new {
             lock.set_permissions(Permissions::from_mode(0o755))?;
         }
-        lock.try_lock().ok().context("a command is changing its project")?;
+        // A command has its lock in memory if the disk was full at its start.
+        let in_memory = path.replacen("/tmp", "/dev/shm", 1);
+        let is_free = lock.try_lock().is_ok()
+            && open(&in_memory).ok().is_none_or(|other| other.try_lock().is_ok());
+        ensure!(is_free, "a command is changing its project");
 
         let now = Some(Instant::now());
         let peers = informed_peers(joined, has_met_peer)?.into_iter();
@@ -50,6 +51,12 @@ impl Turn {
         ensure!(is_confirmed, "a peer has not confirmed the records");
         Ok(Self { _lock: lock })
     }
+}
+
+/// Opens a directory at a path that any user can create.
+fn open(path: &str) -> std::io::Result<File> {
+    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
 }
 
 /// The live managers, or else one live peer. A failover must also work if there is none.

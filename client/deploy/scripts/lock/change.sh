@@ -5,6 +5,7 @@
 # minutes. At the time limit, the process group is terminated.
 : "${prefix?}" "${marker?}" "${limit_seconds?}" "${operation?}"
 
+[ -d "$prefix.by.$marker" ] || [ ! -d "$(in_memory "$prefix").busy" ] || prefix=$(in_memory "$prefix")
 exec 8<"$prefix.busy/."; flock -s 8
 change_marker=$prefix.by.$marker/.
 if [ ! -d "$change_marker" ] || flock -n -s "$change_marker" true; then

@@ -8,30 +8,43 @@
 # follows no symbolic link. BusyBox's `flock` has no timeout.
 : "${prefix?}" "${marker?}" "${lease_seconds?}" "${is_first?}"
 
-umask 022
-for directory in "$prefix.lock" "$prefix.busy"; do
-    error=$(mkdir "$directory" 2>&1)
-    if [ -L "$directory" ]; then echo "$directory is a symbolic link" >&2; exit 1; fi
-    if [ ! -d "$directory" ]; then echo "$error" >&2; exit 1; fi
-done
-exec 9<"$prefix.lock/." 8<"$prefix.busy/."
-if ! flock -n 9; then
-    for found in "$prefix".by.*; do
+report_holder() {
+    for found in "$own".by.* "$other".by.*; do
         if [ -d "$found" ] && ! flock -n -s "$found/." true; then
-            echo "taken ${found#"$prefix".by.} $(date -u -r "$found" '+%F %T UTC')"; exit
+            echo "taken $(marker_of "$found") $(date -u -r "$found" '+%F %T UTC')"; return
         fi
     done
-    echo taken; exit
-fi
-mkdir "$prefix.by.$marker" && exec 7<"$prefix.by.$marker/." && flock 7 || exit
-for found in "$prefix".by.*; do
-    if [ "$is_first" = true ] && [ "$found" != "$prefix.by.$marker" ] && rmdir "$found" 2>/dev/null
-    then continue; fi
-    echo "seen ${found#"$prefix".by.}"
+    echo taken
+}
+
+marker_of() { printf '%s\n' "${1#*/"${prefix##*/}".by.}"; }
+
+# `take OWN OTHER` fails if it cannot create a directory. It checks the other place after it has
+# locked its own, so at least one of two commands sees the other.
+take() {
+    own=$1
+    other=$2
+    for directory in "$own.lock" "$own.busy"; do
+        error=$(mkdir "$directory" 2>&1)
+        if [ -L "$directory" ]; then echo "$directory is a symbolic link" >&2; exit 1; fi
+        if [ ! -d "$directory" ]; then echo "$error" >&2; return 1; fi
+    done
+    exec 9<"$own.lock/." 8<"$own.busy/."
+    if ! flock -n 9 || ! is_free "$other.lock"; then report_holder; exit; fi
+    mkdir "$own.by.$marker"
+}
+
+umask 022
+fallback=$(in_memory "$prefix")
+take "$prefix" "$fallback" || take "$fallback" "$prefix" || exit
+exec 7<"$own.by.$marker/." && flock 7 || exit
+for found in "$own".by.* "$other".by.*; do
+    if [ "$is_first" = true ] && [ "$found" != "$own.by.$marker" ]; then rmdir "$found" 2>/dev/null; fi
+    [ ! -d "$found" ] || echo "seen $(marker_of "$found")"
 done
 state=busy
 while
-    if [ $state = busy ] && flock -n 8; then flock -s 8; state=locked; fi
+    if [ $state = busy ] && flock -n 8 && is_free "$other.busy"; then flock -s 8; state=locked; fi
     echo $state
     timeout "$lease_seconds" sh -c 'read -r line' 7<&- 8<&- 9<&-
 do :; done

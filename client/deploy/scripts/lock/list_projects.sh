@@ -1,7 +1,9 @@
 # Prints the projects that a command is changing.
 : "${stem?}"
 
-for busy in "$stem"[!.]*.busy; do
-    project=${busy#"$stem"}
-    [ ! -d "$busy" ] || flock -n "$busy/." true || echo "${project%.busy}"
+for place in "$stem" "$(in_memory "$stem")"; do
+    for busy in "$place"[!.]*.busy; do
+        project=${busy#"$place"}
+        is_free "$busy" || echo "${project%.busy}"
+    done
 done

@@ -9,6 +9,10 @@
 //! - The holder creates and locks a marker, `PREFIX.by.COMMAND.TENURE.USER@NODE`. A change starts
 //!   only while its marker is locked. The marker outlasts the holder, so a command that retakes the
 //!   lock sees whether another one had it meanwhile. Release 0.3.0 creates no marker.
+//!
+//! If `/tmp` is full, the directories have the same names in `/dev/shm`, and each holder requires the
+//! other place to be free. That is only a fallback, because earlier releases do not look there, and
+//! logind deletes a user's files there at the last logout.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use tokio::io::AsyncReadExt as _;
@@ -22,6 +22,7 @@ const SSH_OPTIONS: [&str; 5] = [
     "RemoteCommand=none",
 ];
 
+const IN_MEMORY: &str = "/dev/shm";
 const MASTER: &str = include_str!("../../scripts/host/ssh_master.sh");
 
 /// Whether the `ssh` of a jump host may ask questions with the user's `SSH_ASKPASS` program.
@@ -49,7 +50,21 @@ impl Master {
         askpass: Askpass,
     ) -> io::Result<Self> {
         // `$TMPDIR` can be too long for the path of a socket.
-        let directory = PathBuf::from(format!("/tmp/overlayd-ssh-{}", random_hex::<8>()?));
+        let opened = Self::open_below("/tmp", flags, destination, askpass).await;
+        let is_full = opened.as_ref().is_err_and(|error| error.to_string().starts_with("mkdir: "));
+        if is_full && Path::new(IN_MEMORY).is_dir() {
+            return Self::open_below(IN_MEMORY, flags, destination, askpass).await;
+        }
+        opened
+    }
+
+    async fn open_below(
+        parent: &str,
+        flags: &[OsString],
+        destination: &str,
+        askpass: Askpass,
+    ) -> io::Result<Self> {
+        let directory = PathBuf::from(format!("{parent}/overlayd-ssh-{}", random_hex::<8>()?));
         let mut arguments = flags.to_vec();
         arguments.extend(SSH_OPTIONS.iter().flat_map(|option| ["-o", option]).map(OsString::from));
         arguments.extend(["-S".into(), directory.join("socket").into()]);

@@ -110,18 +110,18 @@ operations! {
 
     /// Takes a lock, and holds it for `lease_seconds` after each line of input.
     HoldLock { prefix: String, marker: String, lease_seconds: u64, is_first: bool }
-        => "taking the lock", [sh!("lock/hold")];
+        => "taking the lock", [sh!("lib/locks"), sh!("lock/hold")];
 
     /// Runs an operation to its end or its time limit, if `marker` still holds the lock.
     UnderLock { prefix: String, marker: String, limit_seconds: u64, operation: Box<HostOperation> }
-        => "{operation}", [sh!("lock/change")];
+        => "{operation}", [sh!("lib/locks"), sh!("lock/change")];
 
     /// Waits until a lock has no holder and no running script.
-    AwaitUnlocked { prefix: String }
-        => "waiting for a lock", [r#"[ ! -d "$prefix.busy" ] || exec flock "$prefix.busy/." true"#];
+    AwaitUnlocked { prefix: String } => "waiting for a lock", [sh!("lib/locks"), sh!("lock/await")];
 
     /// Prints the projects whose locks start with `stem` and have a holder or a running script.
-    ListLockedProjects { stem: String } => "inspecting the locks", [sh!("lock/list_projects")];
+    ListLockedProjects { stem: String }
+        => "inspecting the locks", [sh!("lib/locks"), sh!("lock/list_projects")];
 
     // Containers
 

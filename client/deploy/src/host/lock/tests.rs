@@ -180,3 +180,36 @@ async fn symbolic_link_is_refused() -> io::Result<()> {
     assert!(format!("{refusal:?}").contains("shop.lock is a symbolic link"), "{refusal:?}");
     Ok(())
 }
+
+#[tokio::test]
+async fn lock_that_does_not_fit_on_the_disk_still_excludes_other_commands() -> io::Result<()> {
+    let place = Place::new()?;
+    let prefix = format!("{}/full/ovt-{}", place.directory.path().display(), random_hex::<8>()?);
+    let place = Place { prefix, ..place };
+    let _cleanup = InMemory(&place.prefix);
+    let mut first = place.claim("ann@h1");
+    let holder = first.take().await.expect("the lock is in memory");
+    std::fs::create_dir(place.directory.path().join("full"))?;
+    assert!(rival(&mut place.claim("bob@h2")).await.starts_with("ann on h1 since"));
+    let stem = place.prefix[..place.prefix.len() - 1].to_owned();
+    assert_ne!(place.shell.query(&HostOperation::ListLockedProjects { stem }).await?, "");
+
+    let script = r#"cd "${1%/*}"; : >began; cat; sleep 1; : >done"#;
+    let _running = place.change(&holder.marker, 60, script).await;
+    place.await_file("full/began").await;
+    drop(holder);
+    drop(place.claim("bob@h2").take().await.expect("the change has finished"));
+    assert!(place.directory.path().join("full/done").exists());
+    assert_eq!(rival(&mut first).await, "bob on h2");
+    Ok(())
+}
+
+/// Removes the directories that the lock with this prefix has in `/dev/shm`.
+struct InMemory<'a>(&'a str);
+
+impl Drop for InMemory<'_> {
+    fn drop(&mut self) {
+        let script = r#"rmdir "/dev/shm/${0##*/}".*"#;
+        let _ = std::process::Command::new("sh").args(["-c", script, self.0]).status();
+    }
+}
