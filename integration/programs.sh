@@ -48,6 +48,8 @@ if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then
     need man man-db
     need zsh zsh
     need fish fish
+    # A full disk.
+    need mkfs.ext4 e2fsprogs
 fi
 # Firewalls and engines whose manners are tested. Where systemd runs, installing them would start them: there those tests are listed as ignored.
 if [ ! -d /run/systemd/system ]; then

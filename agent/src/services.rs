@@ -73,6 +73,11 @@ async fn apply_prepared(caller: Caller<'_>, request: ApplyRequest) -> Result<App
     if request.has_lists() {
         levels::require_lists(&joined.state())?;
     }
+    if request.deployment.is_some() && (caller.relays() || from != joined.id) {
+        let message = "only a manager's own API can record a deployment";
+        return Err(Failure::bad_request(codes::ErrorCode::BadRequest, message)
+            .hint("send the request to a manager"));
+    }
     if caller.relays() {
         let done = |state: &ClusterState, _: &_| {
             let left = || plan::of_apply(state, &request, plan::asker(state, from));
@@ -86,7 +91,11 @@ async fn apply_prepared(caller: Caller<'_>, request: ApplyRequest) -> Result<App
     allowed::check_apply(&joined.state(), from, &request)?;
     let _creating = joined.locks.objects.lock().await;
     let state = joined.state();
-    let plan = port_conflicts::plan_of_apply(joined, &request, plan::asker(&state, from)).await?;
+    let mut plan =
+        port_conflicts::plan_of_apply(joined, &request, plan::asker(&state, from)).await?;
+    if let Some(deployment) = &request.deployment {
+        plan.deployment = deployment_record(joined, deployment)?;
+    }
     // A physical network is expected to overlap the underlay.
     let overlays = plan.create_networks.iter().filter(|network| !is_physical(network));
     let subnets: Vec<_> = overlays.flat_map(|network| network.subnets.clone()).collect();
@@ -141,8 +150,19 @@ pub(crate) async fn remove_one(caller: Caller<'_>, name: &str) -> Result<(), Fai
 /// # Errors
 /// This node is a worker, the cluster's level is too low, or the request is invalid or too large.
 pub(crate) async fn set_deployment(joined: &Joined, request: &Deployment) -> Result<(), Failure> {
-    joined.require_manager("deploy stacks")?;
     let _writing = joined.locks.objects.lock().await;
+    if let Some(record) = deployment_record(joined, request)? {
+        joined.write(vec![record.draft()]).await?;
+    }
+    Ok(())
+}
+
+/// The record that stores `request`, or `None` if nothing changes.
+fn deployment_record(
+    joined: &Joined,
+    request: &Deployment,
+) -> Result<Option<gossip::Deployment>, Failure> {
+    joined.require_manager("deploy stacks")?;
     let state = joined.state();
     levels::require(&state, Level::STACKS)
         .map_err(|failure| failure.within("cannot deploy stacks"))?;
@@ -154,10 +174,7 @@ pub(crate) async fn set_deployment(joined: &Joined, request: &Deployment) -> Res
         let supported = levels::require(&state, Level::OPERATIONS);
         supported.map_err(|failure| failure.within("cannot record slots"))?;
     }
-    if let Some(record) = requests::deployments::update(&state, request)? {
-        joined.write(vec![record.draft()]).await?;
-    }
-    Ok(())
+    requests::deployments::update(&state, request)
 }
 
 /// Records the dialect and the saved releases of a project.

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde_json::{Map, Value, json};
 
-use crate::views::{MountKind, Snapshot};
+use crate::views::{MountKind, Snapshot, Status};
 
 /// A copy of a container, without a restart policy.
 #[derive(Debug)]
@@ -126,7 +126,12 @@ fn mounts(snapshot: &Snapshot) -> Vec<Value> {
 /// Returns what was requested for an endpoint, without what Docker has assigned to it.
 fn endpoint_config(snapshot: &Snapshot, network: &str) -> Map<String, Value> {
     let mut config = object(&snapshot.raw()["NetworkSettings"]["Networks"][network]);
-    config.retain(|key, _| ["IPAMConfig", "Links", "DriverOpts", "GwPriority"].contains(&&**key));
+    config.retain(|key, _| match key.as_str() {
+        "IPAMConfig" | "Links" | "DriverOpts" | "GwPriority" => true,
+        // After a start, it may be a generated one.
+        "MacAddress" => snapshot.state.status == Status::Created,
+        _ => false,
+    });
     let endpoint = &snapshot.network_settings.networks[network];
     let aliases = endpoint.iter().flat_map(|endpoint| &endpoint.aliases);
     let aliases = aliases.filter(|alias| Some(alias.as_str()) != snapshot.id.get(..12));

@@ -70,6 +70,7 @@ pub fn update(
         slots: slots.collect::<Result<_, _>>()?,
         job_versions: jobs::record(state, &request.job_versions, id)?,
         is_unfinished: request.unfinished && state.level() >= Level::HISTORY,
+        hosts_for_failover: request.hosts_for_failover.filter(|_| state.level() >= Level::HISTORY),
     };
     shed_lists(&mut record);
     let revision = record.revision + 1;
@@ -170,7 +171,8 @@ fn failover_record(
 pub fn on_removal(state: &ClusterState, service: ServiceId) -> Option<DeploymentRecord> {
     let service = state.services.get(&service).filter(|service| service.conflict.is_none())?;
     let known = state.deployment_of(service).filter(|deployment| deployment.replicas > 0)?;
-    Some(DeploymentRecord { revision: known.revision + 1, replicas: 0, ..known.clone() })
+    let revision = known.revision + 1;
+    Some(DeploymentRecord { revision, replicas: 0, hosts_for_failover: None, ..known.clone() })
 }
 
 /// Whether `overlayd down` is removing the service's containers. It first sets the count of each
@@ -204,6 +206,7 @@ pub(crate) fn describe(state: &ClusterState, record: &DeploymentRecord) -> Deplo
         data_ranks: record.data_ranks.clone(),
         disposable: record.disposable.clone(),
         unfinished: record.is_unfinished,
+        hosts_for_failover: record.hosts_for_failover,
         lost_data: state.node_names(lost_data(state, record)).into_iter().collect(),
         replaced: record.replaced.iter().filter_map(name).collect(),
         failover: record.failover.as_ref().map(|failover| Failover {

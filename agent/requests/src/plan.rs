@@ -62,6 +62,8 @@ pub struct Plan {
     pub refreshed: Vec<ServiceBody>,
     /// Restrictions to retain. The writer gives each an id of its own.
     pub retained: Vec<ServiceBody>,
+    /// The deployment that accompanies the changes.
+    pub deployment: Option<gossip::Deployment>,
     /// The static addresses of containers, which no new VIP may take.
     pub static_addresses: BTreeSet<IpAddr>,
     /// The planned changes in their API form.

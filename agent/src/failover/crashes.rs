@@ -57,10 +57,7 @@ impl<'a> CrashRecorder<'a> {
 }
 
 fn parse<'m>(message: &'m EventMessage, exits: &ExitLog) -> Option<(&'m str, Incident)> {
-    if message.typ != Some(EventMessageTypeEnum::CONTAINER) {
-        return None;
-    }
-    let id = message.actor.as_ref()?.id.as_deref()?;
+    let id = container_id(message)?;
     let incident = match message.action.as_deref()? {
         "start" => Incident::Start,
         "oom" => Incident::OutOfMemory,
@@ -73,6 +70,12 @@ fn parse<'m>(message: &'m EventMessage, exits: &ExitLog) -> Option<(&'m str, Inc
     Some((id, incident))
 }
 
-fn attribute<'m>(message: &'m EventMessage, key: &str) -> Option<&'m str> {
+/// The container that an event is about.
+pub(super) fn container_id(message: &EventMessage) -> Option<&str> {
+    let id = message.actor.as_ref()?.id.as_deref();
+    id.filter(|_| message.typ == Some(EventMessageTypeEnum::CONTAINER))
+}
+
+pub(super) fn attribute<'m>(message: &'m EventMessage, key: &str) -> Option<&'m str> {
     message.actor.as_ref()?.attributes.as_ref()?.get(key).map(String::as_str)
 }

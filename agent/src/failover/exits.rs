@@ -9,7 +9,7 @@ use api::compose::PROJECT;
 use api::error::Chain;
 use bollard::Docker;
 use bollard::errors::Error;
-use bollard::models::{EventMessage, EventMessageTypeEnum};
+use bollard::models::EventMessage;
 use bollard::query_parameters::EventsOptions;
 use failover::{Event, ExitLog};
 use futures_util::TryStreamExt as _;
@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::debug;
 
-use super::crashes::CrashRecorder;
+use super::crashes::{CrashRecorder, attribute, container_id};
 use crate::cluster::joined::Joined;
 use crate::state::Agent;
 
@@ -80,20 +80,15 @@ fn add(log: &mut ExitLog, crashes: &mut CrashRecorder<'_>, message: &EventMessag
 }
 
 fn parse(message: &EventMessage) -> Option<(&str, Event)> {
-    if message.typ != Some(EventMessageTypeEnum::CONTAINER) {
-        return None;
-    }
-    let actor = message.actor.as_ref()?;
-    let attribute = |key: &str| actor.attributes.as_ref()?.get(key);
     let event = match message.action.as_deref()? {
         "start" => Event::Start,
         // A container's labels overwrite the attributes, so a signal may be unreadable.
-        "kill" => Event::Kill(attribute("signal")?.parse().unwrap_or_default()),
-        "die" => Event::Die(attribute("exitCode")?.parse().ok()?),
+        "kill" => Event::Kill(attribute(message, "signal")?.parse().unwrap_or_default()),
+        "die" => Event::Die(attribute(message, "exitCode")?.parse().ok()?),
         "stop" => Event::Stop,
         _ => return None,
     };
-    Some((actor.id.as_deref()?, event))
+    Some((container_id(message)?, event))
 }
 
 /// Docker keeps its last 256 events. A few of them may be newer than the request.

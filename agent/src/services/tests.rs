@@ -204,6 +204,31 @@ fn refusal<T>(result: Result<T, Failure>) -> Failure {
 }
 
 #[tokio::test]
+async fn a_deployment_is_written_with_its_definitions_or_not_at_all() {
+    let manager = Member::first().await;
+    let request = |service: &str| {
+        let deployment = Deployment {
+            project: "shop".into(),
+            service: service.into(),
+            replicas: 1,
+            ..Deployment::default()
+        };
+        ApplyRequest { deployment: Some(deployment.into()), ..shop("203.0.113.0/24", &["web"]) }
+    };
+    refusal(apply(manager.joined.caller(), request("no/name")).await);
+    let relayed =
+        Caller { from: gossip::NodeId::from_bytes(rand::random()), ..manager.joined.caller() };
+    assert!(refusal(apply(relayed, request("web")).await).message.contains("only a manager's own"));
+    manager.applied(&ApplyRequest { dry_run: true, ..request("web") }).await;
+    let state = manager.joined.state();
+    assert!(state.services.is_empty() && state.deployments.is_empty());
+
+    manager.applied(&request("web")).await;
+    assert!(manager.joined.state().deployment("shop", "web").is_some());
+    manager.stop().await;
+}
+
+#[tokio::test]
 async fn applying_twice_writes_nothing_the_second_time() {
     let manager = Member::first().await;
     let mut request = shop("203.0.113.0/24", &["web", "db"]);

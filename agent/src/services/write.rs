@@ -27,7 +27,7 @@ pub(super) async fn carry_out(
     if dry_run {
         plan.check_capacity(&caller.joined.state(), caller.joined.id)?;
     }
-    if dry_run || plan.changes.is_empty() {
+    if dry_run || plan.changes.is_empty() && plan.deployment.is_none() {
         // This write only refreshes the records of unchanged services, so a failure is a notice and
         // not an error.
         if !dry_run && !plan.refreshed.is_empty() {
@@ -86,6 +86,7 @@ async fn write(
         check_service(&body)?;
         drafts.push(body.draft());
     }
+    drafts.extend(plan.deployment.iter().map(gossip::Deployment::draft));
     match drafts.is_empty() {
         true => Ok(state),
         false => joined.write_for(from, drafts).await,

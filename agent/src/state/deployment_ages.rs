@@ -22,7 +22,11 @@ impl DeploymentAges {
         now.saturating_duration_since(*since)
     }
 
-    pub(crate) fn forget_removed(&self, state: &ClusterState) {
+    /// Observes all deployments, so that their ages do not start with the first `status`.
+    pub(crate) fn track(&self, state: &ClusterState, now: Instant) {
+        for deployment in state.deployments.values() {
+            self.observe(deployment, now);
+        }
         let mut seen = self.0.lock();
         seen.retain(|key, _| state.deployments.contains_key(key));
     }

@@ -80,6 +80,9 @@ pub struct Deployment {
     /// Whether a run has begun to change its containers, and has neither finished nor undone that.
     #[serde(skip)]
     pub is_unfinished: bool,
+    /// The size of the cluster at which standbys may fit, if it lacks its default failover.
+    #[serde(skip)]
+    pub hosts_for_failover: Option<u32>,
 }
 
 /// The stopped containers that agents start in place of a service's missing replicas.
@@ -181,7 +184,8 @@ extension!(Deployment, tagged: [
     10 => job_versions since Level::HISTORY,
     14 => data_ranks since Level::HISTORY,
     16 => disposable since Level::HISTORY,
-    18 => is_unfinished since Level::HISTORY
+    18 => is_unfinished since Level::HISTORY,
+    20 => hosts_for_failover since Level::HISTORY
 ]);
 
 impl Body for Deployment {

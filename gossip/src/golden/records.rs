@@ -336,6 +336,8 @@ fn placement(samples: &mut Samples) {
         ..deployment.clone()
     };
     samples.body("deployment-with-data-ranks", &with_ranks);
+    let unprotected = Deployment { hosts_for_failover: Some(2), ..with_ranks.clone() };
+    samples.body("deployment-unprotected", &unprotected);
     samples.body("deployment-unfinished", &Deployment { is_unfinished: true, ..with_ranks });
     samples.body("deployment-with-slots", &Deployment { slots: [(1, NODE)].into(), ..deployment });
     let (name, releases) = ("shop".into(), [(7, "ab".repeat(32))].into());

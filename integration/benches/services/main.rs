@@ -26,6 +26,7 @@ mod member;
 mod mesh;
 mod names;
 mod net;
+mod prune;
 mod records;
 mod recover;
 mod remote;
@@ -85,6 +86,8 @@ pub(crate) struct Effort {
     pub(crate) tunnels: usize,
     /// Idle standbys in a cluster.
     pub(crate) standbys: usize,
+    /// MiB of random bytes in the images that are pruned.
+    pub(crate) image_mib: &'static [usize],
     /// How long idle agents are observed.
     pub(crate) calm: Duration,
     /// Whether the fast path, `up` and failover are compared with a swarm, which is slow to start.
@@ -111,6 +114,7 @@ const WHOLE: Effort = Effort {
     discovered: [100, 1_000],
     tunnels: 200,
     standbys: 100,
+    image_mib: &[0, 1_000],
     calm: Duration::from_secs(30),
     swarm: true,
 };
@@ -135,6 +139,7 @@ const BRIEF: Effort = Effort {
     discovered: [3, 10],
     tunnels: 3,
     standbys: 10,
+    image_mib: &[0],
     calm: Duration::from_secs(1),
     swarm: false,
 };
@@ -167,6 +172,7 @@ const PARTS: &[(&str, Part)] = &[
     ("remote", remote::run),
     ("failover", failover::recovery),
     ("standbys", failover::idle_cost),
+    ("prune", prune::run),
 ];
 
 /// The sizes that an environment variable lists, separated by commas, or else `default`.

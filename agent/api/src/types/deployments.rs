@@ -62,6 +62,10 @@ pub struct Deployment {
     /// undone that. It is stored from protocol level 6.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unfinished: bool,
+    /// The size of the cluster at which standbys may fit, if the service lacks its default failover.
+    /// It is stored from protocol level 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hosts_for_failover: Option<u32>,
 }
 
 /// The stopped containers that agents start in place of a service's missing replicas.

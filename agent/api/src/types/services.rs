@@ -40,6 +40,10 @@ pub struct ApplyRequest {
     /// until they stop. A rollback names the containers that it is about to remove.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub retain_for: BTreeMap<String, String>,
+    /// A deployment to record in the same write, so that a service's standbys always suit its
+    /// definition. Only a manager may give one. Agents before 0.5.0 ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deployment: Option<Box<super::Deployment>>,
     /// Report the changes without making them.
     #[serde(default)]
     pub dry_run: bool,

@@ -323,12 +323,14 @@ fn external(state: &ClusterState, unreachable: &Unreachable, service: &Service) 
         .collect()
 }
 
-/// Records which services have had a backend. It runs while this node is a cluster member.
+/// Records which services have had a backend, and when the deployments change. It runs while this
+/// node is a cluster member.
 pub(crate) async fn track_services(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Result<()> {
     let mut states = joined.gossip.state();
     loop {
         let state = states.borrow_and_update().clone();
         agent.status_cache.services.send_modify(|cached| observe(cached, &state, Instant::now()));
+        agent.deployment_ages.track(&state, Instant::now());
         drop(state);
         tokio::time::sleep(OBSERVE_INTERVAL).await;
         states.changed().await?;

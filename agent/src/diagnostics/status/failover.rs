@@ -25,8 +25,7 @@ pub(crate) fn statuses<'a>(
 }
 
 pub(super) fn problems(agent: &Agent, state: &ClusterState) -> Vec<Problem> {
-    agent.deployment_ages.forget_removed(state);
-    let mut problems = Vec::new();
+    let mut problems = unprotected(state);
     for (service, status) in statuses(agent, state) {
         let Some(deployment) = state.deployment_of(service) else { continue };
         let age = agent.deployment_ages.observe(deployment, Instant::now());
@@ -34,6 +33,22 @@ pub(super) fn problems(agent: &Agent, state: &ClusterState) -> Vec<Problem> {
         problems.extend(service_problems(&service.name(), deployment, age, &status, advice));
     }
     problems
+}
+
+/// The services that were deployed without their default failover, before the cluster grew.
+fn unprotected(state: &ClusterState) -> Vec<Problem> {
+    let hosts = state.nodes.keys().filter(|node| !state.drained.contains(node)).count();
+    let could_fail_over = |record: &&Deployment| {
+        record.hosts_for_failover.is_some_and(|needed| hosts >= needed as usize)
+            && requests::jobs::count_unfinished(state, record) > 0
+    };
+    let report = |Deployment { project, service, .. }: &Deployment| {
+        let name = format!("{project}_{service}");
+        let message = format!("service {name} has no standbys, and a new host could take one");
+        problem(ProblemCode::FailoverAtRisk, message, &Advice::new(state, project).repair())
+            .subject(format!("service/{name}"))
+    };
+    state.deployments.values().filter(could_fail_over).map(report).collect()
 }
 
 /// The problems of one service, whose deployment has been unchanged for `age`.
@@ -175,5 +190,18 @@ mod tests {
         assert_eq!(codes_at(1, UPDATE_GRACE / 2), all[..1]);
         assert_eq!(codes_at(1, UPDATE_GRACE), all);
         assert_eq!(codes_at(2, UPDATE_GRACE), all[..1], "another run has begun");
+    }
+
+    #[test]
+    fn a_service_without_standbys_is_at_risk_once_another_host_is_usable() {
+        let mut cluster = desired::testing::Cluster::new(2);
+        cluster.deployment().replicas = 1;
+        for (needed, expected) in [(None, 0), (Some(3), 0), (Some(2), 1)] {
+            cluster.deployment().hosts_for_failover = needed;
+            assert_eq!(unprotected(&cluster.state).len(), expected, "{needed:?}");
+        }
+        let other = cluster.node(1);
+        cluster.state.drained.insert(other);
+        assert!(unprotected(&cluster.state).is_empty());
     }
 }

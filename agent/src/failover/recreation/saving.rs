@@ -86,7 +86,9 @@ impl<'a> Saver<'a> {
 
     /// Deletes the unused archives, if that is due.
     pub(super) fn sweep(&mut self) {
-        if self.export.is_empty() && self.sweep_at.take_if(|at| *at <= Instant::now()).is_some() {
+        let is_due =
+            self.export.is_empty() && self.sweep_at.take_if(|at| *at <= Instant::now()).is_some();
+        if is_due && !self.store.is_incomplete {
             let images = self.store.saved.values().map(|saved| saved.image.as_str());
             self.archives.retain(images.filter(|_| self.agent.config.docker.save_images));
         }

@@ -2,7 +2,8 @@
 //! them.
 //!
 //! `ID.json` is the output of `docker container inspect`, with its inspected volumes under `Volumes`
-//! and its host-local networks under `Networks`. The empty file `ID.start` marks a replica that awaits a start.
+//! and its host-local networks under `Networks`. The empty file `ID.start` marks a replica that
+//! awaits a start.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
@@ -34,13 +35,15 @@ pub(super) struct Store {
     directory: PathBuf,
     /// By full ID.
     pub(super) saved: BTreeMap<String, Saved>,
+    /// Whether a file could not be read, so that its image is unknown.
+    pub(super) is_incomplete: bool,
 }
 
 impl Store {
     /// Reads the directory, and deletes the files that are damaged or incomplete.
     pub(super) fn open(directory: PathBuf) -> Self {
         let files = fs::read_dir(&directory).into_iter().flatten().flatten();
-        let mut store = Self { directory, saved: BTreeMap::new() };
+        let mut store = Self { directory, saved: BTreeMap::new(), is_incomplete: false };
         for path in files.map(|file| file.path()).filter(|path| path.is_file()) {
             let id = path.file_stem().unwrap_or_default().to_string_lossy();
             match store.read(&id) {
@@ -50,6 +53,7 @@ impl Store {
                         && error.kind() != io::ErrorKind::NotFound =>
                 {
                     warn!(path = %path.display(), %error, "cannot read a saved container");
+                    store.is_incomplete = true;
                 }
                 Err(error) => {
                     warn!(path = %path.display(), %error, "deleting a damaged saved container");

@@ -61,8 +61,13 @@ pub(crate) fn return_slots(
 /// The record of a service whose containers were removed from all reachable hosts. Those on other
 /// hosts get no traffic and are stopped when they return, unless they hold data.
 pub(crate) fn vacated(before: &Deployment, world: &World) -> Deployment {
-    let mut record =
-        Deployment { replicas: 0, failover: None, unfinished: false, ..before.clone() };
+    let mut record = Deployment {
+        replicas: 0,
+        failover: None,
+        hosts_for_failover: None,
+        unfinished: false,
+        ..before.clone()
+    };
     let nodes = std::mem::take(&mut record.nodes).into_keys();
     record.replaced.extend(nodes.filter(|node| !before.data.contains_key(node)));
     record.replaced.retain(|node| world.is_down(node));

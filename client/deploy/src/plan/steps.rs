@@ -233,7 +233,13 @@ fn record_after(
         delay_ms: settings.delay.as_millis().try_into().unwrap_or(u64::MAX),
         ..Failover::default()
     });
+    let lacks_hosts = deploy.failover.is_some()
+        && failover.is_none()
+        && !nodes.is_empty()
+        && deploy.constraints.is_empty()
+        && deploy.nodes.is_empty();
     Deployment {
+        hosts_for_failover: u32::try_from(of.world.nodes.len() + 1).ok().filter(|_| lacks_hosts),
         project: project.name.clone(),
         service: of.key.to_lowercase(),
         replicas: match of.service.kind {
@@ -278,5 +284,6 @@ fn record_during(
     during.replaced.retain(|node| of.is_down(node));
     during.replaced_containers.clone_from(&after.replaced_containers);
     during.failover = of.deployment.and_then(|before| before.failover.clone());
+    during.hosts_for_failover = of.deployment.and_then(|before| before.hosts_for_failover);
     during
 }

@@ -13,8 +13,8 @@ use std::time::SystemTime;
 
 use api::error::Failure;
 use api::types::{
-    ApplyRequest, HealthCheck, HealthGate, NetworkRequest, PortRequest, Probe, RemoveRequest,
-    Selector, ServiceRequest, Weight,
+    ApplyRequest, Deployment, HealthCheck, HealthGate, NetworkRequest, PortRequest, Probe,
+    RemoveRequest, Selector, ServiceRequest, Weight,
 };
 use tokio::sync::{Mutex, OnceCell};
 use types::spec::AllowList;
@@ -39,6 +39,14 @@ pub(super) fn use_engine_checks(request: &mut ApplyRequest) {
             service.health = HealthGate::Engine;
         }
     }
+}
+
+/// What a request does besides applying definitions.
+#[derive(Clone, Copy)]
+pub(super) enum Extra<'a> {
+    None,
+    Prune,
+    Record(&'a Deployment),
 }
 
 /// Writes definitions. Each request has all of them, because they refer to each other.
@@ -121,6 +129,15 @@ impl<'a> Definitions<'a> {
     /// Applies one definition, unless it is live already. Containers that are held stay so, and a
     /// definition of a switch between networks gets its standby networks.
     pub(super) async fn define(&self, definition: &ServiceRequest) -> Result<(), Failure> {
+        self.define_with(definition, Extra::None).await
+    }
+
+    /// As [`Self::define`]. If the definition is live already, `extra` is skipped too.
+    pub(super) async fn define_with(
+        &self,
+        definition: &ServiceRequest,
+        extra: Extra<'_>,
+    ) -> Result<(), Failure> {
         let mut definition = self.with_standby(definition).await?;
         if let Some(live) = self.live.lock().await.get(&definition.name.to_lowercase()) {
             holds::copy(live, &mut definition);
@@ -128,13 +145,14 @@ impl<'a> Definitions<'a> {
                 return Ok(());
             }
         }
-        self.define_all([&definition]).await
+        self.define_all([&definition], extra).await
     }
 
     /// Applies these definitions.
     pub(super) async fn define_all(
         &self,
         definitions: impl IntoIterator<Item = &ServiceRequest>,
+        extra: Extra<'_>,
     ) -> Result<(), Failure> {
         let mut live = self.live.lock().await;
         let mut next = live.clone();
@@ -142,7 +160,7 @@ impl<'a> Definitions<'a> {
             self.release_ports(&mut next, definition);
             next.insert(definition.name.to_lowercase(), definition.clone());
         }
-        self.apply(&mut live, next, false).await
+        self.apply(&mut live, next, extra).await
     }
 
     /// Removes the definition of a service, if it has one.
@@ -162,7 +180,7 @@ impl<'a> Definitions<'a> {
     pub(super) async fn prune_networks(&self) -> Result<(), Failure> {
         let mut live = self.live.lock().await;
         let next = live.clone();
-        self.apply(&mut live, next, true).await
+        self.apply(&mut live, next, Extra::Prune).await
     }
 
     /// Returns to the saved definitions, except for the `kept` ones.
@@ -190,7 +208,7 @@ impl<'a> Definitions<'a> {
             self.release_ports(&mut next, &definition);
             next.insert(name, definition);
         }
-        failures.extend(self.apply(&mut live, next, false).await.err());
+        failures.extend(self.apply(&mut live, next, Extra::None).await.err());
         combine(failures)
     }
 
@@ -218,10 +236,15 @@ impl<'a> Definitions<'a> {
     }
 
     /// Sends `next`, together with what the containers of other versions still need.
-    async fn apply(&self, live: &mut ByName, mut next: ByName, prune: bool) -> Result<(), Failure> {
+    async fn apply(
+        &self,
+        live: &mut ByName,
+        mut next: ByName,
+        extra: Extra<'_>,
+    ) -> Result<(), Failure> {
         next.values_mut().for_each(|definition| self.keep_standby(definition));
         self.keep_restrictions(live, &mut next);
-        self.send(live, next, self.current_networks(), prune).await
+        self.send(live, next, self.current_networks(), extra).await
     }
 
     /// Replaces `live` with `next`. A container may start right afterwards, so a changed
@@ -231,7 +254,7 @@ impl<'a> Definitions<'a> {
         live: &mut ByName,
         next: ByName,
         networks: &[NetworkRequest],
-        prune: bool,
+        extra: Extra<'_>,
     ) -> Result<(), Failure> {
         let services = next.values().cloned().collect();
         // Otherwise, retained restrictions follow the definitions, before the networks replace them.
@@ -242,13 +265,17 @@ impl<'a> Definitions<'a> {
             project: self.request.project.clone(),
             networks: networks.to_vec(),
             services,
-            prune,
+            prune: matches!(extra, Extra::Prune),
+            deployment: match extra {
+                Extra::Record(deployment) => Some(deployment.clone().into()),
+                Extra::None | Extra::Prune => None,
+            },
             ports_later: self.request.ports_later,
             retain_for,
             dry_run: false,
         };
         self.has_written.set(true);
-        let codes = if prune { STILL_IN_USE } else { &[] };
+        let codes = if request.prune { STILL_IN_USE } else { &[] };
         let answer = self.cluster.retry_on(codes, || self.cluster.agent.apply(&request)).await?;
         // The plan has shown the warnings of an update.
         if self.is_rolling_back.get() {

@@ -99,6 +99,7 @@ impl<'a> Update<'a> {
     async fn roll_back(&self, outcome: &mut Outcome) -> Result<(), Failure> {
         let has_begun = self.phase.get() != Phase::Pending;
         if has_begun && self.plan.changes_failover() {
+            self.withdraw_new_standbys();
             self.announce_update().await?;
         }
         let mut tasks = Vec::new();

@@ -13,7 +13,7 @@ use compose::OnFailure;
 use super::cluster::Cluster;
 use super::completions::commit_jobs;
 use super::context::Run;
-use super::definitions::Definitions;
+use super::definitions::{Definitions, Extra};
 use super::input::{Input, UpOptions};
 use super::journal::Journal;
 use super::preflight;
@@ -299,7 +299,7 @@ async fn apply_initial(run: &Run<'_>) -> Result<(), Failure> {
         }
     };
     let due = definitions.wanted.iter().filter(|(name, wanted)| is_due(name, wanted));
-    definitions.define_all(due.map(|(_, wanted)| wanted)).await
+    definitions.define_all(due.map(|(_, wanted)| wanted), Extra::None).await
 }
 
 /// Marks an orphan's record as unfinished, and keeps the agents from starting its standbys. Those

@@ -1,6 +1,7 @@
 //! Carries out the steps of one service.
 
 mod jobs;
+mod listing;
 mod records;
 mod restart_limits;
 mod running_standbys;
@@ -11,6 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::error::Failure;
+use api::types::Failover;
 use codes::ErrorCode;
 use compose::OnFailure;
 use futures_util::StreamExt as _;
@@ -40,8 +42,8 @@ pub(super) struct Update<'a> {
     is_hand_over_deferred: Cell<bool>,
     latest: LatestRecord,
     standbys: standbys::Progress,
-    /// Whether the old standbys were taken off the list.
-    has_unlisted: Cell<bool>,
+    /// The failover settings of the interim record, once the old standbys were taken off the list.
+    listing: RefCell<Option<Failover>>,
 }
 
 /// How far an update has come.
@@ -102,7 +104,7 @@ impl<'a> Update<'a> {
         let mut tasks: Vec<_> = plan.steps.iter().map(task).collect();
         running_standbys::assign(&mut tasks, service, plan);
         let (revived, has_read_ports, is_hand_over_deferred) = Default::default();
-        let (latest, standbys, has_unlisted) = Default::default();
+        let (latest, standbys, listing) = Default::default();
         let phase = Cell::new(Phase::Pending);
         Self {
             run,
@@ -115,7 +117,7 @@ impl<'a> Update<'a> {
             is_hand_over_deferred,
             latest,
             standbys,
-            has_unlisted,
+            listing,
         }
     }
 
@@ -238,12 +240,7 @@ impl<'a> Update<'a> {
             Some(transition) if !transition.changes_contract() => {
                 definitions.define(&transition.both()).await
             }
-            Some(transition) if self.is_additive() => {
-                self.create_standbys().await?;
-                self.unlist_standbys().await?;
-                definitions.define(&transition.only_new()).await?;
-                self.list_new_standbys(transition.new).await
-            }
+            Some(transition) if self.is_additive() => self.switch_to_new(transition).await,
             _ => Ok(()),
         }
     }
@@ -317,17 +314,17 @@ impl<'a> Update<'a> {
         self.each(tasks, |task| self.create(task)).await?;
         self.create_standbys().await?;
         if self.plan.stop_first.is_some() {
-            self.each(tasks, |task| self.retire(task)).await?;
+            self.each(tasks, |task| self.retire_replica(task)).await?;
         } else {
             run.define(&transition.only_old()).await?;
             run.cluster.settle().await?;
             self.each(tasks, |task| self.start_without_traffic(task)).await?;
             run.cluster.settle().await?;
         }
-        self.unlist_standbys().await?;
+        let listing = self.new_listing(transition.new).await?;
         self.phase.set(Phase::Switched);
-        run.define(&transition.only_new()).await?;
-        self.list_new_standbys(transition.new).await?;
+        self.define_and_list(&transition.only_new(), listing).await?;
+        self.each(tasks, |task| self.park_standbys(task)).await?;
         self.each(tasks, |task| self.start_until_ready(task)).await?;
         self.move_pin().await?;
         if self.plan.stop_first.is_none() {
@@ -461,6 +458,10 @@ impl<'a> Update<'a> {
     /// Drains and parks an old container that has no running replacement.
     async fn retire(&self, task: &Task<'a>) -> Result<(), Failure> {
         self.park_standbys(task).await?;
+        self.retire_replica(task).await
+    }
+
+    async fn retire_replica(&self, task: &Task<'a>) -> Result<(), Failure> {
         let Some(old) = task.unparked_old() else { return Ok(()) };
         // The old container keeps running if its replacement would be refused.
         self.confirm_restrictions(task).await?;

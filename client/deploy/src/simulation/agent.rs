@@ -164,6 +164,9 @@ impl Agent for World {
                 return Ok(ApplyAnswer { changes, ..ApplyAnswer::default() });
             }
             state.write(|records| {
+                if let Some(deployment) = request.deployment.as_deref() {
+                    records.deployments.insert(deployment.service.clone(), deployment.clone());
+                }
                 for network in &request.networks {
                     let next = Rc::new(networks::applied(records, network));
                     records.networks.insert(network.name.clone(), next);

@@ -65,22 +65,25 @@ fn a_switch_away_from_a_running_standby_can_be_resumed_and_rolled_back() {
 }
 
 #[test]
-fn a_killed_switch_lacks_standbys_only_between_two_writes() {
+fn a_switch_and_its_rollback_leave_standbys_wherever_they_are_killed() {
+    let next = on_port(failing_over("two"), 81);
+    let deploy = json!({"replicas": 1, "update_config": {"order": "stop-first", "monitor": "1s"}});
     with_paused_clock(async {
         let deployed = up(&State::new(), failing_over("one")).await.state;
-        let file = File::new(on_port(failing_over("two"), 81));
-        let steps = run(&deployed, Command::Up, &file, None).await.steps;
-        let mut unprotected = Vec::new();
-        for (number, (name, faults)) in steps.iter().enumerate() {
-            if faults.contains(&Fault::Death) {
-                let killed = run(&deployed, Command::Up, &file, Some((number, Fault::Death))).await;
-                if settings(&killed.state).standbys.is_empty() {
-                    unprotected.push(name);
+        let mut failed_over = deployed.clone();
+        fail_over(&mut failed_over);
+        for (start, file) in [(deployed, next.clone()), (failed_over, with(next, "deploy", deploy))]
+        {
+            let file = File::new(with_failure(file));
+            let steps = run(&start, Command::Up, &file, None).await.steps;
+            for (number, (name, faults)) in steps.iter().enumerate() {
+                if faults.contains(&Fault::Death) {
+                    let killed =
+                        run(&start, Command::Up, &file, Some((number, Fault::Death))).await;
+                    assert!(!settings(&killed.state).standbys.is_empty(), "{number}: {name}");
                 }
             }
         }
-        // The old standbys are unlisted, and then the definition changes.
-        assert_eq!(unprotected.len(), 2, "{unprotected:?}");
     });
 }
 
@@ -111,7 +114,7 @@ fn stop_first_stops_a_running_standby_and_a_rollback_starts_it_again() {
 fn a_stop_first_take_over_from_a_standby_survives_faults() {
     let deploy = json!({"replicas": 1, "update_config": {"order": "stop-first", "monitor": "1s"}});
     let next = with(failing_over("two"), "deploy", deploy);
-    for file in [with_failure(next.clone()), next] {
+    for file in [with_failure(next.clone()), with_failure(on_port(next.clone(), 81)), next] {
         Case::update(failing_over("one"), file).after(fail_over).sample();
     }
 }

@@ -6,6 +6,7 @@ mod crashes;
 mod dead_manager;
 mod failed_starts;
 mod false_starts;
+mod full_disk;
 mod moves;
 pub(super) mod prunes;
 mod restarts;
@@ -40,6 +41,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         default("a_replica_starts_once_its_mount_is_back", 1, failed_starts::late_mount),
         full("a_replica_restarts_on_a_full_disk", 1, failed_starts::full_disk),
         full("a_replica_starts_once_docker_has_space", 1, failed_starts::full_docker_disk),
+        full("commands_free_a_full_disk", 2, full_disk::commands),
+        full("a_second_host_is_offered_the_standbys", 2, moves::second_host),
         full("a_restart_outlives_its_agent_and_its_service", 1, restarts::interrupted),
         full("a_restart_waits_for_disk_space", 1, restarts::full_disk),
         full("a_restart_keeps_a_static_address", 1, restarts::static_address),

@@ -6,7 +6,7 @@
 use api::error::Failure;
 use api::types::{Selector, ServiceRequest, Weight};
 
-use super::Definitions;
+use super::{Definitions, Extra};
 use crate::model::{Container, REPLICA_LABEL, World};
 
 impl Definitions<'_> {
@@ -69,7 +69,7 @@ impl Definitions<'_> {
         if let Some(definition) = next.get_mut(&key.to_lowercase()) {
             change(definition);
         }
-        if next == *live { Ok(()) } else { self.apply(&mut live, next, false).await }
+        if next == *live { Ok(()) } else { self.apply(&mut live, next, Extra::None).await }
     }
 }
 

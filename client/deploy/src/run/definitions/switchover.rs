@@ -15,7 +15,7 @@ use api::types::{NetworkRequest, RemoveRequest, ServiceRequest};
 
 use super::access::{Access, add_lists};
 use super::networks::{NetworkChanges, Networks};
-use super::{ByName, Definitions};
+use super::{ByName, Definitions, Extra};
 use crate::model::{Plan, Project, Scope};
 use crate::output::wrap;
 
@@ -151,7 +151,7 @@ impl Definitions<'_> {
                 definition.allow_from.clone_from(&target.allow_from);
             }
         }
-        if next == *live { Ok(()) } else { self.apply(&mut live, next, false).await }
+        if next == *live { Ok(()) } else { self.apply(&mut live, next, Extra::None).await }
     }
 
     /// The networks that accompany a change of the definitions. An omitted one stays as it is.
@@ -200,9 +200,9 @@ impl Definitions<'_> {
             self.cover(changes, definition, confined.contains(name));
         }
         if next != *live {
-            self.send(&mut live, next.clone(), &[], false).await?;
+            self.send(&mut live, next.clone(), &[], Extra::None).await?;
         }
-        self.send(&mut live, next, networks, false).await?;
+        self.send(&mut live, next, networks, Extra::None).await?;
         self.cluster.settle().await
     }
 

@@ -40,7 +40,7 @@ impl<'a> Update<'a> {
             }
         }
         run.cluster.settle().await?;
-        run.define(&transition.only_old()).await?;
+        self.switch_to_old(transition).await?;
         let back = tasks.iter().zip(&started).filter(|(_, result)| result.is_ok());
         all(back.map(|(task, _)| self.restore_old(task, true))).await?;
         outcome.failures.extend(started.into_iter().filter_map(Result::err));
@@ -67,14 +67,14 @@ impl<'a> Update<'a> {
     ) -> Result<(), Failure> {
         let run = self.run;
         let fallbacks = all(tasks.iter().map(|task| self.stand_down_new(task))).await?;
-        run.define(&transition.only_old()).await?;
+        self.switch_to_old(transition).await?;
         self.undrain_standbys().await?;
         let restored = join_all(tasks.iter().map(|task| self.restore_old(task, true))).await;
         let parked = || fallbacks.iter().flatten();
         if let Some(failure) = total_failure(&restored).filter(|_| parked().next().is_some()) {
             all(tasks.iter().map(|task| self.set_aside_old(task))).await?;
             let forward = self.transition().unwrap_or(transition);
-            run.define(&forward.only_new()).await?;
+            self.switch_to_new(forward).await?;
             let restarted = all(parked().map(|new| restore(run, new, self.service.kind, false)));
             outcome.failures.extend(restarted.await.err());
             self.keep_all(tasks, fallbacks, &did_not_return(failure), outcome).await;

@@ -103,7 +103,7 @@ impl Update<'_> {
 
     /// Whether a new container takes over from one that serves. An early exit with 0 then fails
     /// the update, or a version that only prints its usage would take the service down.
-    fn replaces_working_server(&self) -> bool {
+    pub(super) fn replaces_working_server(&self) -> bool {
         let mut old = self.plan.steps.iter().flat_map(|step| &step.old);
         self.service.kind == Kind::Server
             && (old.any(|old| !old.is_failing()) || self.plan.standbys.removes_running())

@@ -3,8 +3,7 @@
 //! | When | Listed standbys | `updating` |
 //! |---|---|---|
 //! | Before the first step | The old ones | Yes |
-//! | Just before the contract switches, or a running standby stops | None | Yes |
-//! | Once the definition suits them | The new ones | Yes |
+//! | With the switch of the contract, or before a running standby stops | The new ones | Yes |
 //! | After the last step | The new ones | Yes |
 //! | At the end of the run | Those of the version that serves | No |
 //!
@@ -15,7 +14,7 @@ use std::cell::{Cell, RefCell};
 use api::error::Failure;
 use api::types::{Deployment, Failover};
 
-use super::standbys::TAKE_OVER_DELAY_MS;
+use super::listing::TAKE_OVER_DELAY_MS;
 use super::{Phase, Update};
 use crate::concurrent::join_all;
 use crate::model::{Condition, Container, State, add_ids};
@@ -70,9 +69,7 @@ impl Update<'_> {
     pub(in crate::run) fn interim_record(&self) -> Deployment {
         let mut record = self.plan.during.clone();
         give_up_slots(&mut record, self.plan);
-        if let Some(failover) = record.failover.as_mut().filter(|_| self.has_unlisted.get()) {
-            failover.standbys.clear();
-        }
+        record.failover = self.listing.borrow().clone().or(record.failover);
         record
     }
 
@@ -84,10 +81,10 @@ impl Update<'_> {
         if must_spread { self.run.cluster.settle().await } else { Ok(()) }
     }
 
-    /// Empties the list of standbys, so that no agent starts one of the old ones.
-    pub(super) async fn unlist_standbys(&self) -> Result<(), Failure> {
-        self.has_unlisted.set(true);
-        self.announce_update().await
+    /// Notes that another request may write the record. A later write then repairs it.
+    pub(super) fn expect_other_write(&self) {
+        self.latest.record.replace(Some(self.interim_record()));
+        self.latest.is_written.set(false);
     }
 
     /// Writes the definition and the record of the files' version.

@@ -41,16 +41,16 @@ impl<'a> Update<'a> {
         all(task.standbys.iter().map(|standby| self.run.park(standby))).await.map(drop)
     }
 
-    /// Keeps the agents from starting an old standby in place of one that this run parks.
+    /// Keeps the agents from starting an old standby in place of one that this run parks. A
+    /// switch of the contract does that itself.
     pub(super) async fn withdraw_old_standbys(&self) -> Result<(), Failure> {
         if self.tasks.iter().all(|task| task.standbys.is_empty()) {
             return Ok(());
         }
-        self.create_standbys().await?;
-        self.unlist_standbys().await?;
-        match self.transition().filter(|transition| !transition.changes_contract()) {
-            Some(transition) => self.list_new_standbys(transition.new).await,
-            None => Ok(()),
+        match self.transition() {
+            Some(transition) if transition.changes_contract() => Ok(()),
+            Some(transition) => self.list(self.new_listing(transition.new).await?).await,
+            None => self.list(self.empty_listing()).await,
         }
     }
 
@@ -63,7 +63,7 @@ impl<'a> Update<'a> {
     /// Hands the old standbys that `failover` lists back to their agents, which have deleted the
     /// saved copies of unlisted ones. A pruned one gets a new ID.
     pub(super) async fn unpark_standbys(&self, failover: &mut Failover) {
-        for old in self.plan.standbys.old().filter(|_| self.has_unlisted.get()) {
+        for old in self.plan.standbys.old().filter(|_| self.listing.borrow().is_some()) {
             if let Some(listed) = failover.standbys.iter_mut().find(|entry| old.is_listed_as(entry))
                 && let Ok(host) = self.run.host(old)
             {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api::error::Failure;
-use api::types::{Deployment, Failover, ServiceRequest, StandbyState, StandbyStatus};
+use api::types::{Failover, StandbyState, StandbyStatus};
 use tokio::time::{Instant, sleep};
 
 use super::Update;
@@ -44,27 +44,8 @@ impl Update<'_> {
         Ok(Some(failover))
     }
 
-    /// Lists the new standbys as soon as the live definition suits them, in case the run is killed.
-    pub(super) async fn list_new_standbys(&self, live: &ServiceRequest) -> Result<(), Failure> {
-        let interim = self.interim_record();
-        let Some(old) = &interim.failover else { return Ok(()) };
-        self.forget_pruned_standbys().await?;
-        let Some(new) = self.prepare_failover(&[]).await? else { return Ok(()) };
-        let failover = Failover {
-            updating: true,
-            delay_ms: match self.plan.standbys.removes_running() {
-                true => TAKE_OVER_DELAY_MS,
-                false => new.delay_ms,
-            },
-            receives_connections: old.receives_connections,
-            ports: targets(Some(live)).into_iter().take(Failover::MAX_PORTS).collect(),
-            ..new
-        };
-        self.record(Deployment { failover: Some(failover), ..interim }).await
-    }
-
     /// An agent recreates only a standby that was listed when it was pruned.
-    async fn forget_pruned_standbys(&self) -> Result<(), Failure> {
+    pub(super) async fn forget_pruned_standbys(&self) -> Result<(), Failure> {
         let created = self.standbys.created.borrow().clone();
         for (position, standby) in created {
             let existing = self.run.host(&standby)?.containers(&standby.service).await?;
@@ -84,6 +65,9 @@ impl Update<'_> {
                     Replica::create(self.run, self.service, node, base, Role::Standby).await?;
                 self.run.output.progress("created standby", &new.container);
                 self.list_task(&new.container);
+                if self.replaces_working_server() {
+                    self.job_history().put_on_probation(&new.container);
+                }
                 created.borrow_mut().insert(position, new.container);
             }
             Ok(())
@@ -190,9 +174,6 @@ impl Update<'_> {
     }
 }
 
-/// The delay of new standbys while replicas take over from running ones. The record still counts the
-/// replicas of the failed host, so the usual delay would start a standby beside the new replica.
-pub(super) const TAKE_OVER_DELAY_MS: u64 = 600_000;
 /// How long the agents may take to find new standbys, and to get addresses for them.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_INTERVAL: Duration = Duration::from_millis(100);

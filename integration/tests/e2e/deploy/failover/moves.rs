@@ -98,3 +98,26 @@ pub(super) fn drain(lab: &Lab) -> Result<()> {
     ensure!(fixed.runs(1, 0)?[0].id == staying.id, "a service without failover was moved");
     gets_only(&load, &web.runs(1, 0)?[0].id)
 }
+
+pub(super) fn second_host(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::without_agents(lab, |host| integration::Engine::start(host))?;
+    let first = lab.host(1);
+    lab.hosts().iter().try_for_each(|host| host.start_agent(&[]))?;
+    first.overlayd(&["init"])?.ok()?;
+    let file = "services: {app: {image: image, command: [sleep, '3600'], stop_signal: SIGKILL}}";
+    crate::services::write(first, "stack.yml", file)?;
+    let deploy = ["stack", "deploy", "--resolve-image", "never", "-c", "stack.yml", "shop"];
+    fleet.overlayd(1, &deploy)?.ok()?;
+    first.expect_problem("failover_at_risk", false)?;
+
+    lab.host(2).join(first)?;
+    first.expect_problem("failover_at_risk", true)?;
+    fleet.overlayd(1, &["stack", "rebalance", "shop"])?.ok()?;
+    Service::new(&fleet, "app").idle_standbys()?;
+    first.expect_problem("failover_at_risk", false)?;
+
+    first.add_program("ssh", "echo 'Permission denied (publickey).' >&2; exit 255")?;
+    let listed = fleet.overlayd(1, &["stack", "ps", "--no-trunc", "shop"])?.stdout;
+    anyhow::ensure!(listed.contains("the host is up, but not read"), "{listed}");
+    Ok(())
+}

@@ -1,0 +1,91 @@
+//! Changes the listed standbys in the middle of an update, so that a run can be killed at any step
+//! and still leave standbys that suit the live definition.
+
+use api::error::Failure;
+use api::types::{Deployment, Failover, ServiceRequest};
+
+use super::Update;
+use crate::run::definitions::{Extra, Transition};
+use crate::run::replica::targets;
+
+impl Update<'_> {
+    pub(in crate::run) async fn switch_to_new(
+        &self,
+        transition: Transition<'_>,
+    ) -> Result<(), Failure> {
+        let listing = self.new_listing(transition.new).await?;
+        self.define_and_list(&transition.only_new(), listing).await
+    }
+
+    pub(in crate::run) async fn switch_to_old(
+        &self,
+        transition: Transition<'_>,
+    ) -> Result<(), Failure> {
+        let listing = self.plan.during.failover.clone().map(|old| self.while_updating(old));
+        self.define_and_list(&transition.only_old(), listing).await
+    }
+
+    /// Applies a definition and lists its standbys in one write.
+    pub(super) async fn define_and_list(
+        &self,
+        definition: &ServiceRequest,
+        listing: Option<Failover>,
+    ) -> Result<(), Failure> {
+        let Some(definitions) = self.run.definitions.as_ref().filter(|_| listing.is_some()) else {
+            return self.run.define(definition).await;
+        };
+        // After a failure, either definition may be live.
+        self.listing.replace(self.empty_listing());
+        self.expect_other_write();
+        let job_versions = self.job_history().versions();
+        let record =
+            Deployment { failover: listing.clone(), job_versions, ..self.interim_record() };
+        definitions.define_with(definition, Extra::Record(&record)).await?;
+        // An older agent ignores the record in that request.
+        self.list(listing).await
+    }
+
+    /// Lists other standbys, and waits until no agent starts one of those before.
+    pub(super) async fn list(&self, listing: Option<Failover>) -> Result<(), Failure> {
+        self.listing.replace(listing);
+        self.announce_update().await
+    }
+
+    /// Leaves the new standbys out of the next record, unless a switch back will replace them.
+    pub(in crate::run) fn withdraw_new_standbys(&self) {
+        if self.switch().is_none() && self.listing.borrow().is_some() {
+            self.listing.replace(self.empty_listing());
+        }
+    }
+
+    /// Creates the new standbys, and returns their settings. `None` unless the service had failover.
+    pub(super) async fn new_listing(
+        &self,
+        definition: &ServiceRequest,
+    ) -> Result<Option<Failover>, Failure> {
+        let Some(old) = &self.plan.during.failover else { return Ok(None) };
+        self.forget_pruned_standbys().await?;
+        let Some(new) = self.prepare_failover(&[]).await? else { return Ok(self.empty_listing()) };
+        Ok(Some(Failover {
+            receives_connections: old.receives_connections,
+            ports: targets(Some(definition)).into_iter().take(Failover::MAX_PORTS).collect(),
+            ..self.while_updating(new)
+        }))
+    }
+
+    pub(super) fn empty_listing(&self) -> Option<Failover> {
+        self.plan.during.failover.clone().map(|old| Failover { standbys: Vec::new(), ..old })
+    }
+
+    fn while_updating(&self, mut failover: Failover) -> Failover {
+        failover.updating = true;
+        if self.plan.standbys.removes_running() {
+            failover.delay_ms = TAKE_OVER_DELAY_MS;
+        }
+        failover
+    }
+}
+
+/// The delay of idle standbys while replicas take over from running ones. The record still counts the
+/// replicas of the failed host, so the usual delay would start a standby beside the new replica.
+pub(super) const TAKE_OVER_DELAY_MS: u64 = 600_000;
