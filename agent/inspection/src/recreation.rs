@@ -129,7 +129,7 @@ fn endpoint_config(snapshot: &Snapshot, network: &str) -> Map<String, Value> {
     config.retain(|key, _| match key.as_str() {
         "IPAMConfig" | "Links" | "DriverOpts" | "GwPriority" => true,
         // After a start, it may be a generated one.
-        "MacAddress" => snapshot.state.status == Status::Created,
+        "MacAddress" => matches!(snapshot.state.status, Status::Created),
         _ => false,
     });
     let endpoint = &snapshot.network_settings.networks[network];

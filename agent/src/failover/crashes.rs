@@ -41,6 +41,7 @@ impl<'a> CrashRecorder<'a> {
         log.retain(|name| deployed.contains(name));
         let subject = Subject { id, name: text("name"), service: &service };
         let is_notable = deployed.contains(&service)
+            && text(gossip::EndpointBody::ONE_OFF) != "True"
             && log.handle(subject, incident, message.time.unwrap_or_default());
         if !is_notable || message.time_nano < Some(self.began_unix_ns) {
             return;

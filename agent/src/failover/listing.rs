@@ -9,7 +9,7 @@ use bollard::models::{ContainerSummary, ContainerSummaryStateEnum as State, Moun
 use bollard::query_parameters::ListContainersOptions;
 use failover::{Container, Status};
 use gossip::service::Health;
-use gossip::{ClusterState, NodeId};
+use gossip::{ClusterState, EndpointBody, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
@@ -103,11 +103,14 @@ impl Listing {
     }
 }
 
-/// Asks Docker for all Compose containers, also the stopped ones.
+/// Asks Docker for all Compose containers, also the stopped ones, except for one-offs.
 pub(super) async fn list(docker: &Docker) -> Result<Vec<Container>, Error> {
     let filters = Some([("label".to_owned(), vec![PROJECT.to_owned()])].into());
     let options = ListContainersOptions { all: true, filters, ..Default::default() };
-    Ok(docker.list_containers(Some(options)).await?.into_iter().map(container).collect())
+    let listed = docker.list_containers(Some(options)).await?.into_iter().map(container);
+    Ok(listed
+        .filter(|found| found.labels.get(EndpointBody::ONE_OFF).is_none_or(|value| value != "True"))
+        .collect())
 }
 
 fn container(summary: ContainerSummary) -> Container {

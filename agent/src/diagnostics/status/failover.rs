@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use api::text::some_of;
 use api::types::{FailoverStatus, Problem, StandbyState, StandbyStatus};
 use codes::ProblemCode;
+use desired::Unreachable;
 use gossip::service::Service;
 use gossip::{ClusterState, Deployment};
 use requests::advice::Advice;
@@ -25,7 +26,7 @@ pub(crate) fn statuses<'a>(
 }
 
 pub(super) fn problems(agent: &Agent, state: &ClusterState) -> Vec<Problem> {
-    let mut problems = unprotected(state);
+    let mut problems = unprotected(state, &agent.backends.unreachable.borrow());
     for (service, status) in statuses(agent, state) {
         let Some(deployment) = state.deployment_of(service) else { continue };
         let age = agent.deployment_ages.observe(deployment, Instant::now());
@@ -36,8 +37,12 @@ pub(super) fn problems(agent: &Agent, state: &ClusterState) -> Vec<Problem> {
 }
 
 /// The services that were deployed without their default failover, before the cluster grew.
-fn unprotected(state: &ClusterState) -> Vec<Problem> {
-    let hosts = state.nodes.keys().filter(|node| !state.drained.contains(node)).count();
+fn unprotected(state: &ClusterState, unreachable: &Unreachable) -> Vec<Problem> {
+    let hosts = state
+        .nodes
+        .keys()
+        .filter(|node| !state.drained.contains(node) && !unreachable.nodes.contains(node))
+        .count();
     let could_fail_over = |record: &&Deployment| {
         record.hosts_for_failover.is_some_and(|needed| hosts >= needed as usize)
             && requests::jobs::count_unfinished(state, record) > 0
@@ -198,10 +203,14 @@ mod tests {
         cluster.deployment().replicas = 1;
         for (needed, expected) in [(None, 0), (Some(3), 0), (Some(2), 1)] {
             cluster.deployment().hosts_for_failover = needed;
-            assert_eq!(unprotected(&cluster.state).len(), expected, "{needed:?}");
+            assert_eq!(
+                unprotected(&cluster.state, &Unreachable::default()).len(),
+                expected,
+                "{needed:?}"
+            );
         }
         let other = cluster.node(1);
         cluster.state.drained.insert(other);
-        assert!(unprotected(&cluster.state).is_empty());
+        assert!(unprotected(&cluster.state, &Unreachable::default()).is_empty());
     }
 }

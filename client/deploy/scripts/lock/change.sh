@@ -5,9 +5,11 @@
 # minutes. At the time limit, the process group is terminated.
 : "${prefix?}" "${marker?}" "${limit_seconds?}" "${operation?}"
 
-[ -d "$prefix.by.$marker" ] || [ ! -d "$(in_memory "$prefix").busy" ] || prefix=$(in_memory "$prefix")
-exec 8<"$prefix.busy/."; flock -s 8
+change_busy=$prefix.busy
+[ -d "$change_busy" ] || change_busy=$(in_memory "$change_busy")
+exec 8<"$change_busy/."; flock -s 8
 change_marker=$prefix.by.$marker/.
+[ -d "$change_marker" ] || change_marker=$(in_memory "$prefix").by.$marker/.
 if [ ! -d "$change_marker" ] || flock -n -s "$change_marker" true; then
     echo 'the lock is not held' >&2; exit 1
 fi

@@ -8,38 +8,39 @@
 # follows no symbolic link. BusyBox's `flock` has no timeout.
 : "${prefix?}" "${marker?}" "${lease_seconds?}" "${is_first?}"
 
-report_holder() {
-    for found in "$own".by.* "$other".by.*; do
-        if [ -d "$found" ] && ! flock -n -s "$found/." true; then
-            echo "taken $(marker_of "$found") $(date -u -r "$found" '+%F %T UTC')"; return
-        fi
-    done
-    echo taken
-}
-
 marker_of() { printf '%s\n' "${1#*/"${prefix##*/}".by.}"; }
 
-# `take OWN OTHER` fails if it cannot create a directory. It checks the other place after it has
-# locked its own, so at least one of two commands sees the other.
-take() {
-    own=$1
-    other=$2
-    for directory in "$own.lock" "$own.busy"; do
+create() {
+    for directory in "$1.lock" "$1.busy"; do
         error=$(mkdir "$directory" 2>&1)
         if [ -L "$directory" ]; then echo "$directory is a symbolic link" >&2; exit 1; fi
         if [ ! -d "$directory" ]; then echo "$error" >&2; return 1; fi
     done
-    exec 9<"$own.lock/." 8<"$own.busy/."
-    if ! flock -n 9 || ! is_free "$other.lock"; then report_holder; exit; fi
-    mkdir "$own.by.$marker"
 }
 
 umask 022
-fallback=$(in_memory "$prefix")
-take "$prefix" "$fallback" || take "$fallback" "$prefix" || exit
-exec 7<"$own.by.$marker/." && flock 7 || exit
+own=$prefix
+other=$(in_memory "$prefix")
+if ! create "$own"; then
+    own=$other
+    other=$prefix
+    create "$own" || exit
+fi
+exec 9<"$own.lock/." 8<"$own.busy/."
+# The other place is checked second, so at least one of two commands sees the other.
+flock -n 9 && is_free "$other.lock"
+is_taken=$?
 for found in "$own".by.* "$other".by.*; do
-    if [ "$is_first" = true ] && [ "$found" != "$own.by.$marker" ]; then rmdir "$found" 2>/dev/null; fi
+    if [ -d "$found" ] && ! flock -n -s "$found/." true; then
+        echo "taken $(marker_of "$found") $(date -u -r "$found" '+%F %T UTC')"; exit
+    fi
+done
+if [ $is_taken != 0 ]; then echo taken; exit; fi
+held=$own.by.$marker
+mkdir "$held" || { held=$other.by.$marker; mkdir "$held"; } || exit
+exec 7<"$held/." && flock 7 || exit
+for found in "$own".by.* "$other".by.*; do
+    if [ "$is_first" = true ] && [ "$found" != "$held" ]; then rmdir "$found" 2>/dev/null; fi
     [ ! -d "$found" ] || echo "seen $(marker_of "$found")"
 done
 state=busy

@@ -25,6 +25,15 @@ pub(super) fn nodes<'a>(deploy: &Deploy, world: &'a World) -> BTreeSet<&'a str> 
     .collect()
 }
 
+/// Whether a node that joins later is likely to meet a constraint.
+pub(super) fn admits_new_nodes(constraint: &Constraint) -> bool {
+    match constraint.key {
+        Attribute::Os | Attribute::Architecture => true,
+        Attribute::Role => false,
+        _ => !constraint.equal,
+    }
+}
+
 /// The value of a label of the node or its engine, or "" if there is none.
 pub(super) fn label<'a>(node: &'a Node, key: &Attribute) -> &'a str {
     let value = match key {

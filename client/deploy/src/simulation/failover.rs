@@ -80,7 +80,14 @@ fn a_switch_and_its_rollback_leave_standbys_wherever_they_are_killed() {
                 if faults.contains(&Fault::Death) {
                     let killed =
                         run(&start, Command::Up, &file, Some((number, Fault::Death))).await;
-                    assert!(!settings(&killed.state).standbys.is_empty(), "{number}: {name}");
+                    let records = killed.state.records();
+                    let port = records.services["web"].ports[0].target.to_string();
+                    let has_standby = killed.state.containers().any(|(_, standby)| {
+                        records.lists(standby)
+                            && standby.variable("PORT") == port
+                            && !standby.name.contains("-replaced-")
+                    });
+                    assert!(has_standby, "{number}: {name}");
                 }
             }
         }

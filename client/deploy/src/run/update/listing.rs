@@ -21,7 +21,10 @@ impl Update<'_> {
         &self,
         transition: Transition<'_>,
     ) -> Result<(), Failure> {
-        let listing = self.plan.during.failover.clone().map(|old| self.while_updating(old));
+        let mut listing = self.old_listing();
+        if let Some(listing) = &mut listing {
+            self.unpark_standbys(listing).await;
+        }
         self.define_and_list(&transition.only_old(), listing).await
     }
 
@@ -34,6 +37,10 @@ impl Update<'_> {
         let Some(definitions) = self.run.definitions.as_ref().filter(|_| listing.is_some()) else {
             return self.run.define(definition).await;
         };
+        // Below level 6, the agent may ignore the record in the request.
+        if self.run.prepared.history.is_none() {
+            self.list(self.empty_listing()).await?;
+        }
         // After a failure, either definition may be live.
         self.listing.replace(self.empty_listing());
         self.expect_other_write();
@@ -41,7 +48,6 @@ impl Update<'_> {
         let record =
             Deployment { failover: listing.clone(), job_versions, ..self.interim_record() };
         definitions.define_with(definition, Extra::Record(&record)).await?;
-        // An older agent ignores the record in that request.
         self.list(listing).await
     }
 
@@ -54,7 +60,12 @@ impl Update<'_> {
     /// Leaves the new standbys out of the next record, unless a switch back will replace them.
     pub(in crate::run) fn withdraw_new_standbys(&self) {
         if self.switch().is_none() && self.listing.borrow().is_some() {
-            self.listing.replace(self.empty_listing());
+            let has_switched = self.transition().is_some_and(Transition::changes_contract);
+            self.listing.replace(if has_switched {
+                self.empty_listing()
+            } else {
+                self.old_listing()
+            });
         }
     }
 
@@ -75,6 +86,10 @@ impl Update<'_> {
 
     pub(super) fn empty_listing(&self) -> Option<Failover> {
         self.plan.during.failover.clone().map(|old| Failover { standbys: Vec::new(), ..old })
+    }
+
+    fn old_listing(&self) -> Option<Failover> {
+        self.plan.during.failover.clone().map(|old| self.while_updating(old))
     }
 
     fn while_updating(&self, mut failover: Failover) -> Failover {
