@@ -25,6 +25,7 @@ use tracing::{debug, warn};
 use crate::cluster::joined::Joined;
 use crate::runtime::watches::publish;
 use crate::state::Agent;
+use crate::storage::shared_directory;
 use actions::Executor;
 use addresses::HasAddresses;
 use listing::Listing;
@@ -41,7 +42,8 @@ pub(crate) async fn run(
     let (settled, saved) = watch::channel(BTreeSet::new());
     let recreating = Box::pin(recreation::run(&agent, &joined, listings.subscribe(), settled));
     let controlling = control(agent.clone(), joined.clone(), has_addresses, exits, listings, saved);
-    tokio::try_join!(following, recreating, controlling).map(drop)
+    let emptying = shared_directory::keep_trash_empty(&joined.host.shared_directory);
+    tokio::try_join!(following, recreating, controlling, emptying).map(drop)
 }
 
 async fn control(

@@ -35,6 +35,7 @@ mod membership;
 mod rpc_server;
 
 pub use host::nss;
+pub use storage::shared_directory::path as shared_directory;
 
 /// What `overlayd teardown` needs of the Docker Engine client.
 pub mod dockerd {

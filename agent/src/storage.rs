@@ -5,4 +5,5 @@ pub(crate) mod last_addresses;
 pub(crate) mod local;
 pub(crate) mod pending_changes;
 mod reserve;
+pub(crate) mod shared_directory;
 pub(crate) mod space;

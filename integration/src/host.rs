@@ -111,6 +111,11 @@ impl Host {
         self.directory.join("data")
     }
 
+    /// The directory with the releases and the copied files of each project.
+    pub fn state_directory(&self) -> PathBuf {
+        self.directory.join("data-shared/state/overlayd").join(&self.name)
+    }
+
     /// The agent's run directory.
     pub fn run_dir(&self) -> PathBuf {
         self.directory.join("run")

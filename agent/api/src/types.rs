@@ -360,6 +360,9 @@ pub struct DockerDaemon {
     /// The IDs of its `bridge`, `host` and `none` networks, which tell it from other daemons. Empty
     /// if Docker does not run.
     pub builtin_networks: BTreeSet<String>,
+    /// The directory in which its users keep releases and copied files. Agents before 0.5.0 have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shared_directory: Option<String>,
 }
 
 /// The result of removing a node.

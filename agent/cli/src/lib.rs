@@ -25,9 +25,10 @@ use networks::{attach, forward, run};
 
 /// The order in the man page and in completions, which mixes the commands of both crates.
 const COMMAND_ORDER: &str = "\
-    agent keeper sandbox-exec sandbox-check sandbox-try forward-stdio pre-remove init join \
-    status wait events flows plan verify cluster node key network up stack image rollout logs \
-    down apply diff rm run attach detach endpoint service policy top token ipam why dashboard \
+    agent keeper sandbox-exec sandbox-check sandbox-try forward-stdio api-stdio pre-remove init \
+    join status wait events flows plan verify cluster node key network up stack image secret \
+    config rollout logs down \
+    apply diff rm run attach detach endpoint service policy top token ipam why dashboard \
     test doctor exec capture bugreport backup restore teardown install uninstall demo \
     completions man";
 
@@ -71,6 +72,9 @@ pub enum Command {
     /// Relay one connection of `overlayd service forward` over the standard streams
     #[command(hide = true)]
     ForwardStdio(forward::StdioArgs),
+    /// Serve the API over the standard streams, for `-H`
+    #[command(hide = true)]
+    ApiStdio,
     /// Warn about attached containers, for the removal scripts of packages
     #[command(hide = true)]
     PreRemove,
@@ -164,7 +168,7 @@ impl Command {
     /// # Errors
     /// The command failed. Print the error with [`report`](api::error::report).
     pub async fn run(self, connection: &ConnectionArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
-        let client = connection.client();
+        let client = api::client::Client::new(&connection.socket);
         match self {
             Self::Agent(_)
             | Self::Keeper(_)
@@ -190,6 +194,7 @@ impl Command {
             Self::Install(args) => install::install(&args, io),
             Self::Uninstall(args) => install::uninstall(&client, &args, io).await,
             Self::ForwardStdio(args) => forward::forward_stdio(&client, args).await,
+            Self::ApiStdio => forward::api_stdio(&client).await,
             Self::PreRemove => pre_remove::warn(&client, io).await,
             Self::Demo(args) => demo::run(args, io).await,
         }

@@ -47,7 +47,7 @@ pub fn list(state: &ClusterState) -> Vec<Project> {
     let placed = state.deployments.values().filter(|record| !record.nodes.is_empty());
     names.extend(placed.map(|record| &record.project));
     let saved = state.projects.values().filter(|record| !record.releases.is_empty());
-    names.extend(saved.map(|record| &record.name));
+    names.extend(saved.map(|record| &record.name).filter(|name| *name != Project::STORE));
     names.into_iter().map(|name| summary(state, name)).collect()
 }
 
@@ -57,7 +57,9 @@ pub fn list(state: &ClusterState) -> Vec<Project> {
 /// The name or the list of releases is invalid.
 pub fn update(state: &ClusterState, request: &Project) -> Result<Option<gossip::Project>, Failure> {
     let Project { name, dialect, releases } = request.clone();
-    check_project_name(&name)?;
+    if name != Project::STORE || state.level() < Level::HISTORY {
+        check_project_name(&name)?;
+    }
     let is_valid = releases.len() <= Project::MAX_RELEASES
         && releases.is_sorted_by(|older, newer| older.number < newer.number)
         && releases.iter().all(|release| is_digest(&release.digest));

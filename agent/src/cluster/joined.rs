@@ -82,6 +82,7 @@ pub(crate) struct HostAccess {
     /// The configured upstream DNS servers. Empty if the host's resolvers are used.
     pub(crate) dns_upstreams: Vec<SocketAddr>,
     pub(crate) docker_socket: PathBuf,
+    pub(crate) shared_directory: PathBuf,
     pub(crate) api_socket: PathBuf,
     pub(crate) own_ports: OwnPorts,
 }

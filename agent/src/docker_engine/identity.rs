@@ -12,10 +12,12 @@ use bollard::query_parameters::ListNetworksOptions;
 use codes::ErrorCode;
 use requests::names::find_node;
 use tokio::time::timeout;
+use tracing::warn;
 
 use super::{connect, is_up};
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{Call, is_unknown_call};
+use crate::storage::shared_directory;
 
 /// Asks a node for [`identify`].
 pub(crate) const IDENTIFY: Call<(), DockerDaemon> =
@@ -49,7 +51,7 @@ pub(crate) async fn identify_on(joined: &Joined, name: &str) -> Result<DockerDae
 pub(crate) async fn identify(joined: &Joined) -> Result<DockerDaemon, Failure> {
     let socket = &joined.host.docker_socket;
     if !is_up(socket) {
-        return Ok(DockerDaemon { builtin_networks: BTreeSet::new() });
+        return Ok(DockerDaemon { builtin_networks: BTreeSet::new(), shared_directory: None });
     }
     let filters = Some([("type".to_owned(), vec!["builtin".to_owned()])].into());
     let listed =
@@ -59,5 +61,14 @@ pub(crate) async fn identify(joined: &Joined) -> Result<DockerDaemon, Failure> {
             .hint("check that docker network ls works on that host"));
     };
     let builtin_networks = networks.into_iter().filter_map(|network| network.id).collect();
-    Ok(DockerDaemon { builtin_networks })
+    Ok(DockerDaemon { builtin_networks, shared_directory: offer_shared_directory(joined) })
+}
+
+fn offer_shared_directory(joined: &Joined) -> Option<String> {
+    let directory = std::path::absolute(&joined.host.shared_directory).ok()?;
+    if let Err(error) = shared_directory::prepare(&directory, &joined.host.docker_socket) {
+        warn!(path = %directory.display(), %error, "cannot share releases between users");
+        return None;
+    }
+    directory.to_str().map(str::to_owned)
 }

@@ -135,6 +135,7 @@ async fn start(
             local: agent.local.watch(),
             dns_upstreams: agent.config.dns.upstreams.clone(),
             docker_socket: agent.config.docker.socket.clone(),
+            shared_directory: crate::shared_directory(&agent.config.data_dir),
             api_socket: agent.config.api_socket(),
             own_ports: OwnPorts::new(&agent.config),
         },

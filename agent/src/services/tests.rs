@@ -121,6 +121,7 @@ impl Member {
                 local: watch::Sender::default().subscribe(),
                 dns_upstreams: Vec::new(),
                 docker_socket: dir.path().join("docker.sock"),
+                shared_directory: dir.path().join("shared"),
                 api_socket: dir.path().join("api.sock"),
                 own_ports: Default::default(),
             },

@@ -1,6 +1,7 @@
 //! The commands that run on any machine, and their dispatch.
 
 use clap::Subcommand;
+use deploy::ObjectKind;
 
 use crate::cluster::{key, node, settings, token};
 use crate::completions;
@@ -9,10 +10,10 @@ use crate::diagnostics::{connectivity, dashboard, events, flows, reconcile, stat
 use crate::help::man;
 use crate::networks::{endpoint, ipam, network, policy};
 use crate::services::apply::containers;
-use crate::services::{apply, image, service, stack, top};
+use crate::services::{apply, image, secrets, service, stack, top};
 use crate::terminal::output::Io;
 
-/// The exit code of `service exec` for a failure of overlayd itself, as with `docker run`.
+/// The exit code of `service exec` and `run` for a failure of overlayd itself, as with `docker run`.
 const EXEC_FAILED: u8 = 125;
 
 /// A command that both binaries have.
@@ -62,6 +63,12 @@ pub enum Command {
     /// Remove the unused images of deployments
     #[command(subcommand)]
     Image(image::ImageCommand),
+    /// Manage the secrets that stacks declare as external
+    #[command(subcommand)]
+    Secret(secrets::StoreCommand),
+    /// Manage the configs that stacks declare as external
+    #[command(subcommand)]
+    Config(secrets::StoreCommand),
     /// Print the logs of a stack's containers on all hosts
     ///
     /// Each line starts with its host. With --project, no Compose file is read.
@@ -117,7 +124,9 @@ impl Command {
     /// The exit code for a failure of overlayd itself.
     pub fn failure_code(&self) -> u8 {
         match self {
-            Self::Service(service::ServiceCommand::Exec(_)) => EXEC_FAILED,
+            Self::Service(service::ServiceCommand::Exec(_) | service::ServiceCommand::Run(_)) => {
+                EXEC_FAILED
+            }
             // `diff` fails with 2, because its exit code 1 means that there are differences.
             Self::Diff(_) => 2,
             _ => 1,
@@ -135,7 +144,7 @@ impl Command {
         definition: fn() -> clap::Command,
         io: &mut Io<'_>,
     ) -> anyhow::Result<u8> {
-        let client = connection.client();
+        let client = connection.client().await?;
         if let Some(remote) = &connection.remote {
             remote.announce(&client, io).await?;
         }
@@ -153,6 +162,8 @@ impl Command {
             Self::Up(args) => containers::up(&client, args, io).await,
             Self::Stack(args) => Box::pin(stack::run(&client, args, io)).await,
             Self::Image(command) => image::run(&client, command, io).await,
+            Self::Secret(command) => secrets::run(&client, ObjectKind::Secret, command, io).await,
+            Self::Config(command) => secrets::run(&client, ObjectKind::Config, command, io).await,
             Self::Logs(args) => apply::logs::for_project(&client, args, io).await,
             Self::Down(args) => containers::down(&client, args, io).await,
             Self::Apply(args) => apply::apply(&client, args, io).await,

@@ -4,6 +4,7 @@
 //! line up to the cursor. It prints the names for the last word, or exits with 1 if that is no name.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use api::client::Client;
@@ -47,7 +48,8 @@ struct Position {
     subject: Subject,
     /// What follows the name: `=` in `NODE=DESTINATION`.
     suffix: &'static str,
-    client: Client,
+    socket: PathBuf,
+    remote: Option<Selection>,
 }
 
 pub(crate) async fn run(
@@ -64,11 +66,18 @@ pub(crate) async fn run(
         (true, Some(equals)) => word.split_at(equals + 1),
         _ => return Ok(1),
     };
-    let Some(Position { subject, suffix, client }) = locate(command, before, flag) else {
+    let Some(Position { subject, suffix, socket, remote }) = locate(command, before, flag) else {
         return Ok(1);
     };
-    let limit = if client.remote().is_some() { REMOTE_TIMEOUT } else { TIMEOUT };
-    let found = tokio::time::timeout(limit, names(&client, subject, typed)).await;
+    let limit = if remote.is_some() { REMOTE_TIMEOUT } else { TIMEOUT };
+    let lookup = async {
+        let client = match remote {
+            Some(remote) => remote.client(&socket).await?,
+            None => Client::new(socket),
+        };
+        names(&client, subject, typed).await
+    };
+    let found = tokio::time::timeout(limit, lookup).await;
     // The other shells complete only the part after `=`.
     let flag = if args.shell == Shell::Zsh { flag } else { "" };
     for name in found.into_iter().flatten().flatten() {
@@ -138,12 +147,8 @@ fn locate(command: Command, before: &[String], flag: &str) -> Option<Position> {
         }
         subject => subject,
     };
-    let socket = last_value(&all, "socket")?;
-    let client = match Selection::from_matches(&all).ok()? {
-        Some(remote) => remote.manager.client(socket),
-        None => Client::new(socket),
-    };
-    Some(Position { subject, suffix, client })
+    let socket = last_value(&all, "socket")?.into();
+    Some(Position { subject, suffix, socket, remote: Selection::from_matches(&all).ok()? })
 }
 
 /// Makes every argument accept any text.
@@ -214,6 +219,6 @@ mod tests {
     #[test]
     fn socket_and_suffix_come_from_the_command_line() {
         let position = after("up --socket /x --ssh-host").expect("a node");
-        assert_eq!((position.suffix, position.client.socket()), ("=", "/x".as_ref()));
+        assert_eq!((position.suffix, position.socket.as_path()), ("=", "/x".as_ref()));
     }
 }

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use api::client::Client;
+use api::error::Failure;
 
 use crate::remote::{HOST_ID, Selection};
 
@@ -21,7 +22,8 @@ pub struct ConnectionArgs {
         value_name = "PATH"
     )]
     pub socket: PathBuf,
-    /// Manager to use over SSH instead of the local agent: `ssh://[USER@]HOST[:PORT]`
+    /// Manager to use over SSH instead of the local agent: `ssh://[USER@]HOST[:PORT]`, or several
+    /// with commas
     #[arg(
         id = HOST_ID,
         short = 'H',
@@ -39,11 +41,11 @@ pub struct ConnectionArgs {
 }
 
 impl ConnectionArgs {
-    /// The API client for a command of either binary.
-    pub fn client(&self) -> Client {
+    /// The API client of the agent that the flags select.
+    pub(crate) async fn client(&self) -> Result<Client, Failure> {
         match &self.remote {
-            Some(remote) => remote.manager.client(&self.socket),
-            None => Client::new(&self.socket),
+            Some(remote) => remote.client(&self.socket).await,
+            None => Ok(Client::new(&self.socket)),
         }
     }
 }

@@ -1,10 +1,10 @@
 //! `-H`: which commands take it, and what they say before they change a cluster.
 
 use std::ffi::OsStr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use api::client::Client;
-use api::error::told;
+use api::error::{Failure, told};
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use deploy::{Manager, SshUrl};
@@ -15,10 +15,11 @@ use crate::terminal::output::Io;
 /// The ID of `-H`. `demo exec` has an argument `host`.
 pub(crate) const HOST_ID: &str = "remote_host";
 
-/// The manager that a command line selects.
+/// The managers that a command line selects.
 #[derive(Debug)]
 pub(crate) struct Selection {
-    pub(crate) manager: Manager,
+    urls: Vec<SshUrl>,
+    ssh_config: Option<PathBuf>,
     changes_cluster: bool,
 }
 
@@ -51,6 +52,7 @@ impl Selection {
             path.push(name);
             matches = inner;
         }
+        let is_founding = matches!(matches.try_get_one("init"), Ok(Some(true)));
         let changes_cluster = match scope(&path) {
             Scope::Offline => return Ok(None),
             Scope::Helper(_) if !is_flag => return Ok(None),
@@ -64,26 +66,38 @@ impl Selection {
             }
             Scope::ReadsCluster => false,
             // `node add --init` has no cluster to name yet.
-            Scope::ChangesCluster => !matches!(matches.try_get_one("init"), Ok(Some(true))),
+            Scope::ChangesCluster => !is_founding,
         };
         // The value is not repeated, because it may contain a password.
-        let url = host.to_string_lossy().parse::<SshUrl>();
-        let url = url.map_err(|reason| format!("invalid value for {source}: {reason}\n"))?;
+        let urls: Result<Vec<SshUrl>, _> =
+            host.to_string_lossy().split(',').map(|url| url.trim().parse()).collect();
+        let mut urls = urls.map_err(|reason| format!("invalid value for {source}: {reason}\n"))?;
+        // These work while no manager responds.
+        if is_founding || path == ["stack", "config"] {
+            urls.truncate(1);
+        }
         let config = raw_value(matches, "ssh_config").map(OsStr::to_owned);
         let config = config.or_else(|| std::env::var_os("OVERLAYD_SSH_CONFIG"));
         let config = config.filter(|file| !file.is_empty()).map(PathBuf::from);
-        Ok(Some(Self { manager: Manager::new(url, config), changes_cluster }))
+        Ok(Some(Self { urls, ssh_config: config, changes_cluster }))
+    }
+
+    /// The API client of the first manager that responds.
+    pub(crate) async fn client(&self, socket: &Path) -> Result<Client, Failure> {
+        let candidates =
+            self.urls.iter().map(|url| Manager::new(url.clone(), self.ssh_config.clone()));
+        Ok(Manager::choose(candidates.collect(), socket).await?.client(socket))
     }
 
     /// Names the cluster, if the command changes it.
     pub(crate) async fn announce(&self, client: &Client, io: &mut Io<'_>) -> anyhow::Result<()> {
-        if !self.changes_cluster {
+        let Some(manager) = Manager::for_client(client).filter(|_| self.changes_cluster) else {
             return Ok(());
-        }
+        };
         let status = client.status().await?;
         // The command itself reports a host that is in no cluster.
         if let Some((cluster, node)) = status.cluster.zip(status.node) {
-            let (cluster, node, url) = (told(&cluster.name), told(&node.name), self.manager.url());
+            let (cluster, node, url) = (told(&cluster.name), told(&node.name), manager.url());
             io.explain(&format!("Cluster {cluster}, through {node} ({url})\n"))?;
         }
         Ok(())
@@ -100,7 +114,7 @@ fn scope(path: &[&str]) -> Scope {
     if let Some(host_only) = path.first().and_then(|name| host_only::find(name)) {
         return match path[0] {
             "agent" | "keeper" | "sandbox-exec" | "sandbox-check" | "sandbox-try"
-            | "forward-stdio" | "pre-remove" => Scope::Helper(host_only),
+            | "forward-stdio" | "api-stdio" | "pre-remove" => Scope::Helper(host_only),
             _ => Scope::Local(host_only),
         };
     }

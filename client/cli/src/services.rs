@@ -7,6 +7,7 @@ pub(crate) mod image;
 mod listings;
 pub(crate) mod lookup;
 mod restart;
+pub(crate) mod secrets;
 pub(crate) mod service;
 pub(crate) mod stack;
 pub(crate) mod top;

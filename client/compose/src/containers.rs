@@ -40,6 +40,8 @@ pub struct Startup {
     pub environments: BTreeMap<String, Environment>,
     /// The errors that concern only `overlayd up` and `rollout`.
     pub deploy_errors: Vec<Diagnostic>,
+    /// The external secrets and configs that the secrets directory lacks. Each has such an error.
+    pub missing_externals: Vec<super::MissingExternal>,
     /// The rules by which the files were read.
     pub dialect: Dialect,
     /// The merged and interpolated files.

@@ -13,6 +13,9 @@ use super::{merge, print, profiles};
 /// The key of a service that holds [`Document::stack_name`].
 pub(super) const STACK_NAME: &str = "x-stack-name";
 
+/// The key of a service that holds [`Document::awaited`].
+pub(super) const AWAITS: &str = "x-awaits";
+
 /// The merged and interpolated files. Its serialized form is part of saved releases. It may contain
 /// secrets, so `Debug` omits it.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,6 +73,18 @@ impl Document {
     /// The name that a service's Swarm stack was given. Unlike the project's, it keeps upper case.
     pub fn stack_name(&self, service: &str) -> Option<&str> {
         self.0.map("services")?.map(service)?.text(STACK_NAME)
+    }
+
+    /// The `depends_on` of a Swarm service that may be a job, or names one.
+    pub fn awaited(&self, service: &str) -> impl Iterator<Item = &str> + use<'_> {
+        let names = self.0.map("services").and_then(|services| services.map(service)?.text(AWAITS));
+        names.unwrap_or_default().split_whitespace()
+    }
+
+    /// Replaces an entry of `secrets` or `configs` with one that has a `file`.
+    pub(super) fn set_file(&mut self, section: &str, key: &str, file: String) {
+        let entry = Members(vec![("file".to_owned(), Tree::Quoted(file))]);
+        self.0.map_mut(section).set(key, Tree::Map(entry));
     }
 
     /// Sets the number of a service's replicas. A new `deploy` section would change the default

@@ -35,7 +35,7 @@ pub trait Loader {
     /// Checks that an absolute path is a readable file, which need not be text.
     ///
     /// # Errors
-    /// It is not.
+    /// It is not. `NotFound` means that its directory exists, and has no such entry.
     fn probe(&self, _path: &Path) -> io::Result<()> {
         Err(ErrorKind::NotFound.into())
     }

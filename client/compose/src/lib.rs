@@ -69,6 +69,7 @@ pub use diagnostic::{Diagnostic, Place, Severity};
 pub use document::Document;
 pub use duration::parse as parse_duration;
 pub use env_file::{EnvFile, Environment, check_env_files};
+pub use external_files::MissingExternal;
 pub use files::{FileKind, Loader, clean_path};
 pub use interpolate::Interpolation;
 pub use lifecycle::Lifecycle;
@@ -255,10 +256,11 @@ fn read_stack(request: &Request, files: &mut Files<'_>) -> Option<Stack> {
         }
     };
     let profiles = profiles::active(&request.profiles, &variables);
-    let missing =
+    let (errors, missing) =
         external_files::resolve(&mut root, &profiles, request.secrets_dir.as_deref(), files);
     let mut stack = model(project, root.map()?, &variables, request, files.findings)?;
-    stack.startup.deploy_errors.extend(missing);
+    stack.startup.deploy_errors.extend(errors);
+    stack.startup.missing_externals = missing;
     stack.startup.proxies.readers = proxies::readers(root.map()?, &profiles, &variables, files);
     stack.startup.environments = env_file::list(root.map()?, &profiles, &variables, files);
     stack.startup.document = Document::new(root, &profiles);

@@ -1,8 +1,10 @@
 //! A host of the cluster, on which one project is changed with `docker` and Docker Compose.
 
+pub(crate) mod api_stdio;
 mod api_tunnel;
 pub(crate) mod containers;
 pub(crate) mod docker_error;
+mod greeting;
 mod inspect;
 mod job_keys;
 pub(crate) mod lease;
@@ -17,6 +19,7 @@ pub(crate) mod logs;
 pub(crate) mod manager;
 mod master;
 pub(crate) mod mounts;
+pub(crate) mod one_off;
 pub(crate) mod operation;
 #[cfg(test)]
 mod operation_tests;
@@ -28,6 +31,7 @@ pub(crate) mod route;
 pub(crate) mod script;
 pub(crate) mod shell;
 pub(crate) mod ssh_config;
+mod state;
 mod stored_image;
 mod system;
 pub(crate) mod tunnel;
@@ -72,12 +76,13 @@ pub(crate) struct Host {
     /// The command that runs Compose. Scripts split it into words.
     compose: String,
     facts: Facts,
+    shared: OnceCell<state::SharedState>,
     pub(crate) lock_prefix: String,
     lock: OnceCell<Lease>,
 }
 
 /// What the preflight check learns about a host and its user.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Facts {
     /// Whether scripts run as root, which can give copied files their owners.
     is_root: bool,
@@ -112,6 +117,7 @@ impl Host {
             project: project.to_owned(),
             lock_prefix: api::compose::lock_prefix(&node.id, project),
             lock: OnceCell::new(),
+            shared: OnceCell::new(),
         })
     }
 
@@ -195,16 +201,21 @@ impl Host {
         }
     }
 
-    /// Returns a path in the project's directory. Hosts may share a home directory, so the path
-    /// includes the node.
-    fn state_path(&self, path: &str) -> String {
-        format!("{}/{}/{path}", self.state_directory(), self.project)
-    }
-
-    /// Returns the parent of all projects' directories.
-    pub(crate) fn state_directory(&self) -> String {
-        let (home, node) = (self.facts.home.trim_end_matches('/'), self.name.replace('/', "_"));
-        format!("{home}/.local/state/overlayd/{node}")
+    /// The same connection for another project, without a lock.
+    pub(crate) fn for_project(&self, node: &Node, project: &str) -> Self {
+        Self {
+            name: self.name.clone(),
+            is_manager: self.is_manager,
+            shell: self.shell.clone(),
+            receiving: Mutex::default(),
+            scaling: Mutex::default(),
+            project: project.to_owned(),
+            compose: self.compose.clone(),
+            facts: self.facts.clone(),
+            shared: self.shared.clone(),
+            lock_prefix: api::compose::lock_prefix(&node.id, project),
+            lock: OnceCell::default(),
+        }
     }
 
     /// Whether the host was reached at its advertised address from outside of the cluster.
@@ -276,6 +287,7 @@ impl Host {
             facts: Facts { is_root: false, user, hostname, architecture, home },
             lock_prefix: String::new(),
             lock: OnceCell::new(),
+            shared: OnceCell::new(),
         }
     }
 }

@@ -17,6 +17,7 @@ mod migration;
 pub(crate) mod mounts;
 mod observed;
 mod occupancy;
+pub(crate) mod one_off;
 mod order;
 mod orphans;
 mod placement;

@@ -5,6 +5,7 @@ mod changes;
 mod eviction;
 mod format;
 pub(crate) mod network_settings;
+pub(crate) mod objects;
 mod partial;
 mod replay;
 pub(crate) mod runs;

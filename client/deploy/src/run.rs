@@ -1,5 +1,6 @@
 //! The commands. Everything runs on one task, so concurrent steps share their state in cells.
 
+mod awaited_jobs;
 pub(crate) mod capacity;
 mod checkout;
 mod checks;
@@ -14,6 +15,7 @@ pub(crate) mod exec;
 pub(crate) mod fleet;
 mod follow;
 pub(crate) mod forward;
+pub(crate) mod hand_over;
 pub(crate) mod history;
 mod images;
 pub(crate) mod input;
@@ -21,8 +23,10 @@ mod jobs;
 pub(crate) mod journal;
 mod later_files;
 mod limits;
+mod logins;
 pub(crate) mod logs;
 mod omissions;
+pub(crate) mod one_off;
 mod preflight;
 pub(crate) mod prepare;
 pub(crate) mod prune;
@@ -32,6 +36,7 @@ mod replica;
 pub(crate) mod restart;
 mod rollback;
 mod saving;
+pub(crate) mod secrets;
 pub(crate) mod status;
 pub(crate) mod storage;
 mod store;

@@ -150,7 +150,7 @@ volumes: {data: {}}
 secrets: {password: {file: password}}
 YAML
     overlayd h1 stack deploy --resolve-image never --skip-host h2 -c stack.yml deployed
-    install -m 644 .local/state/overlayd/h1/deployed/releases/* "$output.release"
+    install -m 644 "$(find . -path '*/h1/deployed/releases/[!.]*' -print -quit)" "$output.release"
 fi
 
 for host in h1 h2; do overlayd "$host" wait --converged; done

@@ -243,6 +243,9 @@ pub struct Project {
 impl Project {
     /// The most releases that a project keeps.
     pub const MAX_RELEASES: usize = 3;
+    /// The name of the unlisted project whose release has the secrets and configs. It needs protocol
+    /// level 6.
+    pub const STORE: &str = ".store";
 }
 
 /// The rules by which a project's files are read and deployed.

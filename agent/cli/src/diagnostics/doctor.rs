@@ -2,6 +2,7 @@
 //! without an agent.
 
 mod check;
+mod engine;
 mod neighbours;
 mod traffic;
 mod usage;
@@ -103,6 +104,7 @@ pub(crate) async fn doctor(
     }
     checks.extend(traffic::conntrack(&config.run_dir, &usage).await);
     checks.extend(neighbours::checks(usage.neighbours, neighbour_limits()));
+    checks.extend(engine::checks(&sockets, Path::new("/snap/bin/docker").exists()));
     checks.push(group(&fs::read_to_string("/etc/group").unwrap_or_default()));
     io.answer(&render(&checks))?;
     Ok(checks.iter().any(|check| check.outcome == Outcome::Bad).into())

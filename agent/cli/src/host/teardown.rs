@@ -66,6 +66,14 @@ pub(crate) async fn teardown(args: TeardownArgs, io: &mut Io<'_>) -> anyhow::Res
             .with_context(|| format!("cannot empty {}", config.data_dir.display()))?;
         remove_files(&config.data_dir, &DATA_FILES)?;
         io.explain(&format!("Deleted the node identity in {}.\n", config.data_dir.display()))?;
+        let shared = agent::shared_directory(&config.data_dir);
+        if shared.exists() {
+            io.explain(&format!(
+                "{} stays. It may have saved releases and secrets, and the files and data that \
+                 containers mount. Delete it once you need none of them.\n",
+                shared.display()
+            ))?;
+        }
         let recovery = config.data_dir.join("recovery.key");
         if recovery.exists() {
             io.explain(&format!(

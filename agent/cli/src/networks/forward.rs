@@ -1,4 +1,4 @@
-//! `overlayd forward-stdio`: the host's end of `overlayd service forward`.
+//! `overlayd forward-stdio` and `api-stdio`: the host's ends of `service forward` and of `-H`.
 
 use std::io::{stdin, stdout};
 use std::os::fd::{AsFd, OwnedFd};
@@ -18,12 +18,23 @@ pub struct StdioArgs {
 /// Serves one connection of a `service forward` on another host.
 pub(crate) async fn forward_stdio(client: &Client, args: StdioArgs) -> anyhow::Result<u8> {
     let server = client.connect(&args.endpoint, args.port).await?;
-    // Unchecked, because sshd provides either pipes or sockets.
-    let incoming = pipe::Receiver::from_owned_fd_unchecked(nonblocking(stdin())?)?;
-    let mut outgoing = pipe::Sender::from_owned_fd_unchecked(nonblocking(stdout())?)?;
+    let (incoming, mut outgoing) = standard_streams()?;
     // The client or the server may reset its connection.
     let _ = deploy::relay(server, incoming, &mut outgoing).await;
     Ok(0)
+}
+
+/// Serves the API to a client whose SSH server forwards no sockets.
+pub(crate) async fn api_stdio(client: &Client) -> anyhow::Result<u8> {
+    let (incoming, outgoing) = standard_streams()?;
+    deploy::serve_api(client.socket(), incoming, outgoing).await?;
+    Ok(0)
+}
+
+/// They are unchecked, because sshd provides either pipes or sockets.
+fn standard_streams() -> std::io::Result<(pipe::Receiver, pipe::Sender)> {
+    let incoming = pipe::Receiver::from_owned_fd_unchecked(nonblocking(stdin())?)?;
+    Ok((incoming, pipe::Sender::from_owned_fd_unchecked(nonblocking(stdout())?)?))
 }
 
 fn nonblocking(stream: impl AsFd) -> std::io::Result<OwnedFd> {

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use api::client::Client;
+use api::client::{Client, ClientError};
 use api::error::Failure;
 use api::types::{
     ApproveRequest, DrainRequest, Node, NodeLabelsRequest, PendingJoin, PromoteRequest, RemovedNode,
@@ -13,6 +13,7 @@ use super::node_data::NodeData;
 use super::node_lookup::find;
 use super::provision::{self, AddArgs, UpgradeArgs};
 use super::recovery;
+use crate::services::hosts::{SshArgs, printer};
 use crate::services::stack::drain;
 use crate::services::stack::flags::RunArgs;
 use crate::terminal::output::{
@@ -121,15 +122,18 @@ pub enum NodeCommand {
     },
     /// Permanently demote a manager to worker
     ///
-    /// Its workloads keep running. Join tokens that it created become invalid.
+    /// Its workloads keep running. Join tokens that it created become invalid. Its saved releases
+    /// and secrets are deleted over SSH, once another manager has a verified copy.
     Demote {
         /// Node name or ID prefix
         node: String,
         #[command(flatten)]
+        ssh: SshArgs,
+        #[command(flatten)]
         format: ShowFormat,
     },
     /// Permanently remove this node from its cluster
-    Leave,
+    Leave(SshArgs),
     /// Allow cluster changes after a boot when no other member is reachable
     ///
     /// Use this only if the node's disk is not a backup, snapshot or copy.
@@ -143,6 +147,8 @@ pub enum NodeCommand {
         /// Remove the node even if it was seen in the last minute
         #[arg(short, long)]
         force: bool,
+        #[command(flatten)]
+        ssh: SshArgs,
         #[command(flatten)]
         format: ShowFormat,
     },
@@ -202,15 +208,18 @@ pub(crate) async fn run(
             let node = client.promote(&node, &request).await?;
             format.print(&node, role, io)
         }
-        NodeCommand::Demote { node, format } => {
-            let node = client.demote(&node).await?;
+        NodeCommand::Demote { node, ssh, format } => {
+            // For a worker, this finishes an earlier demotion.
+            let former = member(client, &node).await;
+            let node = hand_over(client, former.as_ref(), ssh, client.demote(&node), io).await?;
             format.print(&node, role, io)
         }
-        NodeCommand::Leave => {
+        NodeCommand::Leave(ssh) => {
             // A node that was removed may be unable to list the members, and must still leave.
             let nodes = client.nodes().await.unwrap_or_default();
             let data = NodeData::read(client).await;
-            client.leave().await?;
+            let manager = nodes.iter().find(|node| node.this && node.is_manager());
+            hand_over(client, manager, ssh, client.leave(), io).await?;
             if let Some(this) = nodes.iter().find(|node| node.this) {
                 io.explain(&data.warnings(&this.name))?;
             }
@@ -227,13 +236,40 @@ pub(crate) async fn run(
             io.explain("Discarded this machine's identity; the other machine keeps it. Restart overlayd there, then join this machine as a new node.\n")?;
             Ok(0)
         }
-        NodeCommand::Rm { node, force, format } => {
+        NodeCommand::Rm { node, force, ssh, format } => {
             let data = NodeData::read(client).await;
-            let removed = client.remove_node(&node, force).await?;
+            let manager = member(client, &node).await.filter(Node::is_manager);
+            let removed =
+                hand_over(client, manager.as_ref(), ssh, client.remove_node(&node, force), io)
+                    .await?;
             io.explain(&data.warnings(&removed.node.name))?;
             format.print(&removed, removal, io)
         }
     }
+}
+
+/// The change that follows reports an unknown node or an unreachable agent itself.
+async fn member(client: &Client, name: &str) -> Option<Node> {
+    find(&client.nodes().await.ok()?, name).ok().cloned()
+}
+
+/// Runs the `change` after which `node` is no manager.
+async fn hand_over<T>(
+    client: &Client,
+    node: Option<&Node>,
+    ssh: SshArgs,
+    change: impl Future<Output = Result<T, ClientError>>,
+    io: &mut Io<'_>,
+) -> Result<T, ClientError> {
+    let print = printer(io, || ());
+    Box::pin(deploy::hand_over(
+        client,
+        node,
+        &ssh.into_options(client),
+        deploy::Output(&print),
+        change,
+    ))
+    .await
 }
 
 /// Reads the recovery key from a file.

@@ -8,7 +8,10 @@ use clap::Command;
 /// The headings of `overlayd --help`, each with its commands, in display order.
 pub const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     ("Common commands", &["init", "join", "status", "network", "up", "service", "run", "demo"]),
-    ("Stacks", &["stack", "logs", "down", "image", "rollout", "apply", "diff", "rm"]),
+    (
+        "Stacks",
+        &["stack", "logs", "down", "secret", "config", "image", "rollout", "apply", "diff", "rm"],
+    ),
     ("Workloads and policies", &["endpoint", "attach", "detach", "policy"]),
     ("Cluster administration", &["node", "token", "cluster", "key", "backup", "restore", "wait"]),
     ("Diagnostics", &["why", "doctor", "test", "events", "flows", "top", "ipam", "plan", "verify"]),

@@ -1,13 +1,13 @@
-//! `overlayd service exec` and `service forward`: reach a replica on any host.
+//! `overlayd service exec`, `forward` and `run`: reach a replica, or a new container, on any host.
 
 use std::io::{IsTerminal as _, stdin, stdout};
 use std::num::NonZeroU16;
 
 use api::client::Client;
 use api::error::Failure;
-use deploy::{ExecOptions, Output, Target};
+use deploy::{ExecOptions, OneOffOptions, Output, Target};
 
-use super::hosts::{SshArgs, printer};
+use super::hosts::{SshArgs, printer, require_manager};
 use super::lookup::{StackService, resolve_service};
 use crate::terminal::output::Io;
 
@@ -40,6 +40,36 @@ pub struct ExecArgs {
     command: Vec<String>,
 }
 
+/// Arguments of `overlayd service run`.
+#[derive(Debug, clap::Args)]
+pub struct OneOffArgs {
+    /// Service name, full name (PROJECT_NAME) or ID
+    service: String,
+    /// Run on this node [default: one that has the data, or else a replica]
+    #[arg(long)]
+    node: Option<String>,
+    /// Image to run [default: that of the current release]
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    image: Option<String>,
+    /// Also mount the volumes and host paths that a replica writes to
+    #[arg(long)]
+    volumes: bool,
+    /// User in the container, as NAME or UID[:GID] [default: the service's]
+    #[arg(short, long)]
+    user: Option<String>,
+    /// Do not give the command a terminal
+    #[arg(short = 'T', long)]
+    no_tty: bool,
+    /// Send your registry credentials to the host for its pull; they are not stored
+    #[arg(long)]
+    with_registry_auth: bool,
+    #[command(flatten)]
+    ssh: SshArgs,
+    /// Arguments that replace the service's `command`
+    #[arg(trailing_var_arg = true, value_name = "CMD")]
+    command: Vec<String>,
+}
+
 /// Arguments of `overlayd service forward`.
 #[derive(Debug, clap::Args)]
 pub struct ForwardArgs {
@@ -63,6 +93,21 @@ pub(crate) async fn exec(client: &Client, args: ExecArgs, io: &mut Io<'_>) -> an
     let (target, options) =
         (target.resolve(client).await?, ExecOptions { command, user, terminal });
     Ok(Box::pin(deploy::exec(client, &target, &options, Output(&printer(io, || ())))).await?)
+}
+
+pub(crate) async fn run(client: &Client, args: OneOffArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+    require_manager(client, "service run").await?;
+    let target = TargetArgs { service: args.service, node: args.node, ssh: args.ssh };
+    let target = target.resolve(client).await?;
+    let options = OneOffOptions {
+        command: args.command,
+        image: args.image,
+        user: args.user,
+        with_volumes: args.volumes,
+        registry_auth: args.with_registry_auth,
+        terminal: !args.no_tty && stdin().is_terminal() && stdout().is_terminal(),
+    };
+    Ok(deploy::run_one_off(client, &target, &options, Output(&printer(io, || ()))).await?)
 }
 
 pub(crate) async fn forward(

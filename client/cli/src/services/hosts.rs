@@ -13,7 +13,7 @@ use crate::terminal::output::Io;
 
 /// How to reach the other hosts.
 #[derive(Debug, clap::Args)]
-pub(crate) struct SshArgs {
+pub struct SshArgs {
     /// User on the other hosts, who must be allowed to run `docker` [default: as for `ssh`]
     #[arg(long, value_name = "USER", env = "OVERLAYD_SSH_USER", hide_env_values = true)]
     ssh_user: Option<String>,

@@ -56,6 +56,12 @@ pub enum ServiceCommand {
     /// Runs `docker exec` over SSH. The command reads standard input, and gets a terminal if both
     /// input and output are one. Exits with the command's exit code, or with 125 if overlayd fails.
     Exec(access::ExecArgs),
+    /// Run a command or a job in a new container, which is removed afterwards
+    ///
+    /// The container has the settings, secrets, networks and restrictions of the service's current
+    /// release, and gets no traffic. The command reads standard input, and gets a terminal if both
+    /// input and output are one. Exits with the command's exit code, or with 125 if overlayd fails.
+    Run(access::OneOffArgs),
     /// Forward a port of 127.0.0.1 to a replica, on any host
     ///
     /// Prints the local address, and runs until Ctrl-C. The service needs no published port, and
@@ -117,6 +123,7 @@ pub(crate) async fn run(
         ServiceCommand::Scale(args) => Box::pin(releases::scale(client, args, io)).await,
         ServiceCommand::Update(args) => Box::pin(releases::update(client, args, io)).await,
         ServiceCommand::Exec(args) => access::exec(client, args, io).await,
+        ServiceCommand::Run(args) => access::run(client, args, io).await,
         ServiceCommand::Forward(args) => access::forward(client, args, io).await,
         ServiceCommand::Rm { services } => {
             for service in services {

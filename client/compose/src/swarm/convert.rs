@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::{networks, storage};
 use crate::advice::USE_UP;
 use crate::diagnostic::Findings;
-use crate::document::STACK_NAME;
+use crate::document::{AWAITS, STACK_NAME};
 use crate::merge::{child, fingerprint, remove_repeats, take, values};
 use crate::model::Stack;
 use crate::node::{Entry, Node, Value};
@@ -20,7 +20,7 @@ const IGNORED: [(&str, &str); 21] = [
     ("cgroupns_mode", "remove it; the daemon's `default-cgroupns-mode` applies"),
     ("container_name", "for another DNS name, set `aliases` under the service's network"),
     ("credential_spec", "remove it; it applies only on Windows"),
-    ("depends_on", "services start in any order, so each must retry its connections"),
+    ("depends_on", "only a job is awaited, so a service must retry its other connections"),
     ("devices", USE_UP),
     ("domainname", USE_UP),
     ("expose", USE_NAMES),
@@ -41,7 +41,11 @@ const IGNORED: [(&str, &str); 21] = [
 /// Rewrites the file of the stack named `stack`.
 pub(super) fn document(root: &mut Node, stack: &str, findings: &mut Findings) {
     root.retain(|entry| entry.key != "version" && !entry.key.starts_with("x-"));
+    let services = root.get("services").into_iter().flat_map(Node::entries);
+    let jobs =
+        services.filter(|entry| may_be_job(&entry.node)).map(|entry| entry.key.clone()).collect();
     for entry in child(root, "services").into_iter().flat_map(Node::entries_mut) {
+        keep_awaited(&mut entry.node, &jobs);
         service(entry, findings);
         entry.node.set_text(STACK_NAME, stack);
     }
@@ -59,6 +63,28 @@ pub(crate) fn report_sockets(stack: &Stack, findings: &mut Findings) {
         findings
             .notice(&mount.place, format!("service `{key}` mounts Docker's socket, where Swarm's API does not show overlayd's services, tasks or nodes"))
             .hint("a program that manages Swarm, such as Portainer's agent, will not work; one that needs only its host's containers will");
+    }
+}
+
+fn may_be_job(service: &Node) -> bool {
+    let deploy = service.get("deploy");
+    let condition = deploy.and_then(|deploy| deploy.get("restart_policy")?.word("condition"));
+    let policy = condition.or(service.word("restart")).unwrap_or_default();
+    deploy.and_then(|deploy| deploy.word("mode")).is_some_and(|mode| mode.ends_with("-job"))
+        || (policy == "none" || policy.starts_with("on-failure")) && service.get("ports").is_none()
+}
+
+/// Keeps a `depends_on` that belongs to a job, or names one, in a key that changes no container.
+fn keep_awaited(service: &mut Node, jobs: &BTreeSet<String>) {
+    let listed =
+        service.get("depends_on").into_iter().flat_map(Node::items).filter_map(Node::scalar);
+    let listed = Vec::from_iter(listed.map(str::to_owned));
+    let names_job = listed.iter().any(|name| jobs.contains(name));
+    if names_job {
+        take(service, "depends_on");
+    }
+    if names_job || may_be_job(service) && !listed.is_empty() {
+        service.set_text(AWAITS, listed.join(" "));
     }
 }
 

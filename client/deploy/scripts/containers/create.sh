@@ -17,7 +17,7 @@ for entry in $states; do
     esac
     scale=$((scale + 1))
 done
-mkdir -p -- "$base" 2>/dev/null
+{ make_base "$base"; mkdir -p -- "$base"; } 2>/dev/null
 unset COMPOSE_REMOVE_ORPHANS
 # shellcheck disable=SC2086 # one argument for each ID
 [ -z "$paused" ] || docker unpause $paused >/dev/null

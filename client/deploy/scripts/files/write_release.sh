@@ -4,14 +4,21 @@
 # disk. The offset of the descriptor is then the size of the input, and `dd` truncates the rest.
 : "${directory?}" "${digest?}" "${size?}"
 
-umask 077
-mkdir -p "$directory" && chmod 700 "$directory" && cd "$directory" || exit
+private "$directory"
+mkdir -p "$directory" && cd "$directory" || exit
+is_shared "$directory" || chmod 700 . || exit
 partial=$digest.partial
-reserve=../../.reserve
-mv -f "$reserve" "$partial" 2>/dev/null
+for reserve in ../../.reserve-?; do
+    if mv -f "$reserve" "$partial" 2>/dev/null; then break; fi
+done
 { cat >&3 && grep -qx "pos:.$size" /proc/self/fdinfo/3; } 3<>"$partial" &&
     dd if=/dev/null of="$partial" bs=1 seek="$size" 2>/dev/null && sync "$partial" &&
     mv -f "$partial" "$digest" && sync .
 status=$?
-{ head -c 1048576 /dev/zero >"$partial"; mv -f "$partial" "$reserve" || rm -f "$partial"; } 2>/dev/null
+for number in 1 2 3 4 5 6; do
+    reserve=../../.reserve-$number
+    [ -e "$reserve" ] || { head -c 524288 /dev/zero >"$partial" && mv -f "$partial" "$reserve"; } ||
+        break
+done 2>/dev/null
+rm -f "$partial"
 exit $status

@@ -1,6 +1,5 @@
 # Records which registry image a host got under a name.
-: "${node?}" "${file?}" "${line?}"
+: "${directory?}" "${file?}" "${line?}"
 
-umask 077
-directory=${HOME:?}/.local/state/overlayd/$node/.images
+private "$directory"
 mkdir -p -- "$directory" && printf '%s\n' "$line" >"$directory/$file"

@@ -1,7 +1,7 @@
 # Saves the end of a container's log. The filter drops a line that was cut, and Docker's errors.
 : "${id?}" "${directory?}" "${service?}" "${run?}" "${number?}"
 
-umask 077
+private "$directory"
 mkdir -p "$directory" && cd "$directory" || exit
 for file in "./$service"@*; do
     case $file in *@"$run"@*) ;; *) rm -f "$file"; esac

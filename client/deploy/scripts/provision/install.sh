@@ -1,8 +1,14 @@
-# Installs the input. It avoids `/tmp`, which may be mounted `noexec`. It waits up to 10 minutes for
-# dpkg's lock, which automatic updates often hold.
+# Installs the input. It waits up to 10 minutes for dpkg's lock, which automatic updates often hold.
 : "${name?}" "${checksum?}"
 
-staging=$(mktemp -d /var/lib/overlayd-staging.XXXXXX) || exit
+# The binary installs itself, and a hardened host mounts `/tmp` and `/var` with `noexec`.
+for parent in /var/lib /usr/local /usr/lib ''; do
+    [ -n "$parent" ] || fail "/var/lib, /usr/local and /usr/lib are full, read-only or noexec"
+    staging=$(mktemp -d "$parent/overlayd-staging.XXXXXX") || continue
+    case $name in *.deb | *.rpm) break; esac
+    true >"$staging/probe" && chmod 700 "$staging/probe" && "$staging/probe" 2>/dev/null && break
+    rm -rf "$staging"
+done
 trap 'rm -rf "$staging"' EXIT
 trap 'exit 1' HUP PIPE TERM
 file=$staging/$name

@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::cmp::Ordering;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +14,13 @@ use codes::ErrorCode;
 use data_encoding::HEXLOWER;
 use futures_util::future::BoxFuture;
 use ring::digest::{SHA256, digest};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::api_stdio;
+use super::greeting::{REFUSAL_HINT, is_refusal};
 use super::manager::{Manager, SshUrl};
 use super::master::Master;
 use super::operation::HostOperation;
@@ -33,6 +36,8 @@ struct ApiTunnel {
     manager: Manager,
     /// The path on the manager.
     socket: String,
+    /// The local socket that is known to reach it.
+    working: Mutex<Option<PathBuf>>,
     /// A connection that was opened in advance, which saves the next request a round trip.
     spare: Arc<Mutex<Option<(UnixStream, Instant)>>>,
     /// The agent's version.
@@ -42,9 +47,12 @@ struct ApiTunnel {
 impl Manager {
     /// Returns a client for the API socket that has the path `socket` on the manager.
     pub fn client(&self, socket: impl Into<PathBuf>) -> Client {
-        let (path, (spare, version)) = (socket.into(), Default::default());
+        let (path, (working, spare, version)) = (socket.into(), Default::default());
         let socket = path.display().to_string();
-        Client::through(Box::new(ApiTunnel { manager: self.clone(), socket, spare, version }), path)
+        Client::through(
+            Box::new(ApiTunnel { manager: self.clone(), socket, working, spare, version }),
+            path,
+        )
     }
 
     /// Returns the manager that a client reaches, or `None` if its agent is on this machine.
@@ -57,8 +65,7 @@ impl Manager {
 impl Remote for ApiTunnel {
     fn connect(&self) -> BoxFuture<'_, Result<UnixStream, ClientError>> {
         Box::pin(async move {
-            let master = self.master().await?;
-            self.open(&master).await.map_err(|error| self.lost(&error))
+            self.open(&self.local_socket().await?).await.map_err(|error| self.lost(&error))
         })
     }
 
@@ -98,19 +105,41 @@ impl ApiTunnel {
         temporary(lost.because(error).hint("run this command again when the manager is reachable"))
     }
 
-    /// Adds the forwarding to a new connection, and returns its local end.
-    async fn forward(&self, master: &Master) -> io::Result<PathBuf> {
-        let hash = digest(&SHA256, self.socket.as_bytes());
-        let local = master.directory.join(HEXLOWER.encode(&hash.as_ref()[..8]));
-        if !local.exists() {
-            master.forward(&format!("{}:[{}]", local.display(), self.socket)).await?;
+    /// Returns the local end of the manager's socket. A new connection tries SSH's own forwarding,
+    /// and then a command's standard streams. If neither works, the next request tries again.
+    async fn local_socket(&self) -> Result<PathBuf, ClientError> {
+        let master = self.master().await?;
+        let mut working = self.working.lock().await;
+        let is_current = |path: &PathBuf| path.starts_with(&master.directory) && path.exists();
+        if let Some(path) = working.clone().filter(is_current) {
+            return Ok(path);
         }
-        Ok(local)
+        let hash = digest(&SHA256, self.socket.as_bytes());
+        let forwarded = master.directory.join(HEXLOWER.encode(&hash.as_ref()[..8]));
+        let relayed = forwarded.with_extension("stdio");
+        if !forwarded.exists() {
+            let specification = format!("{}:[{}]", forwarded.display(), self.socket);
+            master.forward(&specification).await.map_err(|error| self.lost(&error))?;
+        }
+        if relayed.exists() {
+            return Ok(working.insert(relayed).clone());
+        }
+        if responds(&forwarded).await {
+            return Ok(working.insert(forwarded).clone());
+        }
+        match api_stdio::forward(&master, &self.socket, relayed.clone()).await {
+            Ok(()) => Ok(working.insert(relayed).clone()),
+            Err(error) if is_refusal(&error) => {
+                let refused = Failure::new(format!("cannot use {}", self.manager.url()));
+                Err(self.permanent(refused.because(&error).hint(REFUSAL_HINT)))
+            }
+            // The request fails, and its diagnosis finds the cause.
+            Err(_) => Ok(forwarded),
+        }
     }
 
-    async fn open(&self, master: &Master) -> io::Result<UnixStream> {
+    async fn open(&self, local: &Path) -> io::Result<UnixStream> {
         let mut spare = self.spare.lock().await;
-        let local = self.forward(master).await?;
         let is_idle = |stream: &UnixStream| {
             stream.try_read(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
         };
@@ -118,9 +147,9 @@ impl ApiTunnel {
             Some((stream, opened)) if opened.elapsed() < SPARE_LIFETIME && is_idle(&stream) => {
                 stream
             }
-            _ => UnixStream::connect(&local).await?,
+            _ => UnixStream::connect(local).await?,
         };
-        *spare = UnixStream::connect(&local).await.ok().map(|next| (next, Instant::now()));
+        *spare = UnixStream::connect(local).await.ok().map(|next| (next, Instant::now()));
         let spare = self.spare.clone();
         tokio::spawn(async move {
             sleep(SPARE_LIFETIME).await;
@@ -131,9 +160,7 @@ impl ApiTunnel {
 
     /// Asks the agent for its version, without a diagnosis of errors.
     async fn read_version(&self) -> Result<String, ClientError> {
-        let master = self.master().await?;
-        let local = self.forward(&master).await.map_err(|error| self.lost(&error))?;
-        Client::new(local).version().await
+        Client::new(self.local_socket().await?).version().await
     }
 
     async fn upgrade_advice(&self) -> Option<String> {
@@ -170,12 +197,23 @@ fn temporary(failure: Failure) -> ClientError {
     ClientError::Broken { source: failure.into() }
 }
 
+/// Whether a connection reaches the agent, which responds to any path.
+async fn responds(socket: &Path) -> bool {
+    let exchange = async {
+        let mut stream = UnixStream::connect(socket).await?;
+        stream.write_all(b"HEAD / HTTP/1.0\r\n\r\n").await?;
+        stream.read_u8().await
+    };
+    exchange.await.is_ok()
+}
+
 fn forbidden(url: &SshUrl, socket: &str) -> Failure {
-    Failure::new(format!("the SSH server of {url} refuses to forward {socket}")).hint(
-        "set AllowStreamLocalForwarding and AllowTcpForwarding to yes or local in its \
-         sshd_config, without DisableForwarding or PermitOpen; a key with `restrict` in \
-         authorized_keys needs `port-forwarding`",
-    )
+    Failure::new(format!("the SSH server of {url} refuses to forward {socket}"))
+        .because_of("`overlayd api-stdio`, which replaces the forwarding, does not run there, or gets no session")
+        .hint(
+            "install overlayd 0.5.0 or later there, or use OpenSSH with AllowStreamLocalForwarding \
+             and AllowTcpForwarding, and without DisableForwarding or PermitOpen",
+        )
 }
 
 fn denied(url: &SshUrl, socket: &str) -> Failure {

@@ -42,7 +42,7 @@ impl Host {
             standbys,
             hostname: self.facts.hostname.clone(),
             architecture: self.facts.architecture.clone(),
-            default_base: self.state_path(DEFAULT_BASE),
+            default_base: self.default_base(),
             ..Inventory::default()
         };
         for line in resources.map_err(self.cannot("list volumes and networks"))?.lines() {
@@ -99,9 +99,8 @@ impl Host {
             service: service.key.clone(),
         };
         let mut known = strings(self.shell.query(&list).await.map_err(&cannot)?.lines());
-        let unset = service.unset_variables.iter().map(|name| format!("-u {name} "));
         let create = HostOperation::Create {
-            compose: format!("env {}{}", String::from_iter(unset), self.compose),
+            compose: self.compose_for(service),
             project: self.project.clone(),
             base: base.to_owned(),
             service: service.key.clone(),
@@ -136,6 +135,12 @@ impl Host {
         }
         self.discard(&service.key, known).await;
         Err(failure)
+    }
+
+    /// The command that runs Compose without the variables that a service unsets.
+    pub(super) fn compose_for(&self, service: &Service) -> String {
+        let unset = service.unset_variables.iter().map(|name| format!("-u {name} "));
+        format!("env {}{}", String::from_iter(unset), self.compose)
     }
 
     /// Starts a container, after giving it `name`.

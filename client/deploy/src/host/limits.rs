@@ -1,13 +1,26 @@
-//! Bounds the time that a program may take, and the error text that it may print.
+//! Bounds a program's time and error text, and raises this process's limit of open files.
 
 use std::io;
 use std::time::Duration;
 
 use api::error::told;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 const MAX_ERROR_BYTES: usize = 8 << 10;
 pub(super) const MAX_ERROR_LINES: usize = 8;
+
+/// Each script takes several pipes, and macOS allows only 256 files by default.
+pub(super) fn raise_file_limit() {
+    /// The most that macOS accepts.
+    const OPEN_FILES: u64 = 10_240;
+    let limit = getrlimit(Resource::Nofile);
+    if limit.current.is_some_and(|current| current < OPEN_FILES) {
+        let current = Some(limit.maximum.unwrap_or(OPEN_FILES).min(OPEN_FILES));
+        // A small cluster works without it.
+        let _ = setrlimit(Resource::Nofile, Rlimit { current, ..limit });
+    }
+}
 
 /// Gives up on `work` after `limit`.
 pub(crate) async fn within<T>(

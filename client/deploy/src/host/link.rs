@@ -10,6 +10,8 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep};
 
+use super::greeting::is_refusal;
+use super::limits::raise_file_limit;
 use super::manager::Manager;
 use super::master::{Askpass, Master};
 use super::operation::HostOperation;
@@ -67,6 +69,7 @@ pub(super) struct Link {
 
 impl Connector {
     pub(crate) fn new(dialer: Rc<dyn Dialer>) -> Rc<Self> {
+        raise_file_limit();
         let [logins, jumps] = [MAX_CONCURRENT_LOGINS; 2].map(Semaphore::new);
         Rc::new(Self { dialer, logins, jumps })
     }
@@ -153,6 +156,7 @@ impl Link {
         within(RESPONSE_TIMEOUT, transport.start(operation)).await.map_err(|error| {
             match is_session_refused(&error) {
                 true => io::Error::new(io::ErrorKind::ResourceBusy, error),
+                false if is_refusal(&error) => error,
                 false => io::Error::new(io::ErrorKind::ConnectionAborted, error),
             }
         })

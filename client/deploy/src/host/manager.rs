@@ -1,6 +1,7 @@
 //! The manager of `-H`. One SSH connection carries its API, its scripts and the logins to the hosts
 //! behind it. The connection is opened at its first use, and again after it drops.
 
+mod choice;
 mod url;
 
 use std::ffi::OsString;
@@ -85,7 +86,12 @@ impl Manager {
         let mut flags = self.0.config_flags.clone();
         flags.extend(user.iter().flat_map(|user| ["-l".into(), user.into()]));
         flags.extend(port.iter().flat_map(|port| ["-p".into(), port.to_string().into()]));
-        let login = within(LOGIN_TIMEOUT, Master::open(&flags, host, Askpass::Never));
+        let login = within(LOGIN_TIMEOUT, async {
+            match Master::borrow(&flags, host).await {
+                Some(master) => Ok(master),
+                None => Master::open(&flags, host, Askpass::Never).await,
+            }
+        });
         let master = login.await.map(Arc::new);
         self.0.was_reached.fetch_or(master.is_ok(), Ordering::Relaxed);
         *connection = match &master {

@@ -28,6 +28,10 @@ impl Host {
         if bundle.is_empty() {
             return Ok(String::new());
         }
+        self.upload_even_if_empty(bundle).await
+    }
+
+    pub(crate) async fn upload_even_if_empty(&self, bundle: &Bundle) -> Result<String, Failure> {
         let limit = UPLOAD_TIMEOUT + Duration::from_secs(bundle.bytes() / MIN_BYTES_PER_SECOND);
         let upload = self.shell.repeat(async || within(limit, self.unpack(bundle)).await);
         let result = waiting_for(|| format!("the upload of files to {}", self.name), upload).await;
@@ -159,7 +163,13 @@ impl Host {
 
     /// Removes the copied files that no container of the project mounts.
     pub(crate) async fn clean(&self) -> Result<(), Failure> {
-        let directory = self.state_path("files");
+        for directory in self.all_state_paths(&self.project, "files") {
+            self.clean_directory(directory).await?;
+        }
+        Ok(())
+    }
+
+    async fn clean_directory(&self, directory: String) -> Result<(), Failure> {
         if self.lacks(&directory).await.map_err(self.cannot("look for unused files"))? {
             return Ok(());
         }

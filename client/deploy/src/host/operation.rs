@@ -104,6 +104,10 @@ operations! {
     /// Prints the state of the agent that has this API socket.
     DiagnoseAgent { socket: String } => "checking the agent", [sh!("host/diagnose_agent")];
 
+    /// Serves the API on the input and the output.
+    ServeApi { socket: String } => "relaying the API",
+        [sh!("provision/prelude"), r#"exec overlayd --socket "$socket" api-stdio"#];
+
     /// Runs the other end of a relay, connected to a port of an endpoint.
     Relay { endpoint: String, port: u16 }
         => "forwarding to {endpoint}", [r#"exec overlayd forward-stdio -- "$endpoint" "$port""#];
@@ -160,8 +164,10 @@ operations! {
     Create {
         compose: String, project: String, base: String, service: String, known: Words,
         networks: Vec<String>,
-    } => "creating {service}",
-        [sh!("lib/list"), sh!("lib/await_networks"), sh!("lib/discard"), sh!("containers/create")];
+    } => "creating {service}", [
+        sh!("lib/list"), sh!("lib/await_networks"), sh!("lib/discard"), sh!("lib/private"),
+        sh!("containers/create"),
+    ];
 
     /// Removes a service's containers that were never started and are not `known`.
     Discard { project: String, service: String, known: Words }
@@ -198,7 +204,8 @@ operations! {
     Park {
         id: String, name: String, parked_name: String, directory: String, size: usize,
         image: String, tag: Option<String>,
-    } => "stopping {name}", [sh!("lib/state"), sh!("lib/set_name"), sh!("containers/park")];
+    } => "stopping {name}",
+        [sh!("lib/state"), sh!("lib/set_name"), sh!("lib/private"), sh!("containers/park")];
 
     /// Gives a container its name and restart policy, and starts it if `start` is set. Then it
     /// deletes the snapshot of `original`, of which the container may be a copy.
@@ -214,6 +221,17 @@ operations! {
 
     /// Runs `docker exec`.
     Exec { arguments: Vec<String> } => "running a command", [r#"exec docker exec -i "$@""#];
+
+    /// Saves the first line of the input as the Compose file of the one-off container `name`. When the
+    /// input closes, it removes that container and `directory`.
+    GuardOneOff { directory: String, name: String, base: String, networks: Vec<String> }
+        => "preparing {name}",
+        [sh!("lib/await_networks"), sh!("lib/private"), sh!("containers/guard_one_off")];
+
+    /// Runs `compose run` with that file. It is never repeated.
+    RunOneOff {
+        compose: String, project: String, base: String, directory: String, arguments: Vec<String>,
+    } => "running a command", [sh!("containers/run_one_off")];
 
     // Logs
 
@@ -236,12 +254,17 @@ operations! {
 
     /// Saves a container's last 10,000 lines, up to 4 MiB, in place of those of earlier runs.
     SaveLog { id: String, directory: String, service: String, run: String, number: u32 }
-        => "saving the log of {service}", [sh!("logs/save")];
+        => "saving the log of {service}", [sh!("lib/private"), sh!("logs/save")];
 
     /// Deletes the directory of the saved logs.
     DeleteLogs { directory: String } => "deleting the saved logs", [r#"rm -rf "$directory""#];
 
     // Files
+
+    /// Prints whether the user can share the state of deployments, and moves the user's own there.
+    OpenState {
+        root: String, shared: String, personal: String, project: String, keeps_originals: bool,
+    } => "opening the saved releases", [sh!("files/open_state")];
 
     /// Requires each pair of a kind (`path`, `volume` or `network`) and a name to exist.
     CheckMounts { required: Vec<[String; 2]> }
@@ -260,7 +283,7 @@ operations! {
         => "listing {directory}", [r#"[ ! -d "$directory" ] || ls -- "$directory""#];
 
     /// Unpacks the input, a tar archive, in a private directory.
-    Upload { directory: String } => "storing files", [sh!("files/upload")];
+    Upload { directory: String } => "storing files", [sh!("lib/private"), sh!("files/upload")];
 
     /// Prints the types and permissions of uploaded files. The input has their paths in
     /// `directory`, each followed by a null byte.
@@ -273,11 +296,11 @@ operations! {
 
     /// Writes the input of `size` bytes to `path`, unless a file is there. `mode` is octal.
     Seed { path: String, size: usize, mode: String, owner: String }
-        => "creating {path}", [sh!("files/seed")];
+        => "creating {path}", [sh!("lib/private"), sh!("files/seed")];
 
     /// Removes the entries of a directory, except for the `kept` ones.
     CleanDirectory { directory: String, kept: Vec<String> }
-        => "removing unused files", [sh!("files/clean")];
+        => "removing unused files", [sh!("lib/locks"), sh!("lib/private"), sh!("files/clean")];
 
     /// Prints a part of a saved release.
     ReadRelease { directory: String, digest: String, part: ReleasePart }
@@ -285,7 +308,7 @@ operations! {
 
     /// Writes the input of `size` bytes to the file `digest`.
     WriteRelease { directory: String, digest: String, size: usize }
-        => "saving the release", [sh!("files/write_release")];
+        => "saving the release", [sh!("lib/private"), sh!("files/write_release")];
 
     /// Prints the keys of a project's jobs, if there are any.
     ReadJobKeys { directory: String }
@@ -293,7 +316,8 @@ operations! {
 
     /// Replaces them with the input of `size` bytes, as privately and atomically as a release.
     WriteJobKeys { directory: String, size: usize }
-        => "saving the keys of jobs", ["digest=keys", sh!("files/write_release")];
+        => "saving the keys of jobs",
+        ["digest=keys", sh!("lib/private"), sh!("files/write_release")];
 
     DeleteJobKeys { directory: String } => "deleting the keys of jobs", [r#"rm -rf "$directory""#];
 
@@ -365,16 +389,16 @@ operations! {
     DialDocker => "calling Docker's API", [sh!("images/dial")];
 
     /// Writes the record of where a node's copy of an image came from.
-    WriteImageOrigin { node: String, file: String, line: String }
-        => "recording the origin of an image", [sh!("images/write_origin")];
+    WriteImageOrigin { directory: String, file: String, line: String }
+        => "recording the origin of an image", [sh!("lib/private"), sh!("images/write_origin")];
 
     /// Prints that record, if there is one.
-    ReadImageOrigin { node: String, file: String } => "reading the origin of an image",
-        [r#"cat -- "$HOME/.local/state/overlayd/$node/.images/$file" 2>/dev/null || true"#];
+    ReadImageOrigin { directory: String, file: String } => "reading the origin of an image",
+        [r#"cat -- "$directory/$file" 2>/dev/null || true"#];
 
     /// Adds a name to an image's file in `records`. The file is created only if the image `is_new`.
     RecordDelivery { records: String, image: String, name: String, is_new: bool }
-        => "recording the delivery of {name}", [sh!("images/record_delivery")];
+        => "recording the delivery of {name}", [sh!("lib/private"), sh!("images/record_delivery")];
 
     /// Prints `delivered ID NAME` for each line of the `records`. Prints `used ID` for the image of
     /// each container, and of each snapshot below the directory `projects`.

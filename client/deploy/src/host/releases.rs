@@ -1,6 +1,5 @@
 //! The files of a project's saved releases on one host. Each is named by its digest.
 
-use std::collections::BTreeSet;
 use std::io;
 
 use tokio::io::AsyncReadExt as _;
@@ -14,13 +13,6 @@ use crate::supervisor::with_progress;
 const DIRECTORY: &str = "releases";
 
 impl Host {
-    /// The names of the files.
-    pub(crate) async fn releases(&self) -> io::Result<BTreeSet<String>> {
-        let list = HostOperation::ListDirectory { directory: self.state_path(DIRECTORY) };
-        let names = self.shell.query(&list).await?;
-        Ok(names.lines().map(str::to_owned).collect())
-    }
-
     /// Reads a part of a release. It gives up when the output stalls.
     pub(crate) async fn read_release(
         &self,
@@ -29,8 +21,21 @@ impl Host {
         digest: &str,
         limit_bytes: u64,
     ) -> io::Result<Vec<u8>> {
-        let directory = format!("{}/{project}/{DIRECTORY}", self.state_directory());
-        let operation = HostOperation::ReadRelease { directory, digest: digest.to_owned(), part };
+        let mut first_error = None;
+        // A release stays in the home directory if the shared one is full.
+        for directory in self.all_state_paths(project, DIRECTORY) {
+            let read = HostOperation::ReadRelease { directory, digest: digest.to_owned(), part };
+            match self.read_file(read, limit_bytes).await {
+                Err(error) if error.kind() == io::ErrorKind::Other => {
+                    _ = first_error.get_or_insert(error)
+                }
+                result => return result,
+            }
+        }
+        Err(first_error.expect("there is a directory"))
+    }
+
+    async fn read_file(&self, operation: HostOperation, limit_bytes: u64) -> io::Result<Vec<u8>> {
         let read = self.shell.repeat(async || {
             let mut process = self.shell.open(&operation).await?;
             let (mut output, mut file) = ((&mut process.output).take(limit_bytes), Vec::new());
@@ -40,23 +45,30 @@ impl Host {
         with_progress(|| self.shell.describe(&operation), read).await
     }
 
+    /// Succeeds if one of the places gets the file.
     pub(crate) async fn write_release(&self, digest: &str, file: &[u8]) -> io::Result<()> {
-        let write = HostOperation::WriteRelease {
-            directory: self.state_path(DIRECTORY),
-            digest: digest.to_owned(),
-            size: file.len(),
-        };
-        self.change(&write, file).await
+        let mut results = Vec::new();
+        for directory in self.mirrored_state_paths(DIRECTORY) {
+            let write = HostOperation::WriteRelease {
+                directory,
+                digest: digest.to_owned(),
+                size: file.len(),
+            };
+            results.push(self.change(&write, file).await);
+        }
+        results.into_iter().reduce(Result::or).expect("there is a directory")
     }
 
     /// Deletes the files whose names `is_kept` rejects.
     pub(crate) async fn retain_releases(&self, is_kept: impl Fn(&str) -> bool) -> io::Result<()> {
-        let names = self.releases().await?;
-        let kept = strings(names.iter().filter(|name| is_kept(name)));
-        if kept.len() == names.len() {
-            return Ok(());
+        for directory in self.all_state_paths(&self.project, DIRECTORY) {
+            let list = HostOperation::ListDirectory { directory: directory.clone() };
+            let names = self.shell.query(&list).await?;
+            if !names.lines().all(&is_kept) {
+                let kept = strings(names.lines().filter(|name| is_kept(name)));
+                self.change(&HostOperation::CleanDirectory { directory, kept }, &[]).await?;
+            }
         }
-        let clean = HostOperation::CleanDirectory { directory: self.state_path(DIRECTORY), kept };
-        self.change(&clean, &[]).await
+        Ok(())
     }
 }

@@ -84,7 +84,7 @@ pub(super) async fn dial(
     let (name, named) = (&node.name, ssh.addresses.get(&node.name));
     let advertised = advertised_ips(node.address.as_deref().unwrap_or_default());
     let destinations = match named {
-        Some(destination) => vec![(Vec::new(), destination.clone())],
+        Some(destination) => vec![named_destination(destination)],
         None => default_destinations(node.labels.get(SSH_LABEL), &advertised, ssh),
     };
     let mut failure = Failure::new(format!("cannot connect to {name} with SSH"));
@@ -110,6 +110,21 @@ pub(super) async fn dial(
         "check that `ssh {arguments}` logs in without asking about a host key or a password, also \
          for a jump host; for another user or address, add --ssh-user USER or {option}"
     )))
+}
+
+/// The flags and the destination for a value of `--ssh-host`. `ssh` itself takes no `HOST:PORT`.
+fn named_destination(text: &str) -> (Vec<OsString>, String) {
+    let url = format!("ssh://{}", text.trim_start_matches("ssh://")).parse::<SshUrl>();
+    url.map_or_else(|_| (Vec::new(), text.to_owned()), |url| url.arguments())
+}
+
+/// The node with only its advertised addresses, if it was reached at another destination first. An
+/// alias that one user has recorded can be another machine for the next.
+pub(crate) fn without_alias(node: &Node, ssh: &SshOptions) -> Option<Node> {
+    let mut node = node.clone();
+    let url: SshUrl = node.labels.remove(SSH_LABEL)?.parse().ok()?;
+    let is_advertised = advertised_ips(node.address.as_deref()?).contains(&url.host);
+    (!is_advertised && !node.this && !ssh.addresses.contains_key(&node.name)).then_some(node)
 }
 
 /// The flags and destinations of a node: that of its [`SSH_LABEL`], then its advertised addresses.
@@ -225,5 +240,18 @@ mod tests {
         assert_eq!(race(after(9, Ok(1)), after(1, Ok(2))).await, Ok(2));
         assert_eq!(race(after(9, Ok(1)), after(0, Err(2))).await, Ok(1));
         assert_eq!(race(after(1, Err(1)), after(0, Err(2))).await, Err([1, 2]));
+    }
+
+    #[test]
+    fn a_named_destination_may_have_a_port() {
+        for (text, flags, destination) in [
+            ("ops@h2:2222", &["-p", "2222"][..], "ops@h2"),
+            ("ssh://[2001:db8::2]:2222", &["-p", "2222"], "2001:db8::2"),
+            ("2001:db8::2", &[], "2001:db8::2"),
+            ("web1", &[], "web1"),
+        ] {
+            let flags = flags.iter().map(OsString::from).collect();
+            assert_eq!(named_destination(text), (flags, destination.to_owned()));
+        }
     }
 }

@@ -20,6 +20,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, 
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep};
 
+use super::greeting::{REFUSAL_HINT, is_refusal};
 use super::limits::tail;
 pub(crate) use super::limits::within;
 use super::link::Link;
@@ -33,7 +34,7 @@ const MAX_LINE_BYTES: u64 = 64 << 10;
 /// How often a script is run when its connection keeps dropping.
 pub(super) const MAX_ATTEMPTS: u32 = 5;
 /// The exit status of `ssh` for its own errors.
-const SSH_FAILED: i32 = 255;
+pub(super) const SSH_FAILED: i32 = 255;
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long sshd may take to free the session of a script that has exited.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -251,7 +252,10 @@ impl Process<'_> {
 
 /// Returns a function that makes a script's error the cause of a failure.
 pub(crate) fn failed(what: String, hint: &str) -> impl Fn(io::Error) -> Failure {
-    move |error| Failure::new(&what).because(&error).hint(hint)
+    move |error| {
+        let hint = if is_refusal(&error) { REFUSAL_HINT } else { hint };
+        Failure::new(&what).because(&error).hint(hint)
+    }
 }
 
 async fn read_bounded(output: BufReader<Reader>) -> io::Result<String> {

@@ -7,9 +7,10 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
-use tokio::process::Command;
+use tokio::io::{AsyncReadExt as _, BufReader};
+use tokio::process::{Child, ChildStdout, Command};
 
+use super::greeting::{self, skip_to};
 use super::master::{Askpass, Master};
 use super::operation::HostOperation;
 use super::script::Script;
@@ -17,7 +18,6 @@ use super::shell::{Dialer, Process, Transport};
 
 /// The line that precedes a script's output. A login shell may print other lines before it.
 const START: &str = "overlayd-script-start";
-const MAX_GREETING_LINE_BYTES: u64 = 64 << 10;
 const SIGPIPE: i32 = 13;
 
 /// Reaches hosts with the programs of this system.
@@ -80,12 +80,8 @@ impl<T: Launcher> Transport for T {
 async fn copy_output(mut command: Command, to: &mut impl Write) -> io::Result<ExitStatus> {
     let mut child = command.stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
     let mut output = BufReader::new(child.stdout.take().expect("the output is piped"));
-    let mut line = Vec::new();
-    while !line.trim_ascii_end().ends_with(START.as_bytes()) {
-        line.clear();
-        if (&mut output).take(MAX_GREETING_LINE_BYTES).read_until(b'\n', &mut line).await? == 0 {
-            return Err(io::Error::other("the login shell did not run the command"));
-        }
+    if let Err(printed) = skip_to(START, &mut output).await? {
+        return Err(greeting::failure(child, &printed).await);
     }
     let mut buffer = vec![0; 64 << 10];
     while let length @ 1.. = output.read(&mut buffer).await? {
@@ -95,25 +91,35 @@ async fn copy_output(mut command: Command, to: &mut impl Write) -> io::Result<Ex
     child.wait().await
 }
 
+async fn start(command: Command) -> io::Result<Process<'static>> {
+    let (mut child, output) = launch(command).await?;
+    Ok(Process::new(
+        Box::new(child.stdin.take().expect("the input is piped")),
+        Box::new(output),
+        Box::new(child.stderr.take().expect("the errors are piped")),
+        Box::pin(async move { child.wait().await }),
+    ))
+}
+
+/// As [`Transport::start`], with a result that another task can own.
+pub(super) async fn launch_on(
+    master: &Master,
+    operation: &HostOperation,
+) -> io::Result<(Child, BufReader<ChildStdout>)> {
+    launch(master.session(&remote_command(&announced_words(operation)), false)).await
+}
+
 /// Runs a command, and skips its output up to [`START`].
-async fn start(mut command: Command) -> io::Result<Process<'static>> {
+async fn launch(mut command: Command) -> io::Result<(Child, BufReader<ChildStdout>)> {
     // In its own process group, a script is not interrupted halfway by Ctrl-C.
     command.process_group(0);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn()?;
-    let mut process = Process::new(
-        Box::new(child.stdin.take().expect("the input is piped")),
-        Box::new(child.stdout.take().expect("the output is piped")),
-        Box::new(child.stderr.take().expect("the errors are piped")),
-        Box::pin(async move { child.wait().await }),
-    );
-    while let Some(line) = process.line().await? {
-        if line.ends_with(START) {
-            return Ok(process);
-        }
+    let mut output = BufReader::new(child.stdout.take().expect("the output is piped"));
+    match skip_to(START, &mut output).await? {
+        Ok(()) => Ok((child, output)),
+        Err(printed) => Err(greeting::failure(child, &printed).await),
     }
-    process.wait().await?;
-    Err(io::Error::other("the login shell did not run the command"))
 }
 
 /// Returns the arguments of `sh` that print [`START`] and run a script.

@@ -99,10 +99,10 @@ async fn deployed_on<'a>(
 /// Records that the host's copy of `image` is from its registry.
 pub(super) async fn record(host: &Host, image: &Image) {
     let Some(reference) = &image.digest else { return };
-    let [node, file] = place(host, &image.name);
+    let [directory, file] = place(host, &image.name);
     let line = format!("{} {reference}", image.identity);
     // Without the record, a later run keeps the copy and says so.
-    let _ = host.shell.query(&HostOperation::WriteImageOrigin { node, file, line }).await;
+    let _ = host.shell.query(&HostOperation::WriteImageOrigin { directory, file, line }).await;
 }
 
 /// Returns the registry's reference of a host's copy of `name`, if the copy is known to be from
@@ -115,8 +115,8 @@ pub(super) async fn known_digest(
     if let Some(digest) = pulled_digest(name, stored) {
         return Ok(Some(digest.to_owned()));
     }
-    let [node, file] = place(host, name);
-    let record = host.shell.query(&HostOperation::ReadImageOrigin { node, file }).await;
+    let [directory, file] = place(host, name);
+    let record = host.shell.query(&HostOperation::ReadImageOrigin { directory, file }).await;
     let record = record.map_err(host.cannot("read the origin of an image"))?;
     let record = record.trim().split_once(' ').filter(|(identity, _)| *identity == stored.identity);
     Ok(record.map(|(_, reference)| reference.to_owned()))
@@ -124,7 +124,7 @@ pub(super) async fn known_digest(
 
 /// Returns the directory and the file name of a record.
 fn place(host: &Host, name: &str) -> [String; 2] {
-    [host.name.replace('/', "_"), digest(&[name.as_bytes()])]
+    [format!("{}/.images", host.state_directory()), digest(&[name.as_bytes()])]
 }
 
 /// Parses a time in RFC 3339 format, which Docker prints with any offset.

@@ -45,6 +45,8 @@ pub(crate) struct Service {
     pub(crate) suits_failover: bool,
     /// The services that start first, each with its Compose condition.
     pub(crate) depends_on: BTreeMap<String, &'static str>,
+    /// Whether a service of a Swarm file waits for its completion.
+    pub(crate) is_awaited: bool,
     /// The services whose namespaces or volumes (`volumes_from`) this one uses.
     pub(crate) shares: BTreeSet<String>,
     /// The Compose service without the keys that overlayd implements itself. `$` is not escaped.
@@ -85,6 +87,16 @@ pub(crate) struct Service {
 }
 
 impl Service {
+    /// Whether a run waits until its containers have exited with 0.
+    pub(crate) fn must_complete(&self) -> bool {
+        self.kind == Kind::Job || self.is_awaited
+    }
+
+    /// The kind by which a run judges its new containers.
+    pub(crate) fn awaited_kind(&self) -> Kind {
+        if self.must_complete() { Kind::Job } else { self.kind }
+    }
+
     /// `update_config.monitor`, with Swarm's default.
     pub(crate) fn monitor_time(&self) -> Duration {
         self.deploy.update.monitor.unwrap_or(Duration::from_secs(5))
@@ -200,7 +212,7 @@ pub(crate) struct Mount {
 
 impl Mount {
     /// Whether both mounts have the same volume, or a host path that one of them writes.
-    fn overlaps(&self, other: &Self) -> bool {
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
         match (&self.source, &other.source) {
             (Source::Volume(own), Source::Volume(name)) => own == name,
             (Source::Absolute(own), Source::Absolute(path))

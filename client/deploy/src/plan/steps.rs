@@ -8,7 +8,7 @@ use api::types::{Deployment, Failover};
 
 use super::observed::Observed;
 use super::replica_slots::{ReplicaSlot, is_spare, runs};
-use super::{data, disposable, jobs, order, replaced, seniority, slots};
+use super::{data, disposable, eligibility, jobs, order, replaced, seniority, slots};
 use crate::model::{
     Container, Health, Kind, New, Project, Service, ServicePlan, StandbyPlan, State, Step, Tasks,
 };
@@ -184,7 +184,7 @@ fn occupant(observed: &Observed<'_>, replica: &ReplicaSlot<'_>) -> New {
 /// Whether a current container needs neither a start nor a wait.
 fn is_settled(service: &Service, container: &Container) -> bool {
     match container.state {
-        State::Running => service.kind != Kind::Job && container.health != Some(Health::Starting),
+        State::Running => !service.must_complete() && container.health != Some(Health::Starting),
         State::Exited(code) => service.kind != Kind::Server && code == 0,
         State::Created | State::Restarting => false,
     }
@@ -236,7 +236,7 @@ fn record_after(
     let lacks_hosts = deploy.failover.is_some()
         && failover.is_none()
         && !nodes.is_empty()
-        && deploy.constraints.is_empty()
+        && deploy.constraints.iter().all(eligibility::admits_new_nodes)
         && deploy.nodes.is_empty();
     Deployment {
         hosts_for_failover: u32::try_from(of.world.nodes.len() + 1).ok().filter(|_| lacks_hosts),

@@ -12,7 +12,7 @@ use super::version::Version;
 use crate::host::SshOptions;
 use crate::host::link::Connector;
 use crate::host::operation::HostOperation;
-use crate::host::route::node_shell;
+use crate::host::route::{node_shell, without_alias};
 use crate::run::fleet::is_down;
 
 /// A member, as it was before the first change.
@@ -35,9 +35,24 @@ impl<'a> Member<'a> {
         ssh: &SshOptions,
         level: u16,
     ) -> Result<Self, Failure> {
+        let first = Self::inspect_at(connector, node, node, ssh, level).await;
+        match without_alias(node, ssh).filter(|_| first.is_err()) {
+            Some(route) => Self::inspect_at(connector, node, &route, ssh, level).await.or(first),
+            None => first,
+        }
+    }
+
+    /// Inspects `node` at the destinations of `route`.
+    async fn inspect_at(
+        connector: &Rc<Connector>,
+        node: &'a Node,
+        route: &Node,
+        ssh: &SshOptions,
+        level: u16,
+    ) -> Result<Self, Failure> {
         let name = &node.name;
         let shell =
-            node_shell(connector, node, ssh).await.map_err(|failure| match is_down(node) {
+            node_shell(connector, route, ssh).await.map_err(|failure| match is_down(node) {
                 true => {
                     failure.hint(format!("{name} is down; start it, or add --skip-host {name}"))
                 }

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::network_settings::NetworkSettings;
+use super::objects::StoredObject;
 use crate::files::saved::{Blobs, SavedFiles};
 use crate::images::SavedImage;
 use crate::model::digest;
@@ -57,6 +58,12 @@ pub(crate) struct Manifest {
     /// The network settings that a file may omit, as they were after the deployment.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) networks: NetworkSettings,
+    /// The secrets and configs, in the release that is the cluster's store.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) objects: Vec<StoredObject>,
+    /// The digests of the stores that this one was derived from, newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) ancestors: Vec<String>,
 }
 
 /// What a service's containers were created from, besides its settings.

@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api::error::{Failure, told};
+use gossip::Level;
+use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
 use super::cluster::Cluster;
@@ -33,9 +35,10 @@ pub(super) enum Verdict {
     Refused(Failure),
 }
 
-/// Returns the verdict on each host, in their order.
+/// Returns the verdict on each host, in their order. A confirmed host gets its shared directory.
 pub(super) async fn check(cluster: &Cluster<'_>, hosts: &[Host]) -> Vec<Verdict> {
-    let gathered = join_all(hosts.iter().map(|host| gather(cluster, host))).await;
+    let level = OnceCell::new();
+    let gathered = join_all(hosts.iter().map(|host| gather(cluster, host, &level))).await;
     let named = || hosts.iter().map(|host| host.name.as_str()).zip(&gathered);
     let all = named().filter_map(|(node, own)| Some((node, own.as_ref().ok()?))).collect();
     let verdicts = named().map(|(node, own)| match own {
@@ -45,18 +48,32 @@ pub(super) async fn check(cluster: &Cluster<'_>, hosts: &[Host]) -> Vec<Verdict>
     verdicts.collect()
 }
 
-async fn gather(cluster: &Cluster<'_>, host: &Host) -> Result<Evidence, Failure> {
+async fn gather(
+    cluster: &Cluster<'_>,
+    host: &Host,
+    level: &OnceCell<Option<u16>>,
+) -> Result<Evidence, Failure> {
     let (reached, served) = tokio::join!(
         host.shell.query(&HostOperation::IdentifyDaemon),
-        timeout(AGENT_TIMEOUT, cluster.agent.docker_daemon(&host.name))
+        timeout(AGENT_TIMEOUT, cluster.retry(|| cluster.agent.docker_daemon(&host.name)))
     );
     let reached = reached.map_err(host.cannot("list Docker's networks"))?;
+    let reached: Daemon = reached.lines().map(str::to_owned).collect();
     let served = match served {
-        Ok(Ok(daemon)) => Ok(daemon.builtin_networks),
-        Ok(Err(error)) => Err(told(&Failure::from(error).to_string())),
-        Err(_) => Err("the local agent does not respond".to_owned()),
+        Ok(Ok(daemon)) => {
+            if let Some(root) =
+                daemon.shared_directory.filter(|_| daemon.builtin_networks == reached)
+            {
+                let level =
+                    level.get_or_try_init(|| cluster.retry(|| cluster.agent.level())).await?;
+                host.share_state(&root, *level < Some(Level::HISTORY.0), cluster.output).await?;
+            }
+            Ok(daemon.builtin_networks)
+        }
+        Ok(Err(failure)) => Err(told(&failure.to_string())),
+        Err(_) => Err("its agent does not respond".to_owned()),
     };
-    Ok(Evidence { reached: reached.lines().map(str::to_owned).collect(), served })
+    Ok(Evidence { reached, served })
 }
 
 fn judge(node: &str, own: &Evidence, all: &BTreeMap<&str, &Evidence>) -> Verdict {

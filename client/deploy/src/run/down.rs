@@ -148,8 +148,8 @@ async fn saved_startup(fleet: &Fleet, record: &Project) -> Option<Startup> {
 async fn report_kept_releases(fleet: &Fleet, cluster: &Cluster<'_>, current: &ReleaseId) {
     for host in ReleaseStore(fleet).holders(current).await.1 {
         cluster.output.notice(&format!(
-            "{} has no copy of release {}; if another user saved it there, run this command as \
-             that user to delete it",
+            "{} has no copy of release {}; if another user saved it there with 0.4.0, run this \
+             command as that user to delete it",
             host.login(),
             current.number
         ));

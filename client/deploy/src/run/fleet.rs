@@ -10,8 +10,8 @@ use api::error::Failure;
 use api::types::{NodeState, ProjectState, ServiceDetail, WaitRequest};
 
 use super::cluster::{Cluster, is_backend_of};
-use super::daemons::{self, Verdict};
 use super::definitions::is_held;
+use super::logins::Logins;
 use crate::concurrent::join_all;
 use crate::host::lease::{Leases, leases};
 use crate::host::link::Connector;
@@ -33,7 +33,7 @@ pub(super) struct Fleet {
     /// The nodes of `--skip-host` that are not down.
     skipped: Vec<String>,
     /// A notice for each host whose Docker daemon could not be confirmed.
-    unconfirmed: Vec<String>,
+    pub(super) unconfirmed: Vec<String>,
     pub(super) connector: Rc<Connector>,
     /// Whether the command runs on another machine than its agent, with `-H`.
     pub(super) is_remote: bool,
@@ -69,33 +69,10 @@ impl Fleet {
             "down".clone_into(&mut node.state);
             skipped.push(node.name.clone());
         }
-        let up = || nodes.iter().filter(|node| !is_down(node));
+        let up = Vec::from_iter(nodes.iter().filter(|node| !is_down(node)));
         let connector = Connector::new(cluster.dialer.clone());
-        let results =
-            join_all(up().map(|node| Host::connect(&connector, node, cluster.project, &ssh))).await;
-        let (mut hosts, mut unusable) = (Vec::new(), BTreeMap::new());
-        for (node, result) in up().zip(results) {
-            match result {
-                Ok(host) => hosts.push(host),
-                Err(failure) => _ = unusable.insert(node.name.clone(), failure),
-            }
-        }
-        let verdicts = daemons::check(cluster, &hosts).await;
-        let mut unconfirmed = Vec::new();
-        for (host, verdict) in hosts.iter().zip(verdicts) {
-            match verdict {
-                Verdict::Confirmed => {}
-                Verdict::Unconfirmed(reason) if host.is_guessed() => {
-                    let failure = Failure::new(reason)
-                        .because_of("from here, its advertised address may be another machine")
-                        .hint(format!("add --ssh-host {}=DESTINATION", host.name));
-                    unusable.insert(host.name.clone(), failure);
-                }
-                Verdict::Unconfirmed(notice) => unconfirmed.push(notice),
-                Verdict::Refused(failure) => _ = unusable.insert(host.name.clone(), failure),
-            }
-        }
-        hosts.retain(|host| !unusable.contains_key(&host.name));
+        let Logins { hosts, unusable, unconfirmed } =
+            Logins::open(cluster, &connector, &up, &ssh).await;
         Ok(Self {
             nodes,
             hosts,
@@ -109,6 +86,48 @@ impl Fleet {
             manifests: RefCell::default(),
             leases: leases(),
         })
+    }
+
+    /// As [`Self::connect`], without the workers.
+    pub(super) async fn connect_managers(
+        cluster: &Cluster<'_>,
+        ssh: &SshOptions,
+    ) -> Result<Self, Failure> {
+        Self::connect_some(cluster, ssh, |node| node.is_manager()).await
+    }
+
+    /// Connects to this node and the needed ones.
+    pub(super) async fn connect_some(
+        cluster: &Cluster<'_>,
+        ssh: &SshOptions,
+        is_needed: impl Fn(&api::types::Node) -> bool,
+    ) -> Result<Self, Failure> {
+        let nodes = cluster.retry(|| cluster.agent.nodes()).await?.into_iter();
+        let mut narrowed = ssh.clone();
+        narrowed
+            .skipped
+            .extend(nodes.filter(|node| !node.this && !is_needed(node)).map(|node| node.name));
+        Self::connect(cluster, Some(&narrowed)).await
+    }
+
+    /// The same connections for another project. Only one of the two may hold locks at a time.
+    pub(super) fn for_project(&self, project: &str) -> Self {
+        let hosts = self
+            .nodes
+            .iter()
+            .filter_map(|node| Some(self.host(&node.name).ok()?.for_project(node, project)));
+        Self {
+            nodes: self.nodes.clone(),
+            hosts: hosts.collect(),
+            unusable: self.unusable.clone(),
+            skipped: self.skipped.clone(),
+            unconfirmed: self.unconfirmed.clone(),
+            connector: self.connector.clone(),
+            has_converged: Cell::default(),
+            manifests: RefCell::default(),
+            leases: leases(),
+            ..*self
+        }
     }
 
     /// Takes the project's lock on each host. All clients use one order, so one of them wins.

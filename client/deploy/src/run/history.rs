@@ -195,7 +195,10 @@ fn summarize(manifest: Manifest) -> ReleaseSummary {
     }
 }
 
-fn current<'a>(project: &str, state: &'a ProjectState) -> Result<&'a ReleaseId, Failure> {
+pub(super) fn current<'a>(
+    project: &str,
+    state: &'a ProjectState,
+) -> Result<&'a ReleaseId, Failure> {
     state.releases.last().ok_or_else(|| {
         if service_names(state).is_empty() {
             return Failure::new(format!("there is no stack {}", told(project)))

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::types::ApplyRequest;
@@ -44,6 +45,8 @@ pub struct Sources {
     pub stdin: Option<String>,
     /// The variables of the environment and the env files.
     pub variables: BTreeMap<String, String>,
+    /// The values from the cluster's store, by the paths that stand for them.
+    pub stored: BTreeMap<PathBuf, Arc<Vec<u8>>>,
 }
 
 /// The options of [`up`](crate::up).

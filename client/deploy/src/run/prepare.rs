@@ -21,13 +21,13 @@ use super::input::{Input, ResolveImage, Sources, UpOptions};
 use super::jobs::JobSurvey;
 use super::status::service_names;
 use super::store::ReleaseStore;
-use super::{capacity, omissions};
+use super::{awaited_jobs, capacity, omissions};
 use crate::config::EnvFiles;
 use crate::files::{self, Bundle, Contents};
 use crate::host::Host;
 use crate::host::shell::Shell;
 use crate::images::SavedImage;
-use crate::model::{Plan, Project, Scope, Service, World};
+use crate::model::{Content, Plan, Project, Scope, Service, World};
 use crate::output::{Output, all};
 use crate::plan::mounts::{self, Questions, Storage};
 use crate::release::Operation;
@@ -72,7 +72,7 @@ impl Prepared {
         input: &Input,
         options: &UpOptions,
     ) -> Result<Self, Failure> {
-        let Sources { directory, compose_flags, stdin, variables } = &input.sources;
+        let Sources { directory, compose_flags, stdin, variables, .. } = &input.sources;
         check_level(cluster, &input.stack, options.save).await?;
         let shell = Shell::new(cluster.dialer.local());
         let env_files = EnvFiles::read(&input.stack.startup.environments, directory, variables)?;
@@ -158,7 +158,9 @@ impl Prepared {
             Box::pin(jobs.observe(&project, &keys, &mut world)).await?;
         }
         let copies = inspect_copies(&fleet, &project, &bundles, &mut world, input).await?;
+        awaited_jobs::link(&mut project, &input.stack.startup.document, &world, &keys);
         let mut plan = plan::plan(&project, &world, &scope)?;
+        awaited_jobs::check(&project, &world, &plan)?;
         plan.blocked.extend(input.replay.iter().flat_map(|replay| replay.unreleased(&world)));
         plan.notices.extend(omissions::notices(
             &project,
@@ -312,6 +314,13 @@ fn read_files(
 ) -> Result<BTreeMap<String, Bundle>, Failure> {
     let (mut bundles, mut contents) = (BTreeMap::new(), Contents::default());
     for (key, service) in project.services.iter_mut().filter(|(key, _)| keys.contains(*key)) {
+        for file in &mut service.files {
+            if let Content::Path(path) = &file.content
+                && let Some(value) = input.sources.stored.get(path)
+            {
+                file.content = Content::Text(value.clone());
+            }
+        }
         let mut bundle = match &input.replay {
             Some(replay) => replay.files(service)?,
             None => files::read(service, &mut contents)?,

@@ -46,7 +46,7 @@ pub(super) enum Role<'a> {
 /// A container that should run.
 pub(super) struct Replica<'a> {
     run: &'a Run<'a>,
-    kind: Kind,
+    kind: Cell<Kind>,
     /// The container as it was before its start.
     pub(super) container: Container,
     /// The uptime, or `None` before [`Self::start`].
@@ -67,7 +67,7 @@ impl<'a> Replica<'a> {
         let (uptime, gate, has_announced_wait, has_completed, has_failed) = Default::default();
         Self {
             run,
-            kind,
+            kind: Cell::new(kind),
             was_ready: Cell::new(container.condition() == Condition::Working),
             container,
             uptime,
@@ -113,14 +113,14 @@ impl<'a> Replica<'a> {
         let mut container = host.create(service, &file, base).await?;
         // Messages use the fixed name, which the container gets when it starts.
         container.name = service.container_name.clone().unwrap_or(container.name);
-        Ok(Self::new(run, service.kind, container))
+        Ok(Self::new(run, service.awaited_kind(), container))
     }
 
     /// Whether the container ran or had completed before this run took it over.
     pub(super) fn was_started(&self) -> bool {
         match self.container.state {
             State::Running | State::Restarting => true,
-            State::Exited(0) => self.kind != Kind::Server,
+            State::Exited(0) => self.kind.get() != Kind::Server,
             State::Exited(_) | State::Created => false,
         }
     }
@@ -176,16 +176,36 @@ impl<'a> Replica<'a> {
         self.run.cluster.has_agent_check(&self.container.service).await
     }
 
+    /// Stops waiting for the exit if the service was only presumed to be a job, and says whether it was.
+    fn revise_kind(&self) -> bool {
+        let Container { service, name, .. } = &self.container;
+        let stated = self.run.prepared.project.services.get(service).map(|service| service.kind);
+        let is_presumed = self.kind.get() == Kind::Job && stated == Some(Kind::MayExit);
+        if is_presumed {
+            self.kind.set(Kind::MayExit);
+            self.run.output.explain(&format!(
+                "warning: {name} still runs, so it counts as a server and is no longer awaited; \
+                 `mode: replicated-job` marks a job"
+            ));
+        }
+        is_presumed
+    }
+
     /// Waits until a started container meets `goal`. If it fails instead, its log is printed.
     pub(super) async fn wait_until(&self, goal: Goal) -> Result<(), Failure> {
         let Self { run, container, kind, .. } = self;
         let Some(mut uptime) = self.uptime.get().filter(|_| !self.has_completed.get()) else {
             return Ok(());
         };
-        let default = (*kind != Kind::Job).then(|| container.check_time.max(DEFAULT_TIMEOUT));
-        let timeout = run.timeout.or(default).map(|timeout| timeout.saturating_add(goal.stable));
         let mut began = Instant::now();
         loop {
+            if began.elapsed() >= PRESUMED_JOB_TIMEOUT && self.revise_kind() {
+                began = Instant::now();
+            }
+            let default =
+                (kind.get() != Kind::Job).then(|| container.check_time.max(DEFAULT_TIMEOUT));
+            let timeout =
+                run.timeout.or(default).map(|timeout| timeout.saturating_add(goal.stable));
             self.await_first_check(uptime).await?;
             let mut verdict = self.observe(&mut uptime, goal).await?;
             self.uptime.set(Some(uptime));
@@ -253,12 +273,12 @@ impl<'a> Replica<'a> {
                     && seen.state == State::Exited(0)
                     && self.may_complete_after(seen.time_to_success()) =>
             {
-                Ok(match run.confirm_completion(container, Some(*kind)).await? {
+                Ok(match run.confirm_completion(container, Some(kind.get())).await? {
                     true => Verdict::Completed,
                     false => Verdict::Failed("was stopped, and exited with code 0".into()),
                 })
             }
-            Ok(seen) => Ok(uptime.judge(&seen, *kind, goal.stable, Instant::now())),
+            Ok(seen) => Ok(uptime.judge(&seen, kind.get(), goal.stable, Instant::now())),
             Err(_)
                 if is_task
                     && self.probation.get().is_none()
@@ -336,6 +356,7 @@ fn unique_tag() -> String {
 /// How long a container without a health check must run to count as ready.
 pub(super) const UNCHECKED_UPTIME: Duration = Duration::from_secs(1);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
+const PRESUMED_JOB_TIMEOUT: Duration = Duration::from_secs(600);
 /// The time for [`Goal::may_recover`].
 const RECOVERY_TIME: Duration = Duration::from_secs(30);
 /// The bounds of the pause between two inspections, each of which starts several processes.

@@ -29,7 +29,9 @@ pub(super) fn announce(cluster: &Cluster<'_>, prepared: &Prepared, input: &Input
     let managers = ReleaseStore(&prepared.fleet).managers();
     let names = some_of(&Vec::from_iter(managers.iter().map(|host| &host.name)));
     cluster.output.answer(&format!("{}: keep the release on {names}", cluster.project));
-    if managers.iter().any(|host| host.sets_owners() != managers[0].sets_owners()) {
+    let has_other_user =
+        managers.iter().any(|host| host.sets_owners() != managers[0].sets_owners());
+    if has_other_user && !managers.iter().all(|host| host.shares_state()) {
         cluster.output.notice(
             "the release belongs to root on only some managers, so a command on another manager \
              may not find it; use the same user locally and over SSH",
@@ -224,7 +226,7 @@ fn describe(prepared: &Prepared, input: &Input) -> io::Result<Release> {
         document: input.stack.startup.document.clone(),
         config: config.clone(),
         services: services.collect(),
-        networks: Default::default(),
+        ..Manifest::default()
     };
     Ok(Release { manifest, blobs })
 }

@@ -135,8 +135,8 @@ impl<'a> ReleaseStore<'a> {
             failure = failure.because_of(format!("unreachable: {}", some_of(&absent)));
         }
         Err(failure.hint(
-            "a release is private, so use the user that deployed it, locally or in -H, and the same \
-             --ssh-user; or deploy the whole project from its files",
+            "if 0.4.0 saved it, the user who deployed it must run `overlayd stack history` once on \
+             upgraded managers; or deploy the whole project from its files",
         ))
     }
 }

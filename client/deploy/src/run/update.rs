@@ -86,7 +86,7 @@ impl<'a> Update<'a> {
         let task = |step: &'a Step| {
             let first = match &step.new {
                 Some(New::Existing(container)) => {
-                    Replica::new(run, service.kind, (**container).clone()).into()
+                    Replica::new(run, service.awaited_kind(), (**container).clone()).into()
                 }
                 _ => OnceCell::new(),
             };
@@ -314,6 +314,8 @@ impl<'a> Update<'a> {
         self.each(tasks, |task| self.create(task)).await?;
         self.create_standbys().await?;
         if self.plan.stop_first.is_some() {
+            let take_overs = tasks.iter().filter(|task| !task.standbys.is_empty());
+            self.each(take_overs, |task| self.confirm_restrictions(task)).await?;
             self.each(tasks, |task| self.retire_replica(task)).await?;
         } else {
             run.define(&transition.only_old()).await?;
@@ -366,7 +368,7 @@ impl<'a> Update<'a> {
         let is_tolerated = config.on_failure == OnFailure::Continue
             || failed * 1000 <= config.max_failure_permille as usize * self.tasks.len();
         // Other services rely on a job's success, and a switch cannot keep single old containers.
-        let is_separable = self.service.kind != Kind::Job && self.switch().is_none();
+        let is_separable = !self.service.must_complete() && self.switch().is_none();
         if !is_tolerated || !is_separable || run.proceed().is_err() {
             return run.abort(failure, config.on_failure);
         }
@@ -416,7 +418,7 @@ impl<'a> Update<'a> {
         match new.start(name).await {
             Err(_) if task.new.copy.get().is_none() && new.was_pruned().await => {
                 let copy = self.run.host(&new.container)?.unpark(&new.container, false).await?;
-                let copy = Replica::new(self.run, self.service.kind, copy);
+                let copy = Replica::new(self.run, self.service.awaited_kind(), copy);
                 let copy = task.new.copy.get_or_init(|| copy);
                 self.record_task(copy).await?;
                 copy.start(name).await
@@ -500,7 +502,7 @@ impl<'a> Update<'a> {
     }
 
     fn goal(&self, stable: Duration) -> Goal {
-        let may_recover = self.service.kind == Kind::Job || self.is_additive();
+        let may_recover = self.service.must_complete() || self.is_additive();
         Goal { stable, is_backend: true, may_recover }
     }
 }

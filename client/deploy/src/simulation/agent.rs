@@ -272,7 +272,8 @@ impl Agent for World {
     }
 
     async fn docker_daemon(&self, node: &str) -> Answer<DockerDaemon> {
-        let daemon = DockerDaemon { builtin_networks: [node.to_owned()].into() };
+        let daemon =
+            DockerDaemon { builtin_networks: [node.to_owned()].into(), shared_directory: None };
         self.request(format!("read the daemon of {node}"), |_| Ok(daemon)).await
     }
 

@@ -1,5 +1,6 @@
 //! How often a job runs in a sequence of commands.
 
+mod dependents;
 mod interruptions;
 mod warnings;
 

@@ -29,6 +29,9 @@ impl File {
             }
         }
         for (key, service) in config["services"].as_object_mut().expect("services") {
+            if dialect == Dialect::Swarm {
+                service.as_object_mut().expect("a service").remove("depends_on");
+            }
             if service["networks"].is_null() && service["network_mode"].is_null() {
                 service["networks"] = json!({"default": null});
             }

@@ -246,6 +246,10 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         | DiagnoseAgent { .. }
         | Relay { .. }
         | Exec { .. }
+        | ServeApi { .. }
+        | OpenState { .. }
+        | GuardOneOff { .. }
+        | RunOneOff { .. }
         | ReadLogs { .. }
         | FollowLogs { .. }
         | ReadSavedLogs { .. }

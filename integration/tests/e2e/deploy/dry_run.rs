@@ -97,6 +97,6 @@ fn release(lab: &Lab) -> Result<()> {
     let fleet = Fleet::start(lab)?;
     fleet.write(1, &app(""))?;
     fleet.overlayd(1, &["up", "--save"])?.ok()?;
-    fs::remove_dir_all(lab.host(1).home().join(".local/state/overlayd/h1/shop/releases"))?;
+    fs::remove_dir_all(lab.host(1).state_directory().join("shop/releases"))?;
     is_refused(&fleet, &["up", "app"], "release 1")
 }

@@ -62,7 +62,7 @@ pub(super) fn from_up_to_down(lab: &Lab) -> Result<()> {
     })?;
     // These directories hold the records, all logs and output, and the copied files.
     for host in lab.hosts() {
-        let places = [host.data_dir(), host.jobs(), host.home().join(".local")];
+        let places = [host.data_dir(), host.jobs(), host.state_directory()];
         let found = host.command("grep").args(["-rl", SECRET]).args(places).output()?.stdout;
         ensure!(found.is_empty(), "the secret is in {}", String::from_utf8_lossy(&found));
     }

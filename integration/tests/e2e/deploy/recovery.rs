@@ -349,7 +349,7 @@ fn fail_gate(fleet: &Fleet<'_>, update: Job, words: &[&str]) -> Result<()> {
 
 /// Requires that no snapshot of a container and no tag of a parked image remains.
 fn has_no_leftovers(fleet: &Fleet<'_>) -> Result<()> {
-    let directory = fleet.lab.host(1).home().join(".local/state/overlayd/h1/shop/parked");
+    let directory = fleet.lab.host(1).state_directory().join("shop/parked");
     let snapshots: Vec<_> = fs::read_dir(directory)?.collect();
     let tags = docker(fleet, &["images", "--quiet", "overlayd-parked"])?;
     ensure!(snapshots.is_empty() && tags.is_empty(), "{snapshots:?} {tags}");

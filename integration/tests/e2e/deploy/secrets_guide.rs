@@ -229,8 +229,8 @@ fn has_copies(
         .into_iter()
         .partition(|path| path.parent().is_some_and(|parent| parent.ends_with("shop/releases")));
     ensure!(others == mounted, "the cleartext is in {others:#?}, not in {mounted:#?}");
-    let homes = [1, 2].map(|manager| fleet.lab.host(manager).home());
-    let counts = homes.map(|home| saved.iter().filter(|path| path.starts_with(&home)).count());
+    let states = [1, 2].map(|manager| fleet.lab.host(manager).state_directory());
+    let counts = states.map(|state| saved.iter().filter(|path| path.starts_with(&state)).count());
     ensure!(counts == [releases; 2] && saved.len() == 2 * releases, "releases: {saved:#?}");
     Ok(())
 }

@@ -11,11 +11,13 @@ mod jobs;
 mod listings;
 mod logs;
 mod networks;
+mod one_offs;
 mod oracle;
 mod placement;
 mod releases;
 mod restart;
 mod runs;
+mod team;
 mod under_load;
 
 use anyhow::Result;
@@ -66,6 +68,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         releases::scenarios,
         restart::scenarios,
         runs::scenarios,
+        one_offs::scenarios,
+        team::scenarios,
         under_load::scenarios,
     ];
     modules.iter().flat_map(|scenarios| scenarios()).collect()

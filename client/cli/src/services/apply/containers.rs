@@ -9,7 +9,7 @@ use api::error::Failure;
 use api::types::{ApplyAnswer, ApplyRequest, Change, FieldChange, RemoveRequest, RunOperation};
 use codes::ErrorCode;
 use compose::{Dialect, Stack};
-use deploy::{Deployed, Input, Output, UpOptions};
+use deploy::{Deployed, Input, Output, SecretStore, UpOptions};
 use gossip::Level;
 
 use super::files::{FileArgs, lines};
@@ -147,9 +147,10 @@ async fn read_and_deploy(
     options: UpOptions,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    let Some(mut input) = read(client, &mut files, secrets, io).await? else { return Ok(1) };
-    let is_swarm = input.stack.startup.dialect == Dialect::Swarm;
-    require_manager(client, if is_swarm { "stack deploy" } else { "up" }).await?;
+    let Some(mut input) = read(client, &mut files, secrets, &options, io).await? else {
+        return Ok(1);
+    };
+    require_manager(client, command_name(&input)).await?;
     (input.request.prune, input.request.ports_later) = (prune, ports_later);
     let project = input.stack.project.clone();
     deploy::record_run(client, &project, RunOperation::Deploy, &options, async |options| {
@@ -162,6 +163,10 @@ async fn read_and_deploy(
             .map(|_| 0)
     })
     .await
+}
+
+fn command_name(input: &Input) -> &'static str {
+    if input.stack.startup.dialect == Dialect::Swarm { "stack deploy" } else { "up" }
 }
 
 /// Returns the changes to the networks, and to the `selected` services or else to all.
@@ -209,7 +214,9 @@ pub(crate) async fn execute(
 /// Runs `overlayd rollout`, which only the full binary has. It shares its code with `up`.
 pub async fn rollout(client: &Client, args: RolloutArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let (mut files, options) = args.update.into_parts();
-    let Some(input) = read(client, &mut files, args.secrets, io).await? else { return Ok(1) };
+    let Some(input) = read(client, &mut files, args.secrets, &options, io).await? else {
+        return Ok(1);
+    };
     if client.status().await?.node.is_some_and(|node| node.level < Some(Level::STACKS.0)) {
         let message = "the running agent is too old for `overlayd rollout`";
         return Err(Failure::conflict(ErrorCode::UpgradeRequired, message)
@@ -238,16 +245,27 @@ async fn read(
     client: &Client,
     files: &mut FileArgs,
     secrets: SecretsArg,
+    options: &UpOptions,
     io: &mut Io<'_>,
 ) -> anyhow::Result<Option<Input>> {
     files.secrets_dir = secrets.secrets_dir;
     let (parsed, sources) = files.read_with_sources(client).await?;
     let Some(stack) = parsed.report(io)? else { return Ok(None) };
-    if !stack.startup.deploy_errors.is_empty() {
-        io.explain(&lines(&stack.startup.deploy_errors))?;
+    let mut input = Input::new(stack, sources);
+    if let Some(ssh) =
+        options.ssh.as_ref().filter(|_| !input.stack.startup.missing_externals.is_empty())
+    {
+        require_manager(client, command_name(&input)).await?;
+        let print = printer(io, || ());
+        SecretStore { client, ssh, output: Output(&print) }
+            .supply(&mut input, options.dry_run)
+            .await?;
+    }
+    if !input.stack.startup.deploy_errors.is_empty() {
+        io.explain(&lines(&input.stack.startup.deploy_errors))?;
         return Ok(None);
     }
-    Ok(Some(Input::new(stack, sources)))
+    Ok(Some(input))
 }
 
 /// The refusals that remain when the services to prune have given up their ports and names.

@@ -114,15 +114,13 @@ impl FileArgs {
                 ParsedFiles::Invalid(_) => None,
             };
             let compose_flags = deploy::DOCUMENT_FLAGS.map(OsString::from).into();
-            return Ok((
-                parsed,
-                Sources { directory, compose_flags, stdin, variables: BTreeMap::new() },
-            ));
+            return Ok((parsed, Sources { directory, compose_flags, stdin, ..Sources::default() }));
         }
         // Variables may have named more files.
         self.refuse_streams()?;
         let stdin = selection.request.files.iter().find(|file| is_stdin(Path::new(&file.name)));
         let sources = Sources {
+            stored: BTreeMap::new(),
             directory: selection.disk.project.clone(),
             compose_flags: self
                 .flags()

@@ -105,7 +105,7 @@ impl Trial<'_> {
         let delete = HostOperation::DeleteJobKeys { directory: self.path("jobs") };
         self.twice("delete the keys of jobs", &delete, b"");
         let origin = HostOperation::WriteImageOrigin {
-            node: "h1".into(),
+            directory: self.path("origins"),
             file: "app".into(),
             line: "registry".into(),
         };
@@ -327,7 +327,8 @@ impl Trial<'_> {
         }
         let keys = HostOperation::ReadJobKeys { directory: self.path("jobs") };
         facts.add("job", self.query(keys).lines());
-        let origin = HostOperation::ReadImageOrigin { node: "h1".into(), file: "app".into() };
+        let origin =
+            HostOperation::ReadImageOrigin { directory: self.path("origins"), file: "app".into() };
         facts.add("origin", self.query(origin).lines());
         facts
     }

@@ -18,7 +18,7 @@ truncate -s 512M disk.img
 mkfs.ext4 -q -b 4096 disk.img
 mkdir disk
 mount -o loop disk.img disk
-for path in docker/data .local "$OVERLAYD_DATA_DIR"; do
+for path in docker/data .local "$OVERLAYD_DATA_DIR" "$OVERLAYD_DATA_DIR-shared"; do
     mkdir -p "$path"
     mount --bind "$(mktemp -d disk/ovt-XXXX)" "$path"
 done

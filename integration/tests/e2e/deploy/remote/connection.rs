@@ -13,6 +13,8 @@ use crate::deploy::fleet::{Fleet, RUN};
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         full("connection::errors_name_their_cause", 1, errors),
+        full("connection::a_server_without_forwarding_carries_the_api", 2, no_forwarding),
+        full("connection::the_first_working_destination_is_used", 3, destinations),
         full("connection::only_helpers_ignore_the_variable", 1, local_commands),
         full("connection::hosts_are_reached_on_any_route", 3, routes),
         full("connection::a_rerun_waits_for_the_lock_of_a_cut_connection", 1, stale_lock),
@@ -61,7 +63,12 @@ fn errors(lab: &Lab) -> Result<()> {
         ("PermitOpen", "192.0.2.1:22", "any"),
     ] {
         server.configure(&format!("{setting} {forbidden}"))?;
+        laptop.overlayd(&["service", "ls"])?.ok()?;
+        let program = h1.programs().join("overlayd");
+        let installed = fs::read(&program)?;
+        h1.add_program("overlayd", "exit 2")?;
         fails(&["refuses to forward", setting])?;
+        fs::write(program, installed)?;
         server.configure(&format!("{setting} {allowed}"))?;
         laptop.overlayd(&["service", "ls"])?.ok()?;
     }
@@ -74,6 +81,72 @@ fn errors(lab: &Lab) -> Result<()> {
     h1.stop_agent()?;
     fails(&["the agent is not running on", "systemctl start overlayd"])?;
     h1.start_agent(&[])?;
+
+    server.configure("DisableForwarding yes\nForceCommand echo Log in as ubuntu.; exit 142")?;
+    let logins = server.logins();
+    fails(&["did not run the command: Log in as ubuntu.", "another user"])?;
+    super::make_release(lab, &laptop)?;
+    laptop
+        .sh("OVERLAYD_HOST= overlayd node add --init --from dist root@192.0.2.1")?
+        .explains(1, &["Log in as ubuntu.", "another user"])?;
+    ensure!(server.logins() == logins + 2, "a refused command was retried");
+    leaves_nothing(lab, &laptop)
+}
+
+fn no_forwarding(lab: &Lab) -> Result<()> {
+    let mut fleet = Fleet::start(lab)?;
+    let laptop = Laptop::new(lab)?;
+    laptop.allow(lab.host(2))?;
+    let greeting = r#"ForceCommand echo welcome; eval "$SSH_ORIGINAL_COMMAND""#;
+    fleet.servers[0].configure(&format!("DisableForwarding yes\nMaxSessions 4\n{greeting}"))?;
+    write_stack(&laptop, STACK)?;
+    let mut deployment = laptop.spawn(&["up"])?;
+    deployment.until("a started replica", RUN, |output| output.find(": started"))?;
+    fleet.servers[0].drop_connections()?;
+    deployment.wait(RUN)?.ok()?;
+    fleet.has("web", &[1, 1])?;
+
+    let mut events = laptop.spawn(&["events", "--since", "1m", "--follow"])?;
+    laptop.overlayd(&["network", "create", "ovt-net"])?.ok()?;
+    events.until("an event", RUN, |output| output.find("ovt-net"))?;
+    events.stop(Signal::KILL, RUN)?;
+    leaves_nothing(lab, &laptop)
+}
+
+/// Hosts 1 and 2 are managers.
+fn destinations(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let laptop = Laptop::new(lab)?;
+    laptop.allow(lab.host(3))?;
+    write_stack(&laptop, STACK)?;
+    let listed = |line: &str| {
+        let managers = "ssh://root@192.0.2.2,ssh://root@192.0.2.3,ssh://root@192.0.2.1";
+        laptop.sh(&format!("OVERLAYD_HOST={managers} overlayd {line}"))
+    };
+
+    // A colleague's alias for h2 is h3 here.
+    fleet
+        .overlayd(1, &["node", "update", "h2", "--label-add", "overlayd.ssh=ssh://root@web1"])?
+        .ok()?;
+    laptop.write(
+        ".ssh/config",
+        "ControlPath ~/%C\nServerAliveInterval 5\nHost web1\nHostName 192.0.2.3\n",
+    )?;
+    listed("up --ssh-host h3=root@192.0.2.3:22")?.explains(0, &["through h1"])?;
+    fleet.has("web", &[1, 1, 1])?;
+
+    let logins = fleet.logins()[0];
+    let with_master =
+        "ssh -MNf root@192.0.2.1; overlayd up; overlayd node ls; ssh -O exit root@192.0.2.1";
+    laptop.sh(with_master)?.ok()?;
+    ensure!(fleet.logins()[0] == logins + 1, "the running master was not used");
+
+    lab.host(1).stop_agent()?;
+    listed("node ls")?
+        .explains(1, &["timed out", "is not a manager", "the agent is not running"])?;
+    laptop.allow(lab.host(2))?;
+    listed("network create ovt-net")?.explains(0, &["through h2"])?;
+    lab.host(1).start_agent(&[])?;
     leaves_nothing(lab, &laptop)
 }
 

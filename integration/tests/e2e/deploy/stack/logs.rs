@@ -86,7 +86,10 @@ fn saved(lab: &Lab) -> Result<()> {
 
     deploy("one")?.ok()?;
     // A file in place of the directory makes the write fail, as a full disk does.
-    fleet.intercept_docker(1, r#"[ "$1" != stop ] || : >~/.local/state/overlayd/h1/shop/logs"#)?;
+    fleet.intercept_docker(
+        1,
+        r#"[ "$1" != stop ] || : >~/../data-shared/state/overlayd/h1/shop/logs"#,
+    )?;
     deploy("two")?.explains(0, &["notice: cannot save the log"])
 }
 

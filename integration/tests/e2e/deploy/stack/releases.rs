@@ -47,16 +47,15 @@ pub(super) fn history(fleet: &Fleet<'_>, field: &str) -> Result<Value> {
 }
 
 /// The directory of a host's releases.
-fn directory(fleet: &Fleet<'_>, host: usize) -> Result<String> {
-    let home = fleet.lab.host(host).exec(&["sh", "-c", "echo $HOME"])?;
-    Ok(format!("{}/.local/state/overlayd/h{host}/shop/releases", home.trim()))
+fn directory(fleet: &Fleet<'_>, host: usize) -> String {
+    format!("{}/shop/releases", fleet.lab.host(host).state_directory().display())
 }
 
 /// The modes of the release files on each host.
 fn modes(fleet: &Fleet<'_>) -> Result<Vec<String>> {
     let on_host = |host| {
         let script = r#"[ ! -d "$0" ] || find "$0" -type f -printf '%m '"#;
-        let modes = fleet.lab.host(host).exec(&["sh", "-c", script, &directory(fleet, host)?])?;
+        let modes = fleet.lab.host(host).exec(&["sh", "-c", script, &directory(fleet, host)])?;
         Ok(modes.trim().to_owned())
     };
     (1..=fleet.engines.len()).map(on_host).collect()
@@ -86,7 +85,7 @@ fn daily_work(lab: &Lab) -> Result<()> {
     let plan = run(&fleet, 1, "stack rollback shop --dry-run")?;
     ensure!(plan.contains("release 4") && plan.contains("web: image: image:2 ("), "{plan}");
     ensure!(history(&fleet, "number")? == json!([3, 4, 5]));
-    ensure!(modes(&fleet)? == ["600 600 600", "600 600 600", ""], "{:?}", modes(&fleet));
+    ensure!(modes(&fleet)? == ["660 660 660", "660 660 660", ""], "{:?}", modes(&fleet));
     refuses(&fleet, 3, "service scale web=3", &["needs a manager"])?;
 
     run(&fleet, 2, "stack rm shop")?;
@@ -144,7 +143,7 @@ fn later_changes(lab: &Lab) -> Result<()> {
         run(&fleet, 1, "up --save")?;
     }
     fleet.up(&stack("broken", ""))?.explains(1, &["paused"])?;
-    ensure!(modes(&fleet)? == ["600 600", "600 600"], "a failed release stays");
+    ensure!(modes(&fleet)? == ["660 660", "660 660"], "a failed release stays");
     for line in ["service scale web=2", "service update --image image web"] {
         refuses(&fleet, 2, line, &["did not finish"])?;
     }
@@ -180,7 +179,7 @@ fn damaged(lab: &Lab) -> Result<()> {
     }
     let edit = |host, script: &str| {
         let script = format!(r#"mkdir -p "$0" && cd "$0" && {script}"#);
-        let (own, first) = (directory(&fleet, host)?, directory(&fleet, 1)?);
+        let (own, first) = (directory(&fleet, host), directory(&fleet, 1));
         lab.host(host).exec(&["sh", "-c", &script, &own, &first])
     };
     for damage in [r#"sed -i 's/"sleep"/"false"/' *"#, "sed -i '2s/s/z/' *"] {

@@ -89,7 +89,11 @@ impl Loader for Disk {
     }
 
     fn probe(&self, path: &Path) -> io::Result<()> {
-        open_regular(path).map(drop)
+        let is_absent = path.parent().is_some_and(Path::is_dir) && !path.is_symlink();
+        open_regular(path).map(drop).map_err(|error| match is_absent {
+            true => error,
+            false => io::Error::other(error),
+        })
     }
 }
 

@@ -124,7 +124,7 @@ fn add_mount_source(engine: &Engine<'_>, mount: &Value, facts: &mut Facts) -> Re
             flatten(&format!("Volume.{key}"), &volume[key], &mut settings);
         }
         facts.extend(settings.iter().map(|setting| format!("{setting} at {target}")));
-    } else if mount["Type"] == "bind" && !source.contains("/.local/state/overlayd/") {
+    } else if mount["Type"] == "bind" && !source.contains("/state/overlayd/") {
         facts.insert(format!("bind {source} at {target}"));
     }
     Ok(())

@@ -1,0 +1,100 @@
+//! The directory in which the deploying users of a host keep releases, secrets and copied files.
+//!
+//! It belongs to the group of Docker's socket, whose members can read every file of the host anyway.
+//! It is beside the data directory, which only root may enter.
+
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io;
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, fchown, lchown,
+};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::fs::{Mode, OFlags};
+use tracing::warn;
+
+const TRASH_INTERVAL: Duration = Duration::from_secs(60);
+/// The components of `state/overlayd/NODE/PROJECT/KIND/ENTRY`. Containers mount what is deeper.
+const STATE_DEPTH: u8 = 6;
+
+/// The shared directory of the agent with this data directory.
+pub fn path(data_dir: &Path) -> PathBuf {
+    let mut name = data_dir.file_name().unwrap_or_default().to_owned();
+    name.push("-shared");
+    data_dir.with_file_name(name)
+}
+
+/// Creates the directory, and gives it to the users of `docker_socket`.
+pub(crate) fn prepare(directory: &Path, docker_socket: &Path) -> io::Result<()> {
+    let socket = fs::metadata(docker_socket)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let opened = File::from(rustix::fs::open(directory, flags, Mode::empty())?);
+    let found = opened.metadata()?;
+    if found.uid() != rustix::process::geteuid().as_raw() {
+        return Err(io::Error::other("it belongs to another user"));
+    }
+    let mode = if socket.mode() & 0o020 == 0 { 0o2700 } else { 0o2770 };
+    if found.gid() != socket.gid() {
+        change_group(directory, STATE_DEPTH, socket.gid())?;
+    }
+    if (found.gid(), found.mode() & 0o7777) != (socket.gid(), mode) {
+        fchown(&opened, None, Some(socket.gid()))?;
+        opened.set_permissions(Permissions::from_mode(mode))?;
+    }
+    Ok(())
+}
+
+/// Gives `depth` levels below `directory` to `group`, except for the projects' data.
+fn change_group(directory: &Path, depth: u8, group: u32) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        lchown(entry.path(), None, Some(group))?;
+        let is_data = depth == 2 && entry.file_name() == "data";
+        if depth > 1 && !is_data && entry.file_type()?.is_dir() {
+            change_group(&entry.path(), depth - 1, group)?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the unused copies that a user could not delete, because another one had made them.
+pub(crate) async fn keep_trash_empty(directory: &Path) -> anyhow::Result<()> {
+    loop {
+        tokio::time::sleep(TRASH_INTERVAL).await;
+        let directory = directory.to_owned();
+        tokio::task::spawn_blocking(move || empty_trash(&directory)).await?;
+    }
+}
+
+fn empty_trash(directory: &Path) {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    for entry in entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("trash-")) {
+        if let Err(error) = fs::remove_dir_all(entry.path()) {
+            warn!(path = %entry.path().display(), %error, "cannot delete unused files");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_group_that_can_use_docker_gets_access_and_links_are_refused() -> io::Result<()> {
+        let parent = tempfile::Builder::new().prefix("ovt-").tempdir()?;
+        let directory = path(&parent.path().join("data/"));
+        assert_eq!(directory, parent.path().join("data-shared"));
+        let socket = parent.path().join("docker.sock");
+        for (socket_mode, expected) in [(0o660, 0o2770), (0o640, 0o2700), (0o666, 0o2770)] {
+            File::create(&socket)?.set_permissions(Permissions::from_mode(socket_mode))?;
+            prepare(&directory, &socket)?;
+            assert_eq!(directory.metadata()?.mode() & 0o7777, expected);
+        }
+        let link = parent.path().join("link");
+        std::os::unix::fs::symlink(&directory, &link)?;
+        assert!(prepare(&link, &socket).is_err());
+        Ok(())
+    }
+}

@@ -1,0 +1,116 @@
+//! Where a host keeps releases, copied files and the other state of deployments.
+//!
+//! An agent provides a directory that all of Docker's users share. With an agent before 0.5.0, the
+//! state is in the home directory of the SSH user.
+
+use api::error::{Failure, told};
+
+use super::Host;
+use super::containers::DEFAULT_BASE;
+use super::operation::HostOperation;
+use crate::output::Output;
+
+/// A host's shared directory, once the user is known to have access.
+#[derive(Clone)]
+pub(super) struct SharedState {
+    directory: String,
+    /// Whether releases stay in the home directory too, where a 0.4.0 client looks for them.
+    keeps_originals: bool,
+    /// Whether the project has data in the home directory, which never moves.
+    has_personal_data: bool,
+}
+
+impl Host {
+    /// Switches to the directory `root` of the host's agent, and brings the user's state there.
+    pub(crate) async fn share_state(
+        &self,
+        root: &str,
+        keeps_originals: bool,
+        output: Output<'_>,
+    ) -> Result<(), Failure> {
+        if !root.starts_with('/') || !root.ends_with("-shared") || told(root) != root {
+            return Ok(());
+        }
+        // A node has a suffix only while another one has its name.
+        let directory = state_below(root, self.name.split('~').next().unwrap_or_default());
+        let open = HostOperation::OpenState {
+            root: root.to_owned(),
+            shared: directory.clone(),
+            personal: self.personal_directory(),
+            project: self.project.clone(),
+            keeps_originals,
+        };
+        let found = self.shell.query(&open).await.map_err(self.cannot(&format!("open {root}")))?;
+        let has = |word| found.lines().any(|line| line == word);
+        if has("shared") {
+            let has_personal_data = has("data");
+            self.shared.get_or_init(|| SharedState {
+                directory,
+                keeps_originals,
+                has_personal_data,
+            });
+        } else if has("denied") {
+            output.notice(&format!(
+                "{} cannot write to {root}, and so shares no releases with other users; it needs \
+                 free space, and the group of Docker's socket",
+                self.login()
+            ));
+        } else {
+            output.notice(&format!(
+                "{} has no {root}, and so shares no releases between users; an agent in a \
+                 container must mount that path",
+                self.name
+            ));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn shares_state(&self) -> bool {
+        self.shared.get().is_some()
+    }
+
+    /// Returns the parent of all projects' directories.
+    pub(crate) fn state_directory(&self) -> String {
+        self.shared
+            .get()
+            .map_or_else(|| self.personal_directory(), |shared| shared.directory.clone())
+    }
+
+    /// Returns a path in the project's directory.
+    pub(super) fn state_path(&self, path: &str) -> String {
+        format!("{}/{}/{path}", self.state_directory(), self.project)
+    }
+
+    /// The places where a path of `project` may be, starting with the current one.
+    pub(super) fn all_state_paths(&self, project: &str, path: &str) -> Vec<String> {
+        let mut parents = vec![self.state_directory(), self.personal_directory()];
+        parents.dedup();
+        parents.iter().map(|parent| format!("{parent}/{project}/{path}")).collect()
+    }
+
+    /// The places that get a new release.
+    pub(super) fn mirrored_state_paths(&self, path: &str) -> Vec<String> {
+        match self.shared.get().is_some_and(|shared| shared.keeps_originals) {
+            true => self.all_state_paths(&self.project, path),
+            false => vec![self.state_path(path)],
+        }
+    }
+
+    /// The base of relative mounts if the host lacks the project directory.
+    pub(super) fn default_base(&self) -> String {
+        match self.shared.get().is_some_and(|shared| shared.has_personal_data) {
+            true => format!("{}/{}/{DEFAULT_BASE}", self.personal_directory(), self.project),
+            false => self.state_path(DEFAULT_BASE),
+        }
+    }
+
+    fn personal_directory(&self) -> String {
+        state_below(&format!("{}/.local", self.facts.home.trim_end_matches('/')), &self.name)
+    }
+}
+
+/// Hosts may share a home directory, so the path includes the node. Every release recognises copied
+/// files by these components.
+fn state_below(root: &str, node: &str) -> String {
+    format!("{root}/state/overlayd/{}", node.replace('/', "_"))
+}

@@ -1,0 +1,190 @@
+//! Derives a one-off container from a service, and chooses its node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::compose::RESTART_UNHEALTHY;
+use api::error::Failure;
+use api::text::some_of;
+use serde_json::{Value, json};
+
+use super::observed::Observed;
+use super::{data, eligibility};
+use crate::model::{Kind, Mount, Node, Project, Scope, Service, Source, State, World};
+use crate::project::clean;
+
+/// Where and how a one-off container runs.
+pub(crate) struct OneOffPlan<'a> {
+    pub(crate) service: Service,
+    pub(crate) node: &'a Node,
+    pub(crate) slot: Option<u32>,
+    /// The base directory of relative mounts.
+    pub(crate) base: String,
+    /// The anonymous volumes of a replica that it mounts, by target.
+    pub(crate) inherit: BTreeMap<String, String>,
+    /// The mounts that it does not get.
+    pub(crate) omitted: Vec<Mount>,
+    /// Whether it gets data on the condition that no replica starts.
+    pub(crate) is_sole_writer: bool,
+}
+
+/// Plans a container of a sealed service on one of the `allowed` nodes. Only `with_volumes` does it
+/// get the mounts that a replica writes to.
+pub(crate) fn plan<'a>(
+    original: &'a Service,
+    project: &Project,
+    world: &'a World,
+    allowed: &BTreeSet<&str>,
+    with_volumes: bool,
+) -> Result<OneOffPlan<'a>, Failure> {
+    let key = &original.key;
+    if !original.shares.is_empty() {
+        return Err(Failure::new(format!("cannot run {key} as a one-off container"))
+            .because_of("it uses the namespaces or volumes of another container")
+            .hint("use `overlayd service exec`"));
+    }
+    let mut service = original.clone();
+    remove_traffic(&mut service.body);
+    let is_omitted = |mount: &mut Mount| !with_volumes && has_writer(mount, project, world);
+    let omitted = Vec::from_iter(service.mounts.extract_if(.., is_omitted));
+    if let Some(Value::Array(mounts)) = service.body.get_mut("volumes") {
+        mounts.retain(|mount| {
+            let target = clean(mount["target"].as_str().unwrap_or_default());
+            omitted.iter().all(|other| other.target != target)
+        });
+    }
+    let used =
+        BTreeSet::from_iter(service.settings().volumes.iter().map(|mount| mount.source.to_owned()));
+    if let Value::Object(volumes) = &mut service.volumes {
+        volumes.retain(|key, _| used.contains(key));
+    }
+
+    let replica_on = |node: &str| {
+        let own = world.all_containers().filter(|own| own.service == *key && own.node == node);
+        own.filter(|own| !own.parked && !own.is_standby()).min_by_key(|own| own.slot)
+    };
+    let candidates = candidates(&service, project, world, allowed, with_volumes)?.into_iter();
+    let nodes = candidates.map(|name| &world.nodes[name]);
+    let best = nodes.min_by_key(|node| {
+        (node.drained, replica_on(&node.name).is_none(), node.name != world.local)
+    });
+    let node = best.expect("there is a candidate");
+    let replica = replica_on(&node.name).filter(|_| with_volumes || original.kind != Kind::Server);
+    let anonymous = replica.into_iter().flat_map(|replica| data::anonymous(original, replica));
+    let scope = Scope::default();
+    let observed = Observed::new(original, world, &scope, &BTreeSet::new());
+    let is_named = |mount: &Mount| mount.writable && mount.source != Source::Anonymous;
+    let has_data = service.data_mounts().any(is_named);
+    let slots = world.deployments.get(&key.to_lowercase()).into_iter().flat_map(|own| &own.slots);
+    let recorded = slots.filter(|(_, holder)| has_data && **holder == node.name).min();
+    // A server's slot may be its identity in a cluster of its own, and no replica has slot 0. The
+    // name of a volume may contain the slot.
+    let slot = replica.and_then(|replica| replica.slot).or(recorded.map(|(slot, _)| *slot));
+    Ok(OneOffPlan {
+        is_sole_writer: has_data && !with_volumes,
+        service,
+        node,
+        slot: original.has_slots().then(|| slot.unwrap_or(has_data.into())),
+        base: data::base(&observed, &node.name).unwrap_or_default(),
+        inherit: anonymous
+            .filter(|_| with_volumes)
+            .map(|(target, name)| (target.clone(), name.clone()))
+            .collect(),
+        omitted,
+    })
+}
+
+/// Removes the settings by which a container gets connections, or is restarted.
+fn remove_traffic(body: &mut Value) {
+    if let Value::Object(settings) = body {
+        for key in ["ports", "hostname", "mac_address", "restart"] {
+            settings.remove(key);
+        }
+    }
+    body["healthcheck"] = json!({"disable": true});
+    let networks = body.get_mut("networks").and_then(Value::as_object_mut);
+    for attachment in
+        networks.into_iter().flat_map(|all| all.values_mut()).filter_map(Value::as_object_mut)
+    {
+        attachment.retain(|key, _| {
+            key != "aliases" && key != "link_local_ips" && !key.ends_with("_address")
+        });
+    }
+    // A proxy with Docker's own socket sees one-off containers too.
+    body["labels"]["traefik.enable"] = json!("false");
+    if let Value::Object(labels) = &mut body["labels"] {
+        labels.retain(|key, _| key != RESTART_UNHEALTHY && !key.starts_with("caddy"));
+    }
+}
+
+/// Whether a replica writes to the source of `mount`, or may start to.
+fn has_writer(mount: &Mount, project: &Project, world: &World) -> bool {
+    let is_active = |service: &&Service| {
+        let mut own = world.all_containers().filter(|own| own.service == service.key);
+        service.kind == Kind::Server && (service.deploy.global || service.deploy.replicas > 0)
+            || own.any(|own| matches!(own.state, State::Running | State::Restarting))
+    };
+    let mut mounts =
+        project.services.values().filter(is_active).flat_map(|service| &service.mounts);
+    let orphans = world.all_containers().filter(|any| !project.services.contains_key(&any.service));
+    let mut volumes = orphans.flat_map(|orphan| orphan.volumes.values());
+    mounts.any(|other| other.writable && other.overlaps(mount))
+        || volumes.any(|name| mount.source == Source::Volume(name.clone()))
+}
+
+/// The reachable nodes that meet the constraints and have the data. There is at least one.
+fn candidates<'a>(
+    service: &Service,
+    project: &Project,
+    world: &'a World,
+    allowed: &BTreeSet<&str>,
+    with_volumes: bool,
+) -> Result<BTreeSet<&'a str>, Failure> {
+    let mut nodes = eligibility::nodes(&service.deploy, world);
+    let mut failure = Failure::new(format!("no reachable host can run {}", service.key))
+        .hint("check --node, the service's constraints and `overlayd node ls`");
+    nodes.retain(|node| {
+        allowed.contains(node) && !world.nodes[*node].capacity.unsuited.contains(&service.key)
+    });
+    for mount in
+        service.data_mounts().filter(|mount| with_volumes || mount.source != Source::Anonymous)
+    {
+        let holders = holders(service, mount, project, world);
+        if !holders.is_empty() {
+            nodes.retain(|node| holders.contains(node));
+            failure =
+                failure.because_of(format!("{mount} is on {}", some_of(&Vec::from_iter(holders))));
+        } else if let Some(down) = nodes.iter().find(|node| world.is_down(node)) {
+            return Err(failure.because_of(format!("{mount} may be on {down}, which is down")));
+        }
+    }
+    nodes.retain(|node| !world.is_down(node));
+    if nodes.is_empty() { Err(failure) } else { Ok(nodes) }
+}
+
+/// The nodes with the current data of a mount: those where its users are placed, or else were.
+fn holders<'a>(
+    service: &Service,
+    mount: &Mount,
+    project: &Project,
+    world: &'a World,
+) -> BTreeSet<&'a str> {
+    let users = project.services.values().filter(|user| {
+        user.key == service.key || user.mounts.iter().any(|other| other.overlaps(mount))
+    });
+    let records =
+        Vec::from_iter(users.filter_map(|user| world.deployments.get(&user.key.to_lowercase())));
+    let has_volume = |node: &&Node| {
+        let found = node.inventory.as_ref().zip(mount.source.name());
+        found.is_some_and(|(inventory, name)| inventory.volumes.contains(name))
+    };
+    // A completed job stays placed on a host that its data may have left.
+    let servers = records.iter().filter(|record| record.job_versions.is_empty());
+    let by_evidence: [Vec<&String>; 4] = [
+        servers.flat_map(|record| record.nodes.keys()).collect(),
+        records.iter().flat_map(|record| record.nodes.keys()).collect(),
+        records.iter().flat_map(|record| record.data.keys()).collect(),
+        world.nodes.values().filter(has_volume).map(|node| &node.name).collect(),
+    ];
+    let best = by_evidence.into_iter().find(|nodes| !nodes.is_empty());
+    best.into_iter().flatten().map(String::as_str).collect()
+}

@@ -1,0 +1,179 @@
+//! `overlayd service run`: a new container of a service's current release, which gets no traffic.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::client::Client;
+use api::error::Failure;
+use api::types::ProjectState;
+
+use super::capacity;
+use super::cluster::Cluster;
+use super::fleet::Fleet;
+use super::history::current;
+use super::images::Images;
+use super::input::{Input, Sources, UpOptions};
+use super::store::ReleaseStore;
+use super::target::Target;
+use crate::host::lease::with_leases;
+use crate::host::one_off::OneOff;
+use crate::host::shell::failed;
+use crate::model::{Container, Plan, Project, Scope, Service, random_hex};
+use crate::output::Output;
+use crate::plan::one_off::{OneOffPlan, plan};
+use crate::project;
+use crate::release::{Manifest, Operation, Replay};
+use crate::render::Site;
+
+/// The options of [`run_one_off`].
+#[derive(Clone, Debug)]
+pub struct OneOffOptions {
+    /// The arguments that replace the service's `command`, unless the list is empty.
+    pub command: Vec<String>,
+    /// The image, instead of that of the release.
+    pub image: Option<String>,
+    /// The user in the container, instead of the service's.
+    pub user: Option<String>,
+    /// Whether the container also gets the volumes that a replica writes to.
+    pub with_volumes: bool,
+    /// Whether the host pulls with this user's registry credentials.
+    pub registry_auth: bool,
+    /// Whether the command gets a terminal.
+    pub terminal: bool,
+}
+
+/// Runs the container once, removes it, and returns its exit code.
+///
+/// # Errors
+/// The project has no release or is locked, no host suits the container, or the connection is lost.
+pub async fn run_one_off(
+    client: &Client,
+    target: &Target,
+    options: &OneOffOptions,
+    output: Output<'_>,
+) -> Result<u8, Failure> {
+    let cluster = Cluster::new(client, &target.project, output);
+    let command = async {
+        let fleet = Fleet::connect(&cluster, Some(&target.ssh)).await?;
+        fleet.require(|node| fleet.nodes.iter().any(|own| own.this && own.name == node), output)?;
+        // No deployment changes the restrictions or the placement until the container has started.
+        fleet.lock().await?;
+        let one_off = Box::pin(prepare(&cluster, &fleet, target, options)).await;
+        if one_off.is_err() {
+            // The next deployment deletes the files that remain.
+            let _ = fleet.clean().await;
+        }
+        fleet.check_locks()?;
+        one_off?.run(fleet).await.map_err(failed(
+            format!("the command of {target} was interrupted"),
+            "its host stops it once it notices; check its effect before you repeat it",
+        ))
+    };
+    with_leases(output, Box::pin(command)).await
+}
+
+async fn prepare(
+    cluster: &Cluster<'_>,
+    fleet: &Fleet,
+    target: &Target,
+    options: &OneOffOptions,
+) -> Result<OneOff, Failure> {
+    let output = cluster.output;
+    let replay = load(cluster, fleet, target, options).await?;
+    let manifest = &replay.release.manifest;
+    let (mut world, state) = fleet.observe(cluster, &manifest.directory).await?;
+    let input = Input::new(manifest.stack(cluster.project)?, Sources::default());
+    let project = build(&input, manifest)?;
+    capacity::observe(&fleet.hosts, &project, &Scope::default(), &mut world).await?;
+    let found = project.services.values().find(|any| any.key.eq_ignore_ascii_case(&target.service));
+    let mut service = found.cloned().ok_or_else(|| {
+        Failure::new(format!("release {} has no containers of {target}", manifest.number))
+            .hint("deploy the service from its files first")
+    })?;
+    let restricted = restricted_nodes(&service, &state)?;
+    let bundle = replay.files(&mut service)?;
+    let lookup = UpOptions { registry_auth: options.registry_auth, ..UpOptions::default() };
+    let images =
+        Images::find(&[&service], fleet, &world, &input, &lookup, cluster, &replay.images())
+            .await?;
+    images.seal(&mut service, &bundle.digest, &world);
+
+    let mut nodes = target.select(fleet.nodes.clone())?;
+    nodes.retain(|node| restricted.is_empty() || restricted.contains(&node.id));
+    let allowed = nodes.iter().map(|node| node.name.as_str()).collect();
+    let OneOffPlan { mut service, node, slot, base, inherit, omitted, is_sole_writer } =
+        plan(&service, &project, &world, &allowed, options.with_volumes)?;
+    for mount in omitted {
+        output.notice(&format!(
+            "{mount} is not mounted, because a replica writes to it; --volumes mounts it"
+        ));
+    }
+    if let Some(user) = &options.user {
+        service.body["user"] = user.as_str().into();
+    }
+
+    let host = fleet.host(&node.name)?;
+    host.check_mounts(&service).await?;
+    images.upload(cluster, fleet, &project, &Plan::default()).await?;
+    images.deliver(&service, fleet, host, output).await?;
+    let planned =
+        Container { name: target.to_string(), node: node.name.clone(), ..Container::default() };
+    cluster.confirm_restrictions(&planned).await?;
+    let cannot = host.cannot(&format!("prepare a container of {target}"));
+    let site = Site {
+        node,
+        slot,
+        base: &base,
+        files: &host.upload_even_if_empty(&bundle).await?,
+        inherit: &inherit,
+        owners: &BTreeMap::new(),
+        run_id: None,
+        tag: &random_hex::<6>().map_err(&cannot)?,
+        is_standby: false,
+    };
+    let prepared = host.prepare_one_off(&service, &site, &options.command, options.terminal).await;
+    let mut one_off = prepared.map_err(cannot)?;
+    one_off.keeps_locks = is_sole_writer;
+    Ok(one_off)
+}
+
+/// The current release, with the image of the options.
+async fn load(
+    cluster: &Cluster<'_>,
+    fleet: &Fleet,
+    target: &Target,
+    options: &OneOffOptions,
+) -> Result<Replay, Failure> {
+    let state = fleet.records(cluster).await?;
+    let release = ReleaseStore(fleet).release(current(cluster.project, &state)?).await?;
+    let operation = match options.image.clone() {
+        Some(image) => Operation::SetImage { service: target.service.clone(), image },
+        None => Operation::Scale(BTreeMap::new()),
+    };
+    Replay::new(cluster.project, release, operation, state)
+}
+
+fn build(input: &Input, manifest: &Manifest) -> Result<Project, Failure> {
+    let Manifest { config, directory, .. } = manifest;
+    project::build(&input.stack, config, &BTreeMap::new(), directory, &manifest.variables())
+}
+
+/// The IDs of the nodes on which the service's live definition applies, or none for all. Fails if it
+/// lacks one of the release's networks, where the container would then be unrestricted.
+fn restricted_nodes(service: &Service, state: &ProjectState) -> Result<BTreeSet<String>, Failure> {
+    if service.record.is_none() {
+        return Ok(BTreeSet::new());
+    }
+    let covering = state.services.iter().find(|live| {
+        let has =
+            |network: &String| live.networks.keys().any(|name| name.eq_ignore_ascii_case(network));
+        live.name.eq_ignore_ascii_case(&service.key) && service.overlay_networks.iter().all(has)
+    });
+    covering.map(|live| live.nodes.clone()).ok_or_else(|| {
+        Failure::new(format!(
+            "the restrictions of {} would not apply to the container",
+            service.key
+        ))
+        .because_of("the service was removed, or has other networks than in its release")
+        .hint(format!("finish a deployment with `{}`", service.command()))
+    })
+}

@@ -1,0 +1,250 @@
+//! The cluster's secrets and configs. Together, they are the only release of the reserved project
+//! [`Project::STORE`], so the managers have the file, and gossip has only its salted digest.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::rc::Rc;
+
+use api::client::Client;
+use api::error::{Failure, told};
+use api::text::some_of;
+use api::types::{Project, ProjectState, ReleaseId};
+use codes::ErrorCode;
+use data_encoding::BASE64;
+
+use super::cluster::Cluster;
+use super::fleet::Fleet;
+use super::input::Input;
+use super::store::ReleaseStore;
+use crate::agent::Fenced;
+use crate::host::lease::with_leases;
+use crate::host::shell::failed;
+use crate::host::{SshOptions, System};
+use crate::model::random_hex;
+use crate::output::Output;
+use crate::release::objects::{ObjectKind, StoredObject};
+use crate::release::{Manifest, Release};
+
+/// The limit of the file, which each command reads as a whole.
+const MAX_BYTES: usize = 32 << 20;
+const MAX_ANCESTORS: usize = 1000;
+
+/// The store of a cluster, as one manager reaches it.
+#[derive(Clone, Copy)]
+pub struct SecretStore<'a> {
+    /// The manager's API.
+    pub client: &'a Client,
+    /// How to reach the other managers.
+    pub ssh: &'a SshOptions,
+    /// Where warnings go.
+    pub output: Output<'a>,
+}
+
+impl SecretStore<'_> {
+    /// Returns all objects. With `repairs`, a manager that lacks the file gets it.
+    ///
+    /// # Errors
+    /// No reachable manager has the current file.
+    pub async fn read(self, repairs: bool) -> Result<Vec<StoredObject>, Failure> {
+        let cluster = Cluster::new(self.client, Project::STORE, self.output);
+        let record = async || cluster.retry(|| cluster.agent.project(Project::STORE)).await;
+        if record().await?.releases.is_empty() {
+            return Ok(Vec::new());
+        }
+        let read = async {
+            let fleet = connect(&cluster, self.ssh).await?;
+            let store = ReleaseStore(&fleet);
+            let Some(id) = fleet.records(&cluster).await?.releases.pop() else {
+                return Ok(Vec::new());
+            };
+            let Manifest { objects, ancestors, .. } = load(store, &id).await?;
+            if repairs && !store.holders(&id).await.1.is_empty() && fleet.lock().await.is_ok() {
+                let state = fleet.records(&cluster).await?;
+                if state.releases.contains(&id) {
+                    store.replicate(&id, self.output).await;
+                    self.delete_ancestors(&fleet, &id, &ancestors).await;
+                }
+            }
+            Ok(objects)
+        };
+        with_leases(self.output, Box::pin(read)).await
+    }
+
+    /// Adds an object. With `discards_lost`, a store that cannot be read starts empty.
+    ///
+    /// # Errors
+    /// The name is taken, or the store cannot be read or written.
+    pub async fn create(self, new: StoredObject, discards_lost: bool) -> Result<(), Failure> {
+        self.change(discards_lost, |objects| {
+            let StoredObject { kind, name, .. } = &new;
+            if objects.iter().any(|other| other.kind == *kind && other.name == *name) {
+                return Err(Failure::new(format!("{kind} {name} exists already")).hint(format!(
+                    "choose another name, or first run `overlayd {kind} rm {name}`"
+                )));
+            }
+            objects.push(new);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Removes all of the named objects, or none.
+    ///
+    /// # Errors
+    /// One does not exist, or the store cannot be read or written.
+    pub async fn remove(self, kind: ObjectKind, names: &[String]) -> Result<(), Failure> {
+        self.change(false, |objects| {
+            let ids =
+                names.iter().map(|name| Ok(StoredObject::find(objects, kind, name)?.id.clone()));
+            let ids = ids.collect::<Result<Vec<_>, Failure>>()?;
+            objects.retain(|object| !ids.contains(&object.id));
+            Ok(())
+        })
+        .await
+    }
+
+    /// Gives `input` the external secrets and configs that have no file, and names each one.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub async fn supply(self, input: &mut Input, is_dry_run: bool) -> Result<(), Failure> {
+        let objects = self.read(!is_dry_run).await?;
+        let Input { stack, sources, .. } = input;
+        stack.startup.supply_externals(|kind, name| {
+            let found = objects
+                .iter()
+                .find(|object| object.kind.to_string() == kind && object.name == name)?;
+            let path = PathBuf::from(format!("/nonexistent/overlayd/{kind}/{name}"));
+            sources
+                .stored
+                .insert(path.clone(), BASE64.decode(found.base64.as_bytes()).ok()?.into());
+            self.output.answer(&format!("{}: take {kind} {name} from the store", stack.project));
+            Some(path)
+        });
+        Ok(())
+    }
+
+    /// Writes the new file, then the record, and then deletes the old file.
+    async fn change(
+        self,
+        discards_lost: bool,
+        edit: impl FnOnce(&mut Vec<StoredObject>) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let agent = Fenced(self.client);
+        let cluster = Cluster::through(&agent, Rc::new(System), Project::STORE, self.output);
+        let change = async {
+            let fleet = connect(&cluster, self.ssh).await?;
+            fleet.require(|_| true, Output(&|_, _| ()))?;
+            if fleet.hosts.is_empty() {
+                return Err(Failure::new("all managers are skipped").hint("omit --skip-host"));
+            }
+            let message = "cannot lock the store of secrets and configs";
+            fleet.lock().await.map_err(|cause| Failure { message: message.into(), ..cause })?;
+            let store = ReleaseStore(&fleet);
+            let state = fleet.records(&cluster).await?;
+            require_level(&state)?;
+            let mut manifest = Manifest::default();
+            if let Some(id) = state.releases.last() {
+                match load(store, id).await {
+                    Ok(old) => {
+                        manifest = old;
+                        manifest.ancestors.insert(0, id.digest.clone());
+                        manifest.ancestors.truncate(MAX_ANCESTORS);
+                    }
+                    Err(_) if discards_lost => manifest.number = id.number,
+                    Err(failure) => return Err(failure),
+                }
+            }
+            edit(&mut manifest.objects)?;
+            let ancestors = manifest.ancestors.clone();
+            let cannot = failed("cannot save the secrets and configs".into(), "remove unused ones");
+            let (new, file) = encode_next(manifest).map_err(cannot)?;
+            store.add(&new, &file).await?;
+            store.replicate(&new, self.output).await;
+            let releases = vec![new.clone()];
+            cluster
+                .record_project(&Project {
+                    name: Project::STORE.into(),
+                    releases,
+                    ..Project::default()
+                })
+                .await?;
+            cluster.settle().await?;
+            self.delete_ancestors(&fleet, &new, &ancestors).await;
+            let absent = store.absent_managers();
+            if !absent.is_empty() {
+                self.output.explain(&format!(
+                    "warning: the earlier secrets and configs stay on {}; run `overlayd secret ls` \
+                     once all managers are reachable",
+                    some_of(&absent)
+                ));
+            }
+            Ok(())
+        };
+        with_leases(self.output, Box::pin(change)).await
+    }
+
+    /// Deletes the files that `current` replaces. Any other one may have the only copy of a value.
+    async fn delete_ancestors(self, fleet: &Fleet, current: &ReleaseId, ancestors: &[String]) {
+        let unrelated = RefCell::new(BTreeSet::new());
+        let deleted = ReleaseStore(fleet).retain(|name| {
+            let is_complete = name.len() == current.digest.len();
+            let is_kept = is_complete && ancestors.iter().all(|old| old != name);
+            if is_kept && name != current.digest {
+                unrelated.borrow_mut().insert(told(name));
+            }
+            is_kept
+        });
+        if let Err(failure) = deleted.await {
+            self.output.warn(&failure);
+        }
+        for name in unrelated.take() {
+            let failure = Failure::new("a manager has secrets or configs that are not in effect")
+                .because_of("a change was interrupted, or undone by a partition or a restore");
+            self.output.warn(&failure.hint(format!(
+                "repeat that change, and delete \
+                 /var/lib/overlayd-shared/state/overlayd/*/.store/releases/{name} on the managers"
+            )));
+        }
+    }
+}
+
+/// The managers with a shared directory. The others count as unreachable.
+async fn connect(cluster: &Cluster<'_>, ssh: &SshOptions) -> Result<Fleet, Failure> {
+    let mut fleet = Fleet::connect_managers(cluster, ssh).await?;
+    for host in fleet.hosts.extract_if(.., |host| !host.shares_state()) {
+        let failure = Failure::new(format!("{} cannot use the shared directory", host.login()))
+            .hint("check that the agent there runs, and has version 0.5.0 or later");
+        fleet.unusable.insert(host.name.clone(), failure);
+    }
+    Ok(fleet)
+}
+
+async fn load(store: ReleaseStore<'_>, id: &ReleaseId) -> Result<Manifest, Failure> {
+    store.manifest(id).await.map_err(|cause| {
+        let message = "no reachable manager has the current secrets and configs".into();
+        Failure { message, ..cause }.hint(
+            "bring back a manager that has them, or deploy with --secrets-dir; if they are lost, \
+             start again with `overlayd secret create --discard-lost`",
+        )
+    })
+}
+
+fn encode_next(mut manifest: Manifest) -> std::io::Result<(ReleaseId, Vec<u8>)> {
+    manifest.number = manifest.number.saturating_add(1);
+    manifest.salt = random_hex::<16>()?;
+    let (id, file) = Release { manifest, ..Release::default() }.encode()?;
+    if file.len() > MAX_BYTES {
+        return Err(std::io::Error::other(format!("they would exceed {} MiB", MAX_BYTES >> 20)));
+    }
+    Ok((id, file))
+}
+
+fn require_level(state: &ProjectState) -> Result<(), Failure> {
+    if state.history.is_some() {
+        return Ok(());
+    }
+    Err(Failure::conflict(ErrorCode::UpgradeRequired, "secrets and configs need protocol level 6")
+        .hint("upgrade all hosts, and then run `overlayd cluster raise-level`"))
+}

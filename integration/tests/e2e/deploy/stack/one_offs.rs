@@ -1,0 +1,163 @@
+//! `service run`, and the jobs that an update waits for.
+
+use anyhow::{Result, ensure};
+use integration::{HttpLoad, Internet, Lab, Scenario, eventually, eventually_empty};
+use rustix::process::Signal;
+
+use super::releases::run;
+use super::team::{shell, state_files};
+use crate::deploy::fleet::{Fleet, RUN, SITE};
+use crate::deploy::scenario;
+use crate::discovery_traefik::addresses;
+
+pub(super) fn scenarios() -> Vec<Scenario> {
+    let default =
+        |name: &str, hosts, test| scenario(&format!("stack::one_offs::{name}"), hosts, test);
+    vec![
+        default("a_command_has_its_services_secrets_and_restrictions", 1, settings),
+        default("an_interrupted_command_leaves_nothing", 2, interruptions).full_tier(),
+        default("a_failed_migration_leaves_the_old_version", 1, migration).full_tier(),
+    ]
+}
+
+const STACK: &str = r#"
+services:
+  web:
+    <<: *server
+    hostname: shop
+    environment: [PAGE=replica]
+    ports: ["80:80"]
+    secrets: [key]
+    volumes: [data:/data]
+    deploy: {<<: *quick, placement: {constraints: [node.hostname == NODE]}}
+    x-overlayd: {allow_to: []}
+  report:
+    <<: *idle
+    command: [curl, -s, "http://web/"]
+    deploy: {replicas: 0}
+volumes: {data: {}}
+secrets: {key: {external: true}}
+networks:
+  default: {driver_opts: {encrypted: "true"}}
+"#;
+
+fn deploy<'a>(lab: &'a Lab, node: &str) -> Result<Fleet<'a>> {
+    let fleet = Fleet::start(lab)?;
+    shell(lab.host(1), "echo s3cret | overlayd secret create key -")?.ok()?;
+    fleet.stack_deploy(&STACK.replace("NODE", node), &[])?.ok()?;
+    Ok(fleet)
+}
+
+fn has_only_the_replica(fleet: &Fleet<'_>, host: usize) -> Result<()> {
+    ensure!(fleet.engines[host - 1].docker(&["ps", "-aq"])?.lines().count() == 1);
+    let files = state_files(fleet.lab.host(host), "*/files/*")?;
+    ensure!(files.lines().count() == 1, "{files}");
+    Ok(())
+}
+
+fn settings(lab: &Lab) -> Result<()> {
+    let _internet = Internet::start(lab, "")?;
+    let fleet = deploy(lab, "h1")?;
+    let probe = "curl -so /dev/null -m 2 203.0.113.1 && echo open || echo denied";
+    ensure!(shell(lab.host(1), probe)?.ok()?.trim() == "open", "the server is down");
+    let script =
+        format!("busybox cat - /run/secrets/key; echo $PAGE; {probe}; test -d /data || exit 7");
+    let finished = shell(
+        lab.host(1),
+        &format!("echo input | overlayd service run shop_web -- sh -c '{script}'"),
+    )?;
+    ensure!(finished.stdout == "input\ns3cret\nreplica\ndenied\n", "{finished}");
+    finished.explains(7, &["volume shop_data at /data is not mounted"])?;
+    has_only_the_replica(&fleet, 1)?;
+    ensure!(!run(&fleet, 1, "events --since 1h")?.contains("crashed"));
+    Ok(())
+}
+
+fn interruptions(lab: &Lab) -> Result<()> {
+    let fleet = deploy(lab, "h2")?;
+    let h1 = lab.host(1);
+    ensure!(run(&fleet, 1, "service run report")?.trim() == "replica");
+    shell(h1, "overlayd service run web --node h1 true")?.explains(125, &["no reachable host"])?;
+    shell(h1, "tar -C docker/root -c . | docker import -c 'ENV IMAGE=next' - image:2")?.ok()?;
+    let command =
+        r#"overlayd service run web --image image:2 sh -c 'test -t 0 -a \$IMAGE = next && exit 9'"#;
+    shell(h1, &format!(r#"script -qec "{command}" /dev/null"#))?.fails(9)?;
+
+    let start = || {
+        let script = "echo run >>/data/runs; httpd -p 80 -h /www; echo listening; sleep 600";
+        let mut job = h1.spawn(&["service", "run", "--volumes", "web", "sh", "-c", script])?;
+        job.until("a server", RUN, |output| output.find("listening"))?;
+        anyhow::Ok(job)
+    };
+    let killed = start()?;
+    run(&fleet, 1, "stack rebalance shop")?;
+    ensure!(
+        !state_files(lab.host(2), "*/compose.json")?.is_empty(),
+        "a deployment has deleted its files"
+    );
+    let fetch = "for n in 1 2 3 4 5 6 7 8; do curl -s http://web/ http://tasks.web/; done";
+    let pages = fleet.overlayd(1, &["service", "run", "report", "sh", "-c", fetch])?.ok()?;
+    ensure!(pages == "replica\n".repeat(16), "{pages}");
+    killed.stop(Signal::KILL, RUN)?;
+    eventually("the killed command's container is gone", RUN, || has_only_the_replica(&fleet, 2))?;
+
+    let cut_off = start()?;
+    fleet.servers[1].drop_connections()?;
+    cut_off.wait(RUN)?.explains(125, &["was interrupted"])?;
+    eventually("the cut-off command's container is gone", RUN, || has_only_the_replica(&fleet, 2))?;
+    ensure!(fleet.exec(2, "web", "busybox cat /data/runs")? == "run\nrun");
+
+    // A restore is the only writer, until its client goes quiet.
+    run(&fleet, 1, "service scale shop_web=0")?;
+    let script = "busybox cat /data/runs; sleep 600";
+    let mut restore = h1.spawn(&["service", "run", "web", "sh", "-c", script])?;
+    restore.until("the data", RUN, |output| output.find("run\nrun"))?;
+    shell(h1, "overlayd service scale shop_web=1")?.fails(1)?;
+    restore.signal(Signal::STOP)?;
+    eventually_empty("the restore is stopped", RUN, || fleet.engines[1].docker(&["ps", "-aq"]))?;
+    restore.stop(Signal::KILL, RUN)?;
+    eventually_empty("h1 has no container", RUN, || fleet.engines[0].docker(&["ps", "-aq"]))
+}
+
+fn migration(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    for mode in ["replicated-job", "replicated"] {
+        let release = |page: &str, migration: &str| {
+            let stack = format!(
+                "services:
+  web: {{<<: *server, environment: [PAGE={page}], ports: ['80:80'], depends_on: [migrate, cache]}}
+  cache: {{<<: *idle, deploy: {{<<: *quick, restart_policy: {{condition: on-failure}}}}}}
+  migrate:
+    image: image
+    command: [sh, -c, '{migration}']
+    depends_on: [web, migrate]
+    deploy: {{<<: *quick, mode: {mode}, restart_policy: {{condition: none}}}}"
+            );
+            fleet.stack_deploy(&stack, &[])
+        };
+        release("v1", "true")?.explains(0, &["web does not wait for cache"])?;
+        let load = HttpLoad::without_keep_alive(lab.fabric(), &addresses(lab)?, SITE);
+        let failed = release("v2", "sleep 8; exit 1")?;
+        ensure!(failed.code == 1 && !failed.stderr.contains("web on h1: st"), "{failed}");
+        load.has_lost_nothing()?;
+        let progress = release("v2", "sleep 3")?.stderr;
+        let [completed, stopped] =
+            ["migrate on h1: completed", "web on h1: stopped"].map(|text| progress.find(text));
+        ensure!(completed.is_some() && completed < stopped, "{progress}");
+        run(&fleet, 1, "stack rm shop")?;
+    }
+    fleet.stack_deploy(SEEDED, &["--timeout", "40s"])?.ok().map(drop)
+}
+
+/// A job that needs a server, which waits for another job.
+const SEEDED: &str = "
+services:
+  migrate: {image: image, command: [sh, -c, 'true'], deploy: {mode: replicated-job}}
+  api: {<<: *server, environment: [PAGE=api], depends_on: [migrate]}
+  seed:
+    image: image
+    command: [sh, -c, 'until curl -sm 1 http://api/; do sleep 1; done']
+    depends_on: [api]
+    deploy: {mode: replicated-job}
+  web: {<<: *idle, depends_on: [seed]}
+";

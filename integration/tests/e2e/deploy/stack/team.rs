@@ -1,0 +1,239 @@
+//! State that belongs to the cluster: releases, secrets and configs.
+
+use anyhow::{Result, ensure};
+use integration::{Engine, Finished, Host, Lab, Release, Scenario, eventually_empty};
+
+use super::releases::run;
+use super::{DEPLOY, HEADER};
+use crate::deploy::fleet::{Fleet, RUN};
+use crate::deploy::scenario;
+use crate::services::write;
+
+pub(super) fn scenarios() -> Vec<Scenario> {
+    let full = |name: &str, hosts, test| {
+        scenario(&format!("stack::team::{name}"), hosts, test).full_tier()
+    };
+    vec![
+        full("a_colleague_rolls_back_what_a_deleted_user_deployed", 1, two_users),
+        full("releases_leave_the_home_directory_at_level_6", 1, older_releases)
+            .needs_release(Release::Previous),
+        full("stored_secrets_reach_only_their_containers", 3, secrets),
+        full("a_former_manager_keeps_no_secrets", 3, former_managers),
+    ]
+}
+
+const STACK: &str = "
+services:
+  web:
+    <<: *idle
+    secrets: [key]
+    configs: [key]
+    deploy: {<<: *quick, placement: {constraints: [node.hostname == h1]}}
+secrets: {key: {external: true}}
+configs: {key: {external: true}}
+";
+
+pub(super) fn shell(host: &Host, script: &str) -> Result<Finished> {
+    let mut command = host.command("sh");
+    command.args(["-ec", script]);
+    host.spawn_command(command)?.wait(RUN)
+}
+
+/// The files of the deployer's state on a host.
+pub(super) fn state_files(host: &Host, pattern: &str) -> Result<String> {
+    let state = host.state_directory();
+    host.exec(&["find", &state.to_string_lossy(), "-type", "f", "-path", pattern])
+}
+
+fn two_users(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let host = lab.host(1);
+    // Root has used the directory before the group exists.
+    shell(host, "echo first | overlayd config create early -")?.ok()?;
+    let sockets = format!("$OVERLAYD_SOCKET {}", fleet.engines[0].at("docker.sock"));
+    shell(
+        host,
+        &format!("chgrp 60910 {sockets}; chmod 660 {sockets}; chmod o+x $OVERLAYD_RUN_DIR"),
+    )?
+    .ok()?;
+    let login = |user: u32, group: u32, script: &str| {
+        shell(
+            host,
+            &format!(
+                "install -d -m 700 -o {user} ovt-{user}; cd ovt-{user}
+             HOME=$PWD setpriv --reuid {user} --regid {user} --groups {group} sh -ec '{script}'"
+            ),
+        )
+    };
+    let as_user = |user, script: &str| login(user, 60910, script)?.ok();
+    let page = || fleet.exec(1, "web", "busybox cat /site/pages/index /run/secrets/key");
+    fleet.write(1, "services: {web: {<<: *idle, volumes: ['./site:/site:ro'], secrets: [key]}}\nsecrets: {key: {external: true}}")?;
+
+    as_user(60902, "printf s3cret | overlayd secret create key -")?;
+    for version in ["v1", "v2"] {
+        let files =
+            format!("cp ../compose.yaml .; mkdir -p site/pages; echo {version} >site/pages/index");
+        as_user(60901, &format!("{files}; overlayd up --save"))?;
+    }
+    shell(host, "rm -r ovt-60901; docker restart $(docker ps -q)")?.ok()?;
+    ensure!(page()? == "v2\ns3cret");
+    as_user(60902, "overlayd service scale shop_web=2; overlayd stack rollback shop --to 1")?;
+    ensure!(page()? == "v1\ns3cret");
+    run(&fleet, 1, "service scale shop_web=2")?;
+
+    let read = format!("ls {}", host.state_directory().display());
+    login(60903, 60903, &read)?.explains(2, &["Permission denied"])?;
+    as_user(60902, "overlayd stack rm shop")?;
+    eventually_empty("the other users' copies are deleted", RUN, || {
+        shell(host, "find $OVERLAYD_DATA_DIR-shared -name index -o -type f -path '*/shop/*'")?.ok()
+    })
+}
+
+fn older_releases(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
+    host.install(Some(Release::Previous));
+    let fleet = Fleet::start_with(lab, |host| Engine::start(host))?;
+    let stack = "services: {web: {<<: *idle, secrets: [key]}}\nsecrets: {key: {file: key.txt}}";
+    for key in ["first", "second"] {
+        write(host, "key.txt", key)?;
+        fleet.stack_deploy(stack, &[])?.ok()?;
+    }
+    let at_home = |part: &str| {
+        anyhow::Ok(
+            shell(host, &format!("find .local -type f -path '*/{part}/*'"))?.ok()?.lines().count(),
+        )
+    };
+    let as_colleague =
+        |line: &str| shell(host, &format!("mkdir -p other; HOME=$PWD/other overlayd {line}"));
+
+    host.switch_to(None)?;
+    as_colleague("stack rollback shop")?.explains(1, &["the user who deployed it must run"])?;
+    ensure!(fleet.stack_deploy(stack, &[])?.ok()?.contains("shop is up to date"));
+    as_colleague("stack rollback shop --dry-run")?.ok()?;
+    shell(host, "echo value | overlayd secret create key -")?.explains(1, &["raise-level"])?;
+    run(&fleet, 1, "service scale shop_web=2")?;
+    host.install(Some(Release::Previous));
+    run(&fleet, 1, "service scale shop_web=1")?;
+    host.install(None);
+    ensure!(at_home("releases")? == 3);
+
+    run(&fleet, 1, "cluster raise-level")?;
+    run(&fleet, 1, "stack ps shop")?;
+    ensure!([at_home("releases")?, at_home("files")?] == [0, 1]);
+    as_colleague("stack rollback shop")?.ok()?;
+    fleet.has("web", &[2])?;
+    run(&fleet, 1, "stack rm shop")?;
+    ensure!(at_home("files")? == 0);
+    Ok(())
+}
+
+fn store_both(host: &Host) -> Result<()> {
+    write(host, "value", "hunter2 $X\n\u{0}ü")?;
+    shell(
+        host,
+        "overlayd secret create -l tier=db key - <value; echo site | overlayd config create key -",
+    )?
+    .ok()
+    .map(drop)
+}
+
+fn secrets(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let [h1, h2, h3] = [1, 2, 3].map(|number| lab.host(number));
+    let mounted = || fleet.exec(1, "web", "busybox cat /run/secrets/key /key");
+    fleet
+        .stack_deploy(STACK, &[])?
+        .explains(1, &["external secret `key`", "overlayd secret create"])?;
+    store_both(h2)?;
+    for (line, error) in [
+        ("echo other | overlayd secret create key -", "exists already"),
+        ("overlayd secret create empty /dev/null", "is empty"),
+        ("overlayd secret create large /dev/zero", "exceeds 500 KiB"),
+        ("echo other | overlayd secret create ../key -", "not a valid name"),
+        ("overlayd secret rm key absent", "there is no secret absent"),
+    ] {
+        shell(h1, line)?.explains(1, &[error])?;
+    }
+    shell(h3, "overlayd secret ls")?.explains(1, &["needs a manager"])?;
+    ensure!(run(&fleet, 1, "secret ls -f label=tier=db --format {{.Name}}")?.trim() == "key");
+    ensure!(run(&fleet, 1, "secret ls -q -f name=other")?.is_empty());
+    ensure!(run(&fleet, 1, "config inspect key")?.contains(r#""Data": "c2l0ZQo=""#));
+    run(&fleet, 1, "secret inspect key")?;
+    ensure!(!run(&fleet, 1, "stack ls")?.contains("store"));
+
+    let plan = fleet.stack_deploy(STACK, &[])?.ok()?;
+    ensure!(
+        plan.contains("take secret key from the store") && plan.contains("take config key"),
+        "{plan}"
+    );
+    for host in lab.hosts() {
+        let search = "! grep -rlE 'hunter[2]|aHVudGVy[M]' $OVERLAYD_DATA_DIR ../jobs";
+        shell(host, search)?.ok()?;
+    }
+    ensure!(state_files(h3, "*")?.is_empty());
+    ensure!(mounted()? == "hunter2 $X\n\u{0}üsite");
+    shell(h1, &format!("mkdir secrets; cp {}/value secrets/key", h2.home().display()))?.ok()?;
+    let same = fleet.stack_deploy(STACK, &["--secrets-dir", "secrets"])?.ok()?;
+    ensure!(same.contains("shop is up to date") && !same.contains("take secret"), "{same}");
+    fleet.stack_deploy(STACK, &["--secrets-dir", "mistyped"])?.explains(1, &["mistyped/key"])?;
+
+    // A manager that has missed a change never supplies the old value.
+    shell(h2, "overlayd secret rm --skip-host h1 key; printf new | overlayd secret create --skip-host h1 key -")?
+        .explains(0, &["stay on h1"])?;
+    fleet
+        .stack_deploy(STACK, &["--skip-host", "h2"])?
+        .explains(1, &["no reachable manager has the current"])?;
+    fleet.stack_deploy(STACK, &[])?.ok()?;
+    ensure!(mounted()? == "newsite");
+    ensure!(state_files(h1, "*/.store/*")?.lines().count() == 1);
+    run(&fleet, 1, "secret inspect --skip-host h2 key")?;
+
+    let unrelated = h2.state_directory().join(".store/releases").join("0".repeat(64));
+    std::fs::write(&unrelated, "from the other side of a partition")?;
+    shell(h1, "overlayd config rm key")?.explains(0, &["not in effect"])?;
+    ensure!(unrelated.exists());
+
+    for host in [h1, h2] {
+        std::fs::remove_dir_all(host.state_directory().join(".store"))?;
+    }
+    run(&fleet, 1, "stack rollback shop")?;
+    ensure!(mounted()?.starts_with("hunter2"));
+    shell(h1, "echo again | overlayd secret create key -")?.explains(1, &["--discard-lost"])?;
+    shell(h1, "echo again | overlayd secret create --discard-lost key -")?.ok().map(drop)
+}
+
+fn former_managers(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let [h1, h2, h3] = [1, 2, 3].map(|number| lab.host(number));
+    let releases = |host| anyhow::Ok(state_files(host, "*/releases/[!.]*")?.lines().count());
+    store_both(h1)?;
+    fleet.stack_deploy(STACK, &[])?.ok()?;
+    run(&fleet, 1, "node promote h3")?;
+    lab.converged()?;
+
+    shell(h1, "overlayd node rm h2")?.fails(1)?;
+    ensure!(releases(h2)? == 2, "a refused removal has deleted releases");
+    let blocked = h1.state_directory().join("shop/releases");
+    std::fs::remove_dir_all(&blocked)?;
+    std::fs::write(&blocked, "")?;
+    shell(h1, "overlayd node demote h2 --skip-host h3")?
+        .explains(0, &["h2 keeps the saved releases of shop", "deleted the cluster's secrets"])?;
+    ensure!(releases(h2)? == 1, "the only copy was deleted");
+    std::fs::remove_file(&blocked)?;
+
+    lab.converged()?;
+    shell(h1, "overlayd node demote h2 --skip-host h3")?
+        .explains(1, &["h2: deleted", "already a worker"])?;
+    ensure!([releases(h2)?, releases(h3)?] == [0, 0]);
+    shell(h3, "overlayd node rm --force h1")?
+        .explains(0, &["h1: deleted the saved releases of shop"])?;
+    ensure!([releases(h1)?, releases(h3)?] == [0, 2]);
+    write(h3, "stack.yml", &format!("{HEADER}{}", STACK.replace("h1", "h3")))?;
+    fleet.overlayd(3, &[&DEPLOY[..], &["shop"]].concat())?.ok()?;
+    ensure!(fleet.exec(3, "web", "busybox cat /key")? == "site");
+
+    run(&fleet, 3, "node promote h2")?;
+    run(&fleet, 3, "stack rm shop --skip-host h2")?;
+    shell(h3, "overlayd node leave")?.explains(0, &["h3: deleted the cluster's secrets"])?;
+    run(&fleet, 2, "secret inspect key").map(drop)
+}
