@@ -210,6 +210,10 @@ fn broken_host(lab: &Lab) -> Result<()> {
     };
     let mut logs = lab.host(1).spawn(&["logs", "--follow", "counter"])?;
     grows(&mut logs)?;
+    // The earlier lines are printed before the stream starts.
+    let id = &fleet.containers("counter")?[1][0];
+    let earlier = fleet.engines[1].docker(&["logs", id])?.lines().count();
+    logs.until("a new line", RUN, |output| (counted(output).len() > earlier).then_some(()))?;
     fleet.servers[1].drop_connections()?;
     logs.until("a resumption", RUN, |output| output.find("now following the logs of h2"))?;
     grows(&mut logs)?;
@@ -224,7 +228,6 @@ fn broken_host(lab: &Lab) -> Result<()> {
     fleet.engines[1].daemon()?;
     grows(&mut logs)?;
     grows(&mut late)?;
-    let id = &fleet.containers("counter")?[1][0];
     for job in [logs, late] {
         let printed = counted(&job.stdout());
         let logged = fleet.engines[1].docker(&["logs", id])?;
