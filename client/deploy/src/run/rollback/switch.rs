@@ -59,6 +59,29 @@ impl<'a> Update<'a> {
         all(self.tasks.iter().map(|task| self.discard_new(task))).await.map(drop)
     }
 
+    /// Starts the standbys that this run has stopped, without traffic. The switch would make them
+    /// idle, and the run after a killed one would not know that they had served.
+    async fn restart_standbys(
+        &self,
+        transition: Transition<'_>,
+        tasks: &[&Task<'a>],
+    ) -> Result<(), Failure> {
+        let run = self.run;
+        let parked = Vec::from_iter(tasks.iter().flat_map(|task| self.parked_standbys(task)));
+        if parked.is_empty() {
+            return Ok(());
+        }
+        run.define(&transition.on_both_networks(transition.only_new())).await?;
+        run.cluster.settle().await?;
+        // The restoration after the switch tries again, and reports a failure.
+        join_all(parked.into_iter().map(async |standby| {
+            run.cluster.confirm_restrictions(standby).await?;
+            run.host(standby)?.unpark(standby, true).await
+        }))
+        .await;
+        Ok(())
+    }
+
     async fn switch_back_stop_first(
         &self,
         transition: Transition<'_>,
@@ -67,6 +90,7 @@ impl<'a> Update<'a> {
     ) -> Result<(), Failure> {
         let run = self.run;
         let fallbacks = all(tasks.iter().map(|task| self.stand_down_new(task))).await?;
+        self.restart_standbys(transition, tasks).await?;
         self.switch_to_old(transition).await?;
         self.undrain_standbys().await?;
         let restored = join_all(tasks.iter().map(|task| self.restore_old(task, true))).await;
