@@ -211,7 +211,7 @@ fn former_managers(lab: &Lab) -> Result<()> {
     run(&fleet, 1, "node promote h3")?;
     lab.converged()?;
 
-    shell(h1, "overlayd node rm h2")?.fails(1)?;
+    shell(h1, "overlayd node rm h2 --skip-host h3")?.fails(1)?;
     ensure!(releases(h2)? == 2, "a refused removal has deleted releases");
     let blocked = h1.state_directory().join("shop/releases");
     std::fs::remove_dir_all(&blocked)?;
