@@ -207,6 +207,8 @@ fn refusal<T>(result: Result<T, Failure>) -> Failure {
 #[tokio::test]
 async fn a_deployment_is_written_with_its_definitions_or_not_at_all() {
     let manager = Member::first().await;
+    manager.sees(|state| state.members_below(Level::STACKS).next().is_none()).await;
+    levels::raise(&manager.joined).await.expect("it runs this build");
     let request = |service: &str| {
         let deployment = Deployment {
             project: "shop".into(),

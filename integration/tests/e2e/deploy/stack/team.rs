@@ -18,7 +18,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         full("releases_leave_the_home_directory_at_level_6", 1, older_releases)
             .needs_release(Release::Previous),
         full("stored_secrets_reach_only_their_containers", 3, secrets),
-        full("a_former_manager_keeps_no_secrets", 3, former_managers),
+        full("a_former_manager_keeps_no_secrets", 4, former_managers),
     ]
 }
 
@@ -232,8 +232,8 @@ fn former_managers(lab: &Lab) -> Result<()> {
     fleet.overlayd(3, &[&DEPLOY[..], &["shop"]].concat())?.ok()?;
     ensure!(fleet.exec(3, "web", "busybox cat /key")? == "site");
 
-    run(&fleet, 3, "node promote h2")?;
-    run(&fleet, 3, "stack rm shop --skip-host h2")?;
+    run(&fleet, 3, "node promote h4")?;
+    run(&fleet, 3, "stack rm shop")?;
     shell(h3, "overlayd node leave")?.explains(0, &["h3: deleted the cluster's secrets"])?;
-    run(&fleet, 2, "secret inspect key").map(drop)
+    run(&fleet, 4, "secret inspect key").map(drop)
 }
