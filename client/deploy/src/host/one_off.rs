@@ -12,9 +12,20 @@ use super::operation::HostOperation;
 use super::script::strings;
 use super::shell::{Process, RESPONSE_TIMEOUT, Shell, within};
 use crate::model::Service;
-use crate::render::{Site, compose_file};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What a one-off container is created from.
+pub(crate) struct OneOffSpec<'a> {
+    /// The Compose file, on one line.
+    pub(crate) file: String,
+    /// The directory of its copied files.
+    pub(crate) files: &'a str,
+    /// The base directory of relative mounts.
+    pub(crate) base: &'a str,
+    /// The random end of its name.
+    pub(crate) tag: &'a str,
+}
 
 /// A container that is ready to be created.
 pub(crate) struct OneOff {
@@ -31,19 +42,19 @@ impl Host {
     pub(crate) async fn prepare_one_off(
         &self,
         service: &Service,
-        site: &Site<'_>,
+        spec: OneOffSpec<'_>,
         command: &[String],
         is_terminal: bool,
     ) -> io::Result<OneOff> {
-        let name = format!("{}-{}-run-{}", self.project, service.key, site.tag);
+        let name = format!("{}-{}-run-{}", self.project, service.key, spec.tag);
         let guard = HostOperation::GuardOneOff {
-            directory: site.files.to_owned(),
+            directory: spec.files.to_owned(),
             name: name.clone(),
-            base: site.base.to_owned(),
+            base: spec.base.to_owned(),
             networks: strings(&service.overlay_networks),
         };
         let mut guard = self.shell.start(&guard).await?;
-        let file = compose_file(service, site) + "\n";
+        let file = spec.file + "\n";
         // A script that stops reading reports the reason itself.
         let _ = within(RESPONSE_TIMEOUT, guard.input.write_all(file.as_bytes())).await;
         if within(RESPONSE_TIMEOUT, guard.line()).await?.is_none() {
@@ -59,8 +70,8 @@ impl Host {
         let run = HostOperation::RunOneOff {
             compose: self.compose_for(service),
             project: self.project.clone(),
-            base: site.base.to_owned(),
-            directory: site.files.to_owned(),
+            base: spec.base.to_owned(),
+            directory: spec.files.to_owned(),
             arguments,
         };
         Ok(OneOff { shell: self.shell.clone(), guard, run, is_terminal, keeps_locks: false })

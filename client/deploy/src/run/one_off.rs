@@ -15,14 +15,14 @@ use super::input::{Input, Sources, UpOptions};
 use super::store::ReleaseStore;
 use super::target::Target;
 use crate::host::lease::with_leases;
-use crate::host::one_off::OneOff;
+use crate::host::one_off::{OneOff, OneOffSpec};
 use crate::host::shell::failed;
 use crate::model::{Container, Plan, Project, Scope, Service, random_hex};
 use crate::output::Output;
 use crate::plan::one_off::{OneOffPlan, plan};
 use crate::project;
 use crate::release::{Manifest, Operation, Replay};
-use crate::render::Site;
+use crate::render::{Site, compose_file};
 
 /// The options of [`run_one_off`].
 #[derive(Clone, Debug)]
@@ -130,7 +130,9 @@ async fn prepare(
         tag: &random_hex::<6>().map_err(&cannot)?,
         is_standby: false,
     };
-    let prepared = host.prepare_one_off(&service, &site, &options.command, options.terminal).await;
+    let file = compose_file(&service, &site);
+    let spec = OneOffSpec { file, files: site.files, base: site.base, tag: site.tag };
+    let prepared = host.prepare_one_off(&service, spec, &options.command, options.terminal).await;
     let mut one_off = prepared.map_err(cannot)?;
     one_off.keeps_locks = is_sole_writer;
     Ok(one_off)
