@@ -30,16 +30,7 @@ impl Turn {
         let project = container.labels.get(api::compose::PROJECT).map_or("", String::as_str);
         api::names::check_project_name(project)?;
         let path = format!("{}.busy", api::compose::lock_prefix(&joined.id.to_string(), project));
-        let is_new = fs::create_dir(&path).is_ok();
-        let lock = open(&path).with_context(|| format!("cannot open {path}"))?;
-        if is_new {
-            lock.set_permissions(Permissions::from_mode(0o755))?;
-        }
-        // A command has its lock in memory if the disk was full at its start.
-        let in_memory = path.replacen("/tmp", "/dev/shm", 1);
-        let is_free = lock.try_lock().is_ok()
-            && open(&in_memory).ok().is_none_or(|other| other.try_lock().is_ok());
-        ensure!(is_free, "a command is changing its project");
+        let lock = lock_either(&path, &path.replacen("/tmp", "/dev/shm", 1))?;
 
         let now = Some(Instant::now());
         let peers = informed_peers(joined, has_met_peer)?.into_iter();
@@ -51,6 +42,28 @@ impl Turn {
         ensure!(is_confirmed, "a peer has not confirmed the records");
         Ok(Self { _lock: lock })
     }
+}
+
+/// Locks the directory on the disk, or the one in memory if the disk is full. A command does the
+/// same, so the other one must be free.
+fn lock_either(on_disk: &str, in_memory: &str) -> anyhow::Result<File> {
+    let (lock, other) = match create(on_disk) {
+        Ok(lock) => (lock, in_memory),
+        Err(_) => (create(in_memory)?, on_disk),
+    };
+    let is_free =
+        lock.try_lock().is_ok() && open(other).ok().is_none_or(|other| other.try_lock().is_ok());
+    ensure!(is_free, "a command is changing its project");
+    Ok(lock)
+}
+
+fn create(path: &str) -> anyhow::Result<File> {
+    let is_new = fs::create_dir(path).is_ok();
+    let directory = open(path).with_context(|| format!("cannot open {path}"))?;
+    if is_new {
+        directory.set_permissions(Permissions::from_mode(0o755))?;
+    }
+    Ok(directory)
 }
 
 /// Opens a directory at a path that any user can create.
@@ -82,3 +95,21 @@ fn informed_peers(joined: &Joined, has_met_peer: bool) -> anyhow::Result<Vec<Nod
 }
 
 const TIMEOUT: Duration = Duration::from_secs(3);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lock_in_memory_still_excludes_others_once_the_disk_has_space() {
+        let root = tempfile::TempDir::with_prefix("ovt-turn-").unwrap();
+        let path = |name: &str| format!("{}/{name}", root.path().display());
+        let take = || lock_either(&path("disk/lock"), &path("memory"));
+        let held = take().unwrap();
+        assert!(take().is_err());
+        fs::create_dir(path("disk")).unwrap();
+        assert!(take().is_err());
+        held.unlock().unwrap();
+        assert!(take().is_ok());
+    }
+}

@@ -8,7 +8,7 @@
 [ -z "$volumes" ] || docker volume inspect -- $volumes >/dev/null || exit
 await_networks "$@" || exit
 docker rm -f -- "$name" ${stale:+"$stale"} >/dev/null 2>&1
-pipes=$(mktemp -d) || exit
+pipes=$(make_pipe_directory) || exit
 trap 'rm -rf "$pipes"' EXIT
 while read -r path body; do
     rm -f "$pipes/request"; mkfifo "$pipes/request" || exit

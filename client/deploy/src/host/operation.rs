@@ -217,7 +217,8 @@ operations! {
     /// Creates a container in place of `stale` and of any container with its name. The `volumes`
     /// must exist. Each line of the input is the path and the body of a POST to Docker's API.
     Recreate { name: String, stale: Option<String>, volumes: Words, networks: Vec<String> }
-        => "creating {name} again", [sh!("lib/await_networks"), sh!("containers/recreate")];
+        => "creating {name} again",
+        [sh!("lib/await_networks"), sh!("lib/pipes"), sh!("containers/recreate")];
 
     /// Runs `docker exec`.
     Exec { arguments: Vec<String> } => "running a command", [r#"exec docker exec -i "$@""#];
@@ -386,7 +387,7 @@ operations! {
         => "looking up {reference}", [sh!("images/manifest"), sh!("lib/until_input_closes")];
 
     /// Connects the input and output to Docker's API, until the input closes.
-    DialDocker => "calling Docker's API", [sh!("images/dial")];
+    DialDocker => "calling Docker's API", [sh!("lib/pipes"), sh!("images/dial")];
 
     /// Writes the record of where a node's copy of an image came from.
     WriteImageOrigin { directory: String, file: String, line: String }
