@@ -99,8 +99,7 @@ impl<'a> Update<'a> {
     async fn roll_back(&self, outcome: &mut Outcome) -> Result<(), Failure> {
         let has_begun = self.phase.get() != Phase::Pending;
         if has_begun && self.plan.changes_failover() {
-            self.withdraw_new_standbys();
-            self.announce_update().await?;
+            self.announce_rollback().await?;
         }
         let mut tasks = Vec::new();
         for task in self.tasks.iter().filter(|task| !task.is_abandoned.get()) {
@@ -136,6 +135,9 @@ impl<'a> Update<'a> {
             }
             self.undrain_standbys().await?;
             self.revert_all(&tasks, &fixes, outcome).await;
+            if self.has_switched_standbys() && self.definition_after(outcome).await.is_none() {
+                self.switch_to_old(transition).await?;
+            }
         }
         match transition.old.one_replica
             && !transition.new.one_replica

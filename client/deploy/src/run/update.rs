@@ -44,6 +44,8 @@ pub(super) struct Update<'a> {
     standbys: standbys::Progress,
     /// The failover settings of the interim record, once the old standbys were taken off the list.
     listing: RefCell<Option<Failover>>,
+    /// The settings of a switch whose request has failed, and may still have taken effect.
+    unconfirmed_listing: RefCell<Option<Failover>>,
 }
 
 /// How far an update has come.
@@ -118,6 +120,7 @@ impl<'a> Update<'a> {
             latest,
             standbys,
             listing,
+            unconfirmed_listing: RefCell::default(),
         }
     }
 

@@ -95,6 +95,33 @@ fn a_switch_and_its_rollback_leave_standbys_wherever_they_are_killed() {
 }
 
 #[test]
+fn every_record_of_a_failed_switch_lists_standbys() {
+    let next = on_port(failing_over("two"), 81);
+    with_paused_clock(async {
+        let deployed = up(&State::new(), failing_over("one")).await.state;
+        let mut without_replica = deployed.clone();
+        without_replica.docker("h1").containers.clear();
+        for start in [deployed, without_replica] {
+            let mut outcomes = vec![up(&start, with_failure(next.clone())).await];
+            let steps = up(&start, next.clone()).await.steps;
+            let file = File::new(next.clone());
+            for number in (0..steps.len()).filter(|number| steps[*number].0.contains("apply")) {
+                for fault in [Fault::Error, Fault::LostReply] {
+                    outcomes.push(run(&start, Command::Up, &file, Some((number, fault))).await);
+                }
+            }
+            assert!(outcomes.len() > 1);
+            for outcome in outcomes {
+                assert_eq!(outcome.violations, BTreeSet::new(), "{}", outcome.output);
+                for records in outcome.state.records_since(&start) {
+                    assert_ne!(records.failover("web").unwrap().standbys, [], "{}", outcome.output);
+                }
+            }
+        }
+    });
+}
+
+#[test]
 fn stop_first_stops_a_running_standby_and_a_rollback_starts_it_again() {
     let deploy = json!({"replicas": 1, "update_config": {"order": "stop-first"}});
     let next = with(failing_over("two"), "deploy", deploy);

@@ -163,6 +163,11 @@ impl State {
         self.history.len()
     }
 
+    /// The versions of the records that follow those of `earlier`.
+    pub(super) fn records_since(&self, earlier: &Self) -> impl Iterator<Item = &Records> {
+        self.history.iter().skip(earlier.writes()).map(|(_, records)| &**records)
+    }
+
     /// Drops the old records and the removed containers. All hosts must know the current state.
     pub(super) fn forget_past(&mut self) {
         self.history.drain(..self.history.len() - 1);

@@ -258,7 +258,11 @@ impl<'a> Update<'a> {
 
     /// Starts the standbys that a step has parked, unless its replica stays. Returns whether one
     /// works.
-    async fn restore_standbys(&self, task: &Task<'a>, is_backend: bool) -> Result<bool, Failure> {
+    pub(super) async fn restore_standbys(
+        &self,
+        task: &Task<'a>,
+        is_backend: bool,
+    ) -> Result<bool, Failure> {
         if stays(task.step) && self.switch().is_none() {
             return Ok(false);
         }

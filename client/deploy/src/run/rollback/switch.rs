@@ -28,8 +28,7 @@ impl<'a> Update<'a> {
         if self.plan.stop_first.is_some() {
             return self.switch_back_stop_first(transition, tasks, outcome).await;
         }
-        run.define(&transition.on_both_networks(transition.only_new())).await?;
-        run.cluster.settle().await?;
+        self.admit_old_containers(transition).await?;
         self.undrain_standbys().await?;
         let started = join_all(tasks.iter().map(|task| self.restore_old(task, false))).await;
         if let Some(failure) = total_failure(&started) {
@@ -66,19 +65,12 @@ impl<'a> Update<'a> {
         transition: Transition<'_>,
         tasks: &[&Task<'a>],
     ) -> Result<(), Failure> {
-        let run = self.run;
-        let parked = Vec::from_iter(tasks.iter().flat_map(|task| self.parked_standbys(task)));
-        if parked.is_empty() {
+        if tasks.iter().all(|task| self.parked_standbys(task).is_empty()) {
             return Ok(());
         }
-        run.define(&transition.on_both_networks(transition.only_new())).await?;
-        run.cluster.settle().await?;
+        self.admit_old_containers(transition).await?;
         // The restoration after the switch tries again, and reports a failure.
-        join_all(parked.into_iter().map(async |standby| {
-            run.cluster.confirm_restrictions(standby).await?;
-            run.host(standby)?.unpark(standby, true).await
-        }))
-        .await;
+        join_all(tasks.iter().map(|task| self.restore_standbys(task, false))).await;
         Ok(())
     }
 

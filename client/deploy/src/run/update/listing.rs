@@ -47,8 +47,9 @@ impl Update<'_> {
         let job_versions = self.job_history().versions();
         let record =
             Deployment { failover: listing.clone(), job_versions, ..self.interim_record() };
+        self.unconfirmed_listing.replace(listing);
         definitions.define_with(definition, Extra::Record(&record)).await?;
-        self.list(listing).await
+        self.list(self.unconfirmed_listing.take()).await
     }
 
     /// Lists other standbys, and waits until no agent starts one of those before.
@@ -57,16 +58,32 @@ impl Update<'_> {
         self.announce_update().await
     }
 
-    /// Leaves the new standbys out of the next record, unless a switch back will replace them.
-    pub(in crate::run) fn withdraw_new_standbys(&self) {
-        if self.switch().is_none() && self.listing.borrow().is_some() {
-            let has_switched = self.transition().is_some_and(Transition::changes_contract);
-            self.listing.replace(if has_switched {
-                self.empty_listing()
-            } else {
-                self.old_listing()
-            });
+    /// Lists the old standbys again, unless a switch back will do that.
+    pub(in crate::run) async fn announce_rollback(&self) -> Result<(), Failure> {
+        // Whichever record is live has the standbys of the live definition.
+        if self.unconfirmed_listing.borrow().is_some() {
+            return Ok(());
         }
+        if !self.has_switched_standbys() && self.listing.borrow().is_some() {
+            self.listing.replace(self.old_listing());
+        }
+        self.announce_update().await
+    }
+
+    /// Whether the listed standbys may have another contract than the old ones.
+    pub(in crate::run) fn has_switched_standbys(&self) -> bool {
+        self.listing.borrow().is_some()
+            && self.transition().is_some_and(Transition::changes_contract)
+    }
+
+    /// Applies a definition under which old containers can start, while the new ones serve.
+    pub(in crate::run) async fn admit_old_containers(
+        &self,
+        transition: Transition<'_>,
+    ) -> Result<(), Failure> {
+        let definition = transition.on_both_networks(transition.only_new());
+        self.define_and_list(&definition, self.unconfirmed_listing.take()).await?;
+        self.run.cluster.settle().await
     }
 
     /// Creates the new standbys, and returns their settings. `None` unless the service had failover.
