@@ -23,6 +23,7 @@ need nginx nginx-light
 need haproxy haproxy
 need wrk wrk
 need ssh openssh-client
+need rsync rsync
 # Debian keeps the server's programs out of the path.
 compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || missing_packages+=(postgresql)
 need redis-server redis-server

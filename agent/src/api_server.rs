@@ -276,6 +276,9 @@ fn of_services(api: &mut Api) {
     api.on(routes::set_runs, |agent, (name, request)| async move {
         services::set_runs(&*agent.joined()?, &name, &request).await
     });
+    api.on(routes::set_moves, |agent, (name, request)| async move {
+        services::set_moves(&*agent.joined()?, &name, &request).await
+    });
     api.on(routes::deployments, |agent, ()| async move {
         Ok(requests::deployments::list(&agent.joined()?.state()))
     });

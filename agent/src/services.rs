@@ -22,7 +22,9 @@ use std::time::Duration;
 use api::error::Failure;
 use api::names::check_project_name;
 use api::routes;
-use api::types::{ApplyAnswer, ApplyRequest, Deployment, Project, RemoveRequest, RunHistory};
+use api::types::{
+    ApplyAnswer, ApplyRequest, DataMoves, Deployment, Project, RemoveRequest, RunHistory,
+};
 use gossip::{Body as _, ClusterState, Level};
 use requests::allowed;
 use requests::names::find_one_service;
@@ -185,6 +187,23 @@ pub(crate) async fn set_project(joined: &Joined, request: &Project) -> Result<()
     let supported = levels::require(&state, Level::OPERATIONS);
     supported.map_err(|failure| failure.within("cannot record a project"))?;
     if let Some(record) = requests::projects::update(&state, request)? {
+        joined.write(vec![record.draft()]).await?;
+    }
+    Ok(())
+}
+
+/// Records what moves of a project's data have left.
+pub(crate) async fn set_moves(
+    joined: &Joined,
+    project: &str,
+    request: &DataMoves,
+) -> Result<(), Failure> {
+    joined.require_manager("move data")?;
+    let _writing = joined.locks.objects.lock().await;
+    let state = joined.state();
+    let supported = levels::require(&state, Level::HISTORY);
+    supported.map_err(|failure| failure.within("cannot record a move"))?;
+    if let Some(record) = requests::data_moves::update(&state, project, request)? {
         joined.write(vec![record.draft()]).await?;
     }
     Ok(())

@@ -34,7 +34,9 @@ pub use kind::Kind;
 pub(crate) use kind::with_body_type;
 pub use networks::{AddressPlan, NetworkBody, NetworkRemoval, NetworkSettings, Parents};
 pub use nodes::{HostNetworks, Lease, NodeFacts, TunnelKey};
-pub use placement::{Deployment, Failover, NodeLabels, Project, Standby};
+pub use placement::{
+    Deployment, Failover, NodeLabels, PendingMove, Project, Standby, UnclaimedVolume,
+};
 pub use policies::PolicyBody;
 pub use reports::{
     Crash, FailedProbes, FailoverReport, FloatingClaims, LostUplinks, ProbeFailure, Reports,

@@ -57,7 +57,9 @@ pub use body::{
     Crash, FailedProbes, FailoverReport, FloatingClaims, LostUplinks, ProbeFailure, Reports,
     StandbyState,
 };
-pub use body::{Deployment, Failover, NodeLabels, Project, RunHistory, Standby};
+pub use body::{
+    Deployment, Failover, NodeLabels, PendingMove, Project, RunHistory, Standby, UnclaimedVolume,
+};
 pub use body::{JobStage, JobTask, JobVersion, TaskState};
 pub use body::{Manifest, Retirement, RetirementAck, RingBase};
 pub use extension::{Extension, Fields, Reader, Writer};

@@ -270,6 +270,10 @@ routes! {
     ///
     /// - `name`: The project's name.
     set_runs: POST "/v1/projects/{name}/runs" (name), request: RunHistory => RunHistory;
+    /// Record what moves of a project's data have left.
+    ///
+    /// - `name`: The project's name.
+    set_moves: POST "/v1/projects/{name}/moves" (name), request: DataMoves => Done;
     /// List the deployments of all projects, including removed projects whose data remains.
     deployments: GET "/v1/deployments" () => Vec<Deployment>;
     /// Record where `overlayd up` placed the containers of a service.

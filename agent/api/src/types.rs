@@ -1,6 +1,7 @@
 //! The JSON request and response types. `--json` prints them unchanged, so their field names are a
 //! public interface. Their doc comments become the descriptions in `docs/openapi.json`.
 
+mod data_moves;
 mod deployments;
 mod encryption;
 mod events;
@@ -29,6 +30,7 @@ use types::Size;
 
 use crate::failure::Failure;
 
+pub use data_moves::{DataMoves, PendingMove, UnclaimedVolume};
 pub use deployments::{
     Crash, Deployment, Dialect, Failover, FailoverStatus, NodeLabelsRequest, Project, ProjectState,
     ReleaseId, Standby, StandbyState, StandbyStatus,

@@ -27,9 +27,7 @@ pub fn update(
 ) -> Result<Option<DeploymentRecord>, Failure> {
     check_project_name(&request.project)?;
     check_service_name(&request.service)?;
-    // A display name stands for one node, even if another node has requested the same name.
-    let shown: BTreeMap<_, _> = state.nodes.keys().map(|id| (state.node_name(*id), *id)).collect();
-    let id = |name: &String| shown.get(name).map_or_else(|| find_node(state, name), |id| Ok(*id));
+    let id = &node_resolver(state);
     let nodes = request.nodes.iter().map(|(name, count)| id(name).map(|id| (id, *count)));
     let data = request.data.iter().map(|(name, base)| id(name).map(|id| (id, base.clone())));
     let slots = request.slots.iter().map(|(slot, name)| id(name).map(|id| (*slot, id)));
@@ -75,6 +73,13 @@ pub fn update(
     shed_lists(&mut record);
     let revision = record.revision + 1;
     Ok((known != Some(&record)).then_some(DeploymentRecord { revision, ..record }))
+}
+
+/// Returns a function that finds a node. A display name stands for one node, even if another node
+/// has requested the same name.
+pub(crate) fn node_resolver(state: &ClusterState) -> impl Fn(&String) -> Result<NodeId, Failure> {
+    let shown: BTreeMap<_, _> = state.nodes.keys().map(|id| (state.node_name(*id), *id)).collect();
+    move |name| shown.get(name).map_or_else(|| find_node(state, name), |id| Ok(*id))
 }
 
 /// Drops the optional lists, the least important first, until the record fits. That takes about

@@ -6,6 +6,7 @@ pub mod aliases;
 pub mod allowed;
 pub mod containers;
 pub mod crashes;
+pub mod data_moves;
 pub mod deployments;
 pub mod dns_family;
 pub mod endpoints;

@@ -33,6 +33,7 @@ pub fn describe(state: &ClusterState, project: &str) -> ProjectState {
         dialect,
         releases,
         crashes: crate::crashes::in_project(state, project),
+        moves: crate::data_moves::describe(state, project),
         history: (state.level() >= Level::HISTORY).then(|| runs::describe(state, project)),
         services: services.iter().map(|service| request(state, service, &vips)).collect(),
         deployments: records.map(|record| deployments::describe(state, record)).collect(),
@@ -76,6 +77,7 @@ pub fn update(state: &ClusterState, request: &Project) -> Result<Option<gossip::
         is_swarm: dialect == Dialect::Swarm,
         releases: releases.into_iter().map(|release| (release.number, release.digest)).collect(),
         name,
+        ..state.projects.get(&request.name).cloned().unwrap_or_default()
     }))
 }
 

@@ -417,6 +417,8 @@ async fn only_managers_record_deployments_and_node_labels() {
         );
     }
     set_project(&manager.joined, &project).await.expect("allowed");
+    let moves = DataMoves::default();
+    assert_eq!(refusal(set_moves(&worker.joined, "shop", &moves).await).code, "not_a_manager");
     let too_many = (1..=4).map(|number| release(number, "ab")).collect();
     for releases in [vec![release(1, "./")], vec![release(2, "ab"), release(2, "cd")], too_many] {
         let invalid = Project { releases, ..project.clone() };

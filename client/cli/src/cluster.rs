@@ -3,7 +3,6 @@
 pub(crate) mod key;
 pub(crate) mod node;
 mod node_data;
-mod node_lookup;
 mod provision;
 pub mod recovery;
 pub(crate) mod settings;

@@ -10,7 +10,7 @@ use crate::diagnostics::{connectivity, dashboard, events, flows, reconcile, stat
 use crate::help::man;
 use crate::networks::{endpoint, ipam, network, policy};
 use crate::services::apply::containers;
-use crate::services::{apply, image, secrets, service, stack, top};
+use crate::services::{apply, image, secrets, service, stack, top, volume};
 use crate::terminal::output::Io;
 
 /// The exit code of `service exec` and `run` for a failure of overlayd itself, as with `docker run`.
@@ -63,6 +63,9 @@ pub enum Command {
     /// Remove the unused images of deployments
     #[command(subcommand)]
     Image(image::ImageCommand),
+    /// List the stacks' volumes, and move them between nodes
+    #[command(subcommand)]
+    Volume(volume::VolumeCommand),
     /// Manage the secrets that stacks declare as external
     #[command(subcommand)]
     Secret(secrets::StoreCommand),
@@ -162,6 +165,7 @@ impl Command {
             Self::Up(args) => containers::up(&client, args, io).await,
             Self::Stack(args) => Box::pin(stack::run(&client, args, io)).await,
             Self::Image(command) => image::run(&client, command, io).await,
+            Self::Volume(command) => Box::pin(volume::run(&client, command, io)).await,
             Self::Secret(command) => secrets::run(&client, ObjectKind::Secret, command, io).await,
             Self::Config(command) => secrets::run(&client, ObjectKind::Config, command, io).await,
             Self::Logs(args) => apply::logs::for_project(&client, args, io).await,

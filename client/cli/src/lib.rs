@@ -11,6 +11,7 @@ mod diagnostics;
 pub mod fixtures;
 pub mod help;
 mod networks;
+mod node_lookup;
 mod remote;
 mod services;
 pub mod terminal;

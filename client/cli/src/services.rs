@@ -11,3 +11,4 @@ pub(crate) mod secrets;
 pub(crate) mod service;
 pub(crate) mod stack;
 pub(crate) mod top;
+pub(crate) mod volume;

@@ -2,9 +2,9 @@
 
 use api::client::{Client, ClientError};
 use api::types::{
-    ApplyAnswer, ApplyRequest, Backend, Deployment, DockerDaemon, Done, DrainRequest, MoveRequest,
-    Network, Node, Policy, Project, ProjectState, RemoveRequest, RunHistory, ServiceDetail,
-    WaitRequest,
+    ApplyAnswer, ApplyRequest, Backend, DataMoves, Deployment, DockerDaemon, Done, DrainRequest,
+    MoveRequest, Network, Node, Policy, Project, ProjectState, RemoveRequest, RunHistory,
+    ServiceDetail, WaitRequest,
 };
 use async_trait::async_trait;
 
@@ -14,8 +14,15 @@ use crate::host::lease::leases;
 pub(crate) struct Fenced<'a>(pub(crate) &'a dyn Agent);
 
 /// The routes that change the cluster's records. `set_runs` needs no lock.
-const WRITES: [&str; 6] =
-    ["apply", "remove", "set_project", "set_deployment", "move_service", "drain_backend"];
+const WRITES: [&str; 7] = [
+    "apply",
+    "remove",
+    "set_project",
+    "set_moves",
+    "set_deployment",
+    "move_service",
+    "drain_backend",
+];
 
 macro_rules! agent {
     ($($route:ident($($argument:ident: $type:ty),*) -> $answer:ty;)*) => {
@@ -65,6 +72,7 @@ agent! {
     remove(request: RemoveRequest) -> ApplyAnswer;
     set_project(project: Project) -> Done;
     set_runs(name: str, history: RunHistory) -> RunHistory;
+    set_moves(name: str, moves: DataMoves) -> Done;
     set_deployment(deployment: Deployment) -> Done;
     move_service(name: str, request: MoveRequest) -> Done;
     drain_backend(name: str, backend: str, request: DrainRequest) -> Backend;

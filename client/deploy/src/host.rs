@@ -35,6 +35,7 @@ mod state;
 mod stored_image;
 mod system;
 pub(crate) mod tunnel;
+pub(crate) mod volumes;
 
 use std::cell::OnceCell;
 use std::io;

@@ -8,7 +8,6 @@ mod choice;
 mod credentials;
 pub(crate) mod delivery;
 pub(crate) mod history;
-mod progress;
 mod reference;
 pub(crate) mod registry;
 pub(crate) mod saved;

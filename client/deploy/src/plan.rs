@@ -6,6 +6,7 @@
 //! between runs, so the plan after an interruption is the rest of the work.
 
 mod data;
+pub(crate) mod data_move;
 mod data_warnings;
 pub(crate) mod disposable;
 mod eligibility;
@@ -28,6 +29,7 @@ mod seniority;
 #[cfg(test)]
 mod simulation;
 mod slots;
+mod stale_data;
 mod standbys;
 mod steps;
 #[cfg(test)]
@@ -49,7 +51,7 @@ pub(crate) use text::text;
 pub(crate) fn plan(project: &Project, world: &World, scope: &Scope) -> Result<Plan, Failure> {
     check_hosts_differ(world)?;
     let selected = selected(project, world, scope)?;
-    let observe = |service| Observed::new(service, world, scope, &selected);
+    let observe = |service| stale_data::avoid(Observed::new(service, world, scope, &selected));
     let waves: Vec<Vec<_>> =
         waves(project)?.into_iter().map(|wave| wave.into_iter().map(observe).collect()).collect();
     let services: Vec<_> = waves.iter().flatten().collect();
@@ -57,9 +59,13 @@ pub(crate) fn plan(project: &Project, world: &World, scope: &Scope) -> Result<Pl
     orphans::plan(project, world, scope, &services, &mut plan)?;
     let mut changing = services.iter().filter(|any| any.is_selected && !scope.local_only);
     changing.try_for_each(|observed| writers::check(project, observed))?;
+    for observed in services.iter().filter(|observed| observed.is_selected) {
+        stale_data::check(observed, &services)?;
+    }
     let mut assignments = match scope.local_only {
         true => placement::place_locally(&services)?,
-        false => placement::place(&services, &mut plan)?,
+        false => placement::place(&services, &mut plan)
+            .map_err(|failure| stale_data::explain(failure, &services))?,
     };
     let mut completed = jobs::settle(&services, &mut assignments, &mut plan);
     let mut standbys = match scope.local_only {
@@ -112,7 +118,7 @@ pub(crate) fn selected(
                 .hint(format!("choose from {known}")),
         });
     }
-    if !scope.services.is_empty() {
+    if scope.is_exact || !scope.services.is_empty() {
         return Ok(scope.services.clone());
     }
     let mut keys: BTreeSet<_> = project.services.keys().cloned().collect();

@@ -15,6 +15,7 @@ mod completion;
 mod conformance;
 mod copies;
 mod creation;
+mod data_moves;
 mod docker;
 mod execution;
 mod exploration;
@@ -36,6 +37,7 @@ mod sequences;
 mod stacks;
 mod state;
 mod transport;
+mod volume_copies;
 mod volumes;
 mod world;
 

@@ -33,6 +33,42 @@ pub struct Project {
     pub is_swarm: bool,
     /// The salted digest of each saved release, by number. The releases are files on the managers.
     pub releases: BTreeMap<u32, String>,
+    /// The volumes and host paths whose data has moved away.
+    #[serde(skip)]
+    pub old_data: BTreeMap<NodeId, BTreeSet<String>>,
+    /// The volumes that a move has begun to fill.
+    #[serde(skip)]
+    pub incomplete_data: BTreeMap<NodeId, BTreeSet<String>>,
+    /// The move whose copy is verified, while the deployments may still name its source.
+    #[serde(skip)]
+    pub pending_move: Option<PendingMove>,
+    /// The anonymous volumes that have moved, and that no replica mounts yet.
+    #[serde(skip)]
+    pub unclaimed_volumes: Vec<UnclaimedVolume>,
+}
+
+/// A move of services together with their data.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingMove {
+    /// The node that they leave.
+    pub from: NodeId,
+    /// The node that has their data now.
+    pub to: NodeId,
+    /// The services' keys, in lower case.
+    pub services: BTreeSet<String>,
+}
+
+/// An anonymous volume that the next replica of a service on its node mounts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnclaimedVolume {
+    /// The node that has the volume.
+    pub node: NodeId,
+    /// The service's key, in lower case.
+    pub service: String,
+    /// The path in the container.
+    pub target: String,
+    /// Docker's name of the volume.
+    pub name: String,
 }
 
 /// Where `overlayd up` placed the containers of a Compose service. Key: `PROJECT/SERVICE`. The
@@ -112,7 +148,7 @@ pub struct Standby {
 impl Project {
     /// Whether the record says no more than its absence.
     pub fn is_empty(&self) -> bool {
-        !self.is_swarm && self.releases.is_empty()
+        Self { name: String::new(), revision: 0, ..self.clone() } == Self::default()
     }
 }
 
@@ -166,15 +202,26 @@ body!(
     }
 );
 
-body!(
-    Project,
-    Project,
-    |this| this.name.as_bytes().to_vec(),
+extension!(Project, tagged: [
+    2 => old_data since Level::HISTORY,
+    4 => incomplete_data since Level::HISTORY,
+    6 => pending_move since Level::HISTORY,
+    8 => unclaimed_volumes since Level::HISTORY
+]);
+
+impl Body for Project {
+    const KIND: Kind = Kind::Project;
+
+    fn key(&self) -> Vec<u8> {
+        self.name.as_bytes().to_vec()
+    }
+
     revision!();
+
     fn level(&self) -> Level {
         Level::OPERATIONS
     }
-);
+}
 
 extension!(Deployment, tagged: [
     2 => failover since Level::OPERATIONS,

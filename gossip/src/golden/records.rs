@@ -341,7 +341,21 @@ fn placement(samples: &mut Samples) {
     samples.body("deployment-unfinished", &Deployment { is_unfinished: true, ..with_ranks });
     samples.body("deployment-with-slots", &Deployment { slots: [(1, NODE)].into(), ..deployment });
     let (name, releases) = ("shop".into(), [(7, "ab".repeat(32))].into());
-    samples.body("project", &Project { name, revision: 3, is_swarm: true, releases });
+    let project = Project { name, revision: 3, is_swarm: true, releases, ..Project::default() };
+    samples.body("project", &project);
+    let [service, target, name] = ["db", "/data", "ab12"].map(String::from);
+    let moved = Project {
+        old_data: [(NODE, ["shop_data".into()].into())].into(),
+        incomplete_data: [(NODE, ["shop_files".into()].into())].into(),
+        pending_move: Some(crate::PendingMove {
+            from: NODE,
+            to: NODE,
+            services: ["db".into()].into(),
+        }),
+        unclaimed_volumes: vec![crate::UnclaimedVolume { node: NODE, service, target, name }],
+        ..project
+    };
+    samples.body("project-with-moves", &moved);
     let runs = [
         (RunOperation::Deploy, RunOutcome::Preparing),
         (RunOperation::Rollback, RunOutcome::Running),

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use super::{JobVersion, RunHistory, ServiceRequest};
+use super::{DataMoves, JobVersion, RunHistory, ServiceRequest};
 
 /// Where `overlayd up` placed the containers of a service. Nodes are given by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -209,6 +209,9 @@ pub struct ProjectState {
     /// The last crash of each listed container, by short ID. There are none below protocol level 6.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub crashes: BTreeMap<String, Crash>,
+    /// What moves of its data have left. There is nothing below protocol level 6.
+    #[serde(default)]
+    pub moves: DataMoves,
 }
 
 /// An exit of a container with another code than 0, which no command asked for.

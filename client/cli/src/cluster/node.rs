@@ -10,12 +10,12 @@ use api::types::{
 use clap::{ArgGroup, Subcommand};
 
 use super::node_data::NodeData;
-use super::node_lookup::find;
 use super::provision::{self, AddArgs, UpgradeArgs};
 use super::recovery;
+use crate::node_lookup::find;
 use crate::services::hosts::{SshArgs, printer};
-use crate::services::stack::drain;
 use crate::services::stack::flags::RunArgs;
+use crate::services::stack::{drain, retire};
 use crate::terminal::output::{
     Fields, Io, ListFormat, ShowFormat, Table, bytes, count, labels, list, optional, short, span,
 };
@@ -104,6 +104,19 @@ pub enum NodeCommand {
         #[command(flatten)]
         run: RunArgs,
     },
+    /// Move the replicas off a running node, and permanently remove it
+    ///
+    /// The node's global replicas are removed, and its volumes stay on its disk. If it has data, the
+    /// command changes nothing, and prints the `overlayd volume move` commands to run first.
+    Retire {
+        /// Node name or ID prefix
+        node: String,
+        /// Leave behind the data of global services, and data that no replica uses
+        #[arg(long)]
+        abandon_data: bool,
+        #[command(flatten)]
+        run: RunArgs,
+    },
     /// Drain this host's backends before it shuts down
     ///
     /// systemd runs this command at shutdown. It needs no manager, and skips the last backends of a
@@ -186,7 +199,12 @@ pub(crate) async fn run(
         }
         NodeCommand::Drain { node, move_replicas: true, force, run, .. } => {
             let nodes = client.nodes().await?;
-            Box::pin(drain::vacate(client, find(&nodes, &node)?, force, run, io)).await
+            let options = run.into_options(client, io)?;
+            Box::pin(drain::vacate(client, find(&nodes, &node)?, force, &options, io)).await
+        }
+        NodeCommand::Retire { node, abandon_data, run } => {
+            let nodes = client.nodes().await?;
+            Box::pin(retire_node(client, find(&nodes, &node)?, abandon_data, run, io)).await
         }
         NodeCommand::Drain { node, undo, .. } => {
             client.drain_node(&node, &DrainRequest { undo }).await?;
@@ -211,7 +229,14 @@ pub(crate) async fn run(
         NodeCommand::Demote { node, ssh, format } => {
             // For a worker, this finishes an earlier demotion.
             let former = member(client, &node).await;
-            let node = hand_over(client, former.as_ref(), ssh, client.demote(&node), io).await?;
+            let node = hand_over(
+                client,
+                former.as_ref(),
+                ssh.into_options(client),
+                client.demote(&node),
+                io,
+            )
+            .await?;
             format.print(&node, role, io)
         }
         NodeCommand::Leave(ssh) => {
@@ -219,7 +244,7 @@ pub(crate) async fn run(
             let nodes = client.nodes().await.unwrap_or_default();
             let data = NodeData::read(client).await;
             let manager = nodes.iter().find(|node| node.this && node.is_manager());
-            hand_over(client, manager, ssh, client.leave(), io).await?;
+            hand_over(client, manager, ssh.into_options(client), client.leave(), io).await?;
             if let Some(this) = nodes.iter().find(|node| node.this) {
                 io.explain(&data.warnings(&this.name))?;
             }
@@ -239,13 +264,40 @@ pub(crate) async fn run(
         NodeCommand::Rm { node, force, ssh, format } => {
             let data = NodeData::read(client).await;
             let manager = member(client, &node).await.filter(Node::is_manager);
-            let removed =
-                hand_over(client, manager.as_ref(), ssh, client.remove_node(&node, force), io)
-                    .await?;
+            let removed = hand_over(
+                client,
+                manager.as_ref(),
+                ssh.into_options(client),
+                client.remove_node(&node, force),
+                io,
+            )
+            .await?;
             io.explain(&data.warnings(&removed.node.name))?;
             format.print(&removed, removal, io)
         }
     }
+}
+
+async fn retire_node(
+    client: &Client,
+    node: &Node,
+    abandons_data: bool,
+    run: RunArgs,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let options = run.into_options(client, io)?;
+    retire::empty(client, node, abandons_data, &options, io).await?;
+    if options.dry_run {
+        io.answer(&format!("{}: remove the remaining containers, and the node\n", node.name))?;
+        return Ok(0);
+    }
+    let data = NodeData::read(client).await;
+    let manager = Some(node).filter(|node| node.is_manager());
+    let removal = client.remove_node(&node.id, true);
+    hand_over(client, manager, options.ssh.unwrap_or_default(), removal, io).await?;
+    io.explain(&data.warnings(&node.name))?;
+    io.answer(&format!("{} is retired. Its volumes remain on its disk.\n", node.name))?;
+    Ok(0)
 }
 
 /// The change that follows reports an unknown node or an unreachable agent itself.
@@ -257,19 +309,12 @@ async fn member(client: &Client, name: &str) -> Option<Node> {
 async fn hand_over<T>(
     client: &Client,
     node: Option<&Node>,
-    ssh: SshArgs,
+    ssh: deploy::SshOptions,
     change: impl Future<Output = Result<T, ClientError>>,
     io: &mut Io<'_>,
 ) -> Result<T, ClientError> {
     let print = printer(io, || ());
-    Box::pin(deploy::hand_over(
-        client,
-        node,
-        &ssh.into_options(client),
-        deploy::Output(&print),
-        change,
-    ))
-    .await
+    Box::pin(deploy::hand_over(client, node, &ssh, deploy::Output(&print), change)).await
 }
 
 /// Reads the recovery key from a file.

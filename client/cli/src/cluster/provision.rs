@@ -14,8 +14,8 @@ use deploy::{
     UpgradeOptions,
 };
 
-use super::node_lookup::find;
 use super::recovery::pending::KeyFiles;
+use crate::node_lookup::find;
 use crate::services::hosts::{SshArgs, printer};
 use crate::terminal::output::Io;
 use crate::terminal::values::parse_seconds;

@@ -10,7 +10,10 @@ pub const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     ("Common commands", &["init", "join", "status", "network", "up", "service", "run", "demo"]),
     (
         "Stacks",
-        &["stack", "logs", "down", "secret", "config", "image", "rollout", "apply", "diff", "rm"],
+        &[
+            "stack", "logs", "down", "secret", "config", "volume", "image", "rollout", "apply",
+            "diff", "rm",
+        ],
     ),
     ("Workloads and policies", &["endpoint", "attach", "detach", "policy"]),
     ("Cluster administration", &["node", "token", "cluster", "key", "backup", "restore", "wait"]),

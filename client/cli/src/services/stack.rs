@@ -5,6 +5,7 @@ pub(crate) mod flags;
 mod history;
 mod lifecycle;
 pub(crate) mod releases;
+pub(crate) mod retire;
 
 use api::client::Client;
 use clap::Subcommand;

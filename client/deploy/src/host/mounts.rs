@@ -94,7 +94,17 @@ impl Host {
 
     /// Checks that the host has the volumes, networks and paths that a deployment does not create.
     pub(crate) async fn check_mounts(&self, service: &Service) -> Result<(), Failure> {
-        let required = prerequisites(service);
+        self.check_mounts_except(service, &BTreeSet::new()).await
+    }
+
+    /// As [`Self::check_mounts`], without the volumes that a move will bring.
+    pub(crate) async fn check_mounts_except(
+        &self,
+        service: &Service,
+        arriving: &BTreeSet<String>,
+    ) -> Result<(), Failure> {
+        let mut required = prerequisites(service);
+        required.retain(|[kind, name]| kind != "volume" || !arriving.contains(name));
         if required.is_empty() {
             return Ok(());
         }

@@ -234,6 +234,42 @@ operations! {
         compose: String, project: String, base: String, directory: String, arguments: Vec<String>,
     } => "running a command", [sh!("containers/run_one_off")];
 
+    // Volumes
+
+    /// Prints the volumes and the containers of all projects.
+    ListVolumes => "listing volumes", [sh!("volumes/list")];
+
+    /// Creates a volume, unless it exists.
+    CreateVolume { name: String, flags: Vec<String> }
+        => "creating volume {name}", [r#"docker volume create "$@" -- "$name""#];
+
+    /// Removes those of the volumes that exist.
+    RemoveVolumes { names: Vec<String> }
+        => "removing volumes", [r#"[ $# = 0 ] || docker volume rm --force -- "$@""#];
+
+    /// Starts the container in which the `volumes` are copied, in place of the project's earlier ones.
+    StartHelper { project: String, helper: String, is_read_only: bool, volumes: Vec<String> }
+        => "starting {helper}", [sh!("volumes/stop_helpers"), sh!("volumes/start_helper")];
+
+    /// Removes those containers.
+    StopHelpers { project: String } => "removing the helper container", [sh!("volumes/stop_helpers")];
+
+    /// Runs one of the following operations in such a container.
+    InHelper { helper: String, operation: Box<HostOperation> }
+        => "{operation}", [r#"exec docker exec -i "$helper" sh -c "$operation" sh "$@""#];
+
+    /// Prints the size of the volumes, the free space, and whether rsync is installed.
+    MeasureVolumes => "measuring the volumes", [sh!("volumes/measure")];
+
+    /// Sends the volumes to a `ReceiveVolumes`, which is connected to the input and the output.
+    SendVolumes { with_rsync: bool } => "sending the volumes", [sh!("volumes/send")];
+
+    /// Replaces the contents of the volumes.
+    ReceiveVolumes { with_rsync: bool } => "receiving the volumes", [sh!("volumes/receive")];
+
+    /// Flushes the volumes to the disk, and prints their digest.
+    FingerprintVolumes => "verifying the data", [sh!("volumes/fingerprint")];
+
     // Logs
 
     /// Prints the host's time, and then the lines between two times as `ID NAME | TIMESTAMP TEXT`.

@@ -16,7 +16,9 @@ use std::time::Duration;
 use api::error::{Failure, told};
 use async_trait::async_trait;
 use futures_util::future::LocalBoxFuture;
-use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, BufReader};
+use tokio::io::{
+    AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
+};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep};
 
@@ -235,19 +237,62 @@ impl Process<'_> {
             io::Result::Ok(())
         };
         let ((), output, errors) = tokio::try_join!(write, read_bounded(output), tail(errors))?;
-        let status = exit.await?;
-        let kind = match status.code() {
-            Some(0) => return Ok(output),
-            Some(SSH_FAILED) | None => io::ErrorKind::ConnectionAborted,
-            Some(_) => io::ErrorKind::Other,
-        };
-        Err(io::Error::new(kind, if errors.is_empty() { status.to_string() } else { errors }))
+        check_exit(exit.await?, errors).map(|()| output)
+    }
+
+    /// Connects each script's output to the other's input, and waits for both. Returns the number of
+    /// bytes that this one has sent, and passes it to `on_progress` whenever it grows.
+    pub(crate) async fn connect(
+        self,
+        peer: Process<'_>,
+        on_progress: impl Fn(u64),
+    ) -> io::Result<u64> {
+        let (bytes, _, own_errors, peer_errors) = tokio::join!(
+            pump(self.output, peer.input, on_progress),
+            pump(peer.output, self.input, drop),
+            tail(self.errors),
+            tail(peer.errors)
+        );
+        match (
+            check_exit(self.exit.await?, own_errors?),
+            check_exit(peer.exit.await?, peer_errors?),
+        ) {
+            // Either failure may have caused the other.
+            (Err(own), Err(other)) => {
+                let kind =
+                    if own.kind() == io::ErrorKind::Other { other.kind() } else { own.kind() };
+                Err(io::Error::new(kind, format!("{other}; the sender reports: {own}")))
+            }
+            (own, other) => own.and(other).map(|()| bytes),
+        }
     }
 
     /// Waits for the script, and fails as [`Process::finish`] does.
     pub(crate) async fn wait(self) -> io::Result<()> {
         self.finish(tokio::io::empty()).await.map(drop)
     }
+}
+
+fn check_exit(status: ExitStatus, errors: String) -> io::Result<()> {
+    let kind = match status.code() {
+        Some(0) => return Ok(()),
+        Some(SSH_FAILED) | None => io::ErrorKind::ConnectionAborted,
+        Some(_) => io::ErrorKind::Other,
+    };
+    Err(io::Error::new(kind, if errors.is_empty() { status.to_string() } else { errors }))
+}
+
+/// Copies until either pipe closes, and then closes both. The scripts report a failure themselves.
+async fn pump(mut from: BufReader<Reader>, mut to: Writer, on_progress: impl Fn(u64)) -> u64 {
+    let mut buffer = vec![0; 256 << 10];
+    let mut total = 0;
+    while let Ok(length @ 1..) = from.read(&mut buffer).await
+        && to.write_all(&buffer[..length]).await.is_ok()
+    {
+        total += length as u64;
+        on_progress(total);
+    }
+    total
 }
 
 /// Returns a function that makes a script's error the cause of a failure.

@@ -9,7 +9,6 @@ use api::error::Failure;
 use tokio::io::{AsyncRead, ReadBuf};
 
 use super::credentials::Login;
-use super::progress::Progress;
 use super::reference::{has_digest, with_tag};
 use super::registry;
 use super::stock::Stock;
@@ -19,6 +18,7 @@ use crate::host::operation::HostOperation;
 use crate::host::shell::Shell;
 use crate::host::{Host, StoredImage};
 use crate::model::Image;
+use crate::progress::Progress;
 
 /// The time for Docker to assemble or to unpack an archive, during which nothing is transferred.
 const ARCHIVE_LIMIT: Duration = Duration::from_secs(15 * 60);

@@ -12,12 +12,12 @@ use tokio::io::AsyncWriteExt as _;
 
 use super::Report;
 use super::credentials::Login;
-use super::progress::Progress;
 use super::reference::{repository, tag_or_digest};
 use crate::host::Host;
 use crate::host::docker_error::DockerError;
 use crate::host::operation::HostOperation;
 use crate::host::shell::Process;
+use crate::progress::Progress;
 
 /// The time in which a registry must provide a manifest.
 const RESPONSE_LIMIT: Duration = Duration::from_secs(40);

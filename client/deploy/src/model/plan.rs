@@ -11,6 +11,8 @@ use super::{Container, ContainerIds, State};
 pub(crate) struct Scope {
     /// The selected services. An empty set selects all.
     pub(crate) services: BTreeSet<String>,
+    /// Whether an empty set selects no service instead.
+    pub(crate) is_exact: bool,
     /// Whether only this node's containers are replaced, as by `overlayd rollout`.
     pub(crate) local_only: bool,
     /// Whether services that the files no longer define are removed.

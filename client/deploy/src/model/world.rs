@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api::compose::STANDBY;
-use api::types::{Deployment, JobVersion, Standby, StandbyState};
+use api::types::{DataMoves, Deployment, JobVersion, Standby, StandbyState, UnclaimedVolume};
 
 use super::{Capacity, JobHistory, Resources, Snapshot};
 
@@ -210,9 +210,26 @@ pub(crate) struct World {
     pub(crate) pins: BTreeMap<String, String>,
     /// The services whose records publish ports.
     pub(crate) publishing: BTreeSet<String>,
+    pub(crate) moves: DataMoves,
 }
 
 impl World {
+    /// Whether the container mounts an old or incomplete copy of moved data.
+    pub(crate) fn has_stale_data(&self, container: &Container) -> bool {
+        let mut sources = container.volumes.values().chain(container.binds.values());
+        sources.any(|name| self.moves.is_stale(&container.node, name))
+    }
+
+    /// The anonymous volumes that a move has brought to `node` for the service `key`.
+    pub(crate) fn unclaimed(
+        &self,
+        key: &str,
+        node: &str,
+    ) -> impl Iterator<Item = &UnclaimedVolume> {
+        let all = self.moves.unclaimed.iter();
+        all.filter(move |volume| volume.node == node && volume.service.eq_ignore_ascii_case(key))
+    }
+
     /// Whether its service's record lists the container. One that `rollout` created is not listed.
     pub(crate) fn records_replica(&self, container: &Container) -> bool {
         let record = self.deployments.get(&container.service.to_lowercase());

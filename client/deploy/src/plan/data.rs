@@ -23,7 +23,7 @@ pub(super) fn nodes<'a>(of: &Observed<'a>, all: &[&Observed<'a>]) -> BTreeSet<&'
     if !known.is_empty() || all.iter().any(follows) {
         return known;
     }
-    let users = observed::containers(of.world);
+    let users = observed::containers(of.world).filter(|user| !of.world.has_stale_data(user));
     let users = users.filter(|user| of.service.data_mounts().any(|mount| uses(user, mount)));
     let users: BTreeSet<_> = users.map(|container| container.node.as_str()).collect();
     if users.is_empty() { of.nodes().filter(|node| has_volume(of, node)).collect() } else { users }
@@ -39,10 +39,15 @@ pub(super) fn known_nodes<'a>(of: &Observed<'a>) -> BTreeSet<&'a str> {
     let has_binds = mounts
         .iter()
         .any(|mount| matches!(mount.source, Source::Absolute(_) | Source::Relative(_)));
-    let has_data = |container: &Container| mounts.iter().any(|mount| has_mount(container, mount));
+    let has_data = |container: &Container| {
+        !of.world.has_stale_data(container)
+            && mounts.iter().any(|mount| has_mount(container, mount))
+    };
     let holds = |node: &&str| {
         let here = || of.containers.iter().filter(|container| container.node == *node);
-        let is_adopted = !of.is_deployed() && (of.pin == Some(*node) || of.recorded(node) > 0);
+        let is_adopted = !of.is_deployed()
+            && !of.stale.contains_key(node)
+            && (of.pin == Some(*node) || of.recorded(node) > 0);
         let is_listed = of.deployment.is_some_and(|deployment| deployment.data.contains_key(*node))
             || is_adopted && !mounts.is_empty();
         // A record lapses once the containers and volumes have been removed.
@@ -146,8 +151,11 @@ pub(super) fn is_anonymous(service: &Service) -> bool {
     mounts.peek().is_some() && mounts.all(|mount| mount.source == Source::Anonymous)
 }
 
-/// Whether `node` has one of the service's named volumes.
+/// Whether `node` has one of the service's named volumes, or one that has just moved there.
 pub(super) fn has_volume(of: &Observed<'_>, node: &str) -> bool {
+    if of.world.unclaimed(of.key, node).next().is_some() {
+        return true;
+    }
     let count = slot_sources(of.service).next().map_or(0, |_| of.service.deploy.replicas);
     let recorded = of.deployment.into_iter().flat_map(|record| record.slots.keys().copied());
     (1..=count).chain(recorded).map(Some).chain([None]).any(|slot| {

@@ -97,7 +97,8 @@ fn left_behind(of: &Observed<'_>, node: &str, replicas: &[ReplicaSlot<'_>]) -> O
 /// The anonymous volumes on `node` whose containers were removed, as by a prune.
 fn detached_volumes(of: &Observed<'_>, node: &str) -> Option<String> {
     let containers = of.containers.iter().chain(&of.fenced);
-    let used = BTreeSet::from_iter(containers.flat_map(|container| container.volumes.values()));
+    let mut used = BTreeSet::from_iter(containers.flat_map(|container| container.volumes.values()));
+    used.extend(of.world.unclaimed(of.key, node).map(|volume| &volume.name));
     let detached = seniority::ranked_volumes(of, node).filter(|name| !used.contains(name));
     let names = Vec::from_iter(detached.map(|name| format!("volume {}", told(name))));
     (!names.is_empty() && of.recorded(node) > 0).then(|| {

@@ -218,7 +218,7 @@ fn check_data(
                 "if it was moved, use the old path; if it was deleted, restore a backup first",
             ),
             Origin::Anonymous(_) => (
-                true,
+                world.unclaimed(&service.key, node).all(|volume| volume.target != target),
                 "anonymous volumes are not reattached, so find the old one with `docker volume ls`, \
                  and mount it by name",
             ),

@@ -1,6 +1,6 @@
 //! Gathers what the hosts and the cluster's records say about one service.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::types::{Deployment, Standby};
 
@@ -16,6 +16,8 @@ pub(super) struct Observed<'a> {
     pub(super) scope: &'a Scope,
     pub(super) is_selected: bool,
     pub(super) eligible: BTreeSet<&'a str>,
+    /// A stale copy of its data for each node that has one. Such a node is not eligible.
+    pub(super) stale: BTreeMap<&'a str, String>,
     pub(super) deployment: Option<&'a Deployment>,
     pub(super) pin: Option<&'a str>,
     /// The containers that may hold a replica slot.
@@ -38,7 +40,10 @@ impl<'a> Observed<'a> {
         let (mut fenced, containers): (Vec<_>, Vec<_>) = containers(world)
             .filter(|container| container.service.eq_ignore_ascii_case(&name))
             .filter(|container| !scope.local_only || container.node == world.local)
-            .partition(|container| !scope.local_only && is_fenced(container, deployment));
+            .partition(|container| {
+                let is_left_behind = container.parked && world.has_stale_data(container);
+                !scope.local_only && (is_fenced(container, deployment) || is_left_behind)
+            });
         let inventories = world.nodes.values().flat_map(|node| &node.inventory);
         let (former, standbys): (Vec<_>, Vec<_>) = inventories
             .flat_map(|inventory| &inventory.standbys)
@@ -52,6 +57,7 @@ impl<'a> Observed<'a> {
             scope,
             is_selected: selected.contains(&service.key),
             eligible: eligibility::nodes(&service.deploy, world),
+            stale: BTreeMap::new(),
             deployment,
             pin: world.pins.get(&name).map(String::as_str).filter(|_| !scope.local_only),
             containers,
@@ -124,10 +130,11 @@ impl<'a> Observed<'a> {
         self.world.listed_standbys(&self.key.to_lowercase())
     }
 
-    /// Whether a reachable node has a volume. A pruned container does not protect its volumes.
+    /// Whether a reachable node has a usable volume. A pruned container does not protect its volumes.
     pub(super) fn has_volume(&self, node: &str, volume: &str) -> bool {
         let inventory = self.world.nodes.get(node).and_then(|node| node.inventory.as_ref());
         inventory.is_some_and(|inventory| inventory.volumes.contains(volume))
+            && !self.world.moves.is_stale(node, volume)
     }
 
     /// Whether `source` is a named volume that exists for `task`.

@@ -8,7 +8,7 @@ use api::text::some_of;
 use serde_json::{Value, json};
 
 use super::observed::Observed;
-use super::{data, eligibility};
+use super::{data, stale_data};
 use crate::model::{Kind, Mount, Node, Project, Scope, Service, Source, State, World};
 use crate::project::clean;
 
@@ -139,7 +139,10 @@ fn candidates<'a>(
     allowed: &BTreeSet<&str>,
     with_volumes: bool,
 ) -> Result<BTreeSet<&'a str>, Failure> {
-    let mut nodes = eligibility::nodes(&service.deploy, world);
+    let scope = Scope::default();
+    let observed = stale_data::avoid(Observed::new(service, world, &scope, &BTreeSet::new()));
+    let all = world.nodes.keys().map(String::as_str);
+    let mut nodes = BTreeSet::from_iter(all.filter(|node| observed.eligible.contains(node)));
     let mut failure = Failure::new(format!("no reachable host can run {}", service.key))
         .hint("check --node, the service's constraints and `overlayd node ls`");
     nodes.retain(|node| {

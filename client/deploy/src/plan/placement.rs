@@ -534,15 +534,13 @@ fn check_data_stays(
     };
     let Some(ReplicaSlot { node, .. }) = lost.iter().find(is_needed) else { return Ok(()) };
     let key = of.key;
-    let then = match of.service.is_swarm() {
-        true => format!("remove its container and volumes on {node}"),
-        false => format!("run `overlayd rollout {key}` on that node"),
-    };
+    let project = &of.service.project;
     Err(Failure::new(format!("the placement of {key} would move it away from its data on {node}"))
         .because_of("data never moves by itself, and a container elsewhere would start without it")
         .because_of(ties::explain_data(of.service))
         .hint(format!(
-            "allow {node} again; or stop {key} there, copy its data to the new node, {then}, and retry"
+            "allow {node} again; to move the data, deploy a file that allows both nodes, and run \
+             `overlayd volume move {project}_{key} --to NODE`"
         )))
 }
 

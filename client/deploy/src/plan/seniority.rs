@@ -227,6 +227,6 @@ fn node_key(of: &Observed<'_>, node: &str) -> String {
 
 /// The record's form of a node ID or a volume name. A worker chooses the names of its volumes, and
 /// must not make the record invalid.
-fn key(name: &str) -> String {
+pub(super) fn key(name: &str) -> String {
     name.chars().filter(char::is_ascii).take(12).collect()
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::format::{Manifest, Release};
 use crate::files::Bundle;
 use crate::images::SavedImage;
-use crate::model::{Container, Kind, Project, Scope, Service, State, World};
+use crate::model::{Container, Kind, MoveOptions, Project, Scope, Service, State, World};
 use crate::project;
 
 /// What to do with a project's saved releases. Services are named in any letter case.
@@ -31,6 +31,8 @@ pub enum Operation {
     Rebalance,
     /// Move the stateless replicas off this drained node.
     Vacate(String),
+    /// Move services to another node, together with their data.
+    MoveData(MoveOptions),
 }
 
 impl From<&Operation> for RunOperation {
@@ -39,7 +41,7 @@ impl From<&Operation> for RunOperation {
             Operation::Rollback(_) => Self::Rollback,
             Operation::Scale(_) => Self::Scale,
             Operation::SetImage { .. } => Self::Update,
-            Operation::Rebalance | Operation::Vacate(_) => Self::Move,
+            Operation::Rebalance | Operation::Vacate(_) | Operation::MoveData(_) => Self::Move,
         }
     }
 }
@@ -57,6 +59,9 @@ impl fmt::Display for Operation {
             Self::SetImage { service, image } => write!(formatter, "update {service} to {image}"),
             Self::Rebalance => write!(formatter, "rebalance"),
             Self::Vacate(node) => write!(formatter, "move off {node}"),
+            Self::MoveData(options) => {
+                write!(formatter, "move {} to {}", options.subject, options.to)
+            }
         }
     }
 }
@@ -115,7 +120,10 @@ impl Replay {
                 let settings = &mut manifest.config["services"][key];
                 (settings["image"], settings["build"]) = (json!(image), json!(null));
             }
-            Operation::Rollback(_) | Operation::Rebalance | Operation::Vacate(_) => {}
+            Operation::Rollback(_)
+            | Operation::Rebalance
+            | Operation::Vacate(_)
+            | Operation::MoveData(_) => {}
         }
         Ok(Self { release, operation, based_on, edited, reproduced })
     }
@@ -138,7 +146,7 @@ impl Replay {
             Operation::Rollback(_) => return Scope { prune: true, ..scope },
             Operation::Rebalance => scope.rebalance = true,
             Operation::Vacate(node) => scope.vacate = Some(node.clone()),
-            Operation::Scale(_) | Operation::SetImage { .. } => {}
+            Operation::Scale(_) | Operation::SetImage { .. } | Operation::MoveData(_) => {}
         }
         // A move must not run a migration again. A sidecar is replaced with its owner.
         let is_included = |service: &Service, keys: &BTreeSet<String>| {
@@ -174,7 +182,18 @@ impl Replay {
 
     /// Whether the operation only moves replicas, so that the release stays as it is.
     pub(crate) fn is_move(&self) -> bool {
-        matches!(self.operation, Operation::Rebalance | Operation::Vacate(_))
+        matches!(
+            self.operation,
+            Operation::Rebalance | Operation::Vacate(_) | Operation::MoveData(_)
+        )
+    }
+
+    /// The options of `volume move`.
+    pub(crate) fn data_move(&self) -> Option<&MoveOptions> {
+        match &self.operation {
+            Operation::MoveData(options) => Some(options),
+            _ => None,
+        }
     }
 
     /// Whether every service keeps its saved version.

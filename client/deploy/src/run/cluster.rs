@@ -9,7 +9,7 @@ use api::client::{Client, ClientError};
 use api::error::Failure;
 use api::text::some_of;
 use api::types::{
-    Backend, Deployment, DrainRequest, HealthGate, MoveRequest, Project, RemoveRequest,
+    Backend, DataMoves, Deployment, DrainRequest, HealthGate, MoveRequest, Project, RemoveRequest,
     ServiceDetail,
 };
 use codes::ErrorCode;
@@ -83,6 +83,14 @@ impl<'a> Cluster<'a> {
     pub(super) async fn confirm_restrictions(&self, container: &Container) -> Result<(), Failure> {
         let settle = async || self.retry(|| self.agent.settle_node(&container.node)).await;
         confirm("traffic restrictions", container, settle).await
+    }
+
+    /// As [`Self::confirm_restrictions`], for the project's records on `node`.
+    pub(super) async fn confirm_records(&self, node: &str) -> Result<(), Failure> {
+        let subject =
+            Container { name: self.project.into(), node: node.into(), ..Container::default() };
+        confirm("records", &subject, async || self.retry(|| self.agent.settle_node(node)).await)
+            .await
     }
 
     /// Settles, and then waits for the proxies to use what they have read, and for at least
@@ -197,6 +205,10 @@ impl<'a> Cluster<'a> {
 
     pub(super) async fn record_project(&self, project: &Project) -> Result<(), Failure> {
         self.retry(|| self.agent.set_project(project)).await.map(drop)
+    }
+
+    pub(super) async fn record_moves(&self, moves: &DataMoves) -> Result<(), Failure> {
+        self.retry(|| self.agent.set_moves(self.project, moves)).await.map(drop)
     }
 
     /// Repeats an idempotent request while the agent restarts or is busy.

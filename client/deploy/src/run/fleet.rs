@@ -18,6 +18,7 @@ use crate::host::link::Connector;
 use crate::host::{Host, SshOptions};
 use crate::model::{Container, Inventory, Node, World};
 use crate::output::{Output, all, combine, wrap};
+use crate::plan::data_move::follow_pending;
 use crate::plan::disposable::Disposal;
 use crate::release::Manifest;
 
@@ -267,6 +268,8 @@ impl Fleet {
             .iter()
             .map(|deployment| (deployment.service.clone(), deployment.clone()))
             .collect();
+        world.moves = state.moves.clone();
+        follow_pending(&mut world);
         for definitions in state.services.chunks(MAX_CONCURRENT_REQUESTS) {
             let details = definitions.iter().map(|definition| cluster.service(&definition.name));
             for (definition, detail) in definitions.iter().zip(join_all(details).await) {

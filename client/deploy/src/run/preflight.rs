@@ -5,8 +5,8 @@ use api::error::Failure;
 use super::cluster::Cluster;
 use super::definitions::Definitions;
 use super::input::Input;
-use super::limits;
 use super::prepare::Prepared;
+use super::{data_move, limits};
 use crate::host::Host;
 use crate::output::{all, wrap};
 use crate::plan::mounts;
@@ -26,6 +26,9 @@ pub(super) async fn check(
             definitions.check_interim_sizes(planned).await?;
         }
     }
+    if let Some(planned) = &prepared.data_move {
+        data_move::check(fleet, planned).await?;
+    }
     let checked = all(fleet.hosts.iter().map(|host| check_host(host, prepared, input))).await;
     checked.map(drop).map_err(host_not_ready)
 }
@@ -38,10 +41,12 @@ pub(super) fn host_not_ready(cause: Failure) -> Failure {
 /// Checks the mounts of the containers that `host` will create.
 async fn check_host(host: &Host, prepared: &Prepared, input: &Input) -> Result<(), Failure> {
     let Prepared { project, plan, world, .. } = prepared;
+    let data_move = prepared.data_move.as_ref().filter(|planned| planned.route.to == host.name);
+    let arriving = data_move.map(|planned| planned.copied.clone()).unwrap_or_default();
     for planned in plan.waves.iter().flatten().filter(|planned| planned.creates_on(&host.name)) {
         let service = &project.services[&planned.key];
         for instance in mounts::instances(service, planned, world, &host.name) {
-            host.check_mounts(&instance).await?;
+            host.check_mounts_except(&instance, &arriving).await?;
         }
         let base = &planned.bases[&host.name];
         match &input.replay {

@@ -21,17 +21,18 @@ use super::input::{Input, ResolveImage, Sources, UpOptions};
 use super::jobs::JobSurvey;
 use super::status::service_names;
 use super::store::ReleaseStore;
-use super::{awaited_jobs, capacity, omissions};
+use super::{awaited_jobs, capacity, move_marks, omissions};
 use crate::config::EnvFiles;
 use crate::files::{self, Bundle, Contents};
 use crate::host::Host;
 use crate::host::shell::Shell;
 use crate::images::SavedImage;
-use crate::model::{Content, Plan, Project, Scope, Service, World};
+use crate::model::{Content, DataMove, Plan, Project, Scope, Service, World};
 use crate::output::{Output, all};
+use crate::plan::data_move;
 use crate::plan::mounts::{self, Questions, Storage};
-use crate::release::Operation;
 use crate::release::runs;
+use crate::release::{Operation, Replay};
 use crate::{config, plan, project};
 
 /// The directory of the copied files, by node and service.
@@ -44,6 +45,8 @@ pub(super) struct Prepared {
     pub(super) world: World,
     pub(super) scope: Scope,
     pub(super) plan: Plan,
+    /// The move that must precede the plan. `world` is the state after it.
+    pub(super) data_move: Option<DataMove>,
     /// The project's definitions before the run.
     pub(super) saved: Vec<ServiceRequest>,
     /// The names of the services before the run, in lower case.
@@ -107,9 +110,19 @@ impl Prepared {
             let skipped = replay.skipped(&project, &world);
             project.notices.extend(skipped);
         }
-        let scope = match &input.replay {
-            Some(replay) => replay.scope(&mut project, &world),
-            None => Scope { services, local_only, prune: input.request.prune, ..Scope::default() },
+        // A rollout cannot record that a deleted copy is no longer old, so it avoids that one too.
+        if !local_only {
+            Box::pin(move_marks::update(cluster, &fleet, &mut world, !options.dry_run)).await?;
+        }
+        let move_options = input.replay.as_ref().and_then(Replay::data_move);
+        let group =
+            move_options.map(|options| data_move::group(&project, &world, options)).transpose()?;
+        let scope = match (&input.replay, &group) {
+            (_, Some(group)) => group.scope(&project),
+            (Some(replay), None) => replay.scope(&mut project, &world),
+            (None, None) => {
+                Scope { services, local_only, prune: input.request.prune, ..Scope::default() }
+            }
         };
 
         let keys = plan::selected(&project, &world, &scope)?;
@@ -157,6 +170,10 @@ impl Prepared {
             };
             Box::pin(jobs.observe(&project, &keys, &mut world)).await?;
         }
+        let data_move = match group.as_ref().zip(move_options) {
+            Some((group, options)) => data_move::plan(&project, &mut world, group, options)?,
+            None => None,
+        };
         let copies = inspect_copies(&fleet, &project, &bundles, &mut world, input).await?;
         awaited_jobs::link(&mut project, &input.stack.startup.document, &world, &keys);
         let mut plan = plan::plan(&project, &world, &scope)?;
@@ -190,6 +207,7 @@ impl Prepared {
             world,
             scope,
             plan,
+            data_move,
             saves: !local_only && (options.save || !record.releases.is_empty()),
             existing: service_names(&state),
             saved: state.services,
@@ -226,6 +244,7 @@ impl Prepared {
             record,
             config,
             history: None,
+            data_move: None,
             existing: BTreeSet::new(),
             directory: PathBuf::new(),
             copies: Copies::default(),

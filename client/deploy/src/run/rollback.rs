@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use api::error::Failure;
 use api::types::{Deployment, ServiceRequest};
 
+pub(super) use self::containers::restore;
 use self::orphans::restore_orphans;
 use self::steps::{Outcome, stays};
 use super::context::Run;

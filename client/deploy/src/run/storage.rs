@@ -5,12 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use api::error::told;
-use inspection::{ContainerView, MountKind, VolumeView, view};
-use serde_json::Value;
+use inspection::{ContainerView, MountKind, VolumeView};
 
 use crate::host::Host;
-use crate::host::operation::HostOperation;
-use crate::host::script::strings;
 use crate::plan::mounts::{Mounted, Mounts, Origin, Questions, Storage, Volume};
 use crate::project::clean;
 use crate::render::mount_label::{MOUNTS_LABEL, MountLabel};
@@ -31,15 +28,6 @@ impl Host {
             }
         }
         Ok(storage)
-    }
-
-    async fn inspect_volumes(&self, names: &BTreeSet<String>) -> io::Result<Vec<VolumeView>> {
-        if names.is_empty() {
-            return Ok(Vec::new());
-        }
-        let inspect = HostOperation::InspectVolumes { names: strings(names) };
-        let volumes: Vec<Value> = serde_json::from_str(&self.shell.query(&inspect).await?)?;
-        Ok(volumes.iter().map(view).collect())
     }
 }
 

@@ -13,6 +13,7 @@ use compose::OnFailure;
 use super::cluster::Cluster;
 use super::completions::commit_jobs;
 use super::context::Run;
+use super::data_move::{Mover, stop_helpers};
 use super::definitions::{Definitions, Extra};
 use super::input::{Input, UpOptions};
 use super::journal::Journal;
@@ -28,7 +29,7 @@ use crate::agent::Fenced;
 use crate::concurrent::join_all;
 use crate::host::System;
 use crate::host::lease::with_leases;
-use crate::model::Orphan;
+use crate::model::{DataMove, Orphan};
 use crate::output::{Output, Stream, all, combine, wrap};
 use crate::plan;
 use crate::plan::replaced::vacated;
@@ -85,6 +86,7 @@ async fn plan_and_execute(
     let prepared = Box::pin(Prepared::new(cluster, input, options)).await?;
     let Prepared { fleet, project, plan, scope, saved, images, .. } = &prepared;
     project.notices.iter().chain(&plan.notices).for_each(|notice| output.notice(notice));
+    prepared.data_move.iter().flat_map(DataMove::describe).for_each(|line| output.answer(&line));
     plan::text(plan).lines().for_each(|line| output.answer(line));
     saving::announce(cluster, &prepared, input);
     let (mut failures, deployed) = match scope.vacate {
@@ -107,6 +109,16 @@ async fn plan_and_execute(
     let definitions = (!scope.local_only).then(|| Definitions::new(cluster, &input.request, saved));
     let run = Run::new(cluster, &prepared, definitions, uploads, options.timeout);
     let result = Box::pin(execute(&run, journal)).await;
+    // An interrupted move has left its helpers.
+    if prepared.data_move.is_none()
+        && input.replay.as_ref().is_some_and(|replay| replay.data_move().is_some())
+    {
+        all(fleet.hosts.iter().map(stop_helpers))
+            .await
+            .err()
+            .iter()
+            .for_each(|failure| output.warn(failure));
+    }
     let (name, has_changed) = (&project.name, has_changed(&run));
     if has_changed {
         cluster.report_retained().await;
@@ -199,6 +211,10 @@ async fn execute<'a>(run: &'a Run<'a>, journal: Option<&Journal>) -> Result<(), 
     let waves: Vec<Vec<_>> =
         plans.map(|wave| wave.iter().map(|plan| Update::new(run, plan)).collect()).collect();
     let updates: Vec<_> = waves.iter().flatten().collect();
+    let mover = match &run.prepared.data_move {
+        Some(planned) => Some(Box::pin(Mover::switch(run, planned)).await?),
+        None => None,
+    };
     if let Err(failure) = apply_initial(run).await {
         run.abort(failure, OnFailure::Rollback);
     }
@@ -216,11 +232,20 @@ async fn execute<'a>(run: &'a Run<'a>, journal: Option<&Journal>) -> Result<(), 
 
     let Some((cause, action)) = run.aborted.take() else {
         let message = format!("{name} is updated, but its old parts were not all removed");
-        return commit(run, &updates).await.map_err(|cause| wrap(message, cause, RETRY));
+        let finished = match &mover {
+            Some(mover) => Box::pin(mover.finish()).await,
+            None => Ok(()),
+        };
+        return finished
+            .and(commit(run, &updates).await)
+            .map_err(|cause| wrap(message, cause, RETRY));
     };
     if let Err(lost) = run.prepared.fleet.check_locks() {
         let message = format!("the update of {name} was stopped, and is not rolled back");
         return Err(wrap(message, lost, RETRY));
+    }
+    if let Some(mover) = &mover {
+        return Err(Box::pin(mover.recover(&updates, cause)).await);
     }
     if action == OnFailure::Pause {
         let message =
@@ -355,6 +380,7 @@ fn has_changed(run: &Run<'_>) -> bool {
             || service.pin.is_some()
             || service.changes_failover()
     }) || !plan.orphans.is_empty()
+        || run.prepared.data_move.is_some()
         || !plan.permission_changes.is_empty()
         || run.definitions.as_ref().is_some_and(|definitions| definitions.has_changed.get())
 }

@@ -8,9 +8,10 @@ use std::time::Duration;
 use api::client::ClientError;
 use api::error::Failure;
 use api::types::{
-    ApplyAnswer, ApplyRequest, Backend, Change, Deployment, DockerDaemon, Done, DrainRequest,
-    FailoverStatus, MoveRequest, Network, Node, Policy, Project, ProjectState, RemoveRequest,
-    RunHistory, ServiceDetail, ServiceRequest, Standby, StandbyState, StandbyStatus, WaitRequest,
+    ApplyAnswer, ApplyRequest, Backend, Change, DataMoves, Deployment, DockerDaemon, Done,
+    DrainRequest, FailoverStatus, MoveRequest, Network, Node, Policy, Project, ProjectState,
+    RemoveRequest, RunHistory, ServiceDetail, ServiceRequest, Standby, StandbyState, StandbyStatus,
+    WaitRequest,
 };
 use async_trait::async_trait;
 use codes::ErrorCode;
@@ -122,6 +123,7 @@ impl Agent for World {
                     .values()
                     .map(|record| state.with_task_reports(record.clone()))
                     .collect(),
+                moves: state.records().moves.clone(),
                 dialect: project.dialect,
                 releases: project.releases.clone(),
                 history: (state.level >= 6).then(|| state.runs.clone()),
@@ -212,6 +214,15 @@ impl Agent for World {
     async fn set_project(&self, project: &Project) -> Answer<Done> {
         self.request("record the project".into(), |state| {
             state.write(|records| records.project = project.clone());
+            Ok(Done {})
+        })
+        .await
+    }
+
+    async fn set_moves(&self, _: &str, moves: &DataMoves) -> Answer<Done> {
+        let step = if moves.pending.is_some() { "commit a move" } else { "mark volumes" };
+        self.request(step.into(), |state| {
+            state.write(|records| records.moves = moves.clone());
             Ok(Done {})
         })
         .await

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::copies::CopiedFiles;
+use super::volume_copies::Contents;
 
 /// How long a working server takes to listen and to pass its health check, and a job to finish.
 const START_TIME: Duration = Duration::from_millis(600);
@@ -228,6 +229,12 @@ pub(super) struct Docker {
     /// The short IDs of those that a prune has removed.
     pub(super) pruned: BTreeSet<String>,
     pub(super) volumes: BTreeSet<String>,
+    pub(super) contents: Contents,
+    /// All writes to its volumes, each starting with the path in the container.
+    pub(super) writes: Vec<String>,
+    /// The container that copies volumes, with those that it mounts.
+    pub(super) helper: Option<(String, Vec<String>)>,
+    pub(super) has_rsync: bool,
     /// The project's unused bridge networks.
     pub(super) bridges: BTreeSet<String>,
     /// Whether the host has the image under its name.
@@ -310,12 +317,25 @@ impl Docker {
         if !container.is_active(now) {
             (container.started, container.stopped) = (Some(now), None);
             container.drains.clear();
+            self.write_to_volumes(id, &spec);
         }
         Ok(())
     }
 
+    fn write_to_volumes(&mut self, id: &str, spec: &Spec) {
+        for (target, volume) in &spec.volumes {
+            let write = format!("{target} {id:.12} {}", self.writes.len());
+            self.contents.entry(volume.clone()).or_default().insert(write.clone());
+            self.writes.push(write);
+        }
+    }
+
     pub(super) fn stop(&mut self, id: &str) -> Result<(), String> {
-        let (now, container) = (Instant::now(), self.find(id)?);
+        let now = Instant::now();
+        if self.get(id)?.is_active(now) {
+            self.write_to_volumes(id, &self.get(id)?.spec.clone());
+        }
+        let container = self.find(id)?;
         if container.is_active(now) {
             container.stopped = Some(now);
             container.is_paused = false;

@@ -27,8 +27,9 @@ use crate::run::down::remove_project;
 use crate::run::history::load;
 use crate::run::recording::recorded;
 use crate::run::restart::restart_services;
+use crate::run::retire;
 use crate::run::up::deploy;
-use crate::{Operation, Output, ResolveImage, RestartOptions, SshOptions, UpOptions};
+use crate::{MoveOptions, Operation, Output, ResolveImage, RestartOptions, SshOptions, UpOptions};
 
 /// The longest that a command may take, whatever its fault.
 const TIME_LIMIT: Duration = Duration::from_secs(30 * 60);
@@ -54,6 +55,29 @@ pub(super) async fn run(
     outcome.violations.extend(unrestored(state, &outcome));
     outcome.state.files = FilesInEffect::after(&outcome, file);
     outcome
+}
+
+/// As [`run`], for a test that has its own invariants.
+pub(super) async fn run_unwatched(
+    state: &State,
+    command: Command,
+    file: &Rc<File>,
+    fault: Option<(usize, Fault)>,
+) -> Outcome {
+    let mut steps = Steps::default();
+    steps.fault = fault;
+    run_with(state, command, file, steps, None).await
+}
+
+/// The faults that can strike a run. The default tier has every kill, and a sample of the others.
+pub(super) fn fault_points(outcome: &Outcome) -> Vec<(usize, Fault)> {
+    let steps = outcome.steps.iter().enumerate();
+    let all =
+        steps.flat_map(|(number, (_, faults))| faults.iter().map(move |fault| (number, *fault)));
+    let (mut points, others): (Vec<_>, Vec<_>) = all.partition(|(_, fault)| *fault == Fault::Death);
+    let stride = if std::env::var_os("OVERLAYD_TEST_FULL").is_some() { 1 } else { 13 };
+    points.extend(others.into_iter().step_by(stride));
+    points
 }
 
 /// As [`run`]. Without `watch`, the outcome reports neither changes nor violated invariants.
@@ -153,6 +177,12 @@ async fn execute(
         Command::Rebalance => Operation::Rebalance,
         Command::Vacate => Operation::Vacate("h2".into()),
         Command::VacateNode(node) => Operation::Vacate(node.into()),
+        Command::MoveData(key, node) => Operation::MoveData(MoveOptions {
+            subject: format!("shop_{key}"),
+            to: node.into(),
+            ..MoveOptions::default()
+        }),
+        Command::ClearNode(node) => return retire::clear(cluster, node, &ssh).await,
     };
     recorded(cluster, (&operation).into(), &options, async |options| {
         deploy(cluster, &load(cluster, operation, &ssh).await?, &options).await.map(drop)

@@ -32,6 +32,10 @@ pub(super) enum Command {
     Vacate,
     /// `node drain --move` of this node.
     VacateNode(&'static str),
+    /// `volume move` of this service to this node.
+    MoveData(&'static str, &'static str),
+    /// The part of `node retire` that follows the drain.
+    ClearNode(&'static str),
 }
 
 impl Command {

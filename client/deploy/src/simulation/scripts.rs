@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::call::{Action, Call, Reply, lines, read, receive, try_write, write};
 use super::copies::CopiedFiles;
 use super::docker::{Container, Docker, Status};
-use super::{creation, images};
+use super::{creation, images, volume_copies};
 use crate::host::operation::{ComposeTask, HostOperation, ReleasePart};
 
 /// The actions of an operation that starts on `host`.
@@ -37,6 +37,21 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
             let inspected = found.map(|name| json!({"Name": name, "Driver": "local"}));
             Ok(Value::from_iter(inspected).to_string())
         })],
+
+        ListVolumes => vec![read("ListVolumes", |docker| Ok(volume_copies::list(docker)))],
+        CreateVolume { name, .. } => {
+            vec![
+                write("CreateVolume", |docker| _ = docker.volumes.insert(name.clone()))
+                    .for_service(name),
+            ]
+        }
+        RemoveVolumes { names } => vec![volume_copies::remove(names)],
+        StartHelper { helper, volumes, .. } => vec![volume_copies::start_helper(helper, volumes)],
+        StopHelpers { .. } => vec![write("StopHelpers", |docker| docker.helper = None)],
+        InHelper { helper, operation } => volume_copies::in_helper(helper, operation),
+        MeasureVolumes | SendVolumes { .. } | ReceiveVolumes { .. } | FingerprintVolumes => {
+            unreachable!("only a helper runs it")
+        }
 
         ListContainerIds { service, .. } => {
             let list = read("ListIds", |docker| {

@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use api::types::{Deployment, Failover, NetworkRequest, RunHistory, ServiceRequest, TaskState};
+use api::types::{
+    DataMoves, Deployment, Failover, NetworkRequest, RunHistory, ServiceRequest, TaskState,
+};
 use tokio::time::Instant;
 
 use super::applied::FilesInEffect;
@@ -22,6 +24,7 @@ const RETENTION: Duration = Duration::from_secs(3);
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Records {
     pub(super) project: api::types::Project,
+    pub(super) moves: DataMoves,
     pub(super) networks: BTreeMap<String, Rc<NetworkRequest>>,
     pub(super) services: BTreeMap<String, Rc<ServiceRequest>>,
     pub(super) deployments: BTreeMap<String, Deployment>,

@@ -19,6 +19,7 @@ mod restart;
 mod runs;
 mod team;
 mod under_load;
+mod volumes;
 
 use anyhow::Result;
 use integration::{Finished, Scenario};
@@ -71,6 +72,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         one_offs::scenarios,
         team::scenarios,
         under_load::scenarios,
+        volumes::scenarios,
     ];
     modules.iter().flat_map(|scenarios| scenarios()).collect()
 }

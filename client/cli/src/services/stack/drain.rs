@@ -7,7 +7,6 @@ use api::error::Failure;
 use api::types::{Backend, BackendHealth, Deployment, DrainRequest, Node, Service, StandbyState};
 use deploy::{Advice, Operation, UpOptions};
 
-use super::flags::RunArgs;
 use super::releases::replay;
 use crate::services::hosts::require_manager;
 use crate::terminal::output::{Io, list};
@@ -18,33 +17,19 @@ pub(crate) async fn vacate(
     client: &Client,
     node: &Node,
     force: bool,
-    run: RunArgs,
+    options: &UpOptions,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     let Node { id, name, .. } = node;
-    let options = run.into_options(client, io)?;
     require_manager(client, "node drain --move").await?;
-    let mut movable = Vec::new();
-    let mut staying = Vec::new();
-    for project in client.projects().await?.into_iter().map(|project| project.name) {
-        let state = client.project(&project).await?;
-        if !state.deployments.iter().any(|record| has_copies_on(record, name)) {
-            continue;
-        }
-        if state.releases.is_empty() {
-            let command = Advice::for_dialect(state.dialect).deploy_and_save;
-            staying.push(format!("{project}: no saved release; deploy it with `{command}`"));
-        } else {
-            movable.push(project);
-        }
-    }
+    let (movable, mut staying) = movable_projects(client, name).await?;
     // The backends of a drained node are cut off already.
     let is_checked = !force && !node.drained;
     if is_checked {
-        check_plans(client, name, &movable, staying.clone(), &options).await?;
+        check_plans(client, name, &movable, staying.clone(), options).await?;
     }
     for project in &movable {
-        let moved = replay(client, project, Operation::Vacate(name.clone()), &options, io).await;
+        let moved = replay(client, project, Operation::Vacate(name.clone()), options, io).await;
         if moved.is_err() {
             io.explain(&format!(
                 "{project} could not be moved, so this command does not drain {name}.\n"
@@ -68,6 +53,28 @@ pub(crate) async fn vacate(
     let failure = Failure::new(format!("{name} {state} drained, but not all replicas can move"))
         .hint(format!("they get no new connections until `overlayd node drain {name} --undo`"));
     Err(staying.into_iter().fold(failure, Failure::because_of).into())
+}
+
+/// The projects on a node that have a saved release, and the reason why each other one stays.
+pub(super) async fn movable_projects(
+    client: &Client,
+    name: &str,
+) -> anyhow::Result<(Vec<String>, Vec<String>)> {
+    let mut movable = Vec::new();
+    let mut staying = Vec::new();
+    for project in client.projects().await?.into_iter().map(|project| project.name) {
+        let state = client.project(&project).await?;
+        if !state.deployments.iter().any(|record| has_copies_on(record, name)) {
+            continue;
+        }
+        if state.releases.is_empty() {
+            let command = Advice::for_dialect(state.dialect).deploy_and_save;
+            staying.push(format!("{project}: no saved release; deploy it with `{command}`"));
+        } else {
+            movable.push(project);
+        }
+    }
+    Ok((movable, staying))
 }
 
 /// Fails if the moves of the `movable` projects would leave a service's last backend on `node`.

@@ -56,7 +56,7 @@ impl DockerSwitch for clap::Arg {
 }
 
 impl RunArgs {
-    pub(super) fn into_options(
+    pub(crate) fn into_options(
         self,
         client: &Client,
         io: &mut Io<'_>,

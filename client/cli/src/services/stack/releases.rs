@@ -115,7 +115,7 @@ pub(crate) async fn update(
 }
 
 /// Deploys a project's saved release, as `operation` selects or changes it.
-pub(super) async fn replay(
+pub(crate) async fn replay(
     client: &Client,
     project: &str,
     operation: Operation,

@@ -14,7 +14,7 @@ const CRASH_LOOP_UPTIME: Duration = Duration::from_secs(10);
 
 /// Gives a container its name and restart policy back, and starts it if it used to run. Returns
 /// whether it is ready.
-pub(super) async fn restore(
+pub(in crate::run) async fn restore(
     run: &Run<'_>,
     old: &Container,
     kind: Kind,

@@ -22,6 +22,14 @@ const STEPS: [&str; 10] = [
     "agent: record web",
     "agent: record the project",
 ];
+const MOVE_STEPS: [&str; 6] = [
+    ": ReceiveVolumes ",
+    ": Stop ",
+    "agent: commit a move",
+    "agent: record db",
+    ": Start ",
+    ": Remove ",
+];
 
 struct Generator {
     random: StdRng,
@@ -64,7 +72,8 @@ pub(super) fn generate(seed: u64) -> Vec<Event> {
 
 impl Generator {
     fn add_command(&mut self, command: Event) {
-        let step = self.pick(&STEPS);
+        let is_move = matches!(command, Event::MoveData(..));
+        let step = self.pick(if is_move { &MOVE_STEPS[..] } else { &STEPS });
         let earlier = self.pick(&[0, 0, 0, 0, 1, 1, 2, 3]);
         let server = self.server();
         match self.random.random_range(0..100) {
@@ -93,13 +102,14 @@ impl Generator {
     }
 
     fn command(&mut self) -> Event {
-        match self.random.random_range(0..100) {
+        match self.random.random_range(0..115) {
             0..45 => Event::Deploy(self.next_file()),
             45..53 => Event::Rollback,
             53..58 => Event::RollbackBy(self.pick(&[0, 1, 2])),
             58..83 => Event::Scale(self.server(), self.pick(&[0, 1, 1, 1, 2, 2, 2, 3])),
             83..92 => Event::Rebalance,
             92..94 => Event::Remove,
+            100.. => Event::MoveData(self.pick(&["db", "db", "queue"]), self.member()),
             _ => {
                 let node = self.member();
                 self.repairs.push(Event::Undrain(node));

@@ -124,6 +124,9 @@ fn remove(state: &mut State, node: &str) {
     state.down.remove(node);
     state.drained.remove(node);
     state.write(|records| {
+        records.moves.old.remove(node);
+        records.moves.incomplete.remove(node);
+        records.moves.pending.take_if(|pending| pending.from == node || pending.to == node);
         records.pins.retain(|_, pinned| pinned != node);
         for record in records.deployments.values_mut() {
             if record.data.remove(node).is_some() {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use api::types::DataMoves;
 use tokio::time::Instant;
 
 use super::stack::JOBS;
@@ -34,6 +35,8 @@ pub(super) struct Observation {
     /// The numbers in `stack history`, oldest first.
     pub(super) releases: Vec<u32>,
     pub(super) servers: Vec<Server>,
+    /// The volumes that `volume ls` shows as old or incomplete.
+    pub(super) moves: DataMoves,
     /// The jobs that have started since the previous observation.
     pub(super) job_runs: Vec<JobRun>,
 }
@@ -75,7 +78,11 @@ impl Exit {
             Self::PartlyDeployed
         } else if message.contains("failed and was rolled back") {
             Self::RolledBack
-        } else if message.starts_with("the update of") || message.contains("is updated, but") {
+        } else if ["the update of", "the move failed", "the data is on"]
+            .iter()
+            .any(|start| message.starts_with(start))
+            || message.contains("is updated, but")
+        {
             Self::Unfinished
         } else {
             Self::Refused
@@ -88,6 +95,7 @@ impl Observation {
     pub(super) fn new(state: &State, since: Instant) -> Self {
         let now = Instant::now();
         let mut observation = Self {
+            moves: state.records().moves.clone(),
             down: state.down.clone(),
             drained: state.drained.clone(),
             usable_hosts: super::hosts::usable(state).len(),

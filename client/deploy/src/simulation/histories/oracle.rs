@@ -66,6 +66,14 @@ impl Oracle {
         }
     }
 
+    /// Whether the service runs on one other node, and `node` is usable and has no other data of it.
+    pub(super) fn can_move(&self, key: &str, node: &str) -> bool {
+        let is_usable = !self.before.down.contains(node) && !self.before.drained.contains(node);
+        let is_single =
+            self.files.iter().chain(self.releases.get(0)).all(|file| file.replicas(key) == 1);
+        is_usable && is_single && self.data.can_move(key, node, &self.before)
+    }
+
     pub(super) fn judge_command(&mut self, run: &Run<'_>, after: Observation) -> Verdict {
         if *run.event == Event::Remove {
             return self.judge_removal(run, after);
@@ -125,6 +133,7 @@ impl Oracle {
             Exit::Killed => matches!(run.disturbance, Some(Event::KillAt(..))),
             Exit::Refused | Exit::RolledBack | Exit::Unfinished if has_error => true,
             Exit::PartlyDeployed => self.data.is_unreachable(target, &self.before),
+            Exit::Refused if self.data.is_barred_by_copies(run, &self.before) => true,
             Exit::Refused if self.data.is_ambiguous(run, target, &self.before) => true,
             Exit::Refused => is_unsettled && !run.event.deploys_all(),
             Exit::RolledBack => target.broken_service().is_some(),

@@ -83,6 +83,11 @@ impl Player {
                 Command::Remove
             }
             Event::Vacate(node) if hosts::can_drain(&self.state, node) => Command::VacateNode(node),
+            Event::MoveData(key, node)
+                if self.state.hosts.contains_key(node) && self.oracle.can_move(key, node) =>
+            {
+                Command::MoveData(key, node)
+            }
             Event::KillAt(..) | Event::ErrorAt(..) | Event::Unhealthy(_) => {
                 self.disturbance = Some(event.clone());
                 return Some(Ok(()));

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Run, Verdict, require};
+use crate::simulation::histories::event::Event;
 use crate::simulation::histories::observation::{Exit, Observation, Server};
 use crate::simulation::histories::stack::{DATABASES, Stack};
 
@@ -32,6 +33,17 @@ impl Data {
     pub(super) fn follow(&mut self, run: &Run<'_>, target: &Stack, seen: &Observation) -> Verdict {
         for key in DATABASES {
             let database = self.0.entry(key).or_default();
+            if let Event::MoveData(moved, to) = *run.event
+                && moved == key
+            {
+                database.follow_move(to, seen);
+                let has_arrived = seen.running(key).all(|server| server.node == to);
+                require(
+                    has_arrived || run.exit != Exit::Succeeded,
+                    "a move ends on its node",
+                    &to,
+                )?;
+            }
             let used = BTreeSet::from_iter(seen.running(key).map(volume));
             let is_first_use = used.iter().any(|volume| !database.nodes.contains(volume.node));
             database.nodes.extend(used.iter().map(|volume| volume.node));
@@ -67,6 +79,13 @@ impl Data {
     /// Unless a file asks for several replicas, no client reaches a newer copy.
     pub(super) fn check_traffic(&self, files: &[Stack], seen: &Observation) -> Verdict {
         for (key, Database { oldest, .. }) in &self.0 {
+            for used in seen.running(key).map(volume) {
+                require(
+                    !seen.moves.is_stale(used.node, &used.name),
+                    "nothing runs on a stale copy",
+                    &used,
+                )?;
+            }
             if oldest.is_empty() || files.iter().any(|file| file.replicas(key) > 1) {
                 continue;
             }
@@ -76,6 +95,26 @@ impl Data {
             }
         }
         Ok(())
+    }
+
+    pub(super) fn can_move(&self, key: &str, node: &str, seen: &Observation) -> bool {
+        self.0.get(key).is_some_and(|database| {
+            let is_free = |volume: &Volume| {
+                volume.node == node || !database.planned.contains(node) || seen.moves.is_stale(node, &volume.name)
+            };
+            matches!(Vec::from_iter(&database.oldest)[..], [only] if is_free(only) && !seen.down.contains(only.node))
+        })
+    }
+
+    /// Whether `run` has rightly refused, because the data is lost or no node lacks a stale copy.
+    pub(super) fn is_barred_by_copies(&self, run: &Run<'_>, seen: &Observation) -> bool {
+        let is_marked = !seen.moves.old.is_empty() || !seen.moves.incomplete.is_empty();
+        is_marked
+            && self.0.iter().any(|(key, database)| {
+                let says = |text: &str| run.output.contains(&format!("{key}{text}"));
+                database.oldest.is_empty() && says(" has only an old copy")
+                    || says(": no node can take") && says(" cannot run on ")
+            })
     }
 
     pub(super) fn give_up(&mut self, node: &'static str) {
@@ -109,6 +148,14 @@ impl Data {
 }
 
 impl Database {
+    /// The data is on the new node from the moment at which its original is listed as old.
+    fn follow_move(&mut self, to: &'static str, seen: &Observation) {
+        let moved = Vec::from_iter(
+            self.oldest.extract_if(.., |own| seen.moves.is_old(own.node, &own.name)),
+        );
+        self.oldest.extend(moved.into_iter().map(|own| Volume { node: to, ..own }));
+    }
+
     fn is_unreachable(&self, seen: &Observation) -> bool {
         seen.down.iter().any(|node| self.nodes.contains(node) || self.planned.contains(*node))
     }

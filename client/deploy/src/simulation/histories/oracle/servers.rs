@@ -25,7 +25,7 @@ pub(super) fn check_versions(files: &[Stack], stranded: &[Server], seen: &Observ
 /// Checks the services that a successful command concerns.
 pub(super) fn check_deployed(run: &Run<'_>, target: &Stack, seen: &Observation) -> Verdict {
     let keys: &[&str] = match run.event {
-        Event::Scale(key, _) => &[key],
+        Event::Scale(key, _) | Event::MoveData(key, _) => &[key],
         Event::Rebalance => &["web"],
         Event::Vacate(node) => {
             let left = seen.running("web").find(|server| server.node == *node);

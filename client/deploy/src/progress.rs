@@ -7,25 +7,23 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use super::Report;
-
 const TICK: Duration = Duration::from_secs(1);
 const FIRST_REPORT: Duration = Duration::from_secs(3);
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The last step of an operation, and the time that the next one may take.
-pub(super) struct Progress {
+pub(crate) struct Progress {
     step: RefCell<String>,
     since: Cell<Instant>,
     limit: Cell<Duration>,
 }
 
 impl Progress {
-    pub(super) fn new(step: &str, limit: Duration) -> Self {
+    pub(crate) fn new(step: &str, limit: Duration) -> Self {
         Self { step: step.to_owned().into(), since: Instant::now().into(), limit: limit.into() }
     }
 
-    pub(super) fn advance(&self, step: String, limit: Duration) {
+    pub(crate) fn advance(&self, step: String, limit: Duration) {
         self.step.replace(step);
         self.since.set(Instant::now());
         self.limit.set(limit);
@@ -33,10 +31,10 @@ impl Progress {
 
     /// Runs `work`, which is described by `action`. When a step exceeds its limit, `work` is
     /// dropped, and the error is [`io::ErrorKind::TimedOut`].
-    pub(super) async fn watch<T>(
+    pub(crate) async fn watch<T>(
         &self,
         action: &str,
-        report: Report<'_>,
+        report: &dyn Fn(&str),
         work: impl Future<Output = io::Result<T>>,
     ) -> io::Result<T> {
         let (mut work, start, mut next_report) = (pin!(work), Instant::now(), FIRST_REPORT);

@@ -6,7 +6,7 @@ use api::types::Node;
 use crate::terminal::output::list;
 
 /// Finds a member by name or unique id prefix.
-pub(super) fn find<'a>(nodes: &'a [Node], wanted: &str) -> Result<&'a Node, Failure> {
+pub(crate) fn find<'a>(nodes: &'a [Node], wanted: &str) -> Result<&'a Node, Failure> {
     let wanted = wanted.to_ascii_lowercase();
     // `h2~3fa` is one of several nodes named h2.
     let is_named = |node: &&Node| {

@@ -1,0 +1,70 @@
+//! What `overlayd volume move` records about a project's data.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+/// The state that moves of a project's data have left. It outlives the project, as its volumes do.
+/// Entries about removed nodes are omitted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataMoves {
+    /// The volumes and host paths whose data has moved away, by node. No deployment mounts them.
+    #[serde(default)]
+    pub old: BTreeMap<String, BTreeSet<String>>,
+    /// The volumes that a move has begun to fill, by node. No deployment mounts them.
+    #[serde(default)]
+    pub incomplete: BTreeMap<String, BTreeSet<String>>,
+    /// The move whose copy is verified, while the deployments may still name its source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pending: Option<PendingMove>,
+    /// The anonymous volumes that have moved, and that no replica mounts yet.
+    #[serde(default)]
+    pub unclaimed: Vec<UnclaimedVolume>,
+}
+
+/// A move of services together with their data.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingMove {
+    /// The node that they leave.
+    pub from: String,
+    /// The node that has their data now.
+    pub to: String,
+    /// The services' names within the project, in lower case.
+    pub services: BTreeSet<String>,
+}
+
+/// An anonymous volume that the next replica of a service on its node mounts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnclaimedVolume {
+    /// The node that has the volume.
+    pub node: String,
+    /// The service's name within the project, in lower case.
+    pub service: String,
+    /// The path in the container.
+    pub target: String,
+    /// Docker's name of the volume.
+    pub name: String,
+}
+
+impl DataMoves {
+    /// Whether the data of a volume or host path has moved away from `node`.
+    pub fn is_old(&self, node: &str, name: &str) -> bool {
+        self.old.get(node).is_some_and(|names| names.contains(name))
+    }
+
+    /// Whether a volume or host path on `node` is old or incomplete.
+    pub fn is_stale(&self, node: &str, name: &str) -> bool {
+        self.is_old(node, name)
+            || self.incomplete.get(node).is_some_and(|names| names.contains(name))
+    }
+
+    /// Records that a copy is neither old nor incomplete.
+    pub fn unmark(&mut self, node: &str, name: &str) {
+        for marks in [&mut self.old, &mut self.incomplete] {
+            if let Some(names) = marks.get_mut(node) {
+                names.remove(name);
+            }
+            marks.retain(|_, names| !names.is_empty());
+        }
+    }
+}

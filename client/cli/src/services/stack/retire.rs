@@ -1,0 +1,116 @@
+//! Empties a node for `overlayd node retire`.
+
+use std::collections::BTreeSet;
+use std::io::sink;
+
+use api::client::Client;
+use api::error::Failure;
+use api::types::{Deployment, Node};
+use deploy::{Operation, Output, UpOptions, VolumeState, VolumeStatus};
+
+use super::drain::{movable_projects, vacate};
+use super::releases::replay;
+use crate::services::hosts::{printer, require_manager};
+use crate::services::volume;
+use crate::terminal::output::Io;
+
+/// Moves the replicas off a node, drains it, and removes the stacks' other containers from it. It
+/// changes nothing if data or a replica would stay.
+pub(crate) async fn empty(
+    client: &Client,
+    node: &Node,
+    abandons_data: bool,
+    options: &UpOptions,
+    io: &mut Io<'_>,
+) -> anyhow::Result<()> {
+    let name = &node.name;
+    require_manager(client, "node retire").await?;
+    let ssh = options.ssh.clone().unwrap_or_default();
+    let refusal = Failure::new(format!("cannot retire {name}, so nothing was changed"));
+    if deploy::is_down(node) || ssh.skipped.contains(name) {
+        let hint = format!("bring it back, or remove it with `overlayd node rm {name}`");
+        return Err(refusal.because_of("it is down or skipped").hint(hint).into());
+    }
+    let records = client.deployments().await?;
+    if !abandons_data {
+        check_no_data(client, name, &records, options, io).await?;
+    }
+    if node.this {
+        return Err(refusal
+            .because_of("this command uses its agent")
+            .hint("use another manager; `overlayd node promote` makes one")
+            .into());
+    }
+    let (movable, mut staying) = movable_projects(client, name).await?;
+    let dry_run = UpOptions { dry_run: true, ..options.clone() };
+    for project in &movable {
+        let mut quiet = Io { out: &mut sink(), err: &mut sink() };
+        let planned =
+            replay(client, project, Operation::Vacate(name.clone()), &dry_run, &mut quiet).await?;
+        staying.extend(planned.staying.iter().map(|reason| format!("{project}: {reason}")));
+    }
+    if !staying.is_empty() {
+        let refusal = refusal.hint("let those services run elsewhere, or remove them");
+        return Err(staying.into_iter().fold(refusal, Failure::because_of).into());
+    }
+    vacate(client, node, false, options, io).await?;
+    if options.dry_run {
+        return Ok(());
+    }
+    let present = records
+        .iter()
+        .filter(|record| record.nodes.contains_key(name) || record.replaced.contains(name));
+    for project in BTreeSet::from_iter(present.map(|record| &record.project)) {
+        deploy::clear_node(client, project, name, &ssh, Output(&printer(io, || ()))).await?;
+    }
+    Ok(())
+}
+
+/// Prints a `volume move` command for the data on `node`, and fails if there is any.
+async fn check_no_data(
+    client: &Client,
+    node: &str,
+    records: &[Deployment],
+    options: &UpOptions,
+    io: &mut Io<'_>,
+) -> anyhow::Result<()> {
+    let mut holders =
+        Vec::from_iter(records.iter().filter(|record| record.data.contains_key(node)));
+    for project in BTreeSet::from_iter(records.iter().map(|record| &record.project)) {
+        // The records of an interrupted move may not name its new node yet.
+        let pending = client.project(project).await?.moves.pending;
+        if let Some(pending) = pending.filter(|pending| pending.to == node) {
+            holders.extend(records.iter().filter(|record| {
+                record.project == *project && pending.services.contains(&record.service)
+            }));
+        }
+    }
+    if holders.is_empty() {
+        return Ok(());
+    }
+    let mut volumes = volume::read(client, &options.ssh.clone().unwrap_or_default(), io).await?;
+    volumes.retain(|volume| volume.node == node && volume.state == VolumeState::InUse);
+    for command in
+        BTreeSet::from_iter(holders.iter().map(|record| move_command(record, node, &volumes)))
+    {
+        io.answer(&command)?;
+    }
+    let failure = Failure::new(format!("{node} has data, so nothing was changed")).hint(
+        "move it with the commands above; --abandon-data leaves behind the data of global services, \
+         and data that no replica uses",
+    );
+    Err(failure.into())
+}
+
+fn move_command(record: &Deployment, node: &str, volumes: &[VolumeStatus]) -> String {
+    let service = format!("{}_{}", record.project, record.service);
+    let own = volumes
+        .iter()
+        .filter(|volume| volume.services.iter().any(|user| user.eq_ignore_ascii_case(&service)));
+    // A worker reports these names, and the user pastes the command into a shell.
+    let is_word =
+        |name: &&String| name.chars().all(|any| any.is_ascii_alphanumeric() || "_.-".contains(any));
+    let shortest = own.map(|volume| &volume.name).filter(is_word).min_by_key(|name| name.len());
+    let from = if record.data.len() > 1 { format!(" --from {node}") } else { String::new() };
+    format!("overlayd volume move {}{from} --to NODE\n", shortest.unwrap_or(&service))
+}

@@ -1,0 +1,152 @@
+//! `overlayd volume`: the stacks' data on the hosts.
+
+use std::collections::BTreeSet;
+
+use api::client::Client;
+use api::error::{Failure, told};
+use clap::Subcommand;
+use codes::ErrorCode;
+use deploy::{MoveOptions, Operation, Output, SshOptions, VolumeState, VolumeStatus};
+
+use super::hosts::{SshArgs, printer, require_manager};
+use super::stack::flags::RunArgs;
+use super::stack::releases::replay;
+use crate::node_lookup::find;
+use crate::terminal::output::{Io, ListFormat, Table, list};
+
+/// Commands on volumes.
+#[derive(Debug, Subcommand)]
+pub enum VolumeCommand {
+    /// List the stacks' volumes on all hosts, with the services that use them
+    Ls {
+        /// List only the volumes of this stack
+        #[arg(value_name = "STACK")]
+        stack: Option<String>,
+        #[command(flatten)]
+        format: ListFormat,
+        #[command(flatten)]
+        ssh: SshArgs,
+    },
+    /// Move a volume to another node, together with the services that use it
+    ///
+    /// Stops the services, copies and verifies all of their volumes, and starts them on the new node.
+    /// With rsync on both hosts, most of the data is copied before the stop. The original stays, and
+    /// no deployment uses it again. After an interruption, run the same command again.
+    Move(MoveArgs),
+}
+
+/// Arguments of `overlayd volume move`.
+#[derive(Debug, clap::Args)]
+pub struct MoveArgs {
+    /// Volume name, or the full name (PROJECT_NAME) of a service that has data
+    #[arg(value_name = "VOLUME")]
+    volume: String,
+    /// The new node
+    #[arg(long, value_name = "NODE")]
+    to: String,
+    /// The node whose copy moves, if several have one
+    #[arg(long, value_name = "NODE")]
+    from: Option<String>,
+    /// Use the copy that you have made on the new node; the services must be stopped
+    #[arg(long)]
+    adopt: bool,
+    #[command(flatten)]
+    run: RunArgs,
+}
+
+pub(crate) async fn run(
+    client: &Client,
+    command: VolumeCommand,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    match command {
+        VolumeCommand::Ls { stack, format, ssh } => {
+            require_manager(client, "volume ls").await?;
+            let mut volumes = read(client, &ssh.into_options(client), io).await?;
+            volumes.retain(|volume| {
+                stack.as_ref().is_none_or(|name| volume.stack.eq_ignore_ascii_case(name))
+            });
+            format.print(&volumes, |volume| &volume.name, table, io)
+        }
+        VolumeCommand::Move(args) => move_volume(client, args, io).await,
+    }
+}
+
+pub(crate) async fn read(
+    client: &Client,
+    ssh: &SshOptions,
+    io: &mut Io<'_>,
+) -> Result<Vec<VolumeStatus>, Failure> {
+    Box::pin(deploy::list_volumes(client, ssh, Output(&printer(io, || ())))).await
+}
+
+async fn move_volume(client: &Client, args: MoveArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+    let options = args.run.into_options(client, io)?;
+    require_manager(client, "volume move").await?;
+    if client
+        .status()
+        .await?
+        .cluster
+        .is_some_and(|cluster| cluster.level < Some(gossip::Level::HISTORY.0))
+    {
+        let failure = Failure::conflict(
+            ErrorCode::UpgradeRequired,
+            "`overlayd volume move` needs protocol level 6",
+        );
+        return Err(failure
+            .hint("upgrade all hosts, and then run `overlayd cluster raise-level`")
+            .into());
+    }
+    let nodes = client.nodes().await?;
+    let node_name = |given: &str| find(&nodes, given).map(|node| node.name.clone());
+    let request = MoveOptions {
+        subject: args.volume,
+        from: args.from.as_deref().map(node_name).transpose()?,
+        to: node_name(&args.to)?,
+        adopts: args.adopt,
+    };
+    let project =
+        find_stack(client, &request, &options.ssh.clone().unwrap_or_default(), io).await?;
+    replay(client, &project, Operation::MoveData(request), &options, io).await.map(|_| 0)
+}
+
+/// The stack that has the volume, or else the service.
+async fn find_stack(
+    client: &Client,
+    request: &MoveOptions,
+    ssh: &SshOptions,
+    io: &mut Io<'_>,
+) -> anyhow::Result<String> {
+    let subject = &request.subject;
+    let volumes = read(client, ssh, io).await?.into_iter().filter(|volume| volume.name == *subject);
+    let mut stacks = BTreeSet::from_iter(volumes.map(|volume| volume.stack));
+    if stacks.is_empty() {
+        let mut records = client.deployments().await?;
+        records.retain(|record| {
+            format!("{}_{}", record.project, record.service).eq_ignore_ascii_case(subject)
+        });
+        stacks.extend(records.into_iter().map(|record| record.project));
+    }
+    if stacks.len() > 1 {
+        let message = format!("{} belongs to several stacks: {}", told(subject), list(&stacks));
+        return Err(Failure::new(message)
+            .hint("give the full name of a service that uses it")
+            .into());
+    }
+    let unknown = Failure::new(format!("no stack has a volume or a service {}", told(subject)));
+    Ok(stacks.pop_first().ok_or(unknown.hint("`overlayd volume ls` lists the volumes"))?)
+}
+
+fn table(volumes: &[VolumeStatus]) -> String {
+    let mut table = Table::new(["stack", "node", "volume", "state", "services"]);
+    for VolumeStatus { stack, node, name, services, state } in volumes.iter().cloned() {
+        let state = match state {
+            VolumeState::InUse => "in use",
+            VolumeState::Unused => "unused",
+            VolumeState::Old => "old",
+            VolumeState::Incomplete => "incomplete",
+        };
+        table.row([stack, node, name, state.to_owned(), list(&services)]);
+    }
+    table.render()
+}

@@ -1,0 +1,85 @@
+//! A move of services together with their data.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::types::{DataMoves, Deployment, PendingMove, UnclaimedVolume};
+
+use super::Container;
+
+/// The arguments of `overlayd volume move`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MoveOptions {
+    /// The name of a volume, or the full name of a service.
+    pub subject: String,
+    /// The node whose copy moves, if several have one.
+    pub from: Option<String>,
+    /// The new node.
+    pub to: String,
+    /// Whether the volumes and paths that exist on the new node are used as they are.
+    pub adopts: bool,
+}
+
+/// The part of a move that precedes the plan, which starts the services on the new node.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DataMove {
+    /// Both nodes are the same if an old copy replaces data that is lost.
+    pub(crate) route: PendingMove,
+    /// The volumes to copy.
+    pub(crate) copied: BTreeSet<String>,
+    /// The volumes and paths on the new node that the user has filled.
+    pub(crate) adopted: BTreeSet<String>,
+    /// The volumes and paths that stay behind.
+    pub(crate) originals: BTreeSet<String>,
+    pub(crate) anonymous: Vec<UnclaimedVolume>,
+    /// The containers on the old node, each after those that it depends on.
+    pub(crate) containers: Vec<Container>,
+    /// The replaced containers on the new node, as from an interrupted move in the other direction.
+    pub(crate) leftovers: Vec<Container>,
+    /// The services' records before the move.
+    pub(crate) records: BTreeMap<String, Deployment>,
+    pub(crate) before: DataMoves,
+}
+
+impl DataMove {
+    /// The state to record before the first byte is copied.
+    pub(crate) fn while_copying(&self) -> DataMoves {
+        let mut moves = self.before.clone();
+        for name in &self.copied {
+            moves.unmark(&self.route.to, name);
+            moves.incomplete.entry(self.route.to.clone()).or_default().insert(name.clone());
+        }
+        moves
+    }
+
+    /// The state whose write makes the new copy the current one.
+    pub(crate) fn committed(&self) -> DataMoves {
+        let PendingMove { from, to, .. } = &self.route;
+        let mut moves = self.before.clone();
+        for name in self.copied.iter().chain(&self.adopted) {
+            moves.unmark(to, name);
+        }
+        for name in &self.originals {
+            moves.old.entry(from.clone()).or_default().insert(name.clone());
+        }
+        moves.unclaimed.retain(|volume| !self.originals.contains(&volume.name));
+        moves.unclaimed.extend(self.anonymous.iter().cloned());
+        moves.pending = (from != to).then(|| self.route.clone());
+        moves
+    }
+
+    /// The lines that precede those of the plan.
+    pub(crate) fn describe(&self) -> Vec<String> {
+        let PendingMove { from, to, .. } = &self.route;
+        let stops = self
+            .containers
+            .iter()
+            .rev()
+            .map(|old| format!("{}: stop {} on {from}", old.service, old.name));
+        let copies = self.copied.iter().map(|name| match self.before.is_old(to, name) {
+            true => format!("{name}: copy from {from} to {to}, in place of the old copy there"),
+            false => format!("{name}: copy from {from} to {to}"),
+        });
+        let adoptions = self.adopted.iter().map(|name| format!("{name}: adopt the copy on {to}"));
+        stops.chain(copies).chain(adoptions).collect()
+    }
+}

@@ -1,0 +1,361 @@
+//! Plans `volume move`: which services and volumes move, and how the cluster looks afterwards.
+//!
+//! The ordinary planner gets that later state. It then starts the services on the new node, or
+//! refuses that before anything has changed.
+
+use std::collections::BTreeSet;
+
+use api::error::{Failure, told};
+use api::text::some_of;
+use api::types::{PendingMove, UnclaimedVolume};
+
+use super::observed::Observed;
+use super::replica_slots::runs;
+use super::stale_data::{avoid, possible_slots, source};
+use super::{data, eligibility, seniority, slots};
+use crate::model::{Container, DataMove, Kind, MoveOptions, Project, Scope, Source, World};
+
+/// The services that move together.
+pub(crate) struct MovingGroup {
+    /// The node with their data, unless that is lost.
+    from: Option<String>,
+    /// Their keys, each after those that it depends on.
+    keys: Vec<String>,
+}
+
+impl MovingGroup {
+    /// The services to start on the new node. A job does not run again.
+    pub(crate) fn scope(&self, project: &Project) -> Scope {
+        let started = self.keys.iter().filter(|key| project.services[*key].kind != Kind::Job);
+        Scope { services: started.cloned().collect(), is_exact: true, ..Scope::default() }
+    }
+}
+
+/// Finds the services that have the subject of a move, and those that must stay beside them.
+pub(crate) fn group(
+    project: &Project,
+    world: &World,
+    options: &MoveOptions,
+) -> Result<MovingGroup, Failure> {
+    let scope = Scope::default();
+    let observe = |service| avoid(Observed::new(service, world, &scope, &BTreeSet::new()));
+    let all = Vec::from_iter(super::waves(project)?.into_iter().flatten().map(observe));
+    let subject = options.subject.as_str();
+    let is_volume =
+        all.iter().any(|of| mounts_volume(of, subject, &options.to, possible_slots(of)));
+    let mut members = Vec::from_iter(all.iter().filter(|of| match is_volume {
+        true => mounts_volume(of, subject, &options.to, possible_slots(of)),
+        false => format!("{}_{}", project.name, of.key).eq_ignore_ascii_case(subject),
+    }));
+    if members.is_empty() {
+        return Err(Failure::new(format!(
+            "no service of the current release of {} uses {}",
+            project.name,
+            told(subject)
+        ))
+        .hint("choose a volume that `overlayd volume ls` shows as in use"));
+    }
+    let mut holders = BTreeSet::new();
+    let mut active = BTreeSet::new();
+    for of in &members {
+        let mut nodes = data::known_nodes(of);
+        nodes.retain(|node| !is_volume || mounts_volume(of, subject, node, slots_on(of, node)));
+        active.extend(nodes.iter().copied().filter(|node| of.recorded(node) > 0));
+        holders.extend(nodes);
+    }
+    let from = choose_source(options, &holders, &active)?;
+    let is_there = |of: &Observed<'_>| {
+        from.is_none_or(|node| of.recorded(node) > 0 || data::known_nodes(of).contains(node))
+    };
+    members.retain(|of| is_there(of));
+    while let Some(next) = all.iter().find(|other| {
+        members.iter().all(|member| member.key != other.key)
+            && members.iter().any(|member| is_attached(other, member))
+            && is_there(other)
+    }) {
+        members.push(next);
+    }
+    let ordered = all.iter().filter(|of| members.iter().any(|member| member.key == of.key));
+    Ok(MovingGroup {
+        from: from.map(str::to_owned),
+        keys: ordered.map(|of| of.key.to_owned()).collect(),
+    })
+}
+
+/// `active` are the `holders` that have a replica.
+fn choose_source<'a>(
+    options: &'a MoveOptions,
+    holders: &BTreeSet<&'a str>,
+    active: &BTreeSet<&'a str>,
+) -> Result<Option<&'a str>, Failure> {
+    let MoveOptions { subject, to, .. } = options;
+    let candidates = Vec::from_iter(if active.is_empty() { holders } else { active });
+    match (options.from.as_deref(), &candidates[..]) {
+        (Some(from), _) if holders.contains(from) => Ok(Some(from)),
+        // An earlier run has moved it.
+        (Some(_), _) if active.contains(to.as_str()) || candidates == [&to.as_str()] => {
+            Ok(Some(to))
+        }
+        (None, [only]) => Ok(Some(only)),
+        (_, []) if options.adopts => Ok(None),
+        (_, []) => Err(Failure::new(format!("no node has current data of {subject}"))
+            .hint("`overlayd volume ls` shows the copies, and --adopt uses an old one")),
+        (_, nodes) => Err(Failure::new(format!("{subject} has data on {}", some_of(nodes)))
+            .hint("name one of those nodes with --from")),
+    }
+}
+
+fn mounts_volume(of: &Observed<'_>, name: &str, node: &str, slots: BTreeSet<Option<u32>>) -> bool {
+    let mut named = slots.into_iter().flat_map(|slot| {
+        of.service.local_mounts().filter_map(move |mount| source(of, mount, node, slot))
+    });
+    let mut anonymous = of.containers.iter().flat_map(|container| container.volumes.values());
+    let is_unclaimed =
+        of.nodes().any(|node| of.world.unclaimed(of.key, node).any(|volume| volume.name == name));
+    named.any(|own| own == name)
+        || is_unclaimed
+        || is_generated(name) && anonymous.any(|own| own == name)
+}
+
+/// Whether Docker has chosen a volume's name.
+fn is_generated(name: &str) -> bool {
+    name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+fn slots_on(of: &Observed<'_>, node: &str) -> BTreeSet<Option<u32>> {
+    let here = slots::recorded(of).filter(|(_, holder)| *holder == node);
+    let slots = BTreeSet::from_iter(here.map(|(slot, _)| Some(slot)));
+    if slots.is_empty() { possible_slots(of) } else { slots }
+}
+
+/// Whether `other` must move with `member`. A global service that mounts a parent directory, such
+/// as a log collector, stays.
+fn is_attached(other: &Observed<'_>, member: &Observed<'_>) -> bool {
+    let common = other.service.common_mount(member.service);
+    other.service.shares.contains(member.key)
+        || member.service.shares.contains(other.key)
+        || common.is_some_and(|mount| {
+            !other.service.deploy.global || matches!(mount.source, Source::Volume(_))
+        })
+}
+
+/// Plans the move of sealed services, and changes `world` to its result. Returns `None` if the data
+/// is on the new node already.
+pub(crate) fn plan(
+    project: &Project,
+    world: &mut World,
+    group: &MovingGroup,
+    options: &MoveOptions,
+) -> Result<Option<DataMove>, Failure> {
+    let to = &options.to;
+    let from = group.from.as_ref().unwrap_or(to);
+    if let Some(node) = [from, to].into_iter().find(|node| world.is_down(node)) {
+        return Err(Failure::new(format!(
+            "cannot move {}, because {node} is down",
+            options.subject
+        ))
+        .hint(format!("bring it back, or give up its data with `overlayd node rm {node}`")));
+    }
+    if group.from.as_ref() == Some(to) {
+        return Ok(None);
+    }
+    let services = group.keys.iter().map(|key| key.to_lowercase()).collect();
+    let route = PendingMove { from: from.clone(), to: to.clone(), services };
+    let mut planned = DataMove { route, before: world.moves.clone(), ..DataMove::default() };
+    let scope = Scope::default();
+    for key in &group.keys {
+        let of = avoid(Observed::new(&project.services[key], world, &scope, &BTreeSet::new()));
+        check_target(&of, to)?;
+        add_named(&mut planned, &of, options)?;
+        add_containers(&mut planned, &of)?;
+        planned
+            .records
+            .extend(of.deployment.map(|record| (record.service.clone(), record.clone())));
+    }
+    check_adoption(&planned, options)?;
+    // A worker reports the names of anonymous volumes, and a name becomes a part of `--mount`.
+    let is_valid = |name: &str| {
+        name.starts_with(|first: char| first.is_ascii_alphanumeric())
+            && name.chars().all(|other| other.is_ascii_alphanumeric() || "_.-".contains(other))
+    };
+    if let Some(name) = planned.copied.iter().find(|name| !is_valid(name)) {
+        return Err(Failure::new(format!(
+            "cannot copy the volume {}, whose name is invalid",
+            told(name)
+        ))
+        .hint(ADOPT_HINT));
+    }
+    apply(&planned, world);
+    Ok(Some(planned))
+}
+
+fn check_target(of: &Observed<'_>, to: &str) -> Result<(), Failure> {
+    let Observed { key, service, world, .. } = of;
+    let failure = Failure::new(format!("cannot move {key} to {to}"));
+    if !eligibility::nodes(&service.deploy, world).contains(to) {
+        return Err(failure.because_of("its placement constraints exclude that node").hint(format!(
+            "give {to} the labels that they require, or first deploy a file that allows both nodes"
+        )));
+    }
+    if of.is_drained(to) {
+        return Err(failure
+            .because_of("that node is drained")
+            .hint(format!("run `overlayd node drain {to} --undo`")));
+    }
+    if data::known_nodes(of).contains(to) {
+        return Err(failure
+            .because_of("it has other data there")
+            .hint("choose another node, or delete that copy"));
+    }
+    if let Some(container) = of.containers.iter().find(|own| own.node == to) {
+        return Err(failure
+            .because_of(format!("its container {} is there", container.name))
+            .hint("choose another node"));
+    }
+    Ok(())
+}
+
+/// Adds the named volumes and the host paths of a service.
+fn add_named(
+    planned: &mut DataMove,
+    of: &Observed<'_>,
+    options: &MoveOptions,
+) -> Result<(), Failure> {
+    let PendingMove { from, to, .. } = planned.route.clone();
+    for slot in slots_on(of, &from) {
+        for mount in of.service.data_mounts() {
+            let names = source(of, mount, &from, slot).zip(source(of, mount, &to, slot));
+            let Some((original, copy)) = names else { continue };
+            let is_path = !matches!(mount.source, Source::Volume(_));
+            let has_original = from != to && (is_path || of.has_volume(&from, &original));
+            if options.adopts
+                && (is_path || of.has_volume(&to, &copy) || planned.before.is_old(&to, &copy))
+            {
+                planned.adopted.insert(copy);
+            } else if has_original && (is_path || original != copy) {
+                return Err(Failure::new(format!("cannot copy the {mount} of {}", of.key))
+                    .because_of(format!(
+                        "only volumes that keep their name are copied, and {to} needs {copy}"
+                    ))
+                    .hint(ADOPT_HINT));
+            } else if has_original {
+                add_copy(planned, of, copy)?;
+            }
+            if has_original {
+                planned.originals.insert(original);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn add_copy(planned: &mut DataMove, of: &Observed<'_>, name: String) -> Result<(), Failure> {
+    let to = &planned.route.to;
+    if of.has_volume(to, &name) {
+        return Err(Failure::new(format!("{to} has a volume {name} already"))
+            .hint("if it is your copy of the data, add --adopt; otherwise remove it with `docker volume rm`"));
+    }
+    planned.copied.insert(name);
+    Ok(())
+}
+
+/// Adds the containers of a service, with their anonymous volumes.
+fn add_containers(planned: &mut DataMove, of: &Observed<'_>) -> Result<(), Failure> {
+    let PendingMove { from, to, .. } = planned.route.clone();
+    let Observed { key, service, .. } = of;
+    let here: Vec<&Container> =
+        of.containers.iter().copied().filter(|own| own.node == from).collect();
+    let failure = Failure::new(format!("cannot move {key} from {from}"));
+    if service.kind == Kind::Job && here.iter().copied().any(runs) {
+        return Err(failure.because_of("the job is running").hint("wait until it has completed"));
+    }
+    if service.kind != Kind::Job && here.len() > of.recorded(&from) {
+        return Err(failure
+            .because_of("an update has left further containers there")
+            .hint(format!("finish it with `{}`", service.command())));
+    }
+    let mut anonymous =
+        BTreeSet::from_iter(here.iter().flat_map(|own| data::anonymous(service, own)));
+    anonymous.extend(of.world.unclaimed(key, &from).map(|volume| (&volume.target, &volume.name)));
+    anonymous
+        .retain(|(target, name)| !service.deploy.is_portable(target) && of.has_volume(&from, name));
+    if !anonymous.is_empty() && here.len() > 1 {
+        return Err(failure
+            .because_of("several of its replicas have anonymous volumes there")
+            .hint("list their paths under `x-overlayd.disposable` if the data may be lost"));
+    }
+    for (target, name) in anonymous {
+        add_copy(planned, of, name.clone())?;
+        planned.originals.insert(name.clone());
+        planned.anonymous.push(UnclaimedVolume {
+            node: to.clone(),
+            service: key.to_lowercase(),
+            target: target.clone(),
+            name: name.clone(),
+        });
+    }
+    planned.leftovers.extend(of.fenced.iter().copied().filter(|old| old.node == to).cloned());
+    planned.containers.extend(here.into_iter().cloned());
+    Ok(())
+}
+
+fn check_adoption(planned: &DataMove, options: &MoveOptions) -> Result<(), Failure> {
+    let MoveOptions { subject, to, adopts, .. } = options;
+    let failure =
+        Failure::new(format!("cannot adopt a copy of {subject} on {to}")).hint(ADOPT_HINT);
+    match planned.containers.iter().find(|container| runs(container)) {
+        _ if !adopts => Ok(()),
+        _ if planned.adopted.is_empty() => Err(failure.because_of("there is no complete one")),
+        Some(Container { name, node, .. }) => Err(failure.because_of(format!(
+            "{name} still runs on {node}, so the copy may lack its latest writes"
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn apply(planned: &DataMove, world: &mut World) {
+    let PendingMove { from, to, services } = &planned.route;
+    world.moves = planned.committed();
+    follow_pending(world);
+    for (name, node) in &mut world.nodes {
+        let Some(inventory) = &mut node.inventory else { continue };
+        inventory.containers.retain(|container| {
+            !planned.containers.contains(container) && !planned.leftovers.contains(container)
+        });
+        if name == to {
+            inventory.volumes.extend(planned.copied.iter().cloned());
+        }
+    }
+    for record in world.deployments.values_mut() {
+        if from == to && services.contains(&record.service) {
+            record.data.entry(to.clone()).or_default();
+        }
+    }
+}
+
+/// Changes the records of a pending move's services to its new node. A repetition changes nothing.
+pub(crate) fn follow_pending(world: &mut World) {
+    let Some(PendingMove { from, to, services }) = &world.moves.pending else { return };
+    let (Some(old), Some(new)) = (world.nodes.get(from), world.nodes.get(to)) else { return };
+    for record in world.deployments.values_mut().filter(|record| services.contains(&record.service))
+    {
+        if let Some(count) = record.nodes.remove(from) {
+            record.nodes.entry(to.clone()).or_insert(count);
+        }
+        if record.data.remove(from).is_some() {
+            record.data.insert(to.clone(), String::new());
+        }
+        if let Some(rank) = record.data_ranks.remove(&seniority::key(&old.id)) {
+            record.data_ranks.insert(seniority::key(&new.id), rank);
+        }
+        for node in record.slots.values_mut().filter(|node| *node == from) {
+            node.clone_from(to);
+        }
+        record.containers.remove(from);
+        record.replaced.insert(from.clone());
+        record.replaced.remove(to);
+    }
+}
+
+/// The remedy for data that a move does not copy.
+pub(crate) const ADOPT_HINT: &str = "stop the containers with `docker stop`, copy the data yourself, and run this command with --adopt";

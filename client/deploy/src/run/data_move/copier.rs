@@ -1,0 +1,275 @@
+//! Copies volumes between two hosts with `rsync` or `tar`, through this process.
+//!
+//! The programs run in a helper container on each host. While it runs, no prune deletes its volumes.
+//! Its name is unique to the run, and the next run removes it, so a run that has lost its lock
+//! cannot write to a copy that is in use.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::io;
+use std::time::Duration;
+
+use api::error::Failure;
+use serde::Deserialize;
+
+use crate::host::Host;
+use crate::host::operation::HostOperation;
+use crate::host::script::strings;
+use crate::host::shell::{failed, within};
+use crate::host::volumes::HELPER_PREFIX;
+use crate::model::{DataMove, random_hex};
+use crate::output::{Output, all};
+use crate::progress::Progress;
+use crate::run::fleet::Fleet;
+use crate::supervisor::with_progress;
+
+/// What must stay free on the new host, for the services to start.
+const RESERVE_KIB: u64 = 64 << 10;
+/// The time limit of a step over all files. A larger volume gets more, at the rates below.
+const BASE_LIMIT: Duration = Duration::from_secs(10 * 60);
+const MIN_KIB_PER_SECOND: u64 = 5 << 10;
+const MIN_FILES_PER_SECOND: u64 = 100;
+
+pub(super) struct Copier<'a> {
+    source: &'a Host,
+    target: &'a Host,
+    planned: &'a DataMove,
+    output: Output<'a>,
+    helper: String,
+    size: Cell<Measurement>,
+    uses_rsync: Cell<bool>,
+    /// Whether the programs of a failed transfer may still write.
+    has_stray_writer: Cell<bool>,
+}
+
+/// The output of [`HostOperation::MeasureVolumes`].
+#[derive(Clone, Copy, Default, Deserialize)]
+struct Measurement {
+    used_kib: u64,
+    /// The size with the holes of sparse files.
+    apparent_kib: u64,
+    files: u64,
+    free_kib: u64,
+    has_rsync: bool,
+}
+
+impl<'a> Copier<'a> {
+    pub(super) fn new(
+        fleet: &'a Fleet,
+        planned: &'a DataMove,
+        output: Output<'a>,
+    ) -> Result<Self, Failure> {
+        let target = fleet.host(&planned.route.to)?;
+        let suffix = random_hex::<6>().map_err(target.cannot("name a container"))?;
+        Ok(Self {
+            source: fleet.host(&planned.route.from)?,
+            target,
+            planned,
+            output,
+            helper: format!("{HELPER_PREFIX}{suffix}"),
+            size: Cell::default(),
+            uses_rsync: Cell::default(),
+            has_stray_writer: Cell::default(),
+        })
+    }
+
+    /// Starts the helpers, and fails unless the data fits.
+    pub(super) async fn check_space(&self) -> Result<(), Failure> {
+        let Self { source, target, planned, .. } = self;
+        let mut replaced = planned.copied.clone();
+        replaced.retain(|name| planned.before.is_stale(&target.name, name));
+        let (size, room) =
+            tokio::join!(self.measure(source, &planned.copied), self.measure(target, &replaced));
+        let (size, room) = (size?, room?);
+        let needed_kib = size.used_kib.saturating_add(RESERVE_KIB);
+        let available_kib = room.free_kib.saturating_add(room.used_kib);
+        if needed_kib > available_kib {
+            return Err(Failure::new(format!("{} has too little space", target.name))
+                .because_of(format!(
+                    "the move needs {} MiB, and {} MiB are free",
+                    needed_kib >> 10,
+                    available_kib >> 10
+                ))
+                .hint("free some space in Docker's data directory there, or choose another node"));
+        }
+        self.size.set(size);
+        self.uses_rsync.set(size.has_rsync && room.has_rsync);
+        if !self.uses_rsync.get() {
+            self.output.notice("without rsync on both hosts, the services stop for the whole copy");
+        }
+        Ok(())
+    }
+
+    /// Creates the new volumes with the labels of the originals.
+    pub(super) async fn create_volumes(&self) -> Result<(), Failure> {
+        let Self { source, target, planned, .. } = self;
+        let cannot = target.cannot("create the volumes");
+        let originals = source
+            .inspect_volumes(&planned.copied)
+            .await
+            .map_err(source.cannot("inspect volumes"))?;
+        for original in originals.into_iter().filter(|volume| planned.copied.contains(&volume.name))
+        {
+            let flags = original
+                .labels
+                .iter()
+                .map(|(key, value)| format!("--label={key}={value}"))
+                .collect();
+            let create = HostOperation::CreateVolume { name: original.name, flags };
+            target.change(&create, &[]).await.map_err(&cannot)?;
+        }
+        self.start_helper(target, &planned.copied).await.map_err(cannot)
+    }
+
+    /// Copies most of the data while the services still run.
+    pub(super) async fn copy_ahead(&self) {
+        // The second pass gets what was written during the first.
+        for _ in 0..2 {
+            if self.uses_rsync.get()
+                && let Err(failure) = self.transfer("copying ahead").await
+            {
+                self.fall_back_to_tar(&failure);
+            }
+        }
+    }
+
+    /// Copies the data of stopped services, and returns the digest that both sides have.
+    pub(super) async fn copy_and_verify(&self) -> Result<String, Failure> {
+        loop {
+            let attempt = async {
+                self.transfer("copying").await?;
+                self.verify().await
+            };
+            match attempt.await {
+                // rsync skips a file that has changed without a new size or time.
+                Err(failure) if self.uses_rsync.get() => self.fall_back_to_tar(&failure),
+                result => return result,
+            }
+        }
+    }
+
+    pub(super) async fn fingerprint_of_copy(&self) -> Result<String, Failure> {
+        self.fingerprint(self.target).await
+    }
+
+    /// Removes the helpers.
+    pub(super) async fn stop(&self) -> Result<(), Failure> {
+        all([self.source, self.target].map(stop_helpers)).await.map(drop)
+    }
+
+    pub(super) async fn remove_volumes(&self) -> Result<(), Failure> {
+        let remove = HostOperation::RemoveVolumes { names: strings(&self.planned.copied) };
+        self.target
+            .change(&remove, &[])
+            .await
+            .map_err(self.target.cannot("delete the incomplete copy"))
+    }
+
+    fn fall_back_to_tar(&self, failure: &Failure) {
+        self.output.notice(&format!("tar takes over from rsync: {failure}"));
+        self.uses_rsync.set(false);
+    }
+
+    async fn verify(&self) -> Result<String, Failure> {
+        let name = &self.target.name;
+        let (original, copy) =
+            tokio::join!(self.fingerprint(self.source), self.fingerprint_of_copy());
+        let copy = copy?;
+        if original? != copy {
+            return Err(Failure::new(format!("the copy on {name} differs from the original"))
+                .hint(
+                    "stop the other programs that write to the data, and run the command again",
+                ));
+        }
+        self.output.explain(&format!("verified the copy on {name}"));
+        Ok(copy)
+    }
+
+    async fn transfer(&self, verb: &str) -> Result<(), Failure> {
+        let Self { source, target, output, .. } = self;
+        let action = format!("{verb} from {} to {}", source.name, target.name);
+        let total_mib = self.size.get().used_kib >> 10;
+        let attempt = async || {
+            if self.has_stray_writer.replace(true) {
+                self.start_helper(target, &self.planned.copied).await?;
+            }
+            let with_rsync = self.uses_rsync.get();
+            let receiver = target
+                .shell
+                .spawn(&self.in_helper(HostOperation::ReceiveVolumes { with_rsync }))
+                .await?;
+            let sender = source
+                .shell
+                .spawn(&self.in_helper(HostOperation::SendVolumes { with_rsync }))
+                .await?;
+            let progress = Progress::new("reading the files", self.time_limit());
+            let advance = |bytes: u64| {
+                progress
+                    .advance(format!("{} of {total_mib} MiB sent", bytes >> 20), self.time_limit());
+            };
+            progress
+                .watch(&action, &|line| output.explain(line), sender.connect(receiver, advance))
+                .await
+        };
+        let result = source.shell.repeat(async || target.shell.repeat(&attempt).await).await;
+        let hint = "correct the cause, then run this command again";
+        let bytes =
+            result.map_err(failed(format!("cannot copy the data to {}", target.name), hint))?;
+        self.has_stray_writer.set(false);
+        output.explain(&format!("{action}: {} MiB sent", bytes >> 20));
+        Ok(())
+    }
+
+    async fn measure(
+        &self,
+        host: &Host,
+        volumes: &BTreeSet<String>,
+    ) -> Result<Measurement, Failure> {
+        let measured = async {
+            self.start_helper(host, volumes).await?;
+            Ok(serde_json::from_str(&self.read(host, HostOperation::MeasureVolumes).await?)?)
+        };
+        measured.await.map_err(host.cannot("measure the volumes"))
+    }
+
+    async fn fingerprint(&self, host: &Host) -> Result<String, Failure> {
+        self.read(host, HostOperation::FingerprintVolumes)
+            .await
+            .map_err(host.cannot("verify the data"))
+    }
+
+    async fn read(&self, host: &Host, operation: HostOperation) -> io::Result<String> {
+        let operation = self.in_helper(operation);
+        let read = host.shell.repeat(async || {
+            let process = host.shell.spawn(&operation).await?;
+            within(self.time_limit(), process.finish(tokio::io::empty())).await
+        });
+        with_progress(|| host.shell.describe(&operation), read).await
+    }
+
+    async fn start_helper(&self, host: &Host, volumes: &BTreeSet<String>) -> io::Result<()> {
+        let start = HostOperation::StartHelper {
+            project: host.project.clone(),
+            helper: self.helper.clone(),
+            is_read_only: host.name == self.source.name,
+            volumes: strings(volumes),
+        };
+        host.change(&start, &[]).await
+    }
+
+    fn in_helper(&self, operation: HostOperation) -> HostOperation {
+        HostOperation::InHelper { helper: self.helper.clone(), operation: Box::new(operation) }
+    }
+
+    fn time_limit(&self) -> Duration {
+        let Measurement { apparent_kib, files, .. } = self.size.get();
+        BASE_LIMIT
+            + Duration::from_secs(apparent_kib / MIN_KIB_PER_SECOND + files / MIN_FILES_PER_SECOND)
+    }
+}
+
+/// Removes the helpers of any run from a host.
+pub(in crate::run) async fn stop_helpers(host: &Host) -> Result<(), Failure> {
+    let stop = HostOperation::StopHelpers { project: host.project.clone() };
+    host.change(&stop, &[]).await.map_err(host.cannot("remove the helper container"))
+}

@@ -1,0 +1,123 @@
+//! `overlayd volume ls`: the volumes of all stacks on all hosts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::client::Client;
+use api::error::Failure;
+use api::types::{DataMoves, Project};
+use serde::Serialize;
+
+use super::cluster::Cluster;
+use super::fleet::Fleet;
+use crate::concurrent::join_all;
+use crate::host::SshOptions;
+use crate::host::lease::with_leases;
+use crate::host::volumes::ListedVolume;
+use crate::output::Output;
+
+/// One host's copy of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct VolumeStatus {
+    /// The stack that created it or mounts it. It may have been removed.
+    pub stack: String,
+    /// The node that has it.
+    pub node: String,
+    /// Docker's name of the volume.
+    pub name: String,
+    /// The services whose containers mount it. A container of no service is listed by its name.
+    pub services: BTreeSet<String>,
+    /// Whether it is in use.
+    pub state: VolumeState,
+}
+
+/// What a copy of a volume is good for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeState {
+    /// A container mounts it.
+    InUse,
+    /// No container mounts it. A later deployment may.
+    Unused,
+    /// Its data has moved to another node.
+    Old,
+    /// A move has begun to fill it.
+    Incomplete,
+}
+
+/// Lists the volumes by stack and node. A host that cannot be read causes a warning.
+///
+/// # Errors
+/// The agent does not respond.
+pub async fn list_volumes(
+    client: &Client,
+    ssh: &SshOptions,
+    output: Output<'_>,
+) -> Result<Vec<VolumeStatus>, Failure> {
+    let mut stacks = BTreeMap::new();
+    let deployed = client.deployments().await?.into_iter().map(|record| record.project);
+    for name in BTreeSet::from_iter(deployed) {
+        let moves = client.project(&name).await?.moves;
+        stacks.insert(name, moves);
+    }
+    let cluster = Cluster::new(client, Project::STORE, output);
+    let list = async {
+        let fleet = Fleet::connect(&cluster, Some(ssh)).await?;
+        let listings =
+            join_all(fleet.nodes.iter().map(async |node| match fleet.unusable.get(&node.name) {
+                Some(failure) => Err(failure.clone()),
+                None => fleet.host(&node.name)?.volumes().await,
+            }));
+        let mut rows = Vec::new();
+        for (node, listing) in fleet.nodes.iter().zip(listings.await) {
+            let node = &node.name;
+            let volumes = listing.unwrap_or_else(|failure| {
+                output.explain(&format!("warning: the volumes on {node} are unknown: {failure}"));
+                BTreeMap::new()
+            });
+            for (name, volume) in &volumes {
+                rows.extend(
+                    stacks
+                        .iter()
+                        .filter_map(|(stack, moves)| describe(stack, moves, node, name, volume)),
+                );
+            }
+        }
+        rows.sort();
+        Ok(rows)
+    };
+    with_leases(output, list).await
+}
+
+/// The row of a volume, if it belongs to `stack`.
+fn describe(
+    stack: &str,
+    moves: &DataMoves,
+    node: &str,
+    name: &str,
+    volume: &ListedVolume,
+) -> Option<VolumeStatus> {
+    let mut marked = moves.old.values().chain(moves.incomplete.values());
+    let is_own = volume.project == stack
+        || volume.users.iter().any(|user| user.project == stack)
+        || marked.any(|names| names.contains(name));
+    let state = if moves.is_old(node, name) {
+        VolumeState::Old
+    } else if moves.is_stale(node, name) {
+        VolumeState::Incomplete
+    } else if volume.users.is_empty() {
+        VolumeState::Unused
+    } else {
+        VolumeState::InUse
+    };
+    let services = volume.users.iter().map(|user| match user.service.is_empty() {
+        true => user.name.clone(),
+        false => format!("{}_{}", user.project, user.service),
+    });
+    is_own.then(|| VolumeStatus {
+        stack: stack.to_owned(),
+        node: node.to_owned(),
+        name: name.to_owned(),
+        services: services.collect(),
+        state,
+    })
+}

@@ -1,0 +1,203 @@
+//! `volume move` and the last part of `node retire`, with a fault at each step.
+//!
+//! A container writes to its volumes when it starts and when it stops. If two copies ever had a
+//! writer, or an outdated one served, the final copy lacks a write.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::docker::Docker;
+use super::execution::{fault_points, run_unwatched};
+use super::faults::Fault;
+use super::outcome::{Command, Outcome};
+use super::project::File;
+use super::stacks::*;
+use super::state::State;
+use super::with_paused_clock;
+
+const MOVE: Command = Command::MoveData("db", "h3");
+
+/// [`database`] on h2 or h3, with a service that shares its named volume.
+fn group(page: &str) -> Value {
+    let mut file = with(database(page), "x-overlayd", json!({"nodes": ["h2", "h3"]}));
+    let volumes = json!([{"type": "volume", "source": "data", "target": "/data"}]);
+    file["services"]["dump"] = service("one", json!({"volumes": volumes, "deploy": replicas(1)}));
+    file
+}
+
+async fn deployed(file: &Rc<File>) -> State {
+    let mut state = State::new();
+    state.hosts.insert("h3", Docker::default());
+    succeeds(&state, Command::Save, file).await.state
+}
+
+async fn succeeds(state: &State, command: Command, file: &Rc<File>) -> Outcome {
+    let outcome = run_unwatched(state, command, file, None).await;
+    assert!(matches!(outcome.result, Some(Ok(()))), "{command:?}: {}", outcome.output);
+    outcome
+}
+
+async fn refuses(state: &State, command: Command, file: &Rc<File>, reason: &str) {
+    let outcome = run_unwatched(state, command, file, None).await;
+    assert!(
+        matches!(outcome.result, Some(Err(_))) && outcome.output.contains(reason),
+        "{}",
+        outcome.output
+    );
+    assert_eq!(outcome.state.records(), state.records());
+}
+
+/// Requires that each running container has all writes to its paths. Returns the nodes that serve `db`.
+fn serving(Outcome { state, output, .. }: &Outcome) -> Vec<&str> {
+    for (node, container) in state.containers().filter(|(_, any)| any.is_active(Instant::now())) {
+        for (target, volume) in &container.spec.volumes {
+            let all = state.hosts.values().flat_map(|host| &host.writes);
+            let expected =
+                BTreeSet::from_iter(all.filter(|write| write.starts_with(target)).cloned());
+            assert_eq!(state.hosts[node].contents[volume], expected, "{output}");
+        }
+    }
+    state
+        .backends("db", "h1")
+        .iter()
+        .filter(|seen| seen.gets_traffic)
+        .map(|seen| seen.node)
+        .collect()
+}
+
+fn check_faults(file: Value, has_rsync: bool) {
+    with_paused_clock(async {
+        let file = File::new(file);
+        let mut start = deployed(&file).await;
+        start.hosts.values_mut().for_each(|host| host.has_rsync = has_rsync);
+        for (number, fault) in fault_points(&succeeds(&start, MOVE, &file).await) {
+            let failed = run_unwatched(&start, MOVE, &file, Some((number, fault))).await;
+            println!("{fault:?} at {}", failed.steps[number].0);
+            let nodes = serving(&failed);
+            if matches!(fault, Fault::Drop | Fault::Prune) || matches!(failed.result, Some(Ok(())))
+            {
+                assert_eq!(nodes, ["h3"], "{}", failed.output);
+            } else if failed.output.contains("was rolled back") {
+                assert_eq!(nodes, ["h2"], "{}", failed.output);
+            }
+            let rerun = succeeds(&failed.state, MOVE, &file).await;
+            assert_eq!(serving(&rerun), ["h3"], "{}", rerun.output);
+            assert_eq!(
+                Vec::from_iter(rerun.state.containers().map(|(node, _)| node)),
+                ["h3", "h3"]
+            );
+            assert!(rerun.state.hosts.values().all(|host| host.helper.is_none()));
+            assert!(rerun.state.records().moves.is_old("h2", "shop_data"));
+            assert!(rerun.state.hosts["h2"].volumes.contains("shop_data"));
+            if fault == Fault::Death {
+                assert_eq!(serving(&succeeds(&failed.state, Command::Save, &file).await).len(), 1);
+                let back = succeeds(&failed.state, Command::MoveData("db", "h2"), &file).await;
+                assert_eq!(serving(&back), ["h2"], "{}", back.output);
+            }
+        }
+    });
+}
+
+#[test]
+fn a_move_with_tar_ends_with_one_writer_on_the_newest_data() {
+    check_faults(group("one"), false);
+}
+
+#[test]
+fn a_move_of_a_swarm_stack_with_rsync_ends_with_one_writer_on_the_newest_data() {
+    let mut file = with(group("one"), "configs", json!([]));
+    file["configs"] = json!({});
+    check_faults(swarm(file), true);
+}
+
+#[test]
+fn the_original_restarts_only_if_no_container_has_started_on_the_copy() {
+    with_paused_clock(async {
+        let file = File::new(with(database("one"), "x-overlayd", json!({"nodes": ["h2", "h3"]})));
+        let start = deployed(&file).await;
+        let steps = succeeds(&start, MOVE, &file).await.steps;
+        let number = steps.iter().position(|(name, _)| name.starts_with("h3: Start ")).unwrap();
+
+        let refused = run_unwatched(&start, MOVE, &file, Some((number, Fault::Error))).await;
+        assert_eq!(serving(&refused), ["h2"], "{}", refused.output);
+        assert_eq!(refused.state.records().deployments, start.records().deployments);
+        assert!(refused.state.hosts["h3"].volumes.is_empty());
+
+        let started = run_unwatched(&start, MOVE, &file, Some((number, Fault::LostReply))).await;
+        assert!(started.output.contains("the data is on h3 now"), "{}", started.output);
+        assert!(started.state.hosts["h2"].containers.is_empty());
+    });
+}
+
+#[test]
+fn no_later_command_serves_the_old_copy() {
+    with_paused_clock(async {
+        let named = |nodes: Value| {
+            let volumes = json!([{"type": "volume", "source": "data", "target": "/data"}]);
+            with(with(database("one"), "volumes", volumes), "x-overlayd", json!({"nodes": nodes}))
+        };
+        let [pinned, free] =
+            [json!(["h2"]), json!(["h2", "h3"])].map(|nodes| File::new(named(nodes)));
+        let start = deployed(&pinned).await;
+        refuses(&start, MOVE, &pinned, "constraints exclude").await;
+        let start = succeeds(&start, Command::Save, &free).await.state;
+        let moved = succeeds(&start, MOVE, &free).await.state;
+        refuses(&moved, Command::Rollback(None), &pinned, "old copy of shop_data").await;
+        let scaled = succeeds(&moved, Command::ScaleTo("db", 2), &free).await;
+        assert_eq!(serving(&scaled), ["h3", "h3"]);
+
+        let mut removed = succeeds(&moved, Command::Remove, &free).await.state;
+        refuses(&removed, Command::Save, &pinned, "old copy of shop_data").await;
+        let mut renamed = named(json!(["h2", "h3"]));
+        renamed["services"] = json!({"postgres": renamed["services"]["db"]});
+        let renamed = succeeds(&removed, Command::Save, &File::new(renamed)).await;
+        assert_eq!(renamed.state.hosts["h3"].containers.len(), 1);
+
+        removed.docker("h3").volumes.clear();
+        refuses(&removed, Command::Save, &free, "only an old copy").await;
+        removed.docker("h2").volumes.clear();
+        let fresh = succeeds(&removed, Command::Save, &pinned).await.state;
+        assert!(succeeds(&fresh, Command::Save, &pinned).await.output.contains("up to date"));
+    });
+}
+
+#[test]
+fn a_rerun_goes_forward_while_the_old_node_is_down() {
+    with_paused_clock(async {
+        let file = File::new(group("one"));
+        let start = deployed(&file).await;
+        let steps = succeeds(&start, MOVE, &file).await.steps;
+        let commit = steps.iter().position(|(name, _)| name.contains("commit a move")).unwrap();
+        let mut state =
+            run_unwatched(&start, MOVE, &file, Some((commit, Fault::Death))).await.state;
+        state.down.insert("h2");
+        let mut rerun = succeeds(&state, MOVE, &file).await;
+        assert_eq!(serving(&rerun), ["h3"]);
+        rerun.state.down.clear();
+        let later = succeeds(&rerun.state, Command::Save, &file).await;
+        assert_eq!(serving(&later), ["h3"]);
+        assert!(later.state.hosts["h2"].containers.is_empty());
+    });
+}
+
+#[test]
+fn retiring_a_node_removes_its_global_replica_after_any_fault() {
+    with_paused_clock(async {
+        let clear = Command::ClearNode("h2");
+        let replicated = File::new(with(web("one"), "deploy", replicas(3)));
+        refuses(&deployed(&replicated).await, clear, &replicated, "still runs on h2").await;
+
+        let file = File::new(with(web("one"), "deploy", json!({"mode": "global"})));
+        let mut start = deployed(&file).await;
+        start.drained.insert("h2");
+        for point in fault_points(&succeeds(&start, clear, &file).await) {
+            let failed = run_unwatched(&start, clear, &file, Some(point)).await;
+            let state = succeeds(&failed.state, clear, &file).await.state;
+            assert_eq!(Vec::from_iter(state.containers().map(|(node, _)| node)), ["h1", "h3"]);
+            assert_eq!(state.records().deployments["web"].replicas, 2);
+        }
+    });
+}
