@@ -1,4 +1,4 @@
-//! Commands for this host's membership: `init`, `join` and backups.
+//! Commands for this host's membership: `init`, `join` and `restore`.
 
-pub(crate) mod backup;
+pub(crate) mod restore;
 pub(crate) mod setup;

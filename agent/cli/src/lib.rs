@@ -18,7 +18,7 @@ use client::terminal::output::Io;
 use client::{Cli, ConnectionArgs, help};
 use config::{DEFAULT_RUN_DIR, Flags};
 
-use cluster::{backup, setup};
+use cluster::{restore, setup};
 use diagnostics::{bugreport, capture, doctor, exec};
 use host::{install, pre_remove, teardown};
 use networks::{attach, forward, run};
@@ -121,10 +121,8 @@ pub enum Command {
     /// commands. It works without a running agent. Items that cannot be collected are listed in the
     /// archive.
     Bugreport(bugreport::BugreportArgs),
-    /// Save this node's keys and the cluster's records while the agent runs
-    Backup(backup::BackupArgs),
     /// Restore this node from a backup while the agent is stopped
-    Restore(backup::RestoreArgs),
+    Restore(restore::RestoreArgs),
     /// Remove overlayd's interfaces and rules from this host (stop the agent first)
     Teardown(teardown::TeardownArgs),
     /// Install or upgrade the binary, systemd units and container plugins
@@ -188,8 +186,7 @@ impl Command {
             Self::Exec(args) => exec::exec(&client, args, io).await,
             Self::Capture(args) => capture::capture(&client, args, io).await,
             Self::Bugreport(args) => bugreport::bugreport(&client, args, io).await,
-            Self::Backup(args) => backup::backup(&client, args, io).await,
-            Self::Restore(args) => backup::restore(args, io),
+            Self::Restore(args) => restore::restore(args, io),
             Self::Teardown(args) => teardown::teardown(args, io).await,
             Self::Install(args) => install::install(&args, io),
             Self::Uninstall(args) => install::uninstall(&client, &args, io).await,

@@ -11,8 +11,11 @@ use std::os::unix::fs::{
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use backup_file::SavedProject;
 use rustix::fs::{Mode, OFlags};
 use tracing::warn;
+
+use super::data_dir::write_whole;
 
 const TRASH_INTERVAL: Duration = Duration::from_secs(60);
 /// The components of `state/overlayd/NODE/PROJECT/KIND/ENTRY`. Containers mount what is deeper.
@@ -44,6 +47,38 @@ pub(crate) fn prepare(directory: &Path, docker_socket: &Path) -> io::Result<()> 
         opened.set_permissions(Permissions::from_mode(mode))?;
     }
     Ok(())
+}
+
+/// Adds a project's files from a backup of `node`, with the paths and modes that a deployment uses.
+pub(crate) fn restore(directory: &Path, node: &str, project: &SavedProject) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    // A node has a suffix only while another one has its name.
+    let node = node.split('~').next().unwrap_or_default().replace('/', "_");
+    let create = |kind: &str| {
+        let mut path = directory.to_owned();
+        for part in ["state", "overlayd", &node, &project.name, kind] {
+            path.push(part);
+            if !path.is_dir() {
+                fs::create_dir(&path)?;
+                fs::set_permissions(&path, Permissions::from_mode(0o2770))?;
+            }
+        }
+        io::Result::Ok(path)
+    };
+    let write = |path: PathBuf, bytes: &[u8]| {
+        write_whole(&path, bytes)?;
+        fs::set_permissions(path, Permissions::from_mode(0o660))
+    };
+    for (digest, release) in &project.releases {
+        write(create("releases")?.join(digest), release)?;
+    }
+    // A file that is still there is newer.
+    let keys = create("jobs")?.join("keys");
+    if project.job_keys.is_empty() || keys.exists() {
+        Ok(())
+    } else {
+        write(keys, project.job_keys.as_bytes())
+    }
 }
 
 /// Gives `depth` levels below `directory` to `group`, except for the projects' data.

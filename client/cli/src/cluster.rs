@@ -1,5 +1,6 @@
 //! Commands for cluster membership: settings, nodes, tokens and keys.
 
+pub(crate) mod backup;
 pub(crate) mod key;
 pub(crate) mod node;
 mod node_data;

@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use deploy::ObjectKind;
 
-use crate::cluster::{key, node, settings, token};
+use crate::cluster::{backup, key, node, settings, token};
 use crate::completions;
 use crate::connection::ConnectionArgs;
 use crate::diagnostics::{connectivity, dashboard, events, flows, reconcile, status, wait, why};
@@ -117,6 +117,8 @@ pub enum Command {
     Dashboard(dashboard::DashboardArgs),
     /// Test connectivity, DNS and MTU between hosts; exit 1 on a failure
     Test(connectivity::TestArgs),
+    /// Save this node's keys and the cluster's records while the agent runs
+    Backup(backup::BackupArgs),
     /// Print a shell completion script
     Completions(completions::CompletionsArgs),
     /// Print a man page, or write all of them to a directory
@@ -182,6 +184,7 @@ impl Command {
             Self::Why(args) => why::why(&client, args, io).await,
             Self::Dashboard(args) => dashboard::run(client, args, io).await,
             Self::Test(args) => connectivity::test(&client, args, io).await,
+            Self::Backup(args) => backup::backup(&client, args, io).await,
             Self::Completions(args) => completions::run(definition(), args, io).await,
             Self::Man(args) => man::man(definition(), &args, io),
         }

@@ -134,7 +134,7 @@ fn scope(path: &[&str]) -> Scope {
             Scope::Local(on_host("changes a network namespace of the local machine"))
         }
         ["status" | "wait" | "events" | "flows" | "plan" | "verify" | "logs" | "diff"]
-        | ["why" | "dashboard" | "test"]
+        | ["why" | "dashboard" | "test" | "backup"]
         | [_, "ls" | "inspect" | "ps" | "logs" | "services" | "status"]
         | ["stack", "config" | "history"]
         | ["service", "forward"]

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::process::Command;
 
 /// The crates of this workspace that may run on a laptop.
-const PORTABLE: [&str; 10] = [
+const PORTABLE: [&str; 11] = [
     "api",
+    "backup-file",
     "client",
     "codes",
     "compose",

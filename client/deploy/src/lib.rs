@@ -39,6 +39,7 @@ pub use provision::membership::{NewCluster, RecoveryStore};
 pub use provision::upgrade::{UpgradeOptions, upgrade_nodes};
 pub use release::objects::{ObjectKind, StoredObject};
 pub use release::{Operation, Replay};
+pub use run::backup::backup_with_releases;
 pub use run::down::down;
 pub use run::exec::{ExecOptions, exec};
 pub use run::fleet::is_down;

@@ -1,6 +1,7 @@
 //! The commands. Everything runs on one task, so concurrent steps share their state in cells.
 
 mod awaited_jobs;
+pub(crate) mod backup;
 pub(crate) mod capacity;
 mod checkout;
 mod checks;

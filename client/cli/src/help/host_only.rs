@@ -20,7 +20,7 @@ pub fn find(name: &str) -> Option<HostOnly> {
         "run" | "attach" | "detach" => "changes a network namespace of the local machine",
         "exec" | "capture" => "enters a network namespace of the local machine",
         "doctor" | "bugreport" => "examines the kernel and the files of the local machine",
-        "backup" | "restore" => "copies the keys and the database of the local machine",
+        "restore" => "replaces the keys and the database of the local machine",
         "install" | "uninstall" => "changes the system files of the local machine",
         "teardown" => "removes interfaces and rules from the local machine",
         "demo" => "creates network namespaces on the local machine",

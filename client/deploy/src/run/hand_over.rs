@@ -70,7 +70,8 @@ pub async fn hand_over<T>(
     with_leases(output, Box::pin(command)).await
 }
 
-async fn with_releases(client: &Client) -> Result<Vec<Project>, ClientError> {
+/// The projects that have saved releases, starting with the store of secrets.
+pub(super) async fn with_releases(client: &Client) -> Result<Vec<Project>, ClientError> {
     let mut projects = client.projects().await?;
     let releases = client.project(Project::STORE).await?.releases;
     projects.insert(0, Project { name: Project::STORE.into(), releases, ..Project::default() });

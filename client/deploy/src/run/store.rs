@@ -51,6 +51,12 @@ impl<'a> ReleaseStore<'a> {
         self.read(None, id, ReleasePart::Whole, |file| Release::decode(id, &file)).await
     }
 
+    /// The verified file of a release.
+    pub(super) async fn file(self, id: &ReleaseId) -> Result<Vec<u8>, Failure> {
+        self.read(None, id, ReleasePart::Whole, |file| Release::decode(id, &file).map(|_| file))
+            .await
+    }
+
     /// The managers that have an intact copy of a release, and the other reachable ones.
     pub(super) async fn holders(self, id: &ReleaseId) -> (Vec<&'a Host>, Vec<&'a Host>) {
         let checks = self.managers().into_iter().map(async |host| {
@@ -78,8 +84,7 @@ impl<'a> ReleaseStore<'a> {
         if holders.is_empty() || lacking.is_empty() {
             return;
         }
-        let intact = |file: Vec<u8>| Release::decode(id, &file).map(|_| file);
-        let failures = match self.read(None, id, ReleasePart::Whole, intact).await {
+        let failures = match self.file(id).await {
             Ok(file) => write(&lacking, id, &file).await,
             Err(failure) => vec![failure],
         };

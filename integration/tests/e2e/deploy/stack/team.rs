@@ -1,7 +1,7 @@
 //! State that belongs to the cluster: releases, secrets and configs.
 
 use anyhow::{Result, ensure};
-use integration::{Engine, Finished, Host, Lab, Release, Scenario, eventually_empty};
+use integration::{Engine, Finished, Host, Lab, Laptop, Release, Scenario, eventually_empty};
 
 use super::releases::run;
 use super::{DEPLOY, HEADER};
@@ -19,6 +19,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             .needs_release(Release::Previous),
         full("stored_secrets_reach_only_their_containers", 3, secrets),
         full("a_former_manager_keeps_no_secrets", 4, former_managers),
+        full("a_backup_from_a_laptop_restores_releases_and_secrets", 1, backup),
     ]
 }
 
@@ -236,4 +237,39 @@ fn former_managers(lab: &Lab) -> Result<()> {
     run(&fleet, 3, "stack rm shop")?;
     shell(h3, "overlayd node leave")?.explains(0, &["h3: deleted the cluster's secrets"])?;
     run(&fleet, 4, "secret inspect key").map(drop)
+}
+
+fn backup(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let host = lab.host(1);
+    let laptop = Laptop::new(lab)?;
+    store_both(host)?;
+    let job = "services:\n  seed: {image: image, command: [sh, -c, 'true'], deploy: {mode: replicated-job}}";
+    let stack = STACK.replace("services:", job);
+    fleet.stack_deploy(&stack, &[])?.ok()?;
+    run(&fleet, 1, "service scale shop_web=2")?;
+    laptop.sh("overlayd backup plain; ! grep -q aHVudGVy plain")?.ok()?;
+    let saved = laptop.sh("overlayd backup --with-releases full; stat -c %a full")?.ok()?;
+    ensure!(
+        saved.contains("2 releases, secrets and configs") && saved.ends_with("600\n"),
+        "{saved}"
+    );
+
+    shell(host, "docker rm -f $(docker ps -aq); rm -r $OVERLAYD_DATA_DIR-shared")?.ok()?;
+    laptop.sh("overlayd backup --with-releases full")?.explains(1, &["no reachable manager"])?;
+    host.stop_agent()?;
+    let file = laptop.home().join("full");
+    shell(
+        host,
+        &format!(
+            "rm -rf $OVERLAYD_DATA_DIR $OVERLAYD_DATA_DIR-shared; overlayd restore {}",
+            file.display()
+        ),
+    )?
+    .ok()?;
+    host.start_agent(&[])?;
+    run(&fleet, 1, "stack rollback shop")?;
+    fleet.has("web", &[1])?;
+    ensure!(fleet.stack_deploy(&stack, &[])?.ok()?.contains("shop is up to date"));
+    fleet.has("seed", &[0])
 }

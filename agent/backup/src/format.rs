@@ -14,26 +14,58 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use api::names::check_project_name;
+use api::types::Project;
 use gossip::{Hash, NodeId, Record, wire};
 use serde::{Deserialize, Serialize};
 
 /// The payload of version 1. Fields are positional: any change needs a new version.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Payload {
-    pub(super) created_unix_ms: u64,
-    pub(super) node_name: String,
-    pub(super) node_key: [u8; 32],
-    pub(super) seal_key: [u8; 32],
+pub struct Payload {
+    /// When the backup was made.
+    pub created_unix_ms: u64,
+    /// The node's name.
+    pub node_name: String,
+    /// The seed of the node's identity key.
+    pub node_key: [u8; 32],
+    /// The key for membership probes.
+    pub seal_key: [u8; 32],
     /// The content of the `advertise` file, without its newline.
-    pub(super) advertise: Option<String>,
-    pub(super) admission_chain: Vec<Record>,
-    pub(super) records: Vec<Record>,
-    pub(super) peer_addresses: BTreeMap<NodeId, Vec<IpAddr>>,
+    pub advertise: Option<String>,
+    /// The records that admit the node.
+    pub admission_chain: Vec<Record>,
+    /// All records of the cluster.
+    pub records: Vec<Record>,
+    /// The last known addresses of the other members.
+    pub peer_addresses: BTreeMap<NodeId, Vec<IpAddr>>,
+}
+
+/// The files that the managers keep for a project. In version 2, a list of these follows the
+/// [`Payload`].
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedProject {
+    /// The project's name. That of the stored secrets and configs is [`Project::STORE`].
+    pub name: String,
+    /// The file of each release, by digest.
+    pub releases: BTreeMap<String, Vec<u8>>,
+    /// The file with the keys of its jobs, or "".
+    pub job_keys: String,
+}
+
+impl SavedProject {
+    /// Whether its names are safe as parts of a path.
+    fn is_valid(&self) -> bool {
+        let is_digest =
+            |name: &String| name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+        (self.name == Project::STORE || check_project_name(&self.name).is_ok())
+            && self.releases.keys().all(is_digest)
+    }
 }
 
 /// Why bytes are not a usable backup.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum FormatError {
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum FormatError {
     #[error("it is empty")]
     Empty,
     #[error("it is not an overlayd backup")]
@@ -44,14 +76,21 @@ pub(super) enum FormatError {
     TooLarge,
     #[error("it is damaged: its checksum does not match")]
     Checksum,
-    #[error("it has format version {found}, and this overlayd reads version {VERSION}")]
+    #[error("it has format version {found}, and this overlayd reads versions 1 and 2")]
     Version { found: u32 },
     #[error("it is damaged: its content is malformed")]
     Malformed,
 }
 
-pub(super) fn encode(payload: &Payload) -> Result<Vec<u8>, FormatError> {
-    let bytes = frame(VERSION, &wire::encode(payload));
+/// Returns the file. Without `projects`, it has version 1, which every release can restore.
+///
+/// # Errors
+/// It would be too large.
+pub fn encode(payload: &Payload, projects: &[SavedProject]) -> Result<Vec<u8>, FormatError> {
+    let bytes = match projects {
+        [] => frame(1, &wire::encode(payload)),
+        _ => frame(2, &wire::encode(&(payload, projects))),
+    };
     if bytes.len() > MAX_LEN { Err(FormatError::TooLarge) } else { Ok(bytes) }
 }
 
@@ -62,7 +101,7 @@ fn frame(version: u32, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-pub(super) fn decode(bytes: &[u8]) -> Result<Payload, FormatError> {
+pub(super) fn decode(bytes: &[u8]) -> Result<(Payload, Vec<SavedProject>), FormatError> {
     let truncated = || FormatError::Truncated { len: bytes.len() };
     let rest = match bytes.strip_prefix(MAGIC) {
         Some(_) if bytes.len() > MAX_LEN => return Err(FormatError::TooLarge),
@@ -80,18 +119,20 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Payload, FormatError> {
     if Hash::of(&[&bytes[..bytes.len() - checksum.len()]]).as_bytes() != checksum {
         return Err(FormatError::Checksum);
     }
-    match u32::from_le_bytes(*version) {
-        VERSION => wire::decode::<_, MAX_LEN>(payload).map_err(|_| FormatError::Malformed),
-        found => Err(FormatError::Version { found }),
-    }
+    let decoded: Result<(Payload, Vec<SavedProject>), _> = match u32::from_le_bytes(*version) {
+        1 => wire::decode::<_, MAX_LEN>(payload).map(|payload| (payload, Vec::new())),
+        2 => wire::decode::<_, MAX_LEN>(payload),
+        found => return Err(FormatError::Version { found }),
+    };
+    let valid = decoded.ok().filter(|(_, projects)| projects.iter().all(SavedProject::is_valid));
+    valid.ok_or(FormatError::Malformed)
 }
 
 /// The first bytes of every backup.
 pub(super) const MAGIC: &[u8] = b"overlayd backup\n";
-const VERSION: u32 = 1;
 /// Largest file, in bytes: several hundred thousand records. In base64 it still fits into an API
 /// response.
-pub(super) const MAX_LEN: usize = 128 << 20;
+pub const MAX_LEN: usize = 128 << 20;
 
 #[cfg(test)]
 mod tests {
@@ -112,8 +153,8 @@ mod tests {
 
     #[test]
     fn every_truncation_and_every_flipped_bit_is_refused() {
-        let bytes = encode(&payload()).expect("small");
-        assert!(decode(&bytes) == Ok(payload()));
+        let bytes = encode(&payload(), &[]).expect("small");
+        assert!(decode(&bytes) == Ok((payload(), Vec::new())));
         for len in 1..bytes.len() {
             assert_eq!(decode(&bytes[..len]).err(), Some(FormatError::Truncated { len }));
         }
@@ -132,10 +173,25 @@ mod tests {
         for (bytes, error) in [
             (Vec::new(), FormatError::Empty),
             (b"#!/bin/sh\n".to_vec(), FormatError::Foreign),
-            (frame(2, b"new"), FormatError::Version { found: 2 }),
+            (frame(3, b"new"), FormatError::Version { found: 3 }),
             (frame(1, &huge_name), FormatError::Malformed),
         ] {
             assert_eq!(decode(&bytes).err(), Some(error));
+        }
+    }
+
+    #[test]
+    fn only_releases_need_version_2_and_their_names_are_no_paths() {
+        let saved = |name: &str, digest: &str| {
+            let releases = [(digest.repeat(32), b"release".to_vec())].into();
+            vec![SavedProject { name: name.into(), releases, job_keys: String::new() }]
+        };
+        let file = |projects: &[SavedProject]| encode(&payload(), projects).expect("small");
+        let valid = saved(".store", "ab");
+        assert_eq!([file(&[])[MAGIC.len()], file(&valid)[MAGIC.len()]], [1, 2]);
+        assert!(decode(&file(&valid)) == Ok((payload(), valid)));
+        for invalid in [saved("../etc", "ab"), saved("shop", "./")] {
+            assert_eq!(decode(&file(&invalid)).err(), Some(FormatError::Malformed));
         }
     }
 }

@@ -1,0 +1,74 @@
+//! `overlayd backup --with-releases`: adds the managers' files to the backup of a node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::client::Client;
+use api::error::Failure;
+use api::types::Project;
+use backup_file::{Backup, MAX_LEN, SavedProject, TOO_LARGE_HINT};
+
+use super::cluster::Cluster;
+use super::fleet::Fleet;
+use super::hand_over::with_releases;
+use super::store::ReleaseStore;
+use crate::host::lease::with_leases;
+use crate::host::{Host, SshOptions};
+use crate::output::{Output, all, wrap};
+
+/// Returns a backup with a verified copy of each release that its records name.
+///
+/// # Errors
+/// A current release cannot be read or has just changed, or the files are too large.
+pub async fn backup_with_releases(
+    client: &Client,
+    ssh: &SshOptions,
+    output: Output<'_>,
+) -> Result<Backup, Failure> {
+    let cluster = Cluster::new(client, Project::STORE, output);
+    let command = async {
+        let fleet = Fleet::connect_managers(&cluster, ssh).await?;
+        fleet.require(|_| false, output)?;
+        let projects = with_releases(client).await?;
+        let mut backup = Backup::from_answer(&client.backup().await?)?;
+        if with_releases(client).await? != projects {
+            return Err(Failure::new("another command has just changed the releases")
+                .hint("run this one again"));
+        }
+        for project in &projects {
+            let saved = read(&fleet.for_project(&project.name), project, output).await;
+            let message = format!("cannot back up {}", project.name);
+            backup
+                .projects
+                .push(saved.map_err(|cause| wrap(message, cause, "omit --with-releases"))?);
+            let files = backup.projects.iter().flat_map(|project| project.releases.values());
+            if files.map(Vec::len).sum::<usize>() > MAX_LEN {
+                let message =
+                    format!("the releases exceed a backup's limit of {} MiB", MAX_LEN >> 20);
+                return Err(Failure::new(message).hint(TOO_LARGE_HINT));
+            }
+        }
+        Ok(backup)
+    };
+    with_leases(output, command).await
+}
+
+async fn read(
+    fleet: &Fleet,
+    project: &Project,
+    output: Output<'_>,
+) -> Result<SavedProject, Failure> {
+    let store = ReleaseStore(fleet);
+    let mut releases = BTreeMap::new();
+    for id in &project.releases {
+        match store.file(id).await {
+            Ok(file) => _ = releases.insert(id.digest.clone(), file),
+            Err(failure) if project.releases.last() == Some(id) => return Err(failure),
+            // A lost release stays in the history, and must not end all backups.
+            Err(failure) => output.explain(&format!("warning: {}: {failure}", project.name)),
+        }
+    }
+    let files = all(store.managers().into_iter().map(Host::job_keys)).await?;
+    let keys = BTreeSet::from_iter(files.iter().flat_map(|file| file.lines()));
+    let job_keys = keys.iter().map(|key| format!("{key}\n")).collect();
+    Ok(SavedProject { name: project.name.clone(), releases, job_keys })
+}
