@@ -13,8 +13,8 @@ use super::merge::child;
 use super::node::{Entry, Node};
 use super::profiles::is_active;
 
-const HINT: &str = "store each with `overlayd secret create` or `overlayd config create`, or save it \
-    as DIR/NAME and pass --secrets-dir DIR; or replace `external` with `file:`";
+const HINT: &str = "save each as DIR/NAME and pass --secrets-dir DIR; or, except for `rollout`, store it \
+    with `overlayd secret create` or `overlayd config create`; or replace `external` with `file:`";
 
 /// An external secret or config that has no file.
 #[derive(Clone, Debug, PartialEq, Eq)]

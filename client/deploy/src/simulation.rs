@@ -36,6 +36,7 @@ mod scripts;
 mod sequences;
 mod stacks;
 mod state;
+mod team;
 mod transport;
 mod volume_copies;
 mod volumes;

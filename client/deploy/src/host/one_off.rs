@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use api::error::Failure;
 use futures_util::future::join;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::sleep;
@@ -38,6 +39,12 @@ pub(crate) struct OneOff {
 }
 
 impl Host {
+    /// Stops the project's one-off containers, which would keep its networks in use.
+    pub(crate) async fn stop_one_offs(&self) -> Result<(), Failure> {
+        let stop = HostOperation::StopOneOffs { project: self.project.clone() };
+        self.change(&stop, &[]).await.map_err(self.cannot("stop one-off containers"))
+    }
+
     /// An empty `command` selects that of the service.
     pub(crate) async fn prepare_one_off(
         &self,

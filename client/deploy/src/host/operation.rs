@@ -234,6 +234,10 @@ operations! {
         compose: String, project: String, base: String, directory: String, arguments: Vec<String>,
     } => "running a command", [sh!("containers/run_one_off")];
 
+    /// Stops the project's one-off containers.
+    StopOneOffs { project: String }
+        => "stopping one-off containers", [sh!("lib/state"), sh!("containers/stop_one_offs")];
+
     // Volumes
 
     /// Prints the volumes and the containers of all projects.

@@ -13,23 +13,27 @@ use crate::supervisor::with_progress;
 const DIRECTORY: &str = "releases";
 
 impl Host {
-    /// Reads a part of a release. It gives up when the output stalls.
-    pub(crate) async fn read_release(
+    /// Reads a part of a release, from the first copy that `decode` accepts. It gives up when the
+    /// output stalls.
+    pub(crate) async fn read_release<T>(
         &self,
         part: ReleasePart,
         project: &str,
         digest: &str,
         limit_bytes: u64,
-    ) -> io::Result<Vec<u8>> {
+        decode: impl Fn(Vec<u8>) -> io::Result<T>,
+    ) -> io::Result<T> {
         let mut first_error = None;
-        // A release stays in the home directory if the shared one is full.
+        // A release stays in the home directory if the shared one is full, or has a different file.
         for directory in self.all_state_paths(project, DIRECTORY) {
             let read = HostOperation::ReadRelease { directory, digest: digest.to_owned(), part };
-            match self.read_file(read, limit_bytes).await {
-                Err(error) if error.kind() == io::ErrorKind::Other => {
-                    _ = first_error.get_or_insert(error)
-                }
-                result => return result,
+            let decoded = match self.read_file(read, limit_bytes).await {
+                Err(error) if error.kind() != io::ErrorKind::Other => return Err(error),
+                file => file.and_then(&decode),
+            };
+            match decoded {
+                Ok(found) => return Ok(found),
+                Err(error) => _ = first_error.get_or_insert(error),
             }
         }
         Err(first_error.expect("there is a directory"))

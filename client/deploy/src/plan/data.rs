@@ -133,14 +133,18 @@ pub(super) fn anonymous<'a>(
 /// in use wins over the host's default, so the command can run from anywhere.
 pub(super) fn base(of: &Observed<'_>, node: &str) -> Option<String> {
     let host = of.world.nodes.get(node)?.inventory.as_ref()?;
-    let own = of
-        .containers
-        .iter()
-        .filter(|container| container.node == node)
-        .map(|container| &container.directory);
+    // 0.4.0 gave every container a base in its user's home, which goes away with that account.
+    let is_lasting = |container: &&Container| {
+        let directory = &container.directory;
+        let parent = Path::new(directory).parent().unwrap_or(Path::new("/"));
+        !directory.contains("/.local/state/overlayd/")
+            || container.binds.values().any(|bind| Path::new(bind).starts_with(parent))
+    };
+    let own = of.containers.iter().copied().filter(|container| container.node == node);
+    let own = own.filter(is_lasting).map(|container| &container.directory);
     let mut known = own
         .chain(of.deployment.and_then(|deployment| deployment.data.get(node)))
-        .chain(host.containers.iter().map(|container| &container.directory))
+        .chain(host.containers.iter().filter(is_lasting).map(|container| &container.directory))
         .chain(of.world.deployments.values().filter_map(|deployment| deployment.data.get(node)));
     Some(known.find(|path| path.starts_with('/')).unwrap_or(&host.default_base).clone())
 }

@@ -94,6 +94,7 @@ pub(crate) async fn remove_project(
             cluster.record(&stopping(deployment)).await?;
         }
         cluster.settle().await?;
+        all(fleet.hosts.iter().map(Host::stop_one_offs)).await?;
         let disposal = Disposal { project: None, world: &world };
         for wave in waves {
             let removed =

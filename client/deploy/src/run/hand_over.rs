@@ -136,8 +136,9 @@ async fn copy(
 }
 
 async fn read_intact(host: &Host, id: &ReleaseId) -> Result<Vec<u8>, Failure> {
-    let file = host.read_release(ReleasePart::Whole, &host.project, &id.digest, MAX_BYTES).await;
-    let intact = file.and_then(|file| Release::decode(id, &file).map(|_| file));
+    let verify = |file: Vec<u8>| Release::decode(id, &file).map(|_| file);
+    let intact =
+        host.read_release(ReleasePart::Whole, &host.project, &id.digest, MAX_BYTES, verify).await;
     intact.map_err(host.cannot(&format!("read release {}", id.number)))
 }
 

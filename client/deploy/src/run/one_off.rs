@@ -14,6 +14,7 @@ use super::images::Images;
 use super::input::{Input, Sources, UpOptions};
 use super::store::ReleaseStore;
 use super::target::Target;
+use crate::host::Host;
 use crate::host::lease::with_leases;
 use crate::host::one_off::{OneOff, OneOffSpec};
 use crate::host::shell::failed;
@@ -25,7 +26,7 @@ use crate::release::{Manifest, Operation, Replay};
 use crate::render::{Site, compose_file};
 
 /// The options of [`run_one_off`].
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct OneOffOptions {
     /// The arguments that replace the service's `command`, unless the list is empty.
     pub command: Vec<String>,
@@ -52,23 +53,32 @@ pub async fn run_one_off(
     output: Output<'_>,
 ) -> Result<u8, Failure> {
     let cluster = Cluster::new(client, &target.project, output);
-    let command = async {
-        let fleet = Fleet::connect(&cluster, Some(&target.ssh)).await?;
-        fleet.require(|node| fleet.nodes.iter().any(|own| own.this && own.name == node), output)?;
-        // No deployment changes the restrictions or the placement until the container has started.
-        fleet.lock().await?;
-        let one_off = Box::pin(prepare(&cluster, &fleet, target, options)).await;
-        if one_off.is_err() {
-            // The next deployment deletes the files that remain.
-            let _ = fleet.clean().await;
-        }
-        fleet.check_locks()?;
-        one_off?.run(fleet).await.map_err(failed(
-            format!("the command of {target} was interrupted"),
-            "its host stops it once it notices; check its effect before you repeat it",
-        ))
-    };
-    with_leases(output, Box::pin(command)).await
+    with_leases(output, Box::pin(run(&cluster, target, options))).await
+}
+
+/// Runs [`run_one_off`] on a cluster.
+pub(crate) async fn run(
+    cluster: &Cluster<'_>,
+    target: &Target,
+    options: &OneOffOptions,
+) -> Result<u8, Failure> {
+    let fleet = Fleet::connect(cluster, Some(&target.ssh)).await?;
+    fleet.require(
+        |node| fleet.nodes.iter().any(|own| own.this && own.name == node),
+        cluster.output,
+    )?;
+    // No deployment changes the restrictions or the placement until the container has started.
+    fleet.lock().await?;
+    let one_off = Box::pin(prepare(cluster, &fleet, target, options)).await;
+    if one_off.is_err() {
+        // The next deployment deletes the files that remain.
+        let _ = fleet.clean().await;
+    }
+    fleet.check_locks()?;
+    one_off?.run(fleet).await.map_err(failed(
+        format!("the command of {target} was interrupted"),
+        "its host stops it once it notices; check its effect before you repeat it",
+    ))
 }
 
 async fn prepare(
@@ -113,6 +123,9 @@ async fn prepare(
 
     let host = fleet.host(&node.name)?;
     host.check_mounts(&service).await?;
+    if !options.with_volumes {
+        check_other_stacks(host, &service).await?;
+    }
     images.upload(cluster, fleet, &project, &Plan::default()).await?;
     images.deliver(&service, fleet, host, output).await?;
     let planned =
@@ -136,6 +149,23 @@ async fn prepare(
     let mut one_off = prepared.map_err(cannot)?;
     one_off.keeps_locks = is_sole_writer;
     Ok(one_off)
+}
+
+/// Refuses a volume that a container of another project may write to.
+async fn check_other_stacks(host: &Host, service: &Service) -> Result<(), Failure> {
+    if service.mounts.is_empty() {
+        return Ok(());
+    }
+    let volumes = host.volumes().await?;
+    for mount in &service.mounts {
+        let volume = mount.source.name().and_then(|name| volumes.get(name));
+        let mut users = volume.into_iter().flat_map(|volume| &volume.users);
+        if let Some(user) = users.find(|user| user.project != host.project) {
+            let message = format!("{} on {} may write to the {mount}", user.name, host.name);
+            return Err(Failure::new(message).hint("add --volumes to mount it anyway"));
+        }
+    }
+    Ok(())
 }
 
 /// The current release, with the image of the options.

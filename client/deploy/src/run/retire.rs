@@ -66,6 +66,7 @@ pub(crate) async fn clear(
         cluster.record(&without_node(record, node)).await?;
     }
     cluster.settle().await?;
+    host.stop_one_offs().await?;
     let disposal = Disposal { project: None, world: &world };
     all(containers.iter().map(|old| fleet.remove(old, disposal, cluster.output))).await?;
     host.clean().await?;

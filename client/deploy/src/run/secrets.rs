@@ -63,7 +63,7 @@ impl SecretStore<'_> {
                 let state = fleet.records(&cluster).await?;
                 if state.releases.contains(&id) {
                     store.replicate(&id, self.output).await;
-                    self.delete_ancestors(&fleet, &id, &ancestors).await;
+                    delete_ancestors(self.output, &fleet, &id, &ancestors).await;
                 }
             }
             Ok(objects)
@@ -125,7 +125,6 @@ impl SecretStore<'_> {
         Ok(())
     }
 
-    /// Writes the new file, then the record, and then deletes the old file.
     async fn change(
         self,
         discards_lost: bool,
@@ -133,80 +132,89 @@ impl SecretStore<'_> {
     ) -> Result<(), Failure> {
         let agent = Fenced(self.client);
         let cluster = Cluster::through(&agent, Rc::new(System), Project::STORE, self.output);
-        let change = async {
-            let fleet = connect(&cluster, self.ssh).await?;
-            fleet.require(|_| true, Output(&|_, _| ()))?;
-            if fleet.hosts.is_empty() {
-                return Err(Failure::new("all managers are skipped").hint("omit --skip-host"));
-            }
-            let message = "cannot lock the store of secrets and configs";
-            fleet.lock().await.map_err(|cause| Failure { message: message.into(), ..cause })?;
-            let store = ReleaseStore(&fleet);
-            let state = fleet.records(&cluster).await?;
-            require_level(&state)?;
-            let mut manifest = Manifest::default();
-            if let Some(id) = state.releases.last() {
-                match load(store, id).await {
-                    Ok(old) => {
-                        manifest = old;
-                        manifest.ancestors.insert(0, id.digest.clone());
-                        manifest.ancestors.truncate(MAX_ANCESTORS);
-                    }
-                    Err(_) if discards_lost => manifest.number = id.number,
-                    Err(failure) => return Err(failure),
-                }
-            }
-            edit(&mut manifest.objects)?;
-            let ancestors = manifest.ancestors.clone();
-            let cannot = failed("cannot save the secrets and configs".into(), "remove unused ones");
-            let (new, file) = encode_next(manifest).map_err(cannot)?;
-            store.add(&new, &file).await?;
-            store.replicate(&new, self.output).await;
-            let releases = vec![new.clone()];
-            cluster
-                .record_project(&Project {
-                    name: Project::STORE.into(),
-                    releases,
-                    ..Project::default()
-                })
-                .await?;
-            cluster.settle().await?;
-            self.delete_ancestors(&fleet, &new, &ancestors).await;
-            let absent = store.absent_managers();
-            if !absent.is_empty() {
-                self.output.explain(&format!(
-                    "warning: the earlier secrets and configs stay on {}; run `overlayd secret ls` \
-                     once all managers are reachable",
-                    some_of(&absent)
-                ));
-            }
-            Ok(())
-        };
-        with_leases(self.output, Box::pin(change)).await
+        with_leases(self.output, Box::pin(change(&cluster, self.ssh, discards_lost, edit))).await
     }
+}
 
-    /// Deletes the files that `current` replaces. Any other one may have the only copy of a value.
-    async fn delete_ancestors(self, fleet: &Fleet, current: &ReleaseId, ancestors: &[String]) {
-        let unrelated = RefCell::new(BTreeSet::new());
-        let deleted = ReleaseStore(fleet).retain(|name| {
-            let is_complete = name.len() == current.digest.len();
-            let is_kept = is_complete && ancestors.iter().all(|old| old != name);
-            if is_kept && name != current.digest {
-                unrelated.borrow_mut().insert(told(name));
+/// Writes the new file, then the record, and then deletes the old file.
+pub(crate) async fn change(
+    cluster: &Cluster<'_>,
+    ssh: &SshOptions,
+    discards_lost: bool,
+    edit: impl FnOnce(&mut Vec<StoredObject>) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let output = cluster.output;
+    let fleet = connect(cluster, ssh).await?;
+    fleet.require(|_| true, Output(&|_, _| ()))?;
+    if fleet.hosts.is_empty() {
+        return Err(Failure::new("all managers are skipped").hint("omit --skip-host"));
+    }
+    let message = "cannot lock the store of secrets and configs";
+    fleet.lock().await.map_err(|cause| Failure { message: message.into(), ..cause })?;
+    let store = ReleaseStore(&fleet);
+    let state = fleet.records(cluster).await?;
+    require_level(&state)?;
+    let mut manifest = Manifest::default();
+    if let Some(id) = state.releases.last() {
+        match load(store, id).await {
+            Ok(old) => {
+                manifest = old;
+                manifest.ancestors.insert(0, id.digest.clone());
+                manifest.ancestors.truncate(MAX_ANCESTORS);
             }
-            is_kept
-        });
-        if let Err(failure) = deleted.await {
-            self.output.warn(&failure);
+            Err(_) if discards_lost => manifest.number = id.number,
+            Err(failure) => return Err(failure),
         }
-        for name in unrelated.take() {
-            let failure = Failure::new("a manager has secrets or configs that are not in effect")
-                .because_of("a change was interrupted, or undone by a partition or a restore");
-            self.output.warn(&failure.hint(format!(
-                "repeat that change, and delete \
+    }
+    edit(&mut manifest.objects)?;
+    let ancestors = manifest.ancestors.clone();
+    let cannot = failed("cannot save the secrets and configs".into(), "remove unused ones");
+    let (new, file) = encode_next(manifest).map_err(cannot)?;
+    store.add(&new, &file).await?;
+    store.replicate(&new, output).await;
+    let releases = vec![new.clone()];
+    cluster
+        .record_project(&Project { name: Project::STORE.into(), releases, ..Project::default() })
+        .await?;
+    cluster.settle().await?;
+    delete_ancestors(output, &fleet, &new, &ancestors).await;
+    let absent = store.absent_managers();
+    if !absent.is_empty() {
+        output.explain(&format!(
+            "warning: the earlier secrets and configs stay on {}; run `overlayd secret ls` \
+                     once all managers are reachable",
+            some_of(&absent)
+        ));
+    }
+    Ok(())
+}
+
+/// Deletes the files that `current` replaces. Any other one may have the only copy of a value.
+async fn delete_ancestors(
+    output: Output<'_>,
+    fleet: &Fleet,
+    current: &ReleaseId,
+    ancestors: &[String],
+) {
+    let unrelated = RefCell::new(BTreeSet::new());
+    let deleted = ReleaseStore(fleet).retain(|name| {
+        let is_complete = name.len() == current.digest.len();
+        let is_kept = is_complete && ancestors.iter().all(|old| old != name);
+        if is_kept && name != current.digest {
+            unrelated.borrow_mut().insert(told(name));
+        }
+        is_kept
+    });
+    if let Err(failure) = deleted.await {
+        output.warn(&failure);
+    }
+    for name in unrelated.take() {
+        let failure = Failure::new("a manager has secrets or configs that are not in effect")
+            .because_of("a change was interrupted, or undone by a partition or a restore");
+        output.warn(&failure.hint(format!(
+            "repeat that change, and delete \
                  /var/lib/overlayd-shared/state/overlayd/*/.store/releases/{name} on the managers"
-            )));
-        }
+        )));
     }
 }
 

@@ -60,9 +60,15 @@ impl<'a> ReleaseStore<'a> {
     /// The managers that have an intact copy of a release, and the other reachable ones.
     pub(super) async fn holders(self, id: &ReleaseId) -> (Vec<&'a Host>, Vec<&'a Host>) {
         let checks = self.managers().into_iter().map(async |host| {
-            let file =
-                host.read_release(ReleasePart::Summary, &host.project, &id.digest, MAX_BYTES).await;
-            (host, file.is_ok_and(|file| self.check(id, &file).is_ok()))
+            let check = |summary: Vec<u8>| self.check(id, &summary);
+            let read = host.read_release(
+                ReleasePart::Summary,
+                &host.project,
+                &id.digest,
+                MAX_BYTES,
+                check,
+            );
+            (host, read.await.is_ok())
         });
         let (mut holders, mut others) = (Vec::new(), Vec::new());
         for (host, has_copy) in join_all(checks).await {
@@ -130,7 +136,7 @@ impl<'a> ReleaseStore<'a> {
         let mut failure = Failure::new(format!("no reachable manager has release {}", id.number));
         for host in self.managers() {
             let project = other_project.unwrap_or(&host.project);
-            match host.read_release(part, project, &id.digest, MAX_BYTES).await.and_then(&decode) {
+            match host.read_release(part, project, &id.digest, MAX_BYTES, &decode).await {
                 Ok(found) => return Ok(found),
                 Err(error) => failure = failure.because_of(format!("{}: {error}", host.login())),
             }

@@ -283,8 +283,9 @@ impl Agent for World {
     }
 
     async fn docker_daemon(&self, node: &str) -> Answer<DockerDaemon> {
-        let daemon =
-            DockerDaemon { builtin_networks: [node.to_owned()].into(), shared_directory: None };
+        let shared_directory =
+            self.state.borrow().has_shared_directory.then(|| "/overlayd-shared".into());
+        let daemon = DockerDaemon { builtin_networks: [node.to_owned()].into(), shared_directory };
         self.request(format!("read the daemon of {node}"), |_| Ok(daemon)).await
     }
 

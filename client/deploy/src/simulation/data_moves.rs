@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::docker::Docker;
-use super::execution::{fault_points, run_unwatched};
+use super::execution::{fault_points, run_unwatched, succeeds};
 use super::faults::Fault;
 use super::outcome::{Command, Outcome};
 use super::project::File;
@@ -32,12 +32,6 @@ async fn deployed(file: &Rc<File>) -> State {
     let mut state = State::new();
     state.hosts.insert("h3", Docker::default());
     succeeds(&state, Command::Save, file).await.state
-}
-
-async fn succeeds(state: &State, command: Command, file: &Rc<File>) -> Outcome {
-    let outcome = run_unwatched(state, command, file, None).await;
-    assert!(matches!(outcome.result, Some(Ok(()))), "{command:?}: {}", outcome.output);
-    outcome
 }
 
 async fn refuses(state: &State, command: Command, file: &Rc<File>, reason: &str) {

@@ -235,6 +235,10 @@ pub(super) struct Docker {
     /// The container that copies volumes, with those that it mounts.
     pub(super) helper: Option<(String, Vec<String>)>,
     pub(super) has_rsync: bool,
+    /// How often a one-off container has started.
+    pub(super) one_off_runs: u32,
+    /// Whether the Compose file of one exists.
+    pub(super) has_one_off: bool,
     /// The project's unused bridge networks.
     pub(super) bridges: BTreeSet<String>,
     /// Whether the host has the image under its name.

@@ -27,9 +27,12 @@ use crate::run::down::remove_project;
 use crate::run::history::load;
 use crate::run::recording::recorded;
 use crate::run::restart::restart_services;
-use crate::run::retire;
 use crate::run::up::deploy;
-use crate::{MoveOptions, Operation, Output, ResolveImage, RestartOptions, SshOptions, UpOptions};
+use crate::run::{one_off, retire, secrets};
+use crate::{
+    MoveOptions, ObjectKind, OneOffOptions, Operation, Output, ResolveImage, RestartOptions,
+    SshOptions, StoredObject, Target, UpOptions,
+};
 
 /// The longest that a command may take, whatever its fault.
 const TIME_LIMIT: Duration = Duration::from_secs(30 * 60);
@@ -67,6 +70,13 @@ pub(super) async fn run_unwatched(
     let mut steps = Steps::default();
     steps.fault = fault;
     run_with(state, command, file, steps, None).await
+}
+
+/// Runs a command without a fault, and requires its success.
+pub(super) async fn succeeds(state: &State, command: Command, file: &Rc<File>) -> Outcome {
+    let outcome = run_unwatched(state, command, file, None).await;
+    assert!(matches!(outcome.result, Some(Ok(()))), "{command:?}: {}", outcome.output);
+    outcome
 }
 
 /// The faults that can strike a run. The default tier has every kill, and a sample of the others.
@@ -182,6 +192,18 @@ async fn execute(
             to: node.into(),
             ..MoveOptions::default()
         }),
+        Command::RunOneOff(key) => {
+            let target = Target { project: "shop".into(), service: key.into(), node: None, ssh };
+            let code = one_off::run(cluster, &target, &OneOffOptions::default()).await?;
+            return if code == 0 { Ok(()) } else { Err(Failure::new(format!("exit {code}"))) };
+        }
+        Command::CreateSecret(name) => {
+            let add = |objects: &mut Vec<StoredObject>| {
+                objects.push(StoredObject::new(ObjectKind::Secret, name, [].into(), b"value")?);
+                Ok(())
+            };
+            return secrets::change(cluster, &ssh, false, add).await;
+        }
         Command::ClearNode(node) => return retire::clear(cluster, node, &ssh).await,
     };
     recorded(cluster, (&operation).into(), &options, async |options| {

@@ -36,6 +36,10 @@ pub(super) enum Command {
     MoveData(&'static str, &'static str),
     /// The part of `node retire` that follows the drain.
     ClearNode(&'static str),
+    /// `service run` of this service.
+    RunOneOff(&'static str),
+    /// `secret create` with this name. The store takes the place of the project.
+    CreateSecret(&'static str),
 }
 
 impl Command {

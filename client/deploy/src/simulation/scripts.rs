@@ -150,11 +150,21 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
             creation::recreate(name, stale.as_deref(), networks, call, state)
         })],
 
+        RunOneOff { .. } => vec![try_write("RunOneOff", |docker| {
+            if !docker.has_one_off {
+                return Err("No such file".into());
+            }
+            docker.one_off_runs += 1;
+            Ok(())
+        })],
+        StopOneOffs { .. } => vec![write("StopOneOffs", |docker| docker.has_one_off = false)],
+
         SaveLog { id, .. } => {
             vec![write("SaveLog", |docker| docker.has_logs = true).for_container(id)]
         }
         DeleteLogs { .. } => vec![write("DeleteLogs", |docker| docker.has_logs = false)],
 
+        OpenState { .. } => vec![read("OpenState", |_| Ok("shared".into()))],
         LacksPath { path } => vec![read("FindFiles", |docker| {
             let is_missing = docker.copies.is_empty() && !docker.files.contains_key(path);
             Ok(lines(is_missing.then_some("missing")))
@@ -245,6 +255,7 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         | ListContainerImages { .. }
         | AwaitUnlocked { .. } => vec![read("Check", nothing)],
 
+        GuardOneOff { .. } => unreachable!("the transport models the guard"),
         HoldLock { .. } | UnderLock { .. } => unreachable!("the transport models the lock"),
         // The model has no registry, build or laptop, and runs no command that streams or installs.
         Compose { .. }
@@ -262,9 +273,6 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         | Relay { .. }
         | Exec { .. }
         | ServeApi { .. }
-        | OpenState { .. }
-        | GuardOneOff { .. }
-        | RunOneOff { .. }
         | ReadLogs { .. }
         | FollowLogs { .. }
         | ReadSavedLogs { .. }

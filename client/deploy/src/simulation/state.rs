@@ -92,6 +92,8 @@ pub(super) struct State {
     pub(super) worker: Option<&'static str>,
     /// The cluster's protocol level.
     pub(super) level: u16,
+    /// Whether the agents provide a shared directory.
+    pub(super) has_shared_directory: bool,
     /// The node that commands name in `--skip-host`.
     pub(super) skipped: Option<&'static str>,
     /// The nodes whose hosts are down. Their backends are not listed.
@@ -120,6 +122,7 @@ impl State {
             local: "h1",
             worker: None,
             level: 6,
+            has_shared_directory: false,
             skipped: None,
             down: BTreeSet::new(),
             drained: BTreeSet::new(),

@@ -125,6 +125,9 @@ impl Transport for Connection {
                     let limit = Duration::from_secs(*limit_seconds);
                     connection.change(marker, limit, operation, &mut pipes).await
                 }
+                HostOperation::GuardOneOff { directory, .. } => {
+                    connection.guard(directory, &mut pipes).await
+                }
                 _ => connection.run(&operation, &mut pipes).await,
             };
             match result {
@@ -135,6 +138,15 @@ impl Transport for Connection {
         });
         let exit = async { Ok(ExitStatus::from_raw(task.await.expect("the model works") << 8)) };
         Ok(Process::new(Box::new(input), Box::new(output), Box::new(errors), Box::pin(exit)))
+    }
+
+    async fn attach(&self, operation: &HostOperation, _: bool) -> io::Result<ExitStatus> {
+        let code = match self.start(operation).await?.wait().await {
+            Ok(()) => 0,
+            Err(error) if error.kind() == io::ErrorKind::Other => 1,
+            Err(_) => SSH_FAILED,
+        };
+        Ok(ExitStatus::from_raw(code << 8))
     }
 }
 
@@ -198,6 +210,21 @@ impl Connection {
         let result = timeout(limit, self.run(operation, pipes)).await;
         changes.set(changes.get() - 1);
         result.unwrap_or_else(|_| Err("the command was terminated".into()))
+    }
+
+    /// Keeps the files of a one-off container until the input closes.
+    async fn guard(&self, directory: &str, pipes: &mut Pipes) -> Reply {
+        let Machine { world, node, .. } = &*self.machine;
+        self.step("GuardOneOff", true).await?;
+        world.act(|state| state.docker(node).has_one_off = true);
+        if pipes.1.write_all(b"ready\n").await.is_ok() {
+            while !*self.has_dropped.borrow() && pipes.0.read_u8().await.is_ok() {}
+        }
+        world.act(|state| {
+            state.docker(node).has_one_off = false;
+            state.docker(node).copies.remove(directory);
+        });
+        Ok(String::new())
     }
 
     /// Takes the lock, and holds it while its lease is renewed.

@@ -21,6 +21,8 @@ pub(super) enum Event {
     Vacate(&'static str),
     /// `volume move` of this service to this node.
     MoveData(&'static str, &'static str),
+    /// `service run`.
+    RunOneOff(&'static str),
     /// `stack rm`, without a fault and with all hosts up.
     Remove,
     /// The next command is killed at a step whose name has this text, after this many such steps.

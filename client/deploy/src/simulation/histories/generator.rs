@@ -109,7 +109,8 @@ impl Generator {
             58..83 => Event::Scale(self.server(), self.pick(&[0, 1, 1, 1, 2, 2, 2, 3])),
             83..92 => Event::Rebalance,
             92..94 => Event::Remove,
-            100.. => Event::MoveData(self.pick(&["db", "db", "queue"]), self.member()),
+            100..103 => Event::RunOneOff(self.server()),
+            103.. => Event::MoveData(self.pick(&["db", "db", "queue"]), self.member()),
             _ => {
                 let node = self.member();
                 self.repairs.push(Event::Undrain(node));

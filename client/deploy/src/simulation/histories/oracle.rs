@@ -107,6 +107,17 @@ impl Oracle {
         self.check_state(after)
     }
 
+    pub(super) fn judge_one_off(&mut self, after: Observation) -> Verdict {
+        servers::check_restored(&self.before, &after)?;
+        jobs::check_idle(&after)?;
+        require(
+            after.releases == self.before.releases,
+            "`service run` saves no release",
+            &after.releases,
+        )?;
+        self.check_state(after)
+    }
+
     /// `stack rm` leaves only the data.
     fn judge_removal(&mut self, run: &Run<'_>, after: Observation) -> Verdict {
         let is_gone = after.servers.is_empty() && after.releases.is_empty();

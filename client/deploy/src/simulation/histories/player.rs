@@ -47,6 +47,7 @@ pub(super) fn play(events: &[Event]) -> Playback {
     with_paused_clock(async {
         let mut state = State::new();
         state.level = Level::HISTORY.0;
+        state.has_shared_directory = true;
         state.hosts.insert("h3", Docker::default());
         let mut player = Player {
             state,
@@ -79,6 +80,7 @@ impl Player {
             }
             Event::Scale(key, count) => Command::ScaleTo(key, count),
             Event::Rebalance => Command::Rebalance,
+            Event::RunOneOff(key) => return Some(self.run_one_off(event, key).await),
             Event::Remove if self.state.down.is_empty() && self.disturbance.is_none() => {
                 Command::Remove
             }
@@ -136,6 +138,19 @@ impl Player {
         let observation = self.observe(event, &format!("{output}{exit:?}\n")).await;
         let run = Run { event, disturbance, exit, has_saved, output };
         Some(self.oracle.judge_command(&run, observation))
+    }
+
+    /// Whatever happens to the command, it counts as an incident that changes nothing.
+    async fn run_one_off(&mut self, event: &Event, key: &'static str) -> Verdict {
+        let disturbance = self.disturbance.take();
+        let steps = self.disturb(disturbance.as_ref());
+        let outcome =
+            run_with(&self.state, Command::RunOneOff(key), &Stack::new(&[]).file(), steps, None)
+                .await;
+        self.state = outcome.state;
+        self.heal();
+        let observation = self.observe(event, &outcome.output).await;
+        self.oracle.judge_one_off(observation)
     }
 
     fn disturb(&mut self, disturbance: Option<&Event>) -> Steps {

@@ -17,6 +17,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         default("a_command_has_its_services_secrets_and_restrictions", 1, settings),
         default("an_interrupted_command_leaves_nothing", 2, interruptions).full_tier(),
         default("a_failed_migration_leaves_the_old_version", 1, migration).full_tier(),
+        default("a_command_avoids_foreign_writers_and_ends_with_its_stack", 1, neighbours)
+            .full_tier(),
     ]
 }
 
@@ -117,6 +119,30 @@ fn interruptions(lab: &Lab) -> Result<()> {
     eventually_empty("the restore is stopped", RUN, || fleet.engines[1].docker(&["ps", "-aq"]))?;
     restore.stop(Signal::KILL, RUN)?;
     eventually_empty("h1 has no container", RUN, || fleet.engines[0].docker(&["ps", "-aq"]))
+}
+
+fn neighbours(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let host = lab.host(1);
+    let stack = "services: {tool: {<<: *idle, volumes: ['data:/data'], deploy: {replicas: 0}}}\nvolumes: {data: {external: true}}";
+    shell(host, "docker create --name writer -v data:/data image sh")?.ok()?;
+    fleet.stack_deploy(stack, &[])?.ok()?;
+    shell(host, "overlayd service run shop_tool -- sh -c true")?
+        .explains(125, &["writer on h1 may write"])?;
+    let mut tool = host.spawn(&[
+        "service",
+        "run",
+        "--volumes",
+        "shop_tool",
+        "--",
+        "sh",
+        "-c",
+        "sleep 3; echo begun; sleep 3600",
+    ])?;
+    tool.until("its start", RUN, |output| output.find("begun"))?;
+    run(&fleet, 1, "stack rm shop")?;
+    tool.wait(RUN)?.fails(137)?;
+    fleet.has("tool", &[0])
 }
 
 fn migration(lab: &Lab) -> Result<()> {

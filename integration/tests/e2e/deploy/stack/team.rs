@@ -19,6 +19,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             .needs_release(Release::Previous),
         full("stored_secrets_reach_only_their_containers", 3, secrets),
         full("a_former_manager_keeps_no_secrets", 4, former_managers),
+        full("a_later_mount_is_outside_the_first_users_home", 1, later_mount),
         full("a_backup_from_a_laptop_restores_releases_and_secrets", 1, backup),
     ]
 }
@@ -117,6 +118,13 @@ fn older_releases(lab: &Lab) -> Result<()> {
     run(&fleet, 1, "service scale shop_web=1")?;
     host.install(None);
     ensure!(at_home("releases")? == 3);
+    let shared = "$OVERLAYD_DATA_DIR-shared/state/overlayd/h1/shop/releases/*";
+    run(&fleet, 1, "stack history shop")?;
+    shell(
+        host,
+        &format!("truncate -s 9 {shared}; overlayd stack rollback shop --dry-run; rm {shared}"),
+    )?
+    .ok()?;
 
     run(&fleet, 1, "cluster raise-level")?;
     run(&fleet, 1, "stack ps shop")?;
@@ -125,6 +133,24 @@ fn older_releases(lab: &Lab) -> Result<()> {
     fleet.has("web", &[2])?;
     run(&fleet, 1, "stack rm shop")?;
     ensure!(at_home("files")? == 0);
+    Ok(())
+}
+
+fn later_mount(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let host = lab.host(1);
+    let base = host.home().join(".local/state/overlayd/h1/shop/data/project");
+    fleet.write(1, "services: {web: *idle}")?;
+    shell(
+        host,
+        &format!(
+            "mkdir -p {0}; cp compose.yaml {0}; cd {0}; overlayd up; rm compose.yaml",
+            base.display()
+        ),
+    )?
+    .ok()?;
+    fleet.up("services: {web: {<<: *idle, volumes: ['./uploads:/uploads']}}")?.ok()?;
+    ensure!(host.home().join("uploads").is_dir() && !base.join("uploads").exists());
     Ok(())
 }
 

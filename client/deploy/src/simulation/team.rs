@@ -1,0 +1,60 @@
+//! `service run` and `secret create`, with a fault at each step.
+
+use super::execution::{fault_points, run_unwatched, succeeds};
+use super::outcome::Command;
+use super::project::File;
+use super::stacks::database;
+use super::state::State;
+use super::with_paused_clock;
+use crate::release::Release;
+
+fn sharing_state() -> State {
+    let mut state = State::new();
+    state.has_shared_directory = true;
+    state
+}
+
+#[test]
+fn a_one_off_runs_at_most_once_and_leaves_nothing() {
+    with_paused_clock(async {
+        let file = File::new(database("one"));
+        let start = succeeds(&sharing_state(), Command::Save, &file).await.state;
+        let command = Command::RunOneOff("db");
+        for point in fault_points(&succeeds(&start, command, &file).await) {
+            let outcome = run_unwatched(&start, command, &file, Some(point)).await;
+            let host = &outcome.state.hosts["h2"];
+            let least = u32::from(matches!(outcome.result, Some(Ok(()))));
+            assert!(
+                (least..=1).contains(&host.one_off_runs) && !host.has_one_off,
+                "{point:?}: {}",
+                outcome.output
+            );
+            let next = succeeds(&outcome.state, Command::Save, &file).await;
+            assert!(next.output.contains("up to date"), "{}", next.output);
+            assert!(next.state.hosts["h2"].copies.keys().eq(start.hosts["h2"].copies.keys()));
+        }
+    });
+}
+
+#[test]
+fn no_fault_loses_a_stored_secret() {
+    with_paused_clock(async {
+        let file = File::new(database("one"));
+        let start = succeeds(&sharing_state(), Command::CreateSecret("first"), &file).await.state;
+        let command = Command::CreateSecret("second");
+        for point in fault_points(&succeeds(&start, command, &file).await) {
+            let outcome = run_unwatched(&start, command, &file, Some(point)).await;
+            let state = succeeds(&outcome.state, Command::CreateSecret("third"), &file).await.state;
+            let id = &state.records().project.releases[0];
+            for host in state.hosts.values() {
+                let store = Release::decode(id, host.releases[&id.digest].as_bytes()).unwrap();
+                let has = |name| store.manifest.objects.iter().any(|object| object.name == name);
+                let is_acknowledged = matches!(outcome.result, Some(Ok(())));
+                assert!(
+                    has("first") && has("third") && (has("second") || !is_acknowledged),
+                    "{point:?}"
+                );
+            }
+        }
+    });
+}
