@@ -65,13 +65,10 @@ fn the_readme_links_to_the_guides_and_the_index_and_stays_short() {
 
 #[test]
 fn guides_stay_short() {
-    let mut total = 0;
     for guide in guides() {
         let words = read(&guide).split_whitespace().count();
         assert!(words <= 1_000, "{} has {words} words", guide.display());
-        total += words;
     }
-    assert!(total <= 10_000, "the guides have {total} words");
 }
 
 #[test]

@@ -118,7 +118,10 @@ impl fmt::Display for Backup {
             self.projects.iter().partition(|project| project.name == Project::STORE);
         let mut contents = vec![count(self.payload.records.len(), "record")];
         if !stacks.is_empty() {
-            contents.push(count(stacks.iter().map(|stack| stack.releases.len()).sum(), "release"));
+            contents.push(count(
+                stacks.iter().map(|stack| stack.releases.len()).sum::<usize>(),
+                "release",
+            ));
         }
         if !store.is_empty() {
             contents.push("secrets and configs".into());

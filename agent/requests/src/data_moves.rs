@@ -88,13 +88,14 @@ mod tests {
         };
         assert!(update(&state, "shop", &marking("x".repeat(Record::MAX_VALUE))).is_err());
         let moves = marking("shop_data".into());
-        let record = update(&state, "shop", &moves).unwrap().unwrap();
+        let record = update(&state, "shop", &moves).expect("it is valid").expect("it is new");
         assert!(!record.is_empty());
         state.projects.insert("shop".into(), record);
 
         let dialect = api::types::Dialect::Swarm;
         let request = api::types::Project { name: "shop".into(), dialect, releases: Vec::new() };
-        let record = crate::projects::update(&state, &request).unwrap().unwrap();
+        let record =
+            crate::projects::update(&state, &request).expect("it is valid").expect("it is new");
         state.projects.insert("shop".into(), record);
         assert_eq!(describe(&state, "shop"), moves);
     }

@@ -347,12 +347,8 @@ fn placement(samples: &mut Samples) {
     let moved = Project {
         old_data: [(NODE, ["shop_data".into()].into())].into(),
         incomplete_data: [(NODE, ["shop_files".into()].into())].into(),
-        pending_move: Some(crate::PendingMove {
-            from: NODE,
-            to: NODE,
-            services: ["db".into()].into(),
-        }),
-        unclaimed_volumes: vec![crate::UnclaimedVolume { node: NODE, service, target, name }],
+        pending_move: Some(PendingMove { from: NODE, to: NODE, services: ["db".into()].into() }),
+        unclaimed_volumes: vec![UnclaimedVolume { node: NODE, service, target, name }],
         ..project
     };
     samples.body("project-with-moves", &moved);

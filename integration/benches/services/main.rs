@@ -37,6 +37,7 @@ mod start;
 mod stats;
 mod tunnels;
 mod up;
+mod volume_move;
 mod work;
 
 use std::num::NonZeroUsize;
@@ -88,6 +89,8 @@ pub(crate) struct Effort {
     pub(crate) standbys: usize,
     /// MiB of random bytes in the images that are pruned.
     pub(crate) image_mib: &'static [usize],
+    /// The size of the database that moves, in steps of about 13 MB.
+    pub(crate) pgbench_scale: usize,
     /// How long idle agents are observed.
     pub(crate) calm: Duration,
     /// Whether the fast path, `up` and failover are compared with a swarm, which is slow to start.
@@ -115,6 +118,7 @@ const WHOLE: Effort = Effort {
     tunnels: 200,
     standbys: 100,
     image_mib: &[0, 1_000],
+    pgbench_scale: 70,
     calm: Duration::from_secs(30),
     swarm: true,
 };
@@ -140,6 +144,7 @@ const BRIEF: Effort = Effort {
     tunnels: 3,
     standbys: 10,
     image_mib: &[0],
+    pgbench_scale: 1,
     calm: Duration::from_secs(1),
     swarm: false,
 };
@@ -173,6 +178,7 @@ const PARTS: &[(&str, Part)] = &[
     ("failover", failover::recovery),
     ("standbys", failover::idle_cost),
     ("prune", prune::run),
+    ("move", volume_move::run),
 ];
 
 /// The sizes that an environment variable lists, separated by commas, or else `default`.

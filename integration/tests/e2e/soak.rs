@@ -3,7 +3,7 @@
 
 mod cluster;
 mod invariants;
-mod load;
+pub(crate) mod load;
 mod resources;
 mod schedule;
 mod stack;
@@ -49,7 +49,7 @@ fn deploy_and_run(cluster: &mut Cluster<'_>, schedule: Schedule) -> Result<()> {
     log("deploying the stack");
     let mut stack = Stack::create(cluster)?;
     invariants::recovers(cluster, stack.version())?;
-    let load = Load::start(cluster.lab)?;
+    let load = Load::start(cluster.lab, cluster.lab.hosts())?;
     let mut resources = Resources::default();
     let result = run_steps(cluster, &mut stack, &load, &mut resources, schedule);
     println!("\n{load}\n\n{resources}");

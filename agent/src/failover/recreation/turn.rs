@@ -102,14 +102,14 @@ mod tests {
 
     #[test]
     fn a_lock_in_memory_still_excludes_others_once_the_disk_has_space() {
-        let root = tempfile::TempDir::with_prefix("ovt-turn-").unwrap();
+        let root = tempfile::TempDir::with_prefix("ovt-turn-").expect("it works");
         let path = |name: &str| format!("{}/{name}", root.path().display());
         let take = || lock_either(&path("disk/lock"), &path("memory"));
-        let held = take().unwrap();
+        let held = take().expect("it works");
         assert!(take().is_err());
-        fs::create_dir(path("disk")).unwrap();
+        fs::create_dir(path("disk")).expect("it works");
         assert!(take().is_err());
-        held.unlock().unwrap();
+        held.unlock().expect("it works");
         assert!(take().is_ok());
     }
 }

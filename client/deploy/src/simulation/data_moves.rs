@@ -113,7 +113,8 @@ fn the_original_restarts_only_if_no_container_has_started_on_the_copy() {
         let file = File::new(with(database("one"), "x-overlayd", json!({"nodes": ["h2", "h3"]})));
         let start = deployed(&file).await;
         let steps = succeeds(&start, MOVE, &file).await.steps;
-        let number = steps.iter().position(|(name, _)| name.starts_with("h3: Start ")).unwrap();
+        let number =
+            steps.iter().position(|(name, _)| name.starts_with("h3: Start ")).expect("such a step");
 
         let refused = run_unwatched(&start, MOVE, &file, Some((number, Fault::Error))).await;
         assert_eq!(serving(&refused), ["h2"], "{}", refused.output);
@@ -164,7 +165,8 @@ fn a_rerun_goes_forward_while_the_old_node_is_down() {
         let file = File::new(group("one"));
         let start = deployed(&file).await;
         let steps = succeeds(&start, MOVE, &file).await.steps;
-        let commit = steps.iter().position(|(name, _)| name.contains("commit a move")).unwrap();
+        let commit =
+            steps.iter().position(|(name, _)| name.contains("commit a move")).expect("such a step");
         let mut state =
             run_unwatched(&start, MOVE, &file, Some((commit, Fault::Death))).await.state;
         state.down.insert("h2");

@@ -114,7 +114,12 @@ fn every_record_of_a_failed_switch_lists_standbys() {
             for outcome in outcomes {
                 assert_eq!(outcome.violations, BTreeSet::new(), "{}", outcome.output);
                 for records in outcome.state.records_since(&start) {
-                    assert_ne!(records.failover("web").unwrap().standbys, [], "{}", outcome.output);
+                    assert_ne!(
+                        records.failover("web").expect("web fails over").standbys,
+                        [],
+                        "{}",
+                        outcome.output
+                    );
                 }
             }
         }

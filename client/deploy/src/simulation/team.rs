@@ -47,7 +47,8 @@ fn no_fault_loses_a_stored_secret() {
             let state = succeeds(&outcome.state, Command::CreateSecret("third"), &file).await.state;
             let id = &state.records().project.releases[0];
             for host in state.hosts.values() {
-                let store = Release::decode(id, host.releases[&id.digest].as_bytes()).unwrap();
+                let store = Release::decode(id, host.releases[&id.digest].as_bytes())
+                    .expect("it is intact");
                 let has = |name| store.manifest.objects.iter().any(|object| object.name == name);
                 let is_acknowledged = matches!(outcome.result, Some(Ok(())));
                 assert!(

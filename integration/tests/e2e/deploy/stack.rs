@@ -2,6 +2,7 @@
 
 mod access;
 mod data;
+mod database_guide;
 mod dead_host;
 mod files;
 mod from_swarm;
@@ -55,6 +56,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     let modules: &[fn() -> Vec<Scenario>] = &[
         access::scenarios,
         data::scenarios,
+        database_guide::scenarios,
         dead_host::scenarios,
         from_swarm::scenarios,
         hints::scenarios,

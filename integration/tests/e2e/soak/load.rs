@@ -7,12 +7,12 @@ use std::time::Duration;
 use std::{fmt, thread};
 
 use anyhow::{Result, ensure};
-use integration::{HttpClient, Lab, Namespace, eventually};
+use integration::{Host, HttpClient, Lab, Namespace, eventually};
 
 use super::time_of_day;
 
 /// One client for each host. They stop when this is dropped.
-pub(super) struct Load(Arc<Mutex<Ledger>>);
+pub(crate) struct Load(Arc<Mutex<Ledger>>);
 
 #[derive(Default)]
 struct Ledger {
@@ -30,9 +30,9 @@ struct Ledger {
 }
 
 impl Load {
-    pub(super) fn start(lab: &Lab) -> Result<Self> {
+    pub(crate) fn start(lab: &Lab, hosts: &[Host]) -> Result<Self> {
         let load = Self(Arc::default());
-        for host in lab.hosts() {
+        for host in hosts {
             let address = host.address().parse()?;
             let fabric = lab.fabric().clone();
             let ledger = Arc::downgrade(&load.0);
@@ -46,13 +46,13 @@ impl Load {
         Ok(load)
     }
 
-    pub(super) fn allow_failures(&self) {
+    pub(crate) fn allow_failures(&self) {
         let mut ledger = self.ledger();
         ledger.fault_start = Some(ledger.last_row);
     }
 
     /// Requires all new requests to succeed. Returns how many have failed during the fault.
-    pub(super) fn forbid_failures(&self) -> usize {
+    pub(crate) fn forbid_failures(&self) -> usize {
         let mut ledger = self.ledger();
         let Some(start) = ledger.fault_start.take() else { return 0 };
         ledger.fault_end = ledger.last_row;
@@ -61,12 +61,12 @@ impl Load {
             .count()
     }
 
-    pub(super) fn acknowledged(&self) -> BTreeSet<u64> {
+    pub(crate) fn acknowledged(&self) -> BTreeSet<u64> {
         self.ledger().acknowledged.clone()
     }
 
     /// Waits for the open requests and several new ones. Fails if any has failed outside a fault.
-    pub(super) fn has_lost_nothing(&self) -> Result<()> {
+    pub(crate) fn has_lost_nothing(&self) -> Result<()> {
         let awaited = self.ledger().last_row + NEW_REQUESTS;
         let ended = eventually("the requests continue", TIMEOUT * 2, || {
             let ledger = self.ledger();
@@ -123,7 +123,7 @@ impl fmt::Display for Load {
 }
 
 /// Requests a page of the web service through Traefik, on a new connection.
-pub(super) fn get(from: &Namespace, to: IpAddr, path: &str) -> Result<String> {
+pub(crate) fn get(from: &Namespace, to: IpAddr, path: &str) -> Result<String> {
     HttpClient::connect(from, SocketAddr::new(to, 80), TIMEOUT)?.get("shop.example", path)
 }
 
