@@ -82,6 +82,7 @@ impl Backup {
         let refused = || Failure::new(format!("cannot write {}", path.display()));
         let bytes = encode(&self.payload, &self.projects)
             .map_err(|error| refused().because(&error).hint(TOO_LARGE_HINT))?;
+        Self::verify(&bytes).map_err(|error| refused().because(&error))?;
         let unwritable = |error: io::Error| {
             refused().because(&error).hint("name a file in a writable directory with free space")
         };

@@ -10,7 +10,7 @@ use gossip::{Body as _, ClusterState, Kind, NodeId, Project, Record};
 
 use crate::deployments::node_resolver;
 
-/// The moves of `project`, without the entries about removed nodes.
+/// The moves of `project`, without the copies on removed nodes.
 pub(crate) fn describe(state: &ClusterState, project: &str) -> DataMoves {
     let record = state.projects.get(project).cloned().unwrap_or_default();
     let node_name = |id: NodeId| state.nodes.contains_key(&id).then(|| state.node_name(id));
@@ -25,7 +25,7 @@ pub(crate) fn describe(state: &ClusterState, project: &str) -> DataMoves {
         old: by_name(record.old_data),
         incomplete: by_name(record.incomplete_data),
         pending: record.pending_move.and_then(|gossip::PendingMove { from, to, services }| {
-            Some(PendingMove { from: node_name(from)?, to: node_name(to)?, services })
+            Some(PendingMove { from: state.node_name(from), to: node_name(to)?, services })
         }),
         unclaimed: unclaimed.collect(),
     }

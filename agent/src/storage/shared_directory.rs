@@ -3,6 +3,7 @@
 //! It belongs to the group of Docker's socket, whose members can read every file of the host anyway.
 //! It is beside the data directory, which only root may enter.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
 use std::os::unix::fs::{
@@ -72,13 +73,13 @@ pub(crate) fn restore(directory: &Path, node: &str, project: &SavedProject) -> i
     for (digest, release) in &project.releases {
         write(create("releases")?.join(digest), release)?;
     }
-    // A file that is still there is newer.
-    let keys = create("jobs")?.join("keys");
-    if project.job_keys.is_empty() || keys.exists() {
-        Ok(())
-    } else {
-        write(keys, project.job_keys.as_bytes())
+    if project.job_keys.is_empty() {
+        return Ok(());
     }
+    let path = create("jobs")?.join("keys");
+    let existing = fs::read_to_string(&path).unwrap_or_default();
+    let keys = BTreeSet::from_iter(existing.lines().chain(project.job_keys.lines()));
+    write(path, String::from_iter(keys.iter().map(|key| format!("{key}\n"))).as_bytes())
 }
 
 /// Gives `depth` levels below `directory` to `group`, except for the projects' data.

@@ -22,6 +22,7 @@ use std::ffi::OsString;
 
 use clap::CommandFactory;
 
+pub use cluster::node::hand_over_before_purge;
 pub use cluster::recovery;
 pub use command_line::Cli;
 pub use commands::Command;

@@ -72,8 +72,8 @@ impl Selection {
         let urls: Result<Vec<SshUrl>, _> =
             host.to_string_lossy().split(',').map(|url| url.trim().parse()).collect();
         let mut urls = urls.map_err(|reason| format!("invalid value for {source}: {reason}\n"))?;
-        // These work while no manager responds.
-        if is_founding || path == ["stack", "config"] {
+        // The first two work while no manager responds. The backup of one must not replace that of another.
+        if is_founding || path == ["stack", "config"] || path == ["backup"] {
             urls.truncate(1);
         }
         let config = raw_value(matches, "ssh_config").map(OsStr::to_owned);

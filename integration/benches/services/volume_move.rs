@@ -95,6 +95,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         outage / copy_seconds,
         times.len()
     );
+    ensure!(lost == 0 && engines[1].docker(&["ps", "-q"])?.is_empty(), "the move has failed");
     Ok(())
 }
 

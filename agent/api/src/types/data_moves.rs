@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 /// The state that moves of a project's data have left. It outlives the project, as its volumes do.
-/// Entries about removed nodes are omitted.
+/// The copies on removed nodes are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataMoves {
     /// The volumes and host paths whose data has moved away, by node. No deployment mounts them.
@@ -25,7 +25,7 @@ pub struct DataMoves {
 /// A move of services together with their data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingMove {
-    /// The node that they leave.
+    /// The node that they leave. It may have been removed.
     pub from: String,
     /// The node that has their data now.
     pub to: String,

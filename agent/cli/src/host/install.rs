@@ -113,6 +113,9 @@ pub(crate) async fn uninstall(
             .into());
     }
     pre_remove::warn(client, io).await?;
+    if args.purge {
+        client::hand_over_before_purge(client, io).await;
+    }
     if has_systemd() {
         for unit in [DRAIN_UNIT, AGENT_UNIT, KEEPER_UNIT] {
             // Ignore errors, because systemctl fails for a unit that does not exist. If a running

@@ -300,6 +300,14 @@ async fn retire_node(
     Ok(0)
 }
 
+/// Deletes this manager's releases and secrets before a purge, if another one has a verified copy.
+pub async fn hand_over_before_purge(client: &Client, io: &mut Io<'_>) {
+    let nodes = client.nodes().await.unwrap_or_default();
+    let manager = nodes.iter().find(|node| node.this && node.is_manager());
+    // The purge itself says what stays.
+    let _ = hand_over(client, manager, deploy::SshOptions::default(), async { Ok(()) }, io).await;
+}
+
 /// The change that follows reports an unknown node or an unreachable agent itself.
 async fn member(client: &Client, name: &str) -> Option<Node> {
     find(&client.nodes().await.ok()?, name).ok().cloned()

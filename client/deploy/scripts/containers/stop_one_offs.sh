@@ -5,5 +5,5 @@
 ids=$(docker ps -q -f "label=com.docker.compose.project=$project" \
     -f label=com.docker.compose.oneoff=True -f label=io.overlayd.version) || exit
 for id in $ids; do
-    docker stop "$id" || [ -z "$(state "$id")" ] || exit
+    docker stop -t 10 "$id" || [ -z "$(state "$id")" ] || exit
 done

@@ -42,6 +42,8 @@ pub async fn serve_api(
 
 /// Makes `local` a socket for the manager's `socket`. It is deleted when the session ends.
 pub(super) async fn forward(master: &Master, socket: &str, local: PathBuf) -> io::Result<()> {
+    // A forced command could wait on the input of the relay.
+    launch_on(master, &HostOperation::Probe).await?.0.wait().await?;
     let serve = HostOperation::ServeApi { socket: socket.to_owned() };
     let (mut child, mut output) = launch_on(master, &serve).await?;
     let input = child.stdin.take().expect("the input is piped");

@@ -269,7 +269,8 @@ operations! {
     SendVolumes { with_rsync: bool } => "sending the volumes", [sh!("volumes/send")];
 
     /// Replaces the contents of the volumes.
-    ReceiveVolumes { with_rsync: bool } => "receiving the volumes", [sh!("volumes/receive")];
+    ReceiveVolumes { with_rsync: bool, is_final: bool }
+        => "receiving the volumes", [sh!("volumes/receive")];
 
     /// Flushes the volumes to the disk, and prints their digest.
     FingerprintVolumes => "verifying the data", [sh!("volumes/fingerprint")];

@@ -58,7 +58,7 @@ pub(crate) async fn node_shell(
             let (via, (flags, destination)) = (Via::Shared(manager.clone()), Default::default());
             let route = Route { connector: connector.clone(), flags, destination, via };
             let hint = "run this command again when the manager is reachable";
-            let cannot = failed(format!("cannot connect to {name} with SSH"), hint);
+            let cannot = failed(cannot_connect(name), hint);
             route.open(name).await.map_err(cannot)?
         }
     }))
@@ -87,7 +87,7 @@ pub(super) async fn dial(
         Some(destination) => vec![named_destination(destination)],
         None => default_destinations(node.labels.get(SSH_LABEL), &advertised, ssh),
     };
-    let mut failure = Failure::new(format!("cannot connect to {name} with SSH"));
+    let mut failure = Failure::new(cannot_connect(name));
     let option = format!("--ssh-host {name}=DESTINATION");
     let Some((_, first)) = destinations.first() else {
         return Err(failure.because_of("it advertises no address").hint(format!("add {option}")));
@@ -110,6 +110,11 @@ pub(super) async fn dial(
         "check that `ssh {arguments}` logs in without asking about a host key or a password, also \
          for a jump host; for another user or address, add --ssh-user USER or {option}"
     )))
+}
+
+/// The message of a node that accepts no login.
+pub(crate) fn cannot_connect(node: &str) -> String {
+    format!("cannot connect to {node} with SSH")
 }
 
 /// The flags and the destination for a value of `--ssh-host`. `ssh` itself takes no `HOST:PORT`.

@@ -14,7 +14,7 @@ use super::greeting::{self, skip_to};
 use super::master::{Askpass, Master};
 use super::operation::HostOperation;
 use super::script::Script;
-use super::shell::{Dialer, Process, Transport};
+use super::shell::{Dialer, Process, Transport, Writer};
 
 /// The line that precedes a script's output. A login shell may print other lines before it.
 const START: &str = "overlayd-script-start";
@@ -59,7 +59,7 @@ impl Launcher for Arc<Master> {
 #[async_trait(?Send)]
 impl<T: Launcher> Transport for T {
     async fn start(&self, operation: &HostOperation) -> io::Result<Process<'static>> {
-        start(self.command(&announced_words(operation), false)).await
+        start(self.command(&announced_words(operation), false), input_for(operation)).await
     }
 
     async fn attach(&self, operation: &HostOperation, is_terminal: bool) -> io::Result<ExitStatus> {
@@ -91,10 +91,27 @@ async fn copy_output(mut command: Command, to: &mut impl Write) -> io::Result<Ex
     child.wait().await
 }
 
-async fn start(command: Command) -> io::Result<Process<'static>> {
-    let (mut child, output) = launch(command).await?;
+/// The first scripts of a login get no input, so that a forced command which reads it ends at once.
+fn input_for(operation: &HostOperation) -> Stdio {
+    match operation {
+        HostOperation::AsRoot { operation } => input_for(operation),
+        HostOperation::Probe
+        | HostOperation::Preflight
+        | HostOperation::FindCompose { .. }
+        | HostOperation::DiagnoseAgent { .. }
+        | HostOperation::InspectMachine => Stdio::null(),
+        _ => Stdio::piped(),
+    }
+}
+
+async fn start(command: Command, input: Stdio) -> io::Result<Process<'static>> {
+    let (mut child, output) = launch(command, input).await?;
+    let input: Writer = match child.stdin.take() {
+        Some(pipe) => Box::new(pipe),
+        None => Box::new(tokio::io::sink()),
+    };
     Ok(Process::new(
-        Box::new(child.stdin.take().expect("the input is piped")),
+        input,
         Box::new(output),
         Box::new(child.stderr.take().expect("the errors are piped")),
         Box::pin(async move { child.wait().await }),
@@ -106,14 +123,18 @@ pub(super) async fn launch_on(
     master: &Master,
     operation: &HostOperation,
 ) -> io::Result<(Child, BufReader<ChildStdout>)> {
-    launch(master.session(&remote_command(&announced_words(operation)), false)).await
+    launch(
+        master.session(&remote_command(&announced_words(operation)), false),
+        input_for(operation),
+    )
+    .await
 }
 
 /// Runs a command, and skips its output up to [`START`].
-async fn launch(mut command: Command) -> io::Result<(Child, BufReader<ChildStdout>)> {
+async fn launch(mut command: Command, input: Stdio) -> io::Result<(Child, BufReader<ChildStdout>)> {
     // In its own process group, a script is not interrupted halfway by Ctrl-C.
     command.process_group(0);
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn()?;
     let mut output = BufReader::new(child.stdout.take().expect("the output is piped"));
     match skip_to(START, &mut output).await? {
@@ -165,7 +186,7 @@ mod tests {
         let line = remote_command(&announced_words(&print));
         let mut login = Command::new("sh");
         login.arg("-c").arg(format!("printf 'hello\nthere'; {line}"));
-        let output = start(login).await?.finish(tokio::io::empty()).await?;
+        let output = start(login, Stdio::piped()).await?.finish(tokio::io::empty()).await?;
         assert_eq!(output, arguments.join("|") + "|");
         Ok(())
     }

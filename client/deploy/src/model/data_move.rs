@@ -79,7 +79,12 @@ impl DataMove {
             true => format!("{name}: copy from {from} to {to}, in place of the old copy there"),
             false => format!("{name}: copy from {from} to {to}"),
         });
-        let adoptions = self.adopted.iter().map(|name| format!("{name}: adopt the copy on {to}"));
+        let adoptions = self.adopted.iter().map(|name| match self.before.is_stale(to, name) {
+            true => format!(
+                "{name}: adopt the copy on {to}, although it is marked as old or incomplete"
+            ),
+            false => format!("{name}: adopt the copy on {to}"),
+        });
         stops.chain(copies).chain(adoptions).collect()
     }
 }

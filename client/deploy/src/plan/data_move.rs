@@ -14,21 +14,14 @@ use super::replica_slots::runs;
 use super::stale_data::{avoid, possible_slots, source};
 use super::{data, eligibility, seniority, slots};
 use crate::model::{Container, DataMove, Kind, MoveOptions, Project, Scope, Source, World};
+use crate::render::mount_label::MountLabel;
 
 /// The services that move together.
 pub(crate) struct MovingGroup {
     /// The node with their data, unless that is lost.
     from: Option<String>,
     /// Their keys, each after those that it depends on.
-    keys: Vec<String>,
-}
-
-impl MovingGroup {
-    /// The services to start on the new node. A job does not run again.
-    pub(crate) fn scope(&self, project: &Project) -> Scope {
-        let started = self.keys.iter().filter(|key| project.services[*key].kind != Kind::Job);
-        Scope { services: started.cloned().collect(), is_exact: true, ..Scope::default() }
-    }
+    pub(crate) keys: Vec<String>,
 }
 
 /// Finds the services that have the subject of a move, and those that must stay beside them.
@@ -150,11 +143,15 @@ pub(crate) fn plan(
     let to = &options.to;
     let from = group.from.as_ref().unwrap_or(to);
     if let Some(node) = [from, to].into_iter().find(|node| world.is_down(node)) {
+        let alternative = match group.from.as_ref() == Some(node) {
+            true => format!("give up its data with `overlayd node rm {node}`"),
+            false => "choose another node".into(),
+        };
         return Err(Failure::new(format!(
             "cannot move {}, because {node} is down",
             options.subject
         ))
-        .hint(format!("bring it back, or give up its data with `overlayd node rm {node}`")));
+        .hint(format!("bring it back, or {alternative}")));
     }
     if group.from.as_ref() == Some(to) {
         return Ok(None);
@@ -202,15 +199,19 @@ fn check_target(of: &Observed<'_>, to: &str) -> Result<(), Failure> {
             .because_of("that node is drained")
             .hint(format!("run `overlayd node drain {to} --undo`")));
     }
+    if of.recorded(to) > 0 || of.containers.iter().any(|own| own.node == to) {
+        let hint = match service.deploy.global {
+            true => {
+                "first deploy this global service without the mount, or constrain it to its node"
+            }
+            false => "choose another node",
+        };
+        return Err(failure.because_of("it has a replica there").hint(hint));
+    }
     if data::known_nodes(of).contains(to) {
         return Err(failure
-            .because_of("it has other data there")
-            .hint("choose another node, or delete that copy"));
-    }
-    if let Some(container) = of.containers.iter().find(|own| own.node == to) {
-        return Err(failure
-            .because_of(format!("its container {} is there", container.name))
-            .hint("choose another node"));
+            .because_of("it has an idle copy of its data there")
+            .hint("choose another node; `overlayd volume ls` shows the copies"));
     }
     Ok(())
 }
@@ -228,9 +229,12 @@ fn add_named(
             let Some((original, copy)) = names else { continue };
             let is_path = !matches!(mount.source, Source::Volume(_));
             let has_original = from != to && (is_path || of.has_volume(&from, &original));
-            if options.adopts
-                && (is_path || of.has_volume(&to, &copy) || planned.before.is_old(&to, &copy))
-            {
+            // A stale volume is copied again, if that is possible.
+            let is_copyable = has_original && original == copy && !has_driver(of, &copy);
+            let exists = is_path
+                || of.has_volume(&to, &copy)
+                || planned.before.is_stale(&to, &copy) && !is_copyable;
+            if options.adopts && exists {
                 planned.adopted.insert(copy);
             } else if has_original && (is_path || original != copy) {
                 return Err(Failure::new(format!("cannot copy the {mount} of {}", of.key))
@@ -247,6 +251,15 @@ fn add_named(
         }
     }
     Ok(())
+}
+
+fn has_driver(of: &Observed<'_>, name: &str) -> bool {
+    let definitions = of.service.volumes.as_object().into_iter().flat_map(|all| all.values());
+    let mut own = definitions.filter(|volume| volume["name"] == name);
+    own.any(|volume| {
+        volume["driver"].as_str().is_some_and(|driver| driver != "local")
+            || volume["driver_opts"].is_object()
+    })
 }
 
 fn add_copy(planned: &mut DataMove, of: &Observed<'_>, name: String) -> Result<(), Failure> {
@@ -276,6 +289,11 @@ fn add_containers(planned: &mut DataMove, of: &Observed<'_>) -> Result<(), Failu
     }
     let mut anonymous =
         BTreeSet::from_iter(here.iter().flat_map(|own| data::anonymous(service, own)));
+    // A job is not sealed, so only its containers know the volumes of its image.
+    for job in here.iter().filter(|_| service.version.is_empty()) {
+        let targets = MountLabel::for_container(job).anonymous;
+        anonymous.extend(job.volumes.iter().filter(|(target, _)| targets.contains(*target)));
+    }
     anonymous.extend(of.world.unclaimed(key, &from).map(|volume| (&volume.target, &volume.name)));
     anonymous
         .retain(|(target, name)| !service.deploy.is_portable(target) && of.has_volume(&from, name));
@@ -305,7 +323,9 @@ fn check_adoption(planned: &DataMove, options: &MoveOptions) -> Result<(), Failu
         Failure::new(format!("cannot adopt a copy of {subject} on {to}")).hint(ADOPT_HINT);
     match planned.containers.iter().find(|container| runs(container)) {
         _ if !adopts => Ok(()),
-        _ if planned.adopted.is_empty() => Err(failure.because_of("there is no complete one")),
+        _ if planned.adopted.is_empty() => Err(failure
+            .because_of("there is none, or it is marked as old or incomplete")
+            .hint("omit --adopt, so that the current data is copied")),
         Some(Container { name, node, .. }) => Err(failure.because_of(format!(
             "{name} still runs on {node}, so the copy may lack its latest writes"
         ))),
@@ -336,9 +356,16 @@ fn apply(planned: &DataMove, world: &mut World) {
 /// Changes the records of a pending move's services to its new node. A repetition changes nothing.
 pub(crate) fn follow_pending(world: &mut World) {
     let Some(PendingMove { from, to, services }) = &world.moves.pending else { return };
-    let (Some(old), Some(new)) = (world.nodes.get(from), world.nodes.get(to)) else { return };
+    let Some(new) = world.nodes.get(to) else { return };
     for record in world.deployments.values_mut().filter(|record| services.contains(&record.service))
     {
+        let Some(old) = world.nodes.get(from) else {
+            // The old node was removed before its records were rewritten.
+            if record.lost_data.remove(from) {
+                record.data.insert(to.clone(), String::new());
+            }
+            continue;
+        };
         if let Some(count) = record.nodes.remove(from) {
             record.nodes.entry(to.clone()).or_insert(count);
         }
@@ -358,4 +385,6 @@ pub(crate) fn follow_pending(world: &mut World) {
 }
 
 /// The remedy for data that a move does not copy.
-pub(crate) const ADOPT_HINT: &str = "stop the containers with `docker stop`, copy the data yourself, and run this command with --adopt";
+pub(crate) const ADOPT_HINT: &str = "if all hosts see the same storage, list the mount under \
+    `x-overlayd.shared` instead; otherwise stop the containers with `docker stop`, copy the data \
+    yourself, and run this command with --adopt";

@@ -75,8 +75,8 @@ pub(super) fn check<'a>(of: &Observed<'a>, all: &[&Observed<'a>]) -> Result<(), 
     Err(Failure::new(format!("{key} has only an old copy of its data"))
         .because_of(format!("{name} was moved away from {node}, and no node has the newer copy"))
         .hint(format!(
-            "restore a backup into {name} on another node; or return to the old data with \
-             `overlayd volume move {}_{key} --to {node} --adopt`; or delete it to start empty",
+            "restore a backup on a node, or accept the old data on {node}, and run `overlayd volume \
+             move {}_{key} --to NODE --adopt`; or delete the old copy to start empty",
             of.service.project
         )))
 }

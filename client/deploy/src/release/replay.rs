@@ -146,7 +146,8 @@ impl Replay {
             Operation::Rollback(_) => return Scope { prune: true, ..scope },
             Operation::Rebalance => scope.rebalance = true,
             Operation::Vacate(node) => scope.vacate = Some(node.clone()),
-            Operation::Scale(_) | Operation::SetImage { .. } | Operation::MoveData(_) => {}
+            Operation::MoveData(_) => scope.is_exact = true,
+            Operation::Scale(_) | Operation::SetImage { .. } => {}
         }
         // A move must not run a migration again. A sidecar is replaced with its owner.
         let is_included = |service: &Service, keys: &BTreeSet<String>| {
@@ -158,7 +159,7 @@ impl Replay {
         }) {
             scope.services.insert(next.key.clone());
         }
-        if scope.services.is_empty() {
+        if scope.services.is_empty() && !scope.is_exact {
             project.services.clear();
         }
         scope

@@ -113,7 +113,7 @@ impl<'a> Mover<'a> {
             run.cluster.record_moves(&planned.while_copying()).await?;
             run.cluster.settle().await?;
             copier.create_volumes().await?;
-            copier.copy_ahead().await;
+            copier.copy_ahead().await?;
         }
         stage.set(Stage::Stopped);
         self.unlist_originals().await?;
@@ -132,6 +132,8 @@ impl<'a> Mover<'a> {
             run.cluster.record(&run.prepared.world.deployments[name]).await?;
         }
         // The decision must outlast this manager before the copy gets its first write.
+        all([&planned.route.from, &planned.route.to].map(|node| run.cluster.confirm_records(node)))
+            .await?;
         run.cluster.settle().await
     }
 
@@ -160,9 +162,10 @@ impl<'a> Mover<'a> {
         }
         run.cluster.record_moves(&DataMoves { pending: None, ..planned.committed() }).await?;
         for name in &planned.originals {
-            run.output.answer(&format!(
-                "{name} is on {to}. The old copy stays on {from} until you delete it."
-            ));
+            run.output.answer(&match planned.copied.contains(name) {
+                true => format!("{name} is on {to}. The old copy stays on {from} until you delete it."),
+                false => format!("{name} on {from} is marked as old. Do not delete it if {to} uses the same storage."),
+            });
         }
         stopped
     }
@@ -210,7 +213,7 @@ impl<'a> Mover<'a> {
         let result = self.restore_originals().await;
         let mut cleaned = self.copier.stop().await;
         if result.is_ok() && self.stage.get() >= Stage::Copying {
-            cleaned = cleaned.and(self.copier.remove_volumes().await);
+            cleaned = cleaned.and(self.delete_copy().await);
         }
         if let Err(failure) = cleaned {
             self.run.output.warn(&failure);
@@ -227,6 +230,13 @@ impl<'a> Mover<'a> {
                     .because_of(format!("in the rollback: {left}"))
             }
         }
+    }
+
+    async fn delete_copy(&self) -> Result<(), Failure> {
+        self.copier.remove_volumes().await?;
+        let mut moves = self.planned.before.clone();
+        self.planned.copied.iter().for_each(|name| moves.unmark(&self.planned.route.to, name));
+        self.run.cluster.record_moves(&moves).await
     }
 
     async fn restore_originals(&self) -> Result<(), Failure> {

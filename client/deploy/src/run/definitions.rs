@@ -7,7 +7,7 @@ mod networks;
 mod sizes;
 mod switchover;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
@@ -68,6 +68,8 @@ pub(super) struct Definitions<'a> {
     supports_standby: OnceCell<bool>,
     /// Whether a request may have changed something. The answer to a repeated one does not tell.
     has_written: Cell<bool>,
+    /// The service whose deployment record was in the last request.
+    pub(super) last_recorded: RefCell<Option<String>>,
     moves: InterruptedMoves,
     switchover: Switchover,
 }
@@ -101,6 +103,7 @@ impl<'a> Definitions<'a> {
             is_rolling_back,
             supports_standby,
             has_written: Cell::new(false),
+            last_recorded: RefCell::default(),
             moves,
             switchover: Switchover::default(),
         }
@@ -275,6 +278,8 @@ impl<'a> Definitions<'a> {
             dry_run: false,
         };
         self.has_written.set(true);
+        self.last_recorded
+            .replace(request.deployment.as_ref().map(|record| record.service.clone()));
         let codes = if request.prune { STILL_IN_USE } else { &[] };
         let answer = self.cluster.retry_on(codes, || self.cluster.agent.apply(&request)).await?;
         // The plan has shown the warnings of an update.

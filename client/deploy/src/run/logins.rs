@@ -10,7 +10,7 @@ use super::cluster::Cluster;
 use super::daemons::{self, Verdict};
 use crate::concurrent::join_all;
 use crate::host::link::Connector;
-use crate::host::route::without_alias;
+use crate::host::route::{cannot_connect, without_alias};
 use crate::host::{Host, SshOptions};
 
 #[derive(Default)]
@@ -32,7 +32,13 @@ impl Logins {
     ) -> Self {
         let mut logins = Self::default();
         logins.add(cluster, connector, nodes, ssh).await;
-        let failed = nodes.iter().filter(|node| logins.unusable.contains_key(&node.name));
+        // A node without a login has had its advertised addresses tried already.
+        let failed = nodes.iter().filter(|node| {
+            logins
+                .unusable
+                .get(&node.name)
+                .is_some_and(|failure| failure.message != cannot_connect(&node.name))
+        });
         let rerouted = Vec::from_iter(failed.filter_map(|node| without_alias(node, ssh)));
         logins.add(cluster, connector, &Vec::from_iter(&rerouted), ssh).await;
         logins

@@ -24,6 +24,7 @@ use crate::plan::one_off::{OneOffPlan, plan};
 use crate::project;
 use crate::release::{Manifest, Operation, Replay};
 use crate::render::{Site, compose_file};
+use crate::templates::swarm::{Task, instance};
 
 /// The options of [`run_one_off`].
 #[derive(Clone, Debug, Default)]
@@ -124,7 +125,7 @@ async fn prepare(
     let host = fleet.host(&node.name)?;
     host.check_mounts(&service).await?;
     if !options.with_volumes {
-        check_other_stacks(host, &service).await?;
+        check_other_stacks(host, &instance(&service, Task::planned(node, slot))).await?;
     }
     images.upload(cluster, fleet, &project, &Plan::default()).await?;
     images.deliver(&service, fleet, host, output).await?;
@@ -151,13 +152,13 @@ async fn prepare(
     Ok(one_off)
 }
 
-/// Refuses a volume that a container of another project may write to.
+/// Refuses to write to a volume that a container of another project may write to.
 async fn check_other_stacks(host: &Host, service: &Service) -> Result<(), Failure> {
     if service.mounts.is_empty() {
         return Ok(());
     }
     let volumes = host.volumes().await?;
-    for mount in &service.mounts {
+    for mount in service.local_mounts().filter(|mount| mount.writable) {
         let volume = mount.source.name().and_then(|name| volumes.get(name));
         let mut users = volume.into_iter().flat_map(|volume| &volume.users);
         if let Some(user) = users.find(|user| user.project != host.project) {

@@ -47,6 +47,8 @@ pub(super) struct Prepared {
     pub(super) plan: Plan,
     /// The move that must precede the plan. `world` is the state after it.
     pub(super) data_move: Option<DataMove>,
+    /// Whether an earlier move may have left its helper containers.
+    pub(super) may_have_helpers: bool,
     /// The project's definitions before the run.
     pub(super) saved: Vec<ServiceRequest>,
     /// The names of the services before the run, in lower case.
@@ -110,6 +112,8 @@ impl Prepared {
             let skipped = replay.skipped(&project, &world);
             project.notices.extend(skipped);
         }
+        let follows_unfinished_move =
+            world.moves.pending.is_some() || !world.moves.incomplete.is_empty();
         // A rollout cannot record that a deleted copy is no longer old, so it avoids that one too.
         if !local_only {
             Box::pin(move_marks::update(cluster, &fleet, &mut world, !options.dry_run)).await?;
@@ -117,13 +121,13 @@ impl Prepared {
         let move_options = input.replay.as_ref().and_then(Replay::data_move);
         let group =
             move_options.map(|options| data_move::group(&project, &world, options)).transpose()?;
-        let scope = match (&input.replay, &group) {
-            (_, Some(group)) => group.scope(&project),
-            (Some(replay), None) => replay.scope(&mut project, &world),
-            (None, None) => {
-                Scope { services, local_only, prune: input.request.prune, ..Scope::default() }
-            }
+        let mut scope = match &input.replay {
+            Some(replay) => replay.scope(&mut project, &world),
+            None => Scope { services, local_only, prune: input.request.prune, ..Scope::default() },
         };
+        if let Some(group) = &group {
+            scope.services.retain(|key| group.keys.contains(key));
+        }
 
         let keys = plan::selected(&project, &world, &scope)?;
         if let Some(checkout) = checkout {
@@ -207,6 +211,7 @@ impl Prepared {
             world,
             scope,
             plan,
+            may_have_helpers: data_move.is_none() && (follows_unfinished_move || group.is_some()),
             data_move,
             saves: !local_only && (options.save || !record.releases.is_empty()),
             existing: service_names(&state),
@@ -245,6 +250,7 @@ impl Prepared {
             config,
             history: None,
             data_move: None,
+            may_have_helpers: false,
             existing: BTreeSet::new(),
             directory: PathBuf::new(),
             copies: Copies::default(),

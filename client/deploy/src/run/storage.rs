@@ -90,7 +90,7 @@ mod tests {
                 {"Type": "bind", "Source": format!("{copy}/0"), "Destination": "/key"},
             ],
         });
-        let found = mounts(&view(&container)).by_target;
+        let found = mounts(&inspection::view(&container)).by_target;
         assert_eq!(found["/anonymous"].origin, Origin::Anonymous(Some(random)));
         assert_eq!(found["/key"].origin, Origin::Copy(copy.into()));
         assert_eq!(found["/tmp"], Mounted::TMPFS);

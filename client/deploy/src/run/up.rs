@@ -109,15 +109,10 @@ async fn plan_and_execute(
     let definitions = (!scope.local_only).then(|| Definitions::new(cluster, &input.request, saved));
     let run = Run::new(cluster, &prepared, definitions, uploads, options.timeout);
     let result = Box::pin(execute(&run, journal)).await;
-    // An interrupted move has left its helpers.
-    if prepared.data_move.is_none()
-        && input.replay.as_ref().is_some_and(|replay| replay.data_move().is_some())
+    if prepared.may_have_helpers
+        && let Err(failure) = all(fleet.hosts.iter().map(stop_helpers)).await
     {
-        all(fleet.hosts.iter().map(stop_helpers))
-            .await
-            .err()
-            .iter()
-            .for_each(|failure| output.warn(failure));
+        output.warn(&failure);
     }
     let (name, has_changed) = (&project.name, has_changed(&run));
     if has_changed {

@@ -119,6 +119,7 @@ fn the_original_restarts_only_if_no_container_has_started_on_the_copy() {
         let refused = run_unwatched(&start, MOVE, &file, Some((number, Fault::Error))).await;
         assert_eq!(serving(&refused), ["h2"], "{}", refused.output);
         assert_eq!(refused.state.records().deployments, start.records().deployments);
+        assert_eq!(refused.state.records().moves, start.records().moves);
         assert!(refused.state.hosts["h3"].volumes.is_empty());
 
         let started = run_unwatched(&start, MOVE, &file, Some((number, Fault::LostReply))).await;
@@ -160,7 +161,7 @@ fn no_later_command_serves_the_old_copy() {
 }
 
 #[test]
-fn a_rerun_goes_forward_while_the_old_node_is_down() {
+fn a_rerun_goes_forward_while_the_old_node_is_down_or_removed() {
     with_paused_clock(async {
         let file = File::new(group("one"));
         let start = deployed(&file).await;
@@ -169,6 +170,12 @@ fn a_rerun_goes_forward_while_the_old_node_is_down() {
             steps.iter().position(|(name, _)| name.contains("commit a move")).expect("such a step");
         let mut state =
             run_unwatched(&start, MOVE, &file, Some((commit, Fault::Death))).await.state;
+        let mut without = state.clone();
+        super::histories::hosts::remove(&mut without, "h2");
+        let rerun = succeeds(&without, MOVE, &file).await;
+        assert!(!rerun.output.contains("warning"), "{}", rerun.output);
+        assert!(rerun.state.hosts["h3"].volumes.iter().eq(&start.hosts["h2"].volumes));
+
         state.down.insert("h2");
         let mut rerun = succeeds(&state, MOVE, &file).await;
         assert_eq!(serving(&rerun), ["h3"]);

@@ -7,7 +7,7 @@
 
 mod event;
 mod generator;
-mod hosts;
+pub(super) mod hosts;
 mod observation;
 mod oracle;
 mod player;

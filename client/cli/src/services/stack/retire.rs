@@ -85,20 +85,34 @@ async fn check_no_data(
             }));
         }
     }
+    let mut volumes = volume::read(client, &options.ssh.clone().unwrap_or_default(), io).await?;
+    volumes.retain(|volume| volume.node == node);
+    for VolumeStatus { stack, name, .. } in
+        volumes.iter().filter(|volume| volume.state == VolumeState::Unused)
+    {
+        io.explain(&format!(
+            "warning: {node} has the unused volume {name} of {stack}, which may be the only copy\n"
+        ))?;
+    }
     if holders.is_empty() {
         return Ok(());
     }
-    let mut volumes = volume::read(client, &options.ssh.clone().unwrap_or_default(), io).await?;
-    volumes.retain(|volume| volume.node == node && volume.state == VolumeState::InUse);
-    for command in
-        BTreeSet::from_iter(holders.iter().map(|record| move_command(record, node, &volumes)))
-    {
-        io.answer(&command)?;
-    }
-    let failure = Failure::new(format!("{node} has data, so nothing was changed")).hint(
-        "move it with the commands above; --abandon-data leaves behind the data of global services, \
-         and data that no replica uses",
+    let mut failure = Failure::new(format!("{node} has data, so nothing was changed")).hint(
+        "move the data first; --abandon-data leaves behind the data of global services, and data that \
+         no replica uses",
     );
+    let mut commands = BTreeSet::new();
+    for record @ Deployment { project, service, nodes, .. } in holders {
+        let state = client.project(project).await?;
+        let is_defined = state.services.iter().any(|own| own.name.eq_ignore_ascii_case(service));
+        if nodes.contains_key(node) || is_defined && record.data.len() == 1 {
+            commands.insert(move_command(record, node, &volumes));
+        } else {
+            failure = failure
+                .because_of(format!("{project}_{service} has left data that no replica uses"));
+        }
+    }
+    io.answer(&String::from_iter(commands))?;
     Err(failure.into())
 }
 

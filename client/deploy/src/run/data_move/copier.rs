@@ -42,6 +42,13 @@ pub(super) struct Copier<'a> {
     has_stray_writer: Cell<bool>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    /// The services still run.
+    Ahead,
+    Final,
+}
+
 /// The output of [`HostOperation::MeasureVolumes`].
 #[derive(Clone, Copy, Default, Deserialize)]
 struct Measurement {
@@ -75,11 +82,15 @@ impl<'a> Copier<'a> {
 
     /// Starts the helpers, and fails unless the data fits.
     pub(super) async fn check_space(&self) -> Result<(), Failure> {
+        let mut replaced = self.planned.copied.clone();
+        replaced.retain(|name| self.planned.before.is_stale(&self.target.name, name));
+        self.check_space_replacing(&replaced).await
+    }
+
+    async fn check_space_replacing(&self, replaced: &BTreeSet<String>) -> Result<(), Failure> {
         let Self { source, target, planned, .. } = self;
-        let mut replaced = planned.copied.clone();
-        replaced.retain(|name| planned.before.is_stale(&target.name, name));
         let (size, room) =
-            tokio::join!(self.measure(source, &planned.copied), self.measure(target, &replaced));
+            tokio::join!(self.measure(source, &planned.copied), self.measure(target, replaced));
         let (size, room) = (size?, room?);
         let needed_kib = size.used_kib.saturating_add(RESERVE_KIB);
         let available_kib = room.free_kib.saturating_add(room.used_kib);
@@ -122,22 +133,25 @@ impl<'a> Copier<'a> {
     }
 
     /// Copies most of the data while the services still run.
-    pub(super) async fn copy_ahead(&self) {
+    pub(super) async fn copy_ahead(&self) -> Result<(), Failure> {
         // The second pass gets what was written during the first.
         for _ in 0..2 {
             if self.uses_rsync.get()
-                && let Err(failure) = self.transfer("copying ahead").await
+                && let Err(failure) = self.transfer(Pass::Ahead).await
             {
+                // The services must not stop for a copy that would fail too.
+                self.check_space_replacing(&self.planned.copied).await?;
                 self.fall_back_to_tar(&failure);
             }
         }
+        Ok(())
     }
 
     /// Copies the data of stopped services, and returns the digest that both sides have.
     pub(super) async fn copy_and_verify(&self) -> Result<String, Failure> {
         loop {
             let attempt = async {
-                self.transfer("copying").await?;
+                self.transfer(Pass::Final).await?;
                 self.verify().await
             };
             match attempt.await {
@@ -185,8 +199,10 @@ impl<'a> Copier<'a> {
         Ok(copy)
     }
 
-    async fn transfer(&self, verb: &str) -> Result<(), Failure> {
+    async fn transfer(&self, pass: Pass) -> Result<(), Failure> {
         let Self { source, target, output, .. } = self;
+        let is_final = pass == Pass::Final;
+        let verb = if is_final { "copying" } else { "copying ahead" };
         let action = format!("{verb} from {} to {}", source.name, target.name);
         let total_mib = self.size.get().used_kib >> 10;
         let attempt = async || {
@@ -196,7 +212,7 @@ impl<'a> Copier<'a> {
             let with_rsync = self.uses_rsync.get();
             let receiver = target
                 .shell
-                .spawn(&self.in_helper(HostOperation::ReceiveVolumes { with_rsync }))
+                .spawn(&self.in_helper(HostOperation::ReceiveVolumes { with_rsync, is_final }))
                 .await?;
             let sender = source
                 .shell
@@ -204,8 +220,10 @@ impl<'a> Copier<'a> {
                 .await?;
             let progress = Progress::new("reading the files", self.time_limit());
             let advance = |bytes: u64| {
-                progress
-                    .advance(format!("{} of {total_mib} MiB sent", bytes >> 20), self.time_limit());
+                progress.advance(
+                    format!("{} MiB sent, for {total_mib} MiB of data", bytes >> 20),
+                    self.time_limit(),
+                );
             };
             progress
                 .watch(&action, &|line| output.explain(line), sender.connect(receiver, advance))

@@ -60,8 +60,12 @@ impl Update<'_> {
 
     /// Lists the old standbys again, unless a switch back will do that.
     pub(in crate::run) async fn announce_rollback(&self) -> Result<(), Failure> {
-        // Whichever record is live has the standbys of the live definition.
-        if self.unconfirmed_listing.borrow().is_some() {
+        // After a failed switch, the live record suits the live definition, until another request
+        // sends the old definition again.
+        let last = self.run.definitions.as_ref().and_then(|all| all.last_recorded.borrow().clone());
+        if self.unconfirmed_listing.borrow().is_some()
+            && last.as_ref() == Some(&self.plan.after.service)
+        {
             return Ok(());
         }
         if !self.has_switched_standbys() && self.listing.borrow().is_some() {

@@ -119,14 +119,14 @@ fn boot(state: &mut State, node: &str) {
 }
 
 /// The agent's responses omit a removed node, except as one whose data is lost.
-fn remove(state: &mut State, node: &str) {
+pub(in crate::simulation) fn remove(state: &mut State, node: &str) {
     state.hosts.remove(node);
     state.down.remove(node);
     state.drained.remove(node);
     state.write(|records| {
         records.moves.old.remove(node);
         records.moves.incomplete.remove(node);
-        records.moves.pending.take_if(|pending| pending.from == node || pending.to == node);
+        records.moves.pending.take_if(|pending| pending.to == node);
         records.pins.retain(|_, pinned| pinned != node);
         for record in records.deployments.values_mut() {
             if record.data.remove(node).is_some() {

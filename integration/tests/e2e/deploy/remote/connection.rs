@@ -82,7 +82,9 @@ fn errors(lab: &Lab) -> Result<()> {
     fails(&["the agent is not running on", "systemctl start overlayd"])?;
     h1.start_agent(&[])?;
 
-    server.configure("DisableForwarding yes\nForceCommand echo Log in as ubuntu.; exit 142")?;
+    server.configure(
+        "DisableForwarding yes\nForceCommand echo Log in as ubuntu.; read -r line; exit 142",
+    )?;
     let logins = server.logins();
     fails(&["did not run the command: Log in as ubuntu.", "another user"])?;
     super::make_release(lab, &laptop)?;

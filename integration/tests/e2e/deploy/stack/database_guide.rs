@@ -119,6 +119,7 @@ fn follow(lab: &Lab) -> Result<()> {
     shell(manager, &format!("{} cat ???.dump >last", dump_command(manager)?))?.ok()?;
     fs::copy(manager.home().join("last"), laptop.home().join("Mon.dump"))?;
     page("/write/0")?;
+    fleet.exec(4, "db", "psql -c 'CREATE TABLE later (id bigint REFERENCES orders)'")?;
     operator(restore)?;
     let restored = rows()?;
     ensure!(restored.is_superset(&acknowledged) && !restored.contains(&0));

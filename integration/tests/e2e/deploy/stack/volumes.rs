@@ -146,7 +146,7 @@ fn attributes(fleet: &Fleet<'_>) -> Result<()> {
 
 fn failures(lab: &Lab) -> Result<()> {
     let [h1, h2] = [1, 2].map(|number| lab.host(number));
-    shell(h1, "truncate -s 128M disk; mkfs.ext4 -q disk; mkdir -p docker/data/volumes; mount -o loop disk docker/data/volumes")?.ok()?;
+    shell(h1, "truncate -s 512M disk; mkfs.ext4 -q disk; mkdir -p docker/data; mount -o loop disk docker/data")?.ok()?;
     let fleet = Fleet::start(lab)?;
     deploy(&fleet, STACK)?;
     let to_h1 = || shell(h1, "overlayd volume move shop_data --to h1");
@@ -157,7 +157,7 @@ fn failures(lab: &Lab) -> Result<()> {
     fs::write(&hook, "")?;
     fleet.intercept_docker(1, &format!(". {}", hook.display()))?;
 
-    in_volume(h2, "head -c 100M /dev/zero >rows")?;
+    in_volume(h2, "fallocate -l 512M rows")?;
     to_h1()?.explains(1, &["too little space"])?;
     in_volume(h2, "echo 0 >rows")?;
     shell(h2, "docker create --name other -v shop_data:/data image sh")?.ok()?;
@@ -213,7 +213,7 @@ fn adoption(lab: &Lab) -> Result<()> {
     );
     overlayd("node retire h2 --abandon-data")?
         .explains(1, &["nothing was changed", "db: stays on h2"])?;
-    fleet.has("web", &[1, 1])?;
+    fleet.has("web", &[2, 2])?;
     overlayd("volume move shop_data --to h1")?.explains(1, &["host path", "--adopt"])?;
     shell(h1, "docker volume create shop_data")?.ok()?;
     in_volume(h1, "echo mine >rows")?;
@@ -224,11 +224,15 @@ fn adoption(lab: &Lab) -> Result<()> {
     adopt()?.explains(1, &["h1 has no", "files-h1"])?;
     fs::create_dir(format!("{files}h1"))?;
     adopt()?.ok()?;
+    shell(h1, "docker stop $(docker ps -qf name=db)")?.ok()?;
+    let back = overlayd("volume move shop_db --to h2 --adopt --dry-run")?.ok()?;
+    ensure!(back.contains("shop_data: copy from h1 to h2"), "{back}");
+    adopt()?.ok()?;
     serves_on(&fleet, 1)?;
     fleet.stack_deploy(&stack, &[])?.ok()?;
 
     overlayd("node retire h2 --dry-run")?.ok()?;
-    fleet.has("web", &[1, 1])?;
+    fleet.has("web", &[2, 2])?;
     overlayd("node retire h2")?.explains(0, &["h2: deleted the saved releases"])?;
     fleet.has("web", &[2, 0])?;
     ensure!(fleet.engines[1].docker(&["ps", "-aq"])?.is_empty());
