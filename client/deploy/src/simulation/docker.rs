@@ -13,13 +13,15 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::copies::CopiedFiles;
-use super::volume_copies::Contents;
 
 /// How long a working server takes to listen and to pass its health check, and a job to finish.
 const START_TIME: Duration = Duration::from_millis(600);
 /// A crashing container runs for the first part of each period, and then waits for its restart.
 const CRASH_TIME: Duration = Duration::from_millis(150);
 const CRASH_PERIOD: Duration = Duration::from_millis(700);
+
+/// The writes in each volume.
+pub(super) type Contents = BTreeMap<String, BTreeSet<String>>;
 
 /// What a container does once it is started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

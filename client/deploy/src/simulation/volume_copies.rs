@@ -1,15 +1,10 @@
 //! The model of the operations of `volume move`. A volume's contents are the set of its writes.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use serde_json::json;
 
 use super::call::{Action, lines, read, receive, try_write};
-use super::docker::Docker;
+use super::docker::{Contents, Docker};
 use crate::host::operation::HostOperation;
-
-/// The writes in each volume.
-pub(super) type Contents = BTreeMap<String, BTreeSet<String>>;
 
 pub(super) fn list(docker: &Docker) -> String {
     let volumes =
