@@ -194,7 +194,7 @@ impl Host {
             let what = || self.shell.describe(operation);
             let Err(error) = Box::pin(with_progress(what, run)).await else { return Ok(()) };
             let is_interrupted = error.to_string().ends_with(lock::NOT_HELD)
-                || self.shell.link.recover(&error, generation).await?;
+                || Box::pin(self.shell.link.recover(&error, generation)).await?;
             if !is_interrupted || attempts.next().is_none() {
                 return Err(error);
             }

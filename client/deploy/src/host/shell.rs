@@ -146,7 +146,9 @@ impl Shell {
                 Ok(value) => return Ok(value),
                 Err(error) => error,
             };
-            if !self.link.recover(&error, generation).await? || attempts.next().is_none() {
+            // Unboxed, the large future of a reconnection would be a part of every caller's.
+            if !Box::pin(self.link.recover(&error, generation)).await? || attempts.next().is_none()
+            {
                 return Err(error);
             }
         }

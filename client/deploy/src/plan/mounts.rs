@@ -177,8 +177,10 @@ fn check_settings(service: &Service, node: &str, storage: &Storage, report: &mut
             ("`driver_opts`", texts(&defined.driver_opts) != volume.options),
             (
                 "`labels`",
+                // No file states the stack's own label, and a volume that the user has made lacks it.
                 texts(&defined.labels)
                     .iter()
+                    .filter(|(key, _)| *key != "com.docker.stack.namespace")
                     .any(|(key, value)| volume.labels.get(key) != Some(value)),
             ),
         ];

@@ -180,7 +180,7 @@ impl<'a> Copier<'a> {
     }
 
     fn fall_back_to_tar(&self, failure: &Failure) {
-        self.output.notice(&format!("tar takes over from rsync: {failure}"));
+        self.output.warn(&Failure::new("tar takes over from rsync").because_of(failure));
         self.uses_rsync.set(false);
     }
 

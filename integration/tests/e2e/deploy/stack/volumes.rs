@@ -238,7 +238,10 @@ fn adoption(lab: &Lab) -> Result<()> {
     ensure!(fleet.engines[1].docker(&["ps", "-aq"])?.is_empty());
     ensure!(run(&fleet, 1, "node ls -q")?.lines().count() == 1);
     let again = fleet.stack_deploy(&stack, &[])?;
-    ensure!(again.stdout.contains("up to date") && !again.stderr.contains("warning"), "{again}");
+    ensure!(
+        again.stdout.contains("monitor: unchanged") && !again.stderr.contains("warning"),
+        "{again}"
+    );
     ensure!([in_volume(h1, "cat rows")?, in_volume(h2, "cat rows")?] == ["mine\n", "run\n"]);
     run(&fleet, 1, "stack rm shop").map(drop)
 }

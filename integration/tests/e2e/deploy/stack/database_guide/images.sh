@@ -21,7 +21,7 @@ exec postgres -c 'listen_addresses=*' -c shared_buffers=16MB
 END
 cat >migrate <<'END'
 #!/bin/sh -e
-until pg_isready -h db; do sleep 1; done
+until pg_isready -h db -U postgres; do sleep 1; done
 psql -h db -U postgres -c 'CREATE TABLE IF NOT EXISTS orders (id bigint PRIMARY KEY, done bool)'
 [ "$(cat /version)" != broken ] || psql -h db -U postgres -c 'SELECT pg_sleep(5); DROP TABLE absent'
 END
