@@ -199,7 +199,9 @@ fn check_target(of: &Observed<'_>, to: &str) -> Result<(), Failure> {
             .because_of("that node is drained")
             .hint(format!("run `overlayd node drain {to} --undo`")));
     }
-    if of.recorded(to) > 0 || of.containers.iter().any(|own| own.node == to) {
+    // A completed job stays placed on a node that its data has left.
+    let is_placed = service.kind == Kind::Server && of.recorded(to) > 0;
+    if is_placed || of.containers.iter().any(|own| own.node == to) {
         let hint = match service.deploy.global {
             true => {
                 "first deploy this global service without the mount, or constrain it to its node"
@@ -254,11 +256,10 @@ fn add_named(
 }
 
 fn has_driver(of: &Observed<'_>, name: &str) -> bool {
-    let definitions = of.service.volumes.as_object().into_iter().flat_map(|all| all.values());
-    let mut own = definitions.filter(|volume| volume["name"] == name);
-    own.any(|volume| {
-        volume["driver"].as_str().is_some_and(|driver| driver != "local")
-            || volume["driver_opts"].is_object()
+    of.service.volume_definitions().into_values().any(|volume| {
+        let is_plain =
+            volume.driver.is_none_or(|driver| driver == "local") && volume.driver_opts.is_empty();
+        volume.name == Some(name) && !is_plain
     })
 }
 

@@ -187,6 +187,26 @@ fn a_rerun_goes_forward_while_the_old_node_is_down_or_removed() {
 }
 
 #[test]
+fn a_completed_job_moves_there_and_back_without_running() {
+    with_paused_clock(async {
+        let mut file = group("one");
+        let job = json!({"restart": "no", "healthcheck": {"disable": true}, "volumes": file["services"]["dump"]["volumes"]});
+        file["services"]["dump"] = service("job", job);
+        file["services"]["db"]["depends_on"] =
+            json!({"dump": {"condition": "service_completed_successfully"}});
+        let file = File::new(file);
+        let mut state = deployed(&file).await;
+        for node in ["h3", "h2"] {
+            let moved = succeeds(&state, Command::MoveData("db", node), &file).await;
+            let again = succeeds(&moved.state, Command::Save, &file).await;
+            assert_eq!(serving(&again), [node]);
+            assert_eq!(again.state.containers().count(), 1, "{}", again.output);
+            state = again.state;
+        }
+    });
+}
+
+#[test]
 fn retiring_a_node_removes_its_global_replica_after_any_fault() {
     with_paused_clock(async {
         let clear = Command::ClearNode("h2");
