@@ -92,10 +92,10 @@ services:
     fleet.has("b", &[0, 1])?;
     fleet.engines[0].docker(&["rm", "-f", "ovt-other1", "ovt-other2"])?;
 
-    // No host is left for a standby, so the default turns itself off.
+    // No host is left for a standby, but failover stays on during the maintenance.
     fleet.overlayd(1, &["node", "drain", "h2"])?.ok()?;
     let plan = fleet.stack_deploy(STACK, &[])?.ok()?;
-    ensure!(plan.contains("a: turn failover off") && !plan.contains("stops first"), "{plan}");
+    ensure!(!plan.contains("a: turn failover off") && !plan.contains("stops first"), "{plan}");
     ["a", "b"].iter().try_for_each(|service| fleet.has(service, &[1, 0]))?;
 
     fleet.overlayd(1, &["node", "drain", "h2", "--undo"])?.ok()?;
