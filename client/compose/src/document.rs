@@ -123,6 +123,11 @@ impl Document {
         self.service(service).set("profiles", Tree::List(vec![Tree::Quoted("disabled".into())]));
     }
 
+    /// Removes a service, but not the references to it.
+    pub fn remove_service(&mut self, service: &str) {
+        self.0.map_mut("services").0.retain(|(key, _)| key != service);
+    }
+
     /// Replaces or adds the entry `key` of a top-level section, if `other` has it.
     pub fn copy_entry(&mut self, other: &Self, section: &str, key: &str) {
         if let Some(entry) = other.0.map(section).and_then(|entries| entries.get(key)) {

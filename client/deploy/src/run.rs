@@ -35,6 +35,7 @@ pub(crate) mod prepare;
 pub(crate) mod prune;
 mod readiness;
 pub(crate) mod recording;
+pub(crate) mod removal;
 mod replica;
 pub(crate) mod restart;
 pub(crate) mod retire;

@@ -34,6 +34,7 @@ mod releases;
 mod restarts;
 mod scripts;
 mod sequences;
+mod service_commands;
 mod stacks;
 mod state;
 mod team;

@@ -43,6 +43,29 @@ pub(crate) fn complete(
     }
 }
 
+/// The release without the services whose keys in lower case are `names`.
+pub(crate) fn without_services(
+    old: &Manifest,
+    names: &BTreeSet<String>,
+    project: &str,
+) -> Manifest {
+    let mut new = old.clone();
+    let mut disabled = old.document.clone();
+    for key in old.document.keys("services").filter(|key| names.contains(&key.to_lowercase())) {
+        disabled.disable(key);
+        new.document.remove_service(key);
+        new.services.remove(key);
+        if let Some(services) = new.config["services"].as_object_mut() {
+            services.remove(key);
+        }
+    }
+    // A document is invalid if it is empty, or refers to a service that it lacks.
+    if new.stack(project).is_err() {
+        new.document = disabled;
+    }
+    new
+}
+
 /// Adds the networks, volumes, secrets and configs that the `kept` services use and `new` lacks.
 fn add_resources(new: &mut Manifest, old: &Manifest, kept: &BTreeSet<String>) {
     for section in Document::RESOURCES {

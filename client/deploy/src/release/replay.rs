@@ -26,7 +26,11 @@ pub enum Operation {
         service: String,
         /// The image's name.
         image: String,
+        /// The number of its replicas, if that changes too.
+        replicas: Option<u32>,
     },
+    /// Deploy this service as it is saved.
+    Redeploy(String),
     /// Even out the stateless replicas.
     Rebalance,
     /// Move the stateless replicas off this drained node.
@@ -40,7 +44,7 @@ impl From<&Operation> for RunOperation {
         match operation {
             Operation::Rollback(_) => Self::Rollback,
             Operation::Scale(_) => Self::Scale,
-            Operation::SetImage { .. } => Self::Update,
+            Operation::SetImage { .. } | Operation::Redeploy(_) => Self::Update,
             Operation::Rebalance | Operation::Vacate(_) | Operation::MoveData(_) => Self::Move,
         }
     }
@@ -56,7 +60,11 @@ impl fmt::Display for Operation {
                 write!(formatter, "scale")?;
                 counts.iter().try_for_each(|(key, count)| write!(formatter, " {key}={count}"))
             }
-            Self::SetImage { service, image } => write!(formatter, "update {service} to {image}"),
+            Self::SetImage { service, image, replicas } => {
+                write!(formatter, "update {service} to {image}")?;
+                replicas.map_or(Ok(()), |count| write!(formatter, ", scale {service}={count}"))
+            }
+            Self::Redeploy(service) => write!(formatter, "update {service}"),
             Self::Rebalance => write!(formatter, "rebalance"),
             Self::Vacate(node) => write!(formatter, "move off {node}"),
             Self::MoveData(options) => {
@@ -98,22 +106,29 @@ impl Replay {
                     .hint("deploy the service from its files first")
             })
         };
+        let mut scale = |key: &String, count: u32| {
+            if deploy[key].global {
+                return Err(Failure::new(format!("cannot scale {key}"))
+                    .because_of("it is global, so it has one container on each host")
+                    .hint("change `deploy.mode` in the file, and deploy it"));
+            }
+            if deploy[key].replicas != count {
+                manifest.document.set_replicas(key, count);
+            }
+            Ok(())
+        };
         match &operation {
             Operation::Scale(counts) => {
                 for (name, count) in counts {
-                    let key = find(name)?;
-                    if deploy[key].global {
-                        return Err(Failure::new(format!("cannot scale {key}"))
-                            .because_of("it is global, so it has one container on each host")
-                            .hint("change `deploy.mode` in the file, and deploy it"));
-                    }
-                    if deploy[key].replicas != *count {
-                        manifest.document.set_replicas(key, *count);
-                    }
+                    scale(find(name)?, *count)?;
                 }
             }
-            Operation::SetImage { service, image } => {
+            Operation::Redeploy(service) => _ = find(service)?,
+            Operation::SetImage { service, image, replicas } => {
                 let key = find(service)?;
+                if let Some(count) = replicas {
+                    scale(key, *count)?;
+                }
                 if manifest.config["services"][key]["image"] != *image {
                     manifest.document.set_image(key, image);
                 }
@@ -147,7 +162,7 @@ impl Replay {
             Operation::Rebalance => scope.rebalance = true,
             Operation::Vacate(node) => scope.vacate = Some(node.clone()),
             Operation::MoveData(_) => scope.is_exact = true,
-            Operation::Scale(_) | Operation::SetImage { .. } => {}
+            Operation::Scale(_) | Operation::SetImage { .. } | Operation::Redeploy(_) => {}
         }
         // A move must not run a migration again. A sidecar is replaced with its owner.
         let is_included = |service: &Service, keys: &BTreeSet<String>| {

@@ -179,7 +179,8 @@ fn edits_select_sidecars_and_moves_skip_jobs() {
         "migrate": {"image": "web", "deploy": {"mode": "replicated-job"}},
     }});
     let saved = release("/srv/shop", file, &[]);
-    let update = Operation::SetImage { service: "web".into(), image: "web:2".into() };
+    let update =
+        Operation::SetImage { service: "web".into(), image: "web:2".into(), replicas: None };
     let (update, project) = replay(&saved, update).expect("valid");
     assert_eq!(
         update.scope(&mut project.clone(), &Default::default()).services,
@@ -221,7 +222,7 @@ fn service_that_would_get_another_volume_is_refused() {
     };
     let (old, mut new) = (release("/srv", file("old"), &[]), release("/srv", file("new"), &["db"]));
     complete(&mut new.manifest, Some(&old.manifest), &keys(&["db"]), "shop");
-    let update = Operation::SetImage { service: "db".into(), image: "db:2".into() };
+    let update = Operation::SetImage { service: "db".into(), image: "db:2".into(), replicas: None };
     for operation in [Operation::Rebalance, update] {
         let error = replay(&new, operation).err().expect("refused");
         assert!(error.contains("does not reproduce service db"), "{error}");

@@ -166,7 +166,7 @@ async fn report_kept_releases(fleet: &Fleet, cluster: &Cluster<'_>, current: &Re
 
 /// The record that expects no container on any node, so that their removal is not reported as an
 /// outage and starts no standby. It still names the nodes, in case the run is interrupted.
-fn stopping(deployment: &Deployment) -> Deployment {
+pub(super) fn stopping(deployment: &Deployment) -> Deployment {
     let nodes = deployment.nodes.keys().map(|node| (node.clone(), 0)).collect();
     // A running standby keeps its traffic until its dependents have stopped.
     let emptied = |old| Failover { standbys: Vec::new(), updating: true, ..old };

@@ -71,6 +71,8 @@ pub struct UpOptions {
     pub save: bool,
     /// Whether to take over a project that was deployed in the other dialect.
     pub switch_dialect: bool,
+    /// Whether the selected services, which must be jobs, run again although they are unchanged.
+    pub rerun: bool,
     /// Whether to omit the progress of single containers.
     pub quiet: bool,
     /// The entry that [`record_run`](crate::record_run) has begun.

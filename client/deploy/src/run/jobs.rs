@@ -209,6 +209,20 @@ impl JobSurvey<'_> {
     }
 }
 
+/// Lets the jobs in `keys` count as changed, so that new containers replace theirs.
+pub(super) fn forget_runs(keys: &BTreeSet<String>, world: &mut World) {
+    // `JobSurvey` has read only the selected services.
+    for wanted in world.jobs.values_mut().flat_map(|history| &mut history.wanted) {
+        wanted.tasks.clear();
+    }
+    let inventories = world.nodes.values_mut().flat_map(|node| &mut node.inventory);
+    for container in inventories.flat_map(|inventory| &mut inventory.containers) {
+        if keys.contains(&container.service) {
+            container.version = Some("outdated".into());
+        }
+    }
+}
+
 /// Whether an exit with 0 is recorded as completion. A service whose namespaces or volumes another
 /// one uses is left out, because that one needs its container.
 fn may_complete(service: &Service, project: &Project) -> bool {

@@ -179,7 +179,9 @@ async fn load(
     let state = fleet.records(cluster).await?;
     let release = ReleaseStore(fleet).release(current(cluster.project, &state)?).await?;
     let operation = match options.image.clone() {
-        Some(image) => Operation::SetImage { service: target.service.clone(), image },
+        Some(image) => {
+            Operation::SetImage { service: target.service.clone(), image, replicas: None }
+        }
         None => Operation::Scale(BTreeMap::new()),
     };
     Replay::new(cluster.project, release, operation, state)

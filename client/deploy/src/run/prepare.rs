@@ -18,7 +18,7 @@ use super::copies::Copies;
 use super::fleet::Fleet;
 use super::images::{Images, unresolved};
 use super::input::{Input, ResolveImage, Sources, UpOptions};
-use super::jobs::JobSurvey;
+use super::jobs::{JobSurvey, forget_runs};
 use super::status::service_names;
 use super::store::ReleaseStore;
 use super::{awaited_jobs, capacity, move_marks, omissions};
@@ -173,6 +173,9 @@ impl Prepared {
                 is_dry_run: options.dry_run,
             };
             Box::pin(jobs.observe(&project, &keys, &mut world)).await?;
+        }
+        if options.rerun {
+            forget_runs(&keys, &mut world);
         }
         let data_move = match group.as_ref().zip(move_options) {
             Some((group, options)) => data_move::plan(&project, &mut world, group, options)?,

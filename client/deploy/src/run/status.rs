@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::client::Client;
 use api::error::Failure;
 use api::names::check_project_name;
+use api::types::Project;
 
 use self::describe::{Listings, describe};
 pub(super) use self::records::Records;
@@ -18,9 +19,11 @@ pub use self::records::service_names;
 use self::report::ServiceStatus;
 use super::cluster::Cluster;
 use super::fleet::Fleet;
+use super::store::ReleaseStore;
 use crate::concurrent::join_all;
 use crate::host::SshOptions;
 use crate::host::lease::with_leases;
+use crate::host::manager::Manager;
 use crate::output::{Output, wrap};
 
 /// Returns a project's services with their containers. A host that cannot be read causes a warning,
@@ -35,12 +38,55 @@ pub async fn status(
     output: Output<'_>,
 ) -> Result<Vec<ServiceStatus>, Failure> {
     let cluster = Cluster::new(client, project, output);
-    let services = read_records(&cluster).await?;
+    describe_all(&cluster, &read_records(&cluster).await?, ssh).await
+}
+
+/// As [`status`], for the services whose keys in lower case are `names`.
+///
+/// # Errors
+/// As for [`status`].
+pub async fn status_of(
+    client: &Client,
+    project: &str,
+    names: &[String],
+    ssh: &SshOptions,
+    output: Output<'_>,
+) -> Result<Vec<ServiceStatus>, Failure> {
+    check_project_name(project)?;
+    let cluster = Cluster::new(client, project, output);
+    let state = cluster.agent.project(project).await?;
+    let mut services = Vec::new();
+    for name in names {
+        services.push(Records::read(&cluster, &state, name).await?);
+    }
+    describe_all(&cluster, &services, ssh).await
+}
+
+/// The keys of the current release's services, in lower case. No record lists one that has neither
+/// replicas nor an overlayd network. The result is empty unless the agent's host has the release.
+pub async fn released_services(client: &Client, project: &Project) -> BTreeSet<String> {
+    let Some(id) = project.releases.last() else { return BTreeSet::new() };
+    let cluster = Cluster::new(client, &project.name, Output(&|_, _| ()));
+    let ssh = SshOptions { manager: Manager::for_client(client), ..SshOptions::default() };
+    let read = async {
+        check_project_name(&project.name)?;
+        let (fleet, _) = read_hosts(&cluster, &BTreeSet::new(), &ssh).await?;
+        ReleaseStore(&fleet).manifest(id).await
+    };
+    let manifest = Box::pin(with_leases(cluster.output, read)).await.unwrap_or_default();
+    manifest.services.keys().map(|key| key.to_lowercase()).collect()
+}
+
+async fn describe_all(
+    cluster: &Cluster<'_>,
+    services: &[Records],
+    ssh: &SshOptions,
+) -> Result<Vec<ServiceStatus>, Failure> {
     if services.is_empty() {
         return Ok(Vec::new());
     }
     let wanted = services.iter().flat_map(Records::nodes).collect();
-    let (fleet, listings) = with_leases(output, read_hosts(&cluster, &wanted, ssh)).await?;
+    let (fleet, listings) = with_leases(cluster.output, read_hosts(cluster, &wanted, ssh)).await?;
     Ok(services.iter().map(|records| describe(records, &fleet.nodes, &listings)).collect())
 }
 

@@ -28,7 +28,7 @@ use crate::run::history::load;
 use crate::run::recording::recorded;
 use crate::run::restart::restart_services;
 use crate::run::up::deploy;
-use crate::run::{one_off, retire, secrets};
+use crate::run::{one_off, removal, retire, secrets};
 use crate::{
     MoveOptions, ObjectKind, OneOffOptions, Operation, Output, ResolveImage, RestartOptions,
     SshOptions, StoredObject, Target, UpOptions,
@@ -161,6 +161,7 @@ async fn execute(
     let options = UpOptions {
         ssh: Some(ssh.clone()),
         save: matches!(command, Command::Save | Command::Switch),
+        rerun: matches!(command, Command::Rerun(_)),
         switch_dialect: command == Command::Switch,
         // The model has no registry, and a Swarm file has no `pull_policy`.
         resolve_image: if file.is_swarm() { ResolveImage::Never } else { ResolveImage::Always },
@@ -183,7 +184,13 @@ async fn execute(
         Command::Rollback(number) => Operation::Rollback(number),
         Command::Scale => Operation::Scale([(web, file.replicas("web"))].into()),
         Command::ScaleTo(key, count) => Operation::Scale([(key.into(), count)].into()),
-        Command::SetImage => Operation::SetImage { service: web, image: file.image("web").into() },
+        Command::SetImage => {
+            Operation::SetImage { service: web, image: file.image("web").into(), replicas: None }
+        }
+        Command::Rerun(key) => Operation::Redeploy(key.into()),
+        Command::RemoveService(key) => {
+            return removal::remove(cluster, &[key.into()].into(), &ssh).await;
+        }
         Command::Rebalance => Operation::Rebalance,
         Command::Vacate => Operation::Vacate("h2".into()),
         Command::VacateNode(node) => Operation::Vacate(node.into()),

@@ -27,6 +27,10 @@ pub(super) enum Command {
     ScaleTo(&'static str, u32),
     /// `service update --image` of `web`.
     SetImage,
+    /// `service update --force` of this job.
+    Rerun(&'static str),
+    /// `service rm` of this service.
+    RemoveService(&'static str),
     Rebalance,
     /// `node drain --move` of h2.
     Vacate,

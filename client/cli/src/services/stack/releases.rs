@@ -110,7 +110,7 @@ pub(crate) async fn update(
     let options = UpOptions { resolve_image, ..run.into_options(client, io)? };
     require_manager(client, "service update").await?;
     let found = resolve_service(client, &service).await?;
-    let operation = Operation::SetImage { service: found.service, image };
+    let operation = Operation::SetImage { service: found.service, image, replicas: None };
     replay(client, &found.project, operation, &options, io).await.map(|_| 0)
 }
 
