@@ -47,12 +47,10 @@ impl<C: Subcommand> Cli<C> {
                     .map_err(|text| clap::Error::raw(ErrorKind::ArgumentConflict, text))?;
                 Ok(cli)
             }
-            Err(error) if error.kind() == ErrorKind::InvalidSubcommand => {
-                let pointer = help::pointer(&command, &args);
-                Err(pointer
-                    .map_or(error, |text| clap::Error::raw(ErrorKind::InvalidSubcommand, text)))
-            }
-            Err(error) => Err(error),
+            Err(error) => match help::pointer(&command, &args, &error) {
+                Some(text) => Err(clap::Error::raw(error.kind(), text)),
+                None => Err(error),
+            },
         }
     }
 }

@@ -6,10 +6,12 @@ mod groups;
 pub mod host_only;
 pub(crate) mod man;
 mod swarm;
+mod swarm_flags;
 
 use std::ffi::OsString;
 
 use clap::Command;
+use clap::error::{ContextKind, ErrorKind};
 
 pub use self::examples::EXAMPLES;
 pub use self::groups::COMMAND_GROUPS;
@@ -19,11 +21,30 @@ pub fn apply(root: Command) -> Command {
     groups::apply(examples::apply(root, ""))
 }
 
-/// The error message for a Docker command, or for a host-only command that `root` lacks. `args`
-/// includes the program name.
-pub(crate) fn pointer(root: &Command, args: &[OsString]) -> Option<String> {
+/// A better message than `error` for a command or flag of Docker, or for a host-only command that
+/// `root` lacks. `args` includes the program name.
+pub(crate) fn pointer(root: &Command, args: &[OsString], error: &clap::Error) -> Option<String> {
     let words = words(root, args);
-    swarm::equivalent(&words).or_else(|| host_only::refusal(root, words.first()?))
+    let argument = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+    match (error.kind(), argument.split_once(' ')) {
+        (ErrorKind::InvalidSubcommand, _) => {
+            swarm::equivalent(&words).or_else(|| host_only::refusal(root, words.first()?))
+        }
+        (ErrorKind::UnknownArgument, _) => {
+            swarm_flags::equivalent(&command_name(root, &words).unwrap_or_default(), &argument)
+        }
+        (ErrorKind::InvalidValue, Some((flag @ ("--ipv4" | "--ipv6"), _))) => Some(format!(
+            "unlike Docker's, `{flag}` needs true or false\n  try: omit it; the default is true\n"
+        )),
+        _ => None,
+    }
+}
+
+/// The command of two words that `words` start with, without aliases.
+fn command_name(root: &Command, words: &[String]) -> Option<String> {
+    let group = root.find_subcommand(words.first()?)?;
+    let command = group.find_subcommand(words.get(1)?)?;
+    Some(format!("{} {}", group.get_name(), command.get_name()))
 }
 
 /// The arguments without the program name, the flags, and the values of global flags.

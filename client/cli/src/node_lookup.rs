@@ -29,3 +29,9 @@ pub(crate) fn find<'a>(nodes: &'a [Node], wanted: &str) -> Result<&'a Node, Fail
         }
     }
 }
+
+/// As [`find`], and with Docker's `self` for this node.
+pub(crate) fn find_or_self<'a>(nodes: &'a [Node], wanted: &str) -> Result<&'a Node, Failure> {
+    let this = nodes.iter().find(|node| node.this && wanted == "self");
+    find(nodes, wanted).or_else(|failure| this.ok_or(failure))
+}

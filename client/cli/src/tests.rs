@@ -196,6 +196,48 @@ async fn lists_and_details_are_golden() {
 }
 
 #[tokio::test]
+async fn listings_take_the_filters_and_fields_of_docker() {
+    let agent = agent();
+    for (line, expected) in [
+        ("node ls --format {{.Status}}/{{.ManagerStatus}}", "Ready/Leader Ready/ Down/"),
+        ("node ls --format {{if(.Self)}}{{.Hostname}}{{end}}", "h1"),
+        ("node list -f role=worker -f name=h1 -f name=H2 --format {{.Hostname}}", "h2"),
+        ("node ls -q -f node.label=disk", ""),
+        ("network ls -f name=pp --format {{.ID}}/{{.IPv6}}", "mmmmmmmmmmmm/true"),
+        ("network ls -f name=^d.$ --no-trunc --format {{.ID|len}}/{{.Scope}}", "26/swarm"),
+        ("network ls -q -f dangling=true", ""),
+        ("service ls -f name=shop_w -f name=db --format {{.Name}}={{.Replicas}}", "shop_web=1/2"),
+        ("service ls -q -f label=com.docker.stack.namespace=blog", ""),
+        ("node update --availability active h2", "h2"),
+    ] {
+        let text = overlayd(&agent, line).await;
+        let words = Vec::from_iter(text.trim_end_matches("[exit 0]\n").split_whitespace());
+        assert_eq!(words.join(" "), expected, "{line}");
+    }
+}
+
+#[test]
+fn flags_of_docker_name_their_equivalents() {
+    for (line, advice) in [
+        ("service update --image web --env-add=A=1 web", "set `environment`"),
+        ("service update -qu root web", "set `user`"),
+        ("service update --limit-cpu 2 web", "`deploy.resources.limits`"),
+        ("service update web", "required arguments"),
+        ("service update --forse web", "similar argument exists: '--force'"),
+        ("-H ssh://h1 service inspect -f {{.ID}} web", "--json"),
+        ("--context prod service ls", "-H ssh://"),
+        ("node remove h1 h2", "once for each"),
+        ("node update --availability pause h1", "no equivalent"),
+        ("network create --ipv6 app", "omit it"),
+        ("network create --scope local app", "docker network create"),
+    ] {
+        let error = crate::parse(format!("overlayd {line}").split(' ')).expect_err(line);
+        assert_eq!(error.exit_code(), 2, "{line}");
+        assert!(error.to_string().contains(advice), "{line}: {error}");
+    }
+}
+
+#[tokio::test]
 async fn changes_are_golden() {
     insta::assert_snapshot!(
         "changes",

@@ -100,7 +100,7 @@ fn unknown_commands_and_flags_are_found() {
     let root = crate::overlayd();
     for (line, error) in [
         ("overlayd nod ls", "`overlayd` has no command `nod`"),
-        ("sudo overlayd node list", "`overlayd node` has no command `list`"),
+        ("sudo overlayd node show", "`overlayd node` has no command `show`"),
         ("true && A=1 overlayd init --nme x", "`overlayd init` has no flag `--nme`"),
         ("T=$(overlayd token create -z)", "`overlayd token create` has no flag `-z`"),
         (

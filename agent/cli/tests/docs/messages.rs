@@ -108,7 +108,7 @@ fn hints_are_distinguished_from_prose() {
     for (text, errors) in [
         ("overlayd needs nft; restart the overlayd node there", 0),
         ("on a manager: overlayd node rm {name}, or overlayd status shows why", 0),
-        ("on a manager: overlayd node remove {name}", 1),
+        ("on a manager: overlayd node delete {name}", 1),
         ("overlayd verify --fix", 1),
         ("remove it with overlayd service delete {name}", 1),
         ("Run overlayd events --after 1h.", 1),

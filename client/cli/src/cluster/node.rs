@@ -4,22 +4,20 @@ use std::path::{Path, PathBuf};
 
 use api::client::{Client, ClientError};
 use api::error::Failure;
-use api::types::{
-    ApproveRequest, DrainRequest, Node, NodeLabelsRequest, PendingJoin, PromoteRequest, RemovedNode,
-};
+use api::types::{ApproveRequest, DrainRequest, Node, PendingJoin, PromoteRequest, RemovedNode};
 use clap::{ArgGroup, Subcommand};
 
 use super::node_data::NodeData;
 use super::provision::{self, AddArgs, UpgradeArgs};
-use super::recovery;
-use crate::node_lookup::find;
+use super::{node_update, recovery};
+use crate::node_lookup::{find, find_or_self};
 use crate::services::hosts::{SshArgs, printer};
+use crate::services::listings::{self, ListArgs};
 use crate::services::stack::flags::RunArgs;
 use crate::services::stack::{drain, retire};
 use crate::terminal::output::{
-    Fields, Io, ListFormat, ShowFormat, Table, bytes, count, labels, list, optional, short, span,
+    Fields, Io, ShowFormat, Table, bytes, count, id_cell, labels, list, optional, short, span,
 };
-use crate::terminal::values::parse_label;
 
 /// The flags of `node drain` that need `--move`. A dry run must not drain the node.
 const MOVE_FLAGS: [&str; 4] = ["force", "dry_run", "timeout", "skip_host"];
@@ -28,10 +26,13 @@ const MOVE_FLAGS: [&str; 4] = ["force", "dry_run", "timeout", "skip_host"];
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
     /// List nodes, as seen from this node
-    Ls(ListFormat),
+    ///
+    /// The filters are `id`, `membership`, `name`, `node.label` and `role`.
+    #[command(alias = "list")]
+    Ls(ListArgs),
     /// Show the details of a node
     Inspect {
-        /// Node name or ID prefix
+        /// Node name, ID prefix or `self`
         node: String,
         #[command(flatten)]
         format: ShowFormat,
@@ -63,22 +64,11 @@ pub enum NodeCommand {
         #[command(flatten)]
         format: ShowFormat,
     },
-    /// Add or remove labels of a node
+    /// Change the labels or the availability of a node
     ///
-    /// `overlayd up` matches them with `node.labels` constraints. To change a node's availability
-    /// or role, use `overlayd node drain`, `overlayd node promote` or `overlayd node demote`.
-    Update {
-        /// Node name or ID prefix
-        node: String,
-        /// Add or replace a label (repeatable)
-        #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label, required_unless_present = "label_rm")]
-        label_add: Vec<(String, String)>,
-        /// Remove a label (repeatable)
-        #[arg(long, value_name = "KEY")]
-        label_rm: Vec<String>,
-        #[command(flatten)]
-        format: ShowFormat,
-    },
+    /// Deployments match the labels with `node.labels` constraints. To change a node's role, use
+    /// `overlayd node promote` or `overlayd node demote`.
+    Update(node_update::UpdateArgs),
     /// Stop sending new service connections to a node's backends
     ///
     /// Open connections are closed after each service's grace period. Containers keep running. A
@@ -154,6 +144,7 @@ pub enum NodeCommand {
     /// Discard this machine's node identity, because another machine uses the same one
     NewIdentity,
     /// Permanently remove a node whose machine is off or wiped
+    #[command(alias = "remove")]
     Rm {
         /// Node name or ID prefix
         node: String,
@@ -173,13 +164,10 @@ pub(crate) async fn run(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     match command {
-        NodeCommand::Ls(format) => {
-            let nodes = client.nodes().await?;
-            format.print(&nodes, |node| &node.id, table, io)
-        }
+        NodeCommand::Ls(args) => listings::nodes::ls(client, args, io).await,
         NodeCommand::Inspect { node, format } => {
             let nodes = client.nodes().await?;
-            format.print(find(&nodes, &node)?, details, io)
+            format.print(find_or_self(&nodes, &node)?, details, io)
         }
         NodeCommand::Add(args) => provision::add(client, *args, io).await,
         NodeCommand::Upgrade(args) => provision::upgrade(client, args, io).await,
@@ -192,11 +180,7 @@ pub(crate) async fn run(
             let joiner = client.reject(&code).await?;
             format.print(&joiner, rejected, io)
         }
-        NodeCommand::Update { node, label_add, label_rm, format } => {
-            let (add, remove) = (label_add.into_iter().collect(), label_rm.into_iter().collect());
-            let node = client.label_node(&node, &NodeLabelsRequest { add, remove }).await?;
-            format.print(&node, |node| format!("{}\n", node.name), io)
-        }
+        NodeCommand::Update(args) => node_update::run(client, args, io).await,
         NodeCommand::Drain { node, move_replicas: true, force, run, .. } => {
             let nodes = client.nodes().await?;
             let options = run.into_options(client, io)?;
@@ -338,7 +322,7 @@ fn read_key(path: &Path) -> Result<String, Failure> {
     Ok(key.to_owned())
 }
 
-pub(crate) fn table(nodes: &[Node]) -> String {
+pub(crate) fn table(nodes: &[Node], no_trunc: bool) -> String {
     let mut sorted: Vec<_> = nodes.iter().collect();
     sorted.sort_by_key(|node| (&node.name, &node.id));
     let mut table =
@@ -346,7 +330,7 @@ pub(crate) fn table(nodes: &[Node]) -> String {
     for node in sorted {
         table.row([
             if node.this { format!("{} *", node.name) } else { node.name.clone() },
-            short(&node.id).to_owned(),
+            id_cell(&node.id, no_trunc),
             node.role.clone(),
             node.state.clone(),
             last_contact(node),

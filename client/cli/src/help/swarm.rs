@@ -5,7 +5,7 @@
 
 /// The error message for a command line that starts with a Docker command.
 pub(super) fn equivalent(words: &[String]) -> Option<String> {
-    // Match two words first, so that `swarm init` takes precedence over `swarm`.
+    // Match two words first, so that `compose up` takes precedence over `compose`.
     [2, 1].into_iter().find_map(|length| {
         let typed = words.get(..length)?.join(" ");
         let (_, advice) = EQUIVALENTS.iter().find(|(names, _)| names.contains(&typed.as_str()))?;
@@ -22,13 +22,20 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
     (&["swarm join-token"], "`overlayd token create` creates a join token"),
     (&["swarm leave"], "`overlayd node leave` removes this node from its cluster"),
     (&["swarm update"], "`overlayd cluster set SETTING=VALUE` changes a cluster setting"),
-    (&["swarm"], "`overlayd init`, `overlayd join` and `overlayd node` manage the cluster"),
+    (&["swarm ca"], "there is no equivalent: nodes are identified by their keys, without a CA"),
+    (&["swarm unlock", "swarm unlock-key"], "there is no equivalent; encrypt the managers' disks"),
+    (&["node ps"], "`overlayd stack ps STACK --filter node=NODE` lists a stack's containers there"),
+    (
+        &["network prune"],
+        "`overlayd network ls --filter dangling=true` lists the unused networks, and \
+         `overlayd network rm NETWORK` removes one",
+    ),
     (&["deploy"], "`overlayd stack deploy -c FILE STACK` deploys a Swarm stack file"),
     (&["compose up"], "`overlayd up -f FILE -p NAME` deploys or updates a stack on all hosts"),
     (&["compose down"], "`overlayd down -f FILE -p NAME` removes a stack from all hosts"),
     (&["compose"], "`overlayd up`, `overlayd logs` and `overlayd down` work on Compose files"),
     (
-        &["ps", "container ls", "container ps", "node ps"],
+        &["ps", "container ls", "container ps"],
         "`overlayd endpoint ls` lists the containers and processes on all networks; \
          `overlayd service ps SERVICE` lists a service's backends",
     ),

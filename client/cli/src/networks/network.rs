@@ -15,8 +15,9 @@ use gossip::Level;
 use ipnet::IpNet;
 
 use super::endpoint;
+use crate::services::listings::{self, ListArgs};
 use crate::terminal::output::{
-    Fields, Io, ListFormat, ShowFormat, Table, labels, list, list_or_none, optional, short,
+    Fields, Io, ListFormat, ShowFormat, Table, id_cell, labels, list, list_or_none, optional,
 };
 use crate::terminal::values::parse_label;
 
@@ -26,7 +27,10 @@ pub enum NetworkCommand {
     /// Create a network on every host
     Create(CreateArgs),
     /// List networks
-    Ls(ListFormat),
+    ///
+    /// The filters are `dangling`, `driver`, `id`, `label`, `name`, `scope` and `type`.
+    #[command(alias = "list")]
+    Ls(ListArgs),
     /// Show the details and endpoints of a network
     Inspect {
         /// Network name or ID
@@ -51,6 +55,7 @@ pub enum NetworkCommand {
         endpoint: String,
     },
     /// Permanently remove networks that have no endpoints
+    #[command(alias = "remove")]
     Rm {
         /// Network names or IDs
         #[arg(required = true, value_name = "NETWORK")]
@@ -130,6 +135,9 @@ pub struct CreateArgs {
     /// Accepted for compatibility with Docker; every network is attachable
     #[arg(long, optional_bool())]
     attachable: Option<bool>,
+    /// Accepted for compatibility with Docker as `swarm` or `global`; every network is on all hosts
+    #[arg(long = "scope", value_name = "SCOPE", value_parser = check_scope)]
+    _scope: Option<String>,
     /// Add a label
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
     label: Vec<(String, String)>,
@@ -191,11 +199,7 @@ pub(crate) async fn run(
 ) -> anyhow::Result<u8> {
     match command {
         NetworkCommand::Create(args) => create(client, args, io).await,
-        NetworkCommand::Ls(format) => {
-            let mut networks = client.networks().await?;
-            networks.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
-            format.print(&networks, |network| &network.id, table, io)
-        }
+        NetworkCommand::Ls(args) => listings::networks::ls(client, args, io).await,
         NetworkCommand::Inspect { network, format } => {
             let detail = client.network(&network).await?;
             format.print(&detail, details, io)
@@ -339,6 +343,15 @@ fn distinct<T>(option: &str, given: Vec<(String, T)>) -> anyhow::Result<BTreeMap
     Ok(values)
 }
 
+fn check_scope(text: &str) -> Result<String, &'static str> {
+    match text {
+        "swarm" | "global" => Ok(text.to_owned()),
+        _ => {
+            Err("expected swarm or global; for a network of one host, use `docker network create`")
+        }
+    }
+}
+
 fn parse_route(text: &str) -> Result<(IpNet, String), String> {
     let (range, name) = text.split_once('=').ok_or("expected CIDR=ENDPOINT")?;
     Ok((range.parse().map_err(|_| format!("{range:?} is not a CIDR range"))?, name.to_owned()))
@@ -390,13 +403,13 @@ fn created(network: &Network) -> String {
     text
 }
 
-pub(crate) fn table(networks: &[Network]) -> String {
+pub(crate) fn table(networks: &[Network], no_trunc: bool) -> String {
     let mut table =
         Table::new(["name", "id", "driver", "vni", "subnets", "endpoints", "options", "state"]);
     for network in networks {
         table.row([
             network.name.clone(),
-            short(&network.id).to_owned(),
+            id_cell(&network.id, no_trunc),
             network.driver.clone(),
             if network.mode.is_some() { String::new() } else { network.vni.to_string() },
             list(&network.subnets),

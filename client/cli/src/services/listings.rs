@@ -1,9 +1,13 @@
-//! `overlayd stack ls`, `services`, `ps` and `stats`. The first three have Docker's flags, first
-//! columns and exit codes.
+//! The listings of stacks, services, nodes and networks, with Docker's flags and fields.
+//! `stack ls`, `services` and `ps` also have its first columns and exit codes.
 
+pub(crate) mod all_services;
 mod cells;
 mod filter;
-mod services;
+pub(crate) mod networks;
+pub(crate) mod nodes;
+pub(crate) mod one_service;
+pub(super) mod services;
 mod stacks;
 mod tasks;
 mod usage;
@@ -14,9 +18,9 @@ use deploy::{Output, ServiceStatus};
 use serde::Serialize;
 
 use self::filter::{Filters, parse_filter};
-use self::tasks::Task;
+use self::tasks::TaskArgs;
 use super::hosts::{SshArgs, printer};
-use crate::terminal::output::Io;
+use crate::terminal::output::{Io, ListFormat};
 use crate::terminal::template::{Field, render};
 
 /// How to print a listing. These are all arguments of `overlayd stack ls`.
@@ -25,12 +29,25 @@ pub(crate) struct FormatArgs {
     /// Format as Docker does: `table`, `table TEMPLATE`, `json` or a Go template
     #[arg(long, value_name = "FORMAT", overrides_with = "format")]
     format: Option<String>,
-    /// Print only IDs, or the names of stacks
+    /// Print only IDs, or names where there is no ID
     #[arg(short, long)]
     quiet: bool,
     /// Print one JSON array with typed fields
     #[arg(long, conflicts_with_all = ["format", "quiet"])]
     json: bool,
+}
+
+/// Arguments of `overlayd service ls`, `node ls` and `network ls`.
+#[derive(Debug, clap::Args)]
+pub struct ListArgs {
+    /// Filter as Docker does, such as by `id` or `name`; repeatable
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_filter)]
+    filter: Vec<(String, String)>,
+    /// Do not shorten IDs
+    #[arg(long)]
+    no_trunc: bool,
+    #[command(flatten)]
+    output: FormatArgs,
 }
 
 /// Arguments of `overlayd stack services`.
@@ -52,17 +69,8 @@ pub(crate) struct ServicesArgs {
 pub(crate) struct PsArgs {
     /// Name of the stack or project
     stack: String,
-    /// Filter by `desired-state`, `id`, `label`, `name`, `node` or `service`; repeatable
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_filter)]
-    filter: Vec<(String, String)>,
-    /// Do not shorten IDs, images, versions and errors
-    #[arg(long)]
-    no_trunc: bool,
-    /// Show the IDs of services and nodes instead of their names
-    #[arg(long)]
-    no_resolve: bool,
     #[command(flatten)]
-    output: FormatArgs,
+    tasks: TaskArgs,
     #[command(flatten)]
     ssh: SshArgs,
 }
@@ -98,10 +106,24 @@ impl FormatArgs {
         io: &mut Io<'_>,
     ) -> anyhow::Result<u8> {
         match self.json {
-            true => io.json(&items)?,
-            false => io.answer(&render(&self.format(columns[0]), fields, columns, items)?)?,
+            true => io.json(&items).map(|()| 0),
+            false => self.print_text(fields, columns, items, io),
         }
-        Ok(0)
+    }
+
+    fn print_text<T>(
+        &self,
+        fields: &[Field<T>],
+        columns: &[&str],
+        items: &[T],
+        io: &mut Io<'_>,
+    ) -> anyhow::Result<u8> {
+        io.answer(&render(&self.format(columns[0]), fields, columns, items)?).map(|()| 0)
+    }
+
+    /// The format of a listing that has overlayd's own columns, unless `--format` asks for Docker's.
+    fn own_format(&self) -> Option<ListFormat> {
+        self.format.is_none().then_some(ListFormat { json: self.json, quiet: self.quiet })
     }
 }
 
@@ -117,7 +139,7 @@ pub(crate) async fn services(
     let ServicesArgs { stack, filter, output, ssh } = args;
     let filters = Filters::new(filter, services::FILTERS)?;
     let mut found = read(client, &stack, ssh, io).await?;
-    found.retain(|service| services::matches(service, &stack, &filters));
+    found.retain(|service| services::matches(service, Some(&stack), &filters));
     if found.is_empty() && !output.json {
         io.explain(&format!("Nothing found in stack: {stack}\n"))?;
         return Ok(0);
@@ -126,17 +148,11 @@ pub(crate) async fn services(
 }
 
 pub(crate) async fn ps(client: &Client, args: PsArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
-    let PsArgs { stack, filter, no_trunc, no_resolve, output, ssh } = args;
-    let filters = Filters::new(filter, tasks::FILTERS)?;
-    tasks::check_states(&filters)?;
-    let format = output.format("ID");
-    let style = tasks::Style { no_trunc, no_resolve, is_table: format.starts_with("table") };
-    // Swarm has no standbys, so a script that counts or awaits tasks does not expect them.
-    let shows_standbys = format == "table" || filters.values("desired-state").next().is_some();
+    let PsArgs { stack, tasks, ssh } = args;
+    let filters = tasks.filters(client).await?;
     let (services, mut found) = (read(client, &stack, ssh, io).await?, Vec::new());
     for service in &services {
-        let own = service.containers.iter().map(|container| Task { service, container, style });
-        found.extend(own.filter(|task| task.matches(&stack, &filters)));
+        found.extend(tasks.select(service, &stack, &filters));
         if service.versions.len() > 1 {
             io.explain(&format!(
                 "notice: {} has mixed versions; unless an update is running, deploy it again\n",
@@ -144,11 +160,10 @@ pub(crate) async fn ps(client: &Client, args: PsArgs, io: &mut Io<'_>) -> anyhow
             ))?;
         }
     }
-    found.retain(|task| shows_standbys || !task.is_idle_standby());
     if found.is_empty() {
         return Err(nothing_found(&stack).into());
     }
-    output.print(&tasks::fields(), tasks::COLUMNS, &found, io)
+    tasks.output.print(&tasks::fields(), tasks::COLUMNS, &found, io)
 }
 
 pub(crate) async fn stats(client: &Client, args: StatsArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {

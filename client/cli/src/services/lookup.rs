@@ -1,10 +1,12 @@
 //! Resolves a `SERVICE` argument to its project. A service that is on no overlayd network has only
 //! a deployment record, so the agent's own lookup does not find it.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
-use api::client::Client;
+use api::client::{Client, ClientError};
 use api::error::Failure;
+use api::types::{Dialect, Project};
 use codes::ErrorCode;
 use deploy::service_names;
 
@@ -30,7 +32,13 @@ pub(crate) async fn resolve_service(client: &Client, text: &str) -> Result<Stack
     if let Some(found) = find_by_name(&stack_services(client).await?, text)? {
         return Ok(found.clone());
     }
-    let found = client.service(text).await?.service;
+    let found = match client.service(text).await {
+        Err(error) if error.has_code(ErrorCode::UnknownService) => {
+            let released = released_services(client).await?;
+            return find_by_name(&released, text)?.cloned().ok_or_else(|| error.into());
+        }
+        found => found?.service,
+    };
     let Some(project) = found.project else {
         return Err(Failure::new(format!("service {} belongs to no stack", found.name))
             .hint("deploy it with `overlayd stack deploy` or `overlayd up`"));
@@ -39,10 +47,34 @@ pub(crate) async fn resolve_service(client: &Client, text: &str) -> Result<Stack
     Ok(StackService { service: service.to_lowercase(), project })
 }
 
+/// The recorded projects. An agent without this route knows only Compose.
+pub(crate) async fn projects(client: &Client) -> Result<Vec<Project>, ClientError> {
+    match client.projects().await {
+        Err(error) if error.has_code(ErrorCode::UnknownRoute) => Ok(Vec::new()),
+        listed => listed,
+    }
+}
+
+/// The names of the projects of `stack deploy`.
+pub(crate) async fn swarm_stacks(client: &Client) -> Result<BTreeSet<String>, ClientError> {
+    let all = projects(client).await?.into_iter();
+    Ok(all.filter(|project| project.dialect == Dialect::Swarm).map(|stack| stack.name).collect())
+}
+
+/// Lists the services of the current releases, which include those that no record lists.
+async fn released_services(client: &Client) -> Result<Vec<StackService>, Failure> {
+    let mut all = Vec::new();
+    for project in projects(client).await? {
+        let names = deploy::released_services(client, &project).await.into_iter();
+        all.extend(names.map(|service| StackService { project: project.name.clone(), service }));
+    }
+    Ok(all)
+}
+
 /// Lists the services of all projects.
 pub(crate) async fn stack_services(client: &Client) -> Result<Vec<StackService>, Failure> {
     let mut all = Vec::new();
-    for project in client.projects().await? {
+    for project in projects(client).await? {
         let names = service_names(&client.project(&project.name).await?).into_iter();
         all.extend(names.map(|service| StackService { project: project.name.clone(), service }));
     }

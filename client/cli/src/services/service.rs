@@ -1,40 +1,54 @@
-//! `overlayd service`: lists services and backends, and drains, moves and removes them.
+//! `overlayd service`: lists services and backends, and drains and moves them.
 
 use api::client::Client;
+use api::error::Failure;
 use api::text::{health_text, millis, some_of};
 use api::types::{
     Affinity, Backend, DrainRequest, EndpointMode, FailoverStatus, MoveRequest, Port, PortNotHeld,
     PublishMode, Selector, Service, ServiceDetail, SourceIp,
 };
 use clap::Subcommand;
-use gossip::Level;
+use deploy::ServiceStatus;
 
-use super::access;
 use super::apply::logs;
-use super::stack::releases;
+use super::hosts::SshArgs;
+use super::listings::services::replicas;
+use super::listings::{ListArgs, all_services, one_service};
+use super::lookup::resolve_service;
+use super::stack::{releases, update};
+use super::{access, removal};
 use crate::terminal::output::{
-    Fields, Io, ListFormat, ShowFormat, Table, labels, list, list_or_none, short,
+    Fields, Io, ListFormat, ShowFormat, Table, id_cell, labels, list, list_or_none, short,
 };
 
 /// Commands on services.
 #[derive(Debug, Subcommand)]
 pub enum ServiceCommand {
     /// List services
-    Ls(ListFormat),
+    ///
+    /// The filters are `id`, `label`, `mode` and `name`. Images, Swarm's modes, and the replicas of
+    /// a Swarm service on the host's network are read over SSH.
+    #[command(alias = "list")]
+    Ls {
+        #[command(flatten)]
+        list: ListArgs,
+        #[command(flatten)]
+        ssh: SshArgs,
+    },
     /// Show the details and backends of a service
     Inspect {
         /// Service name, full name (PROJECT_NAME) or ID
         service: String,
         #[command(flatten)]
         format: ShowFormat,
+        #[command(flatten)]
+        ssh: SshArgs,
     },
     /// List a service's backends, their health, and why any gets no traffic
-    Ps {
-        /// Service name, full name (PROJECT_NAME) or ID
-        service: String,
-        #[command(flatten)]
-        format: ListFormat,
-    },
+    ///
+    /// With --filter, --format, --no-trunc, --no-resolve or several services, it lists containers as
+    /// `overlayd stack ps` does. It also does so for a service that is on no overlayd network.
+    Ps(one_service::PsArgs),
     /// Print the logs of a service's containers on all hosts, in time order
     Logs(logs::ServiceLogsArgs),
     /// Restart the containers of services, one at a time
@@ -46,11 +60,11 @@ pub enum ServiceCommand {
     ///
     /// The next deployment from files returns to the number in the files.
     Scale(releases::ScaleArgs),
-    /// Set a service's image in the saved release, and deploy it with a rolling update
+    /// Set a service's image or replicas in the saved release, and deploy it; or restart it
     ///
-    /// The next deployment from files returns to the image in the files. For other changes, edit
-    /// the files. For Docker's --force, use `overlayd service restart`.
-    Update(releases::UpdateArgs),
+    /// The next deployment from files returns to the values in the files. For other changes, edit
+    /// the files.
+    Update(update::UpdateArgs),
     /// Run a command or a shell in a replica, on any host
     ///
     /// Runs `docker exec` over SSH. The command reads standard input, and gets a terminal if both
@@ -67,12 +81,12 @@ pub enum ServiceCommand {
     /// Prints the local address, and runs until Ctrl-C. The service needs no published port, and
     /// its image no tools. On another host, the SSH user must be root or in the group `overlayd`.
     Forward(access::ForwardArgs),
-    /// Remove services; their endpoints stay attached and restricted
-    Rm {
-        /// Service names, full names (PROJECT_NAME) or IDs
-        #[arg(required = true, value_name = "SERVICE")]
-        services: Vec<String>,
-    },
+    /// Remove services; in a Swarm stack, also their containers
+    ///
+    /// A service of `overlayd stack deploy` also leaves the saved release, and its volumes stay. The
+    /// containers of any other service keep running, and stay attached and restricted.
+    #[command(alias = "remove")]
+    Rm(removal::RemoveArgs),
     /// Pin a single-replica service to another node; its data is not copied
     Move {
         /// Service name, full name (PROJECT_NAME) or ID
@@ -104,45 +118,34 @@ pub(crate) async fn run(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     match command {
-        ServiceCommand::Ls(format) => {
-            let services = client.services().await?;
-            format.print(&services, |service| &service.id, table, io)
+        ServiceCommand::Ls { list, ssh } => {
+            all_services::ls(client, list, &ssh.into_options(client), io).await
         }
-        ServiceCommand::Inspect { service, format } => {
-            let detail = client.service(&service).await?;
-            format.print(&detail, details, io)
+        ServiceCommand::Inspect { service, format, ssh } => {
+            if let Some(detail) = one_service::definition(client, &service).await? {
+                return format.print(&detail, details, io);
+            }
+            let found = resolve_service(client, &service).await?;
+            let status = one_service::status(client, &found, &ssh.into_options(client), io).await?;
+            format.print(&status, one_service::details, io)
         }
-        ServiceCommand::Ps { service, format } => {
-            let ServiceDetail { service, serving, .. } = client.service(&service).await?;
-            let tables =
-                |backends: &_| backend_table(backends) + &standby_table(service.failover.as_ref());
-            format.print(&serving, |backend| &backend.id, tables, io)
-        }
+        ServiceCommand::Ps(args) => one_service::ps(client, args, io).await,
         ServiceCommand::Logs(args) => logs::for_service(client, args, io).await,
         ServiceCommand::Restart(args) => super::restart::run(client, args, io).await,
         ServiceCommand::Scale(args) => Box::pin(releases::scale(client, args, io)).await,
-        ServiceCommand::Update(args) => Box::pin(releases::update(client, args, io)).await,
+        ServiceCommand::Update(args) => Box::pin(update::run(client, args, io)).await,
         ServiceCommand::Exec(args) => access::exec(client, args, io).await,
         ServiceCommand::Run(args) => access::run(client, args, io).await,
         ServiceCommand::Forward(args) => access::forward(client, args, io).await,
-        ServiceCommand::Rm { services } => {
-            for service in services {
-                let before = client.service(&service).await;
-                client.remove_service(&service).await?;
-                io.answer(&format!("{service}\n"))?;
-                let Some(before) = before.ok().filter(|detail| !detail.serving.is_empty()) else {
-                    continue;
-                };
-                io.explain(&remaining_restrictions(client, &before.service).await?)?;
-            }
-            Ok(0)
-        }
+        ServiceCommand::Rm(args) => removal::run(client, args, io).await,
         ServiceCommand::Move { service, node } => {
+            require_network(client, &service).await?;
             client.move_service(&service, &MoveRequest { node: node.clone() }).await?;
             io.answer(&format!("{service}\n"))?;
             Ok(0)
         }
         ServiceCommand::Drain { service, backends, undo, format } => {
+            require_network(client, &service).await?;
             let mut drained = Vec::new();
             for backend in backends {
                 let backend =
@@ -154,30 +157,16 @@ pub(crate) async fn run(
     }
 }
 
-/// Says whether the backends of a removed service keep its restrictions.
-async fn remaining_restrictions(client: &Client, service: &Service) -> anyhow::Result<String> {
-    let Service { name, allow_from, allow_to, sources, ports, .. } = service;
-    let keys = [
-        ("`allow_from`", allow_from.is_some()),
-        ("`allow_to`", allow_to.is_some()),
-        ("`sources`", sources.is_some() || ports.iter().any(|port| port.sources.is_some())),
-    ];
-    let keys: Vec<_> = keys.into_iter().filter_map(|(key, is_set)| is_set.then_some(key)).collect();
-    if keys.is_empty() {
-        return Ok(String::new());
+/// Refuses a service that is on no overlayd network, which the agent would call unknown.
+async fn require_network(client: &Client, name: &str) -> anyhow::Result<()> {
+    if one_service::definition(client, name).await?.is_none()
+        && let Ok(found) = resolve_service(client, name).await
+    {
+        let message = format!("{found} is on no overlayd network, so it has no backends");
+        let hint = "change its placement or replicas in the file, and deploy it";
+        return Err(Failure::new(message).hint(hint).into());
     }
-    let (keys, policies) = (keys.join(", "), client.policies().await?);
-    let retained = policies.iter().find(|policy| policy.retained_from.as_ref() == Some(name));
-    Ok(match retained.and_then(|policy| policy.id.as_deref()) {
-        Some(id) => format!(
-            "The backends of {name} stay attached, and keep {keys} until they stop. To lift that now: overlayd policy rm {}\n",
-            short(id)
-        ),
-        None => format!(
-            "The backends of {name} stay attached, and lose {keys}. Stop them: a cluster retains restrictions only from protocol level {}.\n",
-            Level::OPERATIONS
-        ),
-    })
+    Ok(())
 }
 
 /// The ready backends, out of the replicas that `overlayd up` deployed or else out of all backends.
@@ -195,13 +184,14 @@ fn readiness(service: &Service) -> String {
     }
 }
 
-fn table(services: &[Service]) -> String {
+/// `others` are on no overlayd network.
+pub(super) fn table(services: &[Service], others: &[ServiceStatus], no_trunc: bool) -> String {
     let mut table =
         Table::new(["name", "id", "mode", "networks", "vips", "ports", "backends", "state"]);
     for service in services {
         table.row([
             service.name.clone(),
-            short(&service.id).to_owned(),
+            id_cell(&service.id, no_trunc),
             mode(service.mode).to_owned(),
             list(service.networks.iter().map(|on| &on.network)),
             list(service.networks.iter().flat_map(|on| &on.vips)),
@@ -210,9 +200,14 @@ fn table(services: &[Service]) -> String {
             service.state.clone(),
         ]);
     }
+    for service in others {
+        let [id, mode, networks, vips, ports]: [String; 5] = Default::default();
+        let name = service.name.clone();
+        table.row([name, id, mode, networks, vips, ports, replicas(service), "active".into()]);
+    }
     if services.iter().any(|service| service.failover.is_some()) {
         let cell = |service: &Service| service.failover.as_ref().map(standbys).unwrap_or_default();
-        table.column("standbys", services.iter().map(cell));
+        table.column("standbys", services.iter().map(cell).chain(std::iter::repeat(String::new())));
     }
     table.render()
 }
@@ -225,7 +220,7 @@ fn standbys(failover: &FailoverStatus) -> String {
 }
 
 /// The standbys in the order in which they start, after a blank line. Empty if there are none.
-fn standby_table(failover: Option<&FailoverStatus>) -> String {
+pub(super) fn standby_table(failover: Option<&FailoverStatus>) -> String {
     let Some(failover) = failover.filter(|failover| !failover.standbys.is_empty()) else {
         return String::new();
     };
@@ -236,7 +231,7 @@ fn standby_table(failover: Option<&FailoverStatus>) -> String {
     format!("\n{}", table.render())
 }
 
-fn backend_table(backends: &[Backend]) -> String {
+pub(super) fn backend_table(backends: &[Backend]) -> String {
     let mut table =
         Table::new(["name", "id", "network", "node", "addresses", "health", "weight", "traffic"]);
     for backend in backends {
@@ -414,10 +409,10 @@ mod tests {
         );
         let plain = crate::fixtures::services().remove(0);
         let services = [Service { failover, ..plain.clone() }, plain];
-        let text = table(&services);
+        let text = table(&services, &[], false);
         let last_column: Vec<_> =
             text.lines().filter_map(|line| line.rsplit("  ").next()).collect();
         assert_eq!(last_column, ["STANDBYS", "1 idle, 1 running (at risk: needs h2)", "-"]);
-        assert!(!table(&services[1..]).contains("STANDBYS"));
+        assert!(!table(&services[1..], &[], false).contains("STANDBYS"));
     }
 }

@@ -6,6 +6,7 @@ mod history;
 mod lifecycle;
 pub(crate) mod releases;
 pub(crate) mod retire;
+pub(crate) mod update;
 
 use api::client::Client;
 use clap::Subcommand;

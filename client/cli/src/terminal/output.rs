@@ -215,6 +215,11 @@ pub fn short(id: &str) -> &str {
     id.get(..8).unwrap_or(id)
 }
 
+/// An ID in a listing that has `--no-trunc`.
+pub(crate) fn id_cell(id: &str, no_trunc: bool) -> String {
+    if no_trunc { id } else { short(id) }.to_owned()
+}
+
 /// As [`list`], for a restriction, which differs from an absent one when it is empty.
 pub(crate) fn list_or_none(entries: &[String]) -> String {
     if entries.is_empty() { "none".into() } else { list(entries) }

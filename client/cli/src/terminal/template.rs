@@ -40,7 +40,7 @@ pub(crate) fn render<T>(
             .hint(format!("use Go's template syntax with the fields {names}"))
     };
     let row = |value: &dyn Fn(&Field<T>) -> String| {
-        let cells = fields.iter().map(|field| (field.0.to_owned(), Value::from(value(field))));
+        let cells = fields.iter().map(|field| (field.0.to_owned(), cell(field.0, value(field))));
         Value::from(BTreeMap::from_iter(cells))
     };
 
@@ -59,6 +59,11 @@ pub(crate) fn render<T>(
     let cells =
         |line: &str| line.split('\t').map(|cell| format!("{cell:MIN_CELL_WIDTH$}")).collect();
     Ok(columns(&Vec::from_iter(header.split('\n').chain(text.lines()).map(cells))))
+}
+
+/// A node's `.Self` is the only field of Docker's listings that is a Boolean.
+fn cell(name: &str, text: String) -> Value {
+    if name == "Self" { Value::Bool(text == "true") } else { Value::from(text) }
 }
 
 /// Separates the words of a field's name.

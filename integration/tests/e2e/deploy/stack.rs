@@ -18,6 +18,7 @@ mod placement;
 mod releases;
 mod restart;
 mod runs;
+mod scripts;
 mod team;
 mod under_load;
 mod volumes;
@@ -72,6 +73,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         restart::scenarios,
         runs::scenarios,
         one_offs::scenarios,
+        scripts::scenarios,
         team::scenarios,
         under_load::scenarios,
         volumes::scenarios,

@@ -19,6 +19,7 @@ use api::types::Dialect;
 use compose::{self, Diagnostic, Stack};
 use deploy::Sources;
 
+use crate::services::lookup;
 use crate::terminal::output::Io;
 use discovery::Selection;
 use disk::Disk;
@@ -154,7 +155,7 @@ impl FileArgs {
             rename.undo_if_applied(&former::projects(client).await?, &mut selection);
         }
         if self.dialect.is_none() {
-            match dialect::projects(client).await {
+            match lookup::projects(client).await {
                 Ok(projects) => selection = self.follow_record(selection, &projects, environment()),
                 // The errors of a Compose file are reported even without an agent.
                 Err(_)

@@ -45,9 +45,9 @@ pub struct ServiceLogsArgs {
 /// The arguments that both commands have.
 #[derive(Debug, clap::Args)]
 struct LineArgs {
-    /// Print only the last N lines of each container
-    #[arg(short = 'n', long, value_name = "N")]
-    tail: Option<u32>,
+    /// Print only the last N lines of each container, or `all`
+    #[arg(short = 'n', long, value_name = "N", value_parser = parse_tail, allow_negative_numbers = true)]
+    tail: Option<Tail>,
     /// Print only the lines from this time on: 1h, or 2026-01-31T14:00:00Z
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     since: Option<u64>,
@@ -64,6 +64,17 @@ struct LineArgs {
     ssh: SshArgs,
 }
 
+/// The number of lines, or `None` for all.
+type Tail = Option<u32>;
+
+/// As in Docker, -1 also means all lines.
+fn parse_tail(text: &str) -> Result<Tail, &'static str> {
+    match text {
+        "all" | "-1" => Ok(None),
+        _ => text.parse().map(Some).map_err(|_| "expected a number or `all`"),
+    }
+}
+
 impl LineArgs {
     fn into_options(
         self,
@@ -72,6 +83,7 @@ impl LineArgs {
         follow: bool,
     ) -> Result<LogOptions, Failure> {
         let Self { tail, since, until, timestamps, previous, ssh } = self;
+        let tail = tail.flatten();
         check_period(since, until)?;
         let [since, until] =
             [since, until].map(|unix_ms| Some(UNIX_EPOCH + Duration::from_millis(unix_ms?)));

@@ -2,8 +2,14 @@
 
 use api::error::Failure;
 use deploy::ServiceStatus;
+use regex_automata::nfa::thompson::{self, pikevm::PikeVM};
+use regex_automata::util::syntax;
 
 use crate::terminal::output::list;
+
+pub(super) const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
+pub(super) const IMAGE_LABEL: &str = "com.docker.stack.image";
+const MAX_NFA_BYTES: usize = 1 << 20;
 
 /// The keys and values of all `--filter` flags.
 pub(super) struct Filters(Vec<(String, String)>);
@@ -34,17 +40,46 @@ impl Filters {
         self.values(key).next().is_none() || self.values(key).any(matches)
     }
 
-    /// Applies `label` and `runtime`, which test the service in both listings.
-    pub(super) fn allows_service(&self, service: &ServiceStatus, stack: &str) -> bool {
-        let has_label = |filter: &str| {
-            let (key, wanted) = filter.split_once('=').unwrap_or((filter, ""));
-            let value = match key {
-                "com.docker.stack.namespace" => Some(stack),
-                "com.docker.stack.image" => service.images.first().map(String::as_str),
-                _ => service.labels.get(key).map(String::as_str),
-            };
-            value.is_some_and(|value| wanted.is_empty() || value == wanted)
-        };
-        self.values("label").all(has_label) && self.allows("runtime", |name| name == "container")
+    /// Refuses a value of `key` that is not among the `known` ones.
+    pub(super) fn check(&self, key: &str, known: &[&str]) -> Result<(), Failure> {
+        match self.values(key).find(|value| !known.contains(&value.to_lowercase().as_str())) {
+            None => Ok(()),
+            Some(value) => Err(Failure::new(format!("invalid {key} filter '{value}'"))
+                .hint(format!("use one of {}", list(known)))),
+        }
+    }
+
+    /// As [`Self::allows`], for regular expressions. As in Docker, an invalid one matches nothing.
+    pub(super) fn allows_pattern(&self, key: &str, text: &str) -> bool {
+        let mut builder = PikeVM::builder();
+        builder.syntax(syntax::Config::new().unicode(false).utf8(false));
+        builder.thompson(thompson::Config::new().utf8(false).nfa_size_limit(Some(MAX_NFA_BYTES)));
+        self.allows(key, |pattern| {
+            builder
+                .build(pattern)
+                .is_ok_and(|regex| regex.is_match(&mut regex.create_cache(), text))
+        })
+    }
+
+    /// Whether `label` finds each `NAME[=VALUE]` that the filter `key` asks for.
+    pub(super) fn allows_labels<'a>(
+        &self,
+        key: &str,
+        label: impl Fn(&str) -> Option<&'a str>,
+    ) -> bool {
+        self.values(key).all(|filter| {
+            let (name, wanted) = filter.split_once('=').unwrap_or((filter, ""));
+            label(name).is_some_and(|value| wanted.is_empty() || value == wanted)
+        })
+    }
+
+    /// Applies `label` and `runtime`, which test the service in the listings of tasks too.
+    pub(super) fn allows_service(&self, service: &ServiceStatus, stack: Option<&str>) -> bool {
+        let has_labels = self.allows_labels("label", |name| match name {
+            NAMESPACE_LABEL => stack,
+            IMAGE_LABEL => service.images.first().map(String::as_str),
+            _ => service.labels.get(name).map(String::as_str),
+        });
+        has_labels && self.allows("runtime", |name| name == "container")
     }
 }

@@ -30,14 +30,24 @@ pub(super) const FIELDS: &[Field<ServiceStatus>] = &[
     ("Nodes", |service| list(&service.nodes)),
 ];
 
-pub(super) fn matches(service: &ServiceStatus, stack: &str, filters: &Filters) -> bool {
+/// [`FIELDS`], with the whole ID if `no_trunc` is set.
+pub(super) fn fields(no_trunc: bool) -> Vec<Field<ServiceStatus>> {
+    let mut fields = FIELDS.to_vec();
+    if no_trunc {
+        fields[0] = ("ID", |service| service.id.as_ref().unwrap_or(&service.name).clone());
+    }
+    fields
+}
+
+pub(super) fn matches(service: &ServiceStatus, stack: Option<&str>, filters: &Filters) -> bool {
     filters.allows_service(service, stack)
         && filters.allows("id", |id| service.id.as_ref().unwrap_or(&service.name).starts_with(id))
-        && filters.allows("name", |name| service.name.starts_with(&name.to_lowercase()))
+        && filters
+            .allows("name", |name| service.name.to_lowercase().starts_with(&name.to_lowercase()))
         && filters.allows("mode", |mode| service.mode == mode)
 }
 
-fn replicas(service: &ServiceStatus) -> String {
+pub(crate) fn replicas(service: &ServiceStatus) -> String {
     let ServiceStatus { running, desired, completed, .. } = *service;
     let concurrent = match service.mode.as_str() {
         "replicated-job" => desired,

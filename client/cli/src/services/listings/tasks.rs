@@ -1,16 +1,17 @@
 //! The rows of `overlayd stack ps`: containers, described as Swarm's tasks.
 
+use api::client::Client;
 use api::error::Failure;
 use deploy::{ContainerRole, ContainerState, ContainerStatus, ServiceStatus};
 use serde::Serialize;
 
-use super::cells;
-use super::filter::Filters;
-use crate::terminal::output::optional;
+use super::filter::{Filters, parse_filter};
+use super::{FormatArgs, cells};
+use crate::node_lookup::find_or_self;
+use crate::terminal::output::{ListFormat, optional};
 use crate::terminal::template::Field;
 
-pub(super) const FILTERS: &[&str] =
-    &["desired-state", "id", "label", "name", "node", "runtime", "service"];
+const FILTERS: &[&str] = &["desired-state", "id", "label", "name", "node", "runtime", "service"];
 
 pub(super) const COLUMNS: &[&str] = &[
     "ID",
@@ -30,6 +31,55 @@ pub(super) const COLUMNS: &[&str] = &[
 const TASK_STATES: &str = "new pending assigned accepted preparing ready starting running complete \
                            shutdown failed rejected remove orphaned";
 const MAX_ERROR_CHARS: usize = 30;
+
+/// The flags of `stack ps` and `service ps`.
+#[derive(Debug, clap::Args)]
+pub(super) struct TaskArgs {
+    /// Filter by `desired-state`, `id`, `label`, `name`, `node` or `service`; repeatable
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_filter)]
+    filter: Vec<(String, String)>,
+    /// Do not shorten IDs, images, versions and errors
+    #[arg(long)]
+    no_trunc: bool,
+    /// Show the IDs of services and nodes instead of their names
+    #[arg(long)]
+    no_resolve: bool,
+    #[command(flatten)]
+    pub(super) output: FormatArgs,
+}
+
+impl TaskArgs {
+    /// The format for backends, unless a flag asks for tasks.
+    pub(super) fn own_format(&self) -> Option<ListFormat> {
+        let asks_for_tasks = !self.filter.is_empty() || self.no_trunc || self.no_resolve;
+        self.output.own_format().filter(|_| !asks_for_tasks)
+    }
+
+    pub(super) async fn filters(&self, client: &Client) -> Result<Filters, Failure> {
+        let mut pairs = self.filter.clone();
+        for (_, node) in pairs.iter_mut().filter(|(key, value)| key == "node" && value == "self") {
+            node.clone_from(&find_or_self(&client.nodes().await?, "self")?.name);
+        }
+        let filters = Filters::new(pairs, FILTERS)?;
+        check_states(&filters).map(|()| filters)
+    }
+
+    pub(super) fn select<'a>(
+        &self,
+        service: &'a ServiceStatus,
+        stack: &str,
+        filters: &Filters,
+    ) -> Vec<Task<'a>> {
+        let Self { no_trunc, no_resolve, .. } = *self;
+        let format = self.output.format("ID");
+        let style = Style { no_trunc, no_resolve, is_table: format.starts_with("table") };
+        // Swarm has no standbys, so a script that counts or awaits tasks does not expect them.
+        let shows_standbys = format == "table" || filters.values("desired-state").next().is_some();
+        let all = service.containers.iter().map(|container| Task { service, container, style });
+        let shown = all.filter(|task| shows_standbys || !task.is_idle_standby());
+        shown.filter(|task| task.matches(stack, filters)).collect()
+    }
+}
 
 /// The flags that change the values of fields.
 #[derive(Clone, Copy)]
@@ -85,7 +135,7 @@ pub(super) fn fields<'a>() -> [Field<Task<'a>>; 14] {
     ]
 }
 
-pub(super) fn check_states(filters: &Filters) -> Result<(), Failure> {
+fn check_states(filters: &Filters) -> Result<(), Failure> {
     let is_known =
         |text: &str| TASK_STATES.split(' ').any(|state| state.eq_ignore_ascii_case(text));
     match filters.values("desired-state").find(|state| !is_known(state)) {
@@ -96,11 +146,11 @@ pub(super) fn check_states(filters: &Filters) -> Result<(), Failure> {
 }
 
 impl Task<'_> {
-    pub(super) fn matches(&self, stack: &str, filters: &Filters) -> bool {
+    fn matches(&self, stack: &str, filters: &Filters) -> bool {
         let Self { service, container, .. } = self;
         // A node named `a` must not match the ID of another.
         let abbreviates = |text: &str, id: &str| text.len() >= 8 && id.starts_with(text);
-        filters.allows_service(service, stack)
+        filters.allows_service(service, Some(stack))
             && filters.allows("id", |id| container.id.starts_with(id))
             && filters.allows("name", |name| self.name(false).starts_with(&name.to_lowercase()))
             && filters
@@ -114,7 +164,7 @@ impl Task<'_> {
             })
     }
 
-    pub(super) fn is_idle_standby(&self) -> bool {
+    fn is_idle_standby(&self) -> bool {
         self.container.role == ContainerRole::Standby && !self.container.is_active()
     }
 

@@ -1,5 +1,5 @@
 //! The commands that deploy a saved release: `stack rollback` and `rebalance`, and
-//! `service scale` and `update`.
+//! `service scale`.
 
 use std::collections::BTreeMap;
 
@@ -7,9 +7,9 @@ use api::client::Client;
 use api::error::Failure;
 use api::text::some_of;
 use api::types::ApplyAnswer;
-use deploy::{Deployed, Operation, Output, ResolveImage, UpOptions};
+use deploy::{Deployed, Operation, Output, UpOptions};
 
-use super::flags::{DockerSwitch as _, RunArgs};
+use super::flags::RunArgs;
 use super::lifecycle::project_name;
 use crate::services::apply::containers;
 use crate::services::hosts::{printer, require_manager};
@@ -50,22 +50,6 @@ pub struct ScaleArgs {
     run: RunArgs,
 }
 
-/// Arguments of `overlayd service update`.
-#[derive(Debug, clap::Args)]
-pub struct UpdateArgs {
-    /// Service name, full name (PROJECT_NAME) or ID
-    #[arg(value_name = "SERVICE")]
-    service: String,
-    /// The image to run
-    #[arg(long, value_parser = parse_image)]
-    image: String,
-    /// Use the manager's copy of the image without asking the registry
-    #[arg(long, docker_switch())]
-    no_resolve_image: bool,
-    #[command(flatten)]
-    run: RunArgs,
-}
-
 pub(super) async fn rollback(
     client: &Client,
     args: RollbackArgs,
@@ -98,20 +82,6 @@ pub(crate) async fn scale(client: &Client, args: ScaleArgs, io: &mut Io<'_>) -> 
         replay(client, &project, Operation::Scale(counts), &options, io).await?;
     }
     Ok(0)
-}
-
-pub(crate) async fn update(
-    client: &Client,
-    args: UpdateArgs,
-    io: &mut Io<'_>,
-) -> anyhow::Result<u8> {
-    let UpdateArgs { service, image, no_resolve_image, run } = args;
-    let resolve_image = if no_resolve_image { ResolveImage::Never } else { ResolveImage::Always };
-    let options = UpOptions { resolve_image, ..run.into_options(client, io)? };
-    require_manager(client, "service update").await?;
-    let found = resolve_service(client, &service).await?;
-    let operation = Operation::SetImage { service: found.service, image, replicas: None };
-    replay(client, &found.project, operation, &options, io).await.map(|_| 0)
 }
 
 /// Deploys a project's saved release, as `operation` selects or changes it.
@@ -175,12 +145,4 @@ fn parse_count(text: &str) -> Result<(String, u32), String> {
     let parts = text.split_once('=').filter(|(service, _)| !service.is_empty());
     let parsed = parts.and_then(|(service, count)| Some((service.to_owned(), count.parse().ok()?)));
     parsed.ok_or_else(|| "expected a service and a number, such as shop_web=3".to_owned())
-}
-
-fn parse_image(text: &str) -> Result<String, String> {
-    let is_valid = (1..=512).contains(&text.len())
-        && text.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '[')
-        && text.ends_with(|last: char| !":@/".contains(last))
-        && text.chars().all(|any| any.is_ascii_alphanumeric() || "._-/:@[]".contains(any));
-    is_valid.then(|| text.to_owned()).ok_or_else(|| "expected an image, such as web:1.2".to_owned())
 }

@@ -3,9 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use api::client::{Client, ClientError};
 use api::types::{Dialect, Project};
-use codes::ErrorCode;
 use compose::{FileKind, Request, Source};
 
 use super::discovery::{Selection, read_named};
@@ -90,13 +88,5 @@ impl FileArgs {
             ..Request::default()
         };
         Selection { request, disk, rename: None }
-    }
-}
-
-/// The recorded projects. An agent without this route knows only Compose.
-pub(super) async fn projects(client: &Client) -> Result<Vec<Project>, ClientError> {
-    match client.projects().await {
-        Err(error) if error.has_code(ErrorCode::UnknownRoute) => Ok(Vec::new()),
-        listed => listed,
     }
 }
