@@ -57,7 +57,7 @@ pub use services::{
     Affinity, ApplyAnswer, ApplyRequest, Backend, Change, DrainEndpointRequest, DrainRequest,
     Drained, EndpointMode, Exposed, FieldChange, HealthCheck, HealthGate, MAX_REQUEST_BYTES,
     MoveRequest, Probe, Protocol, PublishMode, RemoveRequest, Selector, Service, ServiceDetail,
-    ServiceNetwork, ServiceOnNetwork, ServiceRequest, SourceIp, Weight,
+    ServiceNetwork, ServiceOnNetwork, ServiceRequest, SourceIp, SwarmService, Weight,
 };
 pub use states::{BackendHealth, EndpointState, NetworkState, NodeRole, NodeState, ServiceState};
 pub use traffic::{Traffic, TrafficOfBackend};
@@ -357,7 +357,7 @@ pub struct Node {
 }
 
 /// The Docker daemon that a node's agent serves.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DockerDaemon {
     /// The IDs of its `bridge`, `host` and `none` networks, which tell it from other daemons. Empty
     /// if Docker does not run.
@@ -365,6 +365,9 @@ pub struct DockerDaemon {
     /// The directory in which its users keep releases and copied files. Agents before 0.5.0 have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shared_directory: Option<String>,
+    /// The parent of the discovery sockets' directories. Agents before 0.5.0 do not name it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub discovery_directory: Option<String>,
 }
 
 /// The result of removing a node.

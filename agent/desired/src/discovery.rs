@@ -8,6 +8,7 @@
 //! | `identity` | Makes IDs and names unique |
 //! | `clashes` | Makes the names of unrelated `traefik` definitions unique |
 //! | `stand_ins` | Keeps the shared definitions of containers that do not run |
+//! | `swarm` | Adds the services, tasks and nodes of Swarm's API, also for the `swarm_socket` |
 
 mod affected;
 mod clashes;
@@ -17,6 +18,8 @@ mod identity;
 mod labels;
 mod sites;
 mod stand_ins;
+mod swarm;
+mod swarm_socket;
 mod traefik;
 
 use std::collections::BTreeMap;
@@ -25,6 +28,7 @@ use std::sync::Arc;
 use gossip::service::Health;
 use gossip::{ClusterState, ContainerDetails, DetailsLimit, EndpointId, Network, NodeId};
 use keeper_types::discovery::{self as shown, Container, Snapshot};
+use types::swarm_api::SWARM_SOCKET;
 
 use crate::addresses::families;
 use crate::{Inputs, Unreachable};
@@ -32,6 +36,8 @@ use entries::Entry;
 
 pub use clashes::Clash;
 pub use entries::is_trusted_service;
+pub use swarm::is_in_swarm_stack;
+pub use swarm_socket::has_swarm_socket;
 
 /// Why a container is not shown as its host describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,8 +74,11 @@ impl SnapshotCache {
     pub fn compute(&mut self, now: &Inputs) -> Arc<Snapshot> {
         let wanted: BTreeMap<_, _> =
             networks(&now.state).map(|network| (&network.settings.name, network)).collect();
-        if !self.snapshot.networks.keys().all(|name| wanted.contains_key(name)) {
-            Arc::make_mut(&mut self.snapshot).networks.retain(|name, _| wanted.contains_key(name));
+        let serves_swarm = has_swarm_socket(&now.state, now.local.id);
+        let is_wanted =
+            |name: &String| wanted.contains_key(name) || serves_swarm && name == SWARM_SOCKET;
+        if !self.snapshot.networks.keys().all(is_wanted) {
+            Arc::make_mut(&mut self.snapshot).networks.retain(|name, _| is_wanted(name));
         }
         let before = self.inputs.replace(now.clone());
         for (name, network) in wanted {
@@ -79,6 +88,15 @@ impl SnapshotCache {
                     debug_assert_eq!(*known, fresh());
                 }
                 _ => _ = Arc::make_mut(&mut self.snapshot).networks.insert(name.clone(), fresh()),
+            }
+        }
+        let is_same = |before: Inputs| {
+            Arc::ptr_eq(&before.state, &now.state) && before.unreachable == now.unreachable
+        };
+        if serves_swarm && !before.is_some_and(is_same) {
+            let fresh = swarm_socket::view(&now.state, &now.unreachable, now.local.id);
+            if self.snapshot.networks.get(SWARM_SOCKET) != Some(&fresh) {
+                Arc::make_mut(&mut self.snapshot).networks.insert(SWARM_SOCKET.into(), fresh);
             }
         }
         self.snapshot.clone()
@@ -113,21 +131,34 @@ pub fn view(
         findings.extend(finding.map(|finding| (entry.endpoint.body.id, finding)));
         exceeded.is_none()
     });
+    let from_swarm = swarm::definitions_on(state, network);
+    for entry in &mut entries {
+        traefik::refer_to_docker(&mut entry.details.labels, &from_swarm);
+    }
     identity::assign(&mut entries, state, local);
     let clashes = clashes::resolve(&mut entries, &groups);
     findings.extend(clashes.into_iter().map(|(id, clash)| (id, Finding::Clash(clash))));
     let stand_ins = stand_ins::of_network(state, network, &entries, &groups);
     let containers = entries.into_iter().map(|entry| container(state, entry));
     let shown = shown::Network {
-        id: identity::derived_id(network.id.as_bytes()),
-        subnets: families(network).map(|(_, subnet)| subnet).collect(),
-        internal: network.body.internal,
         containers: containers
             .chain(stand_ins)
             .map(|(id, container)| (id, Arc::new(container)))
             .collect(),
+        swarm: Arc::new(swarm::view(state, unreachable, Some(network))),
+        ..header(network)
     };
     (shown, findings)
+}
+
+/// A network without its containers and services.
+fn header(network: &Network) -> shown::Network {
+    shown::Network {
+        id: identity::derived_id(network.id.as_bytes()),
+        subnets: families(network).map(|(_, subnet)| subnet).collect(),
+        internal: network.body.internal,
+        ..shown::Network::default()
+    }
 }
 
 fn container(state: &ClusterState, entry: Entry<'_>) -> (String, Container) {
@@ -147,6 +178,7 @@ fn container(state: &ClusterState, entry: Entry<'_>) -> (String, Container) {
         env: details.env,
         ports: details.ports,
         addresses: body.addresses().collect(),
+        attachments: Vec::new(),
         mac: Some(body.mac),
         aliases: body.dns_aliases().filter(is_usable).take(MAX_ALIASES).cloned().collect(),
         is_stand_in: false,

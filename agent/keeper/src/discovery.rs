@@ -1,4 +1,5 @@
-//! The discovery sockets: a read-only Docker API for each network that has discovery turned on.
+//! The discovery sockets: a read-only Docker API for each network that has discovery turned on,
+//! and one for the programs that read Swarm's API.
 //!
 //! The agent's changes are applied on a blocking thread, and published as immutable catalogs. One
 //! other thread serves all clients, so no client can delay DNS, the tunnels or the agent.
@@ -12,6 +13,7 @@ mod followers;
 mod peers;
 mod query;
 mod routes;
+mod swarm;
 #[cfg(test)]
 mod tests;
 mod viewer;
@@ -21,6 +23,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{io, thread};
 
+pub use keeper_types::discovery::DIRECTORY;
 use keeper_types::discovery::Network;
 use tokio::net::UnixListener;
 use tokio::runtime::{Builder, Handle};

@@ -95,9 +95,10 @@ impl DiscoveryChange {
     /// The change from the `old` state, which may be unknown, to the `new` one, if they differ.
     pub(crate) fn between(old: Option<&Network>, new: Option<&Network>) -> Option<Self> {
         let Some(new) = new else { return Some(Self::Close) };
-        let Network { id, subnets, internal, containers } = new;
-        let same =
-            old.filter(|old| (&old.id, &old.subnets, &old.internal) == (id, subnets, internal));
+        let Network { id, subnets, internal, containers, swarm } = new;
+        let same = old.filter(|old| {
+            (&old.id, &old.subnets, &old.internal, &old.swarm) == (id, subnets, internal, swarm)
+        });
         let Some(old) = same else { return Some(Self::Whole(new.clone())) };
         let changed = old.containers.changed(containers);
         let changed: BTreeMap<_, _> =

@@ -68,6 +68,7 @@ pub fn update(
         slots: slots.collect::<Result<_, _>>()?,
         job_versions: jobs::record(state, &request.job_versions, id)?,
         is_unfinished: request.unfinished && state.level() >= Level::HISTORY,
+        mounts_swarm_socket: request.mounts_swarm_socket && state.level() >= Level::HISTORY,
         hosts_for_failover: request.hosts_for_failover.filter(|_| state.level() >= Level::HISTORY),
     };
     shed_lists(&mut record);
@@ -177,7 +178,13 @@ pub fn on_removal(state: &ClusterState, service: ServiceId) -> Option<Deployment
     let service = state.services.get(&service).filter(|service| service.conflict.is_none())?;
     let known = state.deployment_of(service).filter(|deployment| deployment.replicas > 0)?;
     let revision = known.revision + 1;
-    Some(DeploymentRecord { revision, replicas: 0, hosts_for_failover: None, ..known.clone() })
+    Some(DeploymentRecord {
+        revision,
+        replicas: 0,
+        hosts_for_failover: None,
+        mounts_swarm_socket: false,
+        ..known.clone()
+    })
 }
 
 /// Whether `overlayd down` is removing the service's containers. It first sets the count of each
@@ -212,6 +219,7 @@ pub(crate) fn describe(state: &ClusterState, record: &DeploymentRecord) -> Deplo
         disposable: record.disposable.clone(),
         unfinished: record.is_unfinished,
         hosts_for_failover: record.hosts_for_failover,
+        mounts_swarm_socket: record.mounts_swarm_socket,
         lost_data: state.node_names(lost_data(state, record)).into_iter().collect(),
         replaced: record.replaced.iter().filter_map(name).collect(),
         failover: record.failover.as_ref().map(|failover| Failover {

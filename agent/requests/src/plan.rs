@@ -58,7 +58,7 @@ pub struct Plan {
     /// Services to create or to update.
     pub services: Vec<PlannedService>,
     /// Records that are not shown as changes: updates of retained restrictions, and of services
-    /// that differ only in `host_data` or `static_addresses`.
+    /// that differ only in `host_data`, `static_addresses` or `swarm`.
     pub refreshed: Vec<ServiceBody>,
     /// Restrictions to retain. The writer gives each an id of its own.
     pub retained: Vec<ServiceBody>,

@@ -132,6 +132,7 @@ fn request(state: &ClusterState, service: &Service, vips: &Vips) -> ServiceReque
             allow_to: spec.allow_to.map(|list| list.texts()),
             sources: spec.sources.map(|list| list.texts()),
             host_data: spec.host_data,
+            swarm: spec.swarm,
             static_addresses: spec.static_addresses,
             external: spec.external.iter().map(ToString::to_string).collect(),
         }

@@ -96,7 +96,7 @@ pub fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<(&'static str, b
         ("replicas", old.one_replica != new.one_replica),
         ("external backends", old.external != new.external),
         ("links", old.links != new.links),
-        ("labels", old.labels != new.labels),
+        ("labels", old.labels != new.labels || old.swarm != new.swarm),
         ("bind mounts", old.host_data != new.host_data),
         ("static addresses", old.static_addresses != new.static_addresses),
     ]

@@ -83,6 +83,7 @@ pub(crate) struct HostAccess {
     pub(crate) dns_upstreams: Vec<SocketAddr>,
     pub(crate) docker_socket: PathBuf,
     pub(crate) shared_directory: PathBuf,
+    pub(crate) run_dir: PathBuf,
     pub(crate) api_socket: PathBuf,
     pub(crate) own_ports: OwnPorts,
 }

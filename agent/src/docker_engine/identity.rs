@@ -3,7 +3,6 @@
 //! The engine ID is unsuitable, because the clones of a disk image share it. Docker gives its
 //! `bridge` network a new random ID when it starts without running containers.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::error::Failure;
@@ -51,7 +50,7 @@ pub(crate) async fn identify_on(joined: &Joined, name: &str) -> Result<DockerDae
 pub(crate) async fn identify(joined: &Joined) -> Result<DockerDaemon, Failure> {
     let socket = &joined.host.docker_socket;
     if !is_up(socket) {
-        return Ok(DockerDaemon { builtin_networks: BTreeSet::new(), shared_directory: None });
+        return Ok(DockerDaemon::default());
     }
     let filters = Some([("type".to_owned(), vec!["builtin".to_owned()])].into());
     let listed =
@@ -61,7 +60,12 @@ pub(crate) async fn identify(joined: &Joined) -> Result<DockerDaemon, Failure> {
             .hint("check that docker network ls works on that host"));
     };
     let builtin_networks = networks.into_iter().filter_map(|network| network.id).collect();
-    Ok(DockerDaemon { builtin_networks, shared_directory: offer_shared_directory(joined) })
+    let discovery = std::path::absolute(joined.host.run_dir.join(keeper::discovery::DIRECTORY));
+    Ok(DockerDaemon {
+        builtin_networks,
+        shared_directory: offer_shared_directory(joined),
+        discovery_directory: discovery.ok().and_then(|path| path.to_str().map(str::to_owned)),
+    })
 }
 
 fn offer_shared_directory(joined: &Joined) -> Option<String> {

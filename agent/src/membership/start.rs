@@ -136,6 +136,7 @@ async fn start(
             dns_upstreams: agent.config.dns.upstreams.clone(),
             docker_socket: agent.config.docker.socket.clone(),
             shared_directory: crate::shared_directory(&agent.config.data_dir),
+            run_dir: agent.run_dir().to_owned(),
             api_socket: agent.config.api_socket(),
             own_ports: OwnPorts::new(&agent.config),
         },

@@ -120,6 +120,7 @@ impl Member {
                 pending: PendingChanges::new(dir.path(), dir.path()),
                 local: watch::Sender::default().subscribe(),
                 dns_upstreams: Vec::new(),
+                run_dir: dir.path().to_owned(),
                 docker_socket: dir.path().join("docker.sock"),
                 shared_directory: dir.path().join("shared"),
                 api_socket: dir.path().join("api.sock"),

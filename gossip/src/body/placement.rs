@@ -119,6 +119,9 @@ pub struct Deployment {
     /// The size of the cluster at which standbys may fit, if it lacks its default failover.
     #[serde(skip)]
     pub hosts_for_failover: Option<u32>,
+    /// Whether its containers mount the Swarm socket, which their nodes must then serve.
+    #[serde(skip)]
+    pub mounts_swarm_socket: bool,
 }
 
 /// The stopped containers that agents start in place of a service's missing replicas.
@@ -232,7 +235,8 @@ extension!(Deployment, tagged: [
     14 => data_ranks since Level::HISTORY,
     16 => disposable since Level::HISTORY,
     18 => is_unfinished since Level::HISTORY,
-    20 => hosts_for_failover since Level::HISTORY
+    20 => hosts_for_failover since Level::HISTORY,
+    22 => mounts_swarm_socket since Level::HISTORY
 ]);
 
 impl Body for Deployment {

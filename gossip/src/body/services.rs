@@ -202,7 +202,8 @@ extension!(
         9 => spec.allow_to since Level::STACKS,
         11 => spec.sources since Level::STACKS,
         13 => spec.port_sources since Level::STACKS,
-        15 => is_retained since Level::OPERATIONS
+        15 => is_retained since Level::OPERATIONS,
+        16 => spec.swarm since Level::HISTORY
     ]
 );
 

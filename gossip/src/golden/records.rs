@@ -279,6 +279,14 @@ fn services(samples: &mut Samples) {
     let mut linking = service.clone();
     linking.spec.links = [("db".into(), "db1".into())].into();
     samples.body("service.links", &linking);
+    let swarm = types::spec::SwarmService {
+        stack: "Shop".into(),
+        global: true,
+        container_only: ["tier".into()].into(),
+        container_values: [("team".into(), "a".into())].into(),
+    };
+    let spec = ServiceSpec { swarm: Some(swarm), ..ServiceSpec::new("web") };
+    samples.body("service.swarm", &ServiceBody { spec, ..service.clone() });
     let mut spec = ServiceSpec { host_data: true, ..ServiceSpec::new("db") };
     spec.static_addresses.insert([10, 0, 0, 2].into());
     samples.body("service.containers", &ServiceBody { spec, ..service });
@@ -338,6 +346,8 @@ fn placement(samples: &mut Samples) {
     samples.body("deployment-with-data-ranks", &with_ranks);
     let unprotected = Deployment { hosts_for_failover: Some(2), ..with_ranks.clone() };
     samples.body("deployment-unprotected", &unprotected);
+    let reader = Deployment { mounts_swarm_socket: true, ..deployment.clone() };
+    samples.body("deployment-with-swarm-socket", &reader);
     samples.body("deployment-unfinished", &Deployment { is_unfinished: true, ..with_ranks });
     samples.body("deployment-with-slots", &Deployment { slots: [(1, NODE)].into(), ..deployment });
     let (name, releases) = ("shop".into(), [(7, "ab".repeat(32))].into());

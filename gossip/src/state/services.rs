@@ -32,8 +32,9 @@ pub struct Service {
     pub conflict: Option<ServiceId>,
     /// The claim to its name on each of its networks.
     pub names: BTreeMap<NetworkId, ClaimStatus>,
-    /// The networks with discovery on which another project's service holds its name. Stacks share
-    /// a proxy's network, so that is no conflict: the service has its full name there.
+    /// The networks on which another project's service holds its name. Stacks share a proxy's
+    /// network, so with discovery or in a Swarm stack that is no conflict: the service has its full
+    /// name there.
     pub shares_name_on: BTreeSet<NetworkId>,
     /// The claim to each published port, in the order of the specification.
     pub ports: Vec<ClaimStatus>,

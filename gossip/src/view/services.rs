@@ -184,10 +184,9 @@ fn settle_names(
         let may_share = service.by_manager && service.conflict.is_none() && spec.project.is_some();
         for (network, claimed) in &mut service.names {
             claimed.conflict = on_networks.conflict(&(*network, spec.name.clone()), *id);
-            if may_share
-                && claimed.conflict.is_some()
-                && networks.get(network).is_some_and(|network| network.settings.discovery)
-            {
+            let has_discovery =
+                networks.get(network).is_some_and(|network| network.settings.discovery);
+            if may_share && claimed.conflict.is_some() && (has_discovery || spec.swarm.is_some()) {
                 service.shares_name_on.insert(*network);
             }
         }

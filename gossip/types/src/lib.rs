@@ -12,6 +12,7 @@ pub mod proxy_labels;
 pub mod runs;
 mod size;
 pub mod spec;
+pub mod swarm_api;
 
 pub use backoff::Backoff;
 pub use changed::{Diff, side_by_side};

@@ -6,6 +6,7 @@ pub mod check;
 mod external;
 mod party;
 mod source_list;
+mod swarm;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,6 +23,7 @@ pub use check::{SpecError, check_name, check_ports};
 pub use external::External;
 pub use party::{ParsePartyError, Party};
 pub use source_list::{SourceList, parse_range};
+pub use swarm::SwarmService;
 
 /// A service as the user specifies it. It holds no ids except those of nodes, so it can be written
 /// and validated anywhere.
@@ -82,6 +84,9 @@ pub struct ServiceSpec {
     /// The lists that replace `sources` for some ports, each with their indices in `ports`.
     #[serde(skip)]
     pub port_sources: BTreeMap<SourceList, BTreeSet<usize>>,
+    /// What Swarm's API shows of it, if a Swarm file defines it.
+    #[serde(skip)]
+    pub swarm: Option<SwarmService>,
 }
 
 /// Single ports by their SRV service name, without the underscore.
@@ -304,6 +309,7 @@ impl ServiceSpec {
             port_sources: BTreeMap::new(),
             one_replica: false,
             host_data: false,
+            swarm: None,
             static_addresses: BTreeSet::new(),
             external: BTreeSet::new(),
             port_names: PortNames::new(),

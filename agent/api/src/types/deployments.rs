@@ -66,6 +66,9 @@ pub struct Deployment {
     /// It is stored from protocol level 6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hosts_for_failover: Option<u32>,
+    /// Whether the containers mount the Swarm socket. It is stored from protocol level 6.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub mounts_swarm_socket: bool,
 }
 
 /// The stopped containers that agents start in place of a service's missing replicas.

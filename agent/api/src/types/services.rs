@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use types::spec as records;
 pub use types::spec::{
     Affinity, EndpointMode, Exposed, HealthCheck, HealthGate, Probe, Protocol, PublishMode,
-    SourceIp,
+    SourceIp, SwarmService,
 };
 
 use super::FailoverStatus;
@@ -137,6 +137,10 @@ pub struct ServiceRequest {
     /// several hosts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub host_data: bool,
+    /// What Swarm's API shows of it, if a Swarm file defines it. It is stored from protocol level 6.
+    /// A request without it keeps the stored value, unless it adds or removes labels.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub swarm: Option<SwarmService>,
     /// Up to 256 addresses on its networks that containers request explicitly. Automatic allocation
     /// skips them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]

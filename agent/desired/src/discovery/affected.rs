@@ -28,6 +28,10 @@ pub(super) fn is_affected(before: &Inputs, now: &Inputs, network: NetworkId) -> 
     old.networks.get(&network) != new.networks.get(&network)
         || (&old.settings, &old.drained, old.level()) != (&new.settings, &new.drained, new.level())
         || old.deployments != new.deployments
+        || old.projects != new.projects
+        || services().any(|service| service.body.spec.swarm.is_some())
+            && (old.node_labels != new.node_labels
+                || before.unreachable.nodes != now.unreachable.nodes)
         || changed_services.any(|service| service.body.networks.contains_key(&network))
         // A service's backends on other networks take part in the choice of its pinned node.
         || endpoints.any(|endpoint| {

@@ -8,7 +8,7 @@ use std::net::Ipv4Addr;
 
 use api::compose::{PROJECT, SERVICE};
 use gossip::{ClusterState, ContainerDetails, Network};
-use keeper_types::discovery::Container;
+use keeper_types::discovery::{Container, swarm};
 
 use super::entries::{Entry, applied_labels, compose_name, is_trusted_service};
 use super::groups::{Group, Groups, Key};
@@ -56,6 +56,38 @@ pub(super) fn of_network(
     }
 
     let running: Vec<_> = running.into_iter().filter_map(read).collect();
+    let kept = shared_definitions(&running, &idle);
+    let needed = idle.iter().zip(&kept).filter(|(_, kept)| !kept.is_empty());
+    needed.map(|(group, kept)| group.stand_in(kept)).collect()
+}
+
+/// Sets the stand-ins for Traefik's Swarm provider. As in Swarm, a service defines nothing if it has
+/// no port, or is scaled to 0.
+pub(super) fn add_to_services(services: &mut BTreeMap<String, swarm::Service>) {
+    let read = |service: &swarm::Service| {
+        let source = Source::new(service.labels.clone(), &service.name)?;
+        let mut own = source.definitions.iter().filter(|(name, _)| name.kind == SERVICES);
+        own.all(|(_, service)| service.option(PORT).is_some() || has_url(service)).then_some(source)
+    };
+    let (running, stopped): (Vec<_>, Vec<_>) =
+        services.values_mut().partition(|service| service.has_servers());
+    let expected = stopped
+        .into_iter()
+        .filter(|service| service.replicas.map_or(!service.tasks.is_empty(), |count| count > 0));
+    let (idle, owners): (Vec<_>, Vec<_>) =
+        expected.filter_map(|service| Some((read(service)?, service))).unzip();
+    if idle.is_empty() {
+        return;
+    }
+    let running: Vec<_> = running.into_iter().filter_map(|service| read(service)).collect();
+    let kept = shared_definitions(&running, &idle);
+    for ((owner, source), kept) in owners.into_iter().zip(&idle).zip(&kept) {
+        owner.stand_in = (!kept.is_empty()).then(|| source.labels_for(kept));
+    }
+}
+
+/// The definitions to keep of each of the `idle` groups.
+fn shared_definitions(running: &[Source], idle: &[Source]) -> Vec<Definitions> {
     let live = || running.iter().flat_map(|group| &group.definitions);
     let all = || live().chain(idle.iter().flat_map(|group| &group.definitions));
     let redirects = all()
@@ -97,8 +129,7 @@ pub(super) fn of_network(
             }
         }
     }
-    let needed = idle.iter().zip(&kept).filter(|(_, kept)| !kept.is_empty());
-    needed.map(|(group, kept)| group.stand_in(kept)).collect()
+    kept
 }
 
 impl Source {
@@ -145,7 +176,7 @@ impl Source {
         is_shared.then_some(router)
     }
 
-    fn stand_in(&self, kept: &Definitions) -> (String, Container) {
+    fn labels_for(&self, kept: &Definitions) -> Labels {
         // The other labels stay for the proxy's constraints.
         let mut labels = self.labels.clone();
         labels.retain(|key, _| match traefik::parse(key) {
@@ -167,11 +198,15 @@ impl Source {
         }
         // With fewer than two services, Traefik would add a default router.
         labels.extend(PLACEHOLDERS.map(|name| (placeholder("http", name), NO_PORT.into())));
+        labels
+    }
+
+    fn stand_in(&self, kept: &Definitions) -> (String, Container) {
         let prefixes: String = kept.values().map(|definition| definition.prefix.as_str()).collect();
         let id = derived_id(format!("stand-in {} {prefixes}", self.default_name).as_bytes());
         let container = Container {
             name: format!("stand-in-{id:.12}"),
-            labels,
+            labels: self.labels_for(kept),
             addresses: vec![Ipv4Addr::LOCALHOST.into()],
             is_stand_in: true,
             ..Container::default()

@@ -25,7 +25,9 @@ impl Name {
     /// The definition of the same protocol that a reference names, unless another provider has it.
     pub(super) fn resolve(&self, kind: &str, reference: &str) -> Option<Self> {
         let (name, provider) = reference.split_once('@').unwrap_or((reference, "docker"));
-        (provider.trim() == "docker").then(|| Self::new(&self.protocol, kind, name.trim()))
+        ["docker", "swarm"]
+            .contains(&provider.trim())
+            .then(|| Self::new(&self.protocol, kind, name.trim()))
     }
 }
 
@@ -118,6 +120,22 @@ pub(super) fn referenced_kind(option: &str) -> Option<&'static str> {
     [("service", SERVICES), (MIDDLEWARES, MIDDLEWARES)]
         .into_iter()
         .find_map(|(option, kind)| last.eq_ignore_ascii_case(option).then_some(kind))
+}
+
+/// Replaces `@swarm` in the references to the `known` definitions, which Traefik's Docker provider
+/// supplies when it reads them from containers. Other references may be meant for a real Swarm.
+pub(super) fn refer_to_docker(labels: &mut Labels, known: &Definitions) {
+    for (key, list) in labels.iter_mut().filter(|(_, value)| value.contains("@swarm")) {
+        let Some((owner, _, option)) = parse(key) else { continue };
+        let Some(kind) = referenced_kind(option) else { continue };
+        let references = list.split(',').map(|item| match item.trim().strip_suffix("@swarm") {
+            Some(name) if known.contains_key(&Name::new(&owner.protocol, kind, name)) => {
+                format!("{name}@docker")
+            }
+            _ => item.to_owned(),
+        });
+        *list = Vec::from_iter(references).join(",");
+    }
 }
 
 /// Whether a label is one of Traefik's.

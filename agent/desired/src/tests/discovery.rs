@@ -2,6 +2,7 @@
 
 mod projects;
 mod stand_ins;
+mod swarm;
 
 use api::compose::{PROJECT, SERVICE};
 use gossip::service::{Exposed, Protocol, Selector, Service, Weight};

@@ -7,10 +7,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
+use keeper_types::discovery::swarm::Swarm;
 use keeper_types::discovery::{Container, Network};
 use types::side_by_side;
+use types::swarm_api::SWARM_SOCKET;
 
 use super::followers::Followers;
+use super::swarm::{Pollers, RoutesVersion};
 
 /// A network without its containers.
 #[derive(PartialEq)]
@@ -87,12 +90,17 @@ pub(super) struct Catalog {
     pub(super) first_event: usize,
     /// All catalogs of a socket share this list.
     pub(super) followers: Arc<Followers>,
+    pub(super) swarm: Arc<Swarm>,
+    pub(super) routes_version: RoutesVersion,
+    /// All catalogs of a socket share this list too.
+    pub(super) pollers: Arc<Pollers>,
 }
 
 impl Catalog {
     /// Indexes a network, and derives events from its differences to the `previous` catalog.
     pub(super) fn new(name: &str, mut network: Network, previous: Option<&Arc<Self>>) -> Self {
         let containers = std::mem::take(&mut network.containers);
+        let swarm = std::mem::take(&mut network.swarm);
         let header = Arc::new(NetworkHeader { name: name.to_owned(), settings: network });
         let reusable = previous.filter(|previous| previous.header == header);
         let entries = containers.into_iter().map(|(id, container)| {
@@ -142,7 +150,24 @@ impl Catalog {
         }
         let details = OnceLock::new();
         let followers = previous.map(|previous| previous.followers.clone()).unwrap_or_default();
-        Self { header, newest_first, by_id, by_id_or_name, details, events, first_event, followers }
+        Self {
+            header,
+            newest_first,
+            by_id,
+            by_id_or_name,
+            details,
+            events,
+            first_event,
+            followers,
+            routes_version: RoutesVersion::for_state(&swarm, previous.map(Arc::as_ref)),
+            swarm,
+            pollers: previous.map(|previous| previous.pollers.clone()).unwrap_or_default(),
+        }
+    }
+
+    /// Whether the socket belongs to no single network.
+    pub(super) fn is_swarm_socket(&self) -> bool {
+        self.header.name == SWARM_SOCKET
     }
 
     /// The events since the last list of the proxy that is furthest behind.
@@ -154,7 +179,11 @@ impl Catalog {
     /// The state that this catalog was made from.
     pub(super) fn network(&self) -> Network {
         let containers = self.by_id.iter().map(|(id, entry)| (id.clone(), entry.container.clone()));
-        Network { containers: containers.collect(), ..self.header.settings.clone() }
+        Network {
+            containers: containers.collect(),
+            swarm: self.swarm.clone(),
+            ..self.header.settings.clone()
+        }
     }
 
     /// Finds a container by its ID, its name, or a prefix that only its ID has.

@@ -17,7 +17,7 @@ use crate::message::BUILD;
 pub(super) const API_VERSION: &str = "1.44";
 /// The driver of every network.
 pub(super) const DRIVER: &str = "overlayd";
-/// The scope of every network and event. Swarm is reported as inactive.
+/// The scope of every event, and of the network of a network's socket.
 pub(super) const SCOPE: &str = "local";
 
 /// Encodes a document on one line.
@@ -40,6 +40,9 @@ pub(super) fn version() -> Value {
 pub(super) fn info(catalog: &Catalog) -> Value {
     let all = catalog.newest_first.iter().filter(|entry| !entry.container.is_stand_in).count();
     let running = catalog.newest_first.iter().filter(|entry| entry.container.running).count();
+    // On a network's socket, caddy-docker-proxy would otherwise read each site twice.
+    let is_active = catalog.is_swarm_socket();
+    let swarm_state = if is_active { "active" } else { "inactive" };
     json!({
         "ID": catalog.header.settings.id,
         "Name": catalog.header.name,
@@ -50,7 +53,7 @@ pub(super) fn info(catalog: &Catalog) -> Value {
         "ContainersPaused": 0,
         "ContainersStopped": all - running,
         "Images": 0,
-        "Swarm": {"NodeID": "", "LocalNodeState": "inactive", "ControlAvailable": false},
+        "Swarm": {"NodeID": "", "LocalNodeState": swarm_state, "ControlAvailable": is_active},
     })
 }
 
@@ -132,15 +135,15 @@ pub(super) fn container_details(entry: &Entry) -> &Bytes {
     })
 }
 
-/// The only item of `GET /networks`.
-pub(super) fn network(header: &NetworkHeader) -> Value {
+/// An item of `GET /networks`.
+pub(super) fn network(header: &NetworkHeader, scope: &str) -> Value {
     let subnets = &header.settings.subnets;
     let config: Value = subnets.iter().map(|subnet| json!({"Subnet": subnet})).collect();
     json!({
         "Name": header.name,
         "Id": header.settings.id,
         "Created": NO_TIME,
-        "Scope": SCOPE,
+        "Scope": scope,
         "Driver": DRIVER,
         "EnableIPv6": subnets.iter().any(|subnet| subnet.addr().is_ipv6()),
         "IPAM": {"Driver": DRIVER, "Options": {}, "Config": config},
@@ -156,7 +159,7 @@ pub(super) fn network(header: &NetworkHeader) -> Value {
 /// The response to `GET /networks/ID`.
 pub(super) fn network_details(catalog: &Catalog) -> &Bytes {
     catalog.details.get_or_init(|| {
-        let mut network = network(&catalog.header);
+        let mut network = network(&catalog.header, SCOPE);
         for entry in catalog.newest_first.iter().filter(|entry| entry.container.running) {
             network["Containers"][&entry.id] = json!({
                 "Name": entry.container.name,
@@ -207,6 +210,18 @@ pub(super) fn health(container: &Container) -> &'static str {
 
 /// A container's `NetworkSettings.Networks`.
 fn endpoints(entry: &Entry) -> BTreeMap<&str, Value> {
+    let attachments = &entry.container.attachments;
+    if !attachments.is_empty() {
+        let endpoints = attachments.iter().filter(|_| entry.container.running).map(|attachment| {
+            let endpoint = json!({
+                "NetworkID": attachment.network_id,
+                "IPAddress": attachment.address.addr(),
+                "IPPrefixLen": attachment.address.prefix_len(),
+            });
+            (attachment.network.as_str(), endpoint)
+        });
+        return endpoints.collect();
+    }
     let (v4, v6) = (address(entry, IpAddr::is_ipv4), address(entry, IpAddr::is_ipv6));
     let endpoint = json!({
         "NetworkID": entry.network.settings.id,

@@ -3,7 +3,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read};
 use std::sync::Arc;
 
@@ -22,6 +22,8 @@ pub(super) struct Peer {
     pid: Option<i32>,
     /// The ID that the container engine gave its container.
     pub(super) container_id: Option<Arc<str>>,
+    /// The process ID, if the process is Traefik itself and no socket proxy.
+    pub(super) traefik_pid: Option<i32>,
     container_queue: Arc<Mutex<()>>,
     process_queue: Arc<Mutex<()>>,
     pub(super) position: ReadPosition,
@@ -44,6 +46,9 @@ impl Peer {
         }
         let mounts = pid.and_then(|pid| File::open(format!("/proc/{pid}/mountinfo")).ok());
         peer.container_id = mounts.and_then(container_id);
+        peer.traefik_pid = pid.filter(|pid| {
+            fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name.starts_with(b"traefik"))
+        });
         peer
     }
 

@@ -75,9 +75,11 @@ impl Query {
             && self.any("status", |status| status == documents::state(container))
             && self.any("health", |health| health == documents::health(container))
             && self.any("network", |wanted| {
-                network.name == wanted || network.settings.id.starts_with(wanted)
+                container.attachments.iter().any(|attachment| attachment.network == wanted)
+                    || network.name == wanted
+                    || network.settings.id.starts_with(wanted)
             })
-            && self.matches_labels(&container.labels)
+            && self.matches_labels("label", &container.labels)
             && (self.matches_name(&container.name)
                 || self.matches_name(&format!("/{}", container.name)))
     }
@@ -85,9 +87,9 @@ impl Query {
     pub(super) fn matches_network(&self, network: &NetworkHeader) -> bool {
         self.any("id", |id| network.settings.id.starts_with(id))
             && self.any("driver", |driver| driver == DRIVER)
-            && self.any("scope", |scope| scope == SCOPE)
+            && self.any("scope", |scope| scope == SCOPE || scope == "swarm")
             && self.any("type", |kind| kind == "custom")
-            && self.matches_labels(&BTreeMap::new())
+            && self.matches_labels("label", &BTreeMap::new())
             && self.matches_name(&network.name)
     }
 
@@ -102,12 +104,12 @@ impl Query {
     }
 
     /// Whether a filter is absent, or one of its values matches.
-    fn any(&self, filter: &str, matches: impl Fn(&str) -> bool) -> bool {
+    pub(super) fn any(&self, filter: &str, matches: impl Fn(&str) -> bool) -> bool {
         self.filters.get(filter).is_none_or(|values| values.iter().any(|value| matches(value)))
     }
 
-    fn matches_labels(&self, labels: &BTreeMap<String, String>) -> bool {
-        self.filters.get("label").into_iter().flatten().all(|label| match label.split_once('=') {
+    pub(super) fn matches_labels(&self, filter: &str, labels: &BTreeMap<String, String>) -> bool {
+        self.filters.get(filter).into_iter().flatten().all(|label| match label.split_once('=') {
             Some((key, value)) => labels.get(key).is_some_and(|found| found == value),
             None => labels.contains_key(label),
         })

@@ -12,15 +12,17 @@ use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use keeper_types::discovery::swarm::Swarm;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::catalog::{Catalog, Entry};
-use super::documents::{self, API_VERSION, encode};
+use super::catalog::{Catalog, Entry, NetworkHeader};
+use super::documents::{self, API_VERSION, SCOPE, encode};
 use super::events::Subscription;
 use super::peers::Peer;
 use super::query::{BadQuery, CONTAINER_FILTERS, EVENT_FILTERS, NETWORK_FILTERS, Query};
+use super::swarm::{Collection, SwarmApi, hold_poll};
 use super::viewer::Viewer;
 
 /// The state of one connection.
@@ -37,6 +39,8 @@ pub(super) struct Session {
     requested_at: Instant,
     /// The number of the first event after the last list.
     unseen_event: Option<usize>,
+    /// Whether Traefik has listed the services.
+    has_polled: bool,
 }
 
 impl Session {
@@ -47,6 +51,7 @@ impl Session {
             listed: VecDeque::new(),
             requested_at: Instant::now(),
             unseen_event: None,
+            has_polled: false,
         }
     }
 
@@ -59,7 +64,9 @@ impl Session {
             Ok(response) => response,
             Err(BadQuery(message)) => error(StatusCode::BAD_REQUEST, &message),
         };
-        let headers = [("api-version", API_VERSION), ("ostype", "linux"), ("swarm", "inactive")];
+        let swarm =
+            if self.catalog.borrow().is_swarm_socket() { "active/manager" } else { "inactive" };
+        let headers = [("api-version", API_VERSION), ("ostype", "linux"), ("swarm", swarm)];
         (headers, response).into_response()
     }
 
@@ -81,23 +88,70 @@ impl Session {
             }
             (&Method::GET, ["containers", key, "json"]) => self.inspect(&catalog, &viewer, key),
             (&Method::GET, ["networks"]) => {
-                let matches =
-                    Query::parse(query, NETWORK_FILTERS)?.matches_network(&catalog.header);
-                let network = matches.then(|| documents::network(&catalog.header));
-                ok(encode(&network.into_iter().collect::<Value>()))
+                let query = Query::parse(query, NETWORK_FILTERS)?;
+                let matching = self.networks(&catalog, |network| query.matches_network(network));
+                ok(encode(&matching.into()))
             }
-            (&Method::GET, ["networks", key]) => {
-                if catalog.header.name == *key || catalog.header.settings.id.starts_with(key) {
-                    ok(documents::network_details(&catalog).clone())
-                } else {
-                    error(StatusCode::NOT_FOUND, &format!("network {key} not found"))
-                }
-            }
+            (&Method::GET, ["networks", key]) => self.inspect_network(&catalog, key),
             (&Method::GET, ["events"]) => {
                 self.subscribe(&catalog, viewer, Query::parse(query, EVENT_FILTERS)?)
             }
+            (&Method::GET, [segment] | [segment, _]) => match Collection::from_segment(segment) {
+                Some(kind) => self.read_swarm(&viewer, kind, path.get(1).copied(), query).await?,
+                None => error(StatusCode::FORBIDDEN, FORBIDDEN),
+            },
             _ => error(StatusCode::FORBIDDEN, FORBIDDEN),
         })
+    }
+
+    async fn read_swarm(
+        &mut self,
+        viewer: &Viewer,
+        kind: Collection,
+        key: Option<&str>,
+        query: &str,
+    ) -> Result<Response, BadQuery> {
+        if let (Viewer::Traefik, Collection::Services, None) = (viewer, kind, key) {
+            // A new connection may follow a poll that failed halfway.
+            if let Some(pid) = self.peer.traefik_pid.filter(|_| self.has_polled) {
+                hold_poll(&mut self.catalog, pid).await;
+            }
+            self.has_polled = true;
+            let catalog = self.catalog.borrow();
+            catalog.pollers.note_poll(self.peer.traefik_pid, &catalog);
+        }
+        let api = SwarmApi { swarm: &self.swarm(), viewer, peer: &self.peer };
+        match key {
+            Some(key) => Ok(api.inspect(kind, key)),
+            None => api.list(kind, query).await,
+        }
+    }
+
+    /// The services, tasks and nodes that this client sees.
+    fn swarm(&self) -> Arc<Swarm> {
+        let catalog = self.catalog.borrow();
+        let polled = self.peer.traefik_pid.and_then(|pid| catalog.pollers.state_for(pid));
+        polled.unwrap_or_else(|| catalog.swarm.clone())
+    }
+
+    fn networks(&self, catalog: &Catalog, matches: impl Fn(&NetworkHeader) -> bool) -> Vec<Value> {
+        if !catalog.is_swarm_socket() {
+            let own = matches(&catalog.header).then(|| documents::network(&catalog.header, SCOPE));
+            return Vec::from_iter(own);
+        }
+        let networks = self.swarm().networks.clone().into_iter();
+        let headers = networks.map(|(name, settings)| NetworkHeader { name, settings });
+        headers.filter(matches).map(|header| documents::network(&header, "swarm")).collect()
+    }
+
+    fn inspect_network(&self, catalog: &Catalog, key: &str) -> Response {
+        let named = self.networks(catalog, |network| network.name == key).pop();
+        let by_id = || self.networks(catalog, |network| network.settings.id.starts_with(key)).pop();
+        match named.or_else(by_id) {
+            Some(network) if catalog.is_swarm_socket() => ok(encode(&network)),
+            Some(_) => ok(documents::network_details(catalog).clone()),
+            None => error(StatusCode::NOT_FOUND, &format!("network {key} not found")),
+        }
     }
 
     /// Lists containers. The body refers to the shared documents, so a slow reader holds no copy.
@@ -167,19 +221,20 @@ fn is_version(segment: &str) -> bool {
     number.is_some_and(|number| number.bytes().all(|byte| byte == b'.' || byte.is_ascii_digit()))
 }
 
-fn ok(json: impl Into<Body>) -> Response {
+pub(super) fn ok(json: impl Into<Body>) -> Response {
     let body: Body = json.into();
     ([(CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-fn error(status: StatusCode, message: &str) -> Response {
+pub(super) fn error(status: StatusCode, message: &str) -> Response {
     (status, ok(encode(&json!({"message": message})))).into_response()
 }
 
 /// The message of a 403. `docker inspect` tries each kind of object in turn, and continues after an
 /// error only if it contains "not supported".
 const FORBIDDEN: &str = "this request is not supported: overlayd's discovery socket only lists and \
-    inspects containers and networks, and streams events; use Docker's own socket for anything else";
+    inspects containers, networks, services, tasks and nodes, and streams events; use Docker's own \
+    socket for anything else";
 /// How many containers are filtered or sent before other clients get a turn.
 const CONTAINERS_PER_TURN: usize = 16;
 /// The longest pause after which an inspect is still answered as of the preceding list.

@@ -35,7 +35,7 @@ fn network(containers: &[(&str, &str, bool)]) -> Network {
         (digit.repeat(64), Arc::new(container))
     });
     let subnets = vec!["10.0.0.0/24".parse().expect("a subnet")];
-    Network { id: "f00d".into(), subnets, internal: false, containers: containers.collect() }
+    Network { id: "f00d".into(), subnets, containers: containers.collect(), ..Network::default() }
 }
 
 /// One connection to the API of the network `shop`.
@@ -85,7 +85,7 @@ async fn actions(response: Response) -> Vec<String> {
         .collect()
 }
 
-fn filtered(path: &str, filters: &str) -> String {
+pub(super) fn filtered(path: &str, filters: &str) -> String {
     format!("{path}?{}", serde_urlencoded::to_string([("filters", filters)]).expect("a query"))
 }
 

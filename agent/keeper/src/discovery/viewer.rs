@@ -56,10 +56,11 @@ impl Viewer {
 }
 
 impl Catalog {
-    /// Whether a proxy has not listed the containers since an event that affects its routes.
+    /// Whether a proxy has not listed the containers or services since a change that affects its routes.
     pub(super) fn has_stale_proxy(&self) -> bool {
         let mut unread = self.unread_events().iter();
         unread.any(|event| event.reloads_traefik() && Viewer::Traefik.gets(event))
+            || self.pollers.has_stale(self.routes_version)
     }
 }
 

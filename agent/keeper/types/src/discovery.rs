@@ -1,6 +1,8 @@
 //! What the discovery sockets show. The agent computes it, and the keeper renders it as Docker's
 //! API.
 
+pub mod swarm;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,6 +12,8 @@ use serde::{Deserialize, Serialize};
 use types::MacAddr;
 use types::spec::Protocol;
 
+use self::swarm::{Attachment, Swarm};
+
 /// The directory in the run directory that has one directory for each network, under its name.
 pub const DIRECTORY: &str = "discovery";
 /// The name of the socket in a network's directory.
@@ -18,7 +22,7 @@ pub const SOCKET: &str = "docker.sock";
 /// The networks that have a discovery socket.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The networks, by name.
+    /// The networks by name, and the Swarm socket under [`types::swarm_api::SWARM_SOCKET`].
     pub networks: BTreeMap<String, Network>,
 }
 
@@ -34,6 +38,8 @@ pub struct Network {
     pub internal: bool,
     /// The containers of all hosts, by ID. An ID has 64 hexadecimal digits.
     pub containers: BTreeMap<String, Arc<Container>>,
+    /// What Swarm's routes show.
+    pub swarm: Arc<Swarm>,
 }
 
 /// A container on one network.
@@ -58,6 +64,9 @@ pub struct Container {
     pub ports: BTreeSet<(u16, Protocol)>,
     /// The addresses on this network.
     pub addresses: Vec<IpAddr>,
+    /// Its addresses on all networks. The Swarm socket has these in place of `addresses`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub attachments: Vec<Attachment>,
     /// The MAC address on this network.
     pub mac: Option<MacAddr>,
     /// The other DNS names on this network.

@@ -3,9 +3,9 @@
 
 use std::net::IpAddr;
 
-use api::types::{ApplyRequest, NetworkRequest, ServiceRequest};
-use gossip::ClusterState;
+use api::types::{ApplyRequest, NetworkRequest, ServiceRequest, SwarmService};
 use gossip::service::{EndpointMode, HealthGate, Probe, Protocol, PublishMode, ServiceSpec};
+use gossip::{ClusterState, Level};
 
 use super::notices::ServiceNotices;
 use crate::host_binding;
@@ -46,6 +46,11 @@ pub(super) fn request(
         }
         // An invalid proxy label stays and is refused, because a route may be unsafe without it.
         service.labels.retain(|key, _| ServiceSpec::is_label_key(key) || is_proxy_label(key));
+        if state.level() < Level::HISTORY {
+            service.swarm = None;
+        } else if service.swarm.is_none() {
+            service.swarm = stored_swarm_service(state, &asked.project, service);
+        }
         // overlayd cannot run a check without a program, so use the health that Docker reports.
         if let HealthGate::Check(check) = &service.health
             && let Probe::Exec { command } = &check.probe
@@ -61,6 +66,20 @@ pub(super) fn request(
         }
     }
     (request, notices)
+}
+
+/// What the record says about a service's labels, if that still holds. An older client does not send
+/// it, and would otherwise take the service out of its proxy.
+fn stored_swarm_service(
+    state: &ClusterState,
+    project: &str,
+    request: &ServiceRequest,
+) -> Option<SwarmService> {
+    state.projects.get(project).filter(|project| project.is_swarm)?;
+    let mut specs = state.services.values().map(|service| &service.body.spec);
+    let stored =
+        specs.find(|spec| spec.project.as_deref() == Some(project) && spec.name == request.name)?;
+    stored.swarm.clone().filter(|_| stored.labels.keys().eq(request.labels.keys()))
 }
 
 /// The notice for a service with ports that is only on physical networks.

@@ -121,6 +121,9 @@ impl Planner<'_> {
             Some(service) if is_up_to_date(service, &wanted) => {
                 let may_write = self.asker.may_all || service.body.requested_by == self.asker.node;
                 if may_write && service.body.spec != wanted.spec {
+                    if service.body.spec.swarm != wanted.spec.swarm {
+                        self.check_demoted_owner(service, &wanted.spec);
+                    }
                     self.plan
                         .refreshed
                         .push(service.next(wanted.spec, service.body.networks.clone()));
@@ -299,7 +302,7 @@ impl Planner<'_> {
         let holders = self.on_networks.get(&(id, request.name.as_str())).into_iter().flatten();
         let holder = holders.copied().find(|other| existing.is_none_or(|s| s.id != other.id));
         let may_share = existing.map_or(self.asker.may_all, |service| service.by_manager)
-            && self.has_discovery(&NetworkRef::Known(id));
+            && (request.swarm.is_some() || self.has_discovery(&NetworkRef::Known(id)));
         if let Some(holder) = holder.filter(|_| may_share) {
             let text = format!(
                 "on network {network_name} the name {} belongs to service {}; in other projects and in policies, use {name}",
@@ -446,9 +449,10 @@ fn is_up_to_date(service: &Service, wanted: &PlannedService) -> bool {
         !on.lacks_vip && body.networks.get(id) == Some(&wanted)
     };
     let (host_data, static_addresses) = (body.spec.host_data, body.spec.static_addresses.clone());
+    let swarm = body.spec.swarm.clone();
     service.overruled.is_empty()
         && !wanted.takes_over
-        && body.spec == ServiceSpec { host_data, static_addresses, ..wanted.spec.clone() }
+        && body.spec == ServiceSpec { host_data, static_addresses, swarm, ..wanted.spec.clone() }
         && body.nodes == wanted.nodes
         && body.networks.len() == wanted.networks.len()
         && wanted.networks.iter().all(|(network, on)| same(network, on))
@@ -476,6 +480,7 @@ fn spec(request: &ServiceRequest, project: &str, ports: &Ports) -> ServiceSpec {
             sources: None,
             port_sources: ports.sources.clone(),
             host_data: request.host_data,
+            swarm: request.swarm.clone(),
             static_addresses: request.static_addresses.clone(),
             external: request.external.iter().filter_map(|text| text.parse().ok()).collect(),
         }

@@ -3,7 +3,9 @@
 use api::error::told;
 use api::types::Problem;
 use codes::ProblemCode;
-use desired::discovery::{Clash, Finding, is_trusted_service, networks, view};
+use desired::discovery::{
+    Clash, Finding, has_swarm_socket, is_in_swarm_stack, is_trusted_service, networks, view,
+};
 use gossip::service::Service;
 use gossip::{
     ClusterState, ContainerDetails, DetailsLimit, Endpoint, Network, NodeId, WorkerPermissions,
@@ -33,7 +35,26 @@ pub(super) fn problems(agent: &Agent, state: &ClusterState, this: NodeId) -> Vec
             state.services.values().filter_map(|service| of_service(state, network, service)),
         );
     }
+    if has_swarm_socket(state, this) {
+        problems.extend(state.services.values().filter_map(|service| unlisted(state, service)));
+    }
     problems
+}
+
+/// Reports a service that the Swarm socket leaves out, because its record does not say which labels
+/// are those of `deploy`.
+fn unlisted(state: &ClusterState, service: &Service) -> Option<Problem> {
+    if service.body.spec.swarm.is_some() || !is_in_swarm_stack(state, service) {
+        return None;
+    }
+    let name = service.name();
+    let message = format!(
+        "the Swarm socket does not list service {name}, because an older version has deployed it"
+    );
+    let update = Advice::for_service(state, service).update_command();
+    let hint = format!("run {update} with this version, which restarts no container");
+    let found = problem(ProblemCode::DiscoveryLabelsIgnored, message, &hint);
+    Some(found.subject(format!("service/{name}")))
 }
 
 fn of_container(state: &ClusterState, endpoint: &Endpoint, finding: Finding) -> Problem {

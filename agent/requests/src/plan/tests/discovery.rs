@@ -1,5 +1,6 @@
 //! Which nodes may set discovery and proxy labels, and how stacks share a proxy's network.
 
+use api::types::SwarmService;
 use gossip::Level;
 
 use super::*;
@@ -59,6 +60,32 @@ fn an_overlong_proxy_label_is_refused_instead_of_dropped() {
     assert!(applied(&cluster, &request).is_empty());
     request.services[0].labels.insert("caddy.".repeat(50), String::new());
     assert_eq!(refused(&cluster, &request).code, "bad_service");
+}
+
+#[test]
+fn swarm_stacks_may_repeat_a_service_name_from_level_6() {
+    let mut blog = ApplyRequest { project: "blog".into(), networks: Vec::new(), ..file(None) };
+    blog.services[0].swarm = Some(SwarmService::default());
+    let (mut cluster, worker) = cluster(false);
+    assert_eq!(refused(&cluster, &blog).code, "name_taken");
+    cluster.state.compatibility.level = Level::HISTORY;
+    assert!(of_apply(&cluster.state, &blog, manager(&cluster)).is_ok());
+    assert!(of_apply(&cluster.state, &blog, worker).is_err());
+}
+
+#[test]
+fn an_older_client_keeps_a_service_in_swarms_api_unless_it_adds_a_label() {
+    let (mut cluster, _) = cluster(false);
+    cluster.state.compatibility.level = Level::HISTORY;
+    cluster.state.projects.entry("shop".into()).or_default().is_swarm = true;
+    let stored = cluster.state.services.values_mut().next().expect("one");
+    stored.body.spec.swarm = Some(SwarmService::default());
+    for (label, is_kept) in [("traefik.enable", true), ("other", false)] {
+        let mut request = file(None);
+        request.services[0].labels.insert(label.into(), "1".into());
+        let plan = of_apply(&cluster.state, &request, manager(&cluster)).expect("a plan");
+        assert_eq!(plan.services[0].spec.swarm.is_some(), is_kept);
+    }
 }
 
 #[test]

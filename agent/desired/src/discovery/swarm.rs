@@ -1,0 +1,229 @@
+//! Describes the services of Swarm files as Swarm's API would.
+//!
+//! A network's socket shows that network, and only the labels that its discovery allows. The Swarm
+//! socket takes the place of a manager's Docker socket, so it shows all networks and labels.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use gossip::service::{Backend, EndpointMode, PublishedPort, Service};
+use gossip::{ClusterState, Deployment, EndpointId, Network, NetworkId, NodeId, ServiceId};
+use ipnet::IpNet;
+use keeper_types::discovery::swarm::{self as shown, Attachment, Node, Port, Swarm, Task};
+use types::spec::SwarmService;
+use types::swarm_api::STACK_NAMESPACE;
+
+use super::entries::{SHORT_ID, compose_name, is_like_id, is_trusted_service};
+use super::identity::derived_id;
+use super::traefik::{self, Definitions, Labels};
+use super::{header, stand_ins};
+use crate::Unreachable;
+use crate::addresses::{ClaimState, Rings, claim_states_of, families, vips_on};
+use crate::services::Ineligible;
+
+/// The length of Swarm's IDs.
+const ID_CHARS: usize = 25;
+/// The most ports that a service shows. Swarm lists each port of a range.
+const MAX_PORTS: usize = 256;
+
+/// Whether `stack deploy` manages the service.
+pub fn is_in_swarm_stack(state: &ClusterState, service: &Service) -> bool {
+    let project = service.body.spec.project.as_ref().and_then(|name| state.projects.get(name));
+    project.is_some_and(|project| project.is_swarm)
+        && is_trusted_service(state, service)
+        && service.conflict.is_none()
+}
+
+/// The Traefik definitions that Swarm stacks have on a network.
+pub(super) fn definitions_on(state: &ClusterState, network: &Network) -> Definitions {
+    let services =
+        state.services_on(network.id).filter(|service| is_in_swarm_stack(state, service));
+    services.flat_map(|service| traefik::stated(&service.body.spec.labels)).collect()
+}
+
+/// What the socket of the network `only` shows, or else the Swarm socket.
+pub(super) fn view(
+    state: &ClusterState,
+    unreachable: &Unreachable,
+    only: Option<&Network>,
+) -> Swarm {
+    let is_shown = |network: &NetworkId| only.is_none_or(|only| only.id == *network);
+    let services: Vec<_> = (state.services.values())
+        .filter_map(|service| Some((service, service.body.spec.swarm.as_ref()?)))
+        .filter(|(service, _)| is_in_swarm_stack(state, service))
+        .filter(|(service, _)| service.body.networks.keys().any(is_shown))
+        .collect();
+    if services.is_empty() && only.is_some() {
+        return Swarm::default();
+    }
+    let used = services.iter().flat_map(|(service, _)| service.body.networks.keys().copied());
+    let networks: Vec<_> = BTreeSet::from_iter(used.filter(is_shown))
+        .iter()
+        .filter_map(|id| state.networks.get(id))
+        .filter(|network| network.conflict.is_none() && !state.is_suspended(network.id))
+        .collect();
+    let scope = Scope::new(state, unreachable, only, &networks);
+    let mut services = services
+        .into_iter()
+        .map(|(service, swarm)| (swarm_id(service.id.as_bytes()), scope.service(service, swarm)))
+        .collect();
+    stand_ins::add_to_services(&mut services);
+    let networks = networks.iter().map(|network| (network.settings.name.clone(), header(network)));
+    Swarm { services, nodes: scope.nodes(), networks: networks.collect() }
+}
+
+/// The part of the cluster that one socket shows.
+struct Scope<'a> {
+    state: &'a ClusterState,
+    unreachable: &'a Unreachable,
+    only: Option<&'a Network>,
+    /// The endpoints of the shown networks.
+    claims: BTreeMap<EndpointId, ClaimState>,
+    vips: BTreeMap<ServiceId, Vec<Attachment>>,
+}
+
+impl<'a> Scope<'a> {
+    fn new(
+        state: &'a ClusterState,
+        unreachable: &'a Unreachable,
+        only: Option<&'a Network>,
+        networks: &[&Network],
+    ) -> Self {
+        let rings = Rings::new(state);
+        let mut claims = BTreeMap::new();
+        let mut vips = BTreeMap::<_, Vec<_>>::new();
+        for network in networks {
+            let endpoints: Vec<_> = state.endpoints.on(network.id).collect();
+            claims.extend(claim_states_of(state, &rings.of_network(network), network, &endpoints));
+            for ((service, address), claim) in vips_on(state, &rings, network) {
+                if claim.is_valid() {
+                    vips.entry(service).or_default().extend(attachment(network, [address]));
+                }
+            }
+        }
+        Self { state, unreachable, only, claims, vips }
+    }
+
+    fn service(&self, service: &Service, swarm: &SwarmService) -> shown::Service {
+        let spec = &service.body.spec;
+        let (labels, container_labels) = swarm.split_labels(&spec.labels);
+        let in_stack = |labels| {
+            let mut labels = self.visible(labels);
+            labels.insert(STACK_NAMESPACE.into(), swarm.stack.clone());
+            labels
+        };
+        let deployment = self.state.deployment_of(service);
+        let mut tasks = self.tasks(service);
+        if !swarm.global {
+            assign_slots(&mut tasks, deployment);
+        }
+        // A service whose containers may complete has no expected number in its record.
+        let replicas = deployment.map(|record| match record.replicas {
+            0 => record.nodes.values().sum(),
+            expected => expected,
+        });
+        shown::Service {
+            name: format!("{}_{}", swarm.stack, compose_name(service).1),
+            labels: in_stack(labels),
+            container_labels: in_stack(container_labels),
+            replicas: (!swarm.global).then(|| replicas.unwrap_or(0)),
+            is_dnsrr: spec.mode == EndpointMode::Dnsrr,
+            vips: self.vips.get(&service.id).cloned().unwrap_or_default(),
+            ports: spec.ports.iter().flat_map(single_ports).take(MAX_PORTS).collect(),
+            tasks,
+            stand_in: None,
+        }
+    }
+
+    /// One task for each container, which has an endpoint on each of its networks.
+    fn tasks(&self, service: &Service) -> Vec<Task> {
+        let mut tasks = BTreeMap::<(NodeId, String), Task>::new();
+        for backend in self.state.backends_of(service) {
+            let Backend { endpoint, .. } = backend;
+            let body = &endpoint.body;
+            let Some(claim) = self.claims.get(&body.id) else { continue };
+            let mut aliases = body.aliases.iter();
+            let container = aliases.find(|alias| alias.len() == SHORT_ID && is_like_id(alias));
+            let key = container.cloned().unwrap_or_else(|| body.id.to_string());
+            let seed = format!("{} {} {key}", service.id, endpoint.node);
+            let task = tasks.entry((endpoint.node, key)).or_insert_with(|| Task {
+                id: swarm_id(seed.as_bytes()),
+                container: container.cloned().unwrap_or_default(),
+                node: endpoint.node.to_string(),
+                is_running: true,
+                ..Task::default()
+            });
+            // Without its preferred network, Traefik would use an address that it cannot reach.
+            task.is_running &=
+                Ineligible::for_backend(&backend, *claim, self.unreachable).is_none();
+            let network = &self.state.networks[&body.network];
+            task.attachments.extend(attachment(network, body.addresses()));
+        }
+        tasks.into_values().collect()
+    }
+
+    fn nodes(&self) -> BTreeMap<String, Node> {
+        let state = self.state;
+        let nodes = state.nodes.values().filter_map(|node| {
+            let facts = node.facts.as_ref()?;
+            let labels = state.node_labels.get(&node.id).map(|record| record.labels.clone());
+            let shown = Node {
+                name: facts.name.clone(),
+                address: facts.advertise,
+                labels: self.visible(labels.unwrap_or_default()),
+                is_manager: state.is_manager(node.id),
+                is_drained: state.drained.contains(&node.id),
+                is_down: self.unreachable.nodes.contains(&node.id),
+            };
+            Some((node.id.to_string(), shown))
+        });
+        nodes.collect()
+    }
+
+    fn visible(&self, mut labels: Labels) -> Labels {
+        if let Some(network) = self.only {
+            labels.retain(|key, _| network.settings.is_discovery_label(key));
+        }
+        labels
+    }
+}
+
+/// Gives each task one of the recorded slots of its node, or else a number above all of them.
+fn assign_slots(tasks: &mut [Task], deployment: Option<&Deployment>) {
+    let mut free = BTreeMap::<String, Vec<u32>>::new();
+    let mut highest = 0;
+    for (slot, node) in deployment.iter().flat_map(|record| &record.slots).rev() {
+        free.entry(node.to_string()).or_default().push(*slot);
+        highest = highest.max(*slot);
+    }
+    for task in tasks {
+        task.slot = free.get_mut(&task.node).and_then(Vec::pop).unwrap_or_else(|| {
+            highest = highest.saturating_add(1);
+            highest
+        });
+    }
+}
+
+/// The address of the network's first family. With both, Prometheus would scrape a task twice.
+fn attachment(
+    network: &Network,
+    addresses: impl IntoIterator<Item = IpAddr>,
+) -> Option<Attachment> {
+    let (_, subnet) = families(network).next()?;
+    let address = addresses.into_iter().find(|address| subnet.contains(address))?;
+    Some(Attachment {
+        network: network.settings.name.clone(),
+        network_id: derived_id(network.id.as_bytes()),
+        address: IpNet::new(address, subnet.prefix_len()).ok()?,
+    })
+}
+
+fn single_ports(range: &PublishedPort) -> impl Iterator<Item = Port> {
+    let PublishedPort { protocol, mode, .. } = *range;
+    let pairs = (range.published..=u16::MAX).zip(range.target..=u16::MAX).take(range.count.into());
+    pairs.map(move |(published, target)| Port { published, target, protocol, mode })
+}
+
+fn swarm_id(seed: &[u8]) -> String {
+    derived_id(seed)[..ID_CHARS].to_owned()
+}

@@ -1,0 +1,120 @@
+//! Tests of what the sockets show as Swarm's API.
+
+use gossip::{Deployment, Project};
+use keeper_types::discovery::swarm::{self, Swarm};
+use types::spec::SwarmService;
+use types::swarm_api::{MOUNTED_SOCKET, STACK_NAMESPACE, SWARM_SOCKET};
+
+use super::*;
+
+const PORT: &str = "traefik.http.services.web.loadbalancer.server.port";
+const ZIP: &str = "traefik.http.middlewares.zip.compress";
+
+impl Proxy {
+    /// Applies `web` as a service of the stack `Shop`, which has the socket on host 0.
+    fn deploy(&mut self, labels: &[(&str, &str)]) -> ServiceId {
+        let id = self.apply(labels);
+        let spec = &mut self.service(id).body.spec;
+        spec.project = Some("shop".into());
+        spec.swarm = Some(SwarmService {
+            stack: "Shop".into(),
+            container_only: [RULE.into()].into(),
+            ..SwarmService::default()
+        });
+        let project = Project { is_swarm: true, ..Project::default() };
+        self.scene.cluster.state.projects.insert("shop".into(), project);
+        let nodes = [0, 1].map(|host| self.scene.cluster.node(host));
+        *self.deployment() = Deployment {
+            replicas: 2,
+            nodes: nodes.map(|node| (node, 1)).into(),
+            slots: [(1, nodes[1]), (2, nodes[0])].into(),
+            mounts_swarm_socket: true,
+            ..Deployment::default()
+        };
+        id
+    }
+
+    fn deployment(&mut self) -> &mut Deployment {
+        self.scene.cluster.state.deployments.entry(Deployment::key_of("shop", "web")).or_default()
+    }
+
+    fn swarm(&mut self, socket: &str) -> Option<Arc<Swarm>> {
+        let unreachable = Arc::new(self.unreachable.clone());
+        let snapshot = self.cache.compute(&Inputs { unreachable, ..self.scene.inputs() });
+        snapshot.networks.get(socket).map(|network| network.swarm.clone())
+    }
+
+    fn web(&mut self, socket: &str) -> Option<swarm::Service> {
+        self.swarm(socket).expect("it is served").services.values().next().cloned()
+    }
+}
+
+#[test]
+fn a_service_has_only_its_deploy_labels_and_a_networks_socket_filters_them() {
+    let mut proxy = Proxy::new();
+    proxy.deploy(&[(PORT, "80"), (RULE, "Host(`a`)"), ("tier", "private")]);
+    let web = proxy.web(SWARM_SOCKET).expect("it is listed");
+    assert_eq!(web.name, "Shop_web");
+    assert_eq!(web.labels, map(&[(PORT, "80"), ("tier", "private"), (STACK_NAMESPACE, "Shop")]));
+    assert!(web.container_labels.contains_key(RULE));
+    let web = proxy.web("app").expect("it is listed");
+    assert_eq!(web.labels, map(&[(PORT, "80"), (STACK_NAMESPACE, "Shop")]));
+}
+
+#[test]
+fn a_workers_service_and_an_older_record_are_not_listed() {
+    let edits: [fn(&mut Service); 2] =
+        [|service| service.by_manager = false, |service| service.body.spec.swarm = None];
+    for edit in edits {
+        let mut proxy = Proxy::new();
+        let id = proxy.deploy(&[(PORT, "80")]);
+        edit(proxy.service(id));
+        assert_eq!(proxy.web(SWARM_SOCKET), None);
+    }
+}
+
+#[test]
+fn an_unreachable_hosts_task_is_shut_down_and_keeps_its_slot() {
+    let mut proxy = Proxy::new();
+    proxy.deploy(&[]);
+    for host in 0..3 {
+        proxy.start(host, &format!("web-{host}"), &[]);
+    }
+    proxy.unreachable.nodes.insert(proxy.scene.cluster.node(1));
+    let tasks = proxy.web(SWARM_SOCKET).expect("it is listed").tasks;
+    let running: BTreeMap<_, _> = tasks.iter().map(|task| (task.slot, task.is_running)).collect();
+    assert_eq!(running, [(1, false), (2, true), (3, true)].into());
+}
+
+#[test]
+fn only_a_service_that_swarm_would_serve_gets_a_stand_in() {
+    for (label, replicas, expected) in [(PORT, 1, true), (PORT, 0, false), ("other", 1, false)] {
+        let mut proxy = Proxy::new();
+        proxy.deploy(&[(label, "80"), (ZIP, "true")]);
+        *proxy.deployment() = Deployment { replicas, ..Deployment::default() };
+        let stand_in = proxy.web("app").expect("it is listed").stand_in;
+        assert_eq!(stand_in.is_some_and(|labels| labels.contains_key(ZIP)), expected);
+    }
+}
+
+#[test]
+fn the_swarm_socket_exists_only_for_a_reader_on_this_host() {
+    let mut proxy = Proxy::new();
+    proxy.deploy(&[]);
+    assert!(proxy.swarm(SWARM_SOCKET).is_some());
+    proxy.deployment().mounts_swarm_socket = false;
+    for (host, is_served) in [(1, false), (0, true)] {
+        let reader = proxy.start(host, &format!("reader-{host}"), &[]);
+        proxy.scene.body(reader).labels = map(&[(MOUNTED_SOCKET, SWARM_SOCKET)]);
+        assert_eq!(proxy.swarm(SWARM_SOCKET).is_some(), is_served);
+    }
+}
+
+#[test]
+fn containers_refer_to_a_stacks_middlewares_by_the_docker_provider() {
+    let key = "traefik.http.routers.web.middlewares";
+    let mut proxy = Proxy::new();
+    proxy.deploy(&[(ZIP, "true"), (key, "zip@swarm,elsewhere@swarm")]);
+    proxy.start(0, "web-1", &[]);
+    assert_eq!(proxy.shown()["web-1"].labels[key], "zip@docker,elsewhere@swarm");
+}

@@ -1,0 +1,145 @@
+//! Makes Traefik's Swarm provider follow changes at once, and tracks what it has read.
+//!
+//! The provider ignores events, and polls every 15 s. Its request for the services is therefore held
+//! until the routes change. After a burst of changes it still waits for its next tick, so an update
+//! waits until it has polled.
+//!
+//! Behind a socket proxy, several instances look like one process. Their polls are not held, and an
+//! update waits for a whole interval.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use keeper_types::discovery::swarm::{Service, Swarm};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use types::swarm_api::TRAEFIK_POLL_INTERVAL;
+
+use crate::discovery::catalog::Catalog;
+
+/// The longest hold.
+pub(super) const MAX_HOLD: Duration = Duration::from_secs(300);
+/// How long a released poll waits for related changes, each of which could cost an interval.
+const BATCH_DELAY: Duration = Duration::from_millis(250);
+/// How long after its last poll a client is still expected to poll again.
+pub(super) const EXPIRY: Duration = Duration::from_secs(65);
+const MAX_PROCESSES: usize = 128;
+
+/// Identifies what Traefik makes of a state.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::discovery) struct RoutesVersion {
+    number: u64,
+    since: Instant,
+}
+
+impl RoutesVersion {
+    pub(in crate::discovery) fn for_state(swarm: &Swarm, previous: Option<&Catalog>) -> Self {
+        match previous {
+            Some(previous) if routes(&previous.swarm).eq(routes(swarm)) => previous.routes_version,
+            Some(previous) => {
+                Self { number: previous.routes_version.number + 1, since: Instant::now() }
+            }
+            None => Self { number: 0, since: Instant::now() },
+        }
+    }
+}
+
+/// What Traefik reads. It needs a label with the port, so it skips a service without its labels.
+fn routes(swarm: &Swarm) -> impl Iterator<Item = impl PartialEq> {
+    let is_routed = |service: &&Service| {
+        service.labels.keys().any(|key| key.to_ascii_lowercase().starts_with("traefik."))
+            && (service.has_servers() || service.stand_in.is_some())
+    };
+    swarm.services.values().filter(is_routed).map(|service| {
+        let running = service.tasks.iter().filter(|task| task.is_running);
+        let servers: Vec<_> = running.map(|task| &task.attachments).collect();
+        (&service.name, &service.labels, &service.stand_in, &service.vips, servers)
+    })
+}
+
+/// The instances of Traefik that poll one socket.
+#[derive(Default)]
+pub(in crate::discovery) struct Pollers {
+    by_pid: Mutex<BTreeMap<i32, Poller>>,
+    /// The time of the last poll through a socket proxy.
+    relayed_at: Mutex<Option<Instant>>,
+}
+
+struct Poller {
+    /// The state of its last list of services. The rest of that poll is answered from it.
+    state: Arc<Swarm>,
+    version: RoutesVersion,
+    expires_at: Instant,
+    /// Whether it is in a held poll, or has given one up because of its `httpClientTimeout`.
+    has_unanswered_poll: bool,
+}
+
+impl Pollers {
+    /// Notes that Traefik has listed the services of `catalog`. A relayed poll has no `pid`.
+    pub(in crate::discovery) fn note_poll(&self, pid: Option<i32>, catalog: &Catalog) {
+        let now = Instant::now();
+        let mut by_pid = self.by_pid.lock();
+        by_pid.retain(|_, poller| now < poller.expires_at);
+        let earlier = pid.and_then(|pid| by_pid.remove(&pid));
+        let Some(pid) = pid.filter(|_| by_pid.len() < MAX_PROCESSES) else {
+            *self.relayed_at.lock() = Some(now);
+            return;
+        };
+        let poller = Poller {
+            state: catalog.swarm.clone(),
+            version: catalog.routes_version,
+            expires_at: now + EXPIRY,
+            has_unanswered_poll: earlier.is_some_and(|earlier| earlier.has_unanswered_poll),
+        };
+        by_pid.insert(pid, poller);
+    }
+
+    /// The state from which a process's current poll is answered.
+    pub(in crate::discovery) fn state_for(&self, pid: i32) -> Option<Arc<Swarm>> {
+        self.by_pid.lock().get(&pid).map(|poller| poller.state.clone())
+    }
+
+    /// Whether a running Traefik has yet to read the `current` routes.
+    pub(in crate::discovery) fn has_stale(&self, current: RoutesVersion) -> bool {
+        let has_relay = self.relayed_at.lock().is_some_and(|at| at.elapsed() < EXPIRY);
+        let is_stale = |(pid, poller): (&i32, &Poller)| {
+            poller.version != current
+                && Instant::now() < poller.expires_at
+                && Path::new(&format!("/proc/{pid}")).exists()
+        };
+        has_relay && current.since.elapsed() <= TRAEFIK_POLL_INTERVAL
+            || self.by_pid.lock().iter().any(is_stale)
+    }
+
+    /// Returns whether a process's poll may be held.
+    fn begin_hold(&self, pid: i32, current: RoutesVersion) -> bool {
+        let mut by_pid = self.by_pid.lock();
+        let Some(poller) = by_pid.get_mut(&pid) else { return false };
+        if poller.version != current || poller.has_unanswered_poll {
+            return false;
+        }
+        poller.has_unanswered_poll = true;
+        poller.expires_at = Instant::now() + MAX_HOLD + EXPIRY;
+        true
+    }
+
+    fn end_hold(&self, pid: i32) {
+        if let Some(poller) = self.by_pid.lock().get_mut(&pid) {
+            poller.has_unanswered_poll = false;
+        }
+    }
+}
+
+/// Waits until the routes differ from those that the process has read.
+pub(in crate::discovery) async fn hold_poll(catalog: &mut watch::Receiver<Arc<Catalog>>, pid: i32) {
+    let pollers = catalog.borrow().pollers.clone();
+    let known = catalog.borrow().routes_version;
+    if pollers.begin_hold(pid, known) {
+        let _ = timeout(MAX_HOLD, catalog.wait_for(|next| next.routes_version != known)).await;
+        sleep(BATCH_DELAY).await;
+        pollers.end_hold(pid);
+    }
+}
