@@ -48,6 +48,8 @@ pub struct Deploy {
     pub shared: BTreeSet<String>,
     /// `x-overlayd.disposable`: the normalised targets of the mounts whose data may be lost.
     pub disposable: BTreeSet<String>,
+    /// `x-overlayd.docker_socket`, if it is stated.
+    pub docker_socket: Option<DockerSocket>,
     /// The targets of the bind mounts whose source is written as a relative path.
     pub relative_targets: BTreeSet<String>,
     /// `create_host_path` by target, for the bind mounts that state or imply it. Versions of
@@ -60,6 +62,28 @@ impl Deploy {
     /// tie the service to a host.
     pub fn is_portable(&self, target: &str) -> bool {
         self.shared.contains(target) || self.disposable.contains(target)
+    }
+}
+
+/// What a service gets where it mounts Docker's socket.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DockerSocket {
+    /// Docker's own socket.
+    Host,
+    /// The read-only socket with the services of all Swarm stacks.
+    Swarm,
+    /// The discovery socket of the network with this key or name.
+    Network(String),
+}
+
+impl DockerSocket {
+    /// The value as the file has it.
+    pub fn as_str(&self) -> &str {
+        match self {
+            Self::Host => "host",
+            Self::Swarm => "swarm",
+            Self::Network(network) => network,
+        }
     }
 }
 
@@ -190,9 +214,19 @@ impl Reader {
             restart_unhealthy_by_default: has_default("restart_unhealthy"),
             shared,
             disposable,
+            docker_socket: self.docker_socket(ours),
             relative_targets: mounts::relative_targets(service).map(str::to_owned).collect(),
             create_host_path: items(service, "volumes").iter().filter_map(creates_path).collect(),
         }
+    }
+
+    fn docker_socket(&mut self, ours: &Map) -> Option<DockerSocket> {
+        self.value(ours, "docker_socket", "`swarm`, `host` or a network", |text| match text {
+            "" => None,
+            "host" => Some(DockerSocket::Host),
+            "swarm" => Some(DockerSocket::Swarm),
+            network => Some(DockerSocket::Network(network.to_owned())),
+        })
     }
 
     fn update(&mut self, map: &Map) -> Update {

@@ -313,6 +313,7 @@ pub(super) const X_SERVICE: Keys = Keys {
         "allow_from",
         "allow_to",
         "disposable",
+        "docker_socket",
         "drain",
         "external",
         "failover",

@@ -54,6 +54,7 @@ mod schema;
 mod select;
 mod service;
 mod swarm;
+pub mod swarm_api;
 mod template;
 mod unused;
 
@@ -64,7 +65,7 @@ use std::path::{Path, PathBuf};
 pub use api::types::Dialect;
 pub use availability::Failover;
 pub use containers::Startup;
-pub use deploy::{Attribute, Constraint, Deploy, OnFailure, Update};
+pub use deploy::{Attribute, Constraint, Deploy, DockerSocket, OnFailure, Update};
 pub use diagnostic::{Diagnostic, Place, Severity};
 pub use document::Document;
 pub use duration::parse as parse_duration;
@@ -264,9 +265,6 @@ fn read_stack(request: &Request, files: &mut Files<'_>) -> Option<Stack> {
     stack.startup.proxies.readers = proxies::readers(root.map()?, &profiles, &variables, files);
     stack.startup.environments = env_file::list(root.map()?, &profiles, &variables, files);
     stack.startup.document = Document::new(root, &profiles);
-    if request.dialect == Dialect::Swarm {
-        swarm::report_sockets(&stack, files.findings);
-    }
     disclosure::warn(&stack, files.findings);
     Some(stack)
 }

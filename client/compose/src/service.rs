@@ -7,19 +7,21 @@ use api::compose::default_select;
 use api::names::{check_service_name, resolvable_alias};
 use api::types::{
     Affinity, Dialect, EndpointMode, HealthCheck, HealthGate, PortRequest, Probe, ServiceOnNetwork,
-    ServiceRequest,
+    ServiceRequest, SwarmService,
 };
 use types::spec::Party;
 use types::spec::{External, SpecError};
 
 use super::checks::Claims;
 use super::diagnostic::Findings;
+use super::document::STACK_NAME;
 use super::duration;
 use super::fields;
 use super::health;
 use super::keys;
 use super::lists;
 use super::model::Network;
+use super::mounts::word;
 use super::node::{Entry, Map, Node};
 use super::ports;
 use super::select;
@@ -142,6 +144,8 @@ impl Reader<'_> {
             )
             .map(duration::millis),
             labels: labels(&what, map, deploy, findings),
+            swarm: (self.dialect == Dialect::Swarm)
+                .then(|| swarm_service(self.project, map, deploy)),
             allow_from,
             allow_to: lists::allow_to(map, findings),
             sources: lists::sources(map, findings),
@@ -296,6 +300,21 @@ fn drain(ours: Option<&Node>, grace: Option<&Node>, findings: &mut Findings) -> 
     let value = fields::duration("`drain`", node, findings)?;
     fields::within("`drain`", value, 0, node, findings);
     Some(value)
+}
+
+/// What Swarm's API shows of a service. [`labels`] reports the invalid labels.
+fn swarm_service(project: &str, map: &Map, deploy: Option<&Map>) -> SwarmService {
+    let own_labels = |owner| labels("", owner, None, &mut Findings::default());
+    let of_service = deploy.map(own_labels).unwrap_or_default();
+    let (container_values, container_only): (_, BTreeMap<_, _>) =
+        own_labels(map).into_iter().partition(|(key, _)| of_service.contains_key(key));
+    let mode = deploy.and_then(|deploy| word(deploy, "mode"));
+    SwarmService {
+        stack: word(map, STACK_NAME).unwrap_or(project).to_owned(),
+        global: matches!(mode, Some("global" | "global-job")),
+        container_only: container_only.into_keys().collect(),
+        container_values,
+    }
 }
 
 fn labels(

@@ -14,8 +14,6 @@ mod syntax;
 #[cfg(test)]
 mod tests;
 
-pub(super) use convert::report_sockets;
-
 use super::diagnostic::Findings;
 use super::files::{self, Files};
 use super::interpolate::Interpolation;

@@ -3,8 +3,8 @@
 use api::client::{Client, ClientError};
 use api::types::{
     ApplyAnswer, ApplyRequest, Backend, DataMoves, Deployment, DockerDaemon, Done, DrainRequest,
-    MoveRequest, Network, Node, Policy, Project, ProjectState, RemoveRequest, RunHistory,
-    ServiceDetail, WaitRequest,
+    MoveRequest, Network, NetworkUpdate, Node, Policy, Project, ProjectState, RemoveRequest,
+    RunHistory, ServiceDetail, WaitRequest,
 };
 use async_trait::async_trait;
 
@@ -14,7 +14,8 @@ use crate::host::lease::leases;
 pub(crate) struct Fenced<'a>(pub(crate) &'a dyn Agent);
 
 /// The routes that change the cluster's records. `set_runs` needs no lock.
-const WRITES: [&str; 7] = [
+const WRITES: [&str; 8] = [
+    "update_network",
     "apply",
     "remove",
     "set_project",
@@ -65,6 +66,7 @@ macro_rules! agent {
 agent! {
     nodes() -> Vec<Node>;
     networks() -> Vec<Network>;
+    update_network(name: str, request: NetworkUpdate) -> Done;
     policies() -> Vec<Policy>;
     project(name: str) -> ProjectState;
     service(name: str) -> ServiceDetail;

@@ -19,6 +19,7 @@ use tar::{Builder, EntryType, Header};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
 use crate::model::{Bytes, Content, File, Service, digest};
+use crate::sockets::mount::{DISCOVERY_TARGET, LINK_DIRECTORY, SOCKET};
 
 /// The limit of one service's files.
 pub(crate) const MAX_BYTES: u64 = 256 << 20;
@@ -32,6 +33,8 @@ const HEADER_BYTES: u64 = 512;
 pub(crate) struct Bundle {
     /// A digest of the files. It ignores what differs between two checkouts of a project.
     pub(crate) digest: String,
+    /// The name of the link to a discovery socket. It is uploaded, but neither saved nor compared.
+    pub(crate) socket_link: Option<String>,
     entries: Vec<Entry>,
     bytes: u64,
 }
@@ -112,6 +115,26 @@ pub(crate) fn portable_owner(service: &Service) -> (u32, u32) {
     (next(), next())
 }
 
+/// The directory with the link to a discovery socket. Programs also write their PID files there.
+fn link_entries(name: &str) -> [Entry; 3] {
+    let directory = Path::new(LINK_DIRECTORY);
+    [
+        (directory.to_owned(), Data::Directory, 0o1777),
+        // If Docker created it, only root could delete it.
+        (directory.join("secrets"), Data::Directory, 0o755),
+        (directory.join(name), Data::Link(Path::new(DISCOVERY_TARGET).join(SOCKET)), 0o777),
+    ]
+    .map(|(path, data, mode)| Entry {
+        path,
+        target: String::new(),
+        data,
+        owner: (0, 0),
+        mode,
+        source_mode: mode,
+        modified_seconds: 0,
+    })
+}
+
 /// A digest of `settings` and the entries, whose paths count from `root`.
 fn digest_entries(settings: &str, entries: &[Entry], root: &Path) -> String {
     let mut parts = vec![settings.as_bytes()];
@@ -121,7 +144,16 @@ fn digest_entries(settings: &str, entries: &[Entry], root: &Path) -> String {
 
 impl Bundle {
     pub(crate) fn is_empty(&self) -> bool {
-        self.entries.is_empty()
+        self.entries.is_empty() && self.socket_link.is_none()
+    }
+
+    /// The content of the file that a container has at `path`.
+    pub(crate) fn content_at(&self, path: &str) -> Option<&[u8]> {
+        self.mounted().find_map(|entry| {
+            let Data::File(content) = &entry.data else { return None };
+            let below_target = Path::new(path).strip_prefix(&entry.target).ok()?;
+            below_target.iter().eq(entry.path.iter().skip(1)).then_some(content.as_slice())
+        })
     }
 
     /// Gives the [`portable_owner`] to the files that have the owner of their source. Returns the
@@ -154,7 +186,8 @@ impl Bundle {
         const BLOCK: [u8; HEADER_BYTES as usize] = [0; HEADER_BYTES as usize];
         // The builder gets only the headers, so that no content is copied.
         let mut headers = Builder::new(Vec::new());
-        for entry in &self.entries {
+        let links: Vec<_> = self.socket_link.iter().flat_map(|name| link_entries(name)).collect();
+        for entry in self.entries.iter().chain(&links) {
             let content = entry.append_header(for_root, &mut headers)?;
             let padding = content.len().next_multiple_of(BLOCK.len()) - content.len();
             for part in [&std::mem::take(headers.get_mut()), content, &BLOCK[..padding]] {

@@ -25,6 +25,7 @@ use serde_json::{Value, json};
 use crate::advice::Advice;
 use crate::config::restore_zero_limits;
 use crate::model::{CONTRACT_LABEL, Image, Project, Service, digest};
+use crate::sockets::STATED_LABEL;
 use crate::view::{self, Config, Settings};
 pub(crate) use availability::{apply_default_failover, check, needs_networks};
 use storage::Storage;
@@ -76,6 +77,10 @@ pub(crate) fn build(
         } else if service.files.is_empty() && policy == restart::of_compose(stated) {
             service.compose_hash = hashes.get(key).cloned();
         }
+        if let Some(socket) = &service.deploy.docker_socket {
+            service.body["labels"][STATED_LABEL] = json!(socket.as_str());
+            service.compose_hash = None;
+        }
         service.body["restart"] = json!(policy);
         let unset = stated.environment.iter().filter(|(_, value)| value.is_none());
         let unset = unset.map(|(name, _)| (*name).to_owned());
@@ -92,6 +97,7 @@ pub(crate) fn build(
         dialect: stack.startup.dialect,
         notices: notices::list(&services, &resolved),
         services,
+        discovered: BTreeMap::new(),
         defined: stack.startup.defined.clone(),
     };
     availability::apply_default_restarts(&mut project);

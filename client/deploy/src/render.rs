@@ -138,6 +138,9 @@ fn mounts(service: &Service, site: &Site<'_>) -> Vec<Value> {
         let target = &file.target;
         json!({"type": "bind", "source": source, "target": target, "read_only": true, "bind": bind})
     }));
+    if let Some(socket) = &service.socket {
+        mounts.extend(socket.entries(&site.node.name, site.files));
+    }
     mounts
 }
 

@@ -4,6 +4,7 @@
 //! `OVERLAYD_SWARM_FILES` names a directory to search instead of the project's own files.
 //! `NAME.override.yml` is merged into `NAME.yml`.
 
+mod edits;
 mod facts;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +24,7 @@ use crate::project;
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 const STACK: &str = "shop";
+const OWN_FILES: &str = "client/compose/tests/corpus/swarm";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Verdict {
@@ -38,11 +40,10 @@ enum Verdict {
 #[test]
 #[ignore = "needs root, to download Docker and Compose"]
 fn swarm_files_resolve_as_with_docker() -> Result<()> {
-    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize()?;
+    let workspace = workspace()?;
     let tools = Tools::download(&workspace)?;
     let given = env::var_os("OVERLAYD_SWARM_FILES");
-    let directory =
-        workspace.join(given.clone().unwrap_or("client/compose/tests/corpus/swarm".into()));
+    let directory = workspace.join(given.clone().unwrap_or(OWN_FILES.into()));
     let mut counts = BTreeMap::<Verdict, usize>::new();
     for file in stack_files(&directory)? {
         let (verdict, detail) = tools.compare(&request(&file)?)?;
@@ -54,6 +55,10 @@ fn swarm_files_resolve_as_with_docker() -> Result<()> {
     assert!(counts.contains_key(&Verdict::Equal) && !counts.contains_key(&Verdict::Different));
     assert!(given.is_some() || counts.len() == 1, "all of the project's own files are equal");
     Ok(())
+}
+
+fn workspace() -> io::Result<PathBuf> {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize()
 }
 
 struct Tools {

@@ -7,7 +7,6 @@ use crate::advice::USE_UP;
 use crate::diagnostic::Findings;
 use crate::document::{AWAITS, STACK_NAME};
 use crate::merge::{child, fingerprint, remove_repeats, take, values};
-use crate::model::Stack;
 use crate::node::{Entry, Node, Value};
 
 const USE_NAMES: &str = "remove it; services on one network reach each other by name, on all ports";
@@ -51,19 +50,6 @@ pub(super) fn document(root: &mut Node, stack: &str, findings: &mut Findings) {
     }
     networks::convert(root, stack, findings);
     storage::convert(root, stack, findings);
-}
-
-/// Reports the services that may expect Swarm behind Docker's socket. The CLI advises the known
-/// proxies, which can use a network's discovery socket instead.
-pub(crate) fn report_sockets(stack: &Stack, findings: &mut Findings) {
-    let sockets = stack.startup.proxies.docker_sockets.iter();
-    for (key, mount) in
-        sockets.filter(|(_, mount)| mount.program.is_none() || stack.networks.is_empty())
-    {
-        findings
-            .notice(&mount.place, format!("service `{key}` mounts Docker's socket, where Swarm's API does not show overlayd's services, tasks or nodes"))
-            .hint("a program that manages Swarm, such as Portainer's agent, will not work; one that needs only its host's containers will");
-    }
 }
 
 fn may_be_job(service: &Node) -> bool {

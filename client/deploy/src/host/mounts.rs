@@ -103,6 +103,9 @@ impl Host {
         service: &Service,
         arriving: &BTreeSet<String>,
     ) -> Result<(), Failure> {
+        if let Some(socket) = &service.socket {
+            socket.require_node(&service.key, &self.name)?;
+        }
         let mut required = prerequisites(service);
         required.retain(|[kind, name]| kind != "volume" || !arriving.contains(name));
         if required.is_empty() {

@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use super::{Resources, paths_overlap};
 use crate::advice::Advice;
+use crate::sockets::mount::SocketMount;
 use crate::view::{self, Map, Network, Settings, Volume};
 
 /// What the Compose files ask for.
@@ -22,6 +23,8 @@ pub(crate) struct Project {
     pub(crate) services: BTreeMap<String, Service>,
     /// All services of the files, including those of inactive profiles.
     pub(crate) defined: BTreeSet<String>,
+    /// The networks whose sockets replace Docker's, each with the labels that are read from it.
+    pub(crate) discovered: BTreeMap<String, BTreeSet<String>>,
     pub(crate) notices: Vec<String>,
 }
 
@@ -58,6 +61,8 @@ pub(crate) struct Service {
     /// The Docker names of the networks that overlayd provides.
     pub(crate) overlay_networks: BTreeSet<String>,
     pub(crate) mounts: Vec<Mount>,
+    /// What takes the place of Docker's socket, once that is decided for the sealed service.
+    pub(crate) socket: Option<SocketMount>,
     pub(crate) files: Vec<File>,
     /// The digest of each of the files by target, once they have been read.
     pub(crate) file_digests: BTreeMap<String, String>,

@@ -65,6 +65,7 @@ pub(crate) fn vacated(before: &Deployment, world: &World) -> Deployment {
         replicas: 0,
         failover: None,
         hosts_for_failover: None,
+        mounts_swarm_socket: false,
         unfinished: false,
         ..before.clone()
     };

@@ -255,6 +255,7 @@ fn record_after(
         && deploy.nodes.is_empty();
     Deployment {
         hosts_for_failover: u32::try_from(of.world.nodes.len() + 1).ok().filter(|_| lacks_hosts),
+        mounts_swarm_socket: of.service.socket.as_ref().is_some_and(|socket| socket.is_swarm()),
         project: project.name.clone(),
         service: of.key.to_lowercase(),
         replicas: match of.service.kind {
@@ -300,5 +301,6 @@ fn record_during(
     during.replaced_containers.clone_from(&after.replaced_containers);
     during.failover = of.deployment.and_then(|before| before.failover.clone());
     during.hosts_for_failover = of.deployment.and_then(|before| before.hosts_for_failover);
+    during.mounts_swarm_socket |= after.mounts_swarm_socket;
     during
 }

@@ -2,12 +2,11 @@
 
 use api::error::Failure;
 use serde_json::{Value, json};
+use types::swarm_api::STACK_NAMESPACE;
 
 use crate::model::{RESERVATION_LABEL, Resources, Service};
 use crate::templates::swarm::{self, SERVICE_NAME_LABEL};
 use crate::view::{self, Reservations, Scalar, Settings};
-
-const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
 
 /// Completes a service of `project`, whose settings in Compose's output are `stated`.
 ///
@@ -19,7 +18,7 @@ pub(super) fn complete(
     stated: &Settings<'_>,
 ) -> Result<(), Failure> {
     let name = format!("{project}_{}", service.key);
-    service.body["labels"][NAMESPACE_LABEL] = json!(project);
+    service.body["labels"][STACK_NAMESPACE] = json!(project);
     service.body["labels"][SERVICE_NAME_LABEL] = json!(name);
     service.compose_hash = None;
     service.reservation = reservation(&stated.deploy.resources.reservations).ok_or_else(|| {
@@ -34,7 +33,7 @@ pub(super) fn complete(
         resources.remove("reservations");
     }
     let mut labels = view::texts(&stated.deploy.labels);
-    labels.insert(NAMESPACE_LABEL.into(), project.into());
+    labels.insert(STACK_NAMESPACE.into(), project.into());
     labels.insert("com.docker.stack.image".into(), service.image.clone());
     swarm::resolve(service, &name, &labels)
 }

@@ -337,7 +337,11 @@ impl Transition<'_> {
         if self.old.weights == only_new.weights {
             return only_new;
         }
-        let mut both = ServiceRequest { labels: self.old.labels.clone(), ..self.new.clone() };
+        let mut both = ServiceRequest {
+            labels: self.old.labels.clone(),
+            swarm: self.old.swarm.clone(),
+            ..self.new.clone()
+        };
         // An interrupted switch to a third version has left containers that must get no traffic.
         let third = switch_rule(self.old).filter(|rule| rule.weight == 0);
         both.weights.splice(..0, third.filter(|rule| **rule != self.weight_of_new(0)).cloned());

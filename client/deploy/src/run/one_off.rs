@@ -12,6 +12,7 @@ use super::fleet::Fleet;
 use super::history::current;
 use super::images::Images;
 use super::input::{Input, Sources, UpOptions};
+use super::sockets::Sockets;
 use super::store::ReleaseStore;
 use super::target::Target;
 use crate::host::Host;
@@ -101,12 +102,14 @@ async fn prepare(
             .hint("deploy the service from its files first")
     })?;
     let restricted = restricted_nodes(&service, &state)?;
-    let bundle = replay.files(&mut service)?;
+    let mut bundle = replay.files(&mut service)?;
     let lookup = UpOptions { registry_auth: options.registry_auth, ..UpOptions::default() };
     let images =
         Images::find(&[&service], fleet, &world, &input, &lookup, cluster, &replay.images())
             .await?;
     images.seal(&mut service, &bundle.digest, &world);
+    let sockets = Sockets { cluster, fleet, world: &world, stack: &input.stack };
+    Box::pin(sockets.decide(&mut service, &mut bundle)).await?;
 
     let mut nodes = target.select(fleet.nodes.clone())?;
     nodes.retain(|node| restricted.is_empty() || restricted.contains(&node.id));

@@ -9,9 +9,9 @@ use api::client::ClientError;
 use api::error::Failure;
 use api::types::{
     ApplyAnswer, ApplyRequest, Backend, Change, DataMoves, Deployment, DockerDaemon, Done,
-    DrainRequest, FailoverStatus, MoveRequest, Network, Node, Policy, Project, ProjectState,
-    RemoveRequest, RunHistory, ServiceDetail, ServiceRequest, Standby, StandbyState, StandbyStatus,
-    WaitRequest,
+    DrainRequest, FailoverStatus, MoveRequest, Network, NetworkUpdate, Node, Policy, Project,
+    ProjectState, RemoveRequest, RunHistory, ServiceDetail, ServiceRequest, Standby, StandbyState,
+    StandbyStatus, WaitRequest,
 };
 use async_trait::async_trait;
 use codes::ErrorCode;
@@ -285,8 +285,16 @@ impl Agent for World {
     async fn docker_daemon(&self, node: &str) -> Answer<DockerDaemon> {
         let shared_directory =
             self.state.borrow().has_shared_directory.then(|| "/overlayd-shared".into());
-        let daemon = DockerDaemon { builtin_networks: [node.to_owned()].into(), shared_directory };
+        let daemon = DockerDaemon {
+            builtin_networks: [node.to_owned()].into(),
+            shared_directory,
+            ..DockerDaemon::default()
+        };
         self.request(format!("read the daemon of {node}"), |_| Ok(daemon)).await
+    }
+
+    async fn update_network(&self, name: &str, _: &NetworkUpdate) -> Answer<Done> {
+        unreachable!("no simulated service reads the socket of network {name}")
     }
 
     async fn wait(&self, _: &WaitRequest) -> Answer<Done> {

@@ -8,7 +8,7 @@ use api::client::Client;
 use api::compose::{PROJECT, SERVICE};
 use api::text::some_of;
 use api::types::Network;
-use compose::{LabelReader, Program, SocketMount, Stack, TraefikConfig};
+use compose::{Dialect, LabelReader, Program, SocketMount, Stack, TraefikConfig};
 use gossip::proxy_labels;
 
 use super::difference::line;
@@ -62,12 +62,17 @@ impl<'a> Adviser<'a> {
         let sockets = proxies
             .docker_sockets
             .iter()
+            .filter(|(key, _)| !self.is_left_to_deployment(key))
             .filter(|(_, socket)| socket.program.is_some() || !has_reader);
         let changes = sockets.take(MAX_PROXIES).filter_map(|(key, mount)| self.changes(key, mount));
         let changes: String = changes.collect();
         // Without any discovery socket, the labels are meant for Docker's.
         let is_in_use = !self.enabled.is_empty() || !changes.is_empty();
-        let routed = proxies.routed.iter().filter(|(key, _)| is_in_use && !self.is_served(key));
+        let is_listed = |key: &str| {
+            let in_swarm_api = self.stack.services.get(key).is_some_and(|own| own.swarm.is_some());
+            self.is_served(key) || in_swarm_api && proxies.discovery_mounts.is_empty()
+        };
+        let routed = proxies.routed.iter().filter(|(key, _)| is_in_use && !is_listed(key));
         // The changes already name the services that only lack the network.
         let unlisted =
             routed.filter(|(key, _)| changes.is_empty() || !proxies.backends.contains(*key));
@@ -76,6 +81,13 @@ impl<'a> Adviser<'a> {
         let hidden =
             proxies.readers.iter().flat_map(|(key, reader)| self.hidden_labels(key, reader));
         [changes].into_iter().chain(mounts).chain(hidden).chain(unlisted).collect()
+    }
+
+    /// Whether the deployment decides which socket a service gets, and explains that itself.
+    fn is_left_to_deployment(&self, key: &str) -> bool {
+        let startup = &self.stack.startup;
+        startup.dialect == Dialect::Swarm
+            || startup.deploy.get(key).is_some_and(|deploy| deploy.docker_socket.is_some())
     }
 
     /// Whether a service is on a network with discovery.

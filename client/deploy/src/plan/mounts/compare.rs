@@ -7,6 +7,7 @@ use super::{Report, has_volume, is_backed_elsewhere};
 use crate::model::{Container, Project, Service, World, includes_digest};
 use crate::plan::disposable::Disposal;
 use crate::render::mount_label::MountLabel;
+use crate::sockets::mount::DISCOVERY_TARGET;
 
 /// A container and the service that replaces it.
 pub(super) struct Replacement<'a> {
@@ -34,7 +35,10 @@ impl Replacement<'_> {
         }
         for (target, before) in old {
             let successor = new.get(target);
-            if successor.is_none() && self.may_remain(before) {
+            // Only the directory with the link to a discovery socket is a writable copy.
+            let is_for_socket = target == DISCOVERY_TARGET
+                || before.is_writable && matches!(before.origin, Origin::Copy(_));
+            if successor.is_none() && (is_for_socket || self.may_remain(before)) {
                 continue;
             }
             if successor.is_none() {

@@ -1,0 +1,167 @@
+//! Gives the programs that read Swarm's API a read-only discovery socket in place of Docker's.
+//!
+//! The replacement is not part of a service's version, unless `x-overlayd.docker_socket` states it.
+//! A container that has Docker's socket therefore stays until its service changes.
+
+pub(crate) mod mount;
+pub(crate) mod programs;
+#[cfg(test)]
+mod tests;
+mod traefik;
+
+use api::error::{Failure, told};
+use compose::DockerSocket;
+use types::swarm_api::{MOUNTED_SOCKET, SWARM_SOCKET};
+
+use self::programs::Usage;
+use crate::model::{Container, Service};
+
+/// The label by which a stated `docker_socket` is part of the version.
+pub(crate) const STATED_LABEL: &str = "io.overlayd.docker-socket";
+const STATE_SWARM: &str = "set `x-overlayd: {docker_socket: swarm}`";
+
+/// What decides a sealed service's socket.
+pub(crate) struct Situation<'a> {
+    pub(crate) service: &'a Service,
+    pub(crate) usage: Usage,
+    /// The service's existing containers.
+    pub(crate) containers: Vec<&'a Container>,
+    /// Whether the agents serve Swarm's API, which takes protocol level 6.
+    pub(crate) has_swarm_api: bool,
+    /// Whether any service of the project states `docker_socket`.
+    pub(crate) project_states_key: bool,
+}
+
+/// The socket of a service's new containers.
+#[derive(Debug, Default)]
+pub(crate) struct Choice {
+    /// The directory of the discovery socket, or `None` to leave the mounts as they are.
+    pub(crate) socket: Option<String>,
+    pub(crate) notice: Option<String>,
+}
+
+impl Choice {
+    fn unchanged(notice: impl Into<String>) -> Self {
+        Self { socket: None, notice: Some(notice.into()) }
+    }
+
+    fn replaced(socket: &str, notice: Option<&str>) -> Self {
+        Self { socket: Some(socket.to_owned()), notice: notice.map(str::to_owned) }
+    }
+}
+
+impl Situation<'_> {
+    pub(crate) fn choose(&self) -> Result<Choice, Failure> {
+        if let Some(stated) = &self.service.deploy.docker_socket {
+            let context = format!("service {}: `x-overlayd.docker_socket`", self.service.key);
+            return self.stated(stated).map_err(|failure| failure.within(context));
+        }
+        let recognised = self.recognised();
+        let is_current =
+            |container: &&&Container| container.version.as_ref() == Some(&self.service.version);
+        let has_current = self.containers.iter().any(|container| is_current(&container));
+        let is_known = !matches!(self.usage, Usage::Unknown);
+        // A configuration that cannot be read today is no reason to hand out Docker's socket.
+        let mut precedents = self.containers.iter().filter(|old| is_current(old) || !is_known);
+        let has_swarm_socket =
+            precedents.any(|old| old.label(MOUNTED_SOCKET) == Some(SWARM_SOCKET));
+        if recognised.socket.is_none() {
+            let is_kept = has_swarm_socket && mount::check(self.service).is_ok();
+            return Ok(if is_kept { Choice::replaced(SWARM_SOCKET, None) } else { recognised });
+        }
+        let mut current = self.containers.iter().filter(is_current);
+        let kept = "keeps Docker's socket, which does not show overlayd's services";
+        if let Err(obstacle) = self.check_replacement() {
+            let hint = obstacle.hint.unwrap_or_default();
+            return Ok(Choice::unchanged(format!("{kept}: {}; {hint}", obstacle.message)));
+        }
+        if has_current && current.all(|old| old.label(MOUNTED_SOCKET).is_none()) {
+            let value = recognised.socket.as_deref().unwrap_or_default().trim_start_matches('@');
+            return Ok(Choice::unchanged(format!(
+                "{kept}, until the service changes; to replace it now, set `x-overlayd: \
+                 {{docker_socket: {value}}}`"
+            )));
+        }
+        Ok(recognised)
+    }
+
+    fn stated(&self, stated: &DockerSocket) -> Result<Choice, Failure> {
+        let socket = match stated {
+            DockerSocket::Host => return Ok(Choice::default()),
+            DockerSocket::Swarm => SWARM_SOCKET,
+            DockerSocket::Network(_) if self.usage == Usage::SwarmAndContainers => {
+                return Err(Failure::new("the program would find each service twice")
+                    .because_of("it reads both the services and the containers of the network")
+                    .hint("use `docker_socket: swarm`, or turn one of its providers off"));
+            }
+            DockerSocket::Network(network) => self.network(network)?,
+        };
+        self.check_replacement()?;
+        Ok(Choice::replaced(socket, None))
+    }
+
+    /// The name of the service's network with this key or name.
+    fn network(&self, given: &str) -> Result<&str, Failure> {
+        let definitions = self.service.network_definitions();
+        let name = definitions.get(given).and_then(|network| network.name).unwrap_or(given);
+        self.service.overlay_networks.get(name).map(String::as_str).ok_or_else(|| {
+            Failure::new(format!("the service is on no overlay network {}", told(given)))
+                .hint("use `swarm`, `host`, or one of the service's networks")
+        })
+    }
+
+    fn check_replacement(&self) -> Result<(), Failure> {
+        mount::check(self.service)?;
+        if self.has_swarm_api {
+            return Ok(());
+        }
+        Err(Failure::new("the replacement needs protocol level 6")
+            .hint("upgrade all hosts, and then run `overlayd cluster raise-level`"))
+    }
+
+    /// The choice for a new service that does not state the key.
+    fn recognised(&self) -> Choice {
+        let networks = Vec::from_iter(&self.service.overlay_networks);
+        match self.usage {
+            Usage::Writes(advice) => Choice::unchanged(format!(
+                "its program writes to Swarm's API, and cannot manage overlayd's services; {advice}"
+            )),
+            Usage::SwarmOverTcp if !self.project_states_key => Choice::unchanged(format!(
+                "reads Swarm's API through a socket proxy; unless another stack has done so, \
+                 {STATE_SWARM} on the proxy's service"
+            )),
+            Usage::Containers | Usage::SwarmOverTcp => Choice::default(),
+            _ if !mount::has_docker_socket(self.service) => Choice::default(),
+            Usage::Swarm => Choice::replaced(SWARM_SOCKET, None),
+            Usage::SwarmAndContainers => Choice::replaced(
+                SWARM_SOCKET,
+                Some(
+                    "also reads Docker's containers, of which the discovery socket lists only those \
+                     of Swarm stacks, without their exposed ports; deploy any others as a stack, \
+                     and state their ports in labels",
+                ),
+            ),
+            Usage::ProbablySwarm => Choice::replaced(
+                SWARM_SOCKET,
+                Some(
+                    "Traefik's configuration was not found, and its `deploy.labels` suggest the \
+                     Swarm provider; to keep Docker's socket, set `x-overlayd: {docker_socket: host}`",
+                ),
+            ),
+            Usage::Caddy if networks.len() == 1 => Choice::replaced(
+                networks[0],
+                Some(
+                    "reads the labels of its network's containers on all hosts, and no Swarm configs",
+                ),
+            ),
+            Usage::Caddy => Choice::unchanged(
+                "finds no services on Docker's socket; name the network of its sites in \
+                 `x-overlayd: {docker_socket: NETWORK}`",
+            ),
+            Usage::Unknown => Choice::unchanged(format!(
+                "mounts Docker's socket, which shows only its host's containers; if its program \
+                 reads Swarm's services, tasks or nodes, {STATE_SWARM}"
+            )),
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Recognises what a service's program does with Docker's socket.
+
+use std::path::Path;
+
+use compose::Stack;
+
+use super::traefik;
+use crate::model::Service;
+use crate::project::clean;
+use crate::project::values::items;
+use crate::view::MountKind;
+
+/// What a program asks of Docker's socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Usage {
+    /// It reads services, tasks or nodes.
+    Swarm,
+    /// It reads those, and its host's containers.
+    SwarmAndContainers,
+    /// It is a Traefik whose configuration is in its image or in a volume, with labels that only the
+    /// Swarm provider reads.
+    ProbablySwarm,
+    /// It reads Swarm's API from another container.
+    SwarmOverTcp,
+    /// It reads at most its host's containers.
+    Containers,
+    /// It is caddy-docker-proxy, which follows the events of a network's socket.
+    Caddy,
+    /// It changes the Swarm. The text says what to use instead.
+    Writes(&'static str),
+    Unknown,
+}
+
+/// A program whose configuration decides its [`Usage`].
+enum Program {
+    Traefik,
+    Prometheus,
+}
+
+/// The paths in the container at which the program looks for its configuration, in order.
+pub(crate) fn config_paths(service: &Service) -> Vec<String> {
+    match program(service) {
+        Some(Program::Traefik) => {
+            let defaults = ["/etc/traefik/traefik", "/root/.config/traefik", "traefik"]
+                .into_iter()
+                .flat_map(|stem| ["toml", "yaml", "yml"].map(|format| format!("{stem}.{format}")));
+            let all = flag(service, "configfile").into_iter().chain(defaults);
+            all.map(|path| absolute(service, &path, "/")).collect()
+        }
+        Some(Program::Prometheus) => {
+            let path = flag(service, "config.file");
+            let path = path.as_deref().unwrap_or("/etc/prometheus/prometheus.yml");
+            vec![absolute(service, path, "/prometheus")]
+        }
+        None => Vec::new(),
+    }
+}
+
+/// The host path that a bind mount shows at `path`.
+pub(crate) fn host_path(service: &Service, path: &str) -> Option<String> {
+    let mounts = service.settings().volumes.into_iter();
+    let covering = mounts.filter(|mount| Path::new(path).starts_with(mount.target));
+    let mount = covering.max_by_key(|mount| mount.target.len())?;
+    let rest = path.strip_prefix(mount.target)?;
+    (mount.kind == MountKind::Bind && mount.source.starts_with('/'))
+        .then(|| clean(&format!("{}/{rest}", mount.source)))
+}
+
+/// `config` is the first file that was found at the [`config_paths`].
+pub(crate) fn usage(service: &Service, config: Option<&str>, stack: &Stack) -> Usage {
+    if let Some(advice) = compose::swarm_api::writer_advice(&service.image) {
+        return Usage::Writes(advice);
+    }
+    match (program(service), config) {
+        (Some(Program::Traefik), _) => match traefik::usage(service, config) {
+            Usage::Unknown if has_traefik_labels(stack) && runs(service, "traefik") => {
+                Usage::ProbablySwarm
+            }
+            usage => usage,
+        },
+        (Some(Program::Prometheus), Some(config)) => prometheus_usage(config),
+        _ if runs(service, "caddy-docker-proxy") => Usage::Caddy,
+        _ => Usage::Unknown,
+    }
+}
+
+/// Whether any service has Traefik's labels under `deploy`.
+fn has_traefik_labels(stack: &Stack) -> bool {
+    let services = stack.services.values();
+    let labels = services.filter_map(|own| Some(own.swarm.as_ref()?.split_labels(&own.labels).0));
+    labels.flatten().any(|(key, _)| key.starts_with("traefik."))
+}
+
+/// The text is searched and not parsed, because an entrypoint often fills in a template.
+fn prometheus_usage(config: &str) -> Usage {
+    let has = |word: &str| {
+        config.lines().filter_map(|line| line.split('#').next()).any(|line| line.contains(word))
+    };
+    match (has("dockerswarm_sd_configs"), has("docker_sd_configs")) {
+        (true, _) if !has("unix://") => Usage::SwarmOverTcp,
+        (true, true) => Usage::SwarmAndContainers,
+        (true, false) => Usage::Swarm,
+        (false, _) if has("scrape_config_files") => Usage::Unknown,
+        (false, _) => Usage::Containers,
+    }
+}
+
+fn program(service: &Service) -> Option<Program> {
+    let is = |name: &str| runs(service, name) || service.key.eq_ignore_ascii_case(name);
+    if is("traefik") || traefik::usage(service, None) != Usage::Unknown {
+        return Some(Program::Traefik);
+    }
+    is("prometheus").then_some(Program::Prometheus)
+}
+
+/// Whether the service's image or its executable has this name.
+fn runs(service: &Service, name: &str) -> bool {
+    let image = service.image.rsplit('/').next().and_then(|last| last.split([':', '@']).next());
+    let words = words(service);
+    let after_exec = words.windows(2).filter(|pair| pair[0] == "exec").map(|pair| &pair[1]);
+    let mut executables = words.first().into_iter().chain(after_exec);
+    image == Some(name) || executables.any(|path| path.rsplit('/').next() == Some(name))
+}
+
+/// The flags in the service's command line, in lower case, with their values.
+pub(super) fn flags(service: &Service) -> Vec<(String, String)> {
+    let mut words = words(service).into_iter().peekable();
+    let mut flags = Vec::new();
+    while let Some(word) = words.next() {
+        let Some(flag) = word.strip_prefix("--") else { continue };
+        let (name, value) = match flag.split_once('=') {
+            Some((name, value)) => (name, Some(value.to_owned())),
+            None => (flag, words.next_if(|next| !next.starts_with('-'))),
+        };
+        flags.push((name.to_ascii_lowercase(), value.unwrap_or_default()));
+    }
+    flags
+}
+
+fn flag(service: &Service, name: &str) -> Option<String> {
+    flags(service).into_iter().find(|(flag, _)| flag == name).map(|(_, value)| value)
+}
+
+/// The words of `entrypoint` and `command`, also within a script for a shell.
+fn words(service: &Service) -> Vec<String> {
+    let arguments = ["entrypoint", "command"].into_iter().flat_map(|key| items(&service.body[key]));
+    let lines = arguments.filter_map(|argument| argument.as_str()).flat_map(str::lines);
+    let code = lines.filter(|line| !line.trim_start().starts_with('#'));
+    let words = code.flat_map(str::split_whitespace).filter(|word| *word != "\\");
+    words.map(|word| word.replace(['"', '\''], "")).collect()
+}
+
+/// `default` is the working directory of the program's official image.
+fn absolute(service: &Service, path: &str, default: &str) -> String {
+    crate::files::join(service.body["working_dir"].as_str().unwrap_or(default), path)
+}

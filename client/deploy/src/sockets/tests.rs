@@ -1,0 +1,194 @@
+//! Tests which programs are recognised, and which socket their services get.
+
+use std::collections::BTreeMap;
+
+use api::types::SwarmService;
+use compose::Stack;
+use serde_json::{Value, json};
+
+use super::programs::{config_paths, host_path, usage};
+use super::*;
+use crate::model::Snapshot;
+use crate::project::tests::resolve_in;
+
+const DOCKER: &str = "/var/run/docker.sock";
+
+fn bind(source: &str, target: &str) -> Value {
+    json!({"type": "bind", "source": source, "target": target})
+}
+
+/// A service of version `new` that mounts Docker's socket, unless it states other `volumes`.
+fn read(settings: Value) -> (Stack, Service) {
+    let mut all = json!({"image": "custom", "volumes": [bind(DOCKER, DOCKER)], "networks": {"default": null}});
+    for (key, value) in settings.as_object().expect("a mapping") {
+        all[key] = value.clone();
+    }
+    let (stack, project, _) = resolve_in("/srv/shop", json!({"services": {"edge": all}}));
+    (stack, Service { version: "new".into(), ..project.services["edge"].clone() })
+}
+
+fn usage_of(settings: Value, config: Option<&str>) -> Usage {
+    let (stack, service) = read(settings);
+    usage(&service, config, &stack)
+}
+
+fn situation(service: &Service, usage: Usage) -> Situation<'_> {
+    Situation {
+        service,
+        usage,
+        containers: Vec::new(),
+        has_swarm_api: true,
+        project_states_key: false,
+    }
+}
+
+#[test]
+fn traefik_is_recognised_by_its_flags() {
+    for (command, expected) in [
+        ("--providers.swarm", Usage::Swarm),
+        ("--providers.swarm.exposedByDefault=false", Usage::Swarm),
+        ("--providers.docker --providers.docker.swarmMode", Usage::Swarm),
+        ("--docker --docker.swarmmode", Usage::Swarm),
+        ("exec traefik \\\n '--providers.docker.swarmmode=true'", Usage::Swarm),
+        ("--providers.docker.swarmMode=false", Usage::Containers),
+        ("--providers.docker\n# --providers.swarm", Usage::Containers),
+        ("--providers.swarm=false --providers.docker.network=swarm", Usage::Containers),
+        ("--providers.swarm --providers.docker", Usage::SwarmAndContainers),
+        ("--providers.swarm.endpoint tcp://socket:2375", Usage::SwarmOverTcp),
+        ("--watch traefik", Usage::Unknown),
+    ] {
+        assert_eq!(usage_of(json!({"command": [command]}), None), expected, "{command}");
+    }
+}
+
+#[test]
+fn traefiks_file_takes_precedence_over_its_variables() {
+    let settings = json!({"environment": {"TRAEFIK_PROVIDERS_DOCKER_SWARMMODE": "true"}});
+    for (file, expected) in [
+        (None, Usage::Swarm),
+        (Some("providers:\n  docker: {}\n  # swarm: {}\n"), Usage::Containers),
+        (Some("providers:\n  swarm:\n"), Usage::Swarm),
+        (Some("\u{feff}providers:\r\n  swarm: {}\r\n"), Usage::Swarm),
+        (Some("entryPoints: {swarm: {}}\nproviders: {docker: {}}"), Usage::Containers),
+        (Some("[providers.swarm]"), Usage::Swarm),
+        (Some("[providers]\n[providers.docker]\nswarmMode = true"), Usage::Swarm),
+        (Some("[providers.docker]\nswarmMode = false"), Usage::Containers),
+        (Some("[providers"), Usage::Unknown),
+    ] {
+        assert_eq!(usage_of(settings.clone(), file), expected, "{file:?}");
+    }
+}
+
+#[test]
+fn without_a_configuration_only_deploy_labels_suggest_swarm() {
+    let (mut stack, service) =
+        read(json!({"image": "traefik:v3", "labels": {"traefik.enable": "true"}}));
+    for (container_only, expected) in
+        [("other", Usage::ProbablySwarm), ("traefik.enable", Usage::Unknown)]
+    {
+        let swarm =
+            SwarmService { container_only: [container_only.into()].into(), ..Default::default() };
+        stack.services.get_mut("edge").expect("it exists").swarm = Some(swarm);
+        assert_eq!(usage(&service, None, &stack), expected);
+    }
+}
+
+#[test]
+fn other_programs_are_recognised_by_their_images() {
+    let swarm = "dockerswarm_sd_configs: [{host: 'unix:///var/run/docker.sock'}]";
+    for (image, config, expected) in [
+        ("prom/prometheus:v3", Some(swarm), Usage::Swarm),
+        (
+            "prom/prometheus",
+            Some("# dockerswarm_sd_configs\ndocker_sd_configs:"),
+            Usage::Containers,
+        ),
+        ("prom/prometheus", None, Usage::Unknown),
+        ("grafana/promtail", Some(swarm), Usage::Unknown),
+        ("example/caddy-docker-proxy:2", None, Usage::Caddy),
+    ] {
+        assert_eq!(usage_of(json!({"image": image}), config), expected, "{image}");
+    }
+    assert!(matches!(usage_of(json!({"image": "portainer/agent"}), None), Usage::Writes(_)));
+}
+
+#[test]
+fn a_configuration_is_found_in_the_innermost_mount() {
+    let (_, service) = read(json!({
+        "command": ["/traefik", "--configFile", "conf/main.yml"],
+        "volumes": [bind("/opt/all", "/conf"), bind("/opt/one.yml", "/conf/main.yml")],
+    }));
+    assert_eq!(config_paths(&service)[..2], ["/conf/main.yml", "/etc/traefik/traefik.toml"]);
+    let found = ["/conf/main.yml", "/conf/a/b", "/config"].map(|path| host_path(&service, path));
+    assert_eq!(found, [Some("/opt/one.yml".into()), Some("/opt/all/a/b".into()), None]);
+}
+
+#[test]
+fn containers_keep_their_socket_until_the_service_changes() {
+    let (_, service) = read(json!({}));
+    let swarm = Some(SWARM_SOCKET);
+    for (version, mounted, usage, expected, has_notice) in [
+        ("new", None, Usage::Swarm, None, true),
+        ("old", None, Usage::Swarm, swarm, false),
+        ("new", swarm, Usage::Containers, swarm, false),
+        ("old", swarm, Usage::Containers, None, false),
+        ("old", swarm, Usage::Unknown, swarm, false),
+        ("old", None, Usage::Unknown, None, true),
+    ] {
+        let labels = BTreeMap::from_iter(mounted.map(|name| (MOUNTED_SOCKET, name)));
+        let snapshot = Snapshot::new(json!({"Config": {"Labels": labels}}));
+        let old = Container { version: Some(version.into()), snapshot, ..Container::default() };
+        let situation = Situation { containers: vec![&old], ..situation(&service, usage) };
+        let choice = situation.choose().expect("a choice");
+        let found = (choice.socket.as_deref(), choice.notice.is_some());
+        assert_eq!(found, (expected, has_notice), "{version} {mounted:?} {usage:?}");
+    }
+}
+
+#[test]
+fn the_key_decides_for_any_program() {
+    for (key, expected) in [
+        ("host", Some(None)),
+        ("swarm", Some(Some(SWARM_SOCKET))),
+        ("default", Some(Some("shop_default"))),
+        ("shop_default", Some(Some("shop_default"))),
+        ("../other", None),
+    ] {
+        let (_, service) = read(json!({"x-overlayd": {"docker_socket": key}}));
+        let choice = situation(&service, Usage::Swarm).choose().ok();
+        assert_eq!(choice.as_ref().map(|choice| choice.socket.as_deref()), expected, "{key}");
+        assert_eq!(service.body["labels"][STATED_LABEL], key);
+    }
+}
+
+#[test]
+fn an_obstacle_is_an_error_with_the_key_and_a_notice_without_it() {
+    for (target, has_swarm_api, cause) in
+        [("/docker.sock", true, "would hide"), (DOCKER, false, "level 6")]
+    {
+        let (_, mut service) = read(json!({"volumes": [bind(DOCKER, target)]}));
+        let choose = |service: &Service| {
+            Situation { has_swarm_api, ..situation(service, Usage::Swarm) }.choose()
+        };
+        let choice = choose(&service).expect("a choice");
+        assert!(choice.socket.is_none() && choice.notice.is_some_and(|text| text.contains(cause)));
+        service.deploy.docker_socket = Some(DockerSocket::Swarm);
+        assert!(choose(&service).expect_err("a refusal").to_string().contains(cause));
+    }
+}
+
+#[test]
+fn the_replacement_leaves_no_path_to_dockers_socket() {
+    for docker in [bind(DOCKER, DOCKER), bind("/var/run/", "/var/run")] {
+        let (_, mut service) = read(json!({"volumes": [docker]}));
+        let parents = BTreeMap::from([("h1".into(), "/run/o/discovery".into())]);
+        mount::replace(&mut service, SWARM_SOCKET.into(), parents).expect("a replacement");
+        assert_eq!(service.body["volumes"], json!([]));
+        let socket = service.socket.expect("a socket");
+        let entries = socket.entries("h1", "/files");
+        assert_eq!(entries[0]["source"], "/run/o/discovery/@swarm");
+        assert_eq!(entries[0]["read_only"], true);
+        assert_eq!(entries[1]["target"], "/var/run");
+        assert!(socket.require_node("edge", "h2").is_err());
+    }
+}
