@@ -39,6 +39,8 @@ pub const CONFIG_HASH: &str = "com.docker.compose.config-hash";
 pub const PREFIX: &str = "com.docker.compose.";
 /// The label of the containers that `overlayd up` starts. Its value is `true`.
 pub const STARTED_BY_UP: &str = "overlayd.up";
+/// The label of the networks that `overlayd swarm import` creates. Its value is `true`.
+pub const IMPORTED: &str = "io.overlayd.imported";
 /// The label of the standbys that `overlayd up` creates. Its value is `true`.
 pub const STANDBY: &str = "overlayd.standby";
 /// The label of the containers whose mounts do not tie them to their host. Its value is `true`.

@@ -86,6 +86,9 @@ pub(super) fn changes(
             // name conflict.
             continue;
         }
+        if is_left_to_swarm(state, network, &others) {
+            continue;
+        }
         match in_the_way(network, &others) {
             Some(trouble) => changes.problems.push(trouble),
             None => changes.make.push(network.id),
@@ -98,6 +101,14 @@ pub(super) fn changes(
 pub(super) fn of_user<'a>(state: &'a ClusterState, docker_id: &str) -> Option<&'a Network> {
     let nonce = half(docker_id)?;
     state.networks.values().find(|network| network.body.nonce == nonce)
+}
+
+/// Whether Swarm may still need the name of an imported network. A worker has Swarm's network only
+/// while a task uses it, so a mirror would take the name from the next task.
+fn is_left_to_swarm(state: &ClusterState, network: &Network, others: &[&models::Network]) -> bool {
+    network.settings.labels.contains_key(compose::IMPORTED)
+        && state.services_on(network.id).next().is_none()
+        && others.iter().any(|other| other.driver.as_deref() == Some("overlay"))
 }
 
 /// The conflict that prevents creating a network in Docker, if there is one.
@@ -282,5 +293,19 @@ mod tests {
                 (code, 0, 0)
             );
         }
+    }
+
+    #[test]
+    fn a_host_in_a_swarm_gets_an_imported_network_with_its_first_service() {
+        let mut cluster = Cluster::new(1);
+        let id = cluster.network(0, "proxy", "10.0.1.0/24");
+        let settings = &mut cluster.state.networks.get_mut(&id).expect("made before").settings;
+        settings.labels.insert(compose::IMPORTED.into(), "true".into());
+        let in_swarm = [listed("1", "ingress", "overlay", "10.0.0.0/24")];
+        let none = BTreeMap::new();
+        assert_eq!(changes(&cluster.state, &none, &in_swarm, false), Changes::default());
+        assert_eq!(changes(&cluster.state, &none, &[], false).make, [id]);
+        cluster.service(0, id, "web", "10.0.1.200");
+        assert_eq!(changes(&cluster.state, &none, &in_swarm, false).make, [id]);
     }
 }

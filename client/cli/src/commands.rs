@@ -4,7 +4,6 @@ use clap::Subcommand;
 use deploy::ObjectKind;
 
 use crate::cluster::{backup, key, node, settings, token};
-use crate::completions;
 use crate::connection::ConnectionArgs;
 use crate::diagnostics::{connectivity, dashboard, events, flows, reconcile, status, wait, why};
 use crate::help::man;
@@ -12,6 +11,7 @@ use crate::networks::{endpoint, ipam, network, policy};
 use crate::services::apply::containers;
 use crate::services::{apply, image, secrets, service, stack, top, volume};
 use crate::terminal::output::Io;
+use crate::{completions, swarm};
 
 /// The exit code of `service exec` and `run` for a failure of overlayd itself, as with `docker run`.
 const EXEC_FAILED: u8 = 125;
@@ -60,6 +60,9 @@ pub enum Command {
     Up(containers::UpArgs),
     /// Deploy Swarm stack files; list, roll back and remove stacks
     Stack(stack::StackArgs),
+    /// Move from Docker Swarm
+    #[command(subcommand)]
+    Swarm(swarm::SwarmCommand),
     /// Remove the unused images of deployments
     #[command(subcommand)]
     Image(image::ImageCommand),
@@ -166,6 +169,7 @@ impl Command {
             Self::Network(command) => network::run(&client, command, io).await,
             Self::Up(args) => containers::up(&client, args, io).await,
             Self::Stack(args) => Box::pin(stack::run(&client, args, io)).await,
+            Self::Swarm(command) => swarm::run(&client, command, io).await,
             Self::Image(command) => image::run(&client, command, io).await,
             Self::Volume(command) => Box::pin(volume::run(&client, command, io)).await,
             Self::Secret(command) => secrets::run(&client, ObjectKind::Secret, command, io).await,

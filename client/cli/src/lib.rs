@@ -14,6 +14,7 @@ mod networks;
 mod node_lookup;
 mod remote;
 mod services;
+mod swarm;
 pub mod terminal;
 #[cfg(test)]
 mod tests;

@@ -33,6 +33,7 @@ pub(crate) mod shell;
 pub(crate) mod ssh_config;
 mod state;
 mod stored_image;
+pub(crate) mod swarm;
 mod system;
 pub(crate) mod tunnel;
 pub(crate) mod volumes;

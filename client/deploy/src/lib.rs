@@ -19,6 +19,7 @@ mod render;
 mod run;
 #[cfg(test)]
 mod simulation;
+mod sockets;
 mod supervisor;
 #[cfg(test)]
 mod swarm_comparison;
@@ -59,6 +60,8 @@ pub use run::secrets::SecretStore;
 pub use run::status::report::{ContainerRole, ContainerState, ContainerStatus, ServiceStatus};
 pub use run::status::usage::{ContainerUsage, usage};
 pub use run::status::{released_services, service_names, status, status_of};
+pub use run::swarm::import::import_swarm;
+pub use run::swarm::preserve::{SwarmStack, preserve_swarm_stack};
 pub use run::target::Target;
 pub use run::up::{Deployed, up};
 pub use run::volumes::{VolumeState, VolumeStatus, list_volumes};

@@ -8,6 +8,7 @@ mod jobs;
 mod plan;
 mod project;
 mod resources;
+mod swarm;
 mod world;
 
 use std::io;
@@ -23,6 +24,7 @@ pub(crate) use self::jobs::*;
 pub(crate) use self::plan::*;
 pub(crate) use self::project::*;
 pub(crate) use self::resources::*;
+pub(crate) use self::swarm::*;
 pub(crate) use self::world::*;
 pub(crate) use inspection::Snapshot;
 

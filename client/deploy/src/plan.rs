@@ -9,7 +9,7 @@ mod data;
 pub(crate) mod data_move;
 mod data_warnings;
 pub(crate) mod disposable;
-mod eligibility;
+pub(crate) mod eligibility;
 mod groups;
 mod jobs;
 #[cfg(test)]
@@ -78,7 +78,8 @@ pub(crate) fn plan(project: &Project, world: &World, scope: &Scope) -> Result<Pl
             let standbys = standbys.remove(observed.key).unwrap_or_default();
             let completed = completed.remove(observed.key).unwrap_or_default();
             let replicas = &assignments[observed.key];
-            let planned = steps::plan(project, observed, replicas, &completed, standbys);
+            let mut planned = steps::plan(project, observed, replicas, &completed, standbys);
+            migration::inherit_volumes(observed, &mut planned);
             if completed.is_empty() {
                 plan.warnings.extend(data_warnings::warnings(observed, replicas, &planned));
             } else {

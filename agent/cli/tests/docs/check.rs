@@ -107,7 +107,7 @@ fn unknown_commands_and_flags_are_found() {
             "overlayd demo exec 1 -- overlayd status now",
             "`overlayd status` takes no argument `now`",
         ),
-        ("overlayd swarm init", "`overlayd` has no command `swarm`"),
+        ("overlayd swarm init", "`overlayd swarm` has no command `init`"),
     ] {
         assert_eq!(shell_line(&root, line), [error]);
     }

@@ -12,7 +12,7 @@ pub const COMMAND_GROUPS: &[(&str, &[&str])] = &[
         "Stacks",
         &[
             "stack", "logs", "down", "secret", "config", "volume", "image", "rollout", "apply",
-            "diff", "rm",
+            "diff", "rm", "swarm",
         ],
     ),
     ("Workloads and policies", &["endpoint", "attach", "detach", "policy"]),

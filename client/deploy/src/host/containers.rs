@@ -12,6 +12,7 @@ use super::operation::HostOperation;
 use super::script::{Words, strings};
 use super::shell::Shell;
 use super::stored_image::StoredImage;
+use super::swarm::TASK_RECORD;
 use super::{Host, parking};
 use crate::model::{Container, Inventory, Service, State};
 
@@ -25,6 +26,7 @@ const CREATE_ATTEMPTS: usize = 3;
 #[derive(Deserialize)]
 enum Resource {
     Directory,
+    SwarmTasks,
     Volume { name: String },
     Network { name: String, driver: String },
 }
@@ -33,7 +35,10 @@ impl Host {
     /// Reads what the host has. `directory` is the project directory, or empty if no host has it.
     pub(crate) async fn observe(&self, directory: &Path) -> Result<Inventory, Failure> {
         let directory = directory.to_string_lossy();
-        let list = HostOperation::ListResources { directory: directory.to_string() };
+        let list = HostOperation::ListResources {
+            directory: directory.to_string(),
+            swarm_record: self.swarm_file(TASK_RECORD),
+        };
         let (containers, resources) =
             tokio::join!(self.containers_with_images(), self.shell.query(&list));
         let (standbys, containers) = containers?.into_iter().partition(Container::is_standby);
@@ -48,6 +53,7 @@ impl Host {
         for line in resources.map_err(self.cannot("list volumes and networks"))?.lines() {
             match serde_json::from_str(line) {
                 Ok(Resource::Directory) => inventory.default_base = directory.to_string(),
+                Ok(Resource::SwarmTasks) => inventory.has_swarm_tasks = true,
                 Ok(Resource::Volume { name }) => _ = inventory.volumes.insert(told(&name)),
                 Ok(Resource::Network { name, driver }) => {
                     inventory.networks.insert(told(&name), told(&driver));

@@ -89,8 +89,9 @@ operations! {
     /// each running container, as lines of JSON.
     ReadCapacity => "reading the resources and the load", [sh!("host/read_capacity")];
 
-    /// Prints the volumes and the networks, and whether `directory` exists.
-    ListResources { directory: String }
+    /// Prints the volumes and the networks, whether `directory` exists, and whether there is a task
+    /// of Swarm or the file `swarm_record`.
+    ListResources { directory: String, swarm_record: String }
         => "listing volumes and networks", [sh!("host/list_resources")];
 
     /// Inspects those of the volumes that exist.
@@ -320,6 +321,9 @@ operations! {
     HasDirectory { path: String }
         => "looking for {path}", [r#"if [ -d "$path" ]; then echo directory; fi"#];
 
+    /// Prints the start of the first of the files that the user can read.
+    ReadFirstFile { paths: Vec<String> } => "reading a configuration", [sh!("files/read_first")];
+
     /// Prints the entries of a directory, if it exists.
     ListDirectory { directory: String }
         => "listing {directory}", [r#"[ ! -d "$directory" ] || ls -- "$directory""#];
@@ -455,6 +459,43 @@ operations! {
     /// Deletes the records whose images are gone, so that a later pull counts as the user's.
     ForgetImages { records: String }
         => "deleting the records of removed images", [sh!("images/forget")];
+
+    // Docker Swarm
+
+    /// Prints the host's node ID in its Swarm, and whether it is a manager there.
+    ReadSwarmMembership => "looking for a Swarm", [
+        r#"exec docker info --format '{"node_id": {{json .Swarm.NodeID}}, "is_manager": {{json .Swarm.ControlAvailable}} }'"#
+    ];
+
+    /// Inspects Swarm's objects of a kind, which is the name of a `docker` command.
+    InspectSwarm { kind: String } => "inspecting Swarm's {kind}s", [sh!("swarm/inspect")];
+
+    /// Prints Swarm's networks and all running containers, and optionally Swarm's services.
+    ListSwarmActivity { with_services: bool }
+        => "listing Swarm's tasks and networks", [sh!("swarm/list_activity")];
+
+    /// Prints the recent starts and exits of Swarm's tasks.
+    ReadSwarmEvents => "reading Docker's events", [sh!("swarm/read_events")];
+
+    /// Prints a secret of a running task. Each field is an ID.
+    ReadSwarmSecret { container: String, secret: String, image: String }
+        => "reading a secret of Swarm", [sh!("swarm/read_secret")];
+
+    /// Creates a container that keeps Swarm from deleting an anonymous volume.
+    KeepVolume { holder: String, volume: String }
+        => "keeping volume {volume:.12}", [sh!("swarm/keep_volume")];
+
+    /// Writes the input of `size` bytes, as privately and atomically as a release.
+    WriteSwarmFile { directory: String, name: String, size: usize }
+        => "saving {name}", ["digest=$name", sh!("lib/private"), sh!("files/write_release")];
+
+    /// Prints the record of a stack's tasks, if it exists.
+    ReadSwarmRecord { record: String }
+        => "reading the record of Swarm's tasks", [r#"[ ! -e "$record" ] || cat -- "$record""#];
+
+    /// Deletes that record, and containers of [`Self::KeepVolume`].
+    FinishSwarmMove { record: String, holders: Vec<String> }
+        => "cleaning up after the move from Swarm", [sh!("swarm/finish")];
 
     // Provisioning
 

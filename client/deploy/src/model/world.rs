@@ -6,7 +6,7 @@ use std::time::Duration;
 use api::compose::STANDBY;
 use api::types::{DataMoves, Deployment, JobVersion, Standby, StandbyState, UnclaimedVolume};
 
-use super::{Capacity, JobHistory, Resources, Snapshot};
+use super::{Capacity, JobHistory, Resources, SWARM_DRIVER, Snapshot, SwarmTask};
 
 /// A container of the project, as Docker reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -168,6 +168,8 @@ pub(crate) struct Inventory {
     pub(crate) volumes: BTreeSet<String>,
     /// Drivers by network name.
     pub(crate) networks: BTreeMap<String, String>,
+    /// Whether the host has a task of Docker Swarm, or the project's record of such tasks.
+    pub(crate) has_swarm_tasks: bool,
     pub(crate) hostname: String,
     /// The output of `uname -m`.
     pub(crate) architecture: String,
@@ -189,6 +191,13 @@ pub(crate) struct Node {
 }
 
 impl Node {
+    /// Whether the host has a trace of Docker Swarm.
+    pub(crate) fn has_swarm(&self) -> bool {
+        self.inventory.as_ref().is_some_and(|host| {
+            host.has_swarm_tasks || host.networks.values().any(|driver| driver == SWARM_DRIVER)
+        })
+    }
+
     /// The output of `uname -m`, unless the node is down.
     pub(crate) fn architecture(&self) -> Option<&str> {
         self.inventory.as_ref().map(|inventory| inventory.architecture.as_str())
@@ -211,9 +220,19 @@ pub(crate) struct World {
     /// The services whose records publish ports.
     pub(crate) publishing: BTreeSet<String>,
     pub(crate) moves: DataMoves,
+    /// The last tasks of each service that comes from Docker Swarm with data.
+    pub(crate) swarm_tasks: BTreeMap<String, Vec<SwarmTask>>,
 }
 
 impl World {
+    pub(crate) fn has_swarm(&self) -> bool {
+        self.nodes.values().any(Node::has_swarm)
+    }
+
+    pub(crate) fn swarm_tasks(&self, key: &str) -> &[SwarmTask] {
+        self.swarm_tasks.get(&key.to_lowercase()).map_or(&[], Vec::as_slice)
+    }
+
     /// Whether the container mounts an old or incomplete copy of moved data.
     pub(crate) fn has_stale_data(&self, container: &Container) -> bool {
         let mut sources = container.volumes.values().chain(container.binds.values());

@@ -29,8 +29,13 @@ pub(super) fn nodes<'a>(of: &Observed<'a>, all: &[&Observed<'a>]) -> BTreeSet<&'
     if users.is_empty() { of.nodes().filter(|node| has_volume(of, node)).collect() } else { users }
 }
 
-/// The nodes where the service's own containers or records show data.
+/// The nodes where the service's own containers or records show data. Swarm's tasks are newer than
+/// the record of an earlier move.
 pub(super) fn known_nodes<'a>(of: &Observed<'a>) -> BTreeSet<&'a str> {
+    let tasks = of.world.swarm_tasks(of.key);
+    if !tasks.is_empty() {
+        return tasks.iter().map(|task| task.node.as_str()).collect();
+    }
     let mounts = Vec::from_iter(of.service.data_mounts());
     // The image of an unselected service is unknown, and may declare volumes.
     if mounts.is_empty() && of.is_selected {

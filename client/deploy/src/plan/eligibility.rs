@@ -10,7 +10,7 @@ use crate::model::{Node, World};
 const MIN_ID_CHARS: usize = 8;
 
 /// The nodes that may run a service, including those that are down or drained.
-pub(super) fn nodes<'a>(deploy: &Deploy, world: &'a World) -> BTreeSet<&'a str> {
+pub(crate) fn nodes<'a>(deploy: &Deploy, world: &'a World) -> BTreeSet<&'a str> {
     // A name such as `db` can also be the start of another node's ID.
     let is_named = |node: &Node, word: &str| match world.nodes.contains_key(word) {
         true => node.name == word,

@@ -1,10 +1,38 @@
-//! Warns if the first deployment of a Swarm file may not find the data that Swarm has left.
+//! Gives the first deployment of a Swarm file the data that Swarm has left, or warns that it may
+//! not find it.
 
 use api::text::some_of;
 
 use super::observed::Observed;
-use crate::model::{ServicePlan, Source};
+use super::slots::SlotNodes;
+use crate::model::{New, ServicePlan, Source, SwarmTask};
 use crate::templates::swarm::{Task, slot_sources};
+
+/// The nodes of Swarm's slots, for as many replicas as the service has.
+pub(super) fn slots<'a>(of: &Observed<'a>) -> SlotNodes<'a> {
+    let tasks = of.world.swarm_tasks(of.key).iter().filter(|_| of.service.has_slots());
+    let all = SlotNodes::from_iter(tasks.filter_map(|task| Some((task.slot?, task.node.as_str()))));
+    all.into_iter().take(of.replicas()).collect()
+}
+
+/// Gives each first container the anonymous volumes of its replica's task.
+pub(super) fn inherit_volumes(of: &Observed<'_>, planned: &mut ServicePlan) {
+    let mut tasks = Vec::from_iter(of.world.swarm_tasks(of.key));
+    for step in planned.steps.iter_mut().filter(|step| step.old.is_none()) {
+        let Some(New::Create { node, slot, inherit }) = &mut step.new else { continue };
+        let own = tasks.extract_if(.., |task| {
+            task.node == *node && (task.slot.is_none() || task.slot == *slot)
+        });
+        for (target, name) in own.flat_map(SwarmTask::anonymous_volumes) {
+            if of.service.anonymous_targets().any(|own| own == target)
+                && !of.service.starts_fresh(target)
+                && of.has_volume(node, name)
+            {
+                inherit.insert(target.clone(), name.clone());
+            }
+        }
+    }
+}
 
 /// The warnings about a service whose data no record describes yet.
 pub(super) fn warnings(of: &Observed<'_>, planned: &ServicePlan) -> Vec<String> {
@@ -47,6 +75,7 @@ fn guessed_slots(of: &Observed<'_>, tasks: &[Task<'_>]) -> Option<String> {
     let service = of.service;
     let is_guess = |task: &Task<'_>| match (task.slot, slot_sources(service).next()) {
         (None, _) => false,
+        (Some(slot), _) if slots(of).contains_key(&slot) => false,
         (Some(slot), Some(_)) => of.nodes_with_paths(slot).len() > 1,
         (Some(_), None) => {
             let exists = |source: &Source| {
@@ -68,7 +97,7 @@ fn guessed_slots(of: &Observed<'_>, tasks: &[Task<'_>]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::model::{Service, Source};
+    use crate::model::{Service, Source, SwarmTask};
     use crate::plan::simulation::{Cluster, stateful, swarm};
     use crate::plan::tests::{nodes, up};
 
@@ -106,5 +135,51 @@ mod tests {
         });
         assert_eq!((up(&mut single).warnings.len(), &*nodes(&single, "db")), (0, "h3"));
         assert_warns_once(both, "other slots than 1 on h1");
+    }
+
+    fn task(node: &str, slot: u32) -> SwarmTask {
+        SwarmTask { node: node.into(), slot: Some(slot), ..SwarmTask::default() }
+    }
+
+    #[test]
+    fn the_task_decides_between_the_copies_of_a_volume_or_path() {
+        let volumes = ["v1", "v{{.Task.Slot}}"].map(|name| Source::Volume(name.into()));
+        for source in volumes.into_iter().chain([Source::Absolute("/srv".into())]) {
+            let mut cluster = cluster(1, source);
+            for host in ["h1", "h2", "h3"] {
+                cluster.host(host).volumes.insert("v1".into());
+            }
+            cluster.world.swarm_tasks.insert("db".into(), vec![task("h3", 1)]);
+            assert_eq!(up(&mut cluster).warnings.concat(), "");
+            assert_eq!(nodes(&cluster, "db"), "h3");
+        }
+    }
+
+    #[test]
+    fn a_placement_that_excludes_the_node_of_the_task_is_refused() {
+        let mut cluster = cluster(1, Source::Volume("v".into()));
+        cluster.host("h1").volumes.insert("v".into());
+        cluster.service("db").deploy.nodes = ["h1".to_owned()].into();
+        cluster.world.swarm_tasks.insert("db".into(), vec![task("h3", 1)]);
+        let refusal = cluster.plan().expect_err("h1 has a stale copy");
+        assert!(refusal.message.ends_with("away from its data on h3"), "{refusal}");
+    }
+
+    #[test]
+    fn each_replica_gets_the_slot_and_the_anonymous_volume_of_its_task() {
+        let mut cluster = cluster(3, Source::Anonymous);
+        let target = cluster.service("db").mounts[0].target.clone();
+        let tasks = [("h3", 1), ("h2", 2), ("h3", 5)].map(|(node, slot)| {
+            let name = slot.to_string().repeat(64);
+            cluster.host(node).volumes.insert(name.clone());
+            SwarmTask { volumes: [(target.clone(), name)].into(), ..task(node, slot) }
+        });
+        cluster.world.swarm_tasks.insert("db".into(), tasks.to_vec());
+        up(&mut cluster);
+        let mut running = cluster.running("db");
+        running.sort_by_key(|container| container.slot);
+        let found =
+            Vec::from_iter(running.into_iter().map(|own| (own.node, own.slot, own.volumes)));
+        assert_eq!(found, tasks.map(|task| (task.node, task.slot, task.volumes)));
     }
 }

@@ -107,6 +107,11 @@ pub(crate) fn describe(
                 }
             }
         }
+        if let Some(socket) = &service.socket
+            && planned.bases.keys().any(|node| planned.creates_on(node))
+        {
+            report.line(socket.describe());
+        }
         warnings.extend(report.warnings.iter().map(|text| format!("{}: {text}", planned.key)));
         plan.mount_changes.insert(planned.key.clone(), report.lines);
     }
@@ -220,7 +225,11 @@ fn check_data(
                 "if it was moved, use the old path; if it was deleted, restore a backup first",
             ),
             Origin::Anonymous(_) => (
-                world.unclaimed(&service.key, node).all(|volume| volume.target != target),
+                world.unclaimed(&service.key, node).all(|volume| volume.target != target)
+                    && !world
+                        .swarm_tasks(&service.key)
+                        .iter()
+                        .any(|task| task.node == node && task.volumes.contains_key(&target)),
                 "anonymous volumes are not reattached, so find the old one with `docker volume ls`, \
                  and mount it by name",
             ),

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::error::Failure;
 use api::text::some_of;
 
-use super::jobs;
 use super::observed::Observed;
 use super::replica_slots::{ReplicaSlot, runs};
+use super::{jobs, migration};
 use crate::model::{Container, PORTABLE_HINT, Source};
 use crate::templates::swarm::{Task, slot_sources};
 
@@ -23,7 +23,7 @@ pub(super) const RANK_PREFIX: char = '#';
 /// Finds the slots that have data of their own, and keeps one for each replica: those whose data has
 /// been in use the longest, and then the lowest.
 pub(super) fn with_data<'a>(of: &Observed<'a>) -> Result<SlotNodes<'a>, Failure> {
-    let mut found = SlotNodes::new();
+    let mut found = migration::slots(of);
     if slot_sources(of.service).next().is_none() {
         return Ok(found);
     }
@@ -34,7 +34,7 @@ pub(super) fn with_data<'a>(of: &Observed<'a>) -> Result<SlotNodes<'a>, Failure>
     candidates.sort_by_key(|slot| (ranks.get(slot).copied().unwrap_or(u32::MAX), *slot));
     candidates.dedup();
     for slot in candidates {
-        if found.len() < of.replicas() {
+        if found.len() < of.replicas() && !found.contains_key(&slot) {
             found.extend(find_data(of, slot)?.map(|node| (slot, node)));
         }
     }

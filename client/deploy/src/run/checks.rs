@@ -14,7 +14,7 @@ use types::spec::Party;
 use super::cluster::Cluster;
 use super::input::{Input, UpOptions};
 use crate::advice::Advice;
-use crate::model::{Service, World};
+use crate::model::{SWARM_DRIVER, Service, World};
 use crate::output::combine;
 use crate::project;
 
@@ -92,7 +92,8 @@ pub(super) fn check_no_failover(services: &[&Service], world: &World) -> Result<
     Ok(())
 }
 
-/// Refuses a host-local network that has the name of one of the cluster's.
+/// Refuses a host-local network that has the name of one of the cluster's. The deployment of a
+/// Swarm file waits for Swarm's networks instead.
 pub(super) fn check_networks(
     services: &[&Service],
     world: &World,
@@ -101,9 +102,11 @@ pub(super) fn check_networks(
     let mut failures = Vec::new();
     for (node, observed) in &world.nodes {
         for (name, driver) in observed.inventory.iter().flat_map(|inventory| &inventory.networks) {
-            if driver != "overlayd"
-                && services.iter().any(|service| service.overlay_networks.contains(name))
-            {
+            let is_blocked = |service: &&Service| {
+                let is_awaited = service.is_swarm() && driver == SWARM_DRIVER;
+                service.overlay_networks.contains(name) && !is_awaited
+            };
+            if driver != "overlayd" && services.iter().any(is_blocked) {
                 let message = format!("{node} has a network {name} with the driver {driver}");
                 failures.push(Failure::new(message).because_of("the cluster's network needs that name").hint(format!(
                     "on {node}, run `docker compose -p {project} down` or `docker stack rm {project}`, and then `docker network rm {name}` if it remains; new containers keep named volumes, but not anonymous ones"

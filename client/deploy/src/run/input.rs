@@ -6,10 +6,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::error::Failure;
 use api::types::ApplyRequest;
 
 use super::definitions::use_engine_checks;
 use super::journal::Journal;
+use super::swarm::preserve::SwarmStack;
 use crate::host::SshOptions;
 use crate::release::Replay;
 
@@ -59,6 +61,11 @@ pub struct UpOptions {
     pub services: BTreeSet<String>,
     /// Whether to stop after the plan.
     pub dry_run: bool,
+    /// The live stack to compare with, if the run stops after it has delivered the images.
+    pub prepare: Option<SwarmStack>,
+    /// The refusal of published ports that are in use. The run fails with it, unless the hosts have
+    /// a Swarm that may be about to release them.
+    pub taken_ports: Option<Failure>,
     /// Whether to build images that exist already.
     pub build: bool,
     /// How long a container may take to become ready.

@@ -19,9 +19,10 @@ use super::fleet::Fleet;
 use super::images::{Images, unresolved};
 use super::input::{Input, ResolveImage, Sources, UpOptions};
 use super::jobs::{JobSurvey, forget_runs};
+use super::sockets::Sockets;
 use super::status::service_names;
 use super::store::ReleaseStore;
-use super::{awaited_jobs, capacity, move_marks, omissions};
+use super::{awaited_jobs, capacity, move_marks, omissions, swarm};
 use crate::config::EnvFiles;
 use crate::files::{self, Bundle, Contents};
 use crate::host::Host;
@@ -99,6 +100,9 @@ impl Prepared {
         };
         let (config, observed) = tokio::join!(config, observe);
         let (mut config, (fleet, mut world, state)) = (config?, observed?);
+        if let Some(refusal) = options.taken_ports.as_ref().filter(|_| !world.has_swarm()) {
+            return Err(refusal.clone());
+        }
         let record = checked_record(&state, &world, input, options)?;
         let checkout = Box::pin(translate(&mut config, &fleet, &mut world, &record, input)).await?;
         let base = checkout.as_ref().map_or(directory, |checkout| &checkout.directory).clone();
@@ -114,9 +118,10 @@ impl Prepared {
         }
         let follows_unfinished_move =
             world.moves.pending.is_some() || !world.moves.incomplete.is_empty();
+        let deploys = !options.dry_run && options.prepare.is_none();
         // A rollout cannot record that a deleted copy is no longer old, so it avoids that one too.
         if !local_only {
-            Box::pin(move_marks::update(cluster, &fleet, &mut world, !options.dry_run)).await?;
+            Box::pin(move_marks::update(cluster, &fleet, &mut world, deploys)).await?;
         }
         let move_options = input.replay.as_ref().and_then(Replay::data_move);
         let group =
@@ -133,11 +138,11 @@ impl Prepared {
         if let Some(checkout) = checkout {
             checkout.complete(&mut project, &keys)?;
         }
-        let bundles = read_files(&mut project, &keys, &fleet, input)?;
+        let mut bundles = read_files(&mut project, &keys, &fleet, input)?;
         let selected: Vec<_> =
             project.services.values().filter(|service| keys.contains(&service.key)).collect();
         match check_networks(&selected, &world, cluster.project) {
-            // The plan of a migration is needed while the stack still runs in Swarm.
+            // The plan of a migration is needed while the stack still runs elsewhere.
             Err(failure) if options.dry_run && project.dialect == Dialect::Swarm => {
                 cluster.output.warn(&failure);
             }
@@ -159,7 +164,13 @@ impl Prepared {
                 images.seal(service, &bundle.digest, &world);
             }
         }
+        let sockets = Sockets { cluster, fleet: &fleet, world: &world, stack: &input.stack };
+        Box::pin(sockets.decide_all(&mut project, &mut bundles)).await?;
         decide_availability(cluster, &mut project, &input.stack, &keys).await?;
+        if swarm::may_take_over(input, options) {
+            Box::pin(swarm::record::observe(&fleet, &project, &keys, &mut world, cluster.output))
+                .await?;
+        }
         capacity::observe(&fleet.hosts, &project, &scope, &mut world).await?;
         if let Some(replay) = &input.replay {
             keys.iter().try_for_each(|key| replay.verify(&project.services[key], &world))?;
@@ -170,7 +181,7 @@ impl Prepared {
                 fleet: &fleet,
                 release: record.releases.last(),
                 restores: input.replay.as_ref().is_some_and(|replay| replay.keeps_versions()),
-                is_dry_run: options.dry_run,
+                is_dry_run: !deploys,
             };
             Box::pin(jobs.observe(&project, &keys, &mut world)).await?;
         }

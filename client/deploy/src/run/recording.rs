@@ -30,7 +30,8 @@ pub(crate) async fn recorded<T>(
     options: &UpOptions,
     command: impl AsyncFnOnce(UpOptions) -> T,
 ) -> T {
-    let is_new = !options.dry_run && options.ssh.is_some() && options.journal.is_none();
+    let deploys = !options.dry_run && options.prepare.is_none();
+    let is_new = deploys && options.ssh.is_some() && options.journal.is_none();
     let mut options = options.clone();
     if is_new {
         options.journal = Some(Journal::begin(cluster, operation).await);

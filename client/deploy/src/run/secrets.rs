@@ -89,6 +89,16 @@ impl SecretStore<'_> {
         .await
     }
 
+    /// Adds those of the objects whose names are free.
+    pub(super) async fn add_missing(self, mut new: Vec<StoredObject>) -> Result<(), Failure> {
+        self.change(false, |objects| {
+            new.retain(|own| StoredObject::find(objects, own.kind, &own.name).is_err());
+            objects.extend(new);
+            Ok(())
+        })
+        .await
+    }
+
     /// Removes all of the named objects, or none.
     ///
     /// # Errors

@@ -22,7 +22,9 @@ use super::prepare::{Prepared, Uploads};
 use super::recording::{intent, recorded};
 use super::rollback::roll_back;
 use super::saving;
+use super::sockets::enable_discovery;
 use super::survey::report_containers;
+use super::swarm::{self, rehearsal, removal};
 use super::update::{Ending, Update};
 use crate::advice::Advice;
 use crate::agent::Fenced;
@@ -97,15 +99,24 @@ async fn plan_and_execute(
         None => (plan.blocked.iter().map(Failure::new).collect(), Deployed::default()),
     };
     let checked = Box::pin(preflight::check(cluster, &prepared, input)).await;
-    if options.dry_run {
+    if let Some(stack) = &options.prepare {
+        Box::pin(rehearsal::compare(&prepared, stack, output)).await?;
+    }
+    if options.dry_run || options.prepare.is_some() {
+        failures.extend(Box::pin(removal::preview(cluster, &prepared)).await.err());
         failures.extend(checked.err());
         failures.extend(saving::preview(cluster, &prepared, input).await.err());
         failures.extend(images.preview(project, plan, output).err());
-        return combine(failures).map(|()| deployed);
+        combine(failures)?;
+        if let Some(stack) = options.prepare.as_ref().filter(|_| !options.dry_run) {
+            Box::pin(images.upload(cluster, fleet, project, plan)).await?;
+            Box::pin(rehearsal::deliver(&prepared, input, stack, output)).await?;
+        }
+        return Ok(deployed);
     }
     checked?;
     Box::pin(images.upload(cluster, fleet, project, plan)).await?;
-    let (uploads, record) = supply(cluster, &prepared, input, journal).await?;
+    let (uploads, record) = supply(cluster, &prepared, input, options).await?;
     let definitions = (!scope.local_only).then(|| Definitions::new(cluster, &input.request, saved));
     let run = Run::new(cluster, &prepared, definitions, uploads, options.timeout);
     let result = Box::pin(execute(&run, journal)).await;
@@ -150,24 +161,31 @@ async fn plan_and_execute(
         report_containers(&run).await;
         return Err(failure);
     }
+    if swarm::may_take_over(input, options)
+        && let Err(failure) = Box::pin(swarm::record::finish(&prepared)).await
+    {
+        output.warn(&failure);
+    }
     let drained = Vec::from_iter(plan.drained.keys().map(String::as_str));
     output.answer(&summary(name, has_changed, &images.possibly_outdated(), &drained));
     Ok(deployed)
 }
 
-/// Gives the hosts their images and files, and the managers the release. Then records the run.
+/// Gives the hosts their images and files, and waits for Swarm. Then saves the release, and records
+/// the run.
 async fn supply(
     cluster: &Cluster<'_>,
     prepared: &Prepared,
     input: &Input,
-    journal: Option<&Journal>,
+    options: &UpOptions,
 ) -> Result<(Uploads, Project), Failure> {
     let supplied = async {
         let hosts = prepared.fleet.hosts.iter();
         let uploads = all(hosts.map(|host| prepared.supply(host, input, cluster.output)));
         let uploads = uploads.await?.into_iter().flatten().collect();
+        Box::pin(removal::wait(cluster, prepared, input, options)).await?;
         let record = saving::stage(cluster, prepared, input).await?;
-        if let Some(journal) = journal {
+        if let Some(journal) = &options.journal {
             journal.start(cluster, intent(prepared, input, &record.releases)).await?;
         }
         Ok((uploads, record))
@@ -307,6 +325,7 @@ async fn apply_initial(run: &Run<'_>) -> Result<(), Failure> {
         definitions.remove(&orphan.key).await?;
     }
     definitions.apply_networks(&run.prepared.project, scope, plan).await?;
+    enable_discovery(run.cluster, &run.prepared.project).await?;
     let is_due = |name: &String, wanted: &ServiceRequest| {
         let planned =
             plan.waves.iter().flatten().find(|planned| planned.key.eq_ignore_ascii_case(name));

@@ -257,16 +257,27 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
 
         GuardOneOff { .. } => unreachable!("the transport models the guard"),
         HoldLock { .. } | UnderLock { .. } => unreachable!("the transport models the lock"),
-        // The model has no registry, build or laptop, and runs no command that streams or installs.
+        // The model has no registry, build, laptop or Swarm, and runs no command that streams or
+        // installs.
         Compose { .. }
         | PullImage { .. }
         | PullAgain { .. }
         | ReadImageManifest { .. }
         | DialDocker
         | ReadUsage
+        | ReadSwarmMembership
+        | InspectSwarm { .. }
+        | ListSwarmActivity { .. }
+        | ReadSwarmEvents
+        | ReadSwarmSecret { .. }
+        | KeepVolume { .. }
+        | WriteSwarmFile { .. }
+        | ReadSwarmRecord { .. }
+        | FinishSwarmMove { .. }
         | HasImageConfig { .. }
         | DiscardImage { .. }
         | HasDirectory { .. }
+        | ReadFirstFile { .. }
         | ListDirectory { .. }
         | ListLockedProjects { .. }
         | DiagnoseAgent { .. }

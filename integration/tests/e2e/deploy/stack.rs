@@ -19,6 +19,9 @@ mod releases;
 mod restart;
 mod runs;
 mod scripts;
+mod swarm_api;
+mod swarm_data;
+mod swarm_guide;
 mod team;
 mod under_load;
 mod volumes;
@@ -74,6 +77,9 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         runs::scenarios,
         one_offs::scenarios,
         scripts::scenarios,
+        swarm_data::scenarios,
+        swarm_guide::scenarios,
+        swarm_api::scenarios,
         team::scenarios,
         under_load::scenarios,
         volumes::scenarios,

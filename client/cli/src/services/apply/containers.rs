@@ -151,11 +151,12 @@ async fn read_and_deploy(
         return Ok(1);
     };
     require_manager(client, command_name(&input)).await?;
-    (input.request.prune, input.request.ports_later) = (prune, ports_later);
+    input.request.prune = prune;
+    input.request.ports_later = ports_later || options.prepare.is_some();
     let project = input.stack.project.clone();
-    deploy::record_run(client, &project, RunOperation::Deploy, &options, async |options| {
+    deploy::record_run(client, &project, RunOperation::Deploy, &options, async |mut options| {
         let planned =
-            plan_definitions(client, &mut input, &options.services, &files.for_compose()).await?;
+            plan_beside_swarm(client, &mut input, &mut options, &files.for_compose()).await?;
         io.explain(&warnings::credentials(&input.stack))?;
         io.explain(&discovery::notices(client, &input.stack).await?)?;
         execute(client, &input, &planned, &UpOptions { switch_dialect, ..options }, io)
@@ -163,6 +164,33 @@ async fn read_and_deploy(
             .map(|_| 0)
     })
     .await
+}
+
+/// Runs [`plan_definitions`]. A Swarm that is removing the stack may still have its ports, so that
+/// refusal is left to the deployment, which sees the hosts.
+async fn plan_beside_swarm(
+    client: &Client,
+    input: &mut Input,
+    options: &mut UpOptions,
+    compose_flags: &str,
+) -> anyhow::Result<ApplyAnswer> {
+    let may_wait = input.stack.startup.dialect == Dialect::Swarm && !options.dry_run;
+    let planned = plan_definitions(client, input, &options.services, compose_flags).await;
+    match planned.as_ref().map_err(|error| error.downcast_ref()) {
+        Err(Some(ClientError::Refused(failure)))
+            if may_wait && failure.code == ErrorCode::PortTaken =>
+        {
+            options.taken_ports = Some(failure.clone());
+        }
+        _ => return planned,
+    }
+    input.request.ports_later = true;
+    let planned = plan_definitions(client, input, &options.services, compose_flags).await;
+    input.request.ports_later = false;
+    let mut planned = planned?;
+    // The deployment waits for the ports, or fails.
+    planned.notices.retain(|notice| !notice.ends_with("once it is free"));
+    Ok(planned)
 }
 
 fn command_name(input: &Input) -> &'static str {

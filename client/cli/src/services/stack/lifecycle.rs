@@ -26,6 +26,10 @@ pub(super) struct DeployArgs {
     /// Remove the stack's containers, services and networks that the files no longer define
     #[arg(long, docker_switch())]
     prune: bool,
+    /// Prepare the move of a stack that Docker Swarm still runs, and start nothing: check the files,
+    /// deliver the images, and preserve what `docker stack rm` deletes
+    #[arg(long)]
+    prepare: bool,
     /// When to ask the registry which image a tag refers to
     #[arg(long, value_name = "WHEN", default_value = "always", value_parser = ["always", "changed", "never"])]
     resolve_image: String,
@@ -55,13 +59,20 @@ pub(super) async fn deploy(
     args: DeployArgs,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    let DeployArgs { stack, compose_file, prune, resolve_image, project, run } = args;
+    let DeployArgs { stack, compose_file, prune, prepare, resolve_image, project, run } = args;
     let resolve_image = match resolve_image.as_str() {
         "never" => ResolveImage::Never,
         "changed" => ResolveImage::Changed,
         _ => ResolveImage::Always,
     };
-    let options = UpOptions { save: true, resolve_image, ..run.into_options(client, io)? };
+    let mut options = UpOptions { save: true, resolve_image, ..run.into_options(client, io)? };
+    if prepare {
+        let name = project_name(&stack)?;
+        require_manager(client, "stack deploy").await?;
+        let print = printer(io, || ());
+        let live = deploy::preserve_swarm_stack(client, &name, &options, Output(&print)).await?;
+        options.prepare = Some(live);
+    }
     let files = FileArgs::for_stack(compose_file, stack);
     containers::deploy_files(client, files, project, prune, options, io).await
 }

@@ -363,7 +363,10 @@ impl Trial<'_> {
         }
         let snapshots = self.query(HostOperation::ReadSnapshots { directory: self.path("parked") });
         facts.add("snapshot", snapshots.lines());
-        let resources = self.query(HostOperation::ListResources { directory: String::new() });
+        let resources = self.query(HostOperation::ListResources {
+            directory: String::new(),
+            swarm_record: String::new(),
+        });
         for resource in resources.lines().map(parse) {
             if resource["Volume"].is_object() {
                 facts.add("volume", ["anonymous"]);

@@ -1,7 +1,7 @@
-//! The steps of the migration guide, on hosts whose Docker daemons stay in a Swarm.
+//! A move without `swarm import` and `--prepare`, on hosts whose Docker daemons stay in a Swarm.
 
-use anyhow::{Context, Result, ensure};
-use integration::{Lab, Scenario, eventually, eventually_contains, eventually_equals};
+use anyhow::{Context, Result};
+use integration::{Lab, Scenario, eventually_contains, eventually_equals};
 
 use super::{DEPLOY, HEADER};
 use crate::deploy::fleet::{Fleet, RUN};
@@ -46,13 +46,6 @@ fn migrate(lab: &Lab) -> Result<()> {
 
     fleet.stack_deploy(STACK, &["--dry-run", "--ports-later"])?.ok()?;
     manager.docker(&["stack", "rm", "shop"])?;
-    for engine in &fleet.engines {
-        eventually("Swarm has removed the stack", RUN, || {
-            ensure!(engine.docker(&["ps", "-qf", FILTER])?.is_empty());
-            ensure!(engine.docker(&["network", "ls", "-qf", FILTER])?.is_empty());
-            Ok(())
-        })?;
-    }
     fleet.stack_deploy(STACK, &[])?.ok()?;
     for engine in &fleet.engines {
         engine.docker(&["swarm", "leave", "--force"])?;

@@ -1,0 +1,43 @@
+//! The move from Docker Swarm. No command changes the Swarm; the user removes its stacks.
+//!
+//! 1. `import` copies what belongs to no single stack.
+//! 2. `--prepare` runs `preserve`, and then a deployment that ends in `rehearsal`.
+//! 3. A deployment places its data by the `record` of the tasks, and starts after `removal`.
+
+pub(crate) mod import;
+mod live;
+mod objects;
+pub(crate) mod preserve;
+pub(super) mod record;
+pub(super) mod rehearsal;
+pub(super) mod removal;
+
+use api::types::Dialect;
+
+use super::fleet::Fleet;
+use super::input::{Input, UpOptions};
+use crate::host::Host;
+use crate::model::{Service, World};
+
+/// Whether the run is a `stack deploy`, the only command that takes a stack over.
+pub(super) fn may_take_over(input: &Input, options: &UpOptions) -> bool {
+    input.stack.startup.dialect == Dialect::Swarm && input.replay.is_none() && options.ssh.is_some()
+}
+
+/// The hosts that have a trace of a Swarm. A deployment asks no other host about one.
+fn swarm_hosts<'a>(fleet: &'a Fleet, world: &World) -> Vec<&'a Host> {
+    let mut hosts = fleet.local_first();
+    hosts.retain(|host| world.nodes[&host.name].has_swarm());
+    hosts
+}
+
+/// Whether `name` is Swarm's name for the service.
+fn is_named(service: &Service, name: &str) -> bool {
+    name.eq_ignore_ascii_case(&format!("{}_{}", service.project, service.key))
+}
+
+/// Whether no deployment of the service has finished, so that Swarm may have had it last.
+fn is_arriving(service: &Service, world: &World) -> bool {
+    let record = world.deployments.get(&service.key.to_lowercase());
+    record.is_none_or(|record| record.nodes.is_empty() || record.unfinished)
+}

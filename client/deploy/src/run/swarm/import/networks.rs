@@ -1,0 +1,113 @@
+//! Creates overlayd's counterparts of Swarm's external networks.
+
+use api::compose::{IMPORTED, PROJECT};
+use api::error::Failure;
+use api::types::{Network, NetworkRequest};
+use codes::ErrorCode;
+
+use super::Import;
+use crate::model::SWARM_DRIVER;
+use crate::run::swarm::live::Swarm;
+use crate::run::swarm::objects::{STACK_LABEL, SwarmNetwork};
+
+/// The networks that belong to no stack, or that another stack uses.
+pub(super) fn external(swarm: &Swarm) -> impl Iterator<Item = &SwarmNetwork> {
+    swarm.networks.iter().filter(|network| {
+        let owner = network.labels.get(STACK_LABEL);
+        let mut users = swarm.services.iter().filter(|service| service.is_on(network));
+        !network.ingress && (owner.is_none() || users.any(|user| user.stack() != owner))
+    })
+}
+
+impl Import<'_> {
+    pub(super) async fn network(
+        &self,
+        live: &SwarmNetwork,
+        existing: &[Network],
+    ) -> Result<(), Failure> {
+        let SwarmNetwork { name, driver, .. } = live;
+        let mut request = request(live);
+        if let Some(own) = existing.iter().find(|own| own.name.eq_ignore_ascii_case(name)) {
+            return check_existing(own, &request);
+        }
+        if driver != SWARM_DRIVER {
+            self.warn(&format!(
+                "network {name} has the driver {driver}, and is not imported; create it with \
+                 `overlayd network create`"
+            ));
+            return Ok(());
+        }
+        self.output.answer(&format!("+ network {name}"));
+        if self.dry_run {
+            return Ok(());
+        }
+        let Err(refusal) = self.client.create_network(&request).await else { return Ok(()) };
+        if !refusal.has_code(ErrorCode::SubnetTaken) && !refusal.has_code(ErrorCode::HostInRange) {
+            return Err(refusal.into());
+        }
+        self.warn(&format!("network {name} gets another subnet than in Swarm: {refusal}"));
+        request.subnets.clear();
+        request.ip_ranges.clear();
+        self.client.create_network(&request).await?;
+        Ok(())
+    }
+}
+
+/// The subnet stays, because lists of trusted proxies often name it.
+fn request(live: &SwarmNetwork) -> NetworkRequest {
+    let mut labels = live.labels.clone();
+    labels.insert(IMPORTED.into(), "true".into());
+    // The stack that defines the network must be able to deploy it.
+    if let Some(stack) = labels.remove(STACK_LABEL) {
+        labels.insert(PROJECT.into(), stack.to_lowercase());
+    }
+    let pools = &live.ipam.config;
+    NetworkRequest {
+        name: live.name.clone(),
+        subnets: pools.iter().filter_map(|pool| pool.subnet.parse().ok()).collect(),
+        ip_ranges: pools.iter().filter_map(|pool| pool.ip_range.parse().ok()).collect(),
+        ipv6: Some(live.ipv6),
+        internal: live.internal,
+        // Swarm ignores the option's value.
+        encrypted: live.options.contains_key("encrypted").then_some(true),
+        mtu: live.options.get("com.docker.network.driver.mtu").and_then(|mtu| mtu.parse().ok()),
+        labels,
+        ..NetworkRequest::default()
+    }
+}
+
+/// Refuses a network that would drop a restriction of Swarm's.
+fn check_existing(own: &Network, wanted: &NetworkRequest) -> Result<(), Failure> {
+    let name = &own.name;
+    let lacking = if wanted.internal && !own.internal {
+        "internal"
+    } else if wanted.encrypted == Some(true) && !own.encrypted {
+        "encrypted"
+    } else {
+        return Ok(());
+    };
+    Err(Failure::new(format!("network {name} is {lacking} in Swarm, but not in this cluster"))
+        .hint(format!("run `overlayd network rm {name}`, and import again")))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn a_network_keeps_its_restrictions_subnet_and_stack() -> serde_json::Result<()> {
+        let wanted = request(&from_value(json!({
+            "Internal": true,
+            "IPAM": {"Config": [{"Subnet": "10.0.1.0/24"}]},
+            "Options": {"encrypted": "false"},
+            "Labels": {STACK_LABEL: "Edge"},
+        }))?);
+        assert!(wanted.internal);
+        assert_eq!(wanted.encrypted, Some(true));
+        assert_eq!(json!(wanted.subnets), json!(["10.0.1.0/24"]));
+        assert_eq!(wanted.labels[PROJECT], "edge");
+        Ok(())
+    }
+}

@@ -1,0 +1,153 @@
+//! The first half of `stack deploy --prepare`: saves what `docker stack rm` deletes.
+//!
+//! It reads no stack file, so it also recovers a secret whose source file is lost.
+
+use std::collections::BTreeMap;
+
+use api::client::Client;
+use api::error::Failure;
+use api::text::some_of;
+use serde_json::json;
+
+use super::live::Swarm;
+use super::objects::{Labels, STACK_LABEL, ServiceSpec};
+use super::record::{TaskRecord, current};
+use crate::host::Host;
+use crate::host::lease::with_leases;
+use crate::host::swarm::{TASK_RECORD, holder_name};
+use crate::model::{SwarmTask, digest};
+use crate::output::{Output, all, combine};
+use crate::run::cluster::Cluster;
+use crate::run::fleet::Fleet;
+use crate::run::input::UpOptions;
+
+/// A stack as Swarm runs it. It is empty if Swarm has no such stack.
+#[derive(Clone, Debug, Default)]
+pub struct SwarmStack {
+    pub(super) services: Vec<ServiceSpec>,
+    /// The current task of each replica.
+    pub(super) tasks: Vec<SwarmTask>,
+    /// The digests of the stack's own secrets and configs, by service name and target.
+    pub(super) file_digests: BTreeMap<(String, String), String>,
+}
+
+/// Keeps a Swarm stack's anonymous volumes, secrets and configs, and records where its tasks run.
+///
+/// # Errors
+/// A node of the Swarm or a manager cannot be used, or something cannot be saved.
+pub async fn preserve_swarm_stack(
+    client: &Client,
+    project: &str,
+    options: &UpOptions,
+    output: Output<'_>,
+) -> Result<SwarmStack, Failure> {
+    let cluster = Cluster::new(client, project, output);
+    with_leases(output, Box::pin(preserve(&cluster, options))).await
+}
+
+async fn preserve(cluster: &Cluster<'_>, options: &UpOptions) -> Result<SwarmStack, Failure> {
+    let Cluster { project, output, .. } = *cluster;
+    let fleet = Fleet::connect(cluster, options.ssh.as_ref()).await?;
+    fleet.require(|_| true, output)?;
+    // The events come first, so that a task which starts meanwhile does not count as replaced.
+    let recent = all(fleet.hosts.iter().map(Host::recent_swarm_tasks)).await?.concat();
+    let swarm = Swarm::read(&fleet).await?.unwrap_or_default();
+    combine(swarm.unseen_nodes())?;
+    let mut services = swarm.services.clone();
+    services.retain(|service| belongs_to(project, &service.labels));
+    if services.is_empty() {
+        output.explain(&format!("warning: Swarm has no stack {project}, so nothing is preserved"));
+        return Ok(SwarmStack::default());
+    }
+    let stack = services[0].stack();
+    if services.iter().any(|service| service.stack() != stack) {
+        return Err(Failure::new(format!("Swarm has several stacks named {project}"))
+            .because_of("overlayd ignores the letter case of a stack's name")
+            .hint("deploy one of them under another name first"));
+    }
+    let is_own = |task: &&SwarmTask| services.iter().any(|own| own.name == task.service);
+    let seen = swarm.tasks.iter().chain(&recent).filter(is_own);
+    let record = TaskRecord {
+        tasks: current(swarm.tasks.iter().filter(is_own).cloned().collect()),
+        known: seen.map(|task| task.container.clone()).collect(),
+    };
+    // Any manager may run the deployment, so each needs the record.
+    let managers = fleet.nodes.iter().filter(|node| node.is_manager());
+    let managers = managers.map(|node| fleet.host(&node.name)).collect::<Result<Vec<_>, _>>()?;
+    let writes = !options.dry_run;
+    if writes {
+        fleet.lock().await?;
+    }
+    keep_volumes(&fleet, &record.tasks, writes, output).await?;
+    let file_digests = save_objects(cluster, &fleet, &swarm, writes).await?;
+    if writes {
+        let file = json!(record).to_string();
+        all(managers.iter().map(|host| host.write_swarm_file(TASK_RECORD, file.as_bytes())))
+            .await?;
+    }
+    Ok(SwarmStack { services, tasks: record.tasks, file_digests })
+}
+
+fn belongs_to(project: &str, labels: &Labels) -> bool {
+    labels.get(STACK_LABEL).is_some_and(|stack| stack.eq_ignore_ascii_case(project))
+}
+
+async fn keep_volumes(
+    fleet: &Fleet,
+    tasks: &[SwarmTask],
+    writes: bool,
+    output: Output<'_>,
+) -> Result<(), Failure> {
+    for task @ SwarmTask { service, node, .. } in tasks {
+        for (target, name) in task.anonymous_volumes() {
+            if writes {
+                fleet.host(node)?.keep_volume(name).await?;
+            }
+            output.answer(&format!(
+                "{service}: keep the anonymous volume at {target} on {node} as {name}, with \
+                 container {}",
+                holder_name(name)
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Saves the stack's own secrets and configs on this manager. Returns [`SwarmStack::file_digests`].
+async fn save_objects(
+    cluster: &Cluster<'_>,
+    fleet: &Fleet,
+    swarm: &Swarm,
+    writes: bool,
+) -> Result<BTreeMap<(String, String), String>, Failure> {
+    let Cluster { project, output, .. } = *cluster;
+    let manager = fleet.local_first()[0];
+    let mut digests = BTreeMap::new();
+    let own = swarm.objects.iter().filter(|(_, object)| belongs_to(project, &object.spec.labels));
+    for &(kind, ref object) in own {
+        let name = &object.spec.name;
+        let value = match swarm.value(fleet, kind, object).await {
+            Ok(value) => value,
+            Err(reason) => {
+                let users = Vec::from_iter(swarm.users(kind, object).map(|user| &user.name));
+                let users = if users.is_empty() { "no service".into() } else { some_of(&users) };
+                let message = format!("{kind} {name}, which {users} uses, is not preserved");
+                let hint = "`docker stack rm` deletes it, so check that you have its source file";
+                output.warn(&Failure::new(message).because_of(reason).hint(hint));
+                continue;
+            }
+        };
+        let file = format!("{kind}-{name}");
+        if writes {
+            manager.write_swarm_file(&file, &value).await?;
+        }
+        let path = manager.swarm_file(&file);
+        output.answer(&format!("{project}: save {kind} {name} on {} as {path}", manager.name));
+        for service in &swarm.services {
+            if let Some(target) = service.target(kind, object) {
+                digests.insert((service.name.clone(), target), digest(&[&value]));
+            }
+        }
+    }
+    Ok(digests)
+}

@@ -1,0 +1,171 @@
+//! The second half of `stack deploy --prepare`: compares the files with the live stack, and does the
+//! slow part of a deployment. It creates no container and writes no cluster record.
+
+use std::collections::BTreeSet;
+
+use api::error::Failure;
+use api::text::some_of;
+
+use super::is_named;
+use super::objects::ServiceSpec;
+use super::preserve::SwarmStack;
+use crate::concurrent::join_all;
+use crate::files;
+use crate::model::{Content, Service, Source, SwarmTask, World, digest, includes_digest};
+use crate::output::{Output, all};
+use crate::plan::eligibility;
+use crate::run::input::Input;
+use crate::run::prepare::Prepared;
+use crate::templates::swarm::Task;
+
+/// Warns about what will differ from the live stack.
+pub(in crate::run) async fn compare(
+    prepared: &Prepared,
+    stack: &SwarmStack,
+    output: Output<'_>,
+) -> Result<(), Failure> {
+    for live @ ServiceSpec { name, .. } in &stack.services {
+        let mut services = prepared.project.services.values();
+        let Some(service) = services.find(|service| is_named(service, name)) else {
+            output.explain(&format!(
+                "warning: the files do not define Swarm's service {name}, so nothing replaces it"
+            ));
+            continue;
+        };
+        let tasks = Vec::from_iter(stack.tasks.iter().filter(|task| task.service == *name));
+        let mut warnings = differences(service, live, &tasks, &prepared.world);
+        warnings.extend(changed_files(service, name, stack));
+        warnings.extend(changed_image(prepared, service, live, &tasks).await?);
+        for warning in warnings {
+            output.explain(&format!("warning: {}: {warning}", service.key));
+        }
+    }
+    Ok(())
+}
+
+fn differences(
+    service: &Service,
+    live: &ServiceSpec,
+    tasks: &[&SwarmTask],
+    world: &World,
+) -> BTreeSet<String> {
+    let mut warnings = BTreeSet::new();
+    let wanted = u64::from(service.deploy.replicas);
+    let has_run = live.is_job() || tasks.iter().any(|task| task.has_completed);
+    if has_run && (wanted > 0 || service.deploy.global) {
+        warnings.insert(
+            "this job has run in Swarm, and will run again; if it must not, remove it from the files"
+                .to_owned(),
+        );
+    }
+    if let Some(count) = live.mode.replicated.as_ref().map(|mode| mode.replicas)
+        && count != wanted
+    {
+        warnings.insert(format!("its replicas change from {count} in Swarm to {wanted}"));
+    }
+    if tasks.is_empty() && wanted > 0 && service.data_mounts().next().is_some() {
+        warnings.insert("no task shows where its data is; check its node in the plan".to_owned());
+    }
+    for task in tasks {
+        let Some(node) = world.nodes.get(&task.node) else { continue };
+        for (target, name) in &task.volumes {
+            let is_kept = service.mounts.iter().any(|mount| match &mount.source {
+                Source::Volume(own) => Task::planned(node, task.slot).expand(service, own) == *name,
+                Source::Anonymous => {
+                    mount.target == *target && task.anonymous_volumes().any(|(_, own)| own == name)
+                }
+                Source::Absolute(_) | Source::Relative(_) => false,
+            });
+            if !is_kept {
+                warnings.insert(format!(
+                    "the files do not mount volume {name}, which its task has at {target} on {}; \
+                     mount it by that name to keep using its data",
+                    node.name
+                ));
+            }
+        }
+    }
+    warnings
+}
+
+/// Names the secrets and configs whose source files have changed since Swarm read them.
+fn changed_files(service: &Service, name: &str, stack: &SwarmStack) -> Vec<String> {
+    let changed = service.files.iter().filter_map(|file| {
+        let live = stack.file_digests.get(&(name.to_owned(), file.target.clone()))?;
+        let wanted = match &file.content {
+            Content::Path(path) => digest(&[&files::read_file(path, files::MAX_BYTES).ok()?]),
+            Content::Text(bytes) => digest(&[bytes]),
+        };
+        (wanted != *live).then(|| {
+            format!(
+                "{} will differ from Swarm's; to keep the value, copy the saved file over its source",
+                file.target
+            )
+        })
+    });
+    changed.collect()
+}
+
+async fn changed_image(
+    prepared: &Prepared,
+    service: &Service,
+    live: &ServiceSpec,
+    tasks: &[&SwarmTask],
+) -> Result<Option<String>, Failure> {
+    let mut others = Vec::new();
+    for (node, id) in BTreeSet::from_iter(tasks.iter().map(|task| (&task.node, &task.image_id))) {
+        let images = prepared.fleet.host(node)?.images(&[id]).await?;
+        let is_same = images.iter().any(|image| {
+            image.identity == service.image_identity
+                || includes_digest(&image.digests, service.image_digest.as_deref())
+        });
+        if !is_same {
+            others.push(format!("{id:.19} on {node}"));
+        }
+    }
+    Ok((!others.is_empty()).then(|| {
+        format!(
+            "image {} now differs from the image that Swarm runs, {} ({}); to keep that one, name \
+             its digest or tag it again",
+            service.image,
+            live.image(),
+            some_of(&others)
+        )
+    }))
+}
+
+/// Delivers the images, and checks that the files can be delivered.
+pub(in crate::run) async fn deliver(
+    prepared: &Prepared,
+    input: &Input,
+    stack: &SwarmStack,
+    output: Output<'_>,
+) -> Result<(), Failure> {
+    let Prepared { fleet, project, plan, world, images, .. } = prepared;
+    let supplied = all(fleet.hosts.iter().map(|host| prepared.supply(host, input, output))).await;
+    // The deployment reads the files again, so no copy of a secret has to wait for it.
+    supplied.and(fleet.clean().await)?;
+    // The hosts' load changes until the deployment, and with it the placement.
+    let spares = fleet.hosts.iter().map(async |host| {
+        for planned in plan.waves.iter().flatten() {
+            let service = &project.services[&planned.key];
+            let may_get_it = planned.creations().next().is_some()
+                && !planned.creates_on(&host.name)
+                && !world.nodes[&host.name].drained
+                && world.swarm_tasks(&service.key).is_empty()
+                && eligibility::nodes(&service.deploy, world).contains(host.name.as_str());
+            if may_get_it && let Err(failure) = images.deliver(service, fleet, host, output).await {
+                output.warn(&failure);
+            }
+        }
+    });
+    join_all(spares).await;
+    images.keep(&Vec::from_iter(project.services.values()), fleet, output).await;
+    let removal = match stack.services.first().and_then(ServiceSpec::stack) {
+        Some(name) => format!("`docker stack rm {name}`, and then "),
+        None => String::new(),
+    };
+    let name = &project.name;
+    output.answer(&format!("{name} is prepared. Run {removal}this command without --prepare."));
+    Ok(())
+}
