@@ -9,13 +9,14 @@ use anyhow::{Result, ensure};
 use integration::{Feature, HttpLoad, Job, Lab, Laptop, Release, Scenario, eventually};
 use serde_json::Value;
 
-use super::{full, up};
+use super::{full, up, write_stack};
 use crate::machine::{Machine, PATIENCE, boot_all, package, share, share_binary, shared};
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::OVERLAY, &[Feature::Docker, Feature::Ssh, Feature::Systemd]].concat();
     vec![
         full("systemd::node_add_installs_and_joins_units", 2, add).needs(&needs),
+        full("systemd::a_purge_hands_the_releases_over", 2, purge).needs(&needs),
         full("systemd::node_upgrade_loses_no_request", 2, upgrade)
             .needs(&needs)
             .needs_release(Release::Previous),
@@ -45,6 +46,41 @@ fn add(lab: &Lab) -> Result<()> {
 
     up(&laptop, STACK)?.ok()?;
     wait_for_mesh(lab)
+}
+
+/// Host 1 has the only copy of a release and of a secret, until it is purged.
+fn purge(lab: &Lab) -> Result<()> {
+    let laptop = Laptop::new(lab)?;
+    share_binary(lab)?;
+    let machines = boot_all(lab, &laptop)?;
+    let (leaving, staying) = (&machines[0], &machines[1]);
+    for machine in &machines {
+        machine.run(&["/mnt/overlayd", "install", "--prefix", "/usr"])?;
+    }
+    leaving.run(&["overlayd", "init"])?;
+    write_stack(&laptop, STACK)?;
+    laptop.sh("overlayd up --save && echo value | overlayd secret create key -")?.ok()?;
+    let token = leaving.run(&["overlayd", "token", "create", "-q"])?;
+    staying.run(&["overlayd", "join", &lab.host(1).address(), "--token", token.trim()])?;
+    leaving.run(&["overlayd", "node", "promote", "h2"])?;
+    leaving.run(&["overlayd", "wait", "--converged", "--in-sync"])?;
+
+    let login = r#"mkdir -p /root/.ssh; cd /root/.ssh; echo "$0 $1" >known_hosts
+        ssh-keygen -q -t ed25519 -N '' -f id_ed25519; cat id_ed25519.pub"#;
+    let host_key = staying.run(&["cat", "/root/host_key.pub"])?;
+    let key = leaving.run(&["sh", "-ec", login, &lab.host(2).address(), &host_key])?;
+    staying.run(&["sh", "-c", r#"echo "$0" >>/root/authorized_keys"#, &key])?;
+    let releases = |machine: &Machine<'_>| {
+        let find = "find /var/lib/overlayd-shared -path '*/releases/[!.]*' | wc -l";
+        anyhow::Ok(machine.run(&["sh", "-c", find])?.trim().parse::<u32>()?)
+    };
+    ensure!([releases(leaving)?, releases(staying)?] == [2, 0]);
+
+    let purged =
+        leaving.exec(&["env", "PATH=/usr/sbin:/usr/bin", "overlayd", "uninstall", "--purge"])?;
+    purged.explains(0, &["h1: deleted the saved releases of shop"])?;
+    ensure!([releases(leaving)?, releases(staying)?] == [0, 2]);
+    Ok(())
 }
 
 /// The manager has the Debian package, and the worker the tarball's files in `/usr/local`.
