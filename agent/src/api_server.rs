@@ -106,7 +106,11 @@ fn of_this_node(api: &mut Api) {
         // A host outside a cluster has no backends.
         let Ok(joined) = agent.joined() else { return Ok(Vec::<String>::new()) };
         let unreachable = agent.backends.unreachable.borrow().clone();
-        services::shutdown::drain(&joined, &unreachable).await
+        let drained = services::shutdown::drain(&joined, &unreachable).await?;
+        if !drained.is_empty() && status::settle::has_swarm_reader(&joined) {
+            status::settle::await_proxies(&agent).await?;
+        }
+        Ok(drained)
     });
     api.on(routes::backup, |agent, ()| async move {
         backup::create(&agent.data_dir, &*agent.joined()?).await

@@ -75,6 +75,7 @@ routes! {
     ///
     /// The last backends of a service are not drained. The response names the drained endpoints.
     /// With `health_listen`, the request first fails the health check and waits 15 s.
+    /// If a service reads Swarm's API, the request also waits for the proxies, for up to about 30 s.
     pre_shutdown: POST "/v1/pre-shutdown" () => Vec<String>;
     /// Create a backup of this node.
     ///

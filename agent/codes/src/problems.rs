@@ -73,7 +73,7 @@ catalogue! {
         "A network's discovery socket is not served on this host, or is out of date",
         "The message gives the reason. Check that `discovery/NETWORK` in the run directory is a writable directory.";
     DiscoveryLabelsIgnored = "discovery_labels_ignored", Warning,
-        "Discovery ignores proxy labels, because a worker set them or because their service has other ones",
+        "Discovery ignores proxy labels, because a worker set them, their service has other ones, or an older version deployed their Swarm stack",
         "On a manager, deploy or apply a file that has the labels, or recreate an outdated container. To let workers \
          define routes, add `discovery` to the cluster's `workers-may` setting.";
     DiscoveryWithheld = "discovery_withheld", Warning,

@@ -30,6 +30,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tracing::{debug, warn};
+use types::swarm_api::SWARM_SOCKET;
 
 use self::catalog::Catalog;
 use self::files::NetworkFiles;
@@ -98,6 +99,9 @@ impl Sockets {
             if let Err(error) = self.publish(&name, network).and_then(Socket::bind) {
                 warn!(network = name, ?error, "cannot restore the discovery socket");
             }
+        }
+        if let Some(socket) = self.open.get(SWARM_SOCKET) {
+            socket.catalog.borrow().pollers.note_restart();
         }
     }
 

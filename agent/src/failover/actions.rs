@@ -1,7 +1,7 @@
 //! Carries out the controller's actions through Docker.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use bollard::Docker;
@@ -12,7 +12,6 @@ use bollard::models::{
 use failover::{Action, Container, Status};
 use tokio::time::sleep;
 use tracing::{info, warn};
-use types::swarm_api::TRAEFIK_POLL_INTERVAL;
 
 use super::{listing, recreation};
 use crate::cluster::joined::Joined;
@@ -95,15 +94,7 @@ impl Executor {
         self.remember(Change::Drain).context("cannot write to the run directory")?;
         // The controller would otherwise stop a standby that still gets traffic.
         self.set_draining(true).await.inspect_err(|_| self.forget(Change::Drain))?;
-        let began = Instant::now();
-        // One wait is shorter than the interval of a proxy that polls.
-        while !settle::of_cluster(&self.agent).await?.is_empty()
-            && began.elapsed() <= TRAEFIK_POLL_INTERVAL
-            && self.joined.state().deployments.values().any(|record| record.mounts_swarm_socket)
-        {
-            sleep(AFTER_FAILURE).await;
-        }
-        sleep(api::compose::proxy_delay(began.elapsed())).await;
+        settle::await_proxies(&self.agent).await?;
         Ok(())
     }
 

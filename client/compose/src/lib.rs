@@ -78,7 +78,7 @@ pub use limits::MAX_FILE_BYTES;
 pub use model::{Network, Stack};
 pub use mounts::is_system_path;
 pub use ports::parse_port;
-pub use proxies::{LabelReader, Program, Proxies, SocketMount, TraefikConfig};
+pub use proxies::{LabelReader, Program, Proxies, SocketMount, TraefikConfig, constraint_labels};
 
 use checks::Claims;
 use diagnostic::Findings;

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use types::proxy_labels;
 
+pub use self::constraints::in_text as constraint_labels;
 use super::diagnostic::Place;
 use super::files::Files;
 use super::interpolate::Variables;

@@ -3,7 +3,7 @@
 /// A part of an image's repository, and what to use instead of its program.
 const WRITERS: [(&[&str], &str); 5] = [
     (
-        &["portainer", "swarmpit"],
+        &["/portainer", "portainer/agent", "swarmpit"],
         "use `overlayd dashboard` to watch the cluster, and `overlayd stack deploy` to change it",
     ),
     (

@@ -33,8 +33,8 @@ const HEADER_BYTES: u64 = 512;
 pub(crate) struct Bundle {
     /// A digest of the files. It ignores what differs between two checkouts of a project.
     pub(crate) digest: String,
-    /// The name of the link to a discovery socket. It is uploaded, but neither saved nor compared.
-    pub(crate) socket_link: Option<String>,
+    /// The link to a discovery socket, with its directories. No version or release has them.
+    socket_link: Vec<Entry>,
     entries: Vec<Entry>,
     bytes: u64,
 }
@@ -144,7 +144,11 @@ fn digest_entries(settings: &str, entries: &[Entry], root: &Path) -> String {
 
 impl Bundle {
     pub(crate) fn is_empty(&self) -> bool {
-        self.entries.is_empty() && self.socket_link.is_none()
+        self.entries.is_empty() && self.socket_link.is_empty()
+    }
+
+    pub(crate) fn add_socket_link(&mut self, name: &str) {
+        self.socket_link = link_entries(name).into();
     }
 
     /// The content of the file that a container has at `path`.
@@ -186,8 +190,7 @@ impl Bundle {
         const BLOCK: [u8; HEADER_BYTES as usize] = [0; HEADER_BYTES as usize];
         // The builder gets only the headers, so that no content is copied.
         let mut headers = Builder::new(Vec::new());
-        let links: Vec<_> = self.socket_link.iter().flat_map(|name| link_entries(name)).collect();
-        for entry in self.entries.iter().chain(&links) {
+        for entry in self.entries.iter().chain(&self.socket_link) {
             let content = entry.append_header(for_root, &mut headers)?;
             let padding = content.len().next_multiple_of(BLOCK.len()) - content.len();
             for part in [&std::mem::take(headers.get_mut()), content, &BLOCK[..padding]] {

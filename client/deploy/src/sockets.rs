@@ -53,36 +53,50 @@ impl Choice {
 impl Situation<'_> {
     pub(crate) fn choose(&self) -> Result<Choice, Failure> {
         if let Some(stated) = &self.service.deploy.docker_socket {
-            let context = format!("service {}: `x-overlayd.docker_socket`", self.service.key);
-            return self.stated(stated).map_err(|failure| failure.within(context));
+            return self
+                .stated(stated)
+                .map_err(|failure| failure.within("`x-overlayd.docker_socket`"));
         }
         let recognised = self.recognised();
-        let is_current =
-            |container: &&&Container| container.version.as_ref() == Some(&self.service.version);
-        let has_current = self.containers.iter().any(|container| is_current(&container));
-        let is_known = !matches!(self.usage, Usage::Unknown);
-        // A configuration that cannot be read today is no reason to hand out Docker's socket.
-        let mut precedents = self.containers.iter().filter(|old| is_current(old) || !is_known);
-        let has_swarm_socket =
-            precedents.any(|old| old.label(MOUNTED_SOCKET) == Some(SWARM_SOCKET));
-        if recognised.socket.is_none() {
-            let is_kept = has_swarm_socket && mount::check(self.service).is_ok();
-            return Ok(if is_kept { Choice::replaced(SWARM_SOCKET, None) } else { recognised });
+        let Some(socket) = &recognised.socket else {
+            let Some(socket) = self.inherited() else { return Ok(recognised) };
+            mount::check(self.service)?;
+            return Ok(Choice::replaced(socket, None));
+        };
+        if self.containers.iter().any(|old| old.label(MOUNTED_SOCKET).is_some()) {
+            mount::check(self.service)?;
+            return Ok(recognised);
         }
-        let mut current = self.containers.iter().filter(is_current);
         let kept = "keeps Docker's socket, which does not show overlayd's services";
         if let Err(obstacle) = self.check_replacement() {
             let hint = obstacle.hint.unwrap_or_default();
             return Ok(Choice::unchanged(format!("{kept}: {}; {hint}", obstacle.message)));
         }
-        if has_current && current.all(|old| old.label(MOUNTED_SOCKET).is_none()) {
-            let value = recognised.socket.as_deref().unwrap_or_default().trim_start_matches('@');
+        if self.containers.iter().any(|old| self.is_current(old)) {
+            let value = socket.trim_start_matches('@');
             return Ok(Choice::unchanged(format!(
                 "{kept}, until the service changes; to replace it now, set `x-overlayd: \
                  {{docker_socket: {value}}}`"
             )));
         }
         Ok(recognised)
+    }
+
+    /// The socket that an earlier run has recognised, unless the service is known to need Docker's
+    /// now. A configuration that cannot be read today is no reason to hand that one out.
+    fn inherited(&self) -> Option<&str> {
+        let is_undecided = matches!(self.usage, Usage::Unknown | Usage::Caddy)
+            && mount::has_docker_socket(self.service);
+        let precedents = self.containers.iter().filter(|old| {
+            self.is_current(old) || is_undecided && old.label(STATED_LABEL).is_none()
+        });
+        precedents
+            .filter_map(|old| old.label(MOUNTED_SOCKET))
+            .find(|name| *name == SWARM_SOCKET || self.service.overlay_networks.contains(*name))
+    }
+
+    fn is_current(&self, container: &Container) -> bool {
+        container.version.as_ref() == Some(&self.service.version)
     }
 
     fn stated(&self, stated: &DockerSocket) -> Result<Choice, Failure> {
@@ -97,7 +111,10 @@ impl Situation<'_> {
             DockerSocket::Network(network) => self.network(network)?,
         };
         self.check_replacement()?;
-        Ok(Choice::replaced(socket, None))
+        let hidden = "its network's socket hides all but the proxy labels and `discovery_labels`; add \
+            those that its clients filter by, or a negative filter matches everything";
+        let may_miss_labels = socket != SWARM_SOCKET && self.usage != Usage::Caddy;
+        Ok(Choice::replaced(socket, may_miss_labels.then_some(hidden)))
     }
 
     /// The name of the service's network with this key or name.

@@ -285,7 +285,8 @@ fn size_error(encoded_len: usize, spec: &ServiceSpec) -> Option<SpecError> {
     let links = spec.links.iter().map(|link| wire::encode(&link).len());
     let lists = (&spec.allow_to, &spec.sources, &spec.port_sources);
     let lists = if spec.has_lists() { wire::encode(&lists).len() } else { 0 };
-    let len = encoded_len + links.sum::<usize>() + lists;
+    let swarm = spec.swarm.as_ref().map_or(0, |swarm| wire::encode(swarm).len());
+    let len = encoded_len + links.sum::<usize>() + lists + swarm;
     (len > MAX_LEN).then_some(SpecError::TooLong { len })
 }
 

@@ -71,9 +71,7 @@ pub(super) fn add_to_services(services: &mut BTreeMap<String, swarm::Service>) {
     };
     let (running, stopped): (Vec<_>, Vec<_>) =
         services.values_mut().partition(|service| service.has_servers());
-    let expected = stopped
-        .into_iter()
-        .filter(|service| service.replicas.map_or(!service.tasks.is_empty(), |count| count > 0));
+    let expected = stopped.into_iter().filter(|service| service.replicas > 0);
     let (idle, owners): (Vec<_>, Vec<_>) =
         expected.filter_map(|service| Some((read(service)?, service))).unzip();
     if idle.is_empty() {

@@ -143,7 +143,8 @@ impl SwarmApi<'_> {
         let attachments = self.swarm.networks.iter().map(|(name, network)| Attachment {
             network: name.clone(),
             network_id: network.id.clone(),
-            address: IpAddr::from(Ipv4Addr::LOCALHOST).into(),
+            // A relayed poll may pair this task with the real port, so no server may have this address.
+            address: IpAddr::from(Ipv4Addr::BROADCAST).into(),
         });
         let attachments = attachments.collect();
         Some(Task { id: id.to_owned(), is_running: true, attachments, ..Task::default() })
@@ -170,7 +171,7 @@ impl JsonList<'_> {
 }
 
 fn matches_service(query: &Query, id: &str, service: &Service) -> bool {
-    let mode = if service.replicas.is_some() { "replicated" } else { "global" };
+    let mode = if service.is_global { "global" } else { "replicated" };
     query.any("id", |start| id.starts_with(start))
         && query.any("name", |start| service.name.starts_with(start))
         && query.any("mode", |wanted| wanted == mode)

@@ -9,6 +9,7 @@ use gossip::{MemberState, NodeId};
 use requests::names::find_node;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
+use types::swarm_api::TRAEFIK_POLL_INTERVAL;
 
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{Call, fan_out, is_unknown_call};
@@ -43,6 +44,29 @@ pub(crate) async fn of_cluster(agent: &Agent) -> Result<Vec<String>, Failure> {
     };
     let (is_current, _) = fan_out(joined, nodes.clone(), TIMEOUT, ask).await;
     Ok(state.node_names(nodes.into_iter().filter(|node| is_current.get(node) != Some(&true))))
+}
+
+/// Waits, for a limited time, until the proxies of all hosts use this node's records.
+///
+/// # Errors
+/// The host is not a member.
+pub(crate) async fn await_proxies(agent: &Agent) -> Result<(), Failure> {
+    let began = Instant::now();
+    let may_poll = has_swarm_reader(&*agent.joined()?);
+    // One round is shorter than the interval of a proxy that polls.
+    while !of_cluster(agent).await?.is_empty()
+        && may_poll
+        && began.elapsed() <= TRAEFIK_POLL_INTERVAL
+    {
+        sleep(BETWEEN_ROUNDS).await;
+    }
+    sleep(api::compose::proxy_delay(began.elapsed())).await;
+    Ok(())
+}
+
+/// Whether any service mounts the Swarm socket.
+pub(crate) fn has_swarm_reader(joined: &Joined) -> bool {
+    joined.state().deployments.values().any(|record| record.mounts_swarm_socket)
 }
 
 /// Returns whether one member's kernel has caught up in time. A member that does not respond has
@@ -95,5 +119,6 @@ fn is_published(agent: &Agent, cache: &mut SnapshotCache) -> bool {
 
 /// The longest wait on each host.
 const MAX_WAIT: Duration = Duration::from_secs(5);
+const BETWEEN_ROUNDS: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(50);
 const TIMEOUT: Duration = MAX_WAIT.saturating_mul(2);

@@ -81,7 +81,7 @@ fn mounted_files(mount: &Node, arguments: &[&str]) -> Vec<PathBuf> {
 }
 
 /// The labels in `Label(…)` and `LabelRegex(…)`, and those that a template takes from `.Labels`.
-fn in_text(text: &str) -> Vec<String> {
+pub fn in_text(text: &str) -> Vec<String> {
     let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
     let text = lines.collect::<Vec<_>>().join(" ");
     // Shells, YAML and TOML each add their own quotes and escapes.

@@ -84,7 +84,6 @@ fn each_problem_has_its_position_and_quotes_no_variable() {
         ("volumes: [':/a']", "error: the mount has an empty part"),
         ("volumes: ['/a:/a:$SECRET']", "notice: mount option"),
         ("volumes: ['./a:/a']", "notice: a relative bind mount"),
-        ("volumes: ['/run/docker.sock:/s']", "notice: service `web` mounts Docker's socket"),
         ("tty: $SECRET", "error: `tty` must be true or false"),
         ("restart: 'no'", "notice: `restart` is ignored"),
         ("deploy: {mode: global, replicas: 1}", "error: a global service"),

@@ -60,8 +60,13 @@ impl Bundle {
     /// The paths to inspect for [`Self::compare`]: the copy's directory, and then each entry.
     pub(crate) fn paths(&self) -> Vec<u8> {
         let mut paths = b".\0".to_vec();
-        self.mounted().for_each(|entry| entry.append_path(&mut paths));
+        self.compared().for_each(|entry| entry.append_path(&mut paths));
         paths
+    }
+
+    /// A container may change the directories beside a socket's link, so those are left out.
+    fn compared(&self) -> impl Iterator<Item = &Entry> {
+        self.mounted().chain(self.socket_link.iter().filter(|entry| entry.file_type() == LINK))
     }
 
     /// Compares the output of the host operation `InspectCopy`.
@@ -73,13 +78,13 @@ impl Bundle {
         let Some([(_, directory), found @ ..]) = found.as_deref() else {
             return Comparison::Unknown;
         };
-        if found.len() != self.mounted().count() {
+        if found.len() != self.compared().count() {
             return Comparison::Unknown;
         }
         let is_by_root = directory.owner.0 == 0;
         let mut changes = BTreeMap::new();
         let mut kept_owners = Vec::new();
-        for (entry, &(file_type, old)) in self.mounted().zip(found) {
+        for (entry, &(file_type, old)) in self.compared().zip(found) {
             if file_type != entry.file_type() {
                 return Comparison::Incomplete;
             }

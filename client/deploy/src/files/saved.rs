@@ -108,7 +108,12 @@ impl SavedFiles {
         service.file_digests.clone_from(&self.file_digests);
         let has_profile = entries.iter().any(|entry| entry.path == Path::new(SECCOMP_PROFILE));
         service.seccomp_profile.take_if(|_| !has_profile);
-        Some(Bundle { socket_link: None, digest: self.digest.clone(), entries, bytes: self.bytes })
+        Some(Bundle {
+            socket_link: Vec::new(),
+            digest: self.digest.clone(),
+            entries,
+            bytes: self.bytes,
+        })
     }
 }
 

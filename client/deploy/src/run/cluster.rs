@@ -14,6 +14,7 @@ use api::types::{
 };
 use codes::ErrorCode;
 use tokio::time::{Instant, sleep, timeout};
+use types::swarm_api::TRAEFIK_POLL_INTERVAL;
 
 use crate::agent::Agent;
 use crate::host::System;
@@ -98,6 +99,10 @@ impl<'a> Cluster<'a> {
     pub(super) async fn await_proxies(&self, minimum: Duration) -> Result<(), Failure> {
         let began = Instant::now();
         self.settle().await?;
+        // A host lags if its proxy polls while some route keeps changing.
+        if !self.lagging.borrow().is_empty() {
+            sleep(TRAEFIK_POLL_INTERVAL.saturating_sub(began.elapsed())).await;
+        }
         sleep(minimum.max(api::compose::proxy_delay(began.elapsed()))).await;
         Ok(())
     }

@@ -30,7 +30,9 @@ impl Location {
         if !is_current || has_finished(service, container) {
             return None;
         }
-        let source = service.files.iter().find_map(|file| container.binds.get(&file.target))?;
+        let link = service.socket.as_ref().map(|socket| &socket.link.directory);
+        let mut targets = service.files.iter().map(|file| &file.target).chain(link);
+        let source = targets.find_map(|target| container.binds.get(target))?;
         let Origin::Copy(directory) = Origin::for_path(source) else { return None };
         Some(Self { key: service.key.clone(), node: container.node.clone(), directory })
     }

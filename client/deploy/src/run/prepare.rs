@@ -164,14 +164,14 @@ impl Prepared {
                 images.seal(service, &bundle.digest, &world);
             }
         }
-        let sockets = Sockets { cluster, fleet: &fleet, world: &world, stack: &input.stack };
-        Box::pin(sockets.decide_all(&mut project, &mut bundles)).await?;
         decide_availability(cluster, &mut project, &input.stack, &keys).await?;
         if swarm::may_take_over(input, options) {
             Box::pin(swarm::record::observe(&fleet, &project, &keys, &mut world, cluster.output))
                 .await?;
         }
         capacity::observe(&fleet.hosts, &project, &scope, &mut world).await?;
+        let sockets = Sockets { cluster, fleet: &fleet, world: &world, stack: &input.stack };
+        Box::pin(sockets.decide_all(&mut project, &mut bundles)).await?;
         if let Some(replay) = &input.replay {
             keys.iter().try_for_each(|key| replay.verify(&project.services[key], &world))?;
         }

@@ -14,6 +14,7 @@ use crate::files::Bundle;
 use crate::host::operation::HostOperation;
 use crate::model::{Project, Service, World};
 use crate::output::all;
+use crate::plan::eligibility;
 use crate::sockets::programs::{self, config_paths, host_path};
 use crate::sockets::{Choice, Situation, mount};
 
@@ -38,8 +39,12 @@ impl Sockets<'_> {
                 project.notices.push(format!("{key}: {notice}"));
             }
             if let Some(mount) = service.socket.as_ref().filter(|mount| !mount.is_swarm()) {
-                let reader = self.stack.startup.proxies.readers.get(key);
-                let labels = reader.map(|reader| reader.labels.clone()).unwrap_or_default();
+                // The service may be a socket proxy for the stack's other readers.
+                let readers = self.stack.startup.proxies.readers.values();
+                let mut labels: BTreeSet<_> = readers.flat_map(|own| own.labels.clone()).collect();
+                if let Some(config) = self.read_config(service, bundle).await? {
+                    labels.extend(compose::constraint_labels(&config));
+                }
                 self.check_network(key, &mount.socket, &labels)?;
                 project.discovered.entry(mount.socket.clone()).or_default().extend(labels);
             }
@@ -71,15 +76,19 @@ impl Sockets<'_> {
                 .values()
                 .any(|own| own.docker_socket.is_some()),
         };
-        let Choice { socket, notice } = situation.choose()?;
+        let Choice { socket, notice } = situation
+            .choose()
+            .map_err(|failure| failure.within(format!("service {}", service.key)))?;
         if let Some(socket) = socket {
             mount::replace(service, socket, self.discovery_directories().await)?;
-            bundle.socket_link = service.socket.as_ref().map(|mount| mount.link.name.clone());
+        }
+        if let Some(mount) = &service.socket {
+            bundle.add_socket_link(&mount.link.name);
         }
         Ok(notice)
     }
 
-    /// Reads the program's configuration from the copied files, or from a host that has it.
+    /// Reads the program's configuration from the copied files, or from one of the service's hosts.
     async fn read_config(
         &self,
         service: &Service,
@@ -94,8 +103,10 @@ impl Sockets<'_> {
             return Ok(None);
         }
         let read = &HostOperation::ReadFirstFile { paths };
+        let eligible = eligibility::nodes(&service.deploy, self.world);
         for of_managers in [true, false] {
             let hosts = self.fleet.hosts.iter().filter(|host| host.is_manager == of_managers);
+            let hosts = hosts.filter(|host| eligible.contains(host.name.as_str()));
             let texts = all(hosts.map(async |host| {
                 let what = format!("read the configuration of {}", service.key);
                 host.shell.query(read).await.map_err(host.cannot(&what))

@@ -33,7 +33,7 @@ pub(crate) struct SocketMount {
 /// The path at which a container expects Docker's socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Link {
-    directory: String,
+    pub(crate) directory: String,
     pub(crate) name: String,
 }
 

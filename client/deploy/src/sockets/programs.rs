@@ -107,7 +107,10 @@ fn prometheus_usage(config: &str) -> Usage {
 
 fn program(service: &Service) -> Option<Program> {
     let is = |name: &str| runs(service, name) || service.key.eq_ignore_ascii_case(name);
-    if is("traefik") || traefik::usage(service, None) != Usage::Unknown {
+    if is("traefik")
+        || flag(service, "configfile").is_some()
+        || traefik::usage(service, None) != Usage::Unknown
+    {
         return Some(Program::Traefik);
     }
     is("prometheus").then_some(Program::Prometheus)

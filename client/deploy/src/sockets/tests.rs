@@ -55,6 +55,7 @@ fn traefik_is_recognised_by_its_flags() {
         ("--providers.swarm=false --providers.docker.network=swarm", Usage::Containers),
         ("--providers.swarm --providers.docker", Usage::SwarmAndContainers),
         ("--providers.swarm.endpoint tcp://socket:2375", Usage::SwarmOverTcp),
+        ("--providers.file.directory=/routes", Usage::Unknown),
         ("--watch traefik", Usage::Unknown),
     ] {
         assert_eq!(usage_of(json!({"command": [command]}), None), expected, "{command}");
@@ -133,6 +134,7 @@ fn containers_keep_their_socket_until_the_service_changes() {
         ("new", swarm, Usage::Containers, swarm, false),
         ("old", swarm, Usage::Containers, None, false),
         ("old", swarm, Usage::Unknown, swarm, false),
+        ("old", Some("shop_default"), Usage::Unknown, Some("shop_default"), false),
         ("old", None, Usage::Unknown, None, true),
     ] {
         let labels = BTreeMap::from_iter(mounted.map(|name| (MOUNTED_SOCKET, name)));

@@ -17,12 +17,13 @@ pub(super) fn usage(service: &Service, file: Option<&str>) -> Usage {
         return Options::from_file(text).map_or(Usage::Unknown, |options| options.usage());
     }
     let sources = [Options(flags(service).into_iter().collect()), Options::from_variables(service)];
-    let found =
-        sources.iter().find(|options| options.is_on("providers") || options.is_on(V1_SWARM));
+    let found = sources.iter().find(|options| SOCKET_USERS.iter().any(|key| options.is_on(key)));
     found.map_or(Usage::Unknown, Options::usage)
 }
 
 const V1_SWARM: &str = "docker.swarmmode";
+/// Without one of these, a mounted socket suggests a file that could not be read.
+const SOCKET_USERS: [&str; 3] = ["providers.swarm", "providers.docker", V1_SWARM];
 
 impl Options {
     fn from_file(text: &str) -> Option<Self> {

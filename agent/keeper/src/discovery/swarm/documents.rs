@@ -8,16 +8,15 @@ use types::spec::PublishMode;
 
 /// An item of `GET /services`, with these labels.
 pub(super) fn service(id: &str, service: &Service, labels: &BTreeMap<String, String>) -> Value {
-    let mode = match service.replicas {
-        Some(count) => json!({"Replicated": {"Replicas": count}}),
-        None => json!({"Global": {}}),
+    let mode = match service.is_global {
+        false => json!({"Replicated": {"Replicas": service.replicas}}),
+        true => json!({"Global": {}}),
     };
     let ports: Value = service.ports.iter().map(port).collect();
     let endpoint = json!({"Mode": if service.is_dnsrr { "dnsrr" } else { "vip" }, "Ports": ports});
     let vips =
         service.vips.iter().map(|vip| json!({"NetworkID": vip.network_id, "Addr": vip.address}));
     let running = service.tasks.iter().filter(|task| task.is_running).count();
-    let desired = service.replicas.map_or(service.tasks.len(), |count| count as usize);
     json!({
         "ID": id,
         "Spec": {
@@ -28,7 +27,7 @@ pub(super) fn service(id: &str, service: &Service, labels: &BTreeMap<String, Str
             "EndpointSpec": endpoint,
         },
         "Endpoint": {"Spec": endpoint, "Ports": ports, "VirtualIPs": vips.collect::<Value>()},
-        "ServiceStatus": {"RunningTasks": running, "DesiredTasks": desired},
+        "ServiceStatus": {"RunningTasks": running, "DesiredTasks": service.replicas},
     })
 }
 

@@ -66,6 +66,8 @@ pub(in crate::discovery) struct Pollers {
     by_pid: Mutex<BTreeMap<i32, Poller>>,
     /// The time of the last poll through a socket proxy.
     relayed_at: Mutex<Option<Instant>>,
+    /// When this keeper took the socket over. It knows no client until that one polls again.
+    restarted_at: Mutex<Option<Instant>>,
 }
 
 struct Poller {
@@ -78,6 +80,10 @@ struct Poller {
 }
 
 impl Pollers {
+    pub(in crate::discovery) fn note_restart(&self) {
+        *self.restarted_at.lock() = Some(Instant::now());
+    }
+
     /// Notes that Traefik has listed the services of `catalog`. A relayed poll has no `pid`.
     pub(in crate::discovery) fn note_poll(&self, pid: Option<i32>, catalog: &Catalog) {
         let now = Instant::now();
@@ -111,6 +117,7 @@ impl Pollers {
                 && Path::new(&format!("/proc/{pid}")).exists()
         };
         has_relay && current.since.elapsed() <= TRAEFIK_POLL_INTERVAL
+            || self.restarted_at.lock().is_some_and(|at| at.elapsed() <= TRAEFIK_POLL_INTERVAL)
             || self.by_pid.lock().iter().any(is_stale)
     }
 

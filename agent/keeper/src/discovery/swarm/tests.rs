@@ -38,7 +38,7 @@ fn state(web: u8, db: u8) -> Swarm {
         let service = Service {
             name: format!("shop_{name}"),
             labels: [(label.into(), "true".into())].into(),
-            replicas: Some(2),
+            replicas: 2,
             tasks: vec![task(1), task(2)],
             ..Service::default()
         };
@@ -222,6 +222,15 @@ async fn relayed_polls_are_not_held_and_are_awaited_for_an_interval() {
     socket.change(state(1, 2));
     relay.poll().await;
     assert!(socket.is_stale(), "another instance may use the same relay");
+    sleep(TRAEFIK_POLL_INTERVAL + Duration::from_secs(1)).await;
+    assert!(!socket.is_stale());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_keeper_awaits_unknown_pollers_for_an_interval() {
+    let socket = Socket::new(state(2, 2));
+    socket.0.borrow().pollers.note_restart();
+    assert!(socket.is_stale());
     sleep(TRAEFIK_POLL_INTERVAL + Duration::from_secs(1)).await;
     assert!(!socket.is_stale());
 }

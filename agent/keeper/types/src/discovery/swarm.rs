@@ -31,8 +31,10 @@ pub struct Service {
     pub labels: BTreeMap<String, String>,
     /// `labels`.
     pub container_labels: BTreeMap<String, String>,
-    /// The wanted number of tasks, or `None` if the service is global.
-    pub replicas: Option<u32>,
+    /// The wanted number of tasks.
+    pub replicas: u32,
+    /// Whether it has one task on each eligible node.
+    pub is_global: bool,
     /// Whether its name resolves to its tasks instead of a VIP.
     pub is_dnsrr: bool,
     /// Its VIP on each network.
@@ -48,9 +50,9 @@ pub struct Service {
 impl Service {
     /// The name of one of its tasks, which is also that of the task's container.
     pub fn task_name(&self, task: &Task) -> String {
-        match self.replicas {
-            Some(_) => format!("{}.{}.{}", self.name, task.slot, task.id),
-            None => format!("{}.{}.{}", self.name, task.node, task.id),
+        match self.is_global {
+            false => format!("{}.{}.{}", self.name, task.slot, task.id),
+            true => format!("{}.{}.{}", self.name, task.node, task.id),
         }
     }
 

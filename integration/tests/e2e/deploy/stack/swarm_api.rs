@@ -145,6 +145,9 @@ fn faults(lab: &Lab) -> Result<()> {
     })?;
     lab.host(1).expect_problem("failover_active", false)?;
     gets_only(&load, "v2").context("when the host returned")?;
+    fleet.overlayd(2, &["node", "pre-shutdown"])?.ok()?;
+    lab.power_off(&fleet.engines[1])?;
+    gets_only(&load, "v2").context("in a shutdown")?;
     drop(load);
 
     lab.power_off(&fleet.engines[0])?;
@@ -179,6 +182,12 @@ networks: {proxy: {external: true}}
         one.contains("shop_reader") && !one.contains("shop_other") && !one.contains("blue"),
         "{one}"
     );
+    lab.host(1).exec(&[
+        "rm",
+        "-r",
+        &lab.host(1).state_directory().join("shop/files").to_string_lossy(),
+    ])?;
+    services("proxy").context("after the link was deleted")?;
     let dockers = services("host")?;
     ensure!(dockers.contains("not a swarm manager"), "{dockers}");
     deploy(&fleet, "shop", &stack.replace("KEY", "typo"))?.explains(1, &["no overlay network typo"])
