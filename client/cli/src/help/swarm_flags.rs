@@ -65,7 +65,6 @@ const FILE_KEYS: &[(&str, &str)] = &[
     ("--mount", "volumes"),
     ("--network", "networks"),
     ("--no-healthcheck", "healthcheck.disable"),
-    ("--oom-score-adj", "oom_score_adj"),
     ("--placement-pref", "deploy.placement.preferences"),
     ("--publish", "ports"),
     ("--read-only", "read_only"),
@@ -101,6 +100,7 @@ const FLAGS: &[(&[&str], &[&str], &str)] = &[
         &["-f", "--format"],
         "use --json, which has overlayd's fields; the `ls` command has --format with Docker's",
     ),
+    (&[], &["-D", "--debug", "--log-level"], NONE),
     (INSPECT, &["--pretty", "-v", "--verbose"], "omit it; the default is text with all details"),
     (
         &["config inspect", "secret inspect"],
@@ -155,6 +155,7 @@ const FLAGS: &[(&[&str], &[&str], &str)] = &[
             "--group-rm",
             "--isolation",
             "--max-concurrent",
+            "--oom-score-adj",
             "--rollback-delay",
             "--rollback-failure-action",
             "--rollback-max-failure-ratio",

@@ -25,7 +25,7 @@ use crate::terminal::values::parse_label;
 #[derive(Debug, Subcommand)]
 pub enum NetworkCommand {
     /// Create a network on every host
-    Create(CreateArgs),
+    Create(Box<CreateArgs>),
     /// List networks
     ///
     /// The filters are `dangling`, `driver`, `id`, `label`, `name`, `scope` and `type`.
@@ -198,7 +198,7 @@ pub(crate) async fn run(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     match command {
-        NetworkCommand::Create(args) => create(client, args, io).await,
+        NetworkCommand::Create(args) => create(client, *args, io).await,
         NetworkCommand::Ls(args) => listings::networks::ls(client, args, io).await,
         NetworkCommand::Inspect { network, format } => {
             let detail = client.network(&network).await?;

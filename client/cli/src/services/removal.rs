@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::client::Client;
-use api::types::Service;
+use api::types::{Service, ServiceDetail};
 use codes::ErrorCode;
 use deploy::Output;
 use gossip::Level;
@@ -61,10 +61,14 @@ async fn find_in_stacks(
     if stacks.is_empty() {
         return Ok(None);
     }
-    if let Some(detail) = definition(client, name).await?
-        && detail.service.project.is_none_or(|project| !stacks.contains(&project))
-    {
-        return Ok(None);
+    if let Some(ServiceDetail { service, .. }) = definition(client, name).await? {
+        // A partition can leave two definitions of one name. The containers stay with the other.
+        let all = client.services().await?;
+        let is_duplicate =
+            all.iter().any(|other| other.name == service.name && other.id != service.id);
+        if is_duplicate || service.project.is_none_or(|project| !stacks.contains(&project)) {
+            return Ok(None);
+        }
     }
     match resolve_service(client, name).await {
         Err(failure) if failure.code == ErrorCode::UnknownService => Ok(None),

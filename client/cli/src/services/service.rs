@@ -203,7 +203,9 @@ pub(super) fn table(services: &[Service], others: &[ServiceStatus], no_trunc: bo
     for service in others {
         let [id, mode, networks, vips, ports]: [String; 5] = Default::default();
         let name = service.name.clone();
-        table.row([name, id, mode, networks, vips, ports, replicas(service), "active".into()]);
+        let is_known = service.containers.iter().all(|own| own.observed || own.node_down);
+        let count = if is_known { replicas(service) } else { format!("?/{}", service.desired) };
+        table.row([name, id, mode, networks, vips, ports, count, "active".into()]);
     }
     if services.iter().any(|service| service.failover.is_some()) {
         let cell = |service: &Service| service.failover.as_ref().map(standbys).unwrap_or_default();

@@ -24,11 +24,12 @@ use super::store::ReleaseStore;
 use crate::agent::Fenced;
 use crate::host::lease::with_leases;
 use crate::host::{SshOptions, System};
-use crate::model::{Project, World, commit_versions, keep_completions, random_hex};
+use crate::model::{Container, Project, World, commit_versions, keep_completions, random_hex};
 use crate::output::{Output, all, wrap};
 use crate::plan::disposable::Disposal;
 use crate::plan::replaced::vacated;
 use crate::release::{self, Manifest};
+use crate::render::mount_label::MountLabel;
 
 /// Removes services of a project from all hosts, and keeps their volumes and networks. `names` are
 /// their keys in lower case.
@@ -119,7 +120,9 @@ async fn stage_release(
     let ProjectRecord { name: project, releases: known, .. } = &prepared.record;
     let Some(current) = known.last() else { return Ok(Vec::new()) };
     let store = ReleaseStore(&prepared.fleet);
-    let mut release = store.release(current).await?;
+    let mut release = store.release(current).await.map_err(|failure| {
+        failure.hint("remove the service from the file, and run `overlayd stack deploy --prune`")
+    })?;
     let reduced = release::without_services(&release.manifest, names, project);
     if reduced.deploys_same_as(&release.manifest) {
         return Ok(known.clone());
@@ -163,7 +166,12 @@ async fn remove_from_hosts(
 
     let disposal = Disposal { project: None, world };
     let containers = world.all_containers().filter(|container| is_removed(&container.service));
-    let removed = all(containers.map(|old| fleet.remove(old, disposal, cluster.output))).await;
+    let containers = Vec::from_iter(containers);
+    for container in &containers {
+        report_anonymous_volumes(container, disposal, cluster.output);
+    }
+    let removed =
+        all(containers.into_iter().map(|old| fleet.remove(old, disposal, cluster.output))).await;
     fleet.check_locks().and(removed)?;
     fleet.clean().await?;
 
@@ -181,6 +189,20 @@ async fn remove_from_hosts(
         cluster.record(&final_record(record, world)).await?;
     }
     cluster.settle().await
+}
+
+/// Nothing else says whose data these volumes hold once the container is gone.
+fn report_anonymous_volumes(container: &Container, disposal: Disposal<'_>, output: Output<'_>) {
+    let Container { service, node, volumes, .. } = container;
+    let label = MountLabel::for_container(container);
+    for (target, volume) in volumes {
+        if label.anonymous.contains(target.as_str()) && !disposal.includes(container, volume) {
+            output.explain(&format!(
+                "warning: {service}: the data of {target} stays in the anonymous volume {volume} \
+                 on {node}; a new container does not get it, and `docker volume prune` deletes it"
+            ));
+        }
+    }
 }
 
 /// A service stays listed while a host that is down has its containers, so that the command can be

@@ -5,13 +5,14 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use api::client::Client;
 use api::error::Failure;
+use api::types::Dialect;
 use deploy::{LogOptions, Output};
 use tokio::sync::Notify;
 
 use super::files::FileArgs;
 use super::stack;
 use crate::services::hosts::{SshArgs, printer};
-use crate::services::lookup::resolve_service;
+use crate::services::lookup::{StackService, resolve_service};
 use crate::terminal::output::Io;
 use crate::terminal::values::{check_period, parse_time};
 
@@ -115,8 +116,20 @@ pub(crate) async fn for_service(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     let found = resolve_service(client, &args.service).await?;
+    if !args.follow && !args.lines.previous && is_scaled_to_zero(client, &found).await? {
+        io.explain(&format!("notice: {found} has no replicas\n"))?;
+        return Ok(0);
+    }
     let options = args.lines.into_options(client, vec![found.service], args.follow)?;
     print(client, &found.project, &options, io).await
+}
+
+/// Whether the service is one of a Swarm stack, and has no container on any node.
+async fn is_scaled_to_zero(client: &Client, found: &StackService) -> Result<bool, Failure> {
+    let state = client.project(&found.project).await?;
+    let record = state.deployments.iter().find(|record| record.service == found.service);
+    let is_empty = record.is_some_and(|record| record.nodes.is_empty() && !record.unfinished);
+    Ok(state.dialect == Dialect::Swarm && is_empty)
 }
 
 async fn print(

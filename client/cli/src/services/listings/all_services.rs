@@ -48,6 +48,9 @@ pub(crate) async fn ls(
     let mut rows = Vec::from_iter(client.services().await?.into_iter().map(Row::from));
     if !output.json || filters_need_hosts {
         for project in projects(client).await? {
+            if project.dialect != Dialect::Swarm && reads != HostReads::All {
+                continue;
+            }
             let state = client.project(&project.name).await?;
             rows.extend(without_network(client, &project, &state).await);
             let wanted = rows.iter_mut().filter(|row| {

@@ -53,11 +53,12 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs, io: &mut Io<'_>) -> a
             to_restart.extend(before.containers.into_iter().filter(ContainerStatus::is_active));
         }
     }
+    let lacks_replica = to_restart.iter().any(|old| old.state == ContainerState::Missing);
     let service = found.service.clone();
     let operation = match (image, replicas) {
         (Some(image), _) => Operation::SetImage { service, image, replicas },
         (None, Some(count)) => Operation::Scale([(service, count)].into()),
-        (None, None) if to_restart.is_empty() => Operation::Redeploy(service),
+        (None, None) if to_restart.is_empty() || lacks_replica => Operation::Redeploy(service),
         (None, None) => return restart(client, &found, &options, io).await,
     };
     replay(client, &found.project, operation, &options, io).await?;

@@ -71,9 +71,7 @@ fn kinds(lab: &Lab) -> Result<()> {
         let name = format!("shop_{key}");
         run(fleet, &format!("service inspect {name}"))?.prints(&[&name.to_lowercase()])?;
         run(fleet, &format!("service ps {name}"))?.ok()?;
-        if count > 0 {
-            run(fleet, &format!("service logs --tail all {name}"))?.ok()?;
-        }
+        run(fleet, &format!("service logs --tail all {name}"))?.ok()?;
         let before = times(fleet, &name)?;
         run(fleet, &format!("service update --force {name}"))?.ok()?;
         let after = times(fleet, &name)?;
@@ -91,6 +89,10 @@ fn kinds(lab: &Lab) -> Result<()> {
     fleet.has("hostzero", &[0, 0])?;
     run(fleet, "service update --replicas 1 shop_host")?.explains(1, &["it is global"])?;
 
+    fleet.engines[1].docker(&["rm", "-f", &fleet.containers("host")?[1][0]])?;
+    run(fleet, "service update --force shop_host")?.ok()?;
+    fleet.has("host", &[1, 1])?;
+
     let ids = run(fleet, "service ls -q")?.ok()?;
     prints(fleet, &format!("service rm {ids}"), &ids)?;
     prints(fleet, "service ls -q", "")?;
@@ -107,7 +109,7 @@ services:
   api: {<<: *server, ports: ["8080:80"]}
   db:
     <<: *idle
-    volumes: ["data:/data"]
+    volumes: ["data:/data", /cache]
     networks: [back]
     deploy: {<<: *quick, placement: {constraints: [node.hostname == h2]}}
 networks:
@@ -122,7 +124,7 @@ fn removal(lab: &Lab) -> Result<()> {
     fleet.exec(2, "db", "echo row >/data/table")?;
     fleet.has("api", &[1, 1])?;
     run(fleet, "service rm shop_db shop_api --skip-host h2")?.explains(1, &["skipped: h2"])?;
-    prints(fleet, "service rm shop_db shop_api", "shop_db shop_api")?;
+    run(fleet, "service rm shop_db shop_api")?.explains(0, &["the data of /cache stays"])?;
 
     let availability = "node ls --format {{.Availability}}";
     run(fleet, "service update --replicas 2 shop_web")?.ok()?;
@@ -154,6 +156,7 @@ networks:
   host: {external: true}
 "#;
 
+/// Docker 28 finds a Swarm network without local containers only by a prefix of its name.
 const COMPARED: [&str; 14] = [
     r"service ls --format 'table {{.Name}}\t{{.Mode}}\t{{.Replicas}}'",
     "service list -f name=shop_w -f name=job --format '{{.Name}} {{.Image}}'",
@@ -166,8 +169,8 @@ const COMPARED: [&str; 14] = [
     "node ls --format '{{json .Self}} {{.Status}} {{.Availability}} {{.ManagerStatus}}'",
     "node ls -q -f role=worker",
     "node ls -f role=king",
-    "network ls -f name=vt-n -f scope=swarm --format '{{.Name}} {{.Driver}} {{len .ID}}'",
-    "network ls -f 'name=^ovt-net$' -f label=a=b --format '{{.Labels}} {{.Internal}}'",
+    "network ls -f name=ovt-n -f scope=swarm --format '{{.Name}} {{.Driver}} {{len .ID}}'",
+    "network ls -f name=ovt-net -f label=a=b --format '{{.Labels}} {{.Internal}}'",
     "network ls -q -f name=^net -f 'name=('",
 ];
 
