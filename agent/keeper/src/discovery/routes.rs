@@ -130,7 +130,7 @@ impl Session {
     /// The services, tasks and nodes that this client sees.
     fn swarm(&self) -> Arc<Swarm> {
         let catalog = self.catalog.borrow();
-        let polled = self.peer.traefik_pid.and_then(|pid| catalog.pollers.state_for(pid));
+        let polled = self.peer.traefik_pid.and_then(|pid| catalog.pollers.continue_poll(pid));
         polled.unwrap_or_else(|| catalog.swarm.clone())
     }
 

@@ -176,7 +176,25 @@ async fn a_poll_is_held_until_the_routes_change() {
     assert!(timeout(2 * MINUTE, &mut held).await.is_err() && !socket.is_stale());
     socket.change(state(1, 1));
     assert!(socket.is_stale());
-    assert!(timeout(Duration::from_secs(1), held).await.is_ok() && !socket.is_stale());
+    assert!(timeout(Duration::from_secs(1), held).await.is_ok());
+    sleep(Duration::from_secs(1)).await;
+    assert!(!socket.is_stale());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_poll_is_awaited_beyond_its_last_request() {
+    let socket = Socket::new(state(2, 2));
+    let mut traefik = socket.connect_traefik();
+    traefik.poll().await;
+    socket.change(state(1, 2));
+    traefik.poll().await;
+    sleep(Duration::from_millis(400)).await;
+    assert!(socket.is_stale());
+    traefik.running_web().await;
+    for is_stale in [true, false] {
+        sleep(Duration::from_secs(3)).await;
+        assert_eq!(socket.is_stale(), is_stale);
+    }
 }
 
 #[tokio::test(start_paused = true)]
