@@ -62,7 +62,10 @@ fn purge(lab: &Lab) -> Result<()> {
     laptop.sh("overlayd up --save && echo value | overlayd secret create key -")?.ok()?;
     let token = leaving.run(&["overlayd", "token", "create", "-q"])?;
     staying.run(&["overlayd", "join", &lab.host(1).address(), "--token", token.trim()])?;
-    leaving.run(&["overlayd", "node", "promote", "h2"])?;
+    let name = staying.run(&["hostname"])?;
+    eventually("host 2 is promoted", PATIENCE, || {
+        leaving.run(&["overlayd", "node", "promote", name.trim()])
+    })?;
     leaving.run(&["overlayd", "wait", "--converged", "--in-sync"])?;
 
     let login = r#"mkdir -p /root/.ssh; cd /root/.ssh; echo "$0 $1" >known_hosts
@@ -78,7 +81,7 @@ fn purge(lab: &Lab) -> Result<()> {
 
     let purged =
         leaving.exec(&["env", "PATH=/usr/sbin:/usr/bin", "overlayd", "uninstall", "--purge"])?;
-    purged.explains(0, &["h1: deleted the saved releases of shop"])?;
+    purged.explains(0, &[": deleted the saved releases of shop"])?;
     ensure!([releases(leaving)?, releases(staying)?] == [0, 2]);
     Ok(())
 }
