@@ -5,8 +5,9 @@
 : "${container?}" "${secret?}" "${image?}"
 
 root=$(docker info --format '{{.DockerRootDir}}') || exit
-reader=$(docker create --pull never --network none --entrypoint /none --mount \
+reader=$(docker create --label io.overlayd.secret-reader --pull never --network none --entrypoint /none --mount \
     "type=bind,source=$root/containers/$container/mounts/secrets/$secret,target=/overlayd-secret,readonly" \
     -- "$image") || exit
+trap 'docker rm --volumes "$reader" >/dev/null' EXIT
+trap exit HUP INT PIPE TERM
 docker cp "$reader:/overlayd-secret" - | base64
-docker rm --volumes "$reader" >/dev/null

@@ -467,7 +467,7 @@ operations! {
         r#"exec docker info --format '{"node_id": {{json .Swarm.NodeID}}, "is_manager": {{json .Swarm.ControlAvailable}} }'"#
     ];
 
-    /// Inspects Swarm's objects of a kind, which is the name of a `docker` command.
+    /// Inspects Swarm's objects of a kind, such as `service`.
     InspectSwarm { kind: String } => "inspecting Swarm's {kind}s", [sh!("swarm/inspect")];
 
     /// Prints Swarm's networks and all running containers, and optionally Swarm's services.
@@ -494,7 +494,7 @@ operations! {
         => "reading the record of Swarm's tasks", [r#"[ ! -e "$record" ] || cat -- "$record""#];
 
     /// Deletes that record, and containers of [`Self::KeepVolume`].
-    FinishSwarmMove { record: String, holders: Vec<String> }
+    FinishSwarmMove { record: Option<String>, holders: Vec<String> }
         => "cleaning up after the move from Swarm", [sh!("swarm/finish")];
 
     // Provisioning

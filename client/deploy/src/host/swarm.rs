@@ -37,6 +37,8 @@ pub(crate) enum Activity {
         name: String,
         replicas: String,
     },
+    /// A manager has failed to list the services.
+    UnknownServices,
     Network {
         name: String,
     },
@@ -152,10 +154,14 @@ impl Host {
         Ok(self.json_lines(&HostOperation::ReadSwarmRecord { record }).await.map_err(cannot)?.pop())
     }
 
-    /// Deletes [`TASK_RECORD`], and the holders of the `volumes`.
-    pub(crate) async fn finish_swarm_move(&self, volumes: &[&String]) -> Result<(), Failure> {
+    /// Deletes the holders of the `volumes`, and [`TASK_RECORD`] if the move `is_complete`.
+    pub(crate) async fn finish_swarm_move(
+        &self,
+        volumes: &[&String],
+        is_complete: bool,
+    ) -> Result<(), Failure> {
         let finish = HostOperation::FinishSwarmMove {
-            record: self.swarm_file(TASK_RECORD),
+            record: is_complete.then(|| self.swarm_file(TASK_RECORD)),
             holders: volumes.iter().map(|volume| holder_name(volume)).collect(),
         };
         self.change(&finish, &[]).await.map_err(self.cannot("clean up after the move from Swarm"))
@@ -194,7 +200,6 @@ fn started_task(container: &ContainerView, node: &str) -> Option<SwarmTask> {
         image_id: told(&container.image),
         volumes: volumes.map(|mount| (told(&mount.destination), told(&mount.name))).collect(),
         is_running,
-        has_completed: !is_running && state.exit_code == Some(0),
         unix_seconds: started.duration_since(UNIX_EPOCH).ok()?.as_secs(),
         ..identify(&container.id, &container.config.labels, node)?
     })

@@ -21,8 +21,6 @@ pub(crate) struct SwarmTask {
     /// Volume names by target.
     pub(crate) volumes: BTreeMap<String, String>,
     pub(crate) is_running: bool,
-    /// Whether the container has exited with 0.
-    pub(crate) has_completed: bool,
     /// The last known start or exit, by the clock of its host.
     pub(crate) unix_seconds: u64,
 }

@@ -165,9 +165,11 @@ impl Prepared {
             }
         }
         decide_availability(cluster, &mut project, &input.stack, &keys).await?;
-        if swarm::may_take_over(input, options) {
-            Box::pin(swarm::record::observe(&fleet, &project, &keys, &mut world, cluster.output))
-                .await?;
+        if swarm::may_take_over(input, options) && move_options.is_none() {
+            let writes = !options.dry_run;
+            let tasks =
+                swarm::record::observe(&fleet, &project, &keys, &mut world, writes, cluster.output);
+            Box::pin(tasks).await?;
         }
         capacity::observe(&fleet.hosts, &project, &scope, &mut world).await?;
         let sockets = Sockets { cluster, fleet: &fleet, world: &world, stack: &input.stack };

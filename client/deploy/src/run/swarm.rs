@@ -12,16 +12,16 @@ pub(super) mod record;
 pub(super) mod rehearsal;
 pub(super) mod removal;
 
-use api::types::Dialect;
+use api::types::{Deployment, Dialect};
 
 use super::fleet::Fleet;
 use super::input::{Input, UpOptions};
 use crate::host::Host;
 use crate::model::{Service, World};
 
-/// Whether the run is a `stack deploy`, the only command that takes a stack over.
+/// Whether the run can take services over from Swarm.
 pub(super) fn may_take_over(input: &Input, options: &UpOptions) -> bool {
-    input.stack.startup.dialect == Dialect::Swarm && input.replay.is_none() && options.ssh.is_some()
+    input.stack.startup.dialect == Dialect::Swarm && options.ssh.is_some()
 }
 
 /// The hosts that have a trace of a Swarm. A deployment asks no other host about one.
@@ -39,5 +39,9 @@ fn is_named(service: &Service, name: &str) -> bool {
 /// Whether no deployment of the service has finished, so that Swarm may have had it last.
 fn is_arriving(service: &Service, world: &World) -> bool {
     let record = world.deployments.get(&service.key.to_lowercase());
-    record.is_none_or(|record| record.nodes.is_empty() || record.unfinished)
+    record.is_none_or(|record| !has_arrived(record))
+}
+
+fn has_arrived(record: &Deployment) -> bool {
+    !record.nodes.is_empty() && !record.unfinished
 }

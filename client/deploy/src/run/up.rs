@@ -125,6 +125,11 @@ async fn plan_and_execute(
     {
         output.warn(&failure);
     }
+    if swarm::may_take_over(input, options)
+        && let Err(failure) = Box::pin(swarm::record::finish(cluster, &prepared)).await
+    {
+        output.warn(&failure);
+    }
     let (name, has_changed) = (&project.name, has_changed(&run));
     if has_changed {
         cluster.report_retained().await;
@@ -160,11 +165,6 @@ async fn plan_and_execute(
     if let Err(failure) = settle.await {
         report_containers(&run).await;
         return Err(failure);
-    }
-    if swarm::may_take_over(input, options)
-        && let Err(failure) = Box::pin(swarm::record::finish(&prepared)).await
-    {
-        output.warn(&failure);
     }
     let drained = Vec::from_iter(plan.drained.keys().map(String::as_str));
     output.answer(&summary(name, has_changed, &images.possibly_outdated(), &drained));

@@ -202,7 +202,8 @@ impl Import<'_> {
                 {
                     self.warn(&format!(
                         "container {} on {} keeps Swarm's network {network} in use; disconnect it \
-                         before the move, and connect it again afterwards",
+                         before the move, and connect it again once a stack is deployed on that \
+                         network, or the host has left the Swarm",
                         told(&name),
                         host.name
                     ));

@@ -1,11 +1,14 @@
 //! Reads a live Swarm through the hosts that are in both clusters.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::error::{Failure, told};
 use data_encoding::BASE64;
 
-use super::objects::{NodeState, ServiceSpec, SwarmNetwork, SwarmNode, SwarmObject, SwarmService};
+use super::objects::{
+    NodeState, ScheduledTask, ServiceSpec, SwarmNetwork, SwarmNode, SwarmObject, SwarmService,
+    TaskState,
+};
 use crate::host::Host;
 use crate::model::SwarmTask;
 use crate::output::all;
@@ -26,6 +29,8 @@ pub(super) struct Swarm {
     pub(super) objects: Vec<(ObjectKind, SwarmObject)>,
     /// The tasks on the connected hosts, including the replaced ones.
     pub(super) tasks: Vec<SwarmTask>,
+    /// The services that are jobs, or whose tasks have completed.
+    pub(super) jobs: BTreeSet<String>,
 }
 
 impl Swarm {
@@ -47,11 +52,12 @@ impl Swarm {
         }
         // Labels decide where secrets go, so a worker must not supply them.
         let manager = members.iter().find(|(host, member)| host.is_manager && member.is_manager);
-        let (manager, _) = manager.ok_or_else(|| {
+        let &(manager, _) = manager.ok_or_else(|| {
             Failure::new("no reachable host is a manager of both the Swarm and this cluster")
                 .hint("promote one with `docker node promote` or `overlayd node promote`")
         })?;
-        let nodes: Vec<SwarmNode> = manager.inspect_swarm("node").await?;
+        let mut nodes: Vec<SwarmNode> = manager.inspect_swarm("node").await?;
+        nodes.sort_by_key(|node| hosts.get(&node.id));
         let services: Vec<SwarmService> = manager.inspect_swarm("service").await?;
         let networks = manager.inspect_swarm("network").await?;
         let mut objects = Vec::new();
@@ -61,9 +67,36 @@ impl Swarm {
         }
         members.retain(|(_, member)| nodes.iter().any(|node| node.id == member.node_id));
         members.sort_by_key(|(host, _)| !host.is_manager);
-        let tasks = all(members.iter().map(|(host, _)| host.swarm_tasks())).await?.concat();
-        let services = services.into_iter().map(|service| service.spec).collect();
-        Ok(Some(Self { nodes, hosts, services, networks, objects, tasks }))
+        let found = all(members.iter().map(|(host, _)| host.swarm_tasks())).await?.concat();
+        let scheduled = manager.inspect_swarm("task").await?;
+        let mut swarm = Self { nodes, hosts, networks, objects, ..Self::default() };
+        for service in services {
+            swarm.add_service(service, &scheduled, &found);
+        }
+        Ok(Some(swarm))
+    }
+
+    /// Any container can have a task's labels, so those `found` count only if they were `scheduled`.
+    fn add_service(
+        &mut self,
+        service: SwarmService,
+        scheduled: &[ScheduledTask],
+        found: &[SwarmTask],
+    ) {
+        let SwarmService { id, spec } = service;
+        let own = Vec::from_iter(scheduled.iter().filter(|task| task.service_id == id));
+        for task in found.iter().filter(|task| task.service == spec.name) {
+            let on_node = own.iter().filter(|own| self.hosts.get(&own.node_id) == Some(&task.node));
+            let mut containers = on_node.map(|own| &own.status.container_status.id);
+            if containers.any(|id| id.is_empty() || *id == task.container) {
+                self.tasks.push(task.clone());
+            }
+        }
+        let has_state = |state| own.iter().any(|task| task.status.state == state);
+        if spec.is_job() || has_state(TaskState::Complete) && !has_state(TaskState::Running) {
+            self.jobs.insert(spec.name.clone());
+        }
+        self.services.push(spec);
     }
 
     /// An error for each node whose tasks are unknown.

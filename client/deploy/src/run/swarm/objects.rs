@@ -56,7 +56,29 @@ objects! {
         addr: String,
     }
 
+    /// A task as the managers know it.
+    struct ScheduledTask {
+        #[serde(rename = "ServiceID")]
+        service_id: String,
+        #[serde(rename = "NodeID")]
+        node_id: String,
+        status: TaskStatus,
+    }
+
+    struct TaskStatus {
+        state: TaskState,
+        container_status: ContainerStatus,
+    }
+
+    struct ContainerStatus {
+        /// Empty until the node has reported it.
+        #[serde(rename = "ContainerID")]
+        id: String,
+    }
+
     struct SwarmService {
+        #[serde(rename = "ID")]
+        id: String,
         spec: ServiceSpec,
     }
 
@@ -170,6 +192,16 @@ pub(super) enum NodeState {
     #[default]
     #[serde(other)]
     Down,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum TaskState {
+    Running,
+    Complete,
+    #[default]
+    #[serde(other)]
+    Other,
 }
 
 impl ServiceSpec {

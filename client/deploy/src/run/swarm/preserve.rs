@@ -2,19 +2,18 @@
 //!
 //! It reads no stack file, so it also recovers a secret whose source file is lost.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::client::Client;
 use api::error::Failure;
 use api::text::some_of;
-use serde_json::json;
 
 use super::live::Swarm;
 use super::objects::{Labels, STACK_LABEL, ServiceSpec};
-use super::record::{TaskRecord, current};
+use super::record::TaskRecord;
 use crate::host::Host;
 use crate::host::lease::with_leases;
-use crate::host::swarm::{TASK_RECORD, holder_name};
+use crate::host::swarm::holder_name;
 use crate::model::{SwarmTask, digest};
 use crate::output::{Output, all, combine};
 use crate::run::cluster::Cluster;
@@ -27,7 +26,9 @@ pub struct SwarmStack {
     pub(super) services: Vec<ServiceSpec>,
     /// The current task of each replica.
     pub(super) tasks: Vec<SwarmTask>,
-    /// The digests of the stack's own secrets and configs, by service name and target.
+    /// The names of the services that are jobs.
+    pub(super) jobs: BTreeSet<String>,
+    /// The digests of the secrets and configs, by service name and target.
     pub(super) file_digests: BTreeMap<(String, String), String>,
 }
 
@@ -49,13 +50,19 @@ async fn preserve(cluster: &Cluster<'_>, options: &UpOptions) -> Result<SwarmSta
     let Cluster { project, output, .. } = *cluster;
     let fleet = Fleet::connect(cluster, options.ssh.as_ref()).await?;
     fleet.require(|_| true, output)?;
-    // The events come first, so that a task which starts meanwhile does not count as replaced.
+    // These come first, so that a task which starts meanwhile does not count as replaced.
     let recent = all(fleet.hosts.iter().map(Host::recent_swarm_tasks)).await?.concat();
+    let existing = all(fleet.hosts.iter().map(Host::swarm_tasks)).await?.concat();
+    let earlier = TaskRecord::read(&fleet).await?;
     let swarm = Swarm::read(&fleet).await?.unwrap_or_default();
     combine(swarm.unseen_nodes())?;
     let mut services = swarm.services.clone();
     services.retain(|service| belongs_to(project, &service.labels));
     if services.is_empty() {
+        if !swarm.nodes.is_empty() && earlier.is_none() {
+            return Err(Failure::new(format!("Swarm has no stack {project}"))
+                .hint("use a name from `docker stack ls`"));
+        }
         output.explain(&format!("warning: Swarm has no stack {project}, so nothing is preserved"));
         return Ok(SwarmStack::default());
     }
@@ -65,27 +72,28 @@ async fn preserve(cluster: &Cluster<'_>, options: &UpOptions) -> Result<SwarmSta
             .because_of("overlayd ignores the letter case of a stack's name")
             .hint("deploy one of them under another name first"));
     }
-    let is_own = |task: &&SwarmTask| services.iter().any(|own| own.name == task.service);
-    let seen = swarm.tasks.iter().chain(&recent).filter(is_own);
-    let record = TaskRecord {
-        tasks: current(swarm.tasks.iter().filter(is_own).cloned().collect()),
-        known: seen.map(|task| task.container.clone()).collect(),
+    let own = |tasks: &[SwarmTask]| {
+        let is_own = |task: &&SwarmTask| services.iter().any(|own| own.name == task.service);
+        Vec::from_iter(tasks.iter().filter(is_own).cloned())
     };
+    let mut record = TaskRecord::new(own(&swarm.tasks), &own(&existing), own(&recent));
     // Any manager may run the deployment, so each needs the record.
-    let managers = fleet.nodes.iter().filter(|node| node.is_manager());
-    let managers = managers.map(|node| fleet.host(&node.name)).collect::<Result<Vec<_>, _>>()?;
+    for node in fleet.nodes.iter().filter(|node| node.is_manager()) {
+        fleet.host(&node.name)?;
+    }
     let writes = !options.dry_run;
     if writes {
         fleet.lock().await?;
+    } else {
+        output.notice("a dry run keeps and saves nothing");
     }
     keep_volumes(&fleet, &record.tasks, writes, output).await?;
     let file_digests = save_objects(cluster, &fleet, &swarm, writes).await?;
+    record.keep_stopped_services(earlier.unwrap_or_default());
     if writes {
-        let file = json!(record).to_string();
-        all(managers.iter().map(|host| host.write_swarm_file(TASK_RECORD, file.as_bytes())))
-            .await?;
+        record.write(&fleet).await?;
     }
-    Ok(SwarmStack { services, tasks: record.tasks, file_digests })
+    Ok(SwarmStack { services, tasks: record.tasks, jobs: swarm.jobs, file_digests })
 }
 
 fn belongs_to(project: &str, labels: &Labels) -> bool {
@@ -123,11 +131,15 @@ async fn save_objects(
     let Cluster { project, output, .. } = *cluster;
     let manager = fleet.local_first()[0];
     let mut digests = BTreeMap::new();
-    let own = swarm.objects.iter().filter(|(_, object)| belongs_to(project, &object.spec.labels));
-    for &(kind, ref object) in own {
+    for &(kind, ref object) in &swarm.objects {
+        let is_own = belongs_to(project, &object.spec.labels);
+        if !is_own && !swarm.users(kind, object).any(|user| belongs_to(project, &user.labels)) {
+            continue;
+        }
         let name = &object.spec.name;
         let value = match swarm.value(fleet, kind, object).await {
             Ok(value) => value,
+            Err(_) if !is_own => continue,
             Err(reason) => {
                 let users = Vec::from_iter(swarm.users(kind, object).map(|user| &user.name));
                 let users = if users.is_empty() { "no service".into() } else { some_of(&users) };
@@ -137,12 +149,14 @@ async fn save_objects(
                 continue;
             }
         };
-        let file = format!("{kind}-{name}");
-        if writes {
-            manager.write_swarm_file(&file, &value).await?;
+        if is_own {
+            let file = format!("{kind}-{name}");
+            if writes {
+                manager.write_swarm_file(&file, &value).await?;
+            }
+            let path = manager.swarm_file(&file);
+            output.answer(&format!("{project}: save {kind} {name} on {} as {path}", manager.name));
         }
-        let path = manager.swarm_file(&file);
-        output.answer(&format!("{project}: save {kind} {name} on {} as {path}", manager.name));
         for service in &swarm.services {
             if let Some(target) = service.target(kind, object) {
                 digests.insert((service.name.clone(), target), digest(&[&value]));

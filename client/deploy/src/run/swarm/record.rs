@@ -4,32 +4,93 @@
 //! replace a task after that, which the hosts' containers and recent events show.
 
 use std::collections::BTreeSet;
+use std::time::UNIX_EPOCH;
 
 use api::error::Failure;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
-use super::{is_arriving, is_named, swarm_hosts};
-use crate::host::Host;
-use crate::host::swarm::holder_name;
+use super::{has_arrived, is_arriving, is_named, swarm_hosts};
+use crate::host::swarm::{TASK_RECORD, holder_name};
 use crate::model::{Project, Service, SwarmTask, World};
 use crate::output::{Output, all};
+use crate::plan::eligibility;
+use crate::run::cluster::Cluster;
 use crate::run::fleet::Fleet;
 use crate::run::prepare::Prepared;
+
+/// How long the record or an event shows where a task ran last.
+const EVIDENCE_SECONDS: u64 = 15 * 60;
 
 /// What `--prepare` has seen of a stack.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct TaskRecord {
     /// The current task of each replica.
     pub(super) tasks: Vec<SwarmTask>,
-    /// The containers of all tasks until then. Any other one is newer, whatever the clocks say.
-    pub(super) known: BTreeSet<String>,
+    /// The containers of all tasks until then. Any other one has started later.
+    known: BTreeSet<String>,
+    unix_seconds: u64,
+}
+
+fn now_unix_seconds() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
 impl TaskRecord {
+    /// Records the `verified` tasks. `existing` and `recent` are the hosts' containers and events.
+    pub(super) fn new(
+        verified: Vec<SwarmTask>,
+        existing: &[SwarmTask],
+        mut recent: Vec<SwarmTask>,
+    ) -> Self {
+        // Scaling to 0 deletes the last task, but not its predecessors. Its events must still count.
+        recent.retain(|event| is_running(&event.service, &verified));
+        let seen = verified.iter().chain(existing).chain(&recent);
+        let known = seen.map(|task| task.container.clone()).collect();
+        Self { tasks: current(verified), known, unix_seconds: now_unix_seconds() }
+    }
+
+    pub(super) async fn read(fleet: &Fleet) -> Result<Option<Self>, Failure> {
+        for host in fleet.local_first().into_iter().filter(|host| host.is_manager) {
+            if let Some(record) = host.swarm_record().await? {
+                return Ok(Some(record));
+            }
+        }
+        Ok(None)
+    }
+
+    pub(super) async fn write(&self, fleet: &Fleet) -> Result<(), Failure> {
+        let file = json!(self).to_string();
+        let managers = fleet.hosts.iter().filter(|host| host.is_manager);
+        all(managers.map(|host| host.write_swarm_file(TASK_RECORD, file.as_bytes())))
+            .await
+            .map(drop)
+    }
+
+    /// Adds the `earlier` tasks of the services that run none now, as after scaling to 0.
+    pub(super) fn keep_stopped_services(&mut self, mut earlier: Self) {
+        earlier.tasks.retain(|old| !is_running(&old.service, &self.tasks));
+        self.known.extend(earlier.known);
+        earlier.tasks.iter_mut().for_each(|old| old.is_running = false);
+        earlier.tasks.append(&mut self.tasks);
+        self.tasks = current(earlier.tasks);
+    }
+
+    /// Whether Swarm may have replaced the task without a trace.
+    fn is_doubtful(&self, task: &SwarmTask, seen: &[SwarmTask], now_unix_seconds: u64) -> bool {
+        let is_recent = |time: u64| now_unix_seconds.saturating_sub(time) < EVIDENCE_SECONDS;
+        let mut sightings = seen.iter().filter(|other| other.container == task.container);
+        !is_recent(self.unix_seconds)
+            && !sightings.any(|other| other.is_running || is_recent(other.unix_seconds))
+    }
+
     /// The current tasks, given those that the hosts show now.
     fn updated(&self, mut seen: Vec<SwarmTask>) -> Vec<SwarmTask> {
-        seen.retain(|task| !self.known.contains(&task.container));
+        let is_recorded =
+            |task: &SwarmTask| self.tasks.iter().any(|own| own.container == task.container);
+        seen.retain(|task| is_recorded(task) || !self.known.contains(&task.container));
         let mut newer = current(seen);
+        newer.retain(|task| !is_recorded(task));
         // Their anonymous volumes have no holders.
         newer.iter_mut().for_each(|task| task.volumes.clear());
         let mut tasks = self.tasks.clone();
@@ -38,8 +99,12 @@ impl TaskRecord {
     }
 }
 
+fn is_running(service: &str, tasks: &[SwarmTask]) -> bool {
+    tasks.iter().any(|task| task.service == service && task.is_running)
+}
+
 /// Keeps each replica's running task, or else its last one.
-pub(super) fn current(mut tasks: Vec<SwarmTask>) -> Vec<SwarmTask> {
+fn current(mut tasks: Vec<SwarmTask>) -> Vec<SwarmTask> {
     tasks.sort_by_key(|task| (task.is_running, task.unix_seconds));
     let mut kept: Vec<SwarmTask> = Vec::new();
     for task in tasks.into_iter().rev() {
@@ -56,6 +121,7 @@ pub(in crate::run) async fn observe(
     project: &Project,
     keys: &BTreeSet<String>,
     world: &mut World,
+    writes: bool,
     output: Output<'_>,
 ) -> Result<(), Failure> {
     let mut services = Vec::from_iter(keys.iter().map(|key| &project.services[key]));
@@ -65,7 +131,7 @@ pub(in crate::run) async fn observe(
         return Ok(());
     }
     let (record, existing, recent) = tokio::join!(
-        read(&hosts),
+        TaskRecord::read(fleet),
         all(hosts.iter().map(|host| host.swarm_tasks())),
         all(hosts.iter().map(|host| host.recent_swarm_tasks()))
     );
@@ -75,7 +141,11 @@ pub(in crate::run) async fn observe(
         Some(_) => seen.extend(recent?.concat()),
         None => seen.retain(|task| task.is_running),
     }
-    let tasks = record.clone().unwrap_or_default().updated(seen);
+    let tasks = record.clone().unwrap_or_default().updated(seen.clone());
+    // The events may be gone when a failed deployment is repeated.
+    if let Some(old) = record.as_ref().filter(|old| writes && old.tasks != tasks) {
+        TaskRecord { tasks: tasks.clone(), ..old.clone() }.write(fleet).await?;
+    }
     for service in services {
         let mut own = tasks.clone();
         own.retain(|task| is_named(service, &task.service));
@@ -84,6 +154,12 @@ pub(in crate::run) async fn observe(
         let is_partial = record.is_none() && own.len() < service.deploy.replicas as usize;
         if is_partial || service.data_mounts().next().is_none() {
             continue;
+        }
+        for task in &own {
+            let is_doubtful = record
+                .as_ref()
+                .is_some_and(|record| record.is_doubtful(task, &seen, now_unix_seconds()));
+            check_copies(service, task, is_doubtful, world)?;
         }
         let recorded = record.as_ref().map_or(&[][..], |record| &record.tasks);
         for warning in own.iter().flat_map(|task| changes(task, recorded, world)) {
@@ -95,13 +171,39 @@ pub(in crate::run) async fn observe(
     Ok(())
 }
 
-async fn read(hosts: &[&Host]) -> Result<Option<TaskRecord>, Failure> {
-    for host in hosts.iter().filter(|host| host.is_manager) {
-        if let Some(record) = host.swarm_record().await? {
-            return Ok(Some(record));
+/// Refuses a task whose volume may not be the newest copy.
+fn check_copies(
+    service: &Service,
+    task: &SwarmTask,
+    is_doubtful: bool,
+    world: &World,
+) -> Result<(), Failure> {
+    let node = &task.node;
+    let refusal = Failure::new(format!("cannot tell which data of {} to use", service.key));
+    for mount in service.data_mounts() {
+        let Some(name) = task.volumes.get(&mount.target) else { continue };
+        if world.moves.is_stale(node, name) {
+            return Err(refusal
+                .because_of(format!("Swarm ran it on {node}, but volume {name} was moved from there"))
+                .hint(format!("to use the moved copy, delete {}/swarm/{TASK_RECORD} in the managers' shared directory", service.project)));
+        }
+        let has_copy = |other: &&str| {
+            let inventory = world.nodes[*other].inventory.as_ref();
+            other != node && inventory.is_some_and(|host| host.volumes.contains(name))
+        };
+        let is_single = !service.deploy.global && service.deploy.replicas == 1;
+        let rival = eligibility::nodes(&service.deploy, world).into_iter().find(has_copy);
+        if let Some(other) = rival.filter(|_| is_doubtful && is_single) {
+            return Err(refusal
+                .because_of(format!("--prepare saw it on {node} long ago, and {other} has volume {name} too"))
+                .hint(format!(
+                    "choose with the constraint `node.hostname == NODE`; unless that is {node}, also \
+                     delete {}/swarm/{TASK_RECORD} in the managers' shared directory",
+                    service.project
+                )));
         }
     }
-    Ok(None)
+    Ok(())
 }
 
 fn check_nodes_are_up(
@@ -148,21 +250,30 @@ fn changes(task: &SwarmTask, recorded: &[SwarmTask], world: &World) -> Vec<Strin
     warnings
 }
 
-/// After a deployment of all services, deletes the record, and the holders of the volumes that the
-/// new containers mount.
-pub(in crate::run) async fn finish(prepared: &Prepared) -> Result<(), Failure> {
+/// Forgets the tasks of the services that are deployed now, and removes the holders of the volumes
+/// that their containers mount.
+pub(in crate::run) async fn finish(
+    cluster: &Cluster<'_>,
+    prepared: &Prepared,
+) -> Result<(), Failure> {
     let Prepared { fleet, world, .. } = prepared;
     if !world.has_swarm() {
         return Ok(());
     }
-    let hosts = fleet.local_first();
-    let Some(record) = read(&hosts).await? else { return Ok(()) };
-    let finished = hosts.iter().map(async |host| {
+    let Some(mut record) = TaskRecord::read(fleet).await? else { return Ok(()) };
+    let state = cluster.retry(|| cluster.agent.project(cluster.project)).await?;
+    let deployed = state.deployments.iter().filter(|own| has_arrived(own));
+    let names = BTreeSet::from_iter(deployed.map(|own| format!("{}_{}", own.project, own.service)));
+    let replaced = Vec::from_iter(
+        record.tasks.extract_if(.., |task| names.contains(&task.service.to_lowercase())),
+    );
+    record.write(fleet).await?;
+    let finished = fleet.hosts.iter().map(async |host| {
         let containers = host.all_containers().await?;
         let used = BTreeSet::from_iter(containers.iter().flat_map(|own| own.volumes.values()));
-        let kept = record.tasks.iter().flat_map(SwarmTask::anonymous_volumes);
+        let kept = replaced.iter().flat_map(SwarmTask::anonymous_volumes);
         let taken_over = kept.map(|(_, name)| name).filter(|name| used.contains(name));
-        host.finish_swarm_move(&Vec::from_iter(taken_over)).await
+        host.finish_swarm_move(&Vec::from_iter(taken_over), record.tasks.is_empty()).await
     });
     all(finished).await.map(drop)
 }
@@ -190,9 +301,30 @@ mod tests {
         let earlier = task("h1", Some(1), 9);
         let tasks = vec![task("h2", Some(1), 5), task("h2", Some(2), 6)];
         let known = tasks.iter().chain([&earlier]).map(|task| task.container.clone()).collect();
-        let record = TaskRecord { tasks, known };
+        let record = TaskRecord { tasks, known, unix_seconds: 0 };
         assert_eq!(record.updated(vec![earlier.clone()]), record.tasks);
         let later = task("h3", Some(1), 1);
+        let outlived = vec![record.tasks[0].clone(), later.clone()];
+        assert_eq!(record.updated(outlived), record.tasks);
         assert_eq!(record.updated(vec![earlier, later.clone()]), [record.tasks[1].clone(), later]);
+    }
+
+    #[test]
+    fn an_old_record_needs_a_recent_sighting() {
+        let record = TaskRecord::default();
+        let seen = [task("h1", Some(1), 5000)];
+        assert!(!record.is_doubtful(&seen[0], &[], 60));
+        assert!(record.is_doubtful(&seen[0], &[], 5060));
+        assert!(!record.is_doubtful(&seen[0], &seen, 5060));
+        assert!(record.is_doubtful(&seen[0], &seen, 9000));
+    }
+
+    #[test]
+    fn a_predecessor_does_not_replace_the_task_of_a_stopped_service() {
+        let last = vec![task("h1", Some(1), 9)];
+        let mut record = TaskRecord::new(vec![task("h2", Some(1), 1)], &[], last.clone());
+        assert_eq!(record.updated(last.clone()), last);
+        record.keep_stopped_services(TaskRecord::new(last.clone(), &[], Vec::new()));
+        assert_eq!(record.updated(Vec::new()), last);
     }
 }

@@ -33,7 +33,8 @@ pub(in crate::run) async fn compare(
             continue;
         };
         let tasks = Vec::from_iter(stack.tasks.iter().filter(|task| task.service == *name));
-        let mut warnings = differences(service, live, &tasks, &prepared.world);
+        let mut warnings =
+            differences(service, live, stack.jobs.contains(name), &tasks, &prepared.world);
         warnings.extend(changed_files(service, name, stack));
         warnings.extend(changed_image(prepared, service, live, &tasks).await?);
         for warning in warnings {
@@ -46,12 +47,12 @@ pub(in crate::run) async fn compare(
 fn differences(
     service: &Service,
     live: &ServiceSpec,
+    has_run: bool,
     tasks: &[&SwarmTask],
     world: &World,
 ) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
     let wanted = u64::from(service.deploy.replicas);
-    let has_run = live.is_job() || tasks.iter().any(|task| task.has_completed);
     if has_run && (wanted > 0 || service.deploy.global) {
         warnings.insert(
             "this job has run in Swarm, and will run again; if it must not, remove it from the files"
@@ -98,7 +99,8 @@ fn changed_files(service: &Service, name: &str, stack: &SwarmStack) -> Vec<Strin
         };
         (wanted != *live).then(|| {
             format!(
-                "{} will differ from Swarm's; to keep the value, copy the saved file over its source",
+                "{} will differ from Swarm's; to keep the value, restore its source from the saved \
+                 file, or remove and import it if it is external",
                 file.target
             )
         })

@@ -40,6 +40,8 @@ struct Needs<'a> {
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Obstacle {
     Service(String),
+    /// A manager that does not say whether it will start tasks.
+    UnknownServices(String),
     Task {
         service: String,
         node: String,
@@ -89,6 +91,7 @@ impl<'a> Needs<'a> {
                 let is_active = is_own(name) && !replicas.starts_with("0/0");
                 is_active.then(|| Obstacle::Service(told(name)))
             }
+            Activity::UnknownServices => Some(Obstacle::UnknownServices(node.into())),
             Activity::Network { name } => {
                 let is_needed = self.networks.contains(name);
                 is_needed.then(|| Obstacle::Network { name: told(name), node: node.into() })
@@ -122,6 +125,7 @@ impl Obstacle {
     fn describe(&self) -> String {
         match self {
             Self::Service(name) => format!("service {name}"),
+            Self::UnknownServices(node) => format!("services that {node} cannot list"),
             Self::Task { service, node } => format!("a task of {service} on {node}"),
             Self::VolumeUser { service, node, volume } => {
                 format!("a task of {service} that uses volume {volume} on {node}")
@@ -134,6 +138,9 @@ impl Obstacle {
         match self {
             Self::Service(_) => {
                 format!("run this command with --prepare, and then `docker stack rm {stack}`")
+            }
+            Self::UnknownServices(node) => {
+                format!("restore Swarm's quorum, or run `docker swarm leave --force` on {node}")
             }
             Self::Task { node, .. } => format!("check `docker ps` on {node}"),
             Self::VolumeUser { service, .. } => {
@@ -175,6 +182,12 @@ pub(in crate::run) async fn wait(
         }
         if !is_announced {
             cluster.output.explain(&format!("Waiting for Swarm to remove {}", describe(&found)));
+            if matches!(first, Obstacle::Service(_)) {
+                cluster.output.notice(
+                    "`docker stack rm` deletes anonymous volumes and the stack's secrets; unless \
+                     you have run this command with --prepare, interrupt it and do that first",
+                );
+            }
             is_announced = true;
         }
         sleep(POLL).await;

@@ -1,7 +1,7 @@
 //! What `swarm import`, `--prepare` and `stack deploy` do to protect the data of a live Swarm.
 
 use anyhow::{Context, Result, ensure};
-use integration::{Finished, Lab, Scenario, eventually, eventually_contains};
+use integration::{Finished, Lab, Scenario, eventually, eventually_contains, eventually_empty};
 
 use super::HEADER;
 use super::team::shell;
@@ -79,9 +79,9 @@ fn protects_data(lab: &Lab) -> Result<()> {
     for (name, stack) in [("shop.yml", SHOP), ("wiki.yml", WIKI), ("backup.yml", BACKUP)] {
         write(lab.host(1), name, &format!("{HEADER}{stack}"))?;
     }
-    for engine in &fleet.engines {
-        engine.docker(&["tag", "image", "ovt-db"])?;
-    }
+    run(lab, "docker tag image ovt-db; docker save -o images.tar image ovt-db")?.ok()?;
+    let archive = lab.host(1).home().join("images.tar").display().to_string();
+    fleet.engines[1].docker(&["load", "-i", &archive])?;
     fleet.engines[0].form_swarm(&fleet.engines[1..])?;
     run(lab, START)?.ok()?;
     await_task(lab, "shop_db", "Running")?;
@@ -93,6 +93,16 @@ fn protects_data(lab: &Lab) -> Result<()> {
     prepares(lab)?;
     reschedule_wiki(&fleet)?;
 
+    // Unlike a host port, an ingress port must be free before the deployment starts.
+    run(lab, "sed -i 's/mode: host/mode: ingress/; s/dnsrr/vip/' shop.yml")?.ok()?;
+    run(lab, "overlayd stack deploy --dry-run -c shop.yml shop")?.explains(1, &["is taken"])?;
+    // A second run must not forget the task of a stopped service.
+    run(lab, "docker service scale -d wiki_web=0")?.ok()?;
+    eventually_empty("the task is gone", RUN, || {
+        fleet.engines[0].docker(&["ps", "-aqf", "name=wiki"])
+    })?;
+    run(lab, "overlayd stack deploy --prepare -c wiki.yml wiki")?
+        .explains(0, &["from h2 to h1"])?;
     run(lab, "docker service rm wiki_web; docker stack rm shop")?.ok()?;
     run(lab, "overlayd stack deploy -c shop.yml shop")?.ok()?;
     for volume in ["data", "anonymous"] {
@@ -102,7 +112,7 @@ fn protects_data(lab: &Lab) -> Result<()> {
     let read = "busybox cat /settings /run/secrets/own; busybox base64 /run/secrets/key";
     ensure!(fleet.exec(2, "db", read)? == "ovt-settings\novt-own\nb3Z0/wAK");
     ensure!(fleet.engines[1].docker(&["ps", "-aqf", "name=overlayd-keep"])?.is_empty());
-    run(lab, "overlayd stack deploy -c wiki.yml wiki")?.explains(0, &["from h2 to h1"])?;
+    run(lab, "overlayd stack deploy -c wiki.yml wiki")?.ok()?;
     fleet.has("web", &[1, 0])?;
 
     fleet.engines[1].docker(&["swarm", "leave"])?;
@@ -140,11 +150,12 @@ fn starts_no_second_writer(fleet: &Fleet<'_>) -> Result<()> {
 /// Prepares with a moved tag, and a secret whose source file is lost and then wrong.
 fn prepares(lab: &Lab) -> Result<()> {
     run(lab, "rm own.txt; docker commit -c 'ENV NEW=1' $(docker create image sh) ovt-db")?.ok()?;
+    run(lab, &format!("{PREPARE}s"))?.explains(1, &["Swarm has no stack shops"])?;
     let failed = run(lab, PREPARE)?;
     let saved = failed.stdout.split_whitespace().find(|word| word.ends_with("/secret-shop_own"));
     let saved = saved.filter(|_| failed.code == 1).with_context(|| failed.to_string())?;
     let prepared = run(lab, &format!("echo other >own.txt; {PREPARE}"))?;
-    println!("{prepared}");
+    ensure!(!prepared.stderr.contains("migrate: image"), "{prepared}");
     prepared.explains(
         0,
         &[

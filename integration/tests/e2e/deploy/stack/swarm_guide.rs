@@ -34,7 +34,7 @@ services:
     volumes: ["BINARY:/traefik:ro", "/var/run/docker.sock:/var/run/docker.sock:ro"]
     ports: [{target: 80, published: 80, mode: host}]
     networks: [proxy]
-    deploy: {endpoint_mode: dnsrr, placement: {constraints: [node.role == manager]}}
+    deploy: {endpoint_mode: dnsrr, placement: {constraints: [node.labels.edge == true]}}
 networks: {proxy: {external: true}}
 "#;
 
@@ -131,8 +131,10 @@ fn start_swarm(fleet: &Fleet<'_>) -> Result<()> {
     write(manager, "edge.yml", &EDGE.replace("BINARY", &traefik_binary()?.to_string_lossy()))?;
     write(manager, "shop.yml", SHOP)?;
     fleet.engines[0].form_swarm(&fleet.engines[1..])?;
-    let node = fleet.engines[2].docker(&["info", "--format", "{{.Swarm.NodeID}}"])?;
-    run(lab, &format!("docker node update --label-add db=true {node}"))?;
+    for (index, label) in [(0, "edge"), (2, "db")] {
+        let node = fleet.engines[index].docker(&["info", "--format", "{{.Swarm.NodeID}}"])?;
+        run(lab, &format!("docker node update --label-add {label}=true {node}"))?;
+    }
     run(lab, "docker network create -d overlay proxy")?;
     run(lab, "echo ovt-password | docker secret create db_password -")?;
     run(lab, SWARM_DEPLOY)?;

@@ -75,15 +75,20 @@ fn move_group(group: &Group<'_>, swarm: &Swarm) -> Vec<String> {
         shared => format!("# {names} must move together, because they share {shared}."),
     };
     let mut lines = vec![String::new(), heading];
-    for stack in &stacks {
-        lines.push(format!("overlayd stack deploy --prepare -c {stack}.yml {stack}"));
+    for service in &services {
+        lines.push(format!(
+            "# First remove {service}, which has no stack. That deletes its anonymous volumes."
+        ));
     }
-    lines.push("# Go on only if that has succeeded, and after you have read the warnings.".into());
-    if !services.is_empty() {
-        lines.push(format!("docker service rm {}", services.join(" ")));
+    for stack in &stacks {
+        lines.push(format!("overlayd stack deploy --prepare -c {stack}.yml {stack} &&"));
     }
     lines.push(format!("docker stack rm {}    # the outage starts", stacks.join(" ")));
-    lines.extend(group.networks.iter().map(|name| format!("docker network rm {}", quote(name))));
+    for network in &group.networks {
+        // Swarm refuses until it has marked the tasks for removal.
+        let remove = format!("docker network rm {}", quote(network));
+        lines.push(format!("{remove} || (sleep 3; {remove})"));
+    }
     lines.extend(deploy_concurrently(&applications));
     lines.extend(deploy_concurrently(&proxies));
     lines
@@ -115,7 +120,7 @@ fn is_provider(stack: &str, swarm: &Swarm) -> bool {
         })
 }
 
-/// The connected components of the units, where networks and volumes are the edges.
+/// The connected components of the units, where what they share forms the edges.
 fn groups(swarm: &Swarm) -> Vec<Group<'_>> {
     let mut groups = Vec::new();
     let mut volumes: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
@@ -140,6 +145,12 @@ fn groups(swarm: &Swarm) -> Vec<Group<'_>> {
             group.networks.insert(&network.name);
         }
         merge(&mut groups, group);
+    }
+    for (kind, object) in &swarm.objects {
+        let Some(owner) = object.spec.labels.get(STACK_LABEL) else { continue };
+        let owners = swarm.services.iter().filter(|service| service.stack() == Some(owner));
+        let units = swarm.users(*kind, object).chain(owners).map(Unit::for_service).collect();
+        merge(&mut groups, Group::sharing(format!("{kind} {}", object.spec.name), units));
     }
     groups.sort_by(|a, b| a.units.cmp(&b.units));
     groups
@@ -204,7 +215,7 @@ mod tests {
         lines.retain(|line| line.starts_with("docker"));
         let expected = [
             "docker stack rm dump edge shop db    # the outage starts",
-            "docker network rm proxy",
+            "docker network rm proxy || (sleep 3; docker network rm proxy)",
             "docker stack rm 'wiki; id'    # the outage starts",
         ];
         assert_eq!(lines, expected);
