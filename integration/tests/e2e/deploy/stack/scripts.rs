@@ -156,7 +156,7 @@ networks:
   host: {external: true}
 "#;
 
-/// Docker 28 finds a Swarm network without local containers only by a prefix of its name.
+/// Docker 28 finds a Swarm network without local containers only by its whole name.
 const COMPARED: [&str; 14] = [
     r"service ls --format 'table {{.Name}}\t{{.Mode}}\t{{.Replicas}}'",
     "service list -f name=shop_w -f name=job --format '{{.Name}} {{.Image}}'",
@@ -169,7 +169,7 @@ const COMPARED: [&str; 14] = [
     "node ls --format '{{json .Self}} {{.Status}} {{.Availability}} {{.ManagerStatus}}'",
     "node ls -q -f role=worker",
     "node ls -f role=king",
-    "network ls -f name=ovt-n -f scope=swarm --format '{{.Name}} {{.Driver}} {{len .ID}}'",
+    "network ls -f name=ovt-net -f scope=swarm --format '{{.Name}} {{.Driver}} {{len .ID}}'",
     "network ls -f name=ovt-net -f label=a=b --format '{{.Labels}} {{.Internal}}'",
     "network ls -q -f name=^net -f 'name=('",
 ];
