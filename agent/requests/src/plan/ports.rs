@@ -236,7 +236,9 @@ impl<'a> Planner<'a> {
                     "if {holder} was renamed, deploy or apply the whole project with --prune, or run `overlayd service rm {holder}` first; otherwise publish another port"
                 )
             } else {
-                format!("publish another port, or overlayd service rm {holder}")
+                format!(
+                    "publish another port, or remove this one from {holder} and deploy or apply its project"
+                )
             };
             self.problem(
                 Failure::conflict(
