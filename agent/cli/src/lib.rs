@@ -27,7 +27,7 @@ use networks::{attach, forward, run};
 const COMMAND_ORDER: &str = "\
     agent keeper sandbox-exec sandbox-check sandbox-try forward-stdio api-stdio pre-remove init \
     join status wait events flows plan verify cluster node key network up stack image volume secret \
-    config rollout logs down \
+    config swarm rollout logs down \
     apply diff rm run attach detach endpoint service policy top token ipam why dashboard \
     test doctor exec capture bugreport backup restore teardown install uninstall demo \
     completions man";

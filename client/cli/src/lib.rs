@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+mod agent_level;
 mod cluster;
 mod command_line;
 mod commands;

@@ -18,8 +18,8 @@ use api::error::Failure;
 use tar::{Builder, EntryType, Header};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
+use crate::model::socket::{DISCOVERY_TARGET, LINK_DIRECTORY, SOCKET};
 use crate::model::{Bytes, Content, File, Service, digest};
-use crate::sockets::mount::{DISCOVERY_TARGET, LINK_DIRECTORY, SOCKET};
 
 /// The limit of one service's files.
 pub(crate) const MAX_BYTES: u64 = 256 << 20;

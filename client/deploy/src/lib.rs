@@ -61,7 +61,8 @@ pub use run::status::report::{ContainerRole, ContainerState, ContainerStatus, Se
 pub use run::status::usage::{ContainerUsage, usage};
 pub use run::status::{released_services, service_names, status, status_of};
 pub use run::swarm::import::import_swarm;
-pub use run::swarm::preserve::{SwarmStack, preserve_swarm_stack};
+pub use run::swarm::preserve::preserve_swarm_stack;
+pub use run::swarm_objects::SwarmStack;
 pub use run::target::Target;
 pub use run::up::{Deployed, up};
 pub use run::volumes::{VolumeState, VolumeStatus, list_volumes};

@@ -8,6 +8,7 @@ mod jobs;
 mod plan;
 mod project;
 mod resources;
+pub(crate) mod socket;
 mod swarm;
 mod world;
 

@@ -24,8 +24,8 @@ use serde_json::{Value, json};
 
 use crate::advice::Advice;
 use crate::config::restore_zero_limits;
+use crate::model::socket::STATED_LABEL;
 use crate::model::{CONTRACT_LABEL, Image, Project, Service, digest};
-use crate::sockets::STATED_LABEL;
 use crate::view::{self, Config, Settings};
 pub(crate) use availability::{apply_default_failover, check, needs_networks};
 use storage::Storage;

@@ -48,6 +48,7 @@ pub(crate) mod storage;
 mod store;
 mod survey;
 pub(crate) mod swarm;
+pub(crate) mod swarm_objects;
 pub(crate) mod target;
 pub(crate) mod up;
 mod update;

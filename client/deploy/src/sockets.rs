@@ -14,10 +14,9 @@ use compose::DockerSocket;
 use types::swarm_api::{MOUNTED_SOCKET, SWARM_SOCKET};
 
 use self::programs::Usage;
+use crate::model::socket::STATED_LABEL;
 use crate::model::{Container, Service};
 
-/// The label by which a stated `docker_socket` is part of the version.
-pub(crate) const STATED_LABEL: &str = "io.overlayd.docker-socket";
 const STATE_SWARM: &str = "set `x-overlayd: {docker_socket: swarm}`";
 
 /// What decides a sealed service's socket.

@@ -164,7 +164,7 @@ pub(crate) async fn run(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     match command {
-        NodeCommand::Ls(args) => listings::nodes::ls(client, args, io).await,
+        NodeCommand::Ls(args) => listings::nodes::ls(client, args, table, io).await,
         NodeCommand::Inspect { node, format } => {
             let nodes = client.nodes().await?;
             format.print(find_or_self(&nodes, &node)?, details, io)

@@ -4,7 +4,6 @@ use std::io::sink;
 
 use api::client::Client;
 use api::types::{DrainRequest, NodeLabelsRequest};
-use clap::ArgGroup;
 use deploy::UpOptions;
 
 use crate::node_lookup::find;
@@ -15,18 +14,17 @@ use crate::terminal::values::parse_label;
 
 /// Arguments of `overlayd node update`.
 #[derive(Debug, clap::Args)]
-#[command(group = ArgGroup::new("change").required(true).multiple(true))]
 pub struct UpdateArgs {
     /// Node name or ID prefix
     node: String,
     /// Add or replace a label (repeatable)
-    #[arg(long, group = "change", value_name = "KEY=VALUE", value_parser = parse_label)]
+    #[arg(long, value_name = "KEY=VALUE", required_unless_present_any = ["label_rm", "availability"], value_parser = parse_label)]
     label_add: Vec<(String, String)>,
     /// Remove a label (repeatable)
-    #[arg(long, group = "change", value_name = "KEY")]
+    #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
     /// `drain` acts as `node drain --move`, and `active` as `node drain --undo`
-    #[arg(long, group = "change", value_name = "STATE", value_parser = parse_availability)]
+    #[arg(long, value_name = "STATE", value_parser = parse_availability)]
     availability: Option<Availability>,
     #[command(flatten)]
     ssh: SshArgs,

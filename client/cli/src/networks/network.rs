@@ -10,11 +10,10 @@ use api::types::{
     AttachRequest, Network, NetworkDetail, NetworkRequest, NetworkState, NetworkUpdate,
 };
 use clap::{ArgAction, Subcommand};
-use codes::ErrorCode;
-use gossip::Level;
 use ipnet::IpNet;
 
 use super::endpoint;
+use crate::agent_level::require_level_4;
 use crate::services::listings::{self, ListArgs};
 use crate::terminal::output::{
     Fields, Io, ListFormat, ShowFormat, Table, id_cell, labels, list, list_or_none, optional,
@@ -199,7 +198,7 @@ pub(crate) async fn run(
 ) -> anyhow::Result<u8> {
     match command {
         NetworkCommand::Create(args) => create(client, *args, io).await,
-        NetworkCommand::Ls(args) => listings::networks::ls(client, args, io).await,
+        NetworkCommand::Ls(args) => listings::networks::ls(client, args, table, io).await,
         NetworkCommand::Inspect { network, format } => {
             let detail = client.network(&network).await?;
             format.print(&detail, details, io)
@@ -283,17 +282,6 @@ async fn create(client: &Client, args: CreateArgs, io: &mut Io<'_>) -> anyhow::R
         io.explain("warning: the agent is too old for --ipv4-only-dns; upgrade it, and then use `overlayd network update`\n")?;
     }
     args.format.print_one(&network, &network.id, created, io)
-}
-
-/// Refuses an agent that is older than this command and would ignore `feature`.
-pub(crate) async fn require_level_4(client: &Client, feature: &str) -> anyhow::Result<()> {
-    let node = client.status().await?.node;
-    if node.is_some_and(|node| node.level < Some(Level::STACKS.0)) {
-        let message = format!("the running agent is too old for {feature}");
-        let hint = "upgrade all hosts, and then run `overlayd cluster raise-level` on a manager";
-        return Err(Failure::conflict(ErrorCode::UpgradeRequired, message).hint(hint).into());
-    }
-    Ok(())
 }
 
 /// The values of `--discovery-labels`, without spaces and empty items.

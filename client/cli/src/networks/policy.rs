@@ -14,7 +14,7 @@ use api::types::{
 };
 use clap::Subcommand;
 
-use crate::networks::network::require_level_4;
+use crate::agent_level::require_level_4;
 use crate::terminal::output::{Io, ListFormat, ShowFormat, Table, list, optional, short};
 use crate::terminal::values::parse_seconds;
 

@@ -7,6 +7,7 @@ mod filter;
 pub(crate) mod networks;
 pub(crate) mod nodes;
 pub(crate) mod one_service;
+pub(super) mod service_text;
 pub(super) mod services;
 mod stacks;
 mod tasks;

@@ -9,9 +9,9 @@ use std::time::Duration;
 use api::error::told;
 use serde_json::Value;
 
+use super::socket::SocketMount;
 use super::{Resources, paths_overlap};
 use crate::advice::Advice;
-use crate::sockets::mount::SocketMount;
 use crate::view::{self, Map, Network, Settings, Volume};
 
 /// What the Compose files ask for.

@@ -11,7 +11,7 @@ use api::types::ApplyRequest;
 
 use super::definitions::use_engine_checks;
 use super::journal::Journal;
-use super::swarm::preserve::SwarmStack;
+use super::swarm_objects::SwarmStack;
 use crate::host::SshOptions;
 use crate::release::Replay;
 

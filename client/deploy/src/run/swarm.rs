@@ -6,7 +6,6 @@
 
 pub(crate) mod import;
 mod live;
-mod objects;
 pub(crate) mod preserve;
 pub(super) mod record;
 pub(super) mod rehearsal;

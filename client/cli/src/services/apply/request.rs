@@ -8,7 +8,7 @@ use api::types::{ApplyRequest, RemoveRequest};
 use compose::Stack;
 use gossip::Level;
 
-use crate::networks::network::require_level_4;
+use crate::agent_level::require_level_4;
 
 /// Adapts a request to the local agent, which may be older than this command.
 ///

@@ -8,10 +8,10 @@ use deploy::{Output, ServiceStatus, SshOptions};
 
 use super::cells::natural_order;
 use super::filter::{Filters, IMAGE_LABEL};
+use super::service_text::table;
 use super::{ListArgs, services};
 use crate::services::hosts::printer;
 use crate::services::lookup::projects;
-use crate::services::service::table;
 use crate::terminal::output::Io;
 
 struct Row {

@@ -9,7 +9,6 @@ use api::types::Network;
 use super::ListArgs;
 use super::cells::natural_order;
 use super::filter::{Filters, NAMESPACE_LABEL};
-use crate::networks::network::table;
 use crate::terminal::output::Io;
 use crate::terminal::template::Field;
 
@@ -35,7 +34,13 @@ const FIELDS: &[Field<Network>] = &[
 /// Docker's scope of a network that exists on all hosts.
 const SCOPE: &str = "swarm";
 
-pub(crate) async fn ls(client: &Client, args: ListArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+/// `table` renders overlayd's own columns, and is told whether to keep IDs whole.
+pub(crate) async fn ls(
+    client: &Client,
+    args: ListArgs,
+    table: fn(&[Network], bool) -> String,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
     let ListArgs { filter, no_trunc, output } = args;
     let mut networks = read(client, &Filters::new(filter, FILTERS)?).await?;
     networks.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));

@@ -6,7 +6,6 @@ use api::types::Node;
 use super::ListArgs;
 use super::cells::natural_order;
 use super::filter::Filters;
-use crate::cluster::node::table;
 use crate::terminal::output::Io;
 use crate::terminal::template::Field;
 
@@ -42,7 +41,13 @@ impl Row {
     }
 }
 
-pub(crate) async fn ls(client: &Client, args: ListArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+/// `table` renders overlayd's own columns, and is told whether to keep IDs whole.
+pub(crate) async fn ls(
+    client: &Client,
+    args: ListArgs,
+    table: fn(&[Node], bool) -> String,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
     let ListArgs { filter, no_trunc, output } = args;
     let filters = Filters::new(filter, FILTERS)?;
     filters.check("role", &["manager", "worker"])?;

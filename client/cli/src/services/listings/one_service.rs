@@ -6,11 +6,11 @@ use api::types::{Service, ServiceDetail};
 use codes::ErrorCode;
 use deploy::{Output, ServiceStatus, SshOptions};
 
+use super::service_text::{backend_table, standby_table};
 use super::services;
 use super::tasks::{self, TaskArgs};
 use crate::services::hosts::{SshArgs, printer};
 use crate::services::lookup::{StackService, resolve_service, swarm_stacks};
-use crate::services::service::{backend_table, standby_table};
 use crate::terminal::output::{Fields, Io, list};
 
 /// Arguments of `overlayd service ps`.

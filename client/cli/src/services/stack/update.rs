@@ -2,7 +2,6 @@
 
 use api::client::Client;
 use api::error::Failure;
-use clap::ArgGroup;
 use deploy::{
     ContainerState, ContainerStatus, Operation, Output, ResolveImage, RestartOptions,
     ServiceStatus, Stream, UpOptions,
@@ -17,19 +16,18 @@ use crate::terminal::output::Io;
 
 /// Arguments of `overlayd service update`.
 #[derive(Debug, clap::Args)]
-#[command(group = ArgGroup::new("change").required(true).multiple(true))]
 pub struct UpdateArgs {
     /// Service name, full name (PROJECT_NAME) or ID
     #[arg(value_name = "SERVICE")]
     service: String,
     /// The image to run
-    #[arg(long, group = "change", value_parser = parse_image)]
+    #[arg(long, value_parser = parse_image, required_unless_present_any = ["replicas", "force"])]
     image: Option<String>,
     /// The number of replicas
-    #[arg(long, group = "change", value_name = "N")]
+    #[arg(long, value_name = "N")]
     replicas: Option<u32>,
     /// Restart the containers even if nothing changes, or run a job again
-    #[arg(long, group = "change", docker_switch())]
+    #[arg(long, docker_switch())]
     force: bool,
     /// Use the manager's copy of the image without asking the registry
     #[arg(long, docker_switch())]

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use super::mounted::{self, Mounted, Mounts, Origin};
 use super::{Report, has_volume, is_backed_elsewhere};
+use crate::model::socket::DISCOVERY_TARGET;
 use crate::model::{Container, Project, Service, World, includes_digest};
 use crate::plan::disposable::Disposal;
 use crate::render::mount_label::MountLabel;
-use crate::sockets::mount::DISCOVERY_TARGET;
 
 /// A container and the service that replaces it.
 pub(super) struct Replacement<'a> {

@@ -12,7 +12,6 @@ use api::types::{NodeLabelsRequest, Project};
 use compose::swarm_api::writer_advice;
 
 use super::live::Swarm;
-use super::objects::{Availability, Role, STACK_LABEL, SwarmNode};
 use crate::host::SshOptions;
 use crate::host::lease::with_leases;
 use crate::host::swarm::Activity;
@@ -21,6 +20,7 @@ use crate::release::objects::StoredObject;
 use crate::run::cluster::Cluster;
 use crate::run::fleet::Fleet;
 use crate::run::secrets::SecretStore;
+use crate::run::swarm_objects::{Availability, Role, STACK_LABEL, SwarmNode};
 
 /// One run of the command.
 struct Import<'a> {

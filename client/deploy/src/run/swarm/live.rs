@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::error::{Failure, told};
 use data_encoding::BASE64;
 
-use super::objects::{
-    NodeState, ScheduledTask, ServiceSpec, SwarmNetwork, SwarmNode, SwarmObject, SwarmService,
-    TaskState,
-};
 use crate::host::Host;
 use crate::model::SwarmTask;
 use crate::output::all;
 use crate::release::objects::ObjectKind;
 use crate::run::fleet::Fleet;
+use crate::run::swarm_objects::{
+    NodeState, ScheduledTask, ServiceSpec, SwarmNetwork, SwarmNode, SwarmObject, SwarmService,
+    TaskState,
+};
 
 /// How many tasks are tried for the value of a secret.
 const MAX_SECRET_SOURCES: usize = 3;

@@ -2,14 +2,13 @@
 //!
 //! It reads no stack file, so it also recovers a secret whose source file is lost.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use api::client::Client;
 use api::error::Failure;
 use api::text::some_of;
 
 use super::live::Swarm;
-use super::objects::{Labels, STACK_LABEL, ServiceSpec};
 use super::record::TaskRecord;
 use crate::host::Host;
 use crate::host::lease::with_leases;
@@ -19,18 +18,7 @@ use crate::output::{Output, all, combine};
 use crate::run::cluster::Cluster;
 use crate::run::fleet::Fleet;
 use crate::run::input::UpOptions;
-
-/// A stack as Swarm runs it. It is empty if Swarm has no such stack.
-#[derive(Clone, Debug, Default)]
-pub struct SwarmStack {
-    pub(super) services: Vec<ServiceSpec>,
-    /// The current task of each replica.
-    pub(super) tasks: Vec<SwarmTask>,
-    /// The names of the services that are jobs.
-    pub(super) jobs: BTreeSet<String>,
-    /// The digests of the secrets and configs, by service name and target.
-    pub(super) file_digests: BTreeMap<(String, String), String>,
-}
+use crate::run::swarm_objects::{Labels, STACK_LABEL, SwarmStack};
 
 /// Keeps a Swarm stack's anonymous volumes, secrets and configs, and records where its tasks run.
 ///

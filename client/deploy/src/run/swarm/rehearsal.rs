@@ -7,8 +7,6 @@ use api::error::Failure;
 use api::text::some_of;
 
 use super::is_named;
-use super::objects::ServiceSpec;
-use super::preserve::SwarmStack;
 use crate::concurrent::join_all;
 use crate::files;
 use crate::model::{Content, Service, Source, SwarmTask, World, digest, includes_digest};
@@ -16,6 +14,7 @@ use crate::output::{Output, all};
 use crate::plan::eligibility;
 use crate::run::input::Input;
 use crate::run::prepare::Prepared;
+use crate::run::swarm_objects::{ServiceSpec, SwarmStack};
 use crate::templates::swarm::Task;
 
 /// Warns about what will differ from the live stack.

@@ -8,7 +8,7 @@ use codes::ErrorCode;
 use super::Import;
 use crate::model::SWARM_DRIVER;
 use crate::run::swarm::live::Swarm;
-use crate::run::swarm::objects::{STACK_LABEL, SwarmNetwork};
+use crate::run::swarm_objects::{STACK_LABEL, SwarmNetwork};
 
 /// The networks that belong to no stack, or that another stack uses.
 pub(super) fn external(swarm: &Swarm) -> impl Iterator<Item = &SwarmNetwork> {

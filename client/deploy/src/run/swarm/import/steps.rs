@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::text::some_of;
 
 use crate::run::swarm::live::Swarm;
-use crate::run::swarm::objects::{STACK_LABEL, ServiceSpec};
+use crate::run::swarm_objects::{STACK_LABEL, ServiceSpec};
 
 /// What one command removes from Swarm.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

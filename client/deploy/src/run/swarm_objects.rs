@@ -1,15 +1,28 @@
 //! The parts of Swarm's objects that a move needs, with the names of Docker's API.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 use serde_json::Value;
 
+use crate::model::SwarmTask;
 use crate::release::objects::ObjectKind;
 
 pub(super) type Labels = BTreeMap<String, String>;
 
 pub(super) const STACK_LABEL: &str = "com.docker.stack.namespace";
+
+/// A stack as Swarm runs it. It is empty if Swarm has no such stack.
+#[derive(Clone, Debug, Default)]
+pub struct SwarmStack {
+    pub(super) services: Vec<ServiceSpec>,
+    /// The current task of each replica.
+    pub(super) tasks: Vec<SwarmTask>,
+    /// The names of the services that are jobs.
+    pub(super) jobs: BTreeSet<String>,
+    /// The digests of the secrets and configs, by service name and target.
+    pub(super) file_digests: BTreeMap<(String, String), String>,
+}
 
 /// Declares structs whose fields may be absent or null. A field of another type is an error.
 macro_rules! objects {
