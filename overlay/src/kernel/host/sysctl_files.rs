@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, Default)]
 pub struct SysctlFiles {
     open: HashMap<PathBuf, File>,
-    opens: u64,
+    reads_since_sweep: usize,
 }
 
 impl SysctlFiles {
@@ -22,17 +22,18 @@ impl SysctlFiles {
     /// The sysctl does not exist or cannot be read.
     pub fn read(&mut self, path: impl AsRef<Path>) -> io::Result<String> {
         let path = path.as_ref();
+        self.reads_since_sweep += 1;
+        if self.reads_since_sweep > POLLS_PER_SWEEP * self.open.len() {
+            // Close the files of deleted interfaces. Each container's start can leave some.
+            self.open.retain(|_, file| value(file).is_ok());
+            self.reads_since_sweep = 0;
+        }
         match self.open.get(path).map(value) {
             Some(Ok(value)) => return Ok(value),
             // Reopen the file. Its interface was deleted or renamed, and another interface may have
             // the name now.
             Some(Err(_)) => drop(self.open.remove(path)),
             None => {}
-        }
-        self.opens += 1;
-        if self.opens.is_multiple_of(8 * MAX_FILES as u64) {
-            // Close the files of deleted interfaces.
-            self.open.retain(|_, file| value(file).is_ok());
         }
         let file = File::open(path)?;
         let value = value(&file)?;
@@ -51,6 +52,8 @@ fn value(file: &File) -> io::Result<String> {
 
 const MAX_LEN: usize = 256;
 const MAX_FILES: usize = 128;
+/// A sweep costs about as much as a poll.
+const POLLS_PER_SWEEP: usize = 8;
 
 #[cfg(test)]
 mod tests {
@@ -60,14 +63,18 @@ mod tests {
     use crate::NetnsKey;
     use crate::kernel::netns::Mounts;
 
-    #[test]
-    #[ignore = "needs root"]
-    fn open_file_follows_changes_and_a_recreated_interface() {
+    fn in_new_namespace<T: Send>(work: impl FnOnce() -> T + Send) -> T {
         let dir = tempfile::Builder::new().prefix("ovt-").tempdir().expect("a directory");
         let mounts = Mounts::new(dir.path()).expect("a directory for mounts");
         let key = NetnsKey::Sandbox("ovt-sysctls".into());
         let ns = mounts.create(&key).expect("a namespace");
         mounts.unmount(&key).expect("it is mounted");
+        ns.run(work).expect("entered")
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn open_file_follows_changes_and_a_recreated_interface() {
         let path = "/proc/sys/net/ipv4/conf/ovt-a/arp_ignore";
         let mut files = SysctlFiles::default();
         let read_after = |script: String| {
@@ -80,7 +87,26 @@ mod tests {
             format!("ip link set ovt-a name ovt-b; ip link add ovt-a type bridge; echo 3 >{path}"),
             "ip link del ovt-a".into(),
         ];
-        let read = ns.run(|| scripts.map(read_after)).expect("entered");
+        let read = in_new_namespace(|| scripts.map(read_after));
         assert_eq!(read.each_ref().map(Option::as_deref), [Some("1"), Some("2"), Some("3"), None]);
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_deleted_interfaces_file_is_closed_without_being_read_again() {
+        let link = |arguments: &str| {
+            let status = Command::new("ip").arg("link").args(arguments.split(' ')).status();
+            assert!(status.expect("ip").success());
+        };
+        let mut files = SysctlFiles::default();
+        in_new_namespace(|| {
+            link("add ovt-a type bridge");
+            files.read("/proc/sys/net/ipv4/conf/ovt-a/arp_ignore").expect("it exists");
+            link("del ovt-a");
+            for _ in 0..20 {
+                files.read("/proc/sys/net/ipv4/ip_forward").expect("it exists");
+            }
+        });
+        assert_eq!(files.open.len(), 1);
     }
 }
