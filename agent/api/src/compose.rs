@@ -67,11 +67,15 @@ pub fn parking_mark(container_id: &str) -> String {
     format!("-replaced-{container_id:.12}-")
 }
 
+/// The end of [`proxy_delay`], which is for the requests in flight. A proxy that is still reloading
+/// when it begins is awaited first.
+pub const IN_FLIGHT_DELAY: Duration = Duration::from_secs(1);
+
 /// How long to wait for proxies to use a change, after the cluster took `settling` to learn it.
 /// Proxies on hosts that were slow to settle are slow too.
 pub fn proxy_delay(settling: Duration) -> Duration {
-    // Traefik applies at most one change in 2 s. The rest is for the requests in flight.
-    const USUAL: Duration = Duration::from_secs(3);
+    // Traefik applies at most one change in 2 s.
+    const USUAL: Duration = Duration::from_secs(2).saturating_add(IN_FLIGHT_DELAY);
     USUAL + settling.min(USUAL)
 }
 

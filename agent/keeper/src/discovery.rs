@@ -12,6 +12,7 @@ mod files;
 mod followers;
 mod peers;
 mod query;
+mod reloads;
 mod routes;
 mod swarm;
 #[cfg(test)]

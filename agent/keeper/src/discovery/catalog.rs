@@ -13,6 +13,7 @@ use types::side_by_side;
 use types::swarm_api::SWARM_SOCKET;
 
 use super::followers::Followers;
+use super::reloads::Reloads;
 use super::swarm::{Pollers, RoutesVersion};
 
 /// A network without its containers.
@@ -88,12 +89,12 @@ pub(super) struct Catalog {
     events: Vec<Event>,
     /// The number of the oldest event that is kept. Events are numbered consecutively.
     pub(super) first_event: usize,
-    /// All catalogs of a socket share this list.
-    pub(super) followers: Arc<Followers>,
     pub(super) swarm: Arc<Swarm>,
     pub(super) routes_version: RoutesVersion,
-    /// All catalogs of a socket share this list too.
+    // All catalogs of a socket share the following lists.
+    pub(super) followers: Arc<Followers>,
     pub(super) pollers: Arc<Pollers>,
+    pub(super) reloads: Arc<Reloads>,
 }
 
 impl Catalog {
@@ -162,6 +163,7 @@ impl Catalog {
             routes_version: RoutesVersion::for_state(&swarm, previous.map(Arc::as_ref)),
             swarm,
             pollers: previous.map(|previous| previous.pollers.clone()).unwrap_or_default(),
+            reloads: previous.map(|previous| previous.reloads.clone()).unwrap_or_default(),
         }
     }
 

@@ -79,7 +79,7 @@ impl Session {
             [first, rest @ ..] if is_version(first) => rest,
             path => path,
         };
-        Ok(match (&request.method, path) {
+        let response = match (&request.method, path) {
             (&Method::GET | &Method::HEAD, ["_ping"]) => "OK".into_response(),
             (&Method::GET, ["version"]) => ok(encode(&documents::version())),
             (&Method::GET, ["info"]) => ok(encode(&documents::info(&catalog))),
@@ -101,7 +101,14 @@ impl Session {
                 None => error(StatusCode::FORBIDDEN, FORBIDDEN),
             },
             _ => error(StatusCode::FORBIDDEN, FORBIDDEN),
-        })
+        };
+        // Traefik's Docker provider reads the containers only after a change.
+        if let Some(pid) = self.peer.traefik_pid
+            && (path.first() == Some(&"containers") || catalog.pollers.has_found_change(pid))
+        {
+            catalog.reloads.note_read(pid);
+        }
+        Ok(response)
     }
 
     async fn read_swarm(
@@ -130,7 +137,7 @@ impl Session {
     /// The services, tasks and nodes that this client sees.
     fn swarm(&self) -> Arc<Swarm> {
         let catalog = self.catalog.borrow();
-        let polled = self.peer.traefik_pid.and_then(|pid| catalog.pollers.continue_poll(pid));
+        let polled = self.peer.traefik_pid.and_then(|pid| catalog.pollers.state_for(pid));
         polled.unwrap_or_else(|| catalog.swarm.clone())
     }
 

@@ -56,11 +56,12 @@ impl Viewer {
 }
 
 impl Catalog {
-    /// Whether a proxy has not listed the containers or services since a change that affects its routes.
+    /// Whether a proxy has yet to read a change that affects its routes, or is still loading it.
     pub(super) fn has_stale_proxy(&self) -> bool {
         let mut unread = self.unread_events().iter();
         unread.any(|event| event.reloads_traefik() && Viewer::Traefik.gets(event))
             || self.pollers.has_stale(self.routes_version)
+            || self.reloads.has_pending()
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use api::compose::{IN_FLIGHT_DELAY, proxy_delay};
 use api::error::Failure;
 use desired::discovery::SnapshotCache;
 use gossip::{MemberState, NodeId};
@@ -60,7 +61,10 @@ pub(crate) async fn await_proxies(agent: &Agent) -> Result<(), Failure> {
     {
         sleep(BETWEEN_ROUNDS).await;
     }
-    sleep(api::compose::proxy_delay(began.elapsed())).await;
+    sleep(proxy_delay(began.elapsed()).saturating_sub(IN_FLIGHT_DELAY)).await;
+    // This round waits for a reload that Traefik has postponed.
+    of_cluster(agent).await?;
+    sleep(IN_FLIGHT_DELAY).await;
     Ok(())
 }
 

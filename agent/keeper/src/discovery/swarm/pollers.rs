@@ -26,12 +26,6 @@ pub(super) const MAX_HOLD: Duration = Duration::from_secs(300);
 const BATCH_DELAY: Duration = Duration::from_millis(250);
 /// How long after its last poll a client is still expected to poll again.
 pub(super) const EXPIRY: Duration = Duration::from_secs(65);
-/// How much longer Traefik may take to use a change than to read it. A slow poll means a busy host
-/// or many routes, and both delay the reload too.
-const RELOAD_FACTOR: u32 = 10;
-/// The bounds of that time. The lower one covers the pause between two requests of a poll.
-const MIN_RELOAD: Duration = Duration::from_millis(500);
-const MAX_RELOAD: Duration = Duration::from_secs(10);
 const MAX_PROCESSES: usize = 128;
 
 /// Identifies what Traefik makes of a state.
@@ -80,10 +74,8 @@ struct Poller {
     /// The state of its last list of services. The rest of that poll is answered from it.
     state: Arc<Swarm>,
     version: RoutesVersion,
-    /// When its last poll began, if that one found a change.
-    reading_since: Option<Instant>,
-    /// When it is expected to use the last change that it has read.
-    reloaded_at: Instant,
+    /// Whether its last poll found a change.
+    has_found_change: bool,
     expires_at: Instant,
     /// Whether it is in a held poll, or has given one up because of its `httpClientTimeout`.
     has_unanswered_poll: bool,
@@ -104,35 +96,33 @@ impl Pollers {
             *self.relayed_at.lock() = Some(now);
             return;
         };
-        let is_change =
+        let has_found_change =
             earlier.as_ref().is_some_and(|earlier| earlier.version != catalog.routes_version);
         let poller = Poller {
             state: catalog.swarm.clone(),
             version: catalog.routes_version,
-            reading_since: is_change.then_some(now),
-            reloaded_at: earlier.as_ref().map_or(now, |earlier| earlier.reloaded_at),
+            has_found_change,
             expires_at: now + EXPIRY,
             has_unanswered_poll: earlier.is_some_and(|earlier| earlier.has_unanswered_poll),
         };
         by_pid.insert(pid, poller);
     }
 
-    /// Notes a request of a process's current poll, and returns the state that answers it.
-    pub(in crate::discovery) fn continue_poll(&self, pid: i32) -> Option<Arc<Swarm>> {
-        let mut by_pid = self.by_pid.lock();
-        let poller = by_pid.get_mut(&pid)?;
-        if let Some(began) = poller.reading_since {
-            let reload = (began.elapsed() * RELOAD_FACTOR).clamp(MIN_RELOAD, MAX_RELOAD);
-            poller.reloaded_at = poller.reloaded_at.max(Instant::now() + reload);
-        }
-        Some(poller.state.clone())
+    /// The state from which a process's current poll is answered.
+    pub(in crate::discovery) fn state_for(&self, pid: i32) -> Option<Arc<Swarm>> {
+        self.by_pid.lock().get(&pid).map(|poller| poller.state.clone())
     }
 
-    /// Whether a running Traefik has yet to use the `current` routes.
+    /// Whether a process's current poll makes it reload.
+    pub(in crate::discovery) fn has_found_change(&self, pid: i32) -> bool {
+        self.by_pid.lock().get(&pid).is_some_and(|poller| poller.has_found_change)
+    }
+
+    /// Whether a running Traefik has yet to read the `current` routes.
     pub(in crate::discovery) fn has_stale(&self, current: RoutesVersion) -> bool {
         let has_relay = self.relayed_at.lock().is_some_and(|at| at.elapsed() < EXPIRY);
         let is_stale = |(pid, poller): (&i32, &Poller)| {
-            (poller.version != current || Instant::now() < poller.reloaded_at)
+            poller.version != current
                 && Instant::now() < poller.expires_at
                 && Path::new(&format!("/proc/{pid}")).exists()
         };

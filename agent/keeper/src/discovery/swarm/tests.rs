@@ -15,6 +15,7 @@ use types::swarm_api::{SWARM_SOCKET, TRAEFIK_POLL_INTERVAL};
 use super::pollers::{EXPIRY, MAX_HOLD};
 use super::*;
 use crate::discovery::catalog::Catalog;
+use crate::discovery::reloads::MAX_RELOAD;
 use crate::discovery::routes::Session;
 use crate::discovery::tests::filtered;
 
@@ -177,24 +178,24 @@ async fn a_poll_is_held_until_the_routes_change() {
     socket.change(state(1, 1));
     assert!(socket.is_stale());
     assert!(timeout(Duration::from_secs(1), held).await.is_ok());
-    sleep(Duration::from_secs(1)).await;
+    sleep(MAX_RELOAD).await;
     assert!(!socket.is_stale());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_poll_is_awaited_beyond_its_last_request() {
+async fn a_busy_traefik_is_awaited_only_after_it_has_read_a_change() {
     let socket = Socket::new(state(2, 2));
     let mut traefik = socket.connect_traefik();
     traefik.poll().await;
+    assert!(!socket.is_stale());
     socket.change(state(1, 2));
     traefik.poll().await;
-    sleep(Duration::from_millis(400)).await;
+    sleep(MAX_RELOAD / 2).await;
     assert!(socket.is_stale());
-    traefik.running_web().await;
-    for is_stale in [true, false] {
-        sleep(Duration::from_secs(3)).await;
-        assert_eq!(socket.is_stale(), is_stale);
-    }
+    traefik.poll().await;
+    assert!(!socket.is_stale());
+    traefik.get("/containers/json").await;
+    assert!(socket.is_stale());
 }
 
 #[tokio::test(start_paused = true)]

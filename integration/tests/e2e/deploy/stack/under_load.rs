@@ -40,6 +40,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         full("stack::daily_operations_lose_no_request", 3, daily_operations),
         full("stack::two_replicas_that_stop_first_lose_no_request", 2, stop_first_update),
+        full("stack::updates_behind_a_starved_traefik_lose_no_request", 1, starved_traefik),
     ]
 }
 
@@ -104,6 +105,23 @@ fn stop_first_update(lab: &Lab) -> Result<()> {
     let (output, expected) = (events.stdout(), ["die", "start"]);
     ensure!(output.lines().filter(|line| expected.contains(line)).eq(expected), "{output}");
     Ok(())
+}
+
+fn starved_traefik(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let stack = deploy(&fleet, 3)?;
+    serves(lab, SITE, "v1")?;
+    // Each reload lasts until the next second without a limit.
+    let script = r#"while docker update --cpus 0.01 "$0" && sleep 9 && docker update --cpus 1 "$0"
+        do sleep 1; done"#;
+    let mut limiter = lab.host(1).command("sh");
+    limiter.args(["-c", script, &fleet.containers("proxy")?[0][0]]);
+    let mut limiter = lab.host(1).spawn_command(limiter)?;
+    limiter.until("Traefik is limited", PATIENCE, |output| output.find('\n'))?;
+
+    let load = HttpLoad::start(lab.fabric(), &addresses(lab)?, SITE);
+    fleet.stack_deploy(&stack.replace("PAGE=v1", "PAGE=v2"), &[])?.ok()?;
+    gets_only(&load, "v2")
 }
 
 /// Deploys [`STACK`], and returns its text.
