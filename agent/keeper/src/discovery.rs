@@ -65,9 +65,17 @@ impl Discovery {
     }
 
     /// Whether a proxy has yet to read a change, including one that is being applied.
-    pub(crate) fn has_stale_proxy(&self) -> bool {
-        let Ok(sockets) = self.0.try_lock() else { return true };
-        sockets.open.values().any(|socket| socket.catalog.borrow().has_stale_proxy())
+    pub(crate) async fn has_stale_proxy(&self) -> bool {
+        let Some(catalogs) = self.catalogs() else { return true };
+        // Containers decide how much of `/proc` this reads, so it must not delay DNS.
+        let is_stale = move || catalogs.iter().any(|catalog| catalog.has_stale_proxy());
+        spawn_blocking(is_stale).await.unwrap_or(true)
+    }
+
+    /// The catalogs of all sockets, or `None` while a change is being applied.
+    fn catalogs(&self) -> Option<Vec<Arc<Catalog>>> {
+        let sockets = self.0.try_lock().ok()?;
+        Some(sockets.open.values().map(|socket| socket.catalog.borrow().clone()).collect())
     }
 
     /// Runs an operation on a blocking thread, because its cost grows with the containers.

@@ -310,7 +310,7 @@ impl Keeper {
             }),
             admission_failure: learner.failure,
             full_sandboxes: learner.full_sandboxes,
-            has_stale_proxy: self.discovery.has_stale_proxy(),
+            has_stale_proxy: self.discovery.has_stale_proxy().await,
         };
         let (serving, holding) = (ours.serving.len(), ours.holding.len());
         // Do not log visitors: every `overlayd status` connects as one.

@@ -5,7 +5,8 @@
 //! runnable. Traefik may also postpone a reload by 2 s, so an update asks again after that time.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::{self, File};
+use std::io::Read as _;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -15,8 +16,10 @@ use tokio::time::Instant;
 pub(super) const MAX_RELOAD: Duration = Duration::from_secs(20);
 /// How long Traefik may be idle between two requests of one read.
 const REQUEST_GAP: Duration = Duration::from_millis(100);
-const MAX_PROCESSES: usize = 128;
+const MAX_PROCESSES: usize = 16;
 const MAX_THREADS: usize = 256;
+/// The start of a thread's `status` that has its state. The process can make the rest long.
+const STATUS_BYTES: u64 = 512;
 
 /// When each process of Traefik last read a part of a change from one socket.
 #[derive(Default)]
@@ -45,7 +48,10 @@ impl Reloads {
 fn has_runnable_thread(pid: i32) -> bool {
     let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return false };
     threads.flatten().take(MAX_THREADS).any(|thread| {
-        let status = fs::read(thread.path().join("status")).unwrap_or_default();
+        let mut status = Vec::new();
+        // A thread that has exited is not runnable.
+        let _ = File::open(thread.path().join("status"))
+            .and_then(|file| file.take(STATUS_BYTES).read_to_end(&mut status));
         status.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"State:\tR"))
     })
 }
