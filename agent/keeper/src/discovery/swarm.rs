@@ -68,9 +68,10 @@ impl SwarmApi<'_> {
             }
             Collection::Nodes => {
                 let query = Query::parse(query, NODE_FILTERS)?;
+                let leader = documents::leader(&self.swarm.nodes);
                 for (id, node) in &self.swarm.nodes {
                     let matches = matches_node(&query, id, node);
-                    list.add(matches.then(|| documents::node(id, node))).await;
+                    list.add(matches.then(|| documents::node(id, node, leader))).await;
                 }
             }
         }
@@ -96,7 +97,8 @@ impl SwarmApi<'_> {
             Collection::Nodes => {
                 let named = || nodes.iter().find(|(_, node)| node.name == key);
                 let found = nodes.get_key_value(key).or_else(named);
-                ("node", found.map(|(id, node)| documents::node(id, node)))
+                let leader = documents::leader(nodes);
+                ("node", found.map(|(id, node)| documents::node(id, node, leader)))
             }
         };
         match found {

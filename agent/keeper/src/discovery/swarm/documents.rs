@@ -59,8 +59,14 @@ pub(super) fn task(service_id: &str, service: &Service, task: &Task) -> Value {
     })
 }
 
+/// Managers are equal, but programs choose one by looking for the leader. As in `node ls`, it is the
+/// reachable one with the lowest ID.
+pub(super) fn leader(nodes: &BTreeMap<String, Node>) -> Option<&str> {
+    nodes.iter().find(|(_, node)| node.is_manager && !node.is_down).map(|(id, _)| id.as_str())
+}
+
 /// An item of `GET /nodes`.
-pub(super) fn node(id: &str, node: &Node) -> Value {
+pub(super) fn node(id: &str, node: &Node, leader: Option<&str>) -> Value {
     let availability = if node.is_drained { "drain" } else { "active" };
     let (state, reachability) =
         if node.is_down { ("down", "unreachable") } else { ("ready", "reachable") };
@@ -76,7 +82,11 @@ pub(super) fn node(id: &str, node: &Node) -> Value {
         "Status": {"State": state, "Addr": node.address.ip()},
     });
     if node.is_manager {
-        document["ManagerStatus"] = json!({"Reachability": reachability, "Addr": node.address});
+        document["ManagerStatus"] = json!({
+            "Leader": leader == Some(id),
+            "Reachability": reachability,
+            "Addr": node.address,
+        });
     }
     document
 }

@@ -63,6 +63,30 @@ services:
 networks: {proxy: {external: true}}
 "#;
 
+/// HAProxy, as in the common images of socket proxies.
+const SOCKET_PROXY: &str = r#"
+services:
+  socket:
+    <<: *idle
+    command:
+      - sh
+      - -c
+      - |
+        echo 'listen docker
+          bind :2375
+          mode http
+          timeout client 10m
+          timeout connect 10s
+          timeout server 10m
+          http-request deny unless METH_GET
+          server socket /var/run/docker.sock' >/tmp/haproxy.cfg
+        exec /usr/sbin/haproxy -n 64 -f /tmp/haproxy.cfg
+    volumes: ["/usr:/usr:ro", "DOCKER:/var/run/docker.sock:ro"]
+    networks: [proxy]
+    x-overlayd: {docker_socket: swarm}
+networks: {proxy: {external: true}}
+"#;
+
 const REPLACED: &str = "mount the read-only discovery socket";
 const CURL: &str = "curl -sS -m 20 --unix-socket /var/run/docker.sock";
 
@@ -75,6 +99,9 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         named("an_unedited_traefik_serves_without_dockers_socket", 1, serves_unedited)
             .needs(&needs),
         named("routes_survive_faults", 3, faults).needs(&needs).full_tier(),
+        named("an_update_behind_a_socket_proxy_loses_no_request", 1, socket_proxy)
+            .needs(&[&needs[..], &[Feature::Recipes]].concat())
+            .full_tier(),
         named("the_key_chooses_the_socket", 1, stated_sockets).full_tier(),
         named("an_older_container_keeps_its_mount", 1, upgrade)
             .needs(&needs)
@@ -153,6 +180,20 @@ fn faults(lab: &Lab) -> Result<()> {
     lab.power_off(&fleet.engines[0])?;
     lab.boot(&fleet.engines[0])?;
     serves(lab, address, "v2").context("after a reboot")
+}
+
+fn socket_proxy(lab: &Lab) -> Result<()> {
+    let fleet = start(lab, &[])?;
+    let edge = EDGE.replace(r#", "DOCKER:/var/run/docker.sock:ro""#, "");
+    let edge = edge.replace("api.insecure", "providers.swarm.endpoint=tcp://socket:2375");
+    deploy(&fleet, "relay", SOCKET_PROXY)?.ok()?;
+    deploy(&fleet, "shop", SHOP)?.ok()?;
+    deploy(&fleet, "edge", &edge)?.ok()?;
+    let address = addresses(lab)?[0];
+    serves(lab, address, "v1")?;
+    let load = HttpLoad::start(lab.fabric(), &[address], SITE);
+    deploy(&fleet, "shop", &SHOP.replace("PAGE=v1", "PAGE=v2"))?.ok()?;
+    gets_only(&load, "v2")
 }
 
 fn stated_sockets(lab: &Lab) -> Result<()> {

@@ -17,13 +17,12 @@ const FILES: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/deploy/stack/swarm_api/files/.");
 
 /// The ends of Prometheus's labels that identify a host or an object, or that overlayd leaves empty.
-const UNEQUAL: [&str; 10] = [
+const UNEQUAL: [&str; 9] = [
     "_id",
     "_address",
     "node_hostname",
     "_architecture",
     "_engine_version",
-    "_manager_leader",
     "_container_image",
     "_com_docker_stack_image",
     "network_label_com_docker_stack_namespace",
