@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ErrorKind};
 use clap::{Command, FromArgMatches, Parser, Subcommand};
 
 use crate::connection::ConnectionArgs;
@@ -38,8 +38,14 @@ impl<C: Subcommand> Cli<C> {
         mut command: Command,
         args: impl IntoIterator<Item = impl Into<OsString>>,
     ) -> Result<Self, clap::Error> {
-        let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
-        match command.try_get_matches_from_mut(&args) {
+        let mut args: Vec<OsString> = args.into_iter().map(Into::into).collect();
+        let parsed = loop {
+            match command.try_get_matches_from_mut(&args) {
+                Err(error) if remove_switch_value(&mut args, &error) => {}
+                parsed => break parsed,
+            }
+        };
+        match parsed {
             Ok(matches) => {
                 let mut cli =
                     Self::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
@@ -53,4 +59,27 @@ impl<C: Subcommand> Cli<C> {
             },
         }
     }
+}
+
+/// Rewrites a switch in Docker's form, such as `--quiet=false`, if that is what `error` rejects.
+/// Returns whether it did.
+fn remove_switch_value(args: &mut Vec<OsString>, error: &clap::Error) -> bool {
+    let (ErrorKind::TooManyValues, Some(flag), Some(value)) =
+        (error.kind(), error.get(ContextKind::InvalidArg), error.get(ContextKind::InvalidValue))
+    else {
+        return false;
+    };
+    let typed = OsString::from(format!("{flag}={value}"));
+    let Some(index) = args.iter().position(|arg| *arg == typed) else { return false };
+    match value.to_string().to_ascii_lowercase().as_str() {
+        "true" | "t" | "1" => args[index] = flag.to_string().into(),
+        "false" | "f" | "0" => {
+            // The last occurrence decides.
+            let switch = OsString::from(flag.to_string());
+            args.remove(index);
+            args.extract_if(..index, |arg| *arg == switch).for_each(drop);
+        }
+        _ => return false,
+    }
+    true
 }

@@ -30,6 +30,9 @@ pub(crate) fn pointer(root: &Command, args: &[OsString], error: &clap::Error) ->
         (ErrorKind::InvalidSubcommand, _) => {
             swarm::equivalent(&words).or_else(|| host_only::refusal(root, words.first()?))
         }
+        (ErrorKind::UnknownArgument, _) if precedes_command(root, args, &argument) => {
+            swarm_flags::equivalent(swarm_flags::ROOT, &argument)
+        }
         (ErrorKind::UnknownArgument, _) => {
             swarm_flags::equivalent(&command_name(root, &words).unwrap_or_default(), &argument)
         }
@@ -38,6 +41,11 @@ pub(crate) fn pointer(root: &Command, args: &[OsString], error: &clap::Error) ->
         )),
         _ => None,
     }
+}
+
+fn precedes_command(root: &Command, args: &[OsString], flag: &str) -> bool {
+    let mut leading = args.iter().skip(1).take_while(|arg| root.find_subcommand(arg).is_none());
+    leading.any(|arg| arg.to_string_lossy().starts_with(flag))
 }
 
 /// The command of two words that `words` start with, without aliases.

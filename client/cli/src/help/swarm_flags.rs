@@ -85,16 +85,23 @@ const FILE_KEYS: &[(&str, &str)] = &[
     ("-w", "working_dir"),
 ];
 
+/// Stands for the command where a flag precedes it.
+pub(super) const ROOT: &str = "docker";
+const SELECT_MANAGER: &str = "`-H ssh://USER@HOST` selects a manager";
 const NONE: &str = "omit it; there is no equivalent";
 const INSPECT: &[&str] = &["network inspect", "node inspect", "service inspect"];
 
-/// Commands, their flags, and the advice. Docker's global flags have no command.
+/// Commands, their flags, and the advice. A row without commands applies to all.
 const FLAGS: &[(&[&str], &[&str], &str)] = &[
     (
         &[],
         &["--context", "--tls", "--tlscacert", "--tlscert", "--tlskey", "--tlsverify"],
-        "`-H ssh://USER@HOST` selects a manager",
+        SELECT_MANAGER,
     ),
+    (&[ROOT], &["-c"], SELECT_MANAGER),
+    (&[ROOT], &["--config"], "set the variable DOCKER_CONFIG"),
+    (&[ROOT], &["-l"], NONE),
+    (&[ROOT], &["-v"], "use --version"),
     (
         INSPECT,
         &["-f", "--format"],

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::client::Client;
+use api::error::report;
 use api::types::{Service, ServiceDetail};
 use codes::ErrorCode;
-use deploy::Output;
+use deploy::{Output, SshOptions};
 use gossip::Level;
 
 use super::hosts::{SshArgs, printer, require_manager};
@@ -23,33 +24,51 @@ pub struct RemoveArgs {
     ssh: SshArgs,
 }
 
+/// As in Docker, a failure does not keep the other services from being removed.
 pub(crate) async fn run(client: &Client, args: RemoveArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let stacks = swarm_stacks(client).await?;
     // A stack's services go together, so that one rollback restores them.
     let mut by_stack: BTreeMap<String, (BTreeSet<String>, Vec<&str>)> = BTreeMap::new();
     let mut others = Vec::new();
+    let mut errors = Vec::new();
     for name in &args.services {
-        match find_in_stacks(client, name, &stacks).await? {
-            Some(StackService { project, service }) => {
+        match find_in_stacks(client, name, &stacks).await {
+            Ok(Some(StackService { project, service })) => {
                 let (keys, names) = by_stack.entry(project).or_default();
                 keys.insert(service);
                 names.push(name);
             }
-            None => others.push(name),
+            Ok(None) => others.push(name),
+            Err(error) => errors.push(error),
         }
     }
     let ssh = args.ssh.into_options(client);
     for (stack, (keys, names)) in by_stack {
-        require_manager(client, "service rm").await?;
-        let print = printer(io, || ());
-        Box::pin(deploy::remove_services(client, &stack, &keys, &ssh, Output(&print))).await?;
-        drop(print);
-        io.answer(&format!("{}\n", names.join("\n")))?;
+        match remove_from_stack(client, &stack, &keys, &ssh, io).await {
+            Ok(()) => io.answer(&format!("{}\n", names.join("\n")))?,
+            Err(error) => errors.push(error),
+        }
     }
     for name in others {
-        remove_definition(client, name, io).await?;
+        errors.extend(remove_definition(client, name, io).await.err());
     }
-    Ok(0)
+    let Some(last) = errors.pop() else { return Ok(0) };
+    for error in &errors {
+        io.explain(&report(error))?;
+    }
+    Err(last)
+}
+
+async fn remove_from_stack(
+    client: &Client,
+    stack: &str,
+    keys: &BTreeSet<String>,
+    ssh: &SshOptions,
+    io: &mut Io<'_>,
+) -> anyhow::Result<()> {
+    require_manager(client, "service rm").await?;
+    let print = printer(io, || ());
+    Ok(Box::pin(deploy::remove_services(client, stack, keys, ssh, Output(&print))).await?)
 }
 
 /// The service that `name` refers to, if it belongs to one of the `stacks`.

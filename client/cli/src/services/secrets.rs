@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::hosts::{SshArgs, printer, require_manager};
 use crate::terminal::output::{Io, labels};
-use crate::terminal::template::{Field, render};
+use crate::terminal::template::{Field, render_with_labels};
 use crate::terminal::values::parse_label;
 
 /// Commands on the secrets or the configs.
@@ -111,7 +111,15 @@ pub(crate) async fn run(
             match json {
                 true => io.json(&Value::from_iter(objects.iter().map(details)))?,
                 false => {
-                    io.answer(&render(format, &FIELDS, &["ID", "Name", "CreatedAt"], &objects)?)?
+                    let columns = ["ID", "Name", "CreatedAt"];
+                    let labels = |object: &StoredObject| object.labels.clone();
+                    io.answer(&render_with_labels(
+                        format,
+                        &FIELDS,
+                        &columns,
+                        &objects,
+                        Some(labels),
+                    )?)?
                 }
             }
         }

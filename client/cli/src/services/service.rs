@@ -145,7 +145,7 @@ pub(crate) async fn run(
                     client.drain_backend(&service, &backend, &DrainRequest { undo }).await;
                 drained.push(backend?);
             }
-            format.print(&drained, |backend| &backend.id, backend_table, io)
+            format.print(&drained, |backend| &backend.id, |all| backend_table(all, false), io)
         }
     }
 }

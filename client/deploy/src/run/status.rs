@@ -25,6 +25,7 @@ use crate::host::SshOptions;
 use crate::host::lease::with_leases;
 use crate::host::manager::Manager;
 use crate::output::{Output, wrap};
+use crate::view::{self, Config};
 
 /// Returns a project's services with their containers. A host that cannot be read causes a warning,
 /// and its containers are described from the cluster's records.
@@ -86,8 +87,30 @@ async fn describe_all(
         return Ok(Vec::new());
     }
     let wanted = services.iter().flat_map(Records::nodes).collect();
-    let (fleet, listings) = with_leases(cluster.output, read_hosts(cluster, &wanted, ssh)).await?;
-    Ok(services.iter().map(|records| describe(records, &fleet.nodes, &listings)).collect())
+    let read = async {
+        let (fleet, listings) = read_hosts(cluster, &wanted, ssh).await?;
+        let mut described = Vec::new();
+        for records in services {
+            let mut status = describe(records, &fleet.nodes, &listings);
+            if records.detail.is_none() {
+                status.labels = released_labels(&fleet, records).await.unwrap_or_default();
+            }
+            described.push(status);
+        }
+        Ok(described)
+    };
+    Box::pin(with_leases(cluster.output, read)).await
+}
+
+/// The `deploy.labels` of a service in the current release. No record has those of a service that is
+/// on no overlayd network.
+async fn released_labels(fleet: &Fleet, records: &Records) -> Option<BTreeMap<String, String>> {
+    let manifest = ReleaseStore(fleet).manifest(records.release.as_ref()?).await.ok()?;
+    let config: Config<'_> = view::read(&manifest.config);
+    let mut services = config.services.iter();
+    let (_, own) =
+        services.find(|(key, _)| key.eq_ignore_ascii_case(&records.deployment.service))?;
+    Some(view::texts(&own.deploy.labels))
 }
 
 async fn read_records(cluster: &Cluster<'_>) -> Result<Vec<Records>, Failure> {

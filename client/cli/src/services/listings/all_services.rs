@@ -5,6 +5,7 @@ use api::client::Client;
 use api::error::Failure;
 use api::types::{Dialect, Project, ProjectState, Service};
 use deploy::{Output, ServiceStatus, SshOptions};
+use types::swarm_api::STACK_NAMESPACE;
 
 use super::cells::natural_order;
 use super::filter::{Filters, IMAGE_LABEL};
@@ -39,11 +40,13 @@ pub(crate) async fn ls(
     let filters = Filters::new(filter, services::FILTERS)?;
     let filters_need_hosts = filters.values("mode").next().is_some()
         || filters.values("label").any(|label| label.starts_with(IMAGE_LABEL));
+    let needs_labels = filters.values("label").any(|label| !label.starts_with(STACK_NAMESPACE));
+    let only_names = prints_only_names(&output.format("ID"));
     let reads = match output.own_format() {
         _ if filters_need_hosts => HostReads::All,
-        _ if output.json || prints_only_names(&output.format("ID")) => HostReads::None,
-        Some(_) => HostReads::WithoutNetwork,
-        None => HostReads::All,
+        _ if output.json || only_names && !needs_labels => HostReads::None,
+        None if !only_names => HostReads::All,
+        _ => HostReads::WithoutNetwork,
     };
     let mut rows = Vec::from_iter(client.services().await?.into_iter().map(Row::from));
     if !output.json || filters_need_hosts {

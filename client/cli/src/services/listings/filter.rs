@@ -4,10 +4,10 @@ use api::error::Failure;
 use deploy::ServiceStatus;
 use regex_automata::nfa::thompson::{self, pikevm::PikeVM};
 use regex_automata::util::syntax;
+use types::swarm_api::STACK_NAMESPACE;
 
 use crate::terminal::output::list;
 
-pub(super) const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
 pub(super) const IMAGE_LABEL: &str = "com.docker.stack.image";
 const MAX_NFA_BYTES: usize = 1 << 20;
 
@@ -76,7 +76,7 @@ impl Filters {
     /// Applies `label` and `runtime`, which test the service in the listings of tasks too.
     pub(super) fn allows_service(&self, service: &ServiceStatus, stack: Option<&str>) -> bool {
         let has_labels = self.allows_labels("label", |name| match name {
-            NAMESPACE_LABEL => stack,
+            STACK_NAMESPACE => stack,
             IMAGE_LABEL => service.images.first().map(String::as_str),
             _ => service.labels.get(name).map(String::as_str),
         });

@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use api::client::Client;
 use api::compose::PROJECT;
 use api::types::Network;
+use types::swarm_api::STACK_NAMESPACE;
 
 use super::ListArgs;
 use super::cells::natural_order;
-use super::filter::{Filters, NAMESPACE_LABEL};
+use super::filter::Filters;
 use crate::terminal::output::Io;
-use crate::terminal::template::Field;
+use crate::terminal::template::{Field, Labels, render_with_labels};
 
 const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope", "type"];
 
@@ -53,7 +54,8 @@ pub(crate) async fn ls(
             network.id = format!("{:.12}", network.id);
         }
     }
-    output.print_text(FIELDS, COLUMNS, &networks, io)
+    let text = render_with_labels(&output.format("ID"), FIELDS, COLUMNS, &networks, Some(labels))?;
+    io.answer(&text).map(|()| 0)
 }
 
 async fn read(client: &Client, filters: &Filters) -> anyhow::Result<Vec<Network>> {
@@ -68,18 +70,23 @@ async fn read(client: &Client, filters: &Filters) -> anyhow::Result<Vec<Network>
     networks.retain(|network| {
         let is_dangling = network.endpoints == 0 && !with_services.contains(&network.name);
         let is_true = |text: &str| text == "1" || text.eq_ignore_ascii_case("true");
+        let labels = labels(network);
         filters.allows_pattern("id", &network.id)
             && filters.allows_pattern("name", &network.name)
             && filters.allows("driver", |driver| network.driver == driver)
             && filters.allows("scope", |scope| scope == SCOPE)
             && filters.allows("type", |kind| kind.eq_ignore_ascii_case("custom"))
             && filters.allows("dangling", |wanted| is_true(wanted) == is_dangling)
-            && filters.allows_labels("label", |key| label(network, key))
+            && filters.allows_labels("label", |key| labels.get(key).map(String::as_str))
     });
     Ok(networks)
 }
 
-fn label<'a>(network: &'a Network, key: &str) -> Option<&'a str> {
-    let stack = network.labels.get(PROJECT).filter(|_| key == NAMESPACE_LABEL);
-    network.labels.get(key).or(stack).map(String::as_str)
+/// The network's labels, and Swarm's label for its stack.
+fn labels(network: &Network) -> Labels {
+    let mut labels = network.labels.clone();
+    if let Some(stack) = network.labels.get(PROJECT) {
+        labels.entry(STACK_NAMESPACE.into()).or_insert_with(|| stack.clone());
+    }
+    labels
 }

@@ -2,7 +2,7 @@
 
 use api::client::Client;
 use api::error::Failure;
-use api::types::{Service, ServiceDetail};
+use api::types::{Backend, Service, ServiceDetail};
 use codes::ErrorCode;
 use deploy::{Output, ServiceStatus, SshOptions};
 
@@ -27,11 +27,13 @@ pub struct PsArgs {
 
 pub(crate) async fn ps(client: &Client, args: PsArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let PsArgs { services, tasks, ssh } = args;
-    if let ([name], Some(format)) = (&services[..], tasks.own_format())
+    if let [name] = &services[..]
         && let Some(ServiceDetail { service, serving, .. }) = definition(client, name).await?
+        && let Some(format) = tasks.own_format(service.project.is_some())
     {
         let standbys = standby_table(service.failover.as_ref());
-        format.print(&serving, |backend| &backend.id, |all| backend_table(all) + &standbys, io)?;
+        let table = |all: &[Backend]| backend_table(all, tasks.no_trunc) + &standbys;
+        format.print(&serving, |backend| &backend.id, table, io)?;
         if format.json || format.quiet || !is_ended_swarm_job(client, &service).await? {
             return Ok(0);
         }

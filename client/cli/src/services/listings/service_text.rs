@@ -8,7 +8,7 @@ use api::types::{
 use deploy::ServiceStatus;
 
 use super::services::replicas;
-use crate::terminal::output::{Fields, Table, id_cell, labels, list, list_or_none, short};
+use crate::terminal::output::{Fields, Table, id_cell, labels, list, list_or_none};
 
 /// The ready backends, out of the replicas that `overlayd up` deployed or else out of all backends.
 fn readiness(service: &Service) -> String {
@@ -74,14 +74,14 @@ pub(super) fn standby_table(failover: Option<&FailoverStatus>) -> String {
     format!("\n{}", table.render())
 }
 
-pub(in crate::services) fn backend_table(backends: &[Backend]) -> String {
+pub(in crate::services) fn backend_table(backends: &[Backend], no_trunc: bool) -> String {
     let mut table =
         Table::new(["name", "id", "network", "node", "addresses", "health", "weight", "traffic"]);
     for backend in backends {
         table.row([
             backend.name.clone(),
             // An external backend has an address but no id.
-            if backend.node == "-" { "-".into() } else { short(&backend.id).to_owned() },
+            if backend.node == "-" { "-".into() } else { id_cell(&backend.id, no_trunc) },
             backend.network.clone(),
             backend.node.clone(),
             list(&backend.ips),
@@ -178,7 +178,7 @@ pub(in crate::services) fn details(detail: &ServiceDetail) -> String {
     let mut text = fields.render();
     if !detail.serving.is_empty() {
         text.push('\n');
-        text.push_str(&backend_table(&detail.serving));
+        text.push_str(&backend_table(&detail.serving, false));
     }
     text + &standby_table(service.failover.as_ref())
 }

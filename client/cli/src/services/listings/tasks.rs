@@ -40,7 +40,7 @@ pub(super) struct TaskArgs {
     filter: Vec<(String, String)>,
     /// Do not shorten IDs, images, versions and errors
     #[arg(long)]
-    no_trunc: bool,
+    pub(super) no_trunc: bool,
     /// Show the IDs of services and nodes instead of their names
     #[arg(long)]
     no_resolve: bool,
@@ -49,9 +49,11 @@ pub(super) struct TaskArgs {
 }
 
 impl TaskArgs {
-    /// The format for backends, unless a flag asks for tasks.
-    pub(super) fn own_format(&self) -> Option<ListFormat> {
-        let asks_for_tasks = !self.filter.is_empty() || self.no_trunc || self.no_resolve;
+    /// The format for backends, unless a flag asks for tasks. A service outside a project has none,
+    /// so `--no-trunc` applies to its backends.
+    pub(super) fn own_format(&self, has_project: bool) -> Option<ListFormat> {
+        let asks_for_tasks =
+            !self.filter.is_empty() || self.no_resolve || self.no_trunc && has_project;
         self.output.own_format().filter(|_| !asks_for_tasks)
     }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::error::Failure;
-use api::types::{Backend, Crash, Deployment, ProjectState, ServiceDetail, Standby};
+use api::types::{Backend, Crash, Deployment, ProjectState, ReleaseId, ServiceDetail, Standby};
 
 use crate::run::cluster::Cluster;
 
@@ -21,6 +21,8 @@ pub(in crate::run) struct Records {
     pub(super) deployment: Deployment,
     /// `None` if the service is on no overlayd network.
     pub(super) detail: Option<ServiceDetail>,
+    /// The project's current release.
+    pub(super) release: Option<ReleaseId>,
     /// The last crash of each of the project's containers, by short ID.
     pub(super) crashes: BTreeMap<String, Crash>,
 }
@@ -40,6 +42,7 @@ impl Records {
         Ok(Self {
             deployment,
             detail: cluster.service(service).await?,
+            release: state.releases.last().cloned(),
             crashes: state.crashes.clone(),
         })
     }

@@ -30,7 +30,7 @@ fn prints(fleet: &Fleet<'_>, line: &str, words: &str) -> Result<()> {
 const KINDS: &str = r#"
 services:
   Dns: {<<: *idle, networks: [default, back], deploy: {<<: *quick, endpoint_mode: dnsrr}}
-  host: {<<: *idle, networks: [host], deploy: {<<: *quick, mode: global}}
+  host: {<<: *idle, networks: [host], deploy: {<<: *quick, mode: global, labels: [team=ops]}}
   hostjob: {<<: *idle, networks: [host], command: ["true"], deploy: {mode: global-job}}
   hostzero: {<<: *idle, networks: [host], deploy: {<<: *quick, replicas: 0}}
   job: {<<: *idle, command: ["true"], deploy: {mode: replicated-job}}
@@ -64,6 +64,8 @@ fn kinds(lab: &Lab) -> Result<()> {
     let names = COUNTS.map(|(key, _)| format!("shop_{}", key.to_lowercase()));
     prints(fleet, "service ls --format {{.Name}}", &names.join(" "))?;
     prints(fleet, "service ls -f mode=global --format {{.Name}}={{.Replicas}}", "shop_host=2/2")?;
+    prints(fleet, "service ls -f label=team=ops -q", "shop_host")?;
+    prints(fleet, "stack services shop -f label=team --format {{.Name}}", "shop_host")?;
     run(fleet, "service ls")?.prints(&["shop_hostzero", "(2/2 completed)"])?;
     run(fleet, "service ps shop_job")?.prints(&["Complete"])?;
     run(fleet, "service move shop_host h2")?.explains(1, &["no overlayd network"])?;
@@ -125,6 +127,7 @@ fn removal(lab: &Lab) -> Result<()> {
     fleet.has("api", &[1, 1])?;
     run(fleet, "service rm shop_db shop_api --skip-host h2")?.explains(1, &["skipped: h2"])?;
     run(fleet, "service rm shop_db shop_api")?.explains(0, &["the data of /cache stays"])?;
+    run(fleet, "service rm ovt-first ovt-second")?.explains(1, &["ovt-first", "ovt-second"])?;
 
     let availability = "node ls --format {{.Availability}}";
     run(fleet, "service update --replicas 2 shop_web")?.ok()?;
@@ -157,7 +160,7 @@ networks:
 "#;
 
 /// Docker 28 finds a Swarm network without local containers only by its whole name.
-const COMPARED: [&str; 14] = [
+const COMPARED: [&str; 15] = [
     r"service ls --format 'table {{.Name}}\t{{.Mode}}\t{{.Replicas}}'",
     "service list -f name=shop_w -f name=job --format '{{.Name}} {{.Image}}'",
     "service ls -f label=com.docker.stack.namespace=shop -q | wc -l",
@@ -171,6 +174,7 @@ const COMPARED: [&str; 14] = [
     "node ls -f role=king",
     "network ls -f name=ovt-net -f scope=swarm --format '{{.Name}} {{.Driver}} {{len .ID}}'",
     "network ls -f name=ovt-net -f label=a=b --format '{{.Labels}} {{.Internal}}'",
+    r#"network ls -f name=ovt-net --format 'table {{.Label "a"}}\t{{.Label "x.y-z"}}|'"#,
     "network ls -q -f name=^net -f 'name=('",
 ];
 
@@ -207,12 +211,13 @@ fn check_help(fleet: &Fleet<'_>) -> Result<()> {
             lines.push(format!("{group} {command}"));
             let aliases = section(&help, "Aliases:").flat_map(|line| line.split(','));
             lines.extend(aliases.map(|alias| alias.replace("docker ", "")));
-            let words = section(&help, "Options:")
-                .flat_map(|line| line.split_whitespace().take_while(|word| word.starts_with('-')));
-            let flags = words.map(|word| word.trim_end_matches([',', ')']));
-            lines.extend(flags.map(|flag| format!("{group} {command} {flag}")));
+            lines.extend(flags(&help, "Options:").map(|flag| format!("{group} {command} {flag}")));
         }
     }
+    let help = docker.docker(&["--help"])?;
+    let global = Vec::from_iter(flags(&help, "Global Options:"));
+    ensure!(global.contains(&"--context"), "the help was not understood: {help}");
+    lines.extend(global.into_iter().map(String::from));
     ensure!(lines.len() > 300, "the help was not understood: {lines:?}");
     let mut unexplained = Vec::new();
     for line in lines {
@@ -225,6 +230,12 @@ fn check_help(fleet: &Fleet<'_>) -> Result<()> {
     }
     ensure!(unexplained.is_empty(), "no advice for {unexplained:#?}");
     Ok(())
+}
+
+fn flags<'a>(help: &'a str, title: &'a str) -> impl Iterator<Item = &'a str> {
+    let words = section(help, title)
+        .flat_map(|line| line.split_whitespace().take_while(|word| word.starts_with('-')));
+    words.map(|word| word.trim_end_matches([',', ')']))
 }
 
 fn section<'a>(help: &'a str, title: &'a str) -> impl Iterator<Item = &'a str> {
