@@ -40,6 +40,8 @@ pub(crate) struct Service {
     pub(crate) dialect: compose::Dialect,
     /// What placement sets aside for each replica, in the Swarm dialect.
     pub(crate) reservation: Resources,
+    /// `deploy.labels`, in the Swarm dialect.
+    pub(crate) service_labels: BTreeMap<String, String>,
     /// Whether a template tells the containers their slots.
     pub(crate) uses_slot: bool,
     /// Why the service does not get the `failover` that is its default.

@@ -32,7 +32,8 @@ pub(super) fn complete(
     if let Some(Value::Object(resources)) = service.body.pointer_mut("/deploy/resources") {
         resources.remove("reservations");
     }
-    let mut labels = view::texts(&stated.deploy.labels);
+    service.service_labels = view::texts(&stated.deploy.labels);
+    let mut labels = service.service_labels.clone();
     labels.insert(STACK_NAMESPACE.into(), project.into());
     labels.insert("com.docker.stack.image".into(), service.image.clone());
     swarm::resolve(service, &name, &labels)

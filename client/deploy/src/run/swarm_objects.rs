@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 use serde_json::Value;
+use types::swarm_api::STACK_NAMESPACE;
 
 use crate::model::SwarmTask;
 use crate::release::objects::ObjectKind;
 
 pub(super) type Labels = BTreeMap<String, String>;
-
-pub(super) const STACK_LABEL: &str = "com.docker.stack.namespace";
 
 /// A stack as Swarm runs it. It is empty if Swarm has no such stack.
 #[derive(Clone, Debug, Default)]
@@ -126,6 +125,7 @@ objects! {
 
     struct ContainerSpec {
         image: String,
+        env: Vec<String>,
         secrets: Vec<Reference>,
         configs: Vec<Reference>,
     }
@@ -219,7 +219,7 @@ pub(super) enum TaskState {
 
 impl ServiceSpec {
     pub(super) fn stack(&self) -> Option<&String> {
-        self.labels.get(STACK_LABEL)
+        self.labels.get(STACK_NAMESPACE)
     }
 
     pub(super) fn image(&self) -> &str {

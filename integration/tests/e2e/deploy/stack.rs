@@ -22,6 +22,7 @@ mod scripts;
 mod swarm_api;
 mod swarm_data;
 mod swarm_guide;
+mod swarm_return;
 mod team;
 mod under_load;
 mod volumes;
@@ -79,6 +80,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         scripts::scenarios,
         swarm_data::scenarios,
         swarm_guide::scenarios,
+        swarm_return::scenarios,
         swarm_api::scenarios,
         team::scenarios,
         under_load::scenarios,

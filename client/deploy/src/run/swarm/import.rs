@@ -10,6 +10,7 @@ use api::client::Client;
 use api::error::{Failure, told};
 use api::types::{NodeLabelsRequest, Project};
 use compose::swarm_api::writer_advice;
+use types::swarm_api::STACK_NAMESPACE;
 
 use super::live::Swarm;
 use crate::host::SshOptions;
@@ -20,7 +21,7 @@ use crate::release::objects::StoredObject;
 use crate::run::cluster::Cluster;
 use crate::run::fleet::Fleet;
 use crate::run::secrets::SecretStore;
-use crate::run::swarm_objects::{Availability, Role, STACK_LABEL, SwarmNode};
+use crate::run::swarm_objects::{Availability, Role, SwarmNode};
 
 /// One run of the command.
 struct Import<'a> {
@@ -142,7 +143,7 @@ impl Import<'_> {
     async fn objects(&self, stored: &[StoredObject], remainder: &mut Remainder) {
         for &(kind, ref object) in &self.swarm.objects {
             let name = &object.spec.name;
-            let owner = object.spec.labels.get(STACK_LABEL);
+            let owner = object.spec.labels.get(STACK_NAMESPACE);
             let users =
                 BTreeSet::from_iter(self.swarm.users(kind, object).map(|user| user.stack()));
             if owner.is_some() && users.iter().all(|stack| *stack == owner) {

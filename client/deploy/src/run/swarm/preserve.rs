@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use api::client::Client;
 use api::error::Failure;
 use api::text::some_of;
+use types::swarm_api::STACK_NAMESPACE;
 
 use super::live::Swarm;
 use super::record::TaskRecord;
@@ -18,7 +19,7 @@ use crate::output::{Output, all, combine};
 use crate::run::cluster::Cluster;
 use crate::run::fleet::Fleet;
 use crate::run::input::UpOptions;
-use crate::run::swarm_objects::{Labels, STACK_LABEL, SwarmStack};
+use crate::run::swarm_objects::{Labels, SwarmStack};
 
 /// Keeps a Swarm stack's anonymous volumes, secrets and configs, and records where its tasks run.
 ///
@@ -85,7 +86,7 @@ async fn preserve(cluster: &Cluster<'_>, options: &UpOptions) -> Result<SwarmSta
 }
 
 fn belongs_to(project: &str, labels: &Labels) -> bool {
-    labels.get(STACK_LABEL).is_some_and(|stack| stack.eq_ignore_ascii_case(project))
+    labels.get(STACK_NAMESPACE).is_some_and(|stack| stack.eq_ignore_ascii_case(project))
 }
 
 async fn keep_volumes(

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{has_arrived, is_arriving, is_named, swarm_hosts};
+use crate::host::Host;
 use crate::host::swarm::{TASK_RECORD, holder_name};
 use crate::model::{Project, Service, SwarmTask, World};
 use crate::output::{Output, all};
@@ -30,6 +31,12 @@ pub(super) struct TaskRecord {
     /// The containers of all tasks until then. Any other one has started later.
     known: BTreeSet<String>,
     unix_seconds: u64,
+    /// Counts the writes since `--prepare`. A manager that was down has a lower one.
+    #[serde(default)]
+    revision: u64,
+    /// Whether all tasks are replaced. It outranks the copy of a manager that missed the move.
+    #[serde(default)]
+    is_finished: bool,
 }
 
 fn now_unix_seconds() -> u64 {
@@ -47,20 +54,31 @@ impl TaskRecord {
         recent.retain(|event| is_running(&event.service, &verified));
         let seen = verified.iter().chain(existing).chain(&recent);
         let known = seen.map(|task| task.container.clone()).collect();
-        Self { tasks: current(verified), known, unix_seconds: now_unix_seconds() }
+        Self {
+            tasks: current(verified),
+            known,
+            unix_seconds: now_unix_seconds(),
+            ..Self::default()
+        }
     }
 
+    /// The record of a move that is not finished.
     pub(super) async fn read(fleet: &Fleet) -> Result<Option<Self>, Failure> {
-        for host in fleet.local_first().into_iter().filter(|host| host.is_manager) {
-            if let Some(record) = host.swarm_record().await? {
-                return Ok(Some(record));
-            }
-        }
-        Ok(None)
+        Ok(Self::read_newest(fleet).await?.filter(|record| !record.is_finished))
+    }
+
+    async fn read_newest(fleet: &Fleet) -> Result<Option<Self>, Failure> {
+        let managers = fleet.hosts.iter().filter(|host| host.is_manager);
+        let copies = all(managers.map(Host::swarm_record::<Self>)).await?;
+        Ok(copies
+            .into_iter()
+            .flatten()
+            .max_by_key(|copy| (copy.unix_seconds, copy.is_finished, copy.revision)))
     }
 
     pub(super) async fn write(&self, fleet: &Fleet) -> Result<(), Failure> {
-        let file = json!(self).to_string();
+        let file =
+            json!(Self { revision: self.revision.saturating_add(1), ..self.clone() }).to_string();
         let managers = fleet.hosts.iter().filter(|host| host.is_manager);
         all(managers.map(|host| host.write_swarm_file(TASK_RECORD, file.as_bytes())))
             .await
@@ -260,20 +278,37 @@ pub(in crate::run) async fn finish(
     if !world.has_swarm() {
         return Ok(());
     }
-    let Some(mut record) = TaskRecord::read(fleet).await? else { return Ok(()) };
+    let Some(mut record) = TaskRecord::read_newest(fleet).await? else { return Ok(()) };
     let state = cluster.retry(|| cluster.agent.project(cluster.project)).await?;
     let deployed = state.deployments.iter().filter(|own| has_arrived(own));
     let names = BTreeSet::from_iter(deployed.map(|own| format!("{}_{}", own.project, own.service)));
     let replaced = Vec::from_iter(
         record.tasks.extract_if(.., |task| names.contains(&task.service.to_lowercase())),
     );
+    record.is_finished = record.tasks.is_empty();
     record.write(fleet).await?;
+    let mut managers = fleet.nodes.iter().filter(|node| node.is_manager());
+    let may_delete = record.is_finished && managers.all(|node| fleet.host(&node.name).is_ok());
     let finished = fleet.hosts.iter().map(async |host| {
         let containers = host.all_containers().await?;
         let used = BTreeSet::from_iter(containers.iter().flat_map(|own| own.volumes.values()));
-        let kept = replaced.iter().flat_map(SwarmTask::anonymous_volumes);
-        let taken_over = kept.map(|(_, name)| name).filter(|name| used.contains(name));
-        host.finish_swarm_move(&Vec::from_iter(taken_over), record.tasks.is_empty()).await
+        let mut taken_over = Vec::new();
+        for task in replaced.iter().filter(|task| task.node == host.name) {
+            for (target, name) in task.anonymous_volumes() {
+                if used.contains(name) {
+                    taken_over.push(name);
+                } else {
+                    cluster.output.notice(&format!(
+                        "{}: no container mounts Swarm's volume for {target} on {}; to delete it, \
+                         run `docker rm {} && docker volume rm {name}` there",
+                        task.service,
+                        host.name,
+                        holder_name(name)
+                    ));
+                }
+            }
+        }
+        host.finish_swarm_move(&taken_over, may_delete).await
     });
     all(finished).await.map(drop)
 }
@@ -301,7 +336,7 @@ mod tests {
         let earlier = task("h1", Some(1), 9);
         let tasks = vec![task("h2", Some(1), 5), task("h2", Some(2), 6)];
         let known = tasks.iter().chain([&earlier]).map(|task| task.container.clone()).collect();
-        let record = TaskRecord { tasks, known, unix_seconds: 0 };
+        let record = TaskRecord { tasks, known, ..TaskRecord::default() };
         assert_eq!(record.updated(vec![earlier.clone()]), record.tasks);
         let later = task("h3", Some(1), 1);
         let outlived = vec![record.tasks[0].clone(), later.clone()];

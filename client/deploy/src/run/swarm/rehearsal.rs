@@ -1,9 +1,9 @@
 //! The second half of `stack deploy --prepare`: compares the files with the live stack, and does the
 //! slow part of a deployment. It creates no container and writes no cluster record.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use api::error::Failure;
+use api::error::{Failure, told};
 use api::text::some_of;
 
 use super::is_named;
@@ -34,6 +34,8 @@ pub(in crate::run) async fn compare(
         let tasks = Vec::from_iter(stack.tasks.iter().filter(|task| task.service == *name));
         let mut warnings =
             differences(service, live, stack.jobs.contains(name), &tasks, &prepared.world);
+        warnings.extend(changed_variables(service, live));
+        warnings.extend(changed_labels(service, live));
         warnings.extend(changed_files(service, name, stack));
         warnings.extend(changed_image(prepared, service, live, &tasks).await?);
         for warning in warnings {
@@ -86,6 +88,45 @@ fn differences(
         }
     }
     warnings
+}
+
+/// Finds what `docker service update --env-add` or another shell's variables have changed.
+fn changed_variables(service: &Service, live: &ServiceSpec) -> Option<String> {
+    let entries = live.task_template.container_spec.env.iter();
+    let mut theirs = BTreeMap::from_iter(entries.filter_map(|entry| entry.split_once('=')));
+    let environment = service.settings().environment;
+    let stated = environment.iter().filter_map(|(name, value)| Some((*name, &*value.as_ref()?.0)));
+    let mut ours = BTreeMap::from_iter(stated);
+    // Swarm shows a template as it is written, but ours has the service's values.
+    for (name, _) in theirs.extract_if(.., |_, value| value.contains("{{")) {
+        ours.remove(name);
+    }
+    changed_entries("variables", &theirs, &ours)
+}
+
+fn changed_labels(service: &Service, live: &ServiceSpec) -> Option<String> {
+    let [theirs, ours] = [&live.labels, &service.service_labels].map(|labels| {
+        let pairs = labels.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+        BTreeMap::from_iter(pairs.filter(|(key, _)| !key.starts_with("com.docker.stack.")))
+    });
+    changed_entries("labels", &theirs, &ours)
+}
+
+/// Names the keys whose values differ. The values may be secret.
+fn changed_entries(
+    noun: &str,
+    theirs: &BTreeMap<&str, &str>,
+    ours: &BTreeMap<&str, &str>,
+) -> Option<String> {
+    let mut keys = BTreeSet::from_iter(theirs.keys().chain(ours.keys()).copied());
+    keys.retain(|key| theirs.get(key) != ours.get(key));
+    let keys = Vec::from_iter(keys.into_iter().map(told));
+    (!keys.is_empty()).then(|| {
+        format!(
+            "these {noun} will differ from Swarm's: {}; `docker service inspect` shows the live values",
+            some_of(&keys)
+        )
+    })
 }
 
 /// Names the secrets and configs whose source files have changed since Swarm read them.

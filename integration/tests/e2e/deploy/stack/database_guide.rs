@@ -24,7 +24,7 @@ services:
 ";
 
 /// Adds the SSH users, with a group that may use Docker and the agent.
-const ADD_USERS: &str = r#"
+pub(super) const ADD_USERS: &str = r#"
 for user in 60901:ovt-ci 60902:ovt-ops; do
     install -d -m 700 -o "${user%:*}" "${user#*:}"
     echo "${user#*:}:*:${user%:*}:60910::$PWD/${user#*:}:/bin/sh" >>ssh/passwd

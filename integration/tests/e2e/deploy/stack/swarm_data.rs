@@ -24,10 +24,11 @@ services:
         sleep 3600 & wait
     stop_grace_period: 1m
     ports: [{target: 80, published: 8080, mode: host}]
-    volumes: ["data:/data", /anonymous]
+    volumes: ["data:/data", /anonymous, /cache]
+    environment: {SAME: a$$b, EMPTY: "", LEVEL: ovt-info, NODE: "{{.Service.Name}}"}
     secrets: [own, key]
     configs: [settings]
-    deploy: &deploy {<<: *quick, endpoint_mode: dnsrr}
+    deploy: &deploy {<<: *quick, endpoint_mode: dnsrr, labels: [team=blue, empty, same=a$$b]}
   migrate:
     <<: *idle
     command: [sh, -c, ":"]
@@ -104,7 +105,12 @@ fn protects_data(lab: &Lab) -> Result<()> {
     run(lab, "overlayd stack deploy --prepare -c wiki.yml wiki")?
         .explains(0, &["from h2 to h1"])?;
     run(lab, "docker service rm wiki_web; docker stack rm shop")?.ok()?;
-    run(lab, "overlayd stack deploy -c shop.yml shop")?.ok()?;
+    let deployed = run(lab, "overlayd stack deploy -c shop.yml shop")?;
+    let cleanup = deployed.stderr.split('`').find(|part| part.starts_with("docker rm"));
+    let unused = fleet.engines[1].docker(&["volume", "ls", "-qf", "dangling=true"])?;
+    shell(lab.host(2), cleanup.with_context(|| deployed.to_string())?)?.ok()?;
+    ensure!(fleet.engines[1].docker(&["volume", "ls", "-qf", "dangling=true"])? == unused);
+    deployed.explains(0, &["no container mounts Swarm's volume for /cache on h2"])?;
     for volume in ["data", "anonymous"] {
         let log = fleet.exec(2, "db", &format!("busybox cat /{volume}/log"))?;
         ensure!(log == "start\nstop\nstart", "{volume}: {log}");
@@ -147,20 +153,25 @@ fn starts_no_second_writer(fleet: &Fleet<'_>) -> Result<()> {
     fleet.has("dump", &[0, 0])
 }
 
-/// Prepares with a moved tag, and a secret whose source file is lost and then wrong.
+/// Prepares with a moved tag, edited settings, and a secret whose source file is lost and then wrong.
 fn prepares(lab: &Lab) -> Result<()> {
     run(lab, "rm own.txt; docker commit -c 'ENV NEW=1' $(docker create image sh) ovt-db")?.ok()?;
     run(lab, &format!("{PREPARE}s"))?.explains(1, &["Swarm has no stack shops"])?;
     let failed = run(lab, PREPARE)?;
     let saved = failed.stdout.split_whitespace().find(|word| word.ends_with("/secret-shop_own"));
     let saved = saved.filter(|_| failed.code == 1).with_context(|| failed.to_string())?;
+    run(lab, "sed -i 's/ovt-info/ovt-debug/; s/team=blue/owner=blue/; s|, /cache||' shop.yml")?
+        .ok()?;
     let prepared = run(lab, &format!("echo other >own.txt; {PREPARE}"))?;
     ensure!(!prepared.stderr.contains("migrate: image"), "{prepared}");
+    ensure!(!prepared.stderr.contains("migrate: these variables"), "{prepared}");
     prepared.explains(
         0,
         &[
             "db: image ovt-db now differs",
             "db: /run/secrets/own will differ",
+            "db: these variables will differ from Swarm's: LEVEL;",
+            "db: these labels will differ from Swarm's: owner, team;",
             "migrate: this job has run in Swarm",
         ],
     )?;

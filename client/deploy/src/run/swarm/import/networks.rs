@@ -4,16 +4,17 @@ use api::compose::{IMPORTED, PROJECT};
 use api::error::Failure;
 use api::types::{Network, NetworkRequest};
 use codes::ErrorCode;
+use types::swarm_api::STACK_NAMESPACE;
 
 use super::Import;
 use crate::model::SWARM_DRIVER;
 use crate::run::swarm::live::Swarm;
-use crate::run::swarm_objects::{STACK_LABEL, SwarmNetwork};
+use crate::run::swarm_objects::SwarmNetwork;
 
 /// The networks that belong to no stack, or that another stack uses.
 pub(super) fn external(swarm: &Swarm) -> impl Iterator<Item = &SwarmNetwork> {
     swarm.networks.iter().filter(|network| {
-        let owner = network.labels.get(STACK_LABEL);
+        let owner = network.labels.get(STACK_NAMESPACE);
         let mut users = swarm.services.iter().filter(|service| service.is_on(network));
         !network.ingress && (owner.is_none() || users.any(|user| user.stack() != owner))
     })
@@ -58,7 +59,7 @@ fn request(live: &SwarmNetwork) -> NetworkRequest {
     let mut labels = live.labels.clone();
     labels.insert(IMPORTED.into(), "true".into());
     // The stack that defines the network must be able to deploy it.
-    if let Some(stack) = labels.remove(STACK_LABEL) {
+    if let Some(stack) = labels.remove(STACK_NAMESPACE) {
         labels.insert(PROJECT.into(), stack.to_lowercase());
     }
     let pools = &live.ipam.config;
@@ -102,7 +103,7 @@ mod tests {
             "Internal": true,
             "IPAM": {"Config": [{"Subnet": "10.0.1.0/24"}]},
             "Options": {"encrypted": "false"},
-            "Labels": {STACK_LABEL: "Edge"},
+            "Labels": {STACK_NAMESPACE: "Edge"},
         }))?);
         assert!(wanted.internal);
         assert_eq!(wanted.encrypted, Some(true));

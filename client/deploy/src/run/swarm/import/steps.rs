@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::text::some_of;
+use types::swarm_api::STACK_NAMESPACE;
 
 use crate::run::swarm::live::Swarm;
-use crate::run::swarm_objects::{STACK_LABEL, ServiceSpec};
+use crate::run::swarm_objects::ServiceSpec;
 
 /// What one command removes from Swarm.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -113,9 +114,9 @@ fn has_traefik(stack: &str, swarm: &Swarm) -> bool {
 /// Whether another stack uses one of the stack's networks, secrets or configs.
 fn is_provider(stack: &str, swarm: &Swarm) -> bool {
     let is_own = |owner: Option<&String>| owner.is_some_and(|owner| owner == stack);
-    super::networks::external(swarm).any(|network| is_own(network.labels.get(STACK_LABEL)))
+    super::networks::external(swarm).any(|network| is_own(network.labels.get(STACK_NAMESPACE)))
         || swarm.objects.iter().any(|(kind, object)| {
-            is_own(object.spec.labels.get(STACK_LABEL))
+            is_own(object.spec.labels.get(STACK_NAMESPACE))
                 && swarm.users(*kind, object).any(|user| !is_own(user.stack()))
         })
 }
@@ -137,7 +138,7 @@ fn groups(swarm: &Swarm) -> Vec<Group<'_>> {
     }
     for network in super::networks::external(swarm) {
         let users = swarm.services.iter().filter(|service| service.is_on(network));
-        let owner = network.labels.get(STACK_LABEL);
+        let owner = network.labels.get(STACK_NAMESPACE);
         let live_owner = swarm.services.iter().find(|own| owner.is_some() && own.stack() == owner);
         let units = users.chain(live_owner).map(Unit::for_service).collect();
         let mut group = Group::sharing(format!("network {}", network.name), units);
@@ -147,7 +148,7 @@ fn groups(swarm: &Swarm) -> Vec<Group<'_>> {
         merge(&mut groups, group);
     }
     for (kind, object) in &swarm.objects {
-        let Some(owner) = object.spec.labels.get(STACK_LABEL) else { continue };
+        let Some(owner) = object.spec.labels.get(STACK_NAMESPACE) else { continue };
         let owners = swarm.services.iter().filter(|service| service.stack() == Some(owner));
         let units = swarm.users(*kind, object).chain(owners).map(Unit::for_service).collect();
         merge(&mut groups, Group::sharing(format!("{kind} {}", object.spec.name), units));
@@ -183,7 +184,7 @@ mod tests {
 
     fn service(stack: &str, networks: &[&str]) -> Value {
         let networks = Vec::from_iter(networks.iter().map(|id| json!({"Target": id})));
-        json!({"Name": stack, "Labels": {STACK_LABEL: stack}, "TaskTemplate": {"Networks": networks}})
+        json!({"Name": stack, "Labels": {STACK_NAMESPACE: stack}, "TaskTemplate": {"Networks": networks}})
     }
 
     #[test]
@@ -197,7 +198,7 @@ mod tests {
         ]);
         let networks = json!([
             {"Id": "1", "Name": "proxy", "Labels": null},
-            {"Id": "2", "Name": "db_net", "Labels": {STACK_LABEL: "db"}},
+            {"Id": "2", "Name": "db_net", "Labels": {STACK_NAMESPACE: "db"}},
         ]);
         let tasks = ["db", "dump"].map(|service| SwarmTask {
             service: service.into(),
