@@ -62,8 +62,11 @@ fn back_and_forth(lab: &Lab) -> Result<()> {
     let back = (example.context("the reference has no stack file")?)
         .replace("node.hostname == h3", "node.labels.db == true")
         .replace("NAME_OF_THE_ANONYMOUS_VOLUME", anonymous.with_context(|| listing.clone())?);
-    write(lab.host(1), "back.yml", &back)?;
-    laptop.write("back.yml", &back)?;
+    let shop = format!("{HEADER}{SHOP}").replace(", /var/lib/postgresql/data]", "]");
+    for (name, text) in [("back.yml", back), ("shop.yml", shop)] {
+        write(lab.host(1), name, &text)?;
+        laptop.write(name, &text)?;
+    }
     overlayd("stack rm shop")?;
     for engine in &fleet.engines {
         eventually_empty("the network's name is free", RUN, || {
