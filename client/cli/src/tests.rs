@@ -11,10 +11,11 @@ use axum::http::StatusCode;
 use axum::routing::{get, post};
 use codes::ErrorCode;
 
+use super::command_line::Cli;
 use super::fixtures;
 use super::fixtures::policies;
 use super::fixtures::transcript::{lines, outcome};
-use super::terminal::output::unix_ms;
+use super::terminal::output::{Io, reader_is_gone, unix_ms};
 
 /// Runs one command line, without the program name, and returns its stdout, stderr and exit code.
 async fn overlayd(agent: &Served, line: &str) -> String {
@@ -420,4 +421,18 @@ fn completions_know_the_commands() {
     let script = String::from_utf8(script).expect("a script is text");
     assert!(script.contains("approve") && script.contains("--network"));
     crate::command().debug_assert();
+}
+
+#[tokio::test]
+async fn a_closed_stdout_does_not_hide_a_failed_removal() {
+    let agent = agent();
+    let socket = format!("--socket={}", agent.socket.display());
+    // The agent has no route for an empty name.
+    let words = ["overlayd", &socket, "service", "rm", "", "shop_web"];
+    let cli = Cli::<crate::Command>::parse_with(crate::command(), words).expect("a command");
+    let (_, mut closed) = std::io::pipe().expect("a pipe");
+    let mut io = Io { out: &mut closed, err: &mut Vec::new() };
+    let result = cli.command.run(&cli.connection, crate::command, &mut io).await;
+    let error = result.expect_err("the first name fails");
+    assert!(!reader_is_gone(&error), "{error:#}");
 }

@@ -12,7 +12,7 @@ use gossip::Level;
 use super::hosts::{SshArgs, printer, require_manager};
 use super::listings::one_service::definition;
 use super::lookup::{StackService, resolve_service, swarm_stacks};
-use crate::terminal::output::{Io, short};
+use crate::terminal::output::{Io, reader_is_gone, short};
 
 /// Arguments of `overlayd service rm`.
 #[derive(Debug, clap::Args)]
@@ -45,13 +45,15 @@ pub(crate) async fn run(client: &Client, args: RemoveArgs, io: &mut Io<'_>) -> a
     let ssh = args.ssh.into_options(client);
     for (stack, (keys, names)) in by_stack {
         match remove_from_stack(client, &stack, &keys, &ssh, io).await {
-            Ok(()) => io.answer(&format!("{}\n", names.join("\n")))?,
+            Ok(()) => errors.extend(io.answer(&format!("{}\n", names.join("\n"))).err()),
             Err(error) => errors.push(error),
         }
     }
     for name in others {
         errors.extend(remove_definition(client, name, io).await.err());
     }
+    // A closed stdout means exit code 0, which must not hide a failure.
+    errors.retain(|error| !reader_is_gone(error));
     let Some(last) = errors.pop() else { return Ok(0) };
     for error in &errors {
         io.explain(&report(error))?;
