@@ -63,7 +63,7 @@ pub(crate) async fn await_proxies(agent: &Agent) -> Result<(), Failure> {
     }
     sleep(proxy_delay(began.elapsed()).saturating_sub(IN_FLIGHT_DELAY)).await;
     // These rounds wait for a reload that is slow, or that Traefik has postponed.
-    while began.elapsed() <= LAST_ROUND && !of_cluster(agent).await?.is_empty() {
+    while !of_cluster(agent).await?.is_empty() && began.elapsed() <= LAST_ROUND {
         sleep(BETWEEN_ROUNDS).await;
     }
     sleep(IN_FLIGHT_DELAY).await;
@@ -125,7 +125,8 @@ fn is_published(agent: &Agent, cache: &mut SnapshotCache) -> bool {
 
 /// The longest wait on each host.
 const MAX_WAIT: Duration = Duration::from_secs(5);
-/// When the last round may begin. The whole wait must fit into the timeout of a shutdown.
+/// When a failed round is no longer repeated. The whole wait must fit into the timeout of a
+/// shutdown.
 const LAST_ROUND: Duration = Duration::from_secs(20);
 const BETWEEN_ROUNDS: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(50);
