@@ -102,6 +102,11 @@ impl Interfaces {
         self.uplinks.is_empty() && !self.has_ports
     }
 
+    /// Whether any of these interfaces is missing from `other`.
+    pub fn exceeds(&self, other: &Self) -> bool {
+        !self.uplinks.is_subset(&other.uplinks) || self.has_ports && !other.has_ports
+    }
+
     fn parse(devices: &str) -> Self {
         let mut found = Self::default();
         for (name, _) in devices.lines().filter_map(|line| line.split_once(':')) {

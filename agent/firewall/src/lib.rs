@@ -27,6 +27,8 @@ use ruleset::{Action, Hook, Match, Packet, Rule, Table};
 /// How the host's other firewalls affect the traffic that overlayd forwards.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FirewallStatus {
+    /// The interfaces that the check covered, also if a command failed.
+    pub checked: Interfaces,
     /// The chains that drop forwarded traffic.
     pub blocked: Vec<BlockingChain>,
     /// The input rules for published ports. They have no effect, because that traffic is forwarded.
@@ -99,6 +101,7 @@ pub async fn reconcile(
         Ok(tables) => tables,
         Err(error) => {
             return FirewallStatus {
+                checked: ours.clone(),
                 failed: vec![Chain(&error).to_string()],
                 ..FirewallStatus::default()
             };
@@ -118,7 +121,7 @@ pub async fn reconcile(
             &overlay::kernel::current_netns::default_link().unwrap_or_default(),
         ),
     };
-    FirewallStatus { blocked, bypassed: bypassed_in(&tables, held), failed }
+    FirewallStatus { checked: ours.clone(), blocked, bypassed: bypassed_in(&tables, held), failed }
 }
 
 /// Plans and runs the commands. Returns the number of successes plus failures, and the failure

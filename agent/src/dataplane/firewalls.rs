@@ -35,6 +35,7 @@ pub(crate) async fn run(
         // Skip the check if there is no traffic to allow and no rule of ours to remove.
         let idle = ours.is_empty() && before.as_ref() == Some(&ours);
         if !idle {
+            forget_removed_uplinks(&told, &ours);
             let status = reconcile(&config.run_dir, may_add, &ours, &held).await;
             before = status.failed.is_empty().then_some(ours.clone());
             blocks.observe(&status.blocked, Instant::now());
@@ -46,35 +47,46 @@ pub(crate) async fn run(
             // cancel-safe: the next check reads the current state
             others = kept.wait_for(|kept| kept.held != held) => drop(others?),
             () = rules.changed() => {}
-            () = wait_for_interface_change(&ours, &kernel, &mut links) => {}
+            () = wait_for_interfaces(&kernel, &mut links, |now| *now != ours) => {}
             () = sleep(POLL_INTERVAL) => {}
         }
         // Batches bursts of changes.
-        if cancel.run_until_cancelled(sleep_until(next)).await.is_none() {
-            return Ok(());
+        tokio::select! {
+            () = cancel.cancelled() => return Ok(()),
+            () = sleep_until(next) => {}
+            // A new uplink does not wait, because its first endpoint waits for the check.
+            () = wait_for_interfaces(&kernel, &mut links, |now| now.exceeds(&ours)) => {}
         }
     }
+}
+
+/// The next check may delete the rules of an uplink that is gone, so it must not count as checked if
+/// it returns meanwhile.
+fn forget_removed_uplinks(statuses: &watch::Sender<Arc<FirewallStatus>>, ours: &Interfaces) {
+    let mut status = FirewallStatus::clone(&statuses.borrow());
+    status.checked.uplinks.retain(|uplink| ours.uplinks.contains(uplink));
+    publish_status(statuses, &Arc::new(status));
 }
 
 /// The interval between the starts of two checks. Large rulesets are slow to list and may change
 /// constantly, so the interval is normally ten times as long as the last check took. The pause
 /// after a check is at most the polling interval, because a check that runs `ufw` or `firewall-cmd`
-/// can take seconds, and a new uplink has no rules until the next check.
+/// can take seconds.
 fn rest_after(took: Duration) -> Duration {
     took.saturating_mul(10).clamp(REST, took + POLL_INTERVAL)
 }
 
-/// Waits until the set of overlayd's interfaces on this host changes.
-async fn wait_for_interface_change(
-    ours: &Interfaces,
+/// Waits until overlayd's interfaces on this host satisfy `is_awaited`.
+async fn wait_for_interfaces(
     kernel: &Kernel,
     links: &mut overlay::kernel::ChangeNotifications,
+    is_awaited: impl Fn(&Interfaces) -> bool,
 ) {
     let mut seen = None;
     loop {
         // Most notifications concern other namespaces, so check the host's change counter first.
         let changes = kernel.host_changes();
-        if (changes.is_none() || changes != seen) && Interfaces::read() != *ours {
+        if (changes.is_none() || changes != seen) && is_awaited(&Interfaces::read()) {
             return;
         }
         seen = changes;

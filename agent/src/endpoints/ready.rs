@@ -7,7 +7,7 @@ use codes::ErrorCode;
 use gossip::EndpointId;
 use keeper::client::{KeeperIntent, KeeperStatus};
 use requests::names::own_name;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::runtime::progress::{TimedOut, while_progressing};
 use crate::state::Agent;
@@ -47,7 +47,26 @@ pub(crate) async fn wait_until_ready(
         let waited = wait_for_keeper(agent, begun, max_stall, is_asked, has_failed, is_done).await;
         waited.map_err(failed("the WireGuard tunnel of its network is not set up"))?;
     }
+    wait_for_firewalls(agent, id).await;
     Ok(())
+}
+
+/// Waits until the host's other firewalls accept the traffic of the endpoint's network. A timeout is
+/// not an error, because most hosts need no rules.
+async fn wait_for_firewalls(agent: &Agent, id: EndpointId) {
+    let Some(uplink) = uplink(agent, id) else { return };
+    let mut statuses = agent.dataplane.firewall.subscribe();
+    let checked = statuses.wait_for(|status| status.checked.uplinks.contains(&uplink));
+    drop(timeout(FIREWALL_TIMEOUT, checked).await.map(drop));
+}
+
+/// The name of the uplink of the endpoint's network, if it has one.
+fn uplink(agent: &Agent, id: EndpointId) -> Option<String> {
+    let target = agent.dataplane.reconcile.targets().borrow().clone()?;
+    let state = &target.inputs.state;
+    let vni = state.networks.get(&state.endpoints.get(&id)?.body.network)?.body.vni;
+    let network = target.desired.intent.networks.get(&vni)?;
+    network.uplink.is_some().then(|| overlay::uplink_name(vni))
 }
 
 /// Waits until the keeper's status satisfies `is_done`. Each request to the keeper has its own
@@ -101,3 +120,5 @@ fn not_ready(
     }
     failure
 }
+
+const FIREWALL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Feature, Host, Lab, Sandbox, Scenario, eventually, eventually_empty};
+use integration::{
+    Feature, Host, Lab, Sandbox, Scenario, eventually, eventually_empty, eventually_lacks,
+};
 use serde_json::Value;
 
 use crate::firewalls::{Firewalld, Machine, dockerd};
@@ -16,12 +18,32 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         scenario("firewall::dockers_place_in_iptables_nft", |lab| dockers_place(lab, "nft")),
         scenario("firewall::dockers_place_in_iptables_legacy", |lab| dockers_place(lab, "legacy"))
             .full_tier(),
+        scenario("firewall::the_first_packet_of_a_network_passes", first_packet),
         scenario("firewall::docker_itself", docker_itself),
         scenario("firewall::firewalld_itself", firewalld_itself).full_tier(),
         scenario("firewall::ufw_itself", ufw_itself),
         scenario("firewall::a_chain_without_a_place_is_named_and_left", named_and_left),
         scenario("firewall::the_operators_own_table_is_honoured", operators_own_table),
     ]
+}
+
+/// The rules in `DOCKER-USER` come and go with the host's only network.
+fn first_packet(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
+    host.namespace().sh(
+        "iptables -P FORWARD DROP; iptables -N DOCKER-USER; iptables -I FORWARD -j DOCKER-USER",
+    )?;
+    lab.form_cluster()?;
+    for network in ["one", "two", "three"] {
+        host.overlayd(&["network", "create", network])?.ok()?;
+        let ping = ["ping", "-n", "-c", "1", "-W", "10", lab.outside()];
+        host.overlayd(&[&["run", "--network", network, "--"][..], &ping].concat())?.ok()?;
+        host.overlayd(&["network", "rm", network])?.ok()?;
+        eventually_lacks("the rules are removed", PATIENCE, "overlayd", || {
+            host.exec(&["iptables-save"])
+        })?;
+    }
+    Ok(())
 }
 
 /// Creates Docker's chains without Docker, so that the test controls when they are rewritten.
