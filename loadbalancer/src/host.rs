@@ -12,6 +12,7 @@ use nft::{Rules, SharedChain, element};
 
 use crate::aliases::{LocalPort, local_ports};
 use crate::service::{Ip, PortMapping, Service, SourceIp};
+use crate::{lost_state, missed_nat};
 
 /// The inputs of the host's table.
 #[derive(Clone, Debug, Default)]
@@ -27,6 +28,8 @@ pub struct Host<'a> {
     /// The subnets of all uplinks. Every host uses the same ones, so connections from them are
     /// source-NATed to this node's address.
     pub uplinks: Vec<IpNet>,
+    /// The main address of each interface in each family. See `lost_state`.
+    pub interfaces: Vec<(String, IpAddr)>,
     /// Networks that have an uplink.
     pub networks: Vec<HostNetwork<'a>>,
 }
@@ -100,6 +103,9 @@ pub fn host(host: &Host<'_>) -> Rules {
         format!("oifgroup {group} ip6 daddr . meta l4proto . th dport @mesh_snat6 {v6}"),
     ];
     table.chain("mesh_snat", Some("type nat hook postrouting priority srcnat"), own.chain(snat));
+    missed_nat::declare(&mut table);
+    lost_state::declare(&mut table, group);
+    lost_state::add_interfaces(&mut table, &host.interfaces);
     for network in &host.networks {
         elements(&mut table, network);
     }
@@ -111,13 +117,18 @@ fn elements(table: &mut Rules, network: &HostNetwork<'_>) {
         let d = Ip::for_address(subnet.addr()).digit();
         table.element(format!("mesh_inside{d}"), element![&*network.uplink, *subnet]);
     }
-    let held = local_ports(&network.services).into_iter().filter(|port| port.published.held);
+    let mut held = local_ports(&network.services);
+    held.retain(|port| port.published.held);
+    for inner in &network.inner {
+        lost_state::add_ports(table, &network.uplink, *inner, &held);
+    }
     for LocalPort { published, ip, alias, .. } in held {
         let Some(inner) = network.inner.iter().find(|a| Ip::for_address(**a) == ip) else {
             continue;
         };
         let (d, inner) = (ip.digit(), *inner);
         let PortMapping { protocol, port, host_ip, source, .. } = *published;
+        missed_nat::add_port(table, ip, published);
         if let Some(at) = host_ip.filter(|address| !address.is_unspecified()) {
             table.element(format!("mesh_at{d}"), element![at, protocol, port => inner]);
             table.element(format!("mesh_at_port{d}"), element![at, protocol, port => alias]);

@@ -40,6 +40,8 @@ mod aliases;
 mod count;
 mod host;
 pub mod links;
+mod lost_state;
+mod missed_nat;
 mod multihoming;
 mod network;
 mod pick;

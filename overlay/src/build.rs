@@ -98,7 +98,7 @@ impl NodeState {
     }
 }
 
-/// Adds the intent's extra rules to a namespace, and the conntrack timeouts if it may do NAT. This
+/// Adds the intent's extra rules to a namespace, and the conntrack settings if it may do NAT. This
 /// function is called only for managed namespaces, so rules for others are ignored.
 fn with_rules(intent: &Intent, key: &NetnsKey, mut ns: Namespace) -> Arc<Namespace> {
     for (family, rules) in intent.rules.get(key).into_iter().flat_map(|tables| tables.iter()) {
@@ -111,6 +111,9 @@ fn with_rules(intent: &Intent, key: &NetnsKey, mut ns: Namespace) -> Arc<Namespa
     };
     if translates {
         ns.sysctls.extend(TIMES.map(|(path, seconds)| (path.to_string(), seconds.to_string())));
+        // Strict tracking marks a segment outside the window as invalid, and so may every segment of
+        // a connection whose handshake it missed. Such a segment skips the NAT and draws a reset.
+        ns.sysctls.insert("net/netfilter/nf_conntrack_tcp_be_liberal".into(), "1".into());
     }
     Arc::new(ns)
 }
@@ -303,10 +306,8 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
     if let Some(rules) = path_limit::bridge_rules(network) {
         ns.tables.entry(Family::Bridge).or_insert_with(Table::empty).merge(&rules);
     }
-    if network.policies.is_some() || network.restricted.is_some() {
-        // Track TCP liberally. Strict tracking can mark packets as invalid if conntrack missed
-        // their connection's handshake.
-        ns.sysctls.insert("net/netfilter/nf_conntrack_tcp_be_liberal".into(), "1".into());
+    if network.mesh.is_some() {
+        ns.tables.entry(Family::Inet).or_insert_with(Table::empty).merge(&rules::server_resets());
     }
     if let Some(policies) = &network.policies {
         let rules = [

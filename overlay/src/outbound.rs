@@ -22,6 +22,7 @@ use nft::{Elements, Family, Rules, element};
 use types::{Hash, MacAddr};
 
 use self::learned::PORT_KEYS;
+use crate::build::rules::RESET_MARK;
 use crate::intent::{NetworkIntent, ProtocolPort};
 use crate::policies::{FAMILIES, MARK_PREFIX, NAME_MARKS, digit, ip, refusals};
 
@@ -143,6 +144,7 @@ fn recognize_replies(rules: &mut Rules, network: &NetworkIntent, host_addresses:
         subnets(network).map(|(ip, net)| format!("{ip} saddr {net} accept")).collect();
     let mut reply = vec!["ct status dnat accept".to_string()];
     reply.extend(network.mesh.map(|mesh| format!("ct mark & {:#x} != 0 accept", mesh.mark)));
+    reply.extend(network.mesh.map(|_| format!("ct mark {RESET_MARK:#x} accept")));
     reply.extend(["ct mark != 0 return".into(), "meta l4proto tcp accept".into()]);
     for (ip, address, digit) in FAMILIES {
         let host = format!("outbound_own_host{digit}");

@@ -306,12 +306,33 @@ fn mesh(
             v6: own_addresses(local)
                 .find_map(|a| if let IpAddr::V6(a) = a { Some(a) } else { None }),
             uplinks: super::uplinks(state),
+            interfaces: main_addresses(local),
             networks: published,
         };
         let table = BTreeMap::from([(Family::Inet, loadbalancer::host(&host))]);
         tables.insert(NetnsKey::Host, Arc::new(table));
     }
     tables
+}
+
+/// One address per family of each interface that clients may use: the underlay address, or else the
+/// lowest.
+fn main_addresses(local: &LocalNode) -> Vec<(String, IpAddr)> {
+    // A name becomes part of a script.
+    let is_plain =
+        |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
+    let mut main = Vec::new();
+    for (name, addresses) in &local.interfaces {
+        if name == "lo" || name.starts_with("ov-") || !is_plain(name) {
+            continue;
+        }
+        for is_ipv4 in [true, false] {
+            let of_family = addresses.iter().filter(|address| address.is_ipv4() == is_ipv4);
+            let first = of_family.min_by_key(|address| **address != local.underlay);
+            main.extend(first.map(|address| (name.clone(), *address)));
+        }
+    }
+    main
 }
 
 impl MeshInputs {

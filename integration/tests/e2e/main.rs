@@ -16,6 +16,7 @@ mod compose_dns;
 mod compose_startup;
 mod compose_steps;
 mod concurrent_starts;
+mod connection_faults;
 mod connections;
 mod dashboard;
 mod dead_hosts;
@@ -219,6 +220,7 @@ fn main() -> ExitCode {
         physical::scenarios(),
         bridges::scenarios(),
         several_links::scenarios(),
+        connection_faults::scenarios(),
         several_networks::scenarios(),
         policies::scenarios(),
         hostile_managers::scenarios(),

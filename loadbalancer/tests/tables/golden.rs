@@ -80,6 +80,7 @@ fn table_of_the_host() {
     let services = services();
     let table = host(&Host {
         group: 0x6f76,
+        interfaces: vec![("eth0".into(), [192, 0, 2, 1].into())],
         v4: Some([192, 0, 2, 1].into()),
         v6: None,
         uplinks: vec!["169.254.240.0/20".parse().expect("a subnet")],

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use nft::{Chain, Ruleset, Set, SharedChain};
+use nft::{Chain, Rules, Ruleset, Set, SharedChain};
 use types::{MacAddr, link_local};
 
 use super::mac_hosts;
@@ -15,6 +15,10 @@ use crate::names::LINK_GROUP;
 /// Masquerading uses only ephemeral source ports, so it cannot take the port of a server on the
 /// host.
 const FREE_PORTS: &str = "32768-65535";
+
+/// Marks the segment with which a router makes the server of an evicted connection respond, and that
+/// segment's conntrack entry.
+pub(crate) const RESET_MARK: u32 = 0x2f75_0000;
 
 /// The target address of neighbour discovery. It follows the ICMPv6 header and 4 bytes of flags.
 const ND_TARGET: &str = "@th,64,128";
@@ -123,6 +127,8 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                     format!("oifgroup {g} goto to_other_network"),
                     "ct direction reply accept".into(),
                     "ct status & (confirmed | snat) != confirmed accept".into(),
+                    // The reply of a published port whose conntrack entry was lost.
+                    "ct state untracked fib saddr type local accept".into(),
                     // NAT skips a packet without a conntrack entry, and a connection that began
                     // while this table was missing. Either would leave with the workload's address.
                     // A late FIN is ordinary, so the drop is not counted.
@@ -186,6 +192,17 @@ pub(crate) fn sealed(ports: &Ports) -> Ruleset {
     );
     let mut rules = ruleset(&[], &["foreign_mac"], [("input", input)]);
     mac_hosts::declare(&mut rules);
+    rules
+}
+
+/// Makes a router reset the server that responds to a segment with [`RESET_MARK`]. These rules turn
+/// conntrack on, so only a router that does NAT has them.
+pub(crate) fn server_resets() -> Rules {
+    let mut rules = Rules::default();
+    let mark = format!("meta mark {RESET_MARK:#x} ct mark set {RESET_MARK:#x} meta mark set 0");
+    rules.chain("reset_out", Some("type filter hook output priority filter"), [mark]);
+    let reject = format!("ct mark {RESET_MARK:#x} meta l4proto tcp reject with tcp reset");
+    rules.share(SharedChain::FORWARDED, [reject]);
     rules
 }
 

@@ -210,6 +210,7 @@ fn service_rules(intent: &NetworkIntent) -> Tables {
         v4: Some(HOSTS[0]),
         v6: Some(v6(8, 1)),
         uplinks: prefixed(2, 0),
+        interfaces: vec![("eth0".into(), HOSTS[0].into())],
         networks: vec![HostNetwork {
             uplink: uplink_name(VNI),
             inner: addresses(2, 2),

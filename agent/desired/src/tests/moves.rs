@@ -64,7 +64,8 @@ fn a_port_moves_by_filling_the_new_network_then_redirecting_then_emptying_the_ol
             Step::ChangeElements { ns, .. } => ns,
             other => panic!("the standby network was not ready: {other}"),
         });
-        let expected = [scene.namespace(to), NetnsKey::Host, scene.namespace(from)];
+        // The host's second step deletes the elements for the old network's replies.
+        let expected = [scene.namespace(to), NetnsKey::Host, NetnsKey::Host, scene.namespace(from)];
         assert_eq!(Vec::from_iter(changed), expected);
     }
 }

@@ -176,6 +176,7 @@ impl Mesh {
             let mine = self.networks.iter().filter(|(host, _)| *host == h);
             let table = host(&Host {
                 group: GROUP,
+                interfaces: Vec::new(),
                 v4: Some([192, 0, 2, n].into()),
                 v6: Some(format!("2001:db8::{n}").parse().expect("an address")),
                 uplinks: Vec::new(),

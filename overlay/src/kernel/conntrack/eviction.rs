@@ -15,7 +15,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use super::constants::*;
-use super::reset::Connection;
+use super::reset::{Connection, NatConnection};
 use crate::kernel::Kernel;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::netlink::client::errno;
@@ -51,7 +51,7 @@ impl Kernel {
     /// least as new as the entries. `ends` runs on a separate thread inside the namespace. A flow
     /// that starts meanwhile may be missed.
     ///
-    /// A background task then resets the TCP connections that have lost their DNAT.
+    /// A background task then resets both ends of the TCP connections that have lost their DNAT.
     ///
     /// # Errors
     ///
@@ -88,7 +88,7 @@ impl Kernel {
             .await?;
         before_resets.await;
         if !waiting.is_empty() {
-            tokio::spawn(self.clone().reset(ns.clone(), waiting.into()));
+            tokio::spawn(self.clone().reset(ns.clone(), waiting));
         }
         forgotten
     }
@@ -98,7 +98,7 @@ impl Kernel {
 /// reset to `waiting`.
 fn forget(
     ends: impl FnMut(&Flow) -> bool,
-    waiting: &mut Vec<Connection>,
+    waiting: &mut Vec<NatConnection>,
 ) -> Result<usize, FlowsError> {
     let mut socket = Netfilter::open_here()?;
     let forgotten = forget_by(&mut socket, ends, waiting);
@@ -111,7 +111,7 @@ fn forget(
 fn forget_by(
     socket: &mut Netfilter,
     mut ends: impl FnMut(&Flow) -> bool,
-    waiting: &mut Vec<Connection>,
+    waiting: &mut Vec<NatConnection>,
 ) -> Result<usize, FlowsError> {
     if has_none(socket) {
         return Ok(0);
@@ -161,7 +161,7 @@ struct Entry<'a> {
     /// A connection that both sides have closed, or one has reset.
     is_over: bool,
     /// The connection, if it has DNAT and its client may be waiting for data.
-    waiting: Option<Connection>,
+    waiting: Option<NatConnection>,
     flow: Flow,
 }
 
@@ -183,7 +183,12 @@ impl<'a> Entry<'a> {
         };
         let (id, zone) = (attribute(entry, ID)?, attribute(entry, ZONE));
         let is_over = tcp_info(entry, TCP_STATE).is_some_and(|state| TCP_OVER.contains(&state));
-        let waiting = connection(tuple).filter(|_| flow.is_dnat && server_may_send(entry));
+        let both = connection(tuple).zip(connection(reply));
+        let waiting =
+            both.filter(|_| flow.is_dnat && server_may_send(entry)).map(|(before, reversed)| {
+                let after = Connection { client: reversed.server, server: reversed.client };
+                NatConnection { before, after }
+            });
         Some(Self { tuple, id, zone, is_over, waiting, flow })
     }
 }

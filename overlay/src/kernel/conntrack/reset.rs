@@ -12,6 +12,9 @@
 //!
 //! Unlike other segments, a SYN-ACK creates no conntrack entry here, and passes the host's NAT with
 //! any sequence number.
+//!
+//! The server is sent an ACK with a wrong sequence number, which it answers in the same way. In a
+//! sandbox no socket has the server's own address, so the kernel resets it. A router has a rule for that.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -22,27 +25,51 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tracing::debug;
 use types::checksum;
 
+use crate::build::rules::RESET_MARK;
 use crate::kernel::Kernel;
 use crate::state::NetnsKey;
 
-/// A TCP connection before this namespace's NAT.
+/// The two ends of a TCP connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Connection {
     pub(super) client: SocketAddr,
     pub(super) server: SocketAddr,
 }
 
+/// A connection before and after this namespace's NAT.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct NatConnection {
+    pub(super) before: Connection,
+    pub(super) after: Connection,
+}
+
 impl Kernel {
-    /// Sends each client a SYN-ACK several times, because TCP retransmits none of the three
+    /// Sends each end its segment several times, because TCP retransmits none of the three
     /// segments. The namespace is opened for each attempt, so that it can be removed in between.
-    pub(super) async fn reset(self, ns: NetnsKey, connections: Arc<[Connection]>) {
+    pub(super) async fn reset(self, ns: NetnsKey, connections: Vec<NatConnection>) {
+        let mut segments = Vec::new();
+        for NatConnection { before, after } in connections {
+            segments.push(Segment {
+                from: before.server,
+                to: before.client,
+                flags: SYN_ACK,
+                mark: 0,
+            });
+            let mark = match ns {
+                NetnsKey::Sandbox(_) => 0,
+                NetnsKey::Network(_) => RESET_MARK,
+                // The host forwards to a router, which has its own entry for the server.
+                NetnsKey::Host | NetnsKey::Tunnels => continue,
+            };
+            segments.push(Segment { from: after.client, to: after.server, flags: ACK, mark });
+        }
+        let segments: Arc<[Segment]> = segments.into();
         for delay in DELAYS_S {
             tokio::time::sleep(Duration::from_secs(delay)).await;
             let Ok(open) = self.open(&ns) else { return };
-            let connections = connections.clone();
+            let segments = segments.clone();
             let send_all = move || {
-                Vec::from_iter(connections.iter().filter_map(|connection| send(connection).err()))
-                    .pop()
+                Vec::from_iter(segments.iter().filter_map(|segment| send(segment).err())).pop()
             };
             if let Ok(Some(error)) | Err(error) = open.spawn(send_all).await {
                 debug!(%ns, %error, "cannot reset an idle connection");
@@ -51,30 +78,40 @@ impl Kernel {
     }
 }
 
-/// Sends a SYN-ACK from the calling thread's namespace. Each gets its own socket, because packets
+/// A TCP segment without data, whose sequence numbers are zero.
+struct Segment {
+    from: SocketAddr,
+    to: SocketAddr,
+    flags: u8,
+    /// The packet mark.
+    mark: u32,
+}
+
+/// Sends a segment from the calling thread's namespace. Each gets its own socket, because packets
 /// that wait for an absent neighbour would fill a shared send buffer.
-fn send(connection: &Connection) -> io::Result<()> {
-    let to = SocketAddr::new(connection.client.ip(), 0);
+fn send(segment: &Segment) -> io::Result<()> {
+    let to = SocketAddr::new(segment.to.ip(), 0);
     let with_ip_header = Some(Protocol::from(libc::IPPROTO_RAW));
     let socket = Socket::new(Domain::for_address(to), Type::RAW.nonblocking(), with_ip_header)?;
-    socket.send_to(&syn_ack(connection), &to.into()).map(drop)
+    socket.set_mark(segment.mark)?;
+    socket.send_to(&encode(segment), &to.into()).map(drop)
 }
 
 /// Encodes the IP packet. The kernel fills in the length and the checksum of an IPv4 header.
-fn syn_ack(Connection { client, server }: &Connection) -> Vec<u8> {
+fn encode(Segment { from, to, flags, .. }: &Segment) -> Vec<u8> {
     let octets = |address: &SocketAddr| match address.ip() {
         IpAddr::V4(address) => address.octets().to_vec(),
         IpAddr::V6(address) => address.octets().to_vec(),
     };
-    let addresses = [octets(server), octets(client)].concat();
+    let addresses = [octets(from), octets(to)].concat();
     let mut tcp = [0; TCP_LEN as usize];
-    tcp[..2].copy_from_slice(&server.port().to_be_bytes());
-    tcp[2..4].copy_from_slice(&client.port().to_be_bytes());
-    tcp[12..14].copy_from_slice(&[(TCP_LEN / 4) << 4, SYN_ACK]);
+    tcp[..2].copy_from_slice(&from.port().to_be_bytes());
+    tcp[2..4].copy_from_slice(&to.port().to_be_bytes());
+    tcp[12..14].copy_from_slice(&[(TCP_LEN / 4) << 4, *flags]);
     let pseudo_header = checksum::sum(&addresses) + checksum::sum(&[0, TCP, 0, TCP_LEN]);
     let sum = checksum::finish(pseudo_header + checksum::sum(&tcp));
     tcp[16..18].copy_from_slice(&sum);
-    let header: &[u8] = match client {
+    let header: &[u8] = match to {
         SocketAddr::V4(_) => &[0x45, 0, 0, 0, 0, 0, 0, 0, HOP_LIMIT, TCP, 0, 0],
         SocketAddr::V6(_) => &[0x60, 0, 0, 0, 0, TCP_LEN, TCP, HOP_LIMIT],
     };
@@ -85,5 +122,6 @@ fn syn_ack(Connection { client, server }: &Connection) -> Vec<u8> {
 const DELAYS_S: [u64; 4] = [0, 1, 2, 4];
 const TCP: u8 = 6;
 const TCP_LEN: u8 = 20;
+const ACK: u8 = 0x10;
 const SYN_ACK: u8 = 0x12;
 const HOP_LIMIT: u8 = 64;

@@ -33,6 +33,7 @@ pub(crate) fn service(name: &str, port: u16, backend: u8) -> Service {
         v6: Some(format!("fd00:0:0:1::{backend}").parse().expect("an address")),
         weight: 1,
         local: false,
+        same_site: false,
         healthy: true,
         reachable: true,
         draining: false,
@@ -85,6 +86,7 @@ impl Host {
             v4: Some([192, 0, 2, self.number].into()),
             v6: Some(format!("2001:db8::{}", self.number).parse().expect("an address")),
             uplinks: Vec::new(),
+            interfaces: Vec::new(),
             networks: networks.into(),
         });
         self.bring(NetnsKey::Host, [table]);

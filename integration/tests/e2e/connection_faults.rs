@@ -1,0 +1,204 @@
+//! Connections through a VIP or a published port survive what a direct connection survives. The
+//! tests hold the sockets of both ends.
+
+use std::io::{ErrorKind, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use integration::{Lab, Namespace, Sandbox, Scenario, eventually};
+
+pub(crate) fn scenarios() -> Vec<Scenario> {
+    let scenario = |name: &str, test: fn(&Lab) -> Result<()>| {
+        Scenario::new(&format!("connection_faults::{name}"), 2, test)
+    };
+    let scenarios = [
+        scenario("a_segment_outside_the_window_is_ignored", stray_segments),
+        scenario("a_server_continues_after_the_host_loses_its_state", lost_state),
+        scenario("a_syn_that_misses_the_nat_is_not_refused", missed_nat),
+        scenario("a_drain_resets_both_ends", drained),
+    ];
+    scenarios.into_iter().flat_map(Scenario::on_both_paths_if_full).collect()
+}
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+const VIP: &str = "10.77.0.200";
+const FILE: &str = "\
+services:
+  client:
+    networks: [back]
+  db:
+    networks: [back]
+    ports: ['8080:80', '8080:80/udp']
+    x-overlayd: {vip: 10.77.0.200, drain: 1s}
+networks:
+  back:
+    name: back
+    enable_ipv6: true
+    ipam: {config: [{subnet: 10.77.0.0/24}]}
+";
+
+/// Gives the next two data segments sequence numbers half the range apart, so that one is ahead of
+/// the window. Their retransmission is unchanged.
+const STRAY: &str = "table inet ovt-stray { chain out { type filter hook postrouting priority 300;
+    tcp flags & psh == psh limit rate 1/day burst 1 packets tcp sequence set 1000 accept;
+    tcp flags & psh == psh limit rate 1/day burst 1 packets tcp sequence set 2147484648 accept;
+}; }";
+
+fn stray_segments(lab: &Lab) -> Result<()> {
+    let database = Database::start(lab, FILE)?;
+    for Connection { path, client, server, origin } in database.connect_all(lab)? {
+        for (namespace, from, to) in
+            [(&database.namespace, &server, &client), (&origin, &client, &server)]
+        {
+            namespace.exec(&["nft", STRAY])?;
+            send(from, to).and_then(|()| send(to, from)).with_context(|| path.clone())?;
+            namespace.exec(&["nft", "delete table inet ovt-stray"])?;
+        }
+    }
+    Ok(())
+}
+
+fn lost_state(lab: &Lab) -> Result<()> {
+    let sources = format!("sources: [{}, '{}'], drain", lab.router(), lab.router_v6());
+    let database = Database::start(lab, &FILE.replace("drain", &sources))?;
+    let flush =
+        || lab.hosts().iter().try_for_each(|host| host.exec(&["conntrack", "-F"]).map(drop));
+    for Connection { path, client, mut server, .. } in database.connect_all(lab)? {
+        flush()?;
+        send(&server, &client).and_then(|()| send(&client, &server)).context(path.clone())?;
+        flush()?;
+        server.shutdown(Shutdown::Write)?;
+        ensure!((&client).read(&mut [0]).context(path.clone())? == 0, "{path}: expected the FIN");
+        client.shutdown(Shutdown::Write)?;
+        ensure!(server.read(&mut [0]).context(path.clone())? == 0, "{path}: expected the FIN");
+    }
+    for Connection { path, client, mut server, .. } in database.connect_all(lab)? {
+        flush()?;
+        drop(client);
+        server.write_all(b"x")?;
+        let read = server.read(&mut [0]).map_err(|error| error.kind());
+        ensure!(matches!(read, Ok(0) | Err(ErrorKind::ConnectionReset)), "{path}: {read:?}");
+    }
+
+    let server = database.namespace.within(|| Ok(UdpSocket::bind("[::]:80")?))?;
+    let client = lab.fabric().within(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+    client.connect((lab.host(1).address(), 8080))?;
+    server.set_read_timeout(Some(TIMEOUT))?;
+    client.set_read_timeout(Some(TIMEOUT))?;
+    for _ in 0..2 {
+        client.send(b"x")?;
+        let (_, peer) = server.recv_from(&mut [0]).context("UDP request")?;
+        server.send_to(b"x", peer)?;
+        client.recv(&mut [0]).context("UDP reply")?;
+        flush()?;
+        server.send_to(b"x", peer)?;
+    }
+    Ok(())
+}
+
+/// An empty chain stands in for the moment in which a table is replaced.
+fn missed_nat(lab: &Lab) -> Result<()> {
+    let database = Database::start(lab, FILE)?;
+    database.connect_all(lab)?;
+    let h1 = lab.host(1);
+    h1.with_agent_paused(|| {
+        h1.exec(&["nft", "flush chain inet overlayd mesh_in"])?;
+        for address in [h1.address(), h1.address_v6()] {
+            let address = SocketAddr::new(address.parse()?, 8080);
+            let connect = || Ok(TcpStream::connect_timeout(&address, Duration::from_millis(500)));
+            let error = lab.fabric().within(connect)?.err().map(|error| error.kind());
+            ensure!(error == Some(ErrorKind::TimedOut), "{address}: {error:?}");
+        }
+        Ok(())
+    })
+}
+
+/// The server has both kinds of restriction, which its reset must pass.
+fn drained(lab: &Lab) -> Result<()> {
+    let database =
+        Database::start(lab, &FILE.replace("drain", "allow_from: [client], allow_to: [], drain"))?;
+    let connections = database.connect_all(lab)?;
+    lab.host(1).overlayd(&["service", "drain", "db", "db1"])?.ok()?;
+    for Connection { path, client, server, .. } in connections {
+        for (end, mut stream) in [("client", client), ("server", server)] {
+            let read = stream.read(&mut [0]).map_err(|error| error.kind());
+            ensure!(read == Err(ErrorKind::ConnectionReset), "{path}: the {end} reads {read:?}");
+        }
+    }
+    Ok(())
+}
+
+/// The backend of the service `db` on host 2, and a client on each host.
+struct Database {
+    namespace: Namespace,
+    listener: TcpListener,
+    clients: Vec<Sandbox>,
+    _sandbox: Sandbox,
+}
+
+struct Connection {
+    /// Describes the path, for messages.
+    path: String,
+    /// The client's namespace.
+    origin: Namespace,
+    client: TcpStream,
+    server: TcpStream,
+}
+
+impl Database {
+    fn start(lab: &Lab, file: &str) -> Result<Self> {
+        lab.form_cluster()?;
+        let (h1, h2, idle) = (lab.host(1), lab.host(2), ["sleep", "600"]);
+        h1.apply(file)?;
+        lab.converged()?;
+        let sandbox = h2.run_with("back", "db1", &["--service", "db"], &idle)?;
+        let namespace = Namespace::of_process(sandbox.pid());
+        let listener = namespace.within(|| Ok(TcpListener::bind("[::]:80")?))?;
+        let mut clients = Vec::new();
+        for host in [h1, h2] {
+            let name = format!("on-{}", host.name());
+            clients.push(host.run_with("back", &name, &["--service", "client"], &idle)?);
+        }
+        lab.converged()?;
+        Ok(Self { namespace, listener, clients, _sandbox: sandbox })
+    }
+
+    /// Connects through the VIP and the published port of each host.
+    fn connect_all(&self, lab: &Lab) -> Result<Vec<Connection>> {
+        let mut connections = Vec::new();
+        for (host, client) in lab.hosts().iter().zip(&self.clients) {
+            connections.push(self.connect(
+                Namespace::of_process(client.pid()),
+                VIP,
+                80,
+                host.name(),
+            )?);
+            for address in [host.address(), host.address_v6()] {
+                let outside = Namespace::at(lab.fabric().path());
+                connections.push(self.connect(outside, &address, 8080, host.name())?);
+            }
+        }
+        Ok(connections)
+    }
+
+    fn connect(&self, origin: Namespace, to: &str, port: u16, host: &str) -> Result<Connection> {
+        let address = SocketAddr::new(to.parse()?, port);
+        let path = format!("{address} on {host}");
+        let client = eventually(&format!("{path} accepts"), TIMEOUT, || {
+            origin.within(|| Ok(TcpStream::connect_timeout(&address, TIMEOUT)?))
+        })?;
+        let (server, _) = self.listener.accept()?;
+        for stream in [&client, &server] {
+            stream.set_read_timeout(Some(TIMEOUT))?;
+            stream.set_nodelay(true)?;
+        }
+        send(&client, &server).and_then(|()| send(&server, &client)).context(path.clone())?;
+        Ok(Connection { path, origin, client, server })
+    }
+}
+
+fn send(mut from: &TcpStream, mut to: &TcpStream) -> Result<()> {
+    from.write_all(b"x")?;
+    Ok(to.read_exact(&mut [0])?)
+}
