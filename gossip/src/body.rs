@@ -33,7 +33,7 @@ pub use jobs::{JobStage, JobTask, JobVersion, TaskState};
 pub use kind::Kind;
 pub(crate) use kind::with_body_type;
 pub use networks::{AddressPlan, NetworkBody, NetworkRemoval, NetworkSettings, Parents};
-pub use nodes::{HostNetworks, Lease, NodeFacts, TunnelKey};
+pub use nodes::{HostNetworks, HubLink, Lease, NodeFacts, TunnelKey};
 pub use placement::{
     Deployment, Failover, NodeLabels, PendingMove, Project, Standby, UnclaimedVolume,
 };

@@ -137,6 +137,13 @@ impl SealKey {
         self.public
     }
 
+    /// The WireGuard key of the node's link to the hub. It is never rotated, because a node with a
+    /// new key would be cut off until the hub had learned of it.
+    #[must_use]
+    pub fn hub_key(&self) -> Self {
+        Self::from_bytes(*Hash::of(&[b"ovl-hub1", &*self.secret]).as_bytes())
+    }
+
     /// The secret that this key shares with another.
     pub fn agree(&self, peer: &SealPublicKey) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(x25519_dalek::x25519(*self.secret, peer.0))

@@ -26,7 +26,8 @@ impl Level {
     pub const STACKS: Self = Self(4);
     /// Restrictions that outlive their service, failover, and the records of projects.
     pub const OPERATIONS: Self = Self(5);
-    /// The history of deployments: their runs, their completed jobs and the age of their data.
+    /// The history of deployments: their runs, their completed jobs and the age of their data. Also
+    /// the hub and `prefer_same`.
     pub const HISTORY: Self = Self(6);
     /// The highest level that this build supports.
     pub const CURRENT: Self = Self::HISTORY;

@@ -48,9 +48,9 @@ pub mod net;
 
 pub use body::{
     AddressPlan, Admission, AdmissionMethod, Body, EndpointBody, Family, Genesis, HostNetworks,
-    Kind, Lease, MAX_PARTS, NameHolders, NetworkBody, NetworkRemoval, NetworkSettings, NodeFacts,
-    OnUnsupported, Parents, Participation, PolicyBody, RangeGrantBody, ReclaimPromise, Reclamation,
-    Removal, RingId, Role, SignedRangeGrant, TokenBody, TokenRevocation, TunnelKey,
+    HubLink, Kind, Lease, MAX_PARTS, NameHolders, NetworkBody, NetworkRemoval, NetworkSettings,
+    NodeFacts, OnUnsupported, Parents, Participation, PolicyBody, RangeGrantBody, ReclaimPromise,
+    Reclamation, Removal, RingId, Role, SignedRangeGrant, TokenBody, TokenRevocation, TunnelKey,
 };
 pub use body::{ContainerDetails, DetailsLimit};
 pub use body::{
@@ -77,10 +77,10 @@ pub use replica::{
 };
 pub use retired::Retired;
 pub use sealed::{KeyAgreement, OpenOutcome, SealSession, SealToken, Sealer};
-pub use settings::{ParseWorkerPermissionsError, Settings, WorkerPermissions};
+pub use settings::{HubSetting, ParseWorkerPermissionsError, Settings, WorkerPermissions};
 pub use shared::Shared;
 pub use state::{
-    ClusterState, Compatibility, Endpoint, Endpoints, ForkPoint, LevelError, Network, Node,
+    ClusterState, Compatibility, Endpoint, Endpoints, ForkPoint, Hub, LevelError, Network, Node,
     RangeGrant, RejectedRecord, RemovedNode, Tag, Token, Unsupported,
 };
 pub use store::{InsertOutcome, Rejection, Store};

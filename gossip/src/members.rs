@@ -31,10 +31,13 @@ pub struct Member {
     /// Whether this node's current records equal those that the member had at the last comparison;
     /// `None` before the first comparison.
     pub equal: Option<bool>,
-    /// Its underlay address, as proved by an exchange with its key at that address.
+    /// The address that frames are sent to: one that it has proved, or its relay address.
     pub address: Option<IpAddr>,
     /// Its other proved addresses, from which it may also send.
     pub others: Vec<IpAddr>,
+    /// An advertised address that it has proved, even if NAT hides this node from it there.
+    /// WireGuard can use such an address.
+    pub direct: Option<IpAddr>,
     /// How far its wall clock was ahead of this node's when it last answered, in milliseconds;
     /// `None` before that.
     pub clock_ahead_ms: Option<i64>,
@@ -50,6 +53,7 @@ impl Member {
         equal: None,
         address: None,
         others: Vec::new(),
+        direct: None,
         clock_ahead_ms: None,
         outdated: None,
     };

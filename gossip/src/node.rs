@@ -8,7 +8,8 @@
 //! inputs give equal outputs.
 //!
 //! No step after [`Node::new`] visits all members: a new state is compared with the previous one,
-//! and only the members that differ are handled.
+//! and only the members that differ are handled. With a hub, a change of membership also compares
+//! all relay addresses.
 
 mod address_proof;
 mod addresses;
@@ -21,6 +22,7 @@ mod messages;
 mod pace;
 mod pool;
 mod removal;
+mod source_checks;
 mod writing;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -43,9 +45,10 @@ pub use self::interface::{
 };
 use self::pace::Pace;
 use self::pool::Pool;
+use self::source_checks::SourceChecks;
 use self::writing::Writes;
 pub use self::writing::{Admission, Write};
-use crate::body::NodeFacts;
+use crate::body::{HubLink, NodeFacts};
 use crate::keys::{NodeKey, SealKey};
 use crate::replica::{EmptyLog, OwnLog, Payload, RecoverError, Replica, ReplicaEvent, Transmit};
 use crate::sealed::{KeyAgreement, Sealer};
@@ -65,7 +68,8 @@ pub struct NodeConfig {
     pub seal: SealKey,
     /// [`SealKey::agree`], except in a simulation.
     pub agree: KeyAgreement,
-    /// The node's facts. It writes them to its log, unless the log holds them already.
+    /// The node's facts. It writes them to its log, unless the log holds them already. It omits
+    /// the link to the hub while there is no hub.
     pub facts: NodeFacts,
     /// Addresses to dial while no connection is open.
     pub contacts: Vec<SocketAddr>,
@@ -81,6 +85,7 @@ pub struct Node {
     sealer: Sealer,
     hello: VerifiedPeer,
     facts: NodeFacts,
+    hub_link: Option<HubLink>,
 
     /// The published state. It lags behind the store while `pace` is stale.
     state: Arc<ClusterState>,
@@ -97,6 +102,7 @@ pub struct Node {
 
     proved: ProvedAddresses,
     addresses: PeerAddresses,
+    source_checks: SourceChecks,
     routes: Routes,
     reviews: Reviews,
     contacts: Contacts,
@@ -130,7 +136,8 @@ impl Node {
                 session: sealer.session(),
             },
             sealer,
-            facts,
+            hub_link: facts.hub_link,
+            facts: NodeFacts { hub_link: facts.hub_link.filter(|_| state.hub.is_some()), ..facts },
             state: state.clone(),
             pace: Pace::default(),
             changed: BTreeSet::new(),
@@ -142,6 +149,7 @@ impl Node {
             replica,
             proved,
             addresses: PeerAddresses::default(),
+            source_checks: SourceChecks::default(),
             routes: Routes::default(),
             reviews: Reviews::default(),
             contacts: Contacts::new(now, contacts),
@@ -326,6 +334,9 @@ impl Node {
         nodes.extend(before.nodes.changed(&state.nodes).map(|(node, _)| *node));
         nodes.remove(&self.id());
         for node in nodes {
+            if facts_of(&before, node) != facts_of(&state, node) {
+                self.source_checks.expire(node);
+            }
             self.follow_member(node);
             // Disconnect retired nodes too. If this node was offline, it may have missed their
             // removal.
@@ -333,6 +344,7 @@ impl Node {
                 self.cut_off(node);
             }
         }
+        self.follow_hub(&before);
         self.review_pending(env);
         self.follow_removal(env.now());
         self.readmit(&before);

@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use types::NodeId;
 
 /// Settings of the cluster. Key: empty. The highest (revision, HLC, NodeId) wins. Without a record,
 /// the defaults apply.
@@ -16,6 +17,23 @@ pub struct Settings {
     /// Whether new networks are encrypted by default.
     #[serde(skip)]
     pub encrypted: bool,
+    /// The hub. It has an effect only while it is a manager.
+    #[serde(skip)]
+    pub hub: Option<HubSetting>,
+}
+
+/// The choice of a [`Hub`](crate::Hub).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HubSetting {
+    /// The manager that relays.
+    pub node: NodeId,
+    /// The UDP port of the link to it.
+    pub port: u16,
+}
+
+impl HubSetting {
+    /// The default port.
+    pub const PORT: u16 = 7951;
 }
 
 /// The permissions of workers for actions that affect other nodes. Every node may attach endpoints

@@ -3,6 +3,7 @@
 mod backends;
 mod deployments;
 mod endpoints;
+mod hub;
 mod levels;
 mod one_offs;
 mod replicas;
@@ -34,6 +35,7 @@ use crate::shared::Shared;
 
 pub use backends::{Backend, Ineligibility};
 pub use endpoints::Endpoints;
+pub use hub::Hub;
 pub use levels::{Compatibility, LevelError, Unsupported};
 pub use services::{ClaimStatus, ClaimSubject, PortOnNode, Service, VipClaim};
 pub use tags::Tag;
@@ -76,6 +78,8 @@ pub struct ClusterState {
     pub policies: Shared<BTreeMap<PolicyId, PolicyBody>>,
     /// The cluster-wide settings.
     pub settings: Settings,
+    /// The hub that the settings name, while it is a manager.
+    pub hub: Shared<Option<Hub>>,
     /// The cluster's level, and the records that a newer build wrote.
     pub compatibility: Compatibility,
     /// Members whose endpoints get no new flows.
@@ -277,6 +281,12 @@ impl RejectedRecord {
 }
 
 impl ClusterState {
+    /// Whether two nodes both have the label `key`, with the same value.
+    pub fn have_same_label(&self, key: &str, nodes: [NodeId; 2]) -> bool {
+        let [one, other] = nodes.map(|node| self.node_labels.get(&node)?.labels.get(key));
+        one.is_some() && one == other
+    }
+
     /// The state of a cluster before any record is applied.
     pub fn empty(id: ClusterId, genesis: Genesis) -> Self {
         Self {
@@ -293,6 +303,7 @@ impl ClusterState {
             retained: Default::default(),
             policies: Default::default(),
             settings: Default::default(),
+            hub: Default::default(),
             compatibility: Default::default(),
             drained: Default::default(),
             drain_revisions: Default::default(),

@@ -17,7 +17,8 @@
 //! use std::net::Ipv4Addr;
 //!
 //! let backend = |last| Backend {
-//!     v4: Some(Ipv4Addr::new(10, 0, 1, last)), v6: None, weight: 1, local: false, healthy: true, reachable: true, draining: false,
+//!     v4: Some(Ipv4Addr::new(10, 0, 1, last)), v6: None, weight: 1, local: false,
+//!     same_site: false, healthy: true, reachable: true, draining: false,
 //! };
 //! let web = Service {
 //!     name: "web".into(),

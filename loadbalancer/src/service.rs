@@ -48,6 +48,8 @@ pub struct Backend {
     pub weight: u16,
     /// It runs on this node.
     pub local: bool,
+    /// Whether the service has `prefer_same`, and its node has the same value as this one.
+    pub same_site: bool,
     /// Whether its health check passes, or it has none.
     pub healthy: bool,
     /// Whether its node is reachable from this one.
@@ -156,7 +158,8 @@ impl Ip {
 ///
 /// Unhealthy, draining and zero-weight backends are never selected. Unreachable backends are
 /// selected only if all others are unreachable too, because the fault is then more likely in this
-/// node or in the probe. With `local_first`, local backends displace the remote ones.
+/// node or in the probe. With `local_first`, local backends displace the remote ones. Then those of
+/// the same site displace the others.
 pub fn select<K, B: Borrow<Backend>>(
     backends: impl IntoIterator<Item = (K, B)>,
     local_first: bool,
@@ -166,6 +169,7 @@ pub fn select<K, B: Borrow<Backend>>(
     if local_first {
         prefer(&mut selected, |b| b.local);
     }
+    prefer(&mut selected, |b| b.same_site);
     selected
 }
 
@@ -186,6 +190,7 @@ mod tests {
             v6: None,
             weight: 1,
             local: false,
+            same_site: false,
             healthy: true,
             reachable: true,
             draining: false,
@@ -229,6 +234,19 @@ mod tests {
         assert_eq!(service.eligible(), ["b0"]);
         service.backends.get_mut("b0").expect("made above").draining = true;
         assert_eq!(service.eligible(), ["b1"]);
+    }
+
+    #[test]
+    fn the_own_site_follows_the_own_node_and_precedes_all_others() {
+        let near = |last| Backend { same_site: true, ..backend(last) };
+        let mut service = service([Backend { local: true, ..near(1) }, near(2), backend(3)]);
+        assert_eq!(service.eligible(), ["b0", "b1"]);
+        service.local_first = true;
+        assert_eq!(service.eligible(), ["b0"]);
+        service.backends.get_mut("b0").expect("made above").healthy = false;
+        assert_eq!(service.eligible(), ["b1"]);
+        service.backends.get_mut("b1").expect("made above").reachable = false;
+        assert_eq!(service.eligible(), ["b2"]);
     }
 
     #[test]

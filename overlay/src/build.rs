@@ -4,6 +4,7 @@ mod egress;
 mod fast_path;
 mod floating;
 mod host_routes;
+mod hub;
 mod mac_hosts;
 mod mesh;
 mod path_limit;
@@ -155,6 +156,9 @@ fn host(intent: &Intent) -> Namespace {
     ns.links.extend(tagged);
     ns.tables.insert(Family::Inet, host_table(intent));
     host_routes::add(&mut ns, intent);
+    if let Some(link) = &intent.hub {
+        hub::add(&mut ns, intent, link);
+    }
     for (vni, network) in &intent.networks {
         path_limit::router(&mut ns, network, &uplink_name(*vni), &[]);
         fast_path::host(&mut ns, &intent.underlay, *vni, network);
@@ -171,7 +175,8 @@ fn host_table(intent: &Intent) -> Table {
     }
     let mut ruleset = rules::host(&intent.underlay);
     let has_uplinks = intent.networks.values().any(|network| network.uplink.is_some());
-    forwarding::restrict(&mut ruleset, &intent.forwarding, has_uplinks);
+    let is_hub = intent.hub.as_ref().is_some_and(|hub| hub.forwards);
+    forwarding::restrict(&mut ruleset, &intent.forwarding, has_uplinks || is_hub);
     Table { shape: Shape::Rules(ruleset), elements }
 }
 

@@ -63,13 +63,13 @@ pub(crate) fn is_global_sysctl(path: &str) -> bool {
 
 /// Adds the restriction to the host's rules, for each IP version that only overlayd has enabled or
 /// is about to enable.
-pub(crate) fn restrict(ruleset: &mut Ruleset, forwarding: &HostForwarding, has_uplinks: bool) {
+pub(crate) fn restrict(ruleset: &mut Ruleset, forwarding: &HostForwarding, is_needed: bool) {
     ruleset.counters.insert(DROP_COUNTER.into());
     let mut drops = Vec::new();
     for (version, Forwarding { mode, routed_interfaces }) in
         [("ipv4", &forwarding.ipv4), ("ipv6", &forwarding.ipv6)]
     {
-        if *mode == ForwardingMode::OverlayOnly || *mode == ForwardingMode::Off && has_uplinks {
+        if *mode == ForwardingMode::OverlayOnly || *mode == ForwardingMode::Off && is_needed {
             let routed: String =
                 routed_interfaces.iter().map(|index| format!(" iif != {index}")).collect();
             drops.push(format!("meta nfproto {version}{routed} counter name {DROP_COUNTER} drop"));

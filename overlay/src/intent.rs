@@ -24,6 +24,8 @@ pub struct Intent {
     /// The kernel WireGuard device, if it is in use. Otherwise encrypted networks get a TAP, and
     /// the process that has the TAP open encrypts their frames.
     pub tunnels: Option<Tunnels>,
+    /// The link to the hub, if the cluster has one.
+    pub hub: Option<HubLink>,
     /// The overlay networks that have a local endpoint, by VNI. Any other is removed from this
     /// host.
     pub networks: BTreeMap<u32, NetworkIntent>,
@@ -78,6 +80,26 @@ pub struct Tunnels {
     pub address: Ipv6Net,
     /// The MTU inside the tunnels, in bytes.
     pub mtu: u32,
+}
+
+/// The WireGuard link between this host and the hub, or on the hub, to all members.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HubLink {
+    /// This host's relay address, with the prefix that all members share.
+    pub address: IpNet,
+    /// The link's MTU, in bytes.
+    pub mtu: u32,
+    /// Its UDP port.
+    pub port: u16,
+    /// The kernel device's configuration. Without it the link is a TUN, and the process that has the
+    /// TUN open encrypts its packets.
+    pub wireguard: Option<Wireguard>,
+    /// Whether this host is the hub.
+    pub forwards: bool,
+    /// The relay addresses of the managers, which may connect with SSH.
+    pub managers: BTreeSet<IpAddr>,
+    /// The relay addresses of the members to which this host has a direct path.
+    pub direct: BTreeSet<IpAddr>,
 }
 
 /// One overlay network on this host.

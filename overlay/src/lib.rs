@@ -39,14 +39,14 @@ mod sharing;
 mod state;
 
 pub use intent::{
-    EgressRouters, Engine, Fwmark, Intent, LocalEndpoint, Mesh, NetworkIntent, PhysicalIntent,
-    Ports, RemoteEndpoint, RemoteRouter, Tunnels, Underlay, Uplink,
+    EgressRouters, Engine, Fwmark, HubLink, Intent, LocalEndpoint, Mesh, NetworkIntent,
+    PhysicalIntent, Ports, RemoteEndpoint, RemoteRouter, Tunnels, Underlay, Uplink,
 };
 pub use intent::{IPV6_MIN_MTU, PathLimit};
 pub use members::Members;
 pub use names::{
-    BRIDGE as NETWORK_BRIDGE, HANDOFF, LINK_GROUP, TUNNEL, UPLINK, engine_link_name, engine_name,
-    handoff_name, is_handoff, port_mac, port_name, uplink_name,
+    BRIDGE as NETWORK_BRIDGE, HANDOFF, HUB_LINK, LINK_GROUP, TUNNEL, UPLINK, engine_link_name,
+    engine_name, handoff_name, is_handoff, port_mac, port_name, uplink_name,
 };
 pub use nft::{
     Chain, Element, Elements, Family, Rules, Ruleset, Set, Shape, Table, Tables, Value, element,

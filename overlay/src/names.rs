@@ -15,6 +15,9 @@ pub const BRIDGE: &str = "br0";
 pub const TUNNEL: &str = "vx0";
 /// The WireGuard device, in a namespace of its own.
 pub(crate) const WIREGUARD: &str = "wg0";
+/// The host's link to the hub. No uplink has such a name, and the link is not in [`LINK_GROUP`],
+/// whose rules are those of uplinks.
+pub const HUB_LINK: &str = "ov-hub";
 /// The network's end of its uplink.
 pub const UPLINK: &str = "up0";
 /// The network's end of its handoff link, the veth pair that carries only frames of the fast path.

@@ -11,6 +11,7 @@ pub fn intent(address: IpAddr) -> Intent {
         underlay: Underlay { address, gossip_port: 7947, ports },
         members: Default::default(),
         tunnels: None,
+        hub: None,
         networks: Default::default(),
         physical: Default::default(),
         vlans: Default::default(),

@@ -52,6 +52,7 @@ impl Scope {
             underlay,
             members,
             tunnels,
+            hub,
             networks,
             physical,
             vlans: tagged,
@@ -66,6 +67,9 @@ impl Scope {
             scope.whole.extend(networks.keys().copied().map(NetnsKey::Network));
         }
         if (tagged, forwarding, routing) != (&before.vlans, &before.forwarding, &before.routing) {
+            scope.add(NetnsKey::Host);
+        }
+        if *hub != before.hub {
             scope.add(NetnsKey::Host);
         }
         scope.add_members(before.members.changed(members), [before, now]);
@@ -236,6 +240,7 @@ impl Scope {
             underlay: intent.underlay.clone(),
             members: intent.members.clone(),
             tunnels: intent.tunnels.clone(),
+            hub: intent.hub.clone(),
             networks: self.networks.iter().filter_map(network).collect(),
             physical: intent.physical.iter().map(physical).collect(),
             vlans: intent.vlans.clone(),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
@@ -152,6 +152,8 @@ pub enum LinkKind {
     Vxlan(Vxlan),
     /// A TAP device, which another process may have open.
     Tap,
+    /// A TUN device, which another process may have open.
+    Tun,
     /// A WireGuard device.
     Wireguard(Wireguard),
     /// One end of a veth pair.
@@ -232,7 +234,7 @@ pub struct WireguardPeer {
     /// difference.
     pub endpoint: Option<SocketAddr>,
     /// Its allowed IPs.
-    pub addresses: BTreeSet<Ipv6Addr>,
+    pub addresses: BTreeSet<IpNet>,
 }
 
 /// Flags of a bridge port.

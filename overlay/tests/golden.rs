@@ -195,7 +195,7 @@ fn encrypting(key: u8) -> Intent {
     }
     let peer = WireguardPeer {
         endpoint: Some("192.0.2.2:7949".parse().expect("an address")),
-        addresses: BTreeSet::from([inside("fdff::8:2")]),
+        addresses: BTreeSet::from([std::net::IpAddr::V6(inside("fdff::8:2")).into()]),
     };
     let peers = BTreeMap::from([([key; 32], peer)]);
     intent.tunnels = Some(Tunnels {

@@ -104,6 +104,9 @@ pub struct Status {
     /// The WireGuard tunnels; absent if this node is on no encrypted network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<Encryption>,
+    /// The hub; absent if the cluster has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hub: Option<HubStatus>,
     /// The DNS server for programs on the host; absent if it is disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub names: Option<HostNames>,
@@ -125,6 +128,17 @@ pub struct Status {
     /// Informational messages, such as settings that are worth knowing about.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<String>,
+}
+
+/// The manager that relays between hosts without a direct path.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HubStatus {
+    /// Its name.
+    pub node: String,
+    /// The UDP port of the link to it.
+    pub port: u16,
+    /// The members that this node reaches through that link.
+    pub relayed: Vec<String>,
 }
 
 /// The DNS server that resolves cluster names for programs on the host.
@@ -233,6 +247,10 @@ pub struct SettingsRequest {
     /// Whether new networks are encrypted by default.
     #[serde(default)]
     pub encrypted: Option<bool>,
+    /// The manager that relays between hosts without a direct path: `NODE`, `NODE:PORT` or `none`. It
+    /// needs protocol level 6; an older agent ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hub: Option<String>,
 }
 
 /// The result of creating a cluster.
@@ -354,6 +372,12 @@ pub struct Node {
     /// Whether the node is drained. Its backends then get no new connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub drained: bool,
+    /// Its address on the link to the hub; absent without a hub.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub relay_address: Option<String>,
+    /// The name of the hub, if this node's traffic to it is relayed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub via: Option<String>,
 }
 
 /// The Docker daemon that a node's agent serves.

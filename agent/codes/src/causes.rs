@@ -22,6 +22,7 @@ impl ProblemCode {
             FailoverAtRisk => {
                 &[MembersDown, DockerUnreachable, NodeDrained, StandbyFailed, StandbyMissing]
             }
+            HubUnreachable => &[MembersDown, FirewallDrops, Keeper],
             Keeper => &[KeeperVersion, WaitingForPeer],
             MembersDown => &[MemberOutdated, UpgradeRequired, AddressMissing],
             RecordRefused => &[ShareExceeded],
@@ -31,6 +32,7 @@ impl ProblemCode {
                 TunnelBlocked,
                 EncryptionBlocked,
                 Apart,
+                HubUnreachable,
                 Translated,
                 Flapping,
                 WaitingForPeer,
@@ -40,6 +42,7 @@ impl ProblemCode {
                 TunnelBlocked,
                 EncryptionBlocked,
                 Apart,
+                HubUnreachable,
                 Translated,
                 Flapping,
                 NodeDrained,

@@ -36,9 +36,8 @@ catalogue! {
         "They decide which `allow_to` applies. Check that the agent can reach Docker's API socket, or restart the container.";
     Apart = "apart", Error,
         "Two hosts cannot reach each other, although other members reach both",
-        "Usually both hosts are behind NAT. Forward the gossip and WireGuard ports (UDP 7947 and 7949 by default) to one of \
-         them, and give its public address to `--advertise`. Or connect all hosts through a VPN: see \
-         `docs/guides/connect-through-nat.md`.";
+        "Usually both hosts are behind NAT. Let a manager with a public address relay for them: \
+         `overlayd cluster set hub=NODE`. See `docs/guides/connect-through-nat.md`.";
     BackendDrained = "backend_drained", Info,
         "Backends of a service are drained, and get no new connections",
         "When the maintenance is over, run `overlayd service drain SERVICE BACKEND --undo`. A backend that is stopping is also \
@@ -182,6 +181,10 @@ catalogue! {
     HostDnsNotServed = "host_dns_not_served", Warning,
         "The DNS server for the host's own programs cannot listen on its address",
         "Find the process that uses the address with `ss -lunp`, or change `dns.listen`. Containers are not affected.";
+    HubUnreachable = "hub_unreachable", Error,
+        "Traffic does not pass through the hub",
+        "Check that the hub is up, and that all hosts can reach its UDP port (7951 by default). Another manager can take over: \
+         `overlayd cluster set hub=NODE`.";
     JoinFailed = "join_failed", Error,
         "This host cannot join the cluster that its configuration names",
         "Correct the cause that the message names. The agent uses a new token in `token_file` at once, and otherwise retries \
@@ -315,8 +318,8 @@ catalogue! {
         "Remove the endpoints of the newer network, then run `overlayd network rm ID`.";
     Translated = "translated", Error,
         "A host is behind NAT and shares an unencrypted network with this one",
-        "Only encrypted networks work through NAT. Recreate the network with `--encrypted`, or give the host's public address \
-         to `--advertise`.";
+        "Without a hub, only encrypted networks work through NAT. Run `overlayd cluster set hub=NODE`, recreate the network \
+         with `--encrypted`, or give the host's public address to `--advertise`.";
     TunnelBlocked = "tunnel_blocked", Error,
         "No tunnel traffic passes between two hosts whose agents both respond",
         "Open the UDP port in the message between them, in both directions. The defaults are 7948 for VXLAN and 7949 for \

@@ -119,7 +119,14 @@ pub(super) fn vtep(inputs: &Inputs, network: &Network, node: NodeId) -> Option<I
     match network.body.encrypted {
         // The tunnel's key authenticates the node, so this address needs no verification.
         true => Some(tunnels::address(&inputs.state, node).into()),
-        false => inputs.peers.get(&node)?.first().copied(),
+        false => {
+            let address = *inputs.peers.get(&node)?.first()?;
+            // The addresses can lag behind the state. Without a hub, frames to a relay address
+            // would follow the default route.
+            let is_unrouted =
+                inputs.state.hub.is_none() && inputs.state.is_former_relay_address(node, address);
+            (!is_unrouted).then_some(address)
+        }
     }
 }
 

@@ -20,6 +20,8 @@ pub struct Inputs {
     pub state: Arc<ClusterState>,
     /// Members' addresses.
     pub peers: Peers,
+    /// Each member's [`direct`](gossip::Member::direct) address, which only WireGuard may use.
+    pub direct: OrdMap<NodeId, IpAddr>,
     /// The nodes and backends that this host cannot reach.
     pub unreachable: Arc<Unreachable>,
     /// The host-local state.
@@ -31,7 +33,7 @@ impl Inputs {
     /// counts as a change.
     pub fn is_same(&self, now: &Self) -> bool {
         Arc::ptr_eq(&self.state, &now.state)
-            && (&self.peers, &self.unreachable, &self.local)
-                == (&now.peers, &now.unreachable, &now.local)
+            && (&self.peers, &self.direct, &self.unreachable, &self.local)
+                == (&now.peers, &now.direct, &now.unreachable, &now.local)
     }
 }

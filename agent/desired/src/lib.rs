@@ -11,6 +11,7 @@ pub mod eviction;
 pub mod external;
 pub mod floating;
 mod hosts;
+pub mod hub;
 mod inputs;
 pub mod local;
 pub mod macs;
@@ -88,6 +89,8 @@ pub struct Desired {
     /// The keeper's userspace WireGuard configuration. `None` without encrypted networks, or if the
     /// kernel's WireGuard is used.
     pub tunnels: Option<Tunnels>,
+    /// The same for the link to the hub.
+    pub hub: Option<Tunnels>,
     /// The process or namespace that each local endpoint's lifetime is tied to.
     pub lives: OrdMap<EndpointId, Lifetime>,
     /// Endpoints on this host's networks that are not programmed, with the reason.
@@ -125,7 +128,7 @@ impl DesiredCache {
     /// Computes the desired state. Unchanged parts share memory with the previous result, so
     /// comparing the two is cheap.
     pub fn compute(&mut self, inputs: &Inputs) -> Desired {
-        let Inputs { state, peers, local, .. } = inputs;
+        let Inputs { state, local, .. } = inputs;
         let sites = Site::all(state, local);
         let (roster, spaces) = self.roster.follow(inputs, &sites);
         let hosts = self.hosts.follow(inputs, &sites);
@@ -159,7 +162,8 @@ impl DesiredCache {
             self.nftables.render(&services, inputs, &sites, &networks, &roster.attached);
         self.sources.add(&mut rules, inputs, &ports, &published);
         port_links::confine_to_interfaces(&mut rules, inputs, &ports, &published);
-        let tunnels = tunnels::tunnels(state, peers, local, &stations);
+        let tunnels = tunnels::tunnels(inputs, &stations);
+        let (hub_link, hub) = hub::link(inputs).unzip();
         let in_kernel = tunnels.as_ref().filter(|_| local.wireguard_in_kernel);
         let in_kernel = in_kernel.map(|tunnels| tunnels::in_kernel(tunnels, local));
         let asked = sites.iter().filter(|site| site.need.endpoint).map(|site| site.network.id);
@@ -194,6 +198,7 @@ impl DesiredCache {
             },
             members: hosts.members.clone(),
             tunnels: in_kernel,
+            hub: hub_link,
             networks,
             physical,
             forwarding: local.forwarding.clone(),
@@ -209,6 +214,7 @@ impl DesiredCache {
             ports: published.ports,
             reserved,
             tunnels: tunnels.filter(|_| !local.wireguard_in_kernel),
+            hub: hub.flatten(),
             lives: roster.lives.clone(),
             left_out: roster.left_out.clone(),
             restricted: BTreeSet::new(),

@@ -33,9 +33,11 @@ pub struct LocalNode {
     pub gossip: u16,
     /// Its WireGuard private key.
     pub tunnel: Secret,
-    /// Whether encrypted networks use the kernel's WireGuard.
+    /// The private key of its link to the hub.
+    pub hub_key: Secret,
+    /// Whether encrypted networks and the link to the hub use the kernel's WireGuard.
     pub wireguard_in_kernel: bool,
-    /// The MTU of its underlay interface, in bytes.
+    /// The MTU of its underlay interface in bytes, less the overhead of the hub if there is one.
     pub underlay_mtu: u32,
     /// The measured paths to other hosts.
     pub paths: Arc<PathMtus>,

@@ -49,8 +49,10 @@ pub(super) fn add<'a>(
 
 /// Whether DNS may omit a starting backend.
 fn hides_peers(service: &Service) -> bool {
+    let has_preference =
+        service.local_first || service.backends.values().any(|backend| backend.same_site);
     service.backends.values().any(|backend| backend.starting)
-        && (service.local_first || !service.uses_starting())
+        && (has_preference || !service.uses_starting())
 }
 
 /// Builds the network's zone as if service `id` used all its eligible and starting backends.
@@ -64,8 +66,11 @@ fn with_peers(
     let (mut services, mut zone) = (services.clone(), base.clone());
     if let Some(service) = services.get_mut(&id).map(Arc::make_mut) {
         service.local_first = false;
-        for backend in service.backends.values_mut().filter(|backend| backend.starting) {
-            backend.ineligible = None;
+        for backend in service.backends.values_mut() {
+            backend.same_site = false;
+            if backend.starting {
+                backend.ineligible = None;
+            }
         }
     }
     services::add_records(state, network, &services, &mut zone);

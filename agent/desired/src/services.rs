@@ -88,6 +88,8 @@ pub struct Backend {
     pub weight: u16,
     /// Whether the backend runs on this host.
     pub local: bool,
+    /// Whether the service has `prefer_same`, and the backend's node has this host's value.
+    pub same_site: bool,
     /// Why the backend should get no new connections, whatever the frontend. `None` if it is
     /// eligible.
     pub ineligible: Option<Ineligible>,
@@ -148,8 +150,17 @@ impl Backend {
                 | Ineligible::Unhealthy,
             ) => healthy = false,
         }
-        let Self { v4, v6, weight, local, .. } = *self;
-        Some(loadbalancer::Backend { v4, v6, weight, local, healthy, reachable, draining })
+        let Self { v4, v6, weight, local, same_site, .. } = *self;
+        Some(loadbalancer::Backend {
+            v4,
+            v6,
+            weight,
+            local,
+            same_site,
+            healthy,
+            reachable,
+            draining,
+        })
     }
 
     /// As [`candidate`](Self::candidate). With `starting`, a starting backend is selected like a

@@ -135,6 +135,7 @@ mod tests {
                 v6: None,
                 weight: n as u16 + 1,
                 local: true,
+                same_site: false,
                 endpoint: Some((self.endpoints[n], self.cluster.node(0))),
                 ineligible: None,
                 starting: false,

@@ -36,6 +36,7 @@ pub fn member(state: MemberState) -> Member {
         equal: None,
         address: None,
         others: Vec::new(),
+        direct: None,
         clock_ahead_ms: None,
         outdated: None,
     }
@@ -78,6 +79,7 @@ impl Cluster {
                 seal: SealKey::from_bytes([n as u8; 32]).public(),
                 version: "0.1.0".into(),
                 level: Some(gossip::Level::CURRENT),
+                hub_link: None,
             };
             let node = Node {
                 id: key.id(),
@@ -116,6 +118,7 @@ impl Cluster {
             by_route: false,
             gossip: 7947,
             tunnel: overlay::Secret([7; 32]),
+            hub_key: overlay::Secret([8; 32]),
             wireguard_in_kernel: false,
             underlay_mtu: 1500,
             paths: Arc::default(),
@@ -187,7 +190,13 @@ impl Cluster {
     /// The inputs of a host that has no verified peer addresses and no unreachable peers.
     pub fn inputs(&self, local: LocalNode) -> Inputs {
         let state = Arc::new(self.state.clone());
-        Inputs { state, peers: crate::Peers::new(), unreachable: Arc::default(), local }
+        Inputs {
+            state,
+            peers: crate::Peers::new(),
+            direct: Default::default(),
+            unreachable: Arc::default(),
+            local,
+        }
     }
 
     /// An endpoint with these addresses, separated by commas, on node `n`, which takes part in the

@@ -475,9 +475,9 @@ fn encrypted_network_tunnels_to_peers_with_keys() {
     let desired = scene.compute();
     assert_eq!(desired.tunnels, None, "the keeper has nothing to do with it");
     let device = desired.intent.tunnels.expect("there is one").wireguard;
-    let addresses = peers.iter().map(|peer| peer.address).collect();
+    let addresses = peers.iter().map(|peer| IpAddr::from(peer.address).into()).collect();
     assert_eq!(device.peers.keys().collect::<Vec<_>>(), [&key(1).0]);
     assert_eq!(device.peers[&key(1).0].addresses, addresses);
     let remote = &desired.intent.networks[&vni].remotes[&mac];
-    assert!(addresses.iter().any(|address| remote.vtep == *address), "{remote:?}");
+    assert!(addresses.iter().any(|address| remote.vtep == address.addr()), "{remote:?}");
 }

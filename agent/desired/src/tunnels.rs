@@ -1,7 +1,7 @@
 //! The WireGuard configuration for the nodes that share an encrypted network with this host.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use gossip::{ClusterState, Hash, NodeId, SealKey};
 use imbl::OrdMap;
@@ -9,7 +9,7 @@ use ipnet::Ipv6Net;
 use keeper_types::{LocalTunnelConfig, Peer, Tunnels};
 use overlay::{IPV6_MIN_MTU, MacAddr, Wireguard, WireguardPeer};
 
-use super::{Peers, UPLINK_SUBNET, VXLAN};
+use super::{Inputs, UPLINK_SUBNET, VXLAN};
 use crate::local::LocalNode;
 
 /// The node behind each remote MAC on encrypted networks, by VNI.
@@ -17,9 +17,7 @@ pub(super) type EncryptedMacs = BTreeMap<u32, OrdMap<MacAddr, NodeId>>;
 
 /// The tunnels for these encrypted networks; `None` if there are none.
 pub(super) fn tunnels(
-    state: &ClusterState,
-    peers: &Peers,
-    local: &LocalNode,
+    Inputs { state, peers, direct, local, .. }: &Inputs,
     stations: &EncryptedMacs,
 ) -> Option<Tunnels> {
     if stations.is_empty() {
@@ -30,7 +28,7 @@ pub(super) fn tunnels(
     let peer = |id: &NodeId| {
         let key = state.nodes.get(id)?.tunnel.filter(|key| *key != own)?;
         // A peer behind NAT has no known address here, and initiates the tunnel itself.
-        let endpoints = peers.get(id).and_then(|underlay| underlay.first());
+        let endpoints = peers.get(id).and_then(|underlay| underlay.first()).or(direct.get(id));
         let endpoints = endpoints.map(|underlay| SocketAddr::new(*underlay, port));
         let endpoints = endpoints.into_iter().collect();
         Some(Peer { id: *id, key, address: address(state, *id), endpoints })
@@ -53,6 +51,7 @@ pub(super) fn tunnels(
             .map(|(vni, stations)| (*vni, stations.iter().filter_map(behind).collect()))
             .collect(),
         peers: known,
+        hub: None,
     })
 }
 
@@ -63,7 +62,7 @@ pub(super) fn in_kernel(tunnels: &Tunnels, local: &LocalNode) -> overlay::Tunnel
         let endpoint = endpoints.first().copied();
         let peer = WireguardPeer { endpoint, addresses: BTreeSet::new() };
         // Nodes that claim the same key share one peer entry, with the first node's endpoint.
-        peers.entry(key.0).or_insert(peer).addresses.insert(*address);
+        peers.entry(key.0).or_insert(peer).addresses.insert(IpAddr::V6(*address).into());
     }
     let LocalTunnelConfig { secret, address, listen, .. } = &tunnels.own;
     overlay::Tunnels {

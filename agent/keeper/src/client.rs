@@ -56,6 +56,8 @@ pub struct KeeperIntent {
     pub networks: BTreeMap<u32, PathBuf>,
     /// The encrypted networks, if there are any.
     pub tunnels: Option<Tunnels>,
+    /// The link to the hub, unless there is none or the kernel runs it.
+    pub hub: Option<Tunnels>,
     /// What the lifetime of each local endpoint is tied to.
     pub lives: OrdMap<EndpointId, Lifetime>,
     /// The host ports that the keeper must hold.
@@ -225,6 +227,7 @@ pub async fn ask(run_dir: &Path) -> Result<Option<KeeperInfo>, ClientError> {
         serving: hello.serving.into_keys().collect(),
         holding: hello.holding,
         tunnels: hello.tunnels,
+        hub: hello.hub,
     }))
 }
 
@@ -255,6 +258,8 @@ pub struct KeeperInfo {
     pub holding: BTreeSet<HostPort>,
     /// The state of the tunnels, if there are encrypted networks.
     pub tunnels: Option<TunnelsStatus>,
+    /// The state of the link to the hub, if this keeper supports one.
+    pub hub: Option<TunnelsStatus>,
 }
 
 /// Connects; `None` if no keeper listens.
@@ -318,6 +323,8 @@ async fn exchange(
 /// The key for tunnel failures in the map of failures by sandbox. Sandbox names cannot contain a
 /// slash.
 const ENCRYPTED: &str = "net/encrypted";
+/// The same for the link to the hub.
+const HUB: &str = "net/hub";
 /// The timeout for a reply from the keeper.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// How often the namespaces are rechecked while the intent is unchanged.

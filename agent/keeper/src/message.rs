@@ -57,6 +57,9 @@ pub(crate) enum Request {
     Lives(LivesChange),
     /// Replaces the configuration of the encrypted networks.
     Tunnels(Option<Tunnels>),
+    /// Replaces the configuration of the link to the hub. Only a keeper that sends
+    /// [`KeeperHello::hub`] accepts it.
+    Hub(Option<Tunnels>),
     /// Reserves host ports with the attached sockets, which are bound but not listening. The
     /// sockets are in the order of `ports`.
     Hold {
@@ -249,6 +252,9 @@ pub(crate) struct KeeperHello {
     /// The state of the tunnels, if there are encrypted networks.
     #[serde(default)]
     pub(crate) tunnels: Option<TunnelsStatus>,
+    /// The state of the link to the hub. Keepers without this feature omit the field.
+    #[serde(default)]
+    pub(crate) hub: Option<TunnelsStatus>,
     /// The failing upstream DNS servers. Only visitors get them, and older keepers send none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) upstream_failures: Vec<UpstreamFailure>,
@@ -270,7 +276,8 @@ pub(crate) struct KeeperHello {
 impl KeeperHello {
     /// Whether the keeper has no sockets from an agent.
     pub(crate) fn is_idle(&self) -> bool {
-        self.serving.is_empty() && self.holding.is_empty() && self.tunnels.is_none()
+        let has_hub = self.hub.as_ref().is_some_and(|link| !link.peers.is_empty());
+        self.serving.is_empty() && self.holding.is_empty() && self.tunnels.is_none() && !has_hub
     }
 }
 

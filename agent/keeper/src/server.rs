@@ -15,7 +15,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, setsid};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::task::{JoinSet, spawn_blocking, yield_now};
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -35,7 +35,7 @@ pub use self::learning::remove_learned_addresses;
 use self::namespaces::NamespaceServers;
 use self::ports::HeldPorts;
 use self::rollback::EarlyDrops;
-use self::tunnels::Tunnels;
+use self::tunnels::{Tunnels, with_tunnels};
 use super::frames::{FrameError, Frames};
 use super::launch::{NAME, SOCKET};
 use super::message::{BUILD, KeeperHello, PROTOCOL, Reply, Request, Role};
@@ -197,7 +197,8 @@ async fn accept(keeper: Arc<Keeper>, run_dir: &Path, lock: &File, mut listener: 
                 }
                 // cancel-safe: no tick is consumed
                 _ = mend.tick() => {
-                    keeper.with_tunnels(Tunnels::mend).await;
+                    with_tunnels(&keeper.tunnels, Tunnels::mend).await;
+                    with_tunnels(&keeper.hub, Tunnels::mend).await;
                     keeper.discovery.with(Sockets::mend).await;
                 }
                 // cancel-safe: a result stays until it is taken
@@ -234,6 +235,7 @@ struct Keeper {
     served: NamespaceServers,
     held: HeldPorts,
     tunnels: Arc<Tunnels>,
+    hub: Arc<Tunnels>,
     discovery: Discovery,
     early_drops: EarlyDrops,
     /// Number of the connection of the latest agent.
@@ -250,7 +252,8 @@ impl Keeper {
         Ok(Arc::new(Self {
             served: NamespaceServers::new(run_dir),
             held: HeldPorts::default(),
-            tunnels: Arc::new(Tunnels::new(mounts)),
+            tunnels: Arc::new(Tunnels::new(mounts.clone())),
+            hub: Arc::new(Tunnels::new(mounts)),
             discovery: Discovery::new(run_dir),
             early_drops: EarlyDrops::default(),
             agent: AtomicU64::new(0),
@@ -299,7 +302,8 @@ impl Keeper {
             serving,
             socket: Some(DNS_LISTEN_ADDRESS),
             holding: self.held.ports(),
-            tunnels: self.with_tunnels(Tunnels::status).await,
+            tunnels: with_tunnels(&self.tunnels, Tunnels::status).await,
+            hub: Some(with_tunnels(&self.hub, Tunnels::status).await.unwrap_or_default()),
             upstream_failures: match hello.role {
                 Role::Visitor => self.served.upstream_failures().await,
                 Role::Agent => Vec::new(),
@@ -351,16 +355,6 @@ impl Keeper {
         }
     }
 
-    /// Runs a tunnel operation on a blocking thread, because it may wait for the WireGuard thread
-    /// or enter namespaces.
-    async fn with_tunnels<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Tunnels) -> T + Send + 'static,
-    ) -> T {
-        let tunnels = self.tunnels.clone();
-        spawn_blocking(move || work(&tunnels)).await.expect("it does not panic")
-    }
-
     fn has_agent(&self) -> bool {
         self.agents.load(Ordering::SeqCst) > 0
     }
@@ -390,8 +384,13 @@ impl Keeper {
                 }
             }
             Request::Tunnels(wanted) => {
-                let applied = self.with_tunnels(|tunnels| tunnels.apply(wanted)).await;
+                let applied = with_tunnels(&self.tunnels, |tunnels| tunnels.apply(wanted)).await;
                 if let Err(error) = applied {
+                    return Reply::Refused { reason: Chain(&error).to_string() };
+                }
+            }
+            Request::Hub(wanted) => {
+                if let Err(error) = with_tunnels(&self.hub, |link| link.apply(wanted)).await {
                     return Reply::Refused { reason: Chain(&error).to_string() };
                 }
             }

@@ -81,6 +81,8 @@ pub(crate) struct Handover {
     pub(crate) lives: LivesChange,
     /// The encrypted networks.
     pub(crate) tunnels: Option<Tunnels>,
+    /// The link to the hub.
+    pub(crate) hub: Option<Tunnels>,
     /// The namespace of each sandbox, network and host DNS server, by the name that it is served
     /// under.
     pub(crate) namespaces: BTreeMap<String, PathBuf>,

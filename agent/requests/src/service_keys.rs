@@ -18,6 +18,7 @@ macro_rules! with_plain_keys {
             links: $source.links.clone(),
             affinity: $source.affinity,
             local_first: $source.local_first,
+            prefer_same: $source.prefer_same.clone(),
             health: $source.health.clone(),
             labels: $source.labels.clone(),
             one_replica: $source.one_replica,
@@ -31,7 +32,10 @@ pub(crate) use with_plain_keys;
 /// The keys of `service` that older agents would ignore, each with the level that added it.
 /// `allow_to` and `sources` have their own check.
 pub fn required_levels(service: &ServiceRequest) -> impl Iterator<Item = (&'static str, Level)> {
-    let keys = [("port_names", !service.port_names.is_empty(), Level::EXTENSIONS)];
+    let keys = [
+        ("port_names", !service.port_names.is_empty(), Level::EXTENSIONS),
+        ("prefer_same", service.prefer_same.is_some(), Level::HISTORY),
+    ];
     keys.into_iter().filter_map(|(key, is_used, level)| is_used.then_some((key, level)))
 }
 
@@ -61,6 +65,9 @@ pub(crate) fn non_default_values(spec: &ServiceSpec) -> BTreeMap<String, String>
     if spec.local_first {
         fact("local first", "true".into());
     }
+    if let Some(key) = &spec.prefer_same {
+        fact("prefer same", key.clone());
+    }
     if spec.drain_grace_ms != ServiceSpec::DRAIN_GRACE_MS {
         fact("drain", millis(spec.drain_grace_ms));
     }
@@ -89,6 +96,7 @@ pub fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<(&'static str, b
         ("weights", old.weights != new.weights),
         ("affinity", old.affinity != new.affinity),
         ("local preference", old.local_first != new.local_first),
+        ("prefer_same", old.prefer_same != new.prefer_same),
         ("drain grace", old.drain_grace_ms != new.drain_grace_ms),
         ("allowed clients", old.allow_from != new.allow_from),
         ("allow_to", old.allow_to != new.allow_to),

@@ -1,6 +1,7 @@
 //! The handle of a running membership: reads the cluster state, writes records, and converts write
 //! failures into API errors.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use allocator::Allocator;
 use api::error::{FORKED_HINT, FULL_HINT, Failure, WAITING_HINT};
 use codes::ErrorCode;
 use desired::local::PersistentState;
+use desired::path_mtu::MIN_PATH_MTU;
 use gossip::net::{Handle, WriteError};
 use gossip::{
     ClusterId, ClusterState, Draft, Kind, LevelError, Members, NodeId, OwnLog, PrepareError,
@@ -39,6 +41,18 @@ pub(crate) struct Underlay {
     pub(crate) by_route: bool,
 }
 
+impl Underlay {
+    /// The underlay as the tunnels see it. With a hub, all paths get the MTU of relayed ones, because
+    /// a narrow path turns a network's fast path off.
+    pub(crate) fn for_tunnels(self, state: &ClusterState) -> Self {
+        if state.hub.is_none() {
+            return self;
+        }
+        let mtu = self.mtu.saturating_sub(desired::hub::OVERHEAD).max(MIN_PATH_MTU);
+        Self { mtu, by_route: true, ..self }
+    }
+}
+
 /// A running membership: this node's identity in its cluster, and its access to the records.
 #[derive(Debug)]
 pub(crate) struct Joined {
@@ -54,6 +68,8 @@ pub(crate) struct Joined {
     pub(crate) path_mtus: watch::Sender<Arc<desired::local::PathMtus>>,
     /// This node's WireGuard private key.
     pub(crate) tunnel_key: watch::Sender<SealKey>,
+    /// The private key of its link to the hub.
+    pub(crate) hub_key: SealKey,
     /// The probe results for each tunnel.
     pub(crate) probes: watch::Sender<Arc<ProbeReport>>,
     /// The recent loss and latency of each tunnel.
@@ -97,6 +113,15 @@ impl Joined {
     /// The current SWIM state of the peers.
     pub(crate) fn members(&self) -> Arc<Members> {
         self.gossip.members().borrow().clone()
+    }
+
+    /// The members whose tunnels pass through the hub.
+    pub(crate) fn relayed_peers(&self) -> BTreeSet<NodeId> {
+        let (state, members) = (self.state(), self.members());
+        let relayed = members.0.iter().filter(|(id, member)| {
+            member.address.is_some_and(|address| state.is_relay_address(**id, address))
+        });
+        relayed.map(|(id, _)| *id).collect()
     }
 
     /// Whether this node may write cluster-wide records.

@@ -37,6 +37,8 @@ pub(crate) fn describe(
     let facts = node.and_then(|node| node.facts.as_ref());
     let member = members.0.get(&id);
     let outdated = member.and_then(|member| member.outdated);
+    let address = member.and_then(|member| member.address);
+    let is_relayed = address.is_some_and(|address| state.is_relay_address(id, address));
     let (this, host) = (id == joined.id, reachability::host(joined, id));
     Node {
         id: id.to_string(),
@@ -80,6 +82,8 @@ pub(crate) fn describe(
         may_write: node.map(|node| node.share).unwrap_or_default(),
         labels: state.node_labels.get(&id).map(|record| record.labels.clone()).unwrap_or_default(),
         drained: state.drained.contains(&id),
+        relay_address: state.relay_address(id).map(|relay| relay.ip().to_string()),
+        via: state.hub.as_ref().filter(|_| is_relayed).map(|hub| state.node_name(hub.node)),
     }
 }
 

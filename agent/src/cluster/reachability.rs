@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use desired::Unreachable;
 use desired::test_networks::shared_networks;
-use gossip::{ClusterState, EndpointId, MemberState, Members, NodeId, Tag};
+use gossip::{ClusterState, EndpointId, MemberState, Members, NodeFacts, NodeId, Tag};
 use reachability::{Tracker, Verdicts, joined_networks};
 use tokio::sync::{mpsc, watch};
 use tracing::{debug, info, warn};
@@ -268,7 +268,7 @@ fn log_tunnels(state: &ClusterState, before: &ProbeReport, now: &ProbeReport) ->
     failed
 }
 
-/// Tries the other advertised addresses of newly unreachable peers, because only one link may have
+/// Tries the other addresses of newly unreachable peers, because only one link may have
 /// failed.
 fn look_elsewhere<'a>(
     joined: &Joined,
@@ -276,7 +276,8 @@ fn look_elsewhere<'a>(
     lost: impl Iterator<Item = &'a NodeId>,
 ) {
     let facts = |node: &NodeId| state.nodes.get(node)?.facts.as_ref();
-    for node in lost.copied().filter(|node| facts(node).is_some_and(|f| !f.others.is_empty())) {
+    let has_choice = |facts: &NodeFacts| !facts.others.is_empty() || facts.hub_link.is_some();
+    for node in lost.copied().filter(|node| facts(node).is_some_and(has_choice)) {
         let (gossip, cancel) = (joined.gossip.clone(), joined.lifetime.cancel.clone());
         joined.lifetime.tasks.spawn(async move {
             cancel.run_until_cancelled(gossip.dial_other_addresses(node)).await

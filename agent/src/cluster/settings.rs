@@ -3,9 +3,12 @@
 use api::error::Failure;
 use api::types::SettingsRequest;
 use codes::ErrorCode;
-use gossip::{Body as _, Settings, WorkerPermissions};
+use gossip::service::Protocol;
+use gossip::{Body as _, ClusterState, HubSetting, Level, Settings, WorkerPermissions};
+use requests::names::find_node;
 
 use crate::cluster::joined::Joined;
+use crate::cluster::levels;
 
 /// Changes the settings.
 ///
@@ -20,12 +23,54 @@ pub(crate) async fn set(joined: &Joined, request: &SettingsRequest) -> Result<()
         revision: before.revision,
         workers_may: workers_may.unwrap_or(before.workers_may),
         encrypted: request.encrypted.unwrap_or(before.encrypted),
+        hub: request.hub.as_deref().map_or(Ok(before.hub), |text| hub(&joined.state(), text))?,
     };
     if after != before {
         let revision = before.revision + 1;
         joined.write(vec![Settings { revision, ..after }.draft()]).await?;
     }
     Ok(())
+}
+
+/// Containers' outbound connections use the ports above these.
+const HUB_PORTS: std::ops::Range<u16> = 1..32_768;
+
+/// Parses `NODE`, `NODE:PORT` or `none`.
+fn hub(state: &ClusterState, text: &str) -> Result<Option<HubSetting>, Failure> {
+    if text == "none" {
+        return Ok(None);
+    }
+    levels::require(state, Level::HISTORY).map_err(|failure| failure.within("cannot set a hub"))?;
+    let refusal = |message: String| Failure::bad_request(ErrorCode::BadRequest, message);
+    let (name, port) = match text.split_once(':') {
+        Some((name, port)) => (name, port.parse().ok().filter(|port| HUB_PORTS.contains(port))),
+        None => (text, Some(HubSetting::PORT)),
+    };
+    let other_port = format!("name a free UDP port below 32768, as in hub={name}:7952");
+    let port =
+        port.ok_or_else(|| refusal(format!("{text:?} has no valid port")).hint(&other_port))?;
+    let node = find_node(state, name)?;
+    if !state.is_manager(node) {
+        return Err(refusal(format!("{name} is a worker, and the hub must be a manager"))
+            .hint(format!("choose a manager, or run overlayd node promote {name}")));
+    }
+    if is_udp_port_used(state, port) {
+        return Err(refusal(format!("the cluster already uses UDP port {port}")).hint(other_port));
+    }
+    Ok(Some(HubSetting { node, port }))
+}
+
+/// Whether any host uses a UDP port for gossip or tunnels, or publishes it.
+fn is_udp_port_used(state: &ClusterState, port: u16) -> bool {
+    let genesis = &state.genesis;
+    let mut facts = state.nodes.values().filter_map(|node| node.facts.as_ref());
+    let of_services = state.services.values().flat_map(|service| &service.body.spec.ports);
+    let of_endpoints = state.endpoints.values().flat_map(|endpoint| &endpoint.body.ports);
+    let udp =
+        of_services.chain(of_endpoints).filter(|published| published.protocol == Protocol::Udp);
+    [genesis.vxlan_port, genesis.wireguard_port, genesis.encrypted_port].contains(&port)
+        || facts.any(|facts| facts.advertise.port() == port)
+        || udp.flat_map(|published| published.ports()).any(|published| published == port)
 }
 
 /// Parses the workers' permissions.

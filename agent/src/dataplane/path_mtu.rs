@@ -56,7 +56,6 @@ pub(crate) async fn run(
     reconcile: reconcile::Handle,
     run_dir: PathBuf,
 ) -> anyhow::Result<()> {
-    joined.gossip.reply_to_path_probes(joined.underlay.mtu);
     let (mut members, mut probes) = (joined.gossip.members(), joined.probes.subscribe());
     let (mut all, mut report) = (Arc::<Members>::default(), Arc::<ProbeReport>::default());
     // What the probes last found. The published MTU is lower if the host's own route has a lower
@@ -68,6 +67,7 @@ pub(crate) async fn run(
     let (mut running, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
     let mut measured = None;
     loop {
+        joined.gossip.reply_to_path_probes(joined.underlay.for_tunnels(&joined.state()).mtu);
         let now = Instant::now();
         let last_all = mem::replace(&mut all, members.borrow_and_update().clone());
         let last_report = mem::replace(&mut report, probes.borrow_and_update().clone());
@@ -118,7 +118,7 @@ pub(crate) async fn run(
             joined.path_mtus.borrow().peers.keys().for_each(|peer| schedule.advance(*peer, now));
         }
         probed.insert(peer, found.probed);
-        if publish(&joined, &run_dir, peer, found.path) {
+        if publish(&joined, &run_dir, peer, found.narrow) {
             reconcile.change();
         }
     }
@@ -128,7 +128,8 @@ pub(crate) async fn run(
 struct Measurement {
     /// The largest probe that passed.
     probed: u32,
-    path: PathMtu,
+    /// `None` for an ordinary path.
+    narrow: Option<PathMtu>,
     /// Whether other peers may have lost their entries in the kernel's cache.
     flushed_cache: bool,
 }
@@ -142,14 +143,15 @@ async fn measure(
     let probe = joined.gossip.probe_path(peer, rand::random())?;
     let to = probe.peer();
     let mut search = Search::new(probe);
-    let probed = search.path_mtu(joined.underlay.mtu, previous).await?;
+    let underlay = joined.underlay.for_tunnels(&joined.state());
+    let probed = search.path_mtu(underlay.mtu, previous.map(|mtu| mtu.min(underlay.mtu))).await?;
     let log = |error: &io::Error| debug!(%to, %error, "cannot use the kernel's path MTU cache");
-    let socket = connect(joined.underlay, to).inspect_err(log).ok()?;
+    let socket = connect(underlay, to).inspect_err(log).ok()?;
     let cache = PathMtuCache(&socket);
     let flush = || cache.forget().inspect_err(log).is_ok() && to.is_ipv4();
     let flushed_cache = flusher.flush_if_stale(to, probed, || cache.get().ok(), flush);
     let mtu = cache.get().map_or(probed, |cached| cached.min(probed));
-    if probed < joined.underlay.mtu {
+    if probed < underlay.mtu {
         // Send a packet first, so that conntrack knows the flow. It classifies an ICMP error for an
         // unknown flow as invalid, and many firewalls drop invalid packets.
         let _ = socket.send(&[0]);
@@ -160,7 +162,9 @@ async fn measure(
     let drops_fragments = mtu < LONGEST_FRAGMENTED
         && search.transport.send_from(socket).is_ok()
         && search.is_dropped(LONGEST_FRAGMENTED).await;
-    Some(Measurement { probed, path: PathMtu { mtu, drops_fragments }, flushed_cache })
+    let narrow =
+        Some(PathMtu { mtu, drops_fragments }).filter(|_| mtu < underlay.mtu || drops_fragments);
+    Some(Measurement { probed, narrow, flushed_cache })
 }
 
 /// A socket that is routed like the tunnels, and fragments like them.
@@ -180,12 +184,13 @@ fn connect(underlay: Underlay, to: SocketAddr) -> io::Result<UdpSocket> {
 
 /// Publishes and saves a result, and returns whether anything changed. An ordinary path has no
 /// entry.
-fn publish(joined: &Joined, run_dir: &Path, peer: NodeId, path: PathMtu) -> bool {
+fn publish(joined: &Joined, run_dir: &Path, peer: NodeId, entry: Option<PathMtu>) -> bool {
     let (state, before) = (joined.state(), joined.path_mtus.borrow().clone());
-    let entry = Some(path).filter(|path| path.mtu < joined.underlay.mtu || path.drops_fragments);
     if before.peers.get(&peer) == entry.as_ref() {
         return false;
     }
+    let mtu = joined.underlay.for_tunnels(&state).mtu;
+    let path = entry.unwrap_or(PathMtu { mtu, drops_fragments: false });
     info!(peer = %state.node_name(peer), mtu = path.mtu, path.drops_fragments, "path MTU changed");
     let mut now = PathMtus::clone(&before);
     now.peers.retain(|other, _| *other != peer && state.nodes.contains_key(other));

@@ -342,6 +342,7 @@ impl Reconciler {
             sandboxes: sandboxes.clone(),
             networks: networks.collect(),
             tunnels: desired.tunnels.clone(),
+            hub: desired.hub.clone(),
             lives: desired.lives.clone(),
             ports,
             reserved,

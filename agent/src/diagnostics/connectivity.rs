@@ -60,6 +60,8 @@ pub(crate) async fn test(joined: &Joined, request: &TestRequest) -> Result<Vec<P
     for path @ (from, to) in paths(&hosts) {
         let mut pair =
             Pair { from: state.node_name(from), to: state.node_name(to), ..Pair::default() };
+        let hub = state.hub.as_ref().filter(|_| survey.is_relayed(path));
+        pair.via = hub.map(|hub| state.node_name(hub.node));
         match survey.obstacle(&state, path) {
             Some(Obstacle::Failed(why)) => pair.wrong = Some(why),
             Some(Obstacle::ByDesign(why)) => pair.skipped = Some(why),

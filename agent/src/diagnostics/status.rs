@@ -17,6 +17,7 @@ mod endpoints;
 pub(crate) mod failover;
 mod fast_path;
 mod host;
+mod hub;
 mod levels;
 mod local_state;
 mod loss;
@@ -122,6 +123,7 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
             local_state::report(&mut status, agent, joined.id, &state);
             status.problems.extend(allow_to::problems(agent, &state).await);
             status.problems.extend(connections::problems(agent, joined).await);
+            hub::report(&mut status, agent, joined, !keeper.is_unresponsive).await;
             // Skip userspace WireGuard if the keeper, which runs it, is unresponsive. This query
             // would time out too.
             if (agent.dataplane.wireguard_in_kernel || !keeper.is_unresponsive)

@@ -63,8 +63,11 @@ pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<Ini
     let joined = enter(agent, entry).await?;
     joined.write(vec![ClusterLevel { level: Level::CURRENT }.draft()]).await?;
     let encrypted = Some(request.encrypted);
-    settings::set(&joined, &SettingsRequest { workers_may: request.workers_may, encrypted })
-        .await?;
+    settings::set(
+        &joined,
+        &SettingsRequest { workers_may: request.workers_may, encrypted, hub: None },
+    )
+    .await?;
     let manager_token = mint(&joined, Role::Manager).await?;
     let worker_token = mint(&joined, Role::Worker).await?;
     let (state, members) = (joined.state(), joined.members());

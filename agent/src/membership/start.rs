@@ -111,6 +111,7 @@ async fn start(
     let config = config(calls);
     let (advertise, others) = (config.advertise, config.others.clone());
     let key = config.identity.key.clone();
+    let hub_key = config.identity.seal.hub_key();
     let is_resumed = config.records.is_empty();
     let tunnel = agent.data_dir.tunnel_key();
     let tunnel = tunnel.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
@@ -125,6 +126,7 @@ async fn start(
         underlay,
         path_mtus: watch::Sender::new(Arc::new(path_mtu::recall(agent.run_dir()))),
         tunnel_key: watch::Sender::new(tunnel),
+        hub_key,
         probes: watch::Sender::default(),
         probe_history: watch::Sender::default(),
         allocator: Arc::new(Allocator::new(gossip.clone(), key)),

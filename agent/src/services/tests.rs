@@ -54,7 +54,7 @@ impl Member {
     }
 
     async fn lets_workers(&self, may: &str) {
-        let request = SettingsRequest { workers_may: Some(may.into()), encrypted: None };
+        let request = SettingsRequest { workers_may: Some(may.into()), ..Default::default() };
         settings::set(&self.joined, &request).await.expect("a manager");
     }
 
@@ -111,6 +111,7 @@ impl Member {
             underlay: Underlay { address: [192, 0, 2, 1].into(), mtu: 1500, by_route: false },
             path_mtus: watch::Sender::default(),
             tunnel_key: watch::Sender::new(SealKey::from_bytes([7; 32])),
+            hub_key: SealKey::from_bytes([8; 32]),
             probes: watch::Sender::default(),
             probe_history: watch::Sender::default(),
             allocator: Arc::new(Allocator::new(handle.clone(), key)),
@@ -339,7 +340,8 @@ async fn discovery_needs_level_4_and_a_manager() {
         ]
     };
     assert_eq!(refusals(&manager).await, ["upgrade_required"; 3]);
-    let permission = SettingsRequest { workers_may: Some("discovery".into()), encrypted: None };
+    let permission =
+        SettingsRequest { workers_may: Some("discovery".into()), ..Default::default() };
     assert_eq!(refusal(settings::set(&manager.joined, &permission).await).code, "upgrade_required");
     levels::raise(&manager.joined).await.expect("both run this build");
     worker.sees(|state| state.level() >= Level::STACKS).await;

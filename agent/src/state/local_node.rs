@@ -14,14 +14,16 @@ impl Agent {
     /// The host-local inputs of the desired state. Call it only on a thread in the host's network
     /// namespace.
     pub(crate) fn local_node(&self, joined: &Joined, state: &ClusterState) -> LocalNode {
+        let underlay = joined.underlay.for_tunnels(state);
         LocalNode {
             id: joined.id,
-            underlay: joined.underlay.address,
-            by_route: joined.underlay.by_route,
+            underlay: underlay.address,
+            by_route: underlay.by_route,
             gossip: self.config.listen_address(joined.advertise.ip()).port(),
             tunnel: Secret(*joined.tunnel_key.borrow().as_bytes()),
+            hub_key: Secret(*joined.hub_key.as_bytes()),
             wireguard_in_kernel: self.dataplane.wireguard_in_kernel,
-            underlay_mtu: joined.underlay.mtu,
+            underlay_mtu: underlay.mtu,
             paths: joined.path_mtus.borrow().clone(),
             kept: self.local.kept(),
             parents: parents(state, joined.id),

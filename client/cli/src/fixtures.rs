@@ -34,6 +34,8 @@ pub fn nodes() -> Vec<Node> {
         may_write: gossip::Role::Worker.share(),
         labels: BTreeMap::new(),
         drained: false,
+        relay_address: None,
+        via: None,
     };
     vec![
         Node {
@@ -383,6 +385,7 @@ pub fn services() -> Vec<Service> {
         links: Default::default(),
         affinity: Affinity::ClientIp,
         local_first: true,
+        prefer_same: None,
         health: HealthGate::Check(HealthCheck {
             probe: Probe::Http { port: 80, path: "/up".into(), host: None },
             interval_ms: 10_000,

@@ -155,6 +155,7 @@ fn drop_vips<'a>(members: &[Member<'a>], services: &mut Services) -> Vec<&'a str
             || service.networks.values().any(|on| !on.vips.is_empty())
             || service.affinity != Affinity::None
             || service.local_first
+            || service.prefer_same.is_some()
             || !service.weights.is_empty()
             || !service.external.is_empty();
         if !keeps_mode {

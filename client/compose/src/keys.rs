@@ -323,6 +323,7 @@ pub(super) const X_SERVICE: Keys = Keys {
         "local_first",
         "nodes",
         "port_names",
+        "prefer_same",
         "restart_unhealthy",
         "select",
         "shared",

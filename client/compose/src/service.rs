@@ -137,6 +137,7 @@ impl Reader<'_> {
             local_first: get_x("local_first")
                 .and_then(|node| fields::boolean("`local_first`", node, findings))
                 .unwrap_or(false),
+            prefer_same: get_x("prefer_same").and_then(|node| node_label(node, findings)),
             drain_grace_ms: drain(
                 get_x("drain"),
                 fields::given(map, "stop_grace_period"),
@@ -278,6 +279,17 @@ impl Reader<'_> {
         }
         true
     }
+}
+
+/// Parses `prefer_same`. It also takes the label as a placement constraint names it.
+fn node_label(node: &Node, findings: &mut Findings) -> Option<String> {
+    let text = fields::text("`prefer_same`", node, findings)?;
+    let key = text.strip_prefix("node.labels.").unwrap_or(&text);
+    if !types::spec::check::is_node_label_key(key) {
+        findings.error(&node.place, SpecError::PreferSame.to_string());
+        return None;
+    }
+    Some(key.to_owned())
 }
 
 /// Whether the agent has to rewrite or ignore one of the aliases.

@@ -9,7 +9,7 @@ use crate::settings::Settings;
 extension!(
     Settings,
     positional: [encrypted as plain],
-    tagged: [2 => workers_may.discovery since Level::STACKS]
+    tagged: [2 => workers_may.discovery since Level::STACKS, 4 => hub since Level::HISTORY]
 );
 
 impl Body for Settings {

@@ -28,6 +28,18 @@ pub struct NodeFacts {
     /// The highest protocol level that it supports; `None` if its build predates protocol levels.
     #[serde(skip)]
     pub level: Option<Level>,
+    /// Its end of the link to the hub, while the cluster has one.
+    #[serde(skip)]
+    pub hub_link: Option<HubLink>,
+}
+
+/// A node's end of the WireGuard link to the [`Hub`](crate::Hub).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HubLink {
+    /// The public half of its [`hub_key`](crate::SealKey::hub_key).
+    pub key: SealPublicKey,
+    /// The port that its agent listens on. NAT may forward another advertised port to it.
+    pub gossip_port: u16,
 }
 
 impl NodeFacts {
@@ -85,7 +97,11 @@ impl HostNetworks {
     }
 }
 
-extension!(NodeFacts, positional: [others as plain], tagged: [2 => level since Level::FIRST]);
+extension!(
+    NodeFacts,
+    positional: [others as plain],
+    tagged: [2 => level since Level::FIRST, 4 => hub_link since Level::HISTORY]
+);
 
 impl Body for NodeFacts {
     const KIND: Kind = Kind::NodeFacts;

@@ -203,7 +203,8 @@ extension!(
         11 => spec.sources since Level::STACKS,
         13 => spec.port_sources since Level::STACKS,
         15 => is_retained since Level::OPERATIONS,
-        16 => spec.swarm since Level::HISTORY
+        16 => spec.swarm since Level::HISTORY,
+        18 => spec.prefer_same since Level::HISTORY
     ]
 );
 

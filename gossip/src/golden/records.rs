@@ -92,11 +92,14 @@ fn own(samples: &mut Samples) {
         seal,
         version: "0.1.0".into(),
         level: None,
+        hub_link: None,
     };
     samples.body("facts.short", &facts);
     let facts = NodeFacts { others: vec!["[2001:db8::1]:7947".parse().unwrap()], ..facts };
     samples.body("facts", &facts);
     let level = Some(Level::EXTENSIONS);
+    let hub_link = Some(HubLink { key: seal, gossip_port: 7947 });
+    samples.body("facts.hub-link", &NodeFacts { hub_link, ..facts.clone() });
     samples.body("facts.level", &NodeFacts { others: Vec::new(), level, ..facts });
     let first = samples.body("participation", &Participation { network: NETWORK });
     let second = samples.draft("tombstone", &Participation { network: NETWORK }.tombstone());
@@ -287,6 +290,8 @@ fn services(samples: &mut Samples) {
     };
     let spec = ServiceSpec { swarm: Some(swarm), ..ServiceSpec::new("web") };
     samples.body("service.swarm", &ServiceBody { spec, ..service.clone() });
+    let spec = ServiceSpec { prefer_same: Some("zone".into()), ..ServiceSpec::new("web") };
+    samples.body("service.prefer-same", &ServiceBody { spec, ..service.clone() });
     let mut spec = ServiceSpec { host_data: true, ..ServiceSpec::new("db") };
     spec.static_addresses.insert([10, 0, 0, 2].into());
     samples.body("service.containers", &ServiceBody { spec, ..service });
@@ -390,12 +395,17 @@ fn cluster(samples: &mut Samples) {
     samples.body("token", &TokenBody { key, role: Role::Worker, expires_unix_ms, uses: Some(3) });
     samples.body("token-revocation", &TokenRevocation { key });
     let workers_may = "networks=7,serve,ports".parse().unwrap();
-    let settings =
-        samples.body("settings", &Settings { revision: 2, workers_may, encrypted: true });
+    let settings = samples
+        .body("settings", &Settings { revision: 2, workers_may, encrypted: true, hub: None });
     let (key, value) = (settings.hash().as_bytes().to_vec(), Some(settings.bytes().to_vec()));
     samples.draft("kept", &Draft { kind: Kind::Kept as u16, key, value });
     let workers_may = "networks=7,serve,ports,discovery".parse().unwrap();
-    samples.body("settings.discovery", &Settings { revision: 2, workers_may, encrypted: true });
+    samples.body(
+        "settings.discovery",
+        &Settings { revision: 2, workers_may, encrypted: true, hub: None },
+    );
+    let hub = Some(HubSetting { node: NodeId::from_bytes([3; 16]), port: 7951 });
+    samples.body("settings.hub", &Settings { revision: 2, hub, ..Settings::default() });
     let replaced = [Hash::from_bytes([9; 32])].into();
     samples.body("name-holders", &NameHolders { claims: [HASH].into(), replaced });
     samples.body("cluster-level", &ClusterLevel { level: Level::EXTENSIONS });

@@ -268,7 +268,7 @@ impl Actor {
             Command::HurrySweep => node.hurry_sweep(),
             Command::Connect { target, reply } => self.connect(target, reply),
             Command::Accept { link, peer, reply } => {
-                let accepted = node.handle_incoming(host, link.handshake(*peer));
+                let accepted = node.handle_incoming(host, link.handshake(*peer, None));
                 if accepted.is_ok() {
                     self.serve(link);
                 }
@@ -489,11 +489,11 @@ impl Actor {
     fn dialled(&mut self, dial: DialId, outcome: Result<DialOutcome, DialError>) {
         self.running_dials.remove(&dial);
         let (result, link) = match outcome {
-            Ok(DialOutcome::Peer(connection, peer)) => {
+            Ok(DialOutcome::Peer(connection, peer, observed)) => {
                 let link = Arc::new(Link::new(connection, peer.node()));
                 // Register the link first, because the node may respond by closing it.
                 self.host.links.insert(link.id, link.clone());
-                (DialResult::Connected(Box::new(link.handshake(*peer))), Some(link))
+                (DialResult::Connected(Box::new(link.handshake(*peer, observed))), Some(link))
             }
             Ok(DialOutcome::Removed(key, records)) => {
                 (DialResult::Removed { by: key.id(), records }, None)

@@ -41,7 +41,8 @@ fn hellos_keep_their_bytes() {
     variants("hello", &[Hello::Member(member.clone()), Hello::Guest]);
     let refused = HelloReply::Refused(Busy);
     let removed = HelloReply::Removed(vec![genesis()]);
-    variants("hello-reply", &[HelloReply::Member(member), removed, refused]);
+    let observed = HelloReply::Observed(member.clone(), [192, 0, 2, 1].into());
+    variants("hello-reply", &[HelloReply::Member(member), removed, refused, observed]);
     use HelloRefusal::*;
     variants("hello-refusal", &[OtherCluster(CLUSTER), Invalid, Doubtful, Busy]);
 }

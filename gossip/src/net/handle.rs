@@ -258,12 +258,16 @@ impl Handle {
         self.probes.set_link_mtu(link_mtu);
     }
 
-    /// Opens a session of path MTU probes to a member; `None` if it has no known address. `session`
-    /// must be random.
+    /// Opens a session of path MTU probes on the path of a member's tunnels; `None` if it has no known
+    /// address. `session` must be random.
     pub fn probe_path(&self, node: NodeId, session: [u8; 16]) -> Option<PathProbe> {
         let heard_at = self.paths.borrow().get(&node).copied();
-        let advertised = || Some(self.state.borrow().nodes.get(&node)?.facts.as_ref()?.advertise);
-        Some(self.probes.open(heard_at.or_else(advertised)?, session))
+        let in_use = self.members.borrow().0.get(&node).and_then(|member| member.address);
+        let state = self.state.borrow().clone();
+        let facts = state.nodes.get(&node).and_then(|node| node.facts.as_ref());
+        let advertised = facts.into_iter().flat_map(|facts| facts.addresses());
+        let tunnel = advertised.chain(state.relay_address(node)).find(|at| Some(at.ip()) == in_use);
+        Some(self.probes.open(tunnel.or(heard_at).or(facts.map(|facts| facts.advertise))?, session))
     }
 
     /// Starts anti-entropy with one node now. [`comparisons`](Self::comparisons) reports when both

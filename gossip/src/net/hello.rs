@@ -11,7 +11,7 @@
 //! A *guest* is a joining node that has no admission chain yet. It gets the same reply as a member,
 //! but may use only the join exchange.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use quinn::{Connection, ConnectionError, TransportErrorCode, VarInt};
@@ -62,6 +62,8 @@ pub(super) enum HelloReply {
     Removed(Vec<Record>),
     /// The hello is refused.
     Refused(HelloRefusal),
+    /// As `Member`, with the address that the hello came from. From level 6.
+    Observed(MemberHello, IpAddr),
 }
 
 /// Why a hello is refused. Sent to the peer.
@@ -260,12 +262,14 @@ pub(super) async fn dial(
         connection.close(REFUSED, b"");
         Err(error)
     };
+    let accepted = |hello: MemberHello, observed| match hello.check(key) {
+        Ok(peer) => Ok(DialOutcome::Peer(connection.clone(), Box::new(peer), observed)),
+        Err(Some(source)) => refused(DialError::BadPassport { address, source }),
+        Err(None) => refused(DialError::NotThePeer { address }),
+    };
     match reply {
-        HelloReply::Member(hello) => match hello.check(key) {
-            Ok(peer) => Ok(DialOutcome::Peer(connection, Box::new(peer))),
-            Err(Some(source)) => refused(DialError::BadPassport { address, source }),
-            Err(None) => refused(DialError::NotThePeer { address }),
-        },
+        HelloReply::Member(hello) => accepted(hello, None),
+        HelloReply::Observed(hello, source) => accepted(hello, Some(source)),
         HelloReply::Removed(records) => {
             connection.close(DONE, b"");
             Ok(DialOutcome::Removed(key, records))
@@ -279,8 +283,8 @@ pub(super) async fn dial(
 
 /// The result of a completed handshake, on the dialling side.
 pub(super) enum DialOutcome {
-    /// The peer accepted the connection.
-    Peer(Connection, Box<VerifiedPeer>),
+    /// The peer accepted the connection, and may have named the source address that it saw.
+    Peer(Connection, Box<VerifiedPeer>, Option<IpAddr>),
     /// The peer with this key claims that this node was removed, and offers these records as proof.
     Removed(PublicKey, Vec<Record>),
 }

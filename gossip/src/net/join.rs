@@ -254,7 +254,7 @@ pub async fn join(
     let applicant =
         Applicant::new(&identity.key, &identity.seal, &hello.name).map_err(JoinError::Name)?;
     let dialled = hello::dial(socket, peer, &Hello::Guest).await.map_err(JoinError::Peer)?;
-    let DialOutcome::Peer(connection, member) = dialled else {
+    let DialOutcome::Peer(connection, member, _) = dialled else {
         return Err(JoinError::OutOfTurn);
     };
     let cluster = member.verified.cluster;

@@ -11,7 +11,7 @@
 //!  4  relayed join  the same, relayed by a member to a manager
 //! ```
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -108,9 +108,9 @@ impl Link {
     }
 
     /// Describes this connection to the node.
-    pub(super) fn handshake(&self, peer: VerifiedPeer) -> Handshake {
+    pub(super) fn handshake(&self, peer: VerifiedPeer, observed: Option<IpAddr>) -> Handshake {
         let level = levels::negotiated(&self.connection);
-        Handshake { connection: self.id, address: self.address(), level, peer }
+        Handshake { connection: self.id, address: self.address(), observed, level, peer }
     }
 
     pub(super) fn address(&self) -> SocketAddr {

@@ -20,6 +20,7 @@ use super::hello::{self, DIAL, DONE, HelloRefusal, HelloReply, IncomingHello, RE
 use super::levels;
 use super::link::{self, Link, MAX_CALL, NOT_SERVED, Purpose};
 use super::peers::{Event, Peers};
+use crate::level::Level;
 use crate::node::Refusal;
 use crate::sealed::budget::TokenBucket;
 use crate::sync::SyncRequest;
@@ -85,7 +86,13 @@ async fn handshake(peers: &Peers, incoming: Incoming) -> Result<Option<Guest>, F
     let link = Arc::new(Link::new(connection.clone(), peer.node()));
     let refusal = match peers.accept(link, peer).await {
         Some(Ok(())) => {
-            hello::answer(&mut reply, &HelloReply::Member(peers.hello().clone())).await?;
+            let own = peers.hello().clone();
+            let accepted = if levels::negotiated(&connection) >= Level::HISTORY {
+                HelloReply::Observed(own, connection.remote_address().ip().to_canonical())
+            } else {
+                HelloReply::Member(own)
+            };
+            hello::answer(&mut reply, &accepted).await?;
             return Ok(None);
         }
         Some(Err(Refusal::Invalid)) => HelloReply::Refused(HelloRefusal::Invalid),

@@ -26,7 +26,7 @@ use super::provisional::{PROVISIONAL_FILE, ProvisionalLog};
 use super::serve;
 use super::socket::{Inlet, Socket};
 use super::witness::{Verdict, Witness};
-use crate::body::NodeFacts;
+use crate::body::{HubLink, NodeFacts};
 use crate::level::Level;
 use crate::node::{Node, NodeConfig};
 use crate::record::Record;
@@ -140,6 +140,10 @@ pub async fn start(
         seal: seal.public(),
         version: config.version,
         level: Some(Level::CURRENT),
+        hub_link: Some(HubLink {
+            key: seal.hub_key().public(),
+            gossip_port: socket.local_addr().port(),
+        }),
     };
     if replica.own_log() == OwnLog::Asking {
         info!(
@@ -222,7 +226,8 @@ pub async fn start(
     let mut published = handle.state();
     let own = published.wait_for(|state| {
         let node = state.nodes.get(&node);
-        node.is_none_or(|node| node.facts.as_ref() == Some(&facts))
+        let hub_link = facts.hub_link.filter(|_| state.hub.is_some());
+        node.is_none_or(|node| node.facts == Some(NodeFacts { hub_link, ..facts.clone() }))
     });
     // Do not wait if the log was lost: recovering it from peers can take arbitrarily long.
     if !is_lost {

@@ -126,7 +126,7 @@ async fn an_earlier_version_is_asked_for_one_log_at_a_time() {
     let passport = admit(&old).await.expect("a manager").passport;
     let hello = Hello::Member(MemberHello { passport, seal: old.seal.public(), session: [0; 8] });
     let socket = bind(&old);
-    let Ok(DialOutcome::Peer(connection, _)) = hello::dial(&socket, a.at, &hello).await else {
+    let Ok(DialOutcome::Peer(connection, ..)) = hello::dial(&socket, a.at, &hello).await else {
         panic!("not welcome")
     };
     let asked = async || {
@@ -176,7 +176,7 @@ async fn a_guest_is_served_the_join_exchange_only() {
     let socket = bind(&identity());
     for purpose in [Purpose::Sync, Purpose::Call, Purpose::RelayedJoin] {
         let dialled = hello::dial(&socket, a.at, &Hello::Guest).await.expect("welcome");
-        let DialOutcome::Peer(connection, _) = dialled else {
+        let DialOutcome::Peer(connection, ..) = dialled else {
             panic!("expected a peer, not a removal proof")
         };
         let (mut send, mut receive) = link::open(&connection, purpose).await.expect("open");
@@ -187,7 +187,7 @@ async fn a_guest_is_served_the_join_exchange_only() {
     }
     // A guest cannot open a push stream.
     let dialled = hello::dial(&socket, a.at, &Hello::Guest).await.expect("welcome");
-    let DialOutcome::Peer(connection, _) = dialled else {
+    let DialOutcome::Peer(connection, ..) = dialled else {
         panic!("expected a peer, not a removal proof")
     };
     let push = timeout(SOON, connection.open_uni()).await.expect("over soon");
@@ -337,7 +337,7 @@ async fn admitted(a: &Member) -> Puppet {
         session: rand::random(),
     });
     let dialled = hello::dial(&socket, a.at, &hello).await.expect("welcome");
-    let DialOutcome::Peer(connection, peer) = dialled else {
+    let DialOutcome::Peer(connection, peer, _) = dialled else {
         panic!("expected a peer, not a removal proof")
     };
     assert_eq!(peer.node(), a.handle.id());

@@ -73,12 +73,49 @@ impl Node {
         let usable = self.usable(env, node);
         let used = self.heard_at(env.now(), node, &usable, address, how).ip();
         let address = address.ip();
+        if how != ContactKind::InPassing {
+            self.finish_check(node, &usable, address);
+        }
+        let is_confirmed = |at: &IpAddr| {
+            self.proved_by(node).contains(at) || self.state.is_relay_address(node, *at)
+        };
+        match how {
+            ContactKind::Unrecognised => {
+                self.revoke(node, address);
+                self.source_checks.add_unconfirmed(node, address);
+                self.trust_addresses(node, &usable);
+                return self.reviews.request(node);
+            }
+            ContactKind::InPassing if self.checks_source(node) && !is_confirmed(&address) => {
+                if !self.source_checks.unconfirmed(node).contains(&address) {
+                    self.source_checks.add_unconfirmed(node, address);
+                    self.trust_addresses(node, &usable);
+                }
+                return;
+            }
+            ContactKind::InPassing if self.checks_source(node) && !is_confirmed(&used) => return,
+            ContactKind::InPassing | ContactKind::Dialled => {}
+        }
+        self.store_proof(env, node, &usable, address, used);
+    }
+
+    /// Stores a confirmed `address` of `node`, and puts the one that is `used` first.
+    fn store_proof(
+        &mut self,
+        env: &dyn Environment,
+        node: NodeId,
+        usable: &[SocketAddr],
+        address: IpAddr,
+        used: IpAddr,
+    ) {
         let known = self.proved_by(node);
         if known.contains(&address) {
             // A member that alternates between unadvertised addresses must not cause a disk write
             // each time. If its facts are only stale, the next proof updates the order.
             let is_advertised = |facts: &NodeFacts| facts.addresses().any(|at| at.ip() == used);
-            if known[0] == used || !facts_of(&self.state, node).is_some_and(is_advertised) {
+            let is_current = facts_of(&self.state, node).is_some_and(is_advertised)
+                || self.state.is_relay_address(node, used);
+            if known[0] == used || !is_current {
                 return;
             }
         }
@@ -95,7 +132,7 @@ impl Node {
             self.store(DiskChange::ForgetAddress { node, address });
         }
         self.proved.insert(node, proved);
-        self.trust_addresses(node, &usable);
+        self.trust_addresses(node, usable);
         // Defer the review, because a proof of the preferred address may follow at once. Reviewing
         // in between would lengthen the member's backoff.
         self.reviews.request(node);
@@ -103,10 +140,10 @@ impl Node {
 
     /// Resumes contacting a member at the address that was in use before a restart.
     pub(super) fn recall(&mut self, env: &dyn Environment, node: NodeId, facts: &NodeFacts) {
-        if facts.others.is_empty() {
+        if facts.others.is_empty() && facts.hub_link.is_none() {
             return;
         }
-        let usable = self.routes.usable(env, &self.facts, facts);
+        let usable = self.usable(env, node);
         let advertised = |proved: &IpAddr| usable.iter().find(|at| at.ip() == *proved);
         if let Some(address) = self.proved_by(node).iter().find_map(advertised) {
             self.heard_at(env.now(), node, &usable, *address, ContactKind::Dialled);
@@ -134,9 +171,14 @@ impl Node {
         } else {
             self.reviews.multihomed.insert(node);
         }
-        let usable = self.routes.usable(env, &self.facts, facts);
+        let usable = self.usable(env, node);
         self.trust_addresses(node, &usable);
-        let target = dial_target(facts, usable, self.proved_by(node));
+        let target = if self.awaits_check(node) {
+            Some(DialTarget { addresses: usable, is_known: false, is_new: false })
+        } else {
+            let relay = self.state.relay_address(node).map(|relay| relay.ip());
+            dial_target(facts, usable, self.proved_by(node), relay)
+        };
         self.contacts.set(env.now(), node, target);
     }
 
@@ -146,6 +188,7 @@ impl Node {
             self.store(DiskChange::ForgetAddresses(node));
         }
         self.addresses.forget(node);
+        self.source_checks.forget(node);
         self.outputs.push_back(Output::Path { node, address: None });
         self.reviews.request(node);
     }
@@ -156,10 +199,15 @@ impl Node {
         self.addresses.destination(env.now(), node, &usable)
     }
 
-    /// The advertised addresses of a member that this host can use, the best first.
+    /// The advertised addresses of a member that this host can use, the best first, and then its
+    /// relay address. Gossip with the hub never uses the link to it, which it has to set up and remove.
     pub(super) fn usable(&mut self, env: &dyn Environment, node: NodeId) -> Vec<SocketAddr> {
-        let facts = facts_of(&self.state, node);
-        facts.map(|facts| self.routes.usable(env, &self.facts, facts)).unwrap_or_default()
+        let Some(facts) = facts_of(&self.state, node) else { return Vec::new() };
+        let mut usable = self.routes.usable(env, &self.facts, facts);
+        if self.state.hub.as_ref().is_some_and(|hub| hub.node != node && hub.node != self.id()) {
+            usable.extend(self.state.relay_address(node));
+        }
+        usable
     }
 
     fn heard_at(
@@ -178,16 +226,31 @@ impl Node {
         used
     }
 
-    /// Gives the replica the addresses of `node` that are both proved and `usable`.
+    /// Gives the replica the addresses of `node` that are both proved and `usable`. Its relay address
+    /// needs no proof, because the hub's link ties that address to its key.
     fn trust_addresses(&mut self, node: NodeId, usable: &[SocketAddr]) {
+        let relay = self.state.relay_address(node).map(|relay| relay.ip());
         let is_usable = |proved: &IpAddr| usable.iter().any(|at| at.ip() == *proved);
-        let mut verified = self.proved.get(&node).into_iter().flatten().copied().filter(is_usable);
-        if let Some(address) = verified.next() {
-            self.replica.verified_address(node, address, verified.collect());
+        let mut verified: Vec<_> = self.proved_by(node).iter().copied().filter(is_usable).collect();
+        if let Some(relay) = relay.filter(|relay| !verified.contains(relay)) {
+            verified.push(relay);
+        }
+        let mut unconfirmed = self.source_checks.unconfirmed(node).to_vec();
+        unconfirmed.retain(|address| is_usable(address) && !verified.contains(address));
+        let direct = verified.iter().chain(&unconfirmed).find(|address| Some(**address) != relay);
+        self.replica.set_direct_address(node, direct.copied());
+        match verified.split_first() {
+            Some((address, others)) => {
+                self.replica.verified_address(node, *address, [others, &unconfirmed].concat());
+            }
+            // Any other address stays in use until the member has proved a new one.
+            None => self.replica.withdraw_address(node, |address| {
+                unconfirmed.contains(&address) || self.state.is_former_relay_address(node, address)
+            }),
         }
     }
 
-    fn proved_by(&self, node: NodeId) -> &[IpAddr] {
+    pub(super) fn proved_by(&self, node: NodeId) -> &[IpAddr] {
         self.proved.get(&node).map(Vec::as_slice).unwrap_or_default()
     }
 }
@@ -197,20 +260,22 @@ fn dial_target(
     facts: &NodeFacts,
     mut usable: Vec<SocketAddr>,
     proved: &[IpAddr],
+    relay: Option<IpAddr>,
 ) -> Option<DialTarget> {
     if proved.first() == Some(&facts.advertise.ip()) {
         return None;
     }
-    let rank = proved.iter().find_map(|proved| usable.iter().position(|at| at.ip() == *proved));
+    let mut in_use = proved.iter().chain(&relay);
+    let rank = in_use.find_map(|address| usable.iter().position(|at| at.ip() == *address));
     usable.truncate(rank.unwrap_or(usable.len()));
-    let (is_known, is_new) = (rank.is_some(), proved.is_empty());
+    let (is_known, is_new) = (rank.is_some() || relay.is_some(), proved.is_empty());
     (!usable.is_empty()).then_some(DialTarget { addresses: usable, is_known, is_new })
 }
 
 /// The number of multihomed members whose routes are looked up each second.
 const REVIEWS_PER_TICK: usize = 32;
 /// Most proved addresses stored per node.
-const MAX_PROVED: usize = 4;
+const MAX_PROVED: usize = 5;
 
 #[cfg(test)]
 mod tests {

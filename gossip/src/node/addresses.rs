@@ -28,6 +28,8 @@ pub(super) struct Routes(BTreeMap<SocketAddr, bool>);
 pub(super) enum ContactKind {
     /// This node dialled the member, and this is the best address that responded.
     Dialled,
+    /// This node dialled the member, which sees it at an address that it does not advertise.
+    Unrecognised,
     /// The member sent from this address, on its own or as a reply. This is only a hint: two nodes
     /// that rank their links differently would switch forever if each followed the other's choice.
     InPassing,

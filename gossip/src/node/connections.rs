@@ -1,7 +1,7 @@
 //! Decides which connections are made and accepted, and queues messages until their connection is
 //! open.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use tracing::debug;
 use types::NodeId;
@@ -67,10 +67,15 @@ impl Node {
                 }
             }
             Target::OtherAddresses(node) => {
+                self.source_checks.expire(node);
                 let mut addresses = self.usable(env, node);
                 let in_use = self.addresses.destination(now, node, &addresses);
-                if let Some(rank) = addresses.iter().position(|at| Some(*at) == in_use) {
-                    addresses.rotate_left(rank + 1);
+                // The relay address stays last, so that a direct path that responds is kept.
+                let relay = self.state.relay_address(node);
+                let count = addresses.iter().filter(|at| Some(**at) != relay).count();
+                let advertised = &mut addresses[..count];
+                if let Some(rank) = advertised.iter().position(|at| Some(*at) == in_use) {
+                    advertised.rotate_left(rank + 1);
                 }
                 if addresses.is_empty() {
                     self.answer_connect(request, Err(ConnectError::NoAddress(node)));
@@ -131,7 +136,9 @@ impl Node {
         if self.refuses_level(node, handshake.level) {
             return Err(Refusal::Outdated(self.state.level()));
         }
+        let from = handshake.address.ip();
         self.welcome(env, handshake, ContactKind::InPassing);
+        self.follow_path(env, node, from);
         Ok(())
     }
 
@@ -149,8 +156,18 @@ impl Node {
             return false;
         };
         let address = dial.address;
+        let mut how = ContactKind::Dialled;
         let pooled = match result {
-            DialResult::Connected(handshake) => self.take_dialled(env, &dial, *handshake),
+            DialResult::Connected(handshake) => {
+                let found = handshake.peer.node();
+                if dial.expected.is_some_and(|expected| expected != found) {
+                    // A member must not choose another's path by advertising its address.
+                    how = ContactKind::InPassing;
+                } else if !self.is_recognised(env, found, address, handshake.observed) {
+                    how = ContactKind::Unrecognised;
+                }
+                self.take_dialled(env, &dial, *handshake, how)
+            }
             DialResult::Removed { by, records } => {
                 let is_proved = self.replica.is_removed(env.now(), env.unix_ms(), by, records);
                 Err(if is_proved { ConnectError::Removed } else { ConnectError::Unproved }(address))
@@ -168,9 +185,15 @@ impl Node {
         if let Err(error) = result {
             debug!(%address, ?error, "dial failed");
         }
-        if result.is_ok() || !self.dialler.has_alternatives(&dial) {
+        // Any connection serves messages. The other attempts look for an address for the data plane.
+        let suffices = how == ContactKind::Dialled || matches!(dial.purpose, Purpose::Waiters(_));
+        if result.is_ok() && suffices || !self.dialler.has_alternatives(&dial) {
             let cancelled = self.dialler.cancel_alternatives(&dial);
             self.outputs.extend(cancelled.into_iter().map(Output::CancelDial));
+            if let (Purpose::Request(_), Some(node), Err(_)) = (dial.purpose, dial.expected, result)
+            {
+                self.fall_back_to_link(env, node);
+            }
             match (dial.purpose, result) {
                 (Purpose::Background, _) => {}
                 (Purpose::Request(request), _) => self.answer_connect(request, result),
@@ -245,6 +268,13 @@ impl Node {
         }
     }
 
+    /// Closes the connections to an address that no longer exists.
+    pub(super) fn close_at(&mut self, address: IpAddr) {
+        for (_, connection) in self.pool.remove_if(|_, pooled| pooled.address.ip() == address) {
+            self.close(connection.id, CloseReason::Unneeded);
+        }
+    }
+
     /// Dials a member at its NAT mapping if one is known, and otherwise at its usable advertised
     /// addresses.
     fn dial_member(&mut self, env: &dyn Environment, node: NodeId, waiters: Waiters) {
@@ -282,6 +312,7 @@ impl Node {
         env: &dyn Environment,
         dial: &Dial,
         handshake: Handshake,
+        how: ContactKind,
     ) -> Result<(NodeId, ConnectionId), ConnectError> {
         let (address, connection) = (dial.address, handshake.connection);
         let (found, verified) = (handshake.peer.node(), &handshake.peer.verified);
@@ -296,7 +327,7 @@ impl Node {
         } else if self.refuses_level(found, handshake.level) {
             (CloseReason::Outdated(self.state.level()), ConnectError::PeerOutdated(address))
         } else {
-            self.welcome(env, handshake, ContactKind::Dialled);
+            self.welcome(env, handshake, how);
             return Ok((found, connection));
         };
         self.close(connection, reason);
@@ -317,7 +348,7 @@ impl Node {
     /// Adds an accepted connection to the pool, records the peer's identity and address, and sends
     /// the messages that were queued for the peer.
     fn welcome(&mut self, env: &dyn Environment, handshake: Handshake, how: ContactKind) {
-        let Handshake { connection: id, address, level, peer } = handshake;
+        let Handshake { connection: id, address, level, peer, .. } = handshake;
         let (now, node, session) = (env.now(), peer.node(), peer.session);
         self.dialler.clear_backoff(node);
         for (spare, why) in self.pool.insert(env, node, Connection { id, address, level, session })

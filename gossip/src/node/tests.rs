@@ -1,6 +1,7 @@
 //! Tests of whole nodes, in a small cluster on a virtual clock.
 
 mod cluster;
+mod paths;
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -19,7 +20,7 @@ fn lease(seconds: u32) -> Write {
 }
 
 fn verified(cluster: &Cluster, observer: usize, member: usize) -> Option<IpAddr> {
-    cluster.hosts[observer].node.replica().members().0[&cluster.id(member)].address
+    cluster.hosts[observer].node.replica().members().0.get(&cluster.id(member))?.address
 }
 
 #[test]

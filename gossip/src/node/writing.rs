@@ -244,7 +244,10 @@ impl Node {
         let (me, own, proved) = (self.replica.node(), self.facts.advertise.ip(), &self.proved);
         let mut drafts = self.replica.due(|node| match node == me {
             true => vec![own],
-            false => proved.get(&node).cloned().unwrap_or_default(),
+            false => {
+                let confirmed = proved.get(&node).into_iter().flatten();
+                confirmed.chain(self.source_checks.unconfirmed(node)).copied().collect()
+            }
         });
         drafts.extend(self.replica.level_due());
         if node.facts.as_ref() != Some(&self.facts) || self.replica.must_write() {

@@ -60,6 +60,29 @@ impl Replica {
         }
     }
 
+    /// Stops the data plane from sending to `node`, if its address `is_unfit`.
+    pub(crate) fn withdraw_address(&mut self, node: NodeId, is_unfit: impl Fn(IpAddr) -> bool) {
+        if self.notes.hidden_addresses.get(&node).copied().is_some_and(&is_unfit) {
+            self.notes.hidden_addresses.remove(&node);
+        }
+        if self.peers.get(&node).and_then(|peer| peer.address).is_some_and(is_unfit)
+            && let Some(peer) = self.peers.get_mut(&node)
+        {
+            (peer.address, peer.others) = (None, Vec::new());
+            self.events.push_back(ReplicaEvent::MemberChanged(node));
+        }
+    }
+
+    /// Sets [`Member::direct`].
+    pub(crate) fn set_direct_address(&mut self, node: NodeId, direct: Option<IpAddr>) {
+        if self.peers.get(&node).is_some_and(|peer| peer.direct != direct)
+            && let Some(peer) = self.peers.get_mut(&node)
+        {
+            peer.direct = direct;
+            self.events.push_back(ReplicaEvent::MemberChanged(node));
+        }
+    }
+
     /// Records how far the wall clock of `node` is ahead of this node's.
     pub fn saw_clock(&mut self, node: NodeId, ahead_ms: i64) {
         if let Some(peer) = self.peers.get_mut(&node) {

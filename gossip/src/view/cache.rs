@@ -17,7 +17,7 @@ use std::sync::Arc;
 use types::{NetworkId, NodeId};
 
 use crate::body::{AdmissionMethod, Body as _, Deployment, Kind, NodeLabels, Project, RunHistory};
-use crate::state::{ClusterState, Endpoints, RejectedRecord};
+use crate::state::{ClusterState, Endpoints, Hub, RejectedRecord};
 use crate::store::Store;
 
 use super::candidates::Candidates;
@@ -148,6 +148,10 @@ impl Derivation {
         );
         self.grants.update(store, &changes, &mut self.state.range_grants, &mut self.rejections);
         let has_new_members = new_workers.is_none_or(|workers| !workers.is_empty());
+        if derives_cluster_scope || has_new_members {
+            let hub = Hub::derive(&self.state);
+            self.state.hub.set(hub);
+        }
         if self.fork_reporters.update(store, &changes) || has_new_members || changes.has_new_epoch {
             self.state.forked = self.fork_reporters.derive(validator!(self, store));
         }

@@ -387,7 +387,7 @@ fn managers_set_what_workers_may_and_the_highest_revision_prevails() {
     let (mut founder, mut manager, mut worker) = three();
     let settings = |revision, may: &str| {
         let workers_may = may.parse().expect("words");
-        Settings { revision, workers_may, encrypted: revision == 2 }.draft()
+        Settings { revision, workers_may, encrypted: revision == 2, hub: None }.draft()
     };
     founder.write(50, &settings(1, "nothing"));
     manager.write(20, &settings(2, "services"));
@@ -397,6 +397,33 @@ fn managers_set_what_workers_may_and_the_highest_revision_prevails() {
     assert!(state.settings.encrypted);
     assert!(!state.may_name(worker.id(), "github.com") && state.may_name(worker.id(), "web"));
     assert!(state.may_name(manager.id(), "github.com"));
+}
+
+#[test]
+fn only_a_manager_is_the_hub_and_every_member_has_its_own_relay_address() {
+    let (mut founder, manager, worker) = three();
+    let settings = |revision, node| {
+        let hub = Some(gossip::HubSetting { node, port: 7951 });
+        Settings { revision, hub, ..Settings::default() }.draft()
+    };
+    founder.write(50, &settings(1, worker.id()));
+    assert!(derive(&store_of(&[&founder, &manager, &worker])).hub.is_none());
+
+    founder.write(60, &settings(2, manager.id()));
+    let mut state = derive(&store_of(&[&founder, &manager, &worker]));
+    let before = state.hub.as_ref().expect("a hub").addresses.clone();
+    // Among this many members, hundreds share a hash.
+    let mut newcomer = state.nodes[&worker.id()].clone();
+    newcomer.admitted = gossip::Hlc(u64::MAX);
+    for number in 0..4_000_u128 {
+        newcomer.id = NodeId::from_bytes(number.to_be_bytes());
+        state.nodes.insert(newcomer.id, newcomer.clone());
+    }
+    let after = gossip::Hub::derive(&state).expect("a hub").addresses;
+    let distinct: std::collections::BTreeSet<_> = after.values().collect();
+    assert_eq!(distinct.len(), 4_003);
+    assert!(distinct.iter().all(|address| state.relay_subnet().contains(*address)));
+    assert!(before.iter().all(|(node, address)| after[node] == *address));
 }
 
 #[test]

@@ -28,7 +28,16 @@ fn cluster(seed: u64) -> World {
 fn facts(world: &mut World, id: NodeId) -> Draft {
     let (advertise, seal) = (([192, 0, 2, 1], 7947).into(), world.host(id).seal_key.public());
     let (others, level) = (Vec::new(), Some(gossip::Level::CURRENT));
-    NodeFacts { name: id.short(), advertise, others, seal, version: "0".into(), level }.draft()
+    NodeFacts {
+        name: id.short(),
+        advertise,
+        others,
+        seal,
+        version: "0".into(),
+        level,
+        hub_link: None,
+    }
+    .draft()
 }
 
 fn rename(world: &mut World, id: NodeId, network: NetworkId, name: &str) {

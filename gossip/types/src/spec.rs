@@ -87,6 +87,9 @@ pub struct ServiceSpec {
     /// What Swarm's API shows of it, if a Swarm file defines it.
     #[serde(skip)]
     pub swarm: Option<SwarmService>,
+    /// A node label. Backends are preferred if their node has the same value as the client's.
+    #[serde(skip)]
+    pub prefer_same: Option<String>,
 }
 
 /// Single ports by their SRV service name, without the underscore.
@@ -301,6 +304,7 @@ impl ServiceSpec {
             weights: Vec::new(),
             affinity: Affinity::default(),
             local_first: false,
+            prefer_same: None,
             drain_grace_ms: Self::DRAIN_GRACE_MS,
             health: HealthGate::default(),
             allow_from: None,

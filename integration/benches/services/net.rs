@@ -100,6 +100,7 @@ pub(crate) fn service(n: usize, backends: &[(u8, u16)]) -> Service {
         v6: None,
         weight: *weight,
         local: false,
+        same_site: false,
         healthy: true,
         reachable: true,
         draining: false,

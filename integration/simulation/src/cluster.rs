@@ -55,6 +55,7 @@ impl Identity {
             seal: self.seal.public(),
             version: "0.0.0".to_owned(),
             level: Some(self.level),
+            hub_link: None,
         }
     }
 }

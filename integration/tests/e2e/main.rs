@@ -70,6 +70,7 @@ mod hostile_managers;
 mod hostile_names;
 mod hostile_sandbox;
 mod hosts;
+mod hub;
 mod ipv4_servers;
 mod join_errors;
 mod keeper_upgrade;
@@ -96,6 +97,7 @@ mod partition;
 mod physical;
 mod policies;
 mod ports;
+mod prefer_same;
 mod reachability;
 mod reboot;
 mod recipes;
@@ -220,6 +222,8 @@ fn main() -> ExitCode {
         physical::scenarios(),
         bridges::scenarios(),
         several_links::scenarios(),
+        hub::scenarios(),
+        prefer_same::scenarios(),
         connection_faults::scenarios(),
         several_networks::scenarios(),
         policies::scenarios(),

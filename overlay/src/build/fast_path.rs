@@ -42,9 +42,7 @@ pub(super) fn network(ns: &mut Namespace, vni: u32, network: &NetworkIntent) {
     ns.links.insert(HANDOFF.into(), link);
     if network.policies.is_some() || network.mesh.is_some() {
         // Conntrack misses most segments of a cached connection, so it cannot check their numbers.
-        for name in ["be_liberal", "ignore_invalid_rst"] {
-            ns.sysctls.insert(format!("net/netfilter/nf_conntrack_tcp_{name}"), "1".into());
-        }
+        ns.sysctls.insert("net/netfilter/nf_conntrack_tcp_ignore_invalid_rst".into(), "1".into());
         ns.tables.entry(Family::Inet).or_insert_with(Table::empty).merge(&confirmations(network));
     }
 }

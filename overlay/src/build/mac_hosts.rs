@@ -13,8 +13,6 @@
 //! needed. The VNI is in the key because a MAC is unique only within its network.
 //! [`Members`](crate::Members) assigns the host IDs.
 
-use std::net::IpAddr;
-
 use nft::{Elements, Ruleset, Set, Value, add_element, element};
 use types::MacAddr;
 
@@ -51,7 +49,7 @@ pub(super) fn if_valid(version: u8, verdict: &str) -> String {
 pub(super) fn elements(intent: &Intent, encrypted: bool) -> Elements {
     let members = if encrypted {
         let peers = intent.tunnels.iter().flat_map(|tunnels| tunnels.wireguard.peers.values());
-        peers.flat_map(|peer| &peer.addresses).map(|address| vec![IpAddr::V6(*address)]).collect()
+        peers.flat_map(|peer| &peer.addresses).map(|address| vec![address.addr()]).collect()
     } else {
         intent.members.clone()
     };

@@ -1,5 +1,4 @@
-//! Creates and opens TAP devices (`Documentation/networking/tuntap.rst`) with offloads for frames
-//! of up to 64 KiB.
+//! Creates and opens TAP and TUN devices (`Documentation/networking/tuntap.rst`).
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -8,29 +7,38 @@ use std::os::unix::fs::OpenOptionsExt as _;
 
 use crate::kernel::host::current_netns;
 
-/// Creates a persistent TAP in the calling thread's network namespace. It drops all frames while no
+/// What a device carries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// Frames of up to 64 KiB, each after an offload header.
+    Tap,
+    /// IP packets, without offloads.
+    Tun,
+}
+
+/// Creates a persistent device in the calling thread's network namespace. It drops all frames while no
 /// process has it open.
 ///
 /// # Errors
 ///
 /// The kernel has no TUN/TAP support, the name is in use, or the process lacks permission.
-pub fn make(name: &str) -> io::Result<()> {
-    let file = attach(name)?;
+pub fn make(name: &str, mode: Mode) -> io::Result<()> {
+    let file = attach(name, mode)?;
     #[expect(unsafe_code, reason = "no dependency has a safe wrapper for this ioctl")]
     // SAFETY: the descriptor is open, and the request takes a number.
     let kept = unsafe { libc::ioctl(file.as_raw_fd(), TUNSETPERSIST, 1) };
     if kept < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Opens an existing TAP in the calling thread's network namespace.
+/// Opens an existing device in the calling thread's network namespace.
 ///
 /// # Errors
 ///
-/// The TAP does not exist or is already open, or the process lacks permission.
-pub fn open(name: &str) -> io::Result<File> {
+/// The device does not exist or is already open, or the process lacks permission.
+pub fn open(name: &str, mode: Mode) -> io::Result<File> {
     // Check that the TAP exists, because attaching would create a missing one.
     current_netns::index(name)?;
-    let file = attach(name)?;
+    let file = attach(name, mode)?;
     let mut request = Request { name: [0; 16], flags: 0, _rest: [0; 22] };
     #[expect(unsafe_code, reason = "no dependency has a safe wrapper for this ioctl")]
     // SAFETY: the descriptor is open, and the request writes a `struct ifreq`, which has the size
@@ -45,15 +53,15 @@ pub fn open(name: &str) -> io::Result<File> {
     }
 }
 
-/// Attaches to a TAP. A missing one is created, and is removed when the file is closed.
-fn attach(name: &str) -> io::Result<File> {
+/// Attaches to a device. A missing one is created, and is removed when the file is closed.
+fn attach(name: &str, mode: Mode) -> io::Result<File> {
     let file = OpenOptions::new()
         .read(true)
         .write(true)
         .custom_flags(libc::O_NONBLOCK)
         .open("/dev/net/tun")?;
-    let mut request =
-        Request { name: [0; 16], flags: IFF_TAP | IFF_NO_PI | IFF_VNET_HDR, _rest: [0; 22] };
+    let flags = if mode == Mode::Tap { IFF_TAP | IFF_VNET_HDR } else { IFF_TUN };
+    let mut request = Request { name: [0; 16], flags: flags | IFF_NO_PI, _rest: [0; 22] };
     if name.len() >= request.name.len() {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "the interface name is too long"));
     }
@@ -64,6 +72,9 @@ fn attach(name: &str) -> io::Result<File> {
     let made = unsafe { libc::ioctl(file.as_raw_fd(), TUNSETIFF, &raw mut request) };
     if made < 0 {
         return Err(io::Error::last_os_error());
+    }
+    if mode == Mode::Tun {
+        return Ok(file);
     }
     // UDP segmentation offload needs Linux 6.2.
     let offers = [ALL, ALL & !(TUN_F_USO4 | TUN_F_USO6)];
@@ -88,6 +99,7 @@ const TUNSETIFF: libc::Ioctl = 0x4004_54ca;
 const TUNGETIFF: libc::Ioctl = 0x8004_54d2;
 const TUNSETPERSIST: libc::Ioctl = 0x4004_54cb;
 const TUNSETOFFLOAD: libc::Ioctl = 0x4004_54d0;
+const IFF_TUN: i16 = 0x0001;
 const IFF_TAP: i16 = 0x0002;
 const IFF_NO_PI: i16 = 0x1000;
 const IFF_VNET_HDR: i16 = 0x4000;

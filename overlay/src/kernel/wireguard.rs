@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
+use ipnet::IpNet;
 use netlink_packet_generic::GenlMessage;
 use netlink_packet_generic::ctrl::nlas::GenlCtrlAttrs;
 use netlink_packet_generic::ctrl::{GenlCtrl, GenlCtrlCmd};
@@ -20,7 +21,7 @@ use super::error::{NetlinkError, ObserveError};
 use super::netlink::blocking::{BlockingSocket, ReadBudget};
 use super::netlink::client::has_ipv6;
 use super::netns::NetnsError;
-use crate::names::WIREGUARD;
+use crate::names::{HUB_LINK, WIREGUARD};
 use crate::plan::WireguardChange;
 use crate::state::{NetnsKey, PublicKey, Secret, Wireguard, WireguardPeer};
 
@@ -62,6 +63,12 @@ impl Kernel {
             read.map_err(|source| ObserveError::Netlink { ns: ns(), what, source })?;
         Ok(Some(tunnels))
     }
+
+    /// The status of each peer of the link to the hub; `None` unless that is a kernel device.
+    pub async fn hub_peers(&self) -> Option<BTreeMap<PublicKey, Tunnel>> {
+        let (_, peers) = self.inner.host.spawn(|| read_here(HUB_LINK)).await.ok()?.ok()?;
+        Some(peers)
+    }
 }
 
 /// Reads the configuration and peer status of a device in the calling thread's namespace.
@@ -92,7 +99,7 @@ pub(crate) fn read_here(
     Ok((told, tunnels))
 }
 
-fn read(peer: &Peer) -> Option<(PublicKey, BTreeSet<Ipv6Addr>, Tunnel)> {
+fn read(peer: &Peer) -> Option<(PublicKey, BTreeSet<IpNet>, Tunnel)> {
     let (mut key, mut addresses, mut tunnel) = (None, BTreeSet::new(), Tunnel::default());
     for attribute in &peer.0 {
         match attribute {
@@ -100,16 +107,24 @@ fn read(peer: &Peer) -> Option<(PublicKey, BTreeSet<Ipv6Addr>, Tunnel)> {
             Attribute::Endpoint(endpoint) => tunnel.endpoint = Some(*endpoint),
             Attribute::LastHandshake(at) => tunnel.handshake = age(*at),
             Attribute::AllowedIps(allowed) => {
-                let address = |attribute: &WireguardAllowedIpAttr| match attribute {
-                    WireguardAllowedIpAttr::IpAddr(IpAddr::V6(address)) => Some(*address),
-                    _ => None,
-                };
-                addresses.extend(allowed.iter().flat_map(|allowed| &allowed.0).filter_map(address));
+                addresses.extend(allowed.iter().filter_map(read_allowed));
             }
             _ => {}
         }
     }
     Some((key?, addresses, tunnel))
+}
+
+fn read_allowed(allowed: &WireguardAllowedIp) -> Option<IpNet> {
+    let (mut address, mut length) = (None, None);
+    for attribute in &allowed.0 {
+        match attribute {
+            WireguardAllowedIpAttr::IpAddr(found) => address = Some(*found),
+            WireguardAllowedIpAttr::Cidr(found) => length = Some(*found),
+            _ => {}
+        }
+    }
+    IpNet::new(address?, length?).ok()
 }
 
 fn age(at: WireguardTimeSpec) -> Option<Duration> {
@@ -153,9 +168,12 @@ fn encode_peer(key: PublicKey, peer: Option<&WireguardPeer>) -> Peer {
     attributes.push(Attribute::PersistentKeepalive(KEEPALIVE));
     let allowed = peer.addresses.iter().map(|address| {
         WireguardAllowedIp(vec![
-            WireguardAllowedIpAttr::Family(WireguardAddressFamily::Ipv6),
-            WireguardAllowedIpAttr::IpAddr((*address).into()),
-            WireguardAllowedIpAttr::Cidr(128),
+            WireguardAllowedIpAttr::Family(match address {
+                IpNet::V4(_) => WireguardAddressFamily::Ipv4,
+                IpNet::V6(_) => WireguardAddressFamily::Ipv6,
+            }),
+            WireguardAllowedIpAttr::IpAddr(address.addr()),
+            WireguardAllowedIpAttr::Cidr(address.prefix_len()),
         ])
     });
     attributes.push(Attribute::AllowedIps(allowed.collect()));

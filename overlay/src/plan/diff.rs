@@ -243,6 +243,7 @@ impl<'a> Pass<'a> {
                     | LinkKind::Bridge
                     | LinkKind::Vxlan(_)
                     | LinkKind::Tap
+                    | LinkKind::Tun
                     | LinkKind::Wireguard(_) => {
                         let End { ns, name, link } = end;
                         self.push(Step::AddLink { ns, name, link: Box::new(link) });
@@ -403,6 +404,10 @@ impl<'a> Pass<'a> {
         let nothing = Namespace::default();
         let differing = differing(&self.current.namespaces, &self.desired.namespaces, Arc::ptr_eq);
         let keys: Vec<NetnsKey> = differing.map(|(ns, _)| ns.clone()).collect();
+        // The host's link to the hub must outlive the flood entries that are routed through it.
+        for ns in &keys {
+            self.stale_floods(ns);
+        }
         for ns in keys {
             let wanted = self.desired.namespaces.get(&ns);
             let want = wanted.map_or(&nothing, |want| &**want);
@@ -415,6 +420,16 @@ impl<'a> Pass<'a> {
         }
     }
 
+    fn stale_floods(&mut self, ns: &NetnsKey) {
+        let (Some(now), Some(want)) = (self.now(ns), self.desired.namespaces.get(ns)) else {
+            return;
+        };
+        let stale = now.floods.difference(&want.floods);
+        let stale = stale.filter(|(device, _)| want.links.contains_key(device)).cloned();
+        let steps = stale.map(|(device, vtep)| Step::DelFlood { ns: ns.clone(), device, vtep });
+        self.push_all(steps.collect());
+    }
+
     fn stale_leaves(&mut self, ns: &NetnsKey, want: &Namespace) {
         let Some(now) = self.now(ns) else { return };
         let stays = |device: &String| want.links.contains_key(device);
@@ -425,10 +440,6 @@ impl<'a> Pass<'a> {
         }
         for (key, hop) in without(&now.routes, &want.routes) {
             steps.push(Step::DelRoute { ns: ns.clone(), key: *key, hop: hop.clone() });
-        }
-        let floods = now.floods.difference(&want.floods).filter(|(device, _)| stays(device));
-        for (device, vtep) in floods.cloned() {
-            steps.push(Step::DelFlood { ns: ns.clone(), device, vtep });
         }
         let neighbours = without(&now.neighbours, &want.neighbours).map(|(key, _)| key);
         for (device, address) in neighbours.filter(|(device, _)| stays(device)).cloned() {

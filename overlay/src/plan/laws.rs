@@ -4,7 +4,7 @@
 mod scope;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
@@ -172,13 +172,30 @@ fn rules() -> impl Strategy<Value = BTreeMap<NetnsKey, Tables>> {
 fn tunnels() -> impl Strategy<Value = Tunnels> {
     let peer = (0_u8..3, 0_u8..3).prop_map(|(at, address)| WireguardPeer {
         endpoint: (at > 0).then(|| SocketAddr::new(underlay(at), 7949)),
-        addresses: BTreeSet::from([Ipv6Addr::new(0xfd00, 0, 0, 9, 0, 0, 0, address.into())]),
+        addresses: BTreeSet::from([
+            IpAddr::from([0xfd00, 0, 0, 9, 0, 0, 0, u16::from(address)]).into()
+        ]),
     });
     let peers = prop::collection::btree_map((0_u8..4).prop_map(|n| [n; 32]), peer, 0..3);
     (0_u8..2, 7949_u16..7951, peers).prop_map(|(secret, port, peers)| Tunnels {
         wireguard: Wireguard { secret: Secret([secret; 32]), port, peers },
         address: "fd00:0:0:9::1/65".parse().expect("an address"),
         mtu: 1420,
+    })
+}
+
+fn hub() -> impl Strategy<Value = HubLink> {
+    let relay = |n: u8| IpAddr::from([169, 254, 64, n]);
+    let addresses = || prop::collection::btree_set((2_u8..4).prop_map(relay), 0..2);
+    let parts = (1_u8..3, prop::option::of(tunnels()), any::<bool>(), addresses(), addresses());
+    parts.prop_map(move |(own, tunnels, forwards, managers, direct)| HubLink {
+        address: IpNet::new_assert(relay(own), 18),
+        mtu: 1420,
+        port: 7951,
+        wireguard: tunnels.map(|tunnels| tunnels.wireguard),
+        forwards,
+        managers,
+        direct,
     })
 }
 
@@ -226,7 +243,8 @@ fn members() -> impl Strategy<Value = Members> {
 fn intent() -> impl Strategy<Value = Intent> {
     let networks =
         (prop::option::of(network(1)), prop::option::of(network(2)), prop::option::of(network(3)));
-    let rest = (rules(), prop::option::of(tunnels()), prop::option::of(physical()), members());
+    let (tunnels, hub) = (prop::option::of(tunnels()), prop::option::of(hub()));
+    let rest = (rules(), tunnels, prop::option::of(physical()), members(), hub);
     (networks, 1_u8..3, 7948_u16..7950, rest).prop_map(|((a, b, c), own, port, rest)| Intent {
         forwarding: Default::default(),
         routing: Default::default(),
@@ -243,6 +261,7 @@ fn intent() -> impl Strategy<Value = Intent> {
             .collect(),
         rules: rest.0.into(),
         tunnels: rest.1,
+        hub: rest.4,
         sandboxes: Default::default(),
         vlans: rest.2.iter().map(|lan| tagged(lan.parent.clone())).collect(),
         physical: rest.2.into_iter().map(|lan| (9, lan)).collect(),

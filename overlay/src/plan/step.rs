@@ -189,7 +189,9 @@ impl Step {
                     needs.push(Object::Table(NetnsKey::Host, Family::Inet));
                     needs.push(Object::Table(ns.clone(), Family::Bridge));
                 }
-                LinkKind::Wireguard(_) => needs.push(Object::Table(ns.clone(), Family::Inet)),
+                LinkKind::Wireguard(_) | LinkKind::Tun => {
+                    needs.push(Object::Table(ns.clone(), Family::Inet))
+                }
                 _ => {}
             },
             Self::AddPair { near, far } => {
@@ -381,6 +383,7 @@ impl fmt::Display for Properties<'_> {
             }
             LinkKind::Veth { .. } => f.write_str("veth")?,
             LinkKind::Tap => f.write_str("tap")?,
+            LinkKind::Tun => f.write_str("tun")?,
             LinkKind::Wireguard(w) => {
                 write!(f, "wireguard port {} ({} peers)", w.port, w.peers.len())?;
             }

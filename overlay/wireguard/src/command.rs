@@ -30,7 +30,7 @@ pub struct Peer {
     /// Its public key. If several nodes claim one key, the tunnel reaches the node that has the
     /// private key.
     pub key: PublicKey,
-    /// Its address inside the tunnels.
+    /// Its address inside the tunnels. An IPv4 address on a TUN device is mapped to IPv6.
     pub address: Ipv6Addr,
     /// The endpoints to try, in order. After a handshake the tunnel follows the peer's source
     /// address. If this is empty, the peer must initiate.
@@ -47,6 +47,8 @@ pub struct Status {
     pub tunnels: HashMap<PublicKey, Tunnel>,
     /// The VNIs whose TAP is open.
     pub networks: BTreeSet<u32>,
+    /// Whether a TUN device is open.
+    pub has_device: bool,
     /// Counters of dropped traffic.
     pub drops: Drops,
 }
@@ -83,6 +85,7 @@ pub(crate) enum Command {
     Own(LocalConfig),
     Peers(Vec<Peer>),
     Network { vni: u32, tap: File },
+    Device { tun: File, gateway: Id },
     Stations { vni: u32, stations: HashMap<Mac, Id> },
     Remove { vni: u32 },
     Status(Sender<Status>),

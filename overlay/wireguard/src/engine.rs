@@ -57,6 +57,12 @@ impl Engine {
         self.command(Command::Network { vni, tap });
     }
 
+    /// Makes the tunnels carry the IP packets of a TUN device instead of frames. Each peer has its own
+    /// address, and `gateway` has all others if it is a peer.
+    pub fn set_device(&self, tun: File, gateway: Id) {
+        self.command(Command::Device { tun, gateway });
+    }
+
     /// Sets which peer each remote MAC of a network belongs to. Unicast frames to any other MAC are
     /// dropped, and so are a peer's frames from any other MAC. The mapping survives key changes.
     pub fn set_stations(&self, vni: u32, stations: HashMap<Mac, Id>) {

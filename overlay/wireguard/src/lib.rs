@@ -2,6 +2,7 @@
 
 mod coalesce;
 mod command;
+mod device;
 mod engine;
 mod envelope;
 mod frame;

@@ -133,10 +133,12 @@ impl PeerTunnel {
     ) -> Decrypted {
         let opened = match self.tunnel.decapsulate(Some(from.ip()), datagram, to) {
             TunnResult::Err(_) => return Decrypted::Refused,
-            TunnResult::WriteToTunnelV6(packet, _) => Decrypted::Packet(packet.len()),
+            TunnResult::WriteToTunnelV4(packet, _) | TunnResult::WriteToTunnelV6(packet, _) => {
+                Decrypted::Packet(packet.len())
+            }
             // A cookie reply can be forged from public keys, so it must not change the endpoint.
             TunnResult::Done if is_cookie(datagram) => return Decrypted::Nothing,
-            TunnResult::WriteToTunnelV4(..) | TunnResult::Done => Decrypted::Nothing,
+            TunnResult::Done => Decrypted::Nothing,
             TunnResult::WriteToNetwork(answer) => {
                 out.send_now(socket, from, answer);
                 if is_cookie(answer) {

@@ -23,6 +23,7 @@ use tracing::info;
 
 use crate::coalesce::Coalescer;
 use crate::command::{Command, Drops, Id, LocalConfig, Mac, Status};
+use crate::device::Device;
 use crate::envelope::{self, Envelope};
 use crate::identity::Identity;
 use crate::offload::{self, Offload};
@@ -40,6 +41,7 @@ pub(crate) struct Worker {
     epoll: OwnedFd,
     peers: Peers,
     networks: HashMap<u32, Network>,
+    device: Option<Device>,
     drops: Drops,
     out: Outbox,
     /// A frame read from a TAP, with its offload header.
@@ -102,6 +104,7 @@ impl Worker {
             epoll,
             peers: Peers::default(),
             networks: HashMap::new(),
+            device: None,
             drops: Drops::default(),
             out: Outbox::new(),
             frame: vec![0; offload::LEN + ROOM],
@@ -132,6 +135,7 @@ impl Worker {
                 let source = event.data.u64();
                 match source {
                     SOCKET => self.receive(),
+                    DEVICE => self.send_packets(),
                     WAKE => {
                         if !self.obey()? {
                             return Ok(());
@@ -168,6 +172,13 @@ impl Worker {
                     let (stations, wanted) = (HashMap::new(), HashMap::new());
                     self.networks.insert(vni, Network { tap, stations, all: Vec::new(), wanted });
                 }
+                Command::Device { tun, gateway } => {
+                    self.close_device();
+                    let source = epoll::EventData::new_u64(DEVICE);
+                    epoll::add(&self.epoll, &tun, source, epoll::EventFlags::IN)?;
+                    self.device = Some(Device::new(tun, gateway));
+                    self.find();
+                }
                 Command::Stations { vni, stations } => {
                     if let Some(network) = self.networks.get_mut(&vni) {
                         network.wanted = stations;
@@ -190,8 +201,17 @@ impl Worker {
         }
     }
 
+    fn close_device(&mut self) {
+        if let Some(device) = self.device.take() {
+            let _ = epoll::delete(&self.epoll, &device.tun);
+        }
+    }
+
     fn find(&mut self) {
         let places = self.peers.places();
+        if let Some(device) = &mut self.device {
+            device.route(&places);
+        }
         for network in self.networks.values_mut() {
             network.find(&places);
         }
@@ -200,7 +220,8 @@ impl Worker {
     fn status(&self) -> Status {
         let refused = self.drops.refused + self.out.refused;
         let networks = self.networks.keys().copied().collect();
-        Status { tunnels: self.peers.status(), networks, drops: Drops { refused, ..self.drops } }
+        let (has_device, drops) = (self.device.is_some(), Drops { refused, ..self.drops });
+        Status { tunnels: self.peers.status(), networks, has_device, drops }
     }
 
     /// Encrypts and sends frames from a network's TAP. The number per call is limited, for
@@ -245,6 +266,28 @@ impl Worker {
                     let packet = &self.packet[..envelope::LEN + len];
                     known.seal(packet, &mut self.out, &self.socket);
                 }
+            }
+        }
+        self.out.flush(&self.socket);
+    }
+
+    /// Encrypts and sends a limited number of packets from the TUN device.
+    fn send_packets(&mut self) {
+        for _ in 0..PACKETS {
+            let Some(device) = &mut self.device else { break };
+            let packet = match device.tun.read(&mut self.packet) {
+                Ok(len) => &self.packet[..len],
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) => {
+                    info!(%error, "the TUN device was removed");
+                    self.close_device();
+                    break;
+                }
+            };
+            let tunnel = device.tunnel_for(packet).map(|number| self.peers.carrying(number));
+            match tunnel.and_then(|number| self.peers.known_mut(number)) {
+                Some(known) => known.seal(packet, &mut self.out, &self.socket),
+                None => self.drops.unknown += 1,
             }
         }
         self.out.flush(&self.socket);
@@ -325,8 +368,18 @@ impl Worker {
         }
     }
 
-    /// Accepts a decrypted packet if its source MAC belongs to that peer.
+    /// Accepts a decrypted packet if its source belongs to that peer: its MAC, or with a TUN device,
+    /// its IP address.
     fn take(&mut self, peer: usize, packet: Range<usize>) {
+        if let Some(device) = &mut self.device {
+            let packet = &self.opened[packet];
+            if device.accepts(&self.peers, peer, packet) {
+                self.drops.refused += u64::from(device.tun.write(packet).is_err());
+            } else {
+                self.drops.foreign += 1;
+            }
+            return;
+        }
         let frame = packet.start + envelope::LEN..packet.end;
         let vni = Envelope::read(&self.opened[packet]).and_then(|envelope| {
             let own = &self.identity.own;
@@ -369,10 +422,13 @@ fn is_tunnel_probe(frame: &[u8]) -> bool {
 /// epoll tokens that cannot collide with a VNI.
 const SOCKET: u64 = u64::MAX;
 const WAKE: u64 = u64::MAX - 1;
+const DEVICE: u64 = u64::MAX - 2;
 /// How often the tunnels' timers run.
 const TICK: Duration = Duration::from_millis(250);
 /// The most frames read from one TAP per event.
 const FRAMES: usize = 16;
+/// The most packets read from the TUN device per event.
+const PACKETS: usize = 64;
 /// The number of receive buffers. Each holds one datagram or one GRO batch.
 const BUFFERS: usize = 8;
 /// The size of the longest packet or datagram, with some headroom.

@@ -35,6 +35,9 @@ pub struct Pair {
     /// drops fragments.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path_mtu: Option<u32>,
+    /// The name of the hub, if the path passes through it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub via: Option<String>,
     /// A description of the first failure; `null` if nothing failed.
     pub wrong: Option<String>,
     /// Why the pair was not tested, such as both hosts being behind NAT. This is not a failure.

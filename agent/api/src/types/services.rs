@@ -103,6 +103,10 @@ pub struct ServiceRequest {
     /// Whether to prefer backends on the client's node.
     #[serde(default)]
     pub local_first: bool,
+    /// The key of a node label. Backends are preferred if their node has the same value as the
+    /// client's. It needs protocol level 6; an older agent ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prefer_same: Option<String>,
     /// How long connections to a draining backend stay open, in milliseconds. The default is 10
     /// seconds.
     #[serde(default)]
@@ -292,6 +296,9 @@ pub struct Service {
     pub affinity: Affinity,
     /// Whether backends on the client's node are preferred.
     pub local_first: bool,
+    /// The node label whose value preferred backends share with the client's node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prefer_same: Option<String>,
     /// How long connections to a draining backend stay open, in milliseconds.
     pub drain_grace_ms: u64,
     /// How the health of backends is determined.

@@ -63,7 +63,7 @@ impl DrainTimers {
     /// Updates the drain timers and returns the rules that apply at `now`.
     pub fn evaluate(
         &mut self,
-        Inputs { state, unreachable, local, peers }: &Inputs,
+        Inputs { state, unreachable, local, peers, .. }: &Inputs,
         now: Instant,
     ) -> EvictionPlan {
         let mut look = Evaluation {

@@ -48,6 +48,7 @@ pub(crate) fn has_same_owners(before: &ClusterState, now: &ClusterState) -> bool
         policies: _,
         retained: _,
         settings: _,
+        hub: _,
         compatibility: _,
         drained: _,
         drain_revisions: _,

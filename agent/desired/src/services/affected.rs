@@ -31,6 +31,7 @@ impl<'a> Affected<'a> {
         let (old, new) = (&before.state, &now.state);
         if table.services.is_empty()
             || old.settings != new.settings
+            || old.node_labels != new.node_labels
             || old.deployments != new.deployments
             || before.local.id != now.local.id
         {

@@ -160,6 +160,7 @@ fn backends(
     network: NetworkId,
     invalid: &InvalidClaims,
 ) -> BTreeMap<String, Backend> {
+    let site_label = service.body.spec.prefer_same.as_deref();
     let mut backends = BTreeMap::new();
     for selected in state.backends_of(service) {
         let Endpoint { node, body, .. } = selected.endpoint;
@@ -173,6 +174,7 @@ fn backends(
             v6: body.ipv6,
             weight: selected.weight,
             local: *node == local.id,
+            same_site: site_label.is_some_and(|key| state.have_same_label(key, [local.id, *node])),
             ineligible: Ineligible::for_backend(&selected, claim, unreachable),
             starting: is_starting(&selected, claim, unreachable),
         };
@@ -185,6 +187,7 @@ fn backends(
             v6: if let IpAddr::V6(v6) = address { Some(v6) } else { None },
             weight: 1,
             local: false,
+            same_site: false,
             ineligible: Some(Ineligible::Unhealthy),
             starting: false,
         });
@@ -209,6 +212,7 @@ fn of_endpoint(state: &ClusterState, endpoint: &Endpoint, ports: &[super::PortMa
         v6: body.ipv6,
         weight: 1,
         local: true,
+        same_site: false,
         ineligible: replaced.or(node_draining).or(draining),
         starting: false,
     };

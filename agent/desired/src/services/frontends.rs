@@ -32,8 +32,7 @@ pub(crate) enum BackendState {
     /// It gets no new connections, because the port is published in host mode and the backend runs
     /// on another node.
     OtherNode,
-    /// It gets no new connections, because the service has `local_first` and a local backend is
-    /// eligible.
+    /// It gets no new connections, because `local_first` or `prefer_same` prefers another backend.
     LocalPreferred,
 }
 

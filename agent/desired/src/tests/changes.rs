@@ -1,7 +1,7 @@
 //! The incremental result equals the result from scratch, and unaffected parts are reused.
 
 use gossip::service::{ClaimStatus, EndpointMode, PublishMode, PublishedPort};
-use gossip::{EndpointBody, Hlc, RingId, Role};
+use gossip::{EndpointBody, Hlc, NodeLabels, RingId, Role};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -56,7 +56,7 @@ fn act(
     drop(ids);
     let (far, yes) = (scene.cluster.node(1), b % 2 == 0);
     let other = scene.cluster.node(1 + usize::from(a % 2));
-    match what % 61 {
+    match what % 64 {
         0..6 => _ = scene.add_local_endpoint(networks[on], name, &address(2)),
         6..10 => _ = scene.cluster.endpoint(1, networks[on], name, &address(127)),
         10..13 => _ = scene.cluster.state.endpoints.remove(&id),
@@ -147,6 +147,15 @@ fn act(
             scene.body(id).labels = yes.then_some(label).into_iter().collect();
         }
         60 => scene.cluster.state.settings.workers_may.serve = yes,
+        61..63 => {
+            let node = scene.cluster.node(usize::from(a % 2));
+            let labels = [("zone".to_owned(), (b % 2).to_string())].into();
+            scene.cluster.state.node_labels.insert(node, NodeLabels { node, revision: 1, labels });
+        }
+        63 => {
+            let web = scene.cluster.state.services.values_mut().next().expect("the first service");
+            web.body.spec.prefer_same = yes.then(|| "zone".into());
+        }
         _ if yes => {
             let node = scene.cluster.node(usize::from(a % 2));
             scene.cluster.state.nodes[&node].participations.clear();

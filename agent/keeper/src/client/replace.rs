@@ -187,6 +187,7 @@ fn handover(predecessor: Process, join_cgroup: bool, intent: &KeeperIntent) -> H
         domain: host.map(|host| (ZonesChange::whole(&host.zones), host.settings.clone())),
         lives: LivesChange::between(None, &intent.lives),
         tunnels: intent.tunnels.clone(),
+        hub: intent.hub.clone(),
         namespaces: sandboxes.chain(networks).chain(own).collect(),
     }
 }

@@ -18,7 +18,7 @@ use super::replace::{self, Attempts};
 use super::sync::SyncState;
 use super::termination::kill;
 use super::{
-    ClientError, ENCRYPTED, KeeperIntent, KeeperStatus, LOOK_AGAIN, Options, connect, greet,
+    ClientError, ENCRYPTED, HUB, KeeperIntent, KeeperStatus, LOOK_AGAIN, Options, connect, greet,
 };
 use crate::file_id::FileId;
 use crate::frames::Frames;
@@ -47,6 +47,7 @@ pub async fn run(
         status,
         upgrade: Attempts::default(),
         discovery: DiscoverySync::default(),
+        supports_hub: false,
     };
     tokio::select! {
         () = cancel.cancelled() => {} // drops the connection, which the keeper outlives
@@ -67,6 +68,8 @@ struct Client {
     upgrade: Attempts,
     /// The state of the session's keeper, which serves discovery until a successor kills it.
     discovery: DiscoverySync,
+    /// Whether that keeper knows the link to the hub.
+    supports_hub: bool,
     intent: watch::Receiver<Option<Arc<KeeperIntent>>>,
     status: watch::Sender<Arc<KeeperStatus>>,
 }
@@ -144,6 +147,7 @@ impl Client {
             kill(run_dir).await?;
         }
         let (mut frames, hello) = greeted?;
+        self.supports_hub = hello.hub.is_some();
         self.discovery = DiscoverySync::new(&hello);
         let is_other_build = self.upgrade.is_needed(&self.options, keeper, &hello).await;
         if hello.protocol != PROTOCOL {
@@ -215,6 +219,8 @@ impl Client {
             told: None,
             look_at: Instant::now(),
             carried: None,
+            hub: None,
+            supports_hub: self.supports_hub,
             serving: serving.into(),
             early_sockets: self.options.early_sockets.clone(),
             ports: Ports::held(hello.holding),
@@ -254,7 +260,10 @@ impl Client {
                 upgrade_error: self.upgrade.error.clone().filter(|_| is_other_build),
                 error: summary(&failures),
                 tunnels_failed: failures.contains_key(ENCRYPTED),
-                failed_sandboxes: failures.into_keys().filter(|name| name != ENCRYPTED).collect(),
+                failed_sandboxes: failures
+                    .into_keys()
+                    .filter(|name| name != ENCRYPTED && name != HUB)
+                    .collect(),
             });
             // Upgrade only after the old keeper is up to date, because it stays in use if the
             // attempt fails.
@@ -307,6 +316,7 @@ fn summary(failures: &BTreeMap<String, ClientError>) -> Option<String> {
     };
     let what = match sandbox.as_str() {
         ENCRYPTED => "encrypted networks are down".to_owned(),
+        HUB => "the link to the hub is down".to_owned(),
         sandbox => format!("cannot serve sandbox {sandbox}"),
     };
     Some(format!("{what}: {}{more}", Chain(error)))

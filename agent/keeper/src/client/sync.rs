@@ -15,7 +15,9 @@ use tokio::time::Instant;
 use types::Diff;
 
 use super::ports::Ports;
-use super::{ClientError, ENCRYPTED, EarlySockets, HostNames, KeeperIntent, LOOK_AGAIN, request};
+use super::{
+    ClientError, ENCRYPTED, EarlySockets, HUB, HostNames, KeeperIntent, LOOK_AGAIN, request,
+};
 use crate::file_id::FileId;
 use crate::frames::Frames;
 use crate::message::{self, LivesChange, Request};
@@ -27,6 +29,10 @@ pub(super) struct SyncState {
     pub(super) told: Option<Arc<KeeperIntent>>,
     /// The last intent whose tunnels were applied; `None` if that failed.
     pub(super) carried: Option<Arc<KeeperIntent>>,
+    /// The last intent whose link to the hub was applied; `None` if that failed.
+    pub(super) hub: Option<Arc<KeeperIntent>>,
+    /// Whether the keeper that runs WireGuard knows that link.
+    pub(super) supports_hub: bool,
     pub(super) serving: OrdMap<String, FileId>,
     pub(super) early_sockets: EarlySockets,
     /// When to check again that the served sandboxes are still in the same namespaces.
@@ -68,6 +74,10 @@ impl SyncState {
         }
 
         let mut failures = BTreeMap::new();
+        match self.bring_hub(frames, &intent).await {
+            Err(error @ ClientError::Refused { .. }) => _ = failures.insert(HUB.to_owned(), error),
+            result => result?,
+        }
         // Tunnels precede sandboxes: after a keeper restart, encrypted traffic is down until the
         // tunnel configuration is sent.
         if self.carried.as_ref().is_none_or(|carried| carried.tunnels != intent.tunnels) {
@@ -161,6 +171,27 @@ impl SyncState {
         }
         self.ports.bring_to(frames, &intent.ports).await?;
         Ok(failures)
+    }
+
+    /// Sends the configuration of the link to the hub, if it has changed.
+    async fn bring_hub(
+        &mut self,
+        frames: &mut Frames,
+        intent: &Arc<KeeperIntent>,
+    ) -> Result<(), ClientError> {
+        if self.hub.as_ref().is_some_and(|applied| applied.hub == intent.hub) {
+            return Ok(());
+        }
+        self.hub = None;
+        if self.supports_hub {
+            let keeper = self.predecessor.as_mut().unwrap_or(frames);
+            request(keeper, &Request::Hub(intent.hub.clone()), &[]).await?;
+        } else if intent.hub.is_some() {
+            let reason = "this keeper predates the hub; restart overlayd-keeper".into();
+            return Err(ClientError::Refused { reason });
+        }
+        self.hub = Some(intent.clone());
+        Ok(())
     }
 
     /// Sends the changes to the records and settings of the host's DNS server.

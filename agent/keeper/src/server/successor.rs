@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 use types::spec::Protocol;
 
+use super::tunnels::with_tunnels;
 use super::{Keeper, LOCK, Listener};
 use crate::client::visit;
 use crate::discovery::Sockets;
@@ -120,8 +121,8 @@ async fn replace(
     serve_plugin(plugin.and_then(|path| inventory.unix_listener(path)));
     let servers = inventory.taken.clone();
     adopt_ports(keeper, &mut inventory, &hello, own).map_err(step("hold the published ports"))?;
-    let listen = handover.tunnels.as_ref().map(|tunnels| tunnels.own.listen);
-    let wireguard = listen.and_then(|at| inventory.socket(own, Kind::Datagram, at));
+    let [hub_socket, tunnels_socket] = [&handover.hub, &handover.tunnels]
+        .map(|wanted| inventory.socket(own, Kind::Datagram, wanted.as_ref()?.own.listen));
     let taken = std::mem::take(&mut inventory.taken);
     drop(inventory);
     // Use connection number 0, so that any agent that connects later takes precedence.
@@ -147,11 +148,16 @@ async fn replace(
     // Start the tunnels only after the old keeper has exited. A TAP can be open only once, and two
     // WireGuard engines cannot share a socket.
     let _ = timeout(EXIT_TIMEOUT, old.process.ended()).await;
-    if let Some((wanted, status)) = handover.tunnels.zip(hello.tunnels) {
-        let socket = wireguard.map(UdpSocket::from);
-        let adopted = keeper.with_tunnels(move |tunnels| tunnels.adopt(wanted, socket, &status));
+    // The hub's link comes first, because it may carry the other tunnels' handshakes.
+    for (tunnels, previous, socket) in [
+        (&keeper.hub, handover.hub.zip(hello.hub), hub_socket),
+        (&keeper.tunnels, handover.tunnels.zip(hello.tunnels), tunnels_socket),
+    ] {
+        let Some((wanted, status)) = previous else { continue };
+        let socket = socket.map(UdpSocket::from);
+        let adopted = with_tunnels(tunnels, move |tunnels| tunnels.adopt(wanted, socket, &status));
         if let Err(error) = adopted.await {
-            warn!(error = %Chain(&error), "cannot start encrypted networks; the agent retries");
+            warn!(error = %Chain(&error), "cannot start WireGuard; the agent retries");
         }
     }
     Ok((lock.into(), listener))

@@ -1,17 +1,19 @@
-//! Runs the userspace WireGuard thread for encrypted networks, which keeps forwarding while the
-//! agent is down.
+//! Runs a userspace WireGuard thread, which keeps forwarding while the agent is down. The encrypted
+//! networks have one, and the link to the hub has another.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
+use std::sync::Arc;
 
 use api::error::Chain;
 use overlay::kernel::netns::{Mounts, Netns};
 use overlay::kernel::{port_owner, tap};
-use overlay::{MacAddr, NetnsKey, TUNNEL};
+use overlay::{HUB_LINK, MacAddr, NetnsKey, TUNNEL};
 use parking_lot::Mutex;
+use tokio::task::spawn_blocking;
 use tracing::{info, warn};
 use types::{NodeId, SealPublicKey};
 use wireguard::{Engine, PublicKey, StaticSecret};
@@ -39,6 +41,16 @@ struct ActiveTunnels {
     inherited: BTreeMap<NodeId, (Peer, SocketAddr)>,
 }
 
+/// Runs an operation on a blocking thread, because it may wait for the WireGuard thread or enter
+/// namespaces.
+pub(super) async fn with_tunnels<T: Send + 'static>(
+    tunnels: &Arc<Tunnels>,
+    work: impl FnOnce(&Tunnels) -> T + Send + 'static,
+) -> T {
+    let tunnels = tunnels.clone();
+    spawn_blocking(move || work(&tunnels)).await.expect("it does not panic")
+}
+
 impl Tunnels {
     /// Creates an empty set of tunnels. `mounts` locates the networks' namespaces.
     pub(super) fn new(mounts: Mounts) -> Self {
@@ -52,12 +64,12 @@ impl Tunnels {
     pub(super) fn apply(&self, wanted: Option<TunnelsConfig>) -> io::Result<()> {
         let mut running = self.running.lock();
         let Some(wanted) = wanted else {
-            if running.take().is_some() {
-                info!("stopped WireGuard because no encrypted networks remain");
+            if let Some(stopped) = running.take() {
+                info!(listen = %stopped.wanted.own.listen, "stopped WireGuard, which is no longer needed");
             }
             return Ok(());
         };
-        let place = |wanted: &TunnelsConfig| (wanted.own.listen, wanted.own.port);
+        let place = |wanted: &TunnelsConfig| (wanted.own.listen, wanted.own.port, wanted.hub);
         let before = running.take().filter(|running| place(&running.wanted) == place(&wanted));
         let running = running.insert(match before {
             Some(before) => {
@@ -117,7 +129,7 @@ impl Tunnels {
         let _ = now.open(&self.mounts);
     }
 
-    /// The tunnels' status; `None` without encrypted networks.
+    /// The tunnels' status; `None` if there are none.
     pub(super) fn status(&self) -> Option<TunnelsStatus> {
         let running = self.running.lock();
         let status = running.as_ref()?.engine.status()?;
@@ -153,7 +165,7 @@ impl ActiveTunnels {
             _ => error,
         })?;
         let engine = Engine::start(own(&wanted.own), socket)?;
-        info!(%listen, "started WireGuard for encrypted networks");
+        info!(%listen, "started WireGuard");
         Ok(Self { wanted, engine, opened: BTreeMap::new(), inherited: BTreeMap::new() })
     }
 
@@ -170,9 +182,13 @@ impl ActiveTunnels {
         self.engine.set_peers(peers.collect());
     }
 
-    /// Opens the TAPs that are not open.
+    /// Opens the devices that are not open.
     fn open(&mut self, mounts: &Mounts) -> io::Result<()> {
-        let carried = self.engine.status().map(|status| status.networks).unwrap_or_default();
+        let wireguard::Status { networks: carried, has_device, .. } =
+            self.engine.status().unwrap_or_default();
+        if let Some(hub) = self.wanted.hub.filter(|_| !has_device) {
+            self.engine.set_device(tap::open(HUB_LINK, tap::Mode::Tun)?, *hub.as_bytes());
+        }
         let mut first = Ok(());
         for vni in self.wanted.networks.keys() {
             let netns = mounts.path(&NetnsKey::Network(*vni)).map_err(io::Error::other)?;
@@ -209,7 +225,7 @@ impl ActiveTunnels {
 fn open(netns: &Path) -> io::Result<(File, FileId)> {
     let netns = Netns::open(netns).map_err(io::Error::other)?;
     let id = FileId::of_open(&netns)?;
-    Ok((netns.run(|| tap::open(TUNNEL))??, id))
+    Ok((netns.run(|| tap::open(TUNNEL, tap::Mode::Tap))??, id))
 }
 
 fn own(own: &LocalTunnelConfig) -> wireguard::LocalConfig {
@@ -251,6 +267,7 @@ mod tests {
                 endpoints: vec![endpoint],
             }],
             networks: BTreeMap::new(),
+            hub: None,
         };
         let heard = PeerStatus { key, endpoint: Some(at(&nat)), handshake_seconds: Some(1) };
         let before = TunnelsStatus { peers: vec![heard], ..TunnelsStatus::default() };

@@ -17,6 +17,9 @@ pub struct Tunnels {
     /// For the VNI of each encrypted network: every remote MAC address, with the index of its host
     /// in `peers`.
     pub networks: BTreeMap<u32, Vec<(MacAddr, usize)>>,
+    /// The hub, if these are the tunnels of the link to it. They carry that link instead of networks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hub: Option<NodeId>,
 }
 
 /// The local side of all tunnels.

@@ -51,6 +51,11 @@ pub(super) fn request(
         } else if service.swarm.is_none() {
             service.swarm = stored_swarm_service(state, &asked.project, service);
         }
+        if let Some(key) = &service.prefer_same
+            && state.node_labels.values().all(|record| !record.labels.contains_key(key))
+        {
+            notices.add(&name, format!("`prefer_same` has no effect until nodes have the label {key:?}: overlayd node update NODE --label-add KEY=VALUE"));
+        }
         // overlayd cannot run a check without a program, so use the health that Docker reports.
         if let HealthGate::Check(check) = &service.health
             && let Probe::Exec { command } = &check.probe

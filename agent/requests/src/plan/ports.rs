@@ -272,6 +272,7 @@ impl<'a> Planner<'a> {
                 (genesis.wireguard_port, "WireGuard (`ports.wireguard`)"),
                 (genesis.encrypted_port, "encrypted networks (`ports.encrypted`)"),
             ])
+            .chain(self.state.hub.iter().map(|hub| (hub.port, "the link to the hub")))
             .collect()
     }
 }

@@ -28,7 +28,8 @@ pub(super) struct UsablePeers {
 /// namespace.
 pub(super) fn find(state: &ClusterState, intent: &Intent, probes: &ProbeReport) -> UsablePeers {
     let nodes = responding(probes).filter_map(|id| Some((vtep(state, intent, id)?, id)));
-    let nodes: BTreeMap<_, _> = nodes.collect();
+    let is_relayed = |vtep: &IpAddr| intent.hub.iter().any(|link| link.address.contains(vtep));
+    let nodes: BTreeMap<_, _> = nodes.filter(|(vtep, _)| !is_relayed(vtep)).collect();
     if nodes.is_empty() {
         return UsablePeers::default();
     }

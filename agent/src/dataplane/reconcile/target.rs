@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use desired::local::LocalNode;
 use desired::{Desired, DesiredCache, EndpointZones, Inputs, Peers, Unreachable};
-use gossip::{ClusterState, Member, Members};
+use gossip::{ClusterState, Member, Members, NodeId};
+use imbl::OrdMap;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use types::Diff;
@@ -45,7 +46,7 @@ impl InputSources {
         let peers = memory.peers(self.members.borrow_and_update().clone());
         let unreachable = self.unreachable.borrow_and_update().clone();
         let local = (self.local)(&state);
-        let inputs = Inputs { state, peers, unreachable, local };
+        let inputs = Inputs { state, peers, direct: memory.direct.clone(), unreachable, local };
         if let Some(last) = last.filter(|last| last.inputs.is_same(&inputs)) {
             return last.clone();
         }
@@ -97,6 +98,7 @@ pub(super) struct TargetCache {
     desired: DesiredCache,
     members: Arc<Members>,
     peers: Peers,
+    direct: OrdMap<NodeId, IpAddr>,
 }
 
 impl TargetCache {
@@ -107,6 +109,12 @@ impl TargetCache {
                 Some(addresses) if self.peers.get(id) == Some(&addresses) => {}
                 Some(addresses) => _ = self.peers.insert(*id, addresses),
                 None => _ = self.peers.remove(id),
+            }
+            let accepted = member.filter(|member| member.outdated.is_none());
+            match accepted.and_then(|member| member.direct) {
+                Some(address) if self.direct.get(id) == Some(&address) => {}
+                Some(address) => _ = self.direct.insert(*id, address),
+                None => _ = self.direct.remove(id),
             }
         }
         self.members = members;

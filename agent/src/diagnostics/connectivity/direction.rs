@@ -183,7 +183,7 @@ fn underlay_sockets(joined: &Joined) -> io::Result<Sockets> {
         SockFilter::new(RETURN, 0, 0, u32::MAX),
         SockFilter::new(RETURN, 0, 0, 0),
     ])?;
-    let source = if joined.underlay.by_route { any } else { own };
+    let source = if joined.underlay.for_tunnels(&joined.state()).by_route { any } else { own };
     Ok((std::net::UdpSocket::bind((source, 0))?, receiver.into()))
 }
 

@@ -18,17 +18,20 @@ pub(crate) const PEER_VIEW: Call<(), PeerView> = Call::new("peer_view");
 /// How one host reaches its peers.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct PeerView {
-    /// Peers that have responded at an address that they advertise.
+    /// Peers that have responded at an address that they advertise, or have a relay address.
     direct: BTreeSet<NodeId>,
     /// Peers that connect only from other addresses.
     behind_nat: BTreeSet<NodeId>,
+    /// The peers whose tunnels pass through the hub.
+    #[serde(default)]
+    relayed: BTreeSet<NodeId>,
 }
 
 impl PeerView {
     fn from_members(members: &Members) -> Self {
         let mut view = Self::default();
         for (id, member) in &members.0 {
-            if member.address.is_some() {
+            if member.address.or(member.direct).is_some() {
                 view.direct.insert(*id);
             } else if member.state == MemberState::Alive && member.last_heard.is_some() {
                 view.behind_nat.insert(*id);
@@ -45,7 +48,7 @@ pub(crate) async fn peer_view(joined: &Joined) -> PeerView {
     let verified =
         members.wait_for(|members| PeerView::from_members(members).behind_nat.is_empty());
     drop(timeout(VERIFICATION, verified).await.map(drop));
-    PeerView::from_members(&joined.members())
+    PeerView { relayed: joined.relayed_peers(), ..PeerView::from_members(&joined.members()) }
 }
 
 /// The views of the hosts in a test, and of the manager that runs it.
@@ -123,6 +126,11 @@ impl Survey {
         sees(a, b) || sees(b, a) || !has_view && (is_hidden(a, b) || is_hidden(b, a))
     }
 
+    /// Whether the first host sends to the second through the hub.
+    pub(super) fn is_relayed(&self, (from, to): (NodeId, NodeId)) -> bool {
+        self.views.get(&from).is_some_and(|view| view.relayed.contains(&to))
+    }
+
     /// Whether two hosts are behind different NAT gateways.
     fn are_apart(&self, a: NodeId, b: NodeId) -> bool {
         self.is_behind_nat(a)
@@ -155,7 +163,10 @@ mod tests {
     fn survey(cluster: &Cluster, manager: usize) -> Survey {
         let ids = |hosts: &[usize]| hosts.iter().map(|n| cluster.node(*n)).collect();
         let view = |host, direct: &[usize], behind_nat: &[usize]| {
-            (cluster.node(host), PeerView { direct: ids(direct), behind_nat: ids(behind_nat) })
+            (
+                cluster.node(host),
+                PeerView { direct: ids(direct), behind_nat: ids(behind_nat), relayed: ids(&[]) },
+            )
         };
         let views = [
             view(0, &[4], &[1, 2, 3]),

@@ -24,12 +24,9 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
     };
     let (members, probes) = (joined.members(), joined.probes.borrow().clone());
     let own = shown(&joined.id);
-    let genesis = &state.genesis;
     let lead = format!(
-        "forward the UDP ports {}, {} and {} from a public address to the host behind NAT, and start its agent with --advertise and that address; or connect all hosts through a VPN: see docs/guides/connect-through-nat.md",
-        joined.advertise.port(),
-        genesis.vxlan_port,
-        genesis.wireguard_port
+        "let a manager with a public address relay for them: overlayd cluster set hub={}; see docs/guides/connect-through-nat.md",
+        suggested_hub(joined, state)
     );
     let (mut problems, mut by_port) = (Vec::new(), BTreeMap::<u16, Vec<String>>::new());
     for (id, member) in members.0.iter().filter(|(_, member)| member.state == MemberState::Alive) {
@@ -39,7 +36,15 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
             continue;
         }
         let (other, all_encrypted) = (shown(id), all_encrypted(state, joined.id, *id));
-        if !down.is_empty() && member.last_heard.is_none() {
+        let is_relayed = member.address.is_some_and(|at| state.is_relay_address(*id, at));
+        let is_hidden = member.address.or(member.direct).is_none();
+        if let Some(hub) = state.hub.as_ref().filter(|_| is_relayed) {
+            let via = state.node_name(hub.node);
+            let message = format!("no traffic passes between {own} and {other} via {via}");
+            let subject = format!("node/{}", state.node_name(*id));
+            problems.push(super::hub::unreachable(state, hub, message).subject(subject));
+            down.clear();
+        } else if !down.is_empty() && member.last_heard.is_none() {
             let message = format!(
                 "{own} and {other} cannot reach each other, although other hosts reach both: if both are behind NAT, neither can initiate the tunnel"
             );
@@ -48,9 +53,9 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
                     .subject(format!("node/{}", state.node_name(*id))),
             );
             down.clear();
-        } else if member.last_heard.is_some() && member.address.is_none() && !all_encrypted {
+        } else if member.last_heard.is_some() && is_hidden && !all_encrypted {
             let message = format!(
-                "{other} connects from a different address than it advertises: a host behind NAT can use only encrypted networks"
+                "{other} connects from a different address than it advertises: without a hub, a host behind NAT can use only encrypted networks"
             );
             problems.push(
                 problem(ProblemCode::Translated, message, &lead)
@@ -72,6 +77,19 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
     };
     problems.extend(by_port.into_iter().map(closed));
     problems
+}
+
+/// The name of a manager that this host reaches at an advertised address, or of this host.
+fn suggested_hub(joined: &Joined, state: &ClusterState) -> String {
+    let members = joined.members();
+    let is_reached = |id: &NodeId| members.0.get(id).is_some_and(|member| member.direct.is_some());
+    // A host that hears a member only through a NAT mapping is reachable from outside itself.
+    let is_public =
+        members.0.values().any(|peer| peer.last_heard.is_some() && peer.direct.is_none());
+    let own = Some(joined.id).filter(|own| is_public && state.is_manager(*own));
+    let oldest =
+        state.managers().filter(|node| is_reached(&node.id)).min_by_key(|node| node.admitted);
+    own.or(oldest.map(|node| node.id)).map_or_else(|| "MANAGER".into(), |id| state.node_name(id))
 }
 
 /// Reports peers that are held down by flap damping. Everything else shows them as healthy.
@@ -117,7 +135,7 @@ pub(super) async fn encryption(
             ("userspace", peers.collect(), status.drops)
         }
     };
-    let state = joined.state();
+    let (state, relayed) = (joined.state(), joined.relayed_peers());
     let (mut tunnels, mut problems) = (Vec::new(), Vec::new());
     for node in state.nodes.values() {
         let Some(peer) = node.tunnel.and_then(|key| peers.get(&key.0)) else { continue };
@@ -131,7 +149,7 @@ pub(super) async fn encryption(
         let is_heard = joined.members().0.get(&node.id).is_some_and(|member| {
             member.state == MemberState::Alive && member.last_heard.is_some()
         });
-        if peer.handshake.is_none() && has_failed && is_heard {
+        if peer.handshake.is_none() && has_failed && is_heard && !relayed.contains(&node.id) {
             let port = state.genesis.wireguard_port;
             let message = format!(
                 "encrypted networks do not reach {name}, although the host is up: check that UDP port {port} is open in both directions"

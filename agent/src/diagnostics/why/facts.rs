@@ -215,6 +215,9 @@ pub(crate) struct HostFacts {
     pub(super) wireguard_is_stopped: bool,
     /// The peers that get no new connections from this host, because its own probes fail.
     pub(super) avoided: BTreeSet<NodeId>,
+    /// The peers whose tunnels pass through the hub.
+    #[serde(default)]
+    pub(super) relayed: BTreeSet<NodeId>,
     pub(super) forward_drops: Vec<ForwardDrop>,
     /// The chain that drops the tunnel's UDP port. It is looked for only if a peer's probes do not
     /// arrive.

@@ -130,6 +130,7 @@ pub(crate) async fn host_facts(agent: &Agent, joined: &Joined, query: &HostQuery
     let input_drop = async { input_drop(joined, port?).await };
     let (wireguard_is_stopped, input_drop) = tokio::join!(wireguard_is_stopped, input_drop);
     let unreachable = agent.backends.unreachable.borrow().clone();
+    let relayed = joined.relayed_peers();
     let is_avoided =
         |peer: &NodeId| network.is_some_and(|network| unreachable.has_node(*peer, network.id));
     HostFacts {
@@ -143,6 +144,7 @@ pub(crate) async fn host_facts(agent: &Agent, joined: &Joined, query: &HostQuery
             .collect(),
         wireguard_is_stopped,
         avoided: peers().filter(is_avoided).collect(),
+        relayed: peers().filter(|peer| relayed.contains(peer)).collect(),
         forward_drops: forward_drops(agent),
         input_drop,
         conntrack,

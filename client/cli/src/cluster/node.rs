@@ -358,6 +358,10 @@ fn details(node: &Node) -> String {
         .field("level", optional(node.level))
         .field("admitted by", &node.admitted)
         .field("records", quota(node));
+    if let Some(address) = &node.relay_address {
+        let path = node.via.as_ref().map_or_else(String::new, |hub| format!(", in use via {hub}"));
+        fields.field("relay address", format!("{address}{path}"));
+    }
     if !node.labels.is_empty() {
         fields.field("labels", labels(&node.labels));
     }

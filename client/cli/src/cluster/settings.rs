@@ -1,7 +1,8 @@
 //! `overlayd cluster`: changes the cluster's settings and its protocol level.
 
 use api::client::Client;
-use api::types::{RaisedLevel, SettingsRequest};
+use api::error::Failure;
+use api::types::{HubStatus, RaisedLevel, SettingsRequest};
 use gossip::{ParseWorkerPermissionsError, WorkerPermissions};
 
 use crate::terminal::output::{Io, ShowFormat};
@@ -15,7 +16,8 @@ pub enum ClusterCommand {
         /// replaces the worker permissions: networks=NUMBER (own that many networks each), serve
         /// (run backends of other nodes' services that list no nodes), services (create services),
         /// ports (publish ports on all nodes), names (assign DNS names with a dot), discovery
-        /// (define proxy routes with their own labels); or nothing
+        /// (define proxy routes with their own labels); or nothing. `hub=NODE[:PORT]` makes a manager
+        /// relay between hosts that have no direct path, as behind NAT; `hub=none` ends that
         #[arg(value_name = "SETTING=VALUE", value_parser = parse_setting)]
         setting: SettingsRequest,
     },
@@ -53,7 +55,24 @@ async fn set(client: &Client, setting: SettingsRequest, io: &mut Io<'_>) -> anyh
     if let Some(encrypted) = setting.encrypted {
         io.answer(&format!("encrypted={encrypted}\n"))?;
     }
+    if let Some(hub) = setting.hub {
+        report_hub(client, &hub, io).await?;
+    }
     Ok(0)
+}
+
+/// Reads the hub back, because an older agent ignores the setting.
+async fn report_hub(client: &Client, wanted: &str, io: &mut Io<'_>) -> anyhow::Result<()> {
+    match client.status().await?.hub {
+        Some(HubStatus { node, port, .. }) => {
+            io.answer(&format!("hub={node}\n"))?;
+            io.explain(&format!("All hosts must be able to reach UDP port {port} of {node}.\n"))
+        }
+        None if wanted == "none" => io.answer("hub=none\n"),
+        None => Err(Failure::new("this agent does not support a hub")
+            .hint("upgrade overlayd on all hosts, and run overlayd cluster raise-level")
+            .into()),
+    }
 }
 
 fn parse_setting(text: &str) -> Result<SettingsRequest, String> {
@@ -61,12 +80,16 @@ fn parse_setting(text: &str) -> Result<SettingsRequest, String> {
         Some(("workers-may", value)) => {
             let may: WorkerPermissions =
                 value.parse().map_err(|error: ParseWorkerPermissionsError| error.to_string())?;
-            Ok(SettingsRequest { workers_may: Some(may.to_string()), encrypted: None })
+            Ok(SettingsRequest { workers_may: Some(may.to_string()), ..SettingsRequest::default() })
         }
         Some(("encrypted", value)) => {
             let encrypted = value.parse().map_err(|_| "encrypted must be true or false")?;
-            Ok(SettingsRequest { workers_may: None, encrypted: Some(encrypted) })
+            Ok(SettingsRequest { encrypted: Some(encrypted), ..SettingsRequest::default() })
         }
-        _ => Err("unknown setting; use encrypted=BOOL or workers-may=LIST".into()),
+        Some(("hub", "")) => Err("name a manager, or use hub=none".into()),
+        Some(("hub", value)) => {
+            Ok(SettingsRequest { hub: Some(value.into()), ..SettingsRequest::default() })
+        }
+        _ => Err("unknown setting; use encrypted=BOOL, hub=NODE or workers-may=LIST".into()),
     }
 }

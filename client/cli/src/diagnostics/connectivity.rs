@@ -84,6 +84,11 @@ fn lines(pairs: &[Pair], remarks: impl Fn(&Pair) -> Vec<String>) -> String {
     text
 }
 
+/// `h2`, or `h2 via h1`.
+fn destination(pair: &Pair) -> String {
+    pair.via.as_ref().map_or_else(|| pair.to.clone(), |hub| format!("{} via {hub}", pair.to))
+}
+
 fn probes(pairs: &[Pair]) -> String {
     let mut table =
         Table::new(["from", "to", "transport", "gossip", "name", "ipv4", "ipv6", "mtu", "loss"]);
@@ -105,7 +110,7 @@ fn probes(pairs: &[Pair]) -> String {
             };
             table.row([
                 pair.from.clone(),
-                pair.to.clone(),
+                destination(pair),
                 result.transport,
                 unless_skipped(&pair.skipped, took(pair.gossip_ms)),
                 unless_skipped(
@@ -128,7 +133,7 @@ fn rates(pairs: &[Pair]) -> String {
         for result in &pair.transports {
             let Some(mbps) = result.throughput_mbps else { continue };
             let rate = format!("{mbps:.1} Mbit/s");
-            table.row([pair.from.clone(), pair.to.clone(), result.transport.clone(), rate]);
+            table.row([pair.from.clone(), destination(pair), result.transport.clone(), rate]);
         }
     }
     table.render()

@@ -125,6 +125,12 @@ fn render(status: &Status) -> String {
         if let Some(encryption) = &status.encryption {
             fields.field("encryption", tunnels(encryption));
         }
+        if let Some(hub) = &status.hub {
+            fields.field("hub", format!("{}, UDP port {}", hub.node, hub.port));
+            if !hub.relayed.is_empty() {
+                fields.field("", format!("via {}: {}", hub.node, api::text::some_of(&hub.relayed)));
+            }
+        }
         for (at, line) in peers(&status.peers).iter().enumerate() {
             fields.field(if at == 0 { "peers" } else { "" }, line);
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::pin::pin;
 use std::rc::Rc;
@@ -82,11 +82,17 @@ pub(super) async fn dial(
     ssh: &SshOptions,
 ) -> Result<Link, Failure> {
     let (name, named) = (&node.name, ssh.addresses.get(&node.name));
-    let advertised = advertised_ips(node.address.as_deref().unwrap_or_default());
-    let destinations = match named {
+    let mut advertised = advertised_ips(node.address.as_deref().unwrap_or_default());
+    let mut destinations = match named {
         Some(destination) => vec![named_destination(destination)],
         None => default_destinations(node.labels.get(SSH_LABEL), &advertised, ssh),
     };
+    // The relay address comes first, because another site may have a host with the advertised one.
+    let relay = node.relay_address.as_deref().filter(|_| named.is_none() && node.via.is_some());
+    if let Some(relay) = relay.and_then(|address| address.parse::<IpAddr>().ok()) {
+        destinations.insert(0, relay_destination(node.labels.get(SSH_LABEL), relay, ssh));
+        advertised.push(relay.to_string());
+    }
     let mut failure = Failure::new(cannot_connect(name));
     let option = format!("--ssh-host {name}=DESTINATION");
     let Some((_, first)) = destinations.first() else {
@@ -148,6 +154,17 @@ fn default_destinations(
         .into_iter()
         .chain(others.filter(|other| Some(other) != recorded.as_ref()))
         .collect()
+}
+
+/// The destination at a node's relay address, with the user of its [`SSH_LABEL`].
+fn relay_destination(
+    label: Option<&String>,
+    relay: IpAddr,
+    ssh: &SshOptions,
+) -> (Vec<OsString>, String) {
+    let recorded = label.and_then(|url| url.parse::<SshUrl>().ok()?.user);
+    let user = recorded.filter(|_| ssh.user.is_none());
+    (Vec::new(), user.map_or_else(|| relay.to_string(), |user| format!("{user}@{relay}")))
 }
 
 struct Login<'a> {

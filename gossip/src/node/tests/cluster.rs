@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use types::NodeId;
 
-use crate::body::{AdmissionMethod, NodeFacts, Role};
+use crate::body::{AdmissionMethod, HubLink, NodeFacts, Role};
 use crate::genesis::{self, GenesisParams};
 use crate::hlc::Hlc;
 use crate::keys::{NodeKey, SealKey};
@@ -76,7 +76,7 @@ pub(super) struct Host {
     pub(super) datagrams_sent: usize,
     /// Whether each answered write succeeded.
     pub(super) written: BTreeMap<RequestId, bool>,
-    uplink: Uplink,
+    pub(super) uplink: Uplink,
     admitted: Option<JoinBundle>,
 }
 
@@ -89,6 +89,8 @@ impl Host {
 
 pub(super) struct Cluster {
     pub(super) hosts: Vec<Host>,
+    /// The senders and receivers between which dials and datagrams to the first address are lost.
+    pub(super) broken_paths: BTreeSet<[usize; 2]>,
     epoch: Instant,
     now: Instant,
     /// The two hosts of each connection, by its id.
@@ -100,6 +102,15 @@ pub(super) fn address(index: usize) -> SocketAddr {
     ([192, 0, 2, index as u8 + 1], 7947).into()
 }
 
+/// A host's address on a VPN, which NAT does not translate.
+pub(super) fn vpn_address(index: usize) -> SocketAddr {
+    ([10, 99, 0, index as u8 + 1], 7947).into()
+}
+
+fn is_on_vpn(address: SocketAddr) -> bool {
+    matches!(address.ip(), IpAddr::V4(ip) if ip.octets().starts_with(&[10, 99]))
+}
+
 fn key(index: usize) -> NodeKey {
     NodeKey::from_seed([index as u8 + 1; 32])
 }
@@ -108,7 +119,13 @@ impl Cluster {
     /// A converged cluster of a first manager, and the nodes that it has admitted with these roles.
     pub(super) fn with_roles(roles: &[Role]) -> Self {
         let now = Instant::now();
-        let mut cluster = Self { hosts: Vec::new(), epoch: now, now, connections: Vec::new() };
+        let mut cluster = Self {
+            hosts: Vec::new(),
+            broken_paths: BTreeSet::new(),
+            epoch: now,
+            now,
+            connections: Vec::new(),
+        };
         let params = GenesisParams::new("test", key(200).public(), [0; 32]);
         let (genesis, _) = genesis::create(params, &key(0), Hlc::from_unix_ms(1)).unwrap();
         let passport = AdmissionChain(vec![genesis]);
@@ -151,6 +168,7 @@ impl Cluster {
             seal: seal.public(),
             version: "0".into(),
             level: Some(Level::CURRENT),
+            hub_link: Some(HubLink { key: seal.hub_key().public(), gossip_port: 7947 }),
         };
         let (verified, proved) = (passport.verify().unwrap(), ProvedAddresses::new());
         let config = NodeConfig {
@@ -207,7 +225,7 @@ impl Cluster {
     /// A handshake with the host `of`, seen at `address`.
     pub(super) fn handshake(&self, of: usize, id: ConnectionId, address: SocketAddr) -> Handshake {
         let peer = self.hosts[of].node.hello().clone();
-        Handshake { connection: id, address, level: Level::CURRENT, peer }
+        Handshake { connection: id, address, observed: None, level: Level::CURRENT, peer }
     }
 
     fn act(&mut self, from: usize, output: Output) {
@@ -215,7 +233,7 @@ impl Cluster {
         match output {
             Output::Datagram { to, bytes } => {
                 self.hosts[from].datagrams_sent += 1;
-                let source = self.source_of(from);
+                let source = self.source_toward(from, to);
                 if let Some(to) = self.reached_at(from, to) {
                     let Host { node, env, .. } = &mut self.hosts[to];
                     node.handle_datagram(env, source, &bytes);
@@ -260,10 +278,13 @@ impl Cluster {
         let result = self.reached_at(from, address).map_or(DialResult::Failed, |to| {
             let id = ConnectionId(self.connections.len() as u64);
             self.connections.push([from, to]);
-            let incoming = self.handshake(from, id, self.source_of(from));
+            let source = self.source_toward(from, address);
+            let incoming = self.handshake(from, id, source);
+            let reply =
+                Handshake { observed: Some(source.ip()), ..self.handshake(to, id, address) };
             let Host { node, env, .. } = &mut self.hosts[to];
             match node.handle_incoming(env, incoming) {
-                Ok(()) => DialResult::Connected(Box::new(self.handshake(to, id, address))),
+                Ok(()) => DialResult::Connected(Box::new(reply)),
                 Err(Refusal::Removed(records)) => DialResult::Removed { by: node.id(), records },
                 Err(_) => DialResult::Failed,
             }
@@ -276,9 +297,25 @@ impl Cluster {
         self.hosts[index].uplink.nat.unwrap_or(address(index))
     }
 
+    /// The relay address of a host, as it knows it.
+    pub(super) fn relay_address(&self, index: usize) -> Option<SocketAddr> {
+        self.hosts[index].node.state().relay_address(self.id(index))
+    }
+
+    fn source_toward(&self, from: usize, to: SocketAddr) -> SocketAddr {
+        let Host { node, uplink, .. } = &self.hosts[from];
+        let relay = self.relay_address(from);
+        let relay = relay.filter(|_| node.state().relay_subnet().contains(&to.ip()));
+        let vpn = uplink.others.iter().copied().find(|own| is_on_vpn(*own) && is_on_vpn(to));
+        relay.or(vpn).unwrap_or(self.source_of(from))
+    }
+
     fn reached_at(&self, from: usize, at: SocketAddr) -> Option<usize> {
-        let has =
-            |to: &usize| self.source_of(*to) == at || self.hosts[*to].uplink.others.contains(&at);
+        let has = |to: &usize| {
+            self.source_of(*to) == at && !self.broken_paths.contains(&[from, *to])
+                || self.hosts[*to].uplink.others.contains(&at)
+                || self.relay_address(*to) == Some(at)
+        };
         (0..self.hosts.len()).find(has).filter(|to| self.is_connected(from, *to))
     }
 

@@ -168,6 +168,7 @@ pub(crate) fn facts(name: &str, seal: SealPublicKey) -> Draft {
         seal,
         version: "0".to_owned(),
         level: Some(gossip::Level::CURRENT),
+        hub_link: None,
     };
     facts.draft()
 }

@@ -31,6 +31,9 @@ pub enum SpecError {
         /// The name.
         name: String,
     },
+    /// The value of `prefer_same` cannot be the key of a node label.
+    #[error("`prefer_same` must be the key of a node label, such as zone")]
+    PreferSame,
     /// A selector is missing or empty.
     #[error("the selector is empty")]
     SelectsNothing,
@@ -229,6 +232,7 @@ impl SpecError {
             Self::External | Self::ExternalPorts | Self::ExternalPolicy => "external".into(),
             Self::TooManyStaticAddresses => "static_addresses".into(),
             Self::Weight { .. } => "weights".into(),
+            Self::PreferSame => "prefer_same".into(),
             Self::Time { field, .. } => (*field).into(),
             Self::Retries => "health.retries".into(),
             Self::Probe { .. } => "health.probe".into(),
@@ -323,6 +327,12 @@ pub fn result(errors: Vec<SpecError>) -> Result<(), Vec<SpecError>> {
     if errors.is_empty() { Ok(()) } else { Err(errors) }
 }
 
+/// Whether a node label can have this key.
+pub fn is_node_label_key(key: &str) -> bool {
+    let is_reserved = |c: char| c.is_whitespace() || c.is_control() || "=!".contains(c);
+    (1..=255).contains(&key.len()) && !key.contains(is_reserved)
+}
+
 /// The validation errors of a specification.
 pub fn spec_errors(spec: &ServiceSpec) -> Vec<SpecError> {
     let mut errors: Vec<_> = name_error("name", "a service", &spec.name).into_iter().collect();
@@ -351,6 +361,9 @@ pub fn spec_errors(spec: &ServiceSpec) -> Vec<SpecError> {
     let weights = spec.weights.iter().map(|rule| rule.weight);
     let wrong = weights.filter(|weight| *weight > MAX_WEIGHT);
     errors.extend(wrong.map(|weight| SpecError::Weight { weight }));
+    if spec.prefer_same.as_deref().is_some_and(|key| !is_node_label_key(key)) {
+        errors.push(SpecError::PreferSame);
+    }
     if spec.mode == EndpointMode::Dnsrr && spec.affinity != Affinity::None {
         errors.push(SpecError::DnsrrAffinity);
     }

@@ -64,8 +64,13 @@ impl World {
         let connection = ConnectionId(self.next_serial());
         let [own, other] = [host, dialler.host].map(|host| self.hosts[host].identity.level);
         let level = if self.has_bug(Bug::IgnoreLevel) { own } else { own.min(other) };
-        let handshake =
-            |peer, host| Handshake { connection, address: address_of(host), level, peer };
+        let handshake = |peer, host| Handshake {
+            connection,
+            address: address_of(host),
+            observed: None,
+            level,
+            peer,
+        };
         match process.node.handle_incoming(&mut process.core, handshake(hello, dialler.host)) {
             Ok(()) => {
                 self.check_removed(host, "accepted", |removed| removed == peer);

@@ -1,5 +1,5 @@
-//! The guide "Connect hosts through NAT". Host 1 is public, and hosts 2 and 3 are each behind a NAT
-//! router.
+//! The guide "Connect hosts through your own VPN". Host 1 is public, and hosts 2 and 3 are each
+//! behind a NAT router.
 
 mod vpn;
 
@@ -23,6 +23,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         Scenario::new("recipes::nat::status_links_the_guide_that_connects_a_pair", 3, apart)
             .needs(&needs),
         Scenario::new("recipes::nat::tunnels_restart_under_running_agents", 3, tunnel_restarts)
+            .needs(&needs),
+        Scenario::new("recipes::nat::a_second_address_leaks_no_cleartext", 3, second_address)
             .needs(&needs),
         Scenario::new("recipes::nat::agents_start_before_a_1280_byte_tunnel", 3, late_tunnel)
             .needs(&needs),
@@ -53,7 +55,7 @@ fn apart(lab: &Lab) -> Result<()> {
     for host in &lab.hosts()[1..] {
         host.expect_problem("apart", true)?;
         let status = host.overlayd(&["status", "--local"])?;
-        ensure!(status.stdout.contains(vpn::GUIDE), "{status}");
+        ensure!(status.stdout.contains("docs/guides/connect-through-nat.md"), "{status}");
     }
     for Service { name, client, backend, .. } in &services {
         ensure!(client.ping(backend.v4()).is_err(), "{name} works without the VPN");
@@ -91,6 +93,26 @@ fn tunnel_restarts(lab: &Lab) -> Result<()> {
     expect_traffic(lab, &services)?;
 
     // Without the tunnel, the default route matches the peers. Cleartext must not follow it.
+    has_seen_only_the_tunnel(&router)
+}
+
+/// Hosts prefer `eth0`, where the public host responds to those behind NAT.
+fn second_address(lab: &Lab) -> Result<()> {
+    let routers = add_routers(lab)?;
+    vpn::configure(lab, None)?;
+    for router in &routers {
+        router.exec(&["nft", RECORD_PORTS])?;
+    }
+    for host in lab.hosts() {
+        vpn::up(host)?;
+        host.configure("advertise", Some("eth0,wg0"))?;
+    }
+    lab.form_cluster()?;
+    expect_traffic(lab, &start_services(lab)?)?;
+    routers.iter().try_for_each(has_seen_only_the_tunnel)
+}
+
+fn has_seen_only_the_tunnel(router: &Namespace) -> Result<()> {
     let ports = router.exec(&["nft", "list set ip ovt-seen ports"])?;
     let has = |port| ports.split([' ', ',', '\t']).any(|word| word == port);
     ensure!(has("51820") && !has("7948"), "{ports}");

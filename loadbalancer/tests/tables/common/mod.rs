@@ -297,6 +297,7 @@ pub(crate) fn backend(last: u8) -> Backend {
         v6: Some(format!("fd01::{last}").parse().expect("an address")),
         weight: 1,
         local: false,
+        same_site: false,
         healthy: true,
         reachable: true,
         draining: false,

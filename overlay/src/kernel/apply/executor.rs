@@ -319,12 +319,13 @@ impl Pass<'_> {
         let (netns, client) = self.socket(ns).await?;
         client.forget(name);
         let flags = NLM_F_CREATE | NLM_F_EXCL;
-        if link.kind == LinkKind::Tap {
+        if matches!(link.kind, LinkKind::Tap | LinkKind::Tun) {
             let own = name.to_owned();
-            netns.spawn(move || tap::make(&own)).await?.map_err(ApplyError::NoTap)?;
+            let mode = if link.kind == LinkKind::Tap { tap::Mode::Tap } else { tap::Mode::Tun };
+            netns.spawn(move || tap::make(&own, mode)).await?.map_err(ApplyError::NoTap)?;
             let index = client.index(name).await?;
             return Ok(client
-                .request(Message::SetLink(encode::mark_tap(index, link.mtu)), 0)
+                .request(Message::SetLink(encode::mark_tap(index, name, link.mtu)), 0)
                 .await?);
         }
         let from = match &link.kind {

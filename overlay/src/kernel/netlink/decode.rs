@@ -71,6 +71,9 @@ pub(crate) fn link(message: &LinkMessage) -> RawLink {
         // The kernel omits the parent's index if it equals the link's own, even across namespaces.
         parent.lowest_index = raw.other.unwrap_or(raw.index);
     }
+    if raw.link.kind == LinkKind::Tap && message.header.flags.contains(LinkFlags::Pointopoint) {
+        raw.link.kind = LinkKind::Tun;
+    }
     if message.header.flags.contains(LinkFlags::Loopback) {
         raw.link = Link { up: raw.link.up, ..Link::loopback() };
     }

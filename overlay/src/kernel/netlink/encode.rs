@@ -21,7 +21,7 @@ use netlink_packet_route::route::{
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use types::MacAddr;
 
-use crate::names::{LEAVING_GROUP, LINK_GROUP};
+use crate::names::{HUB_LINK, LEAVING_GROUP, LINK_GROUP};
 use crate::sharing::Sharing;
 use crate::state::{Hop, Link, LinkKind, PolicyRule, Port, RouteKey, Vxlan};
 
@@ -60,7 +60,7 @@ pub(crate) fn new_link(name: &str, link: &Link, into: Option<RawFd>) -> LinkMess
             let data = InfoData::Vlan(vec![InfoVlan::Id(vlan.id)]);
             vec![LinkInfo::Kind(InfoKind::Vlan), LinkInfo::Data(data)]
         }
-        LinkKind::Loopback | LinkKind::Tap => Vec::new(),
+        LinkKind::Loopback | LinkKind::Tap | LinkKind::Tun => Vec::new(),
         LinkKind::Other(kind) => vec![LinkInfo::Kind(InfoKind::Other(kind.clone()))],
     };
     message.attributes.push(LinkAttribute::LinkInfo(info));
@@ -96,13 +96,17 @@ pub(crate) fn new_engine_link(name: &str, link: &Link) -> LinkMessage {
     message
 }
 
-/// Puts a TAP in overlayd's link group. This is a separate request, because netlink cannot create a
-/// TAP.
-pub(crate) fn mark_tap(index: u32, mtu: Option<u32>) -> LinkMessage {
+/// Sets the link group and the MTU of a TAP or TUN. This is a separate request, because netlink
+/// cannot create one.
+pub(crate) fn mark_tap(index: u32, name: &str, mtu: Option<u32>) -> LinkMessage {
     let mut message = link_at(index);
-    message.attributes.push(LinkAttribute::Group(LINK_GROUP));
+    message.attributes.extend(group(name));
     message.attributes.extend(mtu.map(LinkAttribute::Mtu));
     message
+}
+
+fn group(name: &str) -> Option<LinkAttribute> {
+    (name != HUB_LINK).then_some(LinkAttribute::Group(LINK_GROUP))
 }
 
 /// A veth pair: the near end in the socket's namespace, the far end in another.
@@ -137,7 +141,7 @@ fn with_veth_peer(mut message: LinkMessage, peer: LinkMessage) -> LinkMessage {
 /// creation.
 fn base(name: &str, link: &Link, into: Option<RawFd>) -> LinkMessage {
     let mut message = link_named(name);
-    message.attributes.push(LinkAttribute::Group(LINK_GROUP));
+    message.attributes.extend(group(name));
     message.attributes.extend(link.mac.map(|mac| LinkAttribute::Address(mac.0.to_vec())));
     message.attributes.extend(link.mtu.map(LinkAttribute::Mtu));
     message.attributes.extend(into.map(LinkAttribute::NetNsFd));

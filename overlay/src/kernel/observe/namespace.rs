@@ -31,7 +31,7 @@ use crate::kernel::nftables::reader::WantedSets;
 use crate::kernel::nftables::writer::{Tables, Writers, close};
 use crate::kernel::prefix_routes::drop_unrouted_addresses;
 use crate::kernel::wireguard;
-use crate::names::{BRIDGE, LEAVING_GROUP, LINK_GROUP, bridge_port_of, is_for_engine};
+use crate::names::{BRIDGE, HUB_LINK, LEAVING_GROUP, LINK_GROUP, bridge_port_of, is_for_engine};
 use crate::plan::sysctl_device;
 use crate::state::{FdbEntry, Hop, Link, LinkKind, Namespace, NetnsKey, RouteKey};
 
@@ -303,7 +303,7 @@ fn links(
                     raw.link = wanted.clone();
                 }
                 let is_named = raw.name.starts_with("ov-") || bridge_port_of(&raw.name).is_some();
-                let is_made = is_marked && (is_tagged || is_named);
+                let is_made = is_marked && (is_tagged || is_named) || raw.name == HUB_LINK;
                 is_made || serves.is_some() || is_for_engine(&raw.name, &raw.link.kind)
             }
             NetnsKey::Network(_) | NetnsKey::Tunnels => {
@@ -350,11 +350,16 @@ fn complete(
         (LinkKind::Wireguard(now), wanted) => {
             let what = "the WireGuard peers";
             let failed = |source| ObserveError::Netlink { ns: key.to_string(), what, source };
-            (*now, _) = wireguard::read_here(&raw.name).map_err(failed)?;
+            let tunnels;
+            (*now, tunnels) = wireguard::read_here(&raw.name).map_err(failed)?;
             if let Some(LinkKind::Wireguard(wanted)) = wanted {
-                // The device follows roaming peers, so a changed endpoint is not a difference.
+                // The device follows roaming peers, so a changed endpoint is not a difference. The hub
+                // does not roam.
                 for (peer, now) in &mut now.peers {
                     now.endpoint = wanted.peers.get(peer).and_then(|wanted| wanted.endpoint);
+                    if raw.name == HUB_LINK && now.endpoint.is_some() {
+                        now.endpoint = tunnels.get(peer).and_then(|tunnel| tunnel.endpoint);
+                    }
                 }
             }
         }

@@ -119,6 +119,7 @@ fn sandboxes_with_the_same_table_share_one_change_of_it() {
             underlay: Underlay { address: underlay(1), gossip_port: 7947, ports },
             members: Members::default(),
             tunnels: None,
+            hub: None,
             networks: BTreeMap::new(),
             physical: BTreeMap::new(),
             vlans: BTreeMap::new(),

@@ -67,12 +67,12 @@ impl Hosts {
     /// Creates and configures the TAP of host `n`.
     fn tap(&self, n: usize) -> File {
         let made = || {
-            tap::make("tap").unwrap();
+            tap::make("tap", tap::Mode::Tap).unwrap();
             // Retry, because a child process of a parallel test can hold the TAP's first descriptor
             // until that process calls exec.
             let deadline = Instant::now() + TIMEOUT;
             loop {
-                match tap::open("tap") {
+                match tap::open("tap", tap::Mode::Tap) {
                     Err(error) if error.kind() == ErrorKind::ResourceBusy => {
                         assert!(Instant::now() < deadline, "the TAP stays busy");
                         thread::sleep(Duration::from_millis(5));

@@ -12,10 +12,10 @@ const REDACTED: &str = "[redacted]";
 /// booleans and the keys of maps are always kept.
 const API_FIELDS: &str = "
     action address admitted affinity aliases allow_to backend backends check cluster code conflicts converged data_plane detail
-    differing discovery_labels domain driver egress encryption endpoint error expose external failed gateways health hint home host_ip id ifname
+    differing discovery_labels domain driver egress encryption endpoint error expose external failed gateways health hint home host_ip hub id ifname
     interface ip_ranges ips limits listen mac members message mode mtu name name_held_by names netns network networks node nodes not_asked notices
-    parent paths peers phase ports probe problems project protocol provisional_name requested_by role select service set_by severity source_ip sources state
-    steps subject subnets transport truncated tunnels unreachable unsupported version vips weights workers_may";
+    parent paths peers phase ports prefer_same probe problems project protocol provisional_name requested_by role select service set_by severity source_ip sources state
+    relay_address relayed steps subject subnets transport truncated tunnels unreachable unsupported version via vips weights workers_may";
 /// API fields that map names to names, addresses or ports. They are kept whole.
 const API_MAPS: &str = "aux_addresses links parents port_names routes";
 /// Event subjects whose name and detail are kept. Each of the two is cut where a label value or a

@@ -15,6 +15,7 @@ pub(super) fn settings(old: &Settings, new: &Settings) -> String {
     join([
         transition("workers may", old.workers_may, new.workers_may),
         transition("encrypted by default", old.encrypted, new.encrypted),
+        changed(&[("hub", old.hub != new.hub)]),
     ])
 }
 
@@ -23,7 +24,10 @@ pub(super) fn node(old: &NodeFacts, new: &NodeFacts) -> String {
         transition("name", &old.name, &new.name),
         transition("address", old.advertise, new.advertise),
         transition("version", &old.version, &new.version),
-        changed(&[("other addresses", old.others != new.others)]),
+        changed(&[
+            ("other addresses", old.others != new.others),
+            ("link to the hub", old.hub_link != new.hub_link),
+        ]),
     ])
 }
 

@@ -71,6 +71,10 @@ impl Judge<'_> {
             (false, Some(false)) => format!("in both directions between {here} and {there}"),
             _ => format!("between {here} and {there}"),
         };
+        let is_relayed = self.facts.host(origin).is_ok_and(|host| host.relayed.contains(&peer));
+        let hub = self.state.hub.as_ref().filter(|_| is_relayed);
+        let via =
+            hub.map_or_else(String::new, |hub| format!(" via {}", self.state.node_name(hub.node)));
         let Some(micros) = near.micros else {
             let is_stopped =
                 |node: &NodeId| self.facts.host(*node).is_ok_and(|host| host.wireguard_is_stopped);
@@ -82,10 +86,17 @@ impl Judge<'_> {
                 ));
             }
             let lost = direction(|facts| facts.received_small);
-            let message = format!("packets to UDP port {port} are lost {lost}");
-            let hint = format!(
-                "Allow UDP port {port} {lost}, in the hosts' firewalls and any between them."
-            );
+            let message = format!("packets to UDP port {port} are lost {lost}{via}");
+            let hint = match hub {
+                Some(hub) => format!(
+                    "Check that {} is up, and that both hosts can reach its UDP port {}.",
+                    self.state.node_name(hub.node),
+                    hub.port
+                ),
+                None => format!(
+                    "Allow UDP port {port} {lost}, in the hosts' firewalls and any between them."
+                ),
+            };
             return without_mtu(match self.facts.host(peer) {
                 Err(missing) if missing.agent_is_down => Stage::Tunnel.fail(
                     format!("{there} is unreachable from {here}, and its agent does not respond"),
@@ -101,7 +112,7 @@ impl Judge<'_> {
         };
         let encryption = if network.body.encrypted { "encrypted" } else { "unencrypted" };
         let measured = near.quality.map_or_else(|| millis(micros), |quality| quality.to_string());
-        let works = format!("{here} to {there} and back, {encryption}, {measured}");
+        let works = format!("{here} to {there} and back{via}, {encryption}, {measured}");
         let is_mild = near.quality.is_some_and(|quality| quality.lost < quality.sent / 10);
         let tunnel = match self.facts.host(origin).is_ok_and(|host| host.avoided.contains(&peer)) {
             _ if near.quality.is_some_and(|quality| quality.is_lossy()) => {

@@ -41,6 +41,13 @@ impl Planner<'_> {
         if service.body.spec.local_first && selected.iter().any(|server| server.node == origin) {
             selected.retain(|endpoint| endpoint.node == origin);
         }
+        let site_label = service.body.spec.prefer_same.as_deref();
+        let is_same_site = |server: &&Endpoint| {
+            site_label.is_some_and(|key| state.have_same_label(key, [origin, server.node]))
+        };
+        if selected.iter().any(is_same_site) {
+            selected.retain(is_same_site);
+        }
         path.set_servers(&selected, ipv4);
         let is_external = service.external().next().is_some();
         if is_external && selected.is_empty() && !path.is_published {

@@ -152,7 +152,11 @@ pub(in crate::services) fn details(detail: &ServiceDetail) -> String {
         .field("expose", list(&service.expose))
         .field("weights", list(&service.weights))
         .field("affinity", affinity(service.affinity))
-        .field("local first", service.local_first)
+        .field("local first", service.local_first);
+    if let Some(key) = &service.prefer_same {
+        fields.field("prefer same", key);
+    }
+    fields
         .field("drain", millis(service.drain_grace_ms))
         .field("health", api::mask::health(&health_text(&service.health)))
         .field("allow from", service.allow_from.as_ref().map_or_else(|| "all".into(), list))

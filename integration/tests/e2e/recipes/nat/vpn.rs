@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use integration::{Host, Lab, eventually};
 
-pub(super) const GUIDE: &str = "docs/guides/connect-through-nat.md";
+const GUIDE: &str = "docs/guides/connect-through-a-vpn.md";
 
 /// The content of the guide's first code block that contains `text`.
 pub(super) fn block_with(text: &str) -> Result<String> {

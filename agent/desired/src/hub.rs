@@ -1,0 +1,107 @@
+//! This host's WireGuard link to the hub. The hub's peers are all members, each with one address.
+//! A member's only peer is the hub, which has the whole subnet.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use gossip::{ClusterState, Hub, Node, NodeFacts, NodeId, SealKey};
+use ipnet::IpNet;
+use keeper_types::{LocalTunnelConfig, Peer, Tunnels};
+use overlay::{HubLink, IPV6_MIN_MTU, Wireguard, WireguardPeer};
+
+use crate::Inputs;
+
+/// The bytes that the link adds to a packet. On IPv4, 20 of them are spare, so that a relayed packet
+/// also fits a line with PPPoE.
+pub const OVERHEAD: u32 = 80;
+
+/// The link, and the keeper's configuration if the keeper runs it. `None` without a hub.
+pub(super) fn link(inputs: &Inputs) -> Option<(HubLink, Option<Tunnels>)> {
+    let Inputs { state, local, .. } = inputs;
+    let hub = state.hub.as_ref()?;
+    let own = *hub.addresses.get(&local.id)?;
+    let subnet = state.relay_subnet();
+    let peers = peers(inputs, hub);
+    let is_direct = |(node, relay): &(&NodeId, &IpAddr)| {
+        inputs.peers.get(*node).and_then(|all| all.first()).is_some_and(|used| used != *relay)
+    };
+    let managers = state.managers().filter_map(|manager| hub.addresses.get(&manager.id));
+    let mut link = HubLink {
+        address: IpNet::new_assert(own, subnet.prefix_len()),
+        mtu: local.underlay_mtu.clamp(IPV6_MIN_MTU, ETHERNET_MTU - OVERHEAD),
+        port: hub.port,
+        wireguard: None,
+        forwards: hub.node == local.id,
+        managers: managers.copied().collect(),
+        direct: hub.addresses.iter().filter(is_direct).map(|(_, relay)| *relay).collect(),
+    };
+    if local.wireguard_in_kernel {
+        let secret = local.hub_key.clamped();
+        let peers = in_kernel(state, hub, &peers);
+        link.wireguard = Some(Wireguard { secret, port: hub.port, peers });
+        return Some((link, None));
+    }
+    let own = LocalTunnelConfig {
+        secret: local.hub_key.clone(),
+        address: mapped(own),
+        listen: SocketAddr::new(local.source(), hub.port),
+        port: state.genesis.encrypted_port,
+    };
+    Some((link, Some(Tunnels { own, peers, networks: BTreeMap::new(), hub: Some(hub.node) })))
+}
+
+/// The peers, the oldest member first. Members initiate, so only the hub has an endpoint.
+fn peers(Inputs { state, direct, local, .. }: &Inputs, hub: &Hub) -> Vec<Peer> {
+    let own_key = SealKey::from_bytes(local.hub_key.0).public();
+    let is_peer = |node: &&Node| (node.id == hub.node) != (local.id == hub.node);
+    let mut nodes: Vec<_> = state.nodes.values().filter(is_peer).collect();
+    nodes.sort_by_key(|node| node.admitted);
+    let peer = |node: &Node| {
+        let key = Some(node.facts.as_ref()?.hub_link?.key).filter(|key| *key != own_key)?;
+        let address = mapped(*hub.addresses.get(&node.id)?);
+        // A hub whose agent is down proves no address, but still relays.
+        let advertised = public_address(node.facts.as_ref()?);
+        let underlay = direct.get(&node.id).copied().unwrap_or(advertised);
+        let mut endpoints = Vec::new();
+        if node.id == hub.node {
+            endpoints.push(SocketAddr::new(underlay, hub.port));
+        }
+        Some(Peer { id: node.id, key, address, endpoints })
+    };
+    nodes.into_iter().filter_map(peer).collect()
+}
+
+/// The first advertised address that is not private, or else the first.
+fn public_address(facts: &NodeFacts) -> IpAddr {
+    let is_public = |address: &IpAddr| match address {
+        IpAddr::V4(address) => !address.is_private(),
+        IpAddr::V6(address) => !address.is_unique_local(),
+    };
+    facts.addresses().map(|at| at.ip()).find(is_public).unwrap_or(facts.advertise.ip())
+}
+
+fn in_kernel(
+    state: &ClusterState,
+    hub: &Hub,
+    peers: &[Peer],
+) -> BTreeMap<overlay::PublicKey, WireguardPeer> {
+    let mut by_key = BTreeMap::new();
+    for Peer { id, key, address, endpoints } in peers {
+        let allowed =
+            if *id == hub.node { state.relay_subnet() } else { address.to_canonical().into() };
+        let new =
+            WireguardPeer { endpoint: endpoints.first().copied(), addresses: BTreeSet::new() };
+        by_key.entry(key.0).or_insert(new).addresses.insert(allowed);
+    }
+    by_key
+}
+
+fn mapped(address: IpAddr) -> std::net::Ipv6Addr {
+    match address {
+        IpAddr::V4(address) => address.to_ipv6_mapped(),
+        IpAddr::V6(address) => address,
+    }
+}
+
+/// The link crosses the internet, so it never has jumbo frames.
+const ETHERNET_MTU: u32 = 1500;

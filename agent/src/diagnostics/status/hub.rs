@@ -1,0 +1,65 @@
+//! The status of this host's link to the hub.
+
+use api::types::{HubStatus, Problem, Status};
+use codes::ProblemCode;
+use gossip::{ClusterState, Hub};
+use keeper::client;
+
+use super::problem::problem;
+use crate::cluster::joined::Joined;
+use crate::state::Agent;
+
+/// Adds the hub, the members that are reached through it, and the problems of the link.
+pub(super) async fn report(
+    status: &mut Status,
+    agent: &Agent,
+    joined: &Joined,
+    may_ask_keeper: bool,
+) {
+    let state = joined.state();
+    let Some(hub) = state.hub.as_ref() else {
+        if let Some(setting) = state.settings.hub {
+            let name = state.node_name(setting.node);
+            let message = format!("the hub {name} relays nothing, because it is not a manager");
+            let hint = "name a manager with overlayd cluster set hub=NODE, or set hub=none";
+            status.problems.push(problem(ProblemCode::HubUnreachable, message, hint));
+        }
+        return;
+    };
+    let name = state.node_name(hub.node);
+    let relayed = state.node_names(joined.relayed_peers());
+    status.hub = Some(HubStatus { node: name.clone(), port: hub.port, relayed });
+
+    let listen = agent.config.listen_address(joined.advertise.ip()).ip();
+    if !listen.is_unspecified() {
+        let message = format!(
+            "this agent listens only on {listen}, so other agents cannot reach it through the hub {name}"
+        );
+        let hint = "remove the address from the setting listen, and restart the agent";
+        status.problems.push(problem(ProblemCode::HubUnreachable, message, hint));
+    }
+    if hub.node != joined.id && has_session(agent, may_ask_keeper).await == Some(false) {
+        let message = format!("this host has no WireGuard session with the hub {name}");
+        status.problems.push(unreachable(&state, hub, message));
+    }
+}
+
+/// The problem of a path through the hub that does not work.
+pub(super) fn unreachable(state: &ClusterState, hub: &Hub, message: String) -> Problem {
+    let (name, port) = (state.node_name(hub.node), hub.port);
+    let hint = format!("check that {name} is up, and that all hosts can reach its UDP port {port}");
+    problem(ProblemCode::HubUnreachable, message, &hint)
+}
+
+/// Whether the link has had a recent handshake; `None` if it cannot be read.
+async fn has_session(agent: &Agent, may_ask_keeper: bool) -> Option<bool> {
+    if agent.dataplane.wireguard_in_kernel {
+        let peers = agent.dataplane.kernel.hub_peers().await?;
+        return Some(peers.values().any(|peer| peer.handshake.is_some()));
+    }
+    if !may_ask_keeper {
+        return None;
+    }
+    let link = client::ask(agent.run_dir()).await.ok()??.hub?;
+    Some(link.peers.iter().any(|peer| peer.handshake_seconds.is_some()))
+}
