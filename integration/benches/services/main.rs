@@ -20,6 +20,7 @@ mod fast_path;
 mod floating;
 mod flows;
 mod hosts;
+mod hub;
 mod lists;
 mod load;
 mod member;
@@ -158,6 +159,7 @@ const PARTS: &[(&str, Part)] = &[
     ("flows", flows::run),
     ("retry", retry::run),
     ("encryption", encryption::run),
+    ("hub", hub::run),
     ("tunnels", tunnels::run),
     ("mesh", mesh::run),
     ("scale", scale::run),
