@@ -37,8 +37,9 @@ pub(crate) fn declare(table: &mut Rules, group: u32) {
         forwarded.push(format!("iifgroup {group} {is_reply} goto mesh_lost_reply{d}"));
 
         let record_attempt = format!("update @mesh_lost_tried{d} {{ {flow} }}");
-        let record_if_first =
-            format!("{flow} != @mesh_lost_seen{d} add @mesh_lost_seen{d} {{ {flow} }}");
+        let record_if_first = |set: &str| {
+            format!("{flow} != @mesh_lost_{set}{d} add @mesh_lost_{set}{d} {{ {flow} }}")
+        };
         let set_port = format!("tcp sport set iifname . tcp sport map @mesh_lost_port{d} accept");
         let reply = [
             "meta l4proto != tcp drop".to_owned(),
@@ -46,7 +47,7 @@ pub(crate) fn declare(table: &mut Rules, group: u32) {
             format!("ct state new goto mesh_lost_new{d}"),
             // The client could answer a FIN with its own, which creates no entry. It answers a
             // segment outside its window with a plain ACK.
-            format!("tcp flags & fin == fin {record_if_first} tcp sequence set 0"),
+            format!("tcp flags & fin == fin {} tcp sequence set 0", record_if_first("fin")),
             record_attempt.clone(),
             "notrack".to_owned(),
             format!("{ip} saddr set {ip} saddr . tcp sport map @mesh_lost_at{d} {set_port}"),
@@ -55,7 +56,7 @@ pub(crate) fn declare(table: &mut Rules, group: u32) {
         ];
         table.chain(&format!("mesh_lost_reply{d}"), None, reply);
         let new = [
-            format!("{record_if_first} {record_attempt}"),
+            format!("{} {record_attempt}", record_if_first("seen")),
             format!("{flow} != @mesh_lost_tried{d} accept"),
             format!("add @mesh_lost_next{d} {{ {flow} }}"),
             "drop".to_owned(),
@@ -71,9 +72,14 @@ fn declare_sets(table: &mut Rules, d: &str) {
     table.map(format!("mesh_lost_port{d}"), format!("type ifname . {port} : {port}"));
     table.map(format!("mesh_lost_at{d}"), format!("type {address} . {port} : {address}"));
     table.map(format!("mesh_lost_link{d}"), format!("type ifname : {address}"));
-    // The flows that have no entry, those whose next packet bypasses conntrack, and those whose client
-    // may still respond. The long timeouts cover the interval of TCP keepalives.
-    for (name, timeout) in [("seen", "5m"), ("next", "5m"), ("tried", "1s")] {
+    // The long timeouts cover the interval of TCP keepalives.
+    let flow_sets = [
+        ("seen", "5m"),  // It has no entry.
+        ("next", "5m"),  // Its next packet bypasses conntrack.
+        ("tried", "1s"), // Its client may still respond.
+        ("fin", "10s"),  // Its FIN was sent outside the window.
+    ];
+    for (name, timeout) in flow_sets {
         let limits = format!("size 65535; flags dynamic,timeout; timeout {timeout}");
         let spec = format!("type {address} . {port} . {port}; {limits}");
         table.set(format!("mesh_lost_{name}{d}"), spec);

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use integration::{Lab, Namespace, Sandbox, Scenario, eventually};
+use rustix::net::sockopt::set_tcp_quickack;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let scenario = |name: &str, test: fn(&Lab) -> Result<()>| {
@@ -68,6 +69,8 @@ fn lost_state(lab: &Lab) -> Result<()> {
         flush()?;
         send(&server, &client).and_then(|()| send(&client, &server)).context(path.clone())?;
         flush()?;
+        // This sends a delayed ACK now, so that the FIN is not the first packet without an entry.
+        set_tcp_quickack(&server, true)?;
         server.shutdown(Shutdown::Write)?;
         ensure!((&client).read(&mut [0]).context(path.clone())? == 0, "{path}: expected the FIN");
         client.shutdown(Shutdown::Write)?;
