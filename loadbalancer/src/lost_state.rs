@@ -1,5 +1,8 @@
 //! Continues a published connection whose conntrack entry the host has lost, if the server sends first.
 //!
+//! The agent normally prompts the client to send. These rules cover the time until then, an agent that
+//! is down, and a client whose firewall drops the agent's probe.
+//!
 //! A client's packet creates the entry again. A server's packet would look like a new outbound flow,
 //! and leave from a port that the client does not know. So it gets no entry, and its source is
 //! rewritten without conntrack. The client's acknowledgement then passes the source lists and the DNAT.
@@ -8,7 +11,8 @@
 //! and its retransmission bypasses conntrack. UDP has none, and continues once the client sends.
 //!
 //! A client that has closed the connection answers with a reset, which creates no entry. So a packet
-//! that comes over a second after the last attempt is masqueraded, and that reset reaches the server.
+//! that comes over a second after the last delivered data is masqueraded, and its reset reaches the
+//! server. A bare ACK does not count, because no client answers it.
 //!
 //! The address that the client used is lost with the entry. A port that is not bound to an address
 //! replies from the address of the outgoing interface.
@@ -33,22 +37,18 @@ pub(crate) fn declare(table: &mut Rules, group: u32) {
 
         let is_picked_up = "ct status dnat tcp flags & syn == 0";
         let request = format!("{ip} saddr . tcp sport . tcp dport");
-        forwarded.push(format!("{is_picked_up} delete @mesh_lost_seen{d} {{ {request} }}"));
+        for set in ["seen", "next"] {
+            forwarded.push(format!("{is_picked_up} delete @mesh_lost_{set}{d} {{ {request} }}"));
+        }
         forwarded.push(format!("iifgroup {group} {is_reply} goto mesh_lost_reply{d}"));
 
-        let record_attempt = format!("update @mesh_lost_tried{d} {{ {flow} }}");
-        let record_if_first = |set: &str| {
-            format!("{flow} != @mesh_lost_{set}{d} add @mesh_lost_{set}{d} {{ {flow} }}")
-        };
+        let record = |set: &str| format!("update @mesh_lost_{set}{d} {{ {flow} }}");
         let set_port = format!("tcp sport set iifname . tcp sport map @mesh_lost_port{d} accept");
         let reply = [
             "meta l4proto != tcp drop".to_owned(),
             "tcp flags & (syn | ack) == syn drop".to_owned(),
             format!("ct state new goto mesh_lost_new{d}"),
-            // The client could answer a FIN with its own, which creates no entry. It answers a
-            // segment outside its window with a plain ACK.
-            format!("tcp flags & fin == fin {} tcp sequence set 0", record_if_first("fin")),
-            record_attempt.clone(),
+            format!("tcp flags & psh == psh {} {}", record("tried"), record("seen")),
             "notrack".to_owned(),
             format!("{ip} saddr set {ip} saddr . tcp sport map @mesh_lost_at{d} {set_port}"),
             format!("{ip} saddr set oifname map @mesh_lost_link{d} {set_port}"),
@@ -56,8 +56,7 @@ pub(crate) fn declare(table: &mut Rules, group: u32) {
         ];
         table.chain(&format!("mesh_lost_reply{d}"), None, reply);
         let new = [
-            format!("{} {record_attempt}", record_if_first("seen")),
-            format!("{flow} != @mesh_lost_tried{d} accept"),
+            format!("{flow} @mesh_lost_seen{d} {flow} != @mesh_lost_tried{d} accept"),
             format!("add @mesh_lost_next{d} {{ {flow} }}"),
             "drop".to_owned(),
         ];
@@ -74,10 +73,9 @@ fn declare_sets(table: &mut Rules, d: &str) {
     table.map(format!("mesh_lost_link{d}"), format!("type ifname : {address}"));
     // The long timeouts cover the interval of TCP keepalives.
     let flow_sets = [
-        ("seen", "5m"),  // It has no entry.
+        ("seen", "5m"),  // Its client was sent data without an entry.
         ("next", "5m"),  // Its next packet bypasses conntrack.
         ("tried", "1s"), // Its client may still respond.
-        ("fin", "10s"),  // Its FIN was sent outside the window.
     ];
     for (name, timeout) in flow_sets {
         let limits = format!("size 65535; flags dynamic,timeout; timeout {timeout}");

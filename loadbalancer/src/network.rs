@@ -21,6 +21,7 @@ use types::MacAddr;
 
 use crate::aliases::{LocalPort, local_ports};
 use crate::count;
+use crate::missed_nat;
 use crate::publish::{self, Destination, KeyKind, SlotCache};
 use crate::service::Service;
 use crate::vip;
@@ -119,6 +120,7 @@ pub fn network(network: &Network<'_>) -> Rules {
         ["tcp flags & (syn|rst) == syn tcp option maxseg size set rt mtu"],
     );
     count::in_network(&mut table);
+    missed_nat::declare_in_network(&mut table);
     table.share(SharedChain::FORWARDED, [format!(r#"iifname "up0" {}"#, vip::REFUSE)]);
     let mut deals = SlotCache::default();
     for LocalPort { service, published, ip, alias } in local_ports(&network.services) {

@@ -115,6 +115,8 @@ fn with_rules(intent: &Intent, key: &NetnsKey, mut ns: Namespace) -> Arc<Namespa
         // Strict tracking marks a segment outside the window as invalid, and so may every segment of
         // a connection whose handshake it missed. Such a segment skips the NAT and draws a reset.
         ns.sysctls.insert("net/netfilter/nf_conntrack_tcp_be_liberal".into(), "1".into());
+        // By default, the loss of an entry is not reported if it was created while no agent ran.
+        ns.sysctls.insert("net/netfilter/nf_conntrack_events".into(), "1".into());
     }
     Arc::new(ns)
 }

@@ -21,6 +21,7 @@
 //! recreated with the same slot.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
@@ -134,8 +135,8 @@ impl ConntrackCleaner {
         // The ACK that draws a reset must not reach the old backend through the cache.
         let uncache = async move {
             if let NetnsKey::Network(vni) = ns {
-                let translated: Vec<_> = evicted.try_iter().filter(|flow| flow.is_dnat).collect();
-                self.fast_path.forget_published(*vni, &translated).await;
+                let translated: Vec<_> = evicted.try_iter().filter_map(after_dnat).collect();
+                self.fast_path.forget_flows(*vni, &translated).await;
             }
         };
         match self.kernel.evict_flows_then(ns, is_stale, uncache).await {
@@ -149,6 +150,12 @@ impl ConntrackCleaner {
             Err(error) => warn!(%ns, error = %Chain(&error), "cannot delete conntrack entries"),
         }
     }
+}
+
+/// A flow's protocol, client and backend, if it has DNAT and ports.
+fn after_dnat(flow: Flow) -> Option<(u8, [SocketAddr; 2])> {
+    let backend = SocketAddr::new(flow.reply_address, flow.reply_port?);
+    flow.is_dnat.then_some((flow.protocol, [flow.reply_destination?, backend]))
 }
 
 /// Namespaces to sweep a second time.

@@ -7,6 +7,7 @@
 
 mod peers;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,7 @@ use fastpath::{BackendTraffic, Error, FastPath, Peers};
 use gossip::NodeId;
 use overlay::kernel::Kernel;
 use overlay::plan::{Object, Plan, Step};
-use overlay::{Family, Flow, Intent, MacAddr, NetnsKey, port_mac};
+use overlay::{Family, Intent, MacAddr, NetnsKey, port_mac};
 use tokio::sync::{Mutex, mpsc, watch};
 use tracing::{debug, info, warn};
 
@@ -159,10 +160,10 @@ impl FastPathState {
         driver.failed_at.is_none() && driver.programs.has_entries(vni, ends).await
     }
 
-    /// See [`FastPath::forget_published`].
-    pub(crate) async fn forget_published(&self, vni: u32, flows: &[Flow]) {
+    /// See [`FastPath::forget_flows`].
+    pub(crate) async fn forget_flows(&self, vni: u32, flows: &[(u8, [SocketAddr; 2])]) {
         if let Some(driver) = self.driver.as_ref().filter(|_| !flows.is_empty()) {
-            driver.lock().await.programs.forget_published(vni, flows).await;
+            driver.lock().await.programs.forget_flows(vni, flows).await;
         }
     }
 

@@ -17,7 +17,7 @@ use crate::dataplane::conntrack::ConntrackCleaner;
 use crate::dataplane::host_dns::HostDns;
 use crate::dataplane::reconcile::{InputSources, Reconciler};
 use crate::dataplane::{
-    discovery, engine_mtu, floating, participation, path_mtu, tunnel_key, uplinks,
+    discovery, engine_mtu, floating, lost_connections, participation, path_mtu, tunnel_key, uplinks,
 };
 use crate::diagnostics::status;
 use crate::endpoints::{boot, cleanup, interfaces, name_conflicts};
@@ -70,12 +70,14 @@ impl Tasks<'_> {
         );
         let (kernel, draining) = (agent.dataplane.kernel.clone(), agent.backends.draining.clone());
         let cleaner = ConntrackCleaner {
-            kernel,
+            kernel: kernel.clone(),
             fast_path: agent.dataplane.fast_path.clone(),
             reconcile: reconcile(),
             draining,
         };
         self.follow("flows", cleaner.run());
+        let fast_path = agent.dataplane.fast_path.clone();
+        self.follow("lost-connections", lost_connections::run(kernel, fast_path, reconcile()));
         if let Some(collector) = agent.flows.clone() {
             self.follow("flow-history", collector.run(joined(), is_resumed));
         }

@@ -1,12 +1,14 @@
 //! Connections through a VIP or a published port survive what a direct connection survives. The
 //! tests hold the sockets of both ends.
 
+mod lost_entries;
+
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Lab, Namespace, Sandbox, Scenario, eventually};
+use integration::{Feature, Lab, Namespace, Sandbox, Scenario, eventually};
 use rustix::net::sockopt::set_tcp_quickack;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
@@ -16,10 +18,21 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let scenarios = [
         scenario("a_segment_outside_the_window_is_ignored", stray_segments),
         scenario("a_server_continues_after_the_host_loses_its_state", lost_state),
+        scenario("a_connection_resumes_wherever_its_entry_is_lost", lost_entries::anywhere),
+        scenario("a_connection_with_snat_resumes", lost_entries::with_snat).full_tier(),
+        scenario("a_restricted_connection_resumes", lost_entries::restricted).full_tier(),
+        scenario("an_expired_entry_leaves_no_end_waiting", lost_entries::expired).full_tier(),
+        scenario("another_backend_resets_both_ends", lost_entries::other_backend).full_tier(),
+        scenario("a_lost_entry_does_not_evade_a_new_rule", lost_entries::banned).full_tier(),
+        scenario("a_server_continues_without_an_agent", lost_entries::without_agent).full_tier(),
         scenario("a_syn_that_misses_the_nat_is_not_refused", missed_nat),
         scenario("a_drain_resets_both_ends", drained),
     ];
-    scenarios.into_iter().flat_map(Scenario::on_both_paths_if_full).collect()
+    let guest = Scenario::new("connection_faults::resume_on_the_kernel_of_a_guest", 0, |lab| {
+        lab.in_a_guest(&[("connection_faults::a_connection_with_snat_resumes", Feature::Vxlan)])
+    });
+    let guest = guest.needs(&[Feature::Root, Feature::Programs, Feature::Guest]).full_tier();
+    scenarios.into_iter().flat_map(Scenario::on_both_paths_if_full).chain([guest]).collect()
 }
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -82,6 +95,15 @@ fn lost_state(lab: &Lab) -> Result<()> {
         server.write_all(b"x")?;
         let read = server.read(&mut [0]).map_err(|error| error.kind());
         ensure!(matches!(read, Ok(0) | Err(ErrorKind::ConnectionReset)), "{path}: {read:?}");
+    }
+    let connections = database.connect_all(lab)?;
+    flush()?;
+    for Connection { client, .. } in &connections {
+        client.shutdown(Shutdown::Write)?;
+    }
+    for Connection { path, client, mut server, .. } in connections {
+        ensure!(server.read(&mut [0]).context(path.clone())? == 0, "{path}: expected the FIN");
+        send(&server, &client).context(path)?;
     }
 
     let server = database.namespace.within(|| Ok(UdpSocket::bind("[::]:80")?))?;
@@ -191,13 +213,19 @@ impl Database {
         let client = eventually(&format!("{path} accepts"), TIMEOUT, || {
             origin.within(|| Ok(TcpStream::connect_timeout(&address, TIMEOUT)?))
         })?;
-        let (server, _) = self.listener.accept()?;
+        Connection::new(path, origin, client, self.listener.accept()?.0)
+    }
+}
+
+impl Connection {
+    /// Exchanges a byte in each direction.
+    fn new(path: String, origin: Namespace, client: TcpStream, server: TcpStream) -> Result<Self> {
         for stream in [&client, &server] {
             stream.set_read_timeout(Some(TIMEOUT))?;
             stream.set_nodelay(true)?;
         }
         send(&client, &server).and_then(|()| send(&server, &client)).context(path.clone())?;
-        Ok(Connection { path, origin, client, server })
+        Ok(Self { path, origin, client, server })
     }
 }
 

@@ -3,8 +3,8 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 
+use overlay::MacAddr;
 use overlay::policies::AllowRule;
-use overlay::{Flow, MacAddr};
 
 use crate::desired::{Entry, Key};
 use crate::input::Settings;
@@ -153,15 +153,14 @@ pub(crate) fn rules_of(vni: u32) -> RangeInclusive<RuleBytes> {
     pack(&[&vni.to_ne_bytes()])..=pack(&[&vni.to_ne_bytes(), &[0xff; 24]])
 }
 
-/// The key of a router's conntrack entry with DNAT; `None` if its protocol has no ports.
-pub(crate) fn published_key(vni: u32, flow: &Flow) -> Option<FlowKeyBytes> {
-    let client = flow.reply_destination?;
-    Some(pack(&[
+/// The key of a flow with these two sides.
+pub(crate) fn flow_key(vni: u32, protocol: u8, sides: [SocketAddr; 2]) -> FlowKeyBytes {
+    pack(&[
         &vni.to_ne_bytes(),
-        [flow.reply_address, client.ip()].map(mapped).as_flattened(),
-        [flow.reply_port?, client.port()].map(u16::to_be_bytes).as_flattened(),
-        &u32::from(flow.protocol).to_ne_bytes(),
-    ]))
+        sides.map(|side| mapped(side.ip())).as_flattened(),
+        sides.map(|side| side.port().to_be_bytes()).as_flattened(),
+        &u32::from(protocol).to_ne_bytes(),
+    ])
 }
 
 /// The traffic of published ports that has skipped the routers' counters, for one backend port.

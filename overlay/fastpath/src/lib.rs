@@ -12,12 +12,12 @@ mod pass;
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
 use overlay::kernel::Kernel;
-use overlay::{Flow, Intent, MacAddr};
+use overlay::{Intent, MacAddr};
 use tokio::sync::Mutex;
 
 pub use error::Error;
@@ -198,10 +198,13 @@ impl FastPath {
         self.driver.lock().await.object.take_used_peers()
     }
 
-    /// Stops translating the flows whose conntrack entries a network's router has lost.
-    pub async fn forget_published(&self, vni: u32, flows: &[Flow]) {
+    /// Returns flows to a network's router, whose conntrack entries for them have changed. Each is
+    /// an IP protocol number, and the two ends after the router's NAT.
+    pub async fn forget_flows(&self, vni: u32, flows: &[(u8, [SocketAddr; 2])]) {
         let mut driver = self.driver.lock().await;
-        flows.iter().for_each(|flow| driver.object.forget_published(vni, flow));
+        for (protocol, ends) in flows {
+            driver.object.forget_flow(vni, *protocol, *ends);
+        }
     }
 
     /// Removes the counters of the backends in these subnets.

@@ -1,7 +1,7 @@
 //! Loads the eBPF object, and reads and writes its maps.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd};
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,6 @@ use aya::programs::{
 };
 use aya::{Ebpf, EbpfLoader, include_bytes_aligned};
 use ipnet::IpNet;
-use overlay::Flow;
 
 use crate::desired::Key;
 use crate::error::Error;
@@ -260,10 +259,10 @@ impl Object {
             && self.flows.insert(connection.key, layout::tracked(flow), BPF_EXIST).is_ok()
     }
 
-    /// Removes a published port's flow from the cache, if it is there.
-    pub(crate) fn forget_published(&mut self, vni: u32, flow: &Flow) {
-        if let Some(key) = layout::published_key(vni, flow) {
-            let _ = self.flows.remove(&key);
+    /// Removes the flow between two ends from the cache, if it is there.
+    pub(crate) fn forget_flow(&mut self, vni: u32, protocol: u8, [one, other]: [SocketAddr; 2]) {
+        for sides in [[one, other], [other, one]] {
+            let _ = self.flows.remove(&layout::flow_key(vni, protocol, sides));
         }
     }
 

@@ -1,8 +1,11 @@
-//! Connection tracking: creates and evicts entries, and reports how full the table is.
+//! Connection tracking: creates and evicts entries, resumes lost connections, and reports how full
+//! the table is.
 
 pub(super) mod bypassed;
 mod constants;
 mod directions;
 pub(super) mod eviction;
+pub(super) mod losses;
 mod reset;
+mod resume;
 pub(super) mod usage;

@@ -9,7 +9,7 @@ use crate::kernel::netns::Netns;
 use crate::kernel::nftables::writer::close;
 
 /// The kernel's default for established connections, 5 days.
-const TCP_TIMEOUT_S: u32 = 432_000;
+pub(super) const TCP_TIMEOUT_S: u32 = 432_000;
 /// The kernel's default for UDP flows with replies.
 const UDP_TIMEOUT_S: u32 = 120;
 
@@ -65,6 +65,11 @@ pub(super) fn creation(protocol: u8, [client, server]: [SocketAddr; 2]) -> Messa
 pub(super) fn deletion(protocol: u8, [client, server]: [SocketAddr; 2]) -> Message {
     let body = Attributes::default().nest(TUPLE_REPLY, &tuple(protocol, server, client));
     Message { kind: DELETE, flags: 0, family: if client.is_ipv4() { IPV4 } else { IPV6 }, body }
+}
+
+/// Requests the entry that [`deletion`] would delete.
+pub(super) fn lookup(protocol: u8, ends: [SocketAddr; 2]) -> Message {
+    Message { kind: GET, ..deletion(protocol, ends) }
 }
 
 fn tuple(protocol: u8, source: SocketAddr, destination: SocketAddr) -> Attributes {

@@ -12,7 +12,7 @@ use tracing::warn;
 
 use super::bypassed::{creation, deletion};
 use super::constants::*;
-use super::eviction::{FlowsError, connection, has_none, tcp_info};
+use super::eviction::{FlowsError, connection, has_none, is_open};
 use crate::intent::{LocalEndpoint, NetworkIntent};
 use crate::kernel::Kernel;
 use crate::kernel::error::NetlinkError;
@@ -77,7 +77,7 @@ impl Kernel {
         self.with_conntrack(&NetnsKey::Network(vni), |socket| correct(socket, directions)).await
     }
 
-    async fn with_conntrack<T: Send + 'static>(
+    pub(super) async fn with_conntrack<T: Send + 'static>(
         &self,
         ns: &NetnsKey,
         work: impl FnOnce(&mut Netfilter) -> Result<T, NetlinkError> + Send + 'static,
@@ -163,7 +163,7 @@ fn replace(socket: &mut Netfilter, remove: &Message, create: &Message) -> Result
     socket.request(create).map(drop)
 }
 
-fn delete(socket: &mut Netfilter, remove: &Message) -> Result<(), NetlinkError> {
+pub(super) fn delete(socket: &mut Netfilter, remove: &Message) -> Result<(), NetlinkError> {
     match socket.request(remove) {
         Err(error) if error.errno != libc::ENOENT => Err(error),
         _ => Ok(()),
@@ -183,8 +183,7 @@ impl TrackedFlow {
         let (original, reply) = (attribute(entry, TUPLE_ORIGINAL)?, attribute(entry, TUPLE_REPLY)?);
         let protocol =
             *attribute(attribute(original, TUPLE_PROTOCOL)?, PROTOCOL_NUMBER)?.first()?;
-        let is_open = |state| state == TCP_ESTABLISHED || TCP_HALF_CLOSED.contains(&state);
-        if protocol != UDP && !tcp_info(entry, TCP_STATE).is_some_and(is_open) {
+        if protocol != UDP && !is_open(entry) {
             return None;
         }
         let ends = |tuple| connection(tuple).map(|found| [found.client, found.server]);

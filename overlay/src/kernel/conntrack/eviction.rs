@@ -201,6 +201,12 @@ fn server_may_send(entry: &[u8]) -> bool {
     state == TCP_ESTABLISHED || TCP_HALF_CLOSED.contains(&state) && flags & SENT_FIRST_FIN != 0
 }
 
+/// Whether the entry is of a TCP connection that is established or half-closed.
+pub(super) fn is_open(entry: &[u8]) -> bool {
+    let state = tcp_info(entry, TCP_STATE).unwrap_or_default();
+    state == TCP_ESTABLISHED || TCP_HALF_CLOSED.contains(&state)
+}
+
 pub(super) fn tcp_info(entry: &[u8], kind: u16) -> Option<u8> {
     let tcp = attribute(attribute(entry, PROTOCOL_INFO)?, INFO_TCP)?;
     attribute(tcp, kind)?.first().copied()

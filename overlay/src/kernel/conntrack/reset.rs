@@ -44,47 +44,67 @@ pub(super) struct NatConnection {
 }
 
 impl Kernel {
-    /// Sends each end its segment several times, because TCP retransmits none of the three
-    /// segments. The namespace is opened for each attempt, so that it can be removed in between.
+    /// Resets both ends.
     pub(super) async fn reset(self, ns: NetnsKey, connections: Vec<NatConnection>) {
         let mut segments = Vec::new();
         for NatConnection { before, after } in connections {
-            segments.push(Segment {
-                from: before.server,
-                to: before.client,
-                flags: SYN_ACK,
-                mark: 0,
-            });
-            let mark = match ns {
-                NetnsKey::Sandbox(_) => 0,
-                NetnsKey::Network(_) => RESET_MARK,
-                // The host forwards to a router, which has its own entry for the server.
-                NetnsKey::Host | NetnsKey::Tunnels => continue,
-            };
-            segments.push(Segment { from: after.client, to: after.server, flags: ACK, mark });
+            segments.push(Segment::to_client([before.client, before.server], 0));
+            segments.extend(Segment::server_reset(&ns, [after.client, after.server]));
         }
-        let segments: Arc<[Segment]> = segments.into();
+        self.send_repeatedly(ns, segments.into()).await;
+    }
+
+    /// Sends each segment several times, because TCP retransmits none of the three segments. The
+    /// namespace is opened for each attempt, so that it can be removed in between.
+    pub(super) async fn send_repeatedly(self, ns: NetnsKey, segments: Arc<[Segment]>) {
         for delay in DELAYS_S {
             tokio::time::sleep(Duration::from_secs(delay)).await;
             let Ok(open) = self.open(&ns) else { return };
             let segments = segments.clone();
-            let send_all = move || {
-                Vec::from_iter(segments.iter().filter_map(|segment| send(segment).err())).pop()
-            };
-            if let Ok(Some(error)) | Err(error) = open.spawn(send_all).await {
-                debug!(%ns, %error, "cannot reset an idle connection");
+            if let Err(error) = open.spawn(move || send_all(segments.iter().copied())).await {
+                debug!(%ns, %error, "cannot reset idle connections");
             }
         }
     }
 }
 
 /// A TCP segment without data, whose sequence numbers are zero.
-struct Segment {
+#[derive(Clone, Copy)]
+pub(super) struct Segment {
     from: SocketAddr,
     to: SocketAddr,
     flags: u8,
     /// The packet mark.
     mark: u32,
+}
+
+impl Segment {
+    /// Makes the client send an ACK.
+    pub(super) fn to_client([client, server]: [SocketAddr; 2], mark: u32) -> Self {
+        Self { from: server, to: client, flags: SYN_ACK, mark }
+    }
+
+    /// Makes the server send an ACK.
+    pub(super) fn to_server([client, server]: [SocketAddr; 2], mark: u32) -> Self {
+        Self { from: client, to: server, flags: ACK, mark }
+    }
+
+    /// Makes the server send an ACK that `ns` answers with a reset.
+    pub(super) fn server_reset(ns: &NetnsKey, ends: [SocketAddr; 2]) -> Option<Self> {
+        match ns {
+            NetnsKey::Sandbox(_) => Some(Self::to_server(ends, 0)),
+            NetnsKey::Network(_) => Some(Self::to_server(ends, RESET_MARK)),
+            // The host forwards to a router, which has its own entry for the server.
+            NetnsKey::Host | NetnsKey::Tunnels => None,
+        }
+    }
+}
+
+/// Sends all segments, and logs the last failure.
+pub(super) fn send_all(segments: impl Iterator<Item = Segment>) {
+    if let Some(error) = segments.filter_map(|segment| send(&segment).err()).last() {
+        debug!(%error, "cannot probe an idle connection");
+    }
 }
 
 /// Sends a segment from the calling thread's namespace. Each gets its own socket, because packets
@@ -94,6 +114,8 @@ fn send(segment: &Segment) -> io::Result<()> {
     let with_ip_header = Some(Protocol::from(libc::IPPROTO_RAW));
     let socket = Socket::new(Domain::for_address(to), Type::RAW.nonblocking(), with_ip_header)?;
     socket.set_mark(segment.mark)?;
+    // A policy rule may route by the source. Only an address of this namespace can be bound.
+    let _ = socket.bind(&SocketAddr::new(segment.from.ip(), 0).into());
     socket.send_to(&encode(segment), &to.into()).map(drop)
 }
 
@@ -119,7 +141,7 @@ fn encode(Segment { from, to, flags, .. }: &Segment) -> Vec<u8> {
 }
 
 /// The delay before each attempt. Linux sends at most one challenge ACK per connection in 500 ms.
-const DELAYS_S: [u64; 4] = [0, 1, 2, 4];
+pub(super) const DELAYS_S: [u64; 4] = [0, 1, 2, 4];
 const TCP: u8 = 6;
 const TCP_LEN: u8 = 20;
 const ACK: u8 = 0x10;

@@ -31,11 +31,12 @@ impl Kernel {
 }
 
 /// Whether a sysctl is absent because the kernel has no IPv6, `br_netfilter` is not loaded, or the
-/// kernel is older than 5.14.
+/// kernel is older than 5.14 or has no conntrack events.
 fn lacks(path: &str) -> bool {
+    let is_optional = path.ends_with("_ignore_invalid_rst") || path.ends_with("_conntrack_events");
     (path.starts_with("net/ipv6/") && !has_ipv6())
         || (path.starts_with("net/bridge/") && !Path::new("/proc/sys/net/bridge").exists())
-        || (path.ends_with("_ignore_invalid_rst") && !Path::new("/proc/sys").join(path).exists())
+        || (is_optional && !Path::new("/proc/sys").join(path).exists())
 }
 
 /// Reads the wanted sysctls. A sysctl that needs no change is reported with its wanted value:
@@ -55,7 +56,8 @@ pub(crate) fn read_here(
             let seconds = |text: &str| text.parse::<u32>().ok();
             let is_on_already = is_overlay_forwarding(path, value) && now != "0"
                 || path == SRC_VALID_MARK_SYSCTL && src_valid_mark_satisfies(&now, value);
-            if is_on_already || is_conntrack(path) && seconds(&now) >= seconds(value) {
+            let is_timeout = is_conntrack(path) && path.contains("_timeout_");
+            if is_on_already || is_timeout && seconds(&now) >= seconds(value) {
                 return Some((path.clone(), value.clone()));
             }
             Some((path.clone(), now))

@@ -22,6 +22,7 @@ use tracing::warn;
 use super::classify::{self, ExpectedNotifications, Notification};
 use super::rulesets::{is_usable, listen_to, listen_to_rules};
 use crate::kernel::Kernel;
+use crate::kernel::conntrack::losses::{self, LossQueue, LostConnection};
 use crate::kernel::netns::Netns;
 use crate::kernel::nftables::writer::close;
 use crate::state::NetnsKey;
@@ -64,6 +65,7 @@ struct ChangeTracker {
     /// The number of link, address and route events in the host's namespace.
     host: AtomicU64,
     expected: Mutex<ExpectedNotifications>,
+    losses: LossQueue,
 }
 
 impl ChangeTracker {
@@ -106,6 +108,12 @@ impl Kernel {
         let notices = ChangeNotifications(self.inner.listeners.changed.wake.subscribe());
         self.listen().await;
         notices
+    }
+
+    /// Waits until open TCP connections have lost their conntrack entries, and returns them by
+    /// namespace. Cancel-safe.
+    pub async fn lost_connections(&self) -> BTreeMap<NetnsKey, Vec<LostConnection>> {
+        self.inner.listeners.changed.losses.take().await
     }
 
     /// Returns and clears the dirty set.
@@ -189,7 +197,7 @@ impl Kernel {
 }
 
 /// A namespace's notification sockets. Closing the nftables one waits for any running transaction,
-/// which a sandbox can prolong at will, so both sockets are closed on a separate thread.
+/// which a sandbox can prolong at will, so all sockets are closed on a separate thread.
 struct NotificationSockets(Vec<TokioSocket>);
 
 impl Drop for NotificationSockets {
@@ -216,35 +224,49 @@ async fn listener(
         groups.push(libc::RTNLGRP_NEIGH);
     }
     let links = listen_to(ns, NETLINK_ROUTE, groups).await?;
-    let sockets = NotificationSockets(vec![links, listen_to_rules(ns).await?]);
+    let mut sockets = NotificationSockets(vec![links, listen_to_rules(ns).await?]);
+    sockets.0.push(losses::subscribe(key, ns).await?);
     let key = key.clone();
     changed.count(&key);
     Ok(tokio::spawn(async move {
-        let [links, rules] = &sockets.0[..] else { return };
-        let mut buffers = [(); 2].map(|()| Vec::with_capacity(BUFFER_BYTES));
-        loop {
-            let mut read = next(&key, &changed, links, rules, &mut buffers).await;
-            // Drain the notifications that are already queued.
-            for left in (0..AT_ONCE).rev() {
-                // Any error may mean lost events, so it is treated as a change.
-                let is_usable = is_usable(&read);
-                changed.record(&key, read.unwrap_or(Notification::Change));
-                if !is_usable {
-                    return;
-                }
-                let more = (left > 0).then(|| next(&key, &changed, links, rules, &mut buffers));
-                match more.and_then(|more| more.now_or_never()) {
-                    Some(more) => read = more,
-                    None => break,
-                }
-            }
-            if matches!(key, NetnsKey::Sandbox(_)) {
-                // Rate limit, so that a sandbox cannot keep the host busy. Excess notifications
-                // overflow the sockets and are dropped.
-                sleep(PAUSE).await;
-            }
+        let [links, rules, losses] = &sockets.0[..] else { return };
+        // cancel-safe: either returns only if a socket has failed, and a new listener then starts
+        tokio::select! {
+            () = record_changes(&key, &changed, links, rules) => {}
+            () = changed.losses.fill(&key, losses) => {}
         }
     }))
+}
+
+async fn record_changes(
+    key: &NetnsKey,
+    changed: &ChangeTracker,
+    links: &TokioSocket,
+    rules: &TokioSocket,
+) {
+    let mut buffers = [(); 2].map(|()| Vec::with_capacity(BUFFER_BYTES));
+    loop {
+        let mut read = next(key, changed, links, rules, &mut buffers).await;
+        // Drain the notifications that are already queued.
+        for left in (0..AT_ONCE).rev() {
+            // Any error may mean lost events, so it is treated as a change.
+            let is_usable = is_usable(&read);
+            changed.record(key, read.unwrap_or(Notification::Change));
+            if !is_usable {
+                return;
+            }
+            let more = (left > 0).then(|| next(key, changed, links, rules, &mut buffers));
+            match more.and_then(|more| more.now_or_never()) {
+                Some(more) => read = more,
+                None => break,
+            }
+        }
+        if matches!(key, NetnsKey::Sandbox(_)) {
+            // Rate limit, so that a sandbox cannot keep the host busy. Excess notifications
+            // overflow the sockets and are dropped.
+            sleep(PAUSE).await;
+        }
+    }
 }
 
 /// The next notification from either socket. Cancel-safe: an unread one stays queued.

@@ -67,20 +67,29 @@ impl Kernel {
     }
 }
 
-/// Opens a socket for a namespace's nftables notifications. A socket filter drops those caused by
-/// our own netlink sockets. Those notifications would cause a wakeup per sandbox, and a burst would
-/// overflow the socket and force a full read.
+/// Opens a socket for a namespace's nftables notifications. Our own would cause a wakeup per
+/// sandbox, and a burst would overflow the socket and force a full read.
 pub(crate) async fn listen_to_rules(ns: &Netns) -> io::Result<TokioSocket> {
+    listen_to_others(ns, NFTABLES_GROUP, Vec::new()).await
+}
+
+/// Opens a socket for a group of netfilter notifications. A socket filter drops those that `filter`
+/// rejects, and those caused by our own netlink sockets.
+pub(crate) async fn listen_to_others(
+    ns: &Netns,
+    group: u32,
+    mut filter: Vec<SockFilter>,
+) -> io::Result<TokioSocket> {
     let step = |code: u32, skip_unless, value| SockFilter::new(code as u16, 0, skip_unless, value);
     // Classic BPF (`linux/filter.h`), which loads numbers in network byte order.
-    let filter = [
+    filter.extend([
         step(BPF_LD | BPF_W | BPF_ABS, 0, PORT_ID as u32),
         step(BPF_ALU | BPF_AND | BPF_K, 0, 0xffff_0000_u32.to_be()),
         step(BPF_JMP | BPF_JEQ | BPF_K, 1, OUR_PORTS.to_be()),
         step(BPF_RET | BPF_K, 0, 0),
         step(BPF_RET | BPF_K, 0, u32::MAX),
-    ];
-    let socket = listen_to(ns, NETLINK_NETFILTER, vec![NFTABLES_GROUP]).await?;
+    ]);
+    let socket = listen_to(ns, NETLINK_NETFILTER, vec![group]).await?;
     SockRef::from(socket.socket_ref()).attach_filter(&filter)?;
     Ok(socket)
 }
@@ -161,7 +170,7 @@ const TABLE_NAME: u16 = 1;
 /// The offset of `nlmsg_pid`.
 pub(crate) const PORT_ID: usize = 12;
 /// `nlmsghdr` and `nfgenmsg`.
-const HEADERS_BYTES: usize = 20;
+pub(crate) const HEADERS_BYTES: usize = 20;
 /// The size of the receive buffer, which exceeds the maximum size of a notification
 /// (`linux/netlink.h` NLMSG_GOODSIZE).
 const BUFFER_BYTES: usize = 32 << 10;
