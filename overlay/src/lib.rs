@@ -23,6 +23,7 @@
 mod build;
 pub mod flow_counters;
 pub mod forwarding;
+pub mod high_ports;
 pub mod host_routing;
 mod intent;
 #[cfg(feature = "kernel")]

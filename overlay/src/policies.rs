@@ -15,7 +15,7 @@
 //! The direction of a connection that started before its server was isolated is unknown. Such a
 //! connection continues if a policy allows either direction. In that check, only ephemeral ports
 //! count as client ports, because a sender chooses its source port and could otherwise keep or
-//! revive a connection that no policy allows.
+//! revive a connection that no policy allows. [`crate::high_ports`] covers two ephemeral ports.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -38,7 +38,7 @@ pub(crate) const NAME_MARKS: u32 = 0x1000_0000;
 pub(crate) const MARK_PREFIX: u32 = 0xf000_0000;
 
 /// The first ephemeral port in Linux's default `ip_local_port_range`.
-const CLIENTS: u16 = 32_768;
+pub(crate) const CLIENTS: u16 = 32_768;
 
 /// The dynamic sets (IPv4, IPv6) that count denied packets by `CLIENT . SERVER . PROTOCOL . PORT`.
 pub const REFUSED: [&str; 2] = ["policy_refused4", "policy_refused6"];
@@ -434,7 +434,7 @@ fn senders(address: &str) -> Set {
 /// Matches IPv6 neighbour discovery.
 const NEIGHBOURS: &str = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert }";
 
-fn addresses(network: &NetworkIntent, mac: MacAddr) -> Vec<IpAddr> {
+pub(crate) fn addresses(network: &NetworkIntent, mac: MacAddr) -> Vec<IpAddr> {
     let here = network.endpoints.values().find(|endpoint| endpoint.mac == mac);
     match (here, network.remotes.get(&mac)) {
         (Some(endpoint), _) => endpoint.addresses.iter().map(IpNet::addr).collect(),

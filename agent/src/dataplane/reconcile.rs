@@ -14,6 +14,7 @@ mod backoff;
 mod handle;
 mod newly_restricted;
 mod resync;
+mod revocations;
 mod status;
 mod sysctls;
 mod target;
@@ -44,6 +45,7 @@ use backoff::Backoff;
 pub(crate) use handle::Handle;
 use newly_restricted::NewlyRestricted;
 use resync::ResyncSchedule;
+use revocations::Revocations;
 pub(crate) use status::ReconcileStatus;
 use status::{Location, PassFailure};
 use sysctls::HostSysctls;
@@ -98,6 +100,7 @@ impl Reconciler {
             served: Default::default(),
             left: None,
             newly_restricted: NewlyRestricted::default(),
+            revocations: Revocations::default(),
             repaired: BTreeMap::new(),
             sysctls,
         };
@@ -166,10 +169,16 @@ impl Reconciler {
     async fn pass(&mut self, memory: &mut PassHistory, wanted: &Target, is_new: bool) -> bool {
         let desired = &*wanted.desired;
         let withdrawn = self.fast_path.withdraw(&wanted.desired).await;
-        memory.newly_restricted.add(memory.left.as_ref().map(|left| &left.intent), &desired.intent);
+        let programmed = memory.left.as_ref().map(|left| &left.intent);
+        memory.newly_restricted.add(programmed, &desired.intent);
+        memory.revocations.add(programmed, &desired.intent);
         let mut failed = self.apply(&withdrawn, wanted, is_new, memory).await;
-        // This precedes the fast path's sync, which could cache a flow in the wrong direction.
+        // These precede the fast path's sync, which could cache a flow in the wrong direction.
         memory.newly_restricted.copy_directions(&self.kernel, &desired.intent, &mut failed).await;
+        memory
+            .revocations
+            .enforce(&self.kernel, &self.fast_path, &desired.intent, &mut failed)
+            .await;
         if let Err(error) = withdrawn.sync().await {
             let what = format!("cannot update the fast path: {}", Chain(&error));
             failed.push(PassFailure::everything(what));
@@ -384,6 +393,7 @@ struct PassHistory {
     /// could not read the kernel.
     left: Option<Arc<Desired>>,
     newly_restricted: NewlyRestricted,
+    revocations: Revocations,
     /// Sandboxes that were repaired recently, and when.
     repaired: BTreeMap<String, Instant>,
     sysctls: HostSysctls,

@@ -8,4 +8,5 @@ pub(super) mod eviction;
 pub(super) mod losses;
 mod reset;
 mod resume;
+mod revocation;
 pub(super) mod usage;

@@ -40,6 +40,8 @@ pub(super) const TCP_HALF_CLOSED: [u8; 2] = [4, 5];
 /// CTA_PROTOINFO_TCP_FLAGS_ORIGINAL and IP_CT_TCP_FLAG_CLOSE_INIT.
 pub(super) const TCP_CLIENT_FLAGS: u16 = 4;
 pub(super) const SENT_FIRST_FIN: u8 = 4;
+/// IP_CT_TCP_FLAG_BE_LIBERAL, which an entry gets if conntrack has missed the handshake.
+pub(super) const PICKED_UP: u8 = 8;
 /// `linux/netfilter/nf_conntrack_common.h`: IPS_SEEN_REPLY, IPS_ASSURED, IPS_CONFIRMED and
 /// IPS_DST_NAT.
 pub(super) const SEEN_REPLY: u32 = 1 << 1;

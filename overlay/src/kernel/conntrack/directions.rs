@@ -12,11 +12,11 @@ use tracing::warn;
 
 use super::bypassed::{creation, deletion};
 use super::constants::*;
-use super::eviction::{FlowsError, connection, has_none, is_open};
+use super::eviction::{FlowsError, connection, dump, is_open};
 use crate::intent::{LocalEndpoint, NetworkIntent};
 use crate::kernel::Kernel;
 use crate::kernel::error::NetlinkError;
-use crate::kernel::netlink::netfilter::{Attributes, Message, Netfilter, attribute, be32};
+use crate::kernel::netlink::netfilter::{Message, Netfilter, attribute, be32};
 use crate::kernel::nftables::writer::close;
 use crate::state::NetnsKey;
 
@@ -125,7 +125,7 @@ fn seen_by_host(flows: &[TrackedFlow], endpoint: &LocalEndpoint) -> Directions {
     flows.iter().filter_map(direction).collect()
 }
 
-fn has_address(endpoint: &LocalEndpoint, end: SocketAddr) -> bool {
+pub(super) fn has_address(endpoint: &LocalEndpoint, end: SocketAddr) -> bool {
     endpoint.addresses.iter().any(|own| own.addr() == end.ip())
 }
 
@@ -153,7 +153,11 @@ fn correct(socket: &mut Netfilter, mut directions: Directions) -> Result<(), Net
     Ok(())
 }
 
-fn replace(socket: &mut Netfilter, remove: &Message, create: &Message) -> Result<(), NetlinkError> {
+pub(super) fn replace(
+    socket: &mut Netfilter,
+    remove: &Message,
+    create: &Message,
+) -> Result<(), NetlinkError> {
     for _ in 1..ATTEMPTS {
         match socket.request(create) {
             Err(error) if error.errno == libc::EEXIST => delete(socket, remove)?,
@@ -171,11 +175,7 @@ pub(super) fn delete(socket: &mut Netfilter, remove: &Message) -> Result<(), Net
 }
 
 fn list(socket: &mut Netfilter) -> Result<Vec<TrackedFlow>, NetlinkError> {
-    if has_none(socket) {
-        return Ok(Vec::new());
-    }
-    let all = Message { kind: GET, flags: 0, family: ANY, body: Attributes::default() };
-    Ok(socket.dump(&all)?.iter().filter_map(|entry| TrackedFlow::read(entry)).collect())
+    Ok(dump(socket)?.iter().filter_map(|entry| TrackedFlow::read(entry)).collect())
 }
 
 impl TrackedFlow {

@@ -113,12 +113,8 @@ fn forget_by(
     mut ends: impl FnMut(&Flow) -> bool,
     waiting: &mut Vec<NatConnection>,
 ) -> Result<usize, FlowsError> {
-    if has_none(socket) {
-        return Ok(0);
-    }
-    let list = Message { kind: GET, flags: 0, family: ANY, body: Attributes::default() };
     let mut forgotten = 0;
-    for entry in &socket.dump(&list)? {
+    for entry in &dump(socket)? {
         let entry = Entry::read(entry).filter(|entry| !entry.is_over && ends(&entry.flow));
         let Some(entry) = entry else { continue };
         match socket.request(&deletion(&entry)) {
@@ -134,8 +130,16 @@ fn forget_by(
     Ok(forgotten)
 }
 
+/// All entries of the socket's namespace.
+pub(super) fn dump(socket: &mut Netfilter) -> Result<Vec<Vec<u8>>, NetlinkError> {
+    if has_none(socket) {
+        return Ok(Vec::new());
+    }
+    socket.dump(&Message { kind: GET, flags: 0, family: ANY, body: Attributes::default() })
+}
+
 /// Whether the namespace has no entries; false if the kernel does not report a count.
-pub(super) fn has_none(socket: &mut Netfilter) -> bool {
+fn has_none(socket: &mut Netfilter) -> bool {
     let stats = Message { kind: STATS, flags: 0, family: ANY, body: Attributes::default() };
     let answers = socket.request(&stats).unwrap_or_default();
     answers.first().and_then(|stats| be32(attribute(stats, STATS_ENTRIES)?)) == Some(0)

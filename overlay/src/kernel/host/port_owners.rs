@@ -7,7 +7,7 @@ use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Instant;
 
-use procfs_core::net::{TcpNetEntries, TcpState, UdpNetEntries};
+use procfs_core::net::{TcpNetEntries, TcpNetEntry, TcpState, UdpNetEntries};
 use procfs_core::{ExplicitSystemInfo, FromBufReadSI as _};
 
 /// A transport protocol whose sockets the kernel lists.
@@ -97,6 +97,33 @@ pub fn accept_queue(port: u16, deadline: Instant) -> io::Result<u32> {
         }
     })?;
     Ok(queued)
+}
+
+/// The open TCP connections of the calling thread's namespace whose local port has a listener, and is
+/// at least `lowest_port`. Each is its remote and its local end. The search stops at `deadline`.
+pub(crate) fn accepted_connections(lowest_port: u16, deadline: Instant) -> Vec<[SocketAddr; 2]> {
+    let canonical = |end: SocketAddr| SocketAddr::new(end.ip().to_canonical(), end.port());
+    let mut connections = Vec::new();
+    for table in ["tcp", "tcp6"] {
+        let Ok(table) = File::open(format!("/proc/thread-self/net/{table}")) else { continue };
+        let mut ports = BTreeSet::new();
+        let lines = BufReader::new(table).lines().map_while(Result::ok);
+        for line in lines.skip(1).take_while(|_| Instant::now() < deadline) {
+            let Some(entry) = parse_tcp_line(&line) else { continue };
+            let local = canonical(entry.local_address);
+            if entry.state == TcpState::Listen {
+                // Docker's resolver has an ephemeral port on a loopback address.
+                if local.port() >= lowest_port && !local.ip().is_loopback() {
+                    ports.insert(local.port());
+                }
+            } else if ports.is_empty() {
+                break;
+            } else if entry.state != TcpState::TimeWait && ports.contains(&local.port()) {
+                connections.push([canonical(entry.remote_address), local]);
+            }
+        }
+    }
+    connections
 }
 
 fn for_each_listener(
@@ -205,19 +232,26 @@ fn sockets(ports: &BTreeSet<(Transport, u16)>) -> BTreeMap<(Transport, u16), Vec
 /// `procfs-core` collects a whole table and rejects it for one bad row. Parsing row by row keeps
 /// memory independent of the number of sockets, and skips only a row that it does not understand.
 fn parse_line(transport: Transport, line: &str) -> Option<(u16, Socket)> {
-    // The parser skips the first line as the heading.
-    let table = b"\n".chain(line.as_bytes());
     let (local, listens, inode, queued) = match transport {
         Transport::Tcp => {
-            let entry = TcpNetEntries::from_buf_read(table, &SYSTEM).ok()?.0.pop()?;
+            let entry = parse_tcp_line(line)?;
             (entry.local_address, entry.state == TcpState::Listen, entry.inode, entry.rx_queue)
         }
         Transport::Udp => {
-            let entry = UdpNetEntries::from_buf_read(table, &SYSTEM).ok()?.0.pop()?;
+            let entry = UdpNetEntries::from_buf_read(as_table(line), &SYSTEM).ok()?.0.pop()?;
             (entry.local_address, entry.remote_address.port() == 0, entry.inode, 0)
         }
     };
     Some((local.port(), Socket { at: local.ip(), listens, inode, queued }))
+}
+
+fn parse_tcp_line(line: &str) -> Option<TcpNetEntry> {
+    TcpNetEntries::from_buf_read(as_table(line), &SYSTEM).ok()?.0.pop()
+}
+
+/// The parser skips the first line as the heading.
+fn as_table(line: &str) -> impl io::BufRead {
+    b"\n".chain(line.as_bytes())
 }
 
 /// The processes that have sockets with these inodes open, as far as they are found before
