@@ -17,6 +17,7 @@ mod shutdown;
 mod start;
 mod tasks;
 pub(crate) mod underlay;
+mod vpn_peers;
 
 pub(crate) use init::init;
 pub(crate) use join::{join, join_reporting};

@@ -175,6 +175,13 @@ fn host_table(intent: &Intent) -> Table {
         let set = if member.is_ipv4() { "members4" } else { "members6" };
         add_element(&mut elements, set, element![*member]);
     }
+    for (peer, interface) in &intent.underlay.vpn_peers {
+        if Value::from(&**interface).is_plain() {
+            let digit = policies::digit(*peer);
+            add_element(&mut elements, format!("vpn_links{digit}"), element![*peer, &**interface]);
+            add_element(&mut elements, format!("vpn_peers{digit}"), element![*peer]);
+        }
+    }
     let mut ruleset = rules::host(&intent.underlay);
     let has_uplinks = intent.networks.values().any(|network| network.uplink.is_some());
     let is_hub = intent.hub.as_ref().is_some_and(|hub| hub.forwards);

@@ -54,6 +54,8 @@ pub struct Underlay {
     /// The source address of VXLAN packets. If it is unspecified, the routing table chooses one per
     /// peer.
     pub address: IpAddr,
+    /// The peers that get VXLAN only through a VPN, each with that VPN's interface.
+    pub vpn_peers: BTreeMap<IpAddr, String>,
     /// The UDP port of this host's agent.
     pub gossip_port: u16,
     /// UDP ports, the same on every host of the cluster.

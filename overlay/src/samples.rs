@@ -8,7 +8,7 @@ use crate::{Intent, MacAddr, NetworkIntent, Ports, Underlay};
 pub fn intent(address: IpAddr) -> Intent {
     let ports = Ports { vxlan: 7948, wireguard: 7949, encrypted: 7950 };
     Intent {
-        underlay: Underlay { address, gossip_port: 7947, ports },
+        underlay: Underlay { address, vpn_peers: Default::default(), gossip_port: 7947, ports },
         members: Default::default(),
         tunnels: None,
         hub: None,

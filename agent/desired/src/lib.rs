@@ -189,6 +189,7 @@ impl DesiredCache {
             sandboxes: served.clone(),
             underlay: overlay::Underlay {
                 address: local.source(),
+                vpn_peers: local.vpn_peers.clone(),
                 gossip_port: local.gossip,
                 ports: overlay::Ports {
                     vxlan: state.genesis.vxlan_port,

@@ -29,6 +29,8 @@ pub struct LocalNode {
     pub underlay: IpAddr,
     /// Whether the routing table chooses the source address for each peer, instead of `underlay`.
     pub by_route: bool,
+    /// See [`overlay::Underlay::vpn_peers`].
+    pub vpn_peers: BTreeMap<IpAddr, String>,
     /// The UDP port for gossip.
     pub gossip: u16,
     /// Its WireGuard private key.

@@ -116,6 +116,7 @@ impl Cluster {
             id: self.node(0),
             underlay: [192, 0, 2, 1].into(),
             by_route: false,
+            vpn_peers: BTreeMap::new(),
             gossip: 7947,
             tunnel: overlay::Secret([7; 32]),
             hub_key: overlay::Secret([8; 32]),

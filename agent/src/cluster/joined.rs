@@ -1,7 +1,7 @@
 //! The handle of a running membership: reads the cluster state, writes records, and converts write
 //! failures into API errors.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -53,6 +53,9 @@ impl Underlay {
     }
 }
 
+/// The interface of each member's address behind an advertised VPN, even while that is down.
+pub(crate) type VpnPeers = BTreeMap<IpAddr, String>;
+
 /// A running membership: this node's identity in its cluster, and its access to the records.
 #[derive(Debug)]
 pub(crate) struct Joined {
@@ -64,6 +67,7 @@ pub(crate) struct Joined {
     /// The other advertised addresses, in order of preference.
     pub(crate) other_addresses: Vec<SocketAddr>,
     pub(crate) underlay: Underlay,
+    pub(crate) vpn_peers: watch::Sender<VpnPeers>,
     /// The measured path MTUs.
     pub(crate) path_mtus: watch::Sender<Arc<desired::local::PathMtus>>,
     /// This node's WireGuard private key.

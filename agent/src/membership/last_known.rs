@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::underlay::{AdvertisedAddresses, gossip_port};
-use crate::cluster::joined::Underlay;
+use crate::cluster::joined::{Underlay, VpnPeers};
 use crate::host::advertise::Origin;
 use crate::state::Agent;
 
@@ -28,6 +28,8 @@ pub(super) struct LastKnown {
     by_route: bool,
     /// Where the address was first detected, if it is not configured.
     pub(super) origin: Option<Origin>,
+    #[serde(default)]
+    pub(super) vpn_peers: VpnPeers,
 }
 
 impl LastKnown {
@@ -46,8 +48,11 @@ impl LastKnown {
     ) {
         let before = Self::load(agent).filter(|_| !is_new_member);
         let origin = before.as_ref().and_then(|before| before.origin.clone());
+        let setting = setting(agent, reached.given.as_ref());
+        let unchanged = before.as_ref().filter(|before| before.setting == setting);
         let now = Self {
-            setting: setting(agent, reached.given.as_ref()),
+            vpn_peers: unchanged.map(|before| before.vpn_peers.clone()).unwrap_or_default(),
+            setting,
             advertised: reached.address,
             others: reached.others.clone(),
             underlay: underlay.address,
@@ -58,8 +63,19 @@ impl LastKnown {
                 None => Origin::after(origin, reached.address.ip()),
             },
         };
-        if before.as_ref() != Some(&now)
-            && let Ok(json) = serde_json::to_vec(&now)
+        if before.as_ref() != Some(&now) {
+            now.write(agent);
+        }
+    }
+
+    pub(super) fn save_vpn_peers(agent: &Agent, peers: &VpnPeers) {
+        if let Some(before) = Self::load(agent) {
+            Self { vpn_peers: peers.clone(), ..before }.write(agent);
+        }
+    }
+
+    fn write(&self, agent: &Agent) {
+        if let Ok(json) = serde_json::to_vec(self)
             && let Err(error) = agent.data_dir.keep_last_underlay(&json)
         {
             warn!(error = %Chain(&error), "cannot save this host's addresses for the next start");

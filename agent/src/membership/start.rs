@@ -118,12 +118,14 @@ async fn start(
     let started = net::start(config, gossip_cancel.clone()).await;
     let (gossip, task) = started.map_err(|error| not_started(&error))?;
     let state = gossip.state().borrow().clone();
+    let vpn_peers = LastKnown::load(agent).map(|last| last.vpn_peers).unwrap_or_default();
     let joined = Arc::new(Joined {
         id: gossip.id(),
         cluster: state.id,
         advertise,
         other_addresses: others,
         underlay,
+        vpn_peers: watch::Sender::new(vpn_peers),
         path_mtus: watch::Sender::new(Arc::new(path_mtu::recall(agent.run_dir()))),
         tunnel_key: watch::Sender::new(tunnel),
         hub_key,

@@ -8,7 +8,7 @@ use gossip::net::RpcCall;
 use gossip::{ClusterState, OwnLog};
 use tokio::sync::{mpsc, watch};
 
-use super::{lease, shutdown};
+use super::{lease, shutdown, vpn_peers};
 use crate::cluster::event_sources::{self, Baseline};
 use crate::cluster::joined::Joined;
 use crate::cluster::reachability::Prober;
@@ -123,6 +123,7 @@ impl Tasks<'_> {
             "fast-path",
             agent.dataplane.fast_path.clone().follow_peers(joined(), used_peers),
         );
+        self.follow("vpn-peers", vpn_peers::run(agent.clone(), joined()));
         self.follow("uplinks", uplinks::run(joined()));
         self.follow("floating", floating::run(joined(), reconcile()));
         self.follow("engine-mtu", engine_mtu::run(agent.dataplane.kernel.clone(), reconcile()));

@@ -19,6 +19,7 @@ impl Agent {
             id: joined.id,
             underlay: underlay.address,
             by_route: underlay.by_route,
+            vpn_peers: joined.vpn_peers.borrow().clone(),
             gossip: self.config.listen_address(joined.advertise.ip()).port(),
             tunnel: Secret(*joined.tunnel_key.borrow().as_bytes()),
             hub_key: Secret(*joined.hub_key.as_bytes()),

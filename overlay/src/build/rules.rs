@@ -35,7 +35,14 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
         underlay;
     let g = LINK_GROUP;
     let mut rules = ruleset(
-        &[("members4", "type ipv4_addr"), ("members6", "type ipv6_addr")],
+        &[
+            ("members4", "type ipv4_addr"),
+            ("members6", "type ipv6_addr"),
+            ("vpn_links4", "type ipv4_addr . ifname"),
+            ("vpn_links6", "type ipv6_addr . ifname"),
+            ("vpn_peers4", "type ipv4_addr"),
+            ("vpn_peers6", "type ipv6_addr"),
+        ],
         &[
             "not_a_member",
             "foreign_mac",
@@ -43,6 +50,7 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
             "between_networks",
             "from_outside",
             "forged_tunnel",
+            "outside_vpn",
         ],
         [
             (
@@ -96,6 +104,9 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                     // The kernel's VXLAN packets have no socket owner. A packet with one is from a
                     // local process impersonating this host.
                     "meta skuid >= 0 counter name forged_tunnel drop".into(),
+                    // While a VPN is down, the default route matches its peers.
+                    "ip daddr @vpn_peers4 ip daddr . oifname != @vpn_links4 counter name outside_vpn drop".into(),
+                    "ip6 daddr @vpn_peers6 ip6 daddr . oifname != @vpn_links6 counter name outside_vpn drop".into(),
                 ]),
             ),
             (

@@ -250,6 +250,7 @@ fn intent() -> impl Strategy<Value = Intent> {
         routing: Default::default(),
         underlay: Underlay {
             address: underlay(own),
+            vpn_peers: Default::default(),
             gossip_port: 7947,
             ports: Ports { vxlan: port, wireguard: 7949, encrypted: 7950 },
         },

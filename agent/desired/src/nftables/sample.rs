@@ -42,6 +42,7 @@ pub fn sample_tables() -> Vec<(String, Family, Table)> {
     let intent = Intent {
         underlay: Underlay {
             address: HOSTS[0].into(),
+            vpn_peers: [(HOSTS[1].into(), "wg0".into())].into(),
             gossip_port: 7947,
             ports: Ports { vxlan: 7948, wireguard: 7949, encrypted: 7950 },
         },

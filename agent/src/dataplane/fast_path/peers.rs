@@ -35,7 +35,13 @@ pub(super) fn find(state: &ClusterState, intent: &Intent, probes: &ProbeReport) 
     }
     let vteps = Vec::from_iter(nodes.keys().copied());
     match underlay_routes(intent.underlay.address, &vteps) {
-        Ok(host) => UsablePeers { nodes, ..usable(&vteps, &host) },
+        Ok(mut host) => {
+            // A peer still counts as responding for a moment after its VPN has gone down.
+            host.routes.retain(|vtep, route| {
+                intent.underlay.vpn_peers.get(vtep).is_none_or(|vpn| *vpn == route.device.name)
+            });
+            UsablePeers { nodes, ..usable(&vteps, &host) }
+        }
         Err(error) => {
             let reason = format!("cannot read this host's policy rules or IPsec policies: {error}");
             UsablePeers { peers: Peers::new(), nodes, reason: Some(reason) }

@@ -108,7 +108,20 @@ fn second_address(lab: &Lab) -> Result<()> {
         host.configure("advertise", Some("eth0,wg0"))?;
     }
     lab.form_cluster()?;
-    expect_traffic(lab, &start_services(lab)?)?;
+    let services = start_services(lab)?;
+    expect_traffic(lab, &services)?;
+
+    // The VPN stops under a running agent, and is still down when the next agent starts.
+    let h2 = lab.host(2);
+    let Service { client, backend, .. } = &services[0];
+    vpn::down(h2)?;
+    ensure!(client.ping(backend.v4()).is_err(), "the network works without the tunnel");
+    h2.kill_agent()?;
+    h2.start_agent(&[])?;
+    h2.expect_no_drift(TIMEOUT)?;
+    ensure!(client.ping(backend.v4()).is_err(), "the network works without the tunnel");
+    vpn::up(h2)?;
+    expect_traffic(lab, &services)?;
     routers.iter().try_for_each(has_seen_only_the_tunnel)
 }
 

@@ -364,6 +364,7 @@ mod tests {
 
         let underlay = Underlay {
             address: [192, 0, 2, 1].into(),
+            vpn_peers: Default::default(),
             gossip_port: 7947,
             ports: Ports { vxlan: 7948, wireguard: 7949, encrypted: 7950 },
         };

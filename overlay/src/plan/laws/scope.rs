@@ -116,7 +116,12 @@ fn sandboxes_with_the_same_table_share_one_change_of_it() {
             sandboxes: sandboxes.collect(),
             forwarding: Default::default(),
             routing: Default::default(),
-            underlay: Underlay { address: underlay(1), gossip_port: 7947, ports },
+            underlay: Underlay {
+                address: underlay(1),
+                vpn_peers: Default::default(),
+                gossip_port: 7947,
+                ports,
+            },
             members: Members::default(),
             tunnels: None,
             hub: None,

@@ -1,0 +1,155 @@
+//! Remembers the members' addresses that this host reaches through an advertised VPN.
+//!
+//! While the VPN is down, the default route matches those addresses. The host's rules therefore let
+//! VXLAN to them leave only through the VPN's interface. They are saved, because an agent may start
+//! before the VPN.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use ipnet::{IpNet, Ipv4Net};
+use overlay::kernel::{UnderlayRoute, current_netns, underlay_routes};
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tracing::debug;
+
+use super::last_known::LastKnown;
+use crate::cluster::joined::{Joined, VpnPeers};
+use crate::state::Agent;
+
+/// Follows the members' addresses and the host's routes for the life of a membership.
+pub(super) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Result<()> {
+    let kernel = &agent.dataplane.kernel;
+    let mut notices = kernel.notices().await;
+    let mut targets = agent.dataplane.reconcile.targets();
+    let advertised = [&joined.advertise].into_iter().chain(&joined.other_addresses);
+    let advertised: Vec<_> = advertised.map(|address| address.ip()).collect();
+    let any_source: IpAddr = match joined.advertise.ip() {
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let mut checked = None;
+    loop {
+        let Some(target) = targets.wait_for(Option::is_some).await?.clone() else { continue };
+        let inputs = Some((target.inputs.peers.clone(), kernel.host_changes()));
+        if inputs != checked {
+            // An address that its member has withdrawn stays in use until another is verified.
+            let mut peers: BTreeSet<_> = target.inputs.peers.values().flatten().copied().collect();
+            let others = target.inputs.state.nodes.values().filter(|node| node.id != joined.id);
+            for facts in others.filter_map(|node| node.facts.as_ref()) {
+                peers.extend(facts.addresses().map(|address| address.ip()));
+            }
+            let addresses = Vec::from_iter(peers.iter().copied());
+            let read = move || {
+                io::Result::Ok((
+                    underlay_routes(any_source, &addresses)?,
+                    current_netns::addresses()?,
+                ))
+            };
+            match spawn_blocking(read).await? {
+                Ok((host, subnets)) => {
+                    let before = joined.vpn_peers.borrow().clone();
+                    let now = update(&before, &peers, &host.routes, &subnets, &advertised);
+                    if now != before {
+                        LastKnown::save_vpn_peers(&agent, &now);
+                        joined.vpn_peers.send_replace(now);
+                        agent.dataplane.reconcile.change();
+                    }
+                    checked = inputs;
+                }
+                Err(error) => debug!(%error, "cannot look up the routes to the members"),
+            }
+        }
+        drop(target);
+        sleep(BATCH_PAUSE).await;
+        // cancel-safe: both keep an unread change
+        tokio::select! {
+            () = notices.changed() => {}
+            changed = targets.changed() => changed?,
+        }
+    }
+}
+
+/// `subnets` has those of the host's interfaces.
+fn update(
+    before: &VpnPeers,
+    peers: &BTreeSet<IpAddr>,
+    routes: &BTreeMap<IpAddr, UnderlayRoute>,
+    subnets: &[(String, IpNet)],
+    advertised: &[IpAddr],
+) -> VpnPeers {
+    let has_address = |vpn: &String| subnets.iter().any(|(link, _)| link == vpn);
+    let mut now = before.clone();
+    now.retain(|peer, _| peers.contains(peer));
+    for (peer, UnderlayRoute { source, device }) in routes {
+        let is_vpn = device.kind.as_deref().is_some_and(|kind| VPN_KINDS.contains(&kind));
+        let is_on_link =
+            subnets.iter().any(|(link, subnet)| *link == device.name && subnet.contains(peer));
+        // A public address may be in the VPN only while that is the default route.
+        if is_vpn && advertised.contains(source) && (is_on_link || is_private(*peer)) {
+            now.insert(*peer, device.name.clone());
+        } else if is_on_link && before.get(peer).is_some_and(has_address) {
+            // The route has moved although the VPN is still there.
+            now.remove(peer);
+        }
+    }
+    now
+}
+
+fn is_private(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => address.is_private() || SHARED_RANGE.contains(&address),
+        IpAddr::V6(address) => address.is_unique_local(),
+    }
+}
+
+/// RFC 6598, from which Tailscale takes its addresses.
+const SHARED_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
+/// The link kinds of WireGuard, userspace VPNs, route-based IPsec and OpenVPN.
+const VPN_KINDS: [&str; 7] = ["wireguard", "tun", "xfrm", "vti", "vti6", "ovpn", "ovpn-dco"];
+const BATCH_PAUSE: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use overlay::kernel::UnderlayDevice;
+
+    use super::*;
+
+    const OWN: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1));
+
+    /// The route to `peer` uses an interface that is named after its kind.
+    fn after(before: &VpnPeers, peer: IpAddr, kind: &str, source: IpAddr) -> VpnPeers {
+        let device = UnderlayDevice {
+            index: 2,
+            name: kind.into(),
+            kind: Some(kind.into()),
+            is_ethernet: false,
+            has_master: false,
+            is_bridged: false,
+        };
+        let routes = [(peer, UnderlayRoute { source, device })].into();
+        let subnets = [("bridge".into(), IpNet::new_assert(peer, 24)), ("tun".into(), OWN.into())];
+        update(before, &[peer].into(), &routes, &subnets, &[OWN])
+    }
+
+    #[test]
+    fn a_peer_is_remembered_until_it_leaves_or_is_on_another_link() {
+        let peer = IpAddr::from([100, 64, 0, 2]);
+        let none = VpnPeers::new();
+        assert_eq!(after(&none, peer, "ppp", OWN), none);
+        assert_eq!(after(&none, peer, "tun", [10, 0, 9, 1].into()), none);
+        assert_eq!(after(&none, [203, 0, 113, 1].into(), "tun", OWN), none);
+
+        let known = after(&none, peer, "wireguard", OWN);
+        assert_eq!(known[&peer], "wireguard");
+        assert_eq!(after(&known, peer, "vlan", OWN), known);
+        assert_eq!(after(&known, peer, "bridge", OWN), known);
+        let on_running_vpn = after(&known, peer, "tun", OWN);
+        assert_eq!(on_running_vpn[&peer], "tun");
+        assert_eq!(after(&on_running_vpn, peer, "bridge", OWN), none);
+        assert_eq!(update(&known, &BTreeSet::new(), &BTreeMap::new(), &[], &[OWN]), none);
+    }
+}
