@@ -35,7 +35,7 @@ pub(crate) async fn run(
         // Skip the check if there is no traffic to allow and no rule of ours to remove.
         let idle = ours.is_empty() && before.as_ref() == Some(&ours);
         if !idle {
-            forget_removed_uplinks(&told, &ours);
+            forget_removed_interfaces(&told, &ours);
             let status = reconcile(&config.run_dir, may_add, &ours, &held).await;
             before = status.failed.is_empty().then_some(ours.clone());
             blocks.observe(&status.blocked, Instant::now());
@@ -60,11 +60,12 @@ pub(crate) async fn run(
     }
 }
 
-/// The next check may delete the rules of an uplink that is gone, so it must not count as checked if
-/// it returns meanwhile.
-fn forget_removed_uplinks(statuses: &watch::Sender<Arc<FirewallStatus>>, ours: &Interfaces) {
+/// The next check may delete the rules of an interface that is gone, so it must not count as checked
+/// if it returns meanwhile.
+fn forget_removed_interfaces(statuses: &watch::Sender<Arc<FirewallStatus>>, ours: &Interfaces) {
     let mut status = FirewallStatus::clone(&statuses.borrow());
     status.checked.uplinks.retain(|uplink| ours.uplinks.contains(uplink));
+    status.checked.has_ports &= ours.has_ports;
     publish_status(statuses, &Arc::new(status));
 }
 

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use api::error::Failure;
 use codes::ErrorCode;
+use firewall::Interfaces;
 use gossip::EndpointId;
 use keeper::client::{KeeperIntent, KeeperStatus};
+use overlay::Sharing;
 use requests::names::own_name;
 use tokio::time::{Instant, timeout};
 
@@ -54,19 +56,24 @@ pub(crate) async fn wait_until_ready(
 /// Waits until the host's other firewalls accept the traffic of the endpoint's network. A timeout is
 /// not an error, because most hosts need no rules.
 async fn wait_for_firewalls(agent: &Agent, id: EndpointId) {
-    let Some(uplink) = uplink(agent, id) else { return };
+    let Some(needed) = filtered_interfaces(agent, id) else { return };
     let mut statuses = agent.dataplane.firewall.subscribe();
-    let checked = statuses.wait_for(|status| status.checked.uplinks.contains(&uplink));
+    let checked = statuses.wait_for(|status| !needed.exceeds(&status.checked));
     drop(timeout(FIREWALL_TIMEOUT, checked).await.map(drop));
 }
 
-/// The name of the uplink of the endpoint's network, if it has one.
-fn uplink(agent: &Agent, id: EndpointId) -> Option<String> {
+/// The endpoint's uplink or its port on a host bridge, where other firewalls see its traffic.
+fn filtered_interfaces(agent: &Agent, id: EndpointId) -> Option<Interfaces> {
     let target = agent.dataplane.reconcile.targets().borrow().clone()?;
-    let state = &target.inputs.state;
+    let (state, intent) = (&target.inputs.state, &target.desired.intent);
     let vni = state.networks.get(&state.endpoints.get(&id)?.body.network)?.body.vni;
-    let network = target.desired.intent.networks.get(&vni)?;
-    network.uplink.is_some().then(|| overlay::uplink_name(vni))
+    let mut needed = Interfaces::default();
+    if let Some(network) = intent.physical.get(&vni) {
+        needed.has_ports = network.sharing == Sharing::Bridged;
+    } else if intent.networks.get(&vni)?.uplink.is_some() {
+        needed.uplinks.insert(overlay::uplink_name(vni));
+    }
+    Some(needed)
 }
 
 /// Waits until the keeper's status satisfies `is_done`. Each request to the keeper has its own

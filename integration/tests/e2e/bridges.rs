@@ -15,6 +15,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let docker = [Feature::OVERLAY, &[Feature::Docker]].concat();
     vec![
         Scenario::new("bridges::endpoints_are_ports_of_the_hosts_bridge", 3, ports),
+        Scenario::new("bridges::the_first_endpoint_waits_for_dockers_firewall", 1, first_packet),
         Scenario::new("bridges::docker_containers_are_ports_of_the_hosts_bridge", 2, containers)
             .full_tier()
             .needs(&docker),
@@ -118,6 +119,22 @@ fn ports(lab: &Lab) -> Result<()> {
     eventually("h1 has heard that they ended", SOON, || {
         h1.overlayd(&["network", "rm", "lan"])?.ok().map(drop)
     })
+}
+
+fn first_packet(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
+    make_bridge(lab, host)?;
+    host.namespace().sh(
+        "iptables -P FORWARD DROP; iptables -N DOCKER-USER; iptables -I FORWARD -j DOCKER-USER",
+    )?;
+    // A slow listing delays the rules, so that an endpoint that did not wait would start first.
+    for program in ["iptables-save", "iptables-nft-save"] {
+        host.add_program(program, &format!("sleep 0.5; exec /usr/sbin/{program} \"$@\""))?;
+    }
+    lab.form_cluster()?;
+    create(lab)?;
+    let ping = ["ping", "-n", "-c", "1", "-W", "10", lab.outside()];
+    host.overlayd(&[&["run", "--network", "lan", "--"][..], &ping].concat())?.ok().map(drop)
 }
 
 fn containers(lab: &Lab) -> Result<()> {
