@@ -17,7 +17,7 @@ use keeper_types::{HOST_DNS_ADDRESS, HOST_DNS_LISTEN_ADDRESS};
 use loadbalancer::{Host, HostNetwork, Interface, Network};
 use overlay::flow_counters::{self, ClientSubnets};
 use overlay::{
-    Elements, Family, LINK_GROUP, NetnsKey, NetworkIntent, RemoteRouter, Rules, uplink_name,
+    Elements, Family, LINK_GROUP, NetnsKey, NetworkIntent, RemoteRouter, Rules, Value, uplink_name,
 };
 use types::Diff;
 
@@ -318,12 +318,9 @@ fn mesh(
 /// One address per family of each interface that clients may use: the underlay address, or else the
 /// lowest.
 fn main_addresses(local: &LocalNode) -> Vec<(String, IpAddr)> {
-    // A name becomes part of a script.
-    let is_plain =
-        |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
     let mut main = Vec::new();
     for (name, addresses) in &local.interfaces {
-        if name == "lo" || name.starts_with("ov-") || !is_plain(name) {
+        if name == "lo" || name.starts_with("ov-") || !Value::from(&**name).is_plain() {
             continue;
         }
         for is_ipv4 in [true, false] {
