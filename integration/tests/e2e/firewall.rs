@@ -248,11 +248,7 @@ fn firewalld_itself(lab: &Lab) -> Result<()> {
 
 fn ufw_itself(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
-    let machine = Machine::start(
-        host,
-        &[("/etc/ufw", true), ("/etc/default", true), ("/var/lib/ufw", false), ("/run", false)],
-        &["ufw"],
-    )?;
+    let machine = Machine::with_ufw(host)?;
     let ufw = |args: &[&str]| machine.run(host, "ufw", args);
     let mut agent = machine.agent(host)?;
     host.overlayd(&["init"])?.ok()?;

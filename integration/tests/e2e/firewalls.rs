@@ -85,6 +85,13 @@ impl Machine {
         Ok(machine)
     }
 
+    /// A machine with its own settings for ufw.
+    pub(crate) fn with_ufw(host: &Host) -> Result<Self> {
+        let directories =
+            [("/etc/ufw", true), ("/etc/default", true), ("/var/lib/ufw", false), ("/run", false)];
+        Self::start(host, &directories, &["ufw"])
+    }
+
     /// Runs one of the tools and returns its output.
     pub(crate) fn run(&self, host: &Host, program: &str, args: &[&str]) -> Result<String> {
         let program = self.programs.join(program);

@@ -2,6 +2,7 @@
 
 mod deployment;
 mod sites;
+mod underlays;
 
 use std::fs;
 use std::io::{Read, Write};
@@ -29,6 +30,9 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         scenario("hub::a_broken_path_moves_to_the_hub_and_back", 3, broken_path).full_tier(),
         scenario("hub::relaying_survives_faults", 3, faults).full_tier(),
         scenario("hub::restrictions_hold_on_relayed_paths", 3, restrictions).full_tier(),
+        scenario("hub::relays_on_an_ipv6_underlay", 3, underlays::ipv6).full_tier(),
+        scenario("hub::relays_behind_ufw", 3, underlays::ufw).full_tier(),
+        scenario("hub::relays_behind_firewalld", 3, underlays::firewalld).full_tier(),
         Scenario::new("hub::a_stack_deploys_to_a_host_behind_nat", 2, deployment::behind_nat)
             .needs(&with(&[Feature::Docker, Feature::Ssh]))
             .full_tier(),

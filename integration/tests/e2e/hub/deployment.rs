@@ -1,7 +1,7 @@
 //! A manager deploys to a host behind NAT, with SSH through the hub.
 
 use anyhow::Result;
-use integration::{Engine, Lab, eventually_contains};
+use integration::{Engine, Lab, Laptop, eventually_contains};
 
 use super::sites::Site;
 use super::{TIMEOUT, expect_relayed, set_hub};
@@ -37,6 +37,11 @@ pub(super) fn behind_nat(lab: &Lab) -> Result<()> {
     eventually_contains("the hub serves the site", TIMEOUT, "from home", || {
         lab.fabric().exec(&["curl", "-sSf", "-m", "3", &url])
     })?;
+
+    // A laptop has no link to the hub, and logs in through the manager.
+    let laptop = Laptop::new(lab)?;
+    let read_page = ["service", "exec", "shop_web", "--", "busybox", "cat", "/tmp/index.html"];
+    laptop.overlayd(&read_page)?.prints(&["from home"])?;
 
     // A running container follows the MTU, which the hub had lowered.
     let mtu = || fleet.exec(2, "web", "busybox cat /sys/class/net/eth0/mtu");
