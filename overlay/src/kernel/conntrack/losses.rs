@@ -175,8 +175,8 @@ mod tests {
         let kinds = states.map(|state| format!("tcp --state {state}"));
         for (port, kind) in (1..).zip(["udp".to_owned()].into_iter().chain(kinds)) {
             let script = format!(
-                "conntrack -I -s 10.0.0.1 -d 10.0.0.2 -p {kind} --sport {port} --dport 80 -t 99 -m 7 \
-                    -u SEEN_REPLY
+                "conntrack -I -s 10.0.0.1 -d 10.0.0.2 -p {kind} --sport {port} --dport 80 -t 99 \
+                    -u SEEN_REPLY -m 7
                 conntrack -F"
             );
             assert!(Command::new("sh").args(["-ec", &script]).status().expect("a shell").success());
