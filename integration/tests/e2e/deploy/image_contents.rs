@@ -191,7 +191,14 @@ fn incomplete_copy(lab: &Lab) -> Result<()> {
     registry.publish("v1", &[NATIVE])?;
     unpack_layer(&fleet)?;
     receiver.docker(&["tag", "image", IMAGE])?;
-    let images = || receiver.docker(&["images", "--all", "--format", "{{.ID}} {{.Repository}}"]);
+    // Docker sorts by age, which the names of one image share.
+    let images = || -> Result<String> {
+        let listing =
+            receiver.docker(&["images", "--all", "--format", "{{.ID}} {{.Repository}}"])?;
+        let mut lines: Vec<_> = listing.lines().collect();
+        lines.sort_unstable();
+        Ok(lines.join("\n"))
+    };
     let before = images()?;
     let words = ["copy on h1 is incomplete", "--with-registry-auth", "nothing was changed"];
     fleet.up(&app(IMAGE, 2, ""))?.explains(1, &words)?;
