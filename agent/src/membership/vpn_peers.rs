@@ -43,16 +43,11 @@ pub(super) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
                 peers.extend(facts.addresses().map(|address| address.ip()));
             }
             let addresses = Vec::from_iter(peers.iter().copied());
-            let read = move || {
-                io::Result::Ok((
-                    underlay_routes(any_source, &addresses)?,
-                    current_netns::addresses()?,
-                ))
-            };
-            match spawn_blocking(read).await? {
-                Ok((host, subnets)) => {
-                    let before = joined.vpn_peers.borrow().clone();
-                    let now = update(&before, &peers, &host.routes, &subnets, &advertised);
+            let before = joined.vpn_peers.borrow().clone();
+            let vpns = before.values().cloned().collect();
+            match spawn_blocking(move || Routing::read(any_source, &addresses, vpns)).await? {
+                Ok(routing) => {
+                    let now = update(&before, &peers, &routing, &advertised);
                     if now != before {
                         LastKnown::save_vpn_peers(&agent, &now);
                         joined.vpn_peers.send_replace(now);
@@ -73,26 +68,54 @@ pub(super) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
     }
 }
 
-/// `subnets` has those of the host's interfaces.
+/// The host's routes and interfaces at one moment.
+#[derive(Default)]
+struct Routing {
+    /// The route to each peer.
+    routes: BTreeMap<IpAddr, UnderlayRoute>,
+    /// The subnets of each interface.
+    subnets: Vec<(String, IpNet)>,
+    /// The prefixes that are routed through each interface, without default routes.
+    prefixes: Vec<(String, IpNet)>,
+    /// The known VPN interfaces that are up and have an address.
+    running_vpns: BTreeSet<String>,
+}
+
+impl Routing {
+    fn read(source: IpAddr, peers: &[IpAddr], mut vpns: BTreeSet<String>) -> io::Result<Self> {
+        // A VPN may start or stop during the lookups, so it must be up both before and after them.
+        vpns.retain(|vpn| current_netns::is_up(vpn));
+        let routes = underlay_routes(source, peers)?.routes;
+        let subnets = current_netns::addresses()?;
+        let has_address = |vpn: &String| subnets.iter().any(|(link, _)| link == vpn);
+        vpns.retain(|vpn| has_address(vpn) && current_netns::is_up(vpn));
+        let mut prefixes = Vec::new();
+        if !vpns.is_empty() {
+            let routes = current_netns::foreign_routes();
+            prefixes.extend(routes.map(|route| (route.link, route.destination)));
+        }
+        Ok(Self { routes, subnets, prefixes, running_vpns: vpns })
+    }
+}
+
 fn update(
     before: &VpnPeers,
     peers: &BTreeSet<IpAddr>,
-    routes: &BTreeMap<IpAddr, UnderlayRoute>,
-    subnets: &[(String, IpNet)],
+    routing: &Routing,
     advertised: &[IpAddr],
 ) -> VpnPeers {
-    let has_address = |vpn: &String| subnets.iter().any(|(link, _)| link == vpn);
     let mut now = before.clone();
     now.retain(|peer, _| peers.contains(peer));
-    for (peer, UnderlayRoute { source, device }) in routes {
+    for (peer, UnderlayRoute { source, device }) in &routing.routes {
+        let covers = |(link, net): &(String, IpNet)| *link == device.name && net.contains(peer);
         let is_vpn = device.kind.as_deref().is_some_and(|kind| VPN_KINDS.contains(&kind));
-        let is_on_link =
-            subnets.iter().any(|(link, subnet)| *link == device.name && subnet.contains(peer));
+        let is_on_link = routing.subnets.iter().any(covers);
+        let is_bypassed = |vpn: &String| *vpn != device.name && routing.running_vpns.contains(vpn);
         // A public address may be in the VPN only while that is the default route.
         if is_vpn && advertised.contains(source) && (is_on_link || is_private(*peer)) {
             now.insert(*peer, device.name.clone());
-        } else if is_on_link && before.get(peer).is_some_and(has_address) {
-            // The route has moved although the VPN is still there.
+        } else if before.get(peer).is_some_and(is_bypassed) && routing.prefixes.iter().any(covers) {
+            // The default route does not show a move, because a running VPN can lose its routes.
             now.remove(peer);
         }
     }
@@ -130,9 +153,14 @@ mod tests {
             has_master: false,
             is_bridged: false,
         };
-        let routes = [(peer, UnderlayRoute { source, device })].into();
-        let subnets = [("bridge".into(), IpNet::new_assert(peer, 24)), ("tun".into(), OWN.into())];
-        update(before, &[peer].into(), &routes, &subnets, &[OWN])
+        let subnet = IpNet::new_assert(peer, 24);
+        let routing = Routing {
+            routes: [(peer, UnderlayRoute { source, device })].into(),
+            subnets: vec![("bridge".into(), subnet), ("wireguard".into(), OWN.into())],
+            prefixes: vec![("bridge".into(), subnet), ("bond".into(), subnet)],
+            running_vpns: ["tun".into()].into(),
+        };
+        update(before, &[peer].into(), &routing, &[OWN])
     }
 
     #[test]
@@ -150,6 +178,8 @@ mod tests {
         let on_running_vpn = after(&known, peer, "tun", OWN);
         assert_eq!(on_running_vpn[&peer], "tun");
         assert_eq!(after(&on_running_vpn, peer, "bridge", OWN), none);
-        assert_eq!(update(&known, &BTreeSet::new(), &BTreeMap::new(), &[], &[OWN]), none);
+        assert_eq!(after(&on_running_vpn, peer, "bond", OWN), none);
+        assert_eq!(after(&on_running_vpn, peer, "vlan", OWN), on_running_vpn);
+        assert_eq!(update(&known, &BTreeSet::new(), &Routing::default(), &[OWN]), none);
     }
 }

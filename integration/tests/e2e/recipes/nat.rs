@@ -26,6 +26,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             .needs(&needs),
         Scenario::new("recipes::nat::a_second_address_leaks_no_cleartext", 3, second_address)
             .needs(&needs),
+        Scenario::new("recipes::nat::only_a_running_vpn_releases_its_peers", 3, moved_route)
+            .needs(&needs),
         Scenario::new("recipes::nat::agents_start_before_a_1280_byte_tunnel", 3, late_tunnel)
             .needs(&needs),
     ]
@@ -123,6 +125,34 @@ fn second_address(lab: &Lab) -> Result<()> {
     vpn::up(h2)?;
     expect_traffic(lab, &services)?;
     routers.iter().try_for_each(has_seen_only_the_tunnel)
+}
+
+fn moved_route(lab: &Lab) -> Result<()> {
+    add_routers(lab)?;
+    form_cluster_on_vpn(lab)?;
+    let _services = start_services(lab)?;
+    let h2 = lab.host(2);
+    let expect_confined = |expected: [bool; 2]| {
+        eventually("the rules confine the VPN's peers", TIMEOUT, || {
+            let set = h2.exec(&["nft", "list set inet overlayd vpn_peers4"])?;
+            ensure!(["10.99.0.1", "10.99.0.3"].map(|peer| set.contains(peer)) == expected, "{set}");
+            Ok(())
+        })
+    };
+    expect_confined([true, true])?;
+
+    // The VPN keeps its address while it is down, and a LAN's subnet covers the peers.
+    h2.exec(&["sh", "-ec", "ip address add 10.99.7.2/16 dev eth0; ip link set wg0 down"])?;
+    h2.kill_agent()?;
+    h2.start_agent(&[])?;
+    h2.expect_no_drift(TIMEOUT)?;
+    expect_confined([true, true])?;
+
+    let gateway = "ip address del 10.99.7.2/16 dev eth0
+        ip route add 10.99.0.3 via 10.98.0.1 dev eth0 onlink";
+    h2.exec(&["ip", "link", "set", "wg0", "up"])?;
+    h2.exec(&["sh", "-ec", gateway])?;
+    expect_confined([true, false])
 }
 
 fn has_seen_only_the_tunnel(router: &Namespace) -> Result<()> {
