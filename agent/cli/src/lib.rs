@@ -106,6 +106,7 @@ pub enum Command {
     /// Run a host program in a local endpoint's network namespace, with its DNS
     ///
     /// The program comes from this host's file system, so the container needs no tools. Needs root.
+    /// To run a program of the container, as `docker exec` does, use `overlayd service exec`.
     ///
     /// Exits with the program's exit code, or with 125 if overlayd fails, 126 if the program is not
     /// executable and 127 if it is not found.

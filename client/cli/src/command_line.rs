@@ -14,7 +14,7 @@ use crate::remote::Selection;
 #[command(
     name = "overlayd",
     version,
-    about = "Multi-host container networking with DNS, load balancing and policies",
+    about = "Deploy and connect containers across hosts, with DNS, load balancing and policies",
     max_term_width = 100,
     disable_help_subcommand = true,
     subcommand_required = true,

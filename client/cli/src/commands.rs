@@ -32,6 +32,8 @@ pub enum Command {
     /// endpoints. To turn observed traffic into policies, use `overlayd policy learn`.
     Flows(flows::FlowsArgs),
     /// Show the kernel changes that the agent would make now
+    ///
+    /// To preview a deployment, use `overlayd stack deploy --dry-run` or `overlayd up --dry-run`.
     Plan(reconcile::PlanArgs),
     /// Compare the kernel with the desired state; exit 1 if they differ
     Verify(reconcile::VerifyArgs),
@@ -47,7 +49,7 @@ pub enum Command {
     /// Manage networks
     #[command(subcommand)]
     Network(network::NetworkCommand),
-    /// Deploy or update a stack on all hosts, with rolling replacement
+    /// Deploy or update a Compose project on all hosts, with rolling replacement
     ///
     /// Applies the files, places the replicas, and starts them with Docker Compose over SSH. An old
     /// container is drained and stopped once its replacement is ready. A service with writable
@@ -56,7 +58,8 @@ pub enum Command {
     /// or to replace the replicas of a failed host. With `x-overlayd.failover`, standbys on other
     /// hosts replace them automatically, and a partition can run extra copies.
     ///
-    /// Podman and remote builds are not supported.
+    /// For a Swarm stack file, use `overlayd stack deploy`. Podman and remote builds are not
+    /// supported.
     Up(containers::UpArgs),
     /// Deploy Swarm stack files; list, roll back and remove stacks
     Stack(stack::StackArgs),
@@ -88,11 +91,14 @@ pub enum Command {
     /// Show what `apply` would change; exit 1 if something would
     Diff(apply::DiffArgs),
     /// Remove the networks and services that Compose files define
+    ///
+    /// Undoes `overlayd apply`, and removes no containers. To remove those too, use
+    /// `overlayd down` or `overlayd stack rm`.
     Rm(apply::RmArgs),
     /// List and inspect endpoints (the attachments to networks)
     #[command(subcommand)]
     Endpoint(endpoint::EndpointCommand),
-    /// Manage load-balanced services
+    /// List, scale, update and restart services; run commands in them and read their logs
     #[command(subcommand)]
     Service(service::ServiceCommand),
     /// Manage network policies

@@ -103,5 +103,5 @@ const INTRODUCTION: &str = "\
 - A `DURATION` is one or more numbers with units, such as `500ms`, `90s`, `1h30m` or `7d`. All flags
   except `run --drain` round up to whole seconds.
 
-Every command accepts `--help` and this flag:
+Every command accepts `--help` and these flags:
 ";

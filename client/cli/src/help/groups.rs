@@ -7,19 +7,19 @@ use clap::Command;
 
 /// The headings of `overlayd --help`, each with its commands, in display order.
 pub const COMMAND_GROUPS: &[(&str, &[&str])] = &[
-    ("Common commands", &["init", "join", "status", "network", "up", "service", "run", "demo"]),
     (
-        "Stacks",
-        &[
-            "stack", "logs", "down", "secret", "config", "volume", "image", "rollout", "apply",
-            "diff", "rm", "swarm",
-        ],
+        "Common commands",
+        &["stack", "up", "down", "service", "logs", "node", "network", "status", "why"],
     ),
-    ("Workloads and policies", &["endpoint", "attach", "detach", "policy"]),
-    ("Cluster administration", &["node", "token", "cluster", "key", "backup", "restore", "wait"]),
-    ("Diagnostics", &["why", "doctor", "test", "events", "flows", "top", "ipam", "plan", "verify"]),
+    ("Stacks", &["secret", "config", "volume", "image", "rollout", "apply", "diff", "rm", "swarm"]),
+    ("Workloads and policies", &["run", "endpoint", "attach", "detach", "policy"]),
+    (
+        "Cluster administration",
+        &["init", "join", "token", "cluster", "key", "backup", "restore", "wait"],
+    ),
+    ("Diagnostics", &["doctor", "test", "events", "flows", "top", "ipam", "plan", "verify"]),
     ("Debugging tools", &["dashboard", "exec", "capture", "bugreport"]),
-    ("Host setup", &["agent", "install", "uninstall", "teardown", "completions", "man"]),
+    ("Host setup", &["agent", "install", "uninstall", "teardown", "demo", "completions", "man"]),
 ];
 
 /// Replaces the command list in the help of `root`. Commands that it lacks are left out.

@@ -36,7 +36,8 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
     (&["compose"], "`overlayd up`, `overlayd logs` and `overlayd down` work on Compose files"),
     (
         &["ps", "container ls", "container ps"],
-        "`overlayd endpoint ls` lists the containers and processes on all networks; \
+        "`overlayd stack ps STACK` lists a stack's containers; \
+         `overlayd endpoint ls` lists the containers and processes on all networks; \
          `overlayd service ps SERVICE` lists a service's backends",
     ),
     (&["service create"], "define the service in a stack file and run `overlayd stack deploy`"),

@@ -73,7 +73,7 @@ pub struct RolloutArgs {
 /// The arguments that `overlayd up` and `rollout` have in common.
 #[derive(Debug, clap::Args)]
 struct UpdateArgs {
-    /// Services to update [default: all]
+    /// Update only these services
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     #[command(flatten)]
