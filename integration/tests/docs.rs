@@ -66,8 +66,9 @@ fn the_readme_links_to_the_guides_and_the_index_and_stays_short() {
 #[test]
 fn guides_stay_short() {
     for guide in guides() {
-        let words = read(&guide).split_whitespace().count();
-        assert!(words <= 1_000, "{} has {words} words", guide.display());
+        let text = read(&guide);
+        let words = text.split("```").step_by(2).flat_map(str::split_whitespace).count();
+        assert!(words <= 900, "{} has {words} words outside code blocks", guide.display());
     }
 }
 
