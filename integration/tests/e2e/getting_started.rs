@@ -1,27 +1,53 @@
-//! Runs the commands of the guides "first cluster" and "deploy a stack" as printed, on two hosts
-//! with Docker and sshd.
-//!
-//! The text before a code block, or a comment after a command, says which hosts run it. The images
-//! are local stand-ins.
+//! Runs the terminal sessions of the guides as printed, on two hosts with Docker and sshd.
 
 use std::fs;
 use std::os::unix::fs::symlink;
 
-use anyhow::{Context, Result, bail, ensure};
-use integration::{Engine, Feature, Lab, Scenario, Sshd, binary, eventually, fetch_compose};
+use anyhow::{Context, Result, ensure};
+use integration::{
+    Engine, Feature, Finished, Lab, Scenario, Sshd, binary, eventually, fetch_compose,
+};
 
 use crate::docker::PATIENCE;
+use crate::transcript::{IMPORT_IMAGES, steps};
 
-const PAGES: [&str; 2] = [
-    include_str!("../../../docs/guides/first-cluster.md"),
-    include_str!("../../../docs/guides/deploy-a-stack.md"),
-];
+const INSTALL: &str = include_str!("../../../docs/guides/install.md");
+const FIRST_CLUSTER: &str = include_str!("../../../docs/guides/first-cluster.md");
+const COMPOSE: &str = include_str!("../../../docs/guides/deploy-a-compose-project.md");
+const DEPLOY: &str = include_str!("../../../docs/guides/deploy-a-stack.md");
+const OPERATE: &str = include_str!("../../../docs/guides/operate-a-stack.md");
+const MONITOR: &str = include_str!("../../../docs/guides/monitor.md");
+const REBOOT: &str = include_str!("../../../docs/guides/reboot-and-replace-hosts.md");
+const UPGRADE: &str = include_str!("../../../docs/guides/upgrade.md");
+const BACK_UP: &str = include_str!("../../../docs/guides/back-up-and-restore.md");
+const SECURE: &str = include_str!("../../../docs/guides/secure-a-network.md");
+const TROUBLESHOOT: &str = include_str!("../../../docs/guides/troubleshoot.md");
+/// Causes the faults that the guides diagnose.
+const FAULTS: &str = "On host 2:
+```console
+$ docker run -d --network app --name db nginx
+$ docker run -d --network app --name cache nginx redis-server -c /etc/loopback.conf
+```
+On host 1:
+```console
+$ docker run -d --network app --name web nginx
+$ docker run -d --network app --name cron nginx sh -c 'until curl -m1 db:5432; do busybox sleep 1; done'
+$ overlayd policy allow web cache --network app
+$ overlayd node drain h2
+```";
 const TOKEN_PLACEHOLDER: &str = "OVL1-...";
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::SERVICES, &[Feature::Docker, Feature::Ssh]].concat();
     vec![
-        Scenario::new("getting_started::every_command_works_as_written", 2, follow).needs(&needs),
+        Scenario::new("getting_started::every_command_works_as_written", 2, first_steps)
+            .needs(&needs),
+        Scenario::new("getting_started::a_stack_is_deployed_and_operated", 2, daily_work)
+            .needs(&needs)
+            .full_tier(),
+        Scenario::new("getting_started::faults_are_diagnosed_as_shown", 2, diagnosis)
+            .needs(&needs)
+            .full_tier(),
         Scenario::new("getting_started::docker_has_a_network_when_the_command_returns", 1, script)
             .needs(&needs),
     ]
@@ -45,47 +71,47 @@ fn script(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-fn follow(lab: &Lab) -> Result<()> {
+fn first_steps(lab: &Lab) -> Result<()> {
+    follow(lab, &[FIRST_CLUSTER, COMPOSE])?;
+    nothing_is_left(lab)
+}
+
+fn daily_work(lab: &Lab) -> Result<()> {
+    follow(lab, &[INSTALL, FIRST_CLUSTER, DEPLOY, MONITOR, REBOOT, UPGRADE, BACK_UP, OPERATE])?;
+    nothing_is_left(lab)
+}
+
+fn diagnosis(lab: &Lab) -> Result<()> {
+    let (cluster, _) = FIRST_CLUSTER.split_once("## Check the cluster").context("no heading")?;
+    let (secure, debug) = SECURE.split_once("## Debug a policy").context("no heading")?;
+    follow(lab, &[cluster, secure, FAULTS, debug, TROUBLESHOOT])
+}
+
+fn follow(lab: &Lab, pages: &[&str]) -> Result<()> {
     let engines = [Engine::start(lab.host(1))?, Engine::start(lab.host(2))?];
     fetch_compose(lab)?;
     for engine in &engines {
         install(engine)?;
+        shell(engine, IMPORT_IMAGES)?;
     }
     let _servers = [Sshd::start(lab, lab.host(1))?, Sshd::start(lab, lab.host(2))?];
-    let steps = PAGES.concat();
-    let (mut token, mut responses) = (None, Vec::new());
-    let parts: Vec<&str> = steps.split("```").collect();
-    for part in parts.chunks_exact(2) {
-        let (text, (language, block)) = (part[0], part[1].split_once('\n').context("a block")?);
-        if language == "yaml" {
-            fs::write(lab.host(1).home().join("compose.yaml"), block)?;
-            continue;
-        }
-        ensure!(language == "sh", "cannot run a block of {language:?}");
-        for line in block.lines() {
-            let hosts = hosts_of(line).or_else(|| hosts_of(text));
-            let hosts = hosts.with_context(|| format!("the guide names no host for: {line}"))?;
-            let line = line.replace(TOKEN_PLACEHOLDER, token.as_deref().unwrap_or_default());
-            for engine in hosts.iter().map(|number| &engines[number - 1]) {
-                if line.contains("curl") {
-                    // A backend serves once its health check has passed.
-                    responses.push(eventually(&line, PATIENCE, || shell(engine, &line))?);
-                } else {
-                    let output = shell(engine, &line).with_context(|| line.clone())?;
-                    let mut words = output.split_whitespace().map(str::to_owned);
-                    token = token.or_else(|| words.find(|word| word.starts_with("OVL1-")));
-                }
+    let mut token = String::new();
+    for page in pages {
+        for step in steps(page)? {
+            let line = step.command.replace(TOKEN_PLACEHOLDER, &token);
+            let output = step.run(|| execute(&engines[step.host - 1], &line))?;
+            if let Some(first) = output.split_whitespace().find(|word| word.starts_with("OVL1-")) {
+                token = first.to_owned();
+            }
+            if line.contains("network create") {
+                networks_are_in_docker(&engines)?;
             }
         }
-        networks_are_in_docker(&engines)?;
     }
+    Ok(())
+}
 
-    let [by_name, published @ ..] = &responses[..] else { bail!("the pages request nothing") };
-    ensure!(by_name.trim() == "hello from h1", "{by_name}");
-    ensure!(published.len() == 2, "{published:?}");
-    ensure!(published.iter().all(|page| page.starts_with("hello from h")), "{published:?}");
-    let joined = lab.host(1).json(&["node", "inspect", "h2"])?;
-    ensure!(joined["role"] == "manager", "the first token is the managers': {joined}");
+fn nothing_is_left(lab: &Lab) -> Result<()> {
     eventually("the clean-up has finished", PATIENCE, || {
         for left in [lab.host(1).list(&["network", "ls"])?, lab.host(1).list(&["service", "ls"])?] {
             ensure!(left.is_empty(), "the clean-up leaves {left:?}");
@@ -94,39 +120,24 @@ fn follow(lab: &Lab) -> Result<()> {
     })
 }
 
-/// Finds the last phrase in `text` that names hosts, such as "on host 1", and returns those hosts.
-fn hosts_of(text: &str) -> Option<&'static [usize]> {
-    let phrases: [(&str, &[usize]); 5] = [
-        ("on host 1", &[1]),
-        ("on host 2", &[2]),
-        ("on either host", &[2]),
-        ("on each host", &[1, 2]),
-        ("on both hosts", &[1, 2]),
-    ];
-    let text = text.to_lowercase().replace('\n', " ");
-    let found = phrases.iter().filter_map(|(phrase, hosts)| Some((text.rfind(phrase)?, *hosts)));
-    found.max().map(|(_, hosts)| hosts)
-}
-
-/// Starts the agent, puts `overlayd` and `docker` in `PATH`, and imports the two images that the
-/// pages name.
+/// Starts the agent, and puts `overlayd` and `docker` in `PATH`.
 fn install(engine: &Engine<'_>) -> Result<()> {
     engine.host.start_agent(&[])?;
     engine.install_client()?;
     symlink(binary()?, engine.host.programs().join("overlayd"))?;
-    let import = format!("tar -C {} -c . | docker import", engine.at("root"));
-    let server = r#"-c 'CMD ["sh", "-c", "trap exit TERM; httpd -f -h /www & wait"]'"#;
-    shell(engine, &format!("{import} {server} - nginx"))?;
-    shell(engine, &format!(r#"{import} -c 'ENTRYPOINT ["curl"]' - curlimages/curl"#)).map(drop)
+    Ok(())
 }
 
-/// Runs a command line in the host's home directory, and returns stdout followed by stderr.
-fn shell(engine: &Engine<'_>, line: &str) -> Result<String> {
+/// Runs a command line in the host's home directory.
+fn execute(engine: &Engine<'_>, line: &str) -> Result<Finished> {
     let mut command = engine.host.command("sh");
     command.args(["-c", line]);
-    let finished = engine.host.spawn_command(command)?.wait(PATIENCE)?;
-    ensure!(finished.code == 0, "{finished:?}");
-    Ok(finished.stdout + &finished.stderr)
+    engine.host.spawn_command(command)?.wait(PATIENCE)
+}
+
+/// Runs a command line that must succeed.
+fn shell(engine: &Engine<'_>, line: &str) -> Result<String> {
+    execute(engine, line)?.ok()
 }
 
 /// Waits until new networks reach both Docker daemons, as they would while a user reads the next

@@ -122,6 +122,7 @@ mod story;
 mod teardown;
 mod top;
 mod traffic;
+mod transcript;
 mod upgrade;
 mod why;
 mod why_faults;

@@ -7,6 +7,7 @@ mod interruptions;
 mod operations;
 mod projects;
 mod provisioning;
+mod readme;
 mod release_scripts;
 mod systemd;
 
@@ -30,6 +31,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     all.extend(provisioning::scenarios());
     all.extend(interruptions::scenarios());
     all.extend(operations::scenarios());
+    all.extend(readme::scenarios());
     all.extend(release_scripts::scenarios());
     all.extend(systemd::scenarios());
     all

@@ -1,0 +1,102 @@
+//! Runs the terminal sessions that the manual shows, and checks the form of their output.
+//!
+//! In a `console` block, a line that starts with `$ ` is a command, and the next lines are its
+//! output. Each of those must be printed, in any order, because hosts work in parallel. Numbers,
+//! addresses and IDs may differ.
+
+use anyhow::{Context, Result, ensure};
+use integration::{Finished, eventually};
+
+use crate::docker::PATIENCE;
+
+/// A script that gives a host's Docker stand-ins for the manual's images. It needs
+/// [`integration::Feature::Servers`].
+pub(crate) const IMPORT_IMAGES: &str = include_str!("../../src/programs/manual-images.sh");
+
+/// The line that marks omitted output.
+const CUT: &str = "[…]";
+/// Parts of the commands that change nothing. They are repeated until their output has settled.
+const QUERIES: [&str; 9] =
+    [" -sI ", " ls", " ps ", " services ", " logs ", " status", " why ", " test ", " refused"];
+/// How a line starts in the output of a command that exits with 1.
+const FAILURES: [&str; 3] = ["error:", "FAIL", "refused:"];
+
+/// One command of a page.
+pub(crate) struct Step {
+    /// 2 if the paragraph before the block says "On host 2", and otherwise 1.
+    pub(crate) host: usize,
+    pub(crate) command: String,
+    shown: Vec<String>,
+}
+
+impl Step {
+    /// Calls `execute` to run the command, checks the result, and returns stdout and stderr.
+    pub(crate) fn run(&self, execute: impl Fn() -> Result<Finished>) -> Result<String> {
+        if QUERIES.iter().any(|query| self.command.contains(query)) {
+            eventually(&self.command, PATIENCE, || self.check(&execute()?))
+        } else {
+            self.check(&execute()?)
+        }
+    }
+
+    fn check(&self, finished: &Finished) -> Result<String> {
+        let output = format!("{}\n{}", finished.stdout, finished.stderr);
+        let mut expected_code = 0;
+        for shown in &self.shown {
+            let is_printed = output.lines().any(|line| has_same_form(shown, line));
+            ensure!(is_printed, "the manual shows {shown:?}, but: {finished}");
+            if FAILURES.iter().any(|start| shown.starts_with(start)) {
+                expected_code = 1;
+            }
+        }
+        ensure!(finished.code == expected_code, "expected exit code {expected_code}: {finished}");
+        Ok(output)
+    }
+}
+
+/// The commands of a page. A block after "Save this file as" becomes a command that writes it.
+pub(crate) fn steps(page: &str) -> Result<Vec<Step>> {
+    let mut steps: Vec<Step> = Vec::new();
+    let parts: Vec<&str> = page.split("```").collect();
+    for part in parts.chunks_exact(2) {
+        let paragraph = part[0].trim_end().rsplit("\n\n").next().unwrap_or_default();
+        let paragraph = paragraph.replace('\n', " ");
+        let host = if paragraph.contains("On host 2") { 2 } else { 1 };
+        let (language, block) = part[1].split_once('\n').context("an empty block")?;
+        if let Some((_, rest)) = paragraph.split_once("Save this file as `") {
+            let (name, _) = rest.split_once('`').context("no file name")?;
+            let command = format!("cat >{name} <<'END'\n{block}END\n");
+            steps.push(Step { host, command, shown: Vec::new() });
+        } else if language == "console" {
+            for line in block.lines().filter(|line| !line.is_empty() && *line != CUT) {
+                if let Some(command) = line.strip_prefix("$ ") {
+                    steps.push(Step { host, command: command.to_owned(), shown: Vec::new() });
+                } else {
+                    let step = steps.last_mut().context("output without a command")?;
+                    step.shown.push(line.to_owned());
+                }
+            }
+        }
+    }
+    ensure!(!steps.is_empty(), "the page shows no command");
+    Ok(steps)
+}
+
+/// Compares a table's rows by cell, because an age can have any number of words, and other lines
+/// by word.
+fn has_same_form(shown: &str, printed: &str) -> bool {
+    let is_row = fields(shown, "  ").len() >= 4;
+    let separator = if is_row { "  " } else { " " };
+    let expected = fields(shown, separator);
+    let found = fields(printed, separator);
+    let varies = |field: &str| {
+        let is_short_id = field.len() == 8 && field.bytes().all(|byte| byte.is_ascii_lowercase());
+        field.bytes().any(|byte| byte.is_ascii_digit()) || (is_row && is_short_id)
+    };
+    expected.len() == found.len()
+        && expected.into_iter().zip(found).all(|(field, other)| field == other || varies(field))
+}
+
+fn fields<'a>(line: &'a str, separator: &str) -> Vec<&'a str> {
+    line.split(separator).map(str::trim).filter(|field| !field.is_empty()).collect()
+}
