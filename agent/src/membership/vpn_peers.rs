@@ -44,8 +44,8 @@ pub(super) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
             }
             let addresses = Vec::from_iter(peers.iter().copied());
             let before = joined.vpn_peers.borrow().clone();
-            let vpns = before.values().cloned().collect();
-            match spawn_blocking(move || Routing::read(any_source, &addresses, vpns)).await? {
+            let has_vpn = !before.is_empty();
+            match spawn_blocking(move || Routing::read(any_source, &addresses, has_vpn)).await? {
                 Ok(routing) => {
                     let now = update(&before, &peers, &routing, &advertised);
                     if now != before {
@@ -68,33 +68,26 @@ pub(super) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
     }
 }
 
-/// The host's routes and interfaces at one moment.
+/// The host's routes and addresses.
 #[derive(Default)]
 struct Routing {
     /// The route to each peer.
     routes: BTreeMap<IpAddr, UnderlayRoute>,
     /// The subnets of each interface.
     subnets: Vec<(String, IpNet)>,
-    /// The prefixes that are routed through each interface, without default routes.
-    prefixes: Vec<(String, IpNet)>,
-    /// The known VPN interfaces that are up and have an address.
-    running_vpns: BTreeSet<String>,
+    /// The routes to single addresses, with their interfaces. Only a host with a VPN needs them.
+    host_routes: Vec<(String, IpNet)>,
 }
 
 impl Routing {
-    fn read(source: IpAddr, peers: &[IpAddr], mut vpns: BTreeSet<String>) -> io::Result<Self> {
-        // A VPN may start or stop during the lookups, so it must be up both before and after them.
-        vpns.retain(|vpn| current_netns::is_up(vpn));
+    fn read(source: IpAddr, peers: &[IpAddr], has_vpn: bool) -> io::Result<Self> {
         let routes = underlay_routes(source, peers)?.routes;
-        let subnets = current_netns::addresses()?;
-        let has_address = |vpn: &String| subnets.iter().any(|(link, _)| link == vpn);
-        vpns.retain(|vpn| has_address(vpn) && current_netns::is_up(vpn));
-        let mut prefixes = Vec::new();
-        if !vpns.is_empty() {
-            let routes = current_netns::foreign_routes();
-            prefixes.extend(routes.map(|route| (route.link, route.destination)));
+        let mut host_routes = Vec::new();
+        if has_vpn {
+            let all = current_netns::foreign_routes().map(|route| (route.link, route.destination));
+            host_routes.extend(all.filter(|(_, net)| net.prefix_len() == net.max_prefix_len()));
         }
-        Ok(Self { routes, subnets, prefixes, running_vpns: vpns })
+        Ok(Self { routes, subnets: current_netns::addresses()?, host_routes })
     }
 }
 
@@ -110,12 +103,11 @@ fn update(
         let covers = |(link, net): &(String, IpNet)| *link == device.name && net.contains(peer);
         let is_vpn = device.kind.as_deref().is_some_and(|kind| VPN_KINDS.contains(&kind));
         let is_on_link = routing.subnets.iter().any(covers);
-        let is_bypassed = |vpn: &String| *vpn != device.name && routing.running_vpns.contains(vpn);
         // A public address may be in the VPN only while that is the default route.
         if is_vpn && advertised.contains(source) && (is_on_link || is_private(*peer)) {
             now.insert(*peer, device.name.clone());
-        } else if before.get(peer).is_some_and(is_bypassed) && routing.prefixes.iter().any(covers) {
-            // The default route does not show a move, because a running VPN can lose its routes.
+        } else if before.get(peer) != Some(&device.name) && routing.host_routes.iter().any(covers) {
+            // A wider route does not show a move. It also matches whenever the VPN's is missing.
             now.remove(peer);
         }
     }
@@ -153,18 +145,16 @@ mod tests {
             has_master: false,
             is_bridged: false,
         };
-        let subnet = IpNet::new_assert(peer, 24);
         let routing = Routing {
             routes: [(peer, UnderlayRoute { source, device })].into(),
-            subnets: vec![("bridge".into(), subnet), ("wireguard".into(), OWN.into())],
-            prefixes: vec![("bridge".into(), subnet), ("bond".into(), subnet)],
-            running_vpns: ["tun".into()].into(),
+            subnets: vec![("bridge".into(), IpNet::new_assert(peer, 24))],
+            host_routes: vec![("bond".into(), peer.into())],
         };
         update(before, &[peer].into(), &routing, &[OWN])
     }
 
     #[test]
-    fn a_peer_is_remembered_until_it_leaves_or_is_on_another_link() {
+    fn a_peer_is_remembered_until_it_leaves_or_has_a_host_route_elsewhere() {
         let peer = IpAddr::from([100, 64, 0, 2]);
         let none = VpnPeers::new();
         assert_eq!(after(&none, peer, "ppp", OWN), none);
@@ -175,11 +165,8 @@ mod tests {
         assert_eq!(known[&peer], "wireguard");
         assert_eq!(after(&known, peer, "vlan", OWN), known);
         assert_eq!(after(&known, peer, "bridge", OWN), known);
-        let on_running_vpn = after(&known, peer, "tun", OWN);
-        assert_eq!(on_running_vpn[&peer], "tun");
-        assert_eq!(after(&on_running_vpn, peer, "bridge", OWN), none);
-        assert_eq!(after(&on_running_vpn, peer, "bond", OWN), none);
-        assert_eq!(after(&on_running_vpn, peer, "vlan", OWN), on_running_vpn);
+        assert_eq!(after(&known, peer, "tun", OWN)[&peer], "tun");
+        assert_eq!(after(&known, peer, "bond", OWN), none);
         assert_eq!(update(&known, &BTreeSet::new(), &Routing::default(), &[OWN]), none);
     }
 }

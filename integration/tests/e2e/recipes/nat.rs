@@ -26,7 +26,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             .needs(&needs),
         Scenario::new("recipes::nat::a_second_address_leaks_no_cleartext", 3, second_address)
             .needs(&needs),
-        Scenario::new("recipes::nat::only_a_running_vpn_releases_its_peers", 3, moved_route)
+        Scenario::new("recipes::nat::only_a_host_route_releases_a_vpn_peer", 3, moved_route)
             .needs(&needs),
         Scenario::new("recipes::nat::agents_start_before_a_1280_byte_tunnel", 3, late_tunnel)
             .needs(&needs),
@@ -148,10 +148,9 @@ fn moved_route(lab: &Lab) -> Result<()> {
     h2.expect_no_drift(TIMEOUT)?;
     expect_confined([true, true])?;
 
-    let gateway = "ip address del 10.99.7.2/16 dev eth0
-        ip route add 10.99.0.3 via 10.98.0.1 dev eth0 onlink";
-    h2.exec(&["ip", "link", "set", "wg0", "up"])?;
-    h2.exec(&["sh", "-ec", gateway])?;
+    // The VPN runs without its route, so the LAN's still matches the first peer.
+    h2.namespace().sh("ip link set wg0 up && ip route flush dev wg0")?;
+    h2.namespace().sh("ip route add 10.99.0.3 via 10.99.7.1")?;
     expect_confined([true, false])
 }
 

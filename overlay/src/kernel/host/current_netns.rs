@@ -82,12 +82,6 @@ pub fn index(link: &str) -> io::Result<u32> {
     Ok(name_to_index(UnixDatagram::unbound()?, link)?)
 }
 
-/// Whether an interface is known to exist and to be administratively up.
-pub fn is_up(link: &str) -> bool {
-    let Ok(mut socket) = BlockingSocket::open_here(ReadBudget::ALL) else { return false };
-    matches!(lookup::link_named(&mut socket, link), Ok(Some(raw)) if raw.link.up)
-}
-
 /// The MAC of an interface, if the interface exists and has one.
 ///
 /// # Errors
