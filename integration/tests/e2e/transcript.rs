@@ -42,9 +42,11 @@ impl Step {
     fn check(&self, finished: &Finished) -> Result<String> {
         let output = format!("{}\n{}", finished.stdout, finished.stderr);
         let mut expected_code = 0;
+        let mut unmatched: Vec<&str> = output.lines().collect();
         for shown in &self.shown {
-            let is_printed = output.lines().any(|line| has_same_form(shown, line));
-            ensure!(is_printed, "the manual shows {shown:?}, but: {finished}");
+            let index = unmatched.iter().position(|line| has_same_form(shown, line));
+            let missing = || format!("the manual shows {shown:?}, but: {finished}");
+            unmatched.remove(index.with_context(missing)?);
             if FAILURES.iter().any(|start| shown.starts_with(start)) {
                 expected_code = 1;
             }
@@ -89,12 +91,26 @@ fn has_same_form(shown: &str, printed: &str) -> bool {
     let separator = if is_row { "  " } else { " " };
     let expected = fields(shown, separator);
     let found = fields(printed, separator);
-    let varies = |field: &str| {
-        let is_short_id = field.len() == 8 && field.bytes().all(|byte| byte.is_ascii_lowercase());
-        field.bytes().any(|byte| byte.is_ascii_digit()) || (is_row && is_short_id)
+    let matches = |(field, other): (&str, &str)| match is_row {
+        true => is_same_cell(field, other),
+        false => field == other || has_digit(field),
     };
-    expected.len() == found.len()
-        && expected.into_iter().zip(found).all(|(field, other)| field == other || varies(field))
+    expected.len() == found.len() && expected.into_iter().zip(found).all(matches)
+}
+
+/// A count of replicas must be equal, and so must the state in `Running 4 seconds ago`.
+fn is_same_cell(shown: &str, printed: &str) -> bool {
+    let is_short_id = shown.len() == 8 && shown.bytes().all(|byte| byte.is_ascii_lowercase());
+    let is_count = shown.split_once('/').is_some_and(|(ready, _)| ready.parse::<u8>().is_ok())
+        && shown.ends_with(|last: char| last.is_ascii_digit());
+    if is_count || !(has_digit(shown) || is_short_id) {
+        return shown == printed;
+    }
+    shown.split_once(' ').is_none_or(|(state, _)| has_digit(state) || printed.starts_with(state))
+}
+
+fn has_digit(text: &str) -> bool {
+    text.bytes().any(|byte| byte.is_ascii_digit())
 }
 
 fn fields<'a>(line: &'a str, separator: &str) -> Vec<&'a str> {
