@@ -1,11 +1,13 @@
 #!/bin/bash
-# Builds overlayd and the benchmarks for release and prints what networks and services cost, as tables: as root, 60 minutes beside the build.
-# Takes parts to run (east-west, fast-path, lists, flows, retry, encryption, hub, tunnels, mesh, scale, apply, spread, start, names, recover, floating, crowd, endpoints, burst, hosts, records, discovery, up, remote, failover, standbys, prune, move) and --brief, which only shows that they work. OVERLAYD_BIN names a binary to use
+# Builds overlayd and the benchmarks for release and prints what networks and services cost, as tables: as root, 80 minutes beside the build.
+# Takes parts to run (east-west, fast-path, programs, churn, lists, flows, retry, encryption, hub, tunnels, mesh, scale, apply, spread, start, names, recover, floating, crowd, endpoints, burst, hosts, records, discovery, up, remote, failover, standbys, prune, move) and --brief, which only shows that they work. OVERLAYD_BIN names a binary to use
 # instead of one that is built. docs/reference/benchmarks.md has the results. OVERLAYD_BENCH_CHART names an SVG file for the chart of fast-path.
 # OVERLAYD_BENCH_PATHS limits fast-path to the paths whose names contain one of its substrings, such as isolated/default,outbound, and their baselines.
 # Docker's paths run only if they match. For `perf report --comms`, each path and workload has its own thread name, such as 3-Requests.
 # OVERLAYD_BENCH_WIREGUARD_GO is the absolute path of the wireguard-go that encryption compares with (default: that of Debian's testing suite).
 # OVERLAYD_BENCH_STARTS, OVERLAYD_BENCH_HOSTS and OVERLAYD_BENCH_RECORDS list the sizes of burst, hosts (and crowd) and records, such as 10,25.
+# OVERLAYD_PREVIOUS_BIN names the binary of 0.4.0 that programs compares with (default: a debug build).
+# OVERLAYD_BENCH_SECONDS is the duration of each half of churn.
 # remote runs the overlayd-client that is beside OVERLAYD_BIN.
 set -euo pipefail
 # cargo runs the benchmarks in another directory.
@@ -29,6 +31,7 @@ if [ -z "${OVERLAYD_BENCH_WIREGUARD_GO:-}" ] && [[ $# -eq 0 || " $* " == *" encr
 fi
 # Without its program, a part says that it was not measured.
 if [[ $# -eq 0 || " $* " == *" discovery "* ]]; then integration/traefik.sh || true; fi
+if [ -z "${OVERLAYD_PREVIOUS_BIN:-}" ] && [[ $# -eq 0 || " $* " == *" programs "* ]]; then integration/released.sh; fi
 if [[ $# -eq 0 || " $* " == *" floating "* ]]; then integration/recipes.sh || true; fi
 if [[ $# -eq 0 || " $* " =~ \ (up|remote|failover|standbys|prune|move)\  ]]; then integration/sshd.sh || true; fi
 if [ -z "${OVERLAYD_BIN:-}" ]; then stage "build" cargo build --locked --release --package overlayd; fi

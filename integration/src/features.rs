@@ -338,7 +338,7 @@ const PROGRAMS: &[&str] = &[
     "python3", "setpriv", "ss", "sysctl", "tcpdump",
 ];
 
-const SERVERS: &[&str] = &["iperf3", "nginx", "psql", "wrk"];
+const SERVERS: &[&str] = &["iperf3", "nginx", "psql", "redis-server", "wrk"];
 
 const BROWSER: &[&str] = &["chromedriver", "chromium"];
 

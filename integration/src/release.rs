@@ -52,11 +52,14 @@ impl Release {
         }
     }
 
-    /// The path of its binary.
+    /// The path of its binary. `OVERLAYD_PREVIOUS_BIN` replaces that of the previous release.
     ///
     /// # Errors
     /// It has not been built.
     pub fn binary(self) -> Result<PathBuf> {
+        if let (Self::Previous, Some(path)) = (self, std::env::var_os("OVERLAYD_PREVIOUS_BIN")) {
+            return Ok(path.into());
+        }
         let path = target_directory()?.join("released").join(format!("overlayd-{}", self.commit()));
         ensure!(path.is_file(), "not built: run integration/released.sh {}", self.commit());
         Ok(path)

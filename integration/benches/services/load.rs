@@ -27,12 +27,16 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) fn start(ns: &Namespace, ports: &[u16], mark: u8) -> Result<Self> {
+        Self::start_on(last_core(), ns, ports, mark)
+    }
+
+    pub(crate) fn start_on(core: usize, ns: &Namespace, ports: &[u16], mark: u8) -> Result<Self> {
         let mut server = Self { listeners: Vec::new(), threads: Vec::new() };
         for port in ports {
             let listener = ns.within(|| Ok(Arc::new(TcpListener::bind(("::", *port))?)))?;
             server.listeners.push(listener.clone());
             server.threads.push(thread::spawn(move || {
-                on_one_core();
+                on_core(core);
                 while let Ok((stream, _)) = listener.accept() {
                     // Clients close with a reset, so errors are expected.
                     let _ = answer(stream, mark);
@@ -195,9 +199,17 @@ pub(crate) fn streams(
 /// Pins this thread to the last core. Client and server share it, so that results exclude the
 /// wake-up latency of an idle core.
 pub(crate) fn on_one_core() {
-    let cores = thread::available_parallelism().map_or(1, usize::from);
+    on_core(last_core());
+}
+
+fn last_core() -> usize {
+    thread::available_parallelism().map_or(1, usize::from) - 1
+}
+
+/// Pins this thread.
+pub(crate) fn on_core(core: usize) {
     let mut one = CpuSet::new();
-    one.set(cores - 1);
+    one.set(core);
     // If pinning fails, the results are only noisier.
     let _ = sched_setaffinity(None, &one);
 }

@@ -9,6 +9,7 @@
 mod apply;
 mod burst;
 mod chart;
+mod churn;
 mod cost;
 mod crowd;
 mod discovery;
@@ -27,6 +28,7 @@ mod member;
 mod mesh;
 mod names;
 mod net;
+mod programs;
 mod prune;
 mod records;
 mod recover;
@@ -92,6 +94,8 @@ pub(crate) struct Effort {
     pub(crate) image_mib: &'static [usize],
     /// The size of the database that moves, in steps of about 13 MB.
     pub(crate) pgbench_scale: usize,
+    /// How long new connections are opened, for each way of closing them.
+    pub(crate) churn_s: usize,
     /// How long idle agents are observed.
     pub(crate) calm: Duration,
     /// Whether the fast path, `up` and failover are compared with a swarm, which is slow to start.
@@ -120,6 +124,7 @@ const WHOLE: Effort = Effort {
     standbys: 100,
     image_mib: &[0, 1_000],
     pgbench_scale: 70,
+    churn_s: 300,
     calm: Duration::from_secs(30),
     swarm: true,
 };
@@ -146,6 +151,7 @@ const BRIEF: Effort = Effort {
     standbys: 10,
     image_mib: &[0],
     pgbench_scale: 1,
+    churn_s: 1,
     calm: Duration::from_secs(1),
     swarm: false,
 };
@@ -155,6 +161,8 @@ type Part = fn(&Effort) -> Result<()>;
 const PARTS: &[(&str, Part)] = &[
     ("east-west", east_west::run),
     ("fast-path", fast_path::run),
+    ("programs", programs::run),
+    ("churn", churn::run),
     ("lists", lists::run),
     ("flows", flows::run),
     ("retry", retry::run),

@@ -11,6 +11,7 @@ use integration::{Engine, Host, Lab, Namespace, Sandbox, eventually};
 
 use super::paths::{Hosts, Path, Route};
 use super::traffic::{SOON, Traffic};
+use crate::churn::conntrack;
 use crate::cost::{HIGH_PORT, PORT};
 
 const SLEEP: [&str; 2] = ["sleep", "3600"];
@@ -173,18 +174,14 @@ impl<'a> Pair<'a> {
     /// The tables are not flushed between rounds. A reset connection expires after 10 s, and the
     /// fixed server port limits a path to one entry for each client port.
     pub(super) fn check_conntrack(&self) -> Result<u64> {
-        let read = |name: &str| -> Result<u64> {
-            let text = fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"))?;
-            Ok(text.trim().parse()?)
-        };
         let mut largest = 0;
         for host in self.lab.hosts() {
             for namespace in host.hidden_namespaces().iter().chain([host.namespace()]) {
-                largest = largest.max(namespace.within(|| read("count"))?);
+                largest = largest.max(namespace.within(|| conntrack("count"))?);
             }
         }
         ensure!(
-            largest < read("max")? / 10 * 9,
+            largest < conntrack("max")? / 10 * 9,
             "a conntrack table is nearly full, with {largest} entries; raise net.netfilter.nf_conntrack_max"
         );
         Ok(largest)

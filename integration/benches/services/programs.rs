@@ -1,0 +1,69 @@
+//! Runs nginx and Redis through VIPs, published ports and outbound NAT, beside the previous release,
+//! Docker's bridge and bare hosts.
+
+mod setup;
+mod workload;
+
+use anyhow::Result;
+use integration::{Feature, Release};
+
+use self::setup::{Path, Setup, Variant};
+use self::workload::Workload;
+use crate::Effort;
+use crate::fast_path::lab;
+use crate::stats::{Turns, begin_section, quartiles};
+
+pub(crate) fn run(effort: &Effort) -> Result<()> {
+    let needs = [Feature::Docker, Feature::Servers, Feature::Released(Release::Previous)];
+    if !begin_section("Real programs", &needs) {
+        return Ok(());
+    }
+    let labs = Variant::ALL.iter().map(|_| lab(2)).collect::<Result<Vec<_>>>()?;
+    let setups = labs.iter().zip(Variant::ALL).map(|(lab, variant)| Setup::start(lab, variant));
+    let setups = setups.collect::<Result<Vec<_>>>()?;
+    // The machine's speed drifts, so the variants of a route run one after another.
+    let mut paths: Vec<_> = setups.iter().flat_map(|setup| &setup.paths).collect();
+    paths.sort_by_key(|path| (path.route, path.kind, path.variant));
+
+    let rounds = effort.rounds * 2 - 1;
+    let jobs = labs[0].host(1).jobs();
+    let mut columns = Vec::new();
+    for workload in Workload::ALL {
+        let measure = |index: usize| workload.measure(paths[index], &jobs);
+        columns.push(Turns::take(rounds, paths.len(), measure)?);
+    }
+    println!("Requests per second on one core: median and quartiles of {rounds} rounds.\n");
+    print_table(&paths, &columns);
+    Ok(())
+}
+
+fn print_table(paths: &[&Path], columns: &[Turns]) {
+    let names = Workload::ALL.map(Workload::name);
+    println!("| Path | As a ratio to | {} |\n|---|---|---|---|---|", names.join(" | "));
+    let rates: Vec<_> = columns.iter().map(|turns| format!("{:.0}", turns.median(0))).collect();
+    println!("| {} | | {} |", paths[0], rates.join(" | "));
+    for (index, path) in paths.iter().enumerate() {
+        for (other, reference) in paths.iter().enumerate() {
+            if !is_compared(path, reference) {
+                continue;
+            }
+            let cell = |turns: &Turns| {
+                let [low, ratio, high] = quartiles(turns.ratios(index, other));
+                format!("{ratio:.2} ({low:.2} to {high:.2})")
+            };
+            let cells: Vec<_> = columns.iter().map(cell).collect();
+            println!("| {path} | {} | {} |", reference.variant.name(), cells.join(" | "));
+        }
+    }
+}
+
+fn is_compared(path: &Path, reference: &Path) -> bool {
+    match (path.variant, reference.variant) {
+        (Variant::Current | Variant::Docker, Variant::Bare) => true,
+        (Variant::Current, Variant::Docker) => path.route == reference.route,
+        (Variant::Current, Variant::Previous) => {
+            path.route == reference.route && path.kind == reference.kind
+        }
+        _ => false,
+    }
+}

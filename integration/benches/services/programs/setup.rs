@@ -1,0 +1,229 @@
+//! The hosts, containers and servers of each variant. Servers run on host 1, and a VIP's clients on
+//! host 2.
+
+use std::fmt;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use integration::{Engine, Job, Lab, Namespace, Release, eventually};
+
+use super::workload::{HTTP_PORT, REDIS_PORT, prepare, serve};
+
+/// What connects the client and the server.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Variant {
+    Bare,
+    Docker,
+    Current,
+    Previous,
+}
+
+impl Variant {
+    pub(super) const ALL: [Self; 4] = [Self::Bare, Self::Docker, Self::Current, Self::Previous];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Bare => "bare hosts",
+            Self::Docker => "Docker's bridge",
+            Self::Current => "overlayd",
+            Self::Previous => Release::Previous.version(),
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Route {
+    Direct,
+    Vip,
+    PublishedLocal,
+    PublishedRemote,
+    Outbound,
+}
+
+/// The kind of a path's endpoints.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Kind {
+    Container,
+    /// A container that is also on a second network, as a proxy is.
+    TwoNetworks,
+    /// A namespace that is added with `overlayd attach`.
+    Attached,
+}
+
+impl Kind {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Container => "container",
+            Self::TwoNetworks => "two-networks",
+            Self::Attached => "attached",
+        }
+    }
+}
+
+pub(super) struct Path {
+    pub(super) variant: Variant,
+    pub(super) route: Route,
+    pub(super) kind: Kind,
+    pub(super) client: Namespace,
+    pub(super) address: String,
+    /// The distance from the servers' own ports to those that the client uses.
+    pub(super) port_offset: u16,
+}
+
+impl fmt::Display for Path {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let route = match self.route {
+            Route::Direct => return formatter.write_str(self.variant.name()),
+            Route::Vip => "VIP, remote backend",
+            Route::PublishedLocal => "published port, local backend",
+            Route::PublishedRemote => "published port, remote backend",
+            Route::Outbound => "outbound",
+        };
+        write!(formatter, "{}: {route} ({})", self.variant.name(), self.kind.name())
+    }
+}
+
+pub(super) struct Setup<'a> {
+    pub(super) paths: Vec<Path>,
+    lab: &'a Lab,
+    variant: Variant,
+    servers: Vec<Job>,
+    engines: Vec<Engine<'a>>,
+}
+
+impl<'a> Setup<'a> {
+    pub(super) fn start(lab: &'a Lab, variant: Variant) -> Result<Self> {
+        let mut setup =
+            Self { paths: Vec::new(), lab, variant, servers: Vec::new(), engines: Vec::new() };
+        setup.serve(lab.fabric())?;
+        match variant {
+            Variant::Bare => {
+                setup.add(Route::Direct, Kind::Container, lab.host(1).namespace(), lab.outside());
+            }
+            Variant::Docker => setup.start_bridge()?,
+            Variant::Current => setup.start_cluster(None)?,
+            Variant::Previous => setup.start_cluster(Some(Release::Previous))?,
+        }
+        if variant != Variant::Current {
+            setup.disable_conntrack_events()?;
+        }
+        setup.paths.iter().try_for_each(prepare)?;
+        Ok(setup)
+    }
+
+    /// The current agents listen for these events, which turns them on in every namespace of the
+    /// machine. The other variants would not pay for them on their own hosts.
+    fn disable_conntrack_events(&self) -> Result<()> {
+        let mut namespaces: Vec<_> = self.paths.iter().map(|path| path.client.clone()).collect();
+        for host in self.lab.hosts() {
+            namespaces.push(host.namespace().clone());
+            namespaces.extend(host.hidden_namespaces());
+        }
+        let command = ["sysctl", "-qew", "net.netfilter.nf_conntrack_events=0"];
+        namespaces.iter().try_for_each(|namespace| namespace.exec(&command).map(drop))
+    }
+
+    fn start_bridge(&mut self) -> Result<()> {
+        let lab = self.lab;
+        let engine = Engine::start(lab.host(1))?;
+        engine.docker(&["network", "create", "own"])?;
+        let [http, redis] = [HTTP_PORT, REDIS_PORT].map(|port| format!("--publish={port}:{port}"));
+        let server = container(&engine, &["own"], &[&http, &redis])?;
+        self.engines.push(engine);
+        self.add(Route::PublishedLocal, Kind::Container, lab.fabric(), &lab.host(1).address());
+        self.add(Route::Outbound, Kind::Container, &server, lab.outside());
+        self.serve(&server)
+    }
+
+    fn start_cluster(&mut self, release: Option<Release>) -> Result<()> {
+        let lab = self.lab;
+        for host in lab.hosts() {
+            host.install(release);
+            self.engines.push(Engine::start(host)?);
+        }
+        lab.form_cluster()?;
+        lab.host(1).overlayd(&["network", "create", SECOND_NETWORK])?.ok()?;
+        for kind in [Kind::Container, Kind::TwoNetworks, Kind::Attached] {
+            let (service, vip) = self.define_service(kind)?;
+            let server = self.endpoint(1, kind, Some(&service))?;
+            let client = self.endpoint(2, kind, None)?;
+            self.serve(&server)?;
+            self.add(Route::Vip, kind, &client, &vip);
+            self.add(Route::PublishedLocal, kind, lab.fabric(), &lab.host(1).address());
+            if kind == Kind::Container {
+                self.add(Route::PublishedRemote, kind, lab.fabric(), &lab.host(2).address());
+                self.add(Route::Outbound, kind, &server, lab.outside());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the service's name and its IPv4 VIP, once both hosts know it.
+    fn define_service(&self, kind: Kind) -> Result<(String, String)> {
+        let project = kind.name();
+        let ports = [HTTP_PORT, REDIS_PORT].map(|port| format!("{}:{port}", port + kind as u16));
+        let stack = format!("name: {project}\nservices: {{web: {{ports: {ports:?}}}}}");
+        self.lab.host(1).apply(&stack)?;
+        let name = format!("{project}_web");
+        let service = eventually("host 2 knows the service", TIMEOUT, || {
+            self.lab.host(2).json(&["service", "inspect", &name])
+        })?;
+        let vip = service["networks"][0]["vips"][0].as_str().context("the service has no VIP")?;
+        Ok((name, vip.into()))
+    }
+
+    fn endpoint(&self, host: usize, kind: Kind, service: Option<&str>) -> Result<Namespace> {
+        let network = format!("{}_default", kind.name());
+        let label = service.map(|service| format!("--label=overlayd.service={service}"));
+        let flags = Vec::from_iter(label.as_deref());
+        let engine = &self.engines[host - 1];
+        match kind {
+            Kind::Container => container(engine, &[&network], &flags),
+            Kind::TwoNetworks => container(engine, &[&network, SECOND_NETWORK], &flags),
+            Kind::Attached => {
+                let name = format!("attached{host}");
+                let namespace = self.lab.namespace(&name)?;
+                let path = namespace.path().display().to_string();
+                let mut args =
+                    vec!["attach", "--network", &network, "--name", &name, "--netns", &path];
+                if let Some(service) = service {
+                    args.extend(["--service", service]);
+                }
+                self.lab.host(host).overlayd(&args)?.ok()?;
+                Ok(namespace)
+            }
+        }
+    }
+
+    fn serve(&mut self, namespace: &Namespace) -> Result<()> {
+        self.servers.extend(serve(namespace, &self.lab.host(1).jobs())?);
+        Ok(())
+    }
+
+    fn add(&mut self, route: Route, kind: Kind, client: &Namespace, address: &str) {
+        let is_published = matches!(route, Route::PublishedLocal | Route::PublishedRemote);
+        self.paths.push(Path {
+            variant: self.variant,
+            route,
+            kind,
+            client: client.clone(),
+            address: address.into(),
+            port_offset: if is_published { kind as u16 } else { 0 },
+        });
+    }
+}
+
+/// Starts an idle container, and returns its network namespace.
+fn container(engine: &Engine, networks: &[&str], flags: &[&str]) -> Result<Namespace> {
+    networks.iter().try_for_each(|network| engine.has_network(network))?;
+    let run = ["run", "--detach", "--network", networks[0]];
+    let id = engine.docker(&[&run[..], flags, &["image", "sleep", "3600"]].concat())?;
+    for network in &networks[1..] {
+        engine.docker(&["network", "connect", network, &id])?;
+    }
+    let pid = engine.docker(&["inspect", "--format", "{{.State.Pid}}", &id])?;
+    Ok(Namespace::of_process(pid.parse()?))
+}
+
+const SECOND_NETWORK: &str = "x-second";
+const TIMEOUT: Duration = Duration::from_secs(30);
