@@ -17,6 +17,7 @@
 #include "external.h"
 #include "isolated.h"
 #include "order.h"
+#include "resets.h"
 #include "vxlan.h"
 
 /* Continues with the next filter, and then with the kernel's ordinary path. */
@@ -133,6 +134,8 @@ int from_endpoint(struct __sk_buff *skb)
 		return DECLINE;
 	if (!fits_handoff(skb, network->handoff, network, frame.segment_len))
 		return DECLINE;
+	if (is_parsed && (frame.tcp_flags & RST) && take_reset_flow(network, from, to, &frame))
+		return requeue_reset(skb, network, &frame, false);
 	if (!to)
 		return send_external(skb, network, from, &frame);
 	if (from->group || to->group) {
@@ -186,8 +189,9 @@ struct delivery {
 	bool is_routed;
 };
 
+/* With `declines_routed`, a frame that the router would forward is declined, and its flow stays cached. */
 static __always_inline struct delivery admit(struct __sk_buff *skb, const struct network *network, const struct endpoint *from,
-					     struct frame *frame)
+					     struct frame *frame, bool declines_routed)
 {
 	const struct delivery declined = {};
 	const struct endpoint *to;
@@ -201,13 +205,13 @@ static __always_inline struct delivery admit(struct __sk_buff *skb, const struct
 	if (!to || !to->port)
 		return declined;
 	if (from->flags & IS_ROUTER) {
-		if (!passes_from_mesh(skb, network, from, to, frame))
+		if (declines_routed || !passes_from_mesh(skb, network, from, to, frame))
 			return declined;
 	} else if (!is_between(frame, from, to)) {
 		return declined;
 	} else if (!from->group && !to->group) {
 		return (struct delivery){ TO_PORT, to->port, false };
-	} else if (!passes_isolated(skb, network, from, to, frame)) {
+	} else if (declines_routed || !passes_isolated(skb, network, from, to, frame)) {
 		return declined;
 	}
 	copy_mac(frame->eth.h_source, network->router);
@@ -259,7 +263,8 @@ int from_underlay(struct __sk_buff *skb)
 		return DECLINE;
 	if (!is_occupied(queue, network) && !is_for_vxlan_device(skb, &outer, ipv4, &frame, network) &&
 	    has_valid_checksum(skb, &outer, ipv4, &frame) && fits_handoff(skb, network->host_handoff, network, frame.segment_len)) {
-		delivery = admit(skb, network, from, &frame);
+		/* Only `from_tunnel` can announce a reset to the router. */
+		delivery = admit(skb, network, from, &frame, frame.tcp_flags & RST);
 		/* A handshake that needs the router still skips the host's UDP stack. It has no data that could be overtaken. */
 		if (!delivery.device && frame.tcp_flags && !frame.payload_len && (network->flags & HAS_ALL_FILTERS))
 			delivery = (struct delivery){ TO_INGRESS, network->tunnel, false };
@@ -325,8 +330,13 @@ int from_tunnel(struct __sk_buff *skb)
 	from = network ? find_endpoint(network->vni, frame.eth.h_source) : NULL;
 	if (!from || from->port || !fits_handoff(skb, network->handoff, network, frame.segment_len))
 		return DECLINE;
+	if (is_parsed && (frame.tcp_flags & RST)) {
+		to = find_endpoint(network->vni, frame.eth.h_dest);
+		if (to && to->port && take_reset_flow(network, from, to, &frame))
+			return requeue_reset(skb, network, &frame, from->flags & IS_ROUTER);
+	}
 	if (is_parsed) {
-		delivery = admit(skb, network, from, &frame);
+		delivery = admit(skb, network, from, &frame, false);
 	} else {
 		to = find_endpoint(network->vni, frame.eth.h_dest);
 		if (to && passes_error(skb, network, from, to, &frame))

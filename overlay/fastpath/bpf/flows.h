@@ -50,8 +50,8 @@ struct flow {
 	__u8 is_in_step;    /* PUBLISHED: a cached reply has continued where the confirmed ACK ended */
 	__u8 pad[2];
 	__be16 uplink_port; /* PUBLISHED: the destination port before the DNAT */
-	__u32 sent[2];      /* PUBLISHED: each side's next sequence number */
-	__u32 acked[2];     /* PUBLISHED: how much of that the other side has acknowledged */
+	__u32 sent[2];      /* TCP: the next sequence number of the server and of the client */
+	__u32 acked[2];     /* TCP: how much of that the other side has acknowledged */
 };
 
 struct {
@@ -136,6 +136,32 @@ static __always_inline bool closes(struct flow *flow, bool sender, const struct 
 	return (frame->tcp_flags & RST) || (flow->fins == 3 && bpf_ntohl(frame->acknowledgement) == flow->last_ack);
 }
 
+static __always_inline void advance(__u32 *number, __u32 to)
+{
+	if ((__s32)(to - *number) > 0)
+		*number = to;
+}
+
+static __always_inline void start_numbers(struct flow *flow, __u32 server, __u32 client)
+{
+	flow->sent[0] = flow->acked[0] = server;
+	flow->sent[1] = flow->acked[1] = client;
+}
+
+static __always_inline void advance_numbers(struct flow *flow, bool is_request, const struct frame *frame)
+{
+	advance(&flow->sent[is_request], bpf_ntohl(frame->sequence) + frame->payload_len);
+	advance(&flow->acked[!is_request], bpf_ntohl(frame->acknowledgement));
+}
+
+/* The receiver ignores a reset with any other number (RFC 5961), so the connection may live on. */
+static __always_inline bool is_exact_reset(const struct flow *flow, bool is_request, const struct frame *frame)
+{
+	__u32 sequence = bpf_ntohl(frame->sequence);
+
+	return sequence == flow->sent[is_request] || sequence == flow->acked[is_request];
+}
+
 /* Whether the packet may skip the router. `flow` is invalid afterwards. */
 static __always_inline bool continues(struct flow *flow, const struct candidate *packet, const struct frame *frame)
 {
@@ -152,9 +178,15 @@ static __always_inline bool continues(struct flow *flow, const struct candidate 
 		__u32 now = tick();
 
 		flow->data_tick = frame->payload_len ? now : 0;
+		advance_numbers(flow, is_request, frame);
 		if (flags == ACK && now - flow->request_tick < TCP_LIFETIME)
 			return true;
 	} else if (flags == ACK || flags == (FIN | ACK) || (flags & ~ACK) == RST || (!is_request && flags == (SYN | ACK))) {
+		/* The agent may make it a tracked flow. */
+		if (flags & SYN)
+			start_numbers(flow, bpf_ntohl(frame->sequence) + 1, bpf_ntohl(frame->acknowledgement));
+		else
+			advance_numbers(flow, is_request, frame);
 		if (closes(flow, packet->flow.client, frame))
 			forget_flow(packet);
 		return true;
@@ -199,6 +231,7 @@ static __always_inline bool learn(struct candidate *packet, const struct frame *
 	/* A connection changes its path after a bare ACK, when data is least likely to be overtaken. */
 	if (is_confirmed && (is_udp || (control_flags(frame) == ACK && !frame->payload_len))) {
 		packet->flow.request_tick = tick();
+		start_numbers(&packet->flow, bpf_ntohl(frame->acknowledgement), bpf_ntohl(frame->sequence));
 		return !bpf_map_update_elem(&flows, &packet->key, &packet->flow, BPF_ANY);
 	}
 	flow = find_flow(packet);

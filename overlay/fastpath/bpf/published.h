@@ -136,21 +136,14 @@ enum translation {
 	CORRUPTED,
 };
 
-static __always_inline void advance(__u32 *number, __u32 to)
-{
-	if ((__s32)(to - *number) > 0)
-		*number = to;
-}
-
-/* As `continues`, and follows TCP's numbers. TRANSLATED means that the caller may translate. `device` leads to the router. */
+/* As `continues`, and checks TCP's numbers. TRANSLATED means that the caller may translate. `device` leads to the router. */
 static __always_inline enum translation follow(struct __sk_buff *skb, struct flow *flow, const struct candidate *packet,
 					       const struct frame *frame, bool is_request, __u32 device)
 {
 	__u32 sequence = bpf_ntohl(frame->sequence), acknowledgement = bpf_ntohl(frame->acknowledgement);
 
 	if (frame->tcp_flags & RST) {
-		/* The receiver ignores a reset with any other number (RFC 5961), so the connection may live on. */
-		bool is_exact = sequence == flow->sent[is_request] || sequence == flow->acked[is_request];
+		bool is_exact = is_exact_reset(flow, is_request, frame);
 
 		forget_flow(packet);
 		if (!is_exact)
@@ -167,8 +160,6 @@ static __always_inline enum translation follow(struct __sk_buff *skb, struct flo
 		}
 		if (!is_request)
 			flow->is_in_step = true;
-		advance(&flow->sent[is_request], sequence + frame->payload_len);
-		advance(&flow->acked[!is_request], acknowledgement);
 	}
 	return continues(flow, packet, frame) ? TRANSLATED : NOT_CACHED;
 }
@@ -299,8 +290,6 @@ static __always_inline void learn_published(struct candidate *packet, const stru
 	struct request_key request = request_key(packet);
 
 	set_backend(&packet->flow, backend);
-	packet->flow.sent[0] = packet->flow.acked[0] = bpf_ntohl(frame->acknowledgement);
-	packet->flow.sent[1] = packet->flow.acked[1] = bpf_ntohl(frame->sequence);
 	copy_mac(packet->flow.mac, frame->eth.h_dest);
 	copy_mac(pick.mac, frame->eth.h_dest);
 	if (learn(packet, frame, is_confirmed))

@@ -32,23 +32,33 @@ pub(super) fn services_are_counted(site: &Site<'_>) -> Result<()> {
     })
 }
 
-/// An entry that stayed open would give the port's next connection the same backend.
+/// An entry that stayed open would last 5 minutes, and give the port's next connection the same
+/// backend.
 pub(super) fn resets_close_conntrack_entries(site: &Site<'_>) -> Result<()> {
-    let established = |connections: &[Connection<'_>]| -> Result<usize> {
-        let list = ["conntrack", "-L", "-p", "tcp", "--state", "ESTABLISHED", "--dst-nat"];
+    let established = |connections: &[Connection<'_>]| -> Result<Vec<String>> {
+        let list = ["conntrack", "-L", "-p", "tcp", "--state", "ESTABLISHED"];
         let routers = routers(site.lab.hosts());
         let entries = routers.iter().map(|netns| netns.exec(&list)).collect::<Result<String>>()?;
-        let ports = connections.iter().map(|connection| format!("sport={} ", connection.port));
-        Ok(ports.filter(|port| entries.contains(port)).count())
+        let is_listed = |entry: &&str| {
+            connections.iter().any(|open| entry.contains(&format!("sport={} ", open.port)))
+        };
+        Ok(entries.lines().filter(is_listed).map(String::from).collect())
     };
     for from in [End::Client, End::Server] {
         let mut connections = site.open_fast("published")?;
+        connections.extend(site.open_fast("open server")?);
+        connections.extend(site.open_fast("allowed, high server port")?);
         connections.retain(|connection| connection.route.protocol == TCP);
         connections.iter().try_for_each(|connection| connection.transfer(from))?;
-        ensure!(established(&connections)? == connections.len(), "an entry is missing");
+        eventually("the routers track the connections", SOON, || {
+            // Half of the connections pass two routers.
+            let entries = established(&connections)?;
+            ensure!(entries.len() == connections.len() * 3 / 2, "{entries:#?}");
+            Ok(())
+        })?;
         connections.iter().try_for_each(|connection| connection.reset(from))?;
         let left = established(&connections)?;
-        ensure!(left == 0, "{left} entries are open after a reset from the {from:?}");
+        ensure!(left.is_empty(), "open after a reset from the {from:?}: {left:#?}");
     }
     let mut live = site.open_fast("published")?;
     live.retain(|connection| connection.route.protocol == TCP && connection.route.target.is_ipv4());
@@ -64,7 +74,10 @@ pub(super) fn resets_close_conntrack_entries(site: &Site<'_>) -> Result<()> {
         )?;
         connection.transfer(End::Server)?;
     }
-    ensure!(established(&live)? == live.len(), "an inexact reset has closed an entry");
+    ensure!(
+        established(&live)?.len() == live.len() * 3 / 2,
+        "an inexact reset has closed an entry"
+    );
     Ok(())
 }
 
