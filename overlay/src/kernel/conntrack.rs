@@ -2,7 +2,7 @@
 //! the table is.
 
 pub(super) mod bypassed;
-mod constants;
+pub(super) mod constants;
 mod directions;
 pub(super) mod eviction;
 pub(super) mod losses;

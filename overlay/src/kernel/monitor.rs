@@ -3,3 +3,4 @@
 pub(super) mod classify;
 pub(super) mod listeners;
 pub(super) mod rulesets;
+mod shared_socket;

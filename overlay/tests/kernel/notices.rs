@@ -69,6 +69,42 @@ async fn foreign_rules_trigger_no_pass() {
     assert_wakeup(&mut notices, "our deleted rules").await;
 }
 
+/// The kernel visits every subscribed netfilter socket when it deletes a conntrack entry.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn sandboxes_share_a_netfilter_socket_until_one_floods_it() {
+    let mut lab = common::lab();
+    lab.hosts[0].attach(common::APP, "flooder", 11);
+    let (host, mut notices) = watched_host(&mut lab).await;
+    let [victim, flooder] = ["a", "flooder"].map(|name| NetnsKey::Sandbox(name.into()));
+    let mut expect_reports = async |own_sockets: &str| {
+        while !quiet(&mut notices).await {}
+        let ns = host.netns(&victim);
+        let subscribed = "awk '$2 == 12 && $4 !~ /^0+$/' /proc/net/netlink | wc -l";
+        assert_eq!(common::sh(&ns, subscribed).trim(), own_sockets);
+        common::sh(&ns, "nft add table inet overlayd; nft delete table inet overlayd");
+        assert_wakeup(&mut notices, "a sandbox's deleted rules").await;
+        common::sh(&ns, &lose_connections(1));
+        let reported =
+            async { while !host.kernel.lost_connections().await.contains_key(&victim) {} };
+        assert!(timeout(TIMEOUT, reported).await.is_ok(), "no report of a lost connection");
+    };
+    expect_reports("0").await;
+    let mut closing = host.kernel.notices().await;
+    while !quiet(&mut closing).await {}
+    common::sh(&host.netns(&flooder), &lose_connections(40_000));
+    assert_wakeup(&mut closing, "the overflow").await;
+    let queued = timeout(TIMEOUT, host.kernel.lost_connections()).await.expect("a report");
+    assert_eq!(queued[&flooder].len(), 5_000, "the overflow must not discard queued events");
+    expect_reports("2").await;
+}
+
+/// A script that creates conntrack entries of open connections, and flushes them.
+fn lose_connections(count: u32) -> String {
+    let entry = "-I -s 10.0.0.1 -d 10.0.0.2 -p tcp --state ESTABLISHED -t 99 -u SEEN_REPLY";
+    format!("seq -f '{entry} --sport %g --dport 80' {count} | conntrack -R - && conntrack -F")
+}
+
 /// Changes made by a plan need no further pass.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]

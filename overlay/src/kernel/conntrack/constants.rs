@@ -4,7 +4,7 @@
 /// DELETE and GET_STATS.
 pub(super) const NEW: u16 = 0x100;
 pub(super) const GET: u16 = 0x101;
-pub(super) const DELETE: u16 = 0x102;
+pub(crate) const DELETE: u16 = 0x102;
 pub(super) const STATS: u16 = 0x105;
 /// CTA_STATS_GLOBAL: entries of the namespace.
 pub(super) const STATS_ENTRIES: u16 = 1;

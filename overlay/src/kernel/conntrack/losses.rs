@@ -1,8 +1,8 @@
 //! Learns of open TCP connections whose conntrack entries have expired, or were deleted by another
 //! program.
 //!
-//! The kernel reports every deleted entry. A socket filter drops the reports of closed connections,
-//! so ordinary traffic never wakes the agent.
+//! The kernel reports every deleted entry that no rule has muted. A socket filter drops the reports
+//! of closed connections, so ordinary traffic never wakes the agent.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -39,7 +39,8 @@ pub struct LostConnection {
 }
 
 impl LostConnection {
-    fn read(entry: &[u8]) -> Option<Self> {
+    pub(crate) fn from_event(event: &[u8]) -> Option<Self> {
+        let entry = event.get(HEADERS_BYTES..)?;
         let original = connection(attribute(entry, TUPLE_ORIGINAL)?)?;
         let reversed = connection(attribute(entry, TUPLE_REPLY)?)?;
         // Any stray ACK creates an entry, but only a connection gets a reply.
@@ -84,7 +85,7 @@ impl LossQueue {
         }
     }
 
-    fn push(&self, key: &NetnsKey, batch: Vec<LostConnection>) {
+    pub(crate) fn push(&self, key: &NetnsKey, batch: Vec<LostConnection>) {
         let mut connections = self.connections.lock();
         let queued = connections.entry(key.clone()).or_default();
         queued.extend(batch);
@@ -95,7 +96,7 @@ impl LossQueue {
 
 /// Decodes an event, and empties the buffer for the next.
 fn take_event(buffer: &mut Vec<u8>) -> Option<LostConnection> {
-    let lost = buffer.get(HEADERS_BYTES..).and_then(LostConnection::read);
+    let lost = LostConnection::from_event(buffer);
     buffer.clear();
     lost
 }
@@ -109,7 +110,7 @@ pub(crate) async fn subscribe(key: &NetnsKey, ns: &Netns) -> io::Result<TokioSoc
 }
 
 /// Classic BPF that drops an event unless its TCP state is established or half-closed.
-fn open_connections_filter() -> Vec<SockFilter> {
+pub(crate) fn open_connections_filter() -> Vec<SockFilter> {
     let step = |code: u32, value: u32| SockFilter::new(code as u16, 0, 0, value);
     let reject = || step(BPF_RET | BPF_K, 0);
     let require = |test: u32, value: u8, outcome: bool| {
@@ -148,12 +149,12 @@ fn capacity(key: &NetnsKey) -> usize {
 }
 
 /// Lets the events of one flush share a batch.
-const FLUSH_TIME: Duration = Duration::from_millis(20);
+pub(crate) const FLUSH_TIME: Duration = Duration::from_millis(20);
 /// The memory of one queued event, which exceeds its length. The kernel doubles a buffer's size.
-const EVENT_BYTES: usize = 1_280;
+pub(crate) const EVENT_BYTES: usize = 1_280;
 const ATTRIBUTE_HEADER_BYTES: u32 = 4;
 /// `linux/netfilter/nfnetlink.h` NFNLGRP_CONNTRACK_DESTROY
-const DESTROY_GROUP: u32 = 3;
+pub(crate) const DESTROY_GROUP: u32 = 3;
 
 #[cfg(test)]
 mod tests {

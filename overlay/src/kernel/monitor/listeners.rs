@@ -12,15 +12,16 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use netlink_sys::constants::NETLINK_ROUTE;
-use netlink_sys::{AsyncSocketExt as _, TokioSocket};
+use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, TokioSocket};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::classify::{self, ExpectedNotifications, Notification};
 use super::rulesets::{is_usable, listen_to, listen_to_rules};
+use super::shared_socket::SharedSocket;
 use crate::kernel::Kernel;
 use crate::kernel::conntrack::losses::{self, LossQueue, LostConnection};
 use crate::kernel::netns::Netns;
@@ -47,6 +48,8 @@ impl ChangeNotifications {
 pub(crate) struct Listeners {
     changed: Arc<ChangeTracker>,
     tasks: Mutex<BTreeMap<NetnsKey, JoinHandle<()>>>,
+    /// Opened with the first sandbox.
+    shared: OnceCell<Option<SharedSocket>>,
 }
 
 /// The namespaces and links that must be read again.
@@ -65,7 +68,7 @@ struct ChangeTracker {
     /// The number of link, address and route events in the host's namespace.
     host: AtomicU64,
     expected: Mutex<ExpectedNotifications>,
-    losses: LossQueue,
+    losses: Arc<LossQueue>,
 }
 
 impl ChangeTracker {
@@ -171,7 +174,7 @@ impl Kernel {
             }
             // The periodic pass covers a namespace without a listener.
             let Ok(ns) = self.open(&key) else { continue };
-            match listener(&key, &ns, self.inner.listeners.changed.clone()).await {
+            match self.inner.listeners.start(&key, &ns).await {
                 Ok(task) => {
                     // Read the namespace again, because changes from before the listener started
                     // were missed.
@@ -206,11 +209,64 @@ impl Drop for NotificationSockets {
     }
 }
 
-async fn listener(
-    key: &NetnsKey,
-    ns: &Netns,
+impl NotificationSockets {
+    /// Opens the two netfilter sockets. `links` is the namespace's route socket.
+    async fn open(key: &NetnsKey, ns: &Netns, links: TokioSocket) -> io::Result<Self> {
+        let mut sockets = Self(vec![links, listen_to_rules(ns).await?]);
+        sockets.0.push(losses::subscribe(key, ns).await?);
+        Ok(sockets)
+    }
+
+    async fn follow(self, key: NetnsKey, changed: Arc<ChangeTracker>) {
+        let [links, rules, losses] = &self.0[..] else { return };
+        // cancel-safe: either returns only if a socket has failed, and a new listener then starts
+        tokio::select! {
+            () = record_changes(&key, &changed, links, RuleChanges::Own(rules)) => {}
+            () = changed.losses.fill(&key, losses) => {}
+        }
+    }
+}
+
+impl Listeners {
+    async fn start(&self, key: &NetnsKey, ns: &Netns) -> io::Result<JoinHandle<()>> {
+        let links = listen_to(ns, NETLINK_ROUTE, route_groups(key)).await?;
+        let changed = self.changed.clone();
+        if let Some(transactions) = self.subscribe(key, ns).await {
+            return Ok(tokio::spawn(follow_shared(key.clone(), changed, links, transactions)));
+        }
+        let sockets = NotificationSockets::open(key, ns, links).await?;
+        changed.count(key);
+        Ok(tokio::spawn(sockets.follow(key.clone(), changed)))
+    }
+
+    /// See [`SharedSocket::subscribe`].
+    async fn subscribe(&self, key: &NetnsKey, ns: &Netns) -> Option<mpsc::Receiver<()>> {
+        let NetnsKey::Sandbox(_) = key else { return None };
+        let open = || async {
+            let socket = SharedSocket::open(self.changed.losses.clone()).await;
+            socket.inspect_err(|error| info!(%error, "each sandbox gets its own sockets")).ok()
+        };
+        self.shared.get_or_init(open).await.as_ref()?.subscribe(key, ns)
+    }
+}
+
+/// Follows a sandbox through the shared socket, and through its own if that closes.
+async fn follow_shared(
+    key: NetnsKey,
     changed: Arc<ChangeTracker>,
-) -> io::Result<JoinHandle<()>> {
+    links: TokioSocket,
+    transactions: mpsc::Receiver<()>,
+) {
+    record_changes(&key, &changed, &links, RuleChanges::Shared(transactions)).await;
+    // After an error, the periodic pass starts a new listener.
+    let Ok(ns) = Netns::of_socket(links.socket_ref()) else { return };
+    let Ok(sockets) = NotificationSockets::open(&key, &ns, links).await else { return };
+    drop(ns);
+    changed.record(&key, Notification::Change);
+    sockets.follow(key, changed).await;
+}
+
+fn route_groups(key: &NetnsKey) -> Vec<u32> {
     let mut groups = vec![
         libc::RTNLGRP_LINK,
         libc::RTNLGRP_IPV4_IFADDR,
@@ -223,30 +279,37 @@ async fn listener(
     if matches!(key, NetnsKey::Network(_)) {
         groups.push(libc::RTNLGRP_NEIGH);
     }
-    let links = listen_to(ns, NETLINK_ROUTE, groups).await?;
-    let mut sockets = NotificationSockets(vec![links, listen_to_rules(ns).await?]);
-    sockets.0.push(losses::subscribe(key, ns).await?);
-    let key = key.clone();
-    changed.count(&key);
-    Ok(tokio::spawn(async move {
-        let [links, rules, losses] = &sockets.0[..] else { return };
-        // cancel-safe: either returns only if a socket has failed, and a new listener then starts
-        tokio::select! {
-            () = record_changes(&key, &changed, links, rules) => {}
-            () = changed.losses.fill(&key, losses) => {}
+    groups
+}
+
+/// The source of a namespace's nftables notifications.
+enum RuleChanges<'a> {
+    Own(&'a TokioSocket),
+    Shared(mpsc::Receiver<()>),
+}
+
+impl RuleChanges<'_> {
+    /// Cancel-safe.
+    async fn next(&mut self, buffer: &mut Vec<u8>) -> io::Result<Notification> {
+        match self {
+            Self::Own(socket) => socket.recv(buffer).await.map(|()| classify::of_rules(buffer)),
+            Self::Shared(transactions) => match transactions.recv().await {
+                Some(()) => Ok(Notification::Change),
+                None => Err(io::ErrorKind::BrokenPipe.into()),
+            },
         }
-    }))
+    }
 }
 
 async fn record_changes(
     key: &NetnsKey,
     changed: &ChangeTracker,
     links: &TokioSocket,
-    rules: &TokioSocket,
+    mut rules: RuleChanges<'_>,
 ) {
     let mut buffers = [(); 2].map(|()| Vec::with_capacity(BUFFER_BYTES));
     loop {
-        let mut read = next(key, changed, links, rules, &mut buffers).await;
+        let mut read = next(key, changed, links, &mut rules, &mut buffers).await;
         // Drain the notifications that are already queued.
         for left in (0..AT_ONCE).rev() {
             // Any error may mean lost events, so it is treated as a change.
@@ -255,7 +318,7 @@ async fn record_changes(
             if !is_usable {
                 return;
             }
-            let more = (left > 0).then(|| next(key, changed, links, rules, &mut buffers));
+            let more = (left > 0).then(|| next(key, changed, links, &mut rules, &mut buffers));
             match more.and_then(|more| more.now_or_never()) {
                 Some(more) => read = more,
                 None => break,
@@ -274,7 +337,7 @@ async fn next(
     key: &NetnsKey,
     changed: &ChangeTracker,
     links: &TokioSocket,
-    rules: &TokioSocket,
+    rules: &mut RuleChanges<'_>,
     [of_links, of_rules]: &mut [Vec<u8>; 2],
 ) -> io::Result<Notification> {
     of_links.clear();
@@ -284,7 +347,7 @@ async fn next(
             changed.count(key);
             read.map(|()| classify::of_routing(key, of_links))
         }
-        read = rules.recv(of_rules) => read.map(|()| classify::of_rules(of_rules)),
+        read = rules.next(of_rules) => read,
     }
 }
 

@@ -80,18 +80,23 @@ pub(crate) async fn listen_to_others(
     group: u32,
     mut filter: Vec<SockFilter>,
 ) -> io::Result<TokioSocket> {
+    filter.extend(foreign_sender_filter());
+    let socket = listen_to(ns, NETLINK_NETFILTER, vec![group]).await?;
+    SockRef::from(socket.socket_ref()).attach_filter(&filter)?;
+    Ok(socket)
+}
+
+/// The end of a socket filter, which passes all notifications that our netlink sockets did not cause.
+pub(super) fn foreign_sender_filter() -> [SockFilter; 5] {
     let step = |code: u32, skip_unless, value| SockFilter::new(code as u16, 0, skip_unless, value);
     // Classic BPF (`linux/filter.h`), which loads numbers in network byte order.
-    filter.extend([
+    [
         step(BPF_LD | BPF_W | BPF_ABS, 0, PORT_ID as u32),
         step(BPF_ALU | BPF_AND | BPF_K, 0, 0xffff_0000_u32.to_be()),
         step(BPF_JMP | BPF_JEQ | BPF_K, 1, OUR_PORTS.to_be()),
         step(BPF_RET | BPF_K, 0, 0),
         step(BPF_RET | BPF_K, 0, u32::MAX),
-    ]);
-    let socket = listen_to(ns, NETLINK_NETFILTER, vec![group]).await?;
-    SockRef::from(socket.socket_ref()).attach_filter(&filter)?;
-    Ok(socket)
+    ]
 }
 
 /// Opens a socket that subscribes to netlink multicast groups in a namespace.
@@ -163,9 +168,9 @@ fn is_ours(attributes: &[u8]) -> bool {
 }
 
 /// `linux/netfilter/nfnetlink.h` NFNLGRP_NFTABLES
-const NFTABLES_GROUP: u32 = 7;
+pub(super) const NFTABLES_GROUP: u32 = 7;
 /// NFNL_SUBSYS_NFTABLES (10) with NFT_MSG_NEWGEN (15).
-const NEW_GENERATION: u16 = 10 << 8 | 15;
+pub(super) const NEW_GENERATION: u16 = 10 << 8 | 15;
 const TABLE_NAME: u16 = 1;
 /// The offset of `nlmsg_pid`.
 pub(crate) const PORT_ID: usize = 12;
