@@ -15,5 +15,6 @@ mod pass_progress;
 pub(crate) mod path_mtu;
 pub(crate) mod reconcile;
 pub(crate) mod state;
+pub(crate) mod time_wait;
 pub(crate) mod tunnel_key;
 pub(crate) mod uplinks;

@@ -12,6 +12,7 @@
 
 use nft::{Rules, SharedChain};
 
+use crate::events::mute_closed;
 use crate::pick::SLOT;
 use crate::retry;
 
@@ -74,6 +75,7 @@ pub(crate) fn in_sandbox(table: &mut Rules) {
                 .map(|(ip, d)| format!("ct original {ip} daddr @{set}{d} goto {next}"))
         });
         table.chain(&format!("{next}_own"), None, rules.concat());
+        table.ruleset.chains.entry(next.into()).and_modify(|chain| chain.rules.push(mute_closed()));
     }
     // These chains run before a reply's source is un-NATed at priority 100.
     for (chain, hook, rules) in [

@@ -39,6 +39,7 @@
 
 mod aliases;
 mod count;
+mod events;
 mod host;
 pub mod links;
 mod lost_state;
@@ -55,6 +56,7 @@ pub mod sources;
 mod vip;
 
 pub use count::{COUNTER_CHAINS, TrafficCounter};
+pub use events::mute_direct_connections;
 pub use host::{Host, HostNetwork, host};
 pub use multihoming::Interface;
 pub use network::{

@@ -59,6 +59,7 @@ pub(crate) fn add(table: &mut Rules, interfaces: &[Interface]) {
     mark_incoming(table, interfaces);
     wildcard_udp(table, interfaces);
     route_outgoing(table, interfaces);
+    masquerade(table);
     route_forwarded(table, interfaces);
 }
 
@@ -70,7 +71,8 @@ fn mark_incoming(table: &mut Rules, interfaces: &[Interface]) {
     }
     table.chain(
         "leg_in",
-        Some("type filter hook prerouting priority mangle"),
+        // A NAT chain sees only a connection's first packet. This one runs before any that does NAT.
+        Some("type nat hook prerouting priority -199"),
         [
             "ct state new iifname . ip saddr != @leg_inside4 ct mark set iifname map @leg_mark".into(),
             "ct state new ip6 saddr != fe80::/10 iifname . ip6 saddr != @leg_inside6 ct mark set iifname map @leg_mark".into(),
@@ -113,57 +115,71 @@ fn wildcard_udp(table: &mut Rules, interfaces: &[Interface]) {
 /// chosen for a VIP whose backend is external.
 fn route_outgoing(table: &mut Rules, interfaces: &[Interface]) {
     table.set("leg_direct", "type ifname . mark");
-    for d in ["4", "6"] {
-        table.map(format!("leg_source{d}"), format!("type ipv{d}_addr : mark"));
-    }
     for interface in interfaces.iter().filter(|interface| interface.marked) {
         for mark in [interface.mark(), interface.mark() | Interface::WILDCARD] {
             table.element("leg_direct", element![&*interface.ifname, mark]);
         }
-        for net in interface.addresses.iter().filter(|_| !interface.default) {
-            let map = format!("leg_source{}", Ip::for_address(net.addr()).digit());
-            table.element(map, element![net.addr() => interface.mark()]);
-        }
     }
-    table.chain(
-        "leg_out",
-        // This chain runs after the DNAT of VIPs.
-        Some("type route hook output priority -90"),
-        [
-            // Keep the main table's route if it already uses the right interface, because it may
-            // have a better gateway.
-            "oifname . ct mark @leg_direct return".into(),
-            format!("{} meta mark set ct mark & {:#x} return", is_marked(), Interface::MASK),
-            "meta mark != 0 return".into(),
-            "ct status dnat goto leg_by_source".into(),
-            "oifname . ip saddr != @leg_inside4 goto leg_by_source".into(),
-            "oifname . ip6 saddr != @leg_inside6 goto leg_by_source".into(),
-        ],
-    );
-    let attached = prefixes(interfaces).into_iter();
-    let attached =
-        attached.map(|(prefix, source)| format!("{} daddr {prefix} return", keyword(source)));
-    let outside = [
+    // Keep the main table's route if it already uses the right interface, because it may have a
+    // better gateway.
+    let reply =
+        format!("oifname . ct mark != @leg_direct meta mark set ct mark & {:#x}", Interface::MASK);
+    table.chain("leg_reply", None, [reply]);
+    let mut rules = vec![format!("{} goto leg_reply", is_marked())];
+    rules.extend(route_by_source(table, interfaces));
+    // This chain runs after the DNAT of VIPs.
+    table.chain("leg_out", Some("type route hook output priority -90"), rules);
+}
+
+/// Returns the rules for packets from an address of another interface than the default one. Every
+/// packet passes them, so the cheap comparisons precede the lookups in interval sets.
+fn route_by_source(table: &mut Rules, interfaces: &[Interface]) -> Vec<String> {
+    let mut rules = Vec::new();
+    let attached = prefixes(interfaces);
+    for (ip, name) in [(Ip::V4, "ip"), (Ip::V6, "ip6")] {
+        let d = ip.digit();
+        let sources = format!("leg_source{d}");
+        table.map(&sources, format!("type ipv{d}_addr : mark"));
+        for interface in interfaces.iter().filter(|link| link.marked && !link.default) {
+            let addresses = interface.addresses.iter().map(IpNet::addr);
+            for address in addresses.filter(|address| Ip::for_address(*address) == ip) {
+                table.element(&sources, element![address => interface.mark()]);
+                rules.push(format!("{name} saddr {address} goto leg_by_source{d}"));
+            }
+        }
+        let prefixes = attached.iter().filter(|(_, source)| Ip::for_address(*source) == ip);
+        let returns = prefixes.map(|(prefix, _)| format!("{name} daddr {prefix} return"));
+        let external = [
+            "meta mark != 0 return".to_owned(),
+            "ct status dnat goto leg_external".to_owned(),
+            format!("oifname . {name} saddr != @leg_inside{d} goto leg_external"),
+        ];
+        table.chain(&format!("leg_by_source{d}"), None, returns.chain(external));
+    }
+    let mark = [
         "ip6 daddr fe80::/10 return",
         "fib daddr type != unicast return",
         "meta mark set ip saddr map @leg_source4",
         "meta mark set ip6 saddr map @leg_source6",
     ];
-    table.chain("leg_by_source", None, attached.chain(outside.map(String::from)));
-    // Masquerade if the source address does not belong to the output interface. A connection to a
-    // node's published port gets its source from the default route, and is then DNATed to a backend
-    // that may be on another interface. A forwarded connection to such a port is masqueraded too,
-    // because the workload's own masquerading may cover only the default interface.
-    let masquerade = [("ip", 4), ("ip6", 6)].map(|(ip, d)| {
-        let foreign = format!(
-            "ct status dnat oifname . {ip} daddr @leg_inside{d} oifname . {ip} saddr != @leg_inside{d}"
-        );
+    table.chain("leg_external", None, mark);
+    rules
+}
+
+/// Masquerades if the source address does not belong to the output interface. A connection to a
+/// node's published port gets its source from the default route, and is then DNATed to a backend
+/// that may be on another interface. A forwarded connection to such a port is masqueraded too,
+/// because the workload's own masquerading may cover only the default interface.
+fn masquerade(table: &mut Rules) {
+    let rules = [("ip", 4), ("ip6", 6)].map(|(ip, d)| {
+        let inside = format!("ct status dnat oifname . {ip} daddr @leg_inside{d}");
         [
-            format!("{foreign} fib saddr type local masquerade"),
-            format!("{foreign} ct original {ip} daddr @mesh_nodes{d} masquerade"),
+            format!("ct status dnat oifname . {ip} saddr @leg_inside{d} return"),
+            format!("{inside} fib saddr type local masquerade"),
+            format!("{inside} ct original {ip} daddr @mesh_nodes{d} masquerade"),
         ]
     });
-    table.chain("leg_snat", Some("type nat hook postrouting priority srcnat"), masquerade.concat());
+    table.chain("leg_snat", Some("type nat hook postrouting priority srcnat"), rules.concat());
 }
 
 /// Routes the replies of a server behind the sandbox, such as a nested container, by their

@@ -21,6 +21,7 @@ use types::MacAddr;
 
 use crate::aliases::{LocalPort, local_ports};
 use crate::count;
+use crate::events::mute_closed;
 use crate::missed_nat;
 use crate::publish::{self, Destination, KeyKind, SlotCache};
 use crate::service::Service;
@@ -119,6 +120,7 @@ pub fn network(network: &Network<'_>) -> Rules {
         SharedChain::FORWARDED,
         ["tcp flags & (syn|rst) == syn tcp option maxseg size set rt mtu"],
     );
+    table.share(SharedChain::FORWARDED, [mute_closed()]);
     count::in_network(&mut table);
     missed_nat::declare_in_network(&mut table);
     table.share(SharedChain::FORWARDED, [format!(r#"iifname "up0" {}"#, vip::REFUSE)]);

@@ -40,6 +40,14 @@ const TIMES: [(&str, u32); 2] = [
     ("net/netfilter/nf_conntrack_udp_timeout_stream", 300),
 ];
 
+/// Whether new conntrack entries report their deletion.
+pub(crate) const EVENTS_SYSCTL: &str = "net/netfilter/nf_conntrack_events";
+/// How long conntrack keeps a connection that both ends have closed.
+pub(crate) const TIME_WAIT_SYSCTL: &str = "net/netfilter/nf_conntrack_tcp_timeout_time_wait";
+/// Replaces the default of 120 s, with which 2,200 connections a second fill a table. The number is
+/// unusual, so that it can be told from an operator's.
+pub(crate) const SHORT_TIME_WAIT_S: &str = "9";
+
 impl NodeState {
     /// Computes the desired kernel state for an intent.
     pub fn from_intent(intent: &Intent) -> Self {
@@ -116,9 +124,21 @@ fn with_rules(intent: &Intent, key: &NetnsKey, mut ns: Namespace) -> Arc<Namespa
         // a connection whose handshake it missed. Such a segment skips the NAT and draws a reset.
         ns.sysctls.insert("net/netfilter/nf_conntrack_tcp_be_liberal".into(), "1".into());
         // By default, the loss of an entry is not reported if it was created while no agent ran.
-        ns.sysctls.insert("net/netfilter/nf_conntrack_events".into(), "1".into());
+        let events = if needs_events(intent, key) { "1" } else { "0" };
+        ns.sysctls.insert(EVENTS_SYSCTL.into(), events.into());
+    }
+    if matches!(key, NetnsKey::Network(_) | NetnsKey::Sandbox(_)) {
+        ns.sysctls.insert(TIME_WAIT_SYSCTL.into(), SHORT_TIME_WAIT_S.into());
+        // The load balancer's rules tell a half-closed connection from a closed one by its timeout.
+        ns.sysctls.insert("net/netfilter/nf_conntrack_tcp_timeout_fin_wait".into(), "120".into());
     }
     Arc::new(ns)
+}
+
+/// Only a router of the routing mesh has connections that the agent resumes.
+fn needs_events(intent: &Intent, key: &NetnsKey) -> bool {
+    let NetnsKey::Network(vni) = key else { return true };
+    intent.networks.get(vni).is_some_and(|network| network.mesh.is_some())
 }
 
 fn host(intent: &Intent) -> Namespace {

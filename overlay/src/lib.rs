@@ -50,8 +50,8 @@ pub use names::{
     engine_name, handoff_name, is_handoff, port_mac, port_name, uplink_name,
 };
 pub use nft::{
-    Chain, Element, Elements, Family, Rules, Ruleset, Set, Shape, Table, Tables, Value, element,
-    elements_diff, table_script, texts,
+    Chain, Element, Elements, Family, MUTE_EVENTS, Rules, Ruleset, Set, Shape, Table, Tables,
+    Value, element, elements_diff, table_script, texts,
 };
 pub use observed::{Flow, HostLink};
 pub use scope::Scope;

@@ -17,7 +17,8 @@ use keeper_types::{HOST_DNS_ADDRESS, HOST_DNS_LISTEN_ADDRESS};
 use loadbalancer::{Host, HostNetwork, Interface, Network};
 use overlay::flow_counters::{self, ClientSubnets};
 use overlay::{
-    Elements, Family, LINK_GROUP, NetnsKey, NetworkIntent, RemoteRouter, Rules, Value, uplink_name,
+    Elements, Family, LINK_GROUP, MUTE_EVENTS, NetnsKey, NetworkIntent, RemoteRouter, Rules, Value,
+    uplink_name,
 };
 use types::Diff;
 
@@ -223,6 +224,7 @@ fn of_sandbox(
     let balance = || loadbalancer::sandbox(&to.interfaces);
     let mut rules = Rules { shared, ..is_balanced.then(balance).unwrap_or_default() };
     rules.ruleset.chains.insert("names".into(), dns_redirect_chain());
+    loadbalancer::mute_direct_connections(&mut rules);
     if inputs.local.counts_flows {
         count_flows(&mut rules, &client_subnets(&inputs.state, &to.networks));
     }
@@ -387,7 +389,7 @@ fn dns_redirect_chain() -> overlay::Chain {
     );
     let (ip, port) = (at.ip(), at.port());
     let rule = format!(
-        "ip saddr != {asker} ip daddr {ip} meta l4proto {{ tcp, udp }} th dport {port} dnat ip to {ours}"
+        "ip saddr != {asker} ip daddr {ip} meta l4proto {{ tcp, udp }} th dport {port} {MUTE_EVENTS} dnat ip to {ours}"
     );
     overlay::Chain::base("type nat hook output priority -110", [rule])
 }

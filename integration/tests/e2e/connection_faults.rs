@@ -23,6 +23,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         scenario("a_connection_with_snat_resumes", lost_entries::with_snat).full_tier(),
         scenario("a_restricted_connection_resumes", lost_entries::restricted).full_tier(),
         scenario("an_expired_entry_leaves_no_end_waiting", lost_entries::expired).full_tier(),
+        scenario("only_open_connections_are_reported", lost_entries::reports).full_tier(),
         scenario("another_backend_resets_both_ends", lost_entries::other_backend).full_tier(),
         scenario("a_lost_entry_does_not_evade_a_new_rule", lost_entries::banned).full_tier(),
         scenario("a_server_continues_without_an_agent", lost_entries::without_agent).full_tier(),

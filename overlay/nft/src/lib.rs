@@ -14,6 +14,10 @@ pub use value::Value;
 /// The name of our tables.
 pub const TABLE: &str = "overlayd";
 
+/// The statement that stops a conntrack entry from reporting its changes and its deletion. It only
+/// saves time, and is not written to a kernel without conntrack events.
+pub const MUTE_EVENTS: &str = "ct event set new";
+
 const SHAPE_PREFIX: &str = "shape_";
 
 /// Families of nft tables.

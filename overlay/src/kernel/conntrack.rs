@@ -9,4 +9,5 @@ pub(super) mod losses;
 mod reset;
 mod resume;
 mod revocation;
+pub(super) mod time_wait;
 pub(super) mod usage;

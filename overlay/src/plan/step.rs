@@ -294,8 +294,7 @@ pub(crate) fn sysctl_device(path: &str) -> Option<&str> {
     (device != "all" && device != "default").then_some(device)
 }
 
-/// Whether a sysctl belongs to conntrack. For such a sysctl, overlayd keeps a higher value that the
-/// operator has set.
+/// Whether a sysctl belongs to conntrack.
 pub(crate) fn is_conntrack(path: &str) -> bool {
     path.starts_with("net/netfilter/nf_conntrack_")
 }

@@ -260,6 +260,7 @@ fn service_rules(intent: &NetworkIntent) -> Tables {
     let mut sandbox =
         Rules { shared, ..loadbalancer::sandbox(&[interface(1, 1), interface(2, 4)]) };
     sandbox.ruleset.chains.insert("names".into(), dns_redirect_chain());
+    loadbalancer::mute_direct_connections(&mut sandbox);
     let subnets = |subnet| prefixed(subnet, 0).iter().map(IpNet::trunc).collect();
     count_flows(&mut sandbox, &ClientSubnets { ignored: subnets(1), recorded: subnets(2) });
 

@@ -186,7 +186,11 @@ fn endpoint_port_is_forwarded_only_on_its_own_host() {
     for name in ["box-web", "box-beside"] {
         let rules = &desired.intent.rules[&NetnsKey::Sandbox(name.into())][&Family::Inet];
         assert!(rules.elements.is_empty() && rules.shared.is_empty(), "no other has work with it");
-        assert!(rules.ruleset.chains.keys().eq(["names"]), "{:?}", rules.ruleset.chains);
+        assert!(
+            rules.ruleset.chains.keys().eq(["mute_in", "mute_out", "names"]),
+            "{:?}",
+            rules.ruleset.chains
+        );
     }
 
     // The forwarding rules are the same if the engine binds the port.

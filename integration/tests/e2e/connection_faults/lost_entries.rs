@@ -6,7 +6,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Host, Lab, Namespace, eventually, eventually_lacks};
+use integration::{Host, Job, Lab, Namespace, eventually, eventually_lacks};
 use rustix::net::sockopt::set_tcp_quickack;
 
 use super::{Connection, Database, FILE, TIMEOUT, VIP, send};
@@ -92,6 +92,55 @@ pub(super) fn expired(lab: &Lab) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Each report costs time, and only a connection that can still send needs one.
+pub(super) fn reports(lab: &Lab) -> Result<()> {
+    let database = Database::start(lab, FILE)?;
+    let half_closed = connect_on_every_path(lab, &database)?;
+    let closed = connect_on_every_path(lab, &database)?;
+    for connection in half_closed.iter().chain(&closed) {
+        connection.client.shutdown(Shutdown::Write)?;
+        expect_wakeup(&connection.server)?;
+    }
+    for connection in &closed {
+        connection.server.shutdown(Shutdown::Write)?;
+        expect_wakeup(&connection.client)?;
+    }
+    let mut reported = 0;
+    for namespace in lab.hosts().iter().flat_map(Host::hidden_namespaces) {
+        let with_nat = namespace.exec(&["conntrack", "-L", "-p", "tcp", "--dst-nat"])?;
+        let events = flush_events(lab, &namespace)?;
+        ensure!(!events.contains("TIME_WAIT") && !events.contains("LAST_ACK"), "{events}");
+        for Connection { path, server, .. } in &half_closed {
+            let port = format!("dport={} ", server.peer_addr()?.port());
+            if with_nat.contains(&port) {
+                ensure!(events.contains(&port), "{path} is missing in {events}");
+                reported += 1;
+            }
+        }
+    }
+    ensure!(reported >= half_closed.len(), "only {reported} connections have NAT");
+    Ok(())
+}
+
+/// The events of a flush. Those of two other entries show that none is missed before or after it.
+fn flush_events(lab: &Lab, namespace: &Namespace) -> Result<String> {
+    let mut command = namespace.command("conntrack");
+    command.args(["-E", "-e", "DESTROY"]);
+    let listener = Job::start(command, &lab.host(1).jobs())?;
+    let mark = |source: &str| {
+        let entry = format!("-p udp -s {source} -d {source} --sport 1 --dport 1");
+        eventually("the listener reports an entry", TIMEOUT, || {
+            namespace.sh(&format!("conntrack -I {entry} -t 9 && conntrack -D {entry}"))?;
+            ensure!(listener.stdout().contains(source), "{}", listener.stderr());
+            Ok(())
+        })
+    };
+    mark("203.0.113.1")?;
+    flush(namespace)?;
+    mark("203.0.113.2")?;
+    Ok(listener.stdout())
 }
 
 /// The connections would now get another backend, whose kernel does not know them.

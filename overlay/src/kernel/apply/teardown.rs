@@ -3,6 +3,7 @@
 use super::executor::no_namespace;
 use crate::forwarding::{IPV4_SYSCTL, IPV6_SYSCTL};
 use crate::host_routing::SRC_VALID_MARK_SYSCTL;
+use crate::kernel::conntrack::time_wait::restore_time_wait;
 use crate::kernel::error::{ObserveError, StepError};
 use crate::kernel::host::{forwarding, routing};
 use crate::kernel::{ApplyReport, Kernel};
@@ -12,7 +13,8 @@ use crate::state::{NetnsKey, NodeState};
 impl Kernel {
     /// Removes the network namespaces, all mounts, overlayd's links in sandboxes, and its objects
     /// in the host namespace. It needs no stored state. IP forwarding and `src_valid_mark` are
-    /// switched off if only overlayd needed them. Other host sysctls keep their values.
+    /// switched off if only overlayd needed them. A shortened conntrack timeout is restored. Other
+    /// host sysctls keep their values.
     ///
     /// # Errors
     ///
@@ -42,6 +44,8 @@ impl Kernel {
         if !report.failed.is_empty() {
             return Ok(report);
         }
+        // This fails if conntrack is not loaded.
+        let _ = self.inner.host.spawn(restore_time_wait).await;
         let mut report = self.apply(&diff(&nothing, &observed)).await;
         for key in self.mounts().list().map_err(ObserveError::List)? {
             self.ignore(&key);

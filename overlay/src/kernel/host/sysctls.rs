@@ -6,9 +6,11 @@ use std::{fs, io};
 
 use super::routing::{set_src_valid_mark, src_valid_mark_satisfies};
 use super::sysctl_files::SysctlFiles;
+use crate::build::{EVENTS_SYSCTL, TIME_WAIT_SYSCTL};
 use crate::forwarding::{IPV6_SYSCTL, OVERLAY_ONLY, is_global_sysctl};
 use crate::host_routing::SRC_VALID_MARK_SYSCTL;
 use crate::kernel::Kernel;
+use crate::kernel::conntrack::time_wait::DEFAULT_TIME_WAIT_S;
 use crate::kernel::netlink::client::has_ipv6;
 use crate::names::is_handoff;
 use crate::plan::is_conntrack;
@@ -32,8 +34,8 @@ impl Kernel {
 
 /// Whether a sysctl is absent because the kernel has no IPv6, `br_netfilter` is not loaded, or the
 /// kernel is older than 5.14 or has no conntrack events.
-fn lacks(path: &str) -> bool {
-    let is_optional = path.ends_with("_ignore_invalid_rst") || path.ends_with("_conntrack_events");
+pub(crate) fn lacks(path: &str) -> bool {
+    let is_optional = path.ends_with("_ignore_invalid_rst") || path == EVENTS_SYSCTL;
     (path.starts_with("net/ipv6/") && !has_ipv6())
         || (path.starts_with("net/bridge/") && !Path::new("/proc/sys/net/bridge").exists())
         || (is_optional && !Path::new("/proc/sys").join(path).exists())
@@ -57,7 +59,11 @@ pub(crate) fn read_here(
             let is_on_already = is_overlay_forwarding(path, value) && now != "0"
                 || path == SRC_VALID_MARK_SYSCTL && src_valid_mark_satisfies(&now, value);
             let is_timeout = is_conntrack(path) && path.contains("_timeout_");
-            if is_on_already || is_timeout && seconds(&now) >= seconds(value) {
+            let is_acceptable = match path.as_str() {
+                TIME_WAIT_SYSCTL => now != DEFAULT_TIME_WAIT_S,
+                _ => is_timeout && seconds(&now) >= seconds(value),
+            };
+            if is_on_already || is_acceptable {
                 return Some((path.clone(), value.clone()));
             }
             Some((path.clone(), now))

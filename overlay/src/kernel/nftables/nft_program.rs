@@ -5,21 +5,27 @@ use std::io::{self, Seek as _, Write as _};
 use std::process::Stdio;
 use std::time::Duration;
 
-use nft::{Family, TABLE, Table, table_script};
+use nft::{Family, MUTE_EVENTS, TABLE, Table, table_script};
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, Command};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
+use crate::build::EVENTS_SYSCTL;
 use crate::kernel::error::NftError;
+use crate::kernel::host::sysctls::lacks;
 use crate::kernel::netns::Netns;
 
 /// Runs a script in a namespace as one transaction, and kills `nft` on timeout.
 ///
 /// The script is passed as a complete file. With a pipe, `nft` would apply a truncated script if
 /// this process were killed.
-pub(crate) async fn run(ns: &Netns, input: String) -> Result<(), NftError> {
+pub(crate) async fn run(ns: &Netns, mut input: String) -> Result<(), NftError> {
+    if lacks(EVENTS_SYSCTL) {
+        // A rule must keep a statement, and this one has no effect.
+        input = input.replace(MUTE_EVENTS, "counter");
+    }
     let mut command = Command::new("nft");
     command.args(["-f", "-"]);
     let limit = time_limit(&input);
