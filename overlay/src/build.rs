@@ -44,7 +44,9 @@ const TIMES: [(&str, u32); 2] = [
 pub(crate) const EVENTS_SYSCTL: &str = "net/netfilter/nf_conntrack_events";
 /// How long conntrack keeps a connection that both ends have closed.
 pub(crate) const TIME_WAIT_SYSCTL: &str = "net/netfilter/nf_conntrack_tcp_timeout_time_wait";
-/// Replaces the default of 120 s, with which 2,200 connections a second fill a table. The number is
+/// The kernel's value.
+pub(crate) const DEFAULT_TIME_WAIT_S: &str = "120";
+/// Replaces the default, with which 2,200 connections a second fill a table. The number is
 /// unusual, so that it can be told from an operator's.
 pub(crate) const SHORT_TIME_WAIT_S: &str = "9";
 

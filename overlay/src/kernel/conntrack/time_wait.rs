@@ -7,10 +7,7 @@
 use std::{fs, io};
 
 use super::usage::current_conntrack_usage;
-use crate::build::{SHORT_TIME_WAIT_S, TIME_WAIT_SYSCTL};
-
-/// The kernel's value.
-pub(crate) const DEFAULT_TIME_WAIT_S: &str = "120";
+use crate::build::{DEFAULT_TIME_WAIT_S, SHORT_TIME_WAIT_S, TIME_WAIT_SYSCTL};
 
 /// Adapts the timeout of the calling thread's namespace to the use of its table.
 ///

@@ -6,11 +6,10 @@ use std::{fs, io};
 
 use super::routing::{set_src_valid_mark, src_valid_mark_satisfies};
 use super::sysctl_files::SysctlFiles;
-use crate::build::{EVENTS_SYSCTL, TIME_WAIT_SYSCTL};
+use crate::build::{DEFAULT_TIME_WAIT_S, EVENTS_SYSCTL, TIME_WAIT_SYSCTL};
 use crate::forwarding::{IPV6_SYSCTL, OVERLAY_ONLY, is_global_sysctl};
 use crate::host_routing::SRC_VALID_MARK_SYSCTL;
 use crate::kernel::Kernel;
-use crate::kernel::conntrack::time_wait::DEFAULT_TIME_WAIT_S;
 use crate::kernel::netlink::client::has_ipv6;
 use crate::names::is_handoff;
 use crate::plan::is_conntrack;
