@@ -42,6 +42,10 @@ const TIMES: [(&str, u32); 2] = [
 
 /// Whether new conntrack entries report their deletion.
 pub(crate) const EVENTS_SYSCTL: &str = "net/netfilter/nf_conntrack_events";
+/// How long conntrack keeps a connection after its first FIN.
+pub(crate) const FIN_WAIT_SYSCTL: &str = "net/netfilter/nf_conntrack_tcp_timeout_fin_wait";
+/// With a shorter timeout, the load balancer's rules take a half-closed connection for a closed one.
+pub(crate) const MIN_FIN_WAIT_S: u32 = 32;
 /// How long conntrack keeps a connection that both ends have closed.
 pub(crate) const TIME_WAIT_SYSCTL: &str = "net/netfilter/nf_conntrack_tcp_timeout_time_wait";
 /// The kernel's value.
@@ -131,8 +135,7 @@ fn with_rules(intent: &Intent, key: &NetnsKey, mut ns: Namespace) -> Arc<Namespa
     }
     if matches!(key, NetnsKey::Network(_) | NetnsKey::Sandbox(_)) {
         ns.sysctls.insert(TIME_WAIT_SYSCTL.into(), SHORT_TIME_WAIT_S.into());
-        // The load balancer's rules tell a half-closed connection from a closed one by its timeout.
-        ns.sysctls.insert("net/netfilter/nf_conntrack_tcp_timeout_fin_wait".into(), "120".into());
+        ns.sysctls.insert(FIN_WAIT_SYSCTL.into(), "120".into());
     }
     Arc::new(ns)
 }

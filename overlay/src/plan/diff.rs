@@ -44,18 +44,17 @@ pub fn diff(desired: &NodeState, observed: &NodeState) -> Plan {
 /// The point in a plan at which a sysctl is set.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SysctlPhase {
-    /// Namespace-wide settings, from which new links take their defaults.
+    /// Namespace-wide settings, from which new links and conntrack entries take their defaults.
     First,
     /// The host's forwarding, after the rules that restrict it.
     AfterTables,
-    /// A link's own settings, and those of conntrack, which exist only after the tables have loaded
-    /// its module.
+    /// A link's own settings, and those of conntrack if the tables must load its module first.
     AfterLinks,
 }
 
 impl SysctlPhase {
-    fn for_setting(ns: &NetnsKey, path: &str) -> Self {
-        if sysctl_device(path).is_some() || is_conntrack(path) {
+    fn for_setting(ns: &NetnsKey, path: &str, exists: bool) -> Self {
+        if sysctl_device(path).is_some() || (is_conntrack(path) && !exists) {
             Self::AfterLinks
         } else if *ns == NetnsKey::Host && crate::forwarding::is_global_sysctl(path) {
             Self::AfterTables
@@ -125,8 +124,9 @@ impl<'a> Pass<'a> {
     fn sysctls(&mut self, phase: SysctlPhase) {
         for (ns, want) in self.changed_namespaces() {
             for (path, value) in &want.sysctls {
-                let stands = self.now(ns).and_then(|n| n.sysctls.get(path)) == Some(value);
-                if !stands && SysctlPhase::for_setting(ns, path) == phase {
+                let current = self.now(ns).and_then(|namespace| namespace.sysctls.get(path));
+                let is_due = SysctlPhase::for_setting(ns, path, current.is_some()) == phase;
+                if is_due && current != Some(value) {
                     let (path, value) = (path.clone(), value.clone());
                     self.push(Step::SetSysctl { ns: ns.clone(), path, value });
                 }

@@ -6,7 +6,9 @@ use std::{fs, io};
 
 use super::routing::{set_src_valid_mark, src_valid_mark_satisfies};
 use super::sysctl_files::SysctlFiles;
-use crate::build::{DEFAULT_TIME_WAIT_S, EVENTS_SYSCTL, TIME_WAIT_SYSCTL};
+use crate::build::{
+    DEFAULT_TIME_WAIT_S, EVENTS_SYSCTL, FIN_WAIT_SYSCTL, MIN_FIN_WAIT_S, TIME_WAIT_SYSCTL,
+};
 use crate::forwarding::{IPV6_SYSCTL, OVERLAY_ONLY, is_global_sysctl};
 use crate::host_routing::SRC_VALID_MARK_SYSCTL;
 use crate::kernel::Kernel;
@@ -60,6 +62,7 @@ pub(crate) fn read_here(
             let is_timeout = is_conntrack(path) && path.contains("_timeout_");
             let is_acceptable = match path.as_str() {
                 TIME_WAIT_SYSCTL => now != DEFAULT_TIME_WAIT_S,
+                FIN_WAIT_SYSCTL => seconds(&now) >= Some(MIN_FIN_WAIT_S),
                 _ => is_timeout && seconds(&now) >= seconds(value),
             };
             if is_on_already || is_acceptable {
@@ -128,4 +131,21 @@ pub fn keep_router_advertisements(files: &mut SysctlFiles) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_fin_wait_timeout_is_replaced_only_if_it_is_too_short() {
+        crate::kernel::netns::enter_new().expect("needs root to create a network namespace");
+        let wanted = BTreeMap::from([(FIN_WAIT_SYSCTL.to_owned(), "120".to_owned())]);
+        let is_accepted = |seconds| {
+            set_here(FIN_WAIT_SYSCTL, seconds).expect("conntrack");
+            read_here(&mut SysctlFiles::default(), &wanted) == wanted
+        };
+        assert_eq!(["31", "32", "600"].map(is_accepted), [false, true, true]);
+    }
 }
