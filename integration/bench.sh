@@ -1,6 +1,6 @@
 #!/bin/bash
 # Builds overlayd and the benchmarks for release and prints what networks and services cost, as tables: as root, 80 minutes beside the build.
-# Takes parts to run (east-west, fast-path, programs, churn, lists, flows, retry, encryption, hub, tunnels, mesh, scale, apply, spread, start, names, recover, floating, crowd, endpoints, burst, hosts, records, discovery, up, remote, failover, standbys, prune, move) and --brief, which only shows that they work. OVERLAYD_BIN names a binary to use
+# Takes parts to run (east-west, fast-path, programs, swarm, churn, lists, flows, retry, encryption, hub, tunnels, mesh, scale, apply, spread, start, names, recover, floating, crowd, endpoints, burst, hosts, records, discovery, up, remote, failover, standbys, prune, move) and --brief, which only shows that they work. OVERLAYD_BIN names a binary to use
 # instead of one that is built. docs/reference/benchmarks.md has the results. OVERLAYD_BENCH_CHART names an SVG file for the chart of fast-path.
 # OVERLAYD_BENCH_PATHS limits fast-path to the paths whose names contain one of its substrings, such as isolated/default,outbound, and their baselines.
 # Docker's paths run only if they match. For `perf report --comms`, each path and workload has its own thread name, such as 3-Requests.

@@ -3,12 +3,21 @@
 # WireGuard. Emulated, so some ten times slower than here. What the command writes is gone afterwards.
 #   integration/guest.sh ip link add wg0 type wireguard
 # With `--bridge NETNS` first, the guest gets the virtio NICs ovt-nic1 and ovt-nic2, on br0 of the network namespace at that path.
+# With `--icount` first, the guest has one processor, and its clock advances by 1 ns for each instruction. Docker Swarm can run in it.
 # Fetches the kernel once, and installs nothing else.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 kernel="${CARGO_TARGET_DIR:-$PWD/target}/guest"
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
+
+processors=(-accel 'tcg,thread=multi' -smp 2) modules=
+if [ "${1:-}" = --icount ]; then
+    processors=(-accel tcg -icount shift=0)
+    # Docker would look for these among this machine's modules.
+    modules='ip_vs br_netfilter'
+    shift
+fi
 
 enter=() nics=()
 if [ "${1:-}" = --bridge ]; then
@@ -63,12 +72,13 @@ mount -t devtmpfs dev /dev
 modprobe -a virtio_pci 9pnet_virtio 9p tun virtio_net
 # The first `nft` would load these one by one. Under emulation that takes up to 13 s, and an endpoint must be ready in 10 s.
 modprobe -a nf_tables nf_conntrack_netlink nft_chain_nat nft_ct nft_fib_inet nft_hash nft_limit nft_masq nft_meta_bridge nft_nat \
-    nft_numgen nft_objref nft_redir nft_reject_inet nft_socket bridge veth vxlan wireguard
+    nft_numgen nft_objref nft_redir nft_reject_inet nft_socket bridge veth vxlan wireguard $(cat /modules)
 mount -t 9p -o ro,trans=virtio,version=9p2000.L,msize=524288,cache=loose files /host
 for n in 1 2; do [ ! -e /sys/class/net/eth$((n - 1)) ] || ip link set eth$((n - 1)) name ovt-nic$n; done
 cd /host
 mount -t proc proc proc
 mount -t sysfs sys sys
+mount -t cgroup2 cgroup2 sys/fs/cgroup
 mount -t devtmpfs dev dev
 mkdir -p dev/pts dev/shm
 ln -s /proc/self/fd dev/fd
@@ -77,6 +87,8 @@ mount -t devpts devpts dev/pts
 mkdir /files
 mount --bind /host /files
 for place in dev/shm tmp run var/tmp; do mount -t tmpfs -o mode=1777 tmpfs $place; done
+# Swarm writes here, whatever the daemon's data directory is.
+[ ! -d var/lib/docker ] || mount -t tmpfs tmpfs var/lib/docker
 while read -r place; do
     [ -e "/host$place" ] || { mkdir -p "/host$place" && mount --bind "/files$place" "/host$place"; }
 done </places
@@ -92,6 +104,7 @@ echo o >/proc/sysrq-trigger
 sleep 60
 EOF
 chmod +x "$root/init"
+echo "$modules" >"$root/modules"
 realpath . "$kernel/.." "$(dirname "${OVERLAYD_BIN:-.}")" >"$root/places"
 {
     printf 'cd %q\n' "$PWD"
@@ -103,7 +116,7 @@ realpath . "$kernel/.." "$(dirname "${OVERLAYD_BIN:-.}")" >"$root/places"
 
 # These options make the guest faster under emulation.
 tuning='mitigations=off norandmaps init_on_alloc=0 cryptomgr.notests'
-"${enter[@]}" qemu-system-x86_64 -accel tcg,thread=multi -smp 2 -m 3072 -nodefaults -display none -serial stdio -no-reboot "${nics[@]}" \
+"${enter[@]}" qemu-system-x86_64 "${processors[@]}" -m 3072 -nodefaults -display none -serial stdio -no-reboot "${nics[@]}" \
     -kernel "$kernel/vmlinuz" -initrd "$dir/initrd" -append "console=ttyS0 quiet panic=-1 $tuning" \
     -virtfs local,path=/,mount_tag=files,security_model=none,readonly=on,multidevs=remap </dev/null 2>&1 |
     tr -d '\r' | tee "$dir/said"

@@ -14,6 +14,7 @@ use crate::compose;
 use crate::eventually::eventually;
 use crate::features::{current_docker_programs, docker_programs};
 use crate::host::Host;
+use crate::namespace::Namespace;
 use crate::process::Job;
 
 /// A host's Docker daemon. Dropping it stops the daemon and its containers.
@@ -151,9 +152,29 @@ impl<'a> Engine<'a> {
 
     /// The first process of each running container.
     pub(crate) fn container_pids(&self) -> Result<Vec<u32>> {
-        let pid =
-            |id: &str| Ok(self.docker(&["inspect", "--format", "{{.State.Pid}}", id])?.parse()?);
-        self.docker(&["ps", "--quiet", "--filter", "status=running"])?.lines().map(pid).collect()
+        let ids = self.docker(&["ps", "--quiet", "--filter", "status=running"])?;
+        ids.lines().map(|id| self.pid(id)).collect()
+    }
+
+    fn pid(&self, container: &str) -> Result<u32> {
+        Ok(self.docker(&["inspect", "--format", "{{.State.Pid}}", container])?.parse()?)
+    }
+
+    /// A running container's network namespace.
+    ///
+    /// # Errors
+    /// There is no such container.
+    pub fn namespace(&self, container: &str) -> Result<Namespace> {
+        self.pid(container).map(Namespace::of_process)
+    }
+
+    /// The network namespaces that the daemon has created, including those of Swarm's networks.
+    ///
+    /// # Errors
+    /// The daemon has never created one.
+    pub fn namespaces(&self) -> Result<Vec<Namespace>> {
+        let entries = fs::read_dir(self.at("run/netns"))?;
+        entries.map(|entry| Ok(Namespace::at(entry?.path()))).collect()
     }
 
     /// Builds the test image from local binaries: a web server and client tools.

@@ -1,7 +1,6 @@
 //! Opens connections as fast as possible for minutes, through a VIP and through the routing mesh at
 //! once, and watches the conntrack tables. Each path has one core for its client and its server.
 
-use std::fs;
 use std::io::Read;
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::thread::{self, sleep};
@@ -9,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 use integration::{Lab, Namespace, eventually};
+use overlay::kernel::current_conntrack_usage;
 
 use crate::fast_path::lab;
 use crate::load::{Connection, Server, on_core};
@@ -53,7 +53,8 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         eventually("the path works", TIMEOUT, connect)?;
     }
 
-    println!("Each row lasts {seconds} s. A table holds {} entries.\n", conntrack("max")?);
+    let (_, capacity) = current_conntrack_usage()?;
+    println!("Each row lasts {seconds} s. A table holds {capacity} entries.\n");
     println!("| Closed by | Path | Connections | Per second | Failed or retried | Fullest table |");
     println!("|---|---|--:|--:|--:|---|");
     for close in [Close::Reset, Close::Fin] {
@@ -140,17 +141,11 @@ fn fullest_table(lab: &Lab) -> Result<(u64, String)> {
     for host in lab.hosts() {
         for namespace in host.hidden_namespaces().iter().chain([host.namespace()]) {
             let name = namespace.path().file_name().unwrap_or_default().display();
-            let entries = namespace.within(|| conntrack("count"))?;
+            let (entries, _) = namespace.within(|| Ok(current_conntrack_usage()?))?;
             fullest = fullest.max((entries, format!("{name} on {}", host.name())));
         }
     }
     Ok(fullest)
-}
-
-/// Reads a conntrack sysctl of the calling thread's namespace.
-pub(crate) fn conntrack(name: &str) -> Result<u64> {
-    let text = fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"))?;
-    Ok(text.trim().parse()?)
 }
 
 const STACK: &str = "name: shop\nservices: {web: {ports: ['81:81']}}";

@@ -26,6 +26,8 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         "Starts at once: duration, s",
         "Starts at once: CPU per host, ms",
         "Starts at once: the same without the idle CPU, ms",
+        "Starts at once: CPU per host outside the kernel, ms",
+        "Starts at once: the whole machine's CPU per host, ms",
         "A remote start and stop: CPU per host, ms",
         "Idle: CPU per host, ms/s",
         "Idle: traffic per host, bytes/s",
@@ -34,7 +36,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     Ok(())
 }
 
-fn measure(effort: &Effort, count: usize) -> Result<[f64; 7]> {
+fn measure(effort: &Effort, count: usize) -> Result<[f64; 9]> {
     let lab = Lab::quiet(count)?;
     add_permanent_neighbours(&lab)?;
     let agents = crowd::start(&lab)?;
@@ -47,12 +49,14 @@ fn measure(effort: &Effort, count: usize) -> Result<[f64; 7]> {
     let aftermath = effort.calm / 10;
     sleep(aftermath * 3);
 
-    let (begun, before) = (Instant::now(), work::of_jobs(&agents)?);
+    let begun = Instant::now();
+    let before = cpu_per_host(&agents)?;
     let jobs = lab.hosts().iter().map(burst::start).collect::<Result<_>>()?;
     let running = burst::wait_for_all(jobs)?;
     let took = begun.elapsed().as_secs_f64();
     sleep(aftermath);
-    let starts = (work::of_jobs(&agents)? - before) / count as f64;
+    let after = cpu_per_host(&agents)?;
+    let [starts, user, machine] = [0, 1, 2].map(|index| after[index] - before[index]);
     sleep(aftermath * 3);
 
     let (others, last) = (&agents[..count - 1], lab.host(count));
@@ -68,7 +72,29 @@ fn measure(effort: &Effort, count: usize) -> Result<[f64; 7]> {
     let remote = (worked - idle_cpu * begun.elapsed().as_secs_f64()) / effort.containers as f64;
     let failures = (count - running.len()) as f64;
     let net = starts - idle_cpu * (took + aftermath.as_secs_f64());
-    Ok([failures, took, starts * 1e3, net * 1e3, remote * 1e3, idle_cpu * 1e3, idle_bytes])
+    Ok([
+        failures,
+        took,
+        starts * 1e3,
+        net * 1e3,
+        user * 1e3,
+        machine * 1e3,
+        remote * 1e3,
+        idle_cpu * 1e3,
+        idle_bytes,
+    ])
+}
+
+/// The CPU seconds per host so far: the agent's, their part in user mode, and the machine's.
+fn cpu_per_host(agents: &[Job]) -> Result<[f64; 3]> {
+    let mut total = 0.0;
+    let mut user = 0.0;
+    for agent in agents {
+        let [all, system] = work::of_job(agent)?;
+        total += all;
+        user += all - system;
+    }
+    Ok([total, user, work::of_all()?].map(|seconds| seconds / agents.len() as f64))
 }
 
 /// The CPU seconds and sent bytes per second and host.

@@ -162,6 +162,7 @@ const PARTS: &[(&str, Part)] = &[
     ("east-west", east_west::run),
     ("fast-path", fast_path::run),
     ("programs", programs::run),
+    ("swarm", programs::beside_swarm),
     ("churn", churn::run),
     ("lists", lists::run),
     ("flows", flows::run),

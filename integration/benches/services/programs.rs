@@ -1,13 +1,15 @@
 //! Runs nginx and Redis through VIPs, published ports and outbound NAT, beside the previous release,
-//! Docker's bridge and bare hosts.
+//! Docker's bridge, Swarm and bare hosts.
 
 mod setup;
 mod workload;
 
+use std::fs;
+
 use anyhow::Result;
 use integration::{Feature, Release};
 
-use self::setup::{Path, Setup, Variant};
+use self::setup::{Kind, Path, Setup, Variant};
 use self::workload::Workload;
 use crate::Effort;
 use crate::fast_path::lab;
@@ -18,14 +20,32 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     if !begin_section("Real programs", &needs) {
         return Ok(());
     }
-    let labs = Variant::ALL.iter().map(|_| lab(2)).collect::<Result<Vec<_>>>()?;
-    let setups = labs.iter().zip(Variant::ALL).map(|(lab, variant)| Setup::start(lab, variant));
+    let variants = [Variant::Bare, Variant::Docker, Variant::Current, Variant::Previous];
+    let kinds = [Kind::Container, Kind::TwoNetworks, Kind::Attached];
+    compare(&variants, &kinds, effort.rounds * 2 - 1)
+}
+
+/// Few rounds suffice under `guest.sh --icount`, where the rates hardly vary.
+pub(crate) fn beside_swarm(effort: &Effort) -> Result<()> {
+    if !begin_section("Real programs beside Swarm", &[Feature::Docker, Feature::Servers]) {
+        return Ok(());
+    }
+    if !fs::exists("/proc/net/ip_vs")? {
+        println!("Not measured: Swarm's load balancer needs the kernel module ip_vs.");
+        return Ok(());
+    }
+    let variants = [Variant::Bare, Variant::Swarm, Variant::Current];
+    compare(&variants, &[Kind::Container], effort.rounds.min(5))
+}
+
+fn compare(variants: &[Variant], kinds: &[Kind], rounds: usize) -> Result<()> {
+    let labs = variants.iter().map(|_| lab(2)).collect::<Result<Vec<_>>>()?;
+    let setups = labs.iter().zip(variants).map(|(lab, variant)| Setup::start(lab, *variant, kinds));
     let setups = setups.collect::<Result<Vec<_>>>()?;
     // The machine's speed drifts, so the variants of a route run one after another.
     let mut paths: Vec<_> = setups.iter().flat_map(|setup| &setup.paths).collect();
     paths.sort_by_key(|path| (path.route, path.kind, path.variant));
 
-    let rounds = effort.rounds * 2 - 1;
     let jobs = labs[0].host(1).jobs();
     let mut columns = Vec::new();
     for workload in Workload::ALL {
@@ -59,8 +79,8 @@ fn print_table(paths: &[&Path], columns: &[Turns]) {
 
 fn is_compared(path: &Path, reference: &Path) -> bool {
     match (path.variant, reference.variant) {
-        (Variant::Current | Variant::Docker, Variant::Bare) => true,
-        (Variant::Current, Variant::Docker) => path.route == reference.route,
+        (Variant::Current | Variant::Docker | Variant::Swarm, Variant::Bare) => true,
+        (Variant::Current, Variant::Docker | Variant::Swarm) => path.route == reference.route,
         (Variant::Current, Variant::Previous) => {
             path.route == reference.route && path.kind == reference.kind
         }

@@ -8,10 +8,10 @@ use std::net::SocketAddr;
 
 use anyhow::{Context, Result, ensure};
 use integration::{Engine, Host, Lab, Namespace, Sandbox, eventually};
+use overlay::kernel::current_conntrack_usage;
 
 use super::paths::{Hosts, Path, Route};
 use super::traffic::{SOON, Traffic};
-use crate::churn::conntrack;
 use crate::cost::{HIGH_PORT, PORT};
 
 const SLEEP: [&str; 2] = ["sleep", "3600"];
@@ -177,11 +177,13 @@ impl<'a> Pair<'a> {
         let mut largest = 0;
         for host in self.lab.hosts() {
             for namespace in host.hidden_namespaces().iter().chain([host.namespace()]) {
-                largest = largest.max(namespace.within(|| conntrack("count"))?);
+                let (entries, _) = namespace.within(|| Ok(current_conntrack_usage()?))?;
+                largest = largest.max(entries);
             }
         }
+        let (_, capacity) = current_conntrack_usage()?;
         ensure!(
-            largest < conntrack("max")? / 10 * 9,
+            largest < capacity / 10 * 9,
             "a conntrack table is nearly full, with {largest} entries; raise net.netfilter.nf_conntrack_max"
         );
         Ok(largest)
@@ -233,7 +235,7 @@ impl<'a> Pair<'a> {
 fn container(engine: &Engine, network: &str, flags: &[&str]) -> Result<End> {
     let run = ["run", "--detach", "--network", network];
     let id = engine.docker(&[&run[..], flags, &["image"], &SLEEP].concat())?;
-    let inspect = |format: &str| engine.docker(&["inspect", "--format", format, &id]);
-    let namespace = Namespace::of_process(inspect("{{.State.Pid}}")?.parse()?);
-    Ok(End::new(&namespace, &inspect("{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}")?))
+    let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
+    let address = engine.docker(&["inspect", "--format", format, &id])?;
+    Ok(End::new(&engine.namespace(&id)?, &address))
 }

@@ -2,9 +2,10 @@
 //! host 2.
 
 use std::fmt;
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use integration::{Engine, Job, Lab, Namespace, Release, eventually};
 
 use super::workload::{HTTP_PORT, REDIS_PORT, prepare, serve};
@@ -14,17 +15,17 @@ use super::workload::{HTTP_PORT, REDIS_PORT, prepare, serve};
 pub(super) enum Variant {
     Bare,
     Docker,
+    Swarm,
     Current,
     Previous,
 }
 
 impl Variant {
-    pub(super) const ALL: [Self; 4] = [Self::Bare, Self::Docker, Self::Current, Self::Previous];
-
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Bare => "bare hosts",
             Self::Docker => "Docker's bridge",
+            Self::Swarm => "Swarm",
             Self::Current => "overlayd",
             Self::Previous => Release::Previous.version(),
         }
@@ -92,7 +93,7 @@ pub(super) struct Setup<'a> {
 }
 
 impl<'a> Setup<'a> {
-    pub(super) fn start(lab: &'a Lab, variant: Variant) -> Result<Self> {
+    pub(super) fn start(lab: &'a Lab, variant: Variant, kinds: &[Kind]) -> Result<Self> {
         let mut setup =
             Self { paths: Vec::new(), lab, variant, servers: Vec::new(), engines: Vec::new() };
         setup.serve(lab.fabric())?;
@@ -101,8 +102,9 @@ impl<'a> Setup<'a> {
                 setup.add(Route::Direct, Kind::Container, lab.host(1).namespace(), lab.outside());
             }
             Variant::Docker => setup.start_bridge()?,
-            Variant::Current => setup.start_cluster(None)?,
-            Variant::Previous => setup.start_cluster(Some(Release::Previous))?,
+            Variant::Swarm => setup.start_swarm()?,
+            Variant::Current => setup.start_cluster(None, kinds)?,
+            Variant::Previous => setup.start_cluster(Some(Release::Previous), kinds)?,
         }
         if variant != Variant::Current {
             setup.disable_conntrack_events()?;
@@ -118,6 +120,9 @@ impl<'a> Setup<'a> {
         for host in self.lab.hosts() {
             namespaces.push(host.namespace().clone());
             namespaces.extend(host.hidden_namespaces());
+        }
+        for engine in &self.engines {
+            namespaces.extend(engine.namespaces()?);
         }
         let command = ["sysctl", "-qew", "net.netfilter.nf_conntrack_events=0"];
         namespaces.iter().try_for_each(|namespace| namespace.exec(&command).map(drop))
@@ -135,7 +140,33 @@ impl<'a> Setup<'a> {
         self.serve(&server)
     }
 
-    fn start_cluster(&mut self, release: Option<Release>) -> Result<()> {
+    fn start_swarm(&mut self) -> Result<()> {
+        let lab = self.lab;
+        let engines = [Engine::start(lab.host(1))?, Engine::start(lab.host(2))?];
+        let [manager, worker] = &engines;
+        manager.form_swarm(&engines[1..])?;
+        manager.docker(&["network", "create", "--driver", "overlay", "own"])?;
+        let [http, redis] = [HTTP_PORT, REDIS_PORT].map(|port| format!("--publish={port}:{port}"));
+        let flags = ["--name=web", "--constraint=node.role==manager", &http, &redis];
+        let server = swarm_task(manager, manager, &flags)?;
+        let client = swarm_task(manager, worker, &["--constraint=node.role==worker"])?;
+        let vip = eventually("the service resolves", TIMEOUT, || {
+            let answer = client.exec(&["dig", "+short", "@127.0.0.11", "web"])?;
+            Ok(answer.trim().parse::<Ipv4Addr>()?)
+        })?;
+        // Swarm's load balancers inherit this from the machine's first namespace, where an ordinary
+        // daemon has enabled it.
+        for namespace in [manager.namespaces()?, worker.namespaces()?].concat() {
+            namespace.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=1"])?;
+        }
+        self.engines.extend(engines);
+        self.add(Route::Vip, Kind::Container, &client, &vip.to_string());
+        self.add(Route::PublishedLocal, Kind::Container, lab.fabric(), &lab.host(1).address());
+        self.add(Route::PublishedRemote, Kind::Container, lab.fabric(), &lab.host(2).address());
+        self.serve(&server)
+    }
+
+    fn start_cluster(&mut self, release: Option<Release>, kinds: &[Kind]) -> Result<()> {
         let lab = self.lab;
         for host in lab.hosts() {
             host.install(release);
@@ -143,7 +174,7 @@ impl<'a> Setup<'a> {
         }
         lab.form_cluster()?;
         lab.host(1).overlayd(&["network", "create", SECOND_NETWORK])?.ok()?;
-        for kind in [Kind::Container, Kind::TwoNetworks, Kind::Attached] {
+        for &kind in kinds {
             let (service, vip) = self.define_service(kind)?;
             let server = self.endpoint(1, kind, Some(&service))?;
             let client = self.endpoint(2, kind, None)?;
@@ -221,8 +252,21 @@ fn container(engine: &Engine, networks: &[&str], flags: &[&str]) -> Result<Names
     for network in &networks[1..] {
         engine.docker(&["network", "connect", network, &id])?;
     }
-    let pid = engine.docker(&["inspect", "--format", "{{.State.Pid}}", &id])?;
-    Ok(Namespace::of_process(pid.parse()?))
+    engine.namespace(&id)
+}
+
+/// Creates an idle service whose `flags` place it on `node`, and returns its task's namespace.
+fn swarm_task(manager: &Engine, node: &Engine, flags: &[&str]) -> Result<Namespace> {
+    let create = ["service", "create", "--detach", "--no-resolve-image", "--network", "own"];
+    // With an image's ID, Swarm tries no pull.
+    let image = node.docker(&["image", "inspect", "--format", "{{.Id}}", "image"])?;
+    let service = manager.docker(&[&create[..], flags, &[&image, "sleep", "3600"]].concat())?;
+    eventually("the task runs", TIMEOUT, || {
+        let format = "--format={{.CurrentState}} {{.Error}}";
+        let states = manager.docker(&["service", "ps", "--no-trunc", format, &service])?;
+        ensure!(states.starts_with("Running"), "{states}");
+        node.namespace(&node.docker(&["ps", "--quiet"])?)
+    })
 }
 
 const SECOND_NETWORK: &str = "x-second";
