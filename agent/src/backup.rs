@@ -29,9 +29,9 @@ use crate::storage::shared_directory;
 pub(crate) async fn create(data_dir: &DataDir, joined: &Joined) -> Result<BackupAnswer, Failure> {
     // Read the files before taking the snapshot. If the snapshot then succeeds, gossip is still
     // running, so the files belong to this membership.
-    let (passport, identity) = (data_dir.passport()?, data_dir.identity()?);
+    let (chain, identity) = (data_dir.admission_chain()?, data_dir.identity()?);
     let snapshot = joined.gossip.snapshot().await;
-    let (Some(passport), Some(snapshot)) = (passport, snapshot) else {
+    let (Some(chain), Some(snapshot)) = (chain, snapshot) else {
         return Err(Failure::unavailable(
             ErrorCode::Ending,
             "this node is leaving or changing its address",
@@ -48,7 +48,7 @@ pub(crate) async fn create(data_dir: &DataDir, joined: &Joined) -> Result<Backup
         node_key: *identity.key.seed(),
         seal_key: *identity.seal.as_bytes(),
         advertise: data_dir.advertised().map(|advertised| advertised.to_string()),
-        admission_chain: passport.0,
+        admission_chain: chain.0,
         records: snapshot.records,
         peer_addresses: snapshot.addresses,
     };
@@ -106,13 +106,13 @@ pub fn restore(backup: &Backup, data_dir: &Path) -> Result<Option<PathBuf>, Fail
 /// Whether the directory holds another cluster member. A node key without an admission chain is
 /// not a member.
 fn is_foreign_to(backup: &Backup, dir: &DataDir) -> Result<bool, DataDirError> {
-    let passport = match dir.passport() {
+    let chain = match dir.admission_chain() {
         Ok(None) => return Ok(false),
-        Ok(Some(passport)) => passport.verify().ok(),
-        Err(DataDirError::Passport { .. }) => None,
+        Ok(Some(chain)) => chain.verify().ok(),
+        Err(DataDirError::InvalidAdmissionChain { .. }) => None,
         Err(error) => return Err(error),
     };
-    Ok(match passport {
+    Ok(match chain {
         Some(own) => (own.cluster, own.key) != (backup.owner.cluster, backup.owner.key),
         None => dir.stored_node_key()?.is_some_and(|key| key.public() != backup.owner.key),
     })
@@ -155,14 +155,14 @@ mod tests {
     fn backup(seed: u8) -> Backup {
         let (node_key, seal_key) = ([seed; 32], [9; 32]);
         let (key, seal) = (NodeKey::from_seed(node_key), SealKey::from_bytes(seal_key));
-        let (_, passport, snapshot) = member(&Identity { key, seal });
+        let (_, chain, snapshot) = member(&Identity { key, seal });
         let payload = Payload {
             created_unix_ms: 7,
             node_name: format!("h{seed}"),
             node_key,
             seal_key,
             advertise: Some("eth0".into()),
-            admission_chain: passport.0,
+            admission_chain: chain.0,
             records: snapshot.records,
             peer_addresses: snapshot.addresses,
         };
@@ -203,8 +203,8 @@ mod tests {
         );
         restore(&backup, temp.path()).expect("restored");
 
-        let passport = DataDir::open(temp.path()).expect("writable").repair().expect("intact");
-        let genesis = passport.expect("a member").0.remove(0);
+        let chain = DataDir::open(temp.path()).expect("writable").repair().expect("intact");
+        let genesis = chain.expect("a member").0.remove(0);
         let (_, snapshot) = read_database(&temp.path().join("cluster.redb")).expect("intact");
         let store = gossip::Store::load(genesis, snapshot.records).expect("a cluster");
         assert!(store.logs().all(|(_, log)| log.is_complete()));

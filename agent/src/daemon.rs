@@ -78,11 +78,11 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         Wireguard::Userspace => false,
     };
     let fast_path = FastPathState::start(&kernel, &config).await;
-    let passport = data_dir.repair()?;
+    let admission_chain = data_dir.repair()?;
     let listener = api_server::listen(&config.api_socket())
         .with_context(|| format!("cannot listen on {}", config.api_socket().display()))?;
 
-    let phase = if passport.is_some() { Phase::Starting } else { Phase::Unjoined };
+    let phase = if admission_chain.is_some() { Phase::Starting } else { Phase::Unjoined };
     let (supervisor, mut ended) = Supervisor::new();
     let backends = BackendState::new(reachability::recall(&config.run_dir));
     let events = Events::open(data_dir.events());
@@ -160,7 +160,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         supervisor.follow("health-check", health_check::run(agent.clone(), at));
     }
     let running = async {
-        begin(&agent, passport).await?;
+        begin(&agent, admission_chain).await?;
         info!(run_dir = %agent.run_dir().display(), "agent is ready");
         // This fails harmlessly without a service manager.
         let _ = sd_notify::notify(&[NotifyState::Ready]);
@@ -209,18 +209,21 @@ async fn feed_watchdog<Never>() -> Never {
 /// Resumes this host's membership, or joins or creates a cluster if the configuration says so. It
 /// does not wait for an address or for disk space, because the service manager would time out and
 /// hold back the units that are ordered after this one.
-async fn begin(agent: &Arc<Agent>, passport: Option<AdmissionChain>) -> anyhow::Result<()> {
-    if let Some(passport) = &passport {
-        check_token_matches(agent, passport)?;
+async fn begin(agent: &Arc<Agent>, admission_chain: Option<AdmissionChain>) -> anyhow::Result<()> {
+    if let Some(admission_chain) = &admission_chain {
+        check_token_matches(agent, admission_chain)?;
     } else if !agent.config.join.is_empty() {
         agent.lifetime.supervisor.follow("join", keep_joining(agent.clone()));
         return Ok(());
     } else if !agent.config.init_if_alone {
         return Ok(());
     }
-    match resume_or_init(agent, passport.clone()).await {
+    match resume_or_init(agent, admission_chain.clone()).await {
         Err(error) if missing_address(agent, &error).is_some() || lacks_space(agent, &error) => {
-            agent.lifetime.supervisor.follow("start", keep_starting(agent.clone(), passport));
+            agent
+                .lifetime
+                .supervisor
+                .follow("start", keep_starting(agent.clone(), admission_chain));
             Ok(())
         }
         started => started,
@@ -229,10 +232,10 @@ async fn begin(agent: &Arc<Agent>, passport: Option<AdmissionChain>) -> anyhow::
 
 async fn resume_or_init(
     agent: &Arc<Agent>,
-    passport: Option<AdmissionChain>,
+    admission_chain: Option<AdmissionChain>,
 ) -> anyhow::Result<()> {
-    let Some(passport) = passport else { return init_alone(agent).await };
-    let resumed = membership::resume(agent, passport, None).await;
+    let Some(admission_chain) = admission_chain else { return init_alone(agent).await };
+    let resumed = membership::resume(agent, admission_chain, None).await;
     resumed.map(drop).context("cannot resume cluster membership")
 }
 
@@ -249,9 +252,12 @@ fn lacks_space(agent: &Agent, error: &anyhow::Error) -> bool {
 
 /// Retries [`resume_or_init`] until this host has its address and disk space. Any other failure
 /// stops the agent.
-async fn keep_starting(agent: Arc<Agent>, passport: Option<AdmissionChain>) -> anyhow::Result<()> {
+async fn keep_starting(
+    agent: Arc<Agent>,
+    admission_chain: Option<AdmissionChain>,
+) -> anyhow::Result<()> {
     let mut wait = AddressWait::new(&agent).await;
-    while let Err(error) = resume_or_init(&agent, passport.clone()).await {
+    while let Err(error) = resume_or_init(&agent, admission_chain.clone()).await {
         match missing_address(&agent, &error) {
             Some(failure) => wait.after(failure).await,
             // An init or join through the API has started in the meantime.
@@ -383,7 +389,7 @@ async fn keep_joining(agent: Arc<Agent>) -> anyhow::Result<()> {
 
 /// Rejects a configured join token that belongs to a different cluster than this node. A
 /// [service](is_service) only warns.
-fn check_token_matches(agent: &Agent, passport: &AdmissionChain) -> anyhow::Result<()> {
+fn check_token_matches(agent: &Agent, admission_chain: &AdmissionChain) -> anyhow::Result<()> {
     let token = match agent.config.read_token() {
         Ok(Some(token)) => token,
         Ok(None) => return Ok(()),
@@ -394,7 +400,7 @@ fn check_token_matches(agent: &Agent, passport: &AdmissionChain) -> anyhow::Resu
         }
     };
     let Ok(token) = token.parse::<gossip::JoinToken>() else { return Ok(()) };
-    let own = passport.verify().context("this node's admission chain is invalid")?.cluster;
+    let own = admission_chain.verify().context("this node's admission chain is invalid")?.cluster;
     if token.cluster() == own {
         return Ok(());
     }

@@ -17,7 +17,7 @@ use requests::allowed;
 use requests::isolation::ISOLATED_BY;
 use requests::names::{find_one_network, place};
 use requests::networks::{check, check_free_in, discovery, routes, shown};
-use requests::plan::not_yours;
+use requests::plan::not_owner_error;
 
 use crate::cluster::levels;
 use crate::cluster::rpc::Caller;
@@ -204,7 +204,7 @@ pub(crate) async fn update(
     let state = joined.state();
     let settings = &find_one_network(&state, name)?.settings;
     if !state.is_manager(from) && settings.requested_by != from {
-        return Err(not_yours("network", &settings.name, settings.requested_by, &state));
+        return Err(not_owner_error("network", &settings.name, settings.requested_by, &state));
     }
     let next = updated(settings);
     discovery::check_change(&state, from, settings, &next)?;

@@ -82,7 +82,7 @@ async fn apply_prepared(caller: Caller<'_>, request: ApplyRequest) -> Result<App
     }
     if caller.relays() {
         let done = |state: &ClusterState, _: &_| {
-            let left = || plan::of_apply(state, &request, plan::asker(state, from));
+            let left = || plan::of_apply(state, &request, plan::requester(state, from));
             request.dry_run
                 || left().is_ok_and(|plan| plan.changes.is_empty() && plan.refreshed.is_empty())
         };
@@ -94,7 +94,7 @@ async fn apply_prepared(caller: Caller<'_>, request: ApplyRequest) -> Result<App
     let _creating = joined.locks.objects.lock().await;
     let state = joined.state();
     let mut plan =
-        port_conflicts::plan_of_apply(joined, &request, plan::asker(&state, from)).await?;
+        port_conflicts::plan_of_apply(joined, &request, plan::requester(&state, from)).await?;
     if let Some(deployment) = &request.deployment {
         plan.deployment = deployment_record(joined, deployment)?;
     }
@@ -118,8 +118,9 @@ pub(crate) async fn remove(
     request: RemoveRequest,
 ) -> Result<ApplyAnswer, Failure> {
     check_project_name(&request.project)?;
-    let plan =
-        |state: &ClusterState| plan::of_removal(state, &request, plan::asker(state, caller.from));
+    let plan = |state: &ClusterState| {
+        plan::of_removal(state, &request, plan::requester(state, caller.from))
+    };
     if caller.relays() && !request.dry_run {
         let gone =
             |state: &ClusterState, _: &_| plan(state).is_ok_and(|plan| plan.changes.is_empty());
@@ -142,8 +143,11 @@ pub(crate) async fn remove_one(caller: Caller<'_>, name: &str) -> Result<(), Fai
     }
     let _creating = caller.joined.locks.objects.lock().await;
     let state = caller.joined.state();
-    let plan =
-        plan::of_end(find_one_service(&state, name)?, &state, plan::asker(&state, caller.from))?;
+    let plan = plan::of_end(
+        find_one_service(&state, name)?,
+        &state,
+        plan::requester(&state, caller.from),
+    )?;
     write::carry_out(caller, plan, false).await.map(drop)
 }
 

@@ -48,7 +48,7 @@ impl Cluster {
             cluster.founder.admit(3, &worker, Role::Worker);
             worker.facts(4, &format!("host{n}"));
             worker.write(4, &Participation { network: app.id() }.draft());
-            worker.write(4, &cluster.founder.deed(worker.id(), 0).draft());
+            worker.write(4, &cluster.founder.grant(worker.id(), 0).draft());
             cluster.workers.push(worker);
             for _ in 0..each {
                 cluster.add_endpoint(n as usize);
@@ -92,7 +92,7 @@ impl Cluster {
             "participation" => {
                 Participation { network: NetworkId::from_bytes([round; 16]) }.draft()
             }
-            _ => self.founder.deed(self.workers[0].id(), 1 + u64::from(round)).draft(),
+            _ => self.founder.grant(self.workers[0].id(), 1 + u64::from(round)).draft(),
         };
         self.workers[0].write(6, &draft)
     }

@@ -61,7 +61,7 @@ pub type ProvedAddresses = imbl::OrdMap<NodeId, Vec<IpAddr>>;
 /// What a [`Node`] starts from, beside its replica.
 pub struct NodeConfig {
     /// The node's admission chain.
-    pub passport: AdmissionChain,
+    pub admission_chain: AdmissionChain,
     /// The result of verifying that chain.
     pub verified: VerifiedChain,
     /// The key for SWIM datagrams.
@@ -123,14 +123,14 @@ impl Node {
     /// Starts a member. The proved addresses of the other members are restored before this returns,
     /// so that the data plane never sees them missing after a restart.
     pub fn new(env: &mut dyn Environment, config: NodeConfig, mut replica: Replica) -> Self {
-        let NodeConfig { passport, verified, seal, agree, facts, contacts, proved, random } =
+        let NodeConfig { admission_chain, verified, seal, agree, facts, contacts, proved, random } =
             config;
         let (now, me, state) = (env.now(), replica.node(), replica.state());
         let sealer =
             Sealer::new(verified.cluster, me, seal.clone(), random).with_key_agreement(agree);
         let mut node = Self {
             hello: VerifiedPeer {
-                passport,
+                admission_chain,
                 verified,
                 seal: seal.public(),
                 session: sealer.session(),

@@ -101,7 +101,7 @@ pub struct ReplicaConfig {
     /// The node's key.
     pub key: NodeKey,
     /// Its admission chain: the genesis record, and the admissions down to this node.
-    pub passport: AdmissionChain,
+    pub admission_chain: AdmissionChain,
     /// Whether the disk may have been restored or cloned. True after a host boot, and before the
     /// node's first record.
     pub booted: bool,
@@ -112,7 +112,7 @@ pub struct ReplicaConfig {
 pub enum ReplicaError {
     /// An admission chain without a record.
     #[error("the admission chain is empty")]
-    NoPassport,
+    EmptyAdmissionChain,
     /// The admission chain does not begin with a genesis.
     #[error("the admission chain has no valid genesis record")]
     Genesis(#[source] GenesisError),
@@ -167,8 +167,9 @@ impl Replica {
         unix_ms: u64,
         seed: u64,
     ) -> Result<Self, ReplicaError> {
-        let genesis = config.passport.0.first().cloned().ok_or(ReplicaError::NoPassport)?;
-        let all = config.passport.0.iter().cloned().chain(records).collect();
+        let genesis =
+            config.admission_chain.0.first().cloned().ok_or(ReplicaError::EmptyAdmissionChain)?;
+        let all = config.admission_chain.0.iter().cloned().chain(records).collect();
         let store = Store::load(genesis, all).map_err(ReplicaError::Genesis)?;
         Ok(Self::from_loaded(config, Loaded::new(store), now, unix_ms, seed))
     }
@@ -290,9 +291,9 @@ impl Replica {
     /// Stores the records of a verified admission chain, so that its node is known before gossip
     /// delivers the admission. Ignores a record unless its origin is already admitted, or is
     /// admitted by these records.
-    pub fn learn(&mut self, now: Instant, unix_ms: u64, passport: AdmissionChain) {
-        let inserted = self.store.insert_unasked(passport.0.clone());
-        self.defer_chain(passport);
+    pub fn learn(&mut self, now: Instant, unix_ms: u64, admission_chain: AdmissionChain) {
+        let inserted = self.store.insert_unasked(admission_chain.0.clone());
+        self.defer_chain(admission_chain);
         self.take_new(now, unix_ms, None, inserted);
     }
 

@@ -153,10 +153,10 @@ impl Retired {
                 PolicyBody::read(record).is_some_and(|policy| network(policy.network))
             }
             Some(Kind::RangeGrant) => {
-                SignedRangeGrant::read(record).is_some_and(|signed| grant(&signed.deed))
+                SignedRangeGrant::read(record).is_some_and(|signed| grant(&signed.grant))
             }
             Some(Kind::Reclamation) => Reclamation::read(record)
-                .is_some_and(|reclamation| reclamation.deeds.iter().all(grant)),
+                .is_some_and(|reclamation| reclamation.grants.iter().all(grant)),
             Some(Kind::RingBase) => RingBase::read(record).is_some_and(|base| {
                 base.ring.network().is_some_and(network)
                     || self.overrides(base.ring, base.generation, &base.ranges)

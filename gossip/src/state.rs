@@ -131,7 +131,7 @@ pub struct Node {
     /// Its facts; `None` until it has published them.
     pub facts: Option<NodeFacts>,
     /// The routes and DNS resolvers that it reports for its host.
-    pub surroundings: HostNetworks,
+    pub host_networks: HostNetworks,
     /// Its WireGuard public key; `None` until it has published one.
     pub tunnel: Option<SealPublicKey>,
     /// The networks that it participates in. A removed network stays listed until the node deletes

@@ -583,7 +583,7 @@ fn outlives(admitted: &OrdMap<NodeId, AdmittedNode>, retired: &Retired, record: 
             record.bytes().len() <= MAX_STRAY
         }
         Some(Kind::RangeGrant) => {
-            let is_its_key = |deed: &Arc<SignedRangeGrant>| deed.key() == record.key();
+            let is_its_key = |grant: &Arc<SignedRangeGrant>| grant.key() == record.key();
             record.bytes().len() <= MAX_STRAY
                 && SignedRangeGrant::read(record).is_some_and(is_its_key)
         }

@@ -235,9 +235,9 @@ impl<'a> View<'a> {
     }
 
     fn reclaimed(&mut self) -> BTreeMap<Hash, RangeGrantBody> {
-        let deeds = self.cluster_scope::<Reclamation>().into_iter().flat_map(|(_, by)| &by.deeds);
-        let of_removed = deeds.filter(|deed| self.authority.removed.contains_key(&deed.from));
-        of_removed.map(|deed| (deed.id(), deed.clone())).collect()
+        let grants = self.cluster_scope::<Reclamation>().into_iter().flat_map(|(_, by)| &by.grants);
+        let of_removed = grants.filter(|grant| self.authority.removed.contains_key(&grant.from));
+        of_removed.map(|grant| (grant.id(), grant.clone())).collect()
     }
 
     fn revoked(&mut self) -> BTreeSet<PublicKey> {

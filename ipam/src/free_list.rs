@@ -389,10 +389,10 @@ mod tests {
         let ranged =
             |shelf: &Shelf| FreeList { range: span(8, 9), ..shelf.at(9_000) }.pick(None, None, 0);
         assert_eq!(ranged(&shelf), Ok(8));
-        let stock = FreeList { range: span(8, 9), ..shelf.at(9_000) };
-        assert_eq!((stock.free(), stock.pick(Some(3), None, 0)), (2, Ok(3)));
-        assert_eq!(stock.give(None), [Piece { span: span(9, 9), parent: None }]);
-        assert_eq!(stock.give(Some(span(2, 3))), [Piece { span: span(2, 3), parent: None }]);
+        let free_list = FreeList { range: span(8, 9), ..shelf.at(9_000) };
+        assert_eq!((free_list.free(), free_list.pick(Some(3), None, 0)), (2, Ok(3)));
+        assert_eq!(free_list.give(None), [Piece { span: span(9, 9), parent: None }]);
+        assert_eq!(free_list.give(Some(span(2, 3))), [Piece { span: span(2, 3), parent: None }]);
         shelf.used.extend([8, 9, 5]);
         let full = AllocateError::Full { owned: 2, used: 2, quarantined: 0, next_ms: None };
         assert_eq!(ranged(&shelf), Err(full));

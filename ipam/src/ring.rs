@@ -98,8 +98,8 @@ pub struct Ring {
 
 impl Ring {
     /// Computes the ring from its grants, in any order.
-    pub fn new(space: Span, root: Holder, deeds: impl IntoIterator<Item = Grant>) -> Self {
-        Self::with_bases(space, root, [], deeds)
+    pub fn new(space: Span, root: Holder, grants: impl IntoIterator<Item = Grant>) -> Self {
+        Self::with_bases(space, root, [], grants)
     }
 
     /// Computes the ring from its bases and grants, in any order.
@@ -107,15 +107,15 @@ impl Ring {
         space: Span,
         root: Holder,
         bases: impl IntoIterator<Item = Base>,
-        deeds: impl IntoIterator<Item = Grant>,
+        grants: impl IntoIterator<Item = Grant>,
     ) -> Self {
-        let by_id: BTreeMap<GrantId, Grant> = deeds.into_iter().map(|d| (d.id, d)).collect();
+        let by_id: BTreeMap<GrantId, Grant> = grants.into_iter().map(|d| (d.id, d)).collect();
         let mut by_parent: BTreeMap<Option<GrantId>, Vec<Grant>> = BTreeMap::new();
-        for deed in by_id.into_values() {
-            by_parent.entry(deed.parent).or_default().push(deed);
+        for grant in by_id.into_values() {
+            by_parent.entry(grant.parent).or_default().push(grant);
         }
         for children in by_parent.values_mut() {
-            children.sort_by_key(|deed| (deed.order, deed.id));
+            children.sort_by_key(|grant| (grant.order, grant.id));
         }
         let (segments, contested) = (SpanMap::new(), SpanMap::new());
         let mut ring = Self { space, segments, contests: Vec::new(), contested };
@@ -130,7 +130,8 @@ impl Ring {
         open.push((None, root, of_root.iter().map(|(span, ())| span).collect()));
         while let Some((tip, holder, spans)) = open.pop() {
             let children = by_parent.get(&tip).map(Vec::as_slice).unwrap_or_default();
-            let children = children.iter().filter(|deed| deed.from == holder && deed.to != holder);
+            let children =
+                children.iter().filter(|grant| grant.from == holder && grant.to != holder);
             ring.settle(tip, holder, spans, children, &mut open);
         }
         ring.contests.sort();
@@ -159,18 +160,18 @@ impl Ring {
             kept.insert(span, ());
         }
         let mut given: SpanMap<GrantId> = SpanMap::new();
-        for deed in children {
-            let twice = given.overlaps(deed.span);
-            let twice = twice.map(|(span, holds)| Contest { span, holds: *holds, loses: deed.id });
+        for grant in children {
+            let twice = given.overlaps(grant.span);
+            let twice = twice.map(|(span, holds)| Contest { span, holds: *holds, loses: grant.id });
             self.contests.extend(twice);
             // Remove the range from `given`, so that only one conflict is reported per index.
-            given.cut(deed.span);
-            let parts = kept.cut(deed.span);
+            given.cut(grant.span);
+            let parts = kept.cut(grant.span);
             for part in &parts {
-                given.insert(*part, deed.id);
+                given.insert(*part, grant.id);
             }
             if !parts.is_empty() {
-                open.push((Some(deed.id), deed.to, parts));
+                open.push((Some(grant.id), grant.to, parts));
             }
         }
         for (span, ()) in kept.iter() {
@@ -233,7 +234,7 @@ mod tests {
         Span::new(first, last).expect("first <= last")
     }
 
-    fn deed(id: u8, parent: Option<u8>, range: (u128, u128), from: Holder, to: Holder) -> Grant {
+    fn grant(id: u8, parent: Option<u8>, range: (u128, u128), from: Holder, to: Holder) -> Grant {
         Grant {
             id: GrantId([id; 32]),
             parent: parent.map(|p| GrantId([p; 32])),
@@ -257,9 +258,9 @@ mod tests {
 
     #[test]
     fn last_recipient_owns_a_range_even_after_it_was_returned() {
-        let there = deed(1, None, (128, 255), A, B);
-        let on = deed(2, Some(1), (192, 255), B, C);
-        let back = deed(3, Some(2), (200, 200), C, A);
+        let there = grant(1, None, (128, 255), A, B);
+        let on = grant(2, Some(1), (192, 255), B, C);
+        let back = grant(3, Some(2), (200, 200), C, A);
 
         let ring = Ring::new(span(0, 255), A, [back, on, there]);
 
@@ -283,8 +284,8 @@ mod tests {
             spans,
         };
         let bases = [base(8, 2, A, vec![span(0, 49)]), base(9, 1, C, vec![span(0, 99)])];
-        let old = [deed(1, None, (0, 199), A, B), deed(2, Some(9), (0, 59), C, B)];
-        let new = deed(3, Some(8), (0, 9), A, C);
+        let old = [grant(1, None, (0, 199), A, B), grant(2, Some(9), (0, 59), C, B)];
+        let new = grant(3, Some(8), (0, 9), A, C);
         let ring = Ring::with_bases(span(0, 255), A, bases, old.into_iter().chain([new]));
         let expected =
             [(0, 9, C), (10, 49, A), (50, 59, B), (60, 99, C), (100, 199, B), (200, 255, A)];
@@ -294,24 +295,24 @@ mod tests {
 
     #[test]
     fn grant_from_a_non_owner_is_ignored() {
-        let stolen = deed(1, None, (0, 255), B, C);
-        let unknown_parent = deed(2, Some(9), (0, 255), A, C);
+        let stolen = grant(1, None, (0, 255), B, C);
+        let unknown_parent = grant(2, Some(9), (0, 255), A, C);
         let ring = Ring::new(span(0, 255), A, [stolen, unknown_parent]);
         assert_eq!(holders(&ring), [(span(0, 255), A)]);
     }
 
     #[test]
     fn grant_is_limited_to_the_range_of_its_parent() {
-        let there = deed(1, None, (128, 255), A, B);
-        let greedy = deed(2, Some(1), (0, 130), B, C);
+        let there = grant(1, None, (128, 255), A, B);
+        let greedy = grant(2, Some(1), (0, 130), B, C);
         let ring = Ring::new(span(0, 255), A, [there, greedy]);
         assert_eq!(holders(&ring), [(span(0, 127), A), (span(128, 130), C), (span(131, 255), B)]);
     }
 
     #[test]
     fn lower_of_two_conflicting_grants_wins_and_the_conflict_is_reported() {
-        let first = deed(1, None, (10, 20), A, B);
-        let second = deed(2, None, (15, 30), A, C);
+        let first = grant(1, None, (10, 20), A, B);
+        let second = grant(2, None, (15, 30), A, C);
 
         let ring = Ring::new(span(0, 255), A, [second, first]);
 
@@ -323,9 +324,9 @@ mod tests {
 
     #[test]
     fn descendants_of_a_losing_grant_are_ignored() {
-        let first = deed(1, None, (10, 20), A, B);
-        let second = deed(2, None, (10, 20), A, C);
-        let passed_on = deed(3, Some(2), (10, 20), C, A);
+        let first = grant(1, None, (10, 20), A, B);
+        let second = grant(2, None, (10, 20), A, C);
+        let passed_on = grant(3, Some(2), (10, 20), C, A);
         let ring = Ring::new(span(0, 31), A, [first, second, passed_on]);
         assert_eq!(ring.owner(10).map(|o| o.holder), Some(B));
     }
@@ -338,7 +339,7 @@ mod tests {
             GrantId(bytes)
         };
         let pair = |n: u32| if n.is_multiple_of(2) { (A, B) } else { (B, A) };
-        let deeds = (0..100_000).map(|n: u32| Grant {
+        let grants = (0..100_000).map(|n: u32| Grant {
             id: id(n),
             parent: n.checked_sub(1).map(id),
             span: Span::one(7),
@@ -346,7 +347,7 @@ mod tests {
             to: pair(n).1,
             order: (1, u64::from(n)),
         });
-        let ring = Ring::new(span(0, 255), A, deeds);
+        let ring = Ring::new(span(0, 255), A, grants);
         assert_eq!(ring.owner(7).map(|o| o.holder), Some(A));
     }
 
@@ -357,7 +358,7 @@ mod tests {
             bytes[..4].copy_from_slice(&n.to_be_bytes());
             GrantId(bytes)
         };
-        let deeds = (0..20_000).map(|n: u32| Grant {
+        let grants = (0..20_000).map(|n: u32| Grant {
             id: id(n),
             parent: None,
             span: if n < 10_000 { Span::one(u128::from(n) * 2) } else { span(0, 1 << 64) },
@@ -365,7 +366,7 @@ mod tests {
             to: B,
             order: (1, u64::from(n)),
         });
-        let ring = Ring::new(span(0, 1 << 64), A, deeds);
+        let ring = Ring::new(span(0, 1 << 64), A, grants);
         assert!(ring.contests().len() <= 20_001, "{}", ring.contests().len());
         let contested = |index| ring.owner(index).map(|owner| owner.contested);
         assert_eq!([0, 1, 1 << 64].map(contested), [Some(true); 3]);
@@ -373,25 +374,25 @@ mod tests {
 
     /// Arbitrary grants. Parents may be missing, cyclic or another holder's, and ranges may
     /// overlap.
-    fn any_deeds() -> impl Strategy<Value = Vec<Grant>> {
+    fn any_grants() -> impl Strategy<Value = Vec<Grant>> {
         let one =
             (0..12u8, prop::option::of(0..12u8), 0..64u128, 0..64u128, 0..3u8, 0..3u8, 0..3u64);
         prop::collection::vec(one, 0..24).prop_map(|all| {
-            let mut deeds: BTreeMap<u8, Grant> = BTreeMap::new();
+            let mut grants: BTreeMap<u8, Grant> = BTreeMap::new();
             for (id, parent, a, b, from, to, order) in all {
                 let (from, to) = (Holder([from; 16]), Holder([to; 16]));
-                let mut deed = deed(id, parent, (a.min(b), a.max(b)), from, to);
-                deed.order = (1, order);
-                deeds.insert(id, deed);
+                let mut grant = grant(id, parent, (a.min(b), a.max(b)), from, to);
+                grant.order = (1, order);
+                grants.insert(id, grant);
             }
-            deeds.into_values().collect()
+            grants.into_values().collect()
         })
     }
 
     proptest! {
         #[test]
-        fn every_index_has_one_holder_for_any_grants(deeds in any_deeds()) {
-            let ring = Ring::new(span(0, 63), Holder([0; 16]), deeds);
+        fn every_index_has_one_holder_for_any_grants(grants in any_grants()) {
+            let ring = Ring::new(span(0, 63), Holder([0; 16]), grants);
             let mut next = 0;
             for segment in ring.segments() {
                 prop_assert_eq!(segment.span.first(), next);
@@ -402,18 +403,18 @@ mod tests {
 
         #[test]
         fn the_order_of_arrival_changes_nothing(
-            (deeds, shuffled) in any_deeds().prop_flat_map(|d| (Just(d.clone()), Just(d).prop_shuffle())),
+            (grants, shuffled) in any_grants().prop_flat_map(|d| (Just(d.clone()), Just(d).prop_shuffle())),
         ) {
             let root = Holder([0; 16]);
-            prop_assert_eq!(Ring::new(span(0, 63), root, deeds), Ring::new(span(0, 63), root, shuffled));
+            prop_assert_eq!(Ring::new(span(0, 63), root, grants), Ring::new(span(0, 63), root, shuffled));
         }
 
         #[test]
-        fn grant_does_not_affect_indices_outside_its_range(deeds in any_deeds()) {
+        fn grant_does_not_affect_indices_outside_its_range(grants in any_grants()) {
             let root = Holder([0; 16]);
-            let Some((last, others)) = deeds.split_last() else { return Ok(()) };
+            let Some((last, others)) = grants.split_last() else { return Ok(()) };
             let (with, without) = (
-                Ring::new(span(0, 63), root, deeds.iter().copied()),
+                Ring::new(span(0, 63), root, grants.iter().copied()),
                 Ring::new(span(0, 63), root, others.iter().copied()),
             );
             for index in (0..64).filter(|i| !last.span.contains(*i)) {

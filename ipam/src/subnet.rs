@@ -231,14 +231,14 @@ pub fn covered(pool: IpNet, prefix: u8, net: IpNet) -> Option<Span> {
 }
 
 /// The indices of a pool to exclude from allocation. Indices that overlap `never` are always
-/// excluded. Those that overlap `rather_not` are excluded, smallest subnet first, as long as a
+/// excluded. Those that overlap `discouraged` are excluded, smallest subnet first, as long as a
 /// quarter of the pool remains. So subnets that peers merely report cannot block the whole pool.
-pub fn avoided(pool: IpNet, prefix: u8, never: &[IpNet], rather_not: &[IpNet]) -> BTreeSet<u128> {
+pub fn avoided(pool: IpNet, prefix: u8, never: &[IpNet], discouraged: &[IpNet]) -> BTreeSet<u128> {
     let covered = |net: &IpNet| covered(pool, prefix, *net);
     let mut avoided: BTreeSet<u128> =
         never.iter().filter_map(covered).flat_map(|span| span.first()..=span.last()).collect();
     let Some(space) = pool_space(pool, prefix) else { return avoided };
-    let spans: BTreeSet<_> = rather_not.iter().filter_map(covered).collect();
+    let spans: BTreeSet<_> = discouraged.iter().filter_map(covered).collect();
     let mut spans: Vec<_> = spans.into_iter().collect();
     spans.sort_by_key(Span::count);
     for span in spans {
@@ -382,9 +382,9 @@ mod tests {
     #[test]
     fn soft_exclusions_cover_at_most_three_quarters_of_a_pool() {
         let pool = net("10.128.0.0/9");
-        let avoided = |never: &[&str], rather_not: &[&str]| {
+        let avoided = |never: &[&str], discouraged: &[&str]| {
             let nets = |texts: &[&str]| texts.iter().map(|text| net(text)).collect::<Vec<_>>();
-            avoided(pool, 24, &nets(never), &nets(rather_not))
+            avoided(pool, 24, &nets(never), &nets(discouraged))
         };
         let all = avoided(&["10.128.1.9/32"], &["0.0.0.0/0", "10.128.4.0/23", "192.168.0.0/16"]);
         assert_eq!(all, BTreeSet::from([1, 4, 5]));

@@ -11,35 +11,36 @@ struct Cluster {
     space: Span,
     reserved: BTreeSet<u128>,
     nodes: Vec<Node>,
-    deeds_made: u64,
+    grants_made: u64,
 }
 
 #[derive(Clone)]
 struct Node {
-    deeds: BTreeMap<GrantId, Grant>,
+    grants: BTreeMap<GrantId, Grant>,
     used: BTreeSet<u128>,
     history: History,
 }
 
 impl Cluster {
     fn new(count: u8, last: u128) -> Self {
-        let node = Node { deeds: BTreeMap::new(), used: BTreeSet::new(), history: History::new(0) };
+        let node =
+            Node { grants: BTreeMap::new(), used: BTreeSet::new(), history: History::new(0) };
         Self {
             space: Span::new(0, last).expect("not empty"),
             reserved: BTreeSet::from([0, 1, last]),
             nodes: vec![node; usize::from(count)],
-            deeds_made: 0,
+            grants_made: 0,
         }
     }
 
-    fn ring(&self, deeds: &BTreeMap<GrantId, Grant>) -> Ring {
-        Ring::new(self.space, holder(0), deeds.values().copied())
+    fn ring(&self, grants: &BTreeMap<GrantId, Grant>) -> Ring {
+        Ring::new(self.space, holder(0), grants.values().copied())
     }
 
     /// Calls `act` with the node's free list, derived from its own view.
-    fn stock<T>(&self, node: usize, act: impl FnOnce(FreeList<'_>) -> T) -> T {
-        let Node { deeds, used, history } = &self.nodes[node];
-        let ring = self.ring(deeds);
+    fn free_list<T>(&self, node: usize, act: impl FnOnce(FreeList<'_>) -> T) -> T {
+        let Node { grants, used, history } = &self.nodes[node];
+        let ring = self.ring(grants);
         let (holder, reserved) = (holder(node), &self.reserved);
         act(FreeList {
             ring: &ring,
@@ -53,7 +54,9 @@ impl Cluster {
     }
 
     fn allocate(&mut self, node: usize) -> bool {
-        let Ok(index) = self.stock(node, |stock| stock.pick(None, None, 0)) else { return false };
+        let Ok(index) = self.free_list(node, |free_list| free_list.pick(None, None, 0)) else {
+            return false;
+        };
         self.nodes[node].used.insert(index);
         true
     }
@@ -67,38 +70,38 @@ impl Cluster {
     /// The donor grants ranges based on its own view. The requester receives the grants and their
     /// ancestors.
     fn ask(&mut self, asker: usize, donor: usize, want: Option<Span>) -> bool {
-        let pieces = self.stock(donor, |stock| stock.give(want));
+        let pieces = self.free_list(donor, |free_list| free_list.give(want));
         for piece in &pieces {
-            self.deeds_made += 1;
+            self.grants_made += 1;
             let mut id = [0; 32];
-            id[..8].copy_from_slice(&self.deeds_made.to_be_bytes());
-            let deed = Grant {
+            id[..8].copy_from_slice(&self.grants_made.to_be_bytes());
+            let grant = Grant {
                 id: GrantId(id),
                 parent: piece.parent,
                 span: piece.span,
                 from: holder(donor),
                 to: holder(asker),
-                order: (1, self.deeds_made),
+                order: (1, self.grants_made),
             };
-            self.nodes[donor].deeds.insert(deed.id, deed);
-            let mut next = Some(deed.id);
-            while let Some(deed) = next.and_then(|id| self.nodes[donor].deeds.get(&id)).copied() {
-                self.nodes[asker].deeds.insert(deed.id, deed);
-                next = deed.parent;
+            self.nodes[donor].grants.insert(grant.id, grant);
+            let mut next = Some(grant.id);
+            while let Some(grant) = next.and_then(|id| self.nodes[donor].grants.get(&id)).copied() {
+                self.nodes[asker].grants.insert(grant.id, grant);
+                next = grant.parent;
             }
         }
         !pieces.is_empty()
     }
 
     fn gossip(&mut self, from: usize, to: usize) {
-        let deeds = self.nodes[from].deeds.clone();
-        self.nodes[to].deeds.extend(deeds);
+        let grants = self.nodes[from].grants.clone();
+        self.nodes[to].grants.extend(grants);
     }
 
     /// The ring derived from all range grants.
     fn whole_truth(&self) -> Ring {
-        let deeds = self.nodes.iter().flat_map(|node| node.deeds.clone()).collect();
-        self.ring(&deeds)
+        let grants = self.nodes.iter().flat_map(|node| node.grants.clone()).collect();
+        self.ring(&grants)
     }
 }
 
@@ -170,16 +173,16 @@ proptest! {
         }
         let used: usize = cluster.nodes.iter().map(|node| node.used.len()).sum();
         prop_assert_eq!(used, 5);
-        prop_assert!((0..5).all(|n| cluster.stock(n, |stock| stock.give(None)).is_empty()));
+        prop_assert!((0..5).all(|n| cluster.free_list(n, |free_list| free_list.give(None)).is_empty()));
     }
 }
 
 #[test]
 fn range_granted_twice_is_contested_and_has_one_holder() {
     let mut cluster = Cluster::new(3, 31);
-    let forgotten = cluster.nodes[0].deeds.clone();
+    let forgotten = cluster.nodes[0].grants.clone();
     assert!(cluster.ask(1, 0, None));
-    cluster.nodes[0].deeds = forgotten;
+    cluster.nodes[0].grants = forgotten;
     assert!(cluster.ask(2, 0, None));
 
     let truth = cluster.whole_truth();

@@ -33,14 +33,14 @@ pub struct Addresses {
     pub ipv4: Option<Ipv4Addr>,
     /// IPv6, if the network has it.
     pub ipv6: Option<Ipv6Addr>,
-    promised: Vec<Reservation>,
+    reserved: Vec<Reservation>,
 }
 
 impl Addresses {
     /// Frees the addresses immediately. Call this only if no record uses them. If that is
     /// uncertain, drop them instead, which quarantines them.
     pub fn release(self) {
-        self.promised.into_iter().for_each(Reservation::release);
+        self.reserved.into_iter().for_each(Reservation::release);
     }
 }
 
@@ -63,13 +63,13 @@ pub struct SubnetExclusions {
     /// These are never overlapped.
     pub never: Vec<IpNet>,
     /// These are avoided while other subnets are available.
-    pub rather_not: Vec<IpNet>,
+    pub discouraged: Vec<IpNet>,
 }
 
 impl SubnetExclusions {
     /// The indices of a pool's subnets that allocation should skip.
     pub(super) fn indices(&self, pool: IpNet, prefix: u8) -> BTreeSet<u128> {
-        subnet::avoided(pool, prefix, &self.never, &self.rather_not)
+        subnet::avoided(pool, prefix, &self.never, &self.discouraged)
     }
 }
 
@@ -83,7 +83,7 @@ pub struct NetworkAllocation {
     pub subnet4: Option<Ipv4Net>,
     /// The IPv6 subnet, if one was wanted from the pool.
     pub subnet6: Option<Ipv6Net>,
-    _promised: Vec<Reservation>,
+    _reserved: Vec<Reservation>,
 }
 
 /// The reason why a local allocation failed.
@@ -119,10 +119,10 @@ impl Allocator {
         claim: &Claim<'_>,
         is_v6: bool,
     ) -> Result<Addresses, AddressError> {
-        let of_it =
+        let is_in_family =
             move |space: &Space| space.subnet.is_some_and(|net| net.addr().is_ipv6() == is_v6);
         self.take_for_endpoint(|state, reservations, now_ms| {
-            choose_addresses(state, reservations, claim, of_it, now_ms)
+            choose_addresses(state, reservations, claim, is_in_family, now_ms)
         })
         .await
     }
@@ -139,11 +139,11 @@ impl Allocator {
         let taken = self
             .take(|state, reservations, now| choose_numbers(state, reservations, wanted, now))
             .await;
-        let Some(avoid) = wanted.avoid.filter(|a| taken.is_err() && !a.rather_not.is_empty())
+        let Some(avoid) = wanted.avoid.filter(|a| taken.is_err() && !a.discouraged.is_empty())
         else {
             return taken;
         };
-        let avoid = SubnetExclusions { never: avoid.never.clone(), rather_not: Vec::new() };
+        let avoid = SubnetExclusions { never: avoid.never.clone(), discouraged: Vec::new() };
         let wanted = SubnetRequest { avoid: Some(&avoid), ..*wanted };
         self.take(|state, reservations, now| choose_numbers(state, reservations, &wanted, now))
             .await
@@ -282,14 +282,14 @@ pub(super) fn choose_all(
         chosen.push((space, picked));
     }
     let addresses = |n: usize| {
-        let mut addresses = Addresses { ipv4: None, ipv6: None, promised: Vec::new() };
+        let mut addresses = Addresses { ipv4: None, ipv6: None, reserved: Vec::new() };
         for (space, picked) in &chosen {
             match space.subnet.and_then(|net| subnet::address(net, picked[n])) {
                 Some(IpAddr::V4(address)) => addresses.ipv4 = Some(address),
                 Some(IpAddr::V6(address)) => addresses.ipv6 = Some(address),
                 None => return Err(unknown()),
             }
-            addresses.promised.push(reservations.hold(space.id, picked[n]));
+            addresses.reserved.push(reservations.hold(space.id, picked[n]));
         }
         Ok(addresses)
     };
@@ -414,7 +414,7 @@ fn choose_numbers(
         vni: u32::try_from(vni).expect("a VNI has 24 bits"),
         subnet4: subnets.iter().find_map(v4),
         subnet6: subnets.iter().find_map(v6),
-        _promised: hold(reservations, chosen),
+        _reserved: hold(reservations, chosen),
     })
 }
 
@@ -501,7 +501,7 @@ mod tests {
     fn nothing_is_reserved_while_one_family_is_full() {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/24,fd00::/64");
-        cluster.deed(0, 1, app, (9, 9));
+        cluster.grant(0, 1, app, (9, 9));
         let (reservations, wanted) =
             (Reservations::new(cluster.node(1)), [IpAddr::from([10, 0, 0, 9])]);
         let claim = Claim { network: app, name: None, wanted: &wanted };
@@ -513,7 +513,7 @@ mod tests {
             matches!(short, Err(AllocationFailure::Short { ring, .. }) if ring == ring6),
             "{short:?}"
         );
-        cluster.deed_of(ring6, 0, 1, (1 << 63, u64::MAX.into()), None);
+        cluster.grant_in_ring(ring6, 0, 1, (1 << 63, u64::MAX.into()), None);
         let taken = choose(&cluster.state).expect("both are there now");
         assert_eq!(taken.ipv4, Some([10, 0, 0, 9].into()));
         assert!(choose(&cluster.state).is_err());
@@ -525,7 +525,7 @@ mod tests {
     fn unavailable_address_is_refused_with_the_reason() {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/24");
-        cluster.deed(0, 1, app, (128, 254));
+        cluster.grant(0, 1, app, (128, 254));
         cluster.endpoint(1, app, "web", "10.0.0.200");
         let why = |address| failure(choose(&cluster, 0, app, &[address]));
         assert_eq!(why("10.0.0.1"), "10.0.0.1 is reserved in network app: it is its gateway");
@@ -602,7 +602,7 @@ mod tests {
     fn non_overlapping_subnet_is_requested_from_its_owner() {
         let mut cluster = Cluster::new(2);
         let ring = RingId::Subnets4;
-        cluster.deed_of(ring, 0, 1, (16_384, 32_767), None);
+        cluster.grant_in_ring(ring, 0, 1, (16_384, 32_767), None);
         let net = |text: &str| text.parse().expect("a subnet");
         let choose = |never: &[&str]| {
             let never = never.iter().map(|text| net(text)).collect();
@@ -629,7 +629,7 @@ mod tests {
         let given = ["10.128.4.0/22".parse().expect("a subnet")];
         let wanted = SubnetRequest { given: &given, ..SubnetRequest::default() };
         assert!(numbers(&cluster, &wanted).is_ok());
-        cluster.deed_of(RingId::Subnets4, 0, 1, (6, 32_767), None);
+        cluster.grant_in_ring(RingId::Subnets4, 0, 1, (6, 32_767), None);
         assert!(matches!(
             numbers(&cluster, &wanted),
             Err(AllocationFailure::Short { ring: RingId::Subnets4, want: Some(want), .. })

@@ -143,7 +143,7 @@ impl Allocator {
             let answer = written.as_ref().map_err(|_| SpaceRefusal::NotWritten).map(|state| {
                 let own = new
                     .iter()
-                    .filter(|grant| (grant.deed.ring, grant.deed.to) == (request.ring, from));
+                    .filter(|grant| (grant.grant.ring, grant.grant.to) == (request.ring, from));
                 given.extend(own.cloned());
                 let (ring, to) = (label(state, request.ring), state.node_name(from));
                 info!(%ring, %to, grants = given.len(), "granted a range");
@@ -181,7 +181,7 @@ impl Allocator {
         let earlier = grants::unknown_to(state, ring, self.id(), from, &known);
         let covers = |grant: &SignedRangeGrant| {
             want.is_none_or(|want| {
-                grant.deed.first <= want.first() && want.last() <= grant.deed.last
+                grant.grant.first <= want.first() && want.last() <= grant.grant.last
             })
         };
         if earlier.iter().any(covers) {
@@ -235,8 +235,8 @@ fn split_off(piece: &mut Piece, limit: u128) -> Option<Piece> {
 fn with_ancestors(state: &ClusterState, given: Vec<SignedRangeGrant>) -> Vec<SignedRangeGrant> {
     let mut seen: BTreeSet<_> = given.iter().map(SignedRangeGrant::id).collect();
     let mut all = given.clone();
-    for deed in &given {
-        let line = grants::ancestors(state, deed).into_iter();
+    for grant in &given {
+        let line = grants::ancestors(state, grant).into_iter();
         all.extend(line.filter(|ancestor| seen.insert(ancestor.id())));
     }
     all

@@ -74,7 +74,7 @@ fn removed_owners(state: &ClusterState, space: &Space, node: NodeId) -> BTreeSet
     for segment in space.ring.spans_of(to_holder(node)) {
         let mut next = segment.tip.map(|tip| Hash::from_bytes(tip.0));
         while let Some(id) = next.filter(|id| seen.insert(*id)) {
-            let signed = state.range_grants.get(&id).map(|grant| &grant.signed.deed);
+            let signed = state.range_grants.get(&id).map(|grant| &grant.signed.grant);
             let Some(grant) = signed.or_else(|| state.reclaimed.get(&id)) else { break };
             owners.extend(Some(grant.from).filter(|from| state.removed.contains_key(from)));
             next = grant.parent;

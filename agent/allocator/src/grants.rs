@@ -25,7 +25,7 @@ pub(super) fn cut_for_each(
 ) -> Vec<SignedRangeGrant> {
     let from = key.id();
     let next = next_serial(state, from);
-    let deed = |(serial, (ring, piece, to)): (u64, (RingId, Piece, NodeId))| RangeGrantBody {
+    let grant = |(serial, (ring, piece, to)): (u64, (RingId, Piece, NodeId))| RangeGrantBody {
         ring,
         first: piece.span.first(),
         last: piece.span.last(),
@@ -35,46 +35,46 @@ pub(super) fn cut_for_each(
         epoch: next.0,
         serial,
     };
-    (next.1..).zip(pieces).map(deed).map(|deed| SignedRangeGrant::sign(deed, key)).collect()
+    (next.1..).zip(pieces).map(grant).map(|grant| SignedRangeGrant::sign(grant, key)).collect()
 }
 
 /// A grant's ancestors in the cluster state, nearest first.
-pub(super) fn ancestors(state: &ClusterState, deed: &SignedRangeGrant) -> Vec<SignedRangeGrant> {
+pub(super) fn ancestors(state: &ClusterState, grant: &SignedRangeGrant) -> Vec<SignedRangeGrant> {
     let mut found = Vec::new();
     let mut seen = BTreeSet::new();
-    let mut next = deed.deed.parent;
+    let mut next = grant.grant.parent;
     while let Some(id) = next.filter(|id| seen.insert(*id)) {
         let Some(parent) = state.range_grants.get(&id) else { break };
         found.push(parent.signed.clone());
-        next = parent.signed.deed.parent;
+        next = parent.signed.grant.parent;
     }
     found
 }
 
-/// The grants from `donor` to `asker` that are not in `known`. They are resent after a lost
+/// The grants from `donor` to `requester` that are not in `known`. They are resent after a lost
 /// response.
 pub(super) fn unknown_to(
     state: &ClusterState,
     ring: RingId,
     donor: NodeId,
-    asker: NodeId,
+    requester: NodeId,
     known: &BTreeSet<Hash>,
 ) -> Vec<SignedRangeGrant> {
-    let made = state.range_grants.iter().filter(|(id, deed)| {
-        let deed = &deed.signed.deed;
-        (deed.ring, deed.from, deed.to) == (ring, donor, asker) && !known.contains(id)
+    let made = state.range_grants.iter().filter(|(id, grant)| {
+        let grant = &grant.signed.grant;
+        (grant.ring, grant.from, grant.to) == (ring, donor, requester) && !known.contains(id)
     });
-    made.map(|(_, deed)| deed.signed.clone()).collect()
+    made.map(|(_, grant)| grant.signed.clone()).collect()
 }
 
-/// The IDs of the grants from `donor` to `asker`.
+/// The IDs of the grants from `donor` to `requester`.
 pub(super) fn known(
     state: &ClusterState,
     ring: RingId,
     donor: NodeId,
-    asker: NodeId,
+    requester: NodeId,
 ) -> BTreeSet<Hash> {
-    unknown_to(state, ring, donor, asker, &BTreeSet::new())
+    unknown_to(state, ring, donor, requester, &BTreeSet::new())
         .iter()
         .map(SignedRangeGrant::id)
         .collect()
@@ -88,32 +88,34 @@ pub(super) fn known(
 /// quota is used.
 pub(super) fn to_copy(state: &ClusterState, node: NodeId) -> Vec<SignedRangeGrant> {
     let (mut lacking, mut seen) = (BTreeSet::new(), BTreeSet::new());
-    for (id, deed) in state.range_grants.iter().filter(|(_, deed)| deed.signed.deed.to == node) {
+    for (id, grant) in state.range_grants.iter().filter(|(_, grant)| grant.signed.grant.to == node)
+    {
         let mut next = Some(*id);
         while let Some(id) = next.filter(|id| seen.insert(*id)) {
             let Some(line) = state.range_grants.get(&id) else { break };
             if !line.logs.contains(&node) {
-                lacking.insert(deed.signed.deed.ring);
+                lacking.insert(grant.signed.grant.ring);
             }
-            next = line.signed.deed.parent;
+            next = line.signed.grant.parent;
         }
     }
     let Some(known) = state.nodes.get(&node).filter(|_| !lacking.is_empty()) else {
         return Vec::new();
     };
     let room = (known.share.records / 2).saturating_sub(known.written.records);
-    let room = room.min((known.share.bytes / 2).saturating_sub(known.written.bytes) / DEED_LEN);
+    let room =
+        room.min((known.share.bytes / 2).saturating_sub(known.written.bytes) / MAX_GRANT_BYTES);
     let rings = Rings::new(state);
     let (mut copies, mut seen) = (Vec::new(), BTreeSet::new());
     for space in lacking.into_iter().filter_map(|ring| rings.space(ring)) {
         for segment in space.ring.spans_of(to_holder(node)) {
             let mut next = segment.tip.map(|tip| Hash::from_bytes(tip.0));
             while let Some(id) = next.filter(|id| seen.insert(*id)) {
-                let Some(deed) = state.range_grants.get(&id) else { break };
-                if !deed.logs.contains(&node) {
-                    copies.push(deed.signed.clone());
+                let Some(grant) = state.range_grants.get(&id) else { break };
+                if !grant.logs.contains(&node) {
+                    copies.push(grant.signed.clone());
                 }
-                next = deed.signed.deed.parent;
+                next = grant.signed.grant.parent;
             }
         }
     }
@@ -130,12 +132,12 @@ pub(super) fn provable(
     sent: &[SignedRangeGrant],
 ) -> Vec<SignedRangeGrant> {
     let sent: BTreeMap<Hash, &SignedRangeGrant> =
-        sent.iter().map(|deed| (deed.id(), deed)).collect();
+        sent.iter().map(|grant| (grant.id(), grant)).collect();
     let mut wanted = BTreeSet::new();
-    for (id, _) in sent.iter().filter(|(_, deed)| deed.deed.to == node) {
+    for (id, _) in sent.iter().filter(|(_, grant)| grant.grant.to == node) {
         let mut next = Some(*id);
         while let Some(id) = next.filter(|id| wanted.insert(*id)) {
-            next = sent.get(&id).and_then(|deed| deed.deed.parent);
+            next = sent.get(&id).and_then(|grant| grant.grant.parent);
         }
     }
     let key_of = |id: NodeId| {
@@ -143,30 +145,30 @@ pub(super) fn provable(
         state.nodes.get(&id).map(|node| node.key).or_else(removed)
     };
     let relied_on = ValidGrants::new(state);
-    let good = |id: &Hash, deed: &SignedRangeGrant| {
+    let good = |id: &Hash, grant: &SignedRangeGrant| {
         let known = state.range_grants.get(id);
-        let is_late = state.removed.contains_key(&deed.deed.from)
+        let is_late = state.removed.contains_key(&grant.grant.from)
             && known.is_none_or(|known| !relied_on.is_valid(id, known));
-        let signed = || key_of(deed.deed.from).is_some_and(|key| deed.verify(&key));
+        let signed = || key_of(grant.grant.from).is_some_and(|key| grant.verify(&key));
         let is_copied = known.is_some_and(|known| known.logs.contains(&node));
         wanted.contains(id) && !is_copied && !is_late && signed()
     };
-    sent.iter().filter(|(id, deed)| good(id, deed)).map(|(_, deed)| (*deed).clone()).collect()
+    sent.iter().filter(|(id, grant)| good(id, grant)).map(|(_, grant)| (*grant).clone()).collect()
 }
 
 /// Whether the cluster state has this grant, signed by a donor or created by reclaiming, or a ring
 /// base with this id.
-pub(super) fn is_known(state: &ClusterState, deed: &Hash) -> bool {
-    state.range_grants.contains_key(deed)
-        || state.reclaimed.contains_key(deed)
-        || state.retired.bases.contains_key(deed)
+pub(super) fn is_known(state: &ClusterState, grant: &Hash) -> bool {
+    state.range_grants.contains_key(grant)
+        || state.reclaimed.contains_key(grant)
+        || state.retired.bases.contains_key(grant)
 }
 
 /// The epoch and serial number of the donor's next grant, which sort after all its earlier ones.
 fn next_serial(state: &ClusterState, donor: NodeId) -> (u64, u64) {
     let made =
-        state.range_grants.values().map(|deed| &deed.signed.deed).filter(|d| d.from == donor);
-    let last = made.map(|deed| (deed.epoch, deed.serial)).max();
+        state.range_grants.values().map(|grant| &grant.signed.grant).filter(|d| d.from == donor);
+    let last = made.map(|grant| (grant.epoch, grant.serial)).max();
     let epoch = state.nodes.get(&donor).map_or(FIRST_EPOCH, |node| node.epoch.max(FIRST_EPOCH));
     match last {
         Some((last, serial)) if last >= epoch => (last, serial + 1),
@@ -176,7 +178,7 @@ fn next_serial(state: &ClusterState, donor: NodeId) -> (u64, u64) {
 
 const FIRST_EPOCH: u64 = 1;
 /// The maximum size of a grant's record, in bytes.
-const DEED_LEN: usize = 400;
+const MAX_GRANT_BYTES: usize = 400;
 
 #[cfg(test)]
 mod tests {
@@ -195,23 +197,23 @@ mod tests {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let ring = RingId::Addresses4(app);
-        let first = cluster.deed(0, 1, app, (200, 254));
-        let last = cluster.state.range_grants[&first].signed.deed.serial;
+        let first = cluster.grant(0, 1, app, (200, 254));
+        let last = cluster.state.range_grants[&first].signed.grant.serial;
 
         let pieces = [(ring, piece(10, 19, None)), (ring, piece(30, 39, None))];
         let made = cut(&cluster.state, &cluster.keys[0], &pieces, cluster.node(1));
 
-        assert!(made.iter().all(|deed| deed.verify(&cluster.keys[0].public())));
-        let serials: Vec<_> = made.iter().map(|deed| deed.deed.serial).collect();
+        assert!(made.iter().all(|grant| grant.verify(&cluster.keys[0].public())));
+        let serials: Vec<_> = made.iter().map(|grant| grant.grant.serial).collect();
         assert_eq!(serials, [last + 1, last + 2]);
-        assert_eq!((made[1].deed.first, made[1].deed.last), (30, 39));
+        assert_eq!((made[1].grant.first, made[1].grant.last), (30, 39));
     }
 
     #[test]
     fn grants_of_a_higher_epoch_sort_after_lost_ones() {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/24");
-        cluster.deed(0, 1, app, (200, 254));
+        cluster.grant(0, 1, app, (200, 254));
         let donor = cluster.node(0);
         cluster.state.nodes.get_mut(&donor).expect("a member").epoch = 2;
         assert_eq!(next_serial(&cluster.state, donor), (2, 1));
@@ -222,9 +224,9 @@ mod tests {
         let mut cluster = Cluster::new(3);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let ring = RingId::Addresses4(app);
-        let grandparent = cluster.deed(0, 1, app, (128, 254));
-        let mine = cluster.sign_deed(ring, 1, 2, (192, 254), Some(grandparent));
-        cluster.deed(0, 1, app, (64, 127));
+        let grandparent = cluster.grant(0, 1, app, (128, 254));
+        let mine = cluster.sign_grant(ring, 1, 2, (192, 254), Some(grandparent));
+        cluster.grant(0, 1, app, (64, 127));
 
         let copies = to_copy(&cluster.state, cluster.node(2));
         let ids: BTreeSet<_> = copies.iter().map(SignedRangeGrant::id).collect();
@@ -242,13 +244,14 @@ mod tests {
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let ring = RingId::Addresses4(app);
         let node = cluster.node(2);
-        let mut sign = |ring, from, to, parent| cluster.sign_deed(ring, from, to, (2, 254), parent);
+        let mut sign =
+            |ring, from, to, parent| cluster.sign_grant(ring, from, to, (2, 254), parent);
         sign(ring, 1, 2, None);
         sign(RingId::Addresses4(NetworkId::from_bytes([9; 16])), 1, 2, None);
         let to_itself = sign(ring, 0, 0, None);
         sign(ring, 0, 2, Some(to_itself));
         assert_eq!(to_copy(&cluster.state, node), []);
-        cluster.sign_deed(ring, 0, 2, (2, 254), None);
+        cluster.sign_grant(ring, 0, 2, (2, 254), None);
         assert_eq!(to_copy(&cluster.state, node).len(), 1);
         let known = cluster.state.nodes.get_mut(&node).expect("a member");
         known.written.records = known.share.records / 2;
@@ -260,13 +263,13 @@ mod tests {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let ring = RingId::Addresses4(app);
-        let (donor, asker) = (cluster.node(0), cluster.node(1));
-        let lost = cluster.deed(0, 1, app, (128, 254));
+        let (donor, requester) = (cluster.node(0), cluster.node(1));
+        let lost = cluster.grant(0, 1, app, (128, 254));
 
-        let again = unknown_to(&cluster.state, ring, donor, asker, &BTreeSet::new());
+        let again = unknown_to(&cluster.state, ring, donor, requester, &BTreeSet::new());
         assert_eq!(again.iter().map(SignedRangeGrant::id).collect::<Vec<_>>(), [lost]);
-        let known = known(&cluster.state, ring, donor, asker);
-        assert_eq!(unknown_to(&cluster.state, ring, donor, asker, &known), []);
+        let known = known(&cluster.state, ring, donor, requester);
+        assert_eq!(unknown_to(&cluster.state, ring, donor, requester, &known), []);
     }
 
     #[test]
@@ -274,11 +277,11 @@ mod tests {
         let mut cluster = Cluster::new(3);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let ring = RingId::Addresses4(app);
-        let parent = cluster.deed(0, 1, app, (128, 254));
-        let mine = cluster.deed_of(ring, 1, 2, (192, 254), Some(parent));
-        let unrelated = cluster.deed(0, 1, app, (2, 3));
+        let parent = cluster.grant(0, 1, app, (128, 254));
+        let mine = cluster.grant_in_ring(ring, 1, 2, (192, 254), Some(parent));
+        let unrelated = cluster.grant(0, 1, app, (2, 3));
         let mut forged = cluster.state.range_grants[&mine].signed.clone();
-        forged.deed.first = 128;
+        forged.grant.first = 128;
         let take = |id| cluster.state.range_grants[&id].signed.clone();
         let sent = [take(parent), take(mine), take(unrelated), forged];
         cluster.state.range_grants.clear();
@@ -294,9 +297,9 @@ mod tests {
         let mut cluster = Cluster::new(3);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let ring = RingId::Addresses4(app);
-        let first = cluster.deed(0, 1, app, (128, 254));
-        let second = cluster.deed_of(ring, 1, 2, (192, 254), Some(first));
-        let third = cluster.deed_of(ring, 2, 0, (200, 200), Some(second));
+        let first = cluster.grant(0, 1, app, (128, 254));
+        let second = cluster.grant_in_ring(ring, 1, 2, (192, 254), Some(first));
+        let third = cluster.grant_in_ring(ring, 2, 0, (200, 200), Some(second));
         let line = ancestors(&cluster.state, &cluster.state.range_grants[&third].signed.clone());
         assert_eq!(line.iter().map(SignedRangeGrant::id).collect::<Vec<_>>(), [second, first]);
     }

@@ -107,7 +107,7 @@ impl Allocator {
             // `run` calls this again when the status of the log changes.
             return Ok(());
         }
-        self.copy_deeds().await?;
+        self.copy_grants().await?;
         self.reclaim(reclaiming).await?;
         let manager = state.nodes.get(&self.id()).is_some_and(|node| node.role == Role::Manager);
         if !manager {
@@ -128,7 +128,7 @@ impl Allocator {
 
     /// Copies the grants that this node has received into its own log. A grant must be copied
     /// before it is used. Returns whether any grant was copied.
-    async fn copy_deeds(&self) -> Result<bool, WriteError> {
+    async fn copy_grants(&self) -> Result<bool, WriteError> {
         // The lock keeps this node from writing a reclaim promise during the copy.
         let _reservations = self.reservations.lock().await;
         let copies = grants::to_copy(&self.state(), self.id());
@@ -161,8 +161,8 @@ impl Allocator {
     }
 
     /// Copies grants into this node's log.
-    async fn copy(&self, deeds: &[SignedRangeGrant]) -> Result<(), WriteError> {
-        self.gossip.write(deeds.iter().map(SignedRangeGrant::draft).collect()).await.map(drop)
+    async fn copy(&self, grants: &[SignedRangeGrant]) -> Result<(), WriteError> {
+        self.gossip.write(grants.iter().map(SignedRangeGrant::draft).collect()).await.map(drop)
     }
 
     /// Writes this node's grants, and holds the lock until they are durable, even if the caller is
@@ -170,9 +170,9 @@ impl Allocator {
     async fn give(
         &self,
         reservations: OwnedMutexGuard<Reservations>,
-        deeds: &[SignedRangeGrant],
+        grants: &[SignedRangeGrant],
     ) -> Result<Arc<ClusterState>, WriteError> {
-        self.write_locked(reservations, deeds.iter().map(SignedRangeGrant::draft).collect()).await
+        self.write_locked(reservations, grants.iter().map(SignedRangeGrant::draft).collect()).await
     }
 
     /// As [`give`](Self::give), for any records that change which grant is the parent of this

@@ -60,7 +60,7 @@ impl Allocator {
     async fn wait_for_owner(&self, owner: NodeId, done: impl Future<Output = ()>) {
         let granted = || {
             let state = self.state();
-            state.range_grants.values().filter(|grant| grant.signed.deed.from == owner).count()
+            state.range_grants.values().filter(|grant| grant.signed.grant.from == owner).count()
         };
         let (mut done, deadline) = (pin!(done), self.gossip.now() + MAX_WAIT);
         let (mut seen, mut stalled) = (granted(), Duration::ZERO);

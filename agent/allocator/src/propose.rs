@@ -63,7 +63,7 @@ mod tests {
         assert_eq!(propose(&cluster, 0, 0), first);
         assert_eq!(propose(&cluster, 1, 0), first, "one that owns none asks for it");
         assert_ne!(propose(&cluster, 0, 1), first);
-        cluster.deed_of(RingId::Subnets4, 0, 1, (16, 31), None);
+        cluster.grant_in_ring(RingId::Subnets4, 0, 1, (16, 31), None);
         assert_eq!(propose(&cluster, 1, 0), "10.128.16.0/24".parse().ok());
         let v6 = proposed(&cluster.state, cluster.node(0), true, &SubnetExclusions::default(), 0);
         assert_eq!(v6, "fd12:3456:789a::/64".parse().ok());

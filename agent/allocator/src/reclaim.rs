@@ -48,7 +48,7 @@ use super::{AddressError, Allocator};
 /// This process's progress in reclaiming.
 #[derive(Debug, Default)]
 pub(super) struct ReclaimProgress {
-    promised: Option<ReclaimPromise>,
+    last_promise: Option<ReclaimPromise>,
     /// The removed nodes, their VIPs and the time of the last check for ranges to reclaim.
     looked: Option<(Hash, VipsOfRemoved, Instant)>,
     /// The digest of the removed nodes and the number of reclaimed ranges when this node last
@@ -69,9 +69,9 @@ impl Allocator {
         let Some(promise) = promise(&state) else { return Ok(()) };
         let Some(node) = state.nodes.get(&self.id()) else { return Ok(()) };
         if node.promise.as_ref() != Some(&promise) {
-            if done.promised.as_ref() != Some(&promise) {
+            if done.last_promise.as_ref() != Some(&promise) {
                 self.gossip.write(vec![promise.draft()]).await?;
-                done.promised = Some(promise);
+                done.last_promise = Some(promise);
             }
             return Ok(());
         }
@@ -85,14 +85,15 @@ impl Allocator {
         if lately || !is_agreed(&state, &promise) {
             return Ok(());
         }
-        let deeds = reclaimable_grants(&state, self.id());
-        if !deeds.is_empty() {
-            let records = deeds.chunks(Reclamation::MAX);
+        let grants = reclaimable_grants(&state, self.id());
+        if !grants.is_empty() {
+            let records = grants.chunks(Reclamation::MAX);
             let drafts: Vec<Draft> =
-                records.map(|deeds| Reclamation { deeds: deeds.to_vec() }.draft()).collect();
+                records.map(|grants| Reclamation { grants: grants.to_vec() }.draft()).collect();
             self.gossip.write(drafts).await?;
-            let from: BTreeSet<_> = deeds.iter().map(|deed| state.node_name(deed.from)).collect();
-            info!(?from, ranges = deeds.len(), "reclaimed the address ranges of removed nodes");
+            let from: BTreeSet<_> =
+                grants.iter().map(|grant| state.node_name(grant.from)).collect();
+            info!(?from, ranges = grants.len(), "reclaimed the address ranges of removed nodes");
         }
         done.looked = Some((promise.removed, vips, self.gossip.now()));
         Ok(())
@@ -154,7 +155,7 @@ pub(super) fn pending(state: &ClusterState, members: &Members) -> String {
 
 /// The grants that transfer all ranges of removed nodes to `heir`, except VIPs.
 fn reclaimable_grants(state: &ClusterState, heir: NodeId) -> Vec<RangeGrantBody> {
-    let mut deeds = Vec::new();
+    let mut grants = Vec::new();
     for space in Rings::new(state).all() {
         let kept = vips(state, &space);
         for segment in space.ring.segments() {
@@ -163,7 +164,7 @@ fn reclaimable_grants(state: &ClusterState, heir: NodeId) -> Vec<RangeGrantBody>
                 continue;
             }
             let parent = segment.tip.map(|tip| Hash::from_bytes(tip.0));
-            let deed = |span: Span| RangeGrantBody {
+            let grant = |span: Span| RangeGrantBody {
                 ring: space.id,
                 first: span.first(),
                 last: span.last(),
@@ -175,10 +176,10 @@ fn reclaimable_grants(state: &ClusterState, heir: NodeId) -> Vec<RangeGrantBody>
                 // precedence.
                 serial: u64::MAX - (state.removed.len() + state.retired.nodes.len()) as u64,
             };
-            deeds.extend(without(segment.span, &kept).into_iter().map(deed));
+            grants.extend(without(segment.span, &kept).into_iter().map(grant));
         }
     }
-    deeds
+    grants
 }
 
 fn vips(state: &ClusterState, space: &Space) -> BTreeSet<u128> {
@@ -205,8 +206,8 @@ mod tests {
 
     fn take(cluster: &mut Cluster) -> NodeId {
         let heir = promise(&cluster.state).expect("a node is removed").heir;
-        let deeds = reclaimable_grants(&cluster.state, heir);
-        cluster.state.reclaimed.extend(deeds.into_iter().map(|deed| (deed.id(), deed)));
+        let grants = reclaimable_grants(&cluster.state, heir);
+        cluster.state.reclaimed.extend(grants.into_iter().map(|grant| (grant.id(), grant)));
         heir
     }
 
@@ -236,7 +237,7 @@ mod tests {
     fn heir_reclaims_everything_except_vips() {
         let mut cluster = Cluster::new(4);
         let app = cluster.network(3, "app", "10.0.0.0/24");
-        cluster.deed(3, 2, app, (128, 254));
+        cluster.grant(3, 2, app, (128, 254));
         let own = cluster.endpoint(2, app, "own", "10.0.0.200");
         // Claiming an address does not make a node its owner.
         let greedy = cluster.endpoint(2, app, "greedy", "10.0.0.9");
@@ -269,12 +270,12 @@ mod tests {
             space.expect("a ring").owner(50)
         };
         // No member has copied this grant.
-        cluster.sign_deed(RingId::Addresses4(app), 3, 2, (2, 254), None);
+        cluster.sign_grant(RingId::Addresses4(app), 3, 2, (2, 254), None);
         assert_eq!(owner(&cluster), Some(cluster.node(3)));
         let heir = take(&mut cluster);
         assert_eq!(owner(&cluster), Some(heir));
         // A member copies the grant after the heir has reclaimed the range.
-        cluster.deed(3, 2, app, (2, 254));
+        cluster.grant(3, 2, app, (2, 254));
         assert_eq!(owner(&cluster), Some(heir));
     }
 
@@ -283,20 +284,20 @@ mod tests {
         let mut cluster = Cluster::new(6);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let ring = RingId::Addresses4(app);
-        let first = cluster.deed(0, 2, app, (128, 254));
-        let second = cluster.deed_of(ring, 2, 3, (192, 254), Some(first));
-        cluster.deed_of(ring, 3, 4, (224, 254), Some(second));
+        let first = cluster.grant(0, 2, app, (128, 254));
+        let second = cluster.grant_in_ring(ring, 2, 3, (192, 254), Some(first));
+        cluster.grant_in_ring(ring, 3, 4, (224, 254), Some(second));
         cluster.remove(4);
         let heir = take(&mut cluster);
         let n = (0..2).find(|n| cluster.node(*n) == heir).expect("a manager");
         let taken = cluster.state.reclaimed.keys().next().copied();
-        cluster.deed_of(ring, n, 5, (240, 254), taken);
+        cluster.grant_in_ring(ring, n, 5, (240, 254), taken);
         let runs = cluster.endpoint(5, app, "runs", "10.0.0.240");
         for earlier in [2, 3] {
             cluster.remove(earlier);
             assert!(claim_states(&cluster.state)[&runs].is_valid(), "without {earlier}");
             let again = reclaimable_grants(&cluster.state, heir);
-            assert!(again.iter().all(|deed| deed.last < 224), "{again:?}");
+            assert!(again.iter().all(|grant| grant.last < 224), "{again:?}");
         }
     }
 
@@ -305,8 +306,8 @@ mod tests {
         let mut cluster = Cluster::new(5);
         let app = cluster.network(2, "app", "10.0.0.0/24,fd00::/64");
         for ring in [RingId::Addresses4(app), RingId::Addresses6(app)] {
-            let first = cluster.deed_of(ring, 2, 3, (9, 9), None);
-            cluster.deed_of(ring, 3, 4, (9, 9), Some(first));
+            let first = cluster.grant_in_ring(ring, 2, 3, (9, 9), None);
+            cluster.grant_in_ring(ring, 3, 4, (9, 9), Some(first));
         }
         cluster.service(4, app, "web", "10.0.0.9,fd00::9");
         for n in [4, 3, 2] {

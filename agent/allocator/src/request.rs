@@ -27,7 +27,7 @@ impl Allocator {
         here: Option<&AllocateError>,
         deadline: Instant,
     ) -> Result<(), AddressError> {
-        let copied = self.copy_deeds().await?;
+        let copied = self.copy_grants().await?;
         let state = self.state();
         let usable = |state: &ClusterState| {
             let space = Rings::usable(state, self.id()).space(ring);
@@ -168,7 +168,7 @@ impl Allocator {
         }
         // Wait for the parent grants, because one that the donor reclaimed may not have arrived
         // yet.
-        let parents: Vec<_> = sent.iter().filter_map(|deed| deed.deed.parent).collect();
+        let parents: Vec<_> = sent.iter().filter_map(|grant| grant.grant.parent).collect();
         let mut states = self.gossip.state();
         let heard = states.wait_for(|state| parents.iter().all(|id| grants::is_known(state, id)));
         drop(self.gossip.timeout(GOSSIP_TIMEOUT, heard).await);

@@ -121,17 +121,17 @@ impl Reservations {
         let recorded = |(ring, index): &(RingId, u128)| {
             self.rings.get(ring).is_some_and(|usage| usage.seen.contains_key(index))
         };
-        self.held.lock().retain(|promised, promise| match promise {
-            ReservationState::Held if recorded(promised) => {
-                *promise = ReservationState::Recorded;
+        self.held.lock().retain(|reserved_key, reservation_state| match reservation_state {
+            ReservationState::Held if recorded(reserved_key) => {
+                *reservation_state = ReservationState::Recorded;
                 true
             }
             ReservationState::Held | ReservationState::Recorded => true,
-            ReservationState::Dropped | ReservationState::FreeFrom(_) if recorded(promised) => {
+            ReservationState::Dropped | ReservationState::FreeFrom(_) if recorded(reserved_key) => {
                 false
             }
             ReservationState::Dropped => {
-                *promise = ReservationState::FreeFrom(now_ms + QUARANTINE_MS);
+                *reservation_state = ReservationState::FreeFrom(now_ms + QUARANTINE_MS);
                 true
             }
             ReservationState::FreeFrom(at_ms) => *at_ms > now_ms,
@@ -154,8 +154,8 @@ impl Reservations {
         used.extend(wish.avoid.into_iter().flatten());
         let none = History::new(QUARANTINE_MS);
         let history = self.rings.get(&space.id).map_or(&none, |usage| &usage.history);
-        let stock = space.free_list(to_holder(self.node), &used, history, now_ms);
-        stock.pick(wish.index, wish.name, wish.start)
+        let free_list = space.free_list(to_holder(self.node), &used, history, now_ms);
+        free_list.pick(wish.index, wish.name, wish.start)
     }
 
     /// Picks one index for each request, without reserving them. The addresses in `avoid` and the
@@ -175,9 +175,9 @@ impl Reservations {
         let history = self.rings.get(&space.id).map_or(&none, |usage| &usage.history);
         let mut picked = vec![0; wishes.len()];
         let mut pick = |positions: &[usize], used: &BTreeSet<u128>| {
-            let stock = space.free_list(to_holder(self.node), used, history, now_ms);
+            let free_list = space.free_list(to_holder(self.node), used, history, now_ms);
             let indices =
-                stock.pick_all(positions.iter().map(|n| (wishes[*n].index, wishes[*n].name)));
+                free_list.pick_all(positions.iter().map(|n| (wishes[*n].index, wishes[*n].name)));
             let indices = indices.map_err(|(at, error)| (positions[at], error))?;
             positions.iter().zip(indices).for_each(|(n, index)| picked[*n] = index);
             Ok::<_, (usize, AllocateError)>(())
@@ -230,8 +230,8 @@ impl Reservations {
 
     /// The number of reserved indices of a ring that no record uses yet.
     pub(super) fn unrecorded(&self, ring: RingId) -> usize {
-        let promises = self.held.lock();
-        let of_ring = promises.range((ring, 0)..=(ring, u128::MAX));
+        let held = self.held.lock();
+        let of_ring = held.range((ring, 0)..=(ring, u128::MAX));
         of_ring.filter(|(_, state)| **state == ReservationState::Held).count()
     }
 
@@ -242,11 +242,11 @@ impl Reservations {
     }
 
     fn used(&self, state: &ClusterState, space: &Space) -> BTreeSet<u128> {
-        let promises = self.held.lock();
-        let promised = promises.keys().filter(|(ring, _)| *ring == space.id);
-        let promised = promised.map(|(_, index)| *index);
+        let held = self.held.lock();
+        let reserved_indices = held.keys().filter(|(ring, _)| *ring == space.id);
+        let reserved_indices = reserved_indices.map(|(_, index)| *index);
         let mut used = space.used(state, self.node);
-        used.extend(promised);
+        used.extend(reserved_indices);
         used
     }
 }

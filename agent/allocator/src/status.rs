@@ -61,8 +61,8 @@ mod tests {
     fn status_lists_owners_and_merges_adjacent_ranges() {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/24");
-        cluster.deed(0, 1, app, (128, 191));
-        cluster.deed(0, 1, app, (192, 255));
+        cluster.grant(0, 1, app, (128, 191));
+        cluster.grant(0, 1, app, (192, 255));
         cluster.endpoint(1, app, "web", "10.0.0.200");
 
         let rings = ring_status(&cluster.state, &Members::default());

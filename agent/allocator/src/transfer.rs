@@ -63,27 +63,28 @@ impl Allocator {
     /// Another manager, preferably a reachable one.
     fn other_manager(&self, state: &ClusterState) -> Option<NodeId> {
         let members = self.gossip.members().borrow().clone();
-        let standing = |id: &NodeId| members.0.get(id).map_or(MemberState::Unknown, |m| m.state);
+        let member_state =
+            |id: &NodeId| members.0.get(id).map_or(MemberState::Unknown, |m| m.state);
         let trusted = |id: &NodeId| *id != self.id() && !state.forked.contains_key(id);
         let others = state.managers().map(|node| node.id).filter(trusted);
-        others.min_by_key(|id| (standing(id), *id))
+        others.min_by_key(|id| (member_state(id), *id))
     }
 }
 
-/// Whether `asker` has so many unused addresses that `owner` should refuse it. A request for one
-/// specific address is refused once `asker` owns [`SPARE`] unused single-address ranges.
+/// Whether `requester` has so many unused addresses that `owner` should refuse it. A request for one
+/// specific address is refused once `requester` owns [`SPARE`] unused single-address ranges.
 pub(super) fn has_enough(
     state: &ClusterState,
     space: &Space,
     owner: NodeId,
-    asker: NodeId,
+    requester: NodeId,
     want: Option<Span>,
 ) -> bool {
     if space.subnet.is_none() {
         // Only managers request VNIs and subnets, and they have no limit.
         return false;
     }
-    let mut used = space.used(state, asker);
+    let mut used = space.used(state, requester);
     if want.is_none() {
         // The requester cannot allocate static addresses automatically, so they are not spare.
         used.extend(space.static_addresses(state));
@@ -92,7 +93,7 @@ pub(super) fn has_enough(
     // Addresses outside the allocation range are usable only by a request for a specific address.
     let within = if want.is_some() { space.ring.space() } else { space.range };
     let of_asker = || {
-        let segments = space.ring.spans_of(to_holder(asker));
+        let segments = space.ring.spans_of(to_holder(requester));
         segments.filter_map(|segment| segment.span.intersection(&within))
     };
     match want {
@@ -134,13 +135,13 @@ mod tests {
     fn requester_gets_more_than_half_only_if_it_uses_its_addresses() {
         let mut cluster = Cluster::new(3);
         let app = cluster.network(0, "app", "10.0.0.0/24");
-        let (owner, asker) = (cluster.node(0), cluster.node(2));
+        let (owner, requester) = (cluster.node(0), cluster.node(2));
         let enough = |cluster: &Cluster, want: Option<u128>| {
             let space = Rings::new(&cluster.state).space(RingId::Addresses4(app)).expect("a ring");
-            has_enough(&cluster.state, &space, owner, asker, want.map(Span::one))
+            has_enough(&cluster.state, &space, owner, requester, want.map(Span::one))
         };
         assert!(!enough(&cluster, None));
-        cluster.deed(0, 2, app, (128, 254));
+        cluster.grant(0, 2, app, (128, 254));
         assert!(enough(&cluster, None));
         for n in 0..120 {
             cluster.endpoint(2, app, &format!("e{n}"), &format!("10.0.0.{}", 128 + n));
@@ -150,7 +151,7 @@ mod tests {
         // Request specific addresses one at a time, until the limit is reached.
         for n in 2..34 {
             assert!(!enough(&cluster, Some(n)), "{n}");
-            cluster.deed(0, 2, app, (n, n));
+            cluster.grant(0, 2, app, (n, n));
         }
         assert!(enough(&cluster, Some(34)));
         let space = Rings::new(&cluster.state).space(RingId::Addresses4(app)).expect("a ring");
@@ -176,7 +177,7 @@ mod tests {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/26");
         let db = cluster.service(0, app, "db", "10.0.0.2");
-        cluster.deed(0, 1, app, (10, 62));
+        cluster.grant(0, 1, app, (10, 62));
         let is_refused = |cluster: &Cluster| {
             let space = Rings::new(&cluster.state).space(RingId::Addresses4(app)).expect("a ring");
             has_enough(&cluster.state, &space, cluster.node(0), cluster.node(1), None)

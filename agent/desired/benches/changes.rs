@@ -20,8 +20,8 @@ type Change<'a> = &'a dyn Fn(&mut Inputs, u8);
 fn main() {
     let mut cluster = Cluster::new(3);
     let app = cluster.network(1, "app", "10.0.0.0/16");
-    cluster.deed(1, 0, app, (2, 2));
-    cluster.deed(1, 2, app, (0xff00, 0xffff));
+    cluster.grant(1, 0, app, (2, 2));
+    cluster.grant(1, 2, app, (0xff00, 0xffff));
     let [near, far] = [(0, "10.0.0.2"), (1, "10.0.0.3")]
         .map(|(node, address)| cluster.endpoint(node, app, address, address));
     for address in (0..10).map(|n| format!("10.0.255.{n}")) {

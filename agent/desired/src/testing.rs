@@ -90,7 +90,7 @@ impl Cluster {
                 admitted: Hlc(n as u64),
                 demoted_by: BTreeSet::new(),
                 facts: Some(facts),
-                surroundings: HostNetworks::default(),
+                host_networks: HostNetworks::default(),
                 tunnel: None,
                 lease: None,
                 participations: BTreeSet::new(),
@@ -322,13 +322,19 @@ impl Cluster {
     }
 
     /// Adds a grant of IPv4 addresses from the ring's root range.
-    pub fn deed(&mut self, from: usize, to: usize, network: NetworkId, span: (u128, u128)) -> Hash {
-        self.deed_of(RingId::Addresses4(network), from, to, span, None)
+    pub fn grant(
+        &mut self,
+        from: usize,
+        to: usize,
+        network: NetworkId,
+        span: (u128, u128),
+    ) -> Hash {
+        self.grant_in_ring(RingId::Addresses4(network), from, to, span, None)
     }
 
     /// Adds a grant that its recipient has copied. Without `parent`, it comes from the ring's root
     /// range.
-    pub fn deed_of(
+    pub fn grant_in_ring(
         &mut self,
         ring: RingId,
         from: usize,
@@ -336,13 +342,13 @@ impl Cluster {
         (first, last): (u128, u128),
         parent: Option<Hash>,
     ) -> Hash {
-        let id = self.sign_deed(ring, from, to, (first, last), parent);
+        let id = self.sign_grant(ring, from, to, (first, last), parent);
         let signed = self.state.range_grants[&id].signed.clone();
         self.hold(to, signed)
     }
 
     /// Adds a grant that its recipient has not copied yet.
-    pub fn sign_deed(
+    pub fn sign_grant(
         &mut self,
         ring: RingId,
         from: usize,
@@ -352,9 +358,9 @@ impl Cluster {
     ) -> Hash {
         let (serial, to) = (self.next(), self.node(to));
         let from_id = self.node(from);
-        let deed =
+        let grant =
             RangeGrantBody { ring, first, last, from: from_id, to, parent, epoch: 1, serial };
-        self.hold(from, SignedRangeGrant::sign(deed, &self.keys[from]))
+        self.hold(from, SignedRangeGrant::sign(grant, &self.keys[from]))
     }
 
     /// Removes a node and its endpoints.
@@ -374,8 +380,8 @@ impl Cluster {
     /// Adds a grant to the log of node `n`.
     pub fn hold(&mut self, n: usize, signed: SignedRangeGrant) -> Hash {
         let (id, node) = (signed.id(), self.node(n));
-        let deed = RangeGrant { signed, logs: BTreeSet::new() };
-        self.state.range_grants.entry(id).or_insert(deed).logs.insert(node);
+        let grant = RangeGrant { signed, logs: BTreeSet::new() };
+        self.state.range_grants.entry(id).or_insert(grant).logs.insert(node);
         id
     }
 

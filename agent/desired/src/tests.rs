@@ -48,7 +48,7 @@ impl Scene {
     /// 1.
     fn network(&mut self, name: &str, subnets: &str) -> NetworkId {
         let id = self.cluster.network(0, name, subnets);
-        self.cluster.deed(0, 1, id, (128, 254));
+        self.cluster.grant(0, 1, id, (128, 254));
         let slot = self.local.kept.uplinks.len() as u16;
         let vni = self.vni(id);
         self.kept().uplinks.insert(vni, slot);
@@ -145,7 +145,13 @@ fn network_without_a_local_endpoint_is_not_programmed() {
 fn local_endpoint_programs_its_network_and_remote_endpoints() {
     let mut scene = Scene::new(3);
     let app = scene.network("app", "10.0.0.0/24,fd00::/64");
-    scene.cluster.deed_of(gossip::RingId::Addresses6(app), 0, 1, (1 << 63, (1 << 64) - 1), None);
+    scene.cluster.grant_in_ring(
+        gossip::RingId::Addresses6(app),
+        0,
+        1,
+        (1 << 63, (1 << 64) - 1),
+        None,
+    );
     let web = scene.add_local_endpoint(app, "web", "10.0.0.2,fd00::2");
     let db = scene.cluster.endpoint(1, app, "db", "10.0.0.200,fd00::8000:0:0:1");
 
@@ -279,7 +285,7 @@ fn backdated_record_cannot_take_a_derived_mac() {
     let mut scene = Scene::new(3);
     let app = scene.network("app", "10.0.0.0/24");
     scene.add_local_endpoint(app, "web", "10.0.0.2");
-    scene.cluster.deed(0, 2, app, (64, 127));
+    scene.cluster.grant(0, 2, app, (64, 127));
     let thieves = [200, 201].map(|n| scene.cluster.endpoint(1, app, "a", &format!("10.0.0.{n}")));
     let victim = scene.cluster.endpoint(2, app, "b", "10.0.0.100");
     let address = "10.0.0.100".parse().ok();
@@ -305,7 +311,7 @@ fn of_two_remote_endpoints_with_one_mac_that_of_the_older_member_holds_it() {
     let mut scene = Scene::new(3);
     let app = scene.network("app", "10.0.0.0/24");
     scene.add_local_endpoint(app, "web", "10.0.0.2");
-    scene.cluster.deed(0, 2, app, (64, 127));
+    scene.cluster.grant(0, 2, app, (64, 127));
     let first = scene.cluster.endpoint(1, app, "a", "10.0.0.200");
     let second = scene.cluster.endpoint(2, app, "b", "10.0.0.100");
     for id in [first, second] {
@@ -362,7 +368,7 @@ fn zone_is_named_in_lower_case_or_by_id_if_dns_cannot_express_the_name() {
 fn dotted_worker_names_resolve_only_on_that_worker() {
     let mut scene = Scene::new(3);
     let app = scene.network("app", "10.0.0.0/24");
-    scene.cluster.deed(0, 2, app, (64, 127));
+    scene.cluster.grant(0, 2, app, (64, 127));
     scene.add_local_endpoint(app, "web", "10.0.0.2");
     let manager = scene.cluster.endpoint(1, app, "example.org", "10.0.0.200");
     let thief = scene.cluster.endpoint(2, app, "web.app", "10.0.0.100");

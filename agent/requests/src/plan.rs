@@ -94,9 +94,9 @@ impl Plan {
 pub fn of_apply(
     state: &ClusterState,
     request: &ApplyRequest,
-    asker: Requester,
+    requester: Requester,
 ) -> Result<Plan, Failure> {
-    of_apply_avoiding(state, request, asker, &BTreeSet::new())
+    of_apply_avoiding(state, request, requester, &BTreeSet::new())
 }
 
 /// As [`of_apply`], but automatic port assignment skips the ports in `avoid`.
@@ -106,12 +106,12 @@ pub fn of_apply(
 pub fn of_apply_avoiding(
     state: &ClusterState,
     request: &ApplyRequest,
-    asker: Requester,
+    requester: Requester,
     avoid: &BTreeSet<(Protocol, u16)>,
 ) -> Result<Plan, Failure> {
     let (request, notices) = normalise::request(state, request);
     let request = &request;
-    let mut planner = Planner::new(state, &request.project, asker);
+    let mut planner = Planner::new(state, &request.project, requester);
     planner.notices = notices;
     planner.retain_for = request.retain_for.clone();
     planner.plan.static_addresses = addresses::reserved(state, request);
@@ -147,9 +147,9 @@ pub fn of_apply_avoiding(
 pub fn of_removal(
     state: &ClusterState,
     request: &RemoveRequest,
-    asker: Requester,
+    requester: Requester,
 ) -> Result<Plan, Failure> {
-    let mut planner = Planner::new(state, &request.project, asker);
+    let mut planner = Planner::new(state, &request.project, requester);
     for service in planner.services_of_project() {
         if request.services.contains(&service.body.spec.name) {
             planner.end_service(service);
@@ -167,8 +167,12 @@ pub fn of_removal(
 ///
 /// # Errors
 /// The requester may not remove it, or a policy depends on it.
-pub fn of_end(service: &Service, state: &ClusterState, asker: Requester) -> Result<Plan, Failure> {
-    let mut planner = Planner::new(state, "", asker);
+pub fn of_end(
+    service: &Service,
+    state: &ClusterState,
+    requester: Requester,
+) -> Result<Plan, Failure> {
+    let mut planner = Planner::new(state, "", requester);
     planner.end_service(service);
     planner.done()
 }
@@ -176,7 +180,7 @@ pub fn of_end(service: &Service, state: &ClusterState, asker: Requester) -> Resu
 struct Planner<'a> {
     state: &'a ClusterState,
     project: &'a str,
-    asker: Requester,
+    requester: Requester,
     plan: Plan,
     problems: Vec<Failure>,
     notices: notices::ServiceNotices,
@@ -192,7 +196,7 @@ struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    fn new(state: &'a ClusterState, project: &'a str, asker: Requester) -> Self {
+    fn new(state: &'a ClusterState, project: &'a str, requester: Requester) -> Self {
         let (mut named, mut on_networks) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
         for service in state.services.values() {
             let spec = &service.body.spec;
@@ -209,7 +213,7 @@ impl<'a> Planner<'a> {
         Self {
             state,
             project,
-            asker,
+            requester,
             plan: Plan::default(),
             problems: Vec::new(),
             notices: notices::ServiceNotices::default(),
@@ -255,9 +259,9 @@ impl<'a> Planner<'a> {
 
     /// Whether the requester may change an object that `by` created. Records an error if not.
     fn may_change(&mut self, subject: &str, name: &str, by: NodeId) -> bool {
-        let may = self.asker.may_all || by == self.asker.node;
+        let may = self.requester.may_all || by == self.requester.node;
         if !may {
-            self.problem(not_yours(subject, name, by, self.state));
+            self.problem(not_owner_error(subject, name, by, self.state));
         }
         may
     }
@@ -359,12 +363,12 @@ impl<'a> Planner<'a> {
 }
 
 /// The permissions of a node as a requester.
-pub fn asker(state: &ClusterState, node: NodeId) -> Requester {
+pub fn requester(state: &ClusterState, node: NodeId) -> Requester {
     Requester { node, may_all: state.is_manager(node) }
 }
 
 /// The error for a worker that tries to change another node's object.
-pub fn not_yours(subject: &str, name: &str, by: NodeId, state: &ClusterState) -> Failure {
+pub fn not_owner_error(subject: &str, name: &str, by: NodeId, state: &ClusterState) -> Failure {
     let by = state.node_name(by);
     Failure::forbidden(
         ErrorCode::NotYours,

@@ -90,7 +90,7 @@ impl<'a> View<'a> {
         let rings = Rings::new(state);
         let vips = state.networks.values().flat_map(|network| {
             let on = vips_on(state, &rings, network).into_iter();
-            on.map(|((service, vip), standing)| ((network.id, service, vip), standing))
+            on.map(|((service, vip), claim_state)| ((network.id, service, vip), claim_state))
         });
         let vips = vips.collect();
         let claims = claim_states(state);
@@ -208,8 +208,8 @@ impl<'a> View<'a> {
         networks.sort_by(|a, b| a.network.cmp(&b.network));
         let vip = || {
             body.vips().find_map(|(network, vip)| {
-                let standing = self.vips.get(&(network, service.id, vip))?;
-                if standing.is_valid() { None } else { standing.reason(state) }
+                let claim_state = self.vips.get(&(network, service.id, vip))?;
+                if claim_state.is_valid() { None } else { claim_state.reason(state) }
             })
         };
         let ports = spec.ports.iter().enumerate();
@@ -394,7 +394,7 @@ mod tests {
     #[test]
     fn backend_reasons_match_the_service_table() {
         let (mut cluster, app, [a, _]) = two(PublishMode::Ingress);
-        cluster.deed(0, 1, app, (100, 127));
+        cluster.grant(0, 1, app, (100, 127));
         serve(&mut cluster, 0, app, "a", "10.0.0.2");
         serve(&mut cluster, 1, app, "a", "10.0.0.100");
         serve(&mut cluster, 1, app, "a", "10.0.0.3");

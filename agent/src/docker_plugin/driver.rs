@@ -188,7 +188,7 @@ async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value
     let given = request.interface.mac.as_str();
     let wanted = (!given.is_empty()).then(|| endpoints::wanted_mac(given, network, &[], &state));
     let wanted = wanted.transpose()?;
-    let mut promised: Vec<Addresses> = Vec::new();
+    let mut reservations: Vec<Addresses> = Vec::new();
     for address in [ipv4, ipv6].into_iter().flatten() {
         let reserved = match agent.docker.addresses.take(network.id, address) {
             Some(reserved) => Ok(reserved),
@@ -196,15 +196,15 @@ async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value
             None => reserve(agent, &joined, network, address.is_ipv6(), Some(address)).await,
         };
         match reserved {
-            Ok(reserved) => promised.push(reserved),
+            Ok(reserved) => reservations.push(reserved),
             Err(refusal) => {
-                promised.into_iter().for_each(Addresses::release);
+                reservations.into_iter().for_each(Addresses::release);
                 return Err(refusal);
             }
         }
     }
-    let ipv4 = promised.iter().find_map(|addresses| addresses.ipv4);
-    let ipv6 = promised.iter().find_map(|addresses| addresses.ipv6);
+    let ipv4 = reservations.iter().find_map(|addresses| addresses.ipv4);
+    let ipv6 = reservations.iter().find_map(|addresses| addresses.ipv6);
     let mac =
         wanted.unwrap_or_else(|| macs::of_endpoint(&network.body, ipv4, ipv6, rand::random()));
     let id = request.at.endpoint;
@@ -233,7 +233,7 @@ async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value
     let new = NewEndpoint { body, local, engine, netns_path: None, dns: Vec::new() };
     if let Err(refusal) = records::add(agent, &joined, new).await {
         records::roll_back(agent, &joined, id).await;
-        promised.into_iter().for_each(Addresses::release);
+        reservations.into_iter().for_each(Addresses::release);
         return Err(refusal);
     }
     agent.dataplane.reconcile.force_pass();

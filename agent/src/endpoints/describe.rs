@@ -25,8 +25,8 @@ pub(crate) fn list(agent: &Agent, own: bool) -> Result<Vec<Endpoint>, Failure> {
         false => (state.endpoints.values().collect(), claim_states(&state)),
     };
     let shown = |endpoint: &gossip::Endpoint| {
-        let standing = claims.get(&endpoint.body.id).unwrap_or(&ClaimState::Unaddressed);
-        shown(endpoint, &state, standing, agent, &joined)
+        let claim_state = claims.get(&endpoint.body.id).unwrap_or(&ClaimState::Unaddressed);
+        shown(endpoint, &state, claim_state, agent, &joined)
     };
     let mut endpoints: Vec<_> = meant.into_iter().map(shown).collect();
     endpoints.sort_by(|a, b| (&a.network, &a.name, &a.id).cmp(&(&b.network, &b.name, &b.id)));
@@ -49,7 +49,7 @@ pub(crate) fn inspect(agent: &Agent, name: &str) -> Result<Endpoint, Failure> {
 pub(super) fn shown(
     endpoint: &gossip::Endpoint,
     state: &ClusterState,
-    standing: &ClaimState,
+    claim_state: &ClaimState,
     agent: &Agent,
     joined: &Joined,
 ) -> Endpoint {
@@ -65,7 +65,7 @@ pub(super) fn shown(
         };
         let has_exited = || agent.backends.unreachable.borrow().ended.contains(&body.id);
         let is_host_lost = || reachability::host(joined, endpoint.node) == HostStatus::Lost;
-        match standing.shown(state, endpoint) {
+        match claim_state.shown(state, endpoint) {
             (EndpointState::Up, None) if left_out.is_some() => (EndpointState::Failed, left_out),
             (EndpointState::Up, None) if !carried => (EndpointState::Starting, None),
             (EndpointState::Up, None) if has_exited() => {

@@ -115,7 +115,7 @@ mod tests {
         };
         assert_eq!(wanted(&cluster, &[]), [v4, v6]);
         assert_eq!(wanted(&cluster, &[given]), [given, v6]);
-        cluster.deed(0, 1, app, (9, 9));
+        cluster.grant(0, 1, app, (9, 9));
         assert_eq!(wanted(&cluster, &[]), [v6]);
     }
 }

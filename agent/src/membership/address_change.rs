@@ -42,8 +42,8 @@ pub(crate) async fn run(agent: Arc<Agent>) -> anyhow::Result<()> {
         }
         let peer = agent.joined().ok().and_then(|joined| a_peer(&joined));
         // This host may have left the cluster meanwhile.
-        let Ok(passport) = resume::pause(&agent).await else { continue };
-        while let Err(error) = resume(&agent, passport.clone(), peer).await {
+        let Ok(admission_chain) = resume::pause(&agent).await else { continue };
+        while let Err(error) = resume(&agent, admission_chain.clone(), peer).await {
             warn!(error = %Chain(&error), "cannot resume from the new address; retrying");
             sleep(RETRY_DELAY).await;
         }

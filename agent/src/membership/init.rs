@@ -56,10 +56,16 @@ pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<Ini
     let (genesis, _) = genesis::create(params, &identity.key, now).map_err(|error| {
         Failure::bad_request(ErrorCode::BadName, "invalid cluster name").because(&error)
     })?;
-    let passport = AdmissionChain(vec![genesis.clone()]);
+    let admission_chain = AdmissionChain(vec![genesis.clone()]);
     let records = vec![genesis];
-    let entry =
-        MemberSetup { socket, passport, records, reached, contacts: Vec::new(), fresh: true };
+    let entry = MemberSetup {
+        socket,
+        admission_chain,
+        records,
+        reached,
+        contacts: Vec::new(),
+        fresh: true,
+    };
     let joined = enter(agent, entry).await?;
     joined.write(vec![ClusterLevel { level: Level::CURRENT }.draft()]).await?;
     let encrypted = Some(request.encrypted);

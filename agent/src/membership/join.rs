@@ -185,8 +185,15 @@ async fn ask_through(
     // `reporting` finishes when `joining` drops the channel's sender.
     let (admitted, ()) = tokio::join!(joining, reporting);
     let admitted = admitted.map_err(|error| refused(peer, &error))?;
-    let (passport, records) = (admitted.passport, admitted.records);
-    Ok(MemberSetup { socket, passport, records, reached, contacts: vec![address], fresh: true })
+    let (admission_chain, records) = (admitted.admission_chain, admitted.records);
+    Ok(MemberSetup {
+        socket,
+        admission_chain,
+        records,
+        reached,
+        contacts: vec![address],
+        fresh: true,
+    })
 }
 
 async fn report(progress: &mpsc::Sender<JoinProgress>, line: JoinProgress) {

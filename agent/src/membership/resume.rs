@@ -29,18 +29,18 @@ use crate::storage::data_dir::AdvertiseSetting;
 /// the disk fails.
 pub(crate) async fn resume(
     agent: &Arc<Agent>,
-    passport: AdmissionChain,
+    admission_chain: AdmissionChain,
     peer: Option<SocketAddr>,
 ) -> Result<Arc<Joined>, Failure> {
     let _exclusive = agent.membership_lock.write().await;
     let identity = identity(agent)?;
     let contacts = resolve_all(agent).await;
-    let family = passport.verify().ok().map(|chain| chain.genesis.underlay);
+    let family = admission_chain.verify().ok().map(|chain| chain.genesis.underlay);
     let (reached, underlay) =
         current_or_last_known(agent, family, peer.or(contacts.first().copied())).await?;
     let socket = underlay::bind(agent, reached.address.ip(), &identity).await?;
     let records = Vec::new();
-    let setup = MemberSetup { socket, passport, records, reached, contacts, fresh: false };
+    let setup = MemberSetup { socket, admission_chain, records, reached, contacts, fresh: false };
     keep_and_start(agent, setup, underlay).await
 }
 
@@ -77,15 +77,15 @@ pub(crate) async fn pause(agent: &Agent) -> Result<AdmissionChain, Failure> {
     let _exclusive = agent.membership_lock.write().await;
     let joined = agent.joined()?;
     let disk = |error| Failure::internal(ErrorCode::Disk, &error);
-    let passport = agent.data_dir.passport().map_err(disk)?;
-    let passport = passport.ok_or_else(|| {
+    let admission_chain = agent.data_dir.admission_chain().map_err(disk)?;
+    let admission_chain = admission_chain.ok_or_else(|| {
         Failure::conflict(ErrorCode::NotJoined, "this node's admission chain is missing")
     })?;
     agent.phase.send_replace(Phase::Starting);
     shutdown::pause(agent, &joined).await;
     drop(joined);
     underlay::renew(agent).await?;
-    Ok(passport)
+    Ok(admission_chain)
 }
 
 /// The addresses to advertise now, from the configuration or the setting saved at join. `family` is

@@ -32,7 +32,7 @@ use crate::storage::space;
 /// The inputs for starting a membership.
 pub(super) struct MemberSetup {
     pub(super) socket: Socket,
-    pub(super) passport: AdmissionChain,
+    pub(super) admission_chain: AdmissionChain,
     pub(super) records: Vec<Record>,
     pub(super) reached: AdvertisedAddresses,
     pub(super) contacts: Vec<SocketAddr>,
@@ -61,12 +61,14 @@ pub(super) async fn keep_and_start(
     entry: MemberSetup,
     underlay: Underlay,
 ) -> Result<Arc<Joined>, Failure> {
-    let MemberSetup { socket, passport, records, reached, contacts, fresh } = entry;
+    let MemberSetup { socket, admission_chain, records, reached, contacts, fresh } = entry;
     let disk =
         |error: &crate::storage::data_dir::DataDirError| Failure::internal(ErrorCode::Disk, error);
     let advertised = agent.data_dir.keep_advertised(&reached.advertised());
     if fresh {
-        advertised.and_then(|()| agent.data_dir.keep_passport(&passport)).map_err(|e| disk(&e))?;
+        advertised
+            .and_then(|()| agent.data_dir.store_admission_chain(&admission_chain))
+            .map_err(|e| disk(&e))?;
     } else if let Err(error) = advertised {
         // An existing member must start even on a full disk.
         warn!(error = %Chain(&error), "cannot save the advertised address for the next start");
@@ -80,7 +82,7 @@ pub(super) async fn keep_and_start(
     let config = |rpc| net::Config {
         socket,
         identity,
-        passport,
+        admission_chain,
         records,
         disk: records_db,
         witness,

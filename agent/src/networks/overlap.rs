@@ -34,7 +34,7 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
     loop {
         let state = joined.state();
         let here = local_networks(&state, &joined.host.dns_upstreams);
-        let said = state.nodes.get(&joined.id).map(|node| &node.surroundings);
+        let said = state.nodes.get(&joined.id).map(|node| &node.host_networks);
         if said.is_some_and(|said| *said != here)
             && let Err(error) = joined.write(vec![here.draft()]).await
         {
@@ -139,7 +139,7 @@ impl<'a> UnderlayMap<'a> {
                     add(PrefixKind::Address, address.ip().into(), true);
                 }
             }
-            let around = if *id == own { here } else { &node.surroundings };
+            let around = if *id == own { here } else { &node.host_networks };
             around.resolvers.iter().for_each(|ip| add(PrefixKind::Resolver, (*ip).into(), certain));
             around.routes.iter().for_each(|net| add(PrefixKind::Route, *net, certain));
         }
@@ -159,7 +159,7 @@ impl<'a> UnderlayMap<'a> {
         });
         SubnetExclusions {
             never: certain.into_iter().map(|reached| reached.net).collect(),
-            rather_not: heard.into_iter().map(|reached| reached.net).chain(near).collect(),
+            discouraged: heard.into_iter().map(|reached| reached.net).chain(near).collect(),
         }
     }
 
@@ -246,7 +246,7 @@ mod tests {
         let mut cluster = Cluster::new(3);
         for (n, around) in [(1, second), (2, worker)] {
             let id = cluster.node(n);
-            cluster.state.nodes.get_mut(&id).expect("a member").surroundings = around;
+            cluster.state.nodes.get_mut(&id).expect("a member").host_networks = around;
         }
         cluster
     }

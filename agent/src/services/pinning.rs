@@ -204,7 +204,7 @@ pub(crate) async fn move_to(caller: Caller<'_>, service: &str, node: &str) -> Re
     }
     let (name, on) = (service.name(), state.node_name(node));
     if !state.is_manager(from) && service.body.requested_by != from {
-        return Err(plan::not_yours("service", &name, service.body.requested_by, &state));
+        return Err(plan::not_owner_error("service", &name, service.body.requested_by, &state));
     }
     if !service.body.spec.one_replica {
         let message = format!("service {name} is not pinned to a node, so it cannot be moved");

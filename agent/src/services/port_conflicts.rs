@@ -37,14 +37,14 @@ type PortQueries = BTreeMap<NodeId, Vec<PublishedPort>>;
 pub(super) async fn plan_of_apply(
     joined: &Joined,
     request: &ApplyRequest,
-    asker: Requester,
+    requester: Requester,
 ) -> Result<Plan, Failure> {
     let (mut avoid, mut silent) = (BTreeSet::new(), BTreeSet::new());
     let mut rounds = 0;
     let deadline = Instant::now() + DEADLINE;
     loop {
         let state = joined.state();
-        let mut plan = plan::of_apply_avoiding(&state, request, asker, &avoid)?;
+        let mut plan = plan::of_apply_avoiding(&state, request, requester, &avoid)?;
         let (mut questions, mut taken) = questions(&state, &plan);
         questions.retain(|node, _| !silent.contains(node));
         let (in_use, missing) = ports_in_use(joined, &questions, deadline).await;

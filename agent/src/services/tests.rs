@@ -66,7 +66,8 @@ impl Member {
         let admitted = admitted.expect("a manager admits");
         let contacts = vec![self.joined.advertise];
         let other =
-            Self::start(number, identity, admitted.passport, admitted.records, contacts).await;
+            Self::start(number, identity, admitted.admission_chain, admitted.records, contacts)
+                .await;
         other.sees(|state| state.nodes.values().all(|node| node.facts.is_some())).await;
         self.sees(|state| state.nodes.values().all(|node| node.facts.is_some())).await;
         other
@@ -75,7 +76,7 @@ impl Member {
     async fn start(
         number: u8,
         identity: Identity,
-        passport: AdmissionChain,
+        admission_chain: AdmissionChain,
         records: Vec<Record>,
         contacts: Vec<SocketAddr>,
     ) -> Self {
@@ -88,7 +89,7 @@ impl Member {
         let config = Config {
             socket,
             identity,
-            passport,
+            admission_chain,
             records,
             disk: dir.path().join("cluster.redb"),
             witness: dir.path().join("own-log"),

@@ -41,10 +41,10 @@ pub(super) async fn carry_out(
         return Ok(plan.answer(!dry_run));
     }
     // VIPs stay reserved until the records that use them are written.
-    let (mut created, mut promised) = (Vec::new(), Vips::new());
-    let written = write(caller, &plan, &mut created, &mut promised).await;
+    let (mut created, mut reserved_vips) = (Vec::new(), Vips::new());
+    let written = write(caller, &plan, &mut created, &mut reserved_vips).await;
     if written.is_err() {
-        promised.into_values().for_each(Addresses::release);
+        reserved_vips.into_values().for_each(Addresses::release);
     }
     if written.is_err() && !created.is_empty() {
         let removals = created.into_iter().map(|network| NetworkRemoval { network }.draft());
@@ -59,7 +59,7 @@ async fn write(
     caller: Caller<'_>,
     plan: &Plan,
     created: &mut Vec<NetworkId>,
-    promised: &mut Vips,
+    reserved_vips: &mut Vips,
 ) -> Result<Arc<ClusterState>, Failure> {
     let Caller { joined, from, ref nonce } = caller;
     for network in &plan.create_networks {
@@ -80,9 +80,9 @@ async fn write(
         let id = ServiceId::from_bytes(derived(nonce, "retained", &n.to_string()));
         drafts.push(ServiceBody { id, ..retained.clone() }.draft());
     }
-    take_vips(joined, &state, plan, promised).await?;
+    take_vips(joined, &state, plan, reserved_vips).await?;
     for (n, wanted) in plan.services.iter().enumerate() {
-        let body = body(&state, wanted, nonce, from, |network| promised.get(&(n, network)))?;
+        let body = body(&state, wanted, nonce, from, |network| reserved_vips.get(&(n, network)))?;
         check_service(&body)?;
         drafts.push(body.draft());
     }

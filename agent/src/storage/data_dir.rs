@@ -157,20 +157,25 @@ impl DataDir {
     ///
     /// # Errors
     /// The file exists but cannot be read or decoded.
-    pub(crate) fn passport(&self) -> Result<Option<AdmissionChain>, DataDirError> {
+    pub(crate) fn admission_chain(&self) -> Result<Option<AdmissionChain>, DataDirError> {
         let decode =
             |bytes: Vec<u8>| wire::decode::<AdmissionChain, { trust::MAX_MESSAGE }>(&bytes);
-        let passport = self.read("passport")?.map(decode).transpose();
-        passport
-            .map_err(|source| DataDirError::Passport { path: self.path.join("passport"), source })
+        let admission_chain = self.read("passport")?.map(decode).transpose();
+        admission_chain.map_err(|source| DataDirError::InvalidAdmissionChain {
+            path: self.path.join("passport"),
+            source,
+        })
     }
 
     /// Stores the admission chain, which makes this node a member.
     ///
     /// # Errors
     /// It cannot be written; the node does not belong to the cluster then.
-    pub(crate) fn keep_passport(&self, passport: &AdmissionChain) -> Result<(), DataDirError> {
-        self.write("passport", &wire::encode(passport))
+    pub(crate) fn store_admission_chain(
+        &self,
+        admission_chain: &AdmissionChain,
+    ) -> Result<(), DataDirError> {
+        self.write("passport", &wire::encode(admission_chain))
     }
 
     /// What was advertised at the last start. A file without its final newline counts as truncated
@@ -226,7 +231,7 @@ impl DataDir {
         }
     }
 
-    /// Undoes [`keep_passport`](Self::keep_passport) for a cluster that this node never took part
+    /// Undoes [`store_admission_chain`](Self::store_admission_chain) for a cluster that this node never took part
     /// in; keys stay.
     ///
     /// # Errors
@@ -242,9 +247,9 @@ impl DataDir {
     /// # Errors
     /// A file cannot be removed.
     pub(crate) fn forget_identity(&self) -> Result<(), DataDirError> {
-        let (passport, left) = (self.path.join("passport"), self.path.join(LEFT));
-        allow_missing(fs::rename(&passport, &left))
-            .map_err(|source| DataDirError::Io { path: passport, source })?;
+        let (admission_chain, left) = (self.path.join("passport"), self.path.join(LEFT));
+        allow_missing(fs::rename(&admission_chain, &left))
+            .map_err(|source| DataDirError::Io { path: admission_chain, source })?;
         self.sync()?;
         let path = self.path.join(SAVED_CONTAINERS);
         allow_missing(fs::remove_dir_all(&path))
@@ -423,7 +428,7 @@ pub(crate) enum DataDirError {
     },
     /// The admission chain cannot be decoded.
     #[error("{} does not hold a valid admission chain", path.display())]
-    Passport {
+    InvalidAdmissionChain {
         /// The file.
         path: PathBuf,
         /// The decoder's error.
@@ -434,7 +439,7 @@ pub(crate) enum DataDirError {
 impl From<DataDirError> for Failure {
     fn from(error: DataDirError) -> Self {
         Self::internal(ErrorCode::Disk, &error).hint(match error {
-            DataDirError::Key { .. } | DataDirError::Passport { .. } => {
+            DataDirError::Key { .. } | DataDirError::InvalidAdmissionChain { .. } => {
                 "restart the agent: it repairs damaged files when it starts"
             }
             _ => DISK_HINT,
@@ -469,7 +474,7 @@ mod tests {
         let temp = tempfile::tempdir().expect("a temporary directory");
         let dir = DataDir::open(temp.path()).expect("writable");
         let first = dir.identity().expect("keys").key.id();
-        dir.keep_passport(&AdmissionChain(Vec::new())).expect("writable");
+        dir.store_admission_chain(&AdmissionChain(Vec::new())).expect("writable");
         let records = dir.cluster_db().expect("writable");
         // Simulate a crash right after the first step.
         fs::rename(temp.path().join("passport"), temp.path().join(LEFT)).expect("it is there");
@@ -477,7 +482,7 @@ mod tests {
         fs::write(temp.path().join("passport.new"), "half").expect("writable");
 
         let dir = DataDir::open(temp.path()).expect("writable");
-        assert!(dir.passport().expect("readable").is_none());
+        assert!(dir.admission_chain().expect("readable").is_none());
         assert!(!records.exists() && !temp.path().join(LEFT).exists());
         assert!(!temp.path().join("passport.new").exists());
         assert_ne!(dir.identity().expect("keys").key.id(), first);
@@ -488,12 +493,12 @@ mod tests {
         let temp = tempfile::tempdir().expect("a temporary directory");
         let dir = DataDir::open(temp.path()).expect("writable");
         let id = dir.identity().expect("keys").key.id();
-        dir.keep_passport(&AdmissionChain(Vec::new())).expect("writable");
+        dir.store_admission_chain(&AdmissionChain(Vec::new())).expect("writable");
         let records = dir.cluster_db().expect("writable");
         let mode = fs::metadata(&records).expect("it is there").permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         dir.forget_cluster().expect("removable");
-        assert!(dir.passport().expect("readable").is_none() && !records.exists());
+        assert!(dir.admission_chain().expect("readable").is_none() && !records.exists());
         assert_eq!(dir.identity().expect("keys").key.id(), id);
     }
 

@@ -69,30 +69,31 @@ impl RangeGrantBody {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedRangeGrant {
     /// The grant.
-    pub deed: RangeGrantBody,
+    pub grant: RangeGrantBody,
     /// The donor's signature over the domain separator and the encoded range grant.
     pub signature: Signature,
 }
 
 impl SignedRangeGrant {
     /// Signs a range grant as its donor.
-    pub fn sign(deed: RangeGrantBody, donor: &NodeKey) -> Self {
-        let signature = donor.sign(&Self::message(&deed));
-        Self { deed, signature }
+    pub fn sign(grant: RangeGrantBody, donor: &NodeKey) -> Self {
+        let signature = donor.sign(&Self::message(&grant));
+        Self { grant, signature }
     }
 
     /// Whether `donor` is the range grant's donor and signed it.
     pub fn verify(&self, donor: &PublicKey) -> bool {
-        donor.id() == self.deed.from && donor.verifies(&Self::message(&self.deed), &self.signature)
+        donor.id() == self.grant.from
+            && donor.verifies(&Self::message(&self.grant), &self.signature)
     }
 
     /// See [`RangeGrantBody::id`].
     pub fn id(&self) -> Hash {
-        self.deed.id()
+        self.grant.id()
     }
 
-    fn message(deed: &RangeGrantBody) -> Vec<u8> {
-        [DEED_DOMAIN, &wire::encode(deed)].concat()
+    fn message(grant: &RangeGrantBody) -> Vec<u8> {
+        [GRANT_DOMAIN, &wire::encode(grant)].concat()
     }
 }
 
@@ -129,7 +130,7 @@ pub struct ReclaimPromise {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reclamation {
     /// Unsigned grants, made on behalf of the removed donors.
-    pub deeds: Vec<RangeGrantBody>,
+    pub grants: Vec<RangeGrantBody>,
 }
 
 impl Reclamation {
@@ -141,4 +142,4 @@ impl Reclamation {
 body!(ReclaimPromise, ReclaimPromise, |_this| Vec::new());
 body!(Reclamation, Reclamation, |this| Hash::of(&[&wire::encode(this)]).as_bytes().to_vec());
 
-const DEED_DOMAIN: &[u8] = b"ovl-deed1";
+const GRANT_DOMAIN: &[u8] = b"ovl-deed1";

@@ -64,7 +64,7 @@ fn enums_inside_records_keep_their_bytes() {
     variants("party", &["*", "db", "tier=web"].map(|text| text.parse::<Party>().unwrap()));
 }
 
-fn deed() -> RangeGrantBody {
+fn grant() -> RangeGrantBody {
     let (ring, from, parent) = (RingId::Addresses4(NETWORK), key().id(), Some(HASH));
     RangeGrantBody { ring, first: 2, last: 1 << 70, from, to: NODE, parent, epoch: 1, serial: 7 }
 }
@@ -80,7 +80,7 @@ fn authority(samples: &mut Samples) {
     let removal = Removal { tips: Some(vec![HASH]), ..removal };
     samples.body("removal", &removal);
     samples.draft("demotion", &Draft { kind: Kind::Demotion as u16, ..removal.draft() });
-    samples.body("deed", &SignedRangeGrant::sign(deed(), &key));
+    samples.body("deed", &SignedRangeGrant::sign(grant(), &key));
 }
 
 fn own(samples: &mut Samples) {
@@ -423,5 +423,5 @@ fn cluster(samples: &mut Samples) {
     let (ring, ranges) = (RingId::Addresses6(NETWORK), vec![(2, 1 << 70)]);
     samples.body("ring-base", &RingBase { ring, generation: 3, holder: NODE, ranges });
     samples.body("manifest", &Manifest { records: vec![HASH] });
-    samples.body("reclaimed", &Reclamation { deeds: vec![deed()] });
+    samples.body("reclaimed", &Reclamation { grants: vec![grant()] });
 }

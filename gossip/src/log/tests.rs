@@ -6,7 +6,7 @@ use crate::keys::NodeKey;
 use crate::record::{Draft, Stamp};
 
 const ENDPOINT: u16 = Kind::Endpoint as u16;
-const DEED: u16 = Kind::RangeGrant as u16;
+const RANGE_GRANT: u16 = Kind::RangeGrant as u16;
 const SETTINGS: u16 = Kind::NetworkSettings as u16;
 
 /// Consecutive records of one log.
@@ -37,9 +37,9 @@ fn versions(records: &[&Record]) -> Vec<u64> {
 #[test]
 fn authority_records_are_all_kept_and_own_ones_superseded() {
     let records = written(&[
-        (DEED, "d", Some("1")),
+        (RANGE_GRANT, "d", Some("1")),
         (ENDPOINT, "e", Some("1")),
-        (DEED, "d", Some("2")),
+        (RANGE_GRANT, "d", Some("2")),
         (ENDPOINT, "e", Some("2")),
     ]);
     let mut log = log_of(&records);

@@ -35,7 +35,7 @@ pub(super) struct Admissions(Arc<Inner>);
 struct Inner {
     key: NodeKey,
     name: String,
-    passport: AdmissionChain,
+    admission_chain: AdmissionChain,
     commands: mpsc::Sender<Command>,
     book: Mutex<ApprovalQueue>,
 }
@@ -63,12 +63,12 @@ impl Admissions {
         cluster: ClusterId,
         key: NodeKey,
         name: String,
-        passport: AdmissionChain,
+        admission_chain: AdmissionChain,
         commands: mpsc::Sender<Command>,
     ) -> Self {
         let pending = PendingJoins::new(cluster);
         let book = Mutex::new(ApprovalQueue { pending, visitors: BTreeMap::new() });
-        Self(Arc::new(Inner { key, name, passport, commands, book }))
+        Self(Arc::new(Inner { key, name, admission_chain, commands, book }))
     }
 
     pub(super) fn pending(&self) -> Vec<PendingJoin> {
@@ -242,13 +242,13 @@ async fn approval(
     receive: &mut RecvStream,
 ) -> Result<(), FrameError> {
     let admissions = peers.admissions();
-    let Inner { key, passport, name, .. } = &*admissions.0;
+    let Inner { key, admission_chain, name, .. } = &*admissions.0;
     let challenge = {
         let mut book = admissions.0.book.lock();
         // This only frees slots. The exchanges of expired requests have their own timeouts.
         drop(book.pending.handle_timeout(Instant::now()));
         let nonce = rand::random();
-        book.pending.commit(Instant::now(), source, key, passport.clone(), commitment, nonce)
+        book.pending.commit(Instant::now(), source, key, admission_chain.clone(), commitment, nonce)
     };
     match challenge {
         Ok(challenge) => say(send, &ToJoiner::Challenge(Box::new(challenge))).await?,

@@ -155,7 +155,8 @@ fn syncing_worker() -> Replica {
 }
 
 fn replica(node: u8, records: &[Record]) -> Replica {
-    let config = ReplicaConfig { key: key(node), passport: admission_chain(), booted: false };
+    let config =
+        ReplicaConfig { key: key(node), admission_chain: admission_chain(), booted: false };
     Replica::new(config, records.to_vec(), Instant::now(), UNIX_MS, 0).expect("a valid chain")
 }
 
@@ -187,8 +188,8 @@ static LOG: LazyLock<Vec<Record>> = LazyLock::new(|| {
             Some(genesis.hash()),
         ))),
     };
-    let surroundings = HostNetworks::default().draft();
-    let drafts = [admission, surroundings.clone(), NameHolders::default().draft(), surroundings];
+    let host_networks = HostNetworks::default().draft();
+    let drafts = [admission, host_networks.clone(), NameHolders::default().draft(), host_networks];
     let mut live = LiveSet::default();
     live.apply(&genesis);
     let mut log = vec![genesis];

@@ -23,7 +23,7 @@ const NODE: NodeId = NodeId::from_bytes([0x22; 16]);
 const HASH: Hash = Hash::from_bytes([0x44; 32]);
 const CLUSTER: ClusterId = ClusterId::from_bytes([5; 32]);
 
-fn passport() -> AdmissionChain {
+fn admission_chain() -> AdmissionChain {
     AdmissionChain(vec![genesis()])
 }
 
@@ -37,7 +37,8 @@ fn sealer(n: u8) -> Sealer {
 #[test]
 fn hellos_keep_their_bytes() {
     let seal = SealKey::from_bytes([6; 32]).public();
-    let member = MemberHello { passport: passport(), seal, session: sealer(1).session() };
+    let member =
+        MemberHello { admission_chain: admission_chain(), seal, session: sealer(1).session() };
     variants("hello", &[Hello::Member(member.clone()), Hello::Guest]);
     let refused = HelloReply::Refused(Busy);
     let removed = HelloReply::Removed(vec![genesis()]);
@@ -59,12 +60,21 @@ fn the_join_exchange_keeps_its_bytes() {
         FromJoiner::Reveal(Box::new(Reveal { applicant, role, nonce, signature })),
     ];
     variants("from-joiner", &from_joiner);
-    let offer = TokenOffer { passport: passport(), minter: passport(), record: genesis() };
-    let admitted = JoinBundle { passport: passport(), records: vec![genesis()], manager: NODE };
+    let offer = TokenOffer {
+        admission_chain: admission_chain(),
+        minter: admission_chain(),
+        record: genesis(),
+    };
+    let admitted =
+        JoinBundle { admission_chain: admission_chain(), records: vec![genesis()], manager: NODE };
     let to_joiner = [
         ToJoiner::Offer(Box::new(offer)),
         ToJoiner::TokenRefused(TokenRefusal::Expired),
-        ToJoiner::Challenge(Box::new(Challenge { passport: passport(), nonce, signature })),
+        ToJoiner::Challenge(Box::new(Challenge {
+            admission_chain: admission_chain(),
+            nonce,
+            signature,
+        })),
         ToJoiner::Pending { accepted: RevealAccepted { signature }, manager: "h1".into() },
         ToJoiner::Waiting,
         ToJoiner::ApprovalRefused(Rejected),
@@ -121,9 +131,9 @@ fn requests_keep_their_bytes() {
     let space = SpaceRequest { ring, want: Some((1, 1 << 70)), known: vec![HASH] };
     variants("request", &[Request::Space(space), Request::Command(b"{}".to_vec())]);
     let (from, to) = (key().id(), NODE);
-    let deed =
+    let grant =
         RangeGrantBody { ring, first: 1, last: 9, from, to, parent: None, epoch: 1, serial: 2 };
-    let space = Response::Space(Ok(vec![SignedRangeGrant::sign(deed, &key())]));
+    let space = Response::Space(Ok(vec![SignedRangeGrant::sign(grant, &key())]));
     variants("response", &[space, Response::Command(b"{}".to_vec()), Response::Unknown]);
     use SpaceRefusal::*;
     variants("space-refusal", &[NothingFree, UnknownRing, NotAManager, NotWritten, Fenced]);

@@ -44,7 +44,7 @@ pub(super) enum Hello {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct MemberHello {
     /// Its admission chain, which is valid only for the key that the handshake authenticated.
-    pub(super) passport: AdmissionChain,
+    pub(super) admission_chain: AdmissionChain,
     /// Its public key for encrypting SWIM datagrams.
     pub(super) seal: SealPublicKey,
     /// A random value per process, which reveals that a peer has restarted.
@@ -125,7 +125,7 @@ pub enum DialError {
     },
     /// It presented an invalid admission chain.
     #[error("the node at {address} presented an invalid admission chain")]
-    BadPassport {
+    InvalidAdmissionChain {
         /// The peer's address.
         address: SocketAddr,
         /// What is wrong with it.
@@ -216,12 +216,12 @@ impl MemberHello {
     /// # Errors
     /// The admission chain is invalid, or is for another key (`None`).
     fn check(self, key: PublicKey) -> Result<VerifiedPeer, Option<AdmissionChainError>> {
-        let Self { passport, seal, session } = self;
-        let verified = passport.verify().map_err(Some)?;
+        let Self { admission_chain, seal, session } = self;
+        let verified = admission_chain.verify().map_err(Some)?;
         if verified.key != key {
             return Err(None);
         }
-        Ok(VerifiedPeer { passport, verified, seal, session })
+        Ok(VerifiedPeer { admission_chain, verified, seal, session })
     }
 }
 
@@ -264,7 +264,7 @@ pub(super) async fn dial(
     };
     let accepted = |hello: MemberHello, observed| match hello.check(key) {
         Ok(peer) => Ok(DialOutcome::Peer(connection.clone(), Box::new(peer), observed)),
-        Err(Some(source)) => refused(DialError::BadPassport { address, source }),
+        Err(Some(source)) => refused(DialError::InvalidAdmissionChain { address, source }),
         Err(None) => refused(DialError::NotThePeer { address }),
     };
     match reply {
@@ -310,7 +310,8 @@ pub(super) async fn listen(
     let Hello::Member(hello) = hello else { return Ok((IncomingHello::Guest, send)) };
     // Check the cluster id first, so that a chain with a foreign genesis costs no signature
     // verification.
-    let ours = hello.passport.genesis().is_some_and(|first| genesis::cluster_of(first) == cluster);
+    let ours =
+        hello.admission_chain.genesis().is_some_and(|first| genesis::cluster_of(first) == cluster);
     let refusal = if ours {
         let checked = peer_key(connection).and_then(|key| hello.check(key).ok());
         match checked {

@@ -118,7 +118,7 @@ pub enum JoinError {
     OutOfTurn,
     /// The admission chain received is invalid.
     #[error("the received admission chain is invalid")]
-    Passport(#[source] AdmissionChainError),
+    InvalidAdmissionChain(#[source] AdmissionChainError),
     /// The admission chain received is of another cluster or for another key.
     #[error("the received admission chain is not for this node")]
     NotOurs,
@@ -157,7 +157,7 @@ impl JoinError {
             Self::Offer(_)
             | Self::Exchange(_)
             | Self::OutOfTurn
-            | Self::Passport(_)
+            | Self::InvalidAdmissionChain(_)
             | Self::NotOurs => ErrorCode::PeerMisbehaves,
         }
     }
@@ -180,7 +180,7 @@ impl JoinError {
             | Self::NoManager
             | Self::Lost(_)
             | Self::OutOfTurn
-            | Self::Passport(_)
+            | Self::InvalidAdmissionChain(_)
             | Self::NotOurs => false,
         }
     }
@@ -342,7 +342,7 @@ impl Joiner<'_> {
             match hear(&mut receive, SILENCE).await? {
                 ToJoiner::Waiting => {}
                 ToJoiner::Admitted(admitted) => {
-                    awaiting.admitted(&admitted.passport).map_err(JoinError::Exchange)?;
+                    awaiting.admitted(&admitted.admission_chain).map_err(JoinError::Exchange)?;
                     return self.check(*admitted);
                 }
                 other => return Err(refused(other)),
@@ -352,7 +352,8 @@ impl Joiner<'_> {
 
     /// Checks that the received chain admits this node to the expected cluster.
     fn check(&self, admitted: JoinBundle) -> Result<JoinBundle, JoinError> {
-        let verified = admitted.passport.verify().map_err(JoinError::Passport)?;
+        let verified =
+            admitted.admission_chain.verify().map_err(JoinError::InvalidAdmissionChain)?;
         let ours = verified.cluster == self.cluster && verified.key == self.applicant.key;
         if ours { Ok(admitted) } else { Err(JoinError::NotOurs) }
     }

@@ -41,7 +41,7 @@ pub struct Config {
     /// The node's keys.
     pub identity: Identity,
     /// The node's proof of membership.
-    pub passport: AdmissionChain,
+    pub admission_chain: AdmissionChain,
     /// The initial records, from `init` or a join. Empty after a restart.
     pub records: Vec<Record>,
     /// The path of the database.
@@ -70,7 +70,7 @@ pub struct Config {
 pub enum StartError {
     /// The admission chain is invalid.
     #[error("this node's admission chain is invalid")]
-    Passport(#[source] AdmissionChainError),
+    InvalidAdmissionChain(#[source] AdmissionChainError),
     /// The admission chain or the socket has a different key.
     #[error("this node's admission chain is for another key")]
     NotOurs,
@@ -92,9 +92,9 @@ pub async fn start(
     config: Config,
     cancel: CancellationToken,
 ) -> Result<(Handle, JoinHandle<Result<(), NetError>>), StartError> {
-    let Config { socket, identity, passport, disk, .. } = config;
+    let Config { socket, identity, admission_chain, disk, .. } = config;
     let Identity { key, seal } = identity;
-    let verified = passport.verify().map_err(StartError::Passport)?;
+    let verified = admission_chain.verify().map_err(StartError::InvalidAdmissionChain)?;
     if verified.key != key.public() || socket.identity().key.public() != verified.key {
         return Err(StartError::NotOurs);
     }
@@ -102,7 +102,7 @@ pub async fn start(
     let opened = tokio::task::spawn_blocking(move || Disk::open(&disk, cluster)).await;
     let (mut disk, saved) = opened.unwrap_or(Err(DiskError::Ended)).map_err(StartError::Disk)?;
     // Make the admission chain and initial records durable before contacting any peer.
-    disk.write(passport.0.iter().chain(&config.records).cloned().collect());
+    disk.write(admission_chain.0.iter().chain(&config.records).cloned().collect());
     match disk.flush().await {
         Ok(true) => {}
         Ok(false) => return Err(StartError::Disk(DiskError::Full)),
@@ -121,7 +121,8 @@ pub async fn start(
     let booted = verdict != Verdict::Current;
     let may_be_current = !is_lost && own.is_some_and(|head| !witness.is_ahead_of(head));
     let mut unsigned = ProvisionalLog::open(provisional_path, config.boot, node, may_be_current);
-    let replica_config = ReplicaConfig { key: key.clone(), passport: passport.clone(), booted };
+    let replica_config =
+        ReplicaConfig { key: key.clone(), admission_chain: admission_chain.clone(), booted };
     let mut replica =
         Replica::new(replica_config, records, Instant::now(), unix_ms(), rand::random())
             .map_err(StartError::Replica)?;
@@ -154,7 +155,7 @@ pub async fn start(
     }
     let node_config = NodeConfig {
         agree: crate::SealKey::agree,
-        passport: passport.clone(),
+        admission_chain: admission_chain.clone(),
         verified,
         seal: seal.clone(),
         facts: facts.clone(),
@@ -175,10 +176,11 @@ pub async fn start(
     let (own_log_tx, own_log) = watch::channel(core.replica().own_log());
     let (caught_up_tx, caught_up) = watch::channel(Arc::default());
     let (paths_tx, paths) = watch::channel(BTreeMap::new());
-    let admissions = Admissions::new(cluster, key, config.name, passport.clone(), commands.clone());
+    let admissions =
+        Admissions::new(cluster, key, config.name, admission_chain.clone(), commands.clone());
     let peers = Peers::new(PeersConfig {
         node,
-        hello: MemberHello { passport, seal: seal.public(), session: core.hello().session },
+        hello: MemberHello { admission_chain, seal: seal.public(), session: core.hello().session },
         state: state.clone(),
         members: members.clone(),
         commands: commands.clone(),

@@ -26,7 +26,7 @@ use crate::trust::{AdmissionChain, JoinToken};
 
 struct Member {
     handle: Handle,
-    passport: AdmissionChain,
+    admission_chain: AdmissionChain,
     identity: Identity,
     at: SocketAddr,
     _dir: TempDir,
@@ -47,15 +47,15 @@ async fn member() -> Member {
     let params = GenesisParams::new("test", identity.key.public(), rand::random());
     let (record, _) =
         genesis::create(params, &identity.key, Hlc::from_unix_ms(1)).expect("a short name");
-    let passport = AdmissionChain(vec![record]);
+    let admission_chain = AdmissionChain(vec![record]);
     let socket = bind(&identity);
     let (dir, at) = (tempfile::tempdir().expect("a temporary directory"), socket.local_addr());
     let cancel = CancellationToken::new();
     let config = Config {
         socket,
         identity: identity.clone(),
-        passport: passport.clone(),
-        records: passport.0.clone(),
+        admission_chain: admission_chain.clone(),
+        records: admission_chain.0.clone(),
         disk: dir.path().join("cluster.redb"),
         witness: dir.path().join("own-log"),
         boot: Some([1; 16]),
@@ -67,7 +67,7 @@ async fn member() -> Member {
         rpc: mpsc::channel(1).0,
     };
     let (handle, _) = start(config, cancel.clone()).await.expect("a good disk");
-    Member { handle, passport, identity, at, _dir: dir, _cancel: cancel.drop_guard() }
+    Member { handle, admission_chain, identity, at, _dir: dir, _cancel: cancel.drop_guard() }
 }
 
 /// Completes the handshake, and sends `first` in place of a hello.
@@ -123,8 +123,9 @@ async fn an_earlier_version_is_asked_for_one_log_at_a_time() {
         a.handle.admit(identity.key.public(), Role::Worker, AdmissionMethod::Approval)
     };
     admit(&other).await.expect("a manager");
-    let passport = admit(&old).await.expect("a manager").passport;
-    let hello = Hello::Member(MemberHello { passport, seal: old.seal.public(), session: [0; 8] });
+    let admission_chain = admit(&old).await.expect("a manager").admission_chain;
+    let hello =
+        Hello::Member(MemberHello { admission_chain, seal: old.seal.public(), session: [0; 8] });
     let socket = bind(&old);
     let Ok(DialOutcome::Peer(connection, ..)) = hello::dial(&socket, a.at, &hello).await else {
         panic!("not welcome")
@@ -150,13 +151,16 @@ async fn an_earlier_version_is_asked_for_one_log_at_a_time() {
 async fn an_admission_chain_is_valid_only_for_its_key_and_cluster() {
     let (a, b) = (member().await, member().await);
     let thief = identity();
-    let stolen =
-        MemberHello { passport: a.passport.clone(), seal: thief.seal.public(), session: [0; 8] };
+    let stolen = MemberHello {
+        admission_chain: a.admission_chain.clone(),
+        seal: thief.seal.public(),
+        session: [0; 8],
+    };
     let reply = hello::dial(&bind(&thief), a.at, &Hello::Member(stolen)).await;
     assert_eq!(refused(reply), Some(HelloRefusal::Invalid));
 
     let foreign = MemberHello {
-        passport: b.passport.clone(),
+        admission_chain: b.admission_chain.clone(),
         seal: b.identity.seal.public(),
         session: [0; 8],
     };
@@ -284,9 +288,9 @@ async fn a_removed_key_gets_the_proof_of_its_removal_and_nothing_more() {
     let dialled = hello::dial(&socket, a.at, &hello).await.expect("an answer");
     let DialOutcome::Removed(_, records) = dialled else { panic!("it was removed") };
     let removal = records.last().expect("a proof");
-    let passport =
+    let admission_chain =
         AdmissionChain(records[..records.len() - 1].to_vec()).verify().expect("a manager's");
-    assert!(removal.verify(&passport.key) && passport.role == Role::Manager);
+    assert!(removal.verify(&admission_chain.key) && admission_chain.role == Role::Manager);
     assert_eq!(Removal::decode(removal).expect("a removal").node, node);
 }
 
@@ -332,7 +336,7 @@ async fn admitted(a: &Member) -> Puppet {
         .expect("a manager");
     let socket = bind(&own);
     let hello = Hello::Member(MemberHello {
-        passport: admitted.passport,
+        admission_chain: admitted.admission_chain,
         seal: own.seal.public(),
         session: rand::random(),
     });

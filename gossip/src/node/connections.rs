@@ -355,7 +355,7 @@ impl Node {
         {
             self.close(spare, why);
         }
-        self.replica.learn(now, env.unix_ms(), peer.passport);
+        self.replica.learn(now, env.unix_ms(), peer.admission_chain);
         if self.replica.is_peer(node) {
             self.outdated.remove(&node);
             self.replica.accepted_at(node, level);

@@ -193,7 +193,7 @@ pub enum DiskChange {
 #[derive(Clone, Debug)]
 pub struct VerifiedPeer {
     /// Its admission chain.
-    pub passport: AdmissionChain,
+    pub admission_chain: AdmissionChain,
     /// The result of verifying that chain.
     pub verified: VerifiedChain,
     /// Its key for SWIM datagrams.
@@ -326,7 +326,7 @@ pub enum ConnectError {
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct JoinBundle {
     /// Its proof of membership.
-    pub passport: AdmissionChain,
+    pub admission_chain: AdmissionChain,
     /// The initial records: the managers' admission chains and facts.
     pub records: Vec<Record>,
     /// The manager that admitted it.

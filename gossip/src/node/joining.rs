@@ -16,10 +16,11 @@ impl Node {
     pub(super) fn admitted(&mut self, node: NodeId) -> Option<JoinBundle> {
         let state = self.replica.state();
         let store = self.replica.store();
-        let passport = store.admission_chain_of(node)?;
+        let admission_chain = store.admission_chain_of(node)?;
         let mut records: Vec<Record> = Vec::new();
         for manager in state.managers().take(MAX_MANAGERS_SENT) {
-            let chain = store.admission_chain_of(manager.id).map(|passport| passport.0);
+            let chain =
+                store.admission_chain_of(manager.id).map(|admission_chain| admission_chain.0);
             let facts = store.log(manager.id).map(|log| log.of_kind(Kind::NodeFacts));
             for record in chain.into_iter().flatten().chain(facts.into_iter().flatten().cloned()) {
                 if !records.contains(&record) {
@@ -27,7 +28,7 @@ impl Node {
                 }
             }
         }
-        Some(JoinBundle { passport, records, manager: self.replica.node() })
+        Some(JoinBundle { admission_chain, records, manager: self.replica.node() })
     }
 
     /// The proof that `token` is valid in this cluster, for a node that wants to join with it.
@@ -37,7 +38,7 @@ impl Node {
         let store = self.replica.store();
         let key = (Kind::Token as u16, token.0.to_vec());
         Some(Box::new(TokenOffer {
-            passport: store.admission_chain_of(self.replica.node())?,
+            admission_chain: store.admission_chain_of(self.replica.node())?,
             minter: store.admission_chain_of(minter)?,
             record: store.log(minter)?.get(&key)?.clone(),
         }))

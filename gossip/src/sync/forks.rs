@@ -23,7 +23,7 @@ use crate::store::Store;
 enum Act {
     Endpoint(u8, u8),
     RemoveEndpoint(u8),
-    Deed(u8),
+    Grant(u8),
     Settings(u8, bool),
 }
 
@@ -32,7 +32,7 @@ fn acts(most: usize) -> impl Strategy<Value = Vec<Act>> {
     let act = prop_oneof![
         4 => (few(), few()).prop_map(|(key, value)| Act::Endpoint(key, value)),
         2 => few().prop_map(Act::RemoveEndpoint),
-        2 => few().prop_map(Act::Deed),
+        2 => few().prop_map(Act::Grant),
         1 => (few(), any::<bool>()).prop_map(|(key, there)| Act::Settings(key, there)),
     ];
     prop::collection::vec(act, 0..most)
@@ -47,7 +47,7 @@ fn draft(act: &Act) -> Draft {
     match act {
         Act::Endpoint(key, value) => draft(Kind::Endpoint, *key, Some(*value)),
         Act::RemoveEndpoint(key) => draft(Kind::Endpoint, *key, None),
-        Act::Deed(key) => draft(Kind::RangeGrant, *key, Some(0)),
+        Act::Grant(key) => draft(Kind::RangeGrant, *key, Some(0)),
         Act::Settings(key, there) => draft(Kind::NetworkSettings, *key, there.then_some(0)),
     }
 }
@@ -159,7 +159,7 @@ fn round(stores: &mut [Store], returned: &mut Vec<Record>) -> bool {
     equal
 }
 
-fn deeds(store: &Store) -> BTreeSet<Hash> {
+fn grants(store: &Store) -> BTreeSet<Hash> {
     let logs = store.logs().flat_map(|(_, log)| log.of_kind(Kind::RangeGrant));
     logs.map(Record::hash).collect()
 }
@@ -210,7 +210,7 @@ fn a_node_whose_repair_waits_for_the_origin_serves_the_log() {
 fn a_log_that_contradicts_its_head_is_served_without_that_head() {
     let writer = Writer::new();
     let (origin, genesis) = (writer.key.id(), std::slice::from_ref(&writer.genesis));
-    let mut store = writer.store(&writer.write(genesis, &[Act::Endpoint(1, 0), Act::Deed(0)], 1));
+    let mut store = writer.store(&writer.write(genesis, &[Act::Endpoint(1, 0), Act::Grant(0)], 1));
     let _ = store.insert_listed(writer.write(genesis, &[Act::Settings(1, true)], 2).remove(1));
     let reply = answer(&store, origin, &SyncRequest::Range { origin, above: (0, 0) });
     assert!(
@@ -268,15 +268,15 @@ proptest! {
             round(&mut stores, &mut Vec::new());
             prop_assert!(stores.iter().all(|store| serves(&writer, store)));
         }
-        let given: BTreeSet<_> = stores.iter().flat_map(deeds).collect();
+        let given: BTreeSet<_> = stores.iter().flat_map(grants).collect();
         let written: BTreeSet<_> = stores.iter().flat_map(settings).collect();
 
         writer.open_epoch(&mut stores[healer]);
         prop_assert!(writer.heal(&mut stores, healer), "not equal after eight rounds");
         for store in &stores {
             prop_assert_eq!(&settings(store), &written, "no key of cluster scope is lost");
-            prop_assert!(deeds(store).is_superset(&given), "what is permanent is nowhere lost");
-            prop_assert_eq!(&deeds(store), &deeds(&stores[0]));
+            prop_assert!(grants(store).is_superset(&given), "what is permanent is nowhere lost");
+            prop_assert_eq!(&grants(store), &grants(&stores[0]));
             let log = store.log(writer.key.id()).expect("the genesis");
             prop_assert!(log.is_complete() && log.epoch() == 2);
         }
@@ -286,6 +286,6 @@ proptest! {
         prop_assert!(writer.heal(&mut stores, healer));
         let strays = |store: &Store| store.logs().any(|(_, log)| log.can_absorb());
         prop_assert!(!stores.iter().any(strays));
-        prop_assert!(stores.iter().all(|store| deeds(store).is_superset(&given)));
+        prop_assert!(stores.iter().all(|store| grants(store).is_superset(&given)));
     }
 }

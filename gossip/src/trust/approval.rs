@@ -37,7 +37,7 @@ pub struct Commitment(pub Hash);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Challenge {
     /// M's admission chain.
-    pub passport: AdmissionChain,
+    pub admission_chain: AdmissionChain,
     /// M's nonce.
     pub nonce: [u8; 32],
     /// M's signature over the commitment, its nonce and the cluster id.

@@ -29,7 +29,7 @@ pub struct RevealedJoiner {
 pub enum ExchangeError {
     /// An admission chain is invalid.
     #[error("the peer presented an invalid admission chain")]
-    Passport(#[source] AdmissionChainError),
+    InvalidAdmissionChain(#[source] AdmissionChainError),
     /// The responding node is not a manager.
     #[error("the response is not from a manager")]
     NotAManager,
@@ -62,7 +62,8 @@ impl CommittedJoiner {
         node: &NodeKey,
         challenge: &Challenge,
     ) -> Result<(RevealedJoiner, Reveal), ExchangeError> {
-        let manager = challenge.passport.verify().map_err(ExchangeError::Passport)?;
+        let manager =
+            challenge.admission_chain.verify().map_err(ExchangeError::InvalidAdmissionChain)?;
         if manager.role != Role::Manager {
             return Err(ExchangeError::NotAManager);
         }
@@ -113,8 +114,11 @@ impl RevealedJoiner {
     ///
     /// # Errors
     /// The chain is invalid, or is for a different cluster or key.
-    pub fn admitted(&self, passport: &AdmissionChain) -> Result<VerifiedChain, ExchangeError> {
-        let verified = passport.verify().map_err(ExchangeError::Passport)?;
+    pub fn admitted(
+        &self,
+        admission_chain: &AdmissionChain,
+    ) -> Result<VerifiedChain, ExchangeError> {
+        let verified = admission_chain.verify().map_err(ExchangeError::InvalidAdmissionChain)?;
         let ours = verified.cluster == self.transcript.cluster
             && verified.key == self.transcript.applicant.key;
         if ours { Ok(verified) } else { Err(ExchangeError::NotOurs) }

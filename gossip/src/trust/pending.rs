@@ -144,7 +144,7 @@ impl PendingJoins {
         Self { cluster, slots: BTreeMap::new() }
     }
 
-    /// Takes a commitment. `nonce` is random, and never used again; `manager` and `passport` are
+    /// Takes a commitment. `nonce` is random, and never used again; `manager` and `admission_chain` are
     /// this node's.
     ///
     /// # Errors
@@ -154,7 +154,7 @@ impl PendingJoins {
         now: Instant,
         from: Source,
         manager: &NodeKey,
-        passport: AdmissionChain,
+        admission_chain: AdmissionChain,
         commitment: Commitment,
         nonce: [u8; 32],
     ) -> Result<Challenge, ApprovalRefusal> {
@@ -164,7 +164,7 @@ impl PendingJoins {
         }
         self.count(now, from, commitment)?.stage = Stage::Open { manager_nonce: nonce };
         let signature = manager.sign(&Challenge::message(commitment, &nonce, self.cluster));
-        Ok(Challenge { passport, nonce, signature })
+        Ok(Challenge { admission_chain, nonce, signature })
     }
 
     /// Counts a commitment that this node relays to a manager against the rate limit.
@@ -306,7 +306,7 @@ mod tests {
 
     struct Manager {
         key: NodeKey,
-        passport: AdmissionChain,
+        admission_chain: AdmissionChain,
         pending: PendingJoins,
         nonces: u8,
     }
@@ -322,7 +322,7 @@ mod tests {
             let params = GenesisParams::new("lab", recovery, [0; 32]);
             let (genesis, cluster) = genesis::create(params, &key, Hlc(1)).expect("a short name");
             let pending = PendingJoins::new(cluster);
-            Self { key, passport: AdmissionChain(vec![genesis]), pending, nonces: 0 }
+            Self { key, admission_chain: AdmissionChain(vec![genesis]), pending, nonces: 0 }
         }
 
         fn commit(
@@ -331,20 +331,20 @@ mod tests {
             commitment: Commitment,
         ) -> Result<Challenge, ApprovalRefusal> {
             self.nonces += 1;
-            let passport = self.passport.clone();
+            let admission_chain = self.admission_chain.clone();
             let from = Source::Joiner(IpAddr::from([192, 0, 2, self.nonces]));
-            self.commit_from(now, from, passport, commitment)
+            self.commit_from(now, from, admission_chain, commitment)
         }
 
         fn commit_from(
             &mut self,
             now: Instant,
             from: Source,
-            passport: AdmissionChain,
+            admission_chain: AdmissionChain,
             commitment: Commitment,
         ) -> Result<Challenge, ApprovalRefusal> {
             let nonce = [self.nonces; 32];
-            self.pending.commit(now, from, &self.key, passport, commitment, nonce)
+            self.pending.commit(now, from, &self.key, admission_chain, commitment, nonce)
         }
 
         fn reveal(
@@ -434,8 +434,8 @@ mod tests {
         let stranger = Source::Joiner("2001:db8::1".parse().expect("an address"));
         let commitment = |n: u8| Commitment(types::Hash::of(&[&[n]]));
         let mut ask = |from, n| {
-            let passport = manager.passport.clone();
-            let asked = manager.commit_from(now, from, passport, commitment(n)).is_ok();
+            let admission_chain = manager.admission_chain.clone();
+            let asked = manager.commit_from(now, from, admission_chain, commitment(n)).is_ok();
             manager.pending.abandon(commitment(n));
             asked
         };

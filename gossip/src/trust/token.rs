@@ -121,7 +121,7 @@ impl FromStr for JoinToken {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenOffer {
     /// The member's own admission chain.
-    pub passport: AdmissionChain,
+    pub admission_chain: AdmissionChain,
     /// Admission chain of the manager that minted the token.
     pub minter: AdmissionChain,
     /// The token's record.
@@ -141,7 +141,7 @@ pub enum OfferError {
     },
     /// An admission chain is invalid.
     #[error("the peer presented an invalid admission chain")]
-    Passport(#[source] AdmissionChainError),
+    InvalidAdmissionChain(#[source] AdmissionChainError),
     /// The admission chain is another node's.
     #[error("the peer presented the admission chain of another node")]
     NotThePeer,
@@ -168,12 +168,13 @@ impl TokenOffer {
         peer: &PublicKey,
         now_unix_ms: u64,
     ) -> Result<TokenBody, OfferError> {
-        let passport = self.passport.verify().map_err(OfferError::Passport)?;
-        if passport.key != *peer {
+        let admission_chain =
+            self.admission_chain.verify().map_err(OfferError::InvalidAdmissionChain)?;
+        if admission_chain.key != *peer {
             return Err(OfferError::NotThePeer);
         }
-        let minter = self.minter.verify().map_err(OfferError::Passport)?;
-        for found in [passport.cluster, minter.cluster] {
+        let minter = self.minter.verify().map_err(OfferError::InvalidAdmissionChain)?;
+        for found in [admission_chain.cluster, minter.cluster] {
             if found != token.cluster {
                 return Err(OfferError::OtherCluster { expected: token.cluster, found });
             }

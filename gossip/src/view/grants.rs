@@ -31,7 +31,7 @@ impl PendingGrants {
         let mut dirty: BTreeMap<Hash, BTreeSet<NodeId>> = BTreeMap::new();
         for record in changes.gone_of(Kind::RangeGrant) {
             if let Ok(signed) = decode::<SignedRangeGrant>(record) {
-                self.0.remove(&(signed.deed.from, record.hash()));
+                self.0.remove(&(signed.grant.from, record.hash()));
                 dirty.entry(signed.id()).or_default();
             }
         }
@@ -55,12 +55,13 @@ impl PendingGrants {
                 Err(reason) => {
                     // Do not report the grant of a retired donor. It is dead, and its holder will
                     // drop it.
-                    if reason != UNKNOWN_DONOR || !store.retired().nodes.contains(&signed.deed.from)
+                    if reason != UNKNOWN_DONOR
+                        || !store.retired().nodes.contains(&signed.grant.from)
                     {
                         rejections.insert(record, reason);
                     }
                     if reason == UNKNOWN_DONOR {
-                        self.0.insert((signed.deed.from, record.hash()), record.clone());
+                        self.0.insert((signed.grant.from, record.hash()), record.clone());
                         dirty.entry(id).or_default();
                     }
                 }
@@ -94,7 +95,7 @@ impl PendingGrants {
             let all = store.logs().flat_map(|(_, log)| log.of_kind(Kind::RangeGrant));
             let has_changed_donor = |record: &&Record| {
                 let signed = decode::<SignedRangeGrant>(record);
-                signed.is_ok_and(|signed| changes.admitted.contains(&signed.deed.from))
+                signed.is_ok_and(|signed| changes.admitted.contains(&signed.grant.from))
             };
             records.extend(all.filter(has_changed_donor).cloned());
         }
@@ -129,7 +130,7 @@ fn verify(
     signed: &SignedRangeGrant,
     known: Option<&RangeGrant>,
 ) -> Result<(), &'static str> {
-    let donor = store.key_of(signed.deed.from).ok_or(UNKNOWN_DONOR)?;
+    let donor = store.key_of(signed.grant.from).ok_or(UNKNOWN_DONOR)?;
     let is_copy = known.is_some_and(|known| known.signed == *signed);
     match record.verify_value_once(|| is_copy || signed.verify(&donor)) {
         true => Ok(()),

@@ -143,7 +143,7 @@ fn without_records(id: NodeId, member: &Membership) -> Node {
         admitted: member.admitted,
         demoted_by: BTreeSet::new(),
         facts: None,
-        surroundings: HostNetworks::default(),
+        host_networks: HostNetworks::default(),
         tunnel: None,
         participations: BTreeSet::new(),
         reports: Default::default(),

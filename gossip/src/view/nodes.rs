@@ -66,8 +66,8 @@ fn read_log(store: &Store, mut node: Node) -> Node {
         facts
     });
     let log = log.filter(|_| !node.is_overfull());
-    let surroundings = value::<HostNetworks>(log).map(|networks| (**networks).clone().cut());
-    node.surroundings = surroundings.unwrap_or_default();
+    let host_networks = value::<HostNetworks>(log).map(|networks| (**networks).clone().cut());
+    node.host_networks = host_networks.unwrap_or_default();
     node.tunnel = value::<TunnelKey>(log).map(|tunnel| tunnel.key);
     node.lease = value::<Lease>(log).map(|lease| lease.seconds.max(*Lease::SECONDS.start()));
     node.acknowledged = value::<RetirementAck>(log).map(|ack| ack.digest);

@@ -109,9 +109,9 @@ async fn an_operator_admits_a_node_by_its_code() {
     assert!(matches!(again, Err(ApproveError::Decide(_))), "{again:?}");
 
     // If the reply was lost, b can repeat its join without a second approval.
-    let (b, passport) = b.stop().await;
+    let (b, admission_chain) = b.stop().await;
     let again = b.try_join(&b.bind(), a.advertise, JoinMethod::Approval).await;
-    assert_eq!(again.expect("a member").passport, passport);
+    assert_eq!(again.expect("a member").admission_chain, admission_chain);
 }
 
 #[tokio::test]
@@ -190,9 +190,9 @@ async fn refused_tokens_report_the_reason() {
     assert!([error].iter().all(JoinError::is_final));
 
     // If the reply was lost, c can repeat its join although the token is used up.
-    let (c, passport) = c.stop().await;
+    let (c, admission_chain) = c.stop().await;
     let again = c.try_join(&c.bind(), a.advertise, JoinMethod::Token(once)).await;
-    assert_eq!(again.expect("a member").passport, passport);
+    assert_eq!(again.expect("a member").admission_chain, admission_chain);
 }
 
 #[tokio::test]

@@ -66,9 +66,9 @@ async fn a_restarted_node_knows_where_its_peers_are_before_it_meets_them() {
     b.sees_members("a's address", &knows).await;
     a.stop().await;
     let port = b.advertise.port();
-    let (host, passport) = b.stop().await;
+    let (host, admission_chain) = b.stop().await;
     let socket = host.bind_again(port).await;
-    let b = host.start(socket, passport, vec![], vec![]).await;
+    let b = host.start(socket, admission_chain, vec![], vec![]).await;
     let first = b.handle.members().borrow().clone();
     assert!(knows(&first), "its tunnels would be taken down until a is met again");
 }
@@ -90,9 +90,9 @@ async fn a_member_is_reached_at_its_first_reachable_address() {
         node.handle.call(id, Bytes::from_static(b"hello"), LONG).await.expect("an answer");
     }
     // A node without a connection to b also finds the reachable address.
-    let (host, passport) = c.stop().await;
+    let (host, admission_chain) = c.stop().await;
     let socket = host.bind();
-    let c = host.start(socket, passport, vec![], vec![]).await;
+    let c = host.start(socket, admission_chain, vec![], vec![]).await;
     c.handle.call(id, Bytes::from_static(b"hello"), LONG).await.expect("an answer");
 }
 
@@ -101,11 +101,11 @@ async fn a_restarted_node_comes_back_from_its_disk_at_another_port() {
     let (a, b) = pair(35).await;
     let (id, before) = (b.id(), b.advertise);
     let known = b.state();
-    let (host, passport) = b.stop().await;
+    let (host, admission_chain) = b.stop().await;
     let meanwhile = a.mint(Role::Worker, None).await.public();
     let socket = host.bind();
     // b needs no contacts, because its records contain a's address.
-    let b = host.start(socket, passport, vec![], vec![]).await;
+    let b = host.start(socket, admission_chain, vec![], vec![]).await;
     assert_ne!(b.advertise, before);
     assert!(b.state().tokens.len() >= known.tokens.len());
     assert_eq!(b.state().nodes.len(), 2);
@@ -134,7 +134,7 @@ async fn a_killed_node_is_talked_to_again_as_soon_as_it_is_back() {
     a.sees("b's facts", |state| state.nodes.get(&id).is_some_and(|n| n.facts.is_some())).await;
     a.handle.call(id, Bytes::from_static(b"hello"), LONG).await.expect("an answer");
 
-    let Node { host, passport, handle, .. } = b;
+    let Node { host, admission_chain, handle, .. } = b;
     let killed = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(LONG));
     killed.await.expect("no panic");
     drop(handle);
@@ -142,7 +142,7 @@ async fn a_killed_node_is_talked_to_again_as_soon_as_it_is_back() {
     let call = a.handle.call(id, Bytes::from_static(b"hello"), LONG);
     let back = async {
         let socket = host.bind_at(at.port());
-        host.start(socket, passport, vec![], vec![]).await
+        host.start(socket, admission_chain, vec![], vec![]).await
     };
     // The call is retried only if the connection is replaced. If the old connection reached its
     // idle timeout instead, the call would fail with `Lost`.
@@ -153,13 +153,13 @@ async fn a_killed_node_is_talked_to_again_as_soon_as_it_is_back() {
 #[tokio::test]
 async fn nodes_that_all_moved_find_each_other_by_contacts() {
     let (a, b) = pair(37).await;
-    let (a_host, a_passport) = a.stop().await;
-    let (b_host, b_passport) = b.stop().await;
+    let (a_host, a_chain) = a.stop().await;
+    let (b_host, b_chain) = b.stop().await;
     let a_socket = a_host.bind();
     let a_at = a_socket.local_addr();
     let b_socket = b_host.bind();
-    let b = b_host.start(b_socket, b_passport, vec![], vec![a_at]).await;
-    let a = a_host.start(a_socket, a_passport, vec![], vec![]).await;
+    let b = b_host.start(b_socket, b_chain, vec![], vec![a_at]).await;
+    let a = a_host.start(a_socket, a_chain, vec![], vec![]).await;
     for (node, other) in [(&a, &b), (&b, &a)] {
         let (id, at) = (other.id(), other.advertise);
         node.sees("where the other is now", |state| {
@@ -217,10 +217,10 @@ async fn a_demoted_manager_lives_on_and_no_manager_promotes_it_again() {
 async fn a_node_removed_while_it_was_away_is_told_when_it_returns() {
     let (a, b) = pair(41).await;
     let id = b.id();
-    let (host, passport) = b.stop().await;
+    let (host, admission_chain) = b.stop().await;
     a.handle.remove(id).await.expect("a good disk");
     let socket = host.bind();
-    let b = host.start(socket, passport, vec![], vec![]).await;
+    let b = host.start(socket, admission_chain, vec![], vec![]).await;
     until(b.handle.removed(), "b learns it", |by| by.as_deref() == Some("a")).await;
 }
 
@@ -244,7 +244,7 @@ async fn a_disk_of_another_cluster_is_refused() {
     let socket = host.bind();
     let how = gossip::net::JoinMethod::Token(token);
     let admitted = host.try_join(&socket, other.advertise, how).await.expect("a good token");
-    let started = host.try_start(socket, admitted.passport, admitted.records, vec![]).await;
+    let started = host.try_start(socket, admitted.admission_chain, admitted.records, vec![]).await;
     assert!(matches!(started, Err(StartError::Disk(_))));
 }
 
@@ -269,11 +269,11 @@ async fn futures_join<T>(futures: impl Iterator<Item = impl Future<Output = T>>)
 async fn after_a_boot_nothing_is_written_before_a_peer_has_answered() {
     let (a, b) = pair(71).await;
     let b_port = b.advertise.port();
-    let (b_host, b_passport) = b.stop().await;
-    let (a_host, a_passport) = a.stop().await;
+    let (b_host, b_chain) = b.stop().await;
+    let (a_host, a_chain) = a.stop().await;
     a_host.boot();
     let socket = a_host.bind();
-    let a = a_host.start(socket, a_passport, vec![], vec![]).await;
+    let a = a_host.start(socket, a_chain, vec![], vec![]).await;
     assert_eq!(*a.handle.own_log().borrow(), OwnLog::Asking);
     let refused = a.handle.write(vec![]).await;
     assert!(
@@ -282,7 +282,7 @@ async fn after_a_boot_nothing_is_written_before_a_peer_has_answered() {
     );
 
     let socket = b_host.bind_again(b_port).await;
-    let _b = b_host.start(socket, b_passport, vec![], vec![a.advertise]).await;
+    let _b = b_host.start(socket, b_chain, vec![], vec![a.advertise]).await;
     until(a.handle.own_log(), "b answers", |own| *own == OwnLog::Current).await;
     a.mint(Role::Worker, None).await;
     // The next start is a plain restart, not the first after a boot.
@@ -295,10 +295,10 @@ async fn provisional_records_stay_out_of_the_log_until_they_are_signed() {
     let (a, b) = pair(171).await;
     assert!(!a.handle.begin_provisional().await, "its log is confirmed");
     b.stop().await;
-    let (host, passport) = a.stop().await;
+    let (host, admission_chain) = a.stop().await;
     host.boot();
     let socket = host.bind();
-    let a = host.start(socket, passport, vec![], vec![]).await;
+    let a = host.start(socket, admission_chain, vec![], vec![]).await;
     let draft = Participation { network: NetworkId::from_bytes([1; 16]) }.draft();
     let is_shown =
         |node: &Node| node.handle.state().borrow().nodes[&node.id()].participations.len() == 1;
@@ -324,10 +324,10 @@ async fn removing_the_only_peer_ends_the_wait_for_it() {
     let (a, b) = pair(73).await;
     let id = b.id();
     b.stop().await;
-    let (host, passport) = a.stop().await;
+    let (host, admission_chain) = a.stop().await;
     host.boot();
     let socket = host.bind();
-    let a = host.start(socket, passport, vec![], vec![]).await;
+    let a = host.start(socket, admission_chain, vec![], vec![]).await;
     let state = a.handle.remove(id).await.expect("the operator overrides the wait");
     assert_eq!((state.nodes.len(), state.nodes[&a.id()].epoch), (1, 2));
     a.mint(Role::Worker, None).await;

@@ -34,7 +34,7 @@ pub(crate) struct Host {
 pub(crate) struct Node {
     pub(crate) host: Host,
     pub(crate) handle: Handle,
-    pub(crate) passport: AdmissionChain,
+    pub(crate) admission_chain: AdmissionChain,
     pub(crate) advertise: SocketAddr,
     cancel: CancellationToken,
     task: JoinHandle<Result<(), NetError>>,
@@ -106,7 +106,7 @@ impl Host {
             let socket = self.bind();
             let how = JoinMethod::Token(token);
             let admitted = self.try_join(&socket, peer, how).await.expect("a good token");
-            self.start(socket, admitted.passport, admitted.records, vec![peer]).await
+            self.start(socket, admitted.admission_chain, admitted.records, vec![peer]).await
         }
     }
 
@@ -121,7 +121,7 @@ impl Host {
             let socket = self.bind();
             let hello = JoinHello { name: self.name.into() };
             let joined = net::join(&socket, peer, JoinMethod::Approval, hello, steps).await?;
-            Ok(self.start(socket, joined.passport, joined.records, vec![peer]).await)
+            Ok(self.start(socket, joined.admission_chain, joined.records, vec![peer]).await)
         });
         loop {
             let step = timeout(LONG, seen.recv()).await.expect("an answer in time");
@@ -139,17 +139,17 @@ impl Host {
     pub(crate) async fn start(
         self,
         socket: Socket,
-        passport: AdmissionChain,
+        admission_chain: AdmissionChain,
         records: Vec<Record>,
         contacts: Vec<SocketAddr>,
     ) -> Node {
-        self.try_start(socket, passport, records, contacts).await.expect("a good disk")
+        self.try_start(socket, admission_chain, records, contacts).await.expect("a good disk")
     }
 
     pub(crate) async fn try_start(
         self,
         socket: Socket,
-        passport: AdmissionChain,
+        admission_chain: AdmissionChain,
         records: Vec<Record>,
         contacts: Vec<SocketAddr>,
     ) -> Result<Node, StartError> {
@@ -159,7 +159,7 @@ impl Host {
         let config = Config {
             socket,
             identity: self.identity.clone(),
-            passport: passport.clone(),
+            admission_chain: admission_chain.clone(),
             records,
             disk: self.dir.path().join("cluster.redb"),
             witness: self.dir.path().join("own-log"),
@@ -173,7 +173,7 @@ impl Host {
         };
         let cancel = CancellationToken::new();
         let (handle, task) = net::start(config, cancel.clone()).await?;
-        Ok(Node { host: self, handle, passport, advertise, cancel, task })
+        Ok(Node { host: self, handle, admission_chain, advertise, cancel, task })
     }
 }
 
@@ -209,14 +209,14 @@ impl Node {
         self.cancel.cancel();
         self.task.await.expect("no panic").expect("a good disk");
         self.handle.stopped().await;
-        (self.host, self.passport)
+        (self.host, self.admission_chain)
     }
 
     /// Restarts the node on another port, with only its disk and its admission chain.
     pub(crate) async fn restart(self) -> Self {
-        let (host, passport) = self.stop().await;
+        let (host, admission_chain) = self.stop().await;
         let socket = host.bind();
-        host.start(socket, passport, vec![], vec![]).await
+        host.start(socket, admission_chain, vec![], vec![]).await
     }
 
     pub(crate) async fn sees(&self, what: &str, condition: impl FnMut(&Arc<ClusterState>) -> bool) {

@@ -24,8 +24,8 @@ fn chain(records: &[&Record]) -> AdmissionChain {
 fn an_admission_chain_links_the_genesis_to_its_node() {
     let (founder, manager, worker) = founder_and_two();
     let store = store_of(&[&founder, &manager, &worker]);
-    let passport = store.admission_chain_of(worker.id()).expect("admitted");
-    let verified = passport.verify().expect("a good chain");
+    let admission_chain = store.admission_chain_of(worker.id()).expect("admitted");
+    let verified = admission_chain.verify().expect("a good chain");
     assert_eq!(verified.key, worker.key.public());
     assert_eq!((verified.role, verified.cluster), (Role::Worker, store.cluster()));
     assert_eq!(verified.issuers, [founder.id(), manager.id()]);
@@ -56,8 +56,8 @@ fn invalid_chains_are_refused() {
         ("two geneses", chain(&[genesis, genesis])),
         ("endless", AdmissionChain(vec![genesis.clone(); AdmissionChain::MAX_RECORDS + 1])),
     ];
-    for (what, passport) in cases {
-        assert!(passport.verify().is_err(), "{what}");
+    for (what, admission_chain) in cases {
+        assert!(admission_chain.verify().is_err(), "{what}");
     }
     assert!(chain(&[genesis, admits_manager, &admits_worker]).verify().is_ok());
 }
@@ -66,14 +66,14 @@ fn invalid_chains_are_refused() {
 fn every_flipped_bit_of_an_admission_chain_is_detected() {
     let (founder, manager, worker) = founder_and_two();
     let store = store_of(&[&founder, &manager, &worker]);
-    let passport = store.admission_chain_of(worker.id()).expect("admitted");
-    let good = passport.verify().expect("a good chain");
-    for (index, record) in passport.0.iter().enumerate() {
+    let admission_chain = store.admission_chain_of(worker.id()).expect("admitted");
+    let good = admission_chain.verify().expect("a good chain");
+    for (index, record) in admission_chain.0.iter().enumerate() {
         for bit in 0..record.bytes().len() * 8 {
             let mut bytes = record.bytes().to_vec();
             bytes[bit / 8] ^= 1 << (bit % 8);
             let Ok(flipped) = Record::parse(bytes.into()) else { continue };
-            let mut damaged = passport.clone();
+            let mut damaged = admission_chain.clone();
             damaged.0[index] = flipped;
             let same = damaged.verify().is_ok_and(|verified| verified == good);
             assert!(!same, "record {index}, bit {bit}");
@@ -85,28 +85,30 @@ fn every_flipped_bit_of_an_admission_chain_is_detected() {
 fn a_valid_chain_is_checked_against_removals() {
     let (mut founder, manager, worker) = founder_and_two();
     let store = store_of(&[&founder, &manager, &worker]);
-    let passport = store.admission_chain_of(worker.id()).expect("admitted").verify().expect("good");
+    let admission_chain =
+        store.admission_chain_of(worker.id()).expect("admitted").verify().expect("good");
     let by_manager =
         store.admission_chain_of(manager.id()).expect("admitted").verify().expect("good");
-    let standing = |writers: &[&Writer]| passport.membership_status(&derive(&store_of(writers)));
+    let standing =
+        |writers: &[&Writer]| admission_chain.membership_status(&derive(&store_of(writers)));
     assert_eq!(standing(&[&founder, &manager]), MembershipStatus::Member);
     assert_eq!(standing(&[&founder]), MembershipStatus::Newcomer);
     let tip = founder.version + 1;
     founder.remove(20, &manager, 1);
     let state = derive(&store_of(&[&founder]));
     assert_eq!(
-        passport.membership_status(&state),
+        admission_chain.membership_status(&state),
         MembershipStatus::Doubtful,
         "its admission may be known"
     );
     founder.records.truncate(tip as usize - 1);
     founder.remove(20, &manager, 0);
     let state = derive(&store_of(&[&founder, &manager]));
-    assert_eq!(passport.membership_status(&state), MembershipStatus::TooLate);
+    assert_eq!(admission_chain.membership_status(&state), MembershipStatus::TooLate);
     assert_eq!(by_manager.membership_status(&state), MembershipStatus::Removed);
     founder.remove(21, &worker, 0);
     assert_eq!(
-        passport.membership_status(&derive(&store_of(&[&founder]))),
+        admission_chain.membership_status(&derive(&store_of(&[&founder]))),
         MembershipStatus::Removed
     );
 }
@@ -115,10 +117,11 @@ fn a_valid_chain_is_checked_against_removals() {
 fn a_late_admission_by_a_demoted_manager_is_invalid() {
     let (mut founder, manager, worker) = founder_and_two();
     let store = store_of(&[&founder, &manager, &worker]);
-    let passport = store.admission_chain_of(worker.id()).expect("admitted").verify().expect("good");
+    let admission_chain =
+        store.admission_chain_of(worker.id()).expect("admitted").verify().expect("good");
     founder.end(Kind::Demotion, 20, &manager, 0);
     let state = derive(&store_of(&[&founder, &manager]));
-    assert_eq!(passport.membership_status(&state), MembershipStatus::TooLate);
+    assert_eq!(admission_chain.membership_status(&state), MembershipStatus::TooLate);
 }
 
 struct Token {
@@ -132,8 +135,9 @@ fn with_token() -> Token {
     let (mut founder, cluster) = Writer::founder(1);
     let token = JoinToken::new(cluster, [7; 32]);
     let record = founder.write(10, &token.body(Role::Worker, 1_000, Some(1)).draft());
-    let passport = chain(&[&founder.records[0]]);
-    let offer = TokenOffer { passport: passport.clone(), minter: passport, record };
+    let admission_chain = chain(&[&founder.records[0]]);
+    let offer =
+        TokenOffer { admission_chain: admission_chain.clone(), minter: admission_chain, record };
     Token { founder, token, offer }
 }
 
@@ -182,8 +186,8 @@ fn a_workers_token_record_convinces_no_joiner() {
     let Token { mut founder, token, mut offer } = with_token();
     let mut worker = Writer::new(3);
     founder.admit(20, &worker, Role::Worker);
-    let passport = store_of(&[&founder]).admission_chain_of(worker.id()).expect("admitted");
-    offer.minter = passport;
+    let admission_chain = store_of(&[&founder]).admission_chain_of(worker.id()).expect("admitted");
+    offer.minter = admission_chain;
     offer.record = worker.write(21, &token.body(Role::Worker, 1_000, None).draft());
     let refused = offer.check(&token, &founder.key.public(), 0);
     assert!(matches!(refused, Err(OfferError::Record)));

@@ -121,7 +121,7 @@ impl Cluster {
             }
             19 if variant < 3 => self.token(object).body(Role::Worker, 5, None).draft(),
             19 => TokenRevocation { key: self.token(object).public() }.draft(),
-            20 => Reclamation { deeds: vec![other.deed(writer.id(), revision).deed] }.draft(),
+            20 => Reclamation { grants: vec![other.grant(writer.id(), revision).grant] }.draft(),
             21 if variant < 3 => Settings { revision, ..Settings::default() }.draft(),
             21 => ClusterLevel { level: Level::CURRENT }.draft(),
             22 => {
@@ -147,7 +147,7 @@ impl Cluster {
                 Fork { first, second, addresses: Vec::new() }.draft()
             }
             35..40 => {
-                let mut grant = other.deed(self.nodes[0].id(), revision % 2);
+                let mut grant = other.grant(self.nodes[0].id(), revision % 2);
                 grant.signature.0[0] ^= u8::from(variant == 0);
                 grant.draft()
             }

@@ -74,7 +74,7 @@ proptest! {
         let (initial, steps) = arrivals(&history);
         let config = ReplicaConfig {
             key: Writer::new(4).key,
-            passport: AdmissionChain(vec![initial[0].clone()]),
+            admission_chain: AdmissionChain(vec![initial[0].clone()]),
             booted: false,
         };
         let now = Instant::now();
@@ -92,7 +92,7 @@ proptest! {
 fn unchanged_parts_of_the_state_keep_their_memory() {
     let mut three = Three::new();
     three.founder.write(13, &three.service(1, "web").draft());
-    three.founder.write(13, &three.founder.deed(three.worker.id(), 1).draft());
+    three.founder.write(13, &three.founder.grant(three.worker.id(), 1).draft());
     let web = three.endpoint(1, "web", None);
     three.worker.endpoint(14, &web);
     three.worker.write(14, &health(&web, Health::Healthy).draft());

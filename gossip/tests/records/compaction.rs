@@ -191,7 +191,7 @@ fn a_forged_grant_of_a_retired_donor_gives_the_same_state_from_scratch() {
     let mut cluster = Cluster::new(Level::EXTENSIONS, &[Worker]);
     let (manager, donor) = (cluster.id(0), cluster.id(1));
     let mut forged = cluster.grant(0, manager, RingId::Vnis, (0, 9), None);
-    forged.deed.from = donor;
+    forged.grant.from = donor;
     cluster.write(0, vec![forged.draft()]);
     cluster.settle_all();
     assert_eq!([0, 1].map(|host| cluster.state(host).refused.len()), [1, 1]);

@@ -46,7 +46,7 @@ enum Act {
         id: u8,
         nonce: u8,
     },
-    Deed {
+    Grant {
         to: u8,
         serial: u8,
         forged: bool,
@@ -83,7 +83,7 @@ fn act() -> impl Strategy<Value = Act> {
             .prop_map(|(id, nonce, name)| Act::Endpoint { id, nonce, name }),
         1 => (few(), few()).prop_map(|(id, nonce)| Act::RemoveEndpoint { id, nonce }),
         1 => (node(), few(), any::<bool>())
-            .prop_map(|(to, serial, forged)| Act::Deed { to, serial, forged }),
+            .prop_map(|(to, serial, forged)| Act::Grant { to, serial, forged }),
         1 => few().prop_map(|seed| Act::Token { seed }),
         1 => (5..1_000u16).prop_map(|kind| Act::Unknown { kind }),
         1 => (1..40u16).prop_map(|kind| Act::Malformed { kind }),
@@ -148,11 +148,11 @@ fn records_of(history: &[(u8, u64, Act)]) -> Vec<Record> {
                 let body = endpoint(*id, body(*nonce, &nodes).id(), "");
                 nodes[at].write(hlc, &body.tombstone());
             }
-            Act::Deed { to, serial, forged } => {
+            Act::Grant { to, serial, forged } => {
                 let to = nodes[usize::from(*to)].id();
-                let mut deed = nodes[at].deed(to, u64::from(*serial));
-                deed.deed.last += u128::from(*forged);
-                nodes[at].write(hlc, &deed.draft());
+                let mut grant = nodes[at].grant(to, u64::from(*serial));
+                grant.grant.last += u128::from(*forged);
+                nodes[at].write(hlc, &grant.draft());
             }
             Act::Token { seed } => {
                 let body = token(*seed).body(Role::Worker, 5, Some(1));
@@ -257,12 +257,12 @@ proptest! {
     }
 
     #[test]
-    fn every_admitted_node_has_a_passport_that_names_it(history in history()) {
+    fn every_admitted_node_has_an_admission_chain_that_names_it(history in history()) {
         let store = fill(&records_of(&history));
         let admitted: Vec<_> = store.admitted().collect();
         for node in admitted {
-            let passport = store.admission_chain_of(node).expect("an admitted node has one");
-            let verified = passport.verify().expect("made of good records");
+            let admission_chain = store.admission_chain_of(node).expect("an admitted node has one");
+            let verified = admission_chain.verify().expect("made of good records");
             prop_assert_eq!((verified.node(), verified.cluster), (node, store.cluster()));
         }
     }

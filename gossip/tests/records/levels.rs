@@ -25,8 +25,8 @@ fn future(tag: u32) -> Fields {
 fn today(three: &Three) -> Replica {
     let writers = [&three.founder, &three.manager, &three.worker];
     let records: Vec<_> = writers.iter().flat_map(|writer| &writer.records).cloned().collect();
-    let passport = AdmissionChain(vec![records[0].clone()]);
-    let config = ReplicaConfig { key: three.founder.key.clone(), passport, booted: false };
+    let admission_chain = AdmissionChain(vec![records[0].clone()]);
+    let config = ReplicaConfig { key: three.founder.key.clone(), admission_chain, booted: false };
     Replica::new(config, records, Instant::now(), 1_000, 1).expect("a cluster")
 }
 
@@ -218,7 +218,7 @@ fn a_must_understand_field_voids_a_grant_but_not_a_removal() {
 fn a_range_grant_is_valid_whatever_follows_it_as_in_the_released_builds() {
     for extension in [&[1, 0, 0, 0, 0xff][..], &[2, 0, 0, 0, 1, 0]] {
         let mut three = Three::new();
-        let mut draft = three.worker.deed(three.founder.id(), 1).draft();
+        let mut draft = three.worker.grant(three.founder.id(), 1).draft();
         draft.value.as_mut().expect("a value").extend(extension);
         three.worker.write(30, &draft);
         assert_eq!(three.state().range_grants.len(), 1);

@@ -274,9 +274,12 @@ fn the_recovery_key_outranks_every_manager_and_cannot_be_removed() {
     expected.sort();
     assert_eq!(members, expected);
     assert_eq!(state.removed.len(), 2);
-    let passport =
+    let admission_chain =
         store.admission_chain_of(fresh.id()).expect("admitted").verify().expect("a chain");
-    assert_eq!((passport.node(), passport.issuers), (fresh.id(), vec![recovery.id()]));
+    assert_eq!(
+        (admission_chain.node(), admission_chain.issuers),
+        (fresh.id(), vec![recovery.id()])
+    );
 }
 
 /// A record signed by the removed key: its content, log position and predecessor.

@@ -489,13 +489,13 @@ fn tokens_count_their_uses_and_end_when_revoked() {
 #[test]
 fn range_grants_are_valid_by_donor_signature_in_any_log() {
     let (mut founder, manager, mut worker) = three();
-    let given = founder.deed(worker.id(), 1);
+    let given = founder.grant(worker.id(), 1);
     founder.write(20, &given.draft());
     worker.write(21, &given.draft());
-    let mut forged = manager.deed(worker.id(), 1);
-    forged.deed.last += 1;
+    let mut forged = manager.grant(worker.id(), 1);
+    forged.grant.last += 1;
     worker.write(22, &forged.draft());
-    worker.write(23, &Writer::new(9).deed(worker.id(), 1).draft());
+    worker.write(23, &Writer::new(9).grant(worker.id(), 1).draft());
     let state = derive(&store_of(&[&founder, &manager, &worker]));
     assert_eq!(state.range_grants.len(), 1);
     assert_eq!(state.range_grants[&given.id()].logs, [founder.id(), worker.id()].into());

@@ -175,7 +175,7 @@ fn a_lost_database_cannot_be_trusted_and_comes_back_from_peers() {
             let (id, peer) = (world.ids[index], world.ids[3]);
             world.create_network(id, "app");
             world.eventually(SOON, "converged", World::is_converged);
-            let chain = world.host(id).passport.0.clone();
+            let chain = world.host(id).admission_chain.0.clone();
             let entry = |record: Record| ((record.origin, record.record_key()), record);
             world.host(id).disk = chain.into_iter().map(entry).collect();
             world.network.sides.insert(id, 1);
@@ -190,7 +190,7 @@ fn a_lost_database_cannot_be_trusted_and_comes_back_from_peers() {
 
             // A peer connects and shows its admission chain.
             world.network.sides.clear();
-            let (now, chain) = (world.now, world.host(peer).passport.clone());
+            let (now, chain) = (world.now, world.host(peer).admission_chain.clone());
             world.replica(id).learn(now, unix_ms, chain);
             world.eventually(SOON, "it writes", |w| w.replica(id).own_log() == OwnLog::Current);
             converge_keeping(&mut world, peer, &["app"]);

@@ -10,7 +10,7 @@ use gossip::{
 
 pub(crate) struct Host {
     pub(crate) key: NodeKey,
-    pub(crate) passport: AdmissionChain,
+    pub(crate) admission_chain: AdmissionChain,
     pub(crate) disk: BTreeMap<(NodeId, RecordKey), Record>,
     pub(crate) replica: Option<Replica>,
     pub(crate) seal_key: SealKey,
@@ -20,20 +20,20 @@ impl Host {
     /// A host that joined with `records`, not yet running.
     pub(crate) fn new(
         key: NodeKey,
-        passport: AdmissionChain,
+        admission_chain: AdmissionChain,
         records: impl IntoIterator<Item = Record>,
     ) -> Self {
         let seal_key = SealKey::from_bytes(*gossip::Hash::of(&[key.seed()]).as_bytes());
         let disk = BTreeMap::new();
-        let mut host = Self { key, passport, disk, replica: None, seal_key };
+        let mut host = Self { key, admission_chain, disk, replica: None, seal_key };
         host.store(records);
         host
     }
 
     /// Starts the replica. `booted` simulates a reboot, after which the disk may be stale.
     pub(crate) fn start(&mut self, now: Instant, unix_ms: u64, seed: u64, booted: bool) {
-        let (key, passport) = (self.key.clone(), self.passport.clone());
-        let config = ReplicaConfig { key, passport, booted };
+        let (key, admission_chain) = (self.key.clone(), self.admission_chain.clone());
+        let config = ReplicaConfig { key, admission_chain, booted };
         let records = self.disk.values().cloned().collect();
         let replica =
             Replica::new(config, records, now, unix_ms, seed).expect("a valid admission chain");

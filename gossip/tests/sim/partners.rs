@@ -133,8 +133,9 @@ fn a_replica_starts_from_a_shared_store_without_contacting_all_members() {
     let mut world = World::new(1, 6, 1);
     let (id, now, unix_ms) = (world.ids[2], world.now, world.unix_ms());
     let loaded = Loaded::new(world.replica(id).store().clone()).running(now, unix_ms);
-    let (key, passport) = (world.host(id).key.clone(), world.host(id).passport.clone());
-    let config = ReplicaConfig { key, passport, booted: false };
+    let (key, admission_chain) =
+        (world.host(id).key.clone(), world.host(id).admission_chain.clone());
+    let config = ReplicaConfig { key, admission_chain, booted: false };
     let mut replica = Replica::from_loaded(config, loaded, now, unix_ms, 1);
     let before = replica.members();
     assert!(

@@ -72,7 +72,7 @@ fn a_flood_of_unknown_records_is_bounded_and_dropped_with_its_author() {
         let usual = world.endpoint(network, "usual".to_owned());
         world.write(gone, vec![usual.draft()]);
         let endpoint = world.endpoint(network, "bad".to_owned());
-        let deed = RangeGrantBody {
+        let grant = RangeGrantBody {
             ring: RingId::Vnis,
             first: 1,
             last: 2,
@@ -82,8 +82,8 @@ fn a_flood_of_unknown_records_is_bounded_and_dropped_with_its_author() {
             epoch: 1,
             serial: 1,
         };
-        let deed = SignedRangeGrant::sign(deed, &world.host(bad).key.clone());
-        world.write(bad, vec![endpoint.draft(), deed.draft()]);
+        let grant = SignedRangeGrant::sign(grant, &world.host(bad).key.clone());
+        world.write(bad, vec![endpoint.draft(), grant.draft()]);
         world.eventually(Duration::from_secs(10), "converged", World::is_converged);
 
         let mut forger = Forger::impersonate(&mut world, bad);
@@ -130,7 +130,7 @@ fn a_flood_of_unknown_records_is_bounded_and_dropped_with_its_author() {
             let kinds: Vec<_> = store.log(bad).expect("some").live().map(|r| r.kind).collect();
             assert_eq!(kinds, [Kind::RangeGrant as u16]);
             assert!(store.log(gone).is_none(), "no record of it is needed");
-            assert!(world.replica(id).state().range_grants.contains_key(&deed.id()));
+            assert!(world.replica(id).state().range_grants.contains_key(&grant.id()));
         }
         world.check_disks();
         // Neither a restart nor a push from a peer restores the dropped records.

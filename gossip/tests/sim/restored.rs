@@ -14,11 +14,11 @@ use crate::world::World;
 const SOON: Duration = Duration::from_secs(15);
 
 /// A range grant by `from`, not written.
-fn deed(world: &mut World, from: NodeId, to: NodeId, serial: u64) -> SignedRangeGrant {
+fn grant(world: &mut World, from: NodeId, to: NodeId, serial: u64) -> SignedRangeGrant {
     let (first, last) = (u128::from(serial), u128::from(serial));
     let (ring, parent, epoch) = (RingId::Vnis, None, 1);
-    let deed = RangeGrantBody { ring, first, last, from, to, parent, epoch, serial };
-    SignedRangeGrant::sign(deed, &world.host(from).key)
+    let grant = RangeGrantBody { ring, first, last, from, to, parent, epoch, serial };
+    SignedRangeGrant::sign(grant, &world.host(from).key)
 }
 
 fn own_log(world: &mut World, id: NodeId) -> OwnLog {
@@ -39,7 +39,7 @@ fn a_restored_node_writes_nothing_before_it_has_its_log_back_and_then_in_a_highe
         let network = world.create_network(world.ids[0], "app");
         let (id, other) = (world.ids[0], world.ids[4]);
         let old = world.host(id).disk.clone();
-        let given = deed(&mut world, id, other, 7);
+        let given = grant(&mut world, id, other, 7);
         let endpoint = world.endpoint(network, "kept by others".to_owned());
         world.write(id, vec![given.draft(), endpoint.draft()]);
         world.eventually(SOON, "converged", World::is_converged);
@@ -139,7 +139,7 @@ fn forked(seed: u64) -> (World, NodeId, SignedRangeGrant) {
     world.write(id, vec![facts]);
     let old = world.host(id).disk.clone();
     world.network.sides.insert(ignorant, 1);
-    let lost = deed(&mut world, id, other, 7);
+    let lost = grant(&mut world, id, other, 7);
     let endpoint = world.endpoint(network, "lost".to_owned());
     world.write(id, vec![endpoint.draft(), lost.draft()]);
     world.run(Duration::from_secs(10));
@@ -149,7 +149,7 @@ fn forked(seed: u64) -> (World, NodeId, SignedRangeGrant) {
     world.network.sides.insert(id, 1);
     world.boot(id);
     world.eventually(SOON, "it was answered", |world| own_log(world, id) == OwnLog::Current);
-    let again = deed(&mut world, id, ignorant, 8);
+    let again = grant(&mut world, id, ignorant, 8);
     let endpoint = world.endpoint(network, "again".to_owned());
     world.write(id, vec![endpoint.draft(), again.draft()]);
     world.run(Duration::from_secs(5));
@@ -207,7 +207,7 @@ impl Clone {
     fn from_host(world: &mut World, id: NodeId) -> Self {
         let original = world.host(id);
         let records = original.disk.values().cloned();
-        let mut host = Host::new(original.key.clone(), original.passport.clone(), records);
+        let mut host = Host::new(original.key.clone(), original.admission_chain.clone(), records);
         host.start(world.now, world.unix_ms(), 1, false);
         Self { host, id }
     }
@@ -304,7 +304,7 @@ fn a_backup_from_before_the_first_join_gets_all_later_records_back() {
         }
         let worker = world.join(Role::Worker);
         // A log keeps at most 128 strays.
-        let grants = (0..140).map(|serial| deed(&mut world, id, worker, serial).draft()).collect();
+        let grants = (0..140).map(|serial| grant(&mut world, id, worker, serial).draft()).collect();
         world.write(id, grants);
         world.eventually(SOON, "converged", World::is_converged);
 
@@ -312,7 +312,7 @@ fn a_backup_from_before_the_first_join_gets_all_later_records_back() {
         world.boot(id);
         world.create_network(id, "fresh");
         let (now, unix_ms) = (world.now, world.unix_ms());
-        let chain = world.host(worker).passport.clone();
+        let chain = world.host(worker).admission_chain.clone();
         world.replica(id).learn(now, unix_ms, chain);
         world.eventually(2 * SOON, "merged", |world| {
             assert_eq!(own_log(world, id), OwnLog::Current);

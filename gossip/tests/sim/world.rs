@@ -71,10 +71,10 @@ impl World {
         let draft = self.replica(manager).admission(key.public(), role, AdmissionMethod::Approval);
         let admission = self.write(manager, vec![draft]).remove(0);
         let issuer = &self.hosts[&manager];
-        let mut passport = issuer.passport.clone();
-        passport.0.push(admission);
+        let mut admission_chain = issuer.admission_chain.clone();
+        admission_chain.0.push(admission);
         let records: Vec<_> = issuer.disk.values().cloned().collect();
-        self.hosts.insert(id, Host::new(key, passport, records));
+        self.hosts.insert(id, Host::new(key, admission_chain, records));
         self.ids.push(id);
         self.start(id);
         id

@@ -31,7 +31,7 @@ impl Member {
         let key = |name| -> Result<[u8; 32]> { Ok(file(name)?.as_slice().try_into()?) };
         let (key, seal) = (key("node.key")?, key("seal.key")?);
         let identity = Identity { key: NodeKey::from_seed(key), seal: SealKey::from_bytes(seal) };
-        let passport = wire::decode::<_, { trust::MAX_MESSAGE }>(&file("passport")?)?;
+        let admission_chain = wire::decode::<_, { trust::MAX_MESSAGE }>(&file("passport")?)?;
         let advertise = SocketAddr::new(host.address().parse()?, GOSSIP_PORT);
         // The runtime's threads inherit the host's network namespace.
         host.namespace().within(|| {
@@ -40,7 +40,7 @@ impl Member {
                 let config = Config {
                     socket: Socket::bind(advertise, &identity)?,
                     identity,
-                    passport,
+                    admission_chain,
                     records: Vec::new(),
                     disk: host.data_dir().join("cluster.redb"),
                     witness: host.run_dir().join("own-log"),

@@ -92,8 +92,8 @@ impl Cluster {
         };
 
         // Write the founder's log through a `Replica`, which links the admission records.
-        let passport = AdmissionChain(vec![genesis.clone()]);
-        let config = ReplicaConfig { key: founder.key.clone(), passport, booted: false };
+        let admission_chain = AdmissionChain(vec![genesis.clone()]);
+        let config = ReplicaConfig { key: founder.key.clone(), admission_chain, booted: false };
         let mut replica = Replica::new(config, Vec::new(), now, FOUNDED_MS, 0).expect("a genesis");
         let mut drafts = Vec::new();
         for (host, identity) in identities.iter().enumerate().skip(1) {

@@ -172,7 +172,8 @@ impl World {
         for host in 0..world.hosts.len() {
             let at = Duration::from_micros(world.rng.random_range(0..500_000));
             let Identity { key, chain, .. } = &world.hosts[host].identity;
-            let config = ReplicaConfig { key: key.clone(), passport: chain.clone(), booted: false };
+            let config =
+                ReplicaConfig { key: key.clone(), admission_chain: chain.clone(), booted: false };
             let seed = world.rng.random();
             let replica = Replica::from_loaded(config, loaded.clone(), epoch + at, START_MS, seed);
             world.launch(host, at, replica, image.addresses.clone());

@@ -34,7 +34,7 @@ enum Entry {
         known: usize,
     },
     Promise(ReclaimPromise),
-    Deeds(Vec<SignedRangeGrant>),
+    Grants(Vec<SignedRangeGrant>),
     Uses(BTreeSet<u128>),
     /// The one service, with this virtual address.
     Service(u128),
@@ -128,18 +128,18 @@ impl World {
                 Entry::Remove { node, kept, known } => {
                     let held = self.known[n].get(node).copied().unwrap_or_default();
                     *removed.entry(*node).or_default() |= held >= *known;
-                    reclaimed.extend(kept.iter().map(|deed| (None, deed.clone())));
+                    reclaimed.extend(kept.iter().map(|grant| (None, grant.clone())));
                 }
                 Entry::Promise(promise) => {
                     let node =
                         state.nodes.get_mut(&self.id(log)).expect("every node is in the state");
                     node.promise = Some(promise.clone());
                 }
-                Entry::Deeds(deeds) => {
-                    for signed in deeds {
+                Entry::Grants(grants) => {
+                    for signed in grants {
                         let fresh = || RangeGrant { signed: signed.clone(), logs: BTreeSet::new() };
-                        let deed = state.range_grants.entry(signed.id()).or_insert_with(fresh);
-                        deed.logs.insert(self.cluster.node(log));
+                        let grant = state.range_grants.entry(signed.id()).or_insert_with(fresh);
+                        grant.logs.insert(self.cluster.node(log));
                     }
                 }
                 Entry::Uses(indices) => _ = uses.insert(log, indices),
@@ -149,8 +149,8 @@ impl World {
                     (service.vips[0].address, service.vips[0].at.1) = (vip.into(), self.id(log));
                     state.services.insert(service.id, service);
                 }
-                Entry::Reclaimed(deeds) => {
-                    reclaimed.extend(deeds.iter().map(|deed| (Some(log), deed.clone())));
+                Entry::Reclaimed(grants) => {
+                    reclaimed.extend(grants.iter().map(|grant| (Some(log), grant.clone())));
                 }
             }
         }
@@ -169,9 +169,9 @@ impl World {
             }
         }
         // A removed manager's reclamations are valid only if its removal record includes them.
-        let counts = |by: &Option<usize>| by.is_none_or(|by| !removed.contains_key(&by));
-        let counting = reclaimed.into_iter().filter(|(by, _)| counts(by));
-        state.reclaimed = counting.map(|(_, deed)| (deed.id(), deed)).collect();
+        let is_valid = |by: &Option<usize>| by.is_none_or(|by| !removed.contains_key(&by));
+        let valid = reclaimed.into_iter().filter(|(by, _)| is_valid(by));
+        state.reclaimed = valid.map(|(_, grant)| (grant.id(), grant)).collect();
         for (log, indices) in uses.into_iter().filter(|(log, _)| !removed.contains_key(log)) {
             for index in indices {
                 let mut endpoint = Endpoint { node: self.id(log), ..self.endpoint.clone() };
@@ -188,8 +188,8 @@ impl World {
     fn holds(&self, n: usize, state: &ClusterState) -> BTreeMap<u128, Piece> {
         let space = Rings::usable(state, self.id(n)).space(RingId::Addresses4(self.app));
         let space = space.expect("the network is known");
-        let of_it = space.ring.spans_of(to_holder(self.id(n)));
-        let indices = of_it.flat_map(|segment| {
+        let owned_spans = space.ring.spans_of(to_holder(self.id(n)));
+        let indices = owned_spans.flat_map(|segment| {
             let indices = segment.span.first()..=segment.span.last();
             indices.map(move |index| {
                 (index, Piece { span: ipam::Span::one(index), parent: segment.tip })
@@ -205,9 +205,9 @@ impl World {
         self.known[n].insert(n, self.logs[n].len());
     }
 
-    fn copy(&mut self, n: usize, deeds: Vec<SignedRangeGrant>) {
-        if !deeds.is_empty() {
-            self.append(n, Entry::Deeds(deeds));
+    fn copy(&mut self, n: usize, grants: Vec<SignedRangeGrant>) {
+        if !grants.is_empty() {
+            self.append(n, Entry::Grants(grants));
         }
     }
 
@@ -224,9 +224,9 @@ impl World {
         }
         let state = self.view(n);
         if promise.heir == id && (!self.waits || is_agreed(&state, &promise)) {
-            let deeds = reclaimable_grants(&state, id);
-            if !deeds.is_empty() {
-                self.append(n, Entry::Reclaimed(deeds));
+            let grants = reclaimable_grants(&state, id);
+            if !grants.is_empty() {
+                self.append(n, Entry::Reclaimed(grants));
             }
         }
     }
@@ -239,7 +239,7 @@ impl World {
 
     /// Replicates from `a` to `b`: all records if `all` is set, otherwise random prefixes of some
     /// logs.
-    fn tell(&mut self, a: usize, b: usize, all: bool) {
+    fn replicate(&mut self, a: usize, b: usize, all: bool) {
         for (log, len) in self.known[a].clone() {
             if all || self.draw(5) < 2 {
                 let len = if all || self.draw(2) == 0 { len } else { self.draw(len + 1) };
@@ -258,9 +258,9 @@ impl World {
         let key = &self.cluster.keys[a];
         let ring = RingId::Addresses4(self.app);
         let given = grants::cut(&state, key, &[(ring, piece)], self.id(b));
-        let ancestors = given.iter().flat_map(|deed| grants::ancestors(&state, deed));
+        let ancestors = given.iter().flat_map(|grant| grants::ancestors(&state, grant));
         let sent = ancestors.chain(given.clone()).collect();
-        self.append(a, Entry::Deeds(given));
+        self.append(a, Entry::Grants(given));
         self.sent.push((b, sent));
         if self.draw(5) > 0 {
             self.arrive(self.sent.len() - 1);
@@ -302,7 +302,7 @@ impl World {
         }
         let known = self.known[a].get(&node).copied().unwrap_or_default();
         let kept = self.logs[node][..known].iter().flat_map(|entry| match entry {
-            Entry::Reclaimed(deeds) | Entry::Remove { kept: deeds, .. } => deeds.clone(),
+            Entry::Reclaimed(grants) | Entry::Remove { kept: grants, .. } => grants.clone(),
             _ => Vec::new(),
         });
         let kept = kept.collect();
@@ -368,8 +368,8 @@ impl World {
 
     fn all_hear_through(&mut self, a: usize) {
         let others: Vec<_> = self.alive.iter().copied().filter(|n| *n != a).collect();
-        others.iter().for_each(|n| self.tell(*n, a, true));
-        others.iter().for_each(|n| self.tell(a, *n, true));
+        others.iter().for_each(|n| self.replicate(*n, a, true));
+        others.iter().for_each(|n| self.replicate(a, *n, true));
     }
 
     fn step(&mut self) {
@@ -380,7 +380,7 @@ impl World {
             6..12 => self.side.fill(false),
             12..50 if self.meet(a, b) => {
                 let all = self.draw(2) == 0;
-                self.tell(a, b, all);
+                self.replicate(a, b, all);
             }
             50..70 if self.meet(a, b) => self.give(a, b),
             70..74 if !self.sent.is_empty() => {
@@ -431,7 +431,7 @@ impl World {
         for _ in 0..6 {
             for (a, b) in alive.iter().flat_map(|a| alive.iter().map(|b| (*a, *b))) {
                 if self.meet(a, b) {
-                    self.tell(a, b, true);
+                    self.replicate(a, b, true);
                 }
             }
         }
@@ -449,7 +449,7 @@ impl World {
 
 /// Runs one history per seed. Returns how many had an address with two holders, and the number of
 /// unreclaimed ranges in each that could complete.
-fn tell_stories(waits: bool, seeds: Range<u64>) -> (usize, Vec<usize>) {
+fn run_histories(waits: bool, seeds: Range<u64>) -> (usize, Vec<usize>) {
     let (mut twice, mut left) = (0, Vec::new());
     for seed in seeds {
         let mut world = World::new(seed, waits);
@@ -494,7 +494,7 @@ fn address_in_use_survives_rolling_host_replacement() {
 
 #[test]
 fn no_address_has_two_holders_and_none_stays_with_the_removed() {
-    let (_, left) = tell_stories(true, 0..seeds());
+    let (_, left) = run_histories(true, 0..seeds());
     assert!(
         left.len() as u64 > seeds() / 6,
         "too few clusters were whole in the end: {}",
@@ -505,7 +505,7 @@ fn no_address_has_two_holders_and_none_stays_with_the_removed() {
 
 #[test]
 fn reclaiming_without_waiting_duplicates_addresses() {
-    assert!((0..60).any(|seed| tell_stories(false, seed..seed + 1).0 > 0));
+    assert!((0..60).any(|seed| run_histories(false, seed..seed + 1).0 > 0));
 }
 
 const NODES: usize = 9;

@@ -57,7 +57,7 @@ async fn a_slash_29_is_filled_to_the_last_address_by_nodes_that_ask_each_other()
     for node in &nodes {
         node.sees("every node owns the addresses that it uses", |state| {
             let claims = claim_states(state);
-            claims.len() == 5 && claims.values().all(|standing| standing.is_valid())
+            claims.len() == 5 && claims.values().all(|claim_state| claim_state.is_valid())
         })
         .await;
     }
@@ -104,7 +104,9 @@ async fn one_owner_serves_a_large_cluster_in_few_writes() {
     let space = Rings::new(&owner.state()).space(ring).expect("a ring");
     for (id, (grants, _)) in requesters.iter().zip(first) {
         let [grant] = grants.as_slice() else { panic!("{grants:?}") };
-        assert!((grant.deed.first..=grant.deed.last).all(|index| space.owner(index) == Some(*id)));
+        assert!(
+            (grant.grant.first..=grant.grant.last).all(|index| space.owner(index) == Some(*id))
+        );
     }
 }
 
@@ -145,25 +147,25 @@ async fn a_request_is_repeated_while_its_owner_is_up() {
 
 #[tokio::test]
 async fn retried_request_gets_the_same_grants() {
-    let [owner, _, asker, _] = cluster().await;
+    let [owner, _, requester, _] = cluster().await;
     let app = owner.network("app", "10.0.0.0/24").await;
     let ring = RingId::Addresses4(app);
     let ask = |known| SpaceRequest { ring, want: None, known };
     let before = owner.owned(ring);
 
-    let first = owner.addresses.answer(asker.id(), &ask(vec![])).await.expect("free");
+    let first = owner.addresses.answer(requester.id(), &ask(vec![])).await.expect("free");
     let left = owner.owned(ring);
-    let second = owner.addresses.answer(asker.id(), &ask(vec![])).await.expect("the same");
+    let second = owner.addresses.answer(requester.id(), &ask(vec![])).await.expect("the same");
 
     assert!(left < before);
     assert_eq!((owner.owned(ring), &second), (left, &first));
-    let known: Vec<_> = first.iter().map(|deed| deed.id()).collect();
+    let known: Vec<_> = first.iter().map(|grant| grant.id()).collect();
     // If the owner has not synchronised with the requester within a second, the requester is told
     // to ask again.
     let (request, deadline) = (ask(known), Instant::now() + TIMEOUT);
     let mut third = Err(SpaceRefusal::UnknownRing);
     while third == Err(SpaceRefusal::UnknownRing) && Instant::now() < deadline {
-        third = owner.addresses.answer(asker.id(), &request).await;
+        third = owner.addresses.answer(requester.id(), &request).await;
     }
     assert_eq!(third, Err(SpaceRefusal::NothingFree), "it uses nothing of what it knows to have");
     assert_eq!(owner.owned(ring), left);
@@ -197,26 +199,25 @@ async fn a_wanted_address_comes_from_its_owner_and_a_used_one_does_not() {
     nodes[0].sees("the endpoint", |state| state.endpoints.len() == 1).await;
     let error = nodes[0].attach(app, &wanted).await.expect_err("taken");
     assert!(error.to_string().ends_with("on host2"), "{error}");
-    let copied = nodes[2]
-        .state()
-        .range_grants
-        .values()
-        .all(|deed| deed.signed.deed.to != nodes[2].id() || deed.logs.contains(&nodes[2].id()));
+    let copied =
+        nodes[2].state().range_grants.values().all(|grant| {
+            grant.signed.grant.to != nodes[2].id() || grant.logs.contains(&nodes[2].id())
+        });
     assert!(copied, "grants to a node are in its own log");
 }
 
 #[tokio::test]
 async fn request_follows_a_range_to_its_new_owner() {
-    let [owner, _, other, asker] = cluster().await;
+    let [owner, _, other, requester] = cluster().await;
     let app = owner.network("app", "10.0.0.0/24").await;
-    asker.sees("the network", |state| state.networks.contains_key(&app)).await;
+    requester.sees("the network", |state| state.networks.contains_key(&app)).await;
     // The range grant is still in transit when the requester chooses a donor.
     for index in 2..10 {
         let ring = RingId::Addresses4(app);
         let request = SpaceRequest { ring, want: Some((index, index)), known: vec![] };
         owner.addresses.answer(other.id(), &request).await.expect("free");
         let wanted = Ipv4Addr::new(10, 0, 0, index as u8);
-        assert_eq!(asker.attach(app, &[wanted.into()]).await.expect("it is unused"), wanted);
+        assert_eq!(requester.attach(app, &[wanted.into()]).await.expect("it is unused"), wanted);
     }
 }
 
@@ -263,7 +264,7 @@ async fn ranges_that_passed_through_many_removed_hosts_keep_their_owners_and_los
 
     for node in [&manager, &worker] {
         node.sees("the old grants dropped", |state| {
-            let mut recipients = state.range_grants.values().map(|grant| grant.signed.deed.to);
+            let mut recipients = state.range_grants.values().map(|grant| grant.signed.grant.to);
             !state.retired.nodes.is_empty()
                 && !recipients.any(|to| state.retired.nodes.contains(&to))
         })
@@ -304,7 +305,7 @@ async fn services_and_endpoints_never_get_the_same_address() {
     for node in &nodes {
         node.sees("two services and three endpoints, all of them held", |state| {
             let endpoints = claim_states(state);
-            let held = endpoints.values().filter(|standing| standing.is_valid()).count();
+            let held = endpoints.values().filter(|claim_state| claim_state.is_valid()).count();
             state.services.len() == 2 && held == 3 && node.vips(app) == (2, 0)
         })
         .await;
@@ -445,7 +446,7 @@ async fn forked_node_neither_allocates_nor_grants() {
     let admitted = first.gossip.admit(key.public(), Role::Manager, AdmissionMethod::Approval).await;
     let admitted = admitted.expect("a manager admits");
     let contacts = vec![first.advertise];
-    let twin = Node::start(1, identity, admitted.passport, admitted.records, contacts).await;
+    let twin = Node::start(1, identity, admitted.admission_chain, admitted.records, contacts).await;
     twin.sees("its share of numbers", |_| twin.owned(RingId::Vnis) > 0).await;
     let app = twin.network("app", "10.0.0.0/24").await;
     let ring = RingId::Addresses4(app);
@@ -471,8 +472,8 @@ async fn forked_node_neither_allocates_nor_grants() {
     let taken = twin.take(app, &[]).await;
     assert!(matches!(taken, Err(AddressError::Forked)), "{taken:?}");
     let request = SpaceRequest { ring, want: None, known: Vec::new() };
-    for (giver, asker) in [(&twin, &first), (&first, &twin)] {
-        let refused = giver.addresses.answer(asker.id(), &request).await;
+    for (giver, requester) in [(&twin, &first), (&first, &twin)] {
+        let refused = giver.addresses.answer(requester.id(), &request).await;
         assert_eq!(refused, Err(SpaceRefusal::Fenced));
     }
     let wanted = IpAddr::from(Ipv4Addr::from(u32::from(own) + 1));

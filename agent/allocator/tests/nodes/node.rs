@@ -56,13 +56,13 @@ impl Node {
             self.gossip.admit(identity.key.public(), role, AdmissionMethod::Approval).await;
         let admitted = admitted.expect("a manager admits");
         let contacts = vec![self.advertise];
-        Self::start(number, identity, admitted.passport, admitted.records, contacts).await
+        Self::start(number, identity, admitted.admission_chain, admitted.records, contacts).await
     }
 
     pub(super) async fn start(
         number: u8,
         identity: Identity,
-        passport: AdmissionChain,
+        admission_chain: AdmissionChain,
         records: Vec<Record>,
         contacts: Vec<SocketAddr>,
     ) -> Self {
@@ -75,7 +75,7 @@ impl Node {
         let config = Config {
             socket,
             identity,
-            passport,
+            admission_chain,
             records,
             disk: dir.path().join("cluster.redb"),
             witness: dir.path().join("own-log"),
@@ -233,7 +233,7 @@ impl Node {
     pub(super) fn vips(&self, network: NetworkId) -> (usize, usize) {
         let state = self.state();
         let claims = vips_on(&state, &Rings::new(&state), &state.networks[&network]);
-        let held = claims.values().filter(|standing| standing.is_valid()).count();
+        let held = claims.values().filter(|claim_state| claim_state.is_valid()).count();
         (held, claims.len() - held)
     }
 

@@ -268,7 +268,7 @@ pub fn with_prefix(endpoint: &Endpoint, network: &Network) -> Vec<IpNet> {
 
 fn judge_all(endpoint: &Endpoint, spaces: &[Space], latest: &LatestClaims) -> ClaimState {
     let claimed = endpoint.body.addresses().count();
-    let mut standing = if claimed == 0 { ClaimState::Unaddressed } else { ClaimState::Held };
+    let mut claim_state = if claimed == 0 { ClaimState::Unaddressed } else { ClaimState::Held };
     let mut judged = 0;
     for space in spaces {
         let Some(address) = address_of(endpoint, space.id) else { continue };
@@ -276,7 +276,7 @@ fn judge_all(endpoint: &Endpoint, spaces: &[Space], latest: &LatestClaims) -> Cl
         let user = User::Endpoint(endpoint.body.id);
         match judge(user, address, space, |node| node == endpoint.node, latest) {
             ClaimState::Held => {}
-            held @ ClaimState::HeldContested { .. } => standing = held,
+            held @ ClaimState::HeldContested { .. } => claim_state = held,
             other => return other,
         }
     }
@@ -284,9 +284,9 @@ fn judge_all(endpoint: &Endpoint, spaces: &[Space], latest: &LatestClaims) -> Cl
         // The endpoint claims an address in a family that the network does not have.
         let foreign =
             endpoint.body.addresses().find(|a| spaces.iter().all(|s| s.index(*a).is_none()));
-        return foreign.map_or(standing, |address| ClaimState::Impossible { address });
+        return foreign.map_or(claim_state, |address| ClaimState::Impossible { address });
     }
-    standing
+    claim_state
 }
 
 #[cfg(test)]
@@ -318,7 +318,7 @@ mod tests {
             Some("10.0.0.200 belongs to host0 until its range grant arrives")
         );
 
-        cluster.deed(0, 1, app, (128, 254));
+        cluster.grant(0, 1, app, (128, 254));
         assert_eq!(claim_states(&cluster.state)[&web], ClaimState::Held);
     }
 
@@ -326,8 +326,8 @@ mod tests {
     fn a_forked_donor_makes_one_holder_and_two_contested_endpoints() {
         let mut cluster = Cluster::new(3);
         let app = cluster.network(0, "app", "10.0.0.0/24");
-        cluster.deed(0, 1, app, (128, 254));
-        cluster.deed(0, 2, app, (128, 254));
+        cluster.grant(0, 1, app, (128, 254));
+        cluster.grant(0, 2, app, (128, 254));
         let holds = cluster.endpoint(1, app, "a", "10.0.0.200");
         let loses = cluster.endpoint(2, app, "b", "10.0.0.200");
         let address = "10.0.0.200".parse().expect("an address");

@@ -44,7 +44,7 @@ pub(super) fn host_and_dns_addresses(
     let known = nodes.flat_map(|node| {
         let own = node.facts.iter().flat_map(NodeFacts::addresses).map(|own| own.ip());
         // Only managers are trusted to report the addresses of other machines.
-        let resolvers = node.surroundings.resolvers.iter().copied();
+        let resolvers = node.host_networks.resolvers.iter().copied();
         own.chain(resolvers.filter(|_| node.role == Role::Manager))
     });
     known.filter_map(|address| subnet::index(net, address)).collect()

@@ -28,25 +28,25 @@ impl<'a> ValidGrants<'a> {
     pub fn new(state: &'a ClusterState) -> Self {
         let vips = vips_of_removed(state);
         let of_vips = state.range_grants.iter().filter(|(_, known)| {
-            let deed = &known.signed.deed;
-            let mut from_first = vips.range((deed.ring, deed.to, deed.first)..);
-            from_first.next().is_some_and(|vip| *vip <= (deed.ring, deed.to, deed.last))
+            let grant = &known.signed.grant;
+            let mut from_first = vips.range((grant.ring, grant.to, grant.first)..);
+            from_first.next().is_some_and(|vip| *vip <= (grant.ring, grant.to, grant.last))
         });
-        let of_reclaimed = state.reclaimed.values().filter_map(|deed| deed.parent);
+        let of_reclaimed = state.reclaimed.values().filter_map(|grant| grant.parent);
         let mut for_removed = BTreeSet::new();
         for tip in of_reclaimed.chain(of_vips.map(|(id, _)| *id)) {
             let mut next = Some(tip);
             while let Some(id) = next.filter(|id| for_removed.insert(*id)) {
-                next = state.range_grants.get(&id).and_then(|deed| deed.signed.deed.parent);
+                next = state.range_grants.get(&id).and_then(|grant| grant.signed.grant.parent);
             }
         }
         Self { state, for_removed }
     }
 
     /// Whether a grant is valid. A grant is always valid if its donor has not been removed.
-    pub fn is_valid(&self, id: &Hash, deed: &gossip::RangeGrant) -> bool {
-        !self.state.removed.contains_key(&deed.signed.deed.from)
-            || deed.logs.iter().any(|log| self.state.nodes.contains_key(log))
+    pub fn is_valid(&self, id: &Hash, grant: &gossip::RangeGrant) -> bool {
+        !self.state.removed.contains_key(&grant.signed.grant.from)
+            || grant.logs.iter().any(|log| self.state.nodes.contains_key(log))
             || self.for_removed.contains(id)
     }
 }

@@ -19,7 +19,7 @@ pub(crate) type Spaces = BTreeMap<NetworkId, Vec<Space>>;
 #[derive(Debug)]
 pub struct Rings<'a> {
     state: &'a ClusterState,
-    deeds: BTreeMap<RingId, Vec<Grant>>,
+    grants: BTreeMap<RingId, Vec<Grant>>,
 }
 
 /// One ring with its reserved indices and allocation range.
@@ -32,7 +32,7 @@ pub struct Space {
     /// Indices that may never be used.
     pub reserved: BTreeSet<u128>,
     /// `reserved`, plus indices that are not allocated but that an existing user may keep.
-    pub kept: BTreeSet<u128>,
+    pub unallocatable: BTreeSet<u128>,
     /// The range for automatic allocation.
     pub range: Span,
     /// The subnet of an address ring; `None` for VNI and subnet rings.
@@ -48,8 +48,8 @@ impl<'a> Rings<'a> {
     /// The rings that `node` may allocate from. A grant to `node` is omitted until `node` has
     /// copied it to its own log, because until then the grant can be reclaimed.
     pub fn usable(state: &'a ClusterState, node: NodeId) -> Self {
-        Self::with_grant_filter(state, |deed| {
-            deed.signed.deed.to != node || deed.logs.contains(&node)
+        Self::with_grant_filter(state, |grant| {
+            grant.signed.grant.to != node || grant.logs.contains(&node)
         })
     }
 
@@ -57,28 +57,28 @@ impl<'a> Rings<'a> {
         state: &'a ClusterState,
         counts: impl Fn(&gossip::RangeGrant) -> bool,
     ) -> Self {
-        let mut deeds: BTreeMap<RingId, Vec<Grant>> = BTreeMap::new();
+        let mut grants: BTreeMap<RingId, Vec<Grant>> = BTreeMap::new();
         let relied_on = ValidGrants::new(state);
         let signed = state
             .range_grants
             .iter()
-            .filter(|(id, deed)| counts(deed) && relied_on.is_valid(id, deed));
+            .filter(|(id, grant)| counts(grant) && relied_on.is_valid(id, grant));
         let signed = signed.map(|(id, known)| {
-            let deed = &known.signed.deed;
-            (id, deed, deed.epoch.max(RECLAIMED + 1))
+            let grant = &known.signed.grant;
+            (id, grant, grant.epoch.max(RECLAIMED + 1))
         });
-        let reclaimed = state.reclaimed.iter().map(|(id, deed)| (id, deed, RECLAIMED));
-        for (id, deed, epoch) in signed.chain(reclaimed) {
-            deeds.entry(deed.ring).or_default().extend(to_ipam(id, deed, epoch));
+        let reclaimed = state.reclaimed.iter().map(|(id, grant)| (id, grant, RECLAIMED));
+        for (id, grant, epoch) in signed.chain(reclaimed) {
+            grants.entry(grant.ring).or_default().extend(to_ipam(id, grant, epoch));
         }
-        Self { state, deeds }
+        Self { state, grants }
     }
 
     /// One ring; `None` if its network is unknown or has no such family.
     pub fn space(&self, id: RingId) -> Option<Space> {
         let genesis = &self.state.genesis;
         let root = genesis.manager.id();
-        let deeds = self.deeds.get(&id).into_iter().flatten().copied();
+        let grants = self.grants.get(&id).into_iter().flatten().copied();
         let bases = || {
             let of_ring = self.state.retired.bases.iter().filter(|(_, base)| base.ring == id);
             of_ring.map(|(id, base)| Base {
@@ -93,8 +93,15 @@ impl<'a> Rings<'a> {
             })
         };
         let numbers = |space: Span, reserved: BTreeSet<u128>| {
-            let ring = Ring::with_bases(space, to_holder(root), bases(), deeds.clone());
-            Space { id, ring, kept: reserved.clone(), reserved, range: space, subnet: None }
+            let ring = Ring::with_bases(space, to_holder(root), bases(), grants.clone());
+            Space {
+                id,
+                ring,
+                unallocatable: reserved.clone(),
+                reserved,
+                range: space,
+                subnet: None,
+            }
         };
         Some(match id {
             RingId::Vnis => numbers(Span::new(FIRST_VNI, LAST_VNI)?, BTreeSet::new()),
@@ -114,8 +121,8 @@ impl<'a> Rings<'a> {
                 let others = plan::host_and_dns_addresses(self.state, &network.body, net);
                 Space {
                     id,
-                    ring: Ring::with_bases(subnet::space(net), root, bases(), deeds),
-                    kept: reserved.union(&others).copied().collect(),
+                    ring: Ring::with_bases(subnet::space(net), root, bases(), grants),
+                    unallocatable: reserved.union(&others).copied().collect(),
                     reserved,
                     range: plan::range(&network.body, net),
                     subnet: Some(net),
@@ -197,7 +204,7 @@ impl Space {
 
     /// The number of indices that automatic allocation can assign.
     pub fn capacity(&self) -> u128 {
-        let reserved = self.kept.iter().filter(|index| self.range.contains(**index));
+        let reserved = self.unallocatable.iter().filter(|index| self.range.contains(**index));
         self.range.count().saturating_sub(reserved.count() as u128)
     }
 
@@ -225,7 +232,7 @@ impl Space {
         history: &'a History,
         now_ms: u64,
     ) -> FreeList<'a> {
-        let (ring, reserved, range) = (&self.ring, &self.kept, self.range);
+        let (ring, reserved, range) = (&self.ring, &self.unallocatable, self.range);
         FreeList { ring, holder, used, reserved, range, history, now_ms }
     }
 }
@@ -272,14 +279,14 @@ pub fn to_node(holder: Holder) -> NodeId {
 }
 
 /// Converts a range grant to its `ipam` form; `None` if its range is empty.
-fn to_ipam(id: &Hash, deed: &RangeGrantBody, epoch: u64) -> Option<Grant> {
+fn to_ipam(id: &Hash, grant: &RangeGrantBody, epoch: u64) -> Option<Grant> {
     Some(Grant {
         id: GrantId(*id.as_bytes()),
-        parent: deed.parent.map(|parent| GrantId(*parent.as_bytes())),
-        span: Span::new(deed.first, deed.last)?,
-        from: to_holder(deed.from),
-        to: to_holder(deed.to),
-        order: (epoch, deed.serial),
+        parent: grant.parent.map(|parent| GrantId(*parent.as_bytes())),
+        span: Span::new(grant.first, grant.last)?,
+        from: to_holder(grant.from),
+        to: to_holder(grant.to),
+        order: (epoch, grant.serial),
     })
 }
 
@@ -305,7 +312,7 @@ mod tests {
     fn network_creator_owns_addresses_until_it_grants_them() {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/29,fd00::/64");
-        cluster.deed(0, 1, app, (4, 6));
+        cluster.grant(0, 1, app, (4, 6));
         cluster.endpoint(1, app, "web", "10.0.0.5,fd00::2");
 
         let rings = Rings::new(&cluster.state);

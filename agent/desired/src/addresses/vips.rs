@@ -37,10 +37,10 @@ pub(crate) fn vips_in(
         let user = User::Service(service.id);
         let claims = |node| claims(service, network.id, address).any(|at| at.1 == node);
         let space = spaces.iter().find(|space| space.index(address).is_some());
-        let standing = space.map_or(ClaimState::Impossible { address }, |space| {
+        let claim_state = space.map_or(ClaimState::Impossible { address }, |space| {
             judge(user, address, space, claims, &latest)
         });
-        ((service.id, address), standing)
+        ((service.id, address), claim_state)
     };
     stated.map(judge).collect()
 }
@@ -93,7 +93,7 @@ mod tests {
         let ten = address("10.0.0.10");
         let pending = ClaimState::Pending { address: ten, owner: cluster.node(0) };
         assert_eq!(vips(&cluster, app)[&(alone, ten)], pending);
-        cluster.deed(0, 1, app, (10, 10));
+        cluster.grant(0, 1, app, (10, 10));
         assert_eq!(vips(&cluster, app)[&(alone, ten)], ClaimState::Held);
     }
 
@@ -104,8 +104,8 @@ mod tests {
         for text in ["10.0.0.1", "10.0.1.9", "fd00::9"] {
             let service = cluster.service(0, app, "web", text);
             let address = address(text);
-            let standing = vips(&cluster, app)[&(service, address)];
-            assert_eq!(standing, ClaimState::Impossible { address }, "{text}");
+            let claim_state = vips(&cluster, app)[&(service, address)];
+            assert_eq!(claim_state, ClaimState::Impossible { address }, "{text}");
         }
     }
 
@@ -137,15 +137,15 @@ mod tests {
         let web = cluster.endpoint(0, app, "web", "10.0.0.9");
         cluster.service(1, app, "db", "10.0.0.9");
         assert_eq!(claim_states(&cluster.state)[&web], ClaimState::Held);
-        assert!(vips(&cluster, app).values().all(|standing| !standing.is_valid()));
+        assert!(vips(&cluster, app).values().all(|claim_state| !claim_state.is_valid()));
     }
 
     #[test]
     fn a_forked_donor_makes_one_holder_of_a_vip_too() {
         let mut cluster = Cluster::new(3);
         let app = cluster.network(0, "app", "10.0.0.0/24");
-        cluster.deed(0, 1, app, (128, 254));
-        cluster.deed(0, 2, app, (128, 254));
+        cluster.grant(0, 1, app, (128, 254));
+        cluster.grant(0, 2, app, (128, 254));
         let vip = address("10.0.0.200");
         let web = cluster.service(1, app, "web", "10.0.0.200");
         let loses = cluster.endpoint(2, app, "b", "10.0.0.200");

@@ -181,7 +181,7 @@ impl Transition<'_> {
         }
         for (network, spaces) in new {
             for (old, new) in old[network].iter().zip(spaces) {
-                ids.extend(dispossessed(now, *network, old, new));
+                ids.extend(endpoints_in_lost_ranges(now, *network, old, new));
             }
             // Whether the parent interface can be used depends on other networks, and on this
             // node's name.
@@ -194,7 +194,7 @@ impl Transition<'_> {
 }
 
 /// The endpoints whose addresses are in a range that their node no longer owns.
-fn dispossessed(
+fn endpoints_in_lost_ranges(
     state: &ClusterState,
     network: NetworkId,
     old: &Space,

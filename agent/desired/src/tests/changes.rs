@@ -29,7 +29,7 @@ fn scene() -> (Scene, [NetworkId; 3]) {
     let link = overlay::HostLink { parent, mac: None, up: true, mtu: 1500, is_bridge: true };
     scene.local.parents.insert("br0".into(), link);
     // Give a worker's endpoint a name with a dot, which is valid only with a permission.
-    scene.cluster.deed(0, 2, networks[0], (90, 90));
+    scene.cluster.grant(0, 2, networks[0], (90, 90));
     scene.cluster.endpoint(2, networks[0], "x.y", "10.0.0.90");
     let web = scene.cluster.service(0, networks[0], "web", "10.0.0.2");
     scene.cluster.publish(web, vec![PublishedPort::new(8080, 80)]);
@@ -80,7 +80,7 @@ fn act(
         27 => unreachable.nodes = yes.then_some(far).into_iter().collect(),
         28 => _ = scene.peers.insert(far, vec![[192, 0, 2, b].into()]),
         29 => _ = scene.cluster.service(0, networks[on], name, &address(2)),
-        30 if yes => _ = scene.cluster.deed(0, 1, networks[on], (127, 127)),
+        30 if yes => _ = scene.cluster.grant(0, 1, networks[on], (127, 127)),
         30 => scene.local.underlay_mtu = 1300 + u32::from(c),
         32..35 => {
             let health = [Health::Healthy, Health::Starting, Health::Unhealthy][usize::from(c % 3)];
@@ -108,10 +108,10 @@ fn act(
         45 => {
             let (ring, span) = (RingId::Addresses4(networks[on]), (128, 128 + u128::from(a % 6)));
             let mut grants = scene.cluster.state.range_grants.values().map(|grant| &grant.signed);
-            let parent = grants.find(|grant| grant.deed.ring == ring && grant.deed.last == 254);
-            scene.cluster.deed_of(ring, 1, 2, span, parent.map(|parent| parent.id()));
+            let parent = grants.find(|grant| grant.grant.ring == ring && grant.grant.last == 254);
+            scene.cluster.grant_in_ring(ring, 1, 2, span, parent.map(|parent| parent.id()));
         }
-        46 => _ = scene.cluster.deed(0, 2, networks[on], (2, 2 + u128::from(a % 6))),
+        46 => _ = scene.cluster.grant(0, 2, networks[on], (2, 2 + u128::from(a % 6))),
         47 => _ = scene.peers.remove(&other),
         48 => _ = scene.peers.insert(other, vec![[192, 0, 2, b % 3].into()]),
         49 => unreachable.networks = [(other, [networks[on]].into())].into(),
@@ -240,7 +240,7 @@ fn a_change_of_one_host_leaves_the_endpoints_of_the_others_alone() {
     assert!(is_reused(Inputs { unreachable, ..scene.inputs() }), "an unreachable host");
     scene.peers.insert(far, vec![[192, 0, 2, 99].into()]);
     assert!(is_reused(scene.inputs()), "a new address");
-    scene.cluster.deed(0, 2, app, (110, 120));
+    scene.cluster.grant(0, 2, app, (110, 120));
     assert!(is_reused(scene.inputs()), "a range grant");
     let path = PathMtu { mtu: 1400, drops_fragments: false };
     Arc::make_mut(&mut scene.local.paths).peers.insert(third, path);

@@ -30,7 +30,7 @@ impl Proxy {
     fn new() -> Self {
         let mut scene = Scene::new(3);
         let app = scene.network("app", "10.0.0.0/24");
-        scene.cluster.deed(0, 2, app, (64, 127));
+        scene.cluster.grant(0, 2, app, (64, 127));
         scene.cluster.state.networks.get_mut(&app).expect("made").settings.discovery = true;
         Self { scene, app, unreachable: Unreachable::default(), cache: SnapshotCache::default() }
     }

@@ -66,7 +66,13 @@ fn at(host_ip: &str, published: u16) -> PublishedPort {
 fn network_is_programmed_for_its_published_port() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24,fd00::/64");
-    scene.cluster.deed_of(gossip::RingId::Addresses6(app), 0, 1, (1 << 63, (1 << 64) - 1), None);
+    scene.cluster.grant_in_ring(
+        gossip::RingId::Addresses6(app),
+        0,
+        1,
+        (1 << 63, (1 << 64) - 1),
+        None,
+    );
     let web = scene.cluster.endpoint(1, app, "web", "10.0.0.200,fd00::8000:0:0:1");
     scene.serves(web, "web");
     scene.publishes(app, "web", "10.0.0.3", vec![PublishedPort::new(80, 8080)]);

@@ -74,11 +74,12 @@ impl Planner<'_> {
     pub(super) fn check_demoted_owner(&mut self, service: &Service, spec: &ServiceSpec) {
         let mut keys =
             service.body.spec.labels.keys().chain(spec.labels.keys()).map(String::as_str);
-        if service.by_manager && !self.asker.may_all && keys.any(label_filter(self.state, &[])) {
+        if service.by_manager && !self.requester.may_all && keys.any(label_filter(self.state, &[]))
+        {
             let message = format!(
                 "service {} has proxy labels, and {} is no longer a manager",
                 service.name(),
-                self.state.node_name(self.asker.node)
+                self.state.node_name(self.requester.node)
             );
             self.problem(
                 Failure::forbidden(ErrorCode::NotManager, message)

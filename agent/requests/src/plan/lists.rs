@@ -55,8 +55,8 @@ impl Planner<'_> {
         }
         // A demoted manager still owns its services, and hosts still trust their lists. Changing a
         // selector lifts a list too, so every change is refused.
-        if service.by_manager && !self.asker.may_all {
-            let by = self.state.node_name(self.asker.node);
+        if service.by_manager && !self.requester.may_all {
+            let by = self.state.node_name(self.requester.node);
             let message =
                 format!("service {name} uses allow_to or sources, and {by} is no longer a manager");
             return self.problem(

@@ -95,10 +95,10 @@ impl Planner<'_> {
                 ));
             }
         }
-        if let Err(refusal) = discovery::check_new(self.state, self.asker.node, &wanted) {
+        if let Err(refusal) = discovery::check_new(self.state, self.requester.node, &wanted) {
             self.problem(refusal);
         }
-        if let Err(refusal) = lists::of_network(self.state, self.asker.node, &wanted, None) {
+        if let Err(refusal) = lists::of_network(self.state, self.requester.node, &wanted, None) {
             self.problem(refusal);
         }
         wanted.ipv4_only_dns = Some(dns_family::is_ipv4_only(self.state, &wanted, None));
@@ -159,13 +159,13 @@ impl Planner<'_> {
         let theirs = settings.labels.iter().filter(|(key, _)| facts::is_engines(key));
         let mut labels: BTreeMap<_, _> = theirs.map(|(k, v)| (k.clone(), v.clone())).collect();
         labels.extend(wanted.labels.clone());
-        let egress = allowed::egress(self.state, self.asker.node, &wanted.egress);
+        let egress = allowed::egress(self.state, self.requester.node, &wanted.egress);
         let egress = match egress {
             Ok(egress) => egress,
             Err(refusal) => return self.problem(refusal.within(format!("network {name}"))),
         };
         let current = settings.allow_to.as_ref();
-        let allow_to = match lists::of_network(self.state, self.asker.node, &wanted, current) {
+        let allow_to = match lists::of_network(self.state, self.requester.node, &wanted, current) {
             Ok(list) => list,
             Err(refusal) => return self.problem(refusal),
         };
@@ -197,7 +197,8 @@ impl Planner<'_> {
         if next == *settings {
             return;
         }
-        if let Err(refusal) = discovery::check_change(self.state, self.asker.node, settings, &next)
+        if let Err(refusal) =
+            discovery::check_change(self.state, self.requester.node, settings, &next)
         {
             return self.problem(refusal);
         }
@@ -210,7 +211,8 @@ impl Planner<'_> {
             return self.problem(refusal.within(format!("network {name}")));
         }
         let for_hosts = next.hosts && !settings.hosts;
-        if let Err(refusal) = allowed::check_reach(self.state, self.asker.node, name, for_hosts) {
+        if let Err(refusal) = allowed::check_reach(self.state, self.requester.node, name, for_hosts)
+        {
             return self.problem(refusal);
         }
         // A manager that restricts a worker's network takes it over, so that the worker cannot lift
@@ -218,9 +220,9 @@ impl Planner<'_> {
         let is_bound = compose::host_binding(&next.labels)
             .is_some_and(|ip| Some(ip) != compose::host_binding(&settings.labels));
         let has_new_list = next.allow_to.is_some() && current.is_none();
-        let is_closed =
-            self.asker.may_all && (next.isolated && !settings.isolated || is_bound || has_new_list);
-        let requested_by = if is_closed { self.asker.node } else { settings.requested_by };
+        let is_closed = self.requester.may_all
+            && (next.isolated && !settings.isolated || is_bound || has_new_list);
+        let requested_by = if is_closed { self.requester.node } else { settings.requested_by };
         let next = NetworkSettings { requested_by, ..next };
         if self.may_change("network", name, settings.requested_by) {
             let next = NetworkSettings { revision: settings.revision + 1, ..next };

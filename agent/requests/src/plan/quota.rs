@@ -17,16 +17,16 @@ impl Planner<'_> {
     /// workers.
     pub(super) fn check_quota(&mut self) {
         let wanted: usize = self.plan.services.iter().map(|wanted| count(&wanted.spec)).sum();
-        if self.asker.may_all || wanted == 0 {
+        if self.requester.may_all || wanted == 0 {
             return;
         }
         let updated = self.plan.services.iter().filter_map(|wanted| wanted.existing);
         let ended = self.plan.end_services.iter().copied().chain(updated).collect();
         let others = of_workers(self.state, &ended);
-        let own = wanted + others.get(&self.asker.node).copied().unwrap_or_default();
+        let own = wanted + others.get(&self.requester.node).copied().unwrap_or_default();
         let all = wanted + others.values().sum::<usize>();
         let (who, ports, limit) = match own > WORKER_PORT_QUOTA {
-            true => (self.state.node_name(self.asker.node), own, WORKER_PORT_QUOTA),
+            true => (self.state.node_name(self.requester.node), own, WORKER_PORT_QUOTA),
             false if all > TOTAL_WORKER_PORT_QUOTA => {
                 ("all workers".into(), all, TOTAL_WORKER_PORT_QUOTA)
             }
@@ -34,7 +34,7 @@ impl Planner<'_> {
         };
         let managers = self.state.managers().map(|node| node.id);
         let managers = self.state.node_names(managers).join(", ");
-        let asker = self.state.node_name(self.asker.node);
+        let requester = self.state.node_name(self.requester.node);
         self.problem(
             Failure::forbidden(
                 ErrorCode::TooManyPorts,
@@ -42,7 +42,7 @@ impl Planner<'_> {
                     "services of {who} would publish {ports} ports on the cluster's hosts, but the quota is {limit}"
                 ),
             )
-            .hint(format!("publish fewer, or run it on a manager: {managers}; or promote {asker}: overlayd node promote {asker}")),
+            .hint(format!("publish fewer, or run it on a manager: {managers}; or promote {requester}: overlayd node promote {requester}")),
         );
     }
 }

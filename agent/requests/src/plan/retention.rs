@@ -117,7 +117,8 @@ impl<'a> Planner<'a> {
         let is_changeable = |retained: &&Service| {
             let ServiceBody { spec: own, requested_by, .. } = &retained.body;
             (&own.project, &own.name) == (&spec.project, &spec.name)
-                && (self.asker.may_all || !retained.by_manager && *requested_by == self.asker.node)
+                && (self.requester.may_all
+                    || !retained.by_manager && *requested_by == self.requester.node)
         };
         self.state.retained.values().filter(is_changeable).collect()
     }

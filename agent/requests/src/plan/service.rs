@@ -107,7 +107,7 @@ impl Planner<'_> {
             && networks.keys().any(|network| self.has_discovery(network));
         // A worker that kept the service could lift the manager's lists.
         let for_lists = spec.has_lists() && existing.is_some_and(|service| !service.by_manager);
-        let takes_over = self.asker.may_all && (for_labels || for_lists);
+        let takes_over = self.requester.may_all && (for_labels || for_lists);
         let wanted =
             PlannedService { existing: existing_id, takes_over, spec, networks, nodes, chosen };
         match existing {
@@ -119,7 +119,8 @@ impl Planner<'_> {
                 self.plan.services.push(wanted);
             }
             Some(service) if is_up_to_date(service, &wanted) => {
-                let may_write = self.asker.may_all || service.body.requested_by == self.asker.node;
+                let may_write =
+                    self.requester.may_all || service.body.requested_by == self.requester.node;
                 if may_write && service.body.spec != wanted.spec {
                     if service.body.spec.swarm != wanted.spec.swarm {
                         self.check_demoted_owner(service, &wanted.spec);
@@ -142,7 +143,7 @@ impl Planner<'_> {
                     fields.extend(takes_over.then(|| FieldChange {
                         field: "owner".into(),
                         before: Some(self.state.node_name(service.body.requested_by)),
-                        after: Some(self.state.node_name(self.asker.node)),
+                        after: Some(self.state.node_name(self.requester.node)),
                     }));
                     self.change("update", "service", (name, Some(service.id.to_string())), fields);
                     self.notices_on_check(&wanted.spec, existing.filter(|_| !takes_over));
@@ -167,8 +168,8 @@ impl Planner<'_> {
     fn notices_on_check(&mut self, spec: &ServiceSpec, existing: Option<&Service>) {
         let HealthGate::Check(_) = &spec.health else { return };
         let name = spec.full_name();
-        if !existing.map_or(self.asker.may_all, |service| service.by_manager) {
-            let by = existing.map_or(self.asker.node, |service| service.body.requested_by);
+        if !existing.map_or(self.requester.may_all, |service| service.by_manager) {
+            let by = existing.map_or(self.requester.node, |service| service.body.requested_by);
             let text = format!(
                 "a health check that a worker created runs on endpoints of {} only, and other endpoints get no traffic; \
                  apply on a manager to check endpoints on all nodes",
@@ -191,7 +192,7 @@ impl Planner<'_> {
             let refusal = Failure::bad_request(ErrorCode::BadService, error);
             self.problem(refusal.within(format!("service {name}: external")));
         }
-        if !request.external.is_empty() && !self.asker.may_all {
+        if !request.external.is_empty() && !self.requester.may_all {
             let message =
                 format!("service {name} has external backends, which only a manager may configure");
             self.problem(
@@ -301,7 +302,7 @@ impl Planner<'_> {
         let aliases = on.aliases.clone();
         let holders = self.on_networks.get(&(id, request.name.as_str())).into_iter().flatten();
         let holder = holders.copied().find(|other| existing.is_none_or(|s| s.id != other.id));
-        let may_share = existing.map_or(self.asker.may_all, |service| service.by_manager)
+        let may_share = existing.map_or(self.requester.may_all, |service| service.by_manager)
             && (request.swarm.is_some() || self.has_discovery(&NetworkRef::Known(id)));
         if let Some(holder) = holder.filter(|_| may_share) {
             let text = format!(
@@ -378,7 +379,7 @@ impl Planner<'_> {
         aliases: &BTreeSet<String>,
         service: &str,
     ) {
-        if self.asker.may_all {
+        if self.requester.may_all {
             return;
         }
         let is_called = |endpoint: &Endpoint, name: &str| {
@@ -386,7 +387,8 @@ impl Planner<'_> {
             body.name.as_deref() == Some(name) || body.aliases.iter().any(|alias| alias == name)
         };
         let names = || aliases.iter().map(String::as_str).chain([own, service]);
-        let mut others = self.state.endpoints.on(network.id).filter(|e| e.node != self.asker.node);
+        let mut others =
+            self.state.endpoints.on(network.id).filter(|e| e.node != self.requester.node);
         let shadowed =
             others.find_map(|e| names().find(|name| is_called(e, name)).map(|name| (name, e)));
         let Some((name, endpoint)) = shadowed else { return };

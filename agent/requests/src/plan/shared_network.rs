@@ -23,7 +23,7 @@ impl Planner<'_> {
         wanted: &NetworkRequest,
     ) -> bool {
         let (name, by) = (&network.settings.name, network.settings.requested_by);
-        let is_trusted = by == self.asker.node || self.state.is_manager(by);
+        let is_trusted = by == self.requester.node || self.state.is_manager(by);
         let Some(owner) = project_of(network).filter(|_| is_trusted) else { return false };
         let differences = self.contradictions(network, wanted);
         if differences.is_empty() {
@@ -52,7 +52,7 @@ impl Planner<'_> {
         let ipv4 = wanted.ipv4.or(Some(body.subnet4.is_some()));
         let mut differences =
             immutable_differences(network, &NetworkRequest { ipv4, ..wanted.clone() });
-        let egress = || allowed::egress(self.state, self.asker.node, &wanted.egress).ok();
+        let egress = || allowed::egress(self.state, self.requester.node, &wanted.egress).ok();
         let parents = parents::requested(wanted, &has.parents, self.state);
         let settings = [
             ("host_binding_ipv4", host_binding(&wanted.labels) != host_binding(&has.labels)),

@@ -23,7 +23,7 @@ use gossip::{Hlc, ServiceId};
 use super::*;
 
 fn manager(cluster: &Cluster) -> Requester {
-    asker(&cluster.state, cluster.node(0))
+    requester(&cluster.state, cluster.node(0))
 }
 
 fn service(name: &str, networks: &[&str]) -> ServiceRequest {
@@ -349,7 +349,7 @@ fn a_network_with_something_on_it_is_not_pruned() {
 #[test]
 fn a_worker_changes_and_removes_what_it_asked_for_and_nothing_else() {
     let mut cluster = cluster_with(&shop(&["shop_app"], vec![service("web", &["shop_app"])]));
-    let worker = asker(&cluster.state, cluster.node(2));
+    let worker = requester(&cluster.state, cluster.node(2));
     let mut request = shop(&["shop_app"], vec![service("web", &["shop_app"])]);
     assert!(of_apply(&cluster.state, &request, worker).is_ok(), "nothing changes");
     request.services[0].local_first = true;
@@ -382,11 +382,11 @@ fn a_removal_takes_what_is_there_and_of_this_project() {
         networks: ["shop_app".into(), "foreign".into()].into(),
         ..RemoveRequest::default()
     };
-    let asker = manager(&cluster);
-    let plan = of_removal(&cluster.state, &removal, asker).expect("nothing in the way");
+    let requester = manager(&cluster);
+    let plan = of_removal(&cluster.state, &removal, requester).expect("nothing in the way");
     assert_eq!(lines(&plan), ["remove service shop_web", "remove network shop_app"]);
     carry_out(&mut cluster, &plan, 0);
-    let plan = of_removal(&cluster.state, &removal, asker).expect("nothing in the way");
+    let plan = of_removal(&cluster.state, &removal, requester).expect("nothing in the way");
     assert!(plan.changes.is_empty());
 }
 
@@ -415,8 +415,8 @@ fn a_check_that_does_not_run_everywhere_says_where_it_does() {
         HealthGate::Check(health_check(Probe::Exec { command: vec!["pg_isready".into()] }));
     let request = shop(&["shop_app"], vec![web]);
     let notices = |node: usize| {
-        let asker = asker(&cluster.state, cluster.node(node));
-        of_apply(&cluster.state, &request, asker).expect("nothing in the way").notices
+        let requester = requester(&cluster.state, cluster.node(node));
+        of_apply(&cluster.state, &request, requester).expect("nothing in the way").notices
     };
     assert_eq!(notices(0), [""; 0]);
     let of_worker = notices(2);

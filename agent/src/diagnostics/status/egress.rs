@@ -66,7 +66,7 @@ fn is_expected(state: &ClusterState, network: &Network, family: Family) -> bool 
     // A node has global IPv6 if it has a route into 2000::/3, usually the prefix of its own
     // address.
     let has_global_ipv6 = |node: &Node| {
-        node.surroundings.routes.iter().any(|route| {
+        node.host_networks.routes.iter().any(|route| {
             matches!(route, ipnet::IpNet::V6(route) if route.addr().segments()[0] >> 13 == 1)
         })
     };

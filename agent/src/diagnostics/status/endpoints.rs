@@ -20,9 +20,9 @@ pub(super) fn problems(
     let claims = claim_states(state);
     let left_out = &pass.left_out;
     for endpoint in state.endpoints.values() {
-        let Some(standing) = claims.get(&endpoint.body.id) else { continue };
+        let Some(claim_state) = claims.get(&endpoint.body.id) else { continue };
         let own = left_out.get(&endpoint.body.id).filter(|_| endpoint.node == this);
-        let (word, detail) = match (standing.shown(state, endpoint), own) {
+        let (word, detail) = match (claim_state.shown(state, endpoint), own) {
             ((EndpointState::Up, None), Some(reason)) => {
                 (EndpointState::Failed, Some(reason.clone()))
             }

@@ -58,7 +58,7 @@ fn addresses(state: &ClusterState, network: &Network, space: &Space) -> BTreeSet
 /// Describes the usage, such as `12 of 13`. Returns `None` unless the pool is nearly full.
 fn usage(space: &Space, used: BTreeSet<u128>) -> Option<String> {
     let is_allocatable =
-        |index: &&u128| space.range.contains(**index) && !space.kept.contains(index);
+        |index: &&u128| space.range.contains(**index) && !space.unallocatable.contains(index);
     let (used, capacity) = (used.iter().filter(is_allocatable).count() as u128, space.capacity());
     (used > 0 && used >= capacity - capacity / 10).then(|| format!("{used} of {capacity}"))
 }

@@ -27,7 +27,7 @@ impl DataDir {
     /// # Errors
     /// The identity of a member is lost, or the file system fails.
     pub(crate) fn repair(&self) -> Result<Option<AdmissionChain>, Failure> {
-        let passport = self.repair_identity()?;
+        let admission_chain = self.repair_identity()?;
         for name in ["node.key", "seal.key", "tunnel.key"] {
             if self.read(name)?.is_some_and(|key| key.len() != 32) {
                 self.set_aside(name, "a new key replaces it")?;
@@ -37,7 +37,7 @@ impl DataDir {
             let outcome = "the address now comes from --advertise or from the routes; check it with overlayd node ls";
             self.set_aside("advertise", outcome)?;
         }
-        Ok(passport)
+        Ok(admission_chain)
     }
 
     /// The damaged files that were kept, in order of name.
@@ -56,9 +56,9 @@ impl DataDir {
 
     fn repair_identity(&self) -> Result<Option<AdmissionChain>, Failure> {
         let key = self.stored_node_key()?;
-        let (stored, is_damaged) = match self.passport() {
+        let (stored, is_damaged) = match self.admission_chain() {
             Ok(stored) => (stored, false),
-            Err(DataDirError::Passport { .. }) => (None, true),
+            Err(DataDirError::InvalidAdmissionChain { .. }) => (None, true),
             Err(error) => return Err(error.into()),
         };
         let verified = stored.as_ref().map(AdmissionChain::verify);
@@ -69,15 +69,15 @@ impl DataDir {
             };
         }
         let is_damaged = is_damaged || verified.is_some();
-        match key.as_ref().and_then(|key| self.rebuild_passport(key)) {
-            Some(passport) => {
+        match key.as_ref().and_then(|key| self.rebuild_admission_chain(key)) {
+            Some(admission_chain) => {
                 if is_damaged {
                     self.set_aside("passport", "it is rebuilt from the database")?;
                 } else {
                     warn!("the admission chain file is missing; rebuilding it from the database");
                 }
-                self.keep_passport(&passport)?;
-                Ok(Some(passport))
+                self.store_admission_chain(&admission_chain)?;
+                Ok(Some(admission_chain))
             }
             None if !is_damaged => Ok(None),
             None if key.is_none() => Err(self.lost_key()),
@@ -94,7 +94,7 @@ impl DataDir {
     }
 
     /// The admission chain of `key`, if the database shows that the node has run as a member.
-    fn rebuild_passport(&self, key: &NodeKey) -> Option<AdmissionChain> {
+    fn rebuild_admission_chain(&self, key: &NodeKey) -> Option<AdmissionChain> {
         let path = self.path.join("cluster.redb");
         if !path.exists() {
             return None;
@@ -151,10 +151,10 @@ mod tests {
         let dir = DataDir::open(temp.path()).expect("writable");
         let identity = dir.identity().expect("keys");
         dir.tunnel_key().expect("a key");
-        let (cluster, passport, snapshot) = member(&identity);
-        dir.keep_passport(&passport).expect("writable");
+        let (cluster, admission_chain, snapshot) = member(&identity);
+        dir.store_admission_chain(&admission_chain).expect("writable");
         write_database(&temp.path().join("cluster.redb"), cluster, &snapshot).expect("writable");
-        (temp, dir, passport)
+        (temp, dir, admission_chain)
     }
 
     #[test]
@@ -185,19 +185,19 @@ mod tests {
     }
 
     #[test]
-    fn the_passport_is_rebuilt_from_the_database() {
-        let (temp, dir, passport) = data_dir();
+    fn the_admission_chain_is_rebuilt_from_the_database() {
+        let (temp, dir, admission_chain) = data_dir();
         let path = temp.path().join("passport");
         let whole = fs::read(&path).expect("written");
         let mut flipped = whole.clone();
         *flipped.last_mut().expect("not empty") ^= 1;
         for damaged in [Vec::new(), whole[..40].to_vec(), flipped] {
             fs::write(&path, damaged).expect("writable");
-            assert_eq!(dir.repair().expect("rebuilt").as_ref(), Some(&passport));
+            assert_eq!(dir.repair().expect("rebuilt").as_ref(), Some(&admission_chain));
             assert_eq!(fs::read(&path).expect("written"), whole);
         }
         fs::remove_file(&path).expect("removable");
-        assert_eq!(dir.repair().expect("rebuilt"), Some(passport));
+        assert_eq!(dir.repair().expect("rebuilt"), Some(admission_chain));
         assert_eq!(dir.damaged_files().len(), 3);
 
         fs::write(&path, "damaged").expect("writable");

@@ -12,8 +12,8 @@ pub(crate) fn member(identity: &Identity) -> (ClusterId, AdmissionChain, Snapsho
     let facts = Draft { kind: Kind::NodeFacts as u16, key: Vec::new(), value: Some(vec![1]) };
     let stamp = Stamp { epoch: 1, version: 2, hlc: Hlc(2) };
     let facts = LiveSet::from_iter([&genesis]).sign(key, stamp, &facts).expect("short");
-    let passport = AdmissionChain(vec![genesis.clone()]);
-    let cluster = passport.verify().expect("valid").cluster;
+    let admission_chain = AdmissionChain(vec![genesis.clone()]);
+    let cluster = admission_chain.verify().expect("valid").cluster;
     let addresses = [(key.id(), vec![[192, 0, 2, 1].into()])].into();
-    (cluster, passport, Snapshot { records: vec![genesis, facts], addresses })
+    (cluster, admission_chain, Snapshot { records: vec![genesis, facts], addresses })
 }

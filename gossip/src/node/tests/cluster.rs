@@ -128,8 +128,8 @@ impl Cluster {
         };
         let params = GenesisParams::new("test", key(200).public(), [0; 32]);
         let (genesis, _) = genesis::create(params, &key(0), Hlc::from_unix_ms(1)).unwrap();
-        let passport = AdmissionChain(vec![genesis]);
-        let bundle = JoinBundle { passport, records: Vec::new(), manager: key(0).id() };
+        let admission_chain = AdmissionChain(vec![genesis]);
+        let bundle = JoinBundle { admission_chain, records: Vec::new(), manager: key(0).id() };
         cluster.start(bundle, Vec::new(), Uplink::default());
         for role in roles {
             cluster.join(0, *role, |_| {});
@@ -155,11 +155,15 @@ impl Cluster {
     }
 
     fn start(&mut self, bundle: JoinBundle, contacts: Vec<SocketAddr>, uplink: Uplink) {
-        let (index, JoinBundle { passport, records, .. }) = (self.hosts.len(), bundle);
+        let (index, JoinBundle { admission_chain, records, .. }) = (self.hosts.len(), bundle);
         let mut env = TestHost { now: self.now, ..TestHost::at(self.epoch, index) };
         let random = [index as u8 + 1; 32];
         let seal = SealKey::from_bytes([index as u8 + 101; 32]);
-        let config = ReplicaConfig { key: key(index), passport: passport.clone(), booted: true };
+        let config = ReplicaConfig {
+            key: key(index),
+            admission_chain: admission_chain.clone(),
+            booted: true,
+        };
         let replica = Replica::new(config, records, env.now, env.unix_ms(), index as u64).unwrap();
         let facts = NodeFacts {
             name: format!("h{index}"),
@@ -170,9 +174,9 @@ impl Cluster {
             level: Some(Level::CURRENT),
             hub_link: Some(HubLink { key: seal.hub_key().public(), gossip_port: 7947 }),
         };
-        let (verified, proved) = (passport.verify().unwrap(), ProvedAddresses::new());
+        let (verified, proved) = (admission_chain.verify().unwrap(), ProvedAddresses::new());
         let config = NodeConfig {
-            passport,
+            admission_chain,
             verified,
             seal,
             agree: SealKey::agree,

@@ -117,7 +117,7 @@ fn have_all_promised(state: &ClusterState, removed: Hash) -> bool {
 
 /// The donors and recipients of the grants that may still decide who owns an index.
 fn needed_by_rings(state: &ClusterState) -> BTreeSet<NodeId> {
-    let signed = state.range_grants.values().map(|grant| &grant.signed.deed);
+    let signed = state.range_grants.values().map(|grant| &grant.signed.grant);
     let mut children: BTreeMap<Option<Hash>, Vec<&RangeGrantBody>> = BTreeMap::new();
     for grant in signed.chain(state.reclaimed.values()) {
         if grant.ring.network().is_none_or(|network| state.networks.contains_key(&network)) {

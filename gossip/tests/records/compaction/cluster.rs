@@ -15,7 +15,7 @@ pub(super) type Disk = BTreeMap<(NodeId, RecordKey), Record>;
 
 pub(super) struct Host {
     pub(super) key: NodeKey,
-    pub(super) passport: AdmissionChain,
+    pub(super) admission_chain: AdmissionChain,
     pub(super) disk: Disk,
     pub(super) replica: Replica,
 }
@@ -65,29 +65,29 @@ impl Cluster {
     pub(super) fn join_with(&mut self, by: usize, role: Role, disk: Disk) -> usize {
         let (key, via) = (self.key(), AdmissionMethod::Approval);
         self.write(by, vec![self.hosts[by].replica.admission(key.public(), role, via)]);
-        let passport = self.store(by).admission_chain_of(key.id()).expect("just admitted");
-        self.add(key, passport, disk)
+        let admission_chain = self.store(by).admission_chain_of(key.id()).expect("just admitted");
+        self.add(key, admission_chain, disk)
     }
 
-    fn add(&mut self, key: NodeKey, passport: AdmissionChain, mut disk: Disk) -> usize {
-        persist(&mut disk, passport.0.clone());
-        let replica = self.replica(&key, &passport, &disk, false);
-        self.hosts.push(Host { key, passport, disk, replica });
+    fn add(&mut self, key: NodeKey, admission_chain: AdmissionChain, mut disk: Disk) -> usize {
+        persist(&mut disk, admission_chain.0.clone());
+        let replica = self.replica(&key, &admission_chain, &disk, false);
+        self.hosts.push(Host { key, admission_chain, disk, replica });
         let host = self.hosts.len() - 1;
         self.write(host, vec![facts()]);
         host
     }
 
     fn replica(&self, key: &NodeKey, chain: &AdmissionChain, disk: &Disk, booted: bool) -> Replica {
-        let config = ReplicaConfig { key: key.clone(), passport: chain.clone(), booted };
+        let config = ReplicaConfig { key: key.clone(), admission_chain: chain.clone(), booted };
         let records = disk.values().cloned().collect();
         Replica::new(config, records, self.now, self.counter, 1).expect("a valid chain")
     }
 
     /// Starts a host again from `disk`.
     pub(super) fn restart(&mut self, host: usize, disk: Disk, booted: bool) {
-        let Host { key, passport, .. } = &self.hosts[host];
-        let replica = self.replica(key, passport, &disk, booted);
+        let Host { key, admission_chain, .. } = &self.hosts[host];
+        let replica = self.replica(key, admission_chain, &disk, booted);
         (self.hosts[host].replica, self.hosts[host].disk) = (replica, disk);
         self.drain(host);
     }
@@ -153,7 +153,7 @@ impl Cluster {
         let (now, unix_ms, ids) = (self.now, self.counter, [self.id(host), self.id(peer)]);
         for (to, from) in [(host, peer), (peer, host)] {
             if !self.hosts[to].replica.is_peer(self.hosts[from].key.id()) {
-                let chain = self.hosts[from].passport.clone();
+                let chain = self.hosts[from].admission_chain.clone();
                 self.hosts[to].replica.learn(now, unix_ms, chain);
                 self.drain(to);
             }
@@ -289,7 +289,7 @@ impl Cluster {
         let admissions = self.write(by, drafts);
         let (mut records, mut removals) = (Vec::new(), Vec::new());
         for (n, (key, admission)) in keys.iter().zip(admissions).enumerate() {
-            let mut chain = self.hosts[by].passport.clone();
+            let mut chain = self.hosts[by].admission_chain.clone();
             chain.0.push(admission);
             self.departed.push(chain);
             let (mut live, hlc) = (LiveSet::default(), Hlc::from_unix_ms(self.tick()));

@@ -46,7 +46,7 @@ fn the_recovery_key_lifts_the_limit_on_generations_of_managers() {
         }
     }
     let worker = cluster.join(62, Worker);
-    let chain = cluster.hosts[worker].passport.clone();
+    let chain = cluster.hosts[worker].admission_chain.clone();
     assert_eq!(chain.0.len(), AdmissionChain::MAX_RECORDS);
     assert_eq!(cluster.status(62, &chain), MembershipStatus::Member);
 
@@ -59,6 +59,6 @@ fn the_recovery_key_lifts_the_limit_on_generations_of_managers() {
     }
     replica.recover(now, 1, &recovery_key(), replica.node()).expect("the right key");
     let next = cluster.join(62, Manager);
-    let chain = cluster.hosts[next].passport.clone();
+    let chain = cluster.hosts[next].admission_chain.clone();
     assert_eq!((chain.0.len(), cluster.status(62, &chain)), (3, MembershipStatus::Member));
 }

@@ -135,13 +135,13 @@ impl Writer {
     /// This node's replica, started from the live records of `store`.
     pub(crate) fn replica(&self, store: &Store) -> Replica {
         let records = store.logs().flat_map(|(_, log)| log.live()).cloned().collect();
-        let passport = store.admission_chain_of(self.id()).expect("a member");
-        let config = ReplicaConfig { key: self.key.clone(), passport, booted: false };
+        let admission_chain = store.admission_chain_of(self.id()).expect("a member");
+        let config = ReplicaConfig { key: self.key.clone(), admission_chain, booted: false };
         Replica::new(config, records, Instant::now(), 0, 0).expect("a genesis")
     }
 
     /// A range grant of a hundred addresses from this node.
-    pub(crate) fn deed(&self, to: NodeId, serial: u64) -> SignedRangeGrant {
+    pub(crate) fn grant(&self, to: NodeId, serial: u64) -> SignedRangeGrant {
         let body = RangeGrantBody {
             ring: RingId::Vnis,
             first: 100,

@@ -167,10 +167,10 @@ impl World {
                 if let (Some(PendingRequest::Admit(joiner)), Ok(bundle)) =
                     (process.requests.remove(&request), result)
                 {
-                    self.disclose(process, bundle.passport.0.iter().chain(&bundle.records));
+                    self.disclose(process, bundle.admission_chain.0.iter().chain(&bundle.records));
                     let node = self.hosts[joiner].identity.node;
                     self.check_removed(host, "admitted", |removed| removed == node);
-                    self.admitted(joiner, host, bundle.passport, bundle.records);
+                    self.admitted(joiner, host, bundle.admission_chain, bundle.records);
                 }
             }
             Output::Connected { request, result } => {

@@ -124,7 +124,7 @@ impl World {
         let Identity { node, key, chain, .. } = &machine.identity;
         let has_own_log = records.keys().any(|(origin, _)| origin == node);
         let booted = booted || !has_own_log;
-        let config = ReplicaConfig { key: key.clone(), passport: chain.clone(), booted };
+        let config = ReplicaConfig { key: key.clone(), admission_chain: chain.clone(), booted };
         let unix_ms = (START_MS + now.as_millis() as u64).saturating_add_signed(machine.skew_ms);
         let (records, seed) = (records.values().cloned().collect(), self.rng.random());
         let mut replica = Replica::new(config, records, self.epoch + now, unix_ms, seed)

@@ -136,7 +136,7 @@ impl World {
             address: address_of(host).ip(),
         };
         let config = NodeConfig {
-            passport: identity.chain.clone(),
+            admission_chain: identity.chain.clone(),
             verified: identity.chain.verify().expect("a manager has signed it"),
             seal: identity.seal.clone(),
             // A constant replaces the key agreement. The derived keys still differ for each sender,

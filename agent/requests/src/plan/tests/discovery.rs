@@ -16,7 +16,7 @@ fn file(discovery: Option<bool>) -> ApplyRequest {
 fn cluster(discovery: bool) -> (Cluster, Requester) {
     let mut cluster = cluster_with(&file(None));
     cluster.state.compatibility.level = Level::STACKS;
-    let worker = asker(&cluster.state, cluster.node(2));
+    let worker = requester(&cluster.state, cluster.node(2));
     let settings = &mut cluster.state.networks.values_mut().next().expect("one").settings;
     (settings.discovery, settings.requested_by) = (discovery, worker.node);
     (cluster, worker)

@@ -28,7 +28,7 @@ fn no_file_lifts_an_operators_isolation() {
     let mut cluster = cluster_with(&file(false));
     let (operator, worker) = (cluster.node(0), cluster.node(2));
     isolate(settings(&mut cluster), operator);
-    let again = of_apply(&cluster.state, &file(false), asker(&cluster.state, worker));
+    let again = of_apply(&cluster.state, &file(false), requester(&cluster.state, worker));
     assert!(again.expect("nothing to change").changes.is_empty());
 
     let mut changed = file(false);

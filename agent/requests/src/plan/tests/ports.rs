@@ -84,7 +84,7 @@ fn ports_are_written_as_they_are_asked_for_and_in_one_order() {
 fn port_quota_applies_to_workers_only() {
     let mut cluster = Cluster::new(3);
     let ports = |first, count| PortRequest { count, ..fixed(first) };
-    let worker = |cluster: &Cluster| asker(&cluster.state, cluster.node(2));
+    let worker = |cluster: &Cluster| requester(&cluster.state, cluster.node(2));
     let few = web(&[ports(33_000, WORKER_PORT_QUOTA as u16 - 1)]);
     let plan = of_apply(&cluster.state, &few, worker(&cluster)).expect("few");
     carry_out(&mut cluster, &plan, 2);

@@ -53,7 +53,8 @@ impl Stack {
 
     fn apply_as(&mut self, node: usize, request: &ApplyRequest) -> Plan {
         let state = &self.cluster.state;
-        let plan = of_apply(state, request, asker(state, self.cluster.node(node))).expect("valid");
+        let plan =
+            of_apply(state, request, requester(state, self.cluster.node(node))).expect("valid");
         carry_out(&mut self.cluster, &plan, node);
         plan
     }

@@ -24,7 +24,7 @@ impl Scene {
     fn new() -> Self {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/24");
-        cluster.deed(0, 1, app, (128, 191));
+        cluster.grant(0, 1, app, (128, 191));
         let web = cluster.service(0, app, "web", "10.0.0.100");
         let (unreachable, histories, ages) = Default::default();
         Self { cluster, app, web, unreachable, histories, ages, now: Instant::now() }
