@@ -142,10 +142,15 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
             Ok(())
         }
     });
-    let (kernel, config, kept) =
+    let (kernel, config, persisted) =
         (agent.dataplane.kernel.clone(), agent.config.clone(), agent.local.watch());
-    let (told, scope) = (agent.dataplane.firewall.clone(), supervisor.cancel().child_token());
-    supervisor.spawn("firewall", scope.clone(), firewalls::run(kernel, config, kept, told, scope));
+    let (status_sender, scope) =
+        (agent.dataplane.firewall.clone(), supervisor.cancel().child_token());
+    supervisor.spawn(
+        "firewall",
+        scope.clone(),
+        firewalls::run(kernel, config, persisted, status_sender, scope),
+    );
     let (settings, reconcile) =
         (agent.dataplane.forwarding.clone(), agent.dataplane.reconcile.clone());
     let marker = forwarding::inherited_marker(agent.run_dir());
@@ -320,11 +325,11 @@ fn is_service() -> bool {
 async fn keep_joining(agent: Arc<Agent>) -> anyhow::Result<()> {
     let (progress, mut lines) = mpsc::channel(8);
     let logged = async {
-        let mut said = BTreeMap::new();
+        let mut last_errors = BTreeMap::new();
         while let Some(line) = lines.recv().await {
             match line {
                 JoinProgress::PeerFailed { peer, error }
-                    if said.insert(peer.clone(), error.clone()).as_ref() != Some(&error) =>
+                    if last_errors.insert(peer.clone(), error.clone()).as_ref() != Some(&error) =>
                 {
                     warn!(%peer, %error, "join attempt failed; retrying");
                 }

@@ -191,7 +191,7 @@ async fn attach_pinned(
     }
     validate::check_parent(agent, joined, network, !request.ports.is_empty())?;
     let is_called = |name: &str| request.name.iter().chain(&request.aliases).any(|own| own == name);
-    let places = &agent.local.kept().endpoints;
+    let places = &agent.local.state().endpoints;
     validate::check_other_networks(&state, places, sandbox, network, is_called)?;
     let local = place_in_sandbox(agent, network, request, sandbox, process, &state).await?;
     let wanted_mac =
@@ -288,8 +288,9 @@ fn existing_endpoint(
     request: &AttachRequest,
     sandbox: &str,
 ) -> Option<Endpoint> {
-    let (state, kept) = (joined.state(), agent.local.kept());
-    let mut in_it = kept.endpoints.inside(sandbox).filter_map(|(id, _)| state.endpoints.get(id));
+    let (state, persisted) = (joined.state(), agent.local.state());
+    let mut in_it =
+        persisted.endpoints.inside(sandbox).filter_map(|(id, _)| state.endpoints.get(id));
     let endpoint = in_it.find(|e| e.node == joined.id && e.body.network == network.id)?;
     let is_same = request.ifname.is_none() && idempotency::is_all(&endpoint.body, request);
     is_same.then(|| shown(endpoint, &state, &claim_state(&state, endpoint), agent, joined))
@@ -330,9 +331,9 @@ fn pin(agent: &Agent, netns: &Netns, id: EndpointId) -> Result<(String, bool), F
         )
         .hint("overlayd run creates a new namespace"));
     }
-    let kept = agent.local.kept();
+    let persisted = agent.local.state();
     let known =
-        agent.dataplane.kernel.sandbox_of(netns, kept.endpoints.values().map(|e| &e.sandbox));
+        agent.dataplane.kernel.sandbox_of(netns, persisted.endpoints.values().map(|e| &e.sandbox));
     if let Some(sandbox) = known.map_err(|error| failed(&error))? {
         return Ok((sandbox.clone(), false));
     }
@@ -343,8 +344,8 @@ fn pin(agent: &Agent, netns: &Netns, id: EndpointId) -> Result<(String, bool), F
 
 /// Unmounts a sandbox's namespace once no endpoint of this node is in it.
 fn release_sandbox(kernel: &Kernel, local: &LocalStore, sandbox: &str) {
-    let kept = local.kept();
-    if kept.endpoints.inside(sandbox).next().is_some() {
+    let persisted = local.state();
+    if persisted.endpoints.inside(sandbox).next().is_some() {
         return;
     }
     if let Err(error) = kernel.unmount_sandbox(sandbox) {
@@ -361,10 +362,10 @@ async fn place_in_sandbox(
     process: Option<Process>,
     state: &ClusterState,
 ) -> Result<LocalEndpoint, Failure> {
-    let kept = agent.local.kept();
+    let persisted = agent.local.state();
     let mut taken = BTreeSet::new();
     let mut has_default = false;
-    for (id, other) in kept.endpoints.inside(sandbox) {
+    for (id, other) in persisted.endpoints.inside(sandbox) {
         taken.insert(other.ifname.clone());
         has_default |= other.default_route;
         if state.endpoints.get(id).is_some_and(|e| e.body.network == network.id) {

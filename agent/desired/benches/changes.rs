@@ -39,7 +39,7 @@ fn main() {
         default_route: true,
         process: None,
     };
-    Arc::make_mut(&mut local.kept).endpoints.insert(near, place);
+    Arc::make_mut(&mut local.persisted).endpoints.insert(near, place);
     let peers = [1, 2].map(|n| (cluster.node(n.into()), vec![[192, 0, 2, n + 1].into()]));
     let mut inputs = Inputs { peers: peers.into_iter().collect(), ..cluster.inputs(local) };
     let small = cluster.node(2);

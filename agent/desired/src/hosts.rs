@@ -56,7 +56,7 @@ impl HostsCache {
 
 fn has_same_settings(before: &Inputs, now: &Inputs) -> bool {
     before.state.genesis == now.state.genesis
-        && now.local == LocalNode { kept: now.local.kept.clone(), ..before.local.clone() }
+        && now.local == LocalNode { persisted: now.local.persisted.clone(), ..before.local.clone() }
 }
 
 impl Hosts {

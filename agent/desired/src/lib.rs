@@ -92,7 +92,7 @@ pub struct Desired {
     /// The same for the link to the hub.
     pub hub: Option<Tunnels>,
     /// The process or namespace that each local endpoint's lifetime is tied to.
-    pub lives: OrdMap<EndpointId, Lifetime>,
+    pub lifetimes: OrdMap<EndpointId, Lifetime>,
     /// Endpoints on this host's networks that are not programmed, with the reason.
     pub left_out: OrdMap<EndpointId, String>,
     /// The sandboxes that an `allow_to` list restricts.
@@ -152,7 +152,7 @@ impl DesiredCache {
                 networks.insert(vni, intent);
             }
         }
-        let ports = published_on(state, local.id, |id| local.kept.endpoints.contains_key(id));
+        let ports = published_on(state, local.id, |id| local.persisted.endpoints.contains_key(id));
         let published = LocalPorts::new(&ports, local);
         let services = self
             .services
@@ -216,7 +216,7 @@ impl DesiredCache {
             reserved,
             tunnels: tunnels.filter(|_| !local.wireguard_in_kernel),
             hub: hub.flatten(),
-            lives: roster.lives.clone(),
+            lifetimes: roster.lifetimes.clone(),
             left_out: roster.left_out.clone(),
             restricted: BTreeSet::new(),
             awaiting_identity: BTreeSet::new(),
@@ -236,7 +236,7 @@ impl HostZonesCache {
     /// same `inputs`.
     pub fn compute(&mut self, inputs: &Inputs, known: &EndpointZones) -> Zones {
         // DNS records do not depend on local sandboxes or peer addresses.
-        let local = LocalNode { kept: Arc::default(), ..inputs.local.clone() };
+        let local = LocalNode { persisted: Arc::default(), ..inputs.local.clone() };
         let inputs = &Inputs { local, peers: Peers::new(), ..inputs.clone() };
         let site = |network| Site { network, need: Need::default(), meshed: false };
         let sites: Vec<_> = inputs.state.networks.values().map(site).collect();

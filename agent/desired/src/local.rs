@@ -44,7 +44,7 @@ pub struct LocalNode {
     /// The measured paths to other hosts.
     pub paths: Arc<PathMtus>,
     /// The host-local state that persists across restarts.
-    pub kept: Arc<PersistentState>,
+    pub persisted: Arc<PersistentState>,
     /// The addresses of the host's interfaces, except link-local ones.
     pub interfaces: Interfaces,
     /// The parent interfaces of physical networks that exist on this host.
@@ -80,7 +80,7 @@ impl LocalNode {
     /// The sandbox and interface of a local endpoint. `None` for a remote one, or if the local
     /// entry is missing, as it can be during an attach or detach.
     pub(crate) fn place(&self, endpoint: &Endpoint) -> Option<&LocalEndpoint> {
-        (endpoint.node == self.id).then(|| self.kept.endpoints.get(&endpoint.body.id))?
+        (endpoint.node == self.id).then(|| self.persisted.endpoints.get(&endpoint.body.id))?
     }
 }
 

@@ -28,7 +28,7 @@ pub(super) fn add<'a>(
                 continue;
             }
             let endpoints = service.backends.values().filter_map(|backend| backend.endpoint);
-            let places = endpoints.filter_map(|(id, _)| local.kept.endpoints.get(&id));
+            let places = endpoints.filter_map(|(id, _)| local.persisted.endpoints.get(&id));
             let sandboxes: BTreeSet<_> = places.map(|place| &place.sandbox).collect();
             let (shared, key) = (network.to_string(), format!("{network}/{id}"));
             let both = of_endpoints(*network).zip(zones.networks.get(&shared));

@@ -104,7 +104,7 @@ pub(super) fn network(
     let router_mac = macs::router(local.id, network.id);
     let mut nodes = stations.nodes.clone();
     nodes.extend(hosts.nodes.clone());
-    let slot = local.kept.uplinks.get(&network.body.vni);
+    let slot = local.persisted.uplinks.get(&network.body.vni);
     let slot = slot.filter(|_| !network.body.internal || site.need.port);
     let mesh = Mesh { mark: MESH_MARK, neighbour: PLACEHOLDER_NEIGHBOUR, mac: PLACEHOLDER_MAC };
     // Compare the addresses too, because the MAC in a record may belong to another endpoint.
@@ -149,7 +149,7 @@ pub(super) fn local_endpoint(
 ) -> Option<LocalEndpoint> {
     let id = endpoint.body.id;
     let place = local.place(endpoint)?;
-    let engine = local.kept.engines.get(&id);
+    let engine = local.persisted.engines.get(&id);
     Some(LocalEndpoint {
         sandbox: place.sandbox.clone(),
         ifname: place.ifname.clone(),

@@ -67,7 +67,7 @@ fn allow(
         allowed.extend(ports.into_iter().map(|port| AllowRule::Mesh(group, port)));
         return;
     }
-    if rule.is_for_everybody() && !ports.is_empty() {
+    if rule.allows_all_clients() && !ports.is_empty() {
         allowed.extend(ports.into_iter().map(|port| AllowRule::AnySource(group, port)));
         return;
     }

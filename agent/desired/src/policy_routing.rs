@@ -36,7 +36,7 @@ impl PolicyRouting {
                     continue;
                 }
                 let id = endpoint.body.id;
-                let engine = local.kept.engines.get(&id);
+                let engine = local.persisted.engines.get(&id);
                 let serves =
                     !endpoint.body.ports.is_empty() || endpoint.body.own_service().is_some();
                 sandboxes.entry(&place.sandbox).or_default().push(SandboxEndpoint {
@@ -45,7 +45,7 @@ impl PolicyRouting {
                     place,
                     meshed: site.meshed,
                     foreign: engine.and_then(|engine| engine.elsewhere.as_ref()),
-                    serves_beside_unknown: serves && local.kept.given.contains_key(&id),
+                    serves_beside_unknown: serves && local.persisted.given.contains_key(&id),
                 });
             }
         }

@@ -25,7 +25,7 @@ pub(super) fn confine_to_interfaces(
         let allowed: Vec<_> = uplinks.chain([interface.clone()]).collect();
         // A port that another program has bound is not filtered.
         let is_ours = |at: &HostPort| {
-            published.ports.get(at) == Some(&on.publisher) && local.kept.held.contains(at)
+            published.ports.get(at) == Some(&on.publisher) && local.persisted.held.contains(at)
         };
         let bound = host_ports(on.port, Some(on.network), &local.interfaces);
         for at in bound.into_iter().filter(is_ours) {

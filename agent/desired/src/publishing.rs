@@ -82,7 +82,7 @@ impl LocalPorts {
                     port: number,
                     target,
                     host_ip: address,
-                    held: holder == publisher && local.kept.held.contains(&at),
+                    held: holder == publisher && local.persisted.held.contains(&at),
                     ..published(port)
                 });
             }
@@ -100,11 +100,11 @@ pub fn forwarded_ports(
     let way = |port: &HostPort| {
         let (network, _) = published.by_publisher.get(published.ports.get(port)?)?;
         let network = state.networks.get(network)?;
-        let slot = local.kept.uplinks.get(&network.body.vni)?;
+        let slot = local.persisted.uplinks.get(&network.body.vni)?;
         let uplink = super::uplink(state, network, local, *slot);
         Some(uplink.inner.iter().map(IpNet::addr).collect())
     };
-    local.kept.held.iter().map(|port| (*port, way(port).unwrap_or_default())).collect()
+    local.persisted.held.iter().map(|port| (*port, way(port).unwrap_or_default())).collect()
 }
 
 /// The host ports to bind for `port`, in the address families of `network`, or in both without one.

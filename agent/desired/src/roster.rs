@@ -45,7 +45,7 @@ pub(super) struct Roster {
     /// The endpoints whose address claims are invalid.
     pub(super) invalid_claims: OrdMap<EndpointId, ClaimState>,
     pub(super) left_out: OrdMap<EndpointId, String>,
-    pub(super) lives: OrdMap<EndpointId, Lifetime>,
+    pub(super) lifetimes: OrdMap<EndpointId, Lifetime>,
     /// The placements and DNS records of each network's endpoints.
     pub(super) networks: BTreeMap<NetworkId, (Placements, Zone)>,
     /// The DNS view of each sandbox.
@@ -154,17 +154,17 @@ impl Roster {
         }
         Self {
             views: zones::sandboxes(state, local, &here, sites),
-            lives: lifetimes(&here, local),
+            lifetimes: lifetimes(&here, local),
             ..roster
         }
     }
 
     /// Replaces the slice `old` of the roster with `new`.
     fn replace(&mut self, old: &Self, new: Self) {
-        let Self { invalid_claims, left_out, lives, mut networks, views, attached } = new;
+        let Self { invalid_claims, left_out, lifetimes, mut networks, views, attached } = new;
         replace(&mut self.invalid_claims, &old.invalid_claims, invalid_claims);
         replace(&mut self.left_out, &old.left_out, left_out);
-        replace(&mut self.lives, &old.lives, lives);
+        replace(&mut self.lifetimes, &old.lifetimes, lifetimes);
         replace(&mut self.views, &old.views, views);
         replace(&mut self.attached, &old.attached, attached);
         let none = Default::default();
@@ -197,9 +197,13 @@ fn replace<K: Ord + Clone, V: Clone>(
 fn lifetimes(here: &[PlacedEndpoint<'_>], local: &LocalNode) -> OrdMap<EndpointId, Lifetime> {
     let life = |(endpoint, place): &PlacedEndpoint<'_>| {
         let id = endpoint.body.id;
-        let engine =
-            local.kept.engines.get(&id).map(|engine| &engine.key).filter(|key| !key.is_empty());
-        let namespace = local.kept.given.get(&id).or(engine).map(PathBuf::from);
+        let engine = local
+            .persisted
+            .engines
+            .get(&id)
+            .map(|engine| &engine.key)
+            .filter(|key| !key.is_empty());
+        let namespace = local.persisted.given.get(&id).or(engine).map(PathBuf::from);
         (id, Lifetime { process: place.process, namespace })
     };
     here.iter().map(life).collect()

@@ -191,7 +191,7 @@ impl<'a> Rules<'a> {
 
 impl Rule {
     /// Whether the rule allows all clients.
-    pub fn is_for_everybody(&self) -> bool {
+    pub fn allows_all_clients(&self) -> bool {
         self.from.is_none()
     }
 

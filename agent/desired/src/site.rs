@@ -20,7 +20,7 @@ impl<'a> Site<'a> {
     /// All sites of this host, oldest network first.
     pub(super) fn all(state: &'a ClusterState, local: &LocalNode) -> Vec<Self> {
         let wanted = participation::wanted_networks(state, local.id, |id| {
-            local.kept.endpoints.contains_key(id)
+            local.persisted.endpoints.contains_key(id)
         });
         let meshed = participation::meshed(state);
         let site = |(id, need): (NetworkId, Need)| {

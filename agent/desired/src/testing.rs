@@ -123,7 +123,7 @@ impl Cluster {
             wireguard_in_kernel: false,
             underlay_mtu: 1500,
             paths: Arc::default(),
-            kept: Default::default(),
+            persisted: Default::default(),
             interfaces: BTreeMap::new(),
             parents: BTreeMap::new(),
             ipv6: true,

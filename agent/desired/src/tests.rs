@@ -49,9 +49,9 @@ impl Scene {
     fn network(&mut self, name: &str, subnets: &str) -> NetworkId {
         let id = self.cluster.network(0, name, subnets);
         self.cluster.grant(0, 1, id, (128, 254));
-        let slot = self.local.kept.uplinks.len() as u16;
+        let slot = self.local.persisted.uplinks.len() as u16;
         let vni = self.vni(id);
-        self.kept().uplinks.insert(vni, slot);
+        self.persisted_mut().uplinks.insert(vni, slot);
         id
     }
 
@@ -68,7 +68,7 @@ impl Scene {
             default_route: true,
             process: None,
         };
-        self.kept().endpoints.insert(id, place);
+        self.persisted_mut().endpoints.insert(id, place);
         id
     }
 
@@ -84,8 +84,8 @@ impl Scene {
         self.cluster.body(id)
     }
 
-    fn kept(&mut self) -> &mut PersistentState {
-        Arc::make_mut(&mut self.local.kept)
+    fn persisted_mut(&mut self) -> &mut PersistentState {
+        Arc::make_mut(&mut self.local.persisted)
     }
 
     fn set_health(&mut self, endpoint: EndpointId, health: Health, draining: bool) {
@@ -343,7 +343,7 @@ fn names_are_lower_case_and_override_shared_aliases() {
     assert_eq!(zone.names["other"], ips(&["10.0.0.3"]), "a name is not diluted by an alias");
     assert_eq!(&*zone.pointers[&ips(&["10.0.0.2"])[0]], "web");
     assert!(!zone.pointers.contains_key(&ips(&["10.0.0.200"])[0]));
-    assert!(scene.local.kept.endpoints.contains_key(&other));
+    assert!(scene.local.persisted.endpoints.contains_key(&other));
 }
 
 #[test]
@@ -393,7 +393,7 @@ fn a_sandbox_sees_its_networks_by_default_route_then_interface() {
     let on_back = scene.add_local_endpoint(back, "web", "10.0.1.2");
     let on_front = scene.add_local_endpoint(front, "web", "10.0.0.2");
     let place = |scene: &mut Scene, id, ifname: &str, default_route| {
-        scene.kept().endpoints.change(id, |place| {
+        scene.persisted_mut().endpoints.change(id, |place| {
             (place.ifname, place.default_route) = (ifname.into(), default_route);
         });
     };

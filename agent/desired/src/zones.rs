@@ -94,7 +94,7 @@ pub(super) fn sandboxes(
     let view = |(on, servers, unidentified): &(Vec<usize>, &[IpAddr], bool)| {
         let networks = || on.iter().map(|at| sites[*at].network);
         let host = networks().filter(|network| !network.body.internal).find_map(|network| {
-            let slot = local.kept.uplinks.get(&network.body.vni)?;
+            let slot = local.persisted.uplinks.get(&network.body.vni)?;
             let host = uplink(state, network, local, *slot).host;
             Some(dns_addresses(state, network.id, host.iter().map(ipnet::IpNet::addr)))
         });
@@ -112,13 +112,13 @@ pub(super) fn sandboxes(
         })
     };
     let site = |(endpoint, _): &PlacedEndpoint<'_>| {
-        let is_there = local.kept.engines.get(&endpoint.body.id).is_none_or(|e| e.mounted);
+        let is_there = local.persisted.engines.get(&endpoint.body.id).is_none_or(|e| e.mounted);
         sites.iter().position(|site| site.network.id == endpoint.body.network).filter(|_| is_there)
     };
     let mut alike = BTreeMap::new();
     let views = by_sandbox(placed).filter_map(|(sandbox, its)| {
         let on: Vec<_> = its.iter().filter_map(site).collect();
-        let servers = local.kept.name_servers.get(sandbox).map_or(&[][..], Vec::as_slice);
+        let servers = local.persisted.name_servers.get(sandbox).map_or(&[][..], Vec::as_slice);
         let key = (on, servers, its.iter().any(|(endpoint, _)| is_unidentified(local, endpoint)));
         (!key.0.is_empty())
             .then(|| (sandbox.clone(), alike.entry(key).or_insert_with_key(view).clone()))
@@ -129,7 +129,7 @@ pub(super) fn sandboxes(
 /// Whether a local Docker endpoint has not received its labels yet. Labels and names arrive together,
 /// and the names always include the container's ID.
 pub(crate) fn is_unidentified(local: &LocalNode, Endpoint { body, .. }: &Endpoint) -> bool {
-    body.is_unnamed() && local.kept.engines.contains_key(&body.id)
+    body.is_unnamed() && local.persisted.engines.contains_key(&body.id)
 }
 
 const DNS_PORT: u16 = 53;

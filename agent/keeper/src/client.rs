@@ -59,7 +59,7 @@ pub struct KeeperIntent {
     /// The link to the hub, unless there is none or the kernel runs it.
     pub hub: Option<Tunnels>,
     /// What the lifetime of each local endpoint is tied to.
-    pub lives: OrdMap<EndpointId, Lifetime>,
+    pub lifetimes: OrdMap<EndpointId, Lifetime>,
     /// The host ports that the keeper must hold.
     pub ports: BTreeSet<HostPort>,
     /// Published ports that a container engine binds itself. The keeper does not hold them.
@@ -221,7 +221,7 @@ impl Options {
 pub async fn ask(run_dir: &Path) -> Result<Option<KeeperInfo>, ClientError> {
     let Some(hello) = visit(run_dir).await? else { return Ok(None) };
     Ok(Some(KeeperInfo {
-        speaks_ours: hello.protocol == PROTOCOL,
+        has_same_protocol: hello.protocol == PROTOCOL,
         build: hello.build,
         pid: hello.pid,
         serving: hello.serving.into_keys().collect(),
@@ -247,7 +247,7 @@ pub(crate) async fn visit(run_dir: &Path) -> Result<Option<KeeperHello>, ClientE
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeeperInfo {
     /// Whether it speaks our version of the protocol.
-    pub speaks_ours: bool,
+    pub has_same_protocol: bool,
     /// Its version of overlayd.
     pub build: String,
     /// The keeper's pid.

@@ -154,7 +154,7 @@ impl Sockets {
     }
 
     /// Replaces the socket files that were removed or altered.
-    pub(crate) fn mend(&mut self) {
+    pub(crate) fn repair(&mut self) {
         for (network, socket) in &mut self.open {
             // A successor replaces the socket files just before it kills this keeper.
             if !socket.id.is_some_and(|id| socket.files.is_intact(id))

@@ -54,7 +54,8 @@ pub(crate) enum Request {
         sandbox: String,
     },
     /// Updates the endpoints' lifetimes.
-    Lives(LivesChange),
+    #[serde(rename = "lives")]
+    Lifetimes(LifetimesChange),
     /// Replaces the configuration of the encrypted networks.
     Tunnels(Option<Tunnels>),
     /// Replaces the configuration of the link to the hub. Only a keeper that sends
@@ -112,7 +113,7 @@ impl DiscoveryChange {
 
 /// A change to the lifetimes of this host's endpoints.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct LivesChange {
+pub(crate) struct LifetimesChange {
     /// Whether this replaces the previous state completely.
     #[serde(default)]
     pub(crate) whole: bool,
@@ -124,7 +125,7 @@ pub(crate) struct LivesChange {
     pub(crate) new: Vec<(EndpointId, Lifetime)>,
 }
 
-impl LivesChange {
+impl LifetimesChange {
     /// The change between two states. Without an old state, it is a full replacement.
     pub(crate) fn between(
         old: Option<&OrdMap<EndpointId, Lifetime>>,

@@ -137,13 +137,13 @@ mod tests {
 
     #[test]
     fn thread_is_not_watchable() {
-        let (tell, told) = std::sync::mpsc::channel();
+        let (sender, receiver) = std::sync::mpsc::channel();
         let (end, ending) = std::sync::mpsc::channel::<()>();
         let thread = std::thread::spawn(move || {
-            tell.send(rustix::thread::gettid().as_raw_pid()).expect("someone listens");
+            sender.send(rustix::thread::gettid().as_raw_pid()).expect("someone listens");
             let _ = ending.recv();
         });
-        let tid = told.recv().expect("it tells").unsigned_abs();
+        let tid = receiver.recv().expect("it tells").unsigned_abs();
         Process::watchable(tid).expect_err("a thread");
         Process::watchable(std::process::id()).expect("this process");
         drop(end);

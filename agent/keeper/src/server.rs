@@ -175,8 +175,8 @@ async fn accept(keeper: Arc<Keeper>, run_dir: &Path, lock: &File, mut listener: 
     let mut connections = JoinSet::new();
     let mut check = interval(CHECK_EVERY);
     check.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut mend = interval(MEND_EVERY);
-    mend.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut repair = interval(REPAIR_INTERVAL);
+    repair.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for number in 1.. {
         let stream = loop {
             tokio::select! {
@@ -196,10 +196,10 @@ async fn accept(keeper: Arc<Keeper>, run_dir: &Path, lock: &File, mut listener: 
                     }
                 }
                 // cancel-safe: no tick is consumed
-                _ = mend.tick() => {
-                    with_tunnels(&keeper.tunnels, Tunnels::mend).await;
-                    with_tunnels(&keeper.hub, Tunnels::mend).await;
-                    keeper.discovery.with(Sockets::mend).await;
+                _ = repair.tick() => {
+                    with_tunnels(&keeper.tunnels, Tunnels::repair).await;
+                    with_tunnels(&keeper.hub, Tunnels::repair).await;
+                    keeper.discovery.with(Sockets::repair).await;
                 }
                 // cancel-safe: a result stays until it is taken
                 Some(_) = connections.join_next() => {}
@@ -215,7 +215,7 @@ async fn accept(keeper: Arc<Keeper>, run_dir: &Path, lock: &File, mut listener: 
         };
         let Some(stream) = stream else { break };
         if connections.len() < CONNECTION_LIMIT {
-            connections.spawn(keeper.clone().converse(stream, number));
+            connections.spawn(keeper.clone().serve_connection(stream, number));
         } else {
             warn!("too many connections");
         }
@@ -263,7 +263,7 @@ impl Keeper {
     }
 
     /// Serves one client until it disconnects or violates the protocol.
-    async fn converse(self: Arc<Self>, stream: UnixStream, number: u64) {
+    async fn serve_connection(self: Arc<Self>, stream: UnixStream, number: u64) {
         match self.listen(Frames::new(stream), number).await {
             Ok(()) => debug!(number, "client disconnected"),
             Err(error) => warn!(number, error = %Chain(&error), "client connection failed"),
@@ -376,7 +376,7 @@ impl Keeper {
                     return Reply::Refused { reason: error.to_string() };
                 }
             }
-            Request::Lives(change) => self.served.lives().apply(change),
+            Request::Lifetimes(change) => self.served.lifetimes().apply(change),
             Request::Drop { sandbox } => self.served.drop(&sandbox).await,
             Request::Hold { ports } => {
                 if let Err(error) = self.held.hold(&ports, descriptors) {
@@ -501,7 +501,7 @@ const DESCRIPTORS: u64 = 1 << 19;
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// How often lost TAPs and discovery sockets are reopened. An encrypted network forwards nothing
 /// without its TAP.
-const MEND_EVERY: Duration = Duration::from_secs(1);
+const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a client may take for its hello.
 const FIRST_WORDS: Duration = Duration::from_secs(5);
 /// The grace period for open connections at shutdown.
@@ -531,7 +531,7 @@ mod tests {
     /// Connects as the `number`th client, and runs the server side in a task.
     fn connect(keeper: &Arc<Keeper>, number: u64) -> Frames {
         let (here, there) = UnixStream::pair().expect("a socket pair");
-        tokio::spawn(keeper.clone().converse(there, number));
+        tokio::spawn(keeper.clone().serve_connection(there, number));
         Frames::new(here)
     }
 

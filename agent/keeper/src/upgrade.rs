@@ -23,7 +23,7 @@ pub(crate) mod predecessor;
 pub(crate) mod systemd;
 
 use crate::frames::FrameError;
-use crate::message::LivesChange;
+use crate::message::LifetimesChange;
 use crate::process::Process;
 use crate::tunnels::Tunnels;
 
@@ -78,7 +78,8 @@ pub(crate) struct Handover {
     /// The zones of the host's DNS server, if it has one.
     pub(crate) domain: Option<(ZonesChange, DomainSettings)>,
     /// The lifetimes of this host's endpoints.
-    pub(crate) lives: LivesChange,
+    #[serde(rename = "lives")]
+    pub(crate) lifetimes: LifetimesChange,
     /// The encrypted networks.
     pub(crate) tunnels: Option<Tunnels>,
     /// The link to the hub.

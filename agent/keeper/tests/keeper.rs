@@ -366,7 +366,7 @@ async fn one_keeper_runs_per_run_dir_and_only_its_owner_may_speak_to_it() {
     let second = server::serve(&dir, CancellationToken::new()).await;
     assert!(matches!(second, Err(server::KeeperError::Running { .. })));
     let answer = client::ask(&dir).await.unwrap().expect("the first still answers");
-    assert!(answer.speaks_ours && answer.serving.is_empty());
+    assert!(answer.has_same_protocol && answer.serving.is_empty());
     assert_eq!(answer.pid, std::process::id());
 
     keeper.end().await;

@@ -41,12 +41,12 @@ async fn try_attach(
     netns: &str,
     mut request: AttachRequest,
 ) -> Result<AttachedEndpoint, PluginError> {
-    let owed = PendingDetach::for_attachment(attachment, client);
-    if owed.is_written() || inspect(netns, &attachment.ifname)?.is_none() {
+    let pending_detach = PendingDetach::for_attachment(attachment, client);
+    if pending_detach.is_written() || inspect(netns, &attachment.ifname)?.is_none() {
         // Any endpoint with this attachment's labels is left over from an earlier run of the
         // container.
         release(client, |one| one == attachment).await?;
-        owed.settle()?;
+        pending_detach.settle()?;
     }
     request.labels.extend(attachment.labels());
     request.ifname = Some(attachment.ifname.clone());

@@ -14,10 +14,10 @@ use crate::startup::RETRY_INTERVAL;
 /// Detaches a container if it is attached. An engine asks only once, so a failure is recorded as a
 /// pending detach.
 pub async fn detach_or_defer(client: &Client, attachment: &Attachment) -> Result<(), PluginError> {
-    let owed = PendingDetach::for_attachment(attachment, client);
+    let pending_detach = PendingDetach::for_attachment(attachment, client);
     match release(client, |one| one == attachment).await {
-        Err(_) => Ok(owed.write()?),
-        Ok(()) => Ok(owed.settle()?),
+        Err(_) => Ok(pending_detach.write()?),
+        Ok(()) => Ok(pending_detach.settle()?),
     }
 }
 

@@ -49,9 +49,9 @@ pub struct CheckResult {
 }
 
 /// Appends `more` to the captured output, up to the size limit.
-pub fn keep(kept: &mut Vec<u8>, more: &[u8]) {
-    let room = KEPT.saturating_sub(kept.len());
-    kept.extend(more.iter().take(room));
+pub fn keep(captured: &mut Vec<u8>, more: &[u8]) {
+    let room = MAX_CAPTURED_BYTES.saturating_sub(captured.len());
+    captured.extend(more.iter().take(room));
 }
 
 /// Listens for checks of one command. Its socket is removed when it is dropped.
@@ -201,7 +201,7 @@ impl Group<'_> {
         // after it exits.
         let leader = Process::from_pid(self.leader.id())?;
         let ended = leader.ended();
-        let mut output = Output { pipe: output, kept: Vec::new() };
+        let mut output = Output { pipe: output, captured: Vec::new() };
         tokio::pin!(ended);
         tokio::select! {
             ended = &mut ended => ended?,
@@ -238,7 +238,7 @@ impl Drop for Group<'_> {
 /// A command's output. Only its start is kept.
 struct Output {
     pipe: pipe::Receiver,
-    kept: Vec<u8>,
+    captured: Vec<u8>,
 }
 
 impl Output {
@@ -247,7 +247,7 @@ impl Output {
         loop {
             match self.pipe.read(&mut buffer).await? {
                 0 => return Ok(()),
-                read => keep(&mut self.kept, &buffer[..read]),
+                read => keep(&mut self.captured, &buffer[..read]),
             }
         }
     }
@@ -258,11 +258,11 @@ impl Output {
         let mut buffer = [0; 1024];
         for _ in 0..PIPE / buffer.len() {
             match rustix::io::read(&self.pipe, &mut buffer) {
-                Ok(read) if read > 0 => keep(&mut self.kept, &buffer[..read]),
+                Ok(read) if read > 0 => keep(&mut self.captured, &buffer[..read]),
                 _ => break,
             }
         }
-        self.kept
+        self.captured
     }
 }
 
@@ -336,4 +336,4 @@ const PIPE: usize = 64 * 1024;
 /// The size limit for a check's command, in bytes. It exceeds the limit in a service's record.
 const LONGEST_COMMAND: u64 = 1024 * 1024;
 /// How much output is kept: enough to fill a health record even after trimming.
-const KEPT: usize = 4 * EndpointHealth::MAX_OUTPUT;
+const MAX_CAPTURED_BYTES: usize = 4 * EndpointHealth::MAX_OUTPUT;

@@ -58,10 +58,11 @@ pub(crate) fn describe(
         .to_string(),
         address: facts.map(|facts| {
             let forked = state.forked.get(&id).into_iter().flat_map(|forked| &forked.addresses);
-            let others = forked.filter(|other| facts.addresses().all(|said| said.ip() != **other));
+            let others = forked
+                .filter(|other| facts.addresses().all(|advertised| advertised.ip() != **other));
             let others = others.map(ToString::to_string);
-            let said = facts.addresses().map(|said| said.to_string());
-            said.chain(others).collect::<Vec<_>>().join(", ")
+            let advertised = facts.addresses().map(|advertised| advertised.to_string());
+            advertised.chain(others).collect::<Vec<_>>().join(", ")
         }),
         last_contact_seconds: member
             .filter(|_| !this)

@@ -87,7 +87,7 @@ impl Prober {
         mut fast_path: mpsc::Receiver<Vec<NodeId>>,
     ) -> anyhow::Result<()> {
         let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
-        let mut kept = joined.host.local.clone();
+        let mut persisted = joined.host.local.clone();
         let mut tracker = Tracker::new(joined.id, self.unreachable.borrow().clone());
         let mut sockets = ProbeSockets::default();
         // Endpoints that a keeper reported as exited. Each stays here until its record is deleted
@@ -100,8 +100,10 @@ impl Prober {
             let now = Instant::now();
             let (state, swim) =
                 (states.borrow_and_update().clone(), members.borrow_and_update().clone());
-            let was_here =
-                mem::replace(&mut here, joined_networks(&state, &kept.borrow_and_update().uplinks));
+            let was_here = mem::replace(
+                &mut here,
+                joined_networks(&state, &persisted.borrow_and_update().uplinks),
+            );
             sockets.keep(&joined.host.kernel, &here);
             // Replies wake this loop many times a second, so the inputs are compared only after a
             // change.
@@ -168,7 +170,7 @@ impl Prober {
                     // cancel-safe: watches
                     changed = states.changed() => break changed?,
                     changed = members.changed() => break changed?,
-                    changed = kept.changed() => break changed?,
+                    changed = persisted.changed() => break changed?,
                     changed = provisional.changed() => break changed?,
                     // cancel-safe: a timer
                     () = tokio::time::sleep_until(next.into()) => break,

@@ -61,7 +61,7 @@ impl ConntrackCleaner {
         let mut clocks = DrainTimers::new(Instant::now());
         let mut swept: Option<Namespaces> = None;
         let mut again: Option<SecondSweep> = None;
-        let mut owed = DeferredSweeps::new(Instant::now());
+        let mut deferred = DeferredSweeps::new(Instant::now());
         // No entry is deleted until the reconciler has published a target.
         while let Ok(Some(view)) = views.wait_for(Option::is_some).await.map(|view| view.clone()) {
             let now = Instant::now();
@@ -82,9 +82,9 @@ impl ConntrackCleaner {
             for (ns, due) in &due {
                 if self.may_have(ns, due) {
                     self.sweep(&clocks, &made, ns).await;
-                    owed.since.remove(ns);
+                    deferred.since.remove(ns);
                 } else {
-                    owed.since.entry(ns.clone()).or_insert(now);
+                    deferred.since.entry(ns.clone()).or_insert(now);
                     consume_budget().await;
                 }
             }
@@ -95,11 +95,11 @@ impl ConntrackCleaner {
             if !of.is_empty() {
                 again = Some(SecondSweep { of, at: Instant::now() + wait });
             }
-            if let Some(ns) = owed.take(Instant::now()) {
+            if let Some(ns) = deferred.take(Instant::now()) {
                 self.sweep(&clocks, &made, &ns).await;
             }
             swept = Some(rules);
-            let wake = [next, again.as_ref().map(|again| again.at), owed.next()];
+            let wake = [next, again.as_ref().map(|again| again.at), deferred.next()];
             let wake = wake.into_iter().flatten().min();
             tokio::select! {
                 // cancel-safe: a watch, whose sender lives as long as the agent
@@ -239,7 +239,7 @@ mod tests {
         let view = |cluster: &Cluster| {
             let mut local = cluster.local_node();
             let vni = cluster.state.networks[&app].body.vni;
-            Arc::make_mut(&mut local.kept).uplinks.insert(vni, 0);
+            Arc::make_mut(&mut local.persisted).uplinks.insert(vni, 0);
             let inputs = cluster.inputs(local);
             Arc::new(Target {
                 endpoint_zones: Default::default(),
@@ -264,13 +264,13 @@ mod tests {
     #[test]
     fn deferred_sweeps_do_not_starve() {
         let mut now = Instant::now();
-        let mut owed = DeferredSweeps::new(now);
+        let mut deferred = DeferredSweeps::new(now);
         let all = ["a", "b", "c"].map(|name| NetnsKey::Sandbox(name.into()));
-        assert_eq!(owed.next(), None);
+        assert_eq!(deferred.next(), None);
         for first in all.iter().cycle().take(7) {
-            all.iter().for_each(|ns| _ = owed.since.entry(ns.clone()).or_insert(now));
-            assert_eq!([owed.take(now), owed.take(now)], [Some(first.clone()), None]);
-            now = owed.next().expect("others wait");
+            all.iter().for_each(|ns| _ = deferred.since.entry(ns.clone()).or_insert(now));
+            assert_eq!([deferred.take(now), deferred.take(now)], [Some(first.clone()), None]);
+            now = deferred.next().expect("others wait");
         }
     }
 

@@ -20,8 +20,8 @@ use crate::runtime::watches::publish;
 pub(crate) async fn run(
     kernel: Kernel,
     config: Config,
-    mut kept: watch::Receiver<Arc<PersistentState>>,
-    told: watch::Sender<Arc<FirewallStatus>>,
+    mut persisted: watch::Receiver<Arc<PersistentState>>,
+    status_sender: watch::Sender<Arc<FirewallStatus>>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
     let (mut links, mut rules) = (kernel.notices().await, kernel.ruleset_notices().await);
@@ -31,21 +31,21 @@ pub(crate) async fn run(
     loop {
         let begun = Instant::now();
         let ours = Interfaces::read();
-        let held = kept.borrow_and_update().held.clone();
+        let held = persisted.borrow_and_update().held.clone();
         // Skip the check if there is no traffic to allow and no rule of ours to remove.
         let idle = ours.is_empty() && before.as_ref() == Some(&ours);
         if !idle {
-            forget_removed_interfaces(&told, &ours);
+            forget_removed_interfaces(&status_sender, &ours);
             let status = reconcile(&config.run_dir, may_add, &ours, &held).await;
             before = status.failed.is_empty().then_some(ours.clone());
             blocks.observe(&status.blocked, Instant::now());
-            publish_status(&told, &Arc::new(status));
+            publish_status(&status_sender, &Arc::new(status));
         }
         let next = begun + rest_after(begun.elapsed());
         tokio::select! {
             () = cancel.cancelled() => return Ok(()),
             // cancel-safe: the next check reads the current state
-            others = kept.wait_for(|kept| kept.held != held) => drop(others?),
+            others = persisted.wait_for(|persisted| persisted.held != held) => drop(others?),
             () = rules.changed() => {}
             () = wait_for_interfaces(&kernel, &mut links, |now| *now != ours) => {}
             () = sleep(POLL_INTERVAL) => {}
@@ -95,8 +95,11 @@ async fn wait_for_interfaces(
     }
 }
 
-fn publish_status(told: &watch::Sender<Arc<FirewallStatus>>, status: &Arc<FirewallStatus>) {
-    let Some(before) = publish(told, status.clone()) else { return };
+fn publish_status(
+    status_sender: &watch::Sender<Arc<FirewallStatus>>,
+    status: &Arc<FirewallStatus>,
+) {
+    let Some(before) = publish(status_sender, status.clone()) else { return };
     for failed in status.failed.iter().filter(|failed| !before.failed.contains(failed)) {
         warn!(failed, "cannot update another firewall's rules");
     }

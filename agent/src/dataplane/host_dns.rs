@@ -85,7 +85,8 @@ impl HostDns {
         let mut resolved = ResolvedConfig::new(self.listen);
         loop {
             let view = views.wait_for(Option::is_some).await.ok()?.clone()?;
-            let is_pending = resolved.follow(&view.inputs.state, &view.inputs.local.kept).await;
+            let is_pending =
+                resolved.follow(&view.inputs.state, &view.inputs.local.persisted).await;
             sleep(PAUSE).await;
             // Poll quickly while an uplink is missing: the reconciler publishes its target before
             // it creates the uplinks.

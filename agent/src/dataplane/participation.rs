@@ -25,11 +25,11 @@ pub(crate) async fn run(
     local: Arc<LocalStore>,
     reconcile: Handle,
 ) -> anyhow::Result<()> {
-    let (mut states, mut kept) = (joined.gossip.state(), local.watch());
+    let (mut states, mut persisted) = (joined.gossip.state(), local.watch());
     let mut failed: Option<String> = None;
     loop {
         states.borrow_and_update();
-        kept.borrow_and_update();
+        persisted.borrow_and_update();
         let followed = follow(&joined, &local, &reconcile).await;
         let error = followed.err().map(|error| error.to_string());
         if let Some(error) = error.as_ref().filter(|_| error != failed) {
@@ -39,7 +39,7 @@ pub(crate) async fn run(
         tokio::select! {
             // cancel-safe: watches
             changed = states.changed() => changed?,
-            changed = kept.changed() => changed?,
+            changed = persisted.changed() => changed?,
             // cancel-safe: a timer
             () = tokio::time::sleep(RETRY), if failed.is_some() => {}
         }
@@ -57,18 +57,19 @@ pub(crate) async fn follow(
 ) -> Result<(), Failure> {
     let _participating = joined.locks.participation.lock().await;
     let state = joined.state();
-    let kept = local.kept();
-    let Some(change) = change(&state, &kept, joined.id) else { return Ok(()) };
+    let persisted = local.state();
+    let Some(change) = change(&state, &persisted, joined.id) else { return Ok(()) };
     let mut lacking = false;
-    let update = local.update(|kept| {
-        kept.uplinks.retain(|vni, _| change.vnis.contains(vni));
+    let update = local.update(|persisted| {
+        persisted.uplinks.retain(|vni, _| change.vnis.contains(vni));
         // `any` would stop at the first failure, but every VNI must be tried.
-        lacking = change.vnis.iter().filter(|vni| kept.take_uplink(**vni).is_none()).count() > 0;
+        lacking =
+            change.vnis.iter().filter(|vni| persisted.take_uplink(**vni).is_none()).count() > 0;
     });
     update.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
     // With more networks than uplink slots, this runs on every retry. Trigger a pass only if
     // something changed.
-    let differs = !change.drafts.is_empty() || local.kept().uplinks != kept.uplinks;
+    let differs = !change.drafts.is_empty() || local.state().uplinks != persisted.uplinks;
     if !change.drafts.is_empty() {
         joined.write(change.drafts).await?;
     }
@@ -91,9 +92,9 @@ struct Change {
 }
 
 /// `None` if nothing needs to change, or this node is no longer a member.
-fn change(state: &ClusterState, kept: &PersistentState, node: NodeId) -> Option<Change> {
+fn change(state: &ClusterState, persisted: &PersistentState, node: NodeId) -> Option<Change> {
     let part = &state.nodes.get(&node)?.participations;
-    let wanted = wanted_networks(state, node, |id| kept.endpoints.contains_key(id));
+    let wanted = wanted_networks(state, node, |id| persisted.endpoints.contains_key(id));
     let missing = wanted.keys().filter(|network| !part.contains(network));
     let over = part.iter().filter(|network| !wanted.contains_key(network));
     let record = |network: &NetworkId| Participation { network: *network };
@@ -102,7 +103,7 @@ fn change(state: &ClusterState, kept: &PersistentState, node: NodeId) -> Option<
     let networks = wanted.keys().filter_map(|id| state.networks.get(id));
     let networks = networks.filter(|network| !network.body.is_physical());
     let vnis: BTreeSet<u32> = networks.map(|network| network.body.vni).collect();
-    let same = drafts.is_empty() && kept.uplinks.keys().eq(&vnis);
+    let same = drafts.is_empty() && persisted.uplinks.keys().eq(&vnis);
     (!same).then_some(Change { drafts, vnis })
 }
 
@@ -131,23 +132,23 @@ mod tests {
         cluster.state.networks.remove(&gone);
         let web = cluster.service(0, app, "web", "10.0.0.3");
         cluster.publish(web, vec![PublishedPort::new(80, 80)]);
-        let mut kept = PersistentState {
+        let mut persisted = PersistentState {
             uplinks: BTreeMap::from([(on_old, 0)]),
             ..PersistentState::default()
         };
 
-        let written = change(&cluster.state, &kept, node).expect("a change");
+        let written = change(&cluster.state, &persisted, node).expect("a change");
 
         assert_eq!(written.vnis, BTreeSet::from([on_app]));
         let ended: Vec<_> = written.drafts.iter().map(|draft| draft.value.is_none()).collect();
         assert_eq!(ended, [false, true, true], "also of a network that is removed");
         let member = cluster.state.nodes.get_mut(&node).expect("a member");
         member.participations = [app].into();
-        kept.uplinks = BTreeMap::from([(on_app, 0)]);
-        assert!(change(&cluster.state, &kept, node).is_none(), "all is as it should be");
-        kept.uplinks.clear();
-        assert!(change(&cluster.state, &kept, node).expect("a slot").drafts.is_empty());
+        persisted.uplinks = BTreeMap::from([(on_app, 0)]);
+        assert!(change(&cluster.state, &persisted, node).is_none(), "all is as it should be");
+        persisted.uplinks.clear();
+        assert!(change(&cluster.state, &persisted, node).expect("a slot").drafts.is_empty());
         cluster.state.nodes.remove(&node);
-        assert!(change(&cluster.state, &kept, node).is_none(), "out of the cluster");
+        assert!(change(&cluster.state, &persisted, node).is_none(), "out of the cluster");
     }
 }

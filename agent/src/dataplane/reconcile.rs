@@ -184,26 +184,27 @@ impl Reconciler {
             failed.push(PassFailure::everything(what));
         }
         if is_new {
-            self.tell_keeper(desired, memory);
+            self.update_keeper_intent(desired, memory);
         }
         let before = self.handle.status();
-        let now = before.after(desired, &failed, &memory.backoff.troubles(Instant::now()));
-        if now.failed != before.failed {
-            match now.failed.first() {
+        let current =
+            before.after(desired, &failed, &memory.backoff.active_failures(Instant::now()));
+        if current.failed != before.failed {
+            match current.failed.first() {
                 Some(first) => {
-                    warn!(failed = now.failed.len(), first, "the data plane is out of sync");
+                    warn!(failed = current.failed.len(), first, "the data plane is out of sync");
                 }
                 None => info!("the data plane is in sync again"),
             }
         }
-        for (sandbox, what) in &now.troubled {
-            if !before.troubled.contains_key(sandbox) {
+        for (sandbox, what) in &current.failing_sandboxes {
+            if !before.failing_sandboxes.contains_key(sandbox) {
                 let first = what.first().map(String::as_str).unwrap_or_default();
                 warn!(%sandbox, first, "sandbox is in backoff after repeated failures");
             }
         }
-        let in_sync = now.in_sync;
-        self.handle.status.send_replace(Arc::new(now));
+        let in_sync = current.in_sync;
+        self.handle.status.send_replace(Arc::new(current));
         in_sync
     }
 
@@ -218,9 +219,11 @@ impl Reconciler {
     ) -> Vec<PassFailure> {
         let (desired, now) = (withdrawn.desired(), Instant::now());
         let (state, local) = (&wanted.inputs.state, &wanted.inputs.local);
-        let resting =
+        let in_backoff =
             memory.backoff.sandboxes_to_skip(&memory.backoff.desired_state(&desired.intent), now);
-        self.kernel.set_quarantined(resting.iter().cloned().map(NetnsKey::Sandbox).collect()).await;
+        self.kernel
+            .set_quarantined(in_backoff.iter().cloned().map(NetnsKey::Sandbox).collect())
+            .await;
         let before = memory.left.clone().filter(|_| self.fast_path.is_loaded());
         let Observation { desired: wanted, observed, read, addresses, unreadable: unseen } =
             match self.observe(desired, memory).await {
@@ -259,8 +262,8 @@ impl Reconciler {
                 let follows = is_blocked && !failed.is_empty();
                 match step.sandbox(desired) {
                     // The step is planned again when the sandbox's backoff expires.
-                    Some(name) if resting.contains(&name) && is_blocked => continue,
-                    Some(name) if resting.contains(&name) => {}
+                    Some(name) if in_backoff.contains(&name) && is_blocked => continue,
+                    Some(name) if in_backoff.contains(&name) => {}
                     Some(name) if !follows => sandboxes.entry(name).or_default().push(step),
                     _ => failed.push(step),
                 }
@@ -288,7 +291,7 @@ impl Reconciler {
                 }
             }
         }
-        memory.backoff.learn(sandboxes, &resting, &wanted, Instant::now());
+        memory.backoff.learn(sandboxes, &in_backoff, &wanted, Instant::now());
         if common.is_empty() {
             memory.repeats.holds(now);
         } else if is_new {
@@ -328,9 +331,9 @@ impl Reconciler {
 
     /// Updates the keeper's intent. This runs after the kernel is programmed, so that a new DNS
     /// name resolves only once it is reachable.
-    fn tell_keeper(&self, desired: &Desired, memory: &mut PassHistory) {
-        let ((before, sandboxes), now) = (&mut memory.served, &desired.intent.sandboxes);
-        for change in mem::replace(before, now.clone()).diff(now) {
+    fn update_keeper_intent(&self, desired: &Desired, memory: &mut PassHistory) {
+        let ((before, sandboxes), current) = (&mut memory.served, &desired.intent.sandboxes);
+        for change in mem::replace(before, current.clone()).diff(current) {
             match change {
                 DiffItem::Add(name) => {
                     let path = self.kernel.mounts().path(&NetnsKey::Sandbox(name.clone()));
@@ -352,18 +355,18 @@ impl Reconciler {
             networks: networks.collect(),
             tunnels: desired.tunnels.clone(),
             hub: desired.hub.clone(),
-            lives: desired.lives.clone(),
+            lifetimes: desired.lifetimes.clone(),
             ports,
             reserved,
             discovery: None,
         };
-        self.keeper.send_if_modified(|now| {
+        self.keeper.send_if_modified(|current| {
             // The host DNS task and the discovery task set these fields.
-            intent.host = now.as_ref().and_then(|now| now.host.clone());
-            intent.discovery = now.as_ref().and_then(|now| now.discovery.clone());
-            let differs = now.as_deref() != Some(&intent);
+            intent.host = current.as_ref().and_then(|current| current.host.clone());
+            intent.discovery = current.as_ref().and_then(|current| current.discovery.clone());
+            let differs = current.as_deref() != Some(&intent);
             if differs {
-                *now = Some(Arc::new(intent));
+                *current = Some(Arc::new(intent));
             }
             differs
         });
@@ -374,9 +377,9 @@ impl Reconciler {
 /// container's sandbox was mounted after the pass had read its inputs.
 fn deletes_initial_table(step: &Step, local: &LocalNode) -> bool {
     let Step::DelTable { ns: NetnsKey::Sandbox(name), .. } = step else { return false };
-    let mut starting = local.kept.engines.iter().filter(|(_, engine)| !engine.mounted);
+    let mut starting = local.persisted.engines.iter().filter(|(_, engine)| !engine.mounted);
     starting.any(|(id, _)| {
-        local.kept.endpoints.get(id).is_some_and(|endpoint| endpoint.sandbox == *name)
+        local.persisted.endpoints.get(id).is_some_and(|endpoint| endpoint.sandbox == *name)
     })
 }
 

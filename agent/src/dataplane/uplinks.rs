@@ -26,7 +26,7 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
         let before = std::mem::take(&mut uplinks);
         for (network, source) in forwarded(&state, joined.id) {
             let key = (network.id, family(source));
-            let recalled = Uplink { is_lost: reported.0.contains(&key), contrary: 0 };
+            let recalled = Uplink { is_lost: reported.0.contains(&key), contradicting_checks: 0 };
             let mut uplink = before.get(&key).copied().unwrap_or(recalled);
             let (name, family) = (&network.settings.name, key.1);
             match joined.host.kernel.has_uplink(network.body.vni, source).await {
@@ -72,16 +72,17 @@ fn forwarded(state: &ClusterState, node: NodeId) -> Vec<(&Network, IpAddr)> {
 struct Uplink {
     is_lost: bool,
     /// The number of consecutive checks that contradict `is_lost`.
-    contrary: u32,
+    contradicting_checks: u32,
 }
 
 impl Uplink {
     /// Records a check, and returns whether the state changed.
     fn record(&mut self, works: bool) -> bool {
-        self.contrary = if works == self.is_lost { self.contrary + 1 } else { 0 };
-        let changes = self.contrary >= if self.is_lost { RISE } else { FALL };
+        self.contradicting_checks =
+            if works == self.is_lost { self.contradicting_checks + 1 } else { 0 };
+        let changes = self.contradicting_checks >= if self.is_lost { RISE } else { FALL };
         if changes {
-            *self = Self { is_lost: !works, contrary: 0 };
+            *self = Self { is_lost: !works, contradicting_checks: 0 };
         }
         changes
     }
@@ -99,7 +100,7 @@ mod tests {
 
     #[test]
     fn flapping_uplink_keeps_its_state() {
-        let mut uplink = Uplink { is_lost: false, contrary: 0 };
+        let mut uplink = Uplink { is_lost: false, contradicting_checks: 0 };
         let mut is_lost_after = |checks: &str| {
             checks.chars().for_each(|check| _ = uplink.record(check == '+'));
             uplink.is_lost

@@ -207,12 +207,12 @@ fn names(agent: &Agent) -> Option<HostNames> {
 
 fn data_plane(agent: &Agent) -> DataPlane {
     let reconcile = agent.dataplane.reconcile.status();
-    let kept = agent.local.kept();
+    let persisted = agent.local.state();
     DataPlane {
         in_sync: reconcile.in_sync && host::hanging(&reconcile).is_none(),
         since_seconds: reconcile.since.elapsed().as_secs(),
-        networks: kept.uplinks.len(),
-        endpoints: kept.endpoints.len(),
+        networks: persisted.uplinks.len(),
+        endpoints: persisted.endpoints.len(),
         failed: reconcile.failed.clone(),
         dropped: BTreeMap::new(),
     }

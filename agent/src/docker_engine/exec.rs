@@ -71,30 +71,30 @@ impl Container {
     /// Docker rejects the exec. The text is meant for people.
     pub(crate) async fn run(&self, command: &[String]) -> Result<CheckResult, String> {
         let turn = self.turn.clone().lock_owned().await;
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let (container, command) = (self.clone(), command.to_vec());
         tokio::spawn(async move {
-            container.follow(command, tell).await;
+            container.follow(command, sender).await;
             drop(turn);
         });
         let lost = |_| "the Docker exec task stopped without a result".to_owned();
-        told.await.map_err(lost)?.map_err(|error| Chain(&error).to_string())
+        receiver.await.map_err(lost)?.map_err(|error| Chain(&error).to_string())
     }
 
     /// Runs a command, and kills it if the receiver is dropped.
     async fn follow(
         &self,
         command: Vec<String>,
-        mut tell: oneshot::Sender<Result<CheckResult, Error>>,
+        mut sender: oneshot::Sender<Result<CheckResult, Error>>,
     ) {
         let (docker, exec, output) = match self.start(command).await {
             Ok(started) => started,
             // Send errors are ignored here and below, because the receiver may have been dropped.
-            Err(error) => return drop(tell.send(Err(error))),
+            Err(error) => return drop(sender.send(Err(error))),
         };
         tokio::select! {
-            done = finish(&docker, &exec, output) => drop(tell.send(done)),
-            () = tell.closed() => self.kill_exec(&docker, &exec).await,
+            done = finish(&docker, &exec, output) => drop(sender.send(done)),
+            () = sender.closed() => self.kill_exec(&docker, &exec).await,
         }
     }
 

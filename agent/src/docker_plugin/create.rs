@@ -91,8 +91,9 @@ pub(super) fn appearing<'a>(
     state: &'a ClusterState,
     subnet: IpNet,
 ) -> Option<&'a Network> {
-    let kept = agent.local.kept();
-    let is_there = |network: &Network| kept.docker_networks.values().any(|id| *id == network.id);
+    let persisted = agent.local.state();
+    let is_there =
+        |network: &Network| persisted.docker_networks.values().any(|id| *id == network.id);
     let mut missing = state.vni_holders().filter(|n| !n.removing && !is_there(n));
     missing.find(|network| families(network).any(|(_, net)| net == subnet))
 }

@@ -16,13 +16,13 @@ use crate::state::Agent;
 /// Records the interface names and default routes of this node's containers. Replies from published
 /// ports depend on them.
 pub(super) async fn refresh(agent: &Agent, joined: &Joined) {
-    let (kept, state) = (agent.local.kept(), joined.state());
+    let (persisted, state) = (agent.local.state(), joined.state());
     let mac = |id: &EndpointId| state.endpoints.get(id).map(|endpoint| endpoint.body.mac);
-    let ours: BTreeSet<MacAddr> = kept.engines.keys().filter_map(mac).collect();
+    let ours: BTreeSet<MacAddr> = persisted.engines.keys().filter_map(mac).collect();
     let mut seen: BTreeMap<&str, Links> = BTreeMap::new();
     let mut changed = BTreeMap::new();
-    for (id, engine) in kept.engines.iter().filter(|(_, engine)| engine.mounted) {
-        let (Some(place), Some(mac)) = (kept.endpoints.get(id), mac(id)) else { continue };
+    for (id, engine) in persisted.engines.iter().filter(|(_, engine)| engine.mounted) {
+        let (Some(place), Some(mac)) = (persisted.endpoints.get(id), mac(id)) else { continue };
         let sandbox = place.sandbox.as_str();
         if !seen.contains_key(sandbox) {
             match links(&agent.dataplane.kernel, sandbox).await {
@@ -54,12 +54,13 @@ pub(super) async fn refresh(agent: &Agent, joined: &Joined) {
     if changed.is_empty() {
         return;
     }
-    let noted = agent.local.update(|kept| {
+    let noted = agent.local.update(|persisted| {
         for (id, (ifname, is_default, elsewhere)) in changed {
             // Endpoints that were deleted meanwhile are not recreated.
-            kept.endpoints
+            persisted
+                .endpoints
                 .change(id, |place| (place.ifname, place.default_route) = (ifname, is_default));
-            if let Some(engine) = kept.engines.get_mut(&id) {
+            if let Some(engine) = persisted.engines.get_mut(&id) {
                 engine.elsewhere = elsewhere;
             }
         }

@@ -21,9 +21,9 @@ use crate::state::Agent;
 
 /// Checks the dual-stack endpoints of running containers.
 pub(super) async fn release_addresses(agent: &Agent, joined: &Joined, containers: &[Container]) {
-    let (kept, state) = (agent.local.kept(), joined.state());
+    let (persisted, state) = (agent.local.state(), joined.state());
     for id in containers.iter().flat_map(|container| container.endpoints.keys()) {
-        let (Some(endpoint), Some(place)) = (state.endpoints.get(id), kept.endpoints.get(id))
+        let (Some(endpoint), Some(place)) = (state.endpoints.get(id), persisted.endpoints.get(id))
         else {
             continue;
         };

@@ -118,10 +118,10 @@ async fn create_network(agent: &Agent, request: &CreateNetwork) -> Result<Value,
         return create::is_seen(agent).await.map(|()| json!({}));
     };
     let id = network.id;
-    let kept = agent.local.update(|kept| {
-        kept.docker_networks.insert(request.network.clone(), id);
+    let stored = agent.local.update(|persisted| {
+        persisted.docker_networks.insert(request.network.clone(), id);
     });
-    kept.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
+    stored.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
     info!(
         network = network.settings.name,
         docker = request.network,
@@ -137,8 +137,8 @@ async fn create_network(agent: &Agent, request: &CreateNetwork) -> Result<Value,
 async fn delete_network(agent: &Agent, docker_id: &str) -> Result<Value, Failure> {
     // The sync task may be adopting this network right now.
     let adopted = timeout(ADOPTED, agent.docker.adopting.lock()).await;
-    let known = agent.local.kept().docker_networks.get(docker_id).copied();
-    let forgotten = agent.local.update(|kept| _ = kept.docker_networks.remove(docker_id));
+    let known = agent.local.state().docker_networks.get(docker_id).copied();
+    let forgotten = agent.local.update(|persisted| _ = persisted.docker_networks.remove(docker_id));
     forgotten.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
     let Ok(joined) = agent.joined() else { return Ok(json!({})) };
     let state = joined.state();
@@ -283,13 +283,13 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
     })?;
     let prefix = ifname::prefix(&endpoint.body, &request.sandbox_key).await?;
     // The container's name is not known yet, so assume that it may be the gateway of any route.
-    let places = &agent.local.kept().endpoints;
+    let places = &agent.local.state().endpoints;
     endpoints::validate::check_other_networks(&state, places, &name, network, |_| true)?;
-    let placed = agent.local.update(|kept| {
-        kept.endpoints.change(id, |place| place.sandbox = name.clone());
-        let daemon = kept.engines.get(&id).and_then(|engine| engine.daemon);
+    let placed = agent.local.update(|persisted| {
+        persisted.endpoints.change(id, |place| place.sandbox = name.clone());
+        let daemon = persisted.engines.get(&id).and_then(|engine| engine.daemon);
         let key = request.sandbox_key.clone();
-        kept.engines.insert(id, EngineEndpoint { key, daemon, ..EngineEndpoint::default() });
+        persisted.engines.insert(id, EngineEndpoint { key, daemon, ..EngineEndpoint::default() });
     });
     placed.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
 
@@ -344,7 +344,7 @@ fn of_docker<'a>(
     state: &'a ClusterState,
     docker_id: &str,
 ) -> Result<&'a Network, Failure> {
-    let id = local.kept().docker_networks.get(docker_id).copied();
+    let id = local.state().docker_networks.get(docker_id).copied();
     let known = id.and_then(|id| state.networks.get(&id));
     let network = known.or_else(|| networks::of_user(state, docker_id));
     let network = network.ok_or_else(|| gone(docker_id))?;

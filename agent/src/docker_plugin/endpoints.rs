@@ -11,7 +11,7 @@ use crate::state::Agent;
 /// Derives the cluster's endpoint id from the first half of Docker's id. An endpoint created before
 /// ids were bound to nodes keeps Docker's.
 pub(super) fn own_id(agent: &Agent, node: NodeId, docker: EndpointId) -> EndpointId {
-    if agent.local.kept().engines.contains_key(&docker) {
+    if agent.local.state().engines.contains_key(&docker) {
         return docker;
     }
     let seed = docker.as_bytes().first_chunk().expect("an id has 16 bytes");
@@ -20,9 +20,9 @@ pub(super) fn own_id(agent: &Agent, node: NodeId, docker: EndpointId) -> Endpoin
 
 /// Records whether an endpoint has left its sandbox, and forgets the endpoints that were deleted.
 pub(super) fn set_left(agent: &Agent, id: EndpointId, has_left: bool) {
-    let kept = agent.local.kept();
+    let persisted = agent.local.state();
     agent.docker.left.send_modify(|left| {
-        left.retain(|other| *other != id && kept.engines.contains_key(other));
+        left.retain(|other| *other != id && persisted.engines.contains_key(other));
         left.extend(has_left.then_some(id));
     });
 }
@@ -31,7 +31,7 @@ pub(super) fn set_left(agent: &Agent, id: EndpointId, has_left: bool) {
 pub(super) async fn remove_endpoint(agent: &Arc<Agent>, id: EndpointId) -> Result<(), Failure> {
     let (_member, joined) = agent.hold_membership().await?;
     let _resources = resources::lock(agent, &joined, id).await;
-    if !agent.local.kept().engines.contains_key(&id) {
+    if !agent.local.state().engines.contains_key(&id) {
         return Ok(());
     }
     let (places, agent) = (records::forget(agent, &joined, &[id]).await?, agent.clone());

@@ -99,7 +99,7 @@ struct Roles {
 impl Roles {
     /// The roles of an endpoint and the name of its network. `None` if its sandbox cannot be read.
     async fn read(agent: &Agent, joined: &Joined, id: EndpointId) -> Option<(Self, String)> {
-        let netns = Netns::open(Path::new(&agent.local.kept().engines.get(&id)?.key)).ok()?;
+        let netns = Netns::open(Path::new(&agent.local.state().engines.get(&id)?.key)).ok()?;
         let defaults = netns.spawn(default_gateways).await.ok()?.ok()?;
         let state = joined.state();
         let network = state.networks.get(&state.endpoints.get(&id)?.body.network)?;

@@ -19,23 +19,23 @@ pub(super) async fn publish_health(
     containers: &[Container],
 ) {
     let of = |container: &Container| {
-        let told = ContainerInfo {
+        let info = ContainerInfo {
             id: container.id.clone(),
             health: container.health,
             is_paused: container.is_paused,
             has_exited: false,
         };
         let endpoints = container.endpoints.keys().copied();
-        endpoints.map(move |id| (id, told.clone())).collect::<Vec<_>>()
+        endpoints.map(move |id| (id, info.clone())).collect::<Vec<_>>()
     };
-    let now: Containers = containers.iter().flat_map(of).collect();
-    crate::runtime::watches::publish(&docker.containers, Some(now.clone()));
+    let current: Containers = containers.iter().flat_map(of).collect();
+    crate::runtime::watches::publish(&docker.containers, Some(current.clone()));
     let mut states = joined.gossip.state();
     let written = states.wait_for(|state| {
         let is_new = |id: &EndpointId| {
             state.endpoints.get(id).is_some_and(|endpoint| endpoint.body.name.is_none())
         };
-        let mut checked = now.iter().filter(|(_, told)| told.health.is_some());
+        let mut checked = current.iter().filter(|(_, info)| info.health.is_some());
         checked.all(|(id, _)| !is_new(id) || state.health.contains_key(id))
     });
     let _ = timeout(WRITTEN_WITHIN, written).await;

@@ -99,8 +99,8 @@ async fn requester(
 
 /// Docker's ID of a network, if exactly one Docker network maps to it.
 fn docker_id(agent: &Agent, network: NetworkId) -> Option<String> {
-    let kept = agent.local.kept();
-    let mut ids = kept.docker_networks.iter().filter(|(_, id)| **id == network);
+    let persisted = agent.local.state();
+    let mut ids = persisted.docker_networks.iter().filter(|(_, id)| **id == network);
     ids.next().filter(|_| ids.next().is_none()).map(|(docker_id, _)| docker_id.clone())
 }
 

@@ -76,7 +76,7 @@ async fn listens(
     ports: BTreeSet<u16>,
 ) -> Option<bool> {
     let address = state.endpoints.get(&endpoint)?.body.addresses().next()?;
-    let sandbox = agent.local.kept().endpoints.get(&endpoint)?.sandbox.clone();
+    let sandbox = agent.local.state().endpoints.get(&endpoint)?.sandbox.clone();
     let netns = crate::host::netns::open(&agent.dataplane.kernel, &sandbox).ok()?;
     let accepts = move |port| TcpStream::connect_timeout(&(address, port).into(), CONNECT).is_ok();
     netns.spawn(move || ports.into_iter().take(Failover::MAX_PORTS).all(accepts)).await.ok()

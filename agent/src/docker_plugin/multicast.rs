@@ -36,15 +36,16 @@ pub(super) fn early_routes(
 
 /// Removes the early route from containers whose default route uses another network with multicast.
 pub(super) async fn remove_outranked_routes(agent: &Agent, state: &ClusterState) {
-    let kept = agent.local.kept();
+    let persisted = agent.local.state();
     let endpoints = {
         let mut endpoints = with_early_route(agent);
-        endpoints.retain(|id| agent.local.kept().endpoints.get(id).is_some());
+        endpoints.retain(|id| agent.local.state().endpoints.get(id).is_some());
         endpoints.clone()
     };
-    let is_default = |id: &EndpointId| kept.endpoints.get(id).is_some_and(|at| at.default_route);
+    let is_default =
+        |id: &EndpointId| persisted.endpoints.get(id).is_some_and(|at| at.default_route);
     for id in endpoints {
-        let Some(place) = kept.endpoints.get(&id) else { continue };
+        let Some(place) = persisted.endpoints.get(&id) else { continue };
         let mut siblings = siblings(agent, state, id).into_iter();
         if !siblings.any(|(other, its)| other != id && is_default(&other) && has_multicast(its)) {
             continue;

@@ -89,8 +89,8 @@ pub(super) fn changes(
         if is_left_to_swarm(state, network, &others) {
             continue;
         }
-        match in_the_way(network, &others) {
-            Some(trouble) => changes.problems.push(trouble),
+        match find_conflict(network, &others) {
+            Some(problem) => changes.problems.push(problem),
             None => changes.make.push(network.id),
         }
     }
@@ -112,7 +112,7 @@ fn is_left_to_swarm(state: &ClusterState, network: &Network, others: &[&models::
 }
 
 /// The conflict that prevents creating a network in Docker, if there is one.
-fn in_the_way(network: &Network, others: &[&models::Network]) -> Option<Problem> {
+fn find_conflict(network: &Network, others: &[&models::Network]) -> Option<Problem> {
     let name = &network.settings.name;
     let title = |other: &models::Network| other.name.clone().unwrap_or_default();
     if let Some(other) = others.iter().find(|other| other.name.as_ref() == Some(name)) {

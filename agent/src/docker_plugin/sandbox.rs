@@ -42,10 +42,12 @@ pub(super) async fn adopt(agent: &Arc<Agent>, id: EndpointId, key: &str, sandbox
 /// Mounts an endpoint's sandbox once Docker has created it. Gives up when the endpoint is deleted.
 pub(super) async fn mount_when_there(agent: Arc<Agent>, id: EndpointId) {
     let begun = Instant::now();
-    let mut said = None;
+    let mut last_error = None;
     loop {
-        let kept = agent.local.kept();
-        let (Some(engine), Some(place)) = (kept.engines.get(&id), kept.endpoints.get(&id)) else {
+        let persisted = agent.local.state();
+        let (Some(engine), Some(place)) =
+            (persisted.engines.get(&id), persisted.endpoints.get(&id))
+        else {
             return;
         };
         // Docker creates the file first and then bind-mounts the namespace onto it. There is no
@@ -53,24 +55,24 @@ pub(super) async fn mount_when_there(agent: Arc<Agent>, id: EndpointId) {
         if let Ok(netns) = Netns::open(Path::new(&engine.key)) {
             queue_queries(&agent, &place.sandbox, &netns).await;
             // The endpoint may have been deleted meanwhile, and nothing would unmount its sandbox.
-            if !agent.local.kept().engines.contains_key(&id) {
+            if !agent.local.state().engines.contains_key(&id) {
                 return;
             }
             match mount(&agent.dataplane.kernel, Path::new(&engine.key), &place.sandbox) {
                 Ok(()) => break,
                 // Log a repeated error only once.
-                Err(error) if said.as_ref() == Some(&error) => {}
+                Err(error) if last_error.as_ref() == Some(&error) => {}
                 Err(error) => {
                     warn!(sandbox = place.sandbox, error, "cannot mount the sandbox's namespace");
-                    said = Some(error);
+                    last_error = Some(error);
                 }
             }
         }
         let max_wait = if begun.elapsed() < SOON { OFTEN } else { SELDOM };
         sleep(max_wait).await;
     }
-    let mounted = agent.local.update(|kept| {
-        if let Some(engine) = kept.engines.get_mut(&id) {
+    let mounted = agent.local.update(|persisted| {
+        if let Some(engine) = persisted.engines.get_mut(&id) {
             engine.mounted = true;
         }
     });

@@ -69,10 +69,10 @@ pub(super) fn siblings<'a>(
     state: &'a ClusterState,
     id: EndpointId,
 ) -> BTreeMap<EndpointId, &'a Network> {
-    let kept = agent.local.kept();
-    let Some(place) = kept.endpoints.get(&id) else { return BTreeMap::new() };
+    let persisted = agent.local.state();
+    let Some(place) = persisted.endpoints.get(&id) else { return BTreeMap::new() };
     let network = |id: &EndpointId| state.networks.get(&state.endpoints.get(id)?.body.network);
-    let inside = kept.endpoints.inside(&place.sandbox);
+    let inside = persisted.endpoints.inside(&place.sandbox);
     inside.filter_map(|(id, _)| Some((*id, network(id)?))).collect()
 }
 

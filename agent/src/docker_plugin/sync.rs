@@ -53,14 +53,14 @@ pub(crate) async fn run(
     joined: Arc<Joined>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    for (id, engine) in &agent.local.kept().engines {
-        let place = agent.local.kept().endpoints.get(id).cloned();
+    for (id, engine) in &agent.local.state().engines {
+        let place = agent.local.state().endpoints.get(id).cloned();
         let open =
             |sandbox: &str| crate::host::netns::open(&agent.dataplane.kernel, sandbox).is_ok();
         let is_mounted = engine.mounted && place.is_some_and(|place| open(&place.sandbox));
         if !is_mounted && !engine.key.is_empty() {
-            let update = agent.local.update(|kept| {
-                if let Some(engine) = kept.engines.get_mut(id) {
+            let update = agent.local.update(|persisted| {
+                if let Some(engine) = persisted.engines.get_mut(id) {
                     engine.mounted = false;
                 }
             });
@@ -72,18 +72,18 @@ pub(crate) async fn run(
     let (known, missing, ending, health, starting, processes, images) = Default::default();
     let mut engine =
         Synchronizer { agent, joined, known, missing, ending, health, starting, processes, images };
-    let mut said = None;
+    let mut last_error = None;
     let looking = async {
         loop {
             if is_up(&socket) {
                 let error = engine.follow().await.err().map(|error| Chain(&error).to_string());
                 engine.agent.docker.client.send_replace(None);
                 // Log a repeated error only once.
-                if error != said {
+                if error != last_error {
                     if let Some(error) = &error {
                         info!(error, "Docker is not responding; retrying");
                     }
-                    said = error;
+                    last_error = error;
                 }
             }
             let unreachable = DockerStatus { is_unreachable: true, ..DockerStatus::default() };
@@ -254,8 +254,8 @@ impl Synchronizer {
         let listed = docker.list_networks(None::<ListNetworksOptions>).await?;
         // Read the state after listing Docker's networks, so that it reflects any network that a
         // user has removed meanwhile.
-        let (state, kept) = (self.joined.state(), self.agent.local.kept());
-        let mut changes = networks::changes(&state, &kept.docker_networks, &listed, quiet);
+        let (state, persisted) = (self.joined.state(), self.agent.local.state());
+        let mut changes = networks::changes(&state, &persisted.docker_networks, &listed, quiet);
         for (docker_id, request) in changes.adopt {
             let name = request.name.clone();
             let Some(nonce) = protocol::half(&docker_id) else { continue };
@@ -279,9 +279,11 @@ impl Synchronizer {
         }
         // Save the mapping before removing networks from Docker. For an unmapped network,
         // `DeleteNetwork` leaves the cluster unchanged.
-        if changes.known != kept.docker_networks {
-            let update =
-                self.agent.local.update(|kept| kept.docker_networks.clone_from(&changes.known));
+        if changes.known != persisted.docker_networks {
+            let update = self
+                .agent
+                .local
+                .update(|persisted| persisted.docker_networks.clone_from(&changes.known));
             if let Err(error) = update {
                 warn!(%error, "cannot save the list of Docker networks");
             }
@@ -400,18 +402,18 @@ impl Synchronizer {
     /// missed.
     async fn end_what_is_gone(&mut self, containers: &[Container]) {
         let shown: BTreeSet<_> = containers.iter().flat_map(|c| c.endpoints.keys()).collect();
-        let kept = self.agent.local.kept();
+        let persisted = self.agent.local.state();
         let is_gone = |id: &EndpointId, key: &str| {
             !shown.contains(id) && Netns::open(Path::new(key)).is_err()
         };
-        let gone = kept.engines.iter().filter(|(id, engine)| is_gone(id, &engine.key));
+        let gone = persisted.engines.iter().filter(|(id, engine)| is_gone(id, &engine.key));
         let gone: BTreeSet<_> = gone.map(|(id, _)| *id).collect();
         self.missing.retain(|id, _| gone.contains(id));
         for id in gone {
             // Allow a grace period, because Docker does not list a starting container's endpoint
             // either.
             let since = *self.missing.entry(id).or_insert_with(Instant::now);
-            let daemon = kept.engines.get(&id).and_then(|engine| engine.daemon);
+            let daemon = persisted.engines.get(&id).and_then(|engine| engine.daemon);
             let is_orphan = daemon.is_some_and(|daemon| !daemon.is_alive());
             if since.elapsed() < STARTS_WITHIN && !is_orphan {
                 continue;

@@ -31,7 +31,7 @@ use exits::Exits;
 
 /// Watches this node's sandboxes for the life of a membership.
 pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Result<()> {
-    let mut kept = agent.local.watch();
+    let mut persisted = agent.local.watch();
     let mut watched = Arc::<PersistentState>::default();
     let mut exits = Exits::new()?;
     let mut looks = tokio::time::interval(LOOK);
@@ -39,7 +39,7 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
     // Endpoints whose process has exited while a request held their resources.
     let mut busy = Vec::new();
     loop {
-        let now = kept.borrow_and_update().clone();
+        let now = persisted.borrow_and_update().clone();
         for (id, both) in watched.endpoints.changed(&now.endpoints) {
             if let [None, Some(process)] = both.map(|place| place?.process)
                 && let Err(error) = exits.watch(*id, process)
@@ -52,7 +52,7 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
         watched = now;
         tokio::select! {
             // cancel-safe: a watch
-            changed = kept.changed() => changed?,
+            changed = persisted.changed() => changed?,
             // cancel-safe: a timer
             _ = looks.tick() => periodic_check(&agent, &joined).await,
             // cancel-safe: see its documentation
@@ -85,20 +85,21 @@ async fn withdraw_exited(
 /// Whether an endpoint's sandbox exists or may still appear. Docker creates the sandbox after the
 /// endpoint, and reports its removal itself, unless it has died since, as in a power failure.
 fn may_live(agent: &Agent, id: &EndpointId, sandbox: &str) -> bool {
-    let is_told = agent.config.docker_plugin().is_some();
+    let has_docker_plugin = agent.config.docker_plugin().is_some();
     let is_dockers = |engine: &EngineEndpoint| {
         engine.daemon.is_none_or(|daemon| daemon.is_alive())
             || Netns::open(Path::new(&engine.key)).is_ok()
     };
-    (is_told && agent.local.kept().engines.get(id).is_some_and(is_dockers))
+    (has_docker_plugin && agent.local.state().engines.get(id).is_some_and(is_dockers))
         || netns::open(&agent.dataplane.kernel, sandbox).is_ok()
 }
 
 /// Waits briefly until [`remove_stale`] has withdrawn the endpoints that a crash of this host has
 /// left. Peers send them traffic again as soon as this host's tunnels answer probes.
 pub(crate) async fn wait_for_withdrawal(agent: &Agent, joined: &Joined) {
-    let kept = agent.local.kept();
-    let dead = kept.endpoints.iter().filter(|(id, place)| !may_live(agent, id, &place.sandbox));
+    let persisted = agent.local.state();
+    let dead =
+        persisted.endpoints.iter().filter(|(id, place)| !may_live(agent, id, &place.sandbox));
     let (dead, mut states) = (Vec::from_iter(dead.map(|(id, _)| *id)), joined.gossip.state());
     let withdrawn =
         states.wait_for(|state| !dead.iter().any(|id| state.endpoints.contains_key(id)));
@@ -106,9 +107,9 @@ pub(crate) async fn wait_for_withdrawal(agent: &Agent, joined: &Joined) {
 }
 
 /// The endpoints whose process is gone.
-fn without_process(kept: &PersistentState) -> Vec<EndpointId> {
+fn without_process(persisted: &PersistentState) -> Vec<EndpointId> {
     let is_gone = |place: &LocalEndpoint| place.process.is_some_and(|p| !p.has_pid());
-    kept.endpoints.iter().filter(|(_, place)| is_gone(place)).map(|(id, _)| *id).collect()
+    persisted.endpoints.iter().filter(|(_, place)| is_gone(place)).map(|(id, _)| *id).collect()
 }
 
 /// The periodic check. It finds what causes no event, and retries removals that failed, for example
@@ -118,18 +119,19 @@ async fn periodic_check(agent: &Agent, joined: &Joined) {
     if joined.require_own_log().is_err() {
         return;
     }
-    let kept = agent.local.kept();
-    let taken: Vec<_> = kept.given.keys().filter(|id| is_taken_away(agent, id)).copied().collect();
+    let persisted = agent.local.state();
+    let taken: Vec<_> =
+        persisted.given.keys().filter(|id| is_taken_away(agent, id)).copied().collect();
     withdraw(agent, joined, &taken, TAKEN_AWAY).await;
-    withdraw(agent, joined, &without_process(&kept), ENDED).await;
+    withdraw(agent, joined, &without_process(&persisted), ENDED).await;
     settle_all(agent, joined).await;
 }
 
 /// Whether the path that a sandbox was attached by is gone or names another namespace. Only the
 /// agent's mount then keeps it alive.
 fn is_taken_away(agent: &Agent, id: &EndpointId) -> bool {
-    let kept = agent.local.kept();
-    let (Some(given), Some(place)) = (kept.given.get(id), kept.endpoints.get(id)) else {
+    let persisted = agent.local.state();
+    let (Some(given), Some(place)) = (persisted.given.get(id), persisted.endpoints.get(id)) else {
         return false;
     };
     let ours = agent.dataplane.kernel.mounts().path(&NetnsKey::Sandbox(place.sandbox.clone()));
@@ -145,10 +147,10 @@ fn is_taken_away(agent: &Agent, id: &EndpointId) -> bool {
 /// was down. The caller holds `membership_lock` exclusively.
 pub(crate) async fn remove_stale(agent: &Agent, joined: &Joined) {
     let state = joined.state();
-    let kept = agent.local.kept();
+    let persisted = agent.local.state();
     let mut over: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for id in own_endpoints(&state, joined.id).map(|endpoint| &endpoint.body.id) {
-        let reason = match kept.endpoints.get(id) {
+        let reason = match persisted.endpoints.get(id) {
             None => UNKNOWN,
             Some(local) if local.process.is_some_and(|process| !process.is_alive()) => {
                 "its process has exited"
@@ -162,7 +164,8 @@ pub(crate) async fn remove_stale(agent: &Agent, joined: &Joined) {
     if let Some(unknown) = over.get(UNKNOWN) {
         report_lost(agent, &state, unknown);
     }
-    let unlisted = kept.endpoints.keys().filter(|id| !state.endpoints.contains_key(id)).copied();
+    let unlisted =
+        persisted.endpoints.keys().filter(|id| !state.endpoints.contains_key(id)).copied();
     over.insert("its record was never written", without_record(joined, unlisted.collect()).await);
     let reasons = over.iter().flat_map(|(reason, ids)| ids.iter().map(|id| (*id, *reason)));
     let reasons = reasons.collect();
@@ -211,8 +214,8 @@ fn report_lost(agent: &Agent, state: &ClusterState, ids: &[EndpointId]) {
 /// Whether a mounted sandbox has no entry in `local`, which is then older than this boot's
 /// sandboxes.
 pub(crate) fn has_unknown_sandbox(agent: &Agent) -> bool {
-    let kept = agent.local.kept();
-    let is_known = |name: &String| kept.endpoints.inside(name).next().is_some();
+    let persisted = agent.local.state();
+    let is_known = |name: &String| persisted.endpoints.inside(name).next().is_some();
     !netns::mounted_sandboxes(&agent.dataplane.kernel)
         .is_ok_and(|mounted| mounted.iter().all(is_known))
 }
@@ -225,22 +228,28 @@ async fn settle_all(agent: &Agent, joined: &Joined) {
     let before = joined.state();
     match PendingDetach::all(agent.run_dir()) {
         Ok(all) => {
-            for owed in all {
-                settle(agent, joined, &before, &owed).await;
+            for pending_detach in all {
+                settle(agent, joined, &before, &pending_detach).await;
             }
         }
         Err(error) => warn!(%error, "cannot list pending detach requests"),
     }
 }
 
-async fn settle(agent: &Agent, joined: &Joined, before: &ClusterState, owed: &PendingDetach) {
+async fn settle(
+    agent: &Agent,
+    joined: &Joined,
+    before: &ClusterState,
+    pending_detach: &PendingDetach,
+) {
     let meant = |state: &ClusterState| {
-        let meant = own_endpoints(state, joined.id).filter(|e| owed.applies_to(&e.body.labels));
+        let meant =
+            own_endpoints(state, joined.id).filter(|e| pending_detach.applies_to(&e.body.labels));
         meant.map(|e| e.body.id).collect::<Vec<_>>()
     };
     withdraw(agent, joined, &meant(before), "it was deleted while the agent was down").await;
     if meant(&joined.state()).is_empty()
-        && let Err(error) = owed.settle()
+        && let Err(error) = pending_detach.settle()
     {
         warn!(%error, "cannot remove a completed detach request");
     }
@@ -263,11 +272,11 @@ async fn withdraw_for(
     joined: &Joined,
     reasons: BTreeMap<EndpointId, &str>,
 ) -> Vec<EndpointId> {
-    let (kept, state) = (agent.local.kept(), joined.state());
+    let (persisted, state) = (agent.local.state(), joined.state());
     // Some endpoints may be gone already, because a detach often coincides with the exit of the
     // process.
     let is_left =
-        |id: &EndpointId| kept.endpoints.contains_key(id) || state.endpoints.contains_key(id);
+        |id: &EndpointId| persisted.endpoints.contains_key(id) || state.endpoints.contains_key(id);
     let (locks, mut held) = (&agent.endpoint_locks.resources, HeldKeys::default());
     let is_locked =
         |id: &EndpointId| locks.try_add(&mut held, resources::of_endpoint(agent, joined, *id));

@@ -41,7 +41,7 @@ pub(crate) fn inspect(agent: &Agent, name: &str) -> Result<Endpoint, Failure> {
     let joined = agent.joined()?;
     let state = joined.state();
     let endpoint =
-        requests::endpoints::find(&state, joined.id, &agent.local.kept().endpoints, name)?;
+        requests::endpoints::find(&state, joined.id, &agent.local.state().endpoints, name)?;
     Ok(shown(endpoint, &state, &claim_state(&state, endpoint), agent, &joined))
 }
 
@@ -54,7 +54,7 @@ pub(super) fn shown(
     joined: &Joined,
 ) -> Endpoint {
     let body = &endpoint.body;
-    let local = agent.local.kept().endpoints.get(&body.id).cloned();
+    let local = agent.local.state().endpoints.get(&body.id).cloned();
     let (word, detail) = if endpoint.node == joined.id && local.is_none() {
         (EndpointState::Failed, Some("its sandbox no longer exists".into()))
     } else {

@@ -34,8 +34,8 @@ pub(crate) async fn run(
     // How many checks in a row have missed each interface. The previous agent's findings hold until
     // the interface is seen.
     let mut misses: BTreeMap<EndpointId, u32> = {
-        let (kept, state) = (agent.local.kept(), joined.state());
-        let recorded = kept.endpoints.keys().filter(|id| state.has_lost_interface(**id));
+        let (persisted, state) = (agent.local.state(), joined.state());
+        let recorded = persisted.endpoints.keys().filter(|id| state.has_lost_interface(**id));
         recorded.map(|id| (*id, LOST_AFTER)).collect()
     };
     loop {
@@ -43,20 +43,20 @@ pub(crate) async fn run(
         publish(&lost, Some(confirmed.map(|(id, _)| *id).collect()));
         tokio::time::sleep(INTERVAL).await;
 
-        let (kept, state) = (agent.local.kept(), joined.state());
-        misses.retain(|id, _| kept.endpoints.contains_key(id));
+        let (persisted, state) = (agent.local.state(), joined.state());
+        misses.retain(|id, _| persisted.endpoints.contains_key(id));
         let mut sandboxes = agent.dataplane.reconcile.take_read_sandboxes();
-        sandboxes.extend(agent.dataplane.reconcile.status().troubled.keys().cloned());
-        let doubted = misses.keys().filter_map(|id| kept.endpoints.get(id));
+        sandboxes.extend(agent.dataplane.reconcile.status().failing_sandboxes.keys().cloned());
+        let doubted = misses.keys().filter_map(|id| persisted.endpoints.get(id));
         sandboxes.extend(doubted.map(|place| place.sandbox.clone()));
         for sandbox in &sandboxes {
             // The sandbox is being removed, or the reconciler reports that it cannot be read.
             let Ok(interfaces) = agent.dataplane.kernel.interfaces(sandbox).await else { continue };
-            for (id, _) in kept.endpoints.inside(sandbox) {
+            for (id, _) in persisted.endpoints.inside(sandbox) {
                 let Some(endpoint) = state.endpoints.get(id) else { continue };
                 if let Some(interface) = find(&interfaces, &endpoint.body) {
                     misses.remove(id);
-                    if kept.engines.contains_key(id) && endpoint.body.ipv6.is_some() {
+                    if persisted.engines.contains_key(id) && endpoint.body.ipv6.is_some() {
                         keep_addresses(&agent, sandbox, interface.name.clone()).await;
                     }
                     continue;
@@ -84,18 +84,18 @@ fn find<'a>(interfaces: &'a [Interface], endpoint: &EndpointBody) -> Option<&'a 
 /// Whether a missing interface is a fault. It is not while Docker or the reconciler is adding or
 /// removing it.
 fn is_expected(agent: &Agent, id: EndpointId, sandbox: &str) -> bool {
-    let (kept, pass) = (agent.local.kept(), agent.dataplane.reconcile.status());
+    let (persisted, pass) = (agent.local.state(), agent.dataplane.reconcile.status());
     // Such an endpoint is reported with a better reason.
     if pass.left_out.contains_key(&id) {
         return false;
     }
-    if !kept.engines.contains_key(&id) {
-        return pass.troubled.contains_key(sandbox);
+    if !persisted.engines.contains_key(&id) {
+        return pass.failing_sandboxes.contains_key(sandbox);
     }
     let is_attached = match &*agent.docker.containers.borrow() {
         Some(running) => running.contains_key(&id),
         // Docker has not responded yet. An interface's name is recorded once it has been seen.
-        None => kept.endpoints.get(&id).is_some_and(|place| !place.ifname.is_empty()),
+        None => persisted.endpoints.get(&id).is_some_and(|place| !place.ifname.is_empty()),
     };
     is_attached && !agent.docker.left.borrow().contains(&id)
 }

@@ -53,7 +53,7 @@ pub(crate) async fn take(
 /// Records the addresses of endpoints that are about to be deleted. This covers containers whose
 /// addresses were not recorded when they were attached.
 pub(super) fn remember<'a>(agent: &Agent, endpoints: impl Iterator<Item = &'a EndpointBody>) {
-    let engines = &agent.local.kept().engines;
+    let engines = &agent.local.state().engines;
     let known = endpoints.filter_map(|body| {
         let name = body.name.as_deref().filter(|_| engines.contains_key(&body.id));
         Some((body, name.map(ContainerKey::docker).or_else(|| plugin_key(&body.labels))?))

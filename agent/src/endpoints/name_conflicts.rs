@@ -36,11 +36,13 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
         let state = states.borrow_and_update().clone();
         members.borrow_and_update();
         tunnels.borrow_and_update();
-        let robbed = disputes.update(&state);
+        let displaced = disputes.update(&state);
         let lost = |node| lost_since(&joined, node);
         let outlived = outlived(&state, lost);
-        let Some(holders) = verdict(&state, joined.id, &robbed, &outlived, lost) else { continue };
-        let first_holders = robbed.iter().filter_map(|id| state.endpoints.get(id));
+        let Some(holders) = verdict(&state, joined.id, &displaced, &outlived, lost) else {
+            continue;
+        };
+        let first_holders = displaced.iter().filter_map(|id| state.endpoints.get(id));
         for endpoint in first_holders.filter(|endpoint| state.name_rival(endpoint).is_some()) {
             let name = full_name(endpoint, &state);
             warn!(
@@ -110,7 +112,7 @@ impl Disputes {
             let (_, claimants) = disputed.entry(name).or_insert((holder, [holder].into()));
             claimants.insert(loser.body.id);
         }
-        let (mut first, mut robbed) = (BTreeMap::new(), BTreeSet::new());
+        let (mut first, mut displaced) = (BTreeMap::new(), BTreeSet::new());
         for (name, (holder, claimants)) in disputed {
             let held = |id: &&EndpointId| {
                 let before = self.before.endpoints.get(id).filter(|e| e.conflict.is_none());
@@ -120,23 +122,23 @@ impl Disputes {
             let was_first = known.or_else(|| claimants.iter().find(held)).copied();
             let was_first = was_first.unwrap_or(holder);
             if was_first != holder {
-                robbed.insert(was_first);
+                displaced.insert(was_first);
             }
             first.insert(name, was_first);
         }
         (self.first, self.before) = (first, state.clone());
-        robbed
+        displaced
     }
 }
 
-/// The record that manager `node` must write, if its current record lacks an endpoint in `robbed`
+/// The record that manager `node` must write, if its current record lacks an endpoint in `displaced`
 /// (first holders that lost their names) or `outlived` (replaced endpoints on dead hosts). A first
 /// holder's entry stays only while it holds the name, so releasing the name ends its priority. A
 /// replaced endpoint's entry is dropped when its host is back and it holds the name again.
 fn verdict(
     state: &ClusterState,
     node: NodeId,
-    robbed: &BTreeSet<EndpointId>,
+    displaced: &BTreeSet<EndpointId>,
     outlived: &BTreeSet<EndpointId>,
     lost_since: impl Fn(NodeId) -> Option<Hlc>,
 ) -> Option<NameHolders> {
@@ -148,18 +150,18 @@ fn verdict(
     let of = |ids: &BTreeSet<EndpointId>| -> Vec<&Endpoint> {
         ids.iter().filter_map(|id| state.endpoints.get(id)).collect()
     };
-    let robbed: Vec<_> = of(robbed).into_iter().filter(|e| !is_said(e)).collect();
+    let displaced: Vec<_> = of(displaced).into_iter().filter(|e| !is_said(e)).collect();
     let outlived: Vec<_> = of(outlived).into_iter().filter(|e| !is_replaced(e)).collect();
     let replaced = || state.endpoints.with(Tag::Disputed).filter(is_replaced);
     let is_back = |e: &&Endpoint| e.conflict.is_none() && lost_since(e.node).is_none();
-    if robbed.is_empty() && outlived.is_empty() && !replaced().any(|e| is_back(&e)) {
+    if displaced.is_empty() && outlived.is_empty() && !replaced().any(|e| is_back(&e)) {
         return None;
     }
-    let robbers: BTreeSet<_> = robbed.iter().filter_map(|endpoint| endpoint.conflict).collect();
+    let robbers: BTreeSet<_> = displaced.iter().filter_map(|endpoint| endpoint.conflict).collect();
     let said = || state.endpoints.with(Tag::Disputed).filter(is_said);
     let stays = said().filter(|e| e.conflict.is_none() && !robbers.contains(&e.body.id));
     let holders = NameHolders {
-        claims: shared_out(stays.chain(robbed)),
+        claims: shared_out(stays.chain(displaced)),
         replaced: shared_out(replaced().filter(|e| !is_back(e)).chain(outlived)),
     };
     let claims = |endpoints: &mut dyn Iterator<Item = &Endpoint>| -> BTreeSet<_> {
@@ -192,9 +194,9 @@ mod tests {
     fn verdict_of(
         state: &ClusterState,
         node: NodeId,
-        robbed: &BTreeSet<EndpointId>,
+        displaced: &BTreeSet<EndpointId>,
     ) -> Option<NameHolders> {
-        verdict(state, node, robbed, &BTreeSet::new(), |_| None)
+        verdict(state, node, displaced, &BTreeSet::new(), |_| None)
     }
 
     #[test]
@@ -214,17 +216,17 @@ mod tests {
         // second.
         conflict(&mut cluster, later, None);
         conflict(&mut cluster, victim, Some(later));
-        let robbed = disputes.update(&Arc::new(cluster.state.clone()));
-        assert_eq!(robbed, [victim].into());
+        let displaced = disputes.update(&Arc::new(cluster.state.clone()));
+        assert_eq!(displaced, [victim].into());
         let claim = cluster.state.endpoints[&victim].body.name_claim().expect("it has a name");
-        let holders = verdict_of(&cluster.state, cluster.node(0), &robbed).expect("a manager");
+        let holders = verdict_of(&cluster.state, cluster.node(0), &displaced).expect("a manager");
         assert_eq!(holders.claims, [claim].into());
-        assert_eq!(verdict_of(&cluster.state, cluster.node(2), &robbed), None, "a worker");
+        assert_eq!(verdict_of(&cluster.state, cluster.node(2), &displaced), None, "a worker");
 
         // The victim gets its name back. The other endpoint does not count as a first holder.
         let said = [cluster.node(0)].into();
         cluster.edit(victim).first_for = said;
-        assert_eq!(verdict_of(&cluster.state, cluster.node(0), &robbed), None);
+        assert_eq!(verdict_of(&cluster.state, cluster.node(0), &displaced), None);
         conflict(&mut cluster, later, Some(victim));
         conflict(&mut cluster, victim, None);
         assert!(disputes.update(&Arc::new(cluster.state.clone())).is_empty());

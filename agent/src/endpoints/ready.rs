@@ -121,7 +121,8 @@ fn not_ready(
         .because_of(step)
         .hint("overlayd status; overlayd plan");
     let (pass, keeper) = (agent.dataplane.reconcile.status(), agent.keeper.status.borrow().clone());
-    let in_sandbox = sandbox.and_then(|sandbox| pass.troubled.get(sandbox)).into_iter().flatten();
+    let in_sandbox =
+        sandbox.and_then(|sandbox| pass.failing_sandboxes.get(sandbox)).into_iter().flatten();
     for cause in pass.failed.iter().chain(in_sandbox).chain(&keeper.error) {
         failure = failure.because_of(cause);
     }

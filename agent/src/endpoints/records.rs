@@ -51,8 +51,8 @@ pub(crate) async fn forget(
     joined: &Joined,
     ids: &[EndpointId],
 ) -> Result<Vec<LocalEndpoint>, Failure> {
-    let kept = agent.local.kept();
-    let places: Vec<_> = ids.iter().filter_map(|id| kept.endpoints.get(id)).cloned().collect();
+    let persisted = agent.local.state();
+    let places: Vec<_> = ids.iter().filter_map(|id| persisted.endpoints.get(id)).cloned().collect();
     let commit = |batch: Vec<Vec<EndpointId>>| async move {
         vec![delete_all(agent, joined, &batch.concat()).await; batch.len()]
     };
@@ -127,9 +127,9 @@ async fn write_all(agent: &Agent, joined: &Joined, batch: &[NewEndpoint]) -> Res
         }
     }
     let mut has_uplinks = false;
-    let stored = agent.local.update(|kept| {
-        has_uplinks = vnis.iter().all(|vni| kept.take_uplink(*vni).is_some());
-        batch.iter().for_each(|new| store(kept, new));
+    let stored = agent.local.update(|persisted| {
+        has_uplinks = vnis.iter().all(|vni| persisted.take_uplink(*vni).is_some());
+        batch.iter().for_each(|new| store(persisted, new));
     });
     stored.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
     if !has_uplinks {
@@ -144,13 +144,13 @@ async fn write_all(agent: &Agent, joined: &Joined, batch: &[NewEndpoint]) -> Res
     Ok(())
 }
 
-fn store(kept: &mut PersistentState, new: &NewEndpoint) {
+fn store(persisted: &mut PersistentState, new: &NewEndpoint) {
     let id = new.body.id;
-    kept.endpoints.insert(id, new.local.clone());
-    kept.engines.extend(new.engine.clone().map(|engine| (id, engine)));
-    kept.given.extend(new.netns_path.clone().map(|path| (id, path)));
+    persisted.endpoints.insert(id, new.local.clone());
+    persisted.engines.extend(new.engine.clone().map(|engine| (id, engine)));
+    persisted.given.extend(new.netns_path.clone().map(|path| (id, path)));
     if !new.dns.is_empty() {
-        kept.name_servers.insert(new.local.sandbox.clone(), new.dns.clone());
+        persisted.name_servers.insert(new.local.sandbox.clone(), new.dns.clone());
     }
 }
 
@@ -172,25 +172,25 @@ async fn delete_all(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> Resul
 /// Deletes endpoints' local state, and leaves networks that nothing else on this node needs.
 async fn delete_locally(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> Result<(), Failure> {
     let state = joined.state();
-    let leads_out = |id: &EndpointId| {
+    let has_egress = |id: &EndpointId| {
         let network = state.endpoints.get(id).map(|endpoint| endpoint.body.network);
         network.and_then(|id| state.networks.get(&id)).is_some_and(|network| !network.body.internal)
     };
-    let forgotten = agent.local.update(|kept| {
+    let forgotten = agent.local.update(|persisted| {
         let mut left = Vec::new();
         for id in ids {
-            let gone = kept.endpoints.remove(id);
-            let is_engines = kept.engines.remove(id).is_some();
-            kept.given.remove(id);
+            let gone = persisted.endpoints.remove(id);
+            let is_engines = persisted.engines.remove(id).is_some();
+            persisted.given.remove(id);
             left.extend(gone.filter(|gone| gone.default_route && !is_engines));
         }
-        for sandbox in kept.name_servers.clone().keys() {
-            if kept.endpoints.inside(sandbox).next().is_none() {
-                kept.name_servers.remove(sandbox);
+        for sandbox in persisted.name_servers.clone().keys() {
+            if persisted.endpoints.inside(sandbox).next().is_none() {
+                persisted.name_servers.remove(sandbox);
             }
         }
         for gone in left {
-            pass_on_default_route(kept, &gone.sandbox, leads_out);
+            pass_on_default_route(persisted, &gone.sandbox, has_egress);
         }
     });
     forgotten.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
@@ -200,13 +200,13 @@ async fn delete_locally(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> R
 /// Moves a sandbox's default route to its next non-internal network. Container engines choose for
 /// their own sandboxes.
 fn pass_on_default_route(
-    kept: &mut PersistentState,
+    persisted: &mut PersistentState,
     sandbox: &str,
-    leads_out: impl Fn(&EndpointId) -> bool,
+    has_egress: impl Fn(&EndpointId) -> bool,
 ) {
-    let PersistentState { endpoints, engines, .. } = kept;
+    let PersistentState { endpoints, engines, .. } = persisted;
     let others =
-        endpoints.inside(sandbox).filter(|(id, _)| !engines.contains_key(*id) && leads_out(id));
+        endpoints.inside(sandbox).filter(|(id, _)| !engines.contains_key(*id) && has_egress(id));
     if let Some((&next, _)) = others.min_by_key(|(_, place)| &place.ifname) {
         endpoints.change(next, |place| place.default_route = true);
     }
@@ -239,12 +239,12 @@ mod tests {
         let places = [("a", "eth3"), ("a", "eth2"), ("a", "eth1"), ("b", "eth0")];
         let places =
             (1..).zip(places).map(|(n, (sandbox, ifname))| (id(n), place(sandbox, ifname)));
-        let mut kept = PersistentState {
+        let mut persisted = PersistentState {
             endpoints: imbl::OrdMap::from_iter(places).into(),
             ..PersistentState::default()
         };
-        pass_on_default_route(&mut kept, "a", |of| *of != id(3));
-        let has = kept.endpoints.iter().filter(|(_, place)| place.default_route);
+        pass_on_default_route(&mut persisted, "a", |of| *of != id(3));
+        let has = persisted.endpoints.iter().filter(|(_, place)| place.default_route);
         assert_eq!(has.map(|(id, _)| *id).collect::<Vec<_>>(), [id(2)]);
     }
 }

@@ -24,7 +24,7 @@ pub(crate) async fn lock(agent: &Agent, joined: &Joined, id: EndpointId) -> Held
 /// The resources of an endpoint of this node, even a partly removed one.
 pub(super) fn of_endpoint(agent: &Agent, joined: &Joined, id: EndpointId) -> BTreeSet<Resource> {
     let mut resources = BTreeSet::from([Resource::Endpoint(id)]);
-    let mounted = agent.local.kept().endpoints.get(&id).and_then(|place| {
+    let mounted = agent.local.state().endpoints.get(&id).and_then(|place| {
         let key = NetnsKey::Sandbox(place.sandbox.clone());
         FileId::of(&agent.dataplane.kernel.mounts().path(&key).ok()?).ok()
     });

@@ -62,7 +62,7 @@ pub(crate) async fn pause(agent: &Agent, joined: &Joined) {
 pub(crate) async fn end(agent: &Agent, joined: &Joined) {
     // Stop the tasks first, because a running reconcile pass would recreate what is removed below.
     pause(agent, joined).await;
-    if let Err(error) = agent.local.update(|kept| *kept = Default::default()) {
+    if let Err(error) = agent.local.update(|persisted| *persisted = Default::default()) {
         warn!(%error, "cannot clear the local state");
     }
     if agent.config.docker_plugin().is_some() {

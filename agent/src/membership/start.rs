@@ -154,7 +154,7 @@ async fn start(
     agent.lifetime.supervisor.spawn("gossip", gossip_cancel, async move { Ok(task.await??) });
     // Running endpoints may be newer than the database, or subject to newer policies. In that case,
     // leave them unchanged until a peer has responded.
-    let may_be_newer = agent.local.kept().endpoints.iter().any(|(id, place)| {
+    let may_be_newer = agent.local.state().endpoints.iter().any(|(id, place)| {
         let is_running = || netns::open(&agent.dataplane.kernel, &place.sandbox).is_ok();
         is_restored || (!state.endpoints.contains_key(id) && is_running())
     });

@@ -44,7 +44,7 @@ fn without_endpoints(
     state: &ClusterState,
     network: &Network,
 ) -> NetworkDetail {
-    let local = agent.local.kept().uplinks.contains_key(&network.body.vni);
+    let local = agent.local.state().uplinks.contains_key(&network.body.vni);
     NetworkDetail {
         network: shown(network, state),
         mtu: local.then(|| desired::mtu(network, &agent.local_node(joined, state))),

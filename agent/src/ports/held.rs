@@ -38,11 +38,13 @@ pub(crate) async fn run(
     loop {
         let intent = intents.borrow_and_update().clone();
         let status = statuses.borrow_and_update().clone();
-        let kept = local.kept();
-        let held = intent.map(|intent| after(&kept.held, &intent, &status));
-        let written = match held.filter(|held| *held != kept.held) {
+        let persisted = local.state();
+        let held = intent.map(|intent| after(&persisted.held, &intent, &status));
+        let written = match held.filter(|held| *held != persisted.held) {
             // The next pass updates the host's nftables table.
-            Some(held) => local.update(|kept| kept.held = held).map(|()| reconcile.change()),
+            Some(held) => {
+                local.update(|persisted| persisted.held = held).map(|()| reconcile.change())
+            }
             None => Ok(()),
         };
         if let (Err(error), false) = (&written, unwritten) {
@@ -73,11 +75,11 @@ pub(crate) async fn settled(agent: &Agent, joined: &Joined, max_wait: Duration) 
         }
         // The first pass computes the ports that the keeper should bind.
         agent.dataplane.reconcile.settled(max_wait).await;
-        let (mut statuses, mut kept) = (agent.keeper.status.subscribe(), agent.local.watch());
+        let (mut statuses, mut persisted) = (agent.keeper.status.subscribe(), agent.local.watch());
         loop {
             let known = {
                 let (intent, status) = (agent.keeper.intent.borrow(), statuses.borrow_and_update());
-                let held = &kept.borrow_and_update().held;
+                let held = &persisted.borrow_and_update().held;
                 let known = |port| held.contains(port) || status.refused.contains_key(port);
                 let mut wanted = intent.iter().flat_map(|i| i.ports.iter().chain(&i.reserved));
                 wanted.all(known)
@@ -88,7 +90,7 @@ pub(crate) async fn settled(agent: &Agent, joined: &Joined, max_wait: Duration) 
             tokio::select! {
                 // cancel-safe: watches
                 changed = statuses.changed() => if changed.is_err() { return },
-                changed = kept.changed() => if changed.is_err() { return },
+                changed = persisted.changed() => if changed.is_err() { return },
             }
         }
         // The second pass programs the bound ports in nftables.
@@ -106,7 +108,7 @@ pub(crate) fn clear_if_stale(kernel: &Kernel, local: &LocalStore) {
     if mounted.map_or(true, stands) {
         return;
     }
-    if let Err(error) = local.update(|kept| kept.held.clear()) {
+    if let Err(error) = local.update(|persisted| persisted.held.clear()) {
         warn!(error = %Chain(&error), "cannot clear the list of previously held ports");
     }
 }

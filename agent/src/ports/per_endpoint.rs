@@ -113,7 +113,7 @@ pub(crate) async fn wait_until_published(
     // the keeper's timeout.
     agent.dataplane.settled().await;
     held::settled(agent, joined, TIMEOUT).await;
-    if wanted.is_subset(&agent.local.kept().held) {
+    if wanted.is_subset(&agent.local.state().held) {
         agent.dataplane.settled().await;
         return Ok(());
     }
@@ -165,7 +165,7 @@ pub(crate) fn published(state: &ClusterState) -> BTreeMap<NodeId, Vec<OwnPort<'_
 
 /// The ports in `published` that would conflict if a service on `networks` published `port` at
 /// `address`. `published` holds the ports of one node's endpoints.
-pub(crate) fn in_the_way(
+pub(crate) fn find_conflict(
     state: &ClusterState,
     published: &[OwnPort<'_>],
     port: &PublishedPort,
@@ -206,7 +206,7 @@ struct ExistingPort<'a> {
 }
 
 impl ExistingPort<'_> {
-    fn is_in_the_way_of(&self, port: &PublishedPort) -> bool {
+    fn conflicts_with(&self, port: &PublishedPort) -> bool {
         let [ipv4, ipv6] = self.families;
         let has_family = port.host_ip.is_none_or(|ip| if ip.is_ipv4() { ipv4 } else { ipv6 });
         has_family && self.port.overlaps(port) && !(self.is_shared && self.port.covers(port))
@@ -273,14 +273,14 @@ fn choose(
     });
     let mut ports: Vec<_> = given.collect();
     for port in &ports {
-        if let Some(other) = others.iter().find(|other| other.is_in_the_way_of(port)) {
+        if let Some(other) = others.iter().find(|other| other.conflicts_with(port)) {
             return Err(taken(port, &other.by));
         }
     }
     for request in requests {
         let Some((first, last)) = request.published.choices() else { continue };
         let is_usable = |port: &PublishedPort| {
-            !others.iter().any(|other| other.is_in_the_way_of(port))
+            !others.iter().any(|other| other.conflicts_with(port))
                 && !ports.iter().any(|own| own.overlaps(port))
                 && !port.ports().any(|number| avoid.contains(&(port.protocol, number)))
         };
@@ -490,7 +490,7 @@ mod tests {
         cluster.body(web).ports = vec![PublishedPort { count: 3, ..PublishedPort::new(8080, 80) }];
         let said = |node, port: &PublishedPort, network| {
             let published = published(&cluster.state).remove(&cluster.node(node));
-            in_the_way(
+            find_conflict(
                 &cluster.state,
                 &published.unwrap_or_default(),
                 port,

@@ -45,13 +45,13 @@ pub(crate) async fn run(
     mut lost: watch::Receiver<LostInterfaces>,
 ) -> anyhow::Result<()> {
     lost.wait_for(Option::is_some).await?;
-    let (mut states, mut kept) = (joined.gossip.state(), joined.host.local.clone());
+    let (mut states, mut persisted) = (joined.gossip.state(), joined.host.local.clone());
     let mut docker = executors.containers.clone();
     let mut checks = Checks::new(executors);
     let mut unwritten = None;
     loop {
         let state = states.borrow_and_update().clone();
-        let places = kept.borrow_and_update().clone();
+        let places = persisted.borrow_and_update().clone();
         let mounts = joined.host.kernel.mounts();
         let netns = |sandbox: &str| mounts.path(&NetnsKey::Sandbox(sandbox.to_owned())).ok();
         checks.follow(
@@ -60,8 +60,8 @@ pub(crate) async fn run(
             unix_ms(),
         );
         let mut verdicts = checks.verdicts();
-        let said = docker.borrow_and_update().clone().or((!asks_docker).then(Default::default));
-        engine::add(&mut verdicts, places.engines.keys(), said.as_ref());
+        let reported = docker.borrow_and_update().clone().or((!asks_docker).then(Default::default));
+        engine::add(&mut verdicts, places.engines.keys(), reported.as_ref());
         verdicts.extend(
             lost.borrow_and_update()
                 .iter()
@@ -79,7 +79,7 @@ pub(crate) async fn run(
         tokio::select! {
             // cancel-safe: watches, and a notification that is kept until it is awaited
             changed = states.changed() => changed?,
-            changed = kept.changed() => changed?,
+            changed = persisted.changed() => changed?,
             changed = docker.changed() => changed?,
             changed = lost.changed() => changed?,
             () = checks.changed() => {}

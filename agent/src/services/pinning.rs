@@ -126,14 +126,15 @@ impl PinTimers {
             let Some(home) = state.home(service, &backends).map(|node| node.id) else {
                 continue;
             };
-            let Some(said) = service.home.as_ref().filter(|said| said.node == Some(home)) else {
+            let Some(pinned) = service.home.as_ref().filter(|pinned| pinned.node == Some(home))
+            else {
                 words.extend(most.then(|| after(state, service, Some(home), [])));
                 continue;
             };
             let fit = backends.iter().filter(|b| b.is_fit() && !gone(b.endpoint));
             let fit: Vec<&Endpoint> = fit.map(|backend| backend.endpoint).collect();
             let is_new = |endpoint: &&&Endpoint| {
-                endpoint.node != home && !said.others.contains(&endpoint.node)
+                endpoint.node != home && !pinned.others.contains(&endpoint.node)
             };
             let mut again = |at: Instant| next = Some(next.map_or(at, |next| next.min(at)));
             if fit.iter().any(|endpoint| endpoint.node == home) {
@@ -148,7 +149,7 @@ impl PinTimers {
                         false => again(since + HOLD),
                     }
                 }
-                if !others.is_empty() && said.others.len() < PinnedNode::MOST {
+                if !others.is_empty() && pinned.others.len() < PinnedNode::MOST {
                     words.push(after(state, service, Some(home), others));
                 }
             } else if most {

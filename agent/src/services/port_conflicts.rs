@@ -111,7 +111,7 @@ fn questions(state: &ClusterState, plan: &Plan) -> (PortQueries, Vec<(NodeId, Po
             let nodes = would_publish(state, wanted, port);
             for node in nodes.into_iter().filter(|node| !is_published(node)) {
                 let own = published_by.get(&node).map_or(&[][..], Vec::as_slice);
-                let own = per_endpoint::in_the_way(state, own, port, host_ip, &networks);
+                let own = per_endpoint::find_conflict(state, own, port, host_ip, &networks);
                 taken.extend(own.into_iter().map(|port| (node, port)));
                 questions.entry(node).or_default().push(asked.clone());
             }

@@ -26,7 +26,7 @@ impl Agent {
             wireguard_in_kernel: self.dataplane.wireguard_in_kernel,
             underlay_mtu: underlay.mtu,
             paths: joined.path_mtus.borrow().clone(),
-            kept: self.local.kept(),
+            persisted: self.local.state(),
             parents: parents(state, joined.id),
             interfaces: self.dataplane.interfaces.interfaces(self.dataplane.kernel.host_changes()),
             ipv6: self.dataplane.interfaces.has_ipv6(),

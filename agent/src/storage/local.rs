@@ -22,8 +22,8 @@ use super::reserve;
 pub(crate) struct LocalStore {
     path: PathBuf,
     /// Whether the last write failed.
-    refused: AtomicBool,
-    now: tokio::sync::watch::Sender<Arc<PersistentState>>,
+    last_write_failed: AtomicBool,
+    current: tokio::sync::watch::Sender<Arc<PersistentState>>,
 }
 
 impl LocalStore {
@@ -34,32 +34,32 @@ impl LocalStore {
     /// A file cannot be read, was written by a newer overlayd, or is damaged while a mounted
     /// sandbox depends on it.
     pub(crate) fn open(path: &Path, mounted: &[String]) -> Result<Self, Failure> {
-        let kept = load::load(path, mounted)?;
-        let now = tokio::sync::watch::Sender::new(Arc::new(kept));
-        Ok(Self { path: path.to_owned(), refused: AtomicBool::new(false), now })
+        let persisted = load::load(path, mounted)?;
+        let current = tokio::sync::watch::Sender::new(Arc::new(persisted));
+        Ok(Self { path: path.to_owned(), last_write_failed: AtomicBool::new(false), current })
     }
 
     /// If the last write failed, retries it and returns the error if it still fails.
-    pub(crate) fn trouble(&self) -> Option<LocalStoreError> {
-        let mut trouble = None;
-        if self.refused.load(Ordering::Relaxed) {
+    pub(crate) fn retry_failed_write(&self) -> Option<LocalStoreError> {
+        let mut error = None;
+        if self.last_write_failed.load(Ordering::Relaxed) {
             // Holding the watch's lock excludes concurrent updates.
-            self.now.send_if_modified(|now| {
-                trouble = self.save(now).err();
+            self.current.send_if_modified(|current| {
+                error = self.save(current).err();
                 false
             });
         }
-        trouble
+        error
     }
 
     /// The current state.
-    pub(crate) fn kept(&self) -> Arc<PersistentState> {
-        self.now.borrow().clone()
+    pub(crate) fn state(&self) -> Arc<PersistentState> {
+        self.current.borrow().clone()
     }
 
     /// Watches the state.
     pub(crate) fn watch(&self) -> tokio::sync::watch::Receiver<Arc<PersistentState>> {
-        self.now.subscribe()
+        self.current.subscribe()
     }
 
     /// Applies a change and stores it durably before any reader sees it.
@@ -71,16 +71,16 @@ impl LocalStore {
         change: impl FnOnce(&mut PersistentState),
     ) -> Result<(), LocalStoreError> {
         let mut result = Ok(());
-        self.now.send_if_modified(|now| {
-            let mut next = PersistentState::clone(now);
+        self.current.send_if_modified(|current| {
+            let mut next = PersistentState::clone(current);
             change(&mut next);
-            if next == **now {
+            if next == **current {
                 return false;
             }
             result = self.save(&next);
             let saved = result.is_ok();
             if saved {
-                *now = Arc::new(next);
+                *current = Arc::new(next);
             }
             saved
         });
@@ -88,9 +88,9 @@ impl LocalStore {
     }
 
     /// Rewrites the whole state. It is small, because a host has only hundreds of endpoints.
-    fn save(&self, kept: &PersistentState) -> Result<(), LocalStoreError> {
-        let written = reserve::write(&self.path, &format::encode(kept));
-        self.refused.store(written.is_err(), Ordering::Relaxed);
+    fn save(&self, persisted: &PersistentState) -> Result<(), LocalStoreError> {
+        let written = reserve::write(&self.path, &format::encode(persisted));
+        self.last_write_failed.store(written.is_err(), Ordering::Relaxed);
         Ok(written?)
     }
 }
@@ -141,21 +141,23 @@ mod tests {
         let store = LocalStore::open(&path, &[]).expect("a new file");
         // This change needs more space than the file already occupies.
         let change = |store: &LocalStore, vni: u32| {
-            store.update(|kept| kept.uplinks.extend((vni..vni + 9_000).map(|vni| (vni, 1))))
+            store.update(|persisted| {
+                persisted.uplinks.extend((vni..vni + 9_000).map(|vni| (vni, 1)))
+            })
         };
         assert!(std::fs::write(&rest, vec![0; 2 << 20]).is_err(), "it is full");
         for _ in 0..2 {
-            assert!(change(&store, 1).is_err() && store.kept().uplinks.is_empty());
+            assert!(change(&store, 1).is_err() && store.state().uplinks.is_empty());
         }
         std::fs::remove_file(&rest).expect("ours");
         change(&store, 1).expect("there is room");
-        assert!(store.trouble().is_none());
+        assert!(store.retry_failed_write().is_none());
         drop(store);
-        assert_eq!(LocalStore::open(&path, &[]).expect("ours").kept().uplinks.len(), 9_000);
+        assert_eq!(LocalStore::open(&path, &[]).expect("ours").state().uplinks.len(), 9_000);
     }
 
     #[test]
-    fn what_is_kept_survives_a_restart() {
+    fn the_state_survives_a_restart() {
         let temp = tempfile::tempdir().expect("a temporary directory");
         let path = temp.path().join("local");
         let id = EndpointId::from_bytes([7; 16]);
@@ -169,10 +171,13 @@ mod tests {
         let held = [port(53, None), port(53, Some([192, 0, 2, 1].into()))];
         let store = LocalStore::open(&path, &[]).expect("a new file");
         store
-            .update(|kept| {
-                kept.endpoints.insert(id, endpoint.clone());
-                assert_eq!((kept.take_uplink(9), kept.take_uplink(8)), (Some(0), Some(1)));
-                kept.held.extend(held);
+            .update(|persisted| {
+                persisted.endpoints.insert(id, endpoint.clone());
+                assert_eq!(
+                    (persisted.take_uplink(9), persisted.take_uplink(8)),
+                    (Some(0), Some(1))
+                );
+                persisted.held.extend(held);
                 let addresses = vec!["172.18.0.2/16".parse().expect("an address")];
                 let elsewhere = Some(EngineInterface { ifname: "eth1".into(), addresses });
                 let engine = EngineEndpoint {
@@ -181,40 +186,42 @@ mod tests {
                     elsewhere,
                     daemon: Some(Process { pid: 7, start_ticks: 8, boot: [9; 16] }),
                 };
-                kept.engines.insert(id, engine);
-                kept.given.insert(id, "/run/netns/s".into());
-                kept.name_servers.insert("s".into(), vec![[192, 0, 2, 53].into()]);
-                kept.docker_networks.insert("d".into(), NetworkId::from_bytes([1; 16]));
+                persisted.engines.insert(id, engine);
+                persisted.given.insert(id, "/run/netns/s".into());
+                persisted.name_servers.insert("s".into(), vec![[192, 0, 2, 53].into()]);
+                persisted.docker_networks.insert("d".into(), NetworkId::from_bytes([1; 16]));
             })
             .expect("a disk");
-        let before = store.kept();
+        let before = store.state();
         drop(store);
         let store = LocalStore::open(&path, &[]).expect("our own file");
-        assert_eq!(store.kept(), before);
+        assert_eq!(store.state(), before);
         store
-            .update(|kept| {
-                kept.endpoints = Default::default();
-                kept.engines.clear();
-                kept.given.clear();
-                kept.docker_networks.clear();
-                kept.held.remove(&held[0]);
+            .update(|persisted| {
+                persisted.endpoints = Default::default();
+                persisted.engines.clear();
+                persisted.given.clear();
+                persisted.docker_networks.clear();
+                persisted.held.remove(&held[0]);
             })
             .expect("a disk");
         drop(store);
-        let kept = LocalStore::open(&path, &[]).expect("our own file").kept();
-        assert_eq!((kept.endpoints.len(), kept.uplinks.len()), (0, 2));
+        let persisted = LocalStore::open(&path, &[]).expect("our own file").state();
+        assert_eq!((persisted.endpoints.len(), persisted.uplinks.len()), (0, 2));
         assert!(
-            kept.engines.is_empty() && kept.given.is_empty() && kept.docker_networks.is_empty()
+            persisted.engines.is_empty()
+                && persisted.given.is_empty()
+                && persisted.docker_networks.is_empty()
         );
-        assert_eq!(kept.held, BTreeSet::from([held[1]]));
+        assert_eq!(persisted.held, BTreeSet::from([held[1]]));
     }
 
     #[test]
     fn a_slot_that_was_given_back_is_used_again() {
-        let mut kept = PersistentState::default();
-        let slots = [1, 2, 1].map(|vni| kept.take_uplink(vni));
+        let mut persisted = PersistentState::default();
+        let slots = [1, 2, 1].map(|vni| persisted.take_uplink(vni));
         assert_eq!(slots, [Some(0), Some(1), Some(0)]);
-        kept.uplinks.remove(&1);
-        assert_eq!(kept.take_uplink(3), Some(0));
+        persisted.uplinks.remove(&1);
+        assert_eq!(persisted.take_uplink(3), Some(0));
     }
 }

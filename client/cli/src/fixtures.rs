@@ -95,7 +95,7 @@ pub fn unjoined() -> Status {
     }
 }
 
-pub fn troubled() -> Status {
+pub fn with_problems() -> Status {
     Status {
         members: MemberCounts { alive: 1, suspect: 1, down: 1 },
         converged: Convergence {

@@ -64,21 +64,22 @@ impl Routes {
 }
 
 impl PeerAddresses {
-    /// Records that `node`, which advertises `said`, has proved the source address `from`. Returns
+    /// Records that `node`, which advertises `advertised`, has proved the source address `from`. Returns
     /// the address to use. Among advertised addresses, a less preferred one replaces the current
     /// one only if this node dialled it, or if the current one has been idle for [`STAYS`].
     pub(super) fn heard(
         &mut self,
         now: Instant,
         node: NodeId,
-        said: &[SocketAddr],
+        advertised: &[SocketAddr],
         from: SocketAddr,
         how: ContactKind,
     ) -> SocketAddr {
-        let rank = |at: &SocketAddr| said.iter().position(|said| said.ip() == at.ip());
+        let rank =
+            |at: &SocketAddr| advertised.iter().position(|advertised| advertised.ip() == at.ip());
         // Prefer the advertised port: NAT may rewrite the source port, while inbound traffic is
         // still forwarded on the advertised one.
-        let from = rank(&from).map_or(from, |at| said[at]);
+        let from = rank(&from).map_or(from, |at| advertised[at]);
         if let Some((before, heard)) = self.heard.get(&node)
             && how == ContactKind::InPassing
             && *before != from
@@ -88,7 +89,7 @@ impl PeerAddresses {
             return *before;
         }
         self.heard.insert(node, (from, now));
-        if said.is_empty() || said.contains(&from) {
+        if advertised.is_empty() || advertised.contains(&from) {
             self.keepalives.remove(&node);
         } else {
             self.keepalives.insert(node, now + KEEPALIVE_AFTER);
@@ -96,17 +97,21 @@ impl PeerAddresses {
         from
     }
 
-    /// The destination address for `node`, which advertises `said`.
+    /// The destination address for `node`, which advertises `advertised`.
     pub(super) fn destination(
         &self,
         now: Instant,
         node: NodeId,
-        said: &[SocketAddr],
+        advertised: &[SocketAddr],
     ) -> Option<SocketAddr> {
         let counts = |(at, heard): &&(SocketAddr, Instant)| {
-            said.contains(at) || now.saturating_duration_since(*heard) < KEPT_OPEN
+            advertised.contains(at) || now.saturating_duration_since(*heard) < KEPT_OPEN
         };
-        self.heard.get(&node).filter(counts).map(|(at, _)| *at).or_else(|| said.first().copied())
+        self.heard
+            .get(&node)
+            .filter(counts)
+            .map(|(at, _)| *at)
+            .or_else(|| advertised.first().copied())
     }
 
     /// The address that was chosen when `node` was last heard.
@@ -159,34 +164,46 @@ mod tests {
     #[test]
     fn the_best_responding_address_stays_selected() {
         let (node, begun) = (NodeId::from_bytes([1; 16]), Instant::now());
-        let said = [at("10.0.0.5:7947"), at("203.0.113.5:7947")];
+        let advertised = [at("10.0.0.5:7947"), at("203.0.113.5:7947")];
         let mut places = PeerAddresses::default();
-        assert_eq!(places.destination(begun, node, &said), Some(said[0]), "it is tried first");
+        assert_eq!(
+            places.destination(begun, node, &advertised),
+            Some(advertised[0]),
+            "it is tried first"
+        );
         let mut heard = |seconds, from: &str, how| {
-            places.heard(begun + Duration::from_secs(seconds), node, &said, at(from), how)
+            places.heard(begun + Duration::from_secs(seconds), node, &advertised, at(from), how)
         };
-        assert_eq!(heard(0, "203.0.113.5:40000", ContactKind::InPassing), said[1], "at its port");
-        assert_eq!(heard(1, "10.0.0.5:7947", ContactKind::InPassing), said[0]);
-        assert_eq!(heard(2, "203.0.113.5:7947", ContactKind::InPassing), said[0], "the way back");
-        assert_eq!(heard(30, "203.0.113.5:7947", ContactKind::InPassing), said[1]);
-        assert_eq!(heard(31, "10.0.0.5:7947", ContactKind::InPassing), said[0]);
-        assert_eq!(heard(32, "203.0.113.5:7947", ContactKind::Dialled), said[1]);
+        assert_eq!(
+            heard(0, "203.0.113.5:40000", ContactKind::InPassing),
+            advertised[1],
+            "at its port"
+        );
+        assert_eq!(heard(1, "10.0.0.5:7947", ContactKind::InPassing), advertised[0]);
+        assert_eq!(
+            heard(2, "203.0.113.5:7947", ContactKind::InPassing),
+            advertised[0],
+            "the way back"
+        );
+        assert_eq!(heard(30, "203.0.113.5:7947", ContactKind::InPassing), advertised[1]);
+        assert_eq!(heard(31, "10.0.0.5:7947", ContactKind::InPassing), advertised[0]);
+        assert_eq!(heard(32, "203.0.113.5:7947", ContactKind::Dialled), advertised[1]);
         let later = begun + Duration::from_secs(10_000);
-        assert_eq!(places.destination(later, node, &said), Some(said[1]), "it says so");
+        assert_eq!(places.destination(later, node, &advertised), Some(advertised[1]), "it says so");
     }
 
     #[test]
     fn a_nat_mapping_expires() {
         let (node, begun) = (NodeId::from_bytes([1; 16]), Instant::now());
-        let said = [at("192.168.0.5:7947")];
+        let advertised = [at("192.168.0.5:7947")];
         let mut places = PeerAddresses::default();
         for from in ["203.0.113.9:40000", "203.0.113.9:40001"] {
             assert_eq!(
-                places.heard(begun, node, &said, at(from), ContactKind::InPassing),
+                places.heard(begun, node, &advertised, at(from), ContactKind::InPassing),
                 at(from)
             );
-            assert_eq!(places.destination(begun, node, &said), Some(at(from)));
+            assert_eq!(places.destination(begun, node, &advertised), Some(at(from)));
         }
-        assert_eq!(places.destination(begun + KEPT_OPEN, node, &said), Some(said[0]));
+        assert_eq!(places.destination(begun + KEPT_OPEN, node, &advertised), Some(advertised[0]));
     }
 }

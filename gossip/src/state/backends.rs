@@ -131,11 +131,11 @@ impl ClusterState {
     /// The node of a single-replica service: the pinned node if it is a member that the service
     /// allows, and otherwise the node of the oldest fit backend.
     pub fn home<'a>(&'a self, service: &Service, backends: &[Backend<'a>]) -> Option<&'a Node> {
-        let said = service.home.as_ref().and_then(|home| home.node);
-        let said = said.filter(|node| self.is_allowed(service, *node));
+        let pinned = service.home.as_ref().and_then(|home| home.node);
+        let pinned = pinned.filter(|node| self.is_allowed(service, *node));
         let fit = backends.iter().filter(|backend| backend.is_fit());
         let first = || fit.map(|b| b.endpoint).min_by_key(|endpoint| endpoint.claimed);
-        let home = said.filter(|node| self.nodes.contains_key(node));
+        let home = pinned.filter(|node| self.nodes.contains_key(node));
         self.nodes.get(&home.or_else(|| first().map(|endpoint| endpoint.node))?)
     }
 

@@ -404,7 +404,7 @@ mod tests {
             ProbeError::NoNft,
             ProbeError::PortTaken { port: 7948, owner: "python3 (pid 7)".into() },
         ];
-        let mut checks = [vec![user(true)], agent(&fixtures::troubled(), true)].concat();
+        let mut checks = [vec![user(true)], agent(&fixtures::with_problems(), true)].concat();
         checks.push(nftables(&lacks).await);
         checks.extend(kernel_checks(&lacks, 7948));
         checks.push(forwarding(Off, Unrestricted));

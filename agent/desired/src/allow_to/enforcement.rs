@@ -127,7 +127,7 @@ fn sandboxes<'a>(
     desired: &Desired,
 ) -> BTreeMap<&'a str, Sandbox<'a>> {
     let mut all = BTreeMap::<&str, Vec<&Endpoint>>::new();
-    for (id, place) in local.kept.endpoints.iter() {
+    for (id, place) in local.persisted.endpoints.iter() {
         let endpoint = state.endpoints.get(id).filter(|endpoint| endpoint.node == local.id);
         all.entry(&place.sandbox).or_default().extend(endpoint);
     }

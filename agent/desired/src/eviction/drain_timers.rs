@@ -76,7 +76,8 @@ impl DrainTimers {
         };
         self.leaving.retain(|service, _| state.services.contains_key(service));
         let mut networks: BTreeMap<NetworkId, NetworkRules> = BTreeMap::new();
-        let here = state.vni_holders().filter(|n| local.kept.uplinks.contains_key(&n.body.vni));
+        let here =
+            state.vni_holders().filter(|n| local.persisted.uplinks.contains_key(&n.body.vni));
         let own = local.interfaces.values().flatten().chain([&local.underlay]);
         let nodes: BTreeSet<_> = peers.values().flatten().chain(own).copied().collect();
         let nodes = Arc::new(nodes);
@@ -97,7 +98,7 @@ impl DrainTimers {
                 rules.selected.extend(endpoint.body.addresses());
             }
         }
-        let own = |id: &EndpointId| local.kept.endpoints.contains_key(id);
+        let own = |id: &EndpointId| local.persisted.endpoints.contains_key(id);
         let ports = published_on(state, local.id, own);
         for on in &ports {
             let Publisher::Endpoint(id) = on.publisher else { continue };
@@ -130,7 +131,7 @@ impl DrainTimers {
             own: rules,
             inside: Rules { networks, ..Rules::default() },
             endpoints: state.endpoints.clone(),
-            places: local.kept.endpoints.clone(),
+            places: local.persisted.endpoints.clone(),
         };
         EvictionPlan { rules, draining: look.draining, next: look.next }
     }

@@ -194,7 +194,7 @@ impl NetworkRules {
         } else {
             let ends =
                 self.service_of(flow).map(|service| service.eviction_for(flow.reply_address));
-            let moved = if is_orphan || self.leads_elsewhere(flow) {
+            let moved = if is_orphan || self.has_stale_target(flow) {
                 Eviction::Datagrams
             } else {
                 Eviction::Nothing
@@ -235,7 +235,7 @@ impl NetworkRules {
     }
 
     /// Whether the flow's published port now forwards to a different target port.
-    fn leads_elsewhere(&self, flow: &Flow) -> bool {
+    fn has_stale_target(&self, flow: &Flow) -> bool {
         !self.aliases
             && !self.vips.contains_key(&flow.destination)
             && self.publishers(flow).is_some_and(|ids| {

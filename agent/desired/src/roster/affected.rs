@@ -97,10 +97,12 @@ impl Transition<'_> {
                 for tag in claimed.filter(|tag| tags.insert(tag.digest())) {
                     next.extend(now.state.endpoints.with(tag).map(id_of));
                 }
-                if let Some(place) = local.kept.endpoints.get(&id)
+                if let Some(place) = local.persisted.endpoints.get(&id)
                     && sandboxes.insert(&place.sandbox)
                 {
-                    next.extend(now.local.kept.endpoints.inside(&place.sandbox).map(|(id, _)| id));
+                    next.extend(
+                        now.local.persisted.endpoints.inside(&place.sandbox).map(|(id, _)| id),
+                    );
                 }
             }
         }
@@ -111,7 +113,7 @@ impl Transition<'_> {
         let (before, now) = (self.before, self.now);
         let [part, part_now] =
             [before, now].map(|of| Some(&of.state.nodes.get(&of.local.id)?.participations));
-        let (kept, paths) = (now.local.kept.clone(), now.local.paths.clone());
+        let (persisted, paths) = (now.local.persisted.clone(), now.local.paths.clone());
         let differs = |id| before.state.networks.get(id) != now.state.networks.get(id);
         // Participation affects only placements, and none are computed for the host's DNS zones.
         let has_placements = self.sites.iter().any(|site| site.need != Need::default());
@@ -119,8 +121,8 @@ impl Transition<'_> {
             || before.state.genesis != now.state.genesis
             || before.state.settings != now.state.settings
             || before.state.deployments != now.state.deployments
-            || before.local.kept.uplinks != kept.uplinks
-            || now.local != LocalNode { kept, paths, ..before.local.clone() }
+            || before.local.persisted.uplinks != persisted.uplinks
+            || now.local != LocalNode { persisted, paths, ..before.local.clone() }
             || self.spaces.is_some() && self.roster.networks.keys().any(differs)
     }
 
@@ -136,15 +138,15 @@ impl Transition<'_> {
             uplinks: _,
             docker_networks: _,
             held: _,
-        } = &*before.local.kept;
-        let kept = &now.local.kept;
+        } = &*before.local.persisted;
+        let persisted = &now.local.persisted;
         let mut ids: Vec<_> =
             before.state.endpoints.changed(&now.state.endpoints).map(id_of).collect();
-        ids.extend(endpoints.changed(&kept.endpoints).map(|(id, _)| id));
-        ids.extend(engines.changed(&kept.engines).map(|(id, _)| id));
-        ids.extend(given.changed(&kept.given).map(|(id, _)| id));
-        for (sandbox, _) in name_servers.changed(&kept.name_servers) {
-            ids.extend(kept.endpoints.inside(sandbox).map(|(id, _)| id));
+        ids.extend(endpoints.changed(&persisted.endpoints).map(|(id, _)| id));
+        ids.extend(engines.changed(&persisted.engines).map(|(id, _)| id));
+        ids.extend(given.changed(&persisted.given).map(|(id, _)| id));
+        for (sandbox, _) in name_servers.changed(&persisted.name_servers) {
+            ids.extend(persisted.endpoints.inside(sandbox).map(|(id, _)| id));
         }
         ids.extend(before.unreachable.ended.symmetric_difference(&now.unreachable.ended));
         let judged = before.state.health.changed(&now.state.health).map(|(id, _)| *id);

@@ -54,7 +54,7 @@ fn restricted_ports(
     }
     let reserved = published.reserved(state);
     for on in ports {
-        let own = all.of_publisher(on.publisher, &local.kept.endpoints);
+        let own = all.of_publisher(on.publisher, &local.persisted.endpoints);
         if !own.networks.iter().any(|network| all.exist_on(network)) {
             continue;
         }
@@ -65,7 +65,7 @@ fn restricted_ports(
         // any server on the host.
         let is_ours = |at: &HostPort| {
             published.ports.get(at) == Some(&on.publisher)
-                && (local.kept.held.contains(at) || reserved.contains(at))
+                && (local.persisted.held.contains(at) || reserved.contains(at))
         };
         // The ports of a range mostly share their lists, which are then merged only once.
         let mut alike: BTreeMap<Vec<_>, (_, Vec<_>)> = BTreeMap::new();

@@ -76,7 +76,7 @@ fn an_unidentified_container_is_blocked_by_the_same_rules() {
     scene.body(job).name = None;
     scene.body(job).service = None;
     let engine = local::EngineEndpoint { mounted: true, ..Default::default() };
-    scene.kept().engines.insert(job, engine);
+    scene.persisted_mut().engines.insert(job, engine);
     let blocked = router(&scene, app).expect("rules");
     assert_eq!(blocked.ruleset, identified.ruleset);
     assert_eq!(Vec::from_iter(blocked.elements.keys()), ["outbound_own_host4", "outbound_senders"]);

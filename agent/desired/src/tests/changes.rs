@@ -60,23 +60,23 @@ fn act(
         0..6 => _ = scene.add_local_endpoint(networks[on], name, &address(2)),
         6..10 => _ = scene.cluster.endpoint(1, networks[on], name, &address(127)),
         10..13 => _ = scene.cluster.state.endpoints.remove(&id),
-        13 => _ = scene.kept().endpoints.remove(&id),
+        13 => _ = scene.persisted_mut().endpoints.remove(&id),
         14..16 => scene.body(id).aliases = vec![name.into()],
         16..18 => scene.body(id).mac = MacAddr([2, 0, 0, 0, 1, b % 2]),
         18 => scene.body(id).service = yes.then(|| "web".into()),
         19 => scene.body(id).ports = vec![PublishedPort::new(8080 + u16::from(b % 2), 80)],
         20 => scene.endpoint(id).conflict = yes.then_some(id),
-        21..24 => scene.kept().endpoints.change(id, |place| {
+        21..24 => scene.persisted_mut().endpoints.change(id, |place| {
             (place.sandbox, place.ifname, place.default_route) = (sandbox, format!("eth{b}"), yes);
         }),
         24 => {
             _ = scene
-                .kept()
+                .persisted_mut()
                 .engines
                 .insert(id, EngineEndpoint { mounted: yes, ..Default::default() })
         }
-        25 => _ = scene.kept().given.insert(id, name.into()),
-        26 => _ = scene.kept().name_servers.insert(sandbox, vec![[192, 0, 2, b].into()]),
+        25 => _ = scene.persisted_mut().given.insert(id, name.into()),
+        26 => _ = scene.persisted_mut().name_servers.insert(sandbox, vec![[192, 0, 2, b].into()]),
         27 => unreachable.nodes = yes.then_some(far).into_iter().collect(),
         28 => _ = scene.peers.insert(far, vec![[192, 0, 2, b].into()]),
         29 => _ = scene.cluster.service(0, networks[on], name, &address(2)),
@@ -160,7 +160,7 @@ fn act(
             let node = scene.cluster.node(usize::from(a % 2));
             scene.cluster.state.nodes[&node].participations.clear();
         }
-        _ => scene.kept().uplinks.values_mut().for_each(|slot| *slot += 1),
+        _ => scene.persisted_mut().uplinks.values_mut().for_each(|slot| *slot += 1),
     }
 }
 

@@ -38,7 +38,7 @@ impl Scene {
     /// Marks all desired ports as bound, and computes the desired state again.
     pub(super) fn hold(&mut self) -> Desired {
         let held = self.compute().ports.into_keys().collect();
-        self.kept().held = held;
+        self.persisted_mut().held = held;
         self.compute()
     }
 }
@@ -230,8 +230,8 @@ fn an_internal_network_has_an_uplink_while_a_port_is_published_through_it_here()
     scene.add_local_endpoint(app, "web", "10.0.0.2");
     let state = &mut scene.cluster.state;
     state.networks.get_mut(&app).expect("just made").body.internal = true;
-    for id in scene.local.kept.endpoints.clone().keys() {
-        scene.kept().endpoints.change(*id, |place| place.default_route = false);
+    for id in scene.local.persisted.endpoints.clone().keys() {
+        scene.persisted_mut().endpoints.change(*id, |place| place.default_route = false);
     }
     let of = |desired: &Desired, scene: &Scene| {
         let network = &desired.intent.networks[&scene.vni(app)];
@@ -327,7 +327,7 @@ fn multi_network_sandbox_replies_on_the_incoming_network() {
     let back = scene.network("back", "10.0.1.0/24");
     let on_front = scene.add_local_endpoint(front, "web", "10.0.0.2");
     let on_back = scene.add_local_endpoint(back, "web", "10.0.1.2");
-    scene.kept().endpoints.change(on_back, |place| {
+    scene.persisted_mut().endpoints.change(on_back, |place| {
         (place.ifname, place.default_route) = ("eth1".into(), false);
     });
     let leg = |desired: &Desired, scene: &Scene, network, id: EndpointId| {
@@ -356,18 +356,21 @@ fn container_with_engine_default_route_replies_on_the_incoming_network() {
     let app = scene.network("app", "10.0.0.0/24");
     let web = scene.add_local_endpoint(app, "web", "10.0.0.2");
     scene.publishes(app, "front", "10.0.0.3", vec![PublishedPort::new(80, 80)]);
-    scene.kept().endpoints.change(web, |place| {
+    scene.persisted_mut().endpoints.change(web, |place| {
         (place.ifname, place.default_route) = (String::new(), false);
     });
     let engine = EngineEndpoint { key: "/x".into(), mounted: true, ..EngineEndpoint::default() };
-    scene.kept().engines.insert(web, engine.clone());
+    scene.persisted_mut().engines.insert(web, engine.clone());
     let sandbox = NetnsKey::Sandbox("box-web".into());
     let marks = |desired: &Desired| elements(desired, sandbox.clone(), "leg_mark");
     assert!(marks(&scene.compute()).is_empty(), "its interface is not known yet");
 
-    scene.kept().endpoints.change(web, |place| place.ifname = "eth0".into());
+    scene.persisted_mut().endpoints.change(web, |place| place.ifname = "eth0".into());
     let elsewhere = EngineInterface { ifname: "eth1".into(), addresses: nets(&["172.18.0.2/16"]) };
-    scene.kept().engines.insert(web, EngineEndpoint { elsewhere: Some(elsewhere), ..engine });
+    scene
+        .persisted_mut()
+        .engines
+        .insert(web, EngineEndpoint { elsewhere: Some(elsewhere), ..engine });
     let desired = scene.compute();
     assert_eq!(marks(&desired).len(), 1);
     let primary = elements(&desired, sandbox.clone(), "leg_primary4");
@@ -385,11 +388,14 @@ fn server_beside_a_foreign_interface_marks_replies_on_its_default_network() {
         elements(&scene.compute(), NetnsKey::Sandbox("box-web".into()), "leg_mark").len()
     };
     assert_eq!(marked(|_, _| {}), 0);
-    assert_eq!(marked(|scene, web| _ = scene.kept().given.insert(web, "/run/netns/pod".into())), 1);
+    assert_eq!(
+        marked(|scene, web| _ = scene.persisted_mut().given.insert(web, "/run/netns/pod".into())),
+        1
+    );
     let docker = |scene: &mut Scene, web| {
         let lan = EngineInterface { ifname: "eth1".into(), addresses: nets(&["192.0.2.9/24"]) };
         let engine = EngineEndpoint { mounted: true, elsewhere: Some(lan), ..Default::default() };
-        scene.kept().engines.insert(web, engine);
+        scene.persisted_mut().engines.insert(web, engine);
     };
     assert_eq!(marked(docker), 1);
 }

@@ -81,7 +81,7 @@ fn a_client_on_both_networks_resolves_the_service_on_the_active_one() {
             default_route: n == 0,
             process: None,
         };
-        scene.scene.kept().endpoints.insert(id, place);
+        scene.scene.persisted_mut().endpoints.insert(id, place);
     }
     for n in [0, 1] {
         let (zones, name) = (scene.with_active(n).zones, Name::from_ascii("web.").expect("a name"));

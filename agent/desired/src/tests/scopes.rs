@@ -120,7 +120,7 @@ fn own_name_is_the_address_on_the_named_network_and_beats_another_networks_name(
     let mut shop = Shop::new();
     let back = shop.scene.network("back", "10.0.1.0/24");
     let id = shop.scene.add_local_endpoint(back, "d1", "10.0.1.21");
-    shop.scene.kept().endpoints.change(id, |place| place.ifname = "eth1".into());
+    shop.scene.persisted_mut().endpoints.change(id, |place| place.ifname = "eth1".into());
     shop.scene.body(id).service = Some("db".into());
     let aliases = ["w1".to_owned()].into();
     let db = shop.record(shop.db);
@@ -216,7 +216,7 @@ fn a_workers_service_shadows_no_name_of_another_network() {
     let mut shop = Shop::new();
     let back = shop.scene.network("back", "10.0.1.0/24");
     let id = shop.scene.add_local_endpoint(back, "d1", "10.0.1.21");
-    shop.scene.kept().endpoints.change(id, |place| place.ifname = "eth1".into());
+    shop.scene.persisted_mut().endpoints.change(id, |place| place.ifname = "eth1".into());
     shop.scene.body(id).service = Some("rogue".into());
     shop.scene.add_local_endpoint(back, "trap", "10.0.1.66");
     let (rogue, worker) =
@@ -236,7 +236,7 @@ fn only_service_names_and_links_wait_for_a_containers_labels() {
     shop.link("store", "db");
     let new = shop.scene.add_local_endpoint(shop.app, "new", "10.0.0.50");
     let engine = EngineEndpoint { mounted: true, ..EngineEndpoint::default() };
-    shop.scene.kept().engines.insert(new, engine);
+    shop.scene.persisted_mut().engines.insert(new, engine);
     let waits = |shop: &Shop, name: &str| {
         let name = Name::from_ascii(name).expect("a name");
         depends_on_identity(&shop.scene.compute().zones, "box-new", &name)

@@ -65,7 +65,8 @@ fn policies_add_to_the_list_of_a_port_or_else_of_its_service() {
     assert_eq!(restricted(&scene.hold()), ["80:2", "81:1", "82:1,3"]);
     let state = &scene.cluster.state;
     let ports = published_on(state, scene.local.id, |_| false);
-    let found = SourceLists::new(state).restriction(&ports[1], 82, &scene.local.kept.endpoints);
+    let found =
+        SourceLists::new(state).restriction(&ports[1], 82, &scene.local.persisted.endpoints);
     let found = found.expect("a restriction");
     let origins = [1, 2, 3].map(|n| Some(found.allowing([198, 51, 100, n].into())?.0));
     assert_eq!(origins, [Some(ListOrigin::Service(web)), None, Some(ListOrigin::Policy(id))]);
@@ -113,7 +114,7 @@ fn policy_on_any_network_of_a_container_restricts_its_ports() {
     let second = scene.add_local_endpoint(back, "second", "10.0.1.2");
     policy(&mut scene, back, "second", &[], 1);
     assert!(restricted(&scene.hold()).is_empty());
-    scene.kept().endpoints.change(second, |place| {
+    scene.persisted_mut().endpoints.change(second, |place| {
         (place.sandbox, place.ifname) = ("box-one".into(), "eth1".into());
     });
     assert_eq!(restricted(&scene.hold()), ["8080:1"]);
@@ -130,7 +131,7 @@ fn policy_on_any_network_of_a_container_restricts_its_ports() {
 fn port_of_an_unidentified_container_is_closed_on_a_network_with_lists() {
     let (mut scene, app, one) = container();
     scene.body(one).name = None;
-    scene.kept().engines.insert(one, EngineEndpoint::default());
+    scene.persisted_mut().engines.insert(one, EngineEndpoint::default());
     assert!(restricted(&scene.hold()).is_empty());
     policy(&mut scene, app, "admin", &[], 1);
     assert_eq!(restricted(&scene.hold()), ["8080:"]);

@@ -22,7 +22,7 @@ use super::{KeeperIntent, Options};
 use crate::file_id::FileId;
 use crate::frames::Frames;
 use crate::launch::{configure, is_main_of_unit};
-use crate::message::{self, BUILD, KeeperHello, LivesChange, PROTOCOL, Reply};
+use crate::message::{self, BUILD, KeeperHello, LifetimesChange, PROTOCOL, Reply};
 use crate::process::{Process, ProcessExt};
 use crate::upgrade::predecessor::{Predecessor, is_same_build};
 use crate::upgrade::systemd::NOTIFY_SOCKET;
@@ -185,7 +185,7 @@ fn handover(predecessor: Process, join_cgroup: bool, intent: &KeeperIntent) -> H
         join_cgroup,
         zones: ZonesChange::whole(&intent.zones),
         domain: host.map(|host| (ZonesChange::whole(&host.zones), host.settings.clone())),
-        lives: LivesChange::between(None, &intent.lives),
+        lifetimes: LifetimesChange::between(None, &intent.lifetimes),
         tunnels: intent.tunnels.clone(),
         hub: intent.hub.clone(),
         namespaces: sandboxes.chain(networks).chain(own).collect(),

@@ -216,7 +216,7 @@ impl Client {
             serving.values_mut().for_each(|id| *id = FileId::default());
         }
         let mut held = SyncState {
-            told: None,
+            last_sent: None,
             look_at: Instant::now(),
             carried: None,
             hub: None,
@@ -248,7 +248,7 @@ impl Client {
             let look_again = backoff.map_or(look_again, |backoff| backoff.min(look_again));
             self.publish(KeeperStatus {
                 connected: true,
-                zones: held.told.as_ref().map(|intent| intent.zones.clone()),
+                zones: held.last_sent.as_ref().map(|intent| intent.zones.clone()),
                 serving: held.serving.clone(),
                 host_refused: held.host.clone(),
                 discovery: self.discovery.sent.clone(),

@@ -20,13 +20,13 @@ use super::{
 };
 use crate::file_id::FileId;
 use crate::frames::Frames;
-use crate::message::{self, LivesChange, Request};
+use crate::message::{self, LifetimesChange, Request};
 use crate::{ended, sockets};
 
 /// The keeper's state, according to the requests that it has acknowledged.
 pub(super) struct SyncState {
     /// The last intent whose zones and lifetimes were sent; `None` before the first.
-    pub(super) told: Option<Arc<KeeperIntent>>,
+    pub(super) last_sent: Option<Arc<KeeperIntent>>,
     /// The last intent whose tunnels were applied; `None` if that failed.
     pub(super) carried: Option<Arc<KeeperIntent>>,
     /// The last intent whose link to the hub was applied; `None` if that failed.
@@ -53,7 +53,7 @@ impl SyncState {
         intent: Arc<KeeperIntent>,
     ) -> Result<BTreeMap<String, ClientError>, ClientError> {
         // Send the zones first, so that a new sandbox's first query can be answered.
-        let change = match &self.told {
+        let change = match &self.last_sent {
             Some(old) if Arc::ptr_eq(&old.zones, &intent.zones) => ZonesChange::default(),
             Some(old) => ZonesChange::between(&old.zones, &intent.zones),
             None => ZonesChange::whole(&intent.zones),
@@ -61,12 +61,12 @@ impl SyncState {
         // An empty change is sent too: the reply shows that the keeper is responsive.
         request(frames, &Request::Zones(change), &[]).await?;
         self.bring_domain(frames, intent.host.as_deref()).await?;
-        let lives = self.told.as_deref().map(|old| &old.lives);
-        let lives = LivesChange::between(lives, &intent.lives);
-        if !lives.is_empty() {
-            request(frames, &Request::Lives(lives), &[]).await?;
+        let lifetimes = self.last_sent.as_deref().map(|old| &old.lifetimes);
+        let lifetimes = LifetimesChange::between(lifetimes, &intent.lifetimes);
+        if !lifetimes.is_empty() {
+            request(frames, &Request::Lifetimes(lifetimes), &[]).await?;
         }
-        let before = self.told.replace(intent.clone());
+        let before = self.last_sent.replace(intent.clone());
         // For a new intent, check only the sandboxes that changed, unless a full check is due.
         let before = before.filter(|before| *before != intent && Instant::now() < self.look_at);
         if before.is_none() {
@@ -201,7 +201,7 @@ impl SyncState {
         host: Option<&HostNames>,
     ) -> Result<(), ClientError> {
         let Some(host) = host else { return Ok(()) };
-        let old = self.told.as_ref().and_then(|old| old.host.as_deref());
+        let old = self.last_sent.as_ref().and_then(|old| old.host.as_deref());
         let zones = match old {
             Some(old) if std::ptr::eq(old, host) => return Ok(()),
             Some(old) => ZonesChange::between(&old.zones, &host.zones),

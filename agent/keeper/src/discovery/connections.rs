@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::catalog::Catalog;
-use super::peers::{Peer, greediest};
+use super::peers::{Peer, eviction_candidate};
 use super::routes::Session;
 
 /// The most connections to one socket. Each uses two descriptors.
@@ -49,19 +49,20 @@ pub(super) async fn serve(
         open.retain(|(_, task)| !task.is_finished());
         // Refusing the new connection instead would let one client lock out all others.
         if open.len() == MAX_CONNECTIONS
-            && let Some(index) = greediest(open.iter().map(|(peer, _)| peer))
+            && let Some(index) = eviction_candidate(open.iter().map(|(peer, _)| peer))
         {
             drop(open.remove(index));
         }
         let peer = Peer::identify(&stream, open.iter().map(|(peer, _)| peer));
-        let task = tokio::spawn(converse(stream, Session::new(catalog.clone(), peer.clone())));
+        let task =
+            tokio::spawn(serve_connection(stream, Session::new(catalog.clone(), peer.clone())));
         open.push((peer, AbortOnDropHandle::new(task)));
         yield_now().await;
     }
 }
 
 /// Serves one connection. Its errors are not logged, because a client could fill the log.
-async fn converse(stream: UnixStream, session: Session) {
+async fn serve_connection(stream: UnixStream, session: Session) {
     let Ok(socket) = stream.as_fd().try_clone_to_owned() else { return };
     let session = Arc::new(Mutex::new(session));
     let service = service_fn(move |request: Request<Incoming>| {

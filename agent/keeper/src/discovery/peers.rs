@@ -78,7 +78,9 @@ const MAX_MOUNTS_BYTES: u64 = 256 << 10;
 
 /// Chooses the connection to close when there are too many. It is the first one of the process with
 /// the most connections, in the container with the most.
-pub(super) fn greediest<'a>(peers: impl Iterator<Item = &'a Peer> + Clone) -> Option<usize> {
+pub(super) fn eviction_candidate<'a>(
+    peers: impl Iterator<Item = &'a Peer> + Clone,
+) -> Option<usize> {
     let (mut containers, mut processes) = (BTreeMap::new(), BTreeMap::new());
     for peer in peers.clone() {
         *containers.entry(peer.container).or_insert(0) += 1;
@@ -107,8 +109,9 @@ mod tests {
     fn the_greediest_container_loses_a_connection_even_if_it_forks() {
         let peer = |container, pid| Peer { container, pid: Some(pid), ..Peer::default() };
         let proxy = [1, 1].map(|pid| peer(Some(FileId::default()), pid));
-        let victim =
-            |pids: [i32; 3]| greediest(proxy.iter().chain(&pids.map(|pid| peer(None, pid))));
+        let victim = |pids: [i32; 3]| {
+            eviction_candidate(proxy.iter().chain(&pids.map(|pid| peer(None, pid))))
+        };
         assert_eq!(victim([2, 3, 4]), Some(2));
         assert_eq!(victim([2, 3, 3]), Some(3));
     }

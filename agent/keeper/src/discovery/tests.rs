@@ -317,7 +317,7 @@ fn planted_files_are_replaced_and_never_followed() {
     ];
     for plant in plants {
         plant().expect("the directory is writable");
-        sockets.mend();
+        sockets.repair();
         assert!(list(&mount).contains("web-a"));
         assert_eq!([mode(&directory), mode(&socket), mode(&target)], [0o755, 0o666, 0o700]);
     }

@@ -13,7 +13,7 @@ use types::EndpointId;
 
 use crate::ended::{BUFFER, Lifetime, LivenessMessage, mounted};
 use crate::file_id::FileId;
-use crate::message::LivesChange;
+use crate::message::LifetimesChange;
 use crate::process::ProcessExt;
 
 /// The lifetimes of this host's endpoints.
@@ -22,18 +22,18 @@ pub(super) struct Lifetimes(Mutex<BTreeMap<EndpointId, (Lifetime, Option<FileId>
 
 impl Lifetimes {
     /// Applies a change from the agent.
-    pub(super) fn apply(&self, change: LivesChange) {
-        let mut lives = self.0.lock();
+    pub(super) fn apply(&self, change: LifetimesChange) {
+        let mut lifetimes = self.0.lock();
         if change.whole {
-            lives.clear();
+            lifetimes.clear();
         }
         for id in change.gone {
-            lives.remove(&id);
+            lifetimes.remove(&id);
         }
         for (id, life) in change.new {
             // A namespace that is not visible to this process is not checked.
             let namespace = life.namespace.as_deref().and_then(mounted);
-            lives.insert(id, (life, namespace));
+            lifetimes.insert(id, (life, namespace));
         }
     }
 
@@ -62,8 +62,8 @@ impl Lifetimes {
 
     fn reply_to(&self, question: &[u8]) -> Option<Vec<u8>> {
         let mut asked = LivenessMessage::decode(question)?;
-        let lives = self.0.lock();
-        asked.endpoints.retain(|id| lives.get(id).is_some_and(has_ended));
+        let lifetimes = self.0.lock();
+        asked.endpoints.retain(|id| lifetimes.get(id).is_some_and(has_ended));
         Some(asked.encode())
     }
 }
@@ -89,9 +89,9 @@ mod tests {
         EndpointId::from_bytes([4; 16]),
     ];
 
-    fn ended(lives: &Lifetimes) -> Vec<EndpointId> {
+    fn ended(lifetimes: &Lifetimes) -> Vec<EndpointId> {
         let question = LivenessMessage { nonce: [7; 16], endpoints: IDS.to_vec() };
-        let answer = lives.reply_to(&question.encode()).expect("a question");
+        let answer = lifetimes.reply_to(&question.encode()).expect("a question");
         let answer = LivenessMessage::decode(&answer).expect("an answer");
         assert_eq!(answer.nonce, question.nonce);
         answer.endpoints
@@ -108,27 +108,27 @@ mod tests {
             (IDS[1], by(None, Some(file.path().to_owned()))),
             (IDS[2], by(None, Some("/nonexistent/netns".into()))),
         ];
-        let lives = Lifetimes::default();
-        lives.apply(LivesChange { whole: true, new, ..LivesChange::default() });
-        assert_eq!(ended(&lives), []);
+        let lifetimes = Lifetimes::default();
+        lifetimes.apply(LifetimesChange { whole: true, new, ..LifetimesChange::default() });
+        assert_eq!(ended(&lifetimes), []);
 
         child.kill().expect("ours");
         child.wait().expect("ours");
-        assert_eq!(ended(&lives), IDS[..1]);
+        assert_eq!(ended(&lifetimes), IDS[..1]);
         drop(file);
-        assert_eq!(ended(&lives), IDS[..2], "what was never seen tells nothing");
-        lives.apply(LivesChange { gone: vec![IDS[0]], ..LivesChange::default() });
-        assert_eq!(ended(&lives), IDS[1..2]);
-        lives.apply(LivesChange { whole: true, ..LivesChange::default() });
-        assert_eq!(ended(&lives), []);
+        assert_eq!(ended(&lifetimes), IDS[..2], "what was never seen tells nothing");
+        lifetimes.apply(LifetimesChange { gone: vec![IDS[0]], ..LifetimesChange::default() });
+        assert_eq!(ended(&lifetimes), IDS[1..2]);
+        lifetimes.apply(LifetimesChange { whole: true, ..LifetimesChange::default() });
+        assert_eq!(ended(&lifetimes), []);
     }
 
     #[test]
     fn malformed_query_gets_no_reply() {
-        let lives = Lifetimes::default();
+        let lifetimes = Lifetimes::default();
         for length in [0, 15, 17, 31, 33, 16 * 62] {
-            assert_eq!(lives.reply_to(&vec![0; length]), None, "{length} bytes");
+            assert_eq!(lifetimes.reply_to(&vec![0; length]), None, "{length} bytes");
         }
-        assert_eq!(lives.reply_to(&[5; 16 * 61]).expect("the longest"), [5; 16]);
+        assert_eq!(lifetimes.reply_to(&[5; 16 * 61]).expect("the longest"), [5; 16]);
     }
 }

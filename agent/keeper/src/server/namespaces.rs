@@ -33,7 +33,7 @@ pub(super) struct NamespaceServers {
     zones: SharedZones,
     domain: SharedDomain,
     forwarder: Arc<Forwarder>,
-    lives: Arc<Lifetimes>,
+    lifetimes: Arc<Lifetimes>,
     learner: Learner,
     /// The servers by name. The lock is held while a server stops, so that a sandbox never has two
     /// servers.
@@ -55,8 +55,8 @@ struct Sandbox {
 
 impl NamespaceServers {
     pub(super) fn new(run_dir: &Path) -> Self {
-        let (zones, domain, forwarder, lives, sandboxes) = Default::default();
-        Self { zones, domain, forwarder, lives, learner: Learner::new(run_dir), sandboxes }
+        let (zones, domain, forwarder, lifetimes, sandboxes) = Default::default();
+        Self { zones, domain, forwarder, lifetimes, learner: Learner::new(run_dir), sandboxes }
     }
 
     /// Changes the zones that the sandboxes' DNS servers share.
@@ -87,8 +87,8 @@ impl NamespaceServers {
     }
 
     /// The endpoints' lifetimes.
-    pub(super) fn lives(&self) -> &Lifetimes {
-        &self.lives
+    pub(super) fn lifetimes(&self) -> &Lifetimes {
+        &self.lifetimes
     }
 
     /// Which sandboxes are served, and in which namespace.
@@ -134,7 +134,7 @@ impl NamespaceServers {
                 if let Some((vni, ns)) = vni.zip(network.as_ref()) {
                     self.learner.add_network(vni, Arc::downgrade(ns));
                 }
-                Box::pin(self.lives.clone().answer(UdpSocket::from_std(udp)?, cancel.clone()))
+                Box::pin(self.lifetimes.clone().answer(UdpSocket::from_std(udp)?, cancel.clone()))
             }
         };
         if let Some(old) = sandboxes.remove(&sandbox) {

@@ -99,8 +99,8 @@ impl Plugin {
         if matches!(method, protocol::UNPUBLISH | protocol::LEAVE) {
             // Docker may reuse the ports at once, so try to release them before replying. On
             // failure the call is queued like any removal.
-            let told = timeout(ENDS_FIRST, self.agent.docker(method, body.clone())).await;
-            if matches!(told, Ok(Ok(_))) {
+            let forwarded = timeout(ENDS_FIRST, self.agent.docker(method, body.clone())).await;
+            if matches!(forwarded, Ok(Ok(_))) {
                 return (StatusCode::OK, json!({}));
             }
         }
@@ -351,7 +351,7 @@ mod tests {
     #[tokio::test]
     async fn endpoint_is_deleted_after_an_interrupted_creation() {
         let served = served().await;
-        let (heard, mut told) = tokio::sync::mpsc::unbounded_channel();
+        let (heard, mut forwarded) = tokio::sync::mpsc::unbounded_channel();
         // A truncated reply simulates an agent that crashes during the call.
         let agent = Router::new().fallback(move |request: Request| async move {
             let _ = heard.send(request.uri().path().to_owned());
@@ -363,7 +363,7 @@ mod tests {
         let (_, answer) = post(&served.socket, "NetworkDriver.CreateEndpoint", endpoint()).await;
         assert!(answer["Err"].is_string(), "{answer}");
         for method in ["CreateEndpoint", "DeleteEndpoint"] {
-            let next = timeout(Duration::from_secs(60), told.recv()).await.expect("in time");
+            let next = timeout(Duration::from_secs(60), forwarded.recv()).await.expect("in time");
             assert_eq!(next, Some(format!("/docker/NetworkDriver.{method}")));
         }
         serving.abort();
@@ -377,9 +377,9 @@ mod tests {
             post(&served.socket, method, endpoint()).await;
         }
         let heard = Arc::new(std::sync::Mutex::new(Vec::new()));
-        let told = heard.clone();
+        let forwarded = heard.clone();
         let agent = Router::new().fallback(move |request: Request| async move {
-            told.lock().expect("no panic").push(request.uri().path().to_owned());
+            forwarded.lock().expect("no panic").push(request.uri().path().to_owned());
             "{\"answer\":1}"
         });
         let listener = UnixListener::bind(served.run_dir.join(API_SOCKET)).expect("free");

@@ -116,7 +116,7 @@ async fn replace(
     if let Some((zones, settings)) = handover.domain {
         keeper.served.domain().apply(zones, Some(settings));
     }
-    keeper.served.lives().apply(handover.lives);
+    keeper.served.lifetimes().apply(handover.lifetimes);
     adopt_servers(keeper, &mut inventory, &hello, handover.namespaces).await;
     serve_plugin(plugin.and_then(|path| inventory.unix_listener(path)));
     let servers = inventory.taken.clone();
@@ -126,7 +126,7 @@ async fn replace(
     let taken = std::mem::take(&mut inventory.taken);
     drop(inventory);
     // Use connection number 0, so that any agent that connects later takes precedence.
-    tokio::spawn(keeper.clone().converse(client, 0));
+    tokio::spawn(keeper.clone().serve_connection(client, 0));
 
     let committed = async {
         epoll::pause(&old, &servers).map_err(step("pause the old keeper"))?;

@@ -112,7 +112,7 @@ impl Tunnels {
 
     /// Reopens lost devices, such as a TAP that was deleted and that the agent recreated. Blocks
     /// briefly.
-    pub(super) fn mend(&self) {
+    pub(super) fn repair(&self) {
         let mut running = self.running.lock();
         let Some(now) = running.as_mut() else { return };
         if now.engine.status().is_none() {

@@ -65,7 +65,7 @@ impl LivenessSocket {
         loop {
             match self.socket.recv_from(&mut buffer).await {
                 Ok((length, from)) => {
-                    if let Some(answer) = self.heed(&buffer[..length], from) {
+                    if let Some(answer) = self.parse_reply(&buffer[..length], from) {
                         return answer;
                     }
                 }
@@ -77,7 +77,7 @@ impl LivenessSocket {
         }
     }
 
-    fn heed(&self, bytes: &[u8], from: SocketAddr) -> Option<LivenessReply> {
+    fn parse_reply(&self, bytes: &[u8], from: SocketAddr) -> Option<LivenessReply> {
         let answer = LivenessMessage::decode(bytes)?;
         let (node, router, asked) = self.asked.get(&answer.nonce)?;
         if from.ip() != *router {

@@ -22,7 +22,7 @@ use tracing::{debug, info};
 pub(super) struct ResolvedConfig {
     server: String,
     /// The routing domains, by interface index.
-    told: BTreeMap<u32, Vec<String>>,
+    configured: BTreeMap<u32, Vec<String>>,
 }
 
 impl ResolvedConfig {
@@ -31,14 +31,18 @@ impl ResolvedConfig {
             53 => server.ip().to_string(),
             _ => server.to_string(),
         };
-        Self { server, told: BTreeMap::new() }
+        Self { server, configured: BTreeMap::new() }
     }
 
     /// Updates systemd-resolved, if it runs on this host. Returns whether an uplink is still to be
     /// created.
-    pub(super) async fn follow(&mut self, state: &ClusterState, kept: &PersistentState) -> bool {
+    pub(super) async fn follow(
+        &mut self,
+        state: &ClusterState,
+        persisted: &PersistentState,
+    ) -> bool {
         if !Path::new(STATE).exists() {
-            self.told.clear();
+            self.configured.clear();
             return false;
         }
         let mut is_pending = false;
@@ -48,7 +52,8 @@ impl ResolvedConfig {
         let networks = reached.iter().filter_map(|id| state.networks.get(id));
         // The host has no route into an internal network.
         for network in networks.filter(|network| !network.body.internal) {
-            if state.is_suspended(network.id) || !kept.uplinks.contains_key(&network.body.vni) {
+            if state.is_suspended(network.id) || !persisted.uplinks.contains_key(&network.body.vni)
+            {
                 continue;
             }
             let link = uplink_name(network.body.vni);
@@ -59,7 +64,7 @@ impl ResolvedConfig {
             let domains = domains(network);
             // systemd-resolved loses its configuration if it restarts without its state files.
             let knows = Path::new(STATE).join(format!("netif/{index}")).exists();
-            if knows && self.told.get(&index) == Some(&domains) {
+            if knows && self.configured.get(&index) == Some(&domains) {
                 continue;
             }
             match self.configure_link(&link, &domains).await {
@@ -68,7 +73,7 @@ impl ResolvedConfig {
                         network = network.settings.name,
                         link, "configured systemd-resolved for the network"
                     );
-                    self.told.insert(index, domains);
+                    self.configured.insert(index, domains);
                 }
                 Err(error) => debug!(link, error, "cannot configure systemd-resolved"),
             }

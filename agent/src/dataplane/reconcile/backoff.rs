@@ -43,31 +43,31 @@ impl Backoff {
 
     /// The sandboxes to skip in this pass.
     pub(super) fn sandboxes_to_skip(&self, wanted: &NodeState, now: Instant) -> BTreeSet<String> {
-        let rests = |(name, trouble): &(&String, &BackoffEntry)| {
+        let is_in_backoff = |(name, entry): &(&String, &BackoffEntry)| {
             let wanted = wanted.namespaces.get(&NetnsKey::Sandbox((*name).clone()));
-            trouble.until > now && wanted.is_some() && wanted == trouble.wanted.as_ref()
+            entry.until > now && wanted.is_some() && wanted == entry.wanted.as_ref()
         };
-        self.0.iter().filter(rests).map(|(name, _)| name.clone()).collect()
+        self.0.iter().filter(is_in_backoff).map(|(name, _)| name.clone()).collect()
     }
 
     /// Records the failures and repairs of a pass in the sandboxes that were not skipped.
     pub(super) fn learn(
         &mut self,
         mut found: BTreeMap<String, Vec<PassFailure>>,
-        resting: &BTreeSet<String>,
+        in_backoff: &BTreeSet<String>,
         wanted: &NodeState,
         now: Instant,
     ) {
         let wanted = |name: &String| wanted.namespaces.get(&NetnsKey::Sandbox(name.clone()));
-        self.0.retain(|name, trouble| {
-            if !resting.contains(name) && !found.contains_key(name) {
-                trouble.until = now;
+        self.0.retain(|name, entry| {
+            if !in_backoff.contains(name) && !found.contains_key(name) {
+                entry.until = now;
             }
-            wanted(name).is_some() && (trouble.until > now || now < trouble.last + MEMORY)
+            wanted(name).is_some() && (entry.until > now || now < entry.last + MEMORY)
         });
-        found.retain(|name, _| !resting.contains(name));
+        found.retain(|name, _| !in_backoff.contains(name));
         for (name, what) in found {
-            let times = self.0.get(&name).map_or(0, |trouble| trouble.times) + 1;
+            let times = self.0.get(&name).map_or(0, |entry| entry.times) + 1;
             // Allow a few repairs before the backoff starts: a container that flushes its rules
             // once or twice does no harm.
             let free = if what.iter().all(PassFailure::is_undone) { REPAIRS } else { 0 };
@@ -85,14 +85,14 @@ impl Backoff {
     }
 
     /// The failures of the sandboxes that are in backoff now.
-    pub(super) fn troubles(&self, now: Instant) -> BTreeMap<String, Vec<PassFailure>> {
-        let resting = self.0.iter().filter(|(_, trouble)| trouble.until > now);
-        resting.map(|(name, trouble)| (name.clone(), trouble.what.clone())).collect()
+    pub(super) fn active_failures(&self, now: Instant) -> BTreeMap<String, Vec<PassFailure>> {
+        let in_backoff = self.0.iter().filter(|(_, entry)| entry.until > now);
+        in_backoff.map(|(name, entry)| (name.clone(), entry.what.clone())).collect()
     }
 
     /// When the next backoff expires.
     pub(super) fn next(&self, now: Instant) -> Option<Instant> {
-        self.0.values().map(|trouble| trouble.until).filter(|until| *until > now).min()
+        self.0.values().map(|entry| entry.until).filter(|until| *until > now).min()
     }
 }
 
@@ -116,30 +116,33 @@ mod tests {
 
     /// Simulates failing passes, each at the end of the previous backoff. Returns the backoff
     /// periods in seconds.
-    fn rests(
+    fn is_in_backoff(
         backoff: &mut Backoff,
         now: &mut Instant,
         what: &PassFailure,
         passes: usize,
     ) -> Vec<u64> {
-        let mut rests = Vec::new();
+        let mut is_in_backoff = Vec::new();
         for _ in 0..passes {
             let found = BTreeMap::from([("web".to_owned(), vec![what.clone()])]);
             backoff.learn(found, &BTreeSet::new(), &state(1), *now);
             let until = backoff.next(*now).unwrap_or(*now);
-            rests.push((until - *now).as_secs());
+            is_in_backoff.push((until - *now).as_secs());
             *now = until;
         }
-        rests
+        is_in_backoff
     }
 
     #[test]
     fn backoff_starts_after_two_repairs_and_grows() {
         let (mut backoff, mut now) = (Backoff::default(), Instant::now());
         let undone = PassFailure::undone(&Step::DelNamespace { ns: NetnsKey::Host });
-        assert_eq!(rests(&mut backoff, &mut now, &undone, 9), [0, 0, 1, 2, 4, 8, 16, 30, 30]);
+        assert_eq!(
+            is_in_backoff(&mut backoff, &mut now, &undone, 9),
+            [0, 0, 1, 2, 4, 8, 16, 30, 30]
+        );
         backoff.learn(BTreeMap::new(), &BTreeSet::new(), &state(1), now + MEMORY);
-        assert_eq!(rests(&mut backoff, &mut now, &undone, 1), [0], "long forgotten");
+        assert_eq!(is_in_backoff(&mut backoff, &mut now, &undone, 1), [0], "long forgotten");
     }
 
     #[test]
@@ -147,16 +150,16 @@ mod tests {
         let (mut backoff, mut now) = (Backoff::default(), Instant::now());
         let failed = PassFailure::in_sandbox("web", "no".into());
         let before = now;
-        assert_eq!(rests(&mut backoff, &mut now, &failed, 1), [1]);
+        assert_eq!(is_in_backoff(&mut backoff, &mut now, &failed, 1), [1]);
         let web = BTreeSet::from(["web".to_owned()]);
         assert_eq!(backoff.sandboxes_to_skip(&state(1), before), web);
         assert_eq!(backoff.sandboxes_to_skip(&state(2), before), BTreeSet::new());
         assert_eq!(backoff.sandboxes_to_skip(&NodeState::default(), before), BTreeSet::new());
-        assert_eq!(backoff.troubles(before).keys().collect::<Vec<_>>(), ["web"]);
+        assert_eq!(backoff.active_failures(before).keys().collect::<Vec<_>>(), ["web"]);
 
         backoff.learn(BTreeMap::new(), &web, &state(1), before);
         assert_eq!(backoff.sandboxes_to_skip(&state(1), before), web, "the sandbox was skipped");
         backoff.learn(BTreeMap::new(), &BTreeSet::new(), &state(1), before);
-        assert!(backoff.troubles(before).is_empty(), "it was found well");
+        assert!(backoff.active_failures(before).is_empty(), "it was found well");
     }
 }

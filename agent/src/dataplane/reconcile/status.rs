@@ -27,7 +27,7 @@ pub(crate) struct ReconcileStatus {
     /// The failures of that pass with their causes, except those of single sandboxes.
     pub(crate) failed: Vec<String>,
     /// The sandboxes in backoff, and their failures.
-    pub(crate) troubled: BTreeMap<String, Vec<String>>,
+    pub(crate) failing_sandboxes: BTreeMap<String, Vec<String>>,
     /// This node's endpoints that are programmed in the kernel.
     pub(crate) ready: ReadyEndpoints,
     /// Endpoints on this node's networks that were not programmed, with the reason.
@@ -43,7 +43,7 @@ impl Default for ReconcileStatus {
             in_sync: false,
             since: Instant::now(),
             failed: Vec::new(),
-            troubled: BTreeMap::new(),
+            failing_sandboxes: BTreeMap::new(),
             ready: ReadyEndpoints::default(),
             left_out: OrdMap::new(),
         }
@@ -190,7 +190,7 @@ impl ReconcileStatus {
         &self,
         desired: &Desired,
         failed: &[PassFailure],
-        troubled: &BTreeMap<String, Vec<PassFailure>>,
+        failing_sandboxes: &BTreeMap<String, Vec<PassFailure>>,
     ) -> Self {
         let said = |failed: &[PassFailure]| {
             let mut said: Vec<_> = failed.iter().take(SAID).map(|f| f.what.clone()).collect();
@@ -207,8 +207,14 @@ impl ReconcileStatus {
             in_sync,
             since: if same { self.since } else { Instant::now() },
             failed: said(failed),
-            troubled: troubled.iter().map(|(name, what)| (name.clone(), said(what))).collect(),
-            ready: ReadyEndpoints::new(desired, failed.iter().chain(troubled.values().flatten())),
+            failing_sandboxes: failing_sandboxes
+                .iter()
+                .map(|(name, what)| (name.clone(), said(what)))
+                .collect(),
+            ready: ReadyEndpoints::new(
+                desired,
+                failed.iter().chain(failing_sandboxes.values().flatten()),
+            ),
             left_out: desired.left_out.clone(),
         }
     }
@@ -272,7 +278,7 @@ mod tests {
             process: None,
         };
         let local = LocalNode {
-            kept: Arc::new(PersistentState {
+            persisted: Arc::new(PersistentState {
                 endpoints: ends.iter().map(|id| (*id, place(id))).collect::<OrdMap<_, _>>().into(),
                 ..PersistentState::default()
             }),
@@ -321,8 +327,8 @@ mod tests {
         let id = EndpointId::from_bytes([9; 16]);
         network.endpoints.insert(id.to_string(), other);
         let failed = failed(NetnsKey::Network(vni), Some(&port));
-        let troubled = BTreeMap::from([("other".to_owned(), vec![failed.clone()])]);
-        let ready = ReconcileStatus::default().after(&desired, &[], &troubled).ready.all();
+        let failing_sandboxes = BTreeMap::from([("other".to_owned(), vec![failed.clone()])]);
+        let ready = ReconcileStatus::default().after(&desired, &[], &failing_sandboxes).ready.all();
         assert!(ready.contains(&a) && !ready.contains(&id));
         assert_eq!(failed.sandbox(&desired).as_deref(), Some("other"));
     }

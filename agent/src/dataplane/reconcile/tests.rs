@@ -73,7 +73,7 @@ impl Host {
         let mut cluster = Cluster::new(2);
         let network = cluster.network(0, "app", "10.128.0.0/24");
         let local = LocalNode {
-            kept: Arc::new(PersistentState {
+            persisted: Arc::new(PersistentState {
                 uplinks: BTreeMap::from([(cluster.state.networks[&network].body.vni, 0)]),
                 ..PersistentState::default()
             }),
@@ -82,7 +82,7 @@ impl Host {
         let local = Arc::new(Mutex::new(local));
         let (states, seen) = watch::channel(Arc::new(cluster.state.clone()));
         let (members, peers) = watch::channel(Arc::new(Members::default()));
-        let (keeper, told) = watch::channel(None);
+        let (keeper, keeper_intent) = watch::channel(None);
         let (unreachable, out_of_reach) = watch::channel(Arc::default());
         let (handle, cancel) = (Handle::default(), CancellationToken::new());
         let now = local.clone();
@@ -107,7 +107,7 @@ impl Host {
             _unreachable: unreachable,
             local,
             handle,
-            keeper: told,
+            keeper: keeper_intent,
             kernel,
             cancel,
             _task: task,
@@ -127,7 +127,7 @@ impl Host {
             default_route: true,
             process: None,
         };
-        Arc::make_mut(&mut self.local.lock().expect("not poisoned").kept)
+        Arc::make_mut(&mut self.local.lock().expect("not poisoned").persisted)
             .endpoints
             .insert(id, place);
         self.publish();
@@ -135,7 +135,9 @@ impl Host {
     }
 
     fn detach(&mut self, id: EndpointId) {
-        Arc::make_mut(&mut self.local.lock().expect("not poisoned").kept).endpoints.remove(&id);
+        Arc::make_mut(&mut self.local.lock().expect("not poisoned").persisted)
+            .endpoints
+            .remove(&id);
         self.cluster.state.endpoints.remove(&id);
         self.publish();
     }
@@ -210,11 +212,16 @@ async fn an_endpoint_comes_is_repaired_and_goes() {
     assert!(sh(&web, "ip -br addr show eth0").contains("10.128.0.2/24"));
     sh(&web, "ping -c1 -W2 10.128.0.1");
     let mut keeper = host.keeper.clone();
-    let served = |told: &Option<Arc<KeeperIntent>>| {
-        told.as_ref().is_some_and(|told| told.sandboxes.contains_key("web"))
+    let served = |keeper_intent: &Option<Arc<KeeperIntent>>| {
+        keeper_intent
+            .as_ref()
+            .is_some_and(|keeper_intent| keeper_intent.sandboxes.contains_key("web"))
     };
-    let told = tokio::time::timeout(PATIENCE, keeper.wait_for(served)).await;
-    assert!(told.is_ok_and(|told| told.is_ok()), "the keeper is told of the sandbox");
+    let keeper_intent = tokio::time::timeout(PATIENCE, keeper.wait_for(served)).await;
+    assert!(
+        keeper_intent.is_ok_and(|keeper_intent| keeper_intent.is_ok()),
+        "the keeper is told of the sandbox"
+    );
 
     let inside = host.inside();
     sh(&inside, "ip link del br0");
@@ -242,7 +249,7 @@ async fn one_bad_endpoint_leaves_the_others_working_and_is_tried_again() {
     let fails = host.attach("bad", "10.128.0.3");
 
     host.reports("one stands, one fails", |status| {
-        status.ready.contains(&stands) && status.troubled.contains_key("bad")
+        status.ready.contains(&stands) && status.failing_sandboxes.contains_key("bad")
     })
     .await;
     assert!(!host.handle.status().ready.contains(&fails));
@@ -250,7 +257,7 @@ async fn one_bad_endpoint_leaves_the_others_working_and_is_tried_again() {
 
     let _bad = host.sandbox("bad");
     host.reports("the other stands after a retry", |status| {
-        status.troubled.is_empty() && status.ready.contains(&fails)
+        status.failing_sandboxes.is_empty() && status.ready.contains(&fails)
     })
     .await;
 }
@@ -273,7 +280,7 @@ async fn a_sandbox_that_undoes_changes_is_backed_off_without_blocking_others() {
         }
     });
 
-    host.reports("whose fault it is", |status| status.troubled.contains_key("evil")).await;
+    host.reports("whose fault it is", |status| status.failing_sandboxes.contains_key("evil")).await;
 
     let status = host.handle.status();
     assert!(status.in_sync && status.ready.contains(&stands), "{status:#?}");

@@ -15,7 +15,7 @@ use crate::host::netns;
 use crate::state::Agent;
 
 pub(super) async fn problems(agent: &Agent, state: &ClusterState) -> Vec<Problem> {
-    let (local, mut problems) = (agent.local.kept(), Vec::new());
+    let (local, mut problems) = (agent.local.state(), Vec::new());
     let target = agent.dataplane.reconcile.targets().borrow().clone();
     let Some(target) = target else { return problems };
     let (restricted, blocked) = (&target.desired.restricted, &target.desired.awaiting_identity);

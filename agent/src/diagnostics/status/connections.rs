@@ -11,7 +11,7 @@ use crate::state::Agent;
 /// Reports one problem for each table that is at least 90 % full. All containers on a network share
 /// that network's table.
 pub(super) async fn problems(agent: &Agent, joined: &Joined) -> Vec<Problem> {
-    let (kept, state) = (agent.local.kept(), joined.state());
+    let (persisted, state) = (agent.local.state(), joined.state());
     let mut problems = Vec::new();
     // Ignore an error, because a namespace that tracks no connections has no conntrack table.
     if let Ok(usage) = current_conntrack_usage() {
@@ -19,7 +19,7 @@ pub(super) async fn problems(agent: &Agent, joined: &Joined) -> Vec<Problem> {
         problems.extend(nearly_full("this host", usage, affected, ""));
     }
     for network in
-        state.vni_holders().filter(|network| kept.uplinks.contains_key(&network.body.vni))
+        state.vni_holders().filter(|network| persisted.uplinks.contains_key(&network.body.vni))
     {
         let (name, vni) = (&network.settings.name, network.body.vni);
         let Ok(usage) = agent.dataplane.kernel.conntrack_usage(vni).await else { continue };

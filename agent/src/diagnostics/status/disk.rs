@@ -10,7 +10,7 @@ use crate::storage::space;
 /// Reports a failed write, or else a full file system on which no write has failed yet.
 pub(super) fn problem(agent: &Agent) -> Option<Problem> {
     let mut directory = &agent.config.data_dir;
-    let message = if let Some(error) = agent.local.trouble() {
+    let message = if let Some(error) = agent.local.retry_failed_write() {
         format!("endpoints cannot be attached or detached on this host: {}", Chain(&error))
     } else if agent.joined().is_ok_and(|joined| joined.gossip.is_disk_full()) {
         "the disk is full: this host follows the cluster, but cannot make changes".to_owned()

@@ -32,11 +32,11 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
         let hint = "check dmesg for the cause, then systemctl restart overlayd";
         status.problems.push(problem(ProblemCode::PassHangs, message, hint));
     }
-    let troubled = &reconcile.troubled;
-    for (sandbox, what) in troubled.iter().take(SANDBOXES_SHOWN) {
+    let failing_sandboxes = &reconcile.failing_sandboxes;
+    for (sandbox, what) in failing_sandboxes.iter().take(SANDBOXES_SHOWN) {
         let message = format!(
             "the sandbox of {} is in backoff, because changes to it fail or are undone: {}",
-            tenants(agent, sandbox),
+            endpoint_names(agent, sandbox),
             what.first().map_or("", String::as_str)
         );
         let hint = "find the process that changes interfaces or nftables rules in the sandbox; it needs CAP_NET_ADMIN";
@@ -45,7 +45,9 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
                 .subject(format!("sandbox/{sandbox}")),
         );
     }
-    if let Some(more) = troubled.len().checked_sub(SANDBOXES_SHOWN).filter(|more| *more > 0) {
+    if let Some(more) =
+        failing_sandboxes.len().checked_sub(SANDBOXES_SHOWN).filter(|more| *more > 0)
+    {
         let message = format!("{more} more sandboxes are in backoff");
         status.problems.push(problem(ProblemCode::SandboxLeftAlone, message, "overlayd plan"));
     }
@@ -75,7 +77,7 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
         firewall_problems(&mut status.problems, &agent.dataplane.firewall.borrow().clone());
     }
     status.problems.extend(agent.docker.status.borrow().problems.iter().cloned());
-    if agent.docker.status.borrow().is_unreachable && !agent.local.kept().engines.is_empty() {
+    if agent.docker.status.borrow().is_unreachable && !agent.local.state().engines.is_empty() {
         let message = format!(
             "Docker does not respond on {}: the names, labels and health of its containers are not updated",
             agent.config.docker.socket.display()
@@ -127,12 +129,12 @@ pub(super) fn keeper_health_problems(
         problems.push(problem(ProblemCode::AllowToNamesFailing, message, &hint));
     }
     let full = health.full_sandboxes.iter();
-    problems.extend(full.map(|sandbox| super::allow_to::table_full(&tenants(agent, sandbox))));
+    problems
+        .extend(full.map(|sandbox| super::allow_to::table_full(&endpoint_names(agent, sandbox))));
     let failures = health.upstream_failures.iter();
-    problems.extend(
-        failures
-            .map(|failure| resolver::upstream_problem(failure, |sandbox| tenants(agent, sandbox))),
-    );
+    problems.extend(failures.map(|failure| {
+        resolver::upstream_problem(failure, |sandbox| endpoint_names(agent, sandbox))
+    }));
 }
 
 /// How long the running pass has taken, if that is too long.
@@ -155,10 +157,10 @@ pub(super) fn recovery_key_problem(problems: &mut Vec<Problem>, data_dir: &DataD
 }
 
 /// The endpoints in a sandbox, by name.
-fn tenants(agent: &Agent, sandbox: &str) -> String {
+fn endpoint_names(agent: &Agent, sandbox: &str) -> String {
     let Ok(joined) = agent.joined() else { return sandbox.to_owned() };
-    let (state, kept) = (joined.state(), agent.local.kept());
-    let inside = kept.endpoints.inside(sandbox);
+    let (state, persisted) = (joined.state(), agent.local.state());
+    let inside = persisted.endpoints.inside(sandbox);
     let endpoints = inside.filter_map(|(id, _)| state.endpoints.get(id));
     let names: Vec<_> = endpoints.map(|e| full_name(e, &state)).collect();
     names.join(" and ")

@@ -30,8 +30,8 @@ pub(super) fn identity_problems(
     }
     for (id, forked) in &state.forked {
         let facts = state.nodes.get(id).and_then(|node| node.facts.as_ref());
-        let said = facts.map(|facts| facts.advertise.ip());
-        let addresses: BTreeSet<_> = forked.addresses.iter().copied().chain(said).collect();
+        let advertised = facts.map(|facts| facts.advertise.ip());
+        let addresses: BTreeSet<_> = forked.addresses.iter().copied().chain(advertised).collect();
         let addresses: Vec<_> = addresses.iter().map(ToString::to_string).collect();
         problems.push(problem(
             ProblemCode::Forked,

@@ -9,10 +9,10 @@ use dns::server::UpstreamFailure;
 
 use super::problem::problem;
 
-/// Describes one list of upstream servers. `tenants` names the endpoints in a sandbox.
+/// Describes one list of upstream servers. `endpoint_names` names the endpoints in a sandbox.
 pub(super) fn upstream_problem(
     failure: &UpstreamFailure,
-    tenants: impl Fn(&str) -> String,
+    endpoint_names: impl Fn(&str) -> String,
 ) -> Problem {
     let UpstreamFailure { unresponsive, refusing, has_fallback, sandbox } = failure;
     let describe = |what: &str, servers: &[IpAddr]| {
@@ -26,7 +26,7 @@ pub(super) fn upstream_problem(
         cause = "there is no usable upstream DNS server".into();
     }
     let (clients, setting) = match sandbox {
-        Some(sandbox) => (tenants(sandbox), "the container's own DNS servers"),
+        Some(sandbox) => (endpoint_names(sandbox), "the container's own DNS servers"),
         None => ("containers".into(), "dns.upstreams or the host's /etc/resolv.conf"),
     };
     let (code, effect) = match has_fallback {

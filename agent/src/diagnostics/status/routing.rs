@@ -15,7 +15,7 @@ use requests::names::full_name;
 use super::problem::problem;
 
 pub(super) fn problems(state: &ClusterState, local: &LocalNode) -> Vec<Problem> {
-    let publishes = !local.kept.held.is_empty();
+    let publishes = !local.persisted.held.is_empty();
     let replies = local.routing.replies.iter().filter(|_| publishes);
     replies.flat_map(of_replies).chain(of_sandboxes(state, local)).collect()
 }
@@ -64,7 +64,7 @@ fn of_replies(replies: &ReplyRouting) -> Vec<Problem> {
 /// Reports conflicts between a sandbox's networks that the attach check could not prevent: a
 /// network's settings changed later, or a container engine chose the default route.
 fn of_sandboxes(state: &ClusterState, local: &LocalNode) -> Vec<Problem> {
-    let places = &local.kept.endpoints;
+    let places = &local.persisted.endpoints;
     let sandboxes: BTreeSet<_> = places.values().map(|place| &place.sandbox).collect();
     let of = |sandbox: &String| {
         let conflict = conflicts::in_sandbox(state, places, sandbox)?;

@@ -56,7 +56,8 @@ pub(crate) struct SourceFacts {
     /// The endpoint that has the default route.
     pub(super) default_route: Option<EndpointId>,
     /// Why the endpoint is not programmed as it should be.
-    pub(super) trouble: Option<String>,
+    #[serde(rename = "trouble")]
+    pub(super) programming_error: Option<String>,
     pub(super) dns: Option<DnsFacts>,
     /// `None` from an older host, which ignores the sandbox's files.
     pub(super) resolution: Option<Resolution>,

@@ -50,13 +50,13 @@ pub(crate) async fn source_facts(
     query: &SourceQuery,
 ) -> Result<SourceFacts, Failure> {
     let (sandbox, netns) = open_sandbox(joined, query.endpoint)?;
-    let local = agent.local.kept();
+    let local = agent.local.state();
     let target = agent.dataplane.reconcile.targets().borrow().clone();
     let awaits_identity =
         target.as_ref().is_some_and(|target| target.desired.awaiting_identity.contains(&sandbox));
     let left_out = target.and_then(|target| target.desired.left_out.get(&query.endpoint).cloned());
     let status = agent.dataplane.reconcile.status();
-    let failing = status.troubled.get(&sandbox).and_then(|steps| steps.first().cloned());
+    let failing = status.failing_sandboxes.get(&sandbox).and_then(|steps| steps.first().cloned());
     let endpoints = || local.endpoints.inside(&sandbox);
     let pid = endpoints().find_map(|(_, place)| place.process).map(|process| process.pid);
     let (dns, resolution) = match &query.name {
@@ -67,7 +67,7 @@ pub(crate) async fn source_facts(
     Ok(SourceFacts {
         endpoints: endpoints().map(|(id, _)| *id).collect(),
         default_route: endpoints().find(|(_, place)| place.default_route).map(|(id, _)| *id),
-        trouble: left_out.or(failing),
+        programming_error: left_out.or(failing),
         dns,
         resolution,
         awaits_identity,

@@ -258,10 +258,10 @@ impl<'a> Planner<'a> {
 
     fn source(&self, client: &Client<'_>, source: &Fact<SourceFacts>) -> Finding {
         let place = names::place(client.endpoint, self.state);
-        match source.as_ref().map(|facts| &facts.trouble) {
+        match source.as_ref().map(|facts| &facts.programming_error) {
             Ok(None) => Stage::Source.ok(place),
-            Ok(Some(trouble)) => Stage::Source.fail(
-                format!("{place} is not fully programmed: {}", untrusted(trouble)),
+            Ok(Some(programming_error)) => Stage::Source.fail(
+                format!("{place} is not fully programmed: {}", untrusted(programming_error)),
                 format!("On {}, run overlayd plan.", self.state.node_name(client.endpoint.node)),
             ),
             Err(missing) if missing.agent_is_down => Stage::Source.warn(

@@ -109,16 +109,18 @@ impl CheckContext {
         let state = HealthState::new(&check, now, age, known.unwrap_or(Health::Starting));
         // Without a known health, publish no verdict if the first probe is already due. Reporting
         // `Starting` could interrupt traffic from a service without a check.
-        let told = known.is_some() || state.due() > now;
-        let (tell, verdict) = watch::channel(told.then(|| state.verdict().clone()));
-        let task = follow(self.clone(), target.clone(), check.clone(), state, tell);
+        let has_verdict = known.is_some() || state.due() > now;
+        let (verdict_sender, verdict) =
+            watch::channel(has_verdict.then(|| state.verdict().clone()));
+        let task = follow(self.clone(), target.clone(), check.clone(), state, verdict_sender);
         RunningCheck { target, check, verdict, task: AbortOnDropHandle::new(tokio::spawn(task)) }
     }
 
-    fn publish_verdict(&self, tell: &watch::Sender<Option<Verdict>>, verdict: &Verdict) {
-        let changes = tell.send_if_modified(|told| {
-            let changes = told.as_ref().is_none_or(|told| told.health != verdict.health);
-            *told = Some(verdict.clone());
+    fn publish_verdict(&self, verdict_sender: &watch::Sender<Option<Verdict>>, verdict: &Verdict) {
+        let changes = verdict_sender.send_if_modified(|published| {
+            let changes =
+                published.as_ref().is_none_or(|published| published.health != verdict.health);
+            *published = Some(verdict.clone());
             changes
         });
         if changes {
@@ -133,7 +135,7 @@ async fn follow(
     target: Target,
     check: HealthCheck,
     mut state: HealthState,
-    tell: watch::Sender<Option<Verdict>>,
+    verdict_sender: watch::Sender<Option<Verdict>>,
 ) {
     let mut executor = None;
     while matches!(check.probe, Probe::Exec { .. }) && executor.is_none() {
@@ -141,7 +143,10 @@ async fn follow(
             Ok(found) => executor = Some(found),
             // No probe can pass without an executor, so report the endpoint as unhealthy at once.
             Err(output) => {
-                shared.publish_verdict(&tell, &Verdict { health: Health::Unhealthy, output });
+                shared.publish_verdict(
+                    &verdict_sender,
+                    &Verdict { health: Health::Unhealthy, output },
+                );
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
@@ -161,7 +166,7 @@ async fn follow(
             probe(&target, executor.as_ref(), &check.probe, duration(check.timeout_ms)).await;
         drop(permit);
         state.handle_outcome(begun, Instant::now(), outcome);
-        shared.publish_verdict(&tell, state.verdict());
+        shared.publish_verdict(&verdict_sender, state.verdict());
     }
 }
 

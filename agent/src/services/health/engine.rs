@@ -8,19 +8,22 @@ use super::state::Verdict;
 use crate::docker_engine::Containers;
 
 /// Adds the health that the engine reports to `verdicts`. As in Compose, a service's own check
-/// overrides the container's. `said` is `None` until the engine has been asked.
+/// overrides the container's. `reported` is `None` until the engine has been asked.
 pub(super) fn add<'a>(
     verdicts: &mut Verdicts,
     engines: impl IntoIterator<Item = &'a EndpointId>,
-    said: Option<&Containers>,
+    reported: Option<&Containers>,
 ) {
     for id in engines {
         // A check that runs a command has no verdict without Docker.
-        if said.and_then(|said| said.get(id)).is_some_and(|container| container.has_exited) {
+        if reported
+            .and_then(|reported| reported.get(id))
+            .is_some_and(|container| container.has_exited)
+        {
             let output = "the container exited while Docker is down".into();
             verdicts.insert(*id, Some(Verdict { health: Health::Unhealthy, output }));
         }
-        let verdict = match said.map(|said| said.get(id).and_then(|told| told.health)) {
+        let verdict = match reported.map(|reported| reported.get(id).and_then(|info| info.health)) {
             None => None,
             Some(Some(health)) => Some(Verdict { health, output: ENGINE_OUTPUT.into() }),
             // The container has no `HEALTHCHECK`.
@@ -50,21 +53,27 @@ mod tests {
         assert_eq!(verdicts, [(id(1), checked.clone()), (id(2), None), (id(3), None)].into());
 
         let mut verdicts = checks;
-        let told = |health| ContainerInfo {
+        let info = |health| ContainerInfo {
             id: "c0ffee".into(),
             health,
             is_paused: false,
             has_exited: false,
         };
-        let ill = told(Some(Health::Unhealthy));
-        let said = [(id(1), ill.clone()), (id(2), ill), (id(3), told(None))].into();
-        add(&mut verdicts, &ids, Some(&said));
+        let ill = info(Some(Health::Unhealthy));
+        let reported = [(id(1), ill.clone()), (id(2), ill), (id(3), info(None))].into();
+        add(&mut verdicts, &ids, Some(&reported));
         assert_eq!(verdicts.len(), 2, "the third has no check");
         assert_eq!(verdicts[&id(1)], checked);
-        assert_eq!(verdicts[&id(2)].as_ref().map(|said| said.health), Some(Health::Unhealthy));
+        assert_eq!(
+            verdicts[&id(2)].as_ref().map(|reported| reported.health),
+            Some(Health::Unhealthy)
+        );
 
-        let exited = [(id(1), ContainerInfo { has_exited: true, ..told(None) })].into();
+        let exited = [(id(1), ContainerInfo { has_exited: true, ..info(None) })].into();
         add(&mut verdicts, &ids, Some(&exited));
-        assert_eq!(verdicts[&id(1)].as_ref().map(|said| said.health), Some(Health::Unhealthy));
+        assert_eq!(
+            verdicts[&id(1)].as_ref().map(|reported| reported.health),
+            Some(Health::Unhealthy)
+        );
     }
 }

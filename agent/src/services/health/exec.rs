@@ -76,13 +76,13 @@ impl Executors {
     pub(super) async fn find(&self, inside: ExecContext) -> Result<Executor, String> {
         let found = match inside {
             ExecContext::Docker(id) => {
-                let mut told = self.containers.clone();
-                let is_known = |told: &Option<Containers>| {
-                    told.as_ref().is_some_and(|containers| containers.contains_key(&id))
+                let mut known = self.containers.clone();
+                let is_known = |known: &Option<Containers>| {
+                    known.as_ref().is_some_and(|containers| containers.contains_key(&id))
                 };
-                let told = told.wait_for(is_known).await;
+                let known = known.wait_for(is_known).await;
                 let container =
-                    told.ok().and_then(|told| Some(told.as_ref()?.get(&id)?.id.clone()));
+                    known.ok().and_then(|known| Some(known.as_ref()?.get(&id)?.id.clone()));
                 container.map(|id| Executor::Docker(Container::new(&self.docker, id)))
             }
             ExecContext::Process(process) => {

@@ -24,25 +24,25 @@ pub(super) struct CheckedEndpoint {
     pub(super) checks: Vec<HealthCheck>,
 }
 
-/// The endpoints of `node` that are in `kept` and that a service with a check selects. `netns`
+/// The endpoints of `node` that are in `persisted` and that a service with a check selects. `netns`
 /// finds the file of a sandbox's namespace.
 pub(super) fn endpoints_to_check(
     state: &ClusterState,
     node: NodeId,
-    kept: &PersistentState,
+    persisted: &PersistentState,
     netns: impl Fn(&str) -> Option<PathBuf>,
 ) -> BTreeMap<EndpointId, CheckedEndpoint> {
     let mut wanted: BTreeMap<EndpointId, CheckedEndpoint> = BTreeMap::new();
-    let local = kept.endpoints.keys().filter_map(|id| state.endpoints.get(id));
+    let local = persisted.endpoints.keys().filter_map(|id| state.endpoints.get(id));
     let networks = local.map(|endpoint| endpoint.body.network).collect();
     for (id, check, serves) in checked(state, networks) {
         let Some(endpoint) = state.endpoints.get(&id).filter(|e| e.node == node) else { continue };
-        let Some(local) = kept.endpoints.get(&id) else { continue };
+        let Some(local) = persisted.endpoints.get(&id) else { continue };
         let Some(netns) = netns(&local.sandbox) else { continue };
         let body = &endpoint.body;
         let address = body.ipv4.map(IpAddr::from).or(body.ipv6.map(IpAddr::from));
         let inside = match local.process {
-            _ if kept.engines.contains_key(&id) => ExecContext::Docker(id),
+            _ if persisted.engines.contains_key(&id) => ExecContext::Docker(id),
             Some(process) => ExecContext::Process(process),
             None => ExecContext::Unknown,
         };
@@ -140,13 +140,13 @@ mod tests {
         serve(&mut cluster, 3, network, &["web"], Some(80));
         serve(&mut cluster, 4, network, &["web", "plain"], None);
         let places = [(web, local("a")), (six, local("b")), (far, local("c")), (plain, local("d"))];
-        let mut kept = PersistentState {
+        let mut persisted = PersistentState {
             endpoints: imbl::OrdMap::from_iter(places).into(),
             ..PersistentState::default()
         };
-        kept.engines.insert(six, EngineEndpoint::default());
+        persisted.engines.insert(six, EngineEndpoint::default());
 
-        let found = endpoints_to_check(&cluster.state, cluster.node(0), &kept, at);
+        let found = endpoints_to_check(&cluster.state, cluster.node(0), &persisted, at);
 
         assert_eq!(found.keys().collect::<Vec<_>>(), [&web, &six]);
         assert_eq!(found[&web].checks, [check(80), check(81)]);
@@ -164,18 +164,18 @@ mod tests {
         let network = cluster.network(0, "front", "10.1.0.0/24");
         let web = cluster.endpoint(0, network, "web", "10.1.0.5");
         serve(&mut cluster, 1, network, &["web"], Some(80));
-        let kept = PersistentState {
+        let persisted = PersistentState {
             endpoints: imbl::OrdMap::unit(web, local("a")).into(),
             ..PersistentState::default()
         };
         let node = cluster.node(0);
         cluster.state.drained.insert(node);
-        assert_eq!(endpoints_to_check(&cluster.state, node, &kept, at).len(), 1);
+        assert_eq!(endpoints_to_check(&cluster.state, node, &persisted, at).len(), 1);
         let other = cluster.node(1);
         for service in cluster.state.services.values_mut() {
             service.body.nodes.insert(other);
         }
-        assert_eq!(endpoints_to_check(&cluster.state, node, &kept, at), BTreeMap::new());
+        assert_eq!(endpoints_to_check(&cluster.state, node, &persisted, at), BTreeMap::new());
     }
 
     #[test]
@@ -184,12 +184,13 @@ mod tests {
         let network = cluster.network(0, "front", "10.1.0.0/24");
         let web = cluster.endpoint(0, network, "web", "10.1.0.5");
         serve(&mut cluster, 1, network, &["web"], Some(80));
-        let kept = PersistentState {
+        let persisted = PersistentState {
             endpoints: imbl::OrdMap::unit(web, local("a")).into(),
             ..PersistentState::default()
         };
         let (node, worker) = (cluster.node(0), cluster.node(2));
-        let wants = |cluster: &Cluster| endpoints_to_check(&cluster.state, node, &kept, at).len();
+        let wants =
+            |cluster: &Cluster| endpoints_to_check(&cluster.state, node, &persisted, at).len();
         for (by, by_manager, expected) in
             [(worker, false, 0), (worker, true, 1), (node, false, 1), (node, true, 1)]
         {

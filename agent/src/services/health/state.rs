@@ -146,8 +146,8 @@ mod tests {
         let start = Instant::now();
         let mut state = HealthState::new(&check(0), start, 30 * SECOND, Starting);
         assert_eq!(state.due(), start);
-        let told = [false, false, true, false, false, true, false, false, false, false, true];
-        let health: Vec<_> = told.iter().map(|passes| probe(&mut state, *passes)).collect();
+        let results = [false, false, true, false, false, true, false, false, false, false, true];
+        let health: Vec<_> = results.iter().map(|passes| probe(&mut state, *passes)).collect();
         let expected = [
             Starting, Starting, Healthy, Healthy, Healthy, Healthy, Healthy, Healthy, Unhealthy,
             Unhealthy, Healthy,

@@ -27,11 +27,11 @@ impl From<wire::DecodeError> for FormatError {
     }
 }
 
-pub(super) fn encode(kept: &PersistentState) -> Vec<u8> {
+pub(super) fn encode(persisted: &PersistentState) -> Vec<u8> {
     let checksum_tail = (u32::from(CHECKSUM_BYTES).to_le_bytes(), [0_u8; CHECKSUM_BYTES as usize]);
-    let tail = (BTreeMap::from_iter(&kept.name_servers), checksum_tail);
+    let tail = (BTreeMap::from_iter(&persisted.name_servers), checksum_tail);
     let mut bytes = vec![FORMAT];
-    bytes.extend(wire::encode_and_tail(kept, &tail));
+    bytes.extend(wire::encode_and_tail(persisted, &tail));
     bytes.truncate(bytes.len() - usize::from(CHECKSUM_BYTES));
     let checksum = Hash::of(&[&bytes]);
     bytes.extend(checksum.as_bytes());
@@ -47,7 +47,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<PersistentState, FormatError> {
         Some(_) => return Err(damaged("its first byte is not a known format")),
         None => return Err(damaged("it is empty")),
     };
-    let (mut kept, tail) = wire::decode_and_tail::<PersistentState, LIMIT_BYTES>(body)?;
+    let (mut persisted, tail) = wire::decode_and_tail::<PersistentState, LIMIT_BYTES>(body)?;
     let tail = tail.ok_or_else(|| damaged("it is truncated"))?;
     let (name_servers, checksum_tail) =
         wire::decode_and_tail::<BTreeMap<String, Vec<IpAddr>>, LIMIT_BYTES>(tail)?;
@@ -55,8 +55,8 @@ pub(super) fn decode(bytes: &[u8]) -> Result<PersistentState, FormatError> {
     if checksum_tail.is_some() && !bytes.split_last_chunk().is_some_and(matches) {
         return Err(damaged("its checksum does not match"));
     }
-    kept.name_servers = name_servers.into();
-    Ok(kept)
+    persisted.name_servers = name_servers.into();
+    Ok(persisted)
 }
 
 const FORMAT: u8 = 2;
@@ -69,12 +69,12 @@ mod tests {
     use super::*;
 
     fn sample() -> PersistentState {
-        let mut kept = PersistentState {
+        let mut persisted = PersistentState {
             uplinks: BTreeMap::from([(7, 0), (9, 1)]),
             ..PersistentState::default()
         };
-        kept.name_servers.insert("s".into(), vec![[192, 0, 2, 53].into()]);
-        kept
+        persisted.name_servers.insert("s".into(), vec![[192, 0, 2, 53].into()]);
+        persisted
     }
 
     #[test]

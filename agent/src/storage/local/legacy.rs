@@ -33,32 +33,34 @@ fn read(bytes: &[u8]) -> anyhow::Result<PersistentState> {
     anyhow::ensure!(format.is_some_and(|format| format.value() == [1]), "its format is not 1");
 
     let id = |bytes: &[u8]| bytes.try_into().map(EndpointId::from_bytes);
-    let mut kept = PersistentState::default();
+    let mut persisted = PersistentState::default();
     each_row(&tables, ENDPOINTS, |key, endpoint| {
-        kept.endpoints.insert(id(key)?, value(endpoint)?);
+        persisted.endpoints.insert(id(key)?, value(endpoint)?);
         Ok(())
     })?;
     each_row(&tables, ENGINES, |key, engine| {
-        kept.engines.insert(id(key)?, value(engine)?);
+        persisted.engines.insert(id(key)?, value(engine)?);
         Ok(())
     })?;
     each_row(&tables, DOCKER_NETWORKS, |docker_id, network| {
-        kept.docker_networks.insert(docker_id.into(), NetworkId::from_bytes(network.try_into()?));
+        persisted
+            .docker_networks
+            .insert(docker_id.into(), NetworkId::from_bytes(network.try_into()?));
         Ok(())
     })?;
     each_row(&tables, GIVEN, |key, path| {
-        kept.given.insert(id(key)?, path.into());
+        persisted.given.insert(id(key)?, path.into());
         Ok(())
     })?;
     each_row(&tables, UPLINKS, |vni, slot| {
-        kept.uplinks.insert(vni, slot);
+        persisted.uplinks.insert(vni, slot);
         Ok(())
     })?;
     each_row(&tables, HELD, |port, ()| {
-        kept.held.insert(value(port)?);
+        persisted.held.insert(value(port)?);
         Ok(())
     })?;
-    Ok(kept)
+    Ok(persisted)
 }
 
 fn each_row<K: Key + 'static, V: Value + 'static>(

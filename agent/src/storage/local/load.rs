@@ -29,12 +29,12 @@ pub(super) fn load(path: &Path, mounted: &[String]) -> Result<PersistentState, F
     let current = read(path, format::decode, &mut damaged)?;
     let legacy = read(&legacy_path, legacy::decode, &mut damaged)?;
     let migrates = legacy.is_some();
-    let kept = match (current, legacy) {
+    let persisted = match (current, legacy) {
         (Some(current), Some(legacy)) => merge(current, legacy),
         (current, legacy) => current.or(legacy).unwrap_or_default(),
     };
 
-    let unknown = mounted.iter().filter(|name| kept.endpoints.inside(name).next().is_none());
+    let unknown = mounted.iter().filter(|name| persisted.endpoints.inside(name).next().is_none());
     if let (Some(file), unknown @ 1..) = (damaged.first(), unknown.count()) {
         return Err(file.refusal(unknown));
     }
@@ -44,14 +44,14 @@ pub(super) fn load(path: &Path, mounted: &[String]) -> Result<PersistentState, F
     }
     if migrates {
         let copy = legacy_path.with_added_extension("migrated");
-        let written = write_whole(path, &format::encode(&kept));
+        let written = write_whole(path, &format::encode(&persisted));
         match written.and_then(|()| fs::rename(&legacy_path, &copy)) {
             Ok(()) => info!(copy = %copy.display(), "migrated local.redb"),
             // Only warn, because a member must keep running on a full disk.
             Err(error) => warn!(%error, "local.redb was read; the next start migrates it"),
         }
     }
-    Ok(kept)
+    Ok(persisted)
 }
 
 fn legacy_path(path: &Path) -> PathBuf {
@@ -91,7 +91,7 @@ fn read(
         Err(error) => return Err(io_failure("read", path, &error)),
     }
     match decode(&bytes) {
-        Ok(kept) => Ok(Some(kept)),
+        Ok(persisted) => Ok(Some(persisted)),
         Err(FormatError::Damaged(why)) => {
             damaged.push(DamagedFile { path: path.to_owned(), why });
             Ok(None)

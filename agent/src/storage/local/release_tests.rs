@@ -47,7 +47,7 @@ impl Released {
 
     fn open(&self) -> PersistentState {
         PersistentState::clone(
-            &LocalStore::open(&self.file("local"), &[]).expect("it opens").kept(),
+            &LocalStore::open(&self.file("local"), &[]).expect("it opens").state(),
         )
     }
 
@@ -62,7 +62,7 @@ impl Released {
 
     /// Checks everything that both releases stored. `attached` names the endpoints that
     /// `overlayd attach` created.
-    fn assert_contents(&self, kept: &PersistentState, attached: &[&str], networks: &[&str]) {
+    fn assert_contents(&self, persisted: &PersistentState, attached: &[&str], networks: &[&str]) {
         let place = |sandbox: String, ifname: &str, default_route, process| LocalEndpoint {
             sandbox,
             ifname: ifname.into(),
@@ -76,33 +76,34 @@ impl Released {
             given.insert(id, format!("/proc/self/cwd/{name}.netns"));
         }
         let (job, container) = (self.endpoint("job"), self.endpoint("container"));
-        let process = kept.endpoints[&job].process.expect("run has a process");
+        let process = persisted.endpoints[&job].process.expect("run has a process");
         assert_eq!(self.listed("endpoint", "job")["pid"], process.pid);
         endpoints.insert(job, place(job.short(), "eth0", false, Some(process)));
-        let engine = &kept.engines[&container];
+        let engine = &persisted.engines[&container];
         let key = engine.key.strip_prefix("/var/run/docker/netns/").expect("Docker's directory");
         endpoints.insert(container, place(format!("docker-{key}"), "eth0", true, None));
-        assert_eq!(*kept.endpoints, endpoints.into());
-        assert_eq!(kept.given, given.into());
-        assert_eq!((kept.engines.len(), engine.mounted, &engine.elsewhere), (1, true, &None));
+        assert_eq!(*persisted.endpoints, endpoints.into());
+        assert_eq!(persisted.given, given.into());
+        assert_eq!((persisted.engines.len(), engine.mounted, &engine.elsewhere), (1, true, &None));
         assert_eq!(engine.daemon.map(|daemon| daemon.boot), Some(process.boot));
 
         let vni = |name| self.listed("network", name)["vni"].as_u64().expect("a number") as u32;
         let uplinks = networks.iter().copied().map(vni).zip(0..);
-        assert_eq!(kept.uplinks, uplinks.collect());
+        assert_eq!(persisted.uplinks, uplinks.collect());
         let port = |protocol, port, address| HostPort { protocol, port, address };
         let held = [
             port(Protocol::Tcp, 8080, None),
             port(Protocol::Tcp, 8081, None),
             port(Protocol::Udp, 5353, Some([127, 0, 0, 1].into())),
         ];
-        assert_eq!(kept.held, held.into());
+        assert_eq!(persisted.held, held.into());
         // The cluster's network `host` is not created in Docker, which has a built-in network of
         // that name.
         let listed = self.listing["network"].as_array().expect("a list").iter();
         let in_docker = listed.filter(|network| network["name"] != "host");
         let in_docker = in_docker.map(|network| network["id"].as_str().expect("an id").to_owned());
-        let known: BTreeSet<_> = kept.docker_networks.values().map(ToString::to_string).collect();
+        let known: BTreeSet<_> =
+            persisted.docker_networks.values().map(ToString::to_string).collect();
         assert_eq!(known, in_docker.collect());
     }
 }
@@ -111,27 +112,27 @@ impl Released {
 fn c01ca53_is_migrated_and_its_database_is_kept() {
     let released = Released::unpack("c01ca53");
     let original = released.read("local.redb");
-    let kept = released.open();
-    released.assert_contents(&kept, &["web1"], &["app", "internal"]);
-    assert!(kept.name_servers.is_empty());
+    let persisted = released.open();
+    released.assert_contents(&persisted, &["web1"], &["app", "internal"]);
+    assert!(persisted.name_servers.is_empty());
     assert!(released.read("local.redb.migrated") == original);
     assert!(!released.file("local.redb").exists());
-    assert_eq!(released.open(), kept);
+    assert_eq!(released.open(), persisted);
 }
 
 #[test]
 fn state_of_109a418_is_read_and_rewritten_with_only_a_checksum_added() {
     let released = Released::unpack("109a418");
-    let (original, kept) = (released.read("local"), released.open());
-    released.assert_contents(&kept, &["web1", "vault"], &["app", "secret", "internal"]);
+    let (original, persisted) = (released.read("local"), released.open());
+    released.assert_contents(&persisted, &["web1", "vault"], &["app", "secret", "internal"]);
     let servers = [(released.endpoint("job").short(), vec![[192, 0, 2, 53].into()])];
-    assert_eq!(kept.name_servers, BTreeMap::from(servers).into());
+    assert_eq!(persisted.name_servers, BTreeMap::from(servers).into());
 
     // The tail grows by the checksum's own tail: 4 bytes of length and 32 of hash.
-    let tail_at = 1 + gossip::wire::encode(&kept).len();
+    let tail_at = 1 + gossip::wire::encode(&persisted).len();
     let (head, tail) = (&original[..tail_at], &original[tail_at + 4..]);
     let length = (tail.len() as u32 + 36).to_le_bytes();
-    let rewritten = format::encode(&kept);
+    let rewritten = format::encode(&persisted);
     assert_eq!(rewritten[..rewritten.len() - 32], [head, &length, tail, &[32, 0, 0, 0]].concat());
 }
 
@@ -140,14 +141,14 @@ fn an_interrupted_migration_is_completed_by_the_next_start() {
     let released = Released::unpack("c01ca53");
     // A directory in place of the temporary file makes the write fail, as a full disk does.
     fs::create_dir(released.file("local.new")).expect("writable");
-    let kept = released.open();
+    let persisted = released.open();
     assert!(released.file("local.redb").exists() && !released.file("local").exists());
     fs::remove_dir(released.file("local.new")).expect("empty");
-    assert_eq!(released.open(), kept);
+    assert_eq!(released.open(), persisted);
 
     // A crash between the write and the rename leaves both files.
     fs::rename(released.file("local.redb.migrated"), released.file("local.redb")).expect("kept");
-    assert_eq!(released.open(), kept);
+    assert_eq!(released.open(), persisted);
     assert!(!released.file("local.redb").exists());
 }
 
@@ -201,11 +202,11 @@ fn a_damaged_file_is_set_aside_only_when_no_mounted_sandbox_depends_on_it() {
 #[test]
 fn a_damaged_stale_database_does_not_stop_the_agent() {
     let released = Released::unpack("109a418");
-    let kept = released.open();
+    let persisted = released.open();
     released.write("local.redb", b"not a database");
-    let mounted: Vec<_> = kept.endpoints.values().map(|place| place.sandbox.clone()).collect();
+    let mounted: Vec<_> = persisted.endpoints.values().map(|place| place.sandbox.clone()).collect();
     let store = LocalStore::open(&released.file("local"), &mounted).expect("local has them all");
-    assert_eq!(*store.kept(), kept);
+    assert_eq!(*store.state(), persisted);
     assert_eq!(released.read("local.redb.damaged"), b"not a database");
 }
 
@@ -221,7 +222,7 @@ fn a_newer_format_is_left_untouched() {
 #[test]
 fn a_damaged_database_never_yields_other_contents() {
     let whole = Released::unpack("c01ca53").read("local.redb");
-    let kept = legacy::decode(&whole).expect("intact");
+    let persisted = legacy::decode(&whole).expect("intact");
     let mut detected = 0;
     for (page, _) in whole.chunks(4096).enumerate().filter(|(_, page)| page.iter().any(|b| *b != 0))
     {
@@ -230,7 +231,7 @@ fn a_damaged_database_never_yields_other_contents() {
         overwritten[at..at + 64].fill(0xa5);
         for damaged in [&whole[..at + 1], &overwritten] {
             match legacy::decode(damaged) {
-                Ok(read) => assert_eq!(read, kept, "page {page}"),
+                Ok(read) => assert_eq!(read, persisted, "page {page}"),
                 Err(_) => detected += 1,
             }
         }

@@ -237,6 +237,6 @@ mod tests {
 
     #[test]
     fn problems_are_listed_with_hints() {
-        insta::assert_snapshot!("status_problems", render(&fixtures::troubled()));
+        insta::assert_snapshot!("status_problems", render(&fixtures::with_problems()));
     }
 }

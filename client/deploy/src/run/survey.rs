@@ -29,14 +29,14 @@ pub(super) async fn report_containers(run: &Run<'_>) {
         for container in own {
             let Container { name, node, version, .. } = container;
             let age = if wanted.is_some() && version.as_ref() == wanted { "new" } else { "old" };
-            let trouble = match container.condition() {
+            let problem = match container.condition() {
                 Condition::Working => "",
                 Condition::Starting => ", and is not healthy yet",
                 _ => ", and is failing",
             };
             let role = if container.is_standby() { " as a standby" } else { "" };
             output
-                .explain(&format!("{key} on {node}: {name} runs the {age} version{role}{trouble}"));
+                .explain(&format!("{key} on {node}: {name} runs the {age} version{role}{problem}"));
         }
     }
 }

@@ -592,8 +592,8 @@ mod tests {
     #[test]
     fn sctp_is_not_published() {
         let sctp = PublishedPort { protocol: Protocol::Sctp, ..PublishedPort::new(80, 80) };
-        let told = texts(|spec| spec.ports = vec![sctp]);
-        assert_eq!(told, ["80/sctp: published ports support only tcp and udp"]);
+        let messages = texts(|spec| spec.ports = vec![sctp]);
+        assert_eq!(messages, ["80/sctp: published ports support only tcp and udp"]);
     }
 
     #[test]

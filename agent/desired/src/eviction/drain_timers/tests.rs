@@ -42,7 +42,7 @@ fn scene() -> Scene {
         process: None,
     };
     let local = LocalNode {
-        kept: Arc::new(PersistentState {
+        persisted: Arc::new(PersistentState {
             endpoints: imbl::OrdMap::unit(client, place).into(),
             uplinks: [(cluster.state.networks[&app].body.vni, 0)].into(),
             ..PersistentState::default()
@@ -307,8 +307,8 @@ fn endpoint_port_flows_last_as_long_as_the_endpoint() {
     let [here, _] = scene.backends;
     scene.cluster.body(here).ports = vec![PublishedPort::new(8080, 80)];
     let network = scene.cluster.state.endpoints[&here].body.network;
-    let place = scene.local.kept.endpoints.values().next().expect("the client").clone();
-    Arc::make_mut(&mut scene.local.kept).endpoints.insert(here, place);
+    let place = scene.local.persisted.endpoints.values().next().expect("the client").clone();
+    Arc::make_mut(&mut scene.local.persisted).endpoints.insert(here, place);
     // Draining the endpoint as a service backend does not affect its own ports.
     scene.drain(0, true, Health::Healthy);
     let ns = NetnsKey::Network(scene.cluster.state.networks[&network].body.vni);
@@ -328,7 +328,7 @@ fn datagrams_to_a_port_from_before_it_was_published_end() {
     let held =
         |protocol, address: Option<&str>| HostPort { protocol, port: 53, address: address.map(ip) };
     let host = |scene: &mut Scene, held| {
-        Arc::make_mut(&mut scene.local.kept).held = [held].into();
+        Arc::make_mut(&mut scene.local.persisted).held = [held].into();
         scene.local.interfaces = [("eth0".into(), [ip("192.0.2.1"), ip("fd09::1")].into())].into();
         scene.ruled_after(GRACE).rules.get(&NetnsKey::Host).expect("the host's")
     };
@@ -397,7 +397,7 @@ fn a_sandbox_is_swept_when_more_ends_on_its_networks_or_it_joins_another() {
     let other = scene.cluster.network(0, "other", "10.0.1.0/24");
     scene.cluster.service(0, other, "db", "10.0.1.100");
     let vni = scene.cluster.state.networks[&other].body.vni;
-    Arc::make_mut(&mut scene.local.kept).uplinks.insert(vni, 1);
+    Arc::make_mut(&mut scene.local.persisted).uplinks.insert(vni, 1);
     let mut last = None;
     let mut due = |scene: &mut Scene| {
         let now = scene.ruled_after(GRACE).rules;
@@ -407,7 +407,7 @@ fn a_sandbox_is_swept_when_more_ends_on_its_networks_or_it_joins_another() {
     };
     let attach = |scene: &mut Scene, sandbox: &str, address| {
         let id = scene.cluster.endpoint(0, other, sandbox, address);
-        let places = &mut Arc::make_mut(&mut scene.local.kept).endpoints;
+        let places = &mut Arc::make_mut(&mut scene.local.persisted).endpoints;
         let like = places.values().next().expect("the client's").clone();
         places.insert(id, LocalEndpoint { sandbox: sandbox.into(), ..like });
     };
@@ -438,7 +438,7 @@ fn endpoint_changes_sweep_only_flows_to_those_endpoints() {
     assert_eq!(due(&mut scene), to(&["10.0.0.2"]));
     scene.drain(1, false, Health::Healthy);
     assert_eq!(due(&mut scene), to(&[]), "the first that serves");
-    let client = *scene.local.kept.endpoints.keys().next().expect("the client");
+    let client = *scene.local.persisted.endpoints.keys().next().expect("the client");
     scene.cluster.body(client).ports = vec![PublishedPort::new(8080, 80)];
     assert_eq!(due(&mut scene), to(&[]), "a port of its own");
 

@@ -6,7 +6,7 @@ const AUTH: (&str, &str) = ("traefik.http.middlewares.Auth.basicAuth.users", "me
 
 impl Proxy {
     /// The labels of all stand-ins.
-    fn kept(&mut self) -> BTreeMap<String, String> {
+    fn stand_in_labels(&mut self) -> BTreeMap<String, String> {
         let stand_ins = self.by_id().into_values().filter(|container| container.is_stand_in);
         stand_ins.flat_map(|container| container.labels.clone()).collect()
     }
@@ -37,9 +37,9 @@ fn shared_definitions_outlast_the_last_running_replica() {
     let labels = [&shared[..], &[(RULE, "Host(`web`)")]].concat();
     let [a, b] = [0, 1].map(|host| proxy.start(host, "web", &labels));
     proxy.scene.set_health(a, Health::Healthy, true);
-    assert!(proxy.kept().is_empty());
+    assert!(proxy.stand_in_labels().is_empty());
     proxy.scene.set_health(b, Health::Unhealthy, false);
-    let kept = proxy.kept();
+    let kept = proxy.stand_in_labels();
     for (key, value) in shared {
         assert_eq!(kept.get(key).map(String::as_str), Some(value), "{key}");
     }
@@ -50,14 +50,14 @@ fn shared_definitions_outlast_the_last_running_replica() {
 fn applied_service_keeps_them_without_any_container() {
     let mut proxy = Proxy::new();
     let web = proxy.apply(&[(RULE, "Host(`web`)")]);
-    assert!(proxy.kept().is_empty(), "nothing is shared");
+    assert!(proxy.stand_in_labels().is_empty(), "nothing is shared");
     proxy.service(web).body.spec.labels = map(&[AUTH]);
-    assert!(proxy.kept().contains_key(AUTH.0));
+    assert!(proxy.stand_in_labels().contains_key(AUTH.0));
     proxy.service(web).by_manager = false;
-    assert!(proxy.kept().is_empty(), "a worker defines no routes");
+    assert!(proxy.stand_in_labels().is_empty(), "a worker defines no routes");
     proxy.service(web).by_manager = true;
     proxy.service(web).body.spec.labels = map(&[AUTH, ("traefik.enable", "false")]);
-    assert!(proxy.kept().is_empty());
+    assert!(proxy.stand_in_labels().is_empty());
 }
 
 #[test]
@@ -70,13 +70,15 @@ fn used_service_stays_without_a_server_and_nothing_displaces_a_running_container
         (RULE, "Host(`a`)"),
         ("traefik.http.routers.web.service", "a@file"),
     ]);
-    assert!(!proxy.kept().contains_key(port) && proxy.kept().contains_key(RULE));
+    assert!(
+        !proxy.stand_in_labels().contains_key(port) && proxy.stand_in_labels().contains_key(RULE)
+    );
     proxy.start_other(&[("traefik.http.middlewares.errors.errors.service", "pages@docker")]);
-    assert_eq!(proxy.kept()[port], "0");
+    assert_eq!(proxy.stand_in_labels()[port], "0");
     proxy.start_other(&[
         (AUTH.0, "you"),
         (port, "80"),
         ("traefik.http.routers.new.rule", "Host(`a`)"),
     ]);
-    assert!(proxy.kept().is_empty());
+    assert!(proxy.stand_in_labels().is_empty());
 }

@@ -116,10 +116,10 @@ fn port_errors_include_the_file_position() {
             PortRequest { count: 2, published: Published::OneOf(90, 90), ..fixed(0) },
         ),
     ]);
-    let mut told = refused(&cluster, &request).causes;
-    told.sort();
+    let mut messages = refused(&cluster, &request).causes;
+    messages.sort();
     assert_eq!(
-        told,
+        messages,
         [
             "shop.yaml:7:9: service shop_web names node nobody, which is not a cluster member",
             "shop.yaml:8:9: service shop_web: invalid port range (published 65530, target 80, count 9): ports are 1 to 65535",
