@@ -56,12 +56,12 @@ impl<T: Eq> PartialEq for Shared<T> {
 impl<T: Eq> Eq for Shared<T> {}
 
 impl<K, V, T: Diff<K, V>> Diff<K, V> for Shared<T> {
-    fn changed<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = (&'a K, [Option<&'a V>; 2])>
+    fn changed<'a>(&'a self, current: &'a Self) -> impl Iterator<Item = (&'a K, [Option<&'a V>; 2])>
     where
         K: 'a,
         V: 'a,
     {
-        (!self.ptr_eq(now)).then(|| T::changed(self, now)).into_iter().flatten()
+        (!self.ptr_eq(current)).then(|| T::changed(self, current)).into_iter().flatten()
     }
 }
 
@@ -111,9 +111,9 @@ mod tests {
     #[test]
     fn a_diff_skips_a_shared_map() {
         let before = Shared::new(BTreeMap::from([(1, f32::NAN)]));
-        let mut now = before.clone();
-        assert_eq!(before.changed(&now).count(), 0);
-        now.insert(2, 0.0);
-        assert_eq!(before.changed(&now).count(), 2);
+        let mut current = before.clone();
+        assert_eq!(before.changed(&current).count(), 0);
+        current.insert(2, 0.0);
+        assert_eq!(before.changed(&current).count(), 2);
     }
 }

@@ -6,14 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::service::{Ip, PortMapping, PublishMode, Service};
+use crate::service::{IpFamily, PortMapping, PublishMode, Service};
 use crate::slots::digest;
 
 /// A port as this node publishes it in one IP family.
 pub(crate) struct LocalPort<'a> {
     pub(crate) service: &'a Service,
     pub(crate) published: &'a PortMapping,
-    pub(crate) ip: Ip,
+    pub(crate) family: IpFamily,
     /// The port on the network's end of the uplink.
     pub(crate) alias: u16,
 }
@@ -28,15 +28,18 @@ pub(crate) fn local_ports<'a>(services: &[&'a Service]) -> Vec<LocalPort<'a>> {
             if published.mode != PublishMode::Ingress && !has_local_backend() {
                 continue;
             }
-            for ip in published.families() {
-                let port = LocalPort { service, published, ip, alias: published.port };
-                by_number.entry((ip, published.protocol, published.port)).or_default().push(port);
+            for family in published.families() {
+                let port = LocalPort { service, published, family, alias: published.port };
+                by_number
+                    .entry((family, published.protocol, published.port))
+                    .or_default()
+                    .push(port);
             }
         }
     }
     let mut taken: BTreeSet<_> = by_number.keys().copied().collect();
     let mut all = Vec::new();
-    for ((ip, protocol, _), mut ports) in by_number {
+    for ((family, protocol, _), mut ports) in by_number {
         // Only one service gets a port on one address.
         ports.sort_by_key(|&LocalPort { service, published, .. }| {
             (published.host_ip, !published.held, service.name.as_str())
@@ -45,7 +48,7 @@ pub(crate) fn local_ports<'a>(services: &[&'a Service]) -> Vec<LocalPort<'a>> {
         if ports.windows(2).any(|pair| !pair[0].has_destination_of(&pair[1])) {
             // A port for which no alias is left is not published.
             ports.retain_mut(|port| {
-                let free = port.candidates().find(|alias| taken.insert((ip, protocol, *alias)));
+                let free = port.candidates().find(|alias| taken.insert((family, protocol, *alias)));
                 free.map(|alias| port.alias = alias).is_some()
             });
         }
@@ -122,7 +125,7 @@ mod tests {
             let present = all.iter().enumerate().filter(|(index, _)| mask & (1 << index) != 0);
             let ports = local_ports(&Vec::from_iter(present.map(|(_, service)| service)));
             let owners: BTreeMap<_, _> =
-                ports.iter().map(|port| ((port.ip, port.alias), &port.service.name)).collect();
+                ports.iter().map(|port| ((port.family, port.alias), &port.service.name)).collect();
             assert_eq!(owners.len(), ports.len());
             owners
         };

@@ -117,8 +117,8 @@ fn declare(
     let families = [("ip", "ipv4_addr"), ("ip6", "ipv6_addr")];
     let update = |counted: TrafficCounter, side: &str| {
         let both = families.iter().zip(counted.sets(prefix));
-        let rule = |((ip, _), set): (&(&str, &str), String)| {
-            format!("update @{set} {{ {} counter }}", key(ip, side))
+        let rule = |((family, _), set): (&(&str, &str), String)| {
+            format!("update @{set} {{ {} counter }}", key(family, side))
         };
         both.map(rule).collect::<Vec<_>>()
     };

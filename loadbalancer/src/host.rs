@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use nft::{Rules, SharedChain, element};
 
 use crate::aliases::{LocalPort, local_ports};
-use crate::service::{Ip, PortMapping, Service, SourceIp};
+use crate::service::{IpFamily, PortMapping, Service, SourceIp};
 use crate::{lost_state, missed_nat};
 
 /// The inputs of the host's table.
@@ -88,9 +88,9 @@ pub fn host(host: &Host<'_>) -> Rules {
         None => "masquerade".to_string(),
     };
     let (v4, v6) = (from("ip", host.v4.map(Into::into)), from("ip6", host.v6.map(Into::into)));
-    let own = host.uplinks.iter().map(|net| match Ip::for_address(net.addr()) {
-        Ip::V4 => format!("oifgroup {group} ip saddr {net} {v4}"),
-        Ip::V6 => format!("oifgroup {group} ip6 saddr {net} {v6}"),
+    let own = host.uplinks.iter().map(|net| match IpFamily::for_address(net.addr()) {
+        IpFamily::V4 => format!("oifgroup {group} ip saddr {net} {v4}"),
+        IpFamily::V6 => format!("oifgroup {group} ip6 saddr {net} {v6}"),
     });
     let snat = [
         format!("oifgroup {group} ip saddr 127.0.0.0/8 {v4}"),
@@ -114,7 +114,7 @@ pub fn host(host: &Host<'_>) -> Rules {
 
 fn elements(table: &mut Rules, network: &HostNetwork<'_>) {
     for subnet in &network.subnets {
-        let d = Ip::for_address(subnet.addr()).digit();
+        let d = IpFamily::for_address(subnet.addr()).digit();
         table.element(format!("mesh_inside{d}"), element![&*network.uplink, *subnet]);
     }
     let mut held = local_ports(&network.services);
@@ -122,13 +122,14 @@ fn elements(table: &mut Rules, network: &HostNetwork<'_>) {
     for inner in &network.inner {
         lost_state::add_ports(table, &network.uplink, *inner, &held);
     }
-    for LocalPort { published, ip, alias, .. } in held {
-        let Some(inner) = network.inner.iter().find(|a| Ip::for_address(**a) == ip) else {
+    for LocalPort { published, family, alias, .. } in held {
+        let Some(inner) = network.inner.iter().find(|a| IpFamily::for_address(**a) == family)
+        else {
             continue;
         };
-        let (d, inner) = (ip.digit(), *inner);
+        let (d, inner) = (family.digit(), *inner);
         let PortMapping { protocol, port, host_ip, source, .. } = *published;
-        missed_nat::add_port(table, ip, published);
+        missed_nat::add_port(table, family, published);
         if let Some(at) = host_ip.filter(|address| !address.is_unspecified()) {
             table.element(format!("mesh_at{d}"), element![at, protocol, port => inner]);
             table.element(format!("mesh_at_port{d}"), element![at, protocol, port => alias]);

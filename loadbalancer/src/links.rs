@@ -12,7 +12,7 @@ use std::net::IpAddr;
 
 use nft::{Rules, element};
 
-use crate::service::{Ip, Protocol};
+use crate::service::{IpFamily, Protocol};
 
 /// The chain that drops the packets from other links.
 pub const CHAIN: &str = "mesh_link_in";
@@ -39,7 +39,7 @@ pub fn confine(table: &mut Rules, ports: &PortLinks) {
     // Runs after conntrack, and before the source lists and any DNAT.
     table.chain(CHAIN, Some("type filter hook prerouting priority -111"), rules);
     for (&(address, protocol, port), links) in ports {
-        let d = Ip::for_address(address).digit();
+        let d = IpFamily::for_address(address).digit();
         table.element(format!("mesh_acl_on_link{d}"), element![address, protocol, port]);
         for link in links {
             let allowed = element![address, protocol, port, link.as_str()];

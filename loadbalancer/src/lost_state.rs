@@ -22,7 +22,7 @@ use std::net::IpAddr;
 use nft::{Rules, SharedChain, element};
 
 use crate::aliases::LocalPort;
-use crate::service::{Ip, PortMapping, Protocol};
+use crate::service::{IpFamily, PortMapping, Protocol};
 
 /// Declares the sets and chains in the host's table. `group` is the interface group of the uplinks.
 pub(crate) fn declare(table: &mut Rules, group: u32) {
@@ -87,16 +87,16 @@ fn declare_sets(table: &mut Rules, d: &str) {
 /// Adds the address that replies leave from, for each of the host's interfaces.
 pub(crate) fn add_interfaces(table: &mut Rules, sources: &[(String, IpAddr)]) {
     for (name, address) in sources {
-        let d = Ip::for_address(*address).digit();
+        let d = IpFamily::for_address(*address).digit();
         table.element(format!("mesh_lost_link{d}"), element![&**name => *address]);
     }
 }
 
 /// Adds the published ports that the host forwards to the address `inner` of `uplink`.
 pub(crate) fn add_ports(table: &mut Rules, uplink: &str, inner: IpAddr, ports: &[LocalPort<'_>]) {
-    let ip = Ip::for_address(inner);
-    let d = ip.digit();
-    for LocalPort { published, alias, .. } in ports.iter().filter(|port| port.ip == ip) {
+    let family = IpFamily::for_address(inner);
+    let d = family.digit();
+    for LocalPort { published, alias, .. } in ports.iter().filter(|port| port.family == family) {
         let PortMapping { protocol, port, host_ip, .. } = **published;
         table.element(format!("mesh_lost_from{d}"), element![inner, protocol, *alias]);
         if protocol != Protocol::Tcp {

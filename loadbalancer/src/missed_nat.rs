@@ -6,7 +6,7 @@
 
 use nft::{Rules, SharedChain, element};
 
-use crate::service::{Ip, PortMapping, Protocol};
+use crate::service::{IpFamily, PortMapping, Protocol};
 
 /// Declares the sets and chains in the host's table.
 pub(crate) fn declare(table: &mut Rules) {
@@ -53,12 +53,12 @@ fn declare_fin_drops(table: &mut Rules) {
     table.chain("mesh_missed_fin", None, rules);
 }
 
-/// Adds a port that the host forwards in the family `ip`.
-pub(crate) fn add_port(table: &mut Rules, ip: Ip, published: &PortMapping) {
+/// Adds a port that the host forwards in the family `family`.
+pub(crate) fn add_port(table: &mut Rules, family: IpFamily, published: &PortMapping) {
     if published.protocol != Protocol::Tcp {
         return;
     }
-    let (d, port) = (ip.digit(), published.port);
+    let (d, port) = (family.digit(), published.port);
     match published.host_ip.filter(|address| !address.is_unspecified()) {
         Some(address) => table.element(format!("mesh_tcp_at{d}"), element![address, port]),
         None => table.element(format!("mesh_tcp{d}"), element![port]),

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use nft::{Rules, Value, element};
 
-use crate::service::Ip;
+use crate::service::IpFamily;
 
 /// An interface of a sandbox on several networks.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub(crate) fn add(table: &mut Rules, interfaces: &[Interface]) {
     }
     for interface in interfaces {
         for net in &interface.addresses {
-            let d = Ip::for_address(net.addr()).digit();
+            let d = IpFamily::for_address(net.addr()).digit();
             table.element(format!("leg_inside{d}"), element![&*interface.ifname, *net]);
         }
     }
@@ -95,7 +95,7 @@ fn wildcard_udp(table: &mut Rules, interfaces: &[Interface]) {
         let ip = keyword(source);
         rules.push(format!("{ip} saddr {prefix} dnat {ip} to {source}"));
     }
-    for (ip, keyword) in [(Ip::V4, "ip"), (Ip::V6, "ip6")] {
+    for (ip, keyword) in [(IpFamily::V4, "ip"), (IpFamily::V6, "ip6")] {
         let d = ip.digit();
         table.map(format!("leg_primary{d}"), format!("type mark : ipv{d}_addr"));
         rules.push(format!("dnat {keyword} to ct mark map @leg_primary{d}"));
@@ -136,18 +136,19 @@ fn route_outgoing(table: &mut Rules, interfaces: &[Interface]) {
 fn route_by_source(table: &mut Rules, interfaces: &[Interface]) -> Vec<String> {
     let mut rules = Vec::new();
     let attached = prefixes(interfaces);
-    for (ip, name) in [(Ip::V4, "ip"), (Ip::V6, "ip6")] {
-        let d = ip.digit();
+    for (family, name) in [(IpFamily::V4, "ip"), (IpFamily::V6, "ip6")] {
+        let d = family.digit();
         let sources = format!("leg_source{d}");
         table.map(&sources, format!("type ipv{d}_addr : mark"));
         for interface in interfaces.iter().filter(|link| link.marked && !link.default) {
             let addresses = interface.addresses.iter().map(IpNet::addr);
-            for address in addresses.filter(|address| Ip::for_address(*address) == ip) {
+            for address in addresses.filter(|address| IpFamily::for_address(*address) == family) {
                 table.element(&sources, element![address => interface.mark()]);
                 rules.push(format!("{name} saddr {address} goto leg_by_source{d}"));
             }
         }
-        let prefixes = attached.iter().filter(|(_, source)| Ip::for_address(*source) == ip);
+        let prefixes =
+            attached.iter().filter(|(_, source)| IpFamily::for_address(*source) == family);
         let returns = prefixes.map(|(prefix, _)| format!("{name} daddr {prefix} return"));
         let external = [
             "meta mark != 0 return".to_owned(),
@@ -203,16 +204,21 @@ fn prefixes(interfaces: &[Interface]) -> Vec<(IpNet, IpAddr)> {
     let mut prefixes = Vec::new();
     for interface in interfaces {
         prefixes.extend(interface.addresses.iter().map(|net| (net.trunc(), net.addr())));
-        let source =
-            |net: &IpNet| Some((net.trunc(), address(interface, Ip::for_address(net.addr()))?));
+        let source = |net: &IpNet| {
+            Some((net.trunc(), address(interface, IpFamily::for_address(net.addr()))?))
+        };
         prefixes.extend(interface.routes.iter().filter_map(source));
     }
     prefixes.sort_by_key(|(prefix, _)| Reverse(prefix.prefix_len()));
     prefixes
 }
 
-fn address(interface: &Interface, ip: Ip) -> Option<IpAddr> {
-    interface.addresses.iter().map(IpNet::addr).find(|address| Ip::for_address(*address) == ip)
+fn address(interface: &Interface, family: IpFamily) -> Option<IpAddr> {
+    interface
+        .addresses
+        .iter()
+        .map(IpNet::addr)
+        .find(|address| IpFamily::for_address(*address) == family)
 }
 
 fn keyword(address: IpAddr) -> &'static str {

@@ -124,12 +124,12 @@ pub fn network(network: &Network<'_>) -> Rules {
     count::in_network(&mut table);
     missed_nat::declare_in_network(&mut table);
     table.share(SharedChain::FORWARDED, [format!(r#"iifname "up0" {}"#, vip::REFUSE)]);
-    let mut deals = SlotCache::default();
-    for LocalPort { service, published, ip, alias } in local_ports(&network.services) {
+    let mut slot_cache = SlotCache::default();
+    for LocalPort { service, published, family, alias } in local_ports(&network.services) {
         let key = [published.protocol.into(), alias.into()];
-        let dealt = deals.for_local_port(service, ip, published.mode);
-        let picked = Destination { service, target: Some(published.target), ip };
-        picked.fill(&mut table.elements, "mesh", &key, dealt);
+        let assignment = slot_cache.for_local_port(service, family, published.mode);
+        let picked = Destination { service, target: Some(published.target), family };
+        picked.fill(&mut table.elements, "mesh", &key, assignment);
     }
     table
 }

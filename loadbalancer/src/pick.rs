@@ -6,7 +6,7 @@
 
 use nft::Rules;
 
-use crate::service::{Affinity, Ip};
+use crate::service::{Affinity, IpFamily};
 use crate::slots::CLASSES;
 
 /// Declares one chain per class (slot count) and affinity, named by [`pick_chain`]. Each computes
@@ -18,11 +18,11 @@ pub(crate) fn pick_chains(
     table: &mut Rules,
     prefix: &str,
     ports: &str,
-    dnat: impl Fn(&str, Ip) -> String,
+    dnat: impl Fn(&str, IpFamily) -> String,
 ) {
-    let families = [("ip", Ip::V4), ("ip6", Ip::V6)];
+    let families = [("ip", IpFamily::V4), ("ip6", IpFamily::V6)];
     let next = format!("{prefix}_to_slot");
-    let lookups = families.map(|(name, ip)| dnat(name, ip));
+    let lookups = families.map(|(name, family)| dnat(name, family));
     // A transaction can lower the class between a packet's two lookups, and so delete its slot.
     // Every class has slot 0.
     table.chain(&next, None, [&lookups[..], &[format!("{SLOT} set 0")], &lookups[..]].concat());

@@ -7,7 +7,7 @@ use nft::{Element, Elements, Rules, Value, add_element};
 
 use crate::pick::{SLOT, SLOT_TYPE, pick_chain, pick_chains};
 use crate::retry;
-use crate::service::{Ip, PortMapping, PublishMode, Service, SlotAssignment};
+use crate::service::{IpFamily, PortMapping, PublishMode, Service, SlotAssignment};
 
 /// An address of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,16 +34,16 @@ pub(crate) enum KeyKind {
 /// of a key with more than two parts.
 pub(crate) fn declare(table: &mut Rules, prefix: &str, place: KeyKind) {
     let by_address = place == KeyKind::Address;
-    for d in Ip::BOTH.map(Ip::digit) {
+    for d in IpFamily::BOTH.map(IpFamily::digit) {
         let address = if by_address { format!("ipv{d}_addr . ") } else { String::new() };
         let key = format!("type {address}inet_proto . inet_service");
         table.map(format!("{prefix}_pick{d}"), format!("{key} : verdict"));
         table.map(format!("{prefix}_slot{d}"), format!("{key} . {SLOT_TYPE} : ipv{d}_addr"));
         table.map(format!("{prefix}_port{d}"), format!("{key} : inet_service"));
     }
-    pick_chains(table, prefix, "th sport", |name, ip| {
+    pick_chains(table, prefix, "th sport", |name, family| {
         let address = if by_address { format!("{name} daddr . ") } else { String::new() };
-        let (key, d) = (format!("{address}meta l4proto . th dport"), ip.digit());
+        let (key, d) = (format!("{address}meta l4proto . th dport"), family.digit());
         format!(
             "meta l4proto {{ tcp, udp }} dnat {name} to {key} . {SLOT} map @{prefix}_slot{d} : {key} map @{prefix}_port{d}"
         )
@@ -54,30 +54,35 @@ pub(crate) fn declare(table: &mut Rules, prefix: &str, place: KeyKind) {
 /// node, which forwards them.
 pub(crate) fn add_sandbox_elements<'a>(
     elements: &mut Elements,
-    deals: &mut SlotCache<'a>,
+    slot_cache: &mut SlotCache<'a>,
     service: &'a Service,
     port: &PortMapping,
     nodes: &[Node],
 ) {
-    let picked = |ip| Destination { service, target: Some(port.target), ip };
+    let picked = |family| Destination { service, target: Some(port.target), family };
     let at = |address: IpAddr| [address.into(), port.protocol.into(), port.port.into()];
     match (port.mode, port.host_ip) {
         (PublishMode::Ingress, Some(address)) if address.is_loopback() => {}
         (PublishMode::Ingress, Some(address)) if !address.is_unspecified() => {
-            let ip = Ip::for_address(address);
-            picked(ip).fill(elements, "mesh_at", &at(address), deals.among_all(service, ip));
+            let family = IpFamily::for_address(address);
+            picked(family).fill(
+                elements,
+                "mesh_at",
+                &at(address),
+                slot_cache.among_all(service, family),
+            );
         }
         (PublishMode::Ingress, _) => {
             let key = [port.protocol.into(), port.port.into()];
-            for ip in port.families() {
-                picked(ip).fill(elements, "mesh", &key, deals.among_all(service, ip));
+            for family in port.families() {
+                picked(family).fill(elements, "mesh", &key, slot_cache.among_all(service, family));
             }
         }
         (PublishMode::Host, _) => {
             for node in nodes.iter().filter(|node| port.is_on(node.address)) {
-                let ip = Ip::for_address(node.address);
-                let dealt = service.deal(ip, |key, _| node.backends.contains(key));
-                picked(ip).fill(elements, "mesh_at", &at(node.address), &dealt);
+                let family = IpFamily::for_address(node.address);
+                let assignment = service.assign_slots(family, |key, _| node.backends.contains(key));
+                picked(family).fill(elements, "mesh_at", &at(node.address), &assignment);
             }
         }
     }
@@ -85,13 +90,13 @@ pub(crate) fn add_sandbox_elements<'a>(
 
 /// Caches slot assignments, because all ports of a service share them.
 #[derive(Default)]
-pub(crate) struct SlotCache<'a>(BTreeMap<(&'a str, Ip, bool), SlotAssignment>);
+pub(crate) struct SlotCache<'a>(BTreeMap<(&'a str, IpFamily, bool), SlotAssignment>);
 
 impl<'a> SlotCache<'a> {
     /// The slot assignment over all backends of `service`.
-    pub(crate) fn among_all(&mut self, service: &'a Service, ip: Ip) -> &SlotAssignment {
-        let deal = || service.deal(ip, |_, _| true);
-        self.0.entry((&service.name, ip, false)).or_insert_with(deal)
+    pub(crate) fn among_all(&mut self, service: &'a Service, family: IpFamily) -> &SlotAssignment {
+        let assign_slots = || service.assign_slots(family, |_, _| true);
+        self.0.entry((&service.name, family, false)).or_insert_with(assign_slots)
     }
 
     /// The slots for a port on this node: all backends in ingress mode, and only local ones in host
@@ -99,14 +104,14 @@ impl<'a> SlotCache<'a> {
     pub(crate) fn for_local_port(
         &mut self,
         service: &'a Service,
-        ip: Ip,
+        family: IpFamily,
         mode: PublishMode,
     ) -> &SlotAssignment {
         match mode {
-            PublishMode::Ingress => self.among_all(service, ip),
+            PublishMode::Ingress => self.among_all(service, family),
             PublishMode::Host => {
-                let deal = || service.deal(ip, |_, backend| backend.local);
-                self.0.entry((&service.name, ip, true)).or_insert_with(deal)
+                let assign_slots = || service.assign_slots(family, |_, backend| backend.local);
+                self.0.entry((&service.name, family, true)).or_insert_with(assign_slots)
             }
         }
     }
@@ -117,7 +122,7 @@ pub(crate) struct Destination<'a> {
     pub(crate) service: &'a Service,
     /// The target port; `None` leaves the port unchanged.
     pub(crate) target: Option<u16>,
-    pub(crate) ip: Ip,
+    pub(crate) family: IpFamily,
 }
 
 impl Destination<'_> {
@@ -127,39 +132,39 @@ impl Destination<'_> {
         elements: &mut Elements,
         prefix: &str,
         key: &[Value],
-        dealt: &SlotAssignment,
+        assignment: &SlotAssignment,
     ) {
-        if dealt.owners.is_empty() {
+        if assignment.owners.is_empty() {
             return;
         }
-        let d = self.ip.digit();
-        let pick = pick_chain(prefix, self.service.affinity, dealt.class);
+        let d = self.family.digit();
+        let pick = pick_chain(prefix, self.service.affinity, assignment.class);
         let pick = Element::new(key, &[Value::Goto(pick.into())]);
         add_element(elements, format!("{prefix}_pick{d}"), pick);
         if let Some(target) = self.target {
             add_element(elements, format!("{prefix}_port{d}"), Element::new(key, &[target.into()]));
         }
         let slots = format!("{prefix}_slot{d}");
-        for (slot, owner) in (0..).map(Value::Number).zip(&dealt.owners) {
+        for (slot, owner) in (0..).map(Value::Number).zip(&assignment.owners) {
             let element = Element::new(&[key, &[slot]].concat(), &[(*owner).into()]);
             add_element(elements, &slots, element);
         }
-        retry::add_serving(elements, &dealt.owners);
+        retry::add_serving(elements, &assignment.owners);
     }
 }
 
 impl PortMapping {
-    pub(crate) fn families(&self) -> impl Iterator<Item = Ip> {
-        let only = self.host_ip.map(Ip::for_address);
-        Ip::BOTH.into_iter().filter(move |ip| only.is_none_or(|only| only == *ip))
+    pub(crate) fn families(&self) -> impl Iterator<Item = IpFamily> {
+        let only = self.host_ip.map(IpFamily::for_address);
+        IpFamily::BOTH.into_iter().filter(move |family| only.is_none_or(|only| only == *family))
     }
 
     /// Whether the port is published on this node address.
     fn is_on(&self, address: IpAddr) -> bool {
         match self.host_ip {
             None => true,
-            Some(ip) if ip.is_unspecified() => ip.is_ipv4() == address.is_ipv4(),
-            Some(ip) => ip == address,
+            Some(family) if family.is_unspecified() => family.is_ipv4() == address.is_ipv4(),
+            Some(family) => family == address,
         }
     }
 }

@@ -18,7 +18,7 @@ use std::net::IpAddr;
 
 use nft::{Elements, Rules, add_element, element};
 
-use crate::service::{Ip, Service};
+use crate::service::{IpFamily, Service};
 
 /// The rule that sends a backend's SYN-ACKs and resets to the chains of [`declare`].
 pub(crate) const ENTRY: &str = "tcp flags & (syn | rst) != 0 jump vip_retry";
@@ -28,7 +28,7 @@ pub(crate) const ENTRY: &str = "tcp flags & (syn | rst) != 0 jump vip_retry";
 /// In a namespace with other DNAT rules, `destinations` names the sets of the addresses that this
 /// table balances, without the family's digit.
 pub(crate) fn declare(table: &mut Rules, destinations: Option<&[&str]>) {
-    for d in Ip::BOTH.map(Ip::digit) {
+    for d in IpFamily::BOTH.map(IpFamily::digit) {
         table.set(format!("vip_retry_from{d}"), format!("type ipv{d}_addr"));
         table.set(format!("vip_serving{d}"), format!("type ipv{d}_addr"));
     }
@@ -87,7 +87,7 @@ pub(crate) fn add_serving(elements: &mut Elements, owners: &[IpAddr]) {
     for owner in BTreeSet::from_iter(owners) {
         add_element(
             elements,
-            format!("vip_serving{}", Ip::for_address(*owner).digit()),
+            format!("vip_serving{}", IpFamily::for_address(*owner).digit()),
             element![*owner],
         );
     }
@@ -97,10 +97,12 @@ pub(crate) fn add_serving(elements: &mut Elements, owners: &[IpAddr]) {
 pub(crate) fn add_backends(elements: &mut Elements, service: &Service) {
     let eligible = service.backends.values().filter(|backend| backend.is_eligible()).count();
     let replaceable = service.backends.values().filter(|b| eligible > usize::from(b.is_eligible()));
-    for address in replaceable.flat_map(|b| Ip::BOTH.map(|ip| b.address(ip))).flatten() {
+    for address in
+        replaceable.flat_map(|b| IpFamily::BOTH.map(|family| b.address(family))).flatten()
+    {
         add_element(
             elements,
-            format!("vip_retry_from{}", Ip::for_address(address).digit()),
+            format!("vip_retry_from{}", IpFamily::for_address(address).digit()),
             element![address],
         );
     }

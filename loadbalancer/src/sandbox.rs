@@ -11,7 +11,7 @@ use nft::{Elements, Rules, add_element, element};
 use crate::count;
 use crate::multihoming::{self, Interface};
 use crate::publish::{self, KeyKind, Node, SlotCache};
-use crate::service::{Ip, PortMapping, Service};
+use crate::service::{IpFamily, PortMapping, Service};
 use crate::vip;
 
 /// The `inet` table of a sandbox, with the elements for its `interfaces`. The caller adds those of
@@ -58,13 +58,13 @@ pub fn sandbox(interfaces: &[Interface]) -> Rules {
 /// node. If two ports have the same key, the first wins.
 pub fn published_ports(ports: &[(&Service, PortMapping)], nodes: &[Node]) -> Elements {
     let mut elements = Elements::new();
-    let mut deals = SlotCache::default();
+    let mut slot_cache = SlotCache::default();
     for (service, port) in ports {
-        publish::add_sandbox_elements(&mut elements, &mut deals, service, port, nodes);
+        publish::add_sandbox_elements(&mut elements, &mut slot_cache, service, port, nodes);
     }
     if !ports.is_empty() {
         for node in nodes {
-            let set = format!("mesh_nodes{}", Ip::for_address(node.address).digit());
+            let set = format!("mesh_nodes{}", IpFamily::for_address(node.address).digit());
             add_element(&mut elements, set, element![node.address]);
         }
     }

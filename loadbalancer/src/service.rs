@@ -81,7 +81,7 @@ pub struct PortMapping {
 
 /// An address family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Ip {
+pub(crate) enum IpFamily {
     V4,
     V6,
 }
@@ -99,18 +99,23 @@ impl Service {
         self.chosen(|_, _| true).into_iter().map(|(key, _)| key).collect()
     }
 
-    /// The backends that match `these` and get new flows.
-    fn chosen(&self, these: impl Fn(&str, &Backend) -> bool) -> Vec<(&str, &Backend)> {
+    /// The backends that match `is_selected` and get new flows.
+    fn chosen(&self, is_selected: impl Fn(&str, &Backend) -> bool) -> Vec<(&str, &Backend)> {
         let backends = self.backends.iter().map(|(key, b)| (key.as_str(), b));
-        select(backends.filter(|(key, b)| these(key, b)), self.local_first)
+        select(backends.filter(|(key, b)| is_selected(key, b)), self.local_first)
     }
 
-    /// Assigns the slots of one family to the backends that match `these`.
-    pub(crate) fn deal(&self, ip: Ip, these: impl Fn(&str, &Backend) -> bool) -> SlotAssignment {
-        let these = |key: &str, b: &Backend| b.address(ip).is_some() && these(key, b);
-        let all = self.backends.iter().filter(|(key, b)| these(key, b));
+    /// Assigns the slots of one family to the backends that match `is_selected`.
+    pub(crate) fn assign_slots(
+        &self,
+        family: IpFamily,
+        is_selected: impl Fn(&str, &Backend) -> bool,
+    ) -> SlotAssignment {
+        let is_selected =
+            |key: &str, b: &Backend| b.address(family).is_some() && is_selected(key, b);
+        let all = self.backends.iter().filter(|(key, b)| is_selected(key, b));
         let all = all.map(|(_, b)| u32::from(b.weight)).filter(|weight| *weight > 0);
-        let chosen = self.chosen(these);
+        let chosen = self.chosen(is_selected);
         let weights: BTreeMap<&str, u32> =
             chosen.iter().map(|(key, b)| (*key, u32::from(b.weight))).collect();
         let (class, keys) = if let Some(base) = self.consistent_buckets {
@@ -120,7 +125,8 @@ impl Service {
             let class = slots::count(all);
             (class, slots::assign(&self.name, class, &weights))
         };
-        let owners = keys.into_iter().filter_map(|key| self.backends[*key].address(ip)).collect();
+        let owners =
+            keys.into_iter().filter_map(|key| self.backends[*key].address(family)).collect();
         SlotAssignment { class, owners }
     }
 }
@@ -130,15 +136,15 @@ impl Backend {
         self.healthy && !self.draining && self.weight > 0
     }
 
-    pub(crate) fn address(&self, ip: Ip) -> Option<IpAddr> {
-        match ip {
-            Ip::V4 => self.v4.map(IpAddr::V4),
-            Ip::V6 => self.v6.map(IpAddr::V6),
+    pub(crate) fn address(&self, family: IpFamily) -> Option<IpAddr> {
+        match family {
+            IpFamily::V4 => self.v4.map(IpAddr::V4),
+            IpFamily::V6 => self.v6.map(IpAddr::V6),
         }
     }
 }
 
-impl Ip {
+impl IpFamily {
     pub(crate) const BOTH: [Self; 2] = [Self::V4, Self::V6];
 
     pub(crate) fn for_address(address: IpAddr) -> Self {
@@ -254,7 +260,7 @@ mod tests {
         let [before, after] = [2, 3].map(|count| {
             let mut service = service((1..=count).map(backend));
             service.consistent_buckets = Some(1024);
-            service.deal(Ip::V4, |_, _| true).owners
+            service.assign_slots(IpFamily::V4, |_, _| true).owners
         });
         let moved: Vec<_> = before.iter().zip(&after).filter(|(was, is)| was != is).collect();
         assert!(moved.iter().all(|(_, is)| **is == IpAddr::from([10, 0, 1, 3])));
@@ -264,13 +270,13 @@ mod tests {
     #[test]
     fn health_does_not_change_the_number_of_slots() {
         let mut service = service([backend(1), backend(2), backend(3)]);
-        assert_eq!(service.deal(Ip::V4, |_, _| true).class, 64);
+        assert_eq!(service.assign_slots(IpFamily::V4, |_, _| true).class, 64);
         for key in ["b1", "b2"] {
             service.backends.get_mut(key).expect("made above").healthy = false;
         }
-        let dealt = service.deal(Ip::V4, |_, _| true);
-        assert_eq!(dealt.class, 64);
-        assert_eq!(dealt.owners, vec![IpAddr::from([10, 0, 1, 1]); 64]);
-        assert!(service.deal(Ip::V6, |_, _| true).owners.is_empty());
+        let assignment = service.assign_slots(IpFamily::V4, |_, _| true);
+        assert_eq!(assignment.class, 64);
+        assert_eq!(assignment.owners, vec![IpAddr::from([10, 0, 1, 1]); 64]);
+        assert!(service.assign_slots(IpFamily::V6, |_, _| true).owners.is_empty());
     }
 }

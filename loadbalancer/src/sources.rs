@@ -14,7 +14,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::IpNet;
 use nft::{Elements, Rules, add_element, element};
 
-use crate::service::{Ip, Protocol};
+use crate::service::{IpFamily, Protocol};
 
 /// The dynamic sets (IPv4, IPv6) that count dropped packets by
 /// `CLIENT . HOST ADDRESS . PROTOCOL . PUBLISHED PORT`.
@@ -46,10 +46,10 @@ pub type RestrictedPorts = BTreeMap<Clients, Vec<Port>>;
 pub fn declare(table: &mut Rules) {
     table.set("mesh_acl_from_link", "type classid . ifname");
     let mut deny = Vec::new();
-    for (ip, denied) in Ip::BOTH.into_iter().zip(DENIED) {
-        let (d, name) = (ip.digit(), keyword(ip));
+    for (family, denied) in IpFamily::BOTH.into_iter().zip(DENIED) {
+        let (d, name) = (family.digit(), keyword(family));
         let (address, port) = (format!("ipv{d}_addr"), "inet_proto . inet_service");
-        for prefix in prefixes(ip) {
+        for prefix in prefixes(family) {
             table.set(range_set(prefix), format!("type classid . {address}"));
         }
         table.map(format!("mesh_acl_port{d}"), format!("type {port} : classid"));
@@ -111,15 +111,15 @@ impl Filter {
         let Self { chain, client_address, client_link, host_address, host_port, .. } = self;
         let pass = "meta priority set 0 accept";
         let mut find_list: Vec<_> = self.skip.iter().map(ToString::to_string).collect();
-        for ip in Ip::BOTH {
-            let (d, name) = (ip.digit(), keyword(ip));
+        for family in IpFamily::BOTH {
+            let (d, name) = (family.digit(), keyword(family));
             let port = format!("meta l4proto . th {host_port}");
             find_list.extend([
                 format!("meta priority set {name} {host_address} . {port} map @mesh_acl_port_at{d} goto {chain}{d}"),
                 format!("meta nfproto ipv{d} meta priority set {port} map @mesh_acl_port{d} goto {chain}{d}"),
             ]);
             let mut check = vec![format!("fib {host_address} type != local {pass}")];
-            check.extend(prefixes(ip).into_iter().map(|prefix| {
+            check.extend(prefixes(family).into_iter().map(|prefix| {
                 let (mask, set) = (prefix.netmask(), range_set(prefix));
                 format!("meta priority . {name} {client_address} & {mask} @{set} {pass}")
             }));
@@ -147,13 +147,15 @@ pub fn elements(restricted: &RestrictedPorts) -> Elements {
             add("mesh_acl_from_link".into(), element![list, uplink.as_str()]);
         }
         for &(protocol, port, address) in ports {
-            let families = Ip::BOTH.into_iter();
-            for ip in families.filter(|ip| address.is_none_or(|at| Ip::for_address(at) == *ip)) {
+            let families = IpFamily::BOTH.into_iter();
+            for family in families
+                .filter(|family| address.is_none_or(|at| IpFamily::for_address(at) == *family))
+            {
                 let (map, element) = match address.filter(|at| !at.is_unspecified()) {
                     Some(at) => ("mesh_acl_port_at", element![at, protocol, port => list]),
                     None => ("mesh_acl_port", element![protocol, port => list]),
                 };
-                add(format!("{map}{}", ip.digit()), element);
+                add(format!("{map}{}", family.digit()), element);
             }
         }
     }
@@ -175,10 +177,10 @@ fn split(range: &IpNet) -> impl Iterator<Item = IpNet> + use<> {
 }
 
 /// One prefix of each length that has a set, in lookup order.
-fn prefixes(ip: Ip) -> Vec<IpNet> {
-    let zero: IpAddr = match ip {
-        Ip::V4 => Ipv4Addr::UNSPECIFIED.into(),
-        Ip::V6 => Ipv6Addr::UNSPECIFIED.into(),
+fn prefixes(family: IpFamily) -> Vec<IpNet> {
+    let zero: IpAddr = match family {
+        IpFamily::V4 => Ipv4Addr::UNSPECIFIED.into(),
+        IpFamily::V6 => Ipv6Addr::UNSPECIFIED.into(),
     };
     let lengths = (STRIDE..=128).step_by(STRIDE.into());
     let mut prefixes: Vec<_> = lengths.filter_map(|length| IpNet::new(zero, length).ok()).collect();
@@ -187,13 +189,13 @@ fn prefixes(ip: Ip) -> Vec<IpNet> {
 }
 
 fn range_set(prefix: IpNet) -> String {
-    format!("mesh_acl_from{}_{}", Ip::for_address(prefix.addr()).digit(), prefix.prefix_len())
+    format!("mesh_acl_from{}_{}", IpFamily::for_address(prefix.addr()).digit(), prefix.prefix_len())
 }
 
-fn keyword(ip: Ip) -> &'static str {
-    match ip {
-        Ip::V4 => "ip",
-        Ip::V6 => "ip6",
+fn keyword(family: IpFamily) -> &'static str {
+    match family {
+        IpFamily::V4 => "ip",
+        IpFamily::V6 => "ip6",
     }
 }
 

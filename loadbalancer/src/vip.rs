@@ -5,19 +5,19 @@ use nft::{Elements, Rules, add_element, element};
 use crate::pick::{SLOT, SLOT_TYPE, pick_chains};
 use crate::publish::Destination;
 use crate::retry;
-use crate::service::{EndpointMode, Ip, Service};
+use crate::service::{EndpointMode, IpFamily, Service};
 
 /// Declares the VIP sets and maps and the DNAT chains. The entry point is a rule such as
 /// `ip daddr vmap @vip_pick4`.
 pub(crate) fn declare(table: &mut Rules) {
-    for (ip, name) in [(Ip::V4, "ip"), (Ip::V6, "ip6")] {
-        let d = ip.digit();
+    for (family, name) in [(IpFamily::V4, "ip"), (IpFamily::V6, "ip6")] {
+        let d = family.digit();
         table.set(format!("vip_all{d}"), format!("typeof {name} daddr"));
         table.map(format!("vip_pick{d}"), format!("type ipv{d}_addr : verdict"));
         table.map(format!("vip_slot{d}"), format!("type ipv{d}_addr . {SLOT_TYPE} : ipv{d}_addr"));
     }
-    pick_chains(table, "vip", "th sport . th dport", |name, ip| {
-        format!("dnat {name} to {name} daddr . {SLOT} map @vip_slot{}", ip.digit())
+    pick_chains(table, "vip", "th sport . th dport", |name, family| {
+        format!("dnat {name} to {name} daddr . {SLOT} map @vip_slot{}", family.digit())
     });
     let refuse =
         ["meta l4proto tcp reject with tcp reset", "reject with icmpx type host-unreachable"].map(
@@ -38,14 +38,14 @@ pub fn virtual_addresses(service: &Service) -> Elements {
     retry::add_backends(&mut elements, service);
     let EndpointMode::Vip(vips) = &service.mode else { return elements };
     for vip in vips {
-        let ip = Ip::for_address(*vip);
-        add_element(&mut elements, format!("vip_all{}", ip.digit()), element![*vip]);
-        let dealt = service.deal(ip, |_, _| true);
-        Destination { service, target: None, ip }.fill(
+        let family = IpFamily::for_address(*vip);
+        add_element(&mut elements, format!("vip_all{}", family.digit()), element![*vip]);
+        let assignment = service.assign_slots(family, |_, _| true);
+        Destination { service, target: None, family }.fill(
             &mut elements,
             "vip",
             &[(*vip).into()],
-            &dealt,
+            &assignment,
         );
     }
     elements

@@ -16,9 +16,9 @@ use crate::policies::{CLIENTS, addresses};
 /// The local endpoints that may serve such a connection since the network was as `before`. Without
 /// `before`, any change may have happened. Listing a sandbox's connections is slow, so the start or
 /// stop of a replica selects none.
-pub fn affected_servers(before: Option<&NetworkIntent>, now: &NetworkIntent) -> Vec<MacAddr> {
-    let Some(policies) = &now.policies else { return Vec::new() };
-    if before.is_some_and(|before| before.policies == now.policies) {
+pub fn affected_servers(before: Option<&NetworkIntent>, current: &NetworkIntent) -> Vec<MacAddr> {
+    let Some(policies) = &current.policies else { return Vec::new() };
+    if before.is_some_and(|before| before.policies == current.policies) {
         return Vec::new();
     }
     let mut outbound = BTreeMap::<Option<IpAddr>, BTreeSet<u32>>::new();
@@ -28,7 +28,7 @@ pub fn affected_servers(before: Option<&NetworkIntent>, now: &NetworkIntent) -> 
     if outbound.is_empty() {
         return Vec::new();
     }
-    let changes = before.map(|before| Changes::new(before, now, policies));
+    let changes = before.map(|before| Changes::new(before, current, policies));
     let is_affected = |endpoint: &&LocalEndpoint| {
         let Some(own_group) = policies.isolated.get(&endpoint.mac) else { return false };
         let mut sources = endpoint.addresses.iter().map(|own| Some(own.addr())).chain([None]);
@@ -43,7 +43,7 @@ pub fn affected_servers(before: Option<&NetworkIntent>, now: &NetworkIntent) -> 
             })
         })
     };
-    now.endpoints.values().filter(is_affected).map(|endpoint| endpoint.mac).collect()
+    current.endpoints.values().filter(is_affected).map(|endpoint| endpoint.mac).collect()
 }
 
 /// Keeps the TCP connections that the policies deny, but would allow with the ends swapped. Each is
@@ -87,10 +87,10 @@ struct Changes {
 }
 
 impl Changes {
-    fn new(before: &NetworkIntent, now: &NetworkIntent, policies: &Policies) -> Self {
+    fn new(before: &NetworkIntent, current: &NetworkIntent, policies: &Policies) -> Self {
         let none = Policies::default();
         let former = before.policies.as_ref().unwrap_or(&none);
-        let mut changes = Self { running: &macs(before) & &macs(now), ..Self::default() };
+        let mut changes = Self { running: &macs(before) & &macs(current), ..Self::default() };
         for (mac, [_, group]) in former.isolated.changed(&policies.isolated) {
             if changes.running.contains(mac) {
                 changes.regrouped.insert(*mac);
@@ -162,23 +162,23 @@ mod tests {
     #[test]
     fn a_server_is_checked_after_policy_changes_but_not_after_starts_and_stops() {
         let (both, opposite) = ([(1, 10), (2, 20)], [(1, 20)]);
-        let now = network(&both, &opposite);
+        let current = network(&both, &opposite);
         let server = [MacAddr([1; 6])];
-        assert_eq!(affected_servers(None, &now), server);
+        assert_eq!(affected_servers(None, &current), server);
         for before in [
             network(&both, &[(1, 20), (2, 10)]),
             network(&both, &[]),
             network(&[(1, 0), (2, 20)], &opposite),
             network(&[(1, 10), (2, 0)], &opposite),
         ] {
-            assert_eq!(affected_servers(Some(&before), &now), server, "{:?}", before.policies);
+            assert_eq!(affected_servers(Some(&before), &current), server, "{:?}", before.policies);
         }
         for before in [
             network(&[(2, 20)], &[]),
             network(&[(1, 10)], &opposite),
             network(&[(1, 10), (2, 20), (3, 0)], &[(1, 20), (3, 10)]),
         ] {
-            assert_eq!(affected_servers(Some(&before), &now), [], "{:?}", before.policies);
+            assert_eq!(affected_servers(Some(&before), &current), [], "{:?}", before.policies);
         }
     }
 

@@ -25,11 +25,11 @@ pub(crate) struct Host {
 }
 
 impl Members {
-    /// The source and VTEP addresses whose entries differ between `self` and `now`.
-    pub(crate) fn changed(&self, now: &Self) -> BTreeSet<IpAddr> {
-        let sources = self.sources.diff(&now.sources);
+    /// The source and VTEP addresses whose entries differ between `self` and `current`.
+    pub(crate) fn changed(&self, current: &Self) -> BTreeSet<IpAddr> {
+        let sources = self.sources.diff(&current.sources);
         let sources = sources.map(|(DiffItem::Add(address) | DiffItem::Remove(address))| address);
-        sources.chain(self.hosts.changed(&now.hosts).map(|(vtep, _)| vtep)).copied().collect()
+        sources.chain(self.hosts.changed(&current.hosts).map(|(vtep, _)| vtep)).copied().collect()
     }
 
     /// A copy with only the sources and VTEPs in `addresses`. The hosts keep their IDs.

@@ -126,8 +126,8 @@ pub(crate) fn bridged(network: &NetworkIntent, policies: &Policies) -> Rules {
     }
     for (mac, remote) in &network.remotes {
         for address in &remote.addresses {
-            let station = element![*mac, *address];
-            add_element(elements, format!("policy_station{}", digit(*address)), station);
+            let mac_and_address = element![*mac, *address];
+            add_element(elements, format!("policy_station{}", digit(*address)), mac_and_address);
         }
     }
     rules

@@ -31,7 +31,7 @@ pub struct Scope {
     /// service gains a backend.
     clients: BTreeSet<String>,
     /// Local and remote endpoints and routers, by MAC.
-    stations: BTreeSet<MacAddr>,
+    macs: BTreeSet<MacAddr>,
     /// Underlay addresses of members.
     members: BTreeSet<IpAddr>,
     /// Source addresses, with all their allow rules.
@@ -42,9 +42,9 @@ pub struct Scope {
 
 impl Scope {
     /// The scope that covers every difference between two intents.
-    pub fn between(before: &Intent, now: &Intent) -> Self {
+    pub fn between(before: &Intent, current: &Intent) -> Self {
         let mut scope = Self::default();
-        if std::ptr::eq(before, now) {
+        if std::ptr::eq(before, current) {
             return scope;
         }
         // Destructured, so that a new field causes a compile error here.
@@ -60,9 +60,9 @@ impl Scope {
             routing,
             sandboxes,
             rules,
-        } = now;
+        } = current;
         let inside = |intent: &Intent| intent.tunnels.as_ref().map(|tunnels| tunnels.address);
-        if *underlay != before.underlay || inside(now) != inside(before) {
+        if *underlay != before.underlay || inside(current) != inside(before) {
             scope.whole.extend([NetnsKey::Host, NetnsKey::Tunnels]);
             scope.whole.extend(networks.keys().copied().map(NetnsKey::Network));
         }
@@ -72,15 +72,15 @@ impl Scope {
         if *hub != before.hub {
             scope.add(NetnsKey::Host);
         }
-        scope.add_members(before.members.changed(members), [before, now]);
+        scope.add_members(before.members.changed(members), [before, current]);
         if *tunnels != before.tunnels {
             scope.add(NetnsKey::Tunnels);
         }
         for (vni, both) in before.networks.changed(networks) {
             scope.add_endpoints(both.map(|of| Some(&of?.endpoints)));
             match both {
-                [Some(before), Some(now)] if frame(before) == frame(now) => {
-                    scope.add_changes(*vni, before, now);
+                [Some(before), Some(current)] if frame(before) == frame(current) => {
+                    scope.add_changes(*vni, before, current);
                 }
                 _ => scope.whole.extend([NetnsKey::Host, NetnsKey::Network(*vni)]),
             }
@@ -124,9 +124,9 @@ impl Scope {
     }
 
     /// Adds a network's own objects, and the endpoints with these MACs.
-    pub fn add_stations(&mut self, vni: u32, macs: impl IntoIterator<Item = MacAddr>) {
+    pub fn add_macs(&mut self, vni: u32, macs: impl IntoIterator<Item = MacAddr>) {
         self.networks.insert(vni);
-        self.stations.extend(macs);
+        self.macs.extend(macs);
     }
 
     /// Whether the whole namespace is in scope.
@@ -173,27 +173,27 @@ impl Scope {
         }
         for (vni, network) in intents.into_iter().flat_map(|intent| &intent.networks) {
             let there = network.vteps().filter(|(_, vtep)| addresses.contains(vtep));
-            self.add_stations(*vni, there.map(|(mac, _)| mac));
+            self.add_macs(*vni, there.map(|(mac, _)| mac));
         }
         self.members.extend(addresses);
     }
 
-    fn add_changes(&mut self, vni: u32, before: &NetworkIntent, now: &NetworkIntent) {
-        self.add_stations(vni, before.remotes.changed(&now.remotes).map(|(mac, _)| *mac));
-        self.stations.extend(before.routers.changed(&now.routers).map(|(mac, _)| *mac));
-        if let Some((before, now)) = before.policies.as_ref().zip(now.policies.as_ref()) {
-            self.stations.extend(before.isolated.changed(&now.isolated).map(|(mac, _)| *mac));
-            let allowed = before.allowed.symmetric_difference(&now.allowed);
+    fn add_changes(&mut self, vni: u32, before: &NetworkIntent, current: &NetworkIntent) {
+        self.add_macs(vni, before.remotes.changed(&current.remotes).map(|(mac, _)| *mac));
+        self.macs.extend(before.routers.changed(&current.routers).map(|(mac, _)| *mac));
+        if let Some((before, current)) = before.policies.as_ref().zip(current.policies.as_ref()) {
+            self.macs.extend(before.isolated.changed(&current.isolated).map(|(mac, _)| *mac));
+            let allowed = before.allowed.symmetric_difference(&current.allowed);
             self.sources.extend(allowed.filter_map(source));
         }
     }
 
     fn add_endpoints(&mut self, both: [Option<&Endpoints>; 2]) {
         let none = Endpoints::new();
-        let [before, now] = both.map(|of| of.unwrap_or(&none));
-        for endpoint in before.changed(now).flat_map(|(_, both)| both).flatten() {
+        let [before, current] = both.map(|of| of.unwrap_or(&none));
+        for endpoint in before.changed(current).flat_map(|(_, both)| both).flatten() {
             self.add(NetnsKey::Sandbox(endpoint.sandbox.clone()));
-            self.stations.insert(endpoint.mac);
+            self.macs.insert(endpoint.mac);
         }
     }
 
@@ -203,7 +203,7 @@ impl Scope {
         let physical = intent.physical.values().map(|of| (NetnsKey::Host, &of.endpoints));
         for (ns, endpoints) in hidden.chain(physical) {
             let is_whole = self.whole.contains(&ns);
-            let kept = endpoints.values().filter(|e| is_whole || self.stations.contains(&e.mac));
+            let kept = endpoints.values().filter(|e| is_whole || self.macs.contains(&e.mac));
             self.sandboxes.extend(kept.map(|endpoint| endpoint.sandbox.clone()));
         }
     }
@@ -212,7 +212,7 @@ impl Scope {
         for (vni, network) in &intent.networks {
             let is_kept = self.networks.contains(vni)
                 || self.keeps_all_remotes(*vni)
-                || self.stations.iter().any(|mac| network.remotes.contains_key(mac))
+                || self.macs.iter().any(|mac| network.remotes.contains_key(mac))
                 || network.endpoints.values().any(|e| self.sandboxes.contains(&e.sandbox));
             self.networks.extend(is_kept.then_some(*vni));
         }
@@ -255,23 +255,23 @@ impl Scope {
         if self.whole.contains(&NetnsKey::Network(vni)) {
             return network.clone();
         }
-        let stations = || self.stations.iter().copied();
+        let macs = || self.macs.iter().copied();
         let is_kept =
             |one: &&AllowRule| source(one).is_none_or(|from| self.sources.contains(&from));
         NetworkIntent {
             endpoints: self.endpoints(&network.endpoints),
             remotes: match self.keeps_all_remotes(vni) {
                 true => network.remotes.clone(),
-                false => only(&network.remotes, stations()),
+                false => only(&network.remotes, macs()),
             },
             // A multicast network keeps all routers, because its flood list has their VTEPs and two
             // routers may share a VTEP.
             routers: match network.multicast || self.keeps_all_remotes(vni) {
                 true => network.routers.clone(),
-                false => only(&network.routers, stations()),
+                false => only(&network.routers, macs()),
             },
             policies: network.policies.as_ref().map(|policies| Policies {
-                isolated: only(&policies.isolated, stations()),
+                isolated: only(&policies.isolated, macs()),
                 allowed: policies.allowed.iter().filter(is_kept).copied().collect(),
                 record_connections: policies.record_connections,
             }),

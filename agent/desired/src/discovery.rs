@@ -62,39 +62,41 @@ pub struct SnapshotCache {
 impl SnapshotCache {
     /// Whether a network's first snapshot would lack running containers, because their hosts have
     /// yet to react to the setting.
-    pub fn awaits_details(&self, now: &Inputs) -> bool {
-        networks(&now.state)
+    pub fn awaits_details(&self, current: &Inputs) -> bool {
+        networks(&current.state)
             .filter(|network| !self.snapshot.networks.contains_key(&network.settings.name))
-            .flat_map(|network| now.state.endpoints.on(network.id))
-            .filter(|endpoint| !endpoint.body.aliases.is_empty() && !now.unreachable.has(endpoint))
+            .flat_map(|network| current.state.endpoints.on(network.id))
+            .filter(|endpoint| {
+                !endpoint.body.aliases.is_empty() && !current.unreachable.has(endpoint)
+            })
             .any(|endpoint| entries::details(endpoint).is_none())
     }
 
-    /// The snapshot of `now`. Only the networks that a change affects are computed again.
-    pub fn compute(&mut self, now: &Inputs) -> Arc<Snapshot> {
+    /// The snapshot of `current`. Only the networks that a change affects are computed again.
+    pub fn compute(&mut self, current: &Inputs) -> Arc<Snapshot> {
         let wanted: BTreeMap<_, _> =
-            networks(&now.state).map(|network| (&network.settings.name, network)).collect();
-        let serves_swarm = has_swarm_socket(&now.state, now.local.id);
+            networks(&current.state).map(|network| (&network.settings.name, network)).collect();
+        let serves_swarm = has_swarm_socket(&current.state, current.local.id);
         let is_wanted =
             |name: &String| wanted.contains_key(name) || serves_swarm && name == SWARM_SOCKET;
         if !self.snapshot.networks.keys().all(is_wanted) {
             Arc::make_mut(&mut self.snapshot).networks.retain(|name, _| is_wanted(name));
         }
-        let before = self.inputs.replace(now.clone());
+        let before = self.inputs.replace(current.clone());
         for (name, network) in wanted {
-            let fresh = || view(&now.state, &now.unreachable, now.local.id, network).0;
+            let fresh = || view(&current.state, &current.unreachable, current.local.id, network).0;
             match before.as_ref().zip(self.snapshot.networks.get(name)) {
-                Some((before, known)) if !affected::is_affected(before, now, network.id) => {
+                Some((before, known)) if !affected::is_affected(before, current, network.id) => {
                     debug_assert_eq!(*known, fresh());
                 }
                 _ => _ = Arc::make_mut(&mut self.snapshot).networks.insert(name.clone(), fresh()),
             }
         }
         let is_same = |before: Inputs| {
-            Arc::ptr_eq(&before.state, &now.state) && before.unreachable == now.unreachable
+            Arc::ptr_eq(&before.state, &current.state) && before.unreachable == current.unreachable
         };
         if serves_swarm && !before.is_some_and(is_same) {
-            let fresh = swarm_socket::view(&now.state, &now.unreachable, now.local.id);
+            let fresh = swarm_socket::view(&current.state, &current.unreachable, current.local.id);
             if self.snapshot.networks.get(SWARM_SOCKET) != Some(&fresh) {
                 Arc::make_mut(&mut self.snapshot).networks.insert(SWARM_SOCKET.into(), fresh);
             }

@@ -41,22 +41,23 @@ pub(super) struct NetworkHosts {
 }
 
 impl HostsCache {
-    pub(super) fn follow(&mut self, now: &Inputs, sites: &[Site<'_>]) -> &Hosts {
-        let before = self.inputs.replace(now.clone());
-        match before.filter(|before| has_same_settings(before, now)) {
+    pub(super) fn follow(&mut self, current: &Inputs, sites: &[Site<'_>]) -> &Hosts {
+        let before = self.inputs.replace(current.clone());
+        match before.filter(|before| has_same_settings(before, current)) {
             Some(before) => {
-                self.hosts.update(&before, now, sites);
-                debug_assert_eq!(self.hosts, Hosts::new(now, sites));
+                self.hosts.update(&before, current, sites);
+                debug_assert_eq!(self.hosts, Hosts::new(current, sites));
             }
-            None => self.hosts = Hosts::new(now, sites),
+            None => self.hosts = Hosts::new(current, sites),
         }
         &self.hosts
     }
 }
 
-fn has_same_settings(before: &Inputs, now: &Inputs) -> bool {
-    before.state.genesis == now.state.genesis
-        && now.local == LocalNode { persisted: now.local.persisted.clone(), ..before.local.clone() }
+fn has_same_settings(before: &Inputs, current: &Inputs) -> bool {
+    before.state.genesis == current.state.genesis
+        && current.local
+            == LocalNode { persisted: current.local.persisted.clone(), ..before.local.clone() }
 }
 
 impl Hosts {
@@ -66,10 +67,11 @@ impl Hosts {
         Self { members: members(inputs), networks: networks.collect() }
     }
 
-    fn update(&mut self, before: &Inputs, now: &Inputs, sites: &[Site<'_>]) {
-        let mut moved: BTreeSet<_> = before.peers.changed(&now.peers).map(|(id, _)| id).collect();
+    fn update(&mut self, before: &Inputs, current: &Inputs, sites: &[Site<'_>]) {
+        let mut moved: BTreeSet<_> =
+            before.peers.changed(&current.peers).map(|(id, _)| id).collect();
         let mut stale: BTreeSet<&NetworkId> = BTreeSet::new();
-        for (id, both) in before.state.nodes.changed(&now.state.nodes) {
+        for (id, both) in before.state.nodes.changed(&current.state.nodes) {
             match both {
                 [Some(old), Some(new)] if old.admitted == new.admitted => {
                     stale.extend(old.participations.symmetric_difference(&new.participations));
@@ -77,19 +79,19 @@ impl Hosts {
                 _ => _ = moved.insert(id),
             }
         }
-        for Inputs { state, .. } in [before, now] {
+        for Inputs { state, .. } in [before, current] {
             let nodes = moved.iter().filter_map(|id| state.nodes.get(*id));
             stale.extend(nodes.flat_map(|node| &node.participations));
         }
         if !moved.is_empty() {
-            self.members = members(now);
+            self.members = members(current);
         }
         let mut cached = std::mem::take(&mut self.networks);
         for network in overlays(sites) {
             let id = network.id;
             let is_same = !stale.contains(&id) && before.state.networks.get(&id) == Some(network);
             let hosts = cached.remove(&id).filter(|_| is_same);
-            self.networks.insert(id, hosts.unwrap_or_else(|| NetworkHosts::new(now, network)));
+            self.networks.insert(id, hosts.unwrap_or_else(|| NetworkHosts::new(current, network)));
         }
     }
 }

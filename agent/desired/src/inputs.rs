@@ -31,9 +31,9 @@ pub struct Inputs {
 impl Inputs {
     /// Whether nothing has changed. The cluster state is compared by pointer, so an equal copy
     /// counts as a change.
-    pub fn is_same(&self, now: &Self) -> bool {
-        Arc::ptr_eq(&self.state, &now.state)
+    pub fn is_same(&self, current: &Self) -> bool {
+        Arc::ptr_eq(&self.state, &current.state)
             && (&self.peers, &self.direct, &self.unreachable, &self.local)
-                == (&now.peers, &now.direct, &now.unreachable, &now.local)
+                == (&current.peers, &current.direct, &current.unreachable, &current.local)
     }
 }

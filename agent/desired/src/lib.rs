@@ -132,8 +132,8 @@ impl DesiredCache {
         let sites = Site::all(state, local);
         let (roster, spaces) = self.roster.follow(inputs, &sites);
         let hosts = self.hosts.follow(inputs, &sites);
-        let counts = |id: &EndpointId| !roster.invalid_claims.contains_key(id);
-        let (mut networks, mut stations) = (BTreeMap::new(), EncryptedMacs::new());
+        let is_valid = |id: &EndpointId| !roster.invalid_claims.contains_key(id);
+        let (mut networks, mut encrypted_macs) = (BTreeMap::new(), EncryptedMacs::new());
         let mut physical = BTreeMap::new();
         for site in &sites {
             let (vni, (on_it, _)) = (site.network.body.vni, &roster.networks[&site.network.id]);
@@ -143,11 +143,11 @@ impl DesiredCache {
                 continue;
             }
             let hosts = &hosts.networks[&site.network.id];
-            let placed = placement::network(inputs, site, on_it, hosts, counts);
+            let placed = placement::network(inputs, site, on_it, hosts, is_valid);
             if let Some((mut intent, elsewhere)) = placed.filter(|_| !networks.contains_key(&vni)) {
                 intent.policies = policies::for_network(state, site.network, &intent);
                 if intent.encrypted {
-                    stations.insert(vni, elsewhere);
+                    encrypted_macs.insert(vni, elsewhere);
                 }
                 networks.insert(vni, intent);
             }
@@ -162,7 +162,7 @@ impl DesiredCache {
             self.nftables.render(&services, inputs, &sites, &networks, &roster.attached);
         self.sources.add(&mut rules, inputs, &ports, &published);
         port_links::confine_to_interfaces(&mut rules, inputs, &ports, &published);
-        let tunnels = tunnels::tunnels(inputs, &stations);
+        let tunnels = tunnels::tunnels(inputs, &encrypted_macs);
         let (hub_link, hub) = hub::link(inputs).unzip();
         let in_kernel = tunnels.as_ref().filter(|_| local.wireguard_in_kernel);
         let in_kernel = in_kernel.map(|tunnels| tunnels::in_kernel(tunnels, local));

@@ -26,20 +26,20 @@ pub(super) fn place_endpoints(
     left_out: &mut OrdMap<EndpointId, String>,
 ) -> Placements {
     let unfit = without_endpoints(state, network, local).err();
-    let (mut stations, mut taken) = (Placements::default(), BTreeSet::new());
+    let (mut placements, mut taken) = (Placements::default(), BTreeSet::new());
     for endpoint in endpoints {
         let Some(own) = placement::local_endpoint(endpoint, network, local, routing) else {
             continue;
         };
         let id = endpoint.body.id;
         if macs::is_fit(&network.body, &endpoint.body) && taken.insert(endpoint.body.mac) {
-            stations.here.insert(id.to_string(), own);
+            placements.here.insert(id.to_string(), own);
         } else {
             left_out.insert(id, placement::mac_taken(endpoint));
         }
         left_out.extend(unfit.clone().map(|reason| (id, reason)));
     }
-    stations
+    placements
 }
 
 /// The intent for a physical network on this host.
@@ -47,10 +47,10 @@ pub(super) fn network(
     state: &ClusterState,
     local: &LocalNode,
     network: &Network,
-    stations: &Placements,
+    placements: &Placements,
 ) -> Option<PhysicalIntent> {
     let intent = without_endpoints(state, network, local).ok().or_else(|| detached(network))?;
-    Some(PhysicalIntent { endpoints: stations.here.clone(), ..intent })
+    Some(PhysicalIntent { endpoints: placements.here.clone(), ..intent })
 }
 
 /// The intent for a bridge network whose parent is missing or unusable. It keeps the endpoints'

@@ -38,9 +38,9 @@ pub(super) fn place_endpoints(
     left_out: &mut OrdMap<EndpointId, String>,
 ) -> Placements {
     let Inputs { state, local, .. } = inputs;
-    let mut stations = Placements::default();
+    let mut placements = Placements::default();
     if !takes_part(inputs, network) {
-        return stations;
+        return placements;
     }
     // Router MACs need no entry, because `is_fit` rejects them.
     let mut taken = BTreeSet::from([PLACEHOLDER_MAC]);
@@ -59,7 +59,7 @@ pub(super) fn place_endpoints(
             left_out.insert(endpoint.body.id, mac_taken(endpoint));
             continue;
         }
-        stations.here.insert(endpoint.body.id.to_string(), intent);
+        placements.here.insert(endpoint.body.id.to_string(), intent);
     }
     let mut remotes = Vec::new();
     for endpoint in elsewhere {
@@ -76,11 +76,11 @@ pub(super) fn place_endpoints(
         let remote = RemoteEndpoint { vtep, addresses: endpoint.body.addresses().collect() };
         let mac = endpoint.body.mac;
         remotes.push((mac, remote));
-        stations.nodes.extend(network.body.encrypted.then_some((mac, endpoint.node)));
+        placements.nodes.extend(network.body.encrypted.then_some((mac, endpoint.node)));
     }
     remotes.sort_unstable_by_key(|(mac, _)| *mac);
-    extend_packed(&mut stations.remotes, remotes);
-    stations
+    extend_packed(&mut placements.remotes, remotes);
+    placements
 }
 
 /// Whether the cluster state has this node's participation record for the network.
@@ -93,24 +93,24 @@ fn takes_part(Inputs { state, local, .. }: &Inputs, network: &Network) -> bool {
 pub(super) fn network(
     inputs: &Inputs,
     site: &Site<'_>,
-    stations: &Placements,
+    placements: &Placements,
     hosts: &NetworkHosts,
-    counts: impl Fn(&EndpointId) -> bool,
+    is_valid: impl Fn(&EndpointId) -> bool,
 ) -> Option<(NetworkIntent, OrdMap<MacAddr, NodeId>)> {
     let (Inputs { state, unreachable, local, .. }, network) = (inputs, site.network);
     if !takes_part(inputs, network) {
         return None;
     }
     let router_mac = macs::router(local.id, network.id);
-    let mut nodes = stations.nodes.clone();
+    let mut nodes = placements.nodes.clone();
     nodes.extend(hosts.nodes.clone());
     let slot = local.persisted.uplinks.get(&network.body.vni);
     let slot = slot.filter(|_| !network.body.internal || site.need.port);
     let mesh = Mesh { mark: MESH_MARK, neighbour: PLACEHOLDER_NEIGHBOUR, mac: PLACEHOLDER_MAC };
     // Compare the addresses too, because the MAC in a record may belong to another endpoint.
     let is_programmed = |Endpoint { body, .. }: &Endpoint| {
-        let remote = stations.remotes.get(&body.mac).filter(|_| counts(&body.id));
-        stations.here.contains_key(&body.id.to_string())
+        let remote = placements.remotes.get(&body.mac).filter(|_| is_valid(&body.id));
+        placements.here.contains_key(&body.id.to_string())
             || remote.is_some_and(|remote| body.addresses().eq(remote.addresses.iter().copied()))
     };
     let intent = NetworkIntent {
@@ -128,13 +128,13 @@ pub(super) fn network(
         records_traffic: state.nodes.len() > PROBE_BUDGET + 1 || network.settings.watched,
         restricted: None,
         uplink: slot.map(|slot| uplink(state, network, local, *slot)),
-        routes: routes(state, network, &counts),
+        routes: routes(state, network, &is_valid),
         egress: egress::routers(state, unreachable, network, local.id),
         floating: floating::holders(state, unreachable, network, is_programmed),
         mesh: site.meshed.then_some(mesh),
         policies: None,
-        endpoints: stations.here.clone(),
-        remotes: stations.remotes.clone(),
+        endpoints: placements.here.clone(),
+        remotes: placements.remotes.clone(),
         routers: hosts.routers.clone(),
     };
     Some((intent, nodes))
@@ -166,11 +166,11 @@ pub(super) fn local_endpoint(
 fn routes(
     state: &ClusterState,
     network: &Network,
-    counts: impl Fn(&EndpointId) -> bool,
+    is_valid: impl Fn(&EndpointId) -> bool,
 ) -> BTreeMap<IpNet, Option<IpAddr>> {
     let routes = network.settings.routes.iter();
     let via = |range: &IpNet, name: &str| {
-        let mut addresses = route_gateway(state, network, name, &counts)?.body.addresses();
+        let mut addresses = route_gateway(state, network, name, &is_valid)?.body.addresses();
         addresses.find(|address| address.is_ipv4() == range.addr().is_ipv4())
     };
     // A gateway may use source addresses from its range, so the range must not overlap the network.
@@ -179,12 +179,12 @@ fn routes(
     routes.map(|(range, name)| (*range, via(range, name))).collect()
 }
 
-/// The endpoint that a route names, among those that `counts` accepts.
+/// The endpoint that a route names, among those that `is_valid` accepts.
 pub(super) fn route_gateway<'a>(
     state: &'a ClusterState,
     network: &Network,
     name: &str,
-    counts: impl Fn(&EndpointId) -> bool,
+    is_valid: impl Fn(&EndpointId) -> bool,
 ) -> Option<&'a Endpoint> {
     let is_called = |endpoint: &&&Endpoint| {
         endpoint.conflict.is_none() && endpoint.body.name.as_deref() == Some(name)
@@ -193,7 +193,7 @@ pub(super) fn route_gateway<'a>(
     let is_known_as =
         |endpoint: &&&Endpoint| endpoint.body.aliases.iter().any(|alias| alias == name);
     let named = state.endpoints.with(Tag::Name(network.id, name));
-    let mut named: Vec<_> = named.filter(|endpoint| counts(&endpoint.body.id)).collect();
+    let mut named: Vec<_> = named.filter(|endpoint| is_valid(&endpoint.body.id)).collect();
     // Sort one-off containers last. They have the service's alias too, but a restarted replica must
     // get the route.
     named.sort_by_key(|endpoint| (endpoint.body.is_one_off(), endpoint.claimed));

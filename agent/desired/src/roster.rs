@@ -55,14 +55,19 @@ pub(super) struct Roster {
 
 impl RosterCache {
     /// The roster of these sites, and their address rings.
-    pub(super) fn follow(&mut self, now: &Inputs, sites: &[Site<'_>]) -> (&Roster, &Spaces) {
+    pub(super) fn follow(&mut self, current: &Inputs, sites: &[Site<'_>]) -> (&Roster, &Spaces) {
         let all_spaces = || -> Spaces {
-            let rings = Rings::new(&now.state);
+            let rings = Rings::new(&current.state);
             sites.iter().map(|site| (site.network.id, rings.of_network(site.network))).collect()
         };
         let whole = |spaces: &Spaces| {
-            let on = |site: &Site<'_>| now.state.endpoints.on(site.network.id).collect();
-            Roster::compute(now, spaces, sites, sites.iter().map(|site| (site, on(site))).collect())
+            let on = |site: &Site<'_>| current.state.endpoints.on(site.network.id).collect();
+            Roster::compute(
+                current,
+                spaces,
+                sites,
+                sites.iter().map(|site| (site, on(site))).collect(),
+            )
         };
         let part = |inputs: &Inputs, spaces: &Spaces, ids: &BTreeSet<EndpointId>| {
             let mut on: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -73,18 +78,18 @@ impl RosterCache {
             Roster::compute(inputs, spaces, sites, some.collect())
         };
         let taken: Vec<_> = sites.iter().map(|s| (s.network.id, s.need, s.meshed)).collect();
-        let before = self.inputs.replace(now.clone()).filter(|_| taken == self.sites);
+        let before = self.inputs.replace(current.clone()).filter(|_| taken == self.sites);
         let is_same =
-            before.as_ref().is_some_and(|before| has_same_owners(&before.state, &now.state));
+            before.as_ref().is_some_and(|before| has_same_owners(&before.state, &current.state));
         let old_spaces = (!is_same).then(|| mem::replace(&mut self.spaces, all_spaces()));
         let affected = before.as_ref().and_then(|before| {
             let spaces = old_spaces.as_ref().map(|old| [old, &self.spaces]);
-            Transition { before, now, sites, spaces, roster: &self.roster }.affected()
+            Transition { before, current, sites, spaces, roster: &self.roster }.affected()
         });
         match before.zip(affected) {
             Some((before, ids)) => {
                 let old = part(&before, old_spaces.as_ref().unwrap_or(&self.spaces), &ids);
-                self.roster.replace(&old, part(now, &self.spaces, &ids));
+                self.roster.replace(&old, part(current, &self.spaces, &ids));
                 debug_assert_eq!(self.roster, whole(&all_spaces()));
             }
             None => (self.roster, self.sites) = (whole(&self.spaces), taken),
@@ -140,12 +145,14 @@ impl Roster {
         let routing = PolicyRouting::new(local, &some);
         for (Site { network, need, .. }, endpoints) in &some {
             let left_out = &mut roster.left_out;
-            let stations = match network.body.is_physical() {
+            let placements = match network.body.is_physical() {
                 _ if *need == Need::default() => Placements::default(),
                 true => physical::place_endpoints(inputs, network, endpoints, &routing, left_out),
                 false => placement::place_endpoints(inputs, network, endpoints, &routing, left_out),
             };
-            roster.networks.insert(network.id, (stations, zones::zone(inputs, network, endpoints)));
+            roster
+                .networks
+                .insert(network.id, (placements, zones::zone(inputs, network, endpoints)));
         }
         for (sandbox, its) in by_sandbox(&here) {
             let networks = its.iter().map(|(endpoint, _)| endpoint.body.network).collect();
@@ -168,13 +175,13 @@ impl Roster {
         replace(&mut self.views, &old.views, views);
         replace(&mut self.attached, &old.attached, attached);
         let none = Default::default();
-        for (id, (stations, zone)) in &mut self.networks {
+        for (id, (placements, zone)) in &mut self.networks {
             let old = old.networks.get(id).unwrap_or(&none);
             let (Placements { here, remotes, nodes }, new) =
                 networks.remove(id).unwrap_or_default();
-            replace(&mut stations.here, &old.0.here, here);
-            replace(&mut stations.remotes, &old.0.remotes, remotes);
-            replace(&mut stations.nodes, &old.0.nodes, nodes);
+            replace(&mut placements.here, &old.0.here, here);
+            replace(&mut placements.remotes, &old.0.remotes, remotes);
+            replace(&mut placements.nodes, &old.0.nodes, nodes);
             replace(&mut zone.names, &old.1.names, new.names);
             replace(&mut zone.pointers, &old.1.pointers, new.pointers);
         }

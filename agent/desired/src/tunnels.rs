@@ -18,9 +18,9 @@ pub(super) type EncryptedMacs = BTreeMap<u32, OrdMap<MacAddr, NodeId>>;
 /// The tunnels for these encrypted networks; `None` if there are none.
 pub(super) fn tunnels(
     Inputs { state, peers, direct, local, .. }: &Inputs,
-    stations: &EncryptedMacs,
+    encrypted_macs: &EncryptedMacs,
 ) -> Option<Tunnels> {
-    if stations.is_empty() {
+    if encrypted_macs.is_empty() {
         return None;
     }
     let own = SealKey::from_bytes(local.tunnel.0).public();
@@ -33,7 +33,7 @@ pub(super) fn tunnels(
         let endpoints = endpoints.into_iter().collect();
         Some(Peer { id: *id, key, address: address(state, *id), endpoints })
     };
-    let nodes: BTreeSet<_> = stations.values().flat_map(OrdMap::values).collect();
+    let nodes: BTreeSet<_> = encrypted_macs.values().flat_map(OrdMap::values).collect();
     let mut known: Vec<_> = nodes.into_iter().filter_map(peer).collect();
     // Sort by admission time, so that the older member comes first if two claim the same key.
     known.sort_by_key(|peer| state.nodes.get(&peer.id).map(|node| node.admitted));
@@ -46,9 +46,9 @@ pub(super) fn tunnels(
             listen: SocketAddr::new(local.source(), port),
             port: state.genesis.encrypted_port,
         },
-        networks: stations
+        networks: encrypted_macs
             .iter()
-            .map(|(vni, stations)| (*vni, stations.iter().filter_map(behind).collect()))
+            .map(|(vni, encrypted_macs)| (*vni, encrypted_macs.iter().filter_map(behind).collect()))
             .collect(),
         peers: known,
         hub: None,

@@ -54,10 +54,13 @@ impl Unreachable {
             || self.networks.get(&node).is_some_and(|networks| networks.contains(&network))
     }
 
-    /// The peers whose reachability differs in `now`. A peer may be listed twice.
-    pub(crate) fn changed_nodes<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = &'a NodeId> {
-        let on_networks = self.networks.changed(&now.networks).map(|(id, _)| id);
-        self.nodes.symmetric_difference(&now.nodes).chain(on_networks)
+    /// The peers whose reachability differs in `current`. A peer may be listed twice.
+    pub(crate) fn changed_nodes<'a>(
+        &'a self,
+        current: &'a Self,
+    ) -> impl Iterator<Item = &'a NodeId> {
+        let on_networks = self.networks.changed(&current.networks).map(|(id, _)| id);
+        self.nodes.symmetric_difference(&current.nodes).chain(on_networks)
     }
 
     /// Whether an endpoint is unreachable or has exited.

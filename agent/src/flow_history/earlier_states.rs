@@ -17,16 +17,21 @@ const MAX_STATES: usize = 32;
 pub(super) struct EarlierStates(VecDeque<Arc<ClusterState>>);
 
 impl EarlierStates {
-    /// Keeps `before` if it has an endpoint on a network of `own` that neither `now` nor a saved
+    /// Keeps `before` if it has an endpoint on a network of `own` that neither `current` nor a saved
     /// state has.
-    pub(super) fn remember(&mut self, own: NodeId, before: &Arc<ClusterState>, now: &ClusterState) {
+    pub(super) fn remember(
+        &mut self,
+        own: NodeId,
+        before: &Arc<ClusterState>,
+        current: &ClusterState,
+    ) {
         let Some(node) = before.nodes.get(&own) else { return };
         let is_needed = |Endpoint { body, .. }: &Endpoint| {
             node.participations.contains(&body.network)
-                && !now.endpoints.contains_key(&body.id)
+                && !current.endpoints.contains_key(&body.id)
                 && !self.0.iter().any(|state| state.endpoints.contains_key(&body.id))
         };
-        if before.endpoints.changed(&now.endpoints).any(is_needed) {
+        if before.endpoints.changed(&current.endpoints).any(is_needed) {
             self.0.push_front(before.clone());
             self.0.truncate(MAX_STATES);
         }

@@ -104,12 +104,12 @@ impl PeerAddresses {
         node: NodeId,
         advertised: &[SocketAddr],
     ) -> Option<SocketAddr> {
-        let counts = |(at, heard): &&(SocketAddr, Instant)| {
+        let is_recent = |(at, heard): &&(SocketAddr, Instant)| {
             advertised.contains(at) || now.saturating_duration_since(*heard) < KEPT_OPEN
         };
         self.heard
             .get(&node)
-            .filter(counts)
+            .filter(is_recent)
             .map(|(at, _)| *at)
             .or_else(|| advertised.first().copied())
     }

@@ -102,10 +102,10 @@ impl Endpoints {
         self.parts.get(&node).copied().unwrap_or(0)
     }
 
-    /// The old and new versions of each endpoint that differs in `now`. An added or removed
+    /// The old and new versions of each endpoint that differs in `current`. An added or removed
     /// endpoint has only one.
-    pub fn changed<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = &'a Endpoint> {
-        self.by_id.changed(&now.by_id).flat_map(|(_, both)| both).flatten().map(Arc::as_ref)
+    pub fn changed<'a>(&'a self, current: &'a Self) -> impl Iterator<Item = &'a Endpoint> {
+        self.by_id.changed(&current.by_id).flat_map(|(_, both)| both).flatten().map(Arc::as_ref)
     }
 
     /// Inserts an endpoint, replacing any with the same id.

@@ -21,19 +21,22 @@ impl Store {
         })
     }
 
-    /// The old and new version of each log that may differ in `now`; [`Log::changed`] lists their
+    /// The old and new version of each log that may differ in `current`; [`Log::changed`] lists their
     /// records. If one store descends from a clone of the other, only the logs that were modified
     /// since are visited.
     pub fn changed_logs<'a>(
         &'a self,
-        now: &'a Self,
+        current: &'a Self,
     ) -> impl Iterator<Item = (NodeId, [Option<&'a Log>; 2])> {
-        self.logs.changed(&now.logs)
+        self.logs.changed(&current.logs)
     }
 
-    /// The nodes whose key or role differs in `now`.
-    pub(crate) fn changed_admissions<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = NodeId> {
-        self.admitted.changed(&now.admitted).map(|(node, _)| *node)
+    /// The nodes whose key or role differs in `current`.
+    pub(crate) fn changed_admissions<'a>(
+        &'a self,
+        current: &'a Self,
+    ) -> impl Iterator<Item = NodeId> {
+        self.admitted.changed(&current.admitted).map(|(node, _)| *node)
     }
 
     /// Whether both have the same [waiting](Self::waiting) and [rejected](Self::rejected) records.

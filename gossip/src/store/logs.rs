@@ -56,12 +56,12 @@ impl Logs {
         self.by_origin.iter().map(|(origin, log)| (*origin, &*log.0))
     }
 
-    /// The old and new version of each log that is not shared with `now`.
+    /// The old and new version of each log that is not shared with `current`.
     pub(super) fn changed<'a>(
         &'a self,
-        now: &'a Self,
+        current: &'a Self,
     ) -> impl Iterator<Item = (NodeId, [Option<&'a Log>; 2])> {
-        let changed = self.by_origin.changed(&now.by_origin);
+        let changed = self.by_origin.changed(&current.by_origin);
         changed.map(|(origin, both)| (*origin, both.map(|log| log.map(|log| &*log.0))))
     }
 

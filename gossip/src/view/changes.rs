@@ -29,36 +29,38 @@ pub(super) struct Changes<'a> {
 }
 
 impl<'a> Changes<'a> {
-    /// Computes the changes from `before` to `now`. If `before` is `None`, every record counts as
+    /// Computes the changes from `before` to `current`. If `before` is `None`, every record counts as
     /// added.
-    pub(super) fn between(before: Option<&'a Store>, now: &'a Store) -> Self {
+    pub(super) fn between(before: Option<&'a Store>, current: &'a Store) -> Self {
         let mut changes = Self::default();
         match before {
             Some(before) => {
-                changes.admitted.extend(before.changed_admissions(now));
-                changes.has_new_retirements = before.retired() != now.retired();
-                before.changed_logs(now).for_each(|(origin, both)| changes.add_log(origin, both));
+                changes.admitted.extend(before.changed_admissions(current));
+                changes.has_new_retirements = before.retired() != current.retired();
+                before
+                    .changed_logs(current)
+                    .for_each(|(origin, both)| changes.add_log(origin, both));
             }
             None => {
-                changes.admitted.extend(now.admitted());
-                now.logs().for_each(|(origin, log)| changes.add_log(origin, [None, Some(log)]));
+                changes.admitted.extend(current.admitted());
+                current.logs().for_each(|(origin, log)| changes.add_log(origin, [None, Some(log)]));
             }
         }
         changes.nodes.extend(&changes.admitted);
         changes
     }
 
-    fn add_log(&mut self, origin: NodeId, [before, now]: [Option<&'a Log>; 2]) {
+    fn add_log(&mut self, origin: NodeId, [before, current]: [Option<&'a Log>; 2]) {
         self.nodes.insert(origin);
-        self.has_new_epoch |= before.map(Log::epoch) != now.map(Log::epoch);
-        if let Some((before, now)) = before.zip(now) {
-            for [old, new] in before.changed(now) {
+        self.has_new_epoch |= before.map(Log::epoch) != current.map(Log::epoch);
+        if let Some((before, current)) = before.zip(current) {
+            for [old, new] in before.changed(current) {
                 self.gone.extend(old);
                 self.added.extend(new);
             }
         } else {
             self.gone.extend(before.into_iter().flat_map(Log::live));
-            self.added.extend(now.into_iter().flat_map(Log::live));
+            self.added.extend(current.into_iter().flat_map(Log::live));
         }
     }
 
@@ -67,9 +69,9 @@ impl<'a> Changes<'a> {
         &mut self,
         nodes: &BTreeSet<NodeId>,
         before: &'a Store,
-        now: &'a Store,
+        current: &'a Store,
     ) {
-        for (records, store) in [(&mut self.gone, before), (&mut self.added, now)] {
+        for (records, store) in [(&mut self.gone, before), (&mut self.added, current)] {
             records.retain(|record| !(record.is_node_scope() && nodes.contains(&record.origin)));
             let live = nodes.iter().filter_map(|node| store.log(*node)).flat_map(Log::live);
             records.extend(live.filter(|record| record.is_node_scope()));

@@ -10,31 +10,34 @@ use imbl::ordmap::DiffItem;
 /// An ordered map that can list its differences from another.
 pub trait Diff<K, V> {
     /// The keys at which the maps differ, in order, with the old and new values.
-    fn changed<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = (&'a K, [Option<&'a V>; 2])>
+    fn changed<'a>(
+        &'a self,
+        current: &'a Self,
+    ) -> impl Iterator<Item = (&'a K, [Option<&'a V>; 2])>
     where
         K: 'a,
         V: 'a;
 }
 
 impl<K: Ord, V: PartialEq> Diff<K, V> for BTreeMap<K, V> {
-    fn changed<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = (&'a K, [Option<&'a V>; 2])>
+    fn changed<'a>(&'a self, current: &'a Self) -> impl Iterator<Item = (&'a K, [Option<&'a V>; 2])>
     where
         K: 'a,
         V: 'a,
     {
-        side_by_side(self, now).filter(|(_, [before, now])| before != now)
+        side_by_side(self, current).filter(|(_, [before, current])| before != current)
     }
 }
 
 /// If one map descends from a clone of the other, the cost depends on the changes and not on the
 /// size.
 impl<K: Ord, V: PartialEq> Diff<K, V> for OrdMap<K, V> {
-    fn changed<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = (&'a K, [Option<&'a V>; 2])>
+    fn changed<'a>(&'a self, current: &'a Self) -> impl Iterator<Item = (&'a K, [Option<&'a V>; 2])>
     where
         K: 'a,
         V: 'a,
     {
-        self.diff(now).map(|item| match item {
+        self.diff(current).map(|item| match item {
             DiffItem::Add(key, new) => (key, [None, Some(new)]),
             DiffItem::Update { old, new } => (old.0, [Some(old.1), Some(new.1)]),
             DiffItem::Remove(key, old) => (key, [Some(old), None]),

@@ -93,7 +93,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     for ((count, _, elements, rendered, written), update) in clients.iter().zip(&updates) {
         println!(
             "| {count} | {elements} | {rendered:.1?} | {written:.1?} | {} | {:.0} | {:.0} |",
-            update.elements, update.dealt, update.applied
+            update.elements, update.assigned, update.applied
         );
     }
     Ok(())
@@ -102,7 +102,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
 struct Update {
     elements: usize,
     /// Microseconds to reassign the service's slots and compute the diff.
-    dealt: f64,
+    assigned: f64,
     /// Microseconds to apply the diff to the kernel.
     applied: f64,
 }
@@ -117,7 +117,7 @@ fn update(
     let last = services.len() - 1;
     services[last] = service(last, &[(SERVER, 1), (99, 1)]);
     net.write(name, services)?;
-    let (mut dealt, mut applied) = (Vec::new(), Vec::new());
+    let (mut assigned, mut applied) = (Vec::new(), Vec::new());
     let mut elements = 0;
     for _ in 0..effort.updates {
         let before = [services[last].clone()];
@@ -125,7 +125,7 @@ fn update(
         after[0].backends.get_mut("b99").context("the second backend")?.draining = true;
         let start = Instant::now();
         let change = between(&before, &after);
-        dealt.push(micros(start.elapsed()));
+        assigned.push(micros(start.elapsed()));
         elements = change.count();
         let start = Instant::now();
         net.change(name, &change)?;
@@ -136,7 +136,7 @@ fn update(
     // Restore the state that the connection measurement needs.
     services[0] = service(0, &[(SERVER, 1)]);
     net.write(name, services)?;
-    Ok(Update { elements, dealt: median(dealt), applied: median(applied) })
+    Ok(Update { elements, assigned: median(assigned), applied: median(applied) })
 }
 
 /// Installs the baseline: a linear chain with one rule per service. The measured service comes

@@ -127,8 +127,8 @@ fn backends_come_and_go_behind_a_port() {
     assert!((e - 300.0).abs() < 45.0 && answers.len() == 2, "{answers:?}");
 
     let mut held = mesh.lab.hold("cl", "192.0.2.1", 8080, 12);
-    let dealt = held.ask();
-    assert!(dealt.contains_key("tcp E"), "{dealt:?}");
+    let assigned = held.ask();
+    assert!(assigned.contains_key("tcp E"), "{assigned:?}");
     mesh.services[0].backends.get_mut("E").expect("E").draining = true;
     let [drained, _] = mesh.tables("A");
     mesh.lab.change(&inner(1, "A"), &both, &drained);
@@ -141,7 +141,7 @@ fn backends_come_and_go_behind_a_port() {
     assert!((1..3).all(|way| after[way][f].1 > before[way][f].1 + 60 * 100), "{after:?}");
     let e = "10.0.1.9 . tcp . 80";
     assert_eq!(after.map(|c| c[e]), before.map(|c| c[e]), "others have nothing");
-    assert_eq!(held.ask(), dealt, "old flows stay");
+    assert_eq!(held.ask(), assigned, "old flows stay");
 
     mesh.services[0].backends.get_mut("F").expect("F").healthy = false;
     let [none, _] = mesh.tables("A");
@@ -153,7 +153,7 @@ fn backends_come_and_go_behind_a_port() {
             assert_eq!(answers, refused.clone().into(), "{protocol} {node}");
         }
     }
-    assert_eq!(held.ask(), dealt, "old flows still stay");
+    assert_eq!(held.ask(), assigned, "old flows still stay");
 }
 
 #[test]

@@ -115,8 +115,8 @@ fn draining_backends_keep_old_flows_only() {
     let before = vip_table([&web]);
     lab.load("c", &before);
     let mut held = lab.hold("c", "10.0.1.100", 80, 30);
-    let dealt = held.ask();
-    assert!(dealt.keys().any(|who| who.ends_with("b1")), "{dealt:?}");
+    let assigned = held.ask();
+    assert!(assigned.keys().any(|who| who.ends_with("b1")), "{assigned:?}");
     for key in ["b1", "b2"] {
         web.backends.get_mut(key).expect("a backend").draining = true;
     }
@@ -124,7 +124,7 @@ fn draining_backends_keep_old_flows_only() {
     lab.change("c", &before, &after);
     let b3 = [("b3 10.0.1.5".to_string(), 100)];
     assert_eq!(lab.ask("c", "tcp", "10.0.1.100", 80, 100), b3.into());
-    assert_eq!(held.ask(), dealt, "old flows stay");
+    assert_eq!(held.ask(), assigned, "old flows stay");
     for protocol in ["tcp", "udp"] {
         for last in [11, 12] {
             lab.sh(
@@ -136,7 +136,7 @@ fn draining_backends_keep_old_flows_only() {
         }
     }
     let ended = held.ask();
-    let reset = 30 - dealt.get("tcp b3").copied().unwrap_or_default();
+    let reset = 30 - assigned.get("tcp b3").copied().unwrap_or_default();
     assert_eq!(ended.get("tcp ConnectionResetError"), Some(&reset), "{ended:?}");
     assert_eq!(ended.get("udp b3"), Some(&30), "{ended:?}");
 }

@@ -79,24 +79,24 @@ pub(crate) fn read_here(
     let of = WireguardAttribute::IfName(name.into());
     let request = family.message(WireguardCmd::GetDevice, vec![of]);
     let answers = family.socket.dump(request)?;
-    let (mut told, mut tunnels) = (Wireguard::default(), BTreeMap::new());
+    let (mut device, mut tunnels) = (Wireguard::default(), BTreeMap::new());
     for attribute in answers.into_iter().flat_map(|answer| answer.payload.attributes) {
         match attribute {
-            WireguardAttribute::PrivateKey(secret) => told.secret = Secret(secret),
-            WireguardAttribute::ListenPort(port) => told.port = port,
+            WireguardAttribute::PrivateKey(secret) => device.secret = Secret(secret),
+            WireguardAttribute::ListenPort(port) => device.port = port,
             WireguardAttribute::Peers(peers) => {
                 for peer in &peers {
                     let Some((key, addresses, tunnel)) = read(peer) else { continue };
                     // A peer with many allowed IPs continues in the next message.
                     let known = WireguardPeer { endpoint: None, addresses: BTreeSet::new() };
-                    told.peers.entry(key).or_insert(known).addresses.extend(addresses);
+                    device.peers.entry(key).or_insert(known).addresses.extend(addresses);
                     tunnels.entry(key).or_insert(tunnel);
                 }
             }
             _ => {}
         }
     }
-    Ok((told, tunnels))
+    Ok((device, tunnels))
 }
 
 fn read(peer: &Peer) -> Option<(PublicKey, BTreeSet<IpNet>, Tunnel)> {
@@ -193,8 +193,8 @@ impl Family {
         let nlas = vec![GenlCtrlAttrs::FamilyName("wireguard".into())];
         let request = GenlMessage::from_payload(GenlCtrl { cmd: GenlCtrlCmd::GetFamily, nlas });
         let answers = socket.request(request)?;
-        let mut told = answers.into_iter().flat_map(|answer| answer.payload.nlas);
-        let number = told.find_map(|told| match told {
+        let mut family_attributes = answers.into_iter().flat_map(|answer| answer.payload.nlas);
+        let number = family_attributes.find_map(|attribute| match attribute {
             GenlCtrlAttrs::FamilyId(number) => Some(number),
             _ => None,
         });

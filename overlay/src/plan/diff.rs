@@ -101,10 +101,10 @@ impl<'a> Pass<'a> {
         want: &'a Namespace,
         part: fn(&Namespace) -> &BTreeMap<K, V>,
     ) -> Vec<(&'a K, &'a V)> {
-        let now = self.now(ns).map(part);
-        now.map_or_else(
+        let actual = self.now(ns).map(part);
+        actual.map_or_else(
             || part(want).iter().collect(),
-            |now| differing(part(want), now, PartialEq::eq).collect(),
+            |actual| differing(part(want), actual, PartialEq::eq).collect(),
         )
     }
 
@@ -145,15 +145,15 @@ impl<'a> Pass<'a> {
             for (family, table) in &want.tables {
                 let (ns, family) = (ns.clone(), *family);
                 let step = match self.now(&ns).and_then(|n| n.tables.get(&family)) {
-                    Some(now) if now.shape == table.shape => {
+                    Some(actual) if actual.shape == table.shape => {
                         if matches!(ns, NetnsKey::Sandbox(_)) {
                             continue;
                         }
-                        let add = elements_diff(&table.elements, &now.elements);
+                        let add = elements_diff(&table.elements, &actual.elements);
                         if add.is_empty() {
                             continue;
                         }
-                        let remove = table.displaced(&add, &now.elements);
+                        let remove = table.displaced(&add, &actual.elements);
                         let redirects = ns == NetnsKey::Host && !remove.is_empty();
                         let change = Arc::new(ElementsChange { add, remove });
                         let step = Step::ChangeElements { ns, family, change };
@@ -177,17 +177,17 @@ impl<'a> Pass<'a> {
     fn elements_of_sandboxes(&mut self) {
         let mut alike = BTreeMap::new();
         for (ns, want) in self.changed_namespaces() {
-            let (NetnsKey::Sandbox(_), Some(now)) = (ns, self.current.namespaces.get_mut(ns))
+            let (NetnsKey::Sandbox(_), Some(actual)) = (ns, self.current.namespaces.get_mut(ns))
             else {
                 continue;
             };
             // Keep the old `Arc` alive, because its address is part of the key.
             let (_stood, changes, then) =
-                alike.entry([Arc::as_ptr(now), want]).or_insert_with(|| {
-                    let (changes, then) = with_elements(now, &self.desired.namespaces[ns]);
-                    (now.clone(), changes, then)
+                alike.entry([Arc::as_ptr(actual), want]).or_insert_with(|| {
+                    let (changes, then) = with_elements(actual, &self.desired.namespaces[ns]);
+                    (actual.clone(), changes, then)
                 });
-            *now = then.clone();
+            *actual = then.clone();
             let step = |(family, change)| Step::ChangeElements { ns: ns.clone(), family, change };
             self.steps.extend(changes.iter().cloned().map(step));
         }
@@ -199,7 +199,7 @@ impl<'a> Pass<'a> {
                 let unfit = self
                     .current
                     .link(ns, name)
-                    .is_some_and(|now| !changeable(&now.kind, &link.kind));
+                    .is_some_and(|actual| !changeable(&actual.kind, &link.kind));
                 if unfit {
                     self.push(Step::DelLink { ns: ns.clone(), name: name.clone() });
                 }
@@ -256,22 +256,22 @@ impl<'a> Pass<'a> {
     fn changed_links(&mut self) {
         for (ns, want) in self.changed_namespaces() {
             for (name, link) in self.lacking(ns, want, |ns| &ns.links) {
-                let Some(now) = self.current.link(ns, name) else { continue };
+                let Some(actual) = self.current.link(ns, name) else { continue };
                 let change = LinkChange {
-                    mac: link.mac.filter(|_| link.mac != now.mac),
-                    mtu: link.mtu.filter(|_| link.mtu != now.mtu),
-                    master: (link.master != now.master).then(|| link.master.clone()),
-                    alias: (link.alias != now.alias).then(|| link.alias.clone()),
-                    local: changed_local(&link.kind, &now.kind),
-                    wireguard: changed_wireguard(&link.kind, &now.kind),
-                    up: (now.up && !link.up).then_some(false),
+                    mac: link.mac.filter(|_| link.mac != actual.mac),
+                    mtu: link.mtu.filter(|_| link.mtu != actual.mtu),
+                    master: (link.master != actual.master).then(|| link.master.clone()),
+                    alias: (link.alias != actual.alias).then(|| link.alias.clone()),
+                    local: changed_local(&link.kind, &actual.kind),
+                    wireguard: changed_wireguard(&link.kind, &actual.kind),
+                    up: (actual.up && !link.up).then_some(false),
                 };
                 if change != LinkChange::default() {
                     let change = Box::new(change);
                     self.push(Step::SetLink { ns: ns.clone(), name: name.clone(), change });
                 }
-                let now = self.current.link(ns, name).and_then(|link| link.port);
-                if let Some(port) = link.port.filter(|_| link.port != now) {
+                let actual = self.current.link(ns, name).and_then(|link| link.port);
+                if let Some(port) = link.port.filter(|_| link.port != actual) {
                     self.push(Step::SetPort { ns: ns.clone(), name: name.clone(), port });
                 }
             }
@@ -293,8 +293,8 @@ impl<'a> Pass<'a> {
     /// deleted after its MAC has moved.
     fn stale_fdb(&mut self) {
         for (ns, want) in self.changed_namespaces() {
-            let Some(now) = self.now(ns) else { continue };
-            let stale = without(&now.fdb, &want.fdb);
+            let Some(actual) = self.now(ns) else { continue };
+            let stale = without(&actual.fdb, &want.fdb);
             let steps = stale.map(|((device, mac), entry)| {
                 let (device, mac, entry) = (device.clone(), *mac, *entry);
                 Step::DelFdb { ns: ns.clone(), device, mac, entry }
@@ -336,7 +336,7 @@ impl<'a> Pass<'a> {
     fn links_up(&mut self) {
         for (ns, want) in self.changed_namespaces() {
             for (name, link) in self.lacking(ns, want, |ns| &ns.links) {
-                if link.up && self.current.link(ns, name).is_some_and(|now| !now.up) {
+                if link.up && self.current.link(ns, name).is_some_and(|actual| !actual.up) {
                     let change = Box::new(LinkChange { up: Some(true), ..LinkChange::default() });
                     self.push(Step::SetLink { ns: ns.clone(), name: name.clone(), change });
                 }
@@ -352,11 +352,11 @@ impl<'a> Pass<'a> {
                 want.routes.iter().partition(|(_, hop)| hop.gateway.is_none());
             for (key, hop) in on_link.into_iter().chain(others) {
                 let (ns, key) = (ns.clone(), *key);
-                let now = self.now(&ns).and_then(|n| n.routes.get(&key)).cloned();
-                if now.as_ref() == Some(hop) {
+                let actual = self.now(&ns).and_then(|n| n.routes.get(&key)).cloned();
+                if actual.as_ref() == Some(hop) {
                     continue;
                 }
-                if let Some(hop) = now {
+                if let Some(hop) = actual {
                     self.push(Step::DelRoute { ns: ns.clone(), key, hop });
                 }
                 self.push(Step::AddRoute { ns, key, hop: hop.clone() });
@@ -421,31 +421,31 @@ impl<'a> Pass<'a> {
     }
 
     fn stale_floods(&mut self, ns: &NetnsKey) {
-        let (Some(now), Some(want)) = (self.now(ns), self.desired.namespaces.get(ns)) else {
+        let (Some(actual), Some(want)) = (self.now(ns), self.desired.namespaces.get(ns)) else {
             return;
         };
-        let stale = now.floods.difference(&want.floods);
+        let stale = actual.floods.difference(&want.floods);
         let stale = stale.filter(|(device, _)| want.links.contains_key(device)).cloned();
         let steps = stale.map(|(device, vtep)| Step::DelFlood { ns: ns.clone(), device, vtep });
         self.push_all(steps.collect());
     }
 
     fn stale_leaves(&mut self, ns: &NetnsKey, want: &Namespace) {
-        let Some(now) = self.now(ns) else { return };
+        let Some(actual) = self.now(ns) else { return };
         let stays = |device: &String| want.links.contains_key(device);
         let mut steps = Vec::new();
         // Remove policy rules before the routes in the tables that they select.
-        for rule in now.rules.difference(&want.rules) {
+        for rule in actual.rules.difference(&want.rules) {
             steps.push(Step::DelRule { ns: ns.clone(), rule: *rule });
         }
-        for (key, hop) in without(&now.routes, &want.routes) {
+        for (key, hop) in without(&actual.routes, &want.routes) {
             steps.push(Step::DelRoute { ns: ns.clone(), key: *key, hop: hop.clone() });
         }
-        let neighbours = without(&now.neighbours, &want.neighbours).map(|(key, _)| key);
+        let neighbours = without(&actual.neighbours, &want.neighbours).map(|(key, _)| key);
         for (device, address) in neighbours.filter(|(device, _)| stays(device)).cloned() {
             steps.push(Step::DelNeighbour { ns: ns.clone(), device, address });
         }
-        let addresses = now.addresses.difference(&want.addresses);
+        let addresses = actual.addresses.difference(&want.addresses);
         let addresses = addresses
             .filter(|(device, net)| !want.tolerated.contains(&(device.clone(), net.addr())));
         for (device, address) in addresses.filter(|(device, _)| stays(device)).cloned() {
@@ -456,8 +456,8 @@ impl<'a> Pass<'a> {
 
     /// Removes unwanted links. The kernel deletes their addresses, routes and entries with them.
     fn stale_links(&mut self, ns: &NetnsKey, want: &Namespace) {
-        let Some(now) = self.now(ns) else { return };
-        let stale = without(&now.links, &want.links);
+        let Some(actual) = self.now(ns) else { return };
+        let stale = without(&actual.links, &want.links);
         let stale = stale.filter(|(_, link)| link.kind != LinkKind::Loopback);
         let mut stale: Vec<String> = stale.map(|(name, _)| name.clone()).collect();
         // Remove ports before their bridge.
@@ -471,8 +471,8 @@ impl<'a> Pass<'a> {
     }
 
     fn stale_tables(&mut self, ns: &NetnsKey, want: &Namespace) {
-        let Some(now) = self.now(ns) else { return };
-        let stale = now.tables.iter().filter_map(|(family, table)| {
+        let Some(actual) = self.now(ns) else { return };
+        let stale = actual.tables.iter().filter_map(|(family, table)| {
             let (ns, family) = (ns.clone(), *family);
             let Some(wanted) = want.tables.get(&family) else {
                 return Some(Step::DelTable { ns, family });
@@ -488,10 +488,10 @@ impl<'a> Pass<'a> {
 /// The element changes for tables whose shape is unchanged, and the resulting namespace. That
 /// namespace is `want` itself if nothing else differs.
 fn with_elements(
-    now: &Namespace,
+    actual: &Namespace,
     want: &Arc<Namespace>,
 ) -> (Vec<(Family, Arc<ElementsChange>)>, Arc<Namespace>) {
-    let (mut changes, mut then) = (Vec::new(), now.clone());
+    let (mut changes, mut then) = (Vec::new(), actual.clone());
     for (family, table) in &mut then.tables {
         let wanted = want
             .tables
@@ -529,31 +529,31 @@ fn without<'a, K: Ord, V>(
 }
 
 /// Whether a link can be changed from one kind to the other in place.
-fn changeable(now: &LinkKind, want: &LinkKind) -> bool {
-    match (now, want) {
-        (LinkKind::Vxlan(now), LinkKind::Vxlan(want)) => {
+fn changeable(actual: &LinkKind, want: &LinkKind) -> bool {
+    match (actual, want) {
+        (LinkKind::Vxlan(actual), LinkKind::Vxlan(want)) => {
             let family = |a: Option<IpAddr>| a.map(|a| a.is_ipv4());
             let made = |v: &Vxlan| (v.vni, v.port, v.learning, v.encrypted);
-            made(now) == made(want) && family(now.local) == family(want.local)
+            made(actual) == made(want) && family(actual.local) == family(want.local)
         }
         (LinkKind::Wireguard(_), LinkKind::Wireguard(_)) => true,
-        _ => now == want,
+        _ => actual == want,
     }
 }
 
-fn changed_wireguard(want: &LinkKind, now: &LinkKind) -> Option<WireguardChange> {
-    match (want, now) {
-        (LinkKind::Wireguard(want), LinkKind::Wireguard(now)) if want != now => {
-            Some(WireguardChange::between(now, want))
+fn changed_wireguard(want: &LinkKind, actual: &LinkKind) -> Option<WireguardChange> {
+    match (want, actual) {
+        (LinkKind::Wireguard(want), LinkKind::Wireguard(actual)) if want != actual => {
+            Some(WireguardChange::between(actual, want))
         }
         _ => None,
     }
 }
 
-fn changed_local(want: &LinkKind, now: &LinkKind) -> Option<IpAddr> {
-    match (want, now) {
-        (LinkKind::Vxlan(want), LinkKind::Vxlan(now)) => {
-            want.local.filter(|_| want.local != now.local)
+fn changed_local(want: &LinkKind, actual: &LinkKind) -> Option<IpAddr> {
+    match (want, actual) {
+        (LinkKind::Vxlan(want), LinkKind::Vxlan(actual)) => {
+            want.local.filter(|_| want.local != actual.local)
         }
         _ => None,
     }

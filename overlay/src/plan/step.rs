@@ -92,9 +92,9 @@ pub struct ElementsChange {
 }
 
 impl ElementsChange {
-    /// The change that turns `now` into `want`.
-    pub fn between(now: &Elements, want: &Elements) -> Self {
-        Self { add: elements_diff(want, now), remove: elements_diff(now, want) }
+    /// The change that turns `current` into `want`.
+    pub fn between(current: &Elements, want: &Elements) -> Self {
+        Self { add: elements_diff(want, current), remove: elements_diff(current, want) }
     }
 
     /// The number of elements added or removed.
@@ -128,13 +128,13 @@ pub struct WireguardChange {
 }
 
 impl WireguardChange {
-    /// The change that turns `now` into `want`.
-    pub fn between(now: &Wireguard, want: &Wireguard) -> Self {
-        let gone = now.peers.keys().filter(|key| !want.peers.contains_key(*key));
-        let new = want.peers.iter().filter(|(key, peer)| now.peers.get(*key) != Some(peer));
+    /// The change that turns `current` into `want`.
+    pub fn between(current: &Wireguard, want: &Wireguard) -> Self {
+        let gone = current.peers.keys().filter(|key| !want.peers.contains_key(*key));
+        let new = want.peers.iter().filter(|(key, peer)| current.peers.get(*key) != Some(peer));
         Self {
-            secret: (now.secret != want.secret).then(|| want.secret.clone()),
-            port: (now.port != want.port).then_some(want.port),
+            secret: (current.secret != want.secret).then(|| want.secret.clone()),
+            port: (current.port != want.port).then_some(want.port),
             peers: gone
                 .map(|key| (*key, None))
                 .chain(new.map(|(key, peer)| (*key, Some(peer.clone()))))

@@ -86,7 +86,7 @@ pub(crate) enum Command {
     Peers(Vec<Peer>),
     Network { vni: u32, tap: File },
     Device { tun: File, gateway: Id },
-    Stations { vni: u32, stations: HashMap<Mac, Id> },
+    RemoteMacs { vni: u32, remote_macs: HashMap<Mac, Id> },
     Remove { vni: u32 },
     Status(Sender<Status>),
     Stop,

@@ -65,8 +65,8 @@ impl Engine {
 
     /// Sets which peer each remote MAC of a network belongs to. Unicast frames to any other MAC are
     /// dropped, and so are a peer's frames from any other MAC. The mapping survives key changes.
-    pub fn set_stations(&self, vni: u32, stations: HashMap<Mac, Id>) {
-        self.command(Command::Stations { vni, stations });
+    pub fn set_remote_macs(&self, vni: u32, remote_macs: HashMap<Mac, Id>) {
+        self.command(Command::RemoteMacs { vni, remote_macs });
     }
 
     /// Closes a network's TAP.

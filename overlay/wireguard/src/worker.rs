@@ -59,8 +59,8 @@ pub(crate) struct Worker {
 struct Network {
     tap: File,
     /// For each remote MAC: its tunnel index, and its node's address inside the tunnel.
-    stations: HashMap<Mac, (usize, Ipv6Addr)>,
-    /// The distinct tunnels in `stations`. Multicast and broadcast go to all of them.
+    remote_macs: HashMap<Mac, (usize, Ipv6Addr)>,
+    /// The distinct tunnels in `remote_macs`. Multicast and broadcast go to all of them.
     all: Vec<(usize, Ipv6Addr)>,
     /// The configured node of each MAC. It is kept because peers may be added later.
     wanted: HashMap<Mac, Id>,
@@ -69,8 +69,8 @@ struct Network {
 impl Network {
     fn find(&mut self, places: &HashMap<Id, (usize, Ipv6Addr)>) {
         let found = |(mac, id): (&Mac, &Id)| Some((*mac, *places.get(id)?));
-        self.stations = self.wanted.iter().filter_map(found).collect();
-        let all: BTreeSet<_> = self.stations.values().copied().collect();
+        self.remote_macs = self.wanted.iter().filter_map(found).collect();
+        let all: BTreeSet<_> = self.remote_macs.values().copied().collect();
         self.all = all.into_iter().collect();
     }
 }
@@ -137,7 +137,7 @@ impl Worker {
                     SOCKET => self.receive(),
                     DEVICE => self.send_packets(),
                     WAKE => {
-                        if !self.obey()? {
+                        if !self.run_commands()? {
                             return Ok(());
                         }
                     }
@@ -153,7 +153,7 @@ impl Worker {
     }
 
     /// Executes the queued commands, and returns whether to keep running.
-    fn obey(&mut self) -> io::Result<bool> {
+    fn run_commands(&mut self) -> io::Result<bool> {
         let _ = rustix::io::read(&self.wake, &mut [0; 8]);
         while let Ok(command) = self.commands.try_recv() {
             match command {
@@ -169,8 +169,9 @@ impl Worker {
                 Command::Network { vni, tap } => {
                     let source = epoll::EventData::new_u64(vni.into());
                     epoll::add(&self.epoll, &tap, source, epoll::EventFlags::IN)?;
-                    let (stations, wanted) = (HashMap::new(), HashMap::new());
-                    self.networks.insert(vni, Network { tap, stations, all: Vec::new(), wanted });
+                    let (remote_macs, wanted) = (HashMap::new(), HashMap::new());
+                    self.networks
+                        .insert(vni, Network { tap, remote_macs, all: Vec::new(), wanted });
                 }
                 Command::Device { tun, gateway } => {
                     self.close_device();
@@ -179,9 +180,9 @@ impl Worker {
                     self.device = Some(Device::new(tun, gateway));
                     self.find();
                 }
-                Command::Stations { vni, stations } => {
+                Command::RemoteMacs { vni, remote_macs } => {
                     if let Some(network) = self.networks.get_mut(&vni) {
-                        network.wanted = stations;
+                        network.wanted = remote_macs;
                         network.find(&self.peers.places());
                     }
                 }
@@ -245,7 +246,7 @@ impl Worker {
             let to = match frame.first_chunk::<6>() {
                 Some([first, ..]) if first & 1 == 1 => network.all.as_slice(),
                 to => {
-                    one = to.and_then(|to| network.stations.get(to)).copied();
+                    one = to.and_then(|to| network.remote_macs.get(to)).copied();
                     self.drops.unknown += u64::from(one.is_none() && !is_tunnel_probe(frame));
                     one.as_slice()
                 }
@@ -384,10 +385,10 @@ impl Worker {
         let vni = Envelope::read(&self.opened[packet]).and_then(|envelope| {
             let own = &self.identity.own;
             let is_valid = envelope.to == own.address && envelope.port == own.port;
-            let station = self.opened[frame.clone()].get(6..12)?;
-            let station: &Mac = station.try_into().ok()?;
+            let source_mac = self.opened[frame.clone()].get(6..12)?;
+            let source_mac: &Mac = source_mac.try_into().ok()?;
             let network = self.networks.get(&envelope.vni).filter(|_| is_valid)?;
-            let (behind, at) = *network.stations.get(station)?;
+            let (behind, at) = *network.remote_macs.get(source_mac)?;
             (envelope.from == at && self.peers.is_of(behind, peer)).then_some(envelope.vni)
         });
         let Some(vni) = vni else {

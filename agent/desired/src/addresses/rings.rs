@@ -55,14 +55,14 @@ impl<'a> Rings<'a> {
 
     fn with_grant_filter(
         state: &'a ClusterState,
-        counts: impl Fn(&gossip::RangeGrant) -> bool,
+        is_valid: impl Fn(&gossip::RangeGrant) -> bool,
     ) -> Self {
         let mut grants: BTreeMap<RingId, Vec<Grant>> = BTreeMap::new();
         let relied_on = ValidGrants::new(state);
         let signed = state
             .range_grants
             .iter()
-            .filter(|(id, grant)| counts(grant) && relied_on.is_valid(id, grant));
+            .filter(|(id, grant)| is_valid(grant) && relied_on.is_valid(id, grant));
         let signed = signed.map(|(id, known)| {
             let grant = &known.signed.grant;
             (id, grant, grant.epoch.max(RECLAIMED + 1))

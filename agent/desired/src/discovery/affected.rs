@@ -7,12 +7,12 @@ use crate::Inputs;
 use crate::roster::has_same_owners;
 
 /// Whether `network` must be computed again.
-pub(super) fn is_affected(before: &Inputs, now: &Inputs, network: NetworkId) -> bool {
-    let (old, new) = (&before.state, &now.state);
+pub(super) fn is_affected(before: &Inputs, current: &Inputs, network: NetworkId) -> bool {
+    let (old, new) = (&before.state, &current.state);
     let services =
         || new.services.values().filter(|service| service.body.networks.contains_key(&network));
     let judged = (old.health.changed(&new.health).map(|(id, _)| id))
-        .chain(before.unreachable.ended.symmetric_difference(&now.unreachable.ended));
+        .chain(before.unreachable.ended.symmetric_difference(&current.unreachable.ended));
     let mut endpoints = (old.endpoints.changed(&new.endpoints))
         .chain(judged.filter_map(|id| new.endpoints.get(id)));
     let mut changed_services =
@@ -31,12 +31,12 @@ pub(super) fn is_affected(before: &Inputs, now: &Inputs, network: NetworkId) -> 
         || old.projects != new.projects
         || services().any(|service| service.body.spec.swarm.is_some())
             && (old.node_labels != new.node_labels
-                || before.unreachable.nodes != now.unreachable.nodes)
+                || before.unreachable.nodes != current.unreachable.nodes)
         || changed_services.any(|service| service.body.networks.contains_key(&network))
         // A service's backends on other networks take part in the choice of its pinned node.
         || endpoints.any(|endpoint| {
             endpoint.body.network == network || services().any(|service| service.matches(endpoint))
         })
-        || before.unreachable.changed_nodes(&now.unreachable).any(has_endpoint)
+        || before.unreachable.changed_nodes(&current.unreachable).any(has_endpoint)
         || !has_same_owners(&rest, new)
 }

@@ -119,15 +119,15 @@ pub(super) struct DueCache {
 }
 
 impl DueCache {
-    /// The scope of the flows that `now` may evict and `before` did not; `None` if no sweep is
+    /// The scope of the flows that `current` may evict and `before` did not; `None` if no sweep is
     /// needed.
-    pub(super) fn due(&mut self, now: &Rules, before: &Rules) -> Option<SweepScope> {
-        let networks = now.networks.iter().filter_map(|(id, network)| {
+    pub(super) fn due(&mut self, current: &Rules, before: &Rules) -> Option<SweepScope> {
+        let networks = current.networks.iter().filter_map(|(id, network)| {
             let before = before.networks.get(id).unwrap_or(&self.none);
             let which = [network, before].map(Arc::as_ptr);
             self.due.entry(which).or_insert_with(|| network.due_since(before)).clone()
         });
-        let host = (now.published.ports != before.published.ports).then_some(SweepScope::Any);
+        let host = (current.published.ports != before.published.ports).then_some(SweepScope::Any);
         networks.chain(host).reduce(SweepScope::and)
     }
 }
@@ -260,16 +260,17 @@ impl NetworkRules {
         let mut backends: BTreeSet<_> = gone.copied().collect();
         let mut others = (&self.ports, self.aliases) != (&before.ports, before.aliases);
         let none = ServiceRules::default();
-        for (id, now) in &self.services {
+        for (id, current) in &self.services {
             let before = before.services.get(id).unwrap_or(&none);
-            let serves_more = !now.serves.is_subset(&before.serves);
-            if now.others > before.others || (serves_more && self.publishes_datagrams(id)) {
+            let serves_more = !current.serves.is_subset(&before.serves);
+            if current.others > before.others || (serves_more && self.publishes_datagrams(id)) {
                 return Some(SweepScope::Any);
             }
             others |= serves_more;
-            let addresses = now.backends.keys().chain(before.backends.keys());
-            backends
-                .extend(addresses.filter(|at| now.eviction_for(**at) > before.eviction_for(**at)));
+            let addresses = current.backends.keys().chain(before.backends.keys());
+            backends.extend(
+                addresses.filter(|at| current.eviction_for(**at) > before.eviction_for(**at)),
+            );
         }
         (others || !backends.is_empty()).then(|| SweepScope::To(Arc::new(backends)))
     }

@@ -15,7 +15,7 @@ use crate::site::Site;
 /// Two consecutive inputs with the same sites.
 pub(super) struct Transition<'a> {
     pub(super) before: &'a Inputs,
-    pub(super) now: &'a Inputs,
+    pub(super) current: &'a Inputs,
     pub(super) sites: &'a [Site<'a>],
     /// The rings of the sites before, and now. `None` if [`has_same_owners`] holds.
     pub(super) spaces: Option<[&'a Spaces; 2]>,
@@ -26,7 +26,7 @@ pub(super) struct Transition<'a> {
 /// Whether two states have the same inputs for address rings and for the reasons why endpoints are
 /// left out. Most changes preserve these inputs, including changes to endpoints, health,
 /// participation and reports.
-pub(crate) fn has_same_owners(before: &ClusterState, now: &ClusterState) -> bool {
+pub(crate) fn has_same_owners(before: &ClusterState, current: &ClusterState) -> bool {
     let is_same = |a: &Node, b: &Node| {
         let (participations, reports) = (a.participations.clone(), a.reports.clone());
         *a == Node { written: a.written, participations, reports, ..b.clone() }
@@ -61,7 +61,7 @@ pub(crate) fn has_same_owners(before: &ClusterState, now: &ClusterState) -> bool
         tokens: _,
         revoked: _,
         refused: _,
-    } = now;
+    } = current;
     before.nodes.changed(nodes).all(|(_, [a, b])| a.zip(b).is_some_and(|(a, b)| is_same(a, b)))
         && (genesis, removed) == (&before.genesis, &before.removed)
         && (networks, services) == (&before.networks, &before.services)
@@ -77,7 +77,7 @@ impl Transition<'_> {
         if self.affects_all() {
             return None;
         }
-        let now = self.now;
+        let current = self.current;
         let mut next = self.changed_endpoints();
         next.extend(self.of_changed_nodes());
         next.extend(self.spaces.into_iter().flat_map(|spaces| self.with_other_owners(spaces)));
@@ -87,21 +87,21 @@ impl Transition<'_> {
             if !found.insert(id) {
                 continue;
             }
-            if found.len() > FEW.max(now.state.endpoints.len() / 4) {
+            if found.len() > FEW.max(current.state.endpoints.len() / 4) {
                 return None;
             }
-            for Inputs { state, local, .. } in [self.before, now] {
+            for Inputs { state, local, .. } in [self.before, current] {
                 // Looking up each tag in the new state is enough, because an endpoint that lost the
                 // tag is already listed as changed.
                 let claimed = state.endpoints.get(&id).into_iter().flat_map(Tag::claimed);
                 for tag in claimed.filter(|tag| tags.insert(tag.digest())) {
-                    next.extend(now.state.endpoints.with(tag).map(id_of));
+                    next.extend(current.state.endpoints.with(tag).map(id_of));
                 }
                 if let Some(place) = local.persisted.endpoints.get(&id)
                     && sandboxes.insert(&place.sandbox)
                 {
                     next.extend(
-                        now.local.persisted.endpoints.inside(&place.sandbox).map(|(id, _)| id),
+                        current.local.persisted.endpoints.inside(&place.sandbox).map(|(id, _)| id),
                     );
                 }
             }
@@ -110,25 +110,25 @@ impl Transition<'_> {
     }
 
     fn affects_all(&self) -> bool {
-        let (before, now) = (self.before, self.now);
+        let (before, current) = (self.before, self.current);
         let [part, part_now] =
-            [before, now].map(|of| Some(&of.state.nodes.get(&of.local.id)?.participations));
-        let (persisted, paths) = (now.local.persisted.clone(), now.local.paths.clone());
-        let differs = |id| before.state.networks.get(id) != now.state.networks.get(id);
+            [before, current].map(|of| Some(&of.state.nodes.get(&of.local.id)?.participations));
+        let (persisted, paths) = (current.local.persisted.clone(), current.local.paths.clone());
+        let differs = |id| before.state.networks.get(id) != current.state.networks.get(id);
         // Participation affects only placements, and none are computed for the host's DNS zones.
         let has_placements = self.sites.iter().any(|site| site.need != Need::default());
         has_placements && part != part_now
-            || before.state.genesis != now.state.genesis
-            || before.state.settings != now.state.settings
-            || before.state.deployments != now.state.deployments
+            || before.state.genesis != current.state.genesis
+            || before.state.settings != current.state.settings
+            || before.state.deployments != current.state.deployments
             || before.local.persisted.uplinks != persisted.uplinks
-            || now.local != LocalNode { persisted, paths, ..before.local.clone() }
+            || current.local != LocalNode { persisted, paths, ..before.local.clone() }
             || self.spaces.is_some() && self.roster.networks.keys().any(differs)
     }
 
     /// The endpoints whose record, sandbox, interface or liveness has changed.
     fn changed_endpoints(&self) -> Vec<EndpointId> {
-        let (before, now) = (self.before, self.now);
+        let (before, current) = (self.before, self.current);
         // Destructured, so that a new field causes a compile error here.
         let PersistentState {
             endpoints,
@@ -139,56 +139,59 @@ impl Transition<'_> {
             docker_networks: _,
             held: _,
         } = &*before.local.persisted;
-        let persisted = &now.local.persisted;
+        let persisted = &current.local.persisted;
         let mut ids: Vec<_> =
-            before.state.endpoints.changed(&now.state.endpoints).map(id_of).collect();
+            before.state.endpoints.changed(&current.state.endpoints).map(id_of).collect();
         ids.extend(endpoints.changed(&persisted.endpoints).map(|(id, _)| id));
         ids.extend(engines.changed(&persisted.engines).map(|(id, _)| id));
         ids.extend(given.changed(&persisted.given).map(|(id, _)| id));
         for (sandbox, _) in name_servers.changed(&persisted.name_servers) {
             ids.extend(persisted.endpoints.inside(sandbox).map(|(id, _)| id));
         }
-        ids.extend(before.unreachable.ended.symmetric_difference(&now.unreachable.ended));
-        let judged = before.state.health.changed(&now.state.health).map(|(id, _)| *id);
+        ids.extend(before.unreachable.ended.symmetric_difference(&current.unreachable.ended));
+        let judged = before.state.health.changed(&current.state.health).map(|(id, _)| *id);
         ids.extend(judged.filter(|id| {
-            before.state.has_lost_interface(*id) != now.state.has_lost_interface(*id)
+            before.state.has_lost_interface(*id) != current.state.has_lost_interface(*id)
         }));
         ids
     }
 
     /// The endpoints of nodes whose address, reachability, role or admission time has changed.
     fn of_changed_nodes(&self) -> Vec<EndpointId> {
-        let (before, now) = (self.before, self.now);
+        let (before, current) = (self.before, self.current);
         let rank = |node: Option<&Node>| node.map(|node| (node.role, node.admitted));
-        let ranked = before.state.nodes.changed(&now.state.nodes);
+        let ranked = before.state.nodes.changed(&current.state.nodes);
         let ranked = ranked.filter(|(_, [a, b])| rank(*a) != rank(*b)).map(|(id, _)| id);
         let mut nodes: BTreeSet<&NodeId> = ranked.collect();
-        nodes.extend(before.peers.changed(&now.peers).map(|(id, _)| id));
-        if before.unreachable != now.unreachable {
-            nodes.extend(before.unreachable.changed_nodes(&now.unreachable));
+        nodes.extend(before.peers.changed(&current.peers).map(|(id, _)| id));
+        if before.unreachable != current.unreachable {
+            nodes.extend(before.unreachable.changed_nodes(&current.unreachable));
         }
         let networks = || self.roster.networks.keys();
         let tags = nodes.into_iter().flat_map(|node| networks().map(|on| Tag::Node(*on, *node)));
-        tags.flat_map(|tag| now.state.endpoints.with(tag)).map(id_of).collect()
+        tags.flat_map(|tag| current.state.endpoints.with(tag)).map(id_of).collect()
     }
 
     /// The endpoints whose claim state, or reason for being left out, may have changed.
     fn with_other_owners(&self, [old, new]: [&Spaces; 2]) -> Vec<EndpointId> {
-        let (before, now) = (&self.before.state, &self.now.state);
+        let (before, current) = (&self.before.state, &self.current.state);
         let mut ids: Vec<_> = self.roster.left_out.keys().copied().collect();
-        let services = before.services.changed(&now.services).flat_map(|(_, both)| both).flatten();
+        let services =
+            before.services.changed(&current.services).flat_map(|(_, both)| both).flatten();
         for (network, on) in services.flat_map(|service| &service.body.networks) {
             let tags = on.vips().map(|vip| Tag::Address(*network, vip));
-            ids.extend(tags.flat_map(|tag| now.endpoints.with(tag)).map(id_of));
+            ids.extend(tags.flat_map(|tag| current.endpoints.with(tag)).map(id_of));
         }
         for (network, spaces) in new {
             for (old, new) in old[network].iter().zip(spaces) {
-                ids.extend(endpoints_in_lost_ranges(now, *network, old, new));
+                ids.extend(endpoints_in_lost_ranges(current, *network, old, new));
             }
             // Whether the parent interface can be used depends on other networks, and on this
             // node's name.
-            if now.networks[network].body.is_physical() {
-                ids.extend(now.endpoints.with(Tag::Node(*network, self.now.local.id)).map(id_of));
+            if current.networks[network].body.is_physical() {
+                ids.extend(
+                    current.endpoints.with(Tag::Node(*network, self.current.local.id)).map(id_of),
+                );
             }
         }
         ids

@@ -24,28 +24,28 @@ impl<'a> Affected<'a> {
     /// `table`. `None` if `table` has no services. Also `None` if the change affects all services,
     /// or so many endpoints that matching each against every service would save nothing.
     pub(crate) fn between(
-        [before, now]: [&'a Inputs; 2],
+        [before, current]: [&'a Inputs; 2],
         [was_invalid, invalid]: [&InvalidClaims; 2],
         table: &ServiceTable,
     ) -> Option<Self> {
-        let (old, new) = (&before.state, &now.state);
+        let (old, new) = (&before.state, &current.state);
         if table.services.is_empty()
             || old.settings != new.settings
             || old.node_labels != new.node_labels
             || old.deployments != new.deployments
-            || before.local.id != now.local.id
+            || before.local.id != current.local.id
         {
             return None;
         }
         let judged = (old.health.changed(&new.health).map(|(id, _)| id))
             .chain(was_invalid.changed(invalid).map(|(id, _)| id))
-            .chain(before.unreachable.ended.symmetric_difference(&now.unreachable.ended));
+            .chain(before.unreachable.ended.symmetric_difference(&current.unreachable.ended));
         let on_node = |node| {
             table.services.keys().flat_map(move |on| new.endpoints.with(Tag::Node(*on, node)))
         };
         let endpoints: Vec<_> = (old.endpoints.changed(&new.endpoints))
             .chain(judged.filter_map(|id| new.endpoints.get(id)))
-            .chain(changed_nodes(before, now).into_iter().flat_map(on_node))
+            .chain(changed_nodes(before, current).into_iter().flat_map(on_node))
             .take(MANY)
             .collect();
         let services = old.services != new.services;
@@ -65,13 +65,13 @@ impl<'a> Affected<'a> {
 }
 
 /// The nodes whose role, drain or reachability differs.
-fn changed_nodes(before: &Inputs, now: &Inputs) -> BTreeSet<NodeId> {
-    let (old, new) = (&before.state, &now.state);
+fn changed_nodes(before: &Inputs, current: &Inputs) -> BTreeSet<NodeId> {
+    let (old, new) = (&before.state, &current.state);
     let roles = old.nodes.changed(&new.nodes);
     let roles = roles.filter(|(_, [a, b])| a.map(|a| a.role) != b.map(|b| b.role));
     (roles.map(|(id, _)| id))
         .chain(old.drained.symmetric_difference(&new.drained))
-        .chain(before.unreachable.changed_nodes(&now.unreachable))
+        .chain(before.unreachable.changed_nodes(&current.unreachable))
         .copied()
         .collect()
 }

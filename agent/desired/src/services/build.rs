@@ -33,17 +33,17 @@ impl ServiceCache {
     /// shared with it.
     pub(crate) fn follow(
         &mut self,
-        now: &Inputs,
+        current: &Inputs,
         spaces: &Spaces,
         sites: &[Site<'_>],
         published: &LocalPorts,
         invalid: &InvalidClaims,
     ) -> &ServiceTable {
-        let before = self.inputs.replace((now.clone(), invalid.clone()));
+        let before = self.inputs.replace((current.clone(), invalid.clone()));
         let affected = before.as_ref().and_then(|(before, was_invalid)| {
-            Affected::between([before, now], [was_invalid, invalid], &self.table)
+            Affected::between([before, current], [was_invalid, invalid], &self.table)
         });
-        self.table = self.table.next(now, affected.as_ref(), spaces, sites, published, invalid);
+        self.table = self.table.next(current, affected.as_ref(), spaces, sites, published, invalid);
         &self.table
     }
 }

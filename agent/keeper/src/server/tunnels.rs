@@ -216,9 +216,9 @@ impl ActiveTunnels {
         let behind = |(mac, at): &(MacAddr, usize)| {
             Some((mac.0, *self.wanted.peers.get(*at)?.id.as_bytes()))
         };
-        let stations = self.wanted.networks.get(&vni).into_iter().flatten();
-        let stations: HashMap<_, _> = stations.filter_map(behind).collect();
-        self.engine.set_stations(vni, stations);
+        let remote_macs = self.wanted.networks.get(&vni).into_iter().flatten();
+        let remote_macs: HashMap<_, _> = remote_macs.filter_map(behind).collect();
+        self.engine.set_remote_macs(vni, remote_macs);
     }
 }
 

@@ -15,8 +15,8 @@ pub(super) struct NewlyRestricted(BTreeMap<u32, BTreeSet<MacAddr>>);
 
 impl NewlyRestricted {
     /// Adds the endpoints that were unrestricted `before`. Without it, any of them may have been.
-    pub(super) fn add(&mut self, before: Option<&Intent>, now: &Intent) {
-        for (vni, network) in &now.networks {
+    pub(super) fn add(&mut self, before: Option<&Intent>, current: &Intent) {
+        for (vni, network) in &current.networks {
             let was_unrestricted = |mac: &&MacAddr| {
                 let Some(before) = before else { return true };
                 before.networks.get(vni).is_some_and(|network| {

@@ -16,8 +16,8 @@ pub(super) struct Revocations(BTreeMap<u32, BTreeSet<MacAddr>>);
 
 impl Revocations {
     /// Adds the endpoints that the change from `before` affects.
-    pub(super) fn add(&mut self, before: Option<&Intent>, now: &Intent) {
-        for (vni, network) in &now.networks {
+    pub(super) fn add(&mut self, before: Option<&Intent>, current: &Intent) {
+        for (vni, network) in &current.networks {
             let before = before.and_then(|before| before.networks.get(vni));
             for mac in high_ports::affected_servers(before, network) {
                 self.0.entry(*vni).or_default().insert(mac);

@@ -78,9 +78,9 @@ impl Replica {
         let mut removed_at: BTreeMap<NodeId, Hlc> = BTreeMap::new();
         for record in self.store.logs().flat_map(|(_, log)| log.of_kind(Kind::Removal)) {
             let Some(node) = id_of(record).map(NodeId::from_bytes) else { continue };
-            let counts =
+            let is_valid =
                 state.removed.get(&node).is_some_and(|removal| removal.by.contains(&record.origin));
-            if counts && !self.store.was_manager(node) {
+            if is_valid && !self.store.was_manager(node) {
                 let at = removed_at.entry(node).or_insert(record.hlc);
                 *at = record.hlc.min(*at);
             }

@@ -123,8 +123,8 @@ impl World<'_> {
             let listed = probe.exec(&["nft", "--json", "list map inet overlayd vip_slot4"])?;
             let listed: Value = serde_json::from_str(&listed)?;
             let slots = listed["nftables"][1]["map"]["elem"].as_array().into_iter().flatten();
-            let dealt: BTreeSet<_> = slots.filter_map(|slot| slot[1].as_str()).collect();
-            ensure!(dealt.iter().eq(wanted), "on h{} the slots lead to {dealt:?}", n + 1);
+            let assigned: BTreeSet<_> = slots.filter_map(|slot| slot[1].as_str()).collect();
+            ensure!(assigned.iter().eq(wanted), "on h{} the slots lead to {assigned:?}", n + 1);
         }
         Ok(())
     }

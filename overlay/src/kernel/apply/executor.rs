@@ -117,7 +117,7 @@ impl Pass<'_> {
 
     /// Takes a namespace's writer, which the caller must give back.
     async fn writer(&self, key: &NetnsKey) -> Result<Writer, ApplyError> {
-        match self.kernel.inner.writers.take_kept(key) {
+        match self.kernel.inner.writers.take_cached(key) {
             Some(writer) => Ok(writer),
             None => {
                 Ok(Writer::open(&self.kernel.open(key).map_err(|e| no_namespace(key, e))?).await?)
@@ -432,8 +432,8 @@ async fn change_wireguard(
 
 async fn wireguard_port(netns: &Netns, name: &str) -> Result<u16, ApplyError> {
     let name = name.to_owned();
-    let (told, _) = netns.spawn(move || wireguard::read_here(&name)).await??;
-    Ok(told.port)
+    let (device, _) = netns.spawn(move || wireguard::read_here(&name)).await??;
+    Ok(device.port)
 }
 
 pub(crate) fn no_namespace(ns: &NetnsKey, source: NetnsError) -> ApplyError {

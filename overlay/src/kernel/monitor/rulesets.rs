@@ -203,14 +203,18 @@ mod tests {
         let rule = 10 << 8 | 6;
         let (ours, theirs) = (message(rule, "overlayd"), message(rule, "filter"));
         let generation = message(NEW_GENERATION, "");
-        let told = |datagram: &[u8]| {
+        let classified = |datagram: &[u8]| {
             (concerns(datagram, TableOwner::Ours), concerns(datagram, TableOwner::Others))
         };
-        assert_eq!(told(&[ours.clone(), generation.clone()].concat()), (true, false));
-        assert_eq!(told(&[theirs.clone(), generation.clone()].concat()), (false, true));
-        assert_eq!(told(&[theirs, ours.clone(), generation].concat()), (true, true));
-        assert_eq!(told(&message(rule, "overlayd-user")), (false, true));
-        assert_eq!(told(&ours[..ours.len() - 1]), (true, true), "what is cut may be anything");
-        assert_eq!(told(&[]), (false, false));
+        assert_eq!(classified(&[ours.clone(), generation.clone()].concat()), (true, false));
+        assert_eq!(classified(&[theirs.clone(), generation.clone()].concat()), (false, true));
+        assert_eq!(classified(&[theirs, ours.clone(), generation].concat()), (true, true));
+        assert_eq!(classified(&message(rule, "overlayd-user")), (false, true));
+        assert_eq!(
+            classified(&ours[..ours.len() - 1]),
+            (true, true),
+            "what is cut may be anything"
+        );
+        assert_eq!(classified(&[]), (false, false));
     }
 }

@@ -46,10 +46,10 @@ impl RecentAddresses {
 
     fn next_turn(&mut self) {
         self.turn = self.turn.wrapping_add(1);
-        let counts = |turn: &u8| self.turn.wrapping_sub(*turn) <= 2;
-        self.seen.retain(|_, turn| counts(turn));
+        let is_recent = |turn: &u8| self.turn.wrapping_sub(*turn) <= 2;
+        self.seen.retain(|_, turn| is_recent(turn));
         self.seen.shrink_to_fit();
-        self.unknown = self.unknown.filter(counts);
+        self.unknown = self.unknown.filter(is_recent);
     }
 }
 

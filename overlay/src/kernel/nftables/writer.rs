@@ -61,7 +61,7 @@ pub(crate) struct Writers(Mutex<BTreeMap<NetnsKey, Writer>>);
 impl Writers {
     /// Takes or opens a namespace's writer. The caller must give it back.
     pub(crate) async fn take(&self, key: &NetnsKey, ns: &Netns) -> io::Result<Writer> {
-        match self.take_kept(key) {
+        match self.take_cached(key) {
             Some(writer) if writer.ns == ns.id()? => Ok(writer),
             // There is no cached writer, or it belongs to an earlier namespace of the same name.
             kept => {
@@ -73,7 +73,7 @@ impl Writers {
 
     /// Takes the cached writer without checking that `key` still refers to its namespace. Code that
     /// replaces a namespace marks it dirty, and the next read checks the writer.
-    pub(crate) fn take_kept(&self, key: &NetnsKey) -> Option<Writer> {
+    pub(crate) fn take_cached(&self, key: &NetnsKey) -> Option<Writer> {
         self.0.lock().remove(key)
     }
 

@@ -94,7 +94,7 @@ impl Kernel {
         due.extend(known.dirty);
         let mut scope = Scope::between(known.intent, intent);
         for (vni, names) in &links {
-            scope.add_stations(*vni, names.iter().filter_map(|name| port_mac(name)));
+            scope.add_macs(*vni, names.iter().filter_map(|name| port_mac(name)));
         }
         // The loop repeats only if `due` has grown, so it terminates.
         loop {

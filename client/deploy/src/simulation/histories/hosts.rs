@@ -59,19 +59,19 @@ pub(super) fn fail_over(state: &mut State) {
     let Some(record) = state.records().deployments.get("web").cloned() else { return };
     let Some(failover) = &record.failover else { return };
     let usable = &usable(state);
-    let counts = |node: &str| usable.contains(node) && !record.replaced.contains(node);
+    let is_eligible = |node: &str| usable.contains(node) && !record.replaced.contains(node);
     let present = state.containers().filter(|(node, container)| {
         container.service() == "web"
             && container.is_active(Instant::now())
             && !state.records().lists(container)
-            && counts(node)
+            && is_eligible(node)
     });
     let mut missing = (record.replicas as usize).saturating_sub(present.count());
     for listed in &failover.standbys {
         let docker = state.docker(&listed.node);
         let standby = docker.containers.iter().find(|own| own.id.starts_with(&listed.container));
         let Some(id) = standby.map(|standby| standby.id.clone()) else { continue };
-        if missing > 0 && counts(&listed.node) {
+        if missing > 0 && is_eligible(&listed.node) {
             missing -= 1;
             docker.start(&id).expect("an existing standby");
         } else if missing == 0 {

@@ -162,7 +162,7 @@ mod tests {
         let mut change = Batches::new(Family::Inet, &ElementsChange { add, ..Default::default() });
         let mut cache = Vec::new();
         for (key, ns) in all {
-            let mut writer = writers.take_kept(&key).expect("given back");
+            let mut writer = writers.take_cached(&key).expect("given back");
             writer.change(&mut change).await.expect("changed");
             assert!(agree(&mut writer, &mut Netfilter::open(&ns).await.expect("a socket"), "it"));
             cache.push(writer.tables(None, ReadBudget::ALL).expect("tables"));
