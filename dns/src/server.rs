@@ -330,10 +330,10 @@ impl Responder {
             Some(Ok(_)) => (false, true),
             None => view.unwrap_or_default(),
         };
-        let patience = if forwards { time_left() } else { time_left().min(INTERNAL_DEADLINE) };
+        let time_limit = if forwards { time_left() } else { time_left().min(INTERNAL_DEADLINE) };
         if has_engine
             && !self.engine.passes_back(&request)
-            && let Some(reply) = self.engine.ask(&request, packet, transport, patience).await
+            && let Some(reply) = self.engine.ask(&request, packet, transport, time_limit).await
             // The sandbox may have got a list meanwhile.
             && self.check(name).is_none()
         {

@@ -284,7 +284,7 @@ impl Log {
 
     /// Adds a record to a closed log. If two authority records have the same key, the higher one is
     /// current and the other is a stray, in either arrival order.
-    fn unite(&mut self, record: Record) -> Placement {
+    fn insert_into_closed(&mut self, record: Record) -> Placement {
         if self.holds(&record) {
             return Placement::Known;
         }
@@ -300,7 +300,7 @@ impl Log {
 
     pub(crate) fn insert(&mut self, record: Record) -> Placement {
         if self.closed {
-            return self.unite(record);
+            return self.insert_into_closed(record);
         }
         if self.complete_head.as_ref().is_some_and(|head| record.at() <= head.at()) {
             return self.set_aside(record);
@@ -492,13 +492,13 @@ impl Log {
     }
 
     /// The record that was current at each key as of `at`, including tombstones.
-    pub(crate) fn standing_as_of(&self, at: LogPosition) -> impl Iterator<Item = &Record> {
+    pub(crate) fn current_as_of(&self, at: LogPosition) -> impl Iterator<Item = &Record> {
         let chains = self.chains.values();
         chains.filter_map(move |chain| chain.iter().rfind(|record| record.at() <= at))
     }
 
     fn live_as_of(&self, at: LogPosition) -> impl Iterator<Item = &Record> {
-        self.standing_as_of(at).filter(|record| record.is_lasting())
+        self.current_as_of(at).filter(|record| record.is_lasting())
     }
 }
 

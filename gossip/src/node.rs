@@ -361,7 +361,7 @@ impl Node {
         }
         self.publish_members();
         self.want_own();
-        self.seek(env);
+        self.contact_members(env);
     }
 
     fn follow_member(&mut self, node: NodeId) {
@@ -432,7 +432,7 @@ impl Node {
         self.redial_outdated(env);
         self.follow_removal(env.now());
         self.want_own();
-        self.seek(env);
+        self.contact_members(env);
         for node in self.addresses.keepalives_due(env.now()) {
             self.replica.keep_alive(node);
         }

@@ -572,8 +572,8 @@ impl Replica {
         self.set_peers(now, members);
         let known =
             |node: &NodeId| *node == self.node || members.contains(node) || removed.contains(node);
-        let strangers = self.store.admitted().filter(|node| !known(node)).collect();
-        let forgotten = self.store.close(removed, strangers);
+        let non_members = self.store.admitted().filter(|node| !known(node)).collect();
+        let forgotten = self.store.close(removed, non_members);
         if !forgotten.is_empty() {
             let forgotten = self.forgotten(forgotten);
             self.events.push_back(ReplicaEvent::Forget(forgotten));

@@ -165,7 +165,7 @@ impl Retired {
             Some(Kind::PinnedNode) => self.has_dead_revision::<PinnedNode>(record),
             Some(Kind::Project) => self.has_dead_revision::<Project>(record),
             Some(Kind::RunHistory) => self.has_dead_revision::<RunHistory>(record),
-            Some(Kind::Kept) => {
+            Some(Kind::Preserved) => {
                 original(record).is_some_and(|copied| self.is_dead_except(&copied, in_use))
             }
             // No wildcard, so that a new kind cannot escape compaction unnoticed.
@@ -233,10 +233,10 @@ impl Retired {
     }
 }
 
-/// The record that a [`Kind::Kept`] record holds. A copy of a copy is invalid.
-pub(crate) fn original(kept: &Record) -> Option<Record> {
-    let record = Record::parse(kept.value().to_vec().into()).ok()?;
-    (record.kind != Kind::Kept as u16).then_some(record)
+/// The record that a [`Kind::Preserved`] record holds. A copy of a copy is invalid.
+pub(crate) fn original(preserved: &Record) -> Option<Record> {
+    let record = Record::parse(preserved.value().to_vec().into()).ok()?;
+    (record.kind != Kind::Preserved as u16).then_some(record)
 }
 
 fn fingerprint(sources: &[Source<'_>], managers: &BTreeSet<NodeId>) -> Option<Hash> {

@@ -58,7 +58,7 @@ pub struct Sealer {
     /// The last packets and their receivers. A packet is repeated if its receiver replies with a
     /// hello.
     recent: VecDeque<(NodeId, Vec<u8>)>,
-    strangers: TokenBucket,
+    unknown_peer_opens: TokenBucket,
 }
 
 /// Computes the shared secret of two nodes. An agent uses [`SealKey::agree`]. A simulation
@@ -128,11 +128,24 @@ impl Sealer {
         let mut session = [0; 8];
         session.copy_from_slice(&derive(b"ovl-session1")[..8]);
         let secret = Zeroizing::new(derive(b"ovl-tokens1"));
-        let strangers = TokenBucket::new(STRANGER_OPENS_PER_SEC, STRANGER_OPENS_BURST);
+        let unknown_peer_opens =
+            TokenBucket::new(UNKNOWN_PEER_OPENS_PER_SEC, UNKNOWN_PEER_OPENS_BURST);
         let mut salt = ProcessSalt::default();
         salt.copy_from_slice(&derive(b"ovl-salt1")[..16]);
         let (agree, (sealed, peers, recent)) = (SealKey::agree, Default::default());
-        Self { cluster, node, key, agree, session, secret, salt, sealed, peers, recent, strangers }
+        Self {
+            cluster,
+            node,
+            key,
+            agree,
+            session,
+            secret,
+            salt,
+            sealed,
+            peers,
+            recent,
+            unknown_peer_opens,
+        }
     }
 
     pub(crate) fn with_key_agreement(self, agree: KeyAgreement) -> Self {
@@ -199,7 +212,7 @@ impl Sealer {
             (NodeId::from_bytes(*sender), u64::from_le_bytes(rest.try_into().ok()?));
         let peer = self.peers.get_mut(&sender)?;
         let known = peer.address == Some(from);
-        let budget = if known { &mut peer.opens } else { &mut self.strangers };
+        let budget = if known { &mut peer.opens } else { &mut self.unknown_peer_opens };
         if !budget.take(now) {
             return None;
         }
@@ -350,8 +363,8 @@ const RECENT: usize = 256;
 const PEER_OPENS_PER_SEC: u32 = 200;
 const PEER_OPENS_BURST: u32 = 200;
 /// The shared rate limit for datagrams that do not come from their claimed sender's last address.
-const STRANGER_OPENS_PER_SEC: u32 = 400;
-const STRANGER_OPENS_BURST: u32 = 400;
+const UNKNOWN_PEER_OPENS_PER_SEC: u32 = 400;
+const UNKNOWN_PEER_OPENS_BURST: u32 = 400;
 const HELLOS_PER_SEC: u32 = 10;
 const HELLOS_BURST: u32 = 10;
 

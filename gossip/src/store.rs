@@ -55,7 +55,7 @@ pub struct Store {
     closed: Shared<BTreeSet<NodeId>>,
     /// Nodes whose admission is invalid. None of their records is stored, because a removed
     /// manager's key can sign any number of admissions.
-    strangers: Shared<BTreeSet<NodeId>>,
+    non_members: Shared<BTreeSet<NodeId>>,
     /// The retired objects, according to the view.
     retired: Arc<Retired>,
     /// Disables the quota while records from this node's own disk or writes are inserted.
@@ -121,7 +121,7 @@ impl Store {
             foreign: None,
             forks: Shared::default(),
             closed: Shared::default(),
-            strangers: Shared::default(),
+            non_members: Shared::default(),
             retired: Arc::default(),
             unbounded: false,
             genesis: body,
@@ -303,12 +303,12 @@ impl Store {
         self.closed.contains(&node)
     }
 
-    /// Closes the logs of the `removed` nodes, and drops those of `strangers`, whose admissions are
+    /// Closes the logs of the `removed` nodes, and drops those of `non_members`, whose admissions are
     /// invalid. Reopens the logs of nodes that are no longer removed. Returns the dropped records.
     pub(crate) fn close(
         &mut self,
         removed: BTreeSet<NodeId>,
-        strangers: BTreeSet<NodeId>,
+        non_members: BTreeSet<NodeId>,
     ) -> Vec<Record> {
         let before = std::mem::replace(&mut self.closed, Shared::new(removed));
         let mut dropped = Vec::new();
@@ -320,8 +320,8 @@ impl Store {
                 dropped.extend(log.close(|record| outlives(&self.admitted, &self.retired, record)));
             }
         }
-        self.strangers = Shared::new(strangers);
-        for node in &self.strangers {
+        self.non_members = Shared::new(non_members);
+        for node in &self.non_members {
             dropped
                 .extend(self.logs.get_mut(node).into_iter().flat_map(|log| log.close(|_| false)));
         }
@@ -478,7 +478,7 @@ impl Store {
         }
         let closed = self.is_closed(record.origin);
         let is_needed = || !closed || outlives(&self.admitted, &self.retired, record);
-        if self.strangers.contains(&record.origin) || !is_needed() {
+        if self.non_members.contains(&record.origin) || !is_needed() {
             return Ok(Placement::Known);
         }
         if !self.unbounded && self.is_overfull(record.origin) {

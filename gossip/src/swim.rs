@@ -62,7 +62,7 @@ pub(crate) struct Swim {
     gossip_not_before: Instant,
     rng: StdRng,
     announce_at: Instant,
-    tell_at: Instant,
+    notify_at: Instant,
     /// The earliest time at which a live member is asked for its member list.
     list_at: Instant,
     cluster_size: usize,
@@ -98,7 +98,7 @@ impl Swim {
             gossip_not_before: now,
             rng,
             announce_at: now,
-            tell_at: now,
+            notify_at: now,
             list_at: now,
             cluster_size: 1,
             started_as,
@@ -159,7 +159,7 @@ impl Swim {
         };
         let mut checked = match packet::check(data, from, own.node, accept) {
             Ok(checked) => checked,
-            Err(PacketError::Stranger { node }) => {
+            Err(PacketError::NonMember { node }) => {
                 tracing::trace!(%from, %node, "SWIM update about a non-member");
                 return;
             }
@@ -292,9 +292,9 @@ impl Swim {
             }
         }
         self.repeat_probe();
-        if self.tell_at <= now {
-            self.tell_at = now + self.outbox.stretched(TELL_EVERY).min(2 * TELL_EVERY);
-            self.tell_suspects();
+        if self.notify_at <= now {
+            self.notify_at = now + self.outbox.stretched(TELL_EVERY).min(2 * TELL_EVERY);
+            self.notify_suspects();
         }
         if self.announce_at <= now {
             self.announce_at = now + ANNOUNCE_EVERY;
@@ -366,7 +366,7 @@ impl Outbox {
     /// Scales a timer by this process's lag. An overloaded host misses replies through its own
     /// delay, so it waits longer for them (Lifeguard: Dadgar, Phillips and Currey, 2017). It also
     /// sends fewer gossip packets, with more updates in each.
-    fn patience(&self, event: &Timer<SwimId>, after: Duration) -> Duration {
+    fn scale_timeout(&self, event: &Timer<SwimId>, after: Duration) -> Duration {
         match event {
             Timer::ProbeRandomMember(_)
             | Timer::PeriodicGossip(_)
@@ -404,7 +404,7 @@ impl foca::Runtime<SwimId> for Outbox {
         if let Timer::ChangeSuspectToDown { member_id, .. } = &event {
             self.touched.push(member_id.node);
         }
-        let after = self.patience(&event, after);
+        let after = self.scale_timeout(&event, after);
         self.timers.insert((self.now + after, self.next), event);
         self.next += 1;
     }

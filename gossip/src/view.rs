@@ -32,11 +32,11 @@ mod endpoints;
 mod forks;
 mod grants;
 mod health;
-pub(crate) mod kept;
 mod levels;
 mod members;
 mod networks;
 mod nodes;
+pub(crate) mod preserved;
 mod recreated;
 mod services;
 mod validation;
@@ -110,7 +110,7 @@ struct View<'a> {
     /// The logs that have cluster-scope records.
     writers: Vec<&'a Log>,
     /// The copied records of removed and demoted managers, by hash.
-    kept: &'a BTreeMap<Hash, Record>,
+    preserved: &'a BTreeMap<Hash, Record>,
     refused: BTreeSet<RejectedRecord>,
     /// The unknown fields in the kinds that have been read so far.
     compatibility: Compatibility,
@@ -120,11 +120,15 @@ struct View<'a> {
 }
 
 impl<'a> View<'a> {
-    fn new(store: &'a Store, authority: &'a Authority, kept: &'a BTreeMap<Hash, Record>) -> Self {
+    fn new(
+        store: &'a Store,
+        authority: &'a Authority,
+        preserved: &'a BTreeMap<Hash, Record>,
+    ) -> Self {
         let is_writer = |log: &&Log| log.of_kinds(FIRST_CLUSTER_KIND..=u16::MAX).next().is_some();
         let writers = store.logs().map(|(_, log)| log).filter(is_writer).collect();
         let (refused, compatibility, mentioned) = Default::default();
-        Self { store, authority, writers, kept, refused, compatibility, mentioned }
+        Self { store, authority, writers, preserved, refused, compatibility, mentioned }
     }
 
     /// The valid records of one cluster-scope kind, with their decoded values. The others are
@@ -135,7 +139,7 @@ impl<'a> View<'a> {
             for record in log.of_kind(B::KIND).filter(|record| !record.tombstone) {
                 match self.authority.check_cluster_scope(record) {
                     Ok(()) => valid.push(record),
-                    Err(_) if self.kept.contains_key(&record.hash()) => {}
+                    Err(_) if self.preserved.contains_key(&record.hash()) => {}
                     // Do not report dead records. A demoted manager may still store records that
                     // its demoter has copied and retired.
                     Err(_) if self.authority.retired.is_dead(record) => {}
@@ -147,7 +151,7 @@ impl<'a> View<'a> {
                 }
             }
         }
-        valid.extend(self.kept.values().filter(|record| record.kind == B::KIND as u16));
+        valid.extend(self.preserved.values().filter(|record| record.kind == B::KIND as u16));
         // Note unknown fields before keys are checked, because such a field may be part of a
         // record's key.
         levels::note_unknown_fields::<B>(&mut self.compatibility, &valid);

@@ -109,7 +109,7 @@ impl<'a> Engine<'a> {
         // Otherwise Swarm asks a registry for the image of each task.
         command.env("DOCKER_SERVICE_PREFER_OFFLINE_IMAGE", "1");
         let mut job = self.host.spawn_command(command)?;
-        eventually("dockerd answers", PATIENCE, || {
+        eventually("dockerd answers", TIMEOUT, || {
             ensure!(job.is_running()?, "it ended: {}", job.stderr());
             self.docker(&["version"])
         })?;
@@ -123,12 +123,12 @@ impl<'a> Engine<'a> {
     /// The daemon is not running, or cleanup fails.
     pub fn kill(&self) -> Result<()> {
         let daemon = self.running().take().context("it runs")?;
-        daemon.stop(Signal::KILL, PATIENCE)?;
+        daemon.stop(Signal::KILL, TIMEOUT)?;
         // containerd exits shortly after the daemon. A stale pid file would make the next daemon
         // wait for it.
         let file = self.at("run/containerd/containerd.pid");
         let pid = fs::read_to_string(&file)?;
-        eventually("containerd has ended", PATIENCE, || {
+        eventually("containerd has ended", TIMEOUT, || {
             let program = fs::read_link(format!("/proc/{}/exe", pid.trim()));
             ensure!(program.is_err(), "{program:?} runs");
             Ok(())
@@ -142,7 +142,7 @@ impl<'a> Engine<'a> {
     /// The daemon is not running, or does not exit.
     pub fn stop(&self) -> Result<()> {
         let daemon = self.running().take().context("it runs")?;
-        daemon.stop(Signal::TERM, PATIENCE)?.ok().map(drop)
+        daemon.stop(Signal::TERM, TIMEOUT)?.ok().map(drop)
     }
 
     /// Whether the daemon has been started, and not stopped or killed since.
@@ -257,7 +257,7 @@ impl<'a> Engine<'a> {
     /// # Errors
     /// The wait times out.
     pub fn has_network(&self, name: &str) -> Result<()> {
-        eventually(&format!("Docker has network {name}"), PATIENCE, || {
+        eventually(&format!("Docker has network {name}"), TIMEOUT, || {
             let names = self.docker(&["network", "ls", "--format", "{{.Name}}"])?;
             ensure!(names.lines().any(|line| line == name), "{names}");
             Ok(())
@@ -325,4 +325,4 @@ pub fn docker_client() -> String {
 }
 
 /// The timeout for Docker, which is slow to start and to stop containers.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);

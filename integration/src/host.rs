@@ -239,7 +239,7 @@ impl Host {
     /// # Errors
     /// The command cannot be started, or times out. A non-zero exit code is not an error.
     pub fn overlayd(&self, args: &[&str]) -> Result<Finished> {
-        self.spawn(args)?.wait(PATIENCE)
+        self.spawn(args)?.wait(TIMEOUT)
     }
 
     /// Runs `overlayd … --json` and parses its output.
@@ -341,7 +341,7 @@ impl Host {
             }
             Ok(())
         };
-        let endpoint = eventually(&format!("{name} is up on {network}"), PATIENCE, || {
+        let endpoint = eventually(&format!("{name} is up on {network}"), TIMEOUT, || {
             if !job.is_running()? && job.stderr().contains(&format!("no network {network}")) {
                 self.overlayd(&["network", "inspect", network])?.ok()?;
                 job = self.spawn(&args)?;
@@ -359,7 +359,7 @@ impl Host {
         })?;
         let mut sandbox = Sandbox::new(job, &endpoint)?;
         // The endpoint is ready shortly before the command is executed.
-        eventually(&format!("{name} runs its command"), PATIENCE, || {
+        eventually(&format!("{name} runs its command"), TIMEOUT, || {
             goes_on(sandbox.job())?;
             let command = fs::read_to_string(format!("/proc/{}/cmdline", sandbox.pid()))?;
             ensure!(!command.contains("sandbox-exec"), "it is still {command}");
@@ -376,7 +376,7 @@ impl Host {
         let mut running = self.agent();
         ensure!(running.is_none(), "the agent of {} runs already", self.name);
         let mut agent = self.spawn_agent(args)?;
-        eventually(&format!("the agent of {} answers", self.name), PATIENCE, || {
+        eventually(&format!("the agent of {} answers", self.name), TIMEOUT, || {
             ensure!(agent.is_running()?, "it ended: {}", agent.stderr());
             let status = self.local_status()?;
             ensure!(status["phase"] != "starting", "it is starting");
@@ -417,7 +417,7 @@ impl Host {
     /// No agent is running, or it does not exit cleanly.
     pub fn stop_agent(&self) -> Result<()> {
         let agent = self.agent().take().context("no agent runs")?;
-        agent.stop(Signal::TERM, PATIENCE)?.ok().map(drop)
+        agent.stop(Signal::TERM, TIMEOUT)?.ok().map(drop)
     }
 
     /// Kills the agent with SIGKILL.
@@ -426,7 +426,7 @@ impl Host {
     /// No agent is running.
     pub fn kill_agent(&self) -> Result<()> {
         let agent = self.agent().take().context("no agent runs")?;
-        let done = agent.stop(Signal::KILL, PATIENCE)?;
+        let done = agent.stop(Signal::KILL, TIMEOUT)?;
         ensure!(done.code == 128 + 9, "{done}");
         Ok(())
     }
@@ -498,7 +498,7 @@ impl Host {
     /// # Errors
     /// The wait times out.
     pub fn settled_traces(&self) -> Result<Traces> {
-        eventually("the agent has settled", PATIENCE, || {
+        eventually("the agent has settled", TIMEOUT, || {
             let status = self.local_status()?;
             let is_in_sync = status["data_plane"]["in_sync"] == true;
             ensure!(is_in_sync || status["phase"] == "unjoined", "{status}");
@@ -553,4 +553,4 @@ pub(crate) fn clean(command: &mut Command, owner: &Owner) {
 }
 
 /// The timeout for operations that a healthy agent completes immediately.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);

@@ -47,7 +47,7 @@ impl<'a> Registry<'a> {
         let mut command = host.command("python3");
         command.args(["-c", PROGRAM, "serve"]).arg(&self.directory);
         let mut job = host.spawn_command(command)?;
-        job.until("a listening registry", PATIENCE, |log| log.find("listening"))?;
+        job.until("a listening registry", TIMEOUT, |log| log.find("listening"))?;
         Ok(job)
     }
 
@@ -88,4 +88,4 @@ impl<'a> Registry<'a> {
 }
 
 const PROGRAM: &str = include_str!("programs/registry.py");
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);

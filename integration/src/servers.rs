@@ -73,7 +73,7 @@ impl Nginx {
         output(
             std::process::Command::new("kill").args(["-QUIT", &self.sandbox.pid().to_string()]),
         )?;
-        self.sandbox.into_job().wait(PATIENCE)?.ok().map(drop)
+        self.sandbox.into_job().wait(TIMEOUT)?.ok().map(drop)
     }
 
     /// Kills nginx and its sandbox.
@@ -81,7 +81,7 @@ impl Nginx {
     /// # Errors
     /// The process has already exited.
     pub fn kill(self) -> Result<()> {
-        self.sandbox.into_job().stop(Signal::KILL, PATIENCE).map(drop)
+        self.sandbox.into_job().stop(Signal::KILL, TIMEOUT).map(drop)
     }
 }
 
@@ -171,7 +171,7 @@ impl Postgres {
         let postgres = program("postgres")?;
         let words = [AS_POSTGRES, &[&postgres, "-D", data], &settings].concat();
         let mut sandbox = host.run_with(network, name, flags, &words)?;
-        sandbox.job().until("that it is ready", PATIENCE, |text| {
+        sandbox.job().until("that it is ready", TIMEOUT, |text| {
             text.contains("ready to accept").then_some(())
         })?;
         Ok(Self { sandbox, data: data.to_owned() })
@@ -217,7 +217,7 @@ fn program(name: &str) -> Result<String> {
 const AS_POSTGRES: &[&str] =
     &["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups", "--"];
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 const ECHO: &str = include_str!("programs/echo.py");
 const ASK: &str = include_str!("programs/ask.py");

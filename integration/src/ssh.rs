@@ -53,7 +53,7 @@ impl<'a> Sshd<'a> {
         command.args(["--mount", "--propagation", "slave", "sh", "-ec", SERVE, "sh"]);
         command.arg(sshd_root()?).arg(directory).arg(host.run_dir());
         let mut job = host.spawn_command(command)?;
-        job.until("a listening sshd", PATIENCE, |log| log.find("Server listening"))?;
+        job.until("a listening sshd", TIMEOUT, |log| log.find("Server listening"))?;
         Ok(Self { host, job })
     }
 
@@ -67,7 +67,7 @@ impl<'a> Sshd<'a> {
         let starts = |log: &str| log.matches("Server listening").count();
         let before = starts(&self.job.stderr());
         self.job.signal(Signal::HUP)?;
-        self.job.until("a reloaded sshd", PATIENCE, |log| (starts(log) > before).then_some(()))
+        self.job.until("a reloaded sshd", TIMEOUT, |log| (starts(log) > before).then_some(()))
     }
 
     /// Kills the server's end of each connection. The commands that it started keep running.
@@ -147,4 +147,4 @@ ln -s "$3" /run/overlayd
 LD_LIBRARY_PATH=$(echo "$1"/usr/lib/*-linux-*) exec "$1/usr/sbin/sshd" -D -e -f "$2/sshd_config"
 "#;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);

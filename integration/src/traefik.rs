@@ -58,7 +58,7 @@ impl Traefik {
     /// # Errors
     /// The wait times out.
     pub fn has_servers(&self, router: &str, count: usize) -> Result<()> {
-        eventually(&format!("router {router} has {count} servers"), PATIENCE, || {
+        eventually(&format!("router {router} has {count} servers"), TIMEOUT, || {
             let all = self.configuration()?;
             let router = &all["routers"][format!("{router}@docker")];
             let service = format!("{}@docker", router["service"].as_str().unwrap_or_default());
@@ -73,7 +73,7 @@ impl Traefik {
     /// # Errors
     /// The wait times out.
     pub fn has_no_router(&self, router: &str) -> Result<()> {
-        eventually(&format!("there is no router {router}"), PATIENCE, || {
+        eventually(&format!("there is no router {router}"), TIMEOUT, || {
             let all = self.configuration()?;
             ensure!(all["routers"][format!("{router}@docker")].is_null(), "{all}");
             Ok(())
@@ -86,4 +86,4 @@ impl Traefik {
     }
 }
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);

@@ -84,7 +84,7 @@ impl Audit {
 
 /// What a chain can do with a datagram, other than drop it.
 #[derive(Clone, Copy)]
-struct Fate {
+struct ChainOutcome {
     may_accept: bool,
     may_return: bool,
 }
@@ -96,19 +96,19 @@ struct Walk<'a> {
     link: &'a str,
     port: u16,
     /// Each chain is evaluated once, however many rules jump to it.
-    known: BTreeMap<&'a str, Fate>,
+    known: BTreeMap<&'a str, ChainOutcome>,
 }
 
 impl<'a> Walk<'a> {
-    fn chain(&mut self, name: &'a str) -> Fate {
-        const RETURNS: Fate = Fate { may_accept: false, may_return: true };
+    fn chain(&mut self, name: &'a str) -> ChainOutcome {
+        const RETURNS: ChainOutcome = ChainOutcome { may_accept: false, may_return: true };
         if let Some(fate) = self.known.get(name) {
             return *fate;
         }
         // A target such as LOG is not a chain.
         let Some(chain) = self.table.chains.get(name) else { return RETURNS };
         self.known.insert(name, RETURNS);
-        let mut fate = Fate { may_accept: false, may_return: false };
+        let mut fate = ChainOutcome { may_accept: false, may_return: false };
         let mut reaches_end = true;
         for rule in &chain.rules {
             let matches: Vec<_> = rule.matches.iter().map(|found| self.holds(found)).collect();

@@ -113,7 +113,7 @@ async fn forget(agent: &Arc<Agent>) -> Result<(), Failure> {
 fn not_left(error: &LeaveError) -> Failure {
     match error {
         LeaveError::Write(error) => not_written(error),
-        LeaveError::NobodyTold => Failure::unavailable(ErrorCode::NobodyTold, error)
+        LeaveError::NoMemberNotified => Failure::unavailable(ErrorCode::NobodyTold, error)
             .hint("run overlayd node rm NAME on a manager, then overlayd node leave here again to discard the cluster state"),
     }
 }

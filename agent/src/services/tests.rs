@@ -142,7 +142,7 @@ impl Member {
     async fn sees(&self, condition: impl Fn(&ClusterState) -> bool) {
         let mut states = self.joined.gossip.state();
         let seen = states.wait_for(|state| condition(state));
-        tokio::time::timeout(PATIENCE, seen).await.expect("seen in time").expect("gossip runs");
+        tokio::time::timeout(TIMEOUT, seen).await.expect("seen in time").expect("gossip runs");
     }
 
     /// An endpoint of this node that serves a service.
@@ -532,7 +532,7 @@ async fn the_first_holder_keeps_its_name_when_its_record_gets_a_later_timestamp(
     worker.stop().await;
 }
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn a_request_or_plan_that_is_too_large_to_relay_says_what_to_do() {

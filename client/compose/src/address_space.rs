@@ -14,7 +14,7 @@ use super::diagnostic::Findings;
 use super::model::Stack;
 use super::mounts::word;
 use super::node::{Map, Node, Section};
-use super::replicas::{self, Stated};
+use super::replicas::{self, DeclaredReplicas};
 
 /// The definitions under a top-level key.
 pub(super) fn section<'a>(root: &'a Map, key: &str) -> Section<'a> {
@@ -51,7 +51,7 @@ pub(super) fn plan(
         reserve(&fixed, members, &mut stack.services);
         let Some(entry) = networks.get(key.as_str()) else { continue };
         for subnet in &network.subnets {
-            let room = Room { network, subnet: *subnet, fixed: &fixed, members };
+            let room = SubnetDemand { network, subnet: *subnet, fixed: &fixed, members };
             if !room.is_short(&stack.services, &stack.containers) {
                 continue;
             }
@@ -102,14 +102,14 @@ fn reserve(fixed: &[(&str, IpAddr)], members: &[Member<'_>], services: &mut Serv
 }
 
 /// One subnet, and the services that draw addresses from it.
-struct Room<'a> {
+struct SubnetDemand<'a> {
     network: &'a NetworkRequest,
     subnet: IpNet,
     fixed: &'a [(&'a str, IpAddr)],
     members: &'a [Member<'a>],
 }
 
-impl Room<'_> {
+impl SubnetDemand<'_> {
     /// Whether the members need more automatic addresses than the subnet has.
     fn is_short(&self, services: &Services, containers: &BTreeSet<String>) -> bool {
         let Self { network, subnet: net, .. } = *self;
@@ -126,7 +126,7 @@ impl Room<'_> {
             }
             if containers.contains(*key) && !has_fixed.contains(key) {
                 needed += match replicas::stated(map) {
-                    Some(Stated::Count(count)) => count.into(),
+                    Some(DeclaredReplicas::Count(count)) => count.into(),
                     _ => 1,
                 };
             }

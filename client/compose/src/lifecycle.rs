@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::mounts::word;
 use super::node::{Map, Node};
-use super::replicas::{self, Stated};
+use super::replicas::{self, DeclaredReplicas};
 
 /// When the containers of the active services run. All names are Compose keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub(super) fn read(services: &BTreeMap<&str, &Map>) -> Lifecycle {
             None => word(service, "restart"),
         };
         let has_container = service.get("image").or(service.get("build")).is_some();
-        if replicas::stated(service) == Some(Stated::Count(0)) {
+        if replicas::stated(service) == Some(DeclaredReplicas::Count(0)) {
             found.scaled_to_zero.insert(key.into());
         } else if mode.ends_with("-job") || matches!(policy, Some("no" | "none")) {
             // A service that publishes ports or has dependents is a server, even if it is not

@@ -7,7 +7,7 @@ use super::node::{Map, Node};
 
 /// What a service says about its number of containers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stated {
+pub(super) enum DeclaredReplicas {
     /// `deploy.replicas` or `scale`.
     Count(u32),
     /// A `deploy.mode` such as `global`, or a count that is not a number.
@@ -23,7 +23,7 @@ pub(super) fn is_one(service: &Map, deploy: &Deploy, storage: impl Fn(&str) -> S
         return false;
     }
     if let Some(stated) = stated(service) {
-        return stated == Stated::Count(1);
+        return stated == DeclaredReplicas::Count(1);
     }
     written()
         .any(|source| matches!(source, Source::Volume(name) if storage(name) == Storage::Engine))
@@ -31,12 +31,12 @@ pub(super) fn is_one(service: &Map, deploy: &Deploy, storage: impl Fn(&str) -> S
 
 /// The replica count or mode that a service declares. `None` if it has neither a count nor a mode
 /// such as `global`.
-pub(super) fn stated(service: &Map) -> Option<Stated> {
+pub(super) fn stated(service: &Map) -> Option<DeclaredReplicas> {
     let deploy = service.get("deploy").and_then(Node::map);
     let deployed = |key| deploy.and_then(|deploy| word(deploy, key));
     if deployed("mode").is_some_and(|mode| mode != "replicated") {
-        return Some(Stated::Other);
+        return Some(DeclaredReplicas::Other);
     }
     let count = deployed("replicas").or_else(|| word(service, "scale"))?;
-    Some(count.parse().map_or(Stated::Other, Stated::Count))
+    Some(count.parse().map_or(DeclaredReplicas::Other, DeclaredReplicas::Count))
 }

@@ -44,8 +44,8 @@ fn the_schema_has_the_keys_that_are_read_and_no_others() {
         assert_eq!(object["additionalProperties"], Value::Bool(false), "at {place}");
         assert_eq!(object.get("patternProperties").is_some(), keys.extensions, "at {place}");
         for unused in keys.unused {
-            let told = &properties[*unused]["description"];
-            assert_eq!(told, "Left to the container engine.", "{unused} at {place}");
+            let description = &properties[*unused]["description"];
+            assert_eq!(description, "Left to the container engine.", "{unused} at {place}");
         }
     }
 }

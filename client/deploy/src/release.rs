@@ -13,7 +13,7 @@ pub(crate) mod runs;
 mod tests;
 
 pub(crate) use self::changes::describe_changes;
-pub(crate) use self::eviction::kept_beside;
+pub(crate) use self::eviction::retained_with;
 pub(crate) use self::format::{MAX_BYTES, Manifest, Release, SavedService};
 pub(crate) use self::partial::{complete, without_services};
 pub(crate) use self::replay::deviations;

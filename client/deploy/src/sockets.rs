@@ -20,7 +20,7 @@ use crate::model::{Container, Service};
 const STATE_SWARM: &str = "set `x-overlayd: {docker_socket: swarm}`";
 
 /// What decides a sealed service's socket.
-pub(crate) struct Situation<'a> {
+pub(crate) struct SocketContext<'a> {
     pub(crate) service: &'a Service,
     pub(crate) usage: Usage,
     /// The service's existing containers.
@@ -49,7 +49,7 @@ impl Choice {
     }
 }
 
-impl Situation<'_> {
+impl SocketContext<'_> {
     pub(crate) fn choose(&self) -> Result<Choice, Failure> {
         if let Some(stated) = &self.service.deploy.docker_socket {
             return self

@@ -68,14 +68,14 @@ impl Engine {
     }
 
     /// Forwards the original `packet` under a new ID, and returns the reply with the original ID.
-    /// The reply is SERVFAIL if none arrives within `patience`. Returns `None` after an I/O error,
+    /// The reply is SERVFAIL if none arrives within `time_limit`. Returns `None` after an I/O error,
     /// for example if the engine has no server.
     pub(super) async fn ask(
         &self,
         request: &Request,
         mut packet: Vec<u8>,
         transport: Transport,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Option<Vec<u8>> {
         let asked = PendingQuery::new(self, request.question());
         packet[..2].copy_from_slice(&asked.id.to_be_bytes());
@@ -85,7 +85,7 @@ impl Engine {
                 Transport::Tcp => self.by_stream(&packet).await,
             }
         };
-        match timeout(patience, asking).await {
+        match timeout(time_limit, asking).await {
             Ok(Ok(mut reply)) => {
                 reply[..2].copy_from_slice(&request.id().to_be_bytes());
                 Some(reply)

@@ -167,12 +167,12 @@ impl Upstream {
         let lookup = timeout(self.timers.timeout, self.client.ask(query));
         tokio::pin!(lookup);
         let answers = self.answers.load(Ordering::Relaxed);
-        let patience = if self.silent.load(Ordering::Relaxed) {
+        let time_limit = if self.silent.load(Ordering::Relaxed) {
             self.timers.head_start
         } else {
             self.timers.unresponsive_after
         };
-        let found = match timeout(patience, &mut lookup).await {
+        let found = match timeout(time_limit, &mut lookup).await {
             Ok(found) => found,
             Err(_) => {
                 // A server that has answered other queries meanwhile is not unresponsive.

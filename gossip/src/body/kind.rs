@@ -67,7 +67,7 @@ pub enum Kind {
     NameHolders = 41,
     /// A complete copy of a removed or demoted manager's cluster-scope record, in its remover's
     /// log. Key: the copied record's hash.
-    Kept = 42,
+    Preserved = 42,
     /// [`Reclamation`](super::Reclamation).
     Reclamation = 43,
     /// [`PolicyBody`](super::PolicyBody).
@@ -102,7 +102,7 @@ impl Kind {
         [Self::Genesis, Self::Admission, Self::Removal, Self::Demotion];
 
     /// The cluster-scope kinds that membership depends on. The manager that removes their writer
-    /// signs these records again as its own, instead of making a [`Kept`](Self::Kept) copy.
+    /// signs these records again as its own, instead of making a [`Preserved`](Self::Preserved) copy.
     pub(crate) const COPIED: [Self; 3] = [Self::Retirement, Self::RingBase, Self::Manifest];
 
     /// Whether `kind` is one of [`COPIED`](Self::COPIED).
@@ -142,7 +142,7 @@ impl Kind {
             39 => Self::Drain,
             40 => Self::Settings,
             41 => Self::NameHolders,
-            42 => Self::Kept,
+            42 => Self::Preserved,
             43 => Self::Reclamation,
             44 => Self::Policy,
             45 => Self::PinnedNode,
@@ -159,10 +159,10 @@ impl Kind {
     }
 }
 
-/// Calls the generic `$function` with the value type of `$kind`. [`Kind::Kept`] holds a whole
+/// Calls the generic `$function` with the value type of `$kind`. [`Kind::Preserved`] holds a whole
 /// record and has no such type, so it evaluates to `$kept`.
 macro_rules! with_body_type {
-    ($kind:expr, $($function:ident)::+($($argument:expr),*), else $kept:expr) => {
+    ($kind:expr, $($function:ident)::+($($argument:expr),*), else $preserved:expr) => {
         match $kind {
             Kind::Genesis => $($function)::+::<$crate::body::Genesis>($($argument),*),
             Kind::Admission => $($function)::+::<$crate::body::Admission>($($argument),*),
@@ -203,7 +203,7 @@ macro_rules! with_body_type {
             Kind::Deployment => $($function)::+::<$crate::body::Deployment>($($argument),*),
             Kind::Project => $($function)::+::<$crate::body::Project>($($argument),*),
             Kind::RunHistory => $($function)::+::<$crate::body::RunHistory>($($argument),*),
-            Kind::Kept => $kept,
+            Kind::Preserved => $preserved,
         }
     };
 }

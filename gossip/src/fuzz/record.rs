@@ -157,7 +157,11 @@ pub(super) fn drafts() -> Vec<Draft> {
         settings.draft_with(Fields::one(100, &"optional")),
         draft::<ClusterLevel>(Level::CURRENT),
         draft::<NameHolders>((vec![hash], vec![hash])),
-        Draft { kind: Kind::Kept as u16, key: Vec::new(), value: Some(lease.bytes().to_vec()) },
+        Draft {
+            kind: Kind::Preserved as u16,
+            key: Vec::new(),
+            value: Some(lease.bytes().to_vec()),
+        },
         draft::<Reclamation>(vec![grant]),
         Retirement { nodes: [(Some(public), [NODE].into())].into(), ..Default::default() }.draft(),
         draft::<RetirementAck>(hash),

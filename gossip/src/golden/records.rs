@@ -398,7 +398,7 @@ fn cluster(samples: &mut Samples) {
     let settings = samples
         .body("settings", &Settings { revision: 2, workers_may, encrypted: true, hub: None });
     let (key, value) = (settings.hash().as_bytes().to_vec(), Some(settings.bytes().to_vec()));
-    samples.draft("kept", &Draft { kind: Kind::Kept as u16, key, value });
+    samples.draft("kept", &Draft { kind: Kind::Preserved as u16, key, value });
     let workers_may = "networks=7,serve,ports,discovery".parse().unwrap();
     samples.body(
         "settings.discovery",

@@ -37,13 +37,13 @@ struct Inner {
     name: String,
     admission_chain: AdmissionChain,
     commands: mpsc::Sender<Command>,
-    book: Mutex<ApprovalQueue>,
+    approvals: Mutex<ApprovalQueue>,
 }
 
 /// The join requests that wait for an operator on this manager.
 struct ApprovalQueue {
     pending: PendingJoins,
-    visitors: BTreeMap<Commitment, WaitingJoiner>,
+    joiners: BTreeMap<Commitment, WaitingJoiner>,
 }
 
 /// A joining node that waits for a decision.
@@ -67,13 +67,13 @@ impl Admissions {
         commands: mpsc::Sender<Command>,
     ) -> Self {
         let pending = PendingJoins::new(cluster);
-        let book = Mutex::new(ApprovalQueue { pending, visitors: BTreeMap::new() });
-        Self(Arc::new(Inner { key, name, admission_chain, commands, book }))
+        let approvals = Mutex::new(ApprovalQueue { pending, joiners: BTreeMap::new() });
+        Self(Arc::new(Inner { key, name, admission_chain, commands, approvals }))
     }
 
     pub(super) fn pending(&self) -> Vec<PendingJoin> {
-        let book = self.0.book.lock();
-        let mut pending: Vec<_> = book.visitors.values().map(WaitingJoiner::shown).collect();
+        let approvals = self.0.approvals.lock();
+        let mut pending: Vec<_> = approvals.joiners.values().map(WaitingJoiner::shown).collect();
         pending.sort_by(|a, b| (&a.name, a.node).cmp(&(&b.name, b.node)));
         pending
     }
@@ -83,33 +83,35 @@ impl Admissions {
         code: JoinCode,
         role: Role,
     ) -> Result<PendingJoin, ApproveError> {
-        let (request, visitor) = self.decide(code)?;
-        if visitor.decision.is_closed() {
+        let (request, waiting_joiner) = self.decide(code)?;
+        if waiting_joiner.decision.is_closed() {
             return Err(ApproveError::Gone);
         }
         let key = request.applicant.key;
         let admitted = command::admit(&self.0.commands, key, role, AdmissionMethod::Approval).await;
         let admitted = admitted.map_err(ApproveError::Admit)?;
-        let shown = visitor.shown();
+        let shown = waiting_joiner.shown();
         // The joiner may have just disconnected. It is still a member, and gets its admission chain
         // when it retries.
-        let _ = visitor.decision.send(Decision::Admitted(Box::new(admitted)));
+        let _ = waiting_joiner.decision.send(Decision::Admitted(Box::new(admitted)));
         Ok(shown)
     }
 
     pub(super) fn reject(&self, code: JoinCode) -> Result<PendingJoin, ApproveError> {
-        let (_, visitor) = self.decide(code)?;
-        let shown = visitor.shown();
+        let (_, waiting_joiner) = self.decide(code)?;
+        let shown = waiting_joiner.shown();
         // The joiner may have just disconnected, which is harmless.
-        let _ = visitor.decision.send(Decision::Rejected);
+        let _ = waiting_joiner.decision.send(Decision::Rejected);
         Ok(shown)
     }
 
     fn decide(&self, code: JoinCode) -> Result<(Request, WaitingJoiner), ApproveError> {
-        let mut book = self.0.book.lock();
-        let request = book.pending.decide(Instant::now(), code).map_err(ApproveError::Decide)?;
-        let visitor = book.visitors.remove(&request.commitment).ok_or(ApproveError::Gone)?;
-        Ok((request, visitor))
+        let mut approvals = self.0.approvals.lock();
+        let request =
+            approvals.pending.decide(Instant::now(), code).map_err(ApproveError::Decide)?;
+        let waiting_joiner =
+            approvals.joiners.remove(&request.commitment).ok_or(ApproveError::Gone)?;
+        Ok((request, waiting_joiner))
     }
 
     async fn offer(&self, token: PublicKey) -> ToJoiner {
@@ -172,7 +174,7 @@ pub(super) async fn serve(
             true => ToJoiner::TokenRefused(TokenRefusal::Revoked),
             false => admissions.offer(token).await,
         };
-        say(send, &answer).await?;
+        send_message(send, &answer).await?;
         message = next(receive).await?;
     }
     let state = peers.state();
@@ -180,7 +182,7 @@ pub(super) async fn serve(
     match (role, message) {
         (Some(Role::Manager), FromJoiner::Proof(proof)) => {
             wait_for_token(peers, proof.token()).await;
-            say(send, &admissions.admit_by_token(proof).await).await?;
+            send_message(send, &admissions.admit_by_token(proof).await).await?;
         }
         (Some(Role::Manager), FromJoiner::Commitment(commitment)) => {
             let source = match relayed {
@@ -195,17 +197,21 @@ pub(super) async fn serve(
             let counted = match &message {
                 FromJoiner::Commitment(commitment) => {
                     let source = Source::Joiner(from.ip());
-                    admissions.0.book.lock().pending.pass_on(Instant::now(), source, *commitment)
+                    admissions.0.approvals.lock().pending.pass_on(
+                        Instant::now(),
+                        source,
+                        *commitment,
+                    )
                 }
                 _ => Ok(()),
             };
             match counted {
                 Ok(()) => relay(peers, &message, send, receive).await?,
-                Err(refusal) => say(send, &ToJoiner::ApprovalRefused(refusal)).await?,
+                Err(refusal) => send_message(send, &ToJoiner::ApprovalRefused(refusal)).await?,
             }
         }
         (None | Some(Role::Worker), FromJoiner::Proof(_) | FromJoiner::Commitment(_)) => {
-            say(send, &ToJoiner::NoManager).await?;
+            send_message(send, &ToJoiner::NoManager).await?;
         }
         (_, FromJoiner::Token(_) | FromJoiner::Reveal(_)) => {
             return Err(FrameError::lost(UnexpectedMessage));
@@ -244,15 +250,22 @@ async fn approval(
     let admissions = peers.admissions();
     let Inner { key, admission_chain, name, .. } = &*admissions.0;
     let challenge = {
-        let mut book = admissions.0.book.lock();
+        let mut approvals = admissions.0.approvals.lock();
         // This only frees slots. The exchanges of expired requests have their own timeouts.
-        drop(book.pending.handle_timeout(Instant::now()));
+        drop(approvals.pending.handle_timeout(Instant::now()));
         let nonce = rand::random();
-        book.pending.commit(Instant::now(), source, key, admission_chain.clone(), commitment, nonce)
+        approvals.pending.commit(
+            Instant::now(),
+            source,
+            key,
+            admission_chain.clone(),
+            commitment,
+            nonce,
+        )
     };
     match challenge {
-        Ok(challenge) => say(send, &ToJoiner::Challenge(Box::new(challenge))).await?,
-        Err(refusal) => return say(send, &ToJoiner::ApprovalRefused(refusal)).await,
+        Ok(challenge) => send_message(send, &ToJoiner::Challenge(Box::new(challenge))).await?,
+        Err(refusal) => return send_message(send, &ToJoiner::ApprovalRefused(refusal)).await,
     }
     // Removes the request on every exit path.
     let _leaves = QueueGuard { admissions, commitment };
@@ -262,8 +275,8 @@ async fn approval(
     let (applicant, state) = (reveal.applicant.key, peers.state());
     let (decision, decided) = oneshot::channel();
     let revealed = {
-        let mut book = admissions.0.book.lock();
-        let revealed = book.pending.reveal(Instant::now(), key, *reveal);
+        let mut approvals = admissions.0.approvals.lock();
+        let revealed = approvals.pending.reveal(Instant::now(), key, *reveal);
         revealed.and_then(|(request, accepted)| {
             if request.commitment != commitment {
                 return Err(ApprovalRefusal::Invalid);
@@ -274,27 +287,27 @@ async fn approval(
                 address: from,
                 expires: PendingJoins::LIFETIME,
             };
-            let visitor = WaitingJoiner { shown, since: Instant::now(), decision };
-            book.visitors.insert(commitment, visitor);
+            let waiting_joiner = WaitingJoiner { shown, since: Instant::now(), decision };
+            approvals.joiners.insert(commitment, waiting_joiner);
             Ok(accepted)
         })
     };
     let accepted = match revealed {
         Ok(accepted) => accepted,
-        Err(refusal) => return say(send, &ToJoiner::ApprovalRefused(refusal)).await,
+        Err(refusal) => return send_message(send, &ToJoiner::ApprovalRefused(refusal)).await,
     };
     if state.is_removed(applicant.id()) {
-        return say(send, &ToJoiner::ApprovalRefused(ApprovalRefusal::Removed)).await;
+        return send_message(send, &ToJoiner::ApprovalRefused(ApprovalRefusal::Removed)).await;
     }
-    say(send, &ToJoiner::Pending { accepted, manager: name.clone() }).await?;
+    send_message(send, &ToJoiner::Pending { accepted, manager: name.clone() }).await?;
     if state.nodes.contains_key(&applicant.id()) {
         // The node was approved earlier, and the reply was lost.
-        return say(send, &admissions.readmit(applicant).await).await;
+        return send_message(send, &admissions.readmit(applicant).await).await;
     }
     tracing::info!(%from, "a node is waiting for approval");
     let verdict = timeout(PendingJoins::LIFETIME, wait_for_decision(decided, send, receive)).await;
     let verdict = verdict.unwrap_or(Ok(ToJoiner::ApprovalRefused(ApprovalRefusal::TimedOut)))?;
-    say(send, &verdict).await
+    send_message(send, &verdict).await
 }
 
 /// Waits for the operator's decision. Sends periodic keepalives, so that each side detects a lost
@@ -316,7 +329,7 @@ async fn wait_for_decision(
                 Err(_dropped) => ToJoiner::ApprovalRefused(ApprovalRefusal::NotOpen),
             }),
             // Cancel-safe: no tick is consumed unless this branch runs.
-            _ = reminder.tick() => say(send, &ToJoiner::Waiting).await?,
+            _ = reminder.tick() => send_message(send, &ToJoiner::Waiting).await?,
             // The joiner sends nothing more, so any result ends the exchange. Cancel-safe: a
             // pending read consumes no data.
             read = receive.read(&mut nothing) => {
@@ -335,9 +348,9 @@ struct QueueGuard<'a> {
 
 impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
-        let mut book = self.admissions.0.book.lock();
-        book.pending.abandon(self.commitment);
-        book.visitors.remove(&self.commitment);
+        let mut approvals = self.admissions.0.approvals.lock();
+        approvals.pending.abandon(self.commitment);
+        approvals.joiners.remove(&self.commitment);
     }
 }
 
@@ -383,7 +396,7 @@ async fn relay(
         // The manager's own timeout fires first, unless the manager is unreachable.
         return timeout(PendingJoins::LIFETIME + RELAY, relayed).await.map_err(FrameError::lost)?;
     }
-    say(send, &ToJoiner::NoManager).await
+    send_message(send, &ToJoiner::NoManager).await
 }
 
 /// The other managers, with those that are alive first.
@@ -397,7 +410,7 @@ fn managers(peers: &Peers) -> Vec<NodeId> {
     managers
 }
 
-async fn say(send: &mut SendStream, message: &ToJoiner) -> Result<(), FrameError> {
+async fn send_message(send: &mut SendStream, message: &ToJoiner) -> Result<(), FrameError> {
     timeout(TURN, frame::write(send, message)).await.map_err(FrameError::lost)?
 }
 

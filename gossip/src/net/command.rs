@@ -108,7 +108,7 @@ pub enum LeaveError {
     /// The removal was written, but no other member could be notified. A manager must remove this
     /// node.
     #[error("could not notify any other member that this node is leaving")]
-    NobodyTold,
+    NoMemberNotified,
 }
 
 /// What the actor is asked to do.

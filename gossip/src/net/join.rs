@@ -296,16 +296,16 @@ impl Joiner<'_> {
         if token.cluster() != self.cluster {
             return Err(JoinError::OtherCluster { expected: token.cluster(), found: self.cluster });
         }
-        say(&mut send, &FromJoiner::Token(token.public())).await?;
-        let offer = match hear(&mut receive, TURN).await? {
+        send_message(&mut send, &FromJoiner::Token(token.public())).await?;
+        let offer = match receive_message(&mut receive, TURN).await? {
             ToJoiner::Offer(offer) => offer,
             other => return Err(refused(other)),
         };
         let body = offer.check(token, &self.member, unix_ms()).map_err(JoinError::Offer)?;
         let key = &self.socket.identity().key;
         let proof = token.sign_join(key, self.applicant.clone(), body.role, rand::random());
-        say(&mut send, &FromJoiner::Proof(Box::new(proof))).await?;
-        match hear(&mut receive, RELAYED_TURN).await? {
+        send_message(&mut send, &FromJoiner::Proof(Box::new(proof))).await?;
+        match receive_message(&mut receive, RELAYED_TURN).await? {
             ToJoiner::Admitted(admitted) => self.check(*admitted),
             other => Err(refused(other)),
         }
@@ -317,8 +317,8 @@ impl Joiner<'_> {
         progress: &mpsc::Sender<JoinStep>,
     ) -> Result<JoinBundle, JoinError> {
         let committed = CommittedJoiner::new(self.applicant.clone(), Role::Worker, rand::random());
-        say(&mut send, &FromJoiner::Commitment(committed.commitment())).await?;
-        let challenge = match hear(&mut receive, RELAYED_TURN).await? {
+        send_message(&mut send, &FromJoiner::Commitment(committed.commitment())).await?;
+        let challenge = match receive_message(&mut receive, RELAYED_TURN).await? {
             ToJoiner::Challenge(challenge) => challenge,
             other => return Err(refused(other)),
         };
@@ -327,8 +327,8 @@ impl Joiner<'_> {
         if awaiting.cluster() != self.cluster {
             return Err(JoinError::NotOurs);
         }
-        say(&mut send, &FromJoiner::Reveal(Box::new(reveal))).await?;
-        let (accepted, name) = match hear(&mut receive, TURN).await? {
+        send_message(&mut send, &FromJoiner::Reveal(Box::new(reveal))).await?;
+        let (accepted, name) = match receive_message(&mut receive, TURN).await? {
             ToJoiner::Pending { accepted, manager } => (accepted, manager),
             other => return Err(refused(other)),
         };
@@ -339,7 +339,7 @@ impl Joiner<'_> {
         };
         report(progress, JoinStep::Waiting { code, manager }).await;
         loop {
-            match hear(&mut receive, SILENCE).await? {
+            match receive_message(&mut receive, SILENCE).await? {
                 ToJoiner::Waiting => {}
                 ToJoiner::Admitted(admitted) => {
                     awaiting.admitted(&admitted.admission_chain).map_err(JoinError::Exchange)?;
@@ -372,13 +372,16 @@ fn refused(message: ToJoiner) -> JoinError {
     }
 }
 
-async fn say(send: &mut SendStream, message: &FromJoiner) -> Result<(), JoinError> {
+async fn send_message(send: &mut SendStream, message: &FromJoiner) -> Result<(), JoinError> {
     frame::write(send, message).await.map_err(JoinError::Lost)
 }
 
-async fn hear(receive: &mut RecvStream, patience: Duration) -> Result<ToJoiner, JoinError> {
+async fn receive_message(
+    receive: &mut RecvStream,
+    time_limit: Duration,
+) -> Result<ToJoiner, JoinError> {
     let read = frame::read::<ToJoiner, MAX_JOIN>(receive);
-    let read = timeout(patience, read).await;
+    let read = timeout(time_limit, read).await;
     read.map_err(|elapsed| JoinError::Lost(FrameError::lost(elapsed)))?.map_err(JoinError::Lost)
 }
 

@@ -174,7 +174,7 @@ impl Link {
                 Some(_code) => Err(FrameError::lost(WriteError::ClosedStream)),
             }
         };
-        self.with_timeout(PATIENCE, push).await
+        self.with_timeout(MESSAGE_TIMEOUT, push).await
     }
 
     /// Sends one anti-entropy request. Returns the reply and the peer's wall clock, in Unix
@@ -198,7 +198,7 @@ impl Link {
             decode_answer(&answer)
         };
         let _in_use = self.in_use();
-        self.with_timeout(PATIENCE, ask).await
+        self.with_timeout(MESSAGE_TIMEOUT, ask).await
     }
 
     /// Sends one agent request, and returns the response.
@@ -226,16 +226,16 @@ impl Link {
         open(&self.connection, purpose).await
     }
 
-    /// Runs `work` with the timeout `patience`. If it times out and no datagram has arrived from
+    /// Runs `work` with the timeout `time_limit`. If it times out and no datagram has arrived from
     /// the peer, the connection is closed, so that the next request dials again.
     async fn with_timeout<T>(
         &self,
-        patience: Duration,
+        time_limit: Duration,
         work: impl Future<Output = Result<T, FrameError>>,
     ) -> Result<T, FrameError> {
         let received = || self.connection.stats().udp_rx.datagrams;
         let before = received();
-        match timeout(patience, work).await {
+        match timeout(time_limit, work).await {
             Ok(result) => result,
             Err(elapsed) => {
                 if received() == before {
@@ -260,7 +260,7 @@ pub(super) async fn open(
 /// Reads what a stream is for; `None` if this version does not know it.
 pub(super) async fn purpose(receive: &mut RecvStream) -> Result<Option<Purpose>, FrameError> {
     let mut byte = [0];
-    timeout(PATIENCE, receive.read_exact(&mut byte))
+    timeout(MESSAGE_TIMEOUT, receive.read_exact(&mut byte))
         .await
         .map_err(FrameError::lost)?
         .map_err(FrameError::lost)?;
@@ -269,7 +269,7 @@ pub(super) async fn purpose(receive: &mut RecvStream) -> Result<Option<Purpose>,
 
 /// Reads a push.
 pub(super) async fn read_push(receive: &mut RecvStream) -> Result<Vec<Record>, FrameError> {
-    let bytes = timeout(PATIENCE, receive.read_to_end(SyncReply::MAX_LEN))
+    let bytes = timeout(MESSAGE_TIMEOUT, receive.read_to_end(SyncReply::MAX_LEN))
         .await
         .map_err(FrameError::lost)?
         .map_err(FrameError::lost)?;
@@ -282,7 +282,7 @@ pub(super) async fn read_request(
     limit: usize,
 ) -> Result<Bytes, FrameError> {
     let read = frame::read_bytes(receive, limit);
-    timeout(PATIENCE, read).await.map_err(FrameError::lost)?
+    timeout(MESSAGE_TIMEOUT, read).await.map_err(FrameError::lost)?
 }
 
 /// Sends the one message that answers a request.
@@ -291,7 +291,7 @@ pub(super) async fn answer(send: &mut SendStream, bytes: Bytes) -> Result<(), Fr
         frame::write_bytes(send, bytes).await?;
         send.finish().map_err(FrameError::lost)
     };
-    timeout(PATIENCE, write).await.map_err(FrameError::lost)?
+    timeout(MESSAGE_TIMEOUT, write).await.map_err(FrameError::lost)?
 }
 
 /// The maximum length of an agent request or response, in bytes.
@@ -303,4 +303,4 @@ pub(super) const MAX_ANSWER: usize = 9 + SyncReply::MAX_LEN;
 /// The stream reset code for a request whose caller has stopped waiting.
 const REVOKED: VarInt = VarInt::from_u32(2);
 /// The timeout for transferring one message, and for one response.
-const PATIENCE: Duration = Duration::from_secs(5);
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -150,7 +150,7 @@ pub(super) async fn call(
     }
 }
 
-/// Sends this node's own removal to at most `MAX_TOLD` other members, concurrently. Live members
+/// Sends this node's own removal to at most `MAX_NOTIFIED` other members, concurrently. Live members
 /// are chosen first, and managers before workers. It succeeds if any of them has the removal, or if
 /// there is no other member.
 pub(super) async fn announce_departure(
@@ -165,39 +165,39 @@ pub(super) async fn announce_departure(
     }
     let alive = |node: NodeId| members.is_alive(node);
     others.sort_by_key(|node| (!alive(node.id), node.role != Role::Manager));
-    let mut telling = JoinSet::new();
-    for node in others.into_iter().take(MAX_TOLD) {
+    let mut notifications = JoinSet::new();
+    for node in others.into_iter().take(MAX_NOTIFIED) {
         let (peers, records, role, node) = (peers.clone(), records.clone(), node.role, node.id);
-        telling.spawn(async move {
-            let told = match tell_departure(&peers, node, &records).await {
-                Some(told) => told,
-                None => tell_departure(&peers, node, &records).await.unwrap_or(false),
+        notifications.spawn(async move {
+            let is_delivered = match notify_departure(&peers, node, &records).await {
+                Some(is_delivered) => is_delivered,
+                None => notify_departure(&peers, node, &records).await.unwrap_or(false),
             };
-            told.then_some(role)
+            is_delivered.then_some(role)
         });
     }
-    if is_any_told(telling).await { Ok(()) } else { Err(LeaveError::NobodyTold) }
+    if is_any_notified(notifications).await { Ok(()) } else { Err(LeaveError::NoMemberNotified) }
 }
 
 /// Waits for the notifications, each of which returns the member's role if it succeeds. Once a
 /// manager has the removal, the others get only [`DEPARTURE_GRACE`]. A worker does not shorten the
 /// wait, because workers often leave together.
-async fn is_any_told(mut telling: JoinSet<Option<Role>>) -> bool {
-    let mut is_told = false;
-    while let Some(ended) = telling.join_next().await {
+async fn is_any_notified(mut notifications: JoinSet<Option<Role>>) -> bool {
+    let mut is_notified = false;
+    while let Some(ended) = notifications.join_next().await {
         let role = ended.ok().flatten();
         if role == Some(Role::Manager) {
-            let _ = tokio::time::timeout(DEPARTURE_GRACE, telling.join_all()).await;
+            let _ = tokio::time::timeout(DEPARTURE_GRACE, notifications.join_all()).await;
             return true;
         }
-        is_told |= role.is_some();
+        is_notified |= role.is_some();
     }
-    is_told
+    is_notified
 }
 
 /// Sends the removal to one member, and returns whether the member has it. `None` if the connection
 /// closed before delivery.
-async fn tell_departure(peers: &Peers, node: NodeId, records: &[Record]) -> Option<bool> {
+async fn notify_departure(peers: &Peers, node: NodeId, records: &[Record]) -> Option<bool> {
     // A member that already has the removal disconnects this node, which also counts as notified.
     match peers.link(node).await {
         Ok(link) if link.push(records).await.is_ok() || link.says_removed() => Some(true),
@@ -207,7 +207,7 @@ async fn tell_departure(peers: &Peers, node: NodeId, records: &[Record]) -> Opti
 }
 
 /// The maximum number of members that are notified of a departure directly.
-const MAX_TOLD: usize = 8;
+const MAX_NOTIFIED: usize = 8;
 /// How long a departure waits for the other members once a manager has it.
 const DEPARTURE_GRACE: Duration = Duration::from_millis(500);
 
@@ -220,10 +220,10 @@ mod tests {
     #[tokio::test]
     async fn a_departure_that_a_manager_has_does_not_wait_for_unreachable_members() {
         let ended = |role: Option<Role>| JoinSet::from_iter([ready(role), ready(None)]);
-        assert!(!is_any_told(ended(None)).await);
-        assert!(is_any_told(ended(Some(Role::Worker))).await);
-        let mut telling = ended(Some(Role::Manager));
-        telling.spawn(pending());
-        assert!(is_any_told(telling).await);
+        assert!(!is_any_notified(ended(None)).await);
+        assert!(is_any_notified(ended(Some(Role::Worker))).await);
+        let mut notifications = ended(Some(Role::Manager));
+        notifications.spawn(pending());
+        assert!(is_any_notified(notifications).await);
     }
 }

@@ -262,7 +262,7 @@ async fn serve_guest(peers: &Peers, guest: Guest, handshake: Slot, guests: &Gues
 async fn with_guest_timeout<T>(
     work: impl Future<Output = Result<T, FrameError>>,
 ) -> Result<T, FrameError> {
-    timeout(GUEST_PATIENCE, work).await.map_err(FrameError::lost)?
+    timeout(GUEST_TIMEOUT, work).await.map_err(FrameError::lost)?
 }
 
 /// A concurrency limit. One site (an IPv4 address or an IPv6 /64) gets at most a quarter of the
@@ -380,7 +380,7 @@ const GUEST_QUEUE: Duration = Duration::from_secs(3);
 /// The maximum number of sites whose rate limit is tracked.
 const MAX_SITES: usize = 1024;
 /// The timeout for each step with a guest before the join exchange starts.
-const GUEST_PATIENCE: Duration = Duration::from_secs(5);
+const GUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the peer may take to read the last message. It also limits how long a call waits for
 /// its sender to appear in the published state.
 const LINGER: Duration = Duration::from_secs(1);
@@ -419,10 +419,10 @@ mod tests {
     #[test]
     fn one_host_cannot_keep_guests_out() {
         let guests = Guests::default();
-        let stranger = IpAddr::from([192, 0, 2, 1]);
+        let non_member = IpAddr::from([192, 0, 2, 1]);
         let (other, now) = (IpAddr::from([192, 0, 2, 2]), Instant::now());
-        let held: Vec<_> = (0..1000).filter_map(|_| guests.enter(stranger)).collect();
-        assert_eq!((0..1000).filter(|_| guests.take_turn(stranger, now)).count(), 16);
+        let held: Vec<_> = (0..1000).filter_map(|_| guests.enter(non_member)).collect();
+        assert_eq!((0..1000).filter(|_| guests.take_turn(non_member, now)).count(), 16);
         assert!(guests.enter(other).is_some() && guests.take_turn(other, now));
         assert_eq!(held.len(), 16);
     }

@@ -107,9 +107,9 @@ impl Socket {
         Ok(Self { shared: Arc::new(shared) })
     }
 
-    /// Closes the port, and waits at most `patience` for connections to drain. The port can then be
+    /// Closes the port, and waits at most `time_limit` for connections to drain. The port can then be
     /// bound again, unless the wait timed out or another clone still exists.
-    pub async fn close(self, patience: Duration) {
+    pub async fn close(self, time_limit: Duration) {
         let released = self.shared.released.clone();
         let drained = async {
             self.shared.endpoint.close(0u32.into(), b"");
@@ -117,7 +117,7 @@ impl Socket {
             drop(self);
             released.cancelled().await;
         };
-        if tokio::time::timeout(patience, drained).await.is_err() {
+        if tokio::time::timeout(time_limit, drained).await.is_err() {
             debug!("the port is still in use");
         }
     }
@@ -162,11 +162,11 @@ impl Socket {
 
     /// Delivers incoming traffic to the returned receivers, until they are dropped or another
     /// caller attaches.
-    pub(super) fn attach(&self) -> Inlet {
+    pub(super) fn attach(&self) -> SocketReceivers {
         let (incoming, incoming_rx) = mpsc::channel(INCOMING_QUEUE);
         let (datagrams, datagrams_rx) = mpsc::channel(DATAGRAM_QUEUE);
         *self.shared.outlet.0.lock() = Some(Attachment { incoming, datagrams });
-        Inlet { incoming: incoming_rx, datagrams: datagrams_rx }
+        SocketReceivers { incoming: incoming_rx, datagrams: datagrams_rx }
     }
 }
 
@@ -183,7 +183,7 @@ impl Drop for Shared {
 }
 
 /// The receivers for a socket's incoming connections and datagrams.
-pub(super) struct Inlet {
+pub(super) struct SocketReceivers {
     pub(super) incoming: mpsc::Receiver<quinn::Incoming>,
     pub(super) datagrams: mpsc::Receiver<(SocketAddr, Bytes)>,
 }

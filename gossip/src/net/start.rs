@@ -24,7 +24,7 @@ use super::host::Host;
 use super::peers::{Peers, PeersConfig};
 use super::provisional::{PROVISIONAL_FILE, ProvisionalLog};
 use super::serve;
-use super::socket::{Inlet, Socket};
+use super::socket::{Socket, SocketReceivers};
 use super::witness::{Verdict, Witness};
 use crate::body::{HubLink, NodeFacts};
 use crate::level::Level;
@@ -189,7 +189,7 @@ pub async fn start(
         admissions: admissions.clone(),
     });
     let probes = socket.probes().clone();
-    let Inlet { incoming, datagrams } = socket.attach();
+    let SocketReceivers { incoming, datagrams } = socket.attach();
     let accepting = serve::accept(peers.clone(), incoming);
     let accepting = cancel.clone().run_until_cancelled_owned(accepting);
     let outputs = Outputs {

@@ -255,10 +255,11 @@ async fn pushed_invalid_records_are_rejected() {
     let before = a.handle.state().borrow().clone();
     // Records that a non-member signed: the original, and a copy for each of the two members with
     // that member forged as the origin.
-    let stranger = identity();
+    let non_member = identity();
     let draft = Draft { kind: 34, key: vec![1], value: Some(vec![1]) };
     let stamp = crate::record::Stamp { epoch: 1, version: 2, hlc: Hlc::from_unix_ms(2) };
-    let honest = crate::live::LiveSet::default().sign(&stranger.key, stamp, &draft).expect("short");
+    let honest =
+        crate::live::LiveSet::default().sign(&non_member.key, stamp, &draft).expect("short");
     let mut forged = vec![honest.clone()];
     for name in [node, a.handle.id()] {
         let mut bytes = honest.bytes().to_vec();
@@ -298,12 +299,12 @@ async fn a_removed_key_gets_the_proof_of_its_removal_and_nothing_more() {
 async fn a_removal_claimed_by_a_non_member_is_ignored() {
     let a = member().await;
     let (me, cluster) = (a.handle.id(), a.handle.cluster());
-    let stranger = identity();
-    let socket = bind(&stranger);
+    let non_member = identity();
+    let socket = bind(&non_member);
     let mut inlet = socket.attach();
     let removal = Removal { node: me, head: None, previous: None, tips: None }.draft();
     let stamp = crate::record::Stamp { epoch: 1, version: 1, hlc: Hlc::from_unix_ms(2) };
-    let proof = crate::live::LiveSet::default().sign(&stranger.key, stamp, &removal);
+    let proof = crate::live::LiveSet::default().sign(&non_member.key, stamp, &removal);
     let reply = HelloReply::Removed(vec![proof.expect("short")]);
     let answering = async {
         let incoming = inlet.incoming.recv().await.expect("attached");

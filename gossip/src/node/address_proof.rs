@@ -46,7 +46,7 @@ impl Reviews {
 impl Node {
     /// Dials or greets each member whose current address is not its preferred one. Also dials the
     /// configured contacts if no connection is open.
-    pub(super) fn seek(&mut self, env: &dyn Environment) {
+    pub(super) fn contact_members(&mut self, env: &dyn Environment) {
         if self.removed.is_some() {
             return;
         }

@@ -105,7 +105,7 @@ impl PeerAddresses {
         advertised: &[SocketAddr],
     ) -> Option<SocketAddr> {
         let is_recent = |(at, heard): &&(SocketAddr, Instant)| {
-            advertised.contains(at) || now.saturating_duration_since(*heard) < KEPT_OPEN
+            advertised.contains(at) || now.saturating_duration_since(*heard) < NAT_MAPPING_LIFETIME
         };
         self.heard
             .get(&node)
@@ -129,7 +129,8 @@ impl PeerAddresses {
                 return true;
             }
             *at = now + KEEPALIVE_RETRY;
-            let is_mapped = self.heard.get(node).is_some_and(|(_, heard)| now < *heard + KEPT_OPEN);
+            let is_mapped =
+                self.heard.get(node).is_some_and(|(_, heard)| now < *heard + NAT_MAPPING_LIFETIME);
             due.extend(is_mapped.then_some(*node));
             is_mapped
         });
@@ -147,7 +148,7 @@ impl PeerAddresses {
 const STAYS: Duration = Duration::from_secs(20);
 /// How long an unadvertised source address stays in use after its last packet. Idle NAT mappings
 /// last at least 30 s, and usually minutes.
-const KEPT_OPEN: Duration = Duration::from_secs(120);
+const NAT_MAPPING_LIFETIME: Duration = Duration::from_secs(120);
 /// The silence after which a member behind NAT is sent a keepalive. Two retries fit before a
 /// mapping of 30 s expires.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(18);
@@ -204,6 +205,9 @@ mod tests {
             );
             assert_eq!(places.destination(begun, node, &advertised), Some(at(from)));
         }
-        assert_eq!(places.destination(begun + KEPT_OPEN, node, &advertised), Some(advertised[0]));
+        assert_eq!(
+            places.destination(begun + NAT_MAPPING_LIFETIME, node, &advertised),
+            Some(advertised[0])
+        );
     }
 }

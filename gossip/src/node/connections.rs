@@ -137,7 +137,7 @@ impl Node {
             return Err(Refusal::Outdated(self.state.level()));
         }
         let from = handshake.address.ip();
-        self.welcome(env, handshake, ContactKind::InPassing);
+        self.register_connection(env, handshake, ContactKind::InPassing);
         self.follow_path(env, node, from);
         Ok(())
     }
@@ -327,7 +327,7 @@ impl Node {
         } else if self.refuses_level(found, handshake.level) {
             (CloseReason::Outdated(self.state.level()), ConnectError::PeerOutdated(address))
         } else {
-            self.welcome(env, handshake, how);
+            self.register_connection(env, handshake, how);
             return Ok((found, connection));
         };
         self.close(connection, reason);
@@ -347,7 +347,12 @@ impl Node {
 
     /// Adds an accepted connection to the pool, records the peer's identity and address, and sends
     /// the messages that were queued for the peer.
-    fn welcome(&mut self, env: &dyn Environment, handshake: Handshake, how: ContactKind) {
+    fn register_connection(
+        &mut self,
+        env: &dyn Environment,
+        handshake: Handshake,
+        how: ContactKind,
+    ) {
         let Handshake { connection: id, address, level, peer, .. } = handshake;
         let (now, node, session) = (env.now(), peer.node(), peer.session);
         self.dialler.clear_backoff(node);

@@ -11,10 +11,10 @@ use types::{Backoff, NodeId};
 pub(super) struct Contacts {
     given: Vec<SocketAddr>,
     again: RetryTimer,
-    sought: BTreeMap<NodeId, SoughtMember>,
+    attempts: BTreeMap<NodeId, DialAttempt>,
     greetings: Queue,
     dials: Queue,
-    /// The backoff for retrying a better address. It outlives a member's entry in `sought`, so that
+    /// The backoff for retrying a better address. It outlives a member's entry in `attempt`, so that
     /// it grows while the address flaps.
     better: BTreeMap<NodeId, RetryTimer>,
 }
@@ -23,7 +23,7 @@ pub(super) struct Contacts {
 /// yet has `None`, and comes first.
 type Queue = BTreeSet<(Option<Instant>, NodeId)>;
 
-struct SoughtMember {
+struct DialAttempt {
     target: DialTarget,
     retry: RetryTimer,
     /// The time under which the member is listed in `greetings` or `dials`.
@@ -52,7 +52,7 @@ impl Contacts {
         Self {
             given,
             again: RetryTimer::over(now),
-            sought: BTreeMap::new(),
+            attempts: BTreeMap::new(),
             greetings: Queue::new(),
             dials: Queue::new(),
             better: BTreeMap::new(),
@@ -62,10 +62,10 @@ impl Contacts {
     /// Sets the addresses at which to dial `node`; `None` if its preferred address is already in
     /// use. A new target restarts the retries.
     pub(super) fn set(&mut self, now: Instant, node: NodeId, target: Option<DialTarget>) {
-        if self.sought.get(&node).map(|sought| &sought.target) == target.as_ref() {
+        if self.attempts.get(&node).map(|attempt| &attempt.target) == target.as_ref() {
             return;
         }
-        if let Some(SoughtMember { turn, .. }) = self.sought.remove(&node) {
+        if let Some(DialAttempt { turn, .. }) = self.attempts.remove(&node) {
             self.greetings.remove(&(turn, node));
             self.dials.remove(&(turn, node));
         }
@@ -80,7 +80,7 @@ impl Contacts {
         let by_datagram = target.is_new && target.addresses.len() == 1;
         let queue = if by_datagram { &mut self.greetings } else { &mut self.dials };
         queue.insert((turn, node));
-        self.sought.insert(node, SoughtMember { target, retry: RetryTimer::over(now), turn });
+        self.attempts.insert(node, DialAttempt { target, retry: RetryTimer::over(now), turn });
     }
 
     /// Forgets a node that is no longer a member.
@@ -95,11 +95,11 @@ impl Contacts {
     pub(super) fn greetings_due(&mut self, now: Instant) -> Vec<NodeId> {
         let due = take_due(&mut self.greetings, now, MAX_GREETED);
         for node in &due {
-            let Some(sought) = self.sought.get_mut(node) else { continue };
-            sought.turn = Some(sought.retry.begin(now, REDIAL));
-            let again = sought.retry.count < GREETINGS;
+            let Some(attempt) = self.attempts.get_mut(node) else { continue };
+            attempt.turn = Some(attempt.retry.begin(now, REDIAL));
+            let again = attempt.retry.count < GREETINGS;
             let queue = if again { &mut self.greetings } else { &mut self.dials };
-            queue.insert((sought.turn, *node));
+            queue.insert((attempt.turn, *node));
         }
         due
     }
@@ -112,13 +112,13 @@ impl Contacts {
     ) -> Vec<(NodeId, Vec<SocketAddr>)> {
         let mut dials = Vec::new();
         for node in take_due(&mut self.dials, now, MAX_BEGUN.min(limit)) {
-            let Some(sought) = self.sought.get_mut(&node) else { continue };
-            sought.turn = Some(match self.better.get_mut(&node) {
-                Some(better) if sought.target.is_known => better.begin(now, BETTER_ADDRESS),
-                _ => sought.retry.begin(now, REDIAL),
+            let Some(attempt) = self.attempts.get_mut(&node) else { continue };
+            attempt.turn = Some(match self.better.get_mut(&node) {
+                Some(better) if attempt.target.is_known => better.begin(now, BETTER_ADDRESS),
+                _ => attempt.retry.begin(now, REDIAL),
             });
-            self.dials.insert((sought.turn, node));
-            dials.push((node, sought.target.addresses.clone()));
+            self.dials.insert((attempt.turn, node));
+            dials.push((node, attempt.target.addresses.clone()));
         }
         dials
     }

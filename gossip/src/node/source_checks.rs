@@ -139,7 +139,7 @@ impl Node {
             self.source_checks.expire(node);
             self.reviews.request(node);
             self.review_pending(env);
-            self.seek(env);
+            self.contact_members(env);
         }
     }
 

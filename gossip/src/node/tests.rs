@@ -254,7 +254,7 @@ fn a_request_does_not_wait_behind_the_dials_of_unreachable_members() {
         let target = contacts::DialTarget { addresses, is_known: false, is_new: false };
         node.contacts.set(env.now, NodeId::from_bytes([n as u8; 16]), Some(target));
     }
-    (0..10).for_each(|_| node.seek(env));
+    (0..10).for_each(|_| node.contact_members(env));
     let host = &mut cluster.hosts[0];
     assert!(matches!(host.outputs()[..], [Output::Dial { .. }, ..]));
     host.node.connect(&mut host.env, Target::Address(address(9)));

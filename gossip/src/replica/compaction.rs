@@ -274,12 +274,12 @@ fn batch<T: Ord>(ids: impl Iterator<Item = T>) -> BTreeSet<T> {
 
 /// The records of one kind in `log`, and those that it keeps for removed managers.
 fn with_copies(log: &Log, kind: Kind) -> impl Iterator<Item = Record> {
-    let copies = log.of_kind(Kind::Kept).filter_map(original);
+    let copies = log.of_kind(Kind::Preserved).filter_map(original);
     log.of_kind(kind).cloned().chain(copies.filter(move |copy| copy.kind == kind as u16))
 }
 
 fn unwrapped(record: &Record) -> Record {
-    let copy = Some(record).filter(|record| record.kind == Kind::Kept as u16);
+    let copy = Some(record).filter(|record| record.kind == Kind::Preserved as u16);
     copy.and_then(original).unwrap_or_else(|| record.clone())
 }
 

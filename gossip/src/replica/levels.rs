@@ -34,7 +34,7 @@ impl Replica {
         {
             self.state.require_level(Level::ENCRYPTION)?;
         }
-        // A `Kept` draft holds a whole record, and passes unchanged.
+        // A `Preserved` draft holds a whole record, and passes unchanged.
         with_body_type!(kind, Self::checked(self, draft), else Ok(draft))
     }
 

@@ -276,7 +276,7 @@ impl Replica {
         }
     }
 
-    /// Finishes the query once enough peers have replied, `PATIENCE` has passed since the first
+    /// Finishes the query once enough peers have replied, `MORE_REPLIES_TIMEOUT` has passed since the first
     /// reply, or there are no peers. The further checks below can still delay that.
     pub(super) fn try_begin_writing(&mut self, now: Instant) {
         // Wait while a write is in progress, because its commit would clear `raise`. The next
@@ -289,9 +289,10 @@ impl Replica {
             0 => 1,
             _ => WANTED,
         };
-        let patience_is_over = asking.first_answer.is_some_and(|first| now >= first + PATIENCE);
+        let has_timed_out =
+            asking.first_answer.is_some_and(|first| now >= first + MORE_REPLIES_TIMEOUT);
         let enough = asking.answered.len() >= wanted.min(self.peers.len());
-        if !enough && !patience_is_over {
+        if !enough && !has_timed_out {
             return;
         }
         let is_lost = asking.disk == DiskState::Lost;
@@ -359,4 +360,4 @@ impl Replica {
 /// The number of peers whose replies complete the query.
 const WANTED: usize = 3;
 /// How long to wait for more replies after the first.
-const PATIENCE: Duration = Duration::from_secs(3);
+const MORE_REPLIES_TIMEOUT: Duration = Duration::from_secs(3);

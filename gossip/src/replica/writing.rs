@@ -323,7 +323,7 @@ impl Replica {
     pub fn removal(&self, node: NodeId) -> Vec<Draft> {
         let mut drafts = match node == self.node {
             true => Vec::new(),
-            false => view::kept::drafts(&self.store, self.node, node),
+            false => view::preserved::drafts(&self.store, self.node, node),
         };
         match view::known_of_removed(&self.store)(node) {
             None => drafts.extend(self.first_removal_drafts(Kind::Removal, node)),
@@ -339,7 +339,7 @@ impl Replica {
         if !state.is_manager(node) || self.store.is_recovered(node) {
             return Vec::new();
         }
-        let mut drafts = view::kept::drafts(&self.store, self.node, node);
+        let mut drafts = view::preserved::drafts(&self.store, self.node, node);
         drafts.extend(self.decided_by(node, &state));
         drafts.extend(self.first_removal_drafts(Kind::Demotion, node));
         drafts

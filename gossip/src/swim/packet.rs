@@ -93,7 +93,7 @@ pub(crate) enum PacketError {
     Impostor { claimed: NodeId, sealed: NodeId },
     /// It is for another node, or concerns one that is not admitted.
     #[error("the packet is addressed to another node, or refers to a non-member: {node}")]
-    Stranger { node: NodeId },
+    NonMember { node: NodeId },
     /// A message that overlayd does not send.
     #[error("custom broadcasts are not supported")]
     Broadcast,
@@ -157,12 +157,12 @@ pub(crate) fn check<'a>(
         Message::Broadcast => return Err(PacketError::Broadcast),
         _ => None,
     };
-    let stranger = [Some(header.src), third].into_iter().flatten().find(|id| !accept(id));
-    if let Some(id) = stranger {
-        return Err(PacketError::Stranger { node: id.node });
+    let non_member = [Some(header.src), third].into_iter().flatten().find(|id| !accept(id));
+    if let Some(id) = non_member {
+        return Err(PacketError::NonMember { node: id.node });
     }
     if header.dst.node != own {
-        return Err(PacketError::Stranger { node: header.dst.node });
+        return Err(PacketError::NonMember { node: header.dst.node });
     }
     let is_answer = matches!(header.message, Message::Ack(_) | Message::Feed);
     let addressed = Some(header.dst).filter(&accept).map(|id| id.generation);

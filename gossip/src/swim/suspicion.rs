@@ -58,7 +58,7 @@ impl Swim {
     /// Sends each member that this node suspects a ping that contains the suspicion, so that the
     /// acknowledgement refutes it (Lifeguard's buddy system). When many updates are queued, gossip
     /// may deliver the suspicion or the refutation too late.
-    pub(super) fn tell_suspects(&mut self) {
+    pub(super) fn notify_suspects(&mut self) {
         let standing = self.outbox.timers.values().filter(|timer| !self.is_refuted(timer));
         let accused = standing.filter_map(|timer| match timer {
             Timer::ChangeSuspectToDown { member_id, incarnation, .. } => {

@@ -102,13 +102,14 @@ impl Rounds {
         self.next_at = now + EVERY;
         // Starting a new round discards the pending reply. Wait for it, or no round would complete
         // between slow or distant hosts.
-        let may_answer = |session: &Session| now < session.began + (2 * self.takes).min(PATIENCE);
+        let may_answer =
+            |session: &Session| now < session.began + (2 * self.takes).min(REQUEST_TIMEOUT);
         if self.is_busy(now) || self.session.as_ref().is_some_and(may_answer) {
             return None;
         }
         self.round += 1;
         let digest = message::digest(store);
-        self.open.retain(|_, since| now < *since + PATIENCE);
+        self.open.retain(|_, since| now < *since + REQUEST_TIMEOUT);
         let wanted = self.wanted.filter(|node| !self.open.contains_key(node));
         let peer = match wanted {
             Some(wanted) => {
@@ -147,7 +148,7 @@ impl Rounds {
     /// Whether a fetch is in progress: the session has had its first reply, and has not timed out.
     fn is_busy(&self, now: Instant) -> bool {
         self.session.as_ref().is_some_and(|session| {
-            let slow = now >= session.asked + PATIENCE || now >= session.began + MAX_SESSION;
+            let slow = now >= session.asked + REQUEST_TIMEOUT || now >= session.began + MAX_SESSION;
             !session.is_comparing() && !slow
         })
     }
@@ -304,7 +305,7 @@ const RECENT: usize = 32;
 /// 30 seconds.
 const OVERDUE: usize = 23;
 /// How long a request may stay unanswered.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long one session may delay the next. The records that it has fetched are kept.
 const MAX_SESSION: Duration = Duration::from_secs(60);
 /// How long a faulty peer is chosen only as a last resort.

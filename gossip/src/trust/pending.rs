@@ -431,7 +431,7 @@ mod tests {
     #[test]
     fn an_aborted_request_frees_its_slot_but_not_its_source_quota() {
         let (now, mut manager) = (Instant::now(), Manager::new());
-        let stranger = Source::Joiner("2001:db8::1".parse().expect("an address"));
+        let non_member = Source::Joiner("2001:db8::1".parse().expect("an address"));
         let commitment = |n: u8| Commitment(types::Hash::of(&[&[n]]));
         let mut ask = |from, n| {
             let admission_chain = manager.admission_chain.clone();
@@ -439,7 +439,7 @@ mod tests {
             manager.pending.abandon(commitment(n));
             asked
         };
-        assert_eq!((0..100).filter(|n| ask(stranger, *n)).count(), 8);
+        assert_eq!((0..100).filter(|n| ask(non_member, *n)).count(), 8);
         let neighbour = Source::Joiner("2001:db8::2".parse().expect("an address"));
         assert!(!ask(neighbour, 100), "one host has a whole /64");
         // Abandoned requests free their slots, so more than `MAX` of them do not block the next

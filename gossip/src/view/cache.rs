@@ -27,7 +27,9 @@ use super::forks::ForkReporters;
 use super::grants::PendingGrants;
 use super::members::AuthorityCache;
 use super::validation::{Rejections, Validator};
-use super::{SignatureCache, View, health, kept, levels, networks, nodes, recreated, services};
+use super::{
+    SignatureCache, View, health, levels, networks, nodes, preserved, recreated, services,
+};
 
 /// Results that one derivation keeps for the next, which may be of a different store. Clones share
 /// them.
@@ -222,8 +224,9 @@ impl Derivation {
         self.authority.refresh(store);
         let authority = &*self.authority.authority;
         let mut checked = SignatureCache::default();
-        let kept = kept::records(store, authority, &self.cluster_scope.checked, &mut checked);
-        let view = &mut View::new(store, authority, &kept);
+        let preserved =
+            preserved::records(store, authority, &self.cluster_scope.checked, &mut checked);
+        let view = &mut View::new(store, authority, &preserved);
         let (mut networks, removed_networks, vnis) = networks::derive(view);
         let context = Some(EndpointContext::for_networks(view, networks.keys().copied().collect()));
         self.endpoints.update(validator!(self, store), changes, context, &mut self.state.endpoints);

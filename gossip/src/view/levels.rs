@@ -52,8 +52,10 @@ pub(super) fn derive(
     });
     let logged = view.writers.iter().flat_map(|log| log.of_kinds(Kind::MUST_UNDERSTAND));
     let logged = logged.filter(|record| view.authority.check_cluster_scope(record).is_ok());
-    let kept = view.kept.values().filter(|record| Kind::MUST_UNDERSTAND.contains(&record.kind));
-    let unknown = logged.chain(kept).filter(|r| !r.tombstone && Kind::from_u16(r.kind).is_none());
+    let preserved =
+        view.preserved.values().filter(|record| Kind::MUST_UNDERSTAND.contains(&record.kind));
+    let unknown =
+        logged.chain(preserved).filter(|r| !r.tombstone && Kind::from_u16(r.kind).is_none());
     unsupported
         .extend(unknown.map(|record| Unsupported { record: record.clone(), networks: None }));
     Compatibility { level, extended, unsupported }

@@ -11,7 +11,7 @@ async fn garbage_on_the_port_changes_nothing() {
     let a = Host::new("a", 51).init().await;
     let token = a.mint(Role::Worker, None).await;
     let b = Host::new("b", 52).join(a.advertise, &token).await;
-    let stranger = UdpSocket::bind("127.0.0.53:0").await.expect("loopback");
+    let non_member = UdpSocket::bind("127.0.0.53:0").await.expect("loopback");
     let before = a.state().refused.len();
     for round in 0..2_000_u32 {
         let mut bytes = vec![0; 1 + (round as usize * 7) % 1_400];
@@ -23,7 +23,7 @@ async fn garbage_on_the_port_changes_nothing() {
             bytes[1] = 1;
             bytes[2..18].copy_from_slice(b.id().as_bytes());
         }
-        stranger.send_to(&bytes, a.advertise).await.expect("loopback");
+        non_member.send_to(&bytes, a.advertise).await.expect("loopback");
     }
     a.handle.call(b.id(), Bytes::from_static(b"hello"), LONG).await.expect("an answer");
     b.handle.call(a.id(), Bytes::from_static(b"hello"), LONG).await.expect("an answer");

@@ -162,8 +162,8 @@ fn a_token_lets_its_holder_in() {
 fn offers_that_prove_nothing_are_refused() {
     let Token { founder, token, offer } = with_token();
     let peer = founder.key.public();
-    let stranger = NodeKey::from_seed([9; 32]).public();
-    assert!(matches!(offer.check(&token, &stranger, 0), Err(OfferError::NotThePeer)));
+    let non_member = NodeKey::from_seed([9; 32]).public();
+    assert!(matches!(offer.check(&token, &non_member, 0), Err(OfferError::NotThePeer)));
     assert!(matches!(offer.check(&token, &peer, 1_000), Err(OfferError::Expired { .. })));
 
     let other = JoinToken::new(token.cluster(), [8; 32]);

@@ -49,9 +49,9 @@ fn members_facts_networks_and_endpoints_show() {
 fn a_workers_cluster_scope_records_change_nothing_and_are_named() {
     let (founder, manager, mut worker) = three();
     let before = derive(&store_of(&[&founder, &manager, &worker]));
-    let stranger = Writer::new(9);
+    let non_member = Writer::new(9);
     worker.network(20, &network(&worker, 1), "app");
-    worker.admit(21, &stranger, Role::Manager);
+    worker.admit(21, &non_member, Role::Manager);
     worker.remove(22, &manager, 0);
     let state = derive(&store_of(&[&founder, &manager, &worker]));
     let kinds: Vec<_> = refused_of(&state, worker.id()).iter().map(|(kind, _)| *kind).collect();
@@ -65,11 +65,11 @@ fn a_workers_cluster_scope_records_change_nothing_and_are_named() {
 fn records_of_a_non_member_are_rejected_and_reported() {
     let (founder, manager, worker) = three();
     let before = derive(&store_of(&[&founder, &manager, &worker]));
-    let mut stranger = Writer::new(9);
-    stranger.facts(20, "intruder");
-    stranger.network(21, &network(&stranger, 1), "app");
-    let state = derive(&store_of(&[&founder, &manager, &worker, &stranger]));
-    let named = refused_of(&state, stranger.id());
+    let mut non_member = Writer::new(9);
+    non_member.facts(20, "intruder");
+    non_member.network(21, &network(&non_member, 1), "app");
+    let state = derive(&store_of(&[&founder, &manager, &worker, &non_member]));
+    let named = refused_of(&state, non_member.id());
     assert_eq!(named.len(), 3);
     assert!(named.iter().all(|(_, reason)| *reason == "its origin is not admitted"));
     assert_eq!(substance(state), substance(before.clone()));

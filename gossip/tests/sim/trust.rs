@@ -120,9 +120,9 @@ fn forged_and_unadmitted_records_change_nothing_and_are_not_passed_on() {
         world.eventually(Duration::from_secs(10), "converged", World::is_converged);
         let (bad, target) = (world.ids[2], world.ids[4]);
         let endpoint = world.endpoint(network, "forged".to_owned());
-        let stranger = NodeKey::from_seed([99; 32]);
+        let non_member = NodeKey::from_seed([99; 32]);
         let stamp = Stamp { epoch: 1, version: 1, hlc: gossip::Hlc(1) };
-        let signed = LiveSet::default().sign(&stranger, stamp, &endpoint.draft());
+        let signed = LiveSet::default().sign(&non_member, stamp, &endpoint.draft());
         let unadmitted = signed.expect("short");
         let (now, unix_ms) = (world.now, world.unix_ms());
         let mut forged = world.write(bad, vec![endpoint.draft()])[0].bytes().to_vec();
@@ -145,7 +145,7 @@ fn forged_and_unadmitted_records_change_nothing_and_are_not_passed_on() {
         assert!(world.is_converged());
         for id in world.ids.clone() {
             let store = world.replica(id).store();
-            assert!(store.log(stranger.id()).is_none());
+            assert!(store.log(non_member.id()).is_none());
             assert_eq!(store.waiting().count(), usize::from(id == target), "kept aside there only");
         }
         let refused = world.replica(target).state().refused.clone();

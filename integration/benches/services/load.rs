@@ -62,7 +62,7 @@ impl Drop for Server {
 /// Responds to each byte with `mark`.
 pub(crate) fn answer(mut stream: TcpStream, mark: u8) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     let mut byte = [0];
     while stream.read(&mut byte)? > 0 {
         stream.write_all(&[mark])?;
@@ -77,8 +77,8 @@ impl Connection {
     pub(crate) fn open(to: SocketAddr, from: Option<SocketAddr>) -> Result<Self> {
         let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         let fd = socket(family, SocketType::STREAM, None)?;
-        set_socket_timeout(&fd, Timeout::Recv, Some(PATIENCE))?;
-        set_socket_timeout(&fd, Timeout::Send, Some(PATIENCE))?;
+        set_socket_timeout(&fd, Timeout::Recv, Some(TIMEOUT))?;
+        set_socket_timeout(&fd, Timeout::Send, Some(TIMEOUT))?;
         set_socket_linger(&fd, Some(Duration::ZERO))?;
         set_tcp_nodelay(&fd, true)?;
         if let Some(from) = from {
@@ -146,7 +146,7 @@ pub(crate) fn iperf_server(ns: &Namespace, jobs: &std::path::Path) -> Result<Job
     let mut command = ns.command("iperf3");
     command.args(["--server", "--forceflush"]);
     let mut job = Job::start(command, jobs)?;
-    job.expect_output("listening", PATIENCE)?;
+    job.expect_output("listening", TIMEOUT)?;
     Ok(job)
 }
 
@@ -168,7 +168,7 @@ pub(crate) fn streams(
         seconds => ("--time", seconds.to_string()),
     };
     // The server handles one client at a time, and may still be busy with the previous one.
-    eventually("iperf3 measures", PATIENCE, || {
+    eventually("iperf3 measures", TIMEOUT, || {
         let text = ns.exec(&[
             "iperf3",
             "--json",
@@ -217,4 +217,4 @@ pub(crate) fn on_core(core: usize) {
 /// The `iperf3` server's port.
 pub(crate) const IPERF: u16 = 5201;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);

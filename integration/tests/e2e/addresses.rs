@@ -46,7 +46,7 @@ fn site(lab: &Lab) -> Result<()> {
     let config = h3.config_file();
     agent.args(["agent", "--name", "h2", "--config"]).arg(config);
     let _agent = h3.spawn_command(agent)?;
-    h3.expect_phase("unjoined", PATIENCE)?;
+    h3.expect_phase("unjoined", TIMEOUT)?;
     h1.overlayd(&["init", "--pool", "10.55.0.0/20,31"])?.explains(2, &["/20 to /30"])?;
     let init = h1.json(&["init", "--pool", "10.55.0.0/20,26"])?;
     for (host, token) in [(h2, "manager_token"), (h3, "worker_token")] {
@@ -55,7 +55,7 @@ fn site(lab: &Lab) -> Result<()> {
     }
 
     let create = |words: &[&str]| h1.overlayd(&[&["network", "create"], words].concat());
-    eventually("h1 hears of the route", PATIENCE, || {
+    eventually("h1 hears of the route", TIMEOUT, || {
         let created = create(&["taken", "--subnet", "10.55.2.0/24"])?;
         if created.code == 0 {
             h1.overlayd(&["network", "rm", "taken"])?.ok()?;
@@ -70,7 +70,7 @@ fn site(lab: &Lab) -> Result<()> {
     ensure!(subnet == "10.55.8.0/26", "the first that is clear is the second manager's: {app}");
 
     h2.exec(&["ip", "route", "add", "10.55.8.0/28", "via", "192.0.2.254"])?;
-    eventually("status names what came later", PATIENCE, || {
+    eventually("status names what came later", TIMEOUT, || {
         let status = h1.json(&["status"])?;
         let problems = status["problems"].as_array().context("no problems")?;
         let named = problems.iter().find(|problem| problem["code"] == "subnet_overlaps");
@@ -93,4 +93,4 @@ fn site(lab: &Lab) -> Result<()> {
 }
 
 /// The timeout for gossip to propagate a change.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);

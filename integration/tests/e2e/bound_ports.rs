@@ -51,7 +51,7 @@ const ON_LOOPBACK: [(&str, &str); 4] =
     [("127.0.0.1", "7001"), ("127.0.0.9", "7002"), ("127.0.0.1", "7003"), ("127.0.0.1", "7004")];
 const ON_LAN: [(&str, &str); 4] =
     [(LAN[0], "7005"), (LAN[1], "7005"), (LAN[0], "7006"), (LAN[1], "7006")];
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn closed_to_other_links(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
@@ -128,7 +128,7 @@ fn route_loopback_out(client: &Namespace) -> Result<()> {
 type Client<'a> = &'a (dyn Fn() -> Command + Sync);
 
 fn served(client: Client<'_>, ports: &[(&str, &str)]) -> Result<()> {
-    eventually("the ports respond", PATIENCE, || expect(client, ports, true))
+    eventually("the ports respond", TIMEOUT, || expect(client, ports, true))
 }
 
 fn closed(client: Client<'_>, ports: &[(&str, &str)]) -> Result<()> {

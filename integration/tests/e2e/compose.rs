@@ -8,7 +8,7 @@ use integration::{
     COMPOSE, Engine, Feature, Lab, Scenario, docker_client, eventually, fetch_compose, is_full_run,
 };
 
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::SERVICES, &[Feature::Docker]].concat();
@@ -59,7 +59,7 @@ fn guestbook(lab: &Lab) -> Result<()> {
     };
     let hello = format!("hello {client}, visitor ");
     for host in ["web", &web, vip, &mesh] {
-        eventually(&format!("{host} answers"), PATIENCE, || {
+        eventually(&format!("{host} answers"), TIMEOUT, || {
             let page = fetch(host)?;
             ensure!(page.starts_with(&hello), "{page}");
             Ok(())
@@ -74,10 +74,10 @@ fn guestbook(lab: &Lab) -> Result<()> {
             attempts += 1;
             lab.fabric().exec(&["curl", "-sSf", "-m", "5", &url])
         };
-        let page = eventually("the host publishes the port", PATIENCE, curl)?;
+        let page = eventually("the host publishes the port", TIMEOUT, curl)?;
         ensure!(page.starts_with(&format!("hello {}, visitor ", lab.router())), "{page}");
     }
-    eventually("the server has logged its clients", PATIENCE, || {
+    eventually("the server has logged its clients", TIMEOUT, || {
         let log = engines[2].docker(&["logs", &web])?;
         let served =
             |who: &str| log.lines().filter(|line| line.starts_with(&format!("{who} "))).count();
@@ -88,7 +88,7 @@ fn guestbook(lab: &Lab) -> Result<()> {
     // A second database would have different data, so it is reported and gets no traffic.
     image(&engines[2], "db")?;
     up(&engines[2], 2, &example(), &["--no-deps", "db"])?;
-    h2.expect_problem_text("service_second_replica", PATIENCE)?;
+    h2.expect_problem_text("service_second_replica", TIMEOUT)?;
     let mut before = 0;
     for _ in 0..6 {
         let page = fetch("web")?;
@@ -121,7 +121,7 @@ fn either_first(lab: &Lab) -> Result<()> {
         h1.overlayd(&["apply", "-f", &file.to_string_lossy()])?.ok()
     };
     let serves = |service: &str, count: usize| {
-        eventually(&format!("{count} serve {service}"), PATIENCE, || {
+        eventually(&format!("{count} serve {service}"), TIMEOUT, || {
             let service = h2.json(&["service", "inspect", service])?;
             ensure!(service["ready"] == count, "{service}");
             Ok(())
@@ -134,7 +134,7 @@ fn either_first(lab: &Lab) -> Result<()> {
         "networks: {default: {name: EarlyNet, driver: overlayd, ipam: {driver: overlayd}}}\n",
     )?;
     up(&engines[0], 2, &early, &[])?;
-    eventually("the cluster has it", PATIENCE, || h1.json(&["network", "inspect", "EarlyNet"]))?;
+    eventually("the cluster has it", TIMEOUT, || h1.json(&["network", "inspect", "EarlyNet"]))?;
     apply(&early)?;
     engines[1].has_network("EarlyNet")?;
     up(&engines[1], 2, &early, &[])?;
@@ -166,7 +166,7 @@ fn either_first(lab: &Lab) -> Result<()> {
     let own = "run -d --stop-timeout 0 --name own --network bound_default -p 8090:80 -p 8091:81/sctp image sleep 600";
     engines[1].docker(&own.split(' ').collect::<Vec<_>>())?;
     for command in [["service", "inspect", "bound_web"], ["endpoint", "inspect", "own"]] {
-        eventually("the port is on loopback", PATIENCE, || {
+        eventually("the port is on loopback", TIMEOUT, || {
             let shown = h2.json(&command)?;
             ensure!(shown["ports"][0]["host_ip"] == "127.0.0.1", "{shown}");
             Ok(())
@@ -190,7 +190,7 @@ fn either_first(lab: &Lab) -> Result<()> {
         up(engine, 2, &cased, &["--no-deps", service])?;
     }
     for name in ["web-", "Web-.cased-_BackEnd", "tasks.web-.MyNet"] {
-        eventually(&format!("{name} responds"), PATIENCE, || {
+        eventually(&format!("{name} responds"), TIMEOUT, || {
             let url = format!("http://{name}/");
             engines[0].docker(&["exec", "client", "curl", "-sSf", "-m", "5", &url])
         })?;
@@ -225,9 +225,9 @@ fn either_first(lab: &Lab) -> Result<()> {
     up(&engines[0], 2, &plain, &[])?;
     apply(&plain)?;
     let down = "docker compose -p plain down, ";
-    h1.expect_problem_text(down, PATIENCE)?;
+    h1.expect_problem_text(down, TIMEOUT)?;
     run(&engines[0], 2, &plain, &["down"])?;
-    eventually("the cluster's has taken its place", PATIENCE, || {
+    eventually("the cluster's has taken its place", TIMEOUT, || {
         let listed = ["network", "ls", "--filter", "driver=overlayd", "--format", "{{.Name}}"];
         let names = engines[0].docker(&listed)?;
         ensure!(names.lines().any(|name| name == "plain_default"), "{names}");
@@ -244,7 +244,7 @@ pub(crate) fn image(engine: &Engine<'_>, tier: &str) -> Result<()> {
     let mut command = engine.host.command("sh");
     command.args(["-c", include_str!("compose/image.sh"), "sh", tier]);
     command.arg(root).arg(docker).arg(example());
-    engine.host.spawn_command(command)?.wait(PATIENCE)?.ok().map(drop)
+    engine.host.spawn_command(command)?.wait(TIMEOUT)?.ok().map(drop)
 }
 
 fn up(engine: &Engine<'_>, version: u8, directory: &Path, what: &[&str]) -> Result<()> {
@@ -257,7 +257,7 @@ pub(crate) fn run(engine: &Engine<'_>, version: u8, directory: &Path, args: &[&s
     let mut command: Command = engine.host.command(program);
     command.env("DOCKER_HOST", format!("unix://{}", engine.at("docker.sock")));
     command.current_dir(directory).args(args);
-    engine.host.spawn_command(command)?.wait(PATIENCE)?.ok().map(drop)
+    engine.host.spawn_command(command)?.wait(TIMEOUT)?.ok().map(drop)
 }
 
 fn example() -> PathBuf {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use integration::{COMPOSE, Engine, Feature, Finished, Lab, Scenario, eventually, fetch_compose};
 
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 use crate::stacks::at_once;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
@@ -98,7 +98,7 @@ impl<'a> Project<'a> {
         command.args(["-c", &format!("docker() {{ shift; \"$0\" \"$@\"; }}; {line}"), COMPOSE]);
         command.env("DOCKER_HOST", format!("unix://{}", engine.at("docker.sock")));
         command.current_dir(&self.directory);
-        engine.host.spawn_command(command)?.wait(PATIENCE)?.ok().map(drop)
+        engine.host.spawn_command(command)?.wait(TIMEOUT)?.ok().map(drop)
     }
 
     /// Runs `overlayd` in the project's directory.
@@ -107,7 +107,7 @@ impl<'a> Project<'a> {
         let mut command = host.command(integration::binary()?);
         command.args(args);
         command.current_dir(&self.directory);
-        host.spawn_command(command)?.wait(PATIENCE)
+        host.spawn_command(command)?.wait(TIMEOUT)
     }
 
     fn inspect(&self, engine: usize, service: &str, field: &str) -> Result<String> {
@@ -138,7 +138,7 @@ fn sidecars(project: &Project<'_>) -> Result<()> {
     // healthy.
     ensure!(project.inspect(0, "db", ".State.Running")? == "true", "db did not wait");
     let url = format!("http://{}:28081/", project.lab.host(1).address());
-    eventually("the sidecar responds on its owner's port", PATIENCE, || {
+    eventually("the sidecar responds on its owner's port", TIMEOUT, || {
         project.lab.fabric().exec(&["curl", "-sSf", "-m", "2", &url]).map(drop)
     })
 }
@@ -147,7 +147,7 @@ fn bind_mounts(project: &Project<'_>) -> Result<()> {
     ensure!(project.printed.contains("writable bind mount in store:"), "{}", project.printed);
     ensure!(!project.problems()?.contains("service_split_data"));
     project.shell(1, "docker compose -p shop up -d --no-deps store")?;
-    eventually("status reports the two data sets", PATIENCE, || {
+    eventually("status reports the two data sets", TIMEOUT, || {
         let problems = project.problems()?;
         ensure!(
             problems.contains("service_split_data") && problems.contains("shop_store"),
@@ -161,7 +161,7 @@ fn bind_mounts(project: &Project<'_>) -> Result<()> {
 fn masked_health_check(project: &Project<'_>) -> Result<()> {
     ensure!(!project.printed.contains("s3cret"), "{}", project.printed);
     let inspect = || project.lab.host(2).overlayd(&["service", "inspect", "shop_sick"])?.ok();
-    eventually("the check's output is shown", PATIENCE, || {
+    eventually("the check's output is shown", TIMEOUT, || {
         let text = inspect()?;
         ensure!(text.contains("status 1: ***") && !text.contains("s3cret"), "{text}");
         Ok(())
@@ -180,7 +180,7 @@ fn override_file(project: &Project<'_>) -> Result<()> {
     let applied = project.overlayd(&["apply", "-p", "shop"])?;
     ensure!(applied.code == 0 && applied.stderr.contains("keep their old ports"), "{applied:?}");
     project.shell(0, "docker compose -p shop up -d --no-deps vpn app")?;
-    eventually("the port responds on loopback only", PATIENCE, || {
+    eventually("the port responds on loopback only", TIMEOUT, || {
         for host in project.lab.hosts() {
             let url = format!("http://{}:28081/", host.address());
             ensure!(project.lab.fabric().exec(&["curl", "-sSf", "-m", "1", &url]).is_err());

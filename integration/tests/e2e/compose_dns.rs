@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use integration::{Engine, Feature, Lab, Scenario, eventually, fetch_compose};
 
 use crate::compose::run;
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::SERVICES, &[Feature::Docker]].concat();
@@ -56,7 +56,7 @@ fn own_names_and_links(lab: &Lab) -> Result<()> {
     // This fails unless `api` passes a health check by its own name.
     run(&engine, 2, &directory, &["up", "-d", "broker"])?;
 
-    let pages = eventually("broker has made its requests", PATIENCE, || {
+    let pages = eventually("broker has made its requests", TIMEOUT, || {
         let log = engine.docker(&["logs", "shop-broker-1"])?;
         (!log.is_empty()).then_some(log).context("no output yet")
     })?;
@@ -66,13 +66,13 @@ fn own_names_and_links(lab: &Lab) -> Result<()> {
 
     // The sibling still serves, so only a check of the container itself can fail.
     engine.docker(&["exec", "shop-api-1", "busybox", "rm", "/www/index.html"])?;
-    eventually("only the broken replica is unhealthy", PATIENCE, || {
+    eventually("only the broken replica is unhealthy", TIMEOUT, || {
         let format = "{{.State.Health.Status}}";
         let health = engine.docker(&["inspect", "-f", format, "shop-api-1", "shop-api-2"])?;
         ensure!(health == "unhealthy\nhealthy", "{health}");
         Ok(())
     })?;
-    eventually("tasks.api reaches the sibling", PATIENCE, || {
+    eventually("tasks.api reaches the sibling", TIMEOUT, || {
         engine.docker(&["exec", "shop-api-1", "curl", "-sSf", "http://tasks.api/"])
     })?;
     Ok(())

@@ -6,7 +6,7 @@ use integration::{
     COMPOSE, Engine, Feature, Lab, Scenario, docker_client, eventually, fetch_compose,
 };
 
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::SERVICES, &[Feature::Docker]].concat();
@@ -61,7 +61,7 @@ fn run(lab: &Lab) -> Result<()> {
         write(name, port)?;
         let steps = apply()?;
         shell(&engine, &steps)?;
-        eventually("only the file's container and port remain", PATIENCE, || {
+        eventually("only the file's container and port remain", TIMEOUT, || {
             let endpoints = host.json(&["endpoint", "ls"])?;
             let is_alone =
                 endpoints[0]["name"] == format!("shop-{name}-1") && endpoints[1].is_null();
@@ -82,5 +82,5 @@ fn shell(engine: &Engine<'_>, script: &str) -> Result<()> {
     command.env("CLIENT", docker_client());
     command.env("DOCKER_HOST", format!("unix://{}", engine.at("docker.sock")));
     command.current_dir(engine.host.home());
-    engine.host.spawn_command(command)?.wait(PATIENCE)?.ok().map(drop)
+    engine.host.spawn_command(command)?.wait(TIMEOUT)?.ok().map(drop)
 }

@@ -79,7 +79,7 @@ fn senders(lab: &Lab) -> Result<()> {
         command.args(["-c", SENDER]).args(addresses);
         h2.spawn_command(command)
     };
-    eventually_contains("the port is published", PATIENCE, "514", || {
+    eventually_contains("the port is published", TIMEOUT, "514", || {
         h2.exec(&["nft", "list", "map", "inet", "overlayd", "mesh_pub4"])
     })?;
     let mut senders = [
@@ -115,7 +115,7 @@ fn senders(lab: &Lab) -> Result<()> {
 
 /// Waits until the last output line satisfies `is_so`.
 fn last(sender: &mut Job, what: &str, is_so: impl Fn(&str) -> bool) -> Result<()> {
-    sender.until(what, PATIENCE, |text| {
+    sender.until(what, TIMEOUT, |text| {
         let complete = text.rsplit_once('\n')?.0;
         complete.lines().last().filter(|line| is_so(line)).map(drop)
     })
@@ -132,10 +132,10 @@ fn half_closed(lab: &Lab) -> Result<()> {
     let held = |mut command: std::process::Command, address: &str| {
         command.args(["-c", HALF, address]);
         let mut job = h1.spawn_command(command)?;
-        job.expect_output("closed", PATIENCE)?;
+        job.expect_output("closed", TIMEOUT)?;
         Ok::<_, anyhow::Error>(job)
     };
-    eventually("the service answers", PATIENCE, || {
+    eventually("the service answers", TIMEOUT, || {
         let ask = "import socket; socket.create_connection(('10.77.0.200', 514), 1)";
         client.exec(&["python3", "-c", ask])
     })?;
@@ -146,7 +146,7 @@ fn half_closed(lab: &Lab) -> Result<()> {
     let list = ["conntrack", "-L", "-p", "tcp", "--state", "CLOSE_WAIT"];
     // Poll, because a conntrack entry becomes half-closed only with the server's ACK, which may be
     // delayed.
-    let entries = eventually("the connections are half closed", PATIENCE, || {
+    let entries = eventually("the connections are half closed", TIMEOUT, || {
         let mut listed = vec![h1.exec(&list)?];
         for space in h1.hidden_namespaces() {
             listed.push(space.exec(&list)?);
@@ -166,4 +166,4 @@ fn half_closed(lab: &Lab) -> Result<()> {
 }
 
 const CLOSE_WAIT: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait";
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);

@@ -25,7 +25,7 @@ fn all(lab: &Lab) -> Result<()> {
         ["env", "PASSWORD=s3cret-environment", "sh", "-c", "sleep 600; : s3cret-argument"];
     let _web = h1.run_with("app", "web", &flags, &program)?;
     let db = h2.run("app", "db", &["sleep", "600"])?;
-    eventually("web reaches db by name", PATIENCE, || ping(h1, 1))?;
+    eventually("web reaches db by name", TIMEOUT, || ping(h1, 1))?;
 
     exec(h1)?;
     capture(h1, db.v4())?;
@@ -43,7 +43,7 @@ fn health_output_is_shown_only_on_request(h1: &Host, h2: &Host) -> Result<()> {
         (h1, "wait --service shop_api --timeout 1s", "failing: status 1"),
         (h1, "events --since 1h --json", "service_down"),
     ] {
-        let text = eventually(line, PATIENCE, || {
+        let text = eventually(line, TIMEOUT, || {
             let text = host.overlayd(&Vec::from_iter(line.split(' ')))?.to_string();
             ensure!(text.contains(part), "{text}");
             Ok(text)
@@ -74,8 +74,8 @@ fn exec(host: &Host) -> Result<()> {
     host.overlayd(&["exec", "db", "--", "true"])?.explains(125, &["app/db is on h2"])?;
     without_tools(host, &["exec", "nope", "--", "true"])?.explains(125, &["no endpoint nope"])?;
     let mut job = host.spawn(&["exec", "web", "--", "sh", "-c", "echo started; exec sleep 600"])?;
-    job.expect_output("started", PATIENCE)?;
-    job.stop(Signal::TERM, PATIENCE)?.fails(128 + 15).map(drop)
+    job.expect_output("started", TIMEOUT)?;
+    job.stop(Signal::TERM, TIMEOUT)?.fails(128 + 15).map(drop)
 }
 
 /// Returns the sandbox that it starts, because its removal would race with later steps.
@@ -98,7 +98,7 @@ fn exec_prefers_names_to_id_prefixes(host: &Host) -> Result<Sandbox> {
 fn capture(host: &Host, db: &str) -> Result<()> {
     let start = |args: &[&str]| -> Result<Job> {
         let mut job = host.spawn(&[&["capture"], args].concat())?;
-        job.expect_output("Capturing", PATIENCE)?;
+        job.expect_output("Capturing", TIMEOUT)?;
         Ok(job)
     };
     let read = |file: &str| host.exec(&["sh", "-c", &format!("tcpdump -n -r - < {file}")]);
@@ -108,9 +108,9 @@ fn capture(host: &Host, db: &str) -> Result<()> {
     let all = start(&["web", "-w", "all.pcapng"])?;
     let query = start(&["web", "-w", "dns.pcapng", "-c", "1", "udp", "dst", "port", "53"])?;
     let limited = start(&["web", "-w", "small.pcapng", "--max-size", "1K"])?;
-    ping(host, PATIENCE.as_secs())?;
-    stopped(counted.wait(PATIENCE)?, "2 packets captured, 0 dropped")?;
-    stopped(query.wait(PATIENCE)?, "1 packet captured")?;
+    ping(host, TIMEOUT.as_secs())?;
+    stopped(counted.wait(TIMEOUT)?, "2 packets captured, 0 dropped")?;
+    stopped(query.wait(TIMEOUT)?, "1 packet captured")?;
     let dns = read("dns.pcapng")?;
     ensure!(dns.contains("> 127.0.0.11.53: ") && dns.contains(" A? db. "), "{dns}");
     let icmp = read("icmp.pcapng")?;
@@ -118,7 +118,7 @@ fn capture(host: &Host, db: &str) -> Result<()> {
         icmp.lines().count() == 2 && icmp.contains(&format!("> {db}: ICMP echo request")),
         "{icmp}"
     );
-    stopped(all.stop(Signal::INT, PATIENCE)?, "interrupted")?;
+    stopped(all.stop(Signal::INT, TIMEOUT)?, "interrupted")?;
     let packets = read("all.pcapng")?;
     ensure!(
         packets.matches(" A? db. ").count() == 1 && packets.contains("echo reply"),
@@ -126,7 +126,7 @@ fn capture(host: &Host, db: &str) -> Result<()> {
     );
     is_private(host, "all.pcapng")?;
     host.overlayd(&["exec", "web", "--", "ping", "-c1", "-s1100", "127.0.0.1"])?.ok()?;
-    stopped(limited.wait(PATIENCE)?, "size limit")?;
+    stopped(limited.wait(TIMEOUT)?, "size limit")?;
     ensure!(fs::metadata(host.home().join("small.pcapng"))?.len() <= 1024);
     read("small.pcapng")?;
 
@@ -140,7 +140,7 @@ fn capture(host: &Host, db: &str) -> Result<()> {
     let brief = host.run("app", "brief", &["sleep", "600"])?;
     let job = start(&["brief", "-w", "brief.pcapng"])?;
     host.overlayd(&["detach", brief.id()])?.ok()?;
-    stopped(job.wait(PATIENCE)?, "the endpoint is gone")
+    stopped(job.wait(TIMEOUT)?, "the endpoint is gone")
 }
 
 fn bugreport(host: &Host) -> Result<()> {
@@ -198,7 +198,7 @@ fn bugreport(host: &Host) -> Result<()> {
     host.signal_agent(Signal::STOP)?;
     let doctor = host.spawn(&["doctor", "--config", "good.yaml"]);
     let hung = host.overlayd(&["bugreport", "--config", "good.yaml", "--timeout", "1s"]);
-    let doctor = doctor.and_then(|doctor| doctor.wait(4 * PATIENCE));
+    let doctor = doctor.and_then(|doctor| doctor.wait(4 * TIMEOUT));
     host.signal_agent(Signal::CONT)?;
     let doctor = doctor?.stdout;
     ensure!(doctor.contains("did not respond within 3 s") && doctor.contains("vxlan"), "{doctor}");
@@ -218,7 +218,7 @@ fn bugreport(host: &Host) -> Result<()> {
 fn without_tools(host: &Host, args: &[&str]) -> Result<Finished> {
     let mut command = host.command("env");
     command.arg(format!("PATH={}", host.home().display())).arg(binary()?).args(args);
-    host.spawn_command(command)?.wait(PATIENCE)
+    host.spawn_command(command)?.wait(TIMEOUT)
 }
 
 fn stopped(capture: Finished, reason: &str) -> Result<()> {
@@ -251,4 +251,4 @@ networks:
 "#;
 const TSIG: &str = "dHNpZy1zZWNyZXQtdHNpZy1zZWNyZXQtdHNpZw==";
 const FASTOPEN: &str = "5ec2e701-5ec2e702-5ec2e703-5ec2e704";
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);

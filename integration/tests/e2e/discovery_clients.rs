@@ -6,7 +6,7 @@ use integration::{Engine, Feature, Host, Job, Lab, Scenario, docker_client, even
 use serde_json::{Value, json};
 
 use crate::discovery::{get, has_running};
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 use crate::services::write;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
@@ -53,12 +53,12 @@ fn workers_need_permission(lab: &Lab) -> Result<()> {
     let (h1, h3) = (lab.host(1), lab.host(3));
     let socket = h1.discovery_socket("proxy");
     h3.expect_problem("discovery_labels_ignored", true)?;
-    let shown = eventually("it responds", PATIENCE, || get(h1, &socket, "/containers/on-h3/json"))?;
+    let shown = eventually("it responds", TIMEOUT, || get(h1, &socket, "/containers/on-h3/json"))?;
     ensure!(!shown.to_string().contains("web.example"), "{shown}");
 
     h1.overlayd(&["cluster", "set", "workers-may=serve,discovery"])?.ok()?;
     h3.expect_problem("discovery_labels_ignored", false)?;
-    eventually("the worker's labels appear", PATIENCE, || {
+    eventually("the worker's labels appear", TIMEOUT, || {
         let shown = get(h1, &socket, "/containers/on-h3/json")?;
         ensure!(shown["Config"]["Labels"]["caddy"] == "web.example", "{shown}");
         Ok(())
@@ -91,7 +91,7 @@ fn prometheus(lab: &Lab) -> Result<()> {
         "--web.listen-address=127.0.0.1:9090",
     ];
     let sandbox = host.run("proxy", "prometheus", &words)?;
-    eventually("Prometheus scrapes a target on each host", PATIENCE, || {
+    eventually("Prometheus scrapes a target on each host", TIMEOUT, || {
         let page = sandbox.curl("http://127.0.0.1:9090/api/v1/targets")?;
         let page: Value = serde_json::from_str(&page)?;
         let targets = page["data"]["activeTargets"].as_array().context("no targets")?;
@@ -133,10 +133,10 @@ fn docker_command(host: &Host, engine: &Engine<'_>, id: &str) -> Result<()> {
         command.env("DOCKER_HOST", url(host)).args(line.split(' '));
         host.spawn_command(command)
     };
-    let table = docker("ps")?.wait(PATIENCE)?.ok()?;
+    let table = docker("ps")?.wait(TIMEOUT)?.ok()?;
     ensure!(NAMES.iter().all(|name| table.contains(name)) && table.contains("81/tcp"), "{table}");
-    ensure!(docker("inspect --format {{.Id}} on-h2")?.wait(PATIENCE)?.ok()?.trim() == id);
-    docker("stop on-h2")?.wait(PATIENCE)?.explains(1, &["not supported"])?;
+    ensure!(docker("inspect --format {{.Id}} on-h2")?.wait(TIMEOUT)?.ok()?.trim() == id);
+    docker("stop on-h2")?.wait(TIMEOUT)?.explains(1, &["not supported"])?;
 
     // The second and third streams have the filters of caddy-docker-proxy and of docker-gen.
     let streams = [
@@ -149,7 +149,7 @@ fn docker_command(host: &Host, engine: &Engine<'_>, id: &str) -> Result<()> {
         )?,
     ];
     // A client does not say when it has subscribed, so the container restarts until all have.
-    eventually("every stream reports a restart", PATIENCE, || {
+    eventually("every stream reports a restart", TIMEOUT, || {
         engine.docker(&["restart", "-t", "0", id])?;
         for events in streams.iter().map(|job| job.stdout() + &job.stderr()) {
             let has = |action| events.contains(&format!("container {action} {id}"));

@@ -8,7 +8,7 @@ use integration::{Engine, Feature, HttpClient, Lab, Scenario, Traefik, eventuall
 use crate::compose::run;
 use crate::discovery::has_running;
 use crate::discovery_traefik::{addresses, serves};
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 use crate::services::write;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
@@ -71,7 +71,7 @@ fn projects(lab: &Lab) -> Result<()> {
     let sites = [("web", "h1"), ("web", "h2"), ("api", "h1"), ("api", "h2")]
         .map(|(service, host)| (format!("{service}.{host}"), format!("hello from {host}")));
     sites.iter().try_for_each(|(site, page)| serves(lab, site, page))?;
-    let mut client = HttpClient::connect(lab.fabric(), addresses(lab)?[0], PATIENCE)?;
+    let mut client = HttpClient::connect(lab.fabric(), addresses(lab)?[0], TIMEOUT)?;
     for (site, page) in sites.iter().flat_map(|site| [site; 4]) {
         let got = client.get(site, "/")?;
         ensure!(got.trim() == page, "{site}: {got}");
@@ -109,14 +109,14 @@ fn definitions(lab: &Lab) -> Result<()> {
     run(engine, 2, &host.home(), &["up", "-d", "shared", "web"])?;
     let all_work = || {
         let get =
-            |site| HttpClient::connect(lab.fabric(), addresses(lab)?[0], PATIENCE)?.get(site, "/");
+            |site| HttpClient::connect(lab.fabric(), addresses(lab)?[0], TIMEOUT)?.get(site, "/");
         ["web", "alias", "shared"].into_iter().try_for_each(|site| get(site).map(drop))?;
         let redirect = get("plain").map_err(|error| error.to_string());
         ensure!(redirect.as_ref().is_err_and(|status| status.contains("302")), "{redirect:?}");
         Ok(())
     };
     proxy.has_servers("shared", 1)?;
-    eventually("all sites work", PATIENCE, all_work)?;
+    eventually("all sites work", TIMEOUT, all_work)?;
 
     host.overlayd(&["service", "drain", "edge_shared", "edge-shared-1"])?.ok()?;
     proxy.has_no_router("shared")?;
@@ -155,7 +155,7 @@ fn own_container(lab: &Lab) -> Result<()> {
         "http://localhost/containers/json?all=1&filters=%7B%22status%22:%5B%22running%22%5D%7D";
     for name in ["edge-nginx-1", "edge-starting-1"] {
         let id = engine.docker(&["inspect", "--format", "{{.Id}}", name])?;
-        eventually(&format!("{name} sees only itself"), PATIENCE, || {
+        eventually(&format!("{name} sees only itself"), TIMEOUT, || {
             let curl =
                 ["exec", name, "curl", "-sSfg", "--unix-socket", "/discovery/docker.sock", url];
             let list: Vec<serde_json::Value> = serde_json::from_str(&engine.docker(&curl)?)?;

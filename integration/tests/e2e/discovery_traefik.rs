@@ -9,7 +9,7 @@ use integration::{
 
 use crate::compose::run;
 use crate::discovery::has_running;
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 use crate::services::write;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
@@ -117,7 +117,7 @@ fn faults(lab: &Lab) -> Result<()> {
 
     lab.cut(&[3], &[1, 2])?;
     have_servers(&proxies[..2], 2)?;
-    let pages = eventually("the errors end", PATIENCE, || {
+    let pages = eventually("the errors end", TIMEOUT, || {
         HttpLoad::start(lab.fabric(), &addresses[..2], "web.example").has_lost_nothing()
     })?;
     ensure!(pages.iter().eq(["web: hello from h1", "web: hello from h2"]), "{pages:?}");
@@ -160,8 +160,8 @@ pub(crate) fn serves(lab: &Lab, site: &str, page: &str) -> Result<()> {
 
 /// As [`serves`], for one address.
 pub(crate) fn serves_at(lab: &Lab, address: SocketAddr, site: &str, page: &str) -> Result<()> {
-    eventually(&format!("{address} serves {page:?} for {site}"), PATIENCE, || {
-        let got = HttpClient::connect(lab.fabric(), address, PATIENCE)?.get(site, "/")?;
+    eventually(&format!("{address} serves {page:?} for {site}"), TIMEOUT, || {
+        let got = HttpClient::connect(lab.fabric(), address, TIMEOUT)?.get(site, "/")?;
         ensure!(got.trim() == page, "{got}");
         Ok(())
     })

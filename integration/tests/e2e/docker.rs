@@ -47,7 +47,7 @@ fn by_name(lab: &Lab) -> Result<()> {
     ensure!(endpoint["service"] == "front", "{endpoint}");
     let inside = lab.host(2).overlayd(&["exec", "web", "--", "curl", "-sS", "http://web.app/"])?;
     ensure!(inside.ok()?.contains("hello from h2"));
-    eventually("the flow of a container that has exited is shown", PATIENCE, || {
+    eventually("the flow of a container that has exited is shown", TIMEOUT, || {
         one.fetch("app", "http://web/")?;
         let flows = lab.host(2).json(&["flows", "--to", "web"])?;
         let is_fetch = |edge: &Value| edge["from"]["kind"] == "endpoint" && edge["port"] == 80;
@@ -62,14 +62,14 @@ fn by_name(lab: &Lab) -> Result<()> {
     two.docker(&["rm", "--force", "web"])?;
     no_endpoints(lab.host(1))?;
     for host in lab.hosts() {
-        eventually("nothing is left", PATIENCE, || {
+        eventually("nothing is left", TIMEOUT, || {
             let left = fs::read_dir(host.run_dir().join("netns"))?.count();
             ensure!(left == 0, "{left} namespaces");
             host.overlayd(&["verify"])?.ok()
         })?;
     }
     lab.host(1).overlayd(&["network", "rm", "app"])?.ok()?;
-    eventually("the network goes from Docker too", PATIENCE, || {
+    eventually("the network goes from Docker too", TIMEOUT, || {
         let names = two.docker(&["network", "ls", "--format", "{{.Name}}"])?;
         ensure!(!names.lines().any(|line| line == "app"), "{names}");
         Ok(())
@@ -109,7 +109,7 @@ fn as_docker_has_them(lab: &Lab) -> Result<()> {
     ensure!(!routes.contains("default"), "a way out of an internal network: {routes}");
 
     one.docker(&["network", "connect", "--alias", "other", "back", "one"])?;
-    eventually("the alias is an alias", PATIENCE, || {
+    eventually("the alias is an alias", TIMEOUT, || {
         let endpoint = host.json(&["endpoint", "inspect", "back/one"])?;
         let aliases = endpoint["aliases"].as_array().context("a list")?;
         ensure!(aliases.iter().any(|alias| alias == "other"), "{endpoint}");
@@ -121,7 +121,7 @@ fn as_docker_has_them(lab: &Lab) -> Result<()> {
     ensure!(!renamed.contains("one") && renamed.contains("other"), "{renamed}");
     one.docker(&["rename", "uno", "one"])?;
     one.docker(&["network", "disconnect", "back", "one"])?;
-    eventually("it is off the other network", PATIENCE, || {
+    eventually("it is off the other network", TIMEOUT, || {
         let left = host.list(&["endpoint", "ls"])?;
         ensure!(left.len() == 1, "{left:?}");
         Ok(())
@@ -132,17 +132,17 @@ fn as_docker_has_them(lab: &Lab) -> Result<()> {
     let mut attach = host.command(binary()?);
     attach.args(["attach", "--network", "app", "--container", "lone"]);
     attach.env("DOCKER_HOST", format!("unix://{}", one.at("docker.sock"))).env("PATH", "/usr/bin");
-    host.spawn_command(attach)?.wait(PATIENCE)?.ok()?;
+    host.spawn_command(attach)?.wait(TIMEOUT)?.ok()?;
     let link = one.docker(&["exec", "lone", "ip", "addr", "show", "eth0"])?;
     ensure!(link.contains("inet 10.77.0."), "{link}");
     one.docker(&["rm", "--force", "lone"])?;
-    eventually_equals("it goes with its container", PATIENCE, ["one"], || names(host))?;
+    eventually_equals("it goes with its container", TIMEOUT, ["one"], || names(host))?;
 
     // Docker 20.10 first assigns an IPv6 address, and this sysctl then removes the address.
     let no_ipv6 = ["--sysctl", "net.ipv6.conf.all.disable_ipv6=1", "--name", "four"];
     one.docker(&[&run[..4], &no_ipv6, &["image", "sleep", "600"]].concat())?;
     host.expect_endpoint("app/four")?;
-    eventually("it has an A record and no AAAA record", PATIENCE, || {
+    eventually("it has an A record and no AAAA record", TIMEOUT, || {
         let records = one.docker(&["exec", "one", "nslookup", "four."])?;
         ensure!(records.contains("10.77.0.") && !records.contains("fd77:"), "{records}");
         Ok(())
@@ -179,7 +179,7 @@ fn ports(lab: &Lab) -> Result<()> {
     };
     run(&["-p", "8080:80", "-p", "8090-8092:80", "--name", "web"])?;
     host.expect_endpoint("app/web")?;
-    eventually("it serves", PATIENCE, || serves("8080"))?;
+    eventually("it serves", TIMEOUT, || serves("8080"))?;
     let ports = |name: &str| -> Result<Value> {
         Ok(host.json(&["endpoint", "inspect", name])?["ports"].clone())
     };
@@ -192,14 +192,14 @@ fn ports(lab: &Lab) -> Result<()> {
         let refusal = one.refusal(&second)?;
         ensure!(refusal.contains("port 8080/tcp is taken by endpoint app/web"), "{refusal}");
     }
-    eventually_equals("only one is there", PATIENCE, ["web"], || names(host))?;
+    eventually_equals("only one is there", TIMEOUT, ["web"], || names(host))?;
 
     // With `-P` each port that an image exposes gets a free one.
     run(&["-P", "--expose", "80", "--name", "any"])?;
     host.expect_endpoint("app/any")?;
     let free = ports("app/any")?[0]["published"].as_u64().context("a port")?;
     ensure!((30_000..=32_767).contains(&free), "{free}");
-    eventually("it serves there", PATIENCE, || serves(&free.to_string()))?;
+    eventually("it serves there", TIMEOUT, || serves(&free.to_string()))?;
 
     // Ports stay published when the container joins more networks, including Docker's bridge.
     for network in ["back", "bridge"] {
@@ -207,10 +207,10 @@ fn ports(lab: &Lab) -> Result<()> {
     }
     serves("8080")?;
     one.docker(&["network", "disconnect", "app", "web"])?;
-    eventually("another network has them", PATIENCE, || serves("8080"))?;
+    eventually("another network has them", TIMEOUT, || serves("8080"))?;
     one.docker(&["rm", "--force", "web", "any"])?;
     no_endpoints(host)?;
-    eventually("the port is free", PATIENCE, || {
+    eventually("the port is free", TIMEOUT, || {
         let refused = asked("8080").err().context("somebody answers")?.to_string();
         // curl's error 7 means that the connection was refused.
         ensure!(refused.contains("(7)"), "{refused}");
@@ -251,13 +251,13 @@ fn agent_dead_and_back(lab: &Lab) -> Result<()> {
     ensure!(!log.contains("Unable to connect to plugin"), "{log}");
 
     lab.host(1).start_agent(&[])?;
-    eventually("what went is gone, what stays is there", PATIENCE, || {
+    eventually("what went is gone, what stays is there", TIMEOUT, || {
         let left = names(lab.host(2))?;
         ensure!(left == ["stays", "web"], "{left:?}");
         Ok(())
     })?;
     ensure!(one.docker(&curl)? == "hello from h2");
-    lab.host(1).expect_no_drift(PATIENCE)?;
+    lab.host(1).expect_no_drift(TIMEOUT)?;
     ensure!(one.fetch("app", "http://web/")? == "hello from h2");
     Ok(())
 }
@@ -278,7 +278,7 @@ fn daemon_restart(lab: &Lab) -> Result<()> {
     host.expect_endpoint("app/web")?;
     let client = host.run("app", "client", &["sleep", "600"])?;
     let serves = || {
-        eventually("it serves", PATIENCE, || {
+        eventually("it serves", TIMEOUT, || {
             ensure!(client.curl("http://web/")?.contains("hello from h1"));
             Ok(())
         })
@@ -313,7 +313,7 @@ fn daemon_restart(lab: &Lab) -> Result<()> {
 /// Waits until `host` knows the current endpoint of this name on `owner`, rather than an earlier
 /// endpoint of the same name.
 pub(crate) fn learns(host: &Host, owner: &Host, name: &str) -> Result<()> {
-    eventually(&format!("{} has the current {name}", host.name()), PATIENCE, || {
+    eventually(&format!("{} has the current {name}", host.name()), TIMEOUT, || {
         let inspect = ["endpoint", "inspect", name];
         let (current, known) = (owner.json(&inspect)?, host.json(&inspect)?);
         ensure!(known["id"] == current["id"], "{known}");
@@ -322,7 +322,7 @@ pub(crate) fn learns(host: &Host, owner: &Host, name: &str) -> Result<()> {
 }
 
 pub(crate) fn no_endpoints(host: &Host) -> Result<()> {
-    eventually_empty("no endpoint is left", PATIENCE, || names(host))
+    eventually_empty("no endpoint is left", TIMEOUT, || names(host))
 }
 
 fn names(host: &Host) -> Result<Vec<String>> {
@@ -332,4 +332,4 @@ fn names(host: &Host) -> Result<Vec<String>> {
 }
 
 /// The timeout for Docker, which is slow to start and to stop containers.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);

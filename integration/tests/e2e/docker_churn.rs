@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use integration::{Engine, Feature, Host, Lab, Scenario, eventually};
 
-use crate::docker::{PATIENCE, no_endpoints};
+use crate::docker::{TIMEOUT, no_endpoints};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::OVERLAY, &[Feature::Docker]].concat();
@@ -65,7 +65,7 @@ fn leaves_nothing(lab: &Lab) -> Result<()> {
     }
     no_endpoints(lab.host(1))?;
     for (host, before) in lab.hosts().iter().zip(&before) {
-        eventually("nothing is left", PATIENCE, || {
+        eventually("nothing is left", TIMEOUT, || {
             let now = kernel(host)?;
             let (added, gone) = (now.difference(before), before.difference(&now));
             let changed: Vec<_> = added.chain(gone).collect();

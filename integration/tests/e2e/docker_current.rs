@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use anyhow::{Context, Result, ensure};
 use integration::{Engine, Feature, Host, Lab, Scenario, eventually};
 
-use crate::docker::{PATIENCE, no_endpoints};
+use crate::docker::{TIMEOUT, no_endpoints};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::OVERLAY, &[Feature::Docker, Feature::CurrentDocker]].concat();
@@ -89,7 +89,7 @@ fn ports(lab: &Lab) -> Result<()> {
     }
     docker(&one, "rm --force split")?;
     no_endpoints(host)?;
-    eventually("the ports are free", PATIENCE, || {
+    eventually("the ports are free", TIMEOUT, || {
         for port in [8080, 8081] {
             host.namespace().within(|| Ok(TcpListener::bind(("::", port)).map(drop)?))?;
         }
@@ -101,7 +101,7 @@ fn ports(lab: &Lab) -> Result<()> {
 fn serves(lab: &Lab, host: &Host, port: u16) -> Result<()> {
     for address in [host.address(), format!("[{}]", host.address_v6())] {
         let url = format!("http://{address}:{port}/");
-        eventually(&format!("{url} responds"), PATIENCE, || {
+        eventually(&format!("{url} responds"), TIMEOUT, || {
             lab.fabric().exec(&["curl", "-fsS", "--max-time", "1", &url])
         })?;
     }

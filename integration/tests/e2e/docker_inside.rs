@@ -119,16 +119,16 @@ fn first_query(lab: &Lab) -> Result<()> {
     let id = one.docker(&["run", "-d", "--network", "shop_net", "image", "sleep", "600"])?;
     let pid = one.docker(&["inspect", "--format", "{{.State.Pid}}", &id])?;
     let netns = format!("--net=/proc/{pid}/ns/net");
-    eventually("the pass is held back", PATIENCE, || Ok(fs::metadata(file("waiting"))?))?;
+    eventually("the pass is held back", TIMEOUT, || Ok(fs::metadata(file("waiting"))?))?;
     // Docker's resolver does not know the service.
     let mut dig = host.command("nsenter");
     dig.args([&netns, "dig", "+short", "+tries=1", "+timeout=60", "@127.0.0.11", "echo"]);
     let dig = host.spawn_command(dig)?;
-    eventually_contains("the query is sent", PATIENCE, "dport=53 ", || {
+    eventually_contains("the query is sent", TIMEOUT, "dport=53 ", || {
         host.exec(&["nsenter", &netns, "conntrack", "-L"])
     })?;
     fs::remove_file(file("slow"))?;
-    let answer = dig.wait(PATIENCE)?.ok()?;
+    let answer = dig.wait(TIMEOUT)?.ok()?;
     ensure!(answer.trim().parse::<Ipv4Addr>().is_ok(), "the first query got {answer:?}");
     Ok(())
 }
@@ -154,10 +154,10 @@ fn health_and_ways(lab: &Lab) -> Result<()> {
     let mut command = host.command("nsenter");
     command.args(["--target", &pid, "--net"]).args(echo("echo", &["7"]));
     let mut server = Job::start(command, &host.jobs())?;
-    server.expect_output("ready", PATIENCE)?;
+    server.expect_output("ready", TIMEOUT)?;
 
     let is = |health: &str| {
-        eventually(&format!("it is {health}"), PATIENCE, || {
+        eventually(&format!("it is {health}"), TIMEOUT, || {
             let backends = host.list(&["service", "ps", "shop_echo"])?;
             let [backend] = backends.as_slice() else { anyhow::bail!("{backends:?}") };
             ensure!(backend["health"] == health, "{backend}");
@@ -173,7 +173,7 @@ fn health_and_ways(lab: &Lab) -> Result<()> {
     is("healthy")?;
     let is_served = || {
         for (at, source) in [(host.address(), lab.router()), (host.address_v6(), lab.router_v6())] {
-            eventually(&format!("{at} is served"), PATIENCE, || {
+            eventually(&format!("{at} is served"), TIMEOUT, || {
                 let said = asked(&at)?;
                 ensure!(said.matches(&format!(" echo {source} ")).count() == 2, "{said}");
                 Ok(())
@@ -195,21 +195,21 @@ fn health_and_ways(lab: &Lab) -> Result<()> {
     one.docker(&["network", "disconnect", "a", "both"])?;
     default_goes_by("shop_also")?;
     is_served()?;
-    host.expect_no_drift(PATIENCE)?;
+    host.expect_no_drift(TIMEOUT)?;
     one.docker(&["pause", "both"])?;
     is("unhealthy")?;
     one.docker(&["unpause", "both"])?;
     is("healthy")?;
     // `docker stop` begins with SIGTERM, which `sleep` ignores as pid 1.
     one.docker(&["kill", "--signal", "TERM", "both"])?;
-    eventually("it gets no new connections", PATIENCE, || {
+    eventually("it gets no new connections", TIMEOUT, || {
         let backends = host.list(&["service", "ps", "shop_echo"])?;
         let text = serde_json::Value::from(backends).to_string();
         ensure!(text.contains("it is drained"), "{text}");
         Ok(())
     })?;
     one.docker(&["network", "disconnect", "shop_net", "both"])?;
-    eventually("nothing of it is left", PATIENCE, || {
+    eventually("nothing of it is left", TIMEOUT, || {
         let backends = host.list(&["service", "ps", "shop_echo"])?;
         ensure!(backends.is_empty(), "{backends:?}");
         host.overlayd(&["verify"])?.ok().context("after the network was taken away")
@@ -221,4 +221,4 @@ fn health_and_ways(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);

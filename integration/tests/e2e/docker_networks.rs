@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use integration::{Engine, Feature, Host, Lab, Scenario, eventually, eventually_empty};
 
-use crate::docker::{PATIENCE, no_endpoints};
+use crate::docker::{TIMEOUT, no_endpoints};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::OVERLAY, &[Feature::Docker]].concat();
@@ -69,7 +69,7 @@ fn made_in_docker(lab: &Lab) -> Result<()> {
         two.docker(&[&create[..], &["brief"]].concat())?;
         two.docker(&["network", "rm", "brief"])?;
     }
-    eventually_empty("they are gone", PATIENCE, || h1.list(&["network", "ls"]))?;
+    eventually_empty("they are gone", TIMEOUT, || h1.list(&["network", "ls"]))?;
 
     in_the_way(h1, h2, &two)?;
     h2.overlayd(&["node", "leave"])?.ok()?;
@@ -91,7 +91,7 @@ fn in_the_way(h1: &Host, h2: &Host, two: &Engine<'_>) -> Result<()> {
     two.has_network("dev")?;
     two.docker(&["network", "create", "--subnet", "10.67.0.0/16", "lan"])?;
     for code in ["docker_name_taken", "subnet_overlaps"] {
-        eventually(&format!("status says {code}"), PATIENCE, || {
+        eventually(&format!("status says {code}"), TIMEOUT, || {
             let status = h2.json(&["status"])?;
             let mut problems = status["problems"].as_array().into_iter().flatten();
             ensure!(problems.any(|problem| problem["code"] == code), "{status}");
@@ -99,7 +99,7 @@ fn in_the_way(h1: &Host, h2: &Host, two: &Engine<'_>) -> Result<()> {
         })?;
     }
     two.docker(&["network", "rm", "tools", "lan"])?;
-    eventually("the cluster's take their places", PATIENCE, || {
+    eventually("the cluster's take their places", TIMEOUT, || {
         let ours = ours(two)?;
         ensure!(ours.contains("tools") && ours.contains("dev"), "{ours}");
         Ok(())

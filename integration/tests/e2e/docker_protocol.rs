@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use integration::{Host, Lab, Namespace, Scenario, eventually};
 use serde_json::{Value, json};
 
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![Scenario::new("docker_protocol::docker_29_moves_one_family_of_a_port", 1, gateways)]
@@ -24,11 +24,11 @@ fn gateways(lab: &Lab) -> Result<()> {
     let server = docker.sandbox.within(|| Ok(TcpListener::bind("[::]:80")?))?;
     let reaches = |from: String, to: &str| -> Result<()> {
         let port = (from.parse::<IpAddr>()?, 8080).into();
-        let _client = eventually(&format!("{port} accepts connections"), PATIENCE, || {
+        let _client = eventually(&format!("{port} accepts connections"), TIMEOUT, || {
             lab.fabric().within(|| Ok(TcpStream::connect_timeout(&port, Duration::from_secs(1))?))
         })?;
         server.set_nonblocking(true)?;
-        let (accepted, _) = eventually("the container accepts", PATIENCE, || Ok(server.accept()?))?;
+        let (accepted, _) = eventually("the container accepts", TIMEOUT, || Ok(server.accept()?))?;
         let reached = accepted.local_addr()?.ip().to_canonical().to_string();
         ensure!(reached == to, "{port} forwards to {reached}, not {to}");
         Ok(())
@@ -55,7 +55,7 @@ fn gateways(lab: &Lab) -> Result<()> {
 
     // After a live restore, an endpoint leaves without a revocation.
     docker.call("NetworkDriver.Leave", &four)?;
-    eventually("the port is free", PATIENCE, ipv4_is_free)?;
+    eventually("the port is free", TIMEOUT, ipv4_is_free)?;
     docker.route_via("10.70.0.1")?;
     docker.publish(&app, false)?;
     reaches(host.address(), "10.70.0.9")?;
@@ -105,7 +105,7 @@ impl<'a> FakeDocker<'a> {
         let options =
             json!({"com.docker.network.enable_ipv4": true, "com.docker.network.generic": {}});
         let network = json!({"NetworkID": name, "Options": options, "IPv4Data": pools[..1], "IPv6Data": pools[1..]});
-        eventually("the plugin responds", PATIENCE, || self.call("Plugin.Activate", &json!({})))?;
+        eventually("the plugin responds", TIMEOUT, || self.call("Plugin.Activate", &json!({})))?;
         self.call("NetworkDriver.CreateNetwork", &network)?;
 
         let mut addresses = Vec::new();

@@ -5,7 +5,7 @@ use std::thread;
 use anyhow::{Context, Result, ensure};
 use integration::{Engine, Feature, Lab, Scenario, eventually};
 
-use crate::docker::{PATIENCE, no_endpoints};
+use crate::docker::{TIMEOUT, no_endpoints};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::OVERLAY, &[Feature::Docker]].concat();
@@ -34,7 +34,7 @@ fn keep_addresses(lab: &Lab) -> Result<()> {
     let client = lab.host(2).run("app", "client", &["sleep", "600"])?;
     let serves = || {
         for address in [first[0][0].clone(), format!("[{}]", first[0][1])] {
-            eventually("web serves", PATIENCE, || client.curl(&format!("http://{address}/")))?;
+            eventually("web serves", TIMEOUT, || client.curl(&format!("http://{address}/")))?;
         }
         anyhow::Ok(())
     };
@@ -52,7 +52,7 @@ fn keep_addresses(lab: &Lab) -> Result<()> {
     engine.docker(&["stop", "web", "db"])?;
     let job = ["sh", "-c", "ip -4 addr show eth0; exit 1"];
     start(&engine, "job", &["--network", "app", "--restart", "on-failure:2"], &job)?;
-    let used = eventually("the job has run three times", PATIENCE, || {
+    let used = eventually("the job has run three times", TIMEOUT, || {
         let log = engine.docker(&["logs", "job"])?;
         let lines = log.lines().filter_map(|line| line.trim().strip_prefix("inet "));
         let used: Vec<_> = lines.filter_map(|l| Some(l.split_once('/')?.0.to_owned())).collect();
@@ -95,7 +95,7 @@ fn sidecars(lab: &Lab) -> Result<()> {
     let running = engine.docker(&["ps", "--quiet"])?;
     ensure!(running.is_empty(), "they run without the agent: {running}");
     host.start_agent(&[])?;
-    eventually("the sidecar serves in its owner's namespace", PATIENCE, || {
+    eventually("the sidecar serves in its owner's namespace", TIMEOUT, || {
         engine.docker(&["exec", "main", "curl", "-sS", "-m", "5", "http://127.0.0.1/"])
     })?;
     let after = addresses(&engine, "main")?;

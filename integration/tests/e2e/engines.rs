@@ -53,12 +53,12 @@ fn podmans(lab: &Lab, backend: Backend) -> Result<()> {
         ensure!(page == "hello from h2", "{name}: {page}");
     }
     // Podman reports the container's network settings.
-    let told =
+    let printed =
         two.run(&["inspect", "Web", "--format", "{{json .NetworkSettings.Networks.app}}"])?;
-    let told: Value = serde_json::from_str(&told)?;
+    let printed: Value = serde_json::from_str(&printed)?;
     let endpoint = lab.host(1).json(&["endpoint", "inspect", "app/web"])?;
-    ensure!(endpoint["ips"][0] == told["IPAddress"], "{endpoint}\n{told}");
-    ensure!(endpoint["mac"] == told["MacAddress"], "{endpoint}\n{told}");
+    ensure!(endpoint["ips"][0] == printed["IPAddress"], "{endpoint}\n{printed}");
+    ensure!(endpoint["mac"] == printed["MacAddress"], "{endpoint}\n{printed}");
 
     // Any container can be attached by name, and attaching is idempotent.
     one.run(&["run", "-d", "--network", "none", "--name", "lone", "image", "sleep", "600"])?;
@@ -68,7 +68,7 @@ fn podmans(lab: &Lab, backend: Backend) -> Result<()> {
         attach.envs(one.environment());
         lab.host(1).spawn_command(attach)
     };
-    let once = || attach(&[])?.wait(PATIENCE)?.ok();
+    let once = || attach(&[])?.wait(TIMEOUT)?.ok();
     let (first, second) = (once()?, once()?);
     ensure!(first == second, "{first} and {second}");
     let url = format!("http://{}/", endpoint["ips"][0].as_str().context("no address")?);
@@ -82,10 +82,10 @@ fn podmans(lab: &Lab, backend: Backend) -> Result<()> {
     // With --follow, a restarted container is reattached.
     let mut follower = attach(&["--follow"])?;
     let follows = |said: &str| said.contains(first.trim()).then_some(());
-    follower.until("the same endpoint", PATIENCE, follows)?;
+    follower.until("the same endpoint", TIMEOUT, follows)?;
     one.run(&["restart", "--time", "0", "lone"])?;
-    eventually("it talks again", PATIENCE, talks)?;
-    follower.stop(Signal::TERM, PATIENCE)?;
+    eventually("it talks again", TIMEOUT, talks)?;
+    follower.stop(Signal::TERM, TIMEOUT)?;
     talks()?;
 
     // A container on another host can reuse the name once the first is gone. Each backend has its
@@ -99,7 +99,7 @@ fn podmans(lab: &Lab, backend: Backend) -> Result<()> {
     ensure!(addresses.contains(&json!("10.77.0.9")), "{addresses:?}");
     ensure!(curl("web")? == "hello from h2");
     two.run(&["rm", "--force", "Web"])?;
-    eventually_equals("the other one has the name", PATIENCE, "hello from h1", || curl("web"))?;
+    eventually_equals("the other one has the name", TIMEOUT, "hello from h1", || curl("web"))?;
 
     // A restarted container keeps its requested address. A killed one loses its endpoint.
     one.run_with(environment, &["restart", "Web"])?;
@@ -110,7 +110,7 @@ fn podmans(lab: &Lab, backend: Backend) -> Result<()> {
     ensure!(addresses.len() == 2 && addresses.contains(&json!("10.77.0.9")), "{addresses:?}");
     let pid = one.run(&["inspect", "Web", "--format", "{{.State.Pid}}"])?;
     lab.host(1).exec(&["kill", "-KILL", &pid])?;
-    eventually("it is gone", PATIENCE, || {
+    eventually("it is gone", TIMEOUT, || {
         let left = own(lab.host(1))?;
         ensure!(left.len() == 1, "{left:?}");
         Ok(())
@@ -130,7 +130,7 @@ fn podmans(lab: &Lab, backend: Backend) -> Result<()> {
     lab.host(1).start_agent(&[])?;
     for host in lab.hosts() {
         nothing_is_attached(host)?;
-        host.expect_no_drift(PATIENCE)?;
+        host.expect_no_drift(TIMEOUT)?;
     }
     Ok(())
 }
@@ -193,7 +193,7 @@ fn containerds(lab: &Lab) -> Result<()> {
     two.ctr(&["task", "kill", "--signal", "KILL", "web"])?;
     nothing_is_attached(lab.host(2))?;
     for host in lab.hosts() {
-        host.expect_no_drift(PATIENCE)?;
+        host.expect_no_drift(TIMEOUT)?;
     }
     Ok(())
 }
@@ -280,7 +280,7 @@ impl<'a> Podman<'a> {
     fn run_with(&self, environment: &[(&str, &str)], args: &[&str]) -> Result<String> {
         let mut command = self.host.command("podman");
         command.envs(self.environment()).envs(environment.iter().copied()).args(args);
-        let done = self.host.spawn_command(command)?.wait(PATIENCE)?.ok()?;
+        let done = self.host.spawn_command(command)?.wait(TIMEOUT)?.ok()?;
         Ok(done.trim().to_owned())
     }
 
@@ -326,7 +326,7 @@ impl<'a> Containerd<'a> {
         command.arg("--root").arg(engine.home.join("data"));
         command.arg("--state").arg(engine.home.join("run"));
         let mut job = host.spawn_command(command)?;
-        eventually("containerd answers", PATIENCE, || {
+        eventually("containerd answers", TIMEOUT, || {
             ensure!(job.is_running()?, "it ended: {}", job.stderr());
             engine.ctr(&["version"])
         })?;
@@ -352,7 +352,7 @@ impl<'a> Containerd<'a> {
         );
         let mut command = self.host.command("unshare");
         command.args(["--mount", "sh", "-c", &script, "sh"]).args(args);
-        self.host.spawn_command(command)?.wait(PATIENCE)?.ok()
+        self.host.spawn_command(command)?.wait(TIMEOUT)?.ok()
     }
 
     fn socket(&self) -> PathBuf {
@@ -367,13 +367,13 @@ impl Drop for Containerd<'_> {
             for task in self.ctr(&["task", "ls", "--quiet"]).unwrap_or_default().lines() {
                 let _ = self.ctr(&["task", "rm", "--force", task]);
             }
-            let _ = daemon.stop(Signal::TERM, PATIENCE);
+            let _ = daemon.stop(Signal::TERM, TIMEOUT);
         }
     }
 }
 
 /// The timeout for engines, which are slow to start.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Podman's configuration. The machine may lack systemd, cgroup v2, or permission to raise limits.
 const CONTAINERS: &str = r#"

@@ -39,7 +39,7 @@ fn first_packet(lab: &Lab) -> Result<()> {
         let ping = ["ping", "-n", "-c", "1", "-W", "10", lab.outside()];
         host.overlayd(&[&["run", "--network", network, "--"][..], &ping].concat())?.ok()?;
         host.overlayd(&["network", "rm", network])?.ok()?;
-        eventually_lacks("the rules are removed", PATIENCE, "overlayd", || {
+        eventually_lacks("the rules are removed", TIMEOUT, "overlayd", || {
             host.exec(&["iptables-save"])
         })?;
     }
@@ -64,7 +64,7 @@ fn dockers_place(lab: &Lab, kind: &str) -> Result<()> {
         Ok(count(&programs[0])? + count(&programs[1])?)
     };
     let are = |number: usize| {
-        eventually(&format!("{number} rules are ours"), PATIENCE, || {
+        eventually(&format!("{number} rules are ours"), TIMEOUT, || {
             let found = ours()?;
             ensure!(found == number, "{found}");
             Ok(())
@@ -112,7 +112,7 @@ fn dockers_place(lab: &Lab, kind: &str) -> Result<()> {
     ensure!(visit(lab, &host.address()).is_err(), "the operator's drop is bypassed");
     iptables("-w -D DOCKER-USER -p tcp -j DROP")?;
     iptables("-w -A FORWARD -j REJECT")?;
-    eventually("the returning rules are named", PATIENCE, || {
+    eventually("the returning rules are named", TIMEOUT, || {
         let named = drops(host)?;
         ensure!(named.iter().filter(|text| text.contains("-j RETURN")).count() == 2, "{named:?}");
         Ok(())
@@ -130,7 +130,7 @@ fn dockers_place(lab: &Lab, kind: &str) -> Result<()> {
     is_visited(lab)?;
     host.start_agent(&["--firewall", "leave"])?;
     are(0)?;
-    let named = eventually("what drops is named", PATIENCE, || {
+    let named = eventually("what drops is named", TIMEOUT, || {
         let named = drops(host)?;
         ensure!(named.len() == 2, "{named:?}");
         Ok(named)
@@ -148,7 +148,7 @@ fn dockers_place(lab: &Lab, kind: &str) -> Result<()> {
 
     // Published ports bypass INPUT rules, and `status` reports that.
     host.exec(&[&programs[0], "-A", "INPUT", "-p", "tcp", "--dport", "8080", "-j", "DROP"])?;
-    eventually("the rule that sees nothing is named", PATIENCE, || {
+    eventually("the rule that sees nothing is named", TIMEOUT, || {
         let named = words(host, "firewall_bypassed", "message")?;
         ensure!(named.len() == 1 && named[0].contains("8080/tcp"), "{named:?}");
         Ok(())
@@ -178,7 +178,7 @@ fn docker_itself(lab: &Lab) -> Result<()> {
     ensure!(rules()?.contains(":FORWARD DROP"), "this docker does not drop: {}", rules()?);
     lab.form_cluster()?;
     let client = client(host)?;
-    eventually("docker's own place has our rules", PATIENCE, || {
+    eventually("docker's own place has our rules", TIMEOUT, || {
         let rules = rules()?;
         ensure!(rules.matches("--comment overlayd").count() == 4, "{rules}");
         Ok(())
@@ -190,7 +190,7 @@ fn docker_itself(lab: &Lab) -> Result<()> {
         gets_out(lab, &client)?;
         nothing_drops(host)?;
     } else {
-        eventually("what drops is named", PATIENCE, || {
+        eventually("what drops is named", TIMEOUT, || {
             let named = drops(host)?;
             ensure!(named.len() == 1 && named[0].contains("ip6 filter"), "{named:?}");
             Ok(())
@@ -226,7 +226,7 @@ fn firewalld_itself(lab: &Lab) -> Result<()> {
     gets_out(lab, &client)?;
     // An uplink that the operator moves to another zone stays there.
     cmd(&["--zone=work", &format!("--change-interface={uplink}")])?;
-    eventually("what drops is named", PATIENCE, || {
+    eventually("what drops is named", TIMEOUT, || {
         let named = drops(host)?;
         ensure!(named.len() == 1 && named[0].contains("inet firewalld"), "{named:?}");
         Ok(())
@@ -238,7 +238,7 @@ fn firewalld_itself(lab: &Lab) -> Result<()> {
 
     // Deleting the last uplink removes its zone entry.
     close(host, client)?;
-    eventually("no uplink stands in a zone", PATIENCE, || {
+    eventually("no uplink stands in a zone", TIMEOUT, || {
         ensure!(agent.is_running()?, "the agent ended: {}", agent.stderr());
         let zones = zones()?;
         ensure!(!zones.contains("ov-"), "{zones}");
@@ -259,7 +259,7 @@ fn ufw_itself(lab: &Lab) -> Result<()> {
 
     ufw(&["allow", "7947/udp"])?;
     ufw(&["--force", "enable"])?;
-    eventually("ufw lets networks out", PATIENCE, || {
+    eventually("ufw lets networks out", TIMEOUT, || {
         let added = added()?;
         ensure!(added.matches("comment 'overlayd'").count() == 2, "{added}");
         Ok(())
@@ -273,7 +273,7 @@ fn ufw_itself(lab: &Lab) -> Result<()> {
     host.overlayd(&["doctor"])?.ok()?;
 
     close(host, client)?;
-    eventually("the last uplink takes its rules with it", PATIENCE, || {
+    eventually("the last uplink takes its rules with it", TIMEOUT, || {
         ensure!(agent.is_running()?, "the agent ended: {}", agent.stderr());
         let added = added()?;
         ensure!(!added.contains("overlayd") && added.contains("7947/udp"), "{added}");
@@ -291,7 +291,7 @@ fn named_and_left(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     host.overlayd(&["doctor"])?.prints(&["note firewall: forward of inet mine"])?;
     let client = client(host)?;
-    eventually("what drops is named", PATIENCE, || {
+    eventually("what drops is named", TIMEOUT, || {
         let named = drops(host)?;
         ensure!(
             named.len() == 1 && named[0].contains("chain forward of table inet mine"),
@@ -327,7 +327,7 @@ fn operators_own_table(lab: &Lab) -> Result<()> {
     let client = shop(host)?;
     gets_out_by(&client, lab.outside_v6())?;
     ensure!(client.ping(lab.outside()).is_err(), "the operator's rule is passed by");
-    eventually("visitors come by IPv6", PATIENCE, || visit(lab, &v6(host)))?;
+    eventually("visitors come by IPv6", TIMEOUT, || visit(lab, &v6(host)))?;
     ensure!(visit(lab, &host.address()).is_err(), "the operator's rule is passed by");
     nothing_drops(host)?;
     ensure!(host.overlayd(&["verify"])?.code == 0, "it is something to repair");
@@ -348,7 +348,7 @@ fn gets_out(lab: &Lab, client: &Sandbox) -> Result<()> {
 }
 
 fn gets_out_by(client: &Sandbox, outside: &str) -> Result<()> {
-    eventually(&format!("{outside} answers"), PATIENCE, || client.ping(outside))
+    eventually(&format!("{outside} answers"), TIMEOUT, || client.ping(outside))
 }
 
 fn stays_in(lab: &Lab, client: &Sandbox) -> Result<()> {
@@ -359,7 +359,7 @@ fn stays_in(lab: &Lab, client: &Sandbox) -> Result<()> {
 }
 
 fn nothing_drops(host: &Host) -> Result<()> {
-    eventually_empty("nothing drops what networks need", PATIENCE, || drops(host))
+    eventually_empty("nothing drops what networks need", TIMEOUT, || drops(host))
 }
 
 /// Starts a web server published on port 8080. Its sandbox also serves as a client.
@@ -374,7 +374,7 @@ fn shop(host: &Host) -> Result<Sandbox> {
 fn close(host: &Host, shop: Sandbox) -> Result<()> {
     drop(shop);
     let file = host.home().join("shop.yaml");
-    eventually("the shop is removed", PATIENCE, || {
+    eventually("the shop is removed", TIMEOUT, || {
         host.overlayd(&["rm", "-f", &file.to_string_lossy()])?.ok()
     })
     .map(drop)
@@ -383,7 +383,7 @@ fn close(host: &Host, shop: Sandbox) -> Result<()> {
 fn is_visited(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     for address in [host.address(), v6(host)] {
-        eventually(&format!("{address} is visited"), PATIENCE, || visit(lab, &address))?;
+        eventually(&format!("{address} is visited"), TIMEOUT, || visit(lab, &address))?;
     }
     Ok(())
 }
@@ -439,4 +439,4 @@ networks:
   net: {}
 ";
 /// Longer than the agent's polling interval for rules that have no change notifications.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);

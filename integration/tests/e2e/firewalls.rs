@@ -15,7 +15,7 @@ pub(crate) struct Docker(Job);
 impl Docker {
     /// Stops the daemon gracefully.
     pub(crate) fn stop(self) -> Result<()> {
-        self.0.stop(Signal::TERM, PATIENCE)?.ok().map(drop)
+        self.0.stop(Signal::TERM, TIMEOUT)?.ok().map(drop)
     }
 }
 
@@ -30,7 +30,7 @@ pub(crate) fn dockerd(host: &Host) -> Result<Docker> {
     command.args(["--host", &socket, "--storage-driver", "vfs", "--ip6tables", "--experimental"]);
     command.args(["--ipv6", "--fixed-cidr-v6", "fd77::/64"]);
     let mut job = host.spawn_command(command)?;
-    eventually("dockerd answers", PATIENCE, || {
+    eventually("dockerd answers", TIMEOUT, || {
         ensure!(job.is_running()?, "it ended: {}", job.stderr());
         host.exec(&["docker", "--host", &socket, "version"])
     })?;
@@ -69,7 +69,7 @@ impl Machine {
         let mut command = host.command("unshare");
         command.args(["--mount", "--propagation", "private", "sh", "-c", &script]);
         let mut holder = host.spawn_command(command)?;
-        holder.expect_output("ready", PATIENCE)?;
+        holder.expect_output("ready", TIMEOUT)?;
         let machine = Self { holder, programs: home.join("bin") };
         fs::create_dir_all(&machine.programs)?;
         for program in programs {
@@ -104,7 +104,7 @@ impl Machine {
         let mut command = host.agent_command(&[])?;
         command.env("PATH", format!("{}:{path}", self.programs.display()));
         let mut agent = host.spawn_command(command)?;
-        eventually("the agent answers", PATIENCE, || {
+        eventually("the agent answers", TIMEOUT, || {
             ensure!(agent.is_running()?, "it ended: {}", agent.stderr());
             host.json(&["status"])
         })?;
@@ -136,13 +136,13 @@ impl Firewalld {
         let socket = "/run/dbus/system_bus_socket";
         let address = format!("--address=unix:path={socket}");
         let bus = begin("dbus-daemon", &["--system", "--nofork", "--nopidfile", &address])?;
-        eventually("the bus is there", PATIENCE, || {
+        eventually("the bus is there", TIMEOUT, || {
             ensure!(fs::exists(format!("{root}{socket}"))?, "no socket");
             Ok(())
         })?;
         let daemon = begin("firewalld", &["--nofork", "--nopid"])?;
         let started = Self { _daemon: daemon, _bus: bus, machine };
-        eventually("firewalld answers", PATIENCE, || {
+        eventually("firewalld answers", TIMEOUT, || {
             started.machine.run(host, "firewall-cmd", &["--state"])
         })?;
         Ok(started)
@@ -154,4 +154,4 @@ impl Firewalld {
     }
 }
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);

@@ -33,7 +33,7 @@ fn overlay_only(lab: &Lab) -> Result<()> {
     host.overlayd(&["verify"])?.ok()?;
 
     host.exec(&["nft", "flush", "ruleset"])?;
-    eventually("the restriction is restored", PATIENCE, || {
+    eventually("the restriction is restored", TIMEOUT, || {
         host.exec(&["nft", "list", "chain", "inet", "overlayd", "overlay_only"])
     })?;
     host.kill_agent()?;
@@ -45,7 +45,7 @@ fn overlay_only(lab: &Lab) -> Result<()> {
     set(host, "1")?;
     becomes_routed(lab, [true; 2])?;
     set(host, "0")?;
-    eventually("the endpoint gets out again", PATIENCE, || gets_out(lab, &client))?;
+    eventually("the endpoint gets out again", TIMEOUT, || gets_out(lab, &client))?;
     ensure!(routed(lab) == [false; 2], "forwarding came back without the restriction");
 
     host.stop_agent()?;
@@ -63,7 +63,7 @@ fn short_lived(lab: &Lab) -> Result<()> {
     host.overlayd(&["network", "create", "app"])?.ok()?;
     host.overlayd(&["run", "--network", "app", "--", "true"])?.ok()?;
     ensure!(values(host)? == "2\n2\n");
-    let restricted = eventually("the network has left the host", PATIENCE, || {
+    let restricted = eventually("the network has left the host", TIMEOUT, || {
         ensure!(!host.exec(&["ip", "link"])?.contains(" ov-"), "its uplink is there");
         Ok(host.exec(&["nft", "list", "chain", "inet", "overlayd", "overlay_only"]))
     })?;
@@ -92,7 +92,7 @@ fn docker_later(lab: &Lab) -> Result<()> {
     let docker = dockerd(host)?;
     let rules = host.exec(&["iptables-nft-save", "-t", "filter"])?;
     ensure!(rules.contains(":FORWARD DROP"), "{rules}");
-    eventually("IPv4 is left to Docker's rules", PATIENCE, || {
+    eventually("IPv4 is left to Docker's rules", TIMEOUT, || {
         let table = host.exec(&["nft", "list", "table", "inet", "overlayd"])?;
         ensure!(!table.contains("nfproto ipv4 counter"), "{table}");
         client.ping(lab.outside())
@@ -147,7 +147,7 @@ fn bridged_frames_pass(lab: &Lab) -> Result<()> {
         host.namespace().sh(&format!("ip link set port{number} master br1"))?;
         guest.sh(&format!("ip addr add 10.99.0.{number}/24 dev eth0"))?;
     }
-    eventually("bridged frames pass", PATIENCE, || {
+    eventually("bridged frames pass", TIMEOUT, || {
         guests[0].exec(&["ping", "-c1", "-W1", "10.99.0.2"])
     })
     .map(drop)
@@ -169,7 +169,7 @@ fn start(lab: &Lab) -> Result<Sandbox> {
     lab.form_cluster()?;
     lab.host(1).overlayd(&["network", "create", "app"])?.ok()?;
     let client = lab.host(1).run("app", "client", &["sleep", "600"])?;
-    eventually("the endpoint gets out", PATIENCE, || gets_out(lab, &client))?;
+    eventually("the endpoint gets out", TIMEOUT, || gets_out(lab, &client))?;
     Ok(client)
 }
 
@@ -184,7 +184,7 @@ fn routed(lab: &Lab) -> [bool; 2] {
 }
 
 fn becomes_routed(lab: &Lab, expected: [bool; 2]) -> Result<()> {
-    eventually_equals(&format!("routing is {expected:?}"), PATIENCE, expected, || Ok(routed(lab)))
+    eventually_equals(&format!("routing is {expected:?}"), TIMEOUT, expected, || Ok(routed(lab)))
 }
 
 fn inherited_hint(host: &Host) -> Result<Option<String>> {
@@ -203,4 +203,4 @@ fn values(host: &Host) -> Result<String> {
 
 const SYSCTLS: [&str; 2] = ["net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding"];
 const PRIVATE: [&str; 2] = ["203.0.113.2", "2001:db8:7::2"];
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);

@@ -8,7 +8,7 @@ use integration::{
     Engine, Feature, Finished, Lab, Scenario, Sshd, binary, eventually, fetch_compose,
 };
 
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 use crate::transcript::{IMPORT_IMAGES, steps};
 
 const INSTALL: &str = include_str!("../../../docs/guides/install.md");
@@ -112,7 +112,7 @@ fn follow(lab: &Lab, pages: &[&str]) -> Result<()> {
 }
 
 fn nothing_is_left(lab: &Lab) -> Result<()> {
-    eventually("the clean-up has finished", PATIENCE, || {
+    eventually("the clean-up has finished", TIMEOUT, || {
         for left in [lab.host(1).list(&["network", "ls"])?, lab.host(1).list(&["service", "ls"])?] {
             ensure!(left.is_empty(), "the clean-up leaves {left:?}");
         }
@@ -132,7 +132,7 @@ fn install(engine: &Engine<'_>) -> Result<()> {
 fn execute(engine: &Engine<'_>, line: &str) -> Result<Finished> {
     let mut command = engine.host.command("sh");
     command.args(["-c", line]);
-    engine.host.spawn_command(command)?.wait(PATIENCE)
+    engine.host.spawn_command(command)?.wait(TIMEOUT)
 }
 
 /// Runs a command line that must succeed.

@@ -24,7 +24,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
 /// Host 3 is a non-member on the same underlay.
 fn only_members_and_their_own_macs(lab: &Lab) -> Result<()> {
     lab.form_cluster_of(2)?;
-    let (h1, h2, stranger) = (lab.host(1), lab.host(2), lab.host(3));
+    let (h1, h2, non_member) = (lab.host(1), lab.host(2), lab.host(3));
     let mut scene = Scene::new(h1, h2, &[])?;
     let (to, own) = (scene.ear_mac.clone(), scene.mouth_mac.clone());
 
@@ -33,7 +33,7 @@ fn only_members_and_their_own_macs(lab: &Lab) -> Result<()> {
     scene.send(h2, 7948, &own, "genuine")?;
     scene.hears("genuine")?;
     let before = dropped(h1)?;
-    scene.send(stranger, 7948, &own, "stranger")?;
+    scene.send(non_member, 7948, &own, "stranger")?;
     scene.send(h2, 7948, "02:00:00:00:00:99", "unknown-mac")?;
     scene.send(h2, 7948, &to, "stolen-mac")?;
     // Once this valid frame arrives, the earlier ones have been processed.

@@ -28,7 +28,7 @@ networks: {net: {}}
 ";
 const NETWORK: &str = "shop_net";
 const SERVICE: &str = "shop_db";
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Prints the responding backend's name, or the error.
 const ASK: &str = "
@@ -66,7 +66,7 @@ fn begin(lab: &Lab) -> Result<Sandbox> {
 
 /// Waits until the client's result is `who`. No backend in `never` may respond meanwhile.
 fn answers(client: &Sandbox, who: &str, never: &[&str]) -> Result<()> {
-    let answer = eventually(&format!("{who} answers"), PATIENCE, || {
+    let answer = eventually(&format!("{who} answers"), TIMEOUT, || {
         let answer = client.exec(&["python3", "-c", ASK])?;
         ensure!(answer.starts_with(who) || never.contains(&answer.trim()), "{answer}");
         Ok(answer)
@@ -93,7 +93,7 @@ fn stays(lab: &Lab) -> Result<()> {
     let first = serve(h2, "first")?;
     answers("first", &[])?;
     let second = serve(h3, "second")?;
-    h1.expect_problem_text("service_second_replica", PATIENCE)?;
+    h1.expect_problem_text("service_second_replica", TIMEOUT)?;
     answers("first", &["second"])?;
 
     drop(first);
@@ -101,7 +101,7 @@ fn stays(lab: &Lab) -> Result<()> {
     let first = serve(h2, "first-again")?;
     answers("first-again", &["second"])?;
     lab.cut(&[2], &[1, 3])?;
-    eventually("its host is missed", PATIENCE, || {
+    eventually("its host is missed", TIMEOUT, || {
         let nodes = h1.list(&["node", "ls"])?;
         let state = nodes.iter().find(|n| n["name"] == h2.name()).map(|n| &n["state"]);
         ensure!(state.is_some_and(|state| state == "down"), "{state:?}");
@@ -121,10 +121,10 @@ fn stays(lab: &Lab) -> Result<()> {
     let mut command = client.command("python3");
     command.args(["-c", HOLD]);
     let mut held = h1.spawn_command(command)?;
-    held.expect_output("answered", PATIENCE)?;
+    held.expect_output("answered", TIMEOUT)?;
     h1.overlayd(&["service", "move", SERVICE, h3.name()])?.ok()?;
     answers("second", &[])?;
-    held.wait(PATIENCE)?.ok()?;
+    held.wait(TIMEOUT)?.ok()?;
     h1.overlayd(&["service", "move", SERVICE, h2.name()])?.ok()?;
     answers("first-again", &[])?;
 
@@ -133,7 +133,7 @@ fn stays(lab: &Lab) -> Result<()> {
     to_h1.explains(1, &["has no usable backend on"])?;
     h1.overlayd(&["service", "move", SERVICE, h3.name()])?.ok()?;
     answers("second", &[])?;
-    eventually("all know where it is", PATIENCE, || {
+    eventually("all know where it is", TIMEOUT, || {
         let service = h2.json(&["service", "inspect", SERVICE])?;
         ensure!(service["home"] == h3.name(), "{service}");
         Ok(())

@@ -238,7 +238,7 @@ fn resolved(lab: &Lab) -> Result<()> {
     let package = machine::build(lab)?;
     let mut unpack = lab.command(concat!(env!("CARGO_MANIFEST_DIR"), "/resolved.sh"));
     unpack.arg(machine::shared(lab).join("resolved"));
-    Job::start(unpack, &lab.directory())?.wait(machine::PATIENCE)?.ok()?;
+    Job::start(unpack, &lab.directory())?.wait(machine::TIMEOUT)?.ok()?;
     let machine = Machine::boot(lab, h1)?;
     // The packaged unit needs mount features that the test machine lacks, so use a transient one.
     let begin =
@@ -262,23 +262,23 @@ fn resolved(lab: &Lab) -> Result<()> {
 
     // Wait for the link's DNS server first. An earlier query would go to the global servers, which
     // the lab lacks, and hang for minutes.
-    eventually("systemd-resolved has the link's server", machine::PATIENCE, || {
+    eventually("systemd-resolved has the link's server", machine::TIMEOUT, || {
         let servers = machine.run(&["resolvectl", "dns"])?;
         ensure!(servers.contains("127.0.0.79"), "{servers}");
         Ok(())
     })?;
     let query = ["resolvectl", "query", "web.app.overlay.internal"];
-    eventually_contains("systemd-resolved has the name", machine::PATIENCE, web.v4(), || {
+    eventually_contains("systemd-resolved has the name", machine::TIMEOUT, web.v4(), || {
         machine.run(&query)
     })?;
     let found = machine.run(&["resolvectl", "query", web.v4()])?;
     ensure!(found.contains("web.app.overlay.internal"), "{found}");
     // Removing the network's link also removes its DNS configuration.
     drop(web);
-    eventually("nobody is on the network any more", machine::PATIENCE, || {
+    eventually("nobody is on the network any more", machine::TIMEOUT, || {
         machine.run(&["overlayd", "network", "rm", "app"])
     })?;
-    eventually("systemd-resolved has forgotten it", machine::PATIENCE, || {
+    eventually("systemd-resolved has forgotten it", machine::TIMEOUT, || {
         let domains = machine.run(&["resolvectl", "domain"])?;
         ensure!(!domains.contains("overlay.internal"), "{domains}");
         Ok(())

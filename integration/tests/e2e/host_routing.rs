@@ -92,16 +92,16 @@ fn two_uplinks(lab: &Lab) -> Result<()> {
     both(host, "rule del pref 100; ip $V route flush table 100")?;
     both(host, "route add default via $FAR dev eth1 metric 2000 mtu 1300")?;
     is_served_on_both()?;
-    eventually("both copies have the MTU", PATIENCE, || {
+    eventually("both copies have the MTU", TIMEOUT, || {
         let copies = host.exec(&["ip", "route", "show", "table", "all", "proto", "111"])?;
         ensure!(copies.matches("mtu 1300").count() == 2, "{copies}");
         Ok(())
     })?;
-    host.expect_no_drift(PATIENCE)?;
+    host.expect_no_drift(TIMEOUT)?;
     ensure!(problem(host, "reply_routing")?.is_none());
 
     both(host, "route del default via $FAR dev eth1 metric 2000")?;
-    eventually("the reply routing is removed", PATIENCE, || {
+    eventually("the reply routing is removed", TIMEOUT, || {
         let left = host.exec(&[
             "sh",
             "-c",
@@ -122,7 +122,7 @@ fn rejecting_rules(lab: &Lab) -> Result<()> {
     let is_blocked = || {
         is_served(&far, FAR, &published)?;
         BEYOND.into_iter().zip(NEAR).try_for_each(|(source, at)| {
-            eventually(&format!("{source} is blocked"), PATIENCE, || {
+            eventually(&format!("{source} is blocked"), TIMEOUT, || {
                 ensure!(far.exec(&["python3", "-c", CONNECT, source, at, "7000"]).is_err());
                 Ok(())
             })
@@ -132,10 +132,10 @@ fn rejecting_rules(lab: &Lab) -> Result<()> {
     // reaction could bypass it.
     let add = |rule: &str| {
         both(host, &format!("rule add {rule}"))?;
-        host.expect_no_drift(PATIENCE)
+        host.expect_no_drift(TIMEOUT)
     };
     BEYOND.into_iter().zip(NEAR).try_for_each(|(source, at)| {
-        eventually("the client connects", PATIENCE, || {
+        eventually("the client connects", TIMEOUT, || {
             far.exec(&["python3", "-c", CONNECT, source, at, "7000"]).map(drop)
         })
     })?;
@@ -177,7 +177,7 @@ fn start(lab: &Lab) -> Result<(Namespace, Sandbox)> {
 /// Waits until port 7000 answers TCP and UDP from each source, at the address of its family.
 pub(crate) fn is_served(client: &Namespace, sources: [&str; 2], at: &[String; 2]) -> Result<()> {
     for (source, at) in sources.into_iter().zip(at) {
-        eventually(&format!("{at} answers {source}"), PATIENCE, || {
+        eventually(&format!("{at} answers {source}"), TIMEOUT, || {
             let said = client.exec(&ask(&["from", source, "7000", at]))?;
             ensure!(said.matches(&format!(" echo {source} ")).count() == 2, "{said}");
             Ok(())
@@ -209,4 +209,4 @@ const NEAR: [&str; 2] = ["203.0.113.1", "2001:db8:7::1"];
 const FAR: [&str; 2] = ["203.0.113.2", "2001:db8:7::2"];
 /// Addresses that are reachable only through that router.
 const BEYOND: [&str; 2] = ["203.0.113.200", "2001:db8:8::1"];
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);

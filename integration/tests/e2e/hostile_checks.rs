@@ -35,7 +35,7 @@ networks:
 
 /// Waits until `service ps` shows the service's only backend with this health and reason.
 fn backend(host: &Host, service: &str, health: &str, reason: &str) -> Result<()> {
-    eventually(&format!("{service} is {health}"), PATIENCE, || {
+    eventually(&format!("{service} is {health}"), TIMEOUT, || {
         let backends = host.list(&["service", "ps", service])?;
         let [backend] = backends.as_slice() else { anyhow::bail!("{backends:?}") };
         let said = backend["reason"].as_str().unwrap_or_default();
@@ -125,7 +125,7 @@ fn confined(lab: &Lab) -> Result<()> {
     host.overlayd(&["attach", "--network", "app", "--name", "late", "--pid", &pid])?.ok()?;
     host.apply(&service("late", "late", "echo x >> /w/tries; sleep 500 & sleep 500"))?;
     backend(host, "late_late", "unhealthy", "timed out after 1 s")?;
-    eventually("it was tried again, and at most one try is left", PATIENCE, || {
+    eventually("it was tried again, and at most one try is left", TIMEOUT, || {
         let tries = docker.docker(&["exec", "late", "busybox", "cat", "/w/tries"])?;
         let left = docker.docker(&["top", "late"])?.matches("sleep 500").count();
         // Each attempt matches four times: twice in the shell's command line, and once for each
@@ -135,4 +135,4 @@ fn confined(lab: &Lab) -> Result<()> {
     })
 }
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);

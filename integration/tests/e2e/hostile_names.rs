@@ -63,7 +63,7 @@ fn no_name(lab: &Lab) -> Result<()> {
     let run = |flags: &[&str]| {
         h3.overlayd(&[&["run", "--network", "app"], flags, &["--", "true"]].concat())
     };
-    eventually("host 3 knows db", PATIENCE, || {
+    eventually("host 3 knows db", TIMEOUT, || {
         run(&["--name", "db"])?.explains(125, &["already has an endpoint db on h1"])
     })?;
     for flag in ["--alias", "--name"] {
@@ -71,10 +71,10 @@ fn no_name(lab: &Lab) -> Result<()> {
     }
     let flags = ["--service", "web", "--alias", "db", "--alias", "shop", "--alias", "web"];
     let thief = h3.run_with("app", "thief", &flags, SERVER)?;
-    eventually("the client hears of the thief", PATIENCE, || client.ping("thief"))?;
+    eventually("the client hears of the thief", TIMEOUT, || client.ping("thief"))?;
     for name in ["db", "web", "shop"] {
         let page = || client.curl(&format!("http://{name}/"));
-        eventually(&format!("{name} answers"), PATIENCE, page)?;
+        eventually(&format!("{name} answers"), TIMEOUT, page)?;
         for _ in 0..10 {
             let page = page()?;
             ensure!(page == "hello from h1\n", "{name} is {page}");
@@ -88,12 +88,12 @@ fn no_name(lab: &Lab) -> Result<()> {
     let _open = h1.run_with("app", "o1", &["--service", "open"], SERVER)?;
     let _taker = h3.run_with("app", "taker", &["--service", "open"], SERVER)?;
     let serving = || Ok::<_, anyhow::Error>(h1.list(&["service", "ps", "own2_open"])?.len());
-    eventually("both serve it", PATIENCE, || {
+    eventually("both serve it", TIMEOUT, || {
         ensure!(serving()? == 2);
         client.curl("http://open/")
     })?;
     h1.overlayd(&["cluster", "set", "workers-may=networks"])?.ok()?;
-    eventually("the worker serves it no more", PATIENCE, || {
+    eventually("the worker serves it no more", TIMEOUT, || {
         let pages: Vec<_> = (0..10).map(|_| client.curl("http://open/")).collect::<Result<_>>()?;
         ensure!(pages.iter().all(|page| page == "hello from h1\n"), "{pages:?}");
         Ok(())
@@ -101,12 +101,12 @@ fn no_name(lab: &Lab) -> Result<()> {
 
     // A worker that may create services still cannot take a name that is in use.
     h1.overlayd(&["cluster", "set", "workers-may=services"])?.ok()?;
-    eventually("host 3 may", PATIENCE, || {
+    eventually("host 3 may", TIMEOUT, || {
         h3.overlayd(&["apply", "-f", &theft])?
             .explains(1, &["the name db is already used by endpoint db on h1"])
     })?;
     h3.apply(&THEFT.replace("  db:", "  mine:"))?;
-    eventually_equals("his own service is his", PATIENCE, "hello from h3\n", || {
+    eventually_equals("his own service is his", TIMEOUT, "hello from h3\n", || {
         client.curl("http://mine/")
     })
 }
@@ -118,7 +118,7 @@ fn a_setting(lab: &Lab) -> Result<()> {
     h3.overlayd(&["cluster", "set", "workers-may=services"])?.explains(1, &["worker", "h1"])?;
     h2.overlayd(&["cluster", "set", "workers-may=networks=1"])?.ok()?;
     for host in [h1, h3] {
-        eventually_equals(&format!("{} shows it", host.name()), PATIENCE, "networks=1", || {
+        eventually_equals(&format!("{} shows it", host.name()), TIMEOUT, "networks=1", || {
             Ok(host.json(&["status"])?["workers_may"].take())
         })?;
     }
@@ -139,4 +139,4 @@ fn a_setting(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);

@@ -72,9 +72,13 @@ fn a_crowd_costs_nobody(lab: &Lab) -> Result<()> {
         starts_as_ever(host, "good")?;
         eventually("status says what is wrong", Duration::from_secs(10), || {
             let status = host.overlayd(&["status"])?.ok()?;
-            let told =
+            let is_reported =
                 |line: &str| line.contains("evil") && line.contains("too many entries to read");
-            ensure!(status.lines().any(told), "{}", status.chars().take(2_000).collect::<String>());
+            ensure!(
+                status.lines().any(is_reported),
+                "{}",
+                status.chars().take(2_000).collect::<String>()
+            );
             Ok(())
         })?;
         says_little(host)?;

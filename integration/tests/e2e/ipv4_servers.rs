@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use integration::{Engine, Feature, Lab, Scenario, eventually, fetch_compose};
 
 use crate::compose::{image, run};
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::SERVICES, &[Feature::Docker]].concat();
@@ -64,20 +64,20 @@ fn stack(lab: &Lab) -> Result<()> {
 
     for address in [host.address(), format!("[{}]", host.address_v6())] {
         let url = format!("http://{address}:8080/");
-        eventually("consecutive requests pass both proxies", PATIENCE, || {
+        eventually("consecutive requests pass both proxies", TIMEOUT, || {
             let pages = lab.fabric().exec(&["curl", "-sS", "-m", "10", &url, &url])?;
             ensure!(pages.matches("hello from").count() == 2, "{pages}");
             Ok(())
         })?;
     }
     let client = host.run("shop_default", "client", &["sleep", "600"])?;
-    eventually("PostgreSQL accepts the client", PATIENCE, || {
+    eventually("PostgreSQL accepts the client", TIMEOUT, || {
         client.exec(&["psql", "-d", "host=db user=postgres connect_timeout=10", "-c", "select 1"])
     })?;
 
     // The command and the file both change the records of the running stack.
     let has_aaaa = |expected: bool| {
-        eventually(&format!("names have AAAA records: {expected}"), PATIENCE, || {
+        eventually(&format!("names have AAAA records: {expected}"), TIMEOUT, || {
             let names = ["web", "shop-api-1", "host.docker.internal"];
             let inside = names.map(|name| client.exec(&["dig", "+short", "AAAA", name]));
             let name = "shop-api-1.shop_default.overlay.internal";

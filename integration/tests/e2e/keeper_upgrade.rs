@@ -56,7 +56,7 @@ fn up_and_back(lab: &Lab, release: Release) -> Result<()> {
     let (a, mut probes) = start(lab)?;
     h2.expect_network("app")?;
     let b = h2.run("app", "b", &["sleep", "600"])?;
-    eventually("the tunnel is up", PATIENCE, || a.ping(b.v4()))?;
+    eventually("the tunnel is up", TIMEOUT, || a.ping(b.v4()))?;
     probes.stream(&a, &b)?;
     probes.one_flow(h1.namespace(), "a.app.overlay.internal")?;
     probes.advance()?;
@@ -113,7 +113,7 @@ fn killed(lab: &Lab) -> Result<()> {
     let next = other_build(&lab.directory())?;
     // An open connection keeps the old keeper draining, which leaves time to kill a process.
     let draining = |connection: &mut Connection, count| {
-        eventually("a successor drains the old keeper", PATIENCE, || {
+        eventually("a successor drains the old keeper", TIMEOUT, || {
             connection.query()?;
             let log = fs::read_to_string(h1.run_dir().join("keeper.log"))?;
             ensure!(log.matches("draining the old keeper").count() == count, "{log}");
@@ -144,7 +144,7 @@ fn killed(lab: &Lab) -> Result<()> {
     connection = Connection::open(h1.namespace())?;
     h1.exec(&["chmod", "a+x", &next.to_string_lossy()])?;
     let successor = draining(&mut connection, 2)?;
-    agent.stop(Signal::KILL, PATIENCE)?;
+    agent.stop(Signal::KILL, TIMEOUT)?;
     let _agent = start_agent(h1, &[], &next)?;
     drop(connection);
     ensure!(replaced(h1, old, &next)? == successor, "the upgrade started over");
@@ -196,9 +196,7 @@ fn under_systemd(lab: &Lab, release: Release) -> Result<()> {
     install("previous")?;
     sh("overlayd init; overlayd apply -f /mnt/stack.yaml")?;
     let name = "shop_web.shop_front.overlay.internal";
-    eventually("the host resolves the service", PATIENCE, || {
-        probes::resolve(h1.namespace(), name)
-    })?;
+    eventually("the host resolves the service", TIMEOUT, || probes::resolve(h1.namespace(), name))?;
     let mut probes = Probes::default();
     probes.dns(h1.namespace(), HOST_DNS, name);
     probes.rival(h1.namespace());
@@ -206,7 +204,7 @@ fn under_systemd(lab: &Lab, release: Release) -> Result<()> {
     for build in ["current", "other"] {
         probes.advance()?;
         install(build)?;
-        eventually("the successor is the unit's only process", PATIENCE, || {
+        eventually("the successor is the unit's only process", TIMEOUT, || {
             let pid = show("MainPID")?;
             let state = sh(&format!(
                 "readlink /proc/{pid}/exe; cat /sys/fs/cgroup/system.slice/overlayd-keeper.service/cgroup.procs"
@@ -219,12 +217,12 @@ fn under_systemd(lab: &Lab, release: Release) -> Result<()> {
     sh("systemctl stop overlayd")?;
     probes.finish()?;
     ensure!(show("MainPID")? == successor && show("NRestarts")? == "0", "the unit was restarted");
-    eventually("the successor logs to the unit's journal", PATIENCE, || {
+    eventually("the successor logs to the unit's journal", TIMEOUT, || {
         sh("journalctl --unit overlayd-keeper | grep 'draining the old keeper'")
     })?;
 
     sh(&format!("kill -KILL {successor}"))?;
-    eventually("systemd restarts the keeper", PATIENCE, || {
+    eventually("systemd restarts the keeper", TIMEOUT, || {
         ensure!(show("NRestarts")? == "1" && show("SubState")? == "running", "not yet");
         Ok(())
     })
@@ -248,7 +246,7 @@ fn start(lab: &Lab) -> Result<(Sandbox, Probes)> {
     h1.apply(STACK)?;
     let a = h1.run("app", "a", &["sleep", "600"])?;
     let name = "a.app.overlay.internal";
-    eventually("the host resolves the endpoint", PATIENCE, || {
+    eventually("the host resolves the endpoint", TIMEOUT, || {
         probes::resolve(h1.namespace(), name)
     })?;
     let (mut probes, sandbox) = (Probes::default(), Namespace::of_process(a.pid()));
@@ -292,7 +290,7 @@ fn keepers(host: &Host) -> Result<Vec<u32>> {
 
 /// The host's only keeper.
 fn keeper(host: &Host) -> Result<u32> {
-    eventually("one keeper runs", PATIENCE, || match keepers(host)?[..] {
+    eventually("one keeper runs", TIMEOUT, || match keepers(host)?[..] {
         [pid] => Ok(pid),
         ref pids => anyhow::bail!("keepers: {pids:?}"),
     })
@@ -300,7 +298,7 @@ fn keeper(host: &Host) -> Result<u32> {
 
 /// Waits until a keeper that runs `program` has replaced `old`.
 fn replaced(host: &Host, old: u32, program: &Path) -> Result<u32> {
-    let new = eventually("the keeper is replaced", PATIENCE, || {
+    let new = eventually("the keeper is replaced", TIMEOUT, || {
         let pid = keeper(host)?;
         ensure!(pid != old, "{}", host.json(&["status"])?["problems"]);
         Ok(pid)
@@ -312,10 +310,10 @@ fn replaced(host: &Host, old: u32, program: &Path) -> Result<u32> {
 
 /// Checks that the agent controls the keeper: a new endpoint gets a resolver and a DNS record.
 fn accepts_changes(host: &Host, client: &Sandbox, name: &str) -> Result<()> {
-    eventually("the agent has started", PATIENCE, || host.list(&["network", "ls"]))?;
+    eventually("the agent has started", TIMEOUT, || host.list(&["network", "ls"]))?;
     let new = host.run("app", name, &["sleep", "600"])?;
     new.resolve("a", 4)?;
-    eventually("the new endpoint resolves", PATIENCE, || client.resolve(name, 4))?;
+    eventually("the new endpoint resolves", TIMEOUT, || client.resolve(name, 4))?;
     let problems = host.json(&["status"])?["problems"].clone();
     let mut codes = problems.as_array().context("a list")?.iter().map(|problem| &problem["code"]);
     ensure!(!codes.any(|code| code == "keeper" || code == "keeper_version"), "{problems}");
@@ -324,7 +322,7 @@ fn accepts_changes(host: &Host, client: &Sandbox, name: &str) -> Result<()> {
 
 /// Waits until another server can bind port 53 on all addresses.
 fn releases_port_53(host: &Host) -> Result<()> {
-    eventually("port 53 is free", PATIENCE, || {
+    eventually("port 53 is free", TIMEOUT, || {
         host.namespace().within(|| {
             UdpSocket::bind("0.0.0.0:53")?;
             TcpListener::bind("0.0.0.0:53")?;
@@ -335,7 +333,7 @@ fn releases_port_53(host: &Host) -> Result<()> {
 
 /// Waits until `status` gives this reason for an old keeper, and the command that restarts it.
 fn upgrade_problem(host: &Host, reason: &str) -> Result<()> {
-    eventually("status reports the old keeper", PATIENCE, || {
+    eventually("status reports the old keeper", TIMEOUT, || {
         let problems = host.json(&["status"])?["problems"].clone();
         let mut all = problems.as_array().context("a list")?.iter();
         let found = all.find(|problem| problem["code"] == "keeper_version");
@@ -374,4 +372,4 @@ Restart=always
 WatchdogSec=60
 LimitNOFILE=65536
 ";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);

@@ -34,7 +34,7 @@ pub(crate) fn package(
 ) -> Result<String> {
     let mut make = lab.command(repository().join("deploy/package.sh"));
     make.args(["--quick", "--formats", formats]).arg(program).arg(directory);
-    let made = Job::start(make, &lab.directory())?.wait(PATIENCE)?.ok()?;
+    let made = Job::start(make, &lab.directory())?.wait(TIMEOUT)?.ok()?;
     let name = Path::new(made.trim()).file_name().context("a path")?;
     Ok(name.to_string_lossy().into_owned())
 }
@@ -46,7 +46,7 @@ pub(crate) fn share_binary(lab: &Lab) -> Result<PathBuf> {
     let program = shared(lab).join("overlayd");
     let mut strip = lab.command("strip");
     strip.arg("-o").arg(&program).arg(binary()?);
-    Job::start(strip, &lab.directory())?.wait(PATIENCE)?.ok()?;
+    Job::start(strip, &lab.directory())?.wait(TIMEOUT)?.ok()?;
     Ok(program)
 }
 
@@ -72,7 +72,7 @@ pub(crate) fn boot_all<'a>(lab: &'a Lab, laptop: &Laptop<'_>) -> Result<Vec<Mach
 pub(crate) fn share(lab: &Lab, source: &Path, name: &str) -> Result<()> {
     let mut copy = lab.command("cp");
     copy.arg("-RH").arg(source).arg(shared(lab).join(name));
-    Job::start(copy, &lab.directory())?.wait(PATIENCE)?.ok().map(drop)
+    Job::start(copy, &lab.directory())?.wait(TIMEOUT)?.ok().map(drop)
 }
 
 /// A container that runs systemd with this machine's files, in a host's network namespace. It stops
@@ -101,11 +101,11 @@ impl<'a> Machine<'a> {
         command.arg(shared(lab)).arg(repository());
         command.arg(std::env::var_os("OVERLAYD_TEST_ROOT").unwrap_or_else(|| "/".into()));
         let mut init = host.spawn_command(command)?;
-        let pid = init.until("a machine", PATIENCE, |text| {
+        let pid = init.until("a machine", TIMEOUT, |text| {
             text.split_once("machine ")?.1.split_once('\n').map(|(pid, _)| pid.to_owned())
         })?;
         let machine = Self { lab, host, init: Some(init), pid };
-        eventually("systemd answers", PATIENCE, || {
+        eventually("systemd answers", TIMEOUT, || {
             machine.run(&["systemctl", "is-active", "basic.target"])
         })?;
         Ok(machine)
@@ -116,7 +116,7 @@ impl<'a> Machine<'a> {
     pub(crate) fn shut_down(mut self) -> Result<()> {
         // The exit code is ignored, because the shutdown may kill the command.
         self.exec(&["systemctl", "start", "--no-block", "poweroff.target"])?;
-        self.init.take().context("the machine is running")?.wait(PATIENCE).map(drop)
+        self.init.take().context("the machine is running")?.wait(TIMEOUT).map(drop)
     }
 
     pub(crate) fn spawn(&self, words: &[&str]) -> Result<Job> {
@@ -127,7 +127,7 @@ impl<'a> Machine<'a> {
     }
 
     pub(crate) fn exec(&self, words: &[&str]) -> Result<Finished> {
-        self.spawn(words)?.wait(PATIENCE)
+        self.spawn(words)?.wait(TIMEOUT)
     }
 
     /// Runs a command and returns its stdout.
@@ -153,10 +153,10 @@ impl Drop for Machine<'_> {
         // Remove the machine's cgroups, which is possible only after all its processes have exited.
         let script = "find $(awk '$3 == \"cgroup2\" { print $2 }' /proc/mounts) -maxdepth 1 -name \"$0\" \
             -exec find {} -depth -type d -delete ';'";
-        let removed = eventually("the machine's cgroups go", PATIENCE, || {
+        let removed = eventually("the machine's cgroups go", TIMEOUT, || {
             let mut remove = self.lab.command("sh");
             remove.args(["-c", script, &name(self.lab, self.host)]);
-            let done = Job::start(remove, &self.lab.directory())?.wait(PATIENCE)?;
+            let done = Job::start(remove, &self.lab.directory())?.wait(TIMEOUT)?;
             ensure!(done.stderr.is_empty(), "{done}");
             Ok(())
         });
@@ -190,4 +190,4 @@ pub(crate) fn repository() -> PathBuf {
 }
 
 /// Long enough to build or install a package.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);

@@ -89,12 +89,12 @@ fn every_client(lab: &Lab, file: &str) -> Result<()> {
     let mut wrong = Vec::new();
     // The first client gets a longer timeout, because it waits until the port is published
     // everywhere.
-    let mut patience = Duration::from_secs(15);
+    let mut time_limit = Duration::from_secs(15);
     for client in &clients {
-        if let Err(error) = client.is_seen(patience) {
+        if let Err(error) = client.is_seen(time_limit) {
             wrong.push(format!("{}: {error:#}", client.what));
         }
-        patience = Duration::from_secs(3);
+        time_limit = Duration::from_secs(3);
     }
     ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
 
@@ -181,10 +181,10 @@ impl<'a> Client<'a> {
 
     /// Checks that each protocol at each address reaches the echo server with the expected source
     /// address.
-    pub(crate) fn is_seen(&self, patience: Duration) -> Result<()> {
+    pub(crate) fn is_seen(&self, time_limit: Duration) -> Result<()> {
         let addresses: Vec<&str> = self.asked.iter().map(|(address, _)| address.as_str()).collect();
         let words = [&["each", "7000"], addresses.as_slice()].concat();
-        eventually("the echo server sees the right client", patience, || {
+        eventually("the echo server sees the right client", time_limit, || {
             let said = self.place.exec(&ask(&words))?;
             let mut wrong = Vec::new();
             for (address, source) in &self.asked {

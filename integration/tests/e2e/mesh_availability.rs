@@ -51,7 +51,7 @@ fn backends_roll(lab: &Lab) -> Result<()> {
             let name = format!("{}-{round}", ["a", "b"][at]);
             let before = format!("{}-{}", ["a", "b"][at], round - 1);
             let new = Nginx::start(host, "shop_net", &name, &web)?;
-            eventually(&format!("{name} serves"), PATIENCE, || {
+            eventually(&format!("{name} serves"), TIMEOUT, || {
                 ensure!(!new.clients().is_empty(), "nobody has asked it");
                 Ok(())
             })?;
@@ -60,12 +60,12 @@ fn backends_roll(lab: &Lab) -> Result<()> {
             // Drain the backend and then stop it gracefully, as a rolling update does.
             h1.overlayd(&["service", "drain", "shop_web", &before])?.ok()?;
             let leaving = std::mem::replace(&mut old[at], new);
-            eventually(&format!("{before} gets nothing new"), PATIENCE, || {
+            eventually(&format!("{before} gets nothing new"), TIMEOUT, || {
                 ensure!(!leads_to(h1, &address)?, "host 1 still sends it new flows");
                 Ok(())
             })?;
             let mut seen = (leaving.clients().len(), Instant::now());
-            eventually(&format!("{before} has served what it had"), PATIENCE, || {
+            eventually(&format!("{before} has served what it had"), TIMEOUT, || {
                 let now = leaving.clients().len();
                 if now != seen.0 {
                     seen = (now, Instant::now());
@@ -76,7 +76,7 @@ fn backends_roll(lab: &Lab) -> Result<()> {
             leaving.quit()?;
         }
     }
-    eventually("the new backends have served enough requests", PATIENCE, || {
+    eventually("the new backends have served enough requests", TIMEOUT, || {
         ensure!(old.iter().all(|backend| backend.clients().len() > 100));
         Ok(())
     })?;
@@ -97,7 +97,7 @@ fn agents_come_back(lab: &Lab) -> Result<()> {
         served(lab, h1, backend)?;
     }
     let address = h1.address();
-    eventually("the echo is served", PATIENCE, || {
+    eventually("the echo is served", TIMEOUT, || {
         let said = lab.fabric().exec(&ask(&["each", "7000", &address]))?;
         ensure!(said.matches(" echo ").count() == 2, "{said}");
         Ok(())
@@ -154,28 +154,28 @@ fn a_backend_without_agent(lab: &Lab) -> Result<()> {
         }
         Ok(())
     };
-    eventually("both answer", PATIENCE, || both(&["h2", "h3"]))?;
+    eventually("both answer", TIMEOUT, || both(&["h2", "h3"]))?;
 
     h3.kill_agent()?;
-    ends.into_job().stop(Signal::KILL, PATIENCE)?;
-    eventually("host 1 knows that it has ended", PATIENCE, || {
+    ends.into_job().stop(Signal::KILL, TIMEOUT)?;
+    eventually("host 1 knows that it has ended", TIMEOUT, || {
         let backends = h1.list(&["service", "ps", "shop_echo"])?;
         let third = backends.iter().find(|b| b["name"] == "h3").context("h3 is not listed")?;
         let wanted = "it has exited, and its node's agent is down";
         ensure!(third["reason"] == wanted, "{third}");
         Ok(())
     })?;
-    eventually("it gets nothing", PATIENCE, || both(&["h2"]))?;
+    eventually("it gets nothing", TIMEOUT, || both(&["h2"]))?;
 
     h3.start_agent(&[])?;
-    eventually("its agent withdraws it", PATIENCE, || {
+    eventually("its agent withdraws it", TIMEOUT, || {
         both(&["h2"])?;
         let endpoints = h1.list(&["endpoint", "ls"])?;
         ensure!(endpoints.iter().all(|e| e["id"] != id.as_str()), "{endpoints:?}");
         Ok(())
     })?;
     let _again = start(h3)?;
-    eventually("a new one gets its share", PATIENCE, || both(&["h2", "h3"]))
+    eventually("a new one gets its share", TIMEOUT, || both(&["h2", "h3"]))
 }
 
 fn a_dead_node(lab: &Lab) -> Result<()> {
@@ -191,7 +191,7 @@ fn a_dead_node(lab: &Lab) -> Result<()> {
         )?);
     }
     let address = h1.address();
-    eventually("both answer", PATIENCE, || {
+    eventually("both answer", TIMEOUT, || {
         let said = echo_replies(lab, &address)?;
         ensure!(said.contains(" h2 ") && said.contains(" h3 "), "{said}");
         Ok(())
@@ -199,7 +199,7 @@ fn a_dead_node(lab: &Lab) -> Result<()> {
     let mut command = lab.fabric().command("python3");
     command.args(&ask(&["often", &address, "7000"])[1..]);
     let mut load = h1.spawn_command(command)?;
-    load.expect_output("ready", PATIENCE)?;
+    load.expect_output("ready", TIMEOUT)?;
 
     // Simulate a power failure: the host stops sending without notice.
     let died = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs_f64();
@@ -210,14 +210,14 @@ fn a_dead_node(lab: &Lab) -> Result<()> {
         ensure!(third["reason"].is_string(), "{third}");
         Ok(())
     })?;
-    eventually("only the other answers", PATIENCE, || {
+    eventually("only the other answers", TIMEOUT, || {
         ensure!(!leads_to(h1, backends[1].v4())?, "host 1 still forwards to host 3");
         let said = lab.fabric().exec(&ask(&["each", "7000", &address]))?;
         ensure!(said.matches(" h2 ").count() == 2, "{said}");
         Ok(())
     })?;
     let noticed = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs_f64() - died;
-    let done = load.stop(Signal::TERM, PATIENCE)?.ok()?;
+    let done = load.stop(Signal::TERM, TIMEOUT)?.ok()?;
     let mut lines = done.lines().skip_while(|line| *line != "ready").skip(1);
     let asked: usize = lines.next().context("how many were asked")?.parse()?;
     let failed: Vec<f64> = lines
@@ -266,7 +266,7 @@ fn leads_to(host: &Host, address: &str) -> Result<bool> {
 /// Waits until a backend gets requests that come by a host's published port.
 fn served(lab: &Lab, ingress: &Host, backend: &Nginx) -> Result<()> {
     let url = format!("http://{}:8080/", ingress.address());
-    eventually("every backend is served", PATIENCE, || {
+    eventually("every backend is served", TIMEOUT, || {
         let before = backend.clients().len();
         for _ in 0..10 {
             lab.fabric().exec(&["curl", "-sS", "-f", "-m", "2", "-o", "/dev/null", &url])?;
@@ -289,7 +289,7 @@ impl Wrk {
 
     /// Stops `wrk`, checks that no request failed, and returns the request count.
     fn has_lost_nothing(self) -> Result<u64> {
-        let done = self.0.stop(Signal::INT, PATIENCE)?.ok()?;
+        let done = self.0.stop(Signal::INT, TIMEOUT)?.ok()?;
         ensure!(!done.contains("Socket errors") && !done.contains("Non-2xx"), "{done}");
         let line = done.lines().find(|line| line.contains(" requests in "));
         let count = line.and_then(|line| line.split_whitespace().next());
@@ -307,12 +307,12 @@ impl Steady {
         let mut command = lab.fabric().command("python3");
         command.args(&ask(&["steady", address, "7000"])[1..]);
         let mut job = host.spawn_command(command)?;
-        job.expect_output("ready", PATIENCE)?;
+        job.expect_output("ready", TIMEOUT)?;
         Ok(Self(job))
     }
 
     fn have_lost_nothing(self) -> Result<()> {
-        let done = self.0.stop(Signal::TERM, PATIENCE)?;
+        let done = self.0.stop(Signal::TERM, TIMEOUT)?;
         let kinds: Vec<Vec<&str>> = done
             .stdout
             .lines()
@@ -327,4 +327,4 @@ impl Steady {
     }
 }
 
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);

@@ -51,7 +51,7 @@ fn nodes_come_and_go(lab: &Lab) -> Result<()> {
         h3.overlayd(&["join", &h1.address(), "--token", token.trim()])?.ok()
     };
     let free = || {
-        eventually("nothing of the port is left", PATIENCE, || {
+        eventually("nothing of the port is left", TIMEOUT, || {
             ensure!(h3.hidden_namespaces().is_empty(), "a network is left");
             let _server = serve(h3.command("python3"), h3, "own", "7000")?;
             let said = lab.fabric().exec(&ask(&["each", "7000", &h3.address()]))?;
@@ -87,7 +87,7 @@ fn nobody_serves(lab: &Lab) -> Result<()> {
     for host in lab.hosts() {
         // Wait for the reservation first, to check that datagrams are rejected and not swallowed by
         // the reserving socket.
-        eventually("the port is published", PATIENCE, || {
+        eventually("the port is published", TIMEOUT, || {
             let sockets = host.exec(&["ss", "-Haun", "sport = :7000"])?;
             ensure!(sockets.contains("0.0.0.0:7000"), "{sockets}");
             ensure!(
@@ -142,7 +142,7 @@ fn internal(lab: &Lab) -> Result<()> {
     let file = FILE.replace("    ports: ['7000:7/tcp', '7000:7/udp']\n", "");
     h1.apply(&file.replace("net: {}", "net: {internal: true}"))?;
     for host in lab.hosts() {
-        eventually("the uplink is gone", PATIENCE, || {
+        eventually("the uplink is gone", TIMEOUT, || {
             let links = host.exec(&["ip", "-br", "link"])?;
             // The fast path's handoff link stays. It passes nothing to the host's IP stack.
             let is_uplink = |link: &str| link.starts_with("ov-") && !link.starts_with("ov-x");
@@ -179,7 +179,7 @@ fn own_way_out(lab: &Lab) -> Result<()> {
         // UDP is not checked: a wildcard socket would reply from the address of the default route.
         let _server = serve(there.command("python3"), h2, "echo", "7")?;
         for host in lab.hosts() {
-            eventually(&format!("{} serves the port", host.name()), PATIENCE, || {
+            eventually(&format!("{} serves the port", host.name()), TIMEOUT, || {
                 let words = ["each", "7000", &host.address(), &host.address_v6()];
                 let said = lab.fabric().exec(&ask(&words))?;
                 let seen = [lab.router(), lab.router_v6()].map(|own| format!(" echo {own} "));
@@ -194,11 +194,11 @@ fn own_way_out(lab: &Lab) -> Result<()> {
         h2.overlayd(&["detach", "shop_net/echo"])?.ok()?;
         let file = h1.home().join("stack.yaml");
         let file = file.to_string_lossy();
-        eventually("host 1 removes the unused stack", PATIENCE, || {
+        eventually("host 1 removes the unused stack", TIMEOUT, || {
             h1.overlayd(&["rm", "-f", &file])?.ok()
         })?;
         // Wait until the network is gone, because the next round reuses its name.
-        eventually("host 2 has lost the network", PATIENCE, || {
+        eventually("host 2 has lost the network", TIMEOUT, || {
             h2.overlayd(&["network", "inspect", "shop_net"])?.fails(1)
         })?;
         let routes = there.ip(&["route", "show", "table", "all"])?;
@@ -211,14 +211,14 @@ fn own_way_out(lab: &Lab) -> Result<()> {
 fn serve(mut command: Command, host: &Host, name: &str, port: &str) -> Result<Job> {
     command.args(&echo(name, &[port])[1..]);
     let mut server = Job::start(command, &host.jobs())?;
-    server.expect_output("ready", PATIENCE)?;
+    server.expect_output("ready", TIMEOUT)?;
     Ok(server)
 }
 
 /// Checks that the host forwards external TCP and UDP to the echo server in both families,
 /// preserving the source address.
 fn served(lab: &Lab, host: &Host) -> Result<()> {
-    eventually(&format!("{} serves the port", host.name()), PATIENCE, || {
+    eventually(&format!("{} serves the port", host.name()), TIMEOUT, || {
         let words = ["each", "7000", &host.address(), &host.address_v6()];
         let said = lab.fabric().exec(&ask(&words))?;
         let seen = [lab.router(), lab.router_v6()].map(|own| format!(" echo {own} "));
@@ -228,4 +228,4 @@ fn served(lab: &Lab, host: &Host) -> Result<()> {
     })
 }
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);

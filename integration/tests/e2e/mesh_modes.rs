@@ -141,7 +141,7 @@ fn as_the_file_says(lab: &Lab) -> Result<()> {
 
 /// Checks that TCP and UDP both return `said`: the server's name and the client's address.
 fn answers(lab: &Lab, to: (&str, &str), said: &str) -> Result<()> {
-    eventually(&format!("{} port {} answers {said}", to.0, to.1), PATIENCE, || {
+    eventually(&format!("{} port {} answers {said}", to.0, to.1), TIMEOUT, || {
         let lines = asked(lab, to)?;
         ensure!(lines.iter().all(|line| line.contains(&format!(" {said} "))), "{lines:?}");
         Ok(())
@@ -150,7 +150,7 @@ fn answers(lab: &Lab, to: (&str, &str), said: &str) -> Result<()> {
 
 /// Checks that TCP and UDP are both refused without a timeout.
 fn refuses(lab: &Lab, to: (&str, &str)) -> Result<()> {
-    eventually(&format!("{} port {} refuses", to.0, to.1), PATIENCE, || {
+    eventually(&format!("{} port {} refuses", to.0, to.1), TIMEOUT, || {
         let lines = asked(lab, to)?;
         ensure!(lines.iter().all(|line| line.ends_with(" ECONNREFUSED")), "{lines:?}");
         Ok(())
@@ -164,4 +164,4 @@ fn asked(lab: &Lab, (address, port): (&str, &str)) -> Result<Vec<String>> {
     Ok(said.lines().map(str::to_owned).collect())
 }
 
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);

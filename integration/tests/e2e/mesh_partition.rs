@@ -50,7 +50,7 @@ fn one_holder(lab: &Lab) -> Result<()> {
             ensure!(service["ports"][0]["published"] == 7000, "{service}");
             Ok(service["ports"][0]["conflicts"].as_array().cloned().unwrap_or_default())
         };
-        let loser = eventually("the conflict is shown", PATIENCE, || {
+        let loser = eventually("the conflict is shown", TIMEOUT, || {
             let (one, two) = (conflicts("one")?, conflicts("two")?);
             ensure!(one.is_empty() != two.is_empty(), "one: {one:?}, two: {two:?}");
             Ok(if one.is_empty() { "two" } else { "one" })
@@ -76,7 +76,7 @@ fn one_holder(lab: &Lab) -> Result<()> {
 /// Checks that the backend `by` serves an external client through `host`.
 fn answers(lab: &Lab, host: &Host, by: &str) -> Result<()> {
     let what = format!("{} answers for {by}", host.name());
-    eventually(&what, PATIENCE, || {
+    eventually(&what, TIMEOUT, || {
         let said = lab.fabric().exec(&ask(&["each", "7000", &host.address()]))?;
         let tcp = said.lines().next().context("no answer")?;
         ensure!(tcp.contains(&format!(" {by} {} ", lab.router())), "{tcp}");
@@ -90,4 +90,4 @@ fn file(project: &str, ports: &str) -> String {
     )
 }
 
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);

@@ -46,7 +46,7 @@ fn errors_and_sizes(lab: &Lab) -> Result<()> {
         (h1.address(), h3.address(), lab.router()),
         (h1.address_v6(), h3.address_v6(), lab.router_v6()),
     ] {
-        eventually("the echo is served", PATIENCE, || {
+        eventually("the echo is served", TIMEOUT, || {
             for address in [&at, &other] {
                 let said = client(&["each", "7000", address])?;
                 ensure!(said.matches(&format!(" echo {source} ")).count() == 2, "{said}");
@@ -110,7 +110,7 @@ fn two_networks(lab: &Lab) -> Result<()> {
     let mut command = sandbox.command(program);
     command.args(args);
     let mut server = Job::start(command, &h2.jobs())?;
-    server.expect_output("ready", PATIENCE)?;
+    server.expect_output("ready", TIMEOUT)?;
 
     let neighbour = h1.run("shop_net", "neighbour", &["sleep", "600"])?;
     for (host, source) in [
@@ -119,7 +119,7 @@ fn two_networks(lab: &Lab) -> Result<()> {
         (h1.address_v6(), lab.router_v6()),
         (h2.address_v6(), lab.router_v6()),
     ] {
-        eventually(&format!("{host} is served"), PATIENCE, || {
+        eventually(&format!("{host} is served"), TIMEOUT, || {
             let said = lab.fabric().exec(&ask(&["each", "7000", &host]))?;
             ensure!(said.matches(&format!(" echo {source} ")).count() == 2, "{said}");
             Ok(())
@@ -133,4 +133,4 @@ fn two_networks(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);

@@ -79,13 +79,13 @@ fn data_of_first_release(lab: &Lab) -> Result<()> {
     let web = cluster.namespace("web1")?;
     ensure!(resolve(web, "api.example").is_err(), "a worker's dotted name resolves on h1");
     run_suggested(manager, &notices(manager)?)?;
-    eventually("the dotted name resolves", PATIENCE, || resolve(web, "api.example"))?;
+    eventually("the dotted name resolves", TIMEOUT, || resolve(web, "api.example"))?;
     let file =
         "{name: blog, services: {wiki: {networks: [app]}}, networks: {app: {external: true}}}";
     fs::write(worker.home().join("blog.yaml"), file)?;
     let apply = || worker.overlayd(&["apply", "-f", "blog.yaml"]);
     run_suggested(manager, &apply()?.fails(1)?)?;
-    eventually("the worker may apply", PATIENCE, || apply()?.ok()).map(drop)
+    eventually("the worker may apply", TIMEOUT, || apply()?.ok()).map(drop)
 }
 
 /// The stored lists are enforced, and the discovery socket is served.
@@ -98,14 +98,14 @@ fn data_of_level_4(lab: &Lab, release: Release) -> Result<ReleasedCluster> {
     };
     let _servers = [serve(web.command(SERVER[0]))?, serve(lab.fabric().command(SERVER[0]))?];
     let published = format!("{}:8081", h1.address());
-    eventually("what the lists allow works", PATIENCE, || {
+    eventually("what the lists allow works", TIMEOUT, || {
         fetch(lab.fabric(), &published)?;
         fetch(web, lab.outside())?;
         fetch(h2.namespace(), lab.router())
     })?;
     ensure!(fetch(h2.namespace(), &published).is_err(), "`sources` is lost");
     ensure!(fetch(web, lab.router()).is_err(), "`allow_to` is lost");
-    eventually("the socket shows the endpoint's label", PATIENCE, || {
+    eventually("the socket shows the endpoint's label", TIMEOUT, || {
         let shown = get(h1, &h1.discovery_socket("app"), "/containers/web1/json")?;
         ensure!(shown["Config"]["Labels"]["version"] == "1", "{shown}");
         Ok(())
@@ -132,7 +132,7 @@ fn data_of(lab: &Lab, release: Release) -> Result<ReleasedCluster> {
     server.args(&SERVER[1..]).current_dir(h1.home());
     let _server = h1.spawn_command(server)?;
     let reader = cluster.namespace("reader")?;
-    eventually("the encrypted network carries traffic", PATIENCE, || {
+    eventually("the encrypted network carries traffic", TIMEOUT, || {
         fetch(reader, &resolve(reader, "vault")?)
     })?;
     h1.overlayd(&["policy", "test", "reader", "vault:81"])?.fails(1)?;
@@ -175,7 +175,7 @@ impl ReleasedCluster {
         h2.start_agent(&[])?;
         lab.all_alive()?;
         for host in [h1, h2] {
-            eventually(&format!("{} may write again", host.name()), PATIENCE, || {
+            eventually(&format!("{} may write again", host.name()), TIMEOUT, || {
                 let waiting = problem(host, "waiting_for_peer")?;
                 ensure!(waiting.is_none(), "{waiting:?}");
                 Ok(())
@@ -187,12 +187,12 @@ impl ReleasedCluster {
         let _server = h1.spawn_command(server)?;
         let client = cluster.namespace("client")?;
         for name in ["web1", "www", "web"] {
-            eventually(&format!("{name} serves"), PATIENCE, || {
+            eventually(&format!("{name} serves"), TIMEOUT, || {
                 fetch(client, &resolve(client, name)?)
             })?;
         }
         for port in [format!("{}:8081", h1.address()), format!("{}:8080", h2.address())] {
-            eventually(&format!("{port} is published"), PATIENCE, || fetch(lab.fabric(), &port))?;
+            eventually(&format!("{port} is published"), TIMEOUT, || fetch(lab.fabric(), &port))?;
         }
         Ok(cluster)
     }
@@ -304,7 +304,7 @@ fn running_endpoints(lab: &Lab) -> Result<()> {
     };
     call_cni("ADD")?;
     let everything_works = || {
-        eventually("names and ports work", PATIENCE, || {
+        eventually("names and ports work", TIMEOUT, || {
             for name in ["web", "box"] {
                 client.curl(&format!("http://{name}/"))?;
                 fetch(&cni, &resolve(&cni, name)?)?;
@@ -335,7 +335,7 @@ fn running_endpoints(lab: &Lab) -> Result<()> {
     everything_works()?;
     ensure!(interfaces()? == before, "interfaces were replaced: {before:?}");
     for host in lab.hosts() {
-        host.expect_no_drift(PATIENCE)?;
+        host.expect_no_drift(TIMEOUT)?;
     }
 
     // Each adopted endpoint can also be removed.
@@ -344,7 +344,7 @@ fn running_endpoints(lab: &Lab) -> Result<()> {
     call_cni("DEL")?;
     engine.docker(&["rm", "--force", "box"])?;
     drop((web, client));
-    eventually_empty("no endpoint is left", PATIENCE, || h1.list(&["endpoint", "ls"]))
+    eventually_empty("no endpoint is left", TIMEOUT, || h1.list(&["endpoint", "ls"]))
 }
 
 fn rollback(lab: &Lab, release: Release) -> Result<()> {
@@ -368,13 +368,13 @@ fn damaged_local_state(lab: &Lab) -> Result<()> {
     host.overlayd(&["network", "create", "app"])?.ok()?;
     let web = host.run_with("app", "web", &["-p", "8080:80"], SERVER)?;
     let page = || fetch(lab.fabric(), &format!("{}:8080", host.address()));
-    eventually("the port is published", PATIENCE, page)?;
+    eventually("the port is published", TIMEOUT, page)?;
     host.stop_agent()?;
     let local = host.data_dir().join("local");
     fs::write(&local, "")?;
 
     let advice = format!("mv {0} {0}.damaged", local.display());
-    host.spawn_agent(&[])?.wait(PATIENCE)?.explains(1, &["is damaged", &advice])?;
+    host.spawn_agent(&[])?.wait(TIMEOUT)?.explains(1, &["is damaged", &advice])?;
     page().context("the refusal interrupted traffic")?;
 
     host.exec(&["sh", "-c", &advice])?;
@@ -420,4 +420,4 @@ fn fetch(from: &Namespace, address: &str) -> Result<()> {
     Ok(())
 }
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);

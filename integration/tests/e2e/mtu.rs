@@ -41,7 +41,7 @@ fn changing_path(lab: &Lab) -> Result<()> {
     ensure!(h1.json(&["status"])?["problems"] == json!([]));
 
     lab.fabric().exec(&["nft", "add rule bridge lab narrow ip frag-off & 0x3fff != 0 drop"])?;
-    h1.expect_problem_text("fragments_dropped", PATIENCE)?;
+    h1.expect_problem_text("fragments_dropped", TIMEOUT)?;
     working_mtus(lab, 1230, 1150)?;
     every_size_passes(lab, &endpoints)?;
 
@@ -49,7 +49,7 @@ fn changing_path(lab: &Lab) -> Result<()> {
     lab.host(2).kill_agent()?;
     h1.kill_agent()?;
     h1.start_agent(&[])?;
-    eventually("the limit is still reported", PATIENCE, || {
+    eventually("the limit is still reported", TIMEOUT, || {
         let mtu = &h1.json(&["status"])?["mtu"];
         ensure!(mtu["paths"][0]["drops_fragments"] == true, "{mtu}");
         Ok(())
@@ -88,7 +88,7 @@ fn docker_container(lab: &Lab) -> Result<()> {
     let pid = engine.docker(&["inspect", "-f", "{{.State.Pid}}", "web"])?;
     let inside = |words: &[&str]| h1.exec(&[&["nsenter", "-n", "-t", pid.trim()], words].concat());
     let has = |words: &[&str], mtu: &str| {
-        eventually_contains(&format!("{words:?} shows {mtu}"), PATIENCE, mtu, || inside(words))
+        eventually_contains(&format!("{words:?} shows {mtu}"), TIMEOUT, mtu, || inside(words))
     };
     has(&["ip", "route", "get", remote.v4()], "mtu 1350")?;
     has(&["ip", "link", "show", "eth0"], "mtu 1450")?;
@@ -150,14 +150,14 @@ fn working_mtus(lab: &Lab, plain: u32, encrypted: u32) -> Result<()> {
         );
         host.overlayd(&["verify"])?.ok().map(drop)
     };
-    eventually(&format!("the working MTUs are {plain} and {encrypted}"), PATIENCE, || {
+    eventually(&format!("the working MTUs are {plain} and {encrypted}"), TIMEOUT, || {
         lab.hosts().iter().try_for_each(has)
     })
 }
 
 fn every_size_passes(lab: &Lab, networks: &[Endpoints]) -> Result<()> {
     for Endpoints { client, backend, service, port } in networks {
-        let vips = eventually("the service has its backend", PATIENCE, || {
+        let vips = eventually("the service has its backend", TIMEOUT, || {
             let vips = [client.resolve(service, 4)?, client.resolve(service, 6)?].concat();
             let replies = client.exec(&ask(&["each", "7", &vips[0], &vips[1]]))?;
             ensure!(replies.matches(" echo ").count() == 4, "{replies}");
@@ -166,7 +166,7 @@ fn every_size_passes(lab: &Lab, networks: &[Endpoints]) -> Result<()> {
         client.exec(&["python3", "-c", SIZES, backend.v4(), backend.v6(), &vips[0], &vips[1]])?;
         backend.exec(&["python3", "-c", SIZES, client.v4(), client.v6()])?;
         for ingress in [lab.host(1).address(), lab.host(1).address_v6()] {
-            eventually("a download through the routing mesh completes", PATIENCE, || {
+            eventually("a download through the routing mesh completes", TIMEOUT, || {
                 let bytes = lab.fabric().exec(&ask(&["big", &ingress, port, "300000"]))?;
                 ensure!(bytes.trim() == "300000", "{bytes}");
                 Ok(())
@@ -194,4 +194,4 @@ for address in sys.argv[1:]:
         assert len(s.makefile('rb').read()) == 300000
 ";
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);

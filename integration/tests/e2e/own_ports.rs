@@ -40,10 +40,10 @@ fn published(lab: &Lab) -> Result<()> {
         Client::new("a sandbox of another host", Place::Sandbox(&far))
             .asks([Ask::at_host(h1)], own(h2)),
     ];
-    let answered = |patience| {
-        clients.iter().try_for_each(|client| client.is_seen(patience).context(client.what))
+    let answered = |time_limit| {
+        clients.iter().try_for_each(|client| client.is_seen(time_limit).context(client.what))
     };
-    answered(PATIENCE)?;
+    answered(TIMEOUT)?;
     let said = lab.fabric().exec(&ask(&["each", "7000", &h2.address()]))?;
     ensure!(said.matches(" ECONNREFUSED").count() == 2, "another host publishes it: {said}");
 
@@ -83,11 +83,11 @@ fn published(lab: &Lab) -> Result<()> {
     held(h1)?;
     drop(again);
     free(h1)?;
-    eventually("its host refuses clients", PATIENCE, || {
+    eventually("its host refuses clients", TIMEOUT, || {
         let said = lab.fabric().exec(&ask(&["each", "7000", &h1.address()]))?;
         ensure!(said.matches(" ECONNREFUSED").count() == 2, "{said}");
         Ok(())
     })
 }
 
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);

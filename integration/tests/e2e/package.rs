@@ -8,7 +8,7 @@ use integration::{Feature, Job, Lab, Release, Sandbox, Scenario, eventually};
 use serde_json::Value;
 
 use crate::faults::Load;
-use crate::machine::{Machine, PATIENCE, build, build_as, share_binary, shared};
+use crate::machine::{Machine, TIMEOUT, build, build_as, share_binary, shared};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::OVERLAY, &[Feature::Packages]].concat();
@@ -46,7 +46,7 @@ fn deb(lab: &Lab) -> Result<()> {
     let remove = ["env", "OVERLAYD_HOST=ssh://192.0.2.2", "dpkg", "--remove", "overlayd"];
     let said = removes_with_warning(&machine, &remove)?;
     ensure!(said.contains("its identity in the cluster stays"), "{said}");
-    web.server.wait(PATIENCE)?;
+    web.server.wait(TIMEOUT)?;
     ensure!(machine.left()? == bare, "left: {}\nbefore: {bare}", machine.left()?);
     machine.run(&["test", "-e", IDENTITY, "-a", "-e", CONFIG])?;
     machine.run(&["touch", "/var/lib/overlayd/recovery.key"])?;
@@ -70,7 +70,7 @@ fn rpm(lab: &Lab) -> Result<()> {
     web.survives_upgrade(lab, &machine, &["rpm", "--reinstall", "--nodeps", &package])?;
 
     removes_with_warning(&machine, &["rpm", "--erase", "overlayd"])?;
-    web.server.wait(PATIENCE)?;
+    web.server.wait(TIMEOUT)?;
     ensure!(machine.left()? == bare, "left: {}\nbefore: {bare}", machine.left()?);
     machine.run(&["test", "-e", IDENTITY])?;
     no_files_remain(&machine, &["/etc/overlayd"])
@@ -100,7 +100,7 @@ fn tarball(lab: &Lab) -> Result<()> {
     machine.exec(&install)?.explains(1, &["the agent runs /tmp/overlayd"])?;
 
     removes_with_warning(&machine, &["/tmp/install.sh", "--uninstall"])?;
-    web.server.wait(PATIENCE)?;
+    web.server.wait(TIMEOUT)?;
     ensure!(machine.left()? == bare, "left: {}\nbefore: {bare}", machine.left()?);
     machine.run(&["test", "-e", IDENTITY, "-a", "-e", CONFIG])?;
     no_files_remain(&machine, &["/etc/overlayd"])?;
@@ -165,7 +165,7 @@ fn networkd_keeps_our_rules(machine: &Machine<'_>) -> Result<()> {
         systemctl start systemd-networkd
         ip link add ovt-a up type veth peer name ovt-b; ip link set ovt-b up";
     machine.run(&["sh", "-ec", script])?;
-    eventually("networkd has configured the link", PATIENCE, || {
+    eventually("networkd has configured the link", TIMEOUT, || {
         machine.run(&["grep", "-rx", "ADMIN_STATE=configured", "/run/systemd/netif/links"])
     })?;
     let left = machine.run(&["ip", "rule"])?;
@@ -202,7 +202,7 @@ fn link_options(lab: &Lab) -> Result<()> {
         fs::write(lab.directory().join("features.h"), header)?;
         let mut make = lab.command("bash");
         make.args(["-c", script]).arg(crate::machine::repository().join("deploy/package.sh"));
-        let said = Job::start(make, &lab.directory())?.wait(PATIENCE)?.fails(7)?;
+        let said = Job::start(make, &lab.directory())?.wait(TIMEOUT)?.fails(7)?;
         ensure!(said.contains("pack-relative-relocs") == is_packed, "glibc 2.{minor}: {said}");
     }
     Ok(())
@@ -220,7 +220,7 @@ fn pre_release(lab: &Lab) -> Result<()> {
         dpkg --compare-versions "$version" lt 0.4.0"#;
     let mut make = lab.command("bash");
     make.args(["-c", script]).arg(crate::machine::repository().join("deploy/package.sh"));
-    Job::start(make, &lab.directory())?.wait(PATIENCE)?.ok().map(drop)
+    Job::start(make, &lab.directory())?.wait(TIMEOUT)?.ok().map(drop)
 }
 
 /// `OVERLAYD_TEST_CARGO_FLAGS` adds options that shorten the build, such as
@@ -241,7 +241,7 @@ fn cargo_install(lab: &Lab) -> Result<()> {
     web.survives_upgrade(lab, &machine, &["overlayd", "install"])?;
 
     machine.run(&["overlayd", "uninstall", "--purge"])?;
-    web.server.wait(PATIENCE)?;
+    web.server.wait(TIMEOUT)?;
     ensure!(machine.left()? == bare, "left: {}\nbefore: {bare}", machine.left()?);
     no_files_remain(&machine, &[])
 }
@@ -277,9 +277,9 @@ impl Web {
         let run = ["overlayd", "run", "--network", "app", "--name", "web", "--"];
         let httpd = ["busybox", "httpd", "-f", "-h", "/tmp/www"];
         let server = machine.spawn(&[&run[..], &httpd].concat())?;
-        eventually("host 2 has the network", PATIENCE, || h2.json(&["network", "inspect", "app"]))?;
+        eventually("host 2 has the network", TIMEOUT, || h2.json(&["network", "inspect", "app"]))?;
         let client = h2.run("app", "client", &["sleep", "600"])?;
-        let page = eventually("web responds", PATIENCE, || client.curl("http://web/"))?;
+        let page = eventually("web responds", TIMEOUT, || client.curl("http://web/"))?;
         ensure!(page.trim() == "hello", "{page}");
         Ok(Self { server, client })
     }

@@ -38,14 +38,14 @@ fn closed(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
     ensure!(raised.is_empty(), "the test networks raised {raised:?}");
-    let told = test.stdout();
+    let printed = test.stdout();
     let parts = [
         "4 of 6 paths fail",
         "h1 to h3: udp/7948 is dropped; h3 to h1 works",
         "h3 to h2: udp/7949 is dropped; h2 to h3 works",
     ];
-    ensure!(parts.iter().all(|part| told.contains(part)), "{told}");
-    ensure!(told.matches("dropped").count() == 2, "{told}");
+    ensure!(parts.iter().all(|part| printed.contains(part)), "{printed}");
+    ensure!(printed.matches("dropped").count() == 2, "{printed}");
 
     // Simulate the leftovers of a killed test: a network with an endpoint on a host that is down.
     h1.overlayd(&["network", "create", "overlayd-test"])?.ok()?;
@@ -54,13 +54,13 @@ fn closed(lab: &Lab) -> Result<()> {
     h1.expect_endpoint("overlayd-test/left")?;
     h3.kill_agent()?;
     h1.overlayd(&["test", "h1"])?.explains(1, &["at least two hosts"])?;
-    let told = h1.overlayd(&["test", "--throughput", "--json"])?;
-    let pairs: Vec<serde_json::Value> = serde_json::from_str(&told.stdout)?;
+    let printed = h1.overlayd(&["test", "--throughput", "--json"])?;
+    let pairs: Vec<serde_json::Value> = serde_json::from_str(&printed.stdout)?;
     let wrong = |pair: &serde_json::Value| !pair["wrong"].is_null();
-    ensure!(told.code == 1 && pairs.iter().filter(|p| wrong(p)).count() == 4, "{told}");
+    ensure!(printed.code == 1 && pairs.iter().filter(|p| wrong(p)).count() == 4, "{printed}");
     let results = pairs.iter().filter_map(|pair| pair["transports"].as_array()).flatten();
     let measured = results.filter(|result| result["throughput_mbps"].as_f64() > Some(0.0));
-    ensure!(measured.count() == 4, "{told}");
+    ensure!(measured.count() == 4, "{printed}");
     drop(left);
     h3.start_agent(&[])?;
     leaves_nothing(lab)

@@ -154,14 +154,14 @@ fn one_service_on_both_sides(lab: &Lab) -> Result<()> {
     lab.heal()?;
     lab.all_alive()?;
     lab.converged()?;
-    let told = |host: &Host| -> Result<bool> {
+    let is_reported = |host: &Host| -> Result<bool> {
         Ok(host
             .overlayd(&["status", "--local"])?
             .stdout
             .contains("service shop_web was changed on h"))
     };
     for host in lab.hosts() {
-        ensure!(told(host)?, "{} does not tell of it", host.name());
+        ensure!(is_reported(host)?, "{} does not tell of it", host.name());
     }
     // Reapplying the winning version resolves the conflict.
     let port = match h1.overlayd(&["service", "ls"])?.ok()?.contains("*:8081->") {
@@ -171,7 +171,7 @@ fn one_service_on_both_sides(lab: &Lab) -> Result<()> {
     h1.overlayd(&["apply", "-f", &file(h1, port)?])?.prints(&["decided"])?;
     lab.converged()?;
     for host in lab.hosts() {
-        ensure!(!told(host)?, "{} still tells of it", host.name());
+        ensure!(!is_reported(host)?, "{} still tells of it", host.name());
     }
     Ok(())
 }

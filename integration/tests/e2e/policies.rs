@@ -131,8 +131,11 @@ fn a_file_says(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
     let file = write(h1, "stack.yaml", FILE)?;
     let typo = write(h1, "typo.yaml", &FILE.replace("[web]", "[wbe]"))?;
-    let told = h1.overlayd(&["diff", "-f", &typo])?.stderr;
-    ensure!(told.contains("`wbe`, which is not a service") && told.contains("`web`"), "{told}");
+    let printed = h1.overlayd(&["diff", "-f", &typo])?.stderr;
+    ensure!(
+        printed.contains("`wbe`, which is not a service") && printed.contains("`web`"),
+        "{printed}"
+    );
     let bad = write(h1, "bad.yaml", &FILE.replace("[web]", "['a b']"))?;
     h1.overlayd(&["apply", "-f", &bad])?.explains(1, &["bad.yaml:8:", "`allow_from`"])?;
 

@@ -212,8 +212,8 @@ impl Server {
         let mut command = host.command("python3");
         command.args(["-u", "-m", "http.server", "8080", "--bind", "0.0.0.0"]);
         let mut job = host.spawn_command(command)?;
-        let patience = Duration::from_secs(10);
-        eventually("the server listens", patience, || {
+        let time_limit = Duration::from_secs(10);
+        eventually("the server listens", time_limit, || {
             ensure!(job.is_running()?, "it ended: {}", job.stderr());
             let sockets = host.exec(&["ss", "-Hltn", "sport = :8080"])?;
             ensure!(!sockets.is_empty(), "nobody listens");

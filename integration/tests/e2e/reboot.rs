@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use integration::{Feature, Host, Job, Lab, Scenario, eventually, make_root};
 use serde_json::Value;
 
-use crate::machine::{self, Machine, Nic, PATIENCE, shared};
+use crate::machine::{self, Machine, Nic, TIMEOUT, shared};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::OVERLAY, &[Feature::Systemd, Feature::Docker]].concat();
@@ -43,7 +43,7 @@ fn reboots(lab: &Lab) -> Result<()> {
     let client = h1.spawn_command(client)?;
     m2.shut_down()?;
     fs::write(h1.home().join("stop"), "")?;
-    client.wait(PATIENCE)?.ok().context("a request failed during the shutdown")?;
+    client.wait(TIMEOUT)?.ok().context("a request failed during the shutdown")?;
     m1.shut_down()?;
 
     first.unplug()?;
@@ -60,7 +60,7 @@ fn reboots(lab: &Lab) -> Result<()> {
     first.unplug()?;
     second.unplug()?;
     let m1 = first.boot()?;
-    eventually("the journal has the warning", PATIENCE, || {
+    eventually("the journal has the warning", TIMEOUT, || {
         m1.run(&["sh", "-c", "journalctl --unit overlayd --priority warning | grep loud"])
     })?;
     serves(lab, &[(h1, &m1)]).context("after one host booted alone")?;
@@ -77,7 +77,7 @@ fn reboots(lab: &Lab) -> Result<()> {
 /// Quadlet's own port, DNS and the VIPs.
 fn serves(lab: &Lab, hosts: &[(&Host, &Machine<'_>)]) -> Result<()> {
     for (host, machine) in hosts {
-        let served = eventually(&format!("{} serves", host.name()), PATIENCE, || {
+        let served = eventually(&format!("{} serves", host.name()), TIMEOUT, || {
             for (port, backends) in [(8080, hosts.len()), (8081, hosts.len()), (8082, 1)] {
                 let urls = format!("http://{}:{port}/?[1-12]", host.address());
                 let pages =
@@ -111,7 +111,7 @@ fn prepare<'a>(lab: &'a Lab, host: &'a Host) -> Result<Nic<'a>> {
     fs::create_dir_all(files.join("var/log/journal"))?;
     let mut podman = lab.command(concat!(env!("CARGO_MANIFEST_DIR"), "/podman.sh"));
     podman.arg(files);
-    Job::start(podman, &lab.directory())?.wait(PATIENCE)?.ok()?;
+    Job::start(podman, &lab.directory())?.wait(TIMEOUT)?.ok()?;
     make_root(host, &shared(lab).join(host.name()))?;
     Ok(Nic::new(lab, host))
 }

@@ -8,7 +8,7 @@ use integration::{
 };
 
 use crate::compose::run;
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::SERVICES, &[Feature::Docker]].concat();
@@ -51,17 +51,17 @@ fn replicas(lab: &Lab) -> Result<()> {
         run(engine, 2, &directory, &["up", "-d", "--scale", scale, "web"])
     };
     up(&one, "web=2")?;
-    waiting.wait(PATIENCE)?.ok()?;
+    waiting.wait(TIMEOUT)?.ok()?;
     let port = h1.json(&["service", "inspect", "web"])?["ports"][0]["published"].clone();
     let (url, mut pages) = (format!("http://{}:{port}/", h1.address()), BTreeSet::new());
-    eventually("both containers with the volume respond", PATIENCE, || {
+    eventually("both containers with the volume respond", TIMEOUT, || {
         pages.insert(h2.exec(&["curl", "-sSf", "-m", "5", &url])?);
         ensure!(pages.len() == 2, "{pages:?}");
         Ok(())
     })?;
 
     up(&two, "web=1")?;
-    eventually("all replicas are up", PATIENCE, || {
+    eventually("all replicas are up", TIMEOUT, || {
         let all = h1.list(&["endpoint", "ls"])?;
         let up = all
             .iter()
@@ -85,7 +85,7 @@ fn replicas(lab: &Lab) -> Result<()> {
     h2.overlayd(&["network", "disconnect", "h2", "shop-web-1"])?.explains(1, &["no endpoint"])?;
     overlayd(h2, "exec shop-web-1 -- curl -sSf --retry 9 --retry-all-errors shop-web-2")?;
     for name in ["h2/shop-web-1", id.as_str()] {
-        eventually_contains("the replica's flow is found", PATIENCE, "shop_web", || {
+        eventually_contains("the replica's flow is found", TIMEOUT, "shop_web", || {
             overlayd(h1, &format!("flows --from {name}"))
         })?;
     }
@@ -94,7 +94,7 @@ fn replicas(lab: &Lab) -> Result<()> {
 
 /// Waits until every host lists this many drained backends, all of them on host 2.
 fn are_drained(lab: &Lab, count: usize) -> Result<()> {
-    eventually(&format!("{count} backends are drained"), PATIENCE, || {
+    eventually(&format!("{count} backends are drained"), TIMEOUT, || {
         for host in lab.hosts() {
             let mut found = host.list(&["service", "ps", "web"])?;
             found.retain(|backend| backend["reason"] == "it is drained");
@@ -110,7 +110,7 @@ fn are_drained(lab: &Lab, count: usize) -> Result<()> {
 fn unnamed_backend_counts_once(host: &Host) -> Result<()> {
     let line = "run --network shop_front --network shop_back --service job -- sleep 900";
     let _job = host.spawn(&line.split(' ').collect::<Vec<_>>())?;
-    eventually("the process is on both networks", PATIENCE, || {
+    eventually("the process is on both networks", TIMEOUT, || {
         let found = host.list(&["service", "ps", "job"])?;
         ensure!(
             found.len() == 2 && found.iter().all(|backend| backend["ready"] == true),
@@ -119,7 +119,7 @@ fn unnamed_backend_counts_once(host: &Host) -> Result<()> {
         Ok(())
     })?;
     let wait = ["wait", "--service", "job", "--backends", "2", "--timeout", "1s"];
-    eventually("the agent responds within the timeout", PATIENCE, || {
+    eventually("the agent responds within the timeout", TIMEOUT, || {
         host.overlayd(&wait)?.explains(1, &["has 1 eligible backend and needs 2"])
     })
 }

@@ -30,7 +30,7 @@ fn own_server(lab: &Lab) -> Result<()> {
     // A program binds port 53 on all addresses, both in a new sandbox and in one that is attached
     // later.
     let mut started = host.run("app", "dns", &echo("dns", &["53"]))?;
-    started.job().until("that it listens", PATIENCE, ready)?;
+    started.job().until("that it listens", TIMEOUT, ready)?;
     let found = started.resolve("web", 4)?;
     ensure!(found == [web.v4()], "{found:?}");
 
@@ -40,12 +40,12 @@ fn own_server(lab: &Lab) -> Result<()> {
     let mut command = later.command(program);
     command.args(&words[1..]);
     let mut server = Job::start(command, &host.jobs())?;
-    server.until("that it listens", PATIENCE, ready)?;
+    server.until("that it listens", TIMEOUT, ready)?;
     let path = later.path().to_string_lossy().into_owned();
     host.overlayd(&["attach", "--network", "app", "--name", "later", "--netns", &path])?.ok()?;
     for transport in ["+notcp", "+tcp"] {
         let ask = ["dig", "+short", "+tries=1", "+time=5", transport, "@127.0.0.11", "web"];
-        let found = eventually("it has names", PATIENCE, || {
+        let found = eventually("it has names", TIMEOUT, || {
             let found = later.exec(&ask)?;
             ensure!(!found.trim().is_empty(), "no answer");
             Ok(found)
@@ -81,10 +81,10 @@ fn both_kinds(lab: &Lab) -> Result<()> {
     let mut attach = host.command(binary()?);
     attach.args(["attach", "-q", "--network", "app", "--container", "lone"]);
     attach.env("DOCKER_HOST", format!("unix://{}", engine.at("docker.sock")));
-    host.spawn_command(attach)?.wait(PATIENCE)?.ok()?;
+    host.spawn_command(attach)?.wait(TIMEOUT)?.ok()?;
     for name in ["web", "local"] {
         let url = format!("http://{name}/");
-        eventually(&format!("it knows {name}"), PATIENCE, || {
+        eventually(&format!("it knows {name}"), TIMEOUT, || {
             let fetch = ["exec", "lone", "curl", "-sS", "--max-time", "5", &url];
             let page = engine.docker(&fetch)?;
             ensure!(page == "hello from h1", "{page}");
@@ -105,13 +105,13 @@ fn without_ipv6(lab: &Lab) -> Result<()> {
     lab.host(1).expect_network("app")?;
     let there = lab.host(1).run("app", "there", SERVER)?;
     let here = host.run_with("app", "here", &["-p", "8080:80"], SERVER)?;
-    eventually_equals("it reaches the other host", PATIENCE, "hello from h1\n", || {
+    eventually_equals("it reaches the other host", TIMEOUT, "hello from h1\n", || {
         here.curl(&format!("http://{}/", there.v4()))
     })?;
     there.ping(here.v4())?;
     here.ping(lab.outside())?;
     let published = format!("http://{}:8080/", host.address());
-    eventually("its published port is served", PATIENCE, || {
+    eventually("its published port is served", TIMEOUT, || {
         lab.fabric().exec(&["curl", "-sS", "-f", "-m", "2", &published])
     })?;
     lab.converged()?;
@@ -125,4 +125,4 @@ fn ready(said: &str) -> Option<()> {
     said.lines().any(|line| line == "ready").then_some(()) // must not match "already in use"
 }
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);

@@ -80,33 +80,33 @@ impl Servers {
         let count = |clients: Vec<String>| clients.iter().filter(|c| *c == source).count();
 
         let before = count(self.web.clients());
-        let page = eventually("nginx is served", PATIENCE, || {
+        let page = eventually("nginx is served", TIMEOUT, || {
             let (ip, port) = at("web", 80)?;
             let host = if ip.contains(':') { format!("[{ip}]") } else { ip };
             exec(&["curl", "-sS", "-f", "-m", "2", &format!("http://{host}:{port}/")])
         })?;
         ensure!(page == "hello from nginx\n", "{page}");
         // nginx logs a request after responding.
-        eventually("nginx has seen the client", PATIENCE, || {
+        eventually("nginx has seen the client", TIMEOUT, || {
             let clients = self.web.clients();
             ensure!(count(clients.clone()) > before, "nginx saw {clients:?}, not {source}");
             Ok(())
         })?;
 
         let before = count(self.db.clients());
-        let address = eventually("PostgreSQL is served", PATIENCE, || {
+        let address = eventually("PostgreSQL is served", TIMEOUT, || {
             let (ip, port) = at("db", 5432)?;
             let to = format!("host={ip} port={port} user=postgres connect_timeout=2");
             exec(&["psql", "-At", "-d", &to, "-c", "select host(inet_client_addr())"])
         })?;
         ensure!(address.trim() == source, "PostgreSQL says {address}, not {source}");
-        eventually("PostgreSQL has seen the client", PATIENCE, || {
+        eventually("PostgreSQL has seen the client", TIMEOUT, || {
             let clients = self.db.clients();
             ensure!(count(clients.clone()) > before, "PostgreSQL saw {clients:?}, not {source}");
             Ok(())
         })?;
 
-        eventually("the echo is served", PATIENCE, || {
+        eventually("the echo is served", TIMEOUT, || {
             let (ip, port) = at("echo", 7)?;
             let said = exec(&ask(&["each", &port.to_string(), &ip]))?;
             for protocol in ["tcp", "udp"] {
@@ -120,14 +120,14 @@ impl Servers {
         })?;
 
         for protocol in [&[][..], &["--udp", "--bitrate", "100M"]] {
-            eventually("iperf3 is served", PATIENCE, || {
+            eventually("iperf3 is served", TIMEOUT, || {
                 let (ip, port) = at("speed", 5201)?;
                 let port = port.to_string();
                 let to = ["iperf3", "--bytes", "1M", "--client", &ip, "--port", &port];
                 exec(&[&to, protocol].concat())
             })?;
         }
-        eventually("iperf3 has seen the client", PATIENCE, || {
+        eventually("iperf3 has seen the client", TIMEOUT, || {
             let log = self.speed.job().stdout();
             ensure!(
                 log.contains(&format!("Accepted connection from {source},")),
@@ -145,4 +145,4 @@ fn one_address(client: &Sandbox, name: &str, family: u8) -> Result<String> {
     found.pop().context("one address")
 }
 
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);

@@ -65,7 +65,7 @@ fn later_network(lab: &Lab) -> Result<()> {
     let listen = ["python3", "-uc", LISTEN];
     let mut listener = h2.run_with("shop", "listener", &["--network", "inner"], &listen)?;
     let client = h1.run("inner", "client", &["sleep", "600"])?;
-    eventually("all three destinations are heard", PATIENCE, || {
+    eventually("all three destinations are heard", TIMEOUT, || {
         client.exec(&["python3", "-c", SEND])?;
         let heard = listener.job().stdout();
         ensure!(
@@ -94,8 +94,8 @@ fn later_network(lab: &Lab) -> Result<()> {
     let _web = h1.run_with("shop", "w", &["--service", "s_web"], &echo("echo", &["7"]))?;
     let [on_shop, _] = addresses(h1, "shop/client")?;
     leaves_as(&client, &["each", "7001", &h2.address()], &on_shop)?;
-    let vip = eventually("db resolves", PATIENCE, || client.resolve("db", 4))?;
-    eventually("the external backend answers", PATIENCE, || {
+    let vip = eventually("db resolves", TIMEOUT, || client.resolve("db", 4))?;
+    eventually("the external backend answers", TIMEOUT, || {
         let said = client.exec(&ask(&["each", "7", &vip[0]]))?;
         ensure!(said.starts_with(&format!("tcp {} echo {} ", vip[0], h1.address())), "{said}");
         Ok(())
@@ -128,7 +128,7 @@ fn docker(lab: &Lab) -> Result<()> {
     engine.docker(&["run", "-d", "--name", "late", "--network", "web", "image", "sleep", "600"])?;
     engine.docker(&["network", "connect", "lan", "late"])?;
     for container in ["both", "late"] {
-        eventually(&format!("the multicast of {container} uses the LAN"), PATIENCE, || {
+        eventually(&format!("the multicast of {container} uses the LAN"), TIMEOUT, || {
             let route = engine.docker(&["exec", container, "ip", "route", "get", "239.1.1.1"])?;
             ensure!(route.contains("src 192.0.2."), "{route}");
             Ok(())
@@ -136,7 +136,7 @@ fn docker(lab: &Lab) -> Result<()> {
     }
     let is_served = || {
         for source in [lab.router(), lab.outside()] {
-            eventually(&format!("the port answers {source}"), PATIENCE, || {
+            eventually(&format!("the port answers {source}"), TIMEOUT, || {
                 let url = format!("http://{}:8080/", host.address());
                 lab.fabric().exec(&["curl", "-sSf", "-m", "1", "--interface", source, &url])
             })?;
@@ -159,7 +159,7 @@ fn docker(lab: &Lab) -> Result<()> {
     engine.has_network("zone")?;
     engine.docker(&["run", "-d", "--name", "out", "--network", "lan", "image", "sleep", "600"])?;
     engine.docker(&["network", "connect", "zone", "out"])?;
-    eventually("only unicast leaves through the egress network", PATIENCE, || {
+    eventually("only unicast leaves through the egress network", TIMEOUT, || {
         for (to, device) in [(lab.outside(), "dev eth1"), ("239.1.1.1", "dev eth0")] {
             let route = engine.docker(&["exec", "out", "ip", "route", "get", to])?;
             ensure!(route.contains(device), "{route}");
@@ -175,7 +175,7 @@ fn docker(lab: &Lab) -> Result<()> {
     engine.docker(&["start", "four"])?;
     let routes = engine.docker(&["exec", "four", "ip", "route"])?;
     ensure!(routes.contains("224.0.0.0/4"), "{routes}");
-    eventually("its policy routing is programmed", PATIENCE, || {
+    eventually("its policy routing is programmed", TIMEOUT, || {
         let rules = engine.docker(&["exec", "four", "ip", "rule"])?;
         ensure!(rules.contains("fwmark"), "{rules}");
         host.overlayd(&["verify"])?.ok()
@@ -186,7 +186,7 @@ fn docker(lab: &Lab) -> Result<()> {
 
 /// Waits until an echo server sees the sandbox's TCP and UDP come from `source`.
 fn leaves_as(sandbox: &Sandbox, question: &[&str], source: &str) -> Result<()> {
-    eventually(&format!("{question:?} comes from {source}"), PATIENCE, || {
+    eventually(&format!("{question:?} comes from {source}"), TIMEOUT, || {
         let said = sandbox.exec(&ask(question))?;
         ensure!(said.matches(&format!(" echo {source} ")).count() == 2, "{said}");
         Ok(())
@@ -232,4 +232,4 @@ for family, to in (s.AF_INET, '239.1.2.3'), (s.AF_INET, '255.255.255.255'), (s.A
     w.sendto(to.encode(), (to, 5000))
 ";
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);

@@ -11,7 +11,7 @@ use integration::{
 use serde_json::Value;
 
 use crate::compose::image;
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::SERVICES, &[Feature::Docker]].concat();
@@ -34,7 +34,7 @@ fn all(lab: &Lab) -> Result<()> {
     monitoring(&hosts).context("monitoring")?;
     kafka(&hosts).context("kafka")?;
     for host in lab.hosts() {
-        eventually("the host has no problem", PATIENCE, || {
+        eventually("the host has no problem", TIMEOUT, || {
             let status = host.json(&["status"])?;
             // The lab has no upstream DNS server, and some of these programs look for updates.
             let problems = status["problems"].as_array().context("a list")?;
@@ -56,17 +56,17 @@ fn all(lab: &Lab) -> Result<()> {
 /// any host.
 fn voting(hosts: &Hosts<'_>) -> Result<()> {
     hosts.start("voting", [&["vote", "worker"], &["redis", "result"], &["db"]])?;
-    eventually("a worker on two networks is one", PATIENCE, || {
+    eventually("a worker on two networks is one", TIMEOUT, || {
         let worker = hosts.lab.host(3).json(&["service", "inspect", "voting_worker"])?;
         ensure!(worker["backends"] == 1 && worker["ready"] == 1, "{worker}");
         Ok(())
     })?;
     for (host, count) in hosts.addresses().zip(1..) {
-        eventually("a vote is taken", PATIENCE, || {
+        eventually("a vote is taken", TIMEOUT, || {
             hosts.ask(&["--data", "cats", &format!("{host}:5000")])
         })?;
         for host in hosts.addresses() {
-            eventually_equals("it is counted", PATIENCE, format!("cats: {count}\n"), || {
+            eventually_equals("it is counted", TIMEOUT, format!("cats: {count}\n"), || {
                 hosts.ask(&[&format!("{host}:5001")])
             })?;
         }
@@ -80,12 +80,12 @@ fn wordpress(hosts: &Hosts<'_>) -> Result<()> {
     let mut posts = String::new();
     for host in hosts.addresses() {
         let post = format!("written at {host}");
-        eventually("a post is taken", PATIENCE, || {
+        eventually("a post is taken", TIMEOUT, || {
             hosts.ask(&["--data", &post, &format!("{host}:8000")])
         })?;
         posts += &format!("{post}\n");
         for host in hosts.addresses() {
-            eventually("the post is shown", PATIENCE, || {
+            eventually("the post is shown", TIMEOUT, || {
                 let page = hosts.ask(&[&format!("{host}:8000")])?;
                 ensure!(page == posts, "{page}");
                 Ok(())
@@ -102,7 +102,7 @@ fn traefik(hosts: &Hosts<'_>) -> Result<()> {
     let client = format!("X-Forwarded-For: {}\n", hosts.lab.router());
     for (site, backends) in [("whoami", &containers[..1]), ("everywhere", &containers)] {
         let (site, mut unseen) = (format!("Host: {site}.localhost"), backends.to_vec());
-        eventually(&format!("{site} leads to all"), PATIENCE, || {
+        eventually(&format!("{site} leads to all"), TIMEOUT, || {
             for host in hosts.addresses() {
                 let page = hosts.ask(&["--header", &site, &host])?;
                 let is_it = |name: &String| page == format!("Hostname: {name}\n{client}");
@@ -123,7 +123,7 @@ fn monitoring(hosts: &Hosts<'_>) -> Result<()> {
     let mut exporters = hosts.containers(exporter)?;
     exporters.sort();
     for host in hosts.addresses() {
-        eventually("all hosts are measured", PATIENCE, || {
+        eventually("all hosts are measured", TIMEOUT, || {
             let page = hosts.ask(&[&format!("{host}:9090/api/v1/query?query=node_uname_info")])?;
             let found: Vec<Value> = serde_json::from_str(&page)?;
             let mut names: Vec<_> =
@@ -146,10 +146,10 @@ fn kafka(hosts: &Hosts<'_>) -> Result<()> {
         for (host, port) in hosts.lab.hosts().iter().zip([29092, 39092, 49092]) {
             let (client, server) = (client.to_string_lossy(), format!("localhost:{port}"));
             let send = ["/usr/bin/python3", &client, &server, topic, host.name()];
-            eventually("a message is taken", PATIENCE, || host.exec(&send))?;
+            eventually("a message is taken", TIMEOUT, || host.exec(&send))?;
         }
         for host in hosts.addresses() {
-            eventually("all are shown", PATIENCE, || {
+            eventually("all are shown", TIMEOUT, || {
                 let page = hosts.ask(&[&format!("{host}:8090/{topic}")])?;
                 ensure!(page == r#"["h1", "h2", "h3"]"#, "{page}");
                 Ok(())
@@ -170,7 +170,7 @@ impl Hosts<'_> {
         let (manager, directory) = (self.lab.host(1), directory(name));
         let mut apply = manager.command(binary()?);
         apply.current_dir(&directory).args(["apply", "-f", "compose.yaml"]);
-        let applied = manager.spawn_command(apply)?.wait(PATIENCE)?;
+        let applied = manager.spawn_command(apply)?.wait(TIMEOUT)?;
         let next = applied.stderr.lines().last().with_context(|| format!("{applied}"))?;
         let mut all = places.concat();
         all.sort_unstable();
@@ -196,7 +196,7 @@ impl Hosts<'_> {
                 jobs.push(engine.host.spawn_command(command)?);
             }
         }
-        jobs.into_iter().try_for_each(|job| job.wait(PATIENCE)?.ok().map(drop))
+        jobs.into_iter().try_for_each(|job| job.wait(TIMEOUT)?.ok().map(drop))
     }
 
     /// Sends a request from outside the cluster, and returns the response.

@@ -7,7 +7,7 @@
 use anyhow::{Context, Result, ensure};
 use integration::{Finished, eventually};
 
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 /// A script that gives a host's Docker stand-ins for the manual's images. It needs
 /// [`integration::Feature::Servers`].
@@ -33,7 +33,7 @@ impl Step {
     /// Calls `execute` to run the command, checks the result, and returns stdout and stderr.
     pub(crate) fn run(&self, execute: impl Fn() -> Result<Finished>) -> Result<String> {
         if QUERIES.iter().any(|query| self.command.contains(query)) {
-            eventually(&self.command, PATIENCE, || self.check(&execute()?))
+            eventually(&self.command, TIMEOUT, || self.check(&execute()?))
         } else {
             self.check(&execute()?)
         }

@@ -180,8 +180,8 @@ async fn vni_request_from_a_worker_and_unknown_ring_are_refused() {
     let unknown = RingId::Addresses4(NetworkId::from_bytes([7; 16]));
     let answer = owner.addresses.answer(worker.id(), &ask(unknown)).await;
     assert_eq!(answer, Err(SpaceRefusal::UnknownRing));
-    let stranger = NodeId::from_bytes([7; 16]);
-    let answer = owner.addresses.answer(stranger, &ask(RingId::Subnets4)).await;
+    let non_member = NodeId::from_bytes([7; 16]);
+    let answer = owner.addresses.answer(non_member, &ask(RingId::Subnets4)).await;
     assert_eq!(answer, Err(SpaceRefusal::NotAManager));
 }
 

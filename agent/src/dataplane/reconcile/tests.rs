@@ -155,7 +155,7 @@ impl Host {
 
     async fn reports(&self, what: &str, condition: impl Fn(&ReconcileStatus) -> bool) {
         let mut status = self.handle.statuses();
-        let seen = tokio::time::timeout(PATIENCE, status.wait_for(|s| condition(s))).await;
+        let seen = tokio::time::timeout(TIMEOUT, status.wait_for(|s| condition(s))).await;
         assert!(
             seen.is_ok_and(|seen| seen.is_ok()),
             "in vain: {what}: {:#?}",
@@ -192,7 +192,7 @@ fn sh(ns: &Netns, script: &str) -> String {
 }
 
 async fn eventually(what: &str, holds: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !holds() {
         assert!(Instant::now() < deadline, "in vain: {what}");
         sleep(Duration::from_millis(50)).await;
@@ -217,7 +217,7 @@ async fn an_endpoint_comes_is_repaired_and_goes() {
             .as_ref()
             .is_some_and(|keeper_intent| keeper_intent.sandboxes.contains_key("web"))
     };
-    let keeper_intent = tokio::time::timeout(PATIENCE, keeper.wait_for(served)).await;
+    let keeper_intent = tokio::time::timeout(TIMEOUT, keeper.wait_for(served)).await;
     assert!(
         keeper_intent.is_ok_and(|keeper_intent| keeper_intent.is_ok()),
         "the keeper is told of the sandbox"
@@ -351,7 +351,7 @@ async fn kernel_notification_triggers_a_pass_during_backoff() {
     host.reports("the uplink's name is taken", |status| !status.failed.is_empty()).await;
     // After these failures, the next retry is later than the timeout below.
     for _ in 0..8 {
-        host.handle.force_pass_and_wait(PATIENCE).await;
+        host.handle.force_pass_and_wait(TIMEOUT).await;
     }
 
     sh(&outer, &format!("ip link del {uplink}"));
@@ -359,4 +359,4 @@ async fn kernel_notification_triggers_a_pass_during_backoff() {
     host.reports("the uplink is created", |status| status.in_sync).await;
 }
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);

@@ -21,7 +21,7 @@ use super::probe::{Target, probe};
 use super::selection::CheckedEndpoint;
 use super::state::Verdict;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const HERE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 8, 7));
 
 /// A network namespace with an address on its loopback device; removed when dropped.
@@ -75,15 +75,15 @@ async fn a_tcp_probe_passes_where_the_endpoint_accepts_and_only_inside_its_sandb
     let listener = sandbox.listen();
     let port = listener.local_addr().expect("bound").port();
     let check = Probe::Tcp { port };
-    probe(&sandbox.target(), None, &check, PATIENCE).await.expect("it listens");
+    probe(&sandbox.target(), None, &check, TIMEOUT).await.expect("it listens");
     drop(listener);
-    let refused = probe(&sandbox.target(), None, &check, PATIENCE).await.expect_err("it does not");
+    let refused = probe(&sandbox.target(), None, &check, TIMEOUT).await.expect_err("it does not");
     assert!(refused.contains("refused") && refused.contains("10.9.8.7"), "{refused}");
     let nowhere = Target { address: None, ..sandbox.target() };
-    let none = probe(&nowhere, None, &check, PATIENCE).await.expect_err("no address");
+    let none = probe(&nowhere, None, &check, TIMEOUT).await.expect_err("no address");
     assert_eq!(none, "the endpoint has no address");
     let gone = Target { netns: "/run/netns/ovt-never".into(), ..sandbox.target() };
-    probe(&gone, None, &check, PATIENCE).await.expect_err("no namespace");
+    probe(&gone, None, &check, TIMEOUT).await.expect_err("no namespace");
 }
 
 #[tokio::test]
@@ -123,18 +123,18 @@ async fn an_http_probe_goes_by_the_status_and_names_the_host() {
         let check = Probe::Http { port, path: path.into(), host: host.map(String::from) };
         probe(&sandbox.target(), None, &check, max_wait).await
     };
-    get("/200", None, PATIENCE).await.expect("passes");
-    get("/399", Some("shop.example"), PATIENCE).await.expect("passes");
+    get("/200", None, TIMEOUT).await.expect("passes");
+    get("/399", Some("shop.example"), TIMEOUT).await.expect("passes");
     for path in ["/400", "/503", "/nonsense"] {
-        get(path, None, PATIENCE).await.expect_err(path);
+        get(path, None, TIMEOUT).await.expect_err(path);
     }
-    let output = get("/503?token=x", None, PATIENCE).await.expect_err("not a pass");
+    let output = get("/503?token=x", None, TIMEOUT).await.expect_err("not a pass");
     assert!(output.starts_with("GET /503?***: "), "{output}");
-    let output = get("/503", None, PATIENCE).await.expect_err("not a pass");
+    let output = get("/503", None, TIMEOUT).await.expect_err("not a pass");
     assert_eq!(output, "GET /503: 503 Service Unavailable");
     let late = get("/silent", None, Duration::from_millis(200)).await.expect_err("no answer");
     assert_eq!(late, "timed out after 0.2 s");
-    get("/end", None, PATIENCE).await.expect_err("closed without an answer");
+    get("/end", None, TIMEOUT).await.expect_err("closed without an answer");
     let heads = server.join().expect("no panic");
     assert!(heads[0].contains(&format!("host: 10.9.8.7:{port}\r\n")), "{}", heads[0]);
     assert!(heads[1].contains("host: shop.example\r\n"), "{}", heads[1]);
@@ -207,7 +207,7 @@ fn health(checks: &Checks, id: EndpointId) -> Option<Health> {
 }
 
 async fn until(checks: &Checks, id: EndpointId, health: Health) -> Verdict {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(Some(verdict)) = checks.verdicts().get(&id)
             && verdict.health == health

@@ -131,7 +131,7 @@ async fn an_unreachable_node_is_reported_and_does_not_block_an_apply() {
 
     worker.stop().await;
     let applying = apply(manager.joined.caller(), publishing(fixed(port)));
-    let answer = tokio::time::timeout(PATIENCE, applying).await.expect("not blocked");
+    let answer = tokio::time::timeout(TIMEOUT, applying).await.expect("not blocked");
     let answer = answer.expect("no conflict");
     assert!(answer.applied);
     let named = |notice: &String| notice.starts_with("no response from host1: ");

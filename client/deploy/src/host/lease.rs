@@ -46,7 +46,7 @@ pub(crate) struct Leases(Rc<watch::Sender<BTreeMap<String, State>>>);
 
 enum State {
     Held {
-        tenure: Rc<Tenure>,
+        tenure: Rc<LockHold>,
         until: Instant,
     },
     Retaking,
@@ -56,7 +56,7 @@ enum State {
 }
 
 /// One uninterrupted hold of a lock.
-pub(super) struct Tenure {
+pub(super) struct LockHold {
     /// The name of the holder's marker.
     pub(super) marker: String,
     ended: Notify,
@@ -99,13 +99,13 @@ impl Leases {
         self.0.send_modify(|states| _ = states.insert(host.to_owned(), state));
     }
 
-    fn hold(&self, host: &str, tenure: &Rc<Tenure>, holder: &Holder) {
+    fn hold(&self, host: &str, tenure: &Rc<LockHold>, holder: &Holder) {
         let until = holder.renewed + LEASE - MARGIN;
         self.set(host, State::Held { tenure: tenure.clone(), until });
     }
 
     /// Renews a lock until that fails, or the tenure is ended.
-    async fn renew(&self, host: &str, tenure: &Rc<Tenure>, mut holder: Holder) {
+    async fn renew(&self, host: &str, tenure: &Rc<LockHold>, mut holder: Holder) {
         let renew = async {
             loop {
                 // cancel-safe: the holder prints nothing between two renewals
@@ -128,8 +128,8 @@ impl Leases {
         }
     }
 
-    fn begin(&self, host: &str, holder: &Holder) -> Rc<Tenure> {
-        let tenure = Rc::new(Tenure { marker: holder.marker.clone(), ended: Notify::new() });
+    fn begin(&self, host: &str, holder: &Holder) -> Rc<LockHold> {
+        let tenure = Rc::new(LockHold { marker: holder.marker.clone(), ended: Notify::new() });
         self.hold(host, &tenure, holder);
         tenure
     }
@@ -172,7 +172,7 @@ impl Lease {
     }
 
     /// Waits until the command's locks are confirmed, and returns the tenure of this one.
-    pub(super) async fn tenure(&self) -> io::Result<Rc<Tenure>> {
+    pub(super) async fn tenure(&self) -> io::Result<Rc<LockHold>> {
         self.leases.confirm().await.map_err(io::Error::other)?;
         match self.leases.0.borrow().get(&self.host) {
             Some(State::Held { tenure, .. }) => Ok(tenure.clone()),
@@ -182,7 +182,7 @@ impl Lease {
     }
 
     /// Has the lock retaken if `tenure` still lasts. That waits for the scripts of the tenure.
-    pub(super) fn end(&self, tenure: &Rc<Tenure>) {
+    pub(super) fn end(&self, tenure: &Rc<LockHold>) {
         let is_current = matches!(
             self.leases.0.borrow().get(&self.host),
             Some(State::Held { tenure: current, .. }) if Rc::ptr_eq(current, tenure)

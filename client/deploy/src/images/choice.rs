@@ -11,8 +11,8 @@ use api::error::{Failure, told};
 use futures_util::future::try_join_all;
 
 use super::credentials::Login;
+use super::image_list::ImageList;
 use super::reference::{own_digest, pulled_digest, repository};
-use super::stock::Stock;
 use super::survey::Survey;
 use super::{Choice, Origin, Report, find, history, registry, variants};
 use crate::advice::Advice;
@@ -197,7 +197,7 @@ impl<'a> Search<'a> {
     /// Pulls the tag.
     async fn follow(&self, survey: &Survey<'_>) -> Result<Option<Choice>, Failure> {
         let (local, name) = (self.local(), self.name());
-        let before = Stock::read(local).await?;
+        let before = ImageList::read(local).await?;
         let pull = registry::pull(local, name, self.platform(), self.login, self.report);
         let digest = match pull.await {
             Ok(digest) => digest,

@@ -9,9 +9,9 @@ use api::error::Failure;
 use tokio::io::{AsyncRead, ReadBuf};
 
 use super::credentials::Login;
+use super::image_list::ImageList;
 use super::reference::{has_digest, with_tag};
 use super::registry;
-use super::stock::Stock;
 use super::{Choice, Origin, Report, check_architecture, find, history, is_usable, runs_on};
 use crate::host::docker_error::DockerError;
 use crate::host::operation::HostOperation;
@@ -39,7 +39,7 @@ pub(crate) async fn deliver(
         match find(to, &choice.image.name).await?.filter(|stored| is_chosen(choice, stored, to)) {
             Some(stored) => stored,
             None => {
-                let before = Stock::read(to).await?;
+                let before = ImageList::read(to).await?;
                 let stored = fetch(choice, from, to, login, report).await?;
                 before.record_delivery(to, &stored, &choice.image.name).await;
                 stored

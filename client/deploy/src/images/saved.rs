@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::credentials::Login;
 use super::delivery::{Archive, tag_image, transfer};
+use super::image_list::ImageList;
 use super::reference::{has_digest, repository};
-use super::stock::Stock;
 use super::{
     Choice, Origin, Report, check_architecture, find, is_usable, registry, registry_of, runs_on,
     variants,
@@ -124,7 +124,7 @@ impl SavedImage {
 pub(crate) type Stalled = RefCell<BTreeSet<(String, String)>>;
 
 /// Where the hosts can get a saved image.
-pub(crate) struct Supply<'a> {
+pub(crate) struct ImageSources<'a> {
     pub(crate) saved: &'a SavedImage,
     /// The usable hosts, starting with the local one.
     pub(crate) hosts: Vec<&'a Host>,
@@ -133,7 +133,7 @@ pub(crate) struct Supply<'a> {
     pub(crate) report: Report<'a>,
 }
 
-impl Supply<'_> {
+impl ImageSources<'_> {
     /// Makes the release tag on `to` refer to a copy that the host can run.
     pub(crate) async fn deliver(&self, to: &Host) -> Result<(), Failure> {
         let stored = self.store(to).await?;
@@ -166,7 +166,7 @@ impl Supply<'_> {
                 return Ok(stored);
             }
         }
-        let before = Stock::read(to).await?;
+        let before = ImageList::read(to).await?;
         let failure = Failure::new(missing.message);
         let archive = Archive {
             name: &tag,
@@ -220,7 +220,7 @@ impl Supply<'_> {
             errors.push(format!("an earlier pull on {} has timed out", host.name));
             return Ok(None);
         }
-        let before = Stock::read(host).await?;
+        let before = ImageList::read(host).await?;
         if let Err(error) = registry::pull(host, digest, platform, self.login, self.report).await {
             self.stalled
                 .borrow_mut()
@@ -242,8 +242,8 @@ pub(crate) fn project_of_tag(tag: &str) -> Option<&str> {
 
 /// Removes a host's release tags of the project, except those of the `kept` images.
 pub(crate) async fn untag_others(host: &Host, kept: &[&SavedImage]) -> Result<(), Failure> {
-    let (stock, project) = (Stock::read(host).await?, host.project.as_str());
-    let own = stock.tags().filter(|tag| project_of_tag(tag) == Some(project));
+    let (image_list, project) = (ImageList::read(host).await?, host.project.as_str());
+    let own = image_list.tags().filter(|tag| project_of_tag(tag) == Some(project));
     let others = own.filter(|tag| kept.iter().all(|image| image.tag(project) != *tag));
     untag(host, &Vec::from_iter(others)).await
 }

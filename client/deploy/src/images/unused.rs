@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use api::error::{Failure, told};
 
+use super::image_list::{ImageList, ListedImage, is_image_id, records_directory};
 use super::saved::{SavedImage, project_of_tag, untag};
-use super::stock::{ListedImage, Stock, is_image_id, records_directory};
 use crate::host::Host;
 use crate::host::docker_error::DockerError;
 use crate::host::operation::HostOperation;
@@ -27,7 +27,7 @@ pub(crate) type Released = BTreeMap<String, Option<Vec<SavedImage>>>;
 /// The images of a host, and what uses them there.
 #[derive(Default)]
 pub(crate) struct Usage {
-    stock: Stock,
+    image_list: ImageList,
     /// The names that deliveries gave each image, by ID.
     delivered: BTreeMap<String, BTreeSet<String>>,
     /// The IDs of the images of all containers, whoever created them.
@@ -44,7 +44,7 @@ impl Usage {
         if let Some(project) = locked.map_err(host.cannot("inspect the locks"))?.lines().next() {
             return Err(Failure::new(format!("another command is changing {}", told(project))));
         }
-        let mut usage = Self { stock: Stock::read(host).await?, ..Self::default() };
+        let mut usage = Self { image_list: ImageList::read(host).await?, ..Self::default() };
         let read = HostOperation::ReadImageUsage {
             records: records_directory(host),
             projects: host.state_directory(),
@@ -82,7 +82,7 @@ impl Usage {
             let mut saved = released.values().flatten().flatten();
             needed.contains(identity) || saved.any(|image| image.identity == *identity)
         };
-        let unused = self.stock.0.iter().filter(|(id, image)| {
+        let unused = self.image_list.0.iter().filter(|(id, image)| {
             let Some(names) = self.delivered.get(*id) else { return false };
             let is_disposable = |tag: &String| match project_of_tag(tag) {
                 Some(_) => is_stale(tag, released),
@@ -101,7 +101,8 @@ impl Usage {
         host: &Host,
         released: &Released,
     ) -> Result<(), Failure> {
-        untag(host, &Vec::from_iter(self.stock.tags().filter(|tag| is_stale(tag, released)))).await
+        untag(host, &Vec::from_iter(self.image_list.tags().filter(|tag| is_stale(tag, released))))
+            .await
     }
 }
 
@@ -172,7 +173,7 @@ mod tests {
             ("overlayd.invalid/web:unread-old", "old", false),
         ] {
             let usage = Usage {
-                stock: Stock::parse(&format!("{id} 1MB {tag}")),
+                image_list: ImageList::parse(&format!("{id} 1MB {tag}")),
                 delivered: [(id.clone(), ["web:1".into()].into())].into(),
                 identities: [(id.clone(), identity.into())].into(),
                 ..Usage::default()

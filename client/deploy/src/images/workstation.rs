@@ -13,8 +13,8 @@ use super::architecture::{is_for_platform, runs_natively};
 use super::choice::{Search, uses_registry};
 use super::delivery::{Archive, tag_image, transfer};
 use super::history::{build_time, tag_time};
+use super::image_list::ImageList;
 use super::reference::{has_digest, pulled_digest};
-use super::stock::Stock;
 use super::{Choice, Origin, Report, find, variants};
 use crate::host::containers::inspect_images;
 use crate::host::shell::Shell;
@@ -113,7 +113,7 @@ impl Workstation<'_> {
         let Some(StoredImage { id, platform, .. }) = &choice.unsent else { return Ok(()) };
         let name = &choice.image.name;
         let _receiving = manager.receiving.lock().await;
-        let before = Stock::read(manager).await?;
+        let before = ImageList::read(manager).await?;
         let cannot = manager.cannot(&format!("store the image {name}"));
         if before.0.contains_key(id) {
             tag_image(manager, id, name).await.map_err(&cannot)?;

@@ -1,6 +1,6 @@
 //! Describes what a plan does to mounts, and warns about its effects on data.
 //!
-//! The comparison runs after planning and changes no step. [`Questions`] says what to read from a
+//! The comparison runs after planning and changes no step. [`MountQueries`] says what to read from a
 //! host, [`Storage`] holds the answers, and [`describe`] adds the lines and warnings to the plan.
 
 mod compare;
@@ -23,7 +23,7 @@ use crate::view::{self, texts};
 
 /// What to read from one host.
 #[derive(Debug, Default)]
-pub(crate) struct Questions<'a> {
+pub(crate) struct MountQueries<'a> {
     /// The containers that are replaced or removed with their service.
     pub(crate) containers: Vec<&'a Container>,
     /// The existing volumes that the files define.
@@ -32,7 +32,7 @@ pub(crate) struct Questions<'a> {
     pub(crate) paths: BTreeSet<String>,
 }
 
-/// A host's answers to the [`Questions`].
+/// A host's answers to the [`MountQueries`].
 #[derive(Debug, Default)]
 pub(crate) struct Storage {
     /// Mounts by container ID.
@@ -49,7 +49,7 @@ pub(crate) struct Volume {
     pub(crate) labels: BTreeMap<String, String>,
 }
 
-impl<'a> Questions<'a> {
+impl<'a> MountQueries<'a> {
     pub(crate) fn for_node(
         node: &str,
         project: &'a Project,

@@ -80,12 +80,12 @@ fn place_with<'a>(
     };
     // The first pass shows each service where the later ones are. The second reports the errors.
     for of in services {
-        let replicas = placer.kept(of, &of.nodes().collect()).unwrap_or_default();
+        let replicas = placer.retained_slots(of, &of.nodes().collect()).unwrap_or_default();
         placer.assignments.insert(of.key, replicas);
     }
     for of in services.iter().filter(|of| of.is_selected) {
         let usable = beside_owners(of, services, &placer.assignments);
-        let replicas = placer.kept(of, &usable)?;
+        let replicas = placer.retained_slots(of, &usable)?;
         if !jobs::is_complete(of) {
             placer.report_down_replicas(of, &replicas, plan);
         }
@@ -153,17 +153,21 @@ struct Placer<'a, 's> {
 
 impl<'a, 's> Placer<'a, 's> {
     /// The replica slots that a service keeps among the `usable` nodes.
-    fn kept(&self, of: &Observed<'a>, usable: &Nodes<'a>) -> Result<Vec<ReplicaSlot<'a>>, Failure> {
+    fn retained_slots(
+        &self,
+        of: &Observed<'a>,
+        usable: &Nodes<'a>,
+    ) -> Result<Vec<ReplicaSlot<'a>>, Failure> {
         let (data, slot_nodes) = (&self.data[of.key], &self.slot_nodes[of.key]);
         let others =
             self.groups.containing(of.key).members.iter().filter(|member| member.key != of.key);
-        let company: Nodes<'a> = others.flat_map(|member| self.nodes(member.key)).collect();
+        let group_nodes: Nodes<'a> = others.flat_map(|member| self.nodes(member.key)).collect();
         let (mut replicas, mut lost) = (Vec::new(), Vec::new());
         for node in of.nodes() {
             let mut here = self.claims(of, node);
             let is_stuck = of.is_down(node) && of.recorded(node) > 0 && !of.service.deploy.global;
             if of.is_selected && !is_stuck {
-                let may_stay = usable.contains(node) && self.may_stay(of, node, &company);
+                let may_stay = usable.contains(node) && self.may_stay(of, node, &group_nodes);
                 lost.extend(here.split_off(if may_stay { of.cap().min(here.len()) } else { 0 }));
             }
             replicas.extend(here);
@@ -176,7 +180,7 @@ impl<'a, 's> Placer<'a, 's> {
         check_data_stays(of, &replicas, &lost, slot_nodes)?;
         let untouched =
             replicas.iter().filter(|replica| !of.is_selected && !replica.is_vacant()).count();
-        retention::keep(of, replicas, of.replicas().max(untouched), data, slot_nodes, &company)
+        retention::keep(of, replicas, of.replicas().max(untouched), data, slot_nodes, &group_nodes)
     }
 
     /// Gives a service those of its kept `replicas` whose nodes can meet its reservation.
@@ -291,7 +295,7 @@ impl<'a, 's> Placer<'a, 's> {
 
     /// Whether the service may stay on `node`. Members that already have data apart stay apart, but
     /// a service that gets its first mount joins the others.
-    fn may_stay(&self, of: &Observed<'a>, node: &str, company: &Nodes<'a>) -> bool {
+    fn may_stay(&self, of: &Observed<'a>, node: &str, group_nodes: &Nodes<'a>) -> bool {
         if self.data[of.key].contains(node) {
             return of.eligible.contains(node);
         }
@@ -302,7 +306,7 @@ impl<'a, 's> Placer<'a, 's> {
         let gains_mount = !of.service.local_mounts().all(is_mounted_here);
         self.groups.containing(of.key).eligible.contains(node)
             && !self.evacuates(of, node)
-            && (!gains_mount || company.is_empty() || company.contains(node))
+            && (!gains_mount || group_nodes.is_empty() || group_nodes.contains(node))
     }
 
     /// Gives the replicas that found no room their places on drained nodes back, the best first.

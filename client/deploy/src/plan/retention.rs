@@ -35,7 +35,7 @@ enum Presence {
 }
 
 /// Keeps the best `wanted` replica slots. `data` has the nodes with the service's data, and
-/// `company` those with other members of its group. It is an error if the choice between two copies
+/// `group_nodes` those with other members of its group. It is an error if the choice between two copies
 /// is a guess.
 pub(super) fn keep<'a>(
     of: &Observed<'a>,
@@ -43,7 +43,7 @@ pub(super) fn keep<'a>(
     wanted: usize,
     data: &BTreeSet<&str>,
     slot_nodes: &SlotNodes<'_>,
-    company: &BTreeSet<&str>,
+    group_nodes: &BTreeSet<&str>,
 ) -> Result<Vec<ReplicaSlot<'a>>, Failure> {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     let mut ranked = Vec::new();
@@ -65,7 +65,7 @@ pub(super) fn keep<'a>(
             lacks_adopted_container: !is_adopted,
             // Without a record, a volume alone does not show that its data is in use.
             seniority: if has_ranks || of.is_deployed() { seniority } else { Seniority::Unranked },
-            is_alone: !company.contains(node),
+            is_alone: !group_nodes.contains(node),
             estimate: seniority::estimate(of, replica, seniority),
             presence: presence(of, replica),
         };
@@ -79,7 +79,7 @@ pub(super) fn keep<'a>(
         let restarts = restarts.filter(|_| seniority == Seniority::Empty);
         let place = (!is_pinned, replica.slot, node != of.world.local);
         // The rest of the group may depend on the choice that an interrupted run has made.
-        let was_chosen = is_updating(replica) && company.contains(node);
+        let was_chosen = is_updating(replica) && group_nodes.contains(node);
         ranked.push((claim, (!was_chosen, quality, number, restarts, place), replica));
     }
     ranked.sort_by_key(|(claim, preference, _)| (*claim, *preference));

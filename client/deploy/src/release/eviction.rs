@@ -6,7 +6,7 @@ use super::format::Manifest;
 
 /// The `known` releases that stay beside `new`, oldest first. A manifest is `None` if it cannot be
 /// read. `finished` stays, because a rollback needs it if the run fails.
-pub(crate) fn kept_beside(
+pub(crate) fn retained_with(
     new: &Manifest,
     mut known: Vec<(&ReleaseId, Option<Manifest>)>,
     finished: Option<&ReleaseId>,

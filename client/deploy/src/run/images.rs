@@ -12,7 +12,7 @@ use super::input::{Input, ResolveImage, Sources, UpOptions};
 use crate::concurrent::join_all;
 use crate::host::Host;
 use crate::host::shell::Shell;
-use crate::images::saved::{Stalled, Supply, untag_others};
+use crate::images::saved::{ImageSources, Stalled, untag_others};
 use crate::images::{self, Choice, Login, SavedImage, Search, Workstation};
 use crate::model::{Container, IMAGE_LABEL, Image, Plan, Project, Service, State, World};
 use crate::output::{Output, all, combine};
@@ -271,8 +271,8 @@ impl Images {
         saved: &'a SavedImage,
         fleet: &'a Fleet,
         report: images::Report<'a>,
-    ) -> Supply<'a> {
-        Supply {
+    ) -> ImageSources<'a> {
+        ImageSources {
             saved,
             hosts: fleet.local_first(),
             login: self.logins.for_image(&saved.name),

@@ -31,7 +31,7 @@ use crate::images::SavedImage;
 use crate::model::{Content, DataMove, Plan, Project, Scope, Service, World};
 use crate::output::{Output, all};
 use crate::plan::data_move;
-use crate::plan::mounts::{self, Questions, Storage};
+use crate::plan::mounts::{self, MountQueries, Storage};
 use crate::release::runs;
 use crate::release::{Operation, Replay};
 use crate::{config, plan, project};
@@ -422,7 +422,7 @@ async fn read_storage(
     world: &World,
     plan: &Plan,
 ) -> Result<(String, Storage), Failure> {
-    let questions = Questions::for_node(&host.name, project, world, plan);
+    let questions = MountQueries::for_node(&host.name, project, world, plan);
     let storage =
         host.storage(&questions).await.map_err(host.cannot("inspect mounts and volumes"))?;
     Ok((host.name.clone(), storage))

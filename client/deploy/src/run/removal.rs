@@ -142,7 +142,7 @@ async fn stage_release(
     let (id, file) = release.encode().map_err(cannot)?;
     store.add(&id, &file).await?;
     let earlier = known.iter().zip(store.manifests(known).await).collect();
-    let mut releases = release::kept_beside(&release.manifest, earlier, prepared.last_finished());
+    let mut releases = release::retained_with(&release.manifest, earlier, prepared.last_finished());
     releases.push(id);
     Ok(releases)
 }

@@ -132,7 +132,7 @@ async fn save(
     let Some(EncodedRelease { id, manifest, file }) = encoded else { return Ok(known.clone()) };
     store.add(&id, &file).await?;
     let earlier = known.iter().zip(store.manifests(known).await).collect();
-    let mut releases = release::kept_beside(&manifest, earlier, prepared.last_finished());
+    let mut releases = release::retained_with(&manifest, earlier, prepared.last_finished());
     releases.push(id);
     Ok(releases)
 }

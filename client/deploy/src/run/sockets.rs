@@ -16,7 +16,7 @@ use crate::model::{Project, Service, World};
 use crate::output::all;
 use crate::plan::eligibility;
 use crate::sockets::programs::{self, config_paths, host_path};
-use crate::sockets::{Choice, Situation, mount};
+use crate::sockets::{Choice, SocketContext, mount};
 
 /// Replaces Docker's socket in the services of one stack.
 pub(super) struct Sockets<'a> {
@@ -65,7 +65,7 @@ impl Sockets<'_> {
         let config = self.read_config(service, bundle).await?;
         let has_swarm_api = mount::has_docker_socket(service)
             && cluster.retry(|| cluster.agent.level()).await? >= Some(Level::HISTORY.0);
-        let situation = Situation {
+        let situation = SocketContext {
             service,
             usage: programs::usage(service, config.as_deref(), stack),
             containers: world.all_containers().filter(|old| old.service == service.key).collect(),

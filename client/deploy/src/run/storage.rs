@@ -8,13 +8,13 @@ use api::error::told;
 use inspection::{ContainerView, MountKind, VolumeView};
 
 use crate::host::Host;
-use crate::plan::mounts::{Mounted, Mounts, Origin, Questions, Storage, Volume};
+use crate::plan::mounts::{MountQueries, Mounted, Mounts, Origin, Storage, Volume};
 use crate::project::clean;
 use crate::render::mount_label::{MOUNTS_LABEL, MountLabel};
 
 impl Host {
     /// Answers the planner's questions about this host. What has disappeared is left out.
-    pub(crate) async fn storage(&self, questions: &Questions<'_>) -> io::Result<Storage> {
+    pub(crate) async fn storage(&self, questions: &MountQueries<'_>) -> io::Result<Storage> {
         let volumes = self.inspect_volumes(&questions.volumes).await?;
         let containers = questions.containers.iter();
         let mut storage = Storage {

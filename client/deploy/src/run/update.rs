@@ -60,7 +60,7 @@ pub(super) enum Phase {
 /// A step and its progress.
 pub(super) struct Task<'a> {
     pub(super) step: &'a Step,
-    pub(super) new: Newcomer<'a>,
+    pub(super) new: NewContainer<'a>,
     /// The running standbys that must stop before the new container starts.
     standbys: Vec<&'a Container>,
     /// Whether the old container may be drained or stopped.
@@ -70,13 +70,13 @@ pub(super) struct Task<'a> {
 }
 
 /// The new container of a step, once it exists.
-pub(super) struct Newcomer<'a> {
+pub(super) struct NewContainer<'a> {
     first: OnceCell<Replica<'a>>,
     /// The copy that replaces a container which was pruned before its start.
     copy: OnceCell<Replica<'a>>,
 }
 
-impl<'a> Newcomer<'a> {
+impl<'a> NewContainer<'a> {
     pub(super) fn get(&self) -> Option<&Replica<'a>> {
         self.copy.get().or(self.first.get())
     }
@@ -92,7 +92,7 @@ impl<'a> Update<'a> {
                 }
                 _ => OnceCell::new(),
             };
-            let new = Newcomer { first, copy: OnceCell::new() };
+            let new = NewContainer { first, copy: OnceCell::new() };
             // An interrupted run may have drained or parked the old container.
             let is_resumed = new.get().is_some() || step.old.as_ref().is_some_and(|old| old.parked);
             Task {

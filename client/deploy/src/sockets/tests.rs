@@ -32,8 +32,8 @@ fn usage_of(settings: Value, config: Option<&str>) -> Usage {
     usage(&service, config, &stack)
 }
 
-fn situation(service: &Service, usage: Usage) -> Situation<'_> {
-    Situation {
+fn situation(service: &Service, usage: Usage) -> SocketContext<'_> {
+    SocketContext {
         service,
         usage,
         containers: Vec::new(),
@@ -147,7 +147,7 @@ fn containers_keep_their_socket_until_the_service_changes() {
         let labels = BTreeMap::from_iter(mounted.map(|name| (MOUNTED_SOCKET, name)));
         let snapshot = Snapshot::new(json!({"Config": {"Labels": labels}}));
         let old = Container { version: Some(version.into()), snapshot, ..Container::default() };
-        let situation = Situation { containers: vec![&old], ..situation(&service, usage) };
+        let situation = SocketContext { containers: vec![&old], ..situation(&service, usage) };
         let choice = situation.choose().expect("a choice");
         let found = (choice.socket.as_deref(), choice.notice.is_some());
         assert_eq!(found, (expected, has_notice), "{version} {mounted:?} {usage:?}");
@@ -177,7 +177,7 @@ fn an_obstacle_is_an_error_with_the_key_and_a_notice_without_it() {
     {
         let (_, mut service) = read(json!({"volumes": [bind(DOCKER, target)]}));
         let choose = |service: &Service| {
-            Situation { has_swarm_api, ..situation(service, Usage::Swarm) }.choose()
+            SocketContext { has_swarm_api, ..situation(service, Usage::Swarm) }.choose()
         };
         let choice = choose(&service).expect("a choice");
         assert!(choice.socket.is_none() && choice.notice.is_some_and(|text| text.contains(cause)));

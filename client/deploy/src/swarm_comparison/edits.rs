@@ -10,7 +10,7 @@ use super::{OWN_FILES, Result, Tools, Verdict, request, stack_files, workspace};
 use crate::files::{self, Contents};
 use crate::model::{Content, Service};
 use crate::project;
-use crate::sockets::Situation;
+use crate::sockets::SocketContext;
 use crate::sockets::programs::{self, Usage, config_paths, host_path};
 
 /// What a file needs. Each of its services may add a reason, and the last one counts.
@@ -69,7 +69,7 @@ fn need(mut service: Service, stack: &Stack, request: &Request) -> Result<(Need,
         copied.or_else(|| fs::read_to_string(mounted?).ok())
     });
     let usage = programs::usage(&service, config.as_deref(), stack);
-    let situation = Situation {
+    let situation = SocketContext {
         service: &service,
         usage,
         containers: Vec::new(),

@@ -93,7 +93,7 @@ impl Writer {
         let (own, others) = (self.id(), standing.values().filter(|record| !record.tombstone));
         for record in others.filter(|record| record.origin != own) {
             let (key, value) = (record.hash().as_bytes().to_vec(), record.bytes().to_vec());
-            self.write(hlc, &Draft { kind: Kind::Kept as u16, key, value: Some(value) });
+            self.write(hlc, &Draft { kind: Kind::Preserved as u16, key, value: Some(value) });
         }
         let head = seen.last().map(|record| (record.epoch, record.version, record.hash()));
         let tips = seen.iter().rfind(|record| is_chained(record)).map(Record::hash);

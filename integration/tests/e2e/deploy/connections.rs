@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use super::fleet::{Fleet, RUN, SITE};
 use super::scenario;
 use crate::discovery_traefik::{addresses, serves};
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
@@ -120,7 +120,7 @@ fn dropped_connection(lab: &Lab) -> Result<()> {
     let in_old = |script| fleet.engines[1].docker(&["exec", &old, "sh", "-c", script]);
     eventually("docker stop is in flight", RUN, || in_old("test -e /tmp/stopping"))?;
     fleet.servers[1].drop_connections()?;
-    up.until("a reconnection", PATIENCE, |output| output.find("connection to h2 was lost"))?;
+    up.until("a reconnection", TIMEOUT, |output| output.find("connection to h2 was lost"))?;
     // The container may exit before `docker exec` does.
     let _ = in_old(": >/tmp/stop");
     up.wait(RUN)?.ok()?;
@@ -153,7 +153,7 @@ fn cut_link(lab: &Lab) -> Result<()> {
     up.wait(RUN)?.ok()?;
     fleet.has("web", &[0, 1])?;
     ensure!(fleet.exec(2, "web", "echo $VERSION")?.trim() == "3");
-    eventually_lacks("no ssh outlives the command", PATIENCE, "\"ssh\"", || {
+    eventually_lacks("no ssh outlives the command", TIMEOUT, "\"ssh\"", || {
         h1.exec(&["ss", "-Htnp", "state", "established"])
     })
 }

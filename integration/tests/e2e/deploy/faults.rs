@@ -7,7 +7,7 @@ use integration::{HttpLoad, Lab, eventually};
 
 use super::fleet::{Fleet, RUN, SITE};
 use crate::discovery_traefik::{addresses, serves};
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 const WITH_DATA: &str = r#"
 services:
@@ -32,7 +32,7 @@ pub(super) fn failed_host(lab: &Lab) -> Result<()> {
 
     lab.cut(&[3], &[1, 2])?;
     h1.expect_problem("replicas_missing", true)?;
-    eventually("h3 is down, and its replica is missing", PATIENCE, || {
+    eventually("h3 is down, and its replica is missing", TIMEOUT, || {
         ensure!(h1.json(&["node", "inspect", "h3"])?["state"] == "down");
         h1.overlayd(&["service", "ls"])?.prints(&["2/3 (1 missing)"])
     })?;

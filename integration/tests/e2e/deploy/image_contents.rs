@@ -6,7 +6,7 @@ use integration::{Engine, Feature, Lab, Registry, Release, Scenario, eventually}
 use super::fleet::Fleet;
 use super::images::{FOREIGN, NATIVE, containerd};
 use super::{needs, scenario};
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 const IMAGE: &str = Registry::IMAGE;
 
@@ -84,7 +84,7 @@ fn inherited_labels(lab: &Lab) -> Result<()> {
         engine.docker(&Vec::from_iter(command.split(' ')))?;
         lab.host(1).expect_endpoint(name)?;
     }
-    eventually("each service has its own backends", PATIENCE, || {
+    eventually("each service has its own backends", TIMEOUT, || {
         for service in ["web", "other", "picky"] {
             let listed =
                 lab.host(1).json(&["service", "ps", &format!("shop_{service}")])?.to_string();

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 
 use super::fleet::{Fleet, RUN};
 use super::{needs, scenario};
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 const IMAGE: &str = Registry::IMAGE;
 const IS_AMD64: bool = cfg!(target_arch = "x86_64");
@@ -260,9 +260,9 @@ fn stalls(lab: &Lab) -> Result<()> {
     let ends_with_the_command = |action: &str, signal, count| {
         fs::write(&pids, "")?;
         let mut run = lab.host(1).spawn_interruptible(&["up"])?;
-        run.until("what it waits for", PATIENCE, |text| text.find(&format!("{action} {IMAGE}")))?;
+        run.until("what it waits for", TIMEOUT, |text| text.find(&format!("{action} {IMAGE}")))?;
         run.signal(signal)?;
-        eventually("the Docker clients have exited", PATIENCE, || {
+        eventually("the Docker clients have exited", TIMEOUT, || {
             let pids = fs::read_to_string(&pids)?;
             let runs = |pid| fs::read_link(format!("/proc/{pid}/exe")).is_ok();
             ensure!(pids.lines().count() == count && !pids.lines().any(runs), "{pids}");

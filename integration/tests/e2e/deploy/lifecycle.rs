@@ -5,7 +5,7 @@ use integration::{HttpLoad, Lab, eventually_empty};
 
 use super::fleet::{Fleet, SITE};
 use crate::discovery_traefik::{addresses, serves};
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 use crate::services::write;
 
 /// A shell would split this file name, and expand a part of it.
@@ -57,7 +57,7 @@ pub(super) fn from_up_to_down(lab: &Lab) -> Result<()> {
 
     fleet.overlayd(1, &["down"])?.ok()?;
     fleet.has("web", &[0, 0])?;
-    eventually_empty("the service and the network are removed", PATIENCE, || {
+    eventually_empty("the service and the network are removed", TIMEOUT, || {
         Ok([h1.list(&["service", "ls"])?, h1.list(&["network", "ls"])?].concat())
     })?;
     // These directories hold the records, all logs and output, and the copied files.

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::fleet::{Fleet, RUN, SITE};
 use super::{adoption, scenario};
 use crate::discovery_traefik::serves;
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 use crate::services::write;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
@@ -132,14 +132,14 @@ fn killed_and_pruned(lab: &Lab) -> Result<()> {
     let before = settings(&fleet)?;
     let mut update = fleet.spawn_up(&store("one").replace("    image: app", NEVER_READY))?;
     update.until("the start of web", RUN, |output| output.find("web on h1: started"))?;
-    update.stop(Signal::KILL, PATIENCE)?;
+    update.stop(Signal::KILL, TIMEOUT)?;
     docker(&fleet, &["system", "prune", "--force"])?;
     fleet.write(1, &store("one").replace("PAGE: one", "PAGE: broken"))?;
     fleet.overlayd(1, &["up", "--timeout", "10s"])?.explains(1, &["was rolled back"])?;
     is_restored(&fleet, &before)?;
 
     // `down` also removes the containers that exist only as snapshots.
-    update_until_gate(&fleet, &store("two"), &[])?.stop(Signal::KILL, PATIENCE)?;
+    update_until_gate(&fleet, &store("two"), &[])?.stop(Signal::KILL, TIMEOUT)?;
     docker(&fleet, &["container", "prune", "--force"])?;
     fleet.overlayd(1, &["down"])?.ok()?;
     has_no_leftovers(&fleet)
@@ -327,7 +327,7 @@ const BREAK: &str = "busybox mkdir /page; echo broken >/page/text";
 fn crash(fleet: &Fleet<'_>, id: &str) -> Result<()> {
     docker(fleet, &["exec", id, "sh", "-c", BREAK])?;
     docker(fleet, &["restart", id])?;
-    eventually("the container has crashed", PATIENCE, || {
+    eventually("the container has crashed", TIMEOUT, || {
         ensure!(docker(fleet, &["inspect", "--format", "{{.RestartCount}}", id])? != "0");
         Ok(())
     })

@@ -8,7 +8,7 @@ use super::fleet::{Fleet, RUN, SITE};
 use super::scenario;
 use super::under_load::gets_only;
 use crate::discovery_traefik::addresses;
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     let full = |name, hosts, test| scenario(name, hosts, test).full_tier();
@@ -72,7 +72,7 @@ fn unchecked_faults(lab: &Lab) -> Result<()> {
     let is_waiting = |output: &str| output.find("does not listen on TCP port 80");
     let mut killed = fleet.spawn_up(&gated)?;
     killed.until("the wait for the port", RUN, is_waiting)?;
-    killed.stop(Signal::KILL, PATIENCE)?;
+    killed.stop(Signal::KILL, TIMEOUT)?;
     gets_only(&load, "v1")?;
     let mut rerun = fleet.spawn_up(&gated)?;
     rerun.until("the rerun's wait for the port", RUN, is_waiting)?;
@@ -218,7 +218,7 @@ fn move_with_older_agent(lab: &Lab) -> Result<()> {
 /// Starts several clients for each host, because a gap may last only milliseconds.
 fn load_once_served(lab: &Lab) -> Result<HttpLoad> {
     let addresses = addresses(lab)?;
-    eventually("every host serves the page", PATIENCE, || {
+    eventually("every host serves the page", TIMEOUT, || {
         HttpLoad::without_keep_alive(lab.fabric(), &addresses, SITE).has_lost_nothing()
     })?;
     Ok(HttpLoad::without_keep_alive(lab.fabric(), &addresses.repeat(2), SITE))

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use super::fleet::{Fleet, RUN, SITE};
 use crate::compose::image;
 use crate::discovery_traefik::{addresses, serves};
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 use crate::services::write;
 
 const STACK: &str = r#"
@@ -96,7 +96,7 @@ pub(super) fn scaling_and_kill(lab: &Lab) -> Result<()> {
     let slow = stack.replace("replicas: 3", "replicas: 3\n      update_config: {delay: 1h}");
     let mut killed = fleet.spawn_up(&slow)?;
     killed.until("a drained container", RUN, |output| output.find(": drained"))?;
-    killed.stop(Signal::KILL, PATIENCE)?;
+    killed.stop(Signal::KILL, TIMEOUT)?;
     load.has_lost_nothing()?;
     fleet.up(&stack)?.ok()?;
     fleet.has("web", &[1, 1, 1])?;
@@ -134,7 +134,7 @@ pub(super) fn database_and_proxy(lab: &Lab) -> Result<()> {
     events.args(["events", "--format", "{{.Action}}"]);
     events.args(["--filter", "label=com.docker.compose.service=db"]);
     let mut events = lab.host(2).spawn_command(events)?;
-    events.until("the event of a health check", PATIENCE, |output| output.find("exec_"))?;
+    events.until("the event of a health check", TIMEOUT, |output| output.find("exec_"))?;
 
     let proxy = fleet.containers("proxy")?;
     let load = HttpLoad::without_keep_alive(lab.fabric(), &addresses(lab)?, SITE);
@@ -144,7 +144,7 @@ pub(super) fn database_and_proxy(lab: &Lab) -> Result<()> {
     fleet.has("proxy", &[1, 0, 0])?;
     fleet.has("db", &[0, 1, 0])?;
     ensure!(sql("select item from orders")?.trim() == "tea", "the data is lost");
-    eventually("the old server exited before the new one started", PATIENCE, || {
+    eventually("the old server exited before the new one started", TIMEOUT, || {
         let (output, expected) = (events.stdout(), ["die", "start"]);
         ensure!(output.lines().filter(|line| expected.contains(line)).eq(expected), "{output}");
         Ok(())

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::fleet::{Fleet, RUN};
 use super::scenario;
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 use crate::services::write;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
@@ -196,12 +196,12 @@ fn leftovers(lab: &Lab) -> Result<()> {
     for (file, reason) in [("pipe", "not a regular file"), ("large", "limit of 16 MiB")] {
         for key in ["env_file", "label_file"] {
             let stack = format!("services: {{app: {{image: image, {key}: {file}}}}}");
-            fleet.spawn_up(&stack)?.wait(PATIENCE)?.explains(1, &[file, reason])?;
+            fleet.spawn_up(&stack)?.wait(TIMEOUT)?.explains(1, &[file, reason])?;
         }
     }
     fleet.write(1, "services: {app: {build: ., network_mode: none}}")?;
     host.spawn(&["up", "--env-file", "pipe"])?
-        .wait(PATIENCE)?
+        .wait(TIMEOUT)?
         .explains(1, &["not a regular file"])?;
 
     let blocked = host.home().join("blocked");
@@ -213,8 +213,8 @@ fn leftovers(lab: &Lab) -> Result<()> {
         let id: u32 =
             eventually(step, RUN, || Ok(fs::read_to_string(&blocked)?.trim().parse()?))?;
         fs::remove_file(&blocked)?;
-        up.stop(signal, PATIENCE)?;
-        eventually("the child's exit", PATIENCE, || {
+        up.stop(signal, TIMEOUT)?;
+        eventually("the child's exit", TIMEOUT, || {
             // A zombie has no executable.
             let is_alive = Path::new(&format!("/proc/{id}/exe")).exists();
             ensure!(!is_alive, "{step} outlives {signal:?}");

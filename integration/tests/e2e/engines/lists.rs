@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use integration::{Internet, Lab, eventually};
 
-use super::{Backend, PATIENCE, Podman};
+use super::{Backend, Podman, TIMEOUT};
 
 /// The second host stays outside the cluster, as a client.
 pub(super) fn podman(lab: &Lab) -> Result<()> {
@@ -28,8 +28,8 @@ pub(super) fn podman(lab: &Lab) -> Result<()> {
     let serve = "run -d --network app --name web -p 8080:80 image httpd -f -h /www";
     podman.run(&Vec::from_iter(serve.split(' ')))?;
     let curl = ["curl", "-sSf", "-m", "2", &format!("{}:8080", host.address())];
-    eventually("the host itself connects", PATIENCE, || host.exec(&curl))?;
+    eventually("the host itself connects", TIMEOUT, || host.exec(&curl))?;
     ensure!(client.exec(&curl).is_err(), "an unlisted client has connected");
     overlayd(&format!("policy sources web:8080 {} --network app", client.address()))?;
-    eventually("a listed client connects", PATIENCE, || client.exec(&curl)).map(drop)
+    eventually("a listed client connects", TIMEOUT, || client.exec(&curl)).map(drop)
 }

@@ -22,10 +22,10 @@ pub(super) struct Outcome {
 }
 
 impl Outcome {
-    pub(super) fn add(&mut self, result: Result<Option<Kept>, Failure>) {
+    pub(super) fn add(&mut self, result: Result<Option<RetainedContainer>, Failure>) {
         match result {
             Ok(None) => {}
-            Ok(Some(Kept { new, reason })) => {
+            Ok(Some(RetainedContainer { new, reason })) => {
                 let message = format!("the new container {} stays on {}", new.name, new.node);
                 self.failures.push(Failure::new(message).because_of(reason));
                 self.kept.push(new);
@@ -36,7 +36,7 @@ impl Outcome {
 }
 
 /// A new container that outlasts the rollback.
-pub(super) struct Kept {
+pub(super) struct RetainedContainer {
     new: Container,
     reason: String,
 }
@@ -92,7 +92,10 @@ impl<'a> Update<'a> {
     }
 
     /// The old container stays stopped while the new one may still use its data.
-    async fn revert_stop_first(&self, task: &Task<'a>) -> Result<Option<Kept>, Failure> {
+    async fn revert_stop_first(
+        &self,
+        task: &Task<'a>,
+    ) -> Result<Option<RetainedContainer>, Failure> {
         let fallback = self.stand_down_new(task).await?;
         match (self.restore_best(task).await, fallback) {
             (Err(failure), Some(new)) => {
@@ -105,7 +108,10 @@ impl<'a> Update<'a> {
         }
     }
 
-    async fn revert_start_first(&self, task: &Task<'a>) -> Result<Option<Kept>, Failure> {
+    async fn revert_start_first(
+        &self,
+        task: &Task<'a>,
+    ) -> Result<Option<RetainedContainer>, Failure> {
         if task.new.get().is_some_and(|new| new.has_failed.get()) {
             let both = tokio::join!(self.restore_best(task), self.discard_new(task));
             return combine(both.0.err().into_iter().chain(both.1.err()).collect()).map(|()| None);
@@ -126,7 +132,7 @@ impl<'a> Update<'a> {
         task: &Task<'a>,
         new: Container,
         reason: String,
-    ) -> Result<Option<Kept>, Failure> {
+    ) -> Result<Option<RetainedContainer>, Failure> {
         let pinned = self.run.move_pin(&self.plan.key, self.plan.pin.as_deref()).await;
         let is_needed = |old: &Container| self.serves_on_standby() && !old.is_failing();
         let old = match task.step.old.as_ref().is_some_and(is_needed) {
@@ -137,7 +143,7 @@ impl<'a> Update<'a> {
             Ok(()) => reason,
             Err(failure) => format!("{reason}; {failure}"),
         };
-        Ok(Some(Kept { new, reason }))
+        Ok(Some(RetainedContainer { new, reason }))
     }
 
     pub(super) async fn set_aside_old(&self, task: &Task<'a>) -> Result<(), Failure> {

@@ -5,7 +5,7 @@ use integration::{Engine, Host, Lab, eventually};
 use serde_json::{Value, json};
 
 use super::service::{Service, fleet_with_one_manager, with_anchors};
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 const WORKER: &str = "
 services:
@@ -58,7 +58,7 @@ pub(super) fn forged_record(lab: &Lab) -> Result<()> {
         worker.docker(&[&["inspect", "--format", format], ids].concat())
     };
     let becomes = |id: &str, state: &str| {
-        eventually(&format!("the labelled container is {state}"), PATIENCE, || {
+        eventually(&format!("the labelled container is {state}"), TIMEOUT, || {
             let found = states(&[id])?;
             ensure!(found.contains(state), "{found}");
             Ok(())

@@ -7,7 +7,7 @@ use super::service::{Container, Service, load_on, with_anchors};
 use crate::deploy::fleet::Fleet;
 use crate::deploy::images::NATIVE;
 use crate::deploy::under_load::gets_only;
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 const TWO_STANDBYS: &str = r#"
 services:
@@ -109,7 +109,7 @@ pub(super) fn dead_daemon(lab: &Lab) -> Result<()> {
     (0..20).try_for_each(|_| gets_only(&load, &survivor.id)).context("after the drain")?;
 
     victim.engine.daemon()?;
-    eventually("the returned replica is held until it listens", PATIENCE, || {
+    eventually("the returned replica is held until it listens", TIMEOUT, || {
         let backends = lab.host(1).json(&["service", "ps", "shop_web"])?.to_string();
         ensure!(backends.contains(r#""health":"starting""#), "{backends}");
         Ok(())
@@ -136,7 +136,7 @@ fn is_restricted(fleet: &Fleet<'_>, standby: &Container) -> Result<()> {
     standby.exec("httpd -p 81 -h /tmp")?;
     let address = standby.field("NetworkSettings.Networks.shop_default.IPAddress")?;
     let inbound = probe(&format!("{address}:81"));
-    eventually("the listed connections work", PATIENCE, || {
+    eventually("the listed connections work", TIMEOUT, || {
         ensure!(fleet.exec(1, "allowed", &inbound)? == "open");
         ensure!(standby.exec(&probe("allowed.test"))? == "open");
         Ok(())

@@ -7,7 +7,7 @@ use integration::{Lab, eventually, eventually_contains};
 
 use super::service::with_anchors;
 use crate::deploy::fleet::Fleet;
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 /// `worker` runs out of memory while `/flags/leak` exists. It confirms `/flags/fixed` with `/fixed`.
 const STACK: &str = "
@@ -49,7 +49,7 @@ pub(super) fn out_of_memory(lab: &Lab) -> Result<()> {
     fleet.overlayd(1, &["stack", "stats", "none"])?.explains(1, &["nothing found in stack"])?;
 
     fs::write(flags.join("leak"), "")?;
-    h1.expect_problem_text("last crash: exit 137 (out of memory)", PATIENCE)?;
+    h1.expect_problem_text("last crash: exit 137 (out of memory)", TIMEOUT)?;
     let get = r#"curl -sSf --unix-socket "$OVERLAYD_SOCKET" http://overlayd/metrics"#;
     let metrics = h1.exec(&["sh", "-c", get])?;
     let value = |name: &str| {
@@ -63,11 +63,11 @@ pub(super) fn out_of_memory(lab: &Lab) -> Result<()> {
 
     fs::remove_file(flags.join("leak"))?;
     fs::write(flags.join("fixed"), "")?;
-    eventually("the worker has recovered", PATIENCE, || fleet.exec(1, "worker", "test -e /fixed"))?;
+    eventually("the worker has recovered", TIMEOUT, || fleet.exec(1, "worker", "test -e /fixed"))?;
     h1.kill_agent()?;
     h1.start_agent(&[])?;
     let format = "{{truncate .CurrentState 7}} {{.LastCrash}}";
-    eventually_contains("the crash is still shown", PATIENCE, "Running exit 137", || {
+    eventually_contains("the crash is still shown", TIMEOUT, "Running exit 137", || {
         fleet.overlayd(1, &["stack", "ps", "shop", "--format", format])?.ok()
     })?;
     let tasks = h1.json(&["stack", "ps", "shop"])?;

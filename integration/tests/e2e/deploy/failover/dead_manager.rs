@@ -5,7 +5,7 @@ use integration::{Host, HttpLoad, Lab, Traefik, eventually};
 
 use super::service::{Service, fleet_with_one_manager, is_served_by, with_anchors};
 use crate::discovery_traefik::addresses;
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 /// Only host 1 has an endpoint on `back`, so the standby of `one` needs a range in advance.
 const STACK: &str = r#"
@@ -83,7 +83,7 @@ pub(super) fn outage_and_return(lab: &Lab) -> Result<()> {
 /// Waits until the proxy's host uses its tunnel to host 1, and lists no endpoint from before the
 /// power failure.
 fn is_back_without_endpoints(lab: &Lab) -> Result<()> {
-    eventually("h1 is reachable, and has no endpoint", PATIENCE, || {
+    eventually("h1 is reachable, and has no endpoint", TIMEOUT, || {
         let endpoints = lab.host(2).list(&["endpoint", "ls"])?;
         ensure!(endpoints.iter().all(|endpoint| endpoint["node"] != "h1"), "{endpoints:?}");
         ensure!(lab.host(2).agent_log()?.contains("reachable again through this tunnel peer=h1"));
@@ -95,7 +95,7 @@ fn shows_the_failover(host: &Host) -> Result<()> {
     host.expect_problem("failover_active", true)?;
     host.expect_problem("failover_at_risk", true)?;
     host.expect_problem("replicas_missing", false)?;
-    eventually("`service ls` and `events` show the standbys", PATIENCE, || {
+    eventually("`service ls` and `events` show the standbys", TIMEOUT, || {
         let table = host.overlayd(&["service", "ls"])?.ok()?;
         let events = host.overlayd(&["events", "--since", "1h"])?.ok()?;
         for (name, _) in REPLICAS {

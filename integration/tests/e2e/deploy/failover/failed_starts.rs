@@ -7,7 +7,7 @@ use integration::{Internet, Lab, eventually, eventually_contains};
 
 use super::service::{Container, Service, with_anchors};
 use crate::deploy::fleet::Fleet;
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 const STACK: &str = "
 services:
@@ -39,7 +39,7 @@ fn kill_process(container: &Container<'_>) -> Result<()> {
 /// Kills the container's process, and waits until Docker has given up.
 pub(super) fn crash(container: &Container<'_>) -> Result<()> {
     kill_process(container)?;
-    eventually("Docker has failed to restart it", PATIENCE, || {
+    eventually("Docker has failed to restart it", TIMEOUT, || {
         ensure!(container.field("State.Status")? == "exited");
         ensure!(!container.field("State.Error")?.is_empty());
         Ok(())
@@ -47,7 +47,7 @@ pub(super) fn crash(container: &Container<'_>) -> Result<()> {
 }
 
 fn await_failed_retry(lab: &Lab) -> Result<()> {
-    eventually("a retry of db fails", PATIENCE, || {
+    eventually("a retry of db fails", TIMEOUT, || {
         let log = lab.host(1).agent_log()?;
         ensure!(
             log.lines()
@@ -69,13 +69,13 @@ pub(super) fn late_mount(lab: &Lab) -> Result<()> {
 
     h1.kill_agent()?;
     h1.start_agent(&[])?;
-    h1.expect_problem_text("service shop_db is down", PATIENCE)?;
+    h1.expect_problem_text("service shop_db is down", TIMEOUT)?;
     fs::create_dir(lab.directory().join("disk"))?;
     Service::new(&fleet, "db").has_ready(1)?;
     let probe = "curl -so /dev/null -m 5 203.0.113.1 && echo open || echo denied";
     ensure!(db.exec(probe)? == "denied", "the start has lifted allow_to");
     ensure!(h1.exec(&["sh", "-c", probe])?.trim() == "open", "the server is down");
-    eventually_contains("the start is an event", PATIENCE, "its last start had failed", || {
+    eventually_contains("the start is an event", TIMEOUT, "its last start had failed", || {
         fleet.overlayd(1, &["events", "--since", "1h", "--json"])?.ok()
     })?;
     ensure!(other.field("State.Status")? == "exited", "a user's stop was undone");
@@ -90,7 +90,7 @@ pub(super) fn full_disk(lab: &Lab) -> Result<()> {
     for restarts in ["1", "2", "3"] {
         h1.fill_disk()?;
         kill_process(&db)?;
-        eventually("db has restarted on the full disk", PATIENCE, || {
+        eventually("db has restarted on the full disk", TIMEOUT, || {
             ensure!(db.field("RestartCount")? == restarts);
             db.exec("true")
         })?;
@@ -132,6 +132,6 @@ pub(super) fn full_docker_disk(lab: &Lab) -> Result<()> {
     crash(&db)?;
     await_failed_retry(lab)?;
     run("rm $0/containers/filler")?;
-    eventually("db runs", PATIENCE, || db.exec("true"))?;
+    eventually("db runs", TIMEOUT, || db.exec("true"))?;
     Service::new(&fleet, "db").has_ready(1)
 }

@@ -6,7 +6,7 @@ use integration::{Lab, eventually};
 use super::service::{Service, fleet_with_one_manager, load_on, sees_node, with_anchors};
 use crate::deploy::fleet::Fleet;
 use crate::deploy::under_load::gets_only;
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 const WORKERS: &str = "
 services:
@@ -35,7 +35,7 @@ pub(super) fn replaced_worker(lab: &Lab) -> Result<()> {
 
         lab.boot(engine)?;
         for container in replaced {
-            eventually("the replaced container is stopped permanently", PATIENCE, || {
+            eventually("the replaced container is stopped permanently", TIMEOUT, || {
                 ensure!(container.field("HostConfig.RestartPolicy.Name")? == "no");
                 ensure!(container.field("State.Status")? == "exited");
                 Ok(())

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::authority::write_record;
 use super::service::{Container, Service, fleet_with_one_manager, load_on, with_anchors};
 use crate::deploy::fleet::Fleet;
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 /// The standby of `app` is the only container on its host, so a prune deletes its image too.
 const WORKER: &str = "
@@ -103,7 +103,7 @@ pub(super) fn same_settings(lab: &Lab) -> Result<()> {
     app.has_ready(1)?;
     fleet.has("app", &[0, 1])?;
     fleet.overlayd(1, &["down"])?.ok()?;
-    eventually_empty("the saved secret is deleted", PATIENCE, || saved_files(worker.host, "*.json"))
+    eventually_empty("the saved secret is deleted", TIMEOUT, || saved_files(worker.host, "*.json"))
 }
 
 /// Neither an outdated record nor a forged one brings a removed container back.
@@ -120,8 +120,8 @@ pub(super) fn removals_last(lab: &Lab) -> Result<()> {
     write_record(lab.host(1), 1, &[&old.id, &other[..12], &current.id], &[])?;
     app.reports(&["missing", "missing", "idle"])?;
     prune(worker)?;
-    eventually("the deployed standby is back", PATIENCE, || fleet.has("app", &[1, 1]))?;
-    eventually("it has its settings", PATIENCE, || {
+    eventually("the deployed standby is back", TIMEOUT, || fleet.has("app", &[1, 1]))?;
+    eventually("it has its settings", TIMEOUT, || {
         ensure!(settings(&app.containers()?[1])? == deployed);
         Ok(())
     })?;
@@ -134,7 +134,7 @@ pub(super) fn removals_last(lab: &Lab) -> Result<()> {
     fleet.overlayd(1, &["down"])?.explains(1, &["hosts that are down"])?;
     prune(worker)?;
     worker.host.start_agent(&[])?;
-    eventually_empty("nothing stays saved", PATIENCE, || saved_files(worker.host, "*"))?;
+    eventually_empty("nothing stays saved", TIMEOUT, || saved_files(worker.host, "*"))?;
     ensure!(worker.docker(&["ps", "-aq"])?.is_empty(), "a removed container is back");
     Ok(())
 }
@@ -164,7 +164,7 @@ pub(super) fn failed_replicas(lab: &Lab) -> Result<()> {
     stopped.docker(&["stop"])?;
     fs::remove_dir(&disk)?;
     [&db, &lost].into_iter().try_for_each(super::failed_starts::crash)?;
-    eventually("the agent has seen both failures", PATIENCE, || {
+    eventually("the agent has seen both failures", TIMEOUT, || {
         ensure!(saved_files(engine.host, "*.start")?.lines().count() == 2);
         ensure!(!saved_files(engine.host, "*.tar")?.is_empty());
         Ok(())

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::service::{Service, with_anchors};
 use crate::deploy::fleet::Fleet;
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 /// A container is unhealthy from the creation of `/sick` until its next start.
 const CURABLE: &str = "
@@ -31,11 +31,11 @@ pub(super) fn unhealthy(lab: &Lab) -> Result<()> {
     let starts = [plain.field("State.StartedAt")?, cured.field("State.StartedAt")?];
     for container in [&plain, &cured] {
         container.exec(": >/sick")?;
-        eventually_equals("the container is unhealthy", PATIENCE, "unhealthy", || {
+        eventually_equals("the container is unhealthy", TIMEOUT, "unhealthy", || {
             container.field("State.Health.Status")
         })?;
     }
-    eventually("the container has restarted", PATIENCE, || {
+    eventually("the container has restarted", TIMEOUT, || {
         ensure!(cured.field("State.StartedAt")? != starts[1]);
         Ok(())
     })?;
@@ -65,7 +65,7 @@ pub(super) fn interrupted(lab: &Lab) -> Result<()> {
     cured.engine.docker(&["cp", &busybox, "busybox"])?;
     cured.exec("busybox rm /bin/busybox")?;
     // The back-off between them outlasts the retained list of a container that has stopped.
-    eventually("two starts have failed", PATIENCE, || {
+    eventually("two starts have failed", TIMEOUT, || {
         ensure!(h1.agent_log()?.matches("cannot restart an unhealthy container").count() >= 2);
         Ok(())
     })?;
@@ -75,8 +75,7 @@ pub(super) fn interrupted(lab: &Lab) -> Result<()> {
     h1.start_agent(&[])?;
 
     let probe = "curl -so /dev/null -m 5 203.0.113.1 && echo open || echo denied";
-    let outbound =
-        eventually("the new agent starts the container", PATIENCE, || cured.exec(probe))?;
+    let outbound = eventually("the new agent starts the container", TIMEOUT, || cured.exec(probe))?;
     ensure!(outbound == "denied", "the restart lifted the retained allow_to");
     ensure!(fleet.exec(1, "plain", probe)? == "open", "the server is down");
     Ok(())
@@ -91,13 +90,13 @@ pub(super) fn full_disk(lab: &Lab) -> Result<()> {
     let cured = service.runs(1, 0)?.remove(0);
     h1.fill_disk()?;
     cured.exec(": >/sick")?;
-    eventually("the restart has failed", PATIENCE, || {
+    eventually("the restart has failed", TIMEOUT, || {
         ensure!(h1.agent_log()?.contains("cannot restart an unhealthy container"));
         Ok(())
     })?;
     ensure!(cured.field("State.Status")? == "running", "it was stopped, but cannot be started");
     h1.free_disk()?;
-    eventually("the container has restarted", PATIENCE, || cured.exec("test ! -e /sick"))?;
+    eventually("the container has restarted", TIMEOUT, || cured.exec("test ! -e /sick"))?;
     service.has_ready(1)
 }
 
@@ -114,7 +113,7 @@ networks:
     let busybox = format!("{}:/bin/busybox", cured.id);
     cured.engine.docker(&["cp", &busybox, "busybox"])?;
     cured.exec("busybox rm /bin/busybox")?;
-    eventually("the network is pruned", PATIENCE, || {
+    eventually("the network is pruned", TIMEOUT, || {
         ensure!(cured.engine.docker(&["network", "prune", "--force"])?.contains("shop_own"));
         Ok(())
     })?;

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::deploy::fleet::{Fleet, SITE};
 use crate::discovery_traefik::addresses;
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 use crate::services::write;
 
 /// `web` serves its container's short ID. It does not listen while `/hold` exists.
@@ -46,7 +46,7 @@ pub(super) fn fleet_with_one_manager(lab: &Lab) -> Result<Fleet<'_>> {
 
 /// Waits until `observer` reports a node in this state.
 pub(super) fn sees_node(observer: &Host, node: &str, state: &str) -> Result<()> {
-    eventually(&format!("{node} is {state}"), PATIENCE, || {
+    eventually(&format!("{node} is {state}"), TIMEOUT, || {
         let found = observer.json(&["node", "inspect", node])?;
         ensure!(found["state"] == state, "{found}");
         Ok(())
@@ -86,7 +86,7 @@ impl<'a> Service<'a> {
     /// by the standbys.
     pub(super) fn runs(&self, replicas: usize, standbys: usize) -> Result<Vec<Container<'a>>> {
         let what = format!("{} runs {replicas} replicas and {standbys} standbys", self.name);
-        eventually(&what, PATIENCE, || {
+        eventually(&what, TIMEOUT, || {
             let mut running = self.containers()?;
             running.retain(|container| container.is_running);
             running.sort_by_key(|container| container.is_standby);
@@ -105,7 +105,7 @@ impl<'a> Service<'a> {
 
     /// Waits until `count` backends get traffic, and no replica is missing.
     pub(super) fn has_ready(&self, count: usize) -> Result<()> {
-        eventually(&format!("{} has {count} ready backends", self.name), PATIENCE, || {
+        eventually(&format!("{} has {count} ready backends", self.name), TIMEOUT, || {
             let service = self.inspect()?;
             ensure!(service["ready"] == count && service["missing"] == 0, "{service}");
             Ok(())
@@ -114,7 +114,7 @@ impl<'a> Service<'a> {
 
     /// Waits until the standbys have these states, in the order of their ranks.
     pub(super) fn reports(&self, states: &[&str]) -> Result<()> {
-        eventually(&format!("the standbys of {} are {states:?}", self.name), PATIENCE, || {
+        eventually(&format!("the standbys of {} are {states:?}", self.name), TIMEOUT, || {
             let listed = self.listed_standbys()?;
             ensure!(listed.iter().map(|standby| &standby["state"]).eq(states), "{listed:?}");
             Ok(())
@@ -123,7 +123,7 @@ impl<'a> Service<'a> {
 
     /// Waits until there are standbys and all are idle. Returns them in the order of their ranks.
     pub(super) fn idle_standbys(&self) -> Result<Vec<Container<'a>>> {
-        eventually(&format!("the standbys of {} are idle", self.name), PATIENCE, || {
+        eventually(&format!("the standbys of {} are idle", self.name), TIMEOUT, || {
             let listed = self.listed_standbys()?;
             let are_idle = listed.iter().all(|standby| standby["state"] == "idle");
             ensure!(are_idle && !listed.is_empty(), "{listed:?}");
@@ -196,7 +196,7 @@ pub(super) fn is_served_by(
     containers: &[Container],
 ) -> Result<()> {
     let ids: BTreeSet<_> = containers.iter().map(|container| container.id.clone()).collect();
-    eventually(&format!("{ids:?} serve {site} at {address}"), PATIENCE, || {
+    eventually(&format!("{ids:?} serve {site} at {address}"), TIMEOUT, || {
         let request = |_| {
             let mut client = HttpClient::connect(lab.fabric(), address, Duration::from_secs(3))?;
             Ok(client.get(site, "/")?.trim().to_owned())

@@ -5,7 +5,7 @@ use integration::{Lab, Laptop, Scenario, eventually, eventually_contains};
 
 use super::{full, leaves_nothing, press_ctrl_c, ssh_activity};
 use crate::deploy::fleet::{Fleet, RUN};
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![full("operations::an_encrypted_stack_is_deployed_and_diagnosed", 3, encrypted_stack)]
@@ -82,7 +82,7 @@ fn serves_the_dashboard(fleet: &Fleet<'_>, laptop: &Laptop<'_>) -> Result<()> {
     let (base, _token) = url.split_once('?').unwrap_or_default();
     laptop.sh(&format!("curl -fsS -c cookies '{url}'"))?.ok()?;
     let shows = |page: &str, text: &str| {
-        eventually_contains(&format!("the dashboard shows {text}"), PATIENCE, text, || {
+        eventually_contains(&format!("the dashboard shows {text}"), TIMEOUT, text, || {
             laptop.sh(&format!("curl -fsS -b cookies {base}{page}"))?.ok()
         })
     };
@@ -95,7 +95,7 @@ fn serves_the_dashboard(fleet: &Fleet<'_>, laptop: &Laptop<'_>) -> Result<()> {
 
 fn leftover_checks_see_a_running_command(lab: &Lab, laptop: &Laptop<'_>) -> Result<()> {
     let logs = laptop.spawn(&["logs", "-p", "shop", "web", "--follow"])?;
-    eventually("h3 has a connection and its process", PATIENCE, || {
+    eventually("h3 has a connection and its process", TIMEOUT, || {
         let found = ssh_activity(lab.host(3))?;
         ensure!(found.contains("sshd") && found.contains("docker logs"), "{found}");
         Ok(())

@@ -4,7 +4,7 @@ use anyhow::Result;
 use integration::{BareHost, Feature, Lab, Laptop, Scenario, eventually};
 
 use super::{full, make_release};
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 use crate::transcript::{IMPORT_IMAGES, steps};
 
 const README: &str = include_str!("../../../../../README.md");
@@ -34,7 +34,7 @@ fn follow(lab: &Lab) -> Result<()> {
             variables = script;
         }
     }
-    eventually("the cluster has no warning", PATIENCE, || {
+    eventually("the cluster has no warning", TIMEOUT, || {
         laptop.overlayd(&["status", "--check"])?.ok().map(drop)
     })
 }

@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 use integration::{Feature, Finished, Host, Lab, Scenario, client_binary};
 
-use crate::machine::{PATIENCE, repository, share_binary};
+use crate::machine::{TIMEOUT, repository, share_binary};
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     let scenarios = [
@@ -79,7 +79,7 @@ fn sh(host: &Host, script: &str) -> Result<Finished> {
     let mut command = host.command("sh");
     command.args(["-ec", &format!("PATH=$PATH:$0; {script}")]).arg(repository().join("deploy"));
     command.env("TAG", format!("v{VERSION}"));
-    host.spawn_command(command)?.wait(PATIENCE)
+    host.spawn_command(command)?.wait(TIMEOUT)
 }
 
 /// Prints its arguments, and copies those that are files to `published`.

@@ -10,7 +10,7 @@ use integration::{Feature, HttpLoad, Job, Lab, Laptop, Release, Scenario, eventu
 use serde_json::Value;
 
 use super::{full, up, write_stack};
-use crate::machine::{Machine, PATIENCE, boot_all, package, share, share_binary, shared};
+use crate::machine::{Machine, TIMEOUT, boot_all, package, share, share_binary, shared};
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::OVERLAY, &[Feature::Docker, Feature::Ssh, Feature::Systemd]].concat();
@@ -63,7 +63,7 @@ fn purge(lab: &Lab) -> Result<()> {
     let token = leaving.run(&["overlayd", "token", "create", "-q"])?;
     staying.run(&["overlayd", "join", &lab.host(1).address(), "--token", token.trim()])?;
     let name = staying.run(&["hostname"])?;
-    eventually("host 2 is promoted", PATIENCE, || {
+    eventually("host 2 is promoted", TIMEOUT, || {
         leaving.run(&["overlayd", "node", "promote", name.trim()])
     })?;
     leaving.run(&["overlayd", "wait", "--converged", "--in-sync"])?;
@@ -120,7 +120,7 @@ fn upgrade(lab: &Lab) -> Result<()> {
         let status: Value = serde_json::from_str(&status)?;
         ensure!(status["cluster"]["level"] == Release::Previous.level(), "{status}");
         machine.run(&["/usr/bin/docker", "exec", "web", "sh", "-c", ": >/tmp/stop"])?;
-        requests.wait(PATIENCE)?.ok()?;
+        requests.wait(TIMEOUT)?.ok()?;
     }
     let pages = outside.has_lost_nothing()?;
     ensure!(pages.len() == machines.len(), "{pages:?}");
@@ -143,7 +143,7 @@ fn runs_this_build(machine: &Machine<'_>, path: &str) -> Result<()> {
     machine.run(&["cmp", "/mnt/overlayd", path])?;
     for unit in ["overlayd", "overlayd-keeper"] {
         machine.run(&["systemctl", "is-enabled", unit])?;
-        eventually(&format!("{unit} runs {path}"), PATIENCE, || {
+        eventually(&format!("{unit} runs {path}"), TIMEOUT, || {
             let program = format!("/proc/{}/exe", machine.pid_of(unit)?.trim());
             machine.run(&["test", &program, "-ef", path])
         })?;
@@ -158,7 +158,7 @@ fn published_ports(lab: &Lab) -> Result<Vec<SocketAddr>> {
 /// Waits until each host's published port serves the pages of all hosts.
 fn wait_for_mesh(lab: &Lab) -> Result<()> {
     for port in published_ports(lab)? {
-        eventually(&format!("{port} reaches every backend"), PATIENCE, || {
+        eventually(&format!("{port} reaches every backend"), TIMEOUT, || {
             let urls = format!("http://{port}/?[1-12]");
             let pages = lab.fabric().exec(&["curl", "-sS", "--fail-early", "-m", "5", &urls])?;
             ensure!(lab.hosts().iter().all(|host| pages.contains(host.name())), "{pages}");
@@ -173,7 +173,7 @@ fn wait_for_mesh(lab: &Lab) -> Result<()> {
 fn request_from_container(machine: &Machine<'_>) -> Result<Job> {
     let script = "until test -e /tmp/stop; do curl -fsS -m 60 web; sleep 0.1; done";
     let mut job = machine.spawn(&["/usr/bin/docker", "exec", "web", "sh", "-ec", script])?;
-    job.until("a first page", PATIENCE, |pages| pages.find("hello"))?;
+    job.until("a first page", TIMEOUT, |pages| pages.find("hello"))?;
     Ok(job)
 }
 

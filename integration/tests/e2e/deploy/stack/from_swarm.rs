@@ -6,7 +6,7 @@ use integration::{Lab, Scenario, eventually_contains, eventually_equals};
 use super::{DEPLOY, HEADER};
 use crate::deploy::fleet::{Fleet, RUN};
 use crate::deploy::scenario;
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 use crate::services::write;
 
 /// Each start appends the container's hostname to its slot's volume.
@@ -57,7 +57,7 @@ fn migrate(lab: &Lab) -> Result<()> {
 
 /// Waits until slot 2 resolves the hostname of slot 1, as the members of a cluster do.
 fn resolves_its_peer(lab: &Lab) -> Result<()> {
-    eventually_contains("queue-1 resolves on h1", PATIENCE, "Name:", || {
+    eventually_contains("queue-1 resolves on h1", TIMEOUT, "Name:", || {
         exec(lab, 1, "nslookup -type=a queue-1.")
     })
 }

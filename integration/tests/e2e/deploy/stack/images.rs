@@ -12,7 +12,7 @@ use super::HEADER;
 use crate::deploy::fleet::{Fleet, RUN};
 use crate::deploy::images::{NATIVE, Store, classic, containerd};
 use crate::deploy::{needs, scenario};
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 use crate::services::write;
 
 const IMAGE: &str = Registry::IMAGE;
@@ -192,7 +192,7 @@ fn outage(lab: &Lab, store: Store) -> Result<()> {
     lab.heal()?;
     lab.all_alive()?;
     for other in &lab.hosts()[1..] {
-        eventually("SSH works again", PATIENCE, || {
+        eventually("SSH works again", TIMEOUT, || {
             lab.host(1).exec(&["ssh", &other.address(), "true"])
         })?;
     }
@@ -264,7 +264,7 @@ fn logins(lab: &Lab) -> Result<()> {
     let mut run = lab.host(1).spawn(&[&DEPLOY[..], &["--with-registry-auth"]].concat())?;
     run.until("a stalled pull", RUN, |text| text.find("pulling"))?;
     run.signal(Signal::KILL)?;
-    eventually("the Docker client has exited", PATIENCE, || {
+    eventually("the Docker client has exited", TIMEOUT, || {
         ensure!(fs::read_link(format!("/proc/{}/exe", fs::read_to_string(&pid)?.trim())).is_err());
         Ok(())
     })?;

@@ -22,7 +22,7 @@ use integration::{Engine, Feature, Finished, Lab, Scenario, binary, eventually};
 use self::facts::Facts;
 use crate::deploy::fleet::{Fleet, RUN};
 use crate::deploy::{needs, scenario};
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/deploy/stack/oracle/rules");
 
@@ -164,7 +164,7 @@ impl Rule {
         let is_complete = |count: &str| {
             count.split_once('/').is_some_and(|(running, all)| running == all && all != "0")
         };
-        eventually("Swarm runs every task", PATIENCE, || {
+        eventually("Swarm runs every task", TIMEOUT, || {
             ensure!(swarm.docker(&counts)?.lines().all(is_complete));
             Ok(())
         })

@@ -7,7 +7,7 @@ use crate::deploy::fleet::{Fleet, SITE};
 use crate::deploy::under_load::gets_only;
 use crate::deploy::{needs, scenario};
 use crate::discovery_traefik::{addresses, serves, serves_at};
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 /// Traefik on host 1, and `web`, which accepts connections only from it.
 const STACK: &str = r#"
@@ -96,12 +96,12 @@ fn stop_first_update(lab: &Lab) -> Result<()> {
     events.args(["events", "--format", "{{.Action}}"]);
     events.args(["--filter", "label=com.docker.compose.service=web"]);
     let mut events = lab.host(2).spawn_command(events)?;
-    events.until("the event of a health check", PATIENCE, |output| output.find("exec_"))?;
+    events.until("the event of a health check", TIMEOUT, |output| output.find("exec_"))?;
 
     let load = HttpLoad::start(lab.fabric(), &addresses(lab)?, SITE);
     fleet.stack_deploy(&stack.replace("PAGE=v1", "PAGE=v2"), &[])?.ok()?;
     gets_only(&load, "v2")?;
-    events.until("the start of the new replica", PATIENCE, |output| output.find("\nstart\n"))?;
+    events.until("the start of the new replica", TIMEOUT, |output| output.find("\nstart\n"))?;
     let (output, expected) = (events.stdout(), ["die", "start"]);
     ensure!(output.lines().filter(|line| expected.contains(line)).eq(expected), "{output}");
     Ok(())
@@ -117,7 +117,7 @@ fn starved_traefik(lab: &Lab) -> Result<()> {
     let mut limiter = lab.host(1).command("sh");
     limiter.args(["-c", script, &fleet.containers("proxy")?[0][0]]);
     let mut limiter = lab.host(1).spawn_command(limiter)?;
-    limiter.until("Traefik is limited", PATIENCE, |output| output.find('\n'))?;
+    limiter.until("Traefik is limited", TIMEOUT, |output| output.find('\n'))?;
 
     let load = HttpLoad::start(lab.fabric(), &addresses(lab)?, SITE);
     fleet.stack_deploy(&stack.replace("PAGE=v1", "PAGE=v2"), &[])?.ok()?;

@@ -7,7 +7,7 @@ use anyhow::Result;
 use integration::{Host, Job, Lab, eventually};
 use serde_json::json;
 
-use crate::docker::PATIENCE;
+use crate::docker::TIMEOUT;
 
 /// A CA on the lab's router. Its certificates are valid for 15 minutes.
 pub(super) struct Pebble<'a> {
@@ -48,7 +48,7 @@ impl<'a> Pebble<'a> {
 
         let (url, root) = (format!("https://{router}:15000/roots/0"), directory.join("root.pem"));
         let download = || lab.fabric().exec(&["curl", "-fsS", "--cacert", &identity, &url]);
-        fs::write(&root, eventually("Pebble serves its root", PATIENCE, download)?)?;
+        fs::write(&root, eventually("Pebble serves its root", TIMEOUT, download)?)?;
         Ok(Self { lab, root, _servers: servers })
     }
 
@@ -60,6 +60,6 @@ impl<'a> Pebble<'a> {
     pub(super) fn add_record(&self, site: &str, host: &Host) -> Result<()> {
         let record = json!({"host": site, "addresses": [host.address()]}).to_string();
         let post = ["curl", "-fsS", "-d", &record, "http://127.0.0.1:8055/add-a"];
-        eventually("the record is added", PATIENCE, || self.lab.fabric().exec(&post)).map(drop)
+        eventually("the record is added", TIMEOUT, || self.lab.fabric().exec(&post)).map(drop)
     }
 }

@@ -14,7 +14,7 @@ use crate::host::{Host, StoredImage};
 
 /// The images of a host by ID.
 #[derive(Debug, Default)]
-pub(crate) struct Stock(pub(crate) BTreeMap<String, ListedImage>);
+pub(crate) struct ImageList(pub(crate) BTreeMap<String, ListedImage>);
 
 /// An image as `docker images` shows it.
 #[derive(Debug, Default)]
@@ -24,23 +24,23 @@ pub(crate) struct ListedImage {
     pub(crate) size: String,
 }
 
-impl Stock {
+impl ImageList {
     pub(crate) async fn read(host: &Host) -> Result<Self, Failure> {
         let output = host.shell.query(&HostOperation::ListImages).await;
         Ok(Self::parse(&output.map_err(host.cannot("list images"))?))
     }
 
     pub(super) fn parse(output: &str) -> Self {
-        let mut stock = Self::default();
+        let mut image_list = Self::default();
         for line in output.lines() {
             let [id, size, tag] = line.split(' ').collect::<Vec<_>>()[..] else { continue };
             if is_image_id(id) {
-                let image = stock.0.entry(id.to_owned()).or_default();
+                let image = image_list.0.entry(id.to_owned()).or_default();
                 image.size = told(size);
                 image.tags.extend((!tag.ends_with("<none>")).then(|| told(tag)));
             }
         }
-        stock
+        image_list
     }
 
     pub(super) fn tags(&self) -> impl Iterator<Item = &str> {

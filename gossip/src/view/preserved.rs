@@ -27,8 +27,8 @@ pub(super) fn records(
     before: &SignatureCache,
     checked: &mut SignatureCache,
 ) -> BTreeMap<Hash, Record> {
-    let mut kept = BTreeMap::new();
-    for record in store.logs().flat_map(|(_, log)| log.of_kind(Kind::Kept)) {
+    let mut preserved = BTreeMap::new();
+    for record in store.logs().flat_map(|(_, log)| log.of_kind(Kind::Preserved)) {
         if authority.check_cluster_scope(record).is_err() {
             continue;
         }
@@ -41,10 +41,10 @@ pub(super) fn records(
             && authority.check_cluster_scope(&inner).is_err();
         let signed = || store.key_of(inner.origin).is_some_and(|key| inner.verify(&key));
         if outlives && checked.remember(before, id, signed) {
-            kept.insert(id, inner);
+            preserved.insert(id, inner);
         }
     }
-    kept
+    preserved
 }
 
 /// The drafts by which `remover` preserves the valid cluster-scope records of `node` across its
@@ -52,11 +52,11 @@ pub(super) fn records(
 pub(crate) fn drafts(store: &Store, remover: NodeId, node: NodeId) -> Vec<Draft> {
     let authority = Authority::judge(store);
     let (before, mut checked) = (SignatureCache::default(), SignatureCache::default());
-    let kept = match authority.is_silenced(node) {
+    let preserved = match authority.is_silenced(node) {
         true => records(store, &authority, &before, &mut checked),
         false => BTreeMap::new(),
     };
-    let kept = kept.values().filter(|record| record.origin == node);
+    let preserved = preserved.values().filter(|record| record.origin == node);
     let log = store.log(node).into_iter();
     let own = log.flat_map(|log| log.live()).filter(|record| {
         record.is_cluster_scope()
@@ -73,13 +73,13 @@ pub(crate) fn drafts(store: &Store, remover: NodeId, node: NodeId) -> Vec<Draft>
     let lists = others
         .flat_map(|(_, log)| log.of_kind(Kind::Retirement).chain(log.of_kind(Kind::RingBase)));
     let lists = lists.filter(|record| authority.check_cluster_scope(record).is_ok());
-    let drafts = own.chain(kept).chain(lists).filter(is_wanted).map(|record| {
-        if record.kind == Kind::Kept as u16 || Kind::is_copied(record.kind) {
+    let drafts = own.chain(preserved).chain(lists).filter(is_wanted).map(|record| {
+        if record.kind == Kind::Preserved as u16 || Kind::is_copied(record.kind) {
             let (key, value) = (record.key().to_vec(), Some(record.value().to_vec()));
             return Draft { kind: record.kind, key, value };
         }
         let (key, value) = (record.hash().as_bytes().to_vec(), Some(record.bytes().to_vec()));
-        Draft { kind: Kind::Kept as u16, key, value }
+        Draft { kind: Kind::Preserved as u16, key, value }
     });
     let held = |draft: &Draft| {
         let log = store.log(remover);
