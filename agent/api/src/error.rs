@@ -86,11 +86,16 @@ pub fn is_terminal_control(c: char) -> bool {
 
 /// Prepares untrusted text for use within a line: escapes it with [`harmless`], and truncates it to
 /// 500 characters.
-pub fn told(text: &str) -> String {
+pub fn escape_untrusted(text: &str) -> String {
     match text.char_indices().nth(MAX_UNTRUSTED_CHARS) {
         None => harmless(text, &[]).into_owned(),
         Some((end, _)) => format!("{}…", harmless(&text[..end], &[])),
     }
+}
+
+/// An alias of [`escape_untrusted`], for existing users of this crate.
+pub fn told(text: &str) -> String {
+    escape_untrusted(text)
 }
 
 const MAX_UNTRUSTED_CHARS: usize = 500;
@@ -207,8 +212,11 @@ mod tests {
     #[test]
     fn control_characters_are_escaped() {
         assert_eq!(harmless("web-é ok\n", &['\n']), "web-é ok\n");
-        assert_eq!(told("a\nb\u{1b}"), "a\\nb\\u{1b}");
-        assert_eq!(told(&"é".repeat(1_000_000)).chars().count(), MAX_UNTRUSTED_CHARS + 1);
+        assert_eq!(escape_untrusted("a\nb\u{1b}"), "a\\nb\\u{1b}");
+        assert_eq!(
+            escape_untrusted(&"é".repeat(1_000_000)).chars().count(),
+            MAX_UNTRUSTED_CHARS + 1
+        );
         assert_eq!(harmless("a\u{1b}[2Jb\r\u{9b}\u{202e}", &[]), "a\\u{1b}[2Jb\\r\\u{9b}\\u{202e}");
         let error = anyhow::Error::from(Failure::new("no node \u{7}x").because_of("a\nb"));
         assert_eq!(report(&error), "error: no node \\u{7}x\n  why: a\n       b\n");

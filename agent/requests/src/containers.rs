@@ -1,7 +1,7 @@
 //! Tells from the records which endpoints belong to one container or process. A container or
 //! process has one endpoint on each of its networks.
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use api::names::resolvable;
 use codes::ErrorCode;
 use gossip::{Endpoint, EndpointBody, NodeId};
@@ -15,7 +15,7 @@ pub(crate) fn check_container_id(id: &str) -> Result<(), Failure> {
     if is_short_id(id) {
         return Ok(());
     }
-    let message = format!("{} is not a short container ID", told(id));
+    let message = format!("{} is not a short container ID", escape_untrusted(id));
     Err(Failure::bad_request(ErrorCode::BadRequest, message)
         .hint("give the first 12 hexadecimal digits, as `docker ps` shows them"))
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use api::names::{check_project_name, check_service_name};
 use api::types::{Deployment, Failover, Standby};
 use codes::ErrorCode;
@@ -114,7 +114,7 @@ fn data_ranks(
     known: Option<&DeploymentRecord>,
 ) -> Result<BTreeMap<String, u32>, Failure> {
     if let Some(key) = request.data_ranks.keys().find(|key| key.len() > MAX_RANK_KEY_BYTES) {
-        let message = format!("the key {} of data_ranks is too long", told(key));
+        let message = format!("the key {} of data_ranks is too long", escape_untrusted(key));
         return Err(Failure::bad_request(ErrorCode::BadRequest, message)
             .hint(format!("give its first {MAX_RANK_KEY_BYTES} bytes")));
     }

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::error::{Chain, told};
+use api::error::{Chain, escape_untrusted};
 use api::types::FastPathStatus;
 use config::{Config, FastPath as Mode};
 use desired::Desired;
@@ -351,7 +351,7 @@ impl FastPathState {
     }
 
     fn set_error(&self, error: Option<&Error>) {
-        let error = error.map(|error| told(&Chain(error).to_string()));
+        let error = error.map(|error| escape_untrusted(&Chain(error).to_string()));
         self.report.send_modify(|report| {
             if let Some(error) = error.as_ref().filter(|_| report.error != error) {
                 warn!(error, "the fast path is unavailable; traffic takes the ordinary path");

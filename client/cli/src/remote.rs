@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use api::client::Client;
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use deploy::{Manager, SshUrl};
@@ -97,7 +97,8 @@ impl Selection {
         let status = client.status().await?;
         // The command itself reports a host that is in no cluster.
         if let Some((cluster, node)) = status.cluster.zip(status.node) {
-            let (cluster, node, url) = (told(&cluster.name), told(&node.name), manager.url());
+            let (cluster, node, url) =
+                (escape_untrusted(&cluster.name), escape_untrusted(&node.name), manager.url());
             io.explain(&format!("Cluster {cluster}, through {node} ({url})\n"))?;
         }
         Ok(())

@@ -43,7 +43,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use api::types::Node;
 use tokio::sync::Mutex;
 
@@ -244,7 +244,9 @@ pub(crate) async fn find_compose(shell: &Shell, host: &str) -> Result<String, Fa
         let version = shell.query(&find).await.map_err(&cannot)?;
         found.push(match version.trim() {
             "" => format!("`{command}` is not installed"),
-            version if is_too_old(version) => format!("`{command}` is version {}", told(version)),
+            version if is_too_old(version) => {
+                format!("`{command}` is version {}", escape_untrusted(version))
+            }
             _ => return Ok(command.to_owned()),
         });
     }
@@ -264,9 +266,9 @@ async fn preflight(shell: &Shell) -> io::Result<Facts> {
     match output.lines().collect::<Vec<_>>()[..] {
         [uid, user, hostname, architecture, home] if home.starts_with('/') => Ok(Facts {
             is_root: uid == "0",
-            user: told(if user.is_empty() { uid } else { user }),
-            hostname: told(hostname),
-            architecture: told(architecture),
+            user: escape_untrusted(if user.is_empty() { uid } else { user }),
+            hostname: escape_untrusted(hostname),
+            architecture: escape_untrusted(architecture),
             home: home.to_owned(),
         }),
         _ => Err(io::Error::other("the user has no home directory")),

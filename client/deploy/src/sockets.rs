@@ -9,7 +9,7 @@ pub(crate) mod programs;
 mod tests;
 mod traefik;
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use compose::DockerSocket;
 use types::swarm_api::{MOUNTED_SOCKET, SWARM_SOCKET};
 
@@ -121,8 +121,11 @@ impl SocketContext<'_> {
         let definitions = self.service.network_definitions();
         let name = definitions.get(given).and_then(|network| network.name).unwrap_or(given);
         self.service.overlay_networks.get(name).map(String::as_str).ok_or_else(|| {
-            Failure::new(format!("the service is on no overlay network {}", told(given)))
-                .hint("use `swarm`, `host`, or one of the service's networks")
+            Failure::new(format!(
+                "the service is on no overlay network {}",
+                escape_untrusted(given)
+            ))
+            .hint("use `swarm`, `host`, or one of the service's networks")
         })
     }
 

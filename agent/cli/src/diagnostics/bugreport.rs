@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use api::client::{API_SOCKET, Client};
-use api::error::told;
+use api::error::escape_untrusted;
 use client::terminal::output::{Io, Table, bytes, count};
 use client::terminal::values::parse_seconds;
 use config::{Config, ConfigError, DEFAULT_RUN_DIR, Flags};
@@ -123,7 +123,7 @@ async fn write(
             }
             Err(why) => {
                 failed += 1;
-                format!("failed: {}", told(redact::text(&why, quoted).trim_end()))
+                format!("failed: {}", escape_untrusted(redact::text(&why, quoted).trim_end()))
             }
         };
         rows.push([name, result]);

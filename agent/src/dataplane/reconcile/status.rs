@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use api::error::{Chain, told};
+use api::error::{Chain, escape_untrusted};
 use desired::Desired;
 use gossip::EndpointId;
 use imbl::OrdMap;
@@ -78,30 +78,34 @@ enum Impact {
 
 impl PassFailure {
     pub(super) fn everything(what: String) -> Self {
-        Self { what: told(&what), at: Location::Everywhere, undone: false }
+        Self { what: escape_untrusted(&what), at: Location::Everywhere, undone: false }
     }
 
     pub(super) fn step(error: &StepError) -> Self {
-        Self { what: told(&Chain(error).to_string()), at: Location::of(&error.step), undone: false }
+        Self {
+            what: escape_untrusted(&Chain(error).to_string()),
+            at: Location::of(&error.step),
+            undone: false,
+        }
     }
 
     /// The failure to read a sandbox.
     pub(super) fn in_sandbox(sandbox: &str, what: String) -> Self {
         let at = Location::Step(NetnsKey::Sandbox(sandbox.to_owned()), Vec::new());
-        Self { what: told(&what), at, undone: false }
+        Self { what: escape_untrusted(&what), at, undone: false }
     }
 
     /// A failure in a network's namespace that belongs to no step.
     pub(super) fn in_network(vni: u32, what: String) -> Self {
         let at = Location::Step(NetnsKey::Network(vni), Vec::new());
-        Self { what: told(&what), at, undone: false }
+        Self { what: escape_untrusted(&what), at, undone: false }
     }
 
     /// The failure of a step that succeeds but is repeatedly undone.
     pub(super) fn undone(step: &Step) -> Self {
         let what = format!(
             "{}: applied, but repeatedly undone by another process",
-            told(&step.to_string())
+            escape_untrusted(&step.to_string())
         );
         Self { what, at: Location::of(step), undone: true }
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::error::told;
+use api::error::escape_untrusted;
 use api::text::some_of;
 use api::types::Problem;
 use codes::ProblemCode;
@@ -189,7 +189,9 @@ impl ServiceHealth {
 fn reasons(backends: &[Backend]) -> String {
     let shown = backends.iter().take(REASONS_SHOWN);
     let mut parts: Vec<_> = shown
-        .map(|backend| format!("{} ({})", backend.name, told(api::mask::reason(&backend.reason))))
+        .map(|backend| {
+            format!("{} ({})", backend.name, escape_untrusted(api::mask::reason(&backend.reason)))
+        })
         .collect();
     if backends.len() > REASONS_SHOWN {
         parts.push(format!("and {} more", backends.len() - REASONS_SHOWN));

@@ -1,6 +1,6 @@
 //! This host's deployed containers that crash in a loop, or that a prune would delete permanently.
 
-use api::error::told;
+use api::error::escape_untrusted;
 use api::text::count;
 use api::types::Problem;
 use codes::ProblemCode;
@@ -32,7 +32,7 @@ fn crash_loop(history: &CrashHistory, node: &str) -> Option<Problem> {
     let crash = requests::crashes::describe(counts.last?);
     let message = format!(
         "service {service} keeps crashing: {} on {node} has had {}; last crash: {crash}",
-        told(name),
+        escape_untrusted(name),
         count(counts.restarts, "restart")
     );
     let hint = match crash.oom_killed {

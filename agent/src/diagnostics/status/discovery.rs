@@ -1,6 +1,6 @@
 //! Discovery sockets that are not served, and the containers and labels that they leave out.
 
-use api::error::told;
+use api::error::escape_untrusted;
 use api::types::Problem;
 use codes::ProblemCode;
 use desired::discovery::{
@@ -105,7 +105,7 @@ fn of_clash(state: &ClusterState, container: &str, clash: Clash) -> Problem {
             format!(
                 "{container} has the same Traefik names as {}, so discovery shows them as {}",
                 describe(other),
-                told(&names.join(", "))
+                escape_untrusted(&names.join(", "))
             ),
             "give its routers, services and middlewares names of their own; the default names come from the project's",
         ),
@@ -150,7 +150,7 @@ fn untrusted(state: &ClusterState, owner: &str, keys: &[String], remedy: &str) -
 }
 
 fn ignored(owner: &str, reason: &str, keys: &[String], hint: &str) -> Problem {
-    let keys = told(&keys.join(", "));
+    let keys = escape_untrusted(&keys.join(", "));
     let message = format!("discovery ignores labels of {owner}, because {reason}: {keys}");
     problem(ProblemCode::DiscoveryLabelsIgnored, message, hint)
 }

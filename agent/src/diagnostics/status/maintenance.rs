@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use api::error::told;
+use api::error::escape_untrusted;
 use api::text::some_of;
 use api::types::Problem;
 use codes::ProblemCode;
@@ -77,8 +77,10 @@ pub(crate) fn pins(state: &ClusterState) -> BTreeMap<String, String> {
 /// Reports the hosts that wait for approval at this node.
 pub(super) fn pending_joins(joined: &Joined) -> Option<Problem> {
     let pending = joined.gossip.pending_joins();
-    let hosts: Vec<_> =
-        pending.iter().map(|host| format!("{} ({})", told(&host.name), host.address)).collect();
+    let hosts: Vec<_> = pending
+        .iter()
+        .map(|host| format!("{} ({})", escape_untrusted(&host.name), host.address))
+        .collect();
     (!hosts.is_empty()).then(|| {
         let message = format!("waiting for approval to join: {}", some_of(&hosts));
         let hint = format!(

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use api::error::told;
+use api::error::escape_untrusted;
 use api::types::{ClusterProblems, Problem, SharedProblem, Status};
 use codes::ProblemCode;
 use gossip::{ClusterState, MemberState, NodeId};
@@ -110,7 +110,7 @@ fn sanitize(report: Report) -> Report {
         let texts = [&mut problem.code, &mut problem.message].into_iter();
         for text in texts.chain(&mut problem.hint).chain(&mut problem.subject) {
             // Version 0.2.0 includes the output of health checks.
-            *text = told(api::mask::reason(text));
+            *text = escape_untrusted(api::mask::reason(text));
         }
     }
     report

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use api::types::PlanAnswer;
 use codes::ErrorCode;
 
@@ -24,7 +24,7 @@ pub(crate) async fn plan(agent: &Agent) -> Result<PlanAnswer, Failure> {
     let fast = agent.dataplane.fast_path.plan(&wanted.desired.intent).await;
     let fast = fast.map_err(|error| Failure::internal(ErrorCode::Observe, &error))?;
     let steps = plan.steps.iter().map(ToString::to_string).chain(fast);
-    let steps = steps.map(|step| told(&step)).collect();
+    let steps = steps.map(|step| escape_untrusted(&step)).collect();
     Ok(PlanAnswer { steps, failed: Vec::new() })
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use api::error::told;
+use api::error::escape_untrusted;
 use gossip::service::{HealthGate, Ineligibility, Service};
 use gossip::{ClusterState, WorkerPermissions};
 use requests::advice::Advice;
@@ -52,8 +52,8 @@ fn dotted_names(state: &ClusterState) -> Option<String> {
     }
     let first = hidden.first()?;
     let names = match hidden.len() - 1 {
-        0 => told(first),
-        more => format!("{} and {more} more", told(first)),
+        0 => escape_untrusted(first),
+        more => format!("{} and {more} more", escape_untrusted(first)),
     };
     let wider = WorkerPermissions { names: true, ..state.settings.workers_may };
     Some(format!(

@@ -71,7 +71,7 @@ impl<'a> Saver<'a> {
             };
             if let Some(cause) = cause {
                 settled.insert(container.id.clone());
-                unsaved.insert(container.service_name(), api::error::told(cause));
+                unsaved.insert(container.service_name(), api::error::escape_untrusted(cause));
             }
         }
         *self.agent.docker.unsaved.lock() = unsaved;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use api::client::Client;
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use clap::Subcommand;
 use codes::ErrorCode;
 use deploy::{MoveOptions, Operation, Output, SshOptions, VolumeState, VolumeStatus};
@@ -128,12 +128,14 @@ async fn find_stack(
         stacks.extend(records.into_iter().map(|record| record.project));
     }
     if stacks.len() > 1 {
-        let message = format!("{} belongs to several stacks: {}", told(subject), list(&stacks));
+        let message =
+            format!("{} belongs to several stacks: {}", escape_untrusted(subject), list(&stacks));
         return Err(Failure::new(message)
             .hint("give the full name of a service that uses it")
             .into());
     }
-    let unknown = Failure::new(format!("no stack has a volume or a service {}", told(subject)));
+    let unknown =
+        Failure::new(format!("no stack has a volume or a service {}", escape_untrusted(subject)));
     Ok(stacks.pop_first().ok_or(unknown.hint("`overlayd volume ls` lists the volumes"))?)
 }
 

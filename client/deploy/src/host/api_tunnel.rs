@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::client::{Client, ClientError, Remote};
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use codes::ErrorCode;
 use data_encoding::HEXLOWER;
 use futures_util::future::BoxFuture;
@@ -273,7 +273,10 @@ fn upgrade_advice(client: &str, manager: &str) -> Option<String> {
         Ordering::Equal => return None,
         Ordering::Greater => "upgrade this client",
     };
-    Some(format!("{action}: the manager has version {}, and this client {client}", told(manager)))
+    Some(format!(
+        "{action}: the manager has version {}, and this client {client}",
+        escape_untrusted(manager)
+    ))
 }
 
 #[cfg(test)]

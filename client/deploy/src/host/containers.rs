@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use serde::Deserialize;
 
 use super::docker_error::DockerError;
@@ -54,9 +54,11 @@ impl Host {
             match serde_json::from_str(line) {
                 Ok(Resource::Directory) => inventory.default_base = directory.to_string(),
                 Ok(Resource::SwarmTasks) => inventory.has_swarm_tasks = true,
-                Ok(Resource::Volume { name }) => _ = inventory.volumes.insert(told(&name)),
+                Ok(Resource::Volume { name }) => {
+                    _ = inventory.volumes.insert(escape_untrusted(&name))
+                }
                 Ok(Resource::Network { name, driver }) => {
-                    inventory.networks.insert(told(&name), told(&driver));
+                    inventory.networks.insert(escape_untrusted(&name), escape_untrusted(&driver));
                 }
                 Err(_) => {}
             }

@@ -5,7 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use api::compose::{CONFIG_HASH, ORIGINAL, SERVICE, STARTED_BY_UP, parking_mark};
-use api::error::told;
+use api::error::escape_untrusted;
 use inspection::{
     HealthStatus, Healthcheck, HostConfig, MountKind, RestartPolicy, StateView, Status,
 };
@@ -44,7 +44,7 @@ pub(super) fn container(json: Value, node: &str) -> io::Result<Container> {
     let label = |key| snapshot.label(key).unwrap_or_default();
     let volumes = snapshot.mounts_of_kind(MountKind::Volume);
     let binds = snapshot.mounts_of_kind(MountKind::Bind);
-    let name = told(snapshot.name.trim_start_matches('/'));
+    let name = escape_untrusted(snapshot.name.trim_start_matches('/'));
     let original = snapshot.label(ORIGINAL);
     // A copy has the parked name of its original until it is complete.
     let parked = original.into_iter().chain([id]).find_map(|id| name.split_once(&parking_mark(id)));
@@ -52,7 +52,7 @@ pub(super) fn container(json: Value, node: &str) -> io::Result<Container> {
         id: id.to_owned(),
         name: parked.map_or(name.as_str(), |(name, _)| name).to_owned(),
         node: node.to_owned(),
-        service: told(label(SERVICE)),
+        service: escape_untrusted(label(SERVICE)),
         number: label(NUMBER_LABEL).parse().unwrap_or_default(),
         slot: label(SLOT_LABEL).parse().ok().filter(|slot| *slot > 0),
         reservation: Resources::from_label(label(RESERVATION_LABEL)).unwrap_or_default(),
@@ -70,9 +70,13 @@ pub(super) fn container(json: Value, node: &str) -> io::Result<Container> {
         },
         parked: parked.is_some(),
         is_stuck: matches!(snapshot.state.status, Status::Paused | Status::Dead | Status::Removing),
-        original: original.map(told),
+        original: original.map(escape_untrusted),
         snapshot: snapshot.clone(),
-        image_digests: snapshot.repo_digests.iter().map(|digest| told(digest)).collect(),
+        image_digests: snapshot
+            .repo_digests
+            .iter()
+            .map(|digest| escape_untrusted(digest))
+            .collect(),
         by_up: snapshot.label(STARTED_BY_UP).is_some(),
         version: snapshot.label(VERSION_LABEL).map(str::to_owned),
         compose_hash: label(CONFIG_HASH).to_owned(),
@@ -107,7 +111,7 @@ fn restart_policy(policy: &RestartPolicy) -> String {
     match (policy.name.as_str(), policy.maximum_retry_count) {
         ("", _) => "no".to_owned(),
         ("on-failure", attempts @ 1..) => format!("on-failure:{attempts}"),
-        (name, _) => told(name),
+        (name, _) => escape_untrusted(name),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use api::error::told;
+use api::error::escape_untrusted;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
@@ -40,6 +40,6 @@ pub(super) async fn tail(mut errors: impl AsyncRead + Unpin) -> io::Result<Strin
         bytes.drain(..bytes.len().saturating_sub(MAX_ERROR_BYTES));
     }
     let text = String::from_utf8_lossy(&bytes);
-    let lines: Vec<_> = text.trim().lines().map(|line| told(line.trim())).collect();
+    let lines: Vec<_> = text.trim().lines().map(|line| escape_untrusted(line.trim())).collect();
     Ok(lines[lines.len().saturating_sub(MAX_ERROR_LINES)..].join("\n"))
 }

@@ -20,7 +20,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use api::error::told;
+use api::error::escape_untrusted;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep};
 
@@ -209,7 +209,7 @@ impl Holder {
 fn describe(marker: &str) -> String {
     let (marker, since) = marker.split_once(' ').unwrap_or((marker, ""));
     let owner = marker.splitn(3, '.').nth(2).and_then(|owner| owner.rsplit_once('@'));
-    told(&match (owner, since) {
+    escape_untrusted(&match (owner, since) {
         (None, _) => "an older release, which does not record its user".to_owned(),
         (Some((user, node)), "") => format!("{user} on {node}"),
         (Some((user, node)), since) => format!("{user} on {node} since {since}"),

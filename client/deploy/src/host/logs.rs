@@ -2,7 +2,7 @@
 
 use std::io;
 
-use api::error::told;
+use api::error::escape_untrusted;
 use inspection::{StateView, view};
 
 use super::log_line::{LogLine, printable};
@@ -128,7 +128,7 @@ fn failed_check(state: &str) -> Option<String> {
     let state: StateView = view(&serde_json::from_str(state).ok()?);
     let check = state.health.log.last().filter(|check| check.exit_code != 0)?;
     let code = check.exit_code;
-    let output = told(check.output.trim());
+    let output = escape_untrusted(check.output.trim());
     let separator = if output.is_empty() { "" } else { ": " };
     Some(format!("the health check exited with {code}{separator}{output}"))
 }

@@ -13,7 +13,7 @@ use std::process::ExitStatus;
 use std::rc::Rc;
 use std::time::Duration;
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use async_trait::async_trait;
 use futures_util::future::LocalBoxFuture;
 use tokio::io::{
@@ -197,7 +197,7 @@ impl Shell {
 
     /// The progress text of an operation, such as "creating db on h3".
     pub(crate) fn describe(&self, operation: &HostOperation) -> String {
-        format!("{} on {}", told(&operation.to_string()), self.link.host)
+        format!("{} on {}", escape_untrusted(&operation.to_string()), self.link.host)
     }
 }
 

@@ -3,7 +3,7 @@
 //! An agent provides a directory that all of Docker's users share. With an agent before 0.5.0, the
 //! state is in the home directory of the SSH user.
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 
 use super::Host;
 use super::containers::DEFAULT_BASE;
@@ -28,7 +28,7 @@ impl Host {
         keeps_originals: bool,
         output: Output<'_>,
     ) -> Result<(), Failure> {
-        if !root.starts_with('/') || !root.ends_with("-shared") || told(root) != root {
+        if !root.starts_with('/') || !root.ends_with("-shared") || escape_untrusted(root) != root {
             return Ok(());
         }
         // A node has a suffix only while another one has its name.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use api::error::told;
+use api::error::escape_untrusted;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
@@ -87,7 +87,7 @@ impl StoredImage {
 
 fn image(json: &Value) -> io::Result<StoredImage> {
     let view = ImageView::deserialize(json)?;
-    let architecture = told(&view.architecture.unwrap_or_default());
+    let architecture = escape_untrusted(&view.architecture.unwrap_or_default());
     let layers = view.root_fs.and_then(|root| root.layers).unwrap_or_default();
     let volumes = view.config.and_then(|config| config.volumes).unwrap_or_default();
     let lacks_details = layers.is_empty() && architecture.is_empty();
@@ -99,7 +99,12 @@ fn image(json: &Value) -> io::Result<StoredImage> {
         },
         id: view.id,
         volumes: volumes.keys().map(|path| path.trim_end_matches('/').to_owned()).collect(),
-        digests: view.repo_digests.iter().flatten().map(|reference| told(reference)).collect(),
+        digests: view
+            .repo_digests
+            .iter()
+            .flatten()
+            .map(|reference| escape_untrusted(reference))
+            .collect(),
         architecture,
         created: view.created.unwrap_or_default(),
         lacks_details,

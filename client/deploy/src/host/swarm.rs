@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Read as _};
 use std::time::UNIX_EPOCH;
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use data_encoding::BASE64;
 use inspection::{ContainerView, MountKind, Status, view};
 use serde::Deserialize;
@@ -137,7 +137,7 @@ impl Host {
     }
 
     pub(crate) async fn write_swarm_file(&self, name: &str, data: &[u8]) -> Result<(), Failure> {
-        let cannot = self.cannot(&format!("save {}", told(name)));
+        let cannot = self.cannot(&format!("save {}", escape_untrusted(name)));
         if name.contains('/') {
             return Err(cannot(io::ErrorKind::InvalidInput.into()));
         }
@@ -182,10 +182,10 @@ pub(crate) fn holder_name(volume: &str) -> String {
 fn identify(container: &str, labels: &BTreeMap<String, String>, node: &str) -> Option<SwarmTask> {
     let place = labels.get("com.docker.swarm.task.name")?.rsplit('.').nth(1)?;
     Some(SwarmTask {
-        service: told(labels.get(SERVICE_NAME_LABEL)?),
+        service: escape_untrusted(labels.get(SERVICE_NAME_LABEL)?),
         node: node.to_owned(),
         slot: place.parse().ok().filter(|slot| *slot > 0),
-        container: told(container),
+        container: escape_untrusted(container),
         ..SwarmTask::default()
     })
 }
@@ -197,8 +197,10 @@ fn started_task(container: &ContainerView, node: &str) -> Option<SwarmTask> {
     let is_running = matches!(state.status, Status::Running | Status::Paused);
     let volumes = container.mounts_of_kind(MountKind::Volume);
     Some(SwarmTask {
-        image_id: told(&container.image),
-        volumes: volumes.map(|mount| (told(&mount.destination), told(&mount.name))).collect(),
+        image_id: escape_untrusted(&container.image),
+        volumes: volumes
+            .map(|mount| (escape_untrusted(&mount.destination), escape_untrusted(&mount.name)))
+            .collect(),
         is_running,
         unix_seconds: started.duration_since(UNIX_EPOCH).ok()?.as_secs(),
         ..identify(&container.id, &container.config.labels, node)?

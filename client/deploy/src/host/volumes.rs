@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use inspection::{VolumeView, view};
 use serde::Deserialize;
 use serde_json::Value;
@@ -73,15 +73,15 @@ fn parse(output: &str) -> io::Result<BTreeMap<String, ListedVolume>> {
         match serde_json::from_str(line)? {
             Line::Volume { name, project } => {
                 volumes.insert(
-                    told(&name),
-                    ListedVolume { project: told(&project), users: Vec::new() },
+                    escape_untrusted(&name),
+                    ListedVolume { project: escape_untrusted(&project), users: Vec::new() },
                 );
             }
             Line::Container { user, .. }
                 if user.name.starts_with(HELPER_PREFIX) && user.project.is_empty() => {}
             Line::Container { mounts, mut user } => {
                 for text in [&mut user.id, &mut user.name, &mut user.project, &mut user.service] {
-                    *text = told(text);
+                    *text = escape_untrusted(text);
                 }
                 for name in BTreeSet::from_iter(mounts.split(',')) {
                     if let Some(volume) = volumes.get_mut(name) {

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use futures_util::future::try_join_all;
 
 use super::credentials::Login;
@@ -370,7 +370,7 @@ impl<'a> Search<'a> {
 
     /// Names a copy in messages, by its digest or else by its ID.
     fn label(&self, stored: &StoredImage, digest: Option<&str>) -> String {
-        told(digest.or(own_digest(self.name(), stored)).unwrap_or(&stored.id))
+        escape_untrusted(digest.or(own_digest(self.name(), stored)).unwrap_or(&stored.id))
     }
 
     fn local(&self) -> &'a Host {

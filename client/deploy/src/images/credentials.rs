@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::time::Duration;
 use std::{env, fmt};
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use data_encoding::{BASE64, BASE64URL};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -132,8 +132,8 @@ impl Login {
             return Self::from_auths(&config, server);
         };
         let asked = within(HELPER_TIMEOUT, Self::from_helper(&program, server));
-        let asked = waiting_for(|| told(&program), asked).await;
-        asked.map_err(|error| io::Error::other(format!("{}: {error}", told(&program))))
+        let asked = waiting_for(|| escape_untrusted(&program), asked).await;
+        asked.map_err(|error| io::Error::other(format!("{}: {error}", escape_untrusted(&program))))
     }
 
     fn from_auths(config: &ClientConfig, server: &str) -> io::Result<Option<Self>> {

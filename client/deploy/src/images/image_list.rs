@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 
 use super::reference::{repository, tag_or_digest};
 use crate::host::operation::HostOperation;
@@ -36,8 +36,8 @@ impl ImageList {
             let [id, size, tag] = line.split(' ').collect::<Vec<_>>()[..] else { continue };
             if is_image_id(id) {
                 let image = image_list.0.entry(id.to_owned()).or_default();
-                image.size = told(size);
-                image.tags.extend((!tag.ends_with("<none>")).then(|| told(tag)));
+                image.size = escape_untrusted(size);
+                image.tags.extend((!tag.ends_with("<none>")).then(|| escape_untrusted(tag)));
             }
         }
         image_list

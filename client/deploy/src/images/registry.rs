@@ -6,7 +6,7 @@
 use std::io;
 use std::time::Duration;
 
-use api::error::told;
+use api::error::escape_untrusted;
 use serde::Deserialize;
 use tokio::io::AsyncWriteExt as _;
 
@@ -57,8 +57,10 @@ impl ResponseLine {
         let parsed: Self = serde_json::from_str(line).unwrap_or_default();
         let detail = parsed.error_detail.as_ref().and_then(|detail| detail.message.as_ref());
         match (detail.or(parsed.message.as_ref()), login) {
-            (Some(error), Some(login)) => Err(io::Error::other(told(&login.redact(error)))),
-            (Some(error), None) => Err(io::Error::other(told(error))),
+            (Some(error), Some(login)) => {
+                Err(io::Error::other(escape_untrusted(&login.redact(error))))
+            }
+            (Some(error), None) => Err(io::Error::other(escape_untrusted(error))),
             (None, _) => Ok(parsed),
         }
     }
@@ -137,9 +139,9 @@ async fn request_pull(
         let Some(status) = &ResponseLine::parse(&line, Some(login))?.status else { continue };
         is_complete |= status.starts_with("Status: ");
         if status.starts_with("Digest: ") {
-            digest = Some(told(status));
+            digest = Some(escape_untrusted(status));
         }
-        progress.advance(told(&login.redact(status)), LAYER_LIMIT);
+        progress.advance(escape_untrusted(&login.redact(status)), LAYER_LIMIT);
     }
     Err(io::Error::other(format!("the output exceeds {MAX_EVENTS} lines")))
 }
@@ -184,7 +186,7 @@ async fn request_digest(
         .await;
     while let Some(line) = process.line().await? {
         if let Some(descriptor) = ResponseLine::parse(&line, login)?.descriptor {
-            return Ok(told(&descriptor.digest));
+            return Ok(escape_untrusted(&descriptor.digest));
         }
     }
     process.wait().await?;
@@ -238,9 +240,9 @@ async fn read_lines(
             }
             // The client prints this line before it contacts the daemon.
             if !line.starts_with("Using default tag") {
-                progress.advance(told(&line), LAYER_LIMIT);
+                progress.advance(escape_untrusted(&line), LAYER_LIMIT);
             }
-            lines.push(told(&line));
+            lines.push(escape_untrusted(&line));
         }
         process.wait().await.map(|()| lines)
     };

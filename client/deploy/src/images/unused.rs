@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 
 use super::image_list::{ImageList, ListedImage, is_image_id, records_directory};
 use super::saved::{SavedImage, project_of_tag, untag};
@@ -42,7 +42,10 @@ impl Usage {
         let list = HostOperation::ListLockedProjects { stem: lock_stem(host).to_owned() };
         let locked = host.shell.query(&list).await;
         if let Some(project) = locked.map_err(host.cannot("inspect the locks"))?.lines().next() {
-            return Err(Failure::new(format!("another command is changing {}", told(project))));
+            return Err(Failure::new(format!(
+                "another command is changing {}",
+                escape_untrusted(project)
+            )));
         }
         let mut usage = Self { image_list: ImageList::read(host).await?, ..Self::default() };
         let read = HostOperation::ReadImageUsage {

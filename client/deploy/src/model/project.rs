@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::error::told;
+use api::error::escape_untrusted;
 use serde_json::Value;
 
 use super::socket::SocketMount;
@@ -234,7 +234,7 @@ impl Mount {
 impl fmt::Display for Mount {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         // An image chooses the targets of its volumes.
-        let target = told(&self.target);
+        let target = escape_untrusted(&self.target);
         match &self.source {
             Source::Anonymous => write!(formatter, "the anonymous volume at {target}"),
             Source::Volume(name) => write!(formatter, "volume {name} at {target}"),

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use api::text::some_of;
 use api::types::{PendingMove, UnclaimedVolume};
 
@@ -44,7 +44,7 @@ pub(crate) fn group(
         return Err(Failure::new(format!(
             "no service of the current release of {} uses {}",
             project.name,
-            told(subject)
+            escape_untrusted(subject)
         ))
         .hint("choose a volume that `overlayd volume ls` shows as in use"));
     }
@@ -178,7 +178,7 @@ pub(crate) fn plan(
     if let Some(name) = planned.copied.iter().find(|name| !is_valid(name)) {
         return Err(Failure::new(format!(
             "cannot copy the volume {}, whose name is invalid",
-            told(name)
+            escape_untrusted(name)
         ))
         .hint(ADOPT_HINT));
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use api::error::told;
+use api::error::escape_untrusted;
 use api::text::some_of;
 
 use super::observed::Observed;
@@ -58,7 +58,7 @@ pub(super) fn dropped_job_volumes(
                     "{}: the data in volume {} stays on {} without a replica, and the job's next \
                      run starts without it; copy what you need from it, or use a named volume",
                     of.key,
-                    told(name),
+                    escape_untrusted(name),
                     container.node
                 ));
             }
@@ -100,7 +100,7 @@ fn detached_volumes(of: &Observed<'_>, node: &str) -> Option<String> {
     let mut used = BTreeSet::from_iter(containers.flat_map(|container| container.volumes.values()));
     used.extend(of.world.unclaimed(of.key, node).map(|volume| &volume.name));
     let detached = seniority::ranked_volumes(of, node).filter(|name| !used.contains(name));
-    let names = Vec::from_iter(detached.map(|name| format!("volume {}", told(name))));
+    let names = Vec::from_iter(detached.map(|name| format!("volume {}", escape_untrusted(name))));
     (!names.is_empty() && of.recorded(node) > 0).then(|| {
         format!(
             "the data in {} stays on {node} without a replica, because its container was removed; \
@@ -113,8 +113,11 @@ fn detached_volumes(of: &Observed<'_>, node: &str) -> Option<String> {
 /// Names what a container has at the target of `mount`.
 fn source(container: &Container, mount: &Mount) -> Option<String> {
     match container.volumes.get(&mount.target) {
-        Some(name) => Some(format!("volume {}", told(name))),
-        None => container.binds.get(&mount.target).map(|path| format!("host path {}", told(path))),
+        Some(name) => Some(format!("volume {}", escape_untrusted(name))),
+        None => container
+            .binds
+            .get(&mount.target)
+            .map(|path| format!("host path {}", escape_untrusted(path))),
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use api::text::some_of;
 
 use super::data;
@@ -33,7 +33,7 @@ pub(super) fn plan(
             plan.notices.extend(unreachable(world, &name));
             plan.orphans.push(Orphan { key, containers, early });
         } else if let Some(successor) = successor {
-            let old = told(&key);
+            let old = escape_untrusted(&key);
             let new = successor.key;
             return Err(Failure::new(format!("{new} would write to data that {old} is using"))
                 .because_of(format!("the Compose files no longer define {old}, but it runs or restarts with Docker"))
@@ -41,12 +41,12 @@ pub(super) fn plan(
         } else {
             let mut running = containers.iter().filter(|container| runs(container));
             if let Some(left) = running.find(|any| scope.vacate.as_ref() == Some(&any.node)) {
-                let (key, node) = (told(&key), &left.node);
+                let (key, node) = (escape_untrusted(&key), &left.node);
                 plan.blocked.push(format!(
                     "{key}: stays on {node}; the files no longer define it, so remove it with `{command} --prune`"
                 ));
             }
-            kept.push(told(&key));
+            kept.push(escape_untrusted(&key));
         }
     }
     if is_whole && !kept.is_empty() {

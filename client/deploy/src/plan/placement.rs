@@ -18,7 +18,7 @@ mod ties;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use api::text::{count, some_of};
 
 use self::ties::Tie;
@@ -558,7 +558,7 @@ pub(super) fn report_lost_volumes(observed: &Observed<'_>, plan: &mut Plan) {
             plan.notices.push(format!(
                 "{key}: the volume at {} of {name} on {node} was removed, so a replacement starts \
                  with an empty one; restore its data from a backup",
-                told(target)
+                escape_untrusted(target)
             ));
         }
     }

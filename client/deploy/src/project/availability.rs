@@ -2,7 +2,7 @@
 //! on the first two where they are the default.
 
 use api::compose::{PROJECT, RESTART_UNHEALTHY, SERVICE, STARTED_BY_UP};
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use api::text::some_of;
 use api::types::{Network, Selector};
 use compose::{Failover, Stack};
@@ -160,7 +160,7 @@ fn describe_data(service: &Service) -> String {
     let mounts = service.data_mounts().map(|mount| {
         match service.settings().volumes.iter().any(|entry| entry.target == mount.target) {
             true => mount.to_string(),
-            false => format!("its image's VOLUME {}", told(&mount.target)),
+            false => format!("its image's VOLUME {}", escape_untrusted(&mount.target)),
         }
     });
     some_of(&Vec::from_iter(mounts))
@@ -207,7 +207,7 @@ fn check_targets(service: &Service) -> Result<(), Failure> {
     let (targets, deploy) = (storage::targets(service), &service.deploy);
     for (list, paths) in [("shared", &deploy.shared), ("disposable", &deploy.disposable)] {
         let Some(path) = paths.difference(&targets).next() else { continue };
-        let (key, targets) = (&service.key, told(&some_of(&Vec::from_iter(&targets))));
+        let (key, targets) = (&service.key, escape_untrusted(&some_of(&Vec::from_iter(&targets))));
         let message = format!("{key} lists {path} as `{list}`, but has no mount at that path");
         return Err(Failure::new(message).hint(match targets.is_empty() {
             true => format!("add the mount to `volumes`, or remove `x-overlayd.{list}`"),

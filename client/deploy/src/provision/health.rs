@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api::client::Client;
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use api::types::Problem;
 use codes::{ProblemCode, Severity};
 use tokio::time::{Instant, sleep};
@@ -100,7 +100,10 @@ impl HealthCheck<'_> {
         let synced = machine.query(HostOperation::AwaitSync).await;
         let status = machine.status().await.map_err(unresponsive)?;
         if status.version != self.version.to_string() {
-            return Err(Failure::new(format!("its agent runs {}", told(&status.version))));
+            return Err(Failure::new(format!(
+                "its agent runs {}",
+                escape_untrusted(&status.version)
+            )));
         }
         if let Some(problem) = new_problem(&status.problems, self.known) {
             return Err(Failure::new(format!("it reports {problem}")));
@@ -127,7 +130,7 @@ pub(super) fn new_problem(problems: &[Problem], known: &[&Problem]) -> Option<St
         problem.severity.as_deref() == Some(Severity::Error.as_str())
             || problem.code == ProblemCode::KeeperVersion.as_str()
     })?;
-    Some(told(&format!("{}: {}", problem.code, problem.message)))
+    Some(escape_untrusted(&format!("{}: {}", problem.code, problem.message)))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use data_encoding::{BASE64, BASE64_NOPAD};
 use ring::digest::{SHA256, digest};
 
@@ -104,7 +104,7 @@ impl HostKey {
         let [_, algorithm, key] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
         let hash = digest(&SHA256, &BASE64.decode(key.as_bytes()).ok()?);
         let fingerprint = format!("SHA256:{}", BASE64_NOPAD.encode(hash.as_ref()));
-        Some(Self { line: line.to_owned(), algorithm: told(algorithm), fingerprint })
+        Some(Self { line: line.to_owned(), algorithm: escape_untrusted(algorithm), fingerprint })
     }
 }
 

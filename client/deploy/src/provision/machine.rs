@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use api::types::Status;
 use tokio::io::AsyncRead;
 
@@ -49,12 +49,15 @@ impl Machine {
         let cannot = failed(format!("cannot install overlayd on {name}"), hint);
         let facts = shell.query(&as_root(HostOperation::InspectMachine)).await.map_err(&cannot)?;
         let [cpu, format, data, version] = facts.lines().collect::<Vec<_>>()[..] else {
-            return Err(cannot(io::Error::other(format!("unexpected output: {}", told(&facts)))));
+            return Err(cannot(io::Error::other(format!(
+                "unexpected output: {}",
+                escape_untrusted(&facts)
+            ))));
         };
         Ok(Self {
             name: name.to_owned(),
             shell,
-            cpu: told(cpu),
+            cpu: escape_untrusted(cpu),
             format: match format {
                 "deb" => Format::Deb,
                 "rpm" => Format::Rpm,
@@ -67,8 +70,9 @@ impl Machine {
 
     /// The status of the host's own agent. Its text is untrusted.
     pub(super) async fn status(&self) -> io::Result<Status> {
-        serde_json::from_str(&self.query(HostOperation::ReadStatus).await?)
-            .map_err(|error| io::Error::other(told(&format!("invalid status: {error}"))))
+        serde_json::from_str(&self.query(HostOperation::ReadStatus).await?).map_err(|error| {
+            io::Error::other(escape_untrusted(&format!("invalid status: {error}")))
+        })
     }
 
     /// Runs a short script as root.

@@ -3,7 +3,7 @@
 use std::io;
 use std::rc::Rc;
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use api::types::{Node, Problem};
 
 use super::machine::Machine;
@@ -81,8 +81,11 @@ impl<'a> Member<'a> {
         };
         let Some(status) = status else { return Ok(member) };
         let version = Version::parse(&status.version).ok_or_else(|| {
-            Failure::new(format!("{name} has the invalid version {}", told(&status.version)))
-                .hint(format!("upgrade it manually, and add --skip-host {name}"))
+            Failure::new(format!(
+                "{name} has the invalid version {}",
+                escape_untrusted(&status.version)
+            ))
+            .hint(format!("upgrade it manually, and add --skip-host {name}"))
         })?;
         member.version = Some(version);
         member.problems = status.problems;

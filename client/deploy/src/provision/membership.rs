@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use api::client::{Client, ClientError};
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use api::types::{Cluster, InitRequest, Node, NodeLabelsRequest, Status};
 use codes::ErrorCode;
 
@@ -125,9 +125,11 @@ pub(super) fn node_id(
             return Ok(Some(node.id));
         }
         ("joined", Some((cluster, _))) => {
-            format!("{host} is a member of another cluster, {}", told(&cluster.name))
+            format!("{host} is a member of another cluster, {}", escape_untrusted(&cluster.name))
         }
-        (phase, _) => format!("the agent on {host} cannot join in the phase `{}`", told(phase)),
+        (phase, _) => {
+            format!("the agent on {host} cannot join in the phase `{}`", escape_untrusted(phase))
+        }
     };
     Err(Failure::new(message).hint("to reuse the host, run `overlayd node leave` there"))
 }

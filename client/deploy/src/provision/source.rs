@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::rc::Rc;
 
 use api::client::Client;
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use tokio::io::{AsyncRead, AsyncReadExt as _, BufReader};
 use tokio::process::Command;
 
@@ -76,7 +76,7 @@ impl Source {
         let cannot = failed("cannot find the manager's binary".into(), NAME_A_RELEASE);
         let facts = shell.query(&HostOperation::DescribeBinary).await.map_err(&cannot)?;
         let mut words = facts.split_whitespace();
-        let (cpu, version) = (words.next().map(told))
+        let (cpu, version) = (words.next().map(escape_untrusted))
             .zip(words.nth(1).and_then(Version::parse))
             .ok_or_else(|| cannot(io::Error::other("`overlayd --version` prints no version")))?;
         Ok(Self { version, origin: Origin::Manager { shell, cpu }, fetched: BTreeMap::new() })
@@ -174,7 +174,7 @@ fn parse_index(index: &[u8]) -> io::Result<(Version, BTreeMap<String, String>)> 
         let name = name.trim_start_matches('*').trim_start_matches("./");
         if let Some(version) = version_in(name) {
             versions.insert(version);
-            checksums.insert(name.to_owned(), told(checksum));
+            checksums.insert(name.to_owned(), escape_untrusted(checksum));
         }
     }
     match (versions.pop_first(), versions.pop_first()) {
@@ -203,7 +203,9 @@ async fn open(location: &str, name: &str, max_bytes: u64) -> io::Result<File> {
     let result = curl.wait_with_output().await?;
     match result.status.success() {
         true => Ok(file),
-        false => Err(io::Error::other(told(String::from_utf8_lossy(&result.stderr).trim()))),
+        false => {
+            Err(io::Error::other(escape_untrusted(String::from_utf8_lossy(&result.stderr).trim())))
+        }
     }
 }
 
@@ -218,7 +220,7 @@ async fn copy_binary(shell: &Shell) -> io::Result<Artifact> {
     let line = process.line().await?.unwrap_or_default();
     let file = spool(&mut process.output, MAX_FILE_BYTES).await?;
     process.wait().await?;
-    Artifact::verify(BINARY, &told(line.trim_end_matches([' ', '-'])), file)
+    Artifact::verify(BINARY, &escape_untrusted(line.trim_end_matches([' ', '-'])), file)
 }
 
 /// Copies a stream into a file without a name, which a killed process cannot leave behind.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api::client::Client;
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use api::types::{Node, NodeState};
 use tokio::time::{Instant, sleep};
 
@@ -35,7 +35,7 @@ pub(super) async fn alive(client: &Client, id: &str) -> Result<Node, Failure> {
         None => "the manager does not list it".to_owned(),
         Some(node) if node.address.is_none() => "the manager has no address for it".to_owned(),
         Some(node) if node.state() == NodeState::Alive => return Ok(node),
-        Some(node) => format!("the manager lists it as {}", told(&node.state)),
+        Some(node) => format!("the manager lists it as {}", escape_untrusted(&node.state)),
     };
     Err(Failure::new(reason))
 }

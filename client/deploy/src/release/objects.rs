@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::UNIX_EPOCH;
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 
@@ -73,7 +73,7 @@ impl StoredObject {
             && name.starts_with(|first: char| first.is_ascii_alphanumeric())
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
         if !is_valid {
-            return Err(Failure::new(format!("`{}` is not a valid name for a {kind}", told(name))).hint(format!(
+            return Err(Failure::new(format!("`{}` is not a valid name for a {kind}", escape_untrusted(name))).hint(format!(
                 "use up to {MAX_NAME_BYTES} letters, digits, `-`, `_` and `.`, starting with a letter \
                  or digit"
             )));
@@ -106,7 +106,7 @@ impl StoredObject {
         let own = || all.iter().filter(|object| object.kind == kind);
         let named = own().find(|object| object.name == text);
         named.or_else(|| own().find(|object| object.id == text)).ok_or_else(|| {
-            Failure::new(format!("there is no {kind} {}", told(text)))
+            Failure::new(format!("there is no {kind} {}", escape_untrusted(text)))
                 .hint(format!("`overlayd {kind} ls` lists them"))
         })
     }

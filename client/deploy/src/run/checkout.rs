@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::env;
 use std::path::{Path, PathBuf};
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use compose::Stack;
 use serde_json::{Value, json};
 
@@ -162,7 +162,8 @@ impl Checkout {
         let failure = match found[..] {
             [] => refusal(key, &source, mounted),
             [path] => {
-                let shown = if *path == source { "the same path".into() } else { told(path) };
+                let shown =
+                    if *path == source { "the same path".into() } else { escape_untrusted(path) };
                 let notice =
                     format!("{key}: {source} stands for {shown} on the hosts, and is not copied");
                 self.notices.extend((in_use != Some(&source)).then_some(notice));
@@ -171,7 +172,11 @@ impl Checkout {
             [first, second, ..] => Failure::new(format!(
                 "{key} mounts {source}, which is ambiguous, so nothing was changed"
             ))
-            .because_of(format!("the hosts have both {} and {}", told(first), told(second)))
+            .because_of(format!(
+                "the hosts have both {} and {}",
+                escape_untrusted(first),
+                escape_untrusted(second)
+            ))
             .hint("rename the one that is not meant, or deploy once on a manager"),
         };
         self.refusals.push((key.to_owned(), failure));
@@ -240,7 +245,7 @@ fn refusal(key: &str, source: &str, mounted: &[&String]) -> Failure {
         Some(path) => format!(
             "write {} in the file to keep what its containers mount, or create the new path on \
              their hosts",
-            told(path)
+            escape_untrusted(path)
         ),
         None => {
             "use a named volume for data and `configs` for files, or a path that exists on the \

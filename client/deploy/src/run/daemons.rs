@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use gossip::Level;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
@@ -70,7 +70,7 @@ async fn gather(
             }
             Ok(daemon.builtin_networks)
         }
-        Ok(Err(failure)) => Err(told(&failure.to_string())),
+        Ok(Err(failure)) => Err(escape_untrusted(&failure.to_string())),
         Err(_) => Err("its agent does not respond".to_owned()),
     };
     Ok(Evidence { reached, served })

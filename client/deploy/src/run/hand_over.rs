@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::client::{Client, ClientError};
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use api::types::{Node, Project, ReleaseId};
 use tokio::time::{Instant, timeout_at};
 
@@ -159,7 +159,7 @@ async fn copy_job_keys(leaving: &Host, managers: &[&Host]) -> Result<(), Failure
 fn report(node: &str, project: &str, result: Result<(), Failure>, output: Output<'_>) {
     let subject = match project {
         Project::STORE => "the cluster's secrets and configs".to_owned(),
-        _ => format!("the saved releases of {}, with their secrets", told(project)),
+        _ => format!("the saved releases of {}, with their secrets", escape_untrusted(project)),
     };
     let Err(cause) = result else {
         return output.explain(&format!("{node}: deleted {subject}"));

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use api::client::Client;
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use api::text::some_of;
 use api::types::{ProjectState, ReleaseId, Run, RunOutcome};
 use serde::Serialize;
@@ -170,7 +170,7 @@ fn default_number(
     output.notice(&format!(
         "{} on {node} is from a deployment that did not finish, so the current release is \
          restored; --to selects another",
-        told(service)
+        escape_untrusted(service)
     ));
     state.releases.last().map(|current| current.number)
 }
@@ -201,7 +201,7 @@ pub(super) fn current<'a>(
 ) -> Result<&'a ReleaseId, Failure> {
     state.releases.last().ok_or_else(|| {
         if service_names(state).is_empty() {
-            return Failure::new(format!("there is no stack {}", told(project)))
+            return Failure::new(format!("there is no stack {}", escape_untrusted(project)))
                 .hint("`overlayd stack ls` lists the stacks");
         }
         let command = Advice::for_dialect(state.dialect).deploy_and_save;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use api::client::Client;
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use api::text::some_of;
 use api::types::{Project, ProjectState, ReleaseId};
 use codes::ErrorCode;
@@ -211,7 +211,7 @@ async fn delete_ancestors(
         let is_complete = name.len() == current.digest.len();
         let is_kept = is_complete && ancestors.iter().all(|old| old != name);
         if is_kept && name != current.digest {
-            unrelated.borrow_mut().insert(told(name));
+            unrelated.borrow_mut().insert(escape_untrusted(name));
         }
         is_kept
     });

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use api::error::told;
+use api::error::escape_untrusted;
 use inspection::{ContainerView, MountKind, VolumeView};
 
 use crate::host::Host;
@@ -32,7 +32,7 @@ impl Host {
 }
 
 fn volume(found: VolumeView) -> Volume {
-    Volume { driver: told(&found.driver), options: found.options, labels: found.labels }
+    Volume { driver: escape_untrusted(&found.driver), options: found.options, labels: found.labels }
 }
 
 fn mounts(container: &ContainerView) -> Mounts {
@@ -54,9 +54,9 @@ fn mounts(container: &ContainerView) -> Mounts {
             None => name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit()),
         };
         let origin = match mount.kind {
-            MountKind::Volume if is_anonymous => Origin::Anonymous(Some(told(name))),
-            MountKind::Volume => Origin::Volume(told(name)),
-            MountKind::Bind => Origin::for_path(&told(&mount.source)),
+            MountKind::Volume if is_anonymous => Origin::Anonymous(Some(escape_untrusted(name))),
+            MountKind::Volume => Origin::Volume(escape_untrusted(name)),
+            MountKind::Bind => Origin::for_path(&escape_untrusted(&mount.source)),
             MountKind::Tmpfs => Origin::Tmpfs,
             MountKind::Other => continue,
         };
@@ -64,7 +64,7 @@ fn mounts(container: &ContainerView) -> Mounts {
         let mounted = Mounted {
             origin,
             is_borrowed: borrows && subpath.is_none() && !binds.contains(&target),
-            subpath: told(subpath.unwrap_or_default()),
+            subpath: escape_untrusted(subpath.unwrap_or_default()),
             is_writable: mount.is_writable(),
         };
         by_target.insert(target, mounted);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use serde_json::{Value, json};
 use types::swarm_api::MOUNTED_SOCKET;
 
@@ -29,7 +29,7 @@ pub(super) fn check(service: &Service) -> Result<Link, Failure> {
             && link_for(mount).is_none()
     });
     if is_occupied || !(link.directory.ends_with("/run") || link.directory == "/tmp") {
-        let directory = told(&link.directory);
+        let directory = escape_untrusted(&link.directory);
         let message = format!("the replacement would hide the other files in {directory}/");
         return Err(Failure::new(message).hint(hint));
     }

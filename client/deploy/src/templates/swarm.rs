@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use serde_json::Value;
 
 use super::syntax::{Part, escape, parse};
@@ -96,7 +96,7 @@ pub(crate) fn resolve(
             uses_slot |= resolved.contains(SLOT);
             *template = resolved;
         }
-        None => _ = invalid.get_or_insert_with(|| told(place)),
+        None => _ = invalid.get_or_insert_with(|| escape_untrusted(place)),
     });
     service.uses_slot = uses_slot;
     let Some(place) = invalid else { return Ok(()) };

@@ -4,7 +4,7 @@
 use std::io::{self, Write as _};
 use std::process::{Command, Output};
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use overlay::kernel::packet_socket::BpfInstruction;
 
 use super::dns_port;
@@ -38,7 +38,8 @@ pub(super) fn compile(
 }
 
 fn compile_for(expression: &str, link_type: LinkType) -> Result<Vec<BpfInstruction>, Failure> {
-    let failure = Failure::new(format!("cannot compile the filter `{}`", told(expression)));
+    let failure =
+        Failure::new(format!("cannot compile the filter `{}`", escape_untrusted(expression)));
     let output = match tcpdump(expression, link_type) {
         Ok(output) => output,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -50,7 +51,7 @@ fn compile_for(expression: &str, link_type: LinkType) -> Result<Vec<BpfInstructi
     };
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
-        let why = told(stderr.trim().lines().last().unwrap_or("tcpdump failed"));
+        let why = escape_untrusted(stderr.trim().lines().last().unwrap_or("tcpdump failed"));
         return Err(failure.because_of(why).hint("`man pcap-filter` describes the syntax"));
     }
     parse(&String::from_utf8_lossy(&output.stdout))

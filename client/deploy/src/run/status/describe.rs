@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::error::told;
+use api::error::escape_untrusted;
 use api::types::{BackendHealth, Crash, Node};
 
 use super::jobs;
@@ -98,7 +98,7 @@ fn from_docker(
     blank: ContainerStatus,
 ) -> ContainerStatus {
     let snapshot = &container.snapshot;
-    let text = |text: &str| (!text.is_empty()).then(|| told(text));
+    let text = |text: &str| (!text.is_empty()).then(|| escape_untrusted(text));
     let is_replaced = container.parked || records.has_replaced(&container.node, &container.id);
     let mut status = ContainerStatus {
         id: container.id.clone(),
@@ -118,8 +118,11 @@ fn from_docker(
         restarts: Some(container.restarts),
         last_crash: last_crash(container, records),
         error: text(&snapshot.state.error),
-        image: container.label(IMAGE_LABEL).map(told).or_else(|| text(&snapshot.config.image)),
-        version: container.version.as_deref().map(told),
+        image: container
+            .label(IMAGE_LABEL)
+            .map(escape_untrusted)
+            .or_else(|| text(&snapshot.config.image)),
+        version: container.version.as_deref().map(escape_untrusted),
         created: text(&snapshot.created),
         since: text(match container.state {
             State::Created => &snapshot.created,
@@ -187,7 +190,8 @@ fn from_records(
         };
         let role = role(records.has_replaced(&node.name, id), standbys.contains(id));
         let slot = slot.filter(|_| role == ContainerRole::Replica);
-        let mut status = ContainerStatus { id: told(id), slot, role, state, ..blank.clone() };
+        let mut status =
+            ContainerStatus { id: escape_untrusted(id), slot, role, state, ..blank.clone() };
         status.last_crash = records.crashes.get(id).copied();
         jobs::apply_task(deployment, id, &mut status);
         status

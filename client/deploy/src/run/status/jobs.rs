@@ -1,6 +1,6 @@
 //! Adds the recorded completions to the containers that the hosts list.
 
-use api::error::told;
+use api::error::escape_untrusted;
 use api::types::{Deployment, JobVersion, TaskState};
 
 use super::report::{ContainerRole, ContainerState, ContainerStatus};
@@ -39,7 +39,7 @@ pub(super) fn on_removed_nodes(deployment: &Deployment, service: &str) -> Vec<Co
     let completed = current(deployment).into_iter().flat_map(JobVersion::completed);
     let orphaned = completed.filter(|(_, task)| task.node.is_none());
     let statuses = orphaned.map(|(id, task)| ContainerStatus {
-        id: told(id),
+        id: escape_untrusted(id),
         service: service.to_owned(),
         node: "-".into(),
         slot: task.slot,

@@ -7,7 +7,7 @@ mod steps;
 use std::collections::BTreeSet;
 
 use api::client::Client;
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use api::types::{NodeLabelsRequest, Project};
 use compose::swarm_api::writer_advice;
 use types::swarm_api::STACK_NAMESPACE;
@@ -205,7 +205,7 @@ impl Import<'_> {
                         "container {} on {} keeps Swarm's network {network} in use; disconnect it \
                          before the move, and connect it again once a stack is deployed on that \
                          network, or the host has left the Swarm",
-                        told(&name),
+                        escape_untrusted(&name),
                         host.name
                     ));
                 }

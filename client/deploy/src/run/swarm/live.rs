@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use data_encoding::BASE64;
 
 use crate::host::Host;
@@ -102,12 +102,12 @@ impl Swarm {
     /// An error for each node whose tasks are unknown.
     pub(super) fn unseen_nodes(&self) -> Vec<Failure> {
         let failures = self.nodes.iter().filter_map(|node| {
-            let address = told(&node.status.addr);
-            let name = format!("{} ({address})", told(&node.description.hostname));
+            let address = escape_untrusted(&node.status.addr);
+            let name = format!("{} ({address})", escape_untrusted(&node.description.hostname));
             let failure = if node.status.state == NodeState::Down {
                 Failure::new(format!("Swarm node {name} is down")).hint(format!(
                     "bring it back; or power it off, and run `docker node rm {}`",
-                    told(&node.id)
+                    escape_untrusted(&node.id)
                 ))
             } else if !self.hosts.contains_key(&node.id) {
                 Failure::new(format!("Swarm node {name} is not a reachable node of this cluster"))

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use api::text::some_of;
 
 use super::is_named;
@@ -120,7 +120,7 @@ fn changed_entries(
 ) -> Option<String> {
     let mut keys = BTreeSet::from_iter(theirs.keys().chain(ours.keys()).copied());
     keys.retain(|key| theirs.get(key) != ours.get(key));
-    let keys = Vec::from_iter(keys.into_iter().map(told));
+    let keys = Vec::from_iter(keys.into_iter().map(escape_untrusted));
     (!keys.is_empty()).then(|| {
         format!(
             "these {noun} will differ from Swarm's: {}; `docker service inspect` shows the live values",

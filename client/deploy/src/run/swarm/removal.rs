@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use api::error::{Failure, told};
+use api::error::{Failure, escape_untrusted};
 use api::text::some_of;
 use api::types::{ApplyRequest, Dialect};
 use codes::ErrorCode;
@@ -89,21 +89,26 @@ impl<'a> Needs<'a> {
         match activity {
             Activity::Service { name, replicas } => {
                 let is_active = is_own(name) && !replicas.starts_with("0/0");
-                is_active.then(|| Obstacle::Service(told(name)))
+                is_active.then(|| Obstacle::Service(escape_untrusted(name)))
             }
             Activity::UnknownServices => Some(Obstacle::UnknownServices(node.into())),
             Activity::Network { name } => {
                 let is_needed = self.networks.contains(name);
-                is_needed.then(|| Obstacle::Network { name: told(name), node: node.into() })
+                is_needed
+                    .then(|| Obstacle::Network { name: escape_untrusted(name), node: node.into() })
             }
             Activity::Container { task, .. } if task.is_empty() => None,
             Activity::Container { service, .. } if is_own(service) => {
-                Some(Obstacle::Task { service: told(service), node: node.into() })
+                Some(Obstacle::Task { service: escape_untrusted(service), node: node.into() })
             }
             Activity::Container { service, mounts, .. } => {
                 let is_needed = |name: &&str| self.volumes.contains(&(node, (*name).to_owned()));
-                let volume = told(mounts.split(',').find(is_needed)?);
-                Some(Obstacle::VolumeUser { service: told(service), node: node.into(), volume })
+                let volume = escape_untrusted(mounts.split(',').find(is_needed)?);
+                Some(Obstacle::VolumeUser {
+                    service: escape_untrusted(service),
+                    node: node.into(),
+                    volume,
+                })
             }
         }
     }
