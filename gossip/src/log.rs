@@ -150,8 +150,8 @@ impl Log {
         self.chains.get(&key.into()).last()
     }
 
-    /// The [live](Self::live) records that differ in `newer`: for each key or stray, the old and the
-    /// new one. If one log descends from a clone of the other, unchanged records cost nothing.
+    /// The [live](Self::live) records that differ in `newer`: for each key or stray, the old and
+    /// the new one. If one log descends from a clone of the other, unchanged records cost nothing.
     pub fn changed<'a>(&'a self, newer: &'a Self) -> impl Iterator<Item = [Option<&'a Record>; 2]> {
         let current = self.chains.changed(&newer.chains);
         let live = current.map(|both| both.map(|held| held.filter(|record| record.is_lasting())));

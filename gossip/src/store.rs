@@ -303,8 +303,9 @@ impl Store {
         self.closed.contains(&node)
     }
 
-    /// Closes the logs of the `removed` nodes, and drops those of `non_members`, whose admissions are
-    /// invalid. Reopens the logs of nodes that are no longer removed. Returns the dropped records.
+    /// Closes the logs of the `removed` nodes, and drops those of `non_members`, whose admissions
+    /// are invalid. Reopens the logs of nodes that are no longer removed. Returns the dropped
+    /// records.
     pub(crate) fn close(
         &mut self,
         removed: BTreeSet<NodeId>,

@@ -53,7 +53,7 @@ fn declare_fin_drops(table: &mut Rules) {
     table.chain("mesh_missed_fin", None, rules);
 }
 
-/// Adds a port that the host forwards in the family `family`.
+/// Adds a port that the host forwards in `family`.
 pub(crate) fn add_port(table: &mut Rules, family: IpFamily, published: &PortMapping) {
     if published.protocol != Protocol::Tcp {
         return;

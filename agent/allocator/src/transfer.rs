@@ -71,8 +71,8 @@ impl Allocator {
     }
 }
 
-/// Whether `requester` has so many unused addresses that `owner` should refuse it. A request for one
-/// specific address is refused once `requester` owns [`SPARE`] unused single-address ranges.
+/// Whether `requester` has so many unused addresses that `owner` should refuse it. A request for
+/// one specific address is refused once `requester` owns [`SPARE`] unused single-address ranges.
 pub(super) fn has_enough(
     state: &ClusterState,
     space: &Space,

@@ -131,10 +131,11 @@ impl Disputes {
     }
 }
 
-/// The record that manager `node` must write, if its current record lacks an endpoint in `displaced`
-/// (first holders that lost their names) or `outlived` (replaced endpoints on dead hosts). A first
-/// holder's entry stays only while it holds the name, so releasing the name ends its priority. A
-/// replaced endpoint's entry is dropped when its host is back and it holds the name again.
+/// The record that manager `node` must write, if its current record lacks an endpoint in
+/// `displaced` (first holders that lost their names) or `outlived` (replaced endpoints on dead
+/// hosts). A first holder's entry stays only while it holds the name, so releasing the name ends
+/// its priority. A replaced endpoint's entry is dropped when its host is back and it holds the name
+/// again.
 fn verdict(
     state: &ClusterState,
     node: NodeId,
@@ -145,21 +146,22 @@ fn verdict(
     if !state.is_manager(node) {
         return None;
     }
-    let is_said = |endpoint: &&Endpoint| endpoint.first_for.contains(&node);
+    let is_recorded = |endpoint: &&Endpoint| endpoint.first_for.contains(&node);
     let is_replaced = |endpoint: &&Endpoint| endpoint.replaced_for.contains(&node);
     let of = |ids: &BTreeSet<EndpointId>| -> Vec<&Endpoint> {
         ids.iter().filter_map(|id| state.endpoints.get(id)).collect()
     };
-    let displaced: Vec<_> = of(displaced).into_iter().filter(|e| !is_said(e)).collect();
+    let displaced: Vec<_> = of(displaced).into_iter().filter(|e| !is_recorded(e)).collect();
     let outlived: Vec<_> = of(outlived).into_iter().filter(|e| !is_replaced(e)).collect();
     let replaced = || state.endpoints.with(Tag::Disputed).filter(is_replaced);
     let is_back = |e: &&Endpoint| e.conflict.is_none() && lost_since(e.node).is_none();
     if displaced.is_empty() && outlived.is_empty() && !replaced().any(|e| is_back(&e)) {
         return None;
     }
-    let robbers: BTreeSet<_> = displaced.iter().filter_map(|endpoint| endpoint.conflict).collect();
-    let said = || state.endpoints.with(Tag::Disputed).filter(is_said);
-    let stays = said().filter(|e| e.conflict.is_none() && !robbers.contains(&e.body.id));
+    let displacers: BTreeSet<_> =
+        displaced.iter().filter_map(|endpoint| endpoint.conflict).collect();
+    let said = || state.endpoints.with(Tag::Disputed).filter(is_recorded);
+    let stays = said().filter(|e| e.conflict.is_none() && !displacers.contains(&e.body.id));
     let holders = NameHolders {
         claims: shared_out(stays.chain(displaced)),
         replaced: shared_out(replaced().filter(|e| !is_back(e)).chain(outlived)),
@@ -267,8 +269,8 @@ mod tests {
         // Claims that do not fit must not cause repeated writes.
         for id in cluster.state.endpoints.clone().keys() {
             let mut endpoint = cluster.edit(*id);
-            let is_said = holders.claims.contains(&endpoint.body.name_claim().expect("a name"));
-            endpoint.first_for = is_said.then_some(manager).into_iter().collect();
+            let is_recorded = holders.claims.contains(&endpoint.body.name_claim().expect("a name"));
+            endpoint.first_for = is_recorded.then_some(manager).into_iter().collect();
         }
         let silent = cluster.state.endpoints.values().filter(|e| e.first_for.is_empty());
         let silent: BTreeSet<_> = silent.map(|endpoint| endpoint.body.id).collect();

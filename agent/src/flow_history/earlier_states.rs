@@ -17,8 +17,8 @@ const MAX_STATES: usize = 32;
 pub(super) struct EarlierStates(VecDeque<Arc<ClusterState>>);
 
 impl EarlierStates {
-    /// Keeps `before` if it has an endpoint on a network of `own` that neither `current` nor a saved
-    /// state has.
+    /// Keeps `before` if it has an endpoint on a network of `own` that neither `current` nor a
+    /// saved state has.
     pub(super) fn remember(
         &mut self,
         own: NodeId,

@@ -231,8 +231,8 @@ impl DataDir {
         }
     }
 
-    /// Undoes [`store_admission_chain`](Self::store_admission_chain) for a cluster that this node never took part
-    /// in; keys stay.
+    /// Undoes [`store_admission_chain`](Self::store_admission_chain) for a cluster that this node
+    /// never took part in; keys stay.
     ///
     /// # Errors
     /// A file cannot be removed.

@@ -68,8 +68,8 @@ impl Engine {
     }
 
     /// Forwards the original `packet` under a new ID, and returns the reply with the original ID.
-    /// The reply is SERVFAIL if none arrives within `time_limit`. Returns `None` after an I/O error,
-    /// for example if the engine has no server.
+    /// The reply is SERVFAIL if none arrives within `time_limit`. Returns `None` after an I/O
+    /// error, for example if the engine has no server.
     pub(super) async fn ask(
         &self,
         request: &Request,

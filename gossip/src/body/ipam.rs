@@ -134,8 +134,8 @@ pub struct Reclamation {
 }
 
 impl Reclamation {
-    /// The number of grants that fit into a record, including the [copy](Kind::Preserved) that a remover
-    /// makes of it.
+    /// The number of grants that fit into a record, including the [copy](Kind::Preserved) that a
+    /// remover makes of it.
     pub const MAX: usize = 256;
 }
 

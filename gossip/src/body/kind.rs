@@ -102,7 +102,8 @@ impl Kind {
         [Self::Genesis, Self::Admission, Self::Removal, Self::Demotion];
 
     /// The cluster-scope kinds that membership depends on. The manager that removes their writer
-    /// signs these records again as its own, instead of making a [`Preserved`](Self::Preserved) copy.
+    /// signs these records again as its own, instead of making a [`Preserved`](Self::Preserved)
+    /// copy.
     pub(crate) const COPIED: [Self; 3] = [Self::Retirement, Self::RingBase, Self::Manifest];
 
     /// Whether `kind` is one of [`COPIED`](Self::COPIED).

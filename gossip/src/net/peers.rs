@@ -150,9 +150,9 @@ pub(super) async fn call(
     }
 }
 
-/// Sends this node's own removal to at most `MAX_NOTIFIED` other members, concurrently. Live members
-/// are chosen first, and managers before workers. It succeeds if any of them has the removal, or if
-/// there is no other member.
+/// Sends this node's own removal to at most `MAX_NOTIFIED` other members, concurrently. Live
+/// members are chosen first, and managers before workers. It succeeds if any of them has the
+/// removal, or if there is no other member.
 pub(super) async fn announce_departure(
     peers: &Peers,
     before: &ClusterState,

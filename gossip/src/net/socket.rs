@@ -107,8 +107,8 @@ impl Socket {
         Ok(Self { shared: Arc::new(shared) })
     }
 
-    /// Closes the port, and waits at most `time_limit` for connections to drain. The port can then be
-    /// bound again, unless the wait timed out or another clone still exists.
+    /// Closes the port, and waits at most `time_limit` for connections to drain. The port can then
+    /// be bound again, unless the wait timed out or another clone still exists.
     pub async fn close(self, time_limit: Duration) {
         let released = self.shared.released.clone();
         let drained = async {

@@ -64,9 +64,9 @@ impl Routes {
 }
 
 impl PeerAddresses {
-    /// Records that `node`, which advertises `advertised`, has proved the source address `from`. Returns
-    /// the address to use. Among advertised addresses, a less preferred one replaces the current
-    /// one only if this node dialled it, or if the current one has been idle for [`STAYS`].
+    /// Records that `node`, which advertises `advertised`, has proved the source address `from`.
+    /// Returns the address to use. Among advertised addresses, a less preferred one replaces the
+    /// current one only if this node dialled it, or if the current one has been idle for [`STAYS`].
     pub(super) fn heard(
         &mut self,
         now: Instant,

@@ -14,8 +14,8 @@ pub(super) struct Contacts {
     attempts: BTreeMap<NodeId, DialAttempt>,
     greetings: Queue,
     dials: Queue,
-    /// The backoff for retrying a better address. It outlives a member's entry in `attempt`, so that
-    /// it grows while the address flaps.
+    /// The backoff for retrying a better address. It outlives a member's entry in `attempts`, so
+    /// that it grows while the address flaps.
     better: BTreeMap<NodeId, RetryTimer>,
 }
 

@@ -276,8 +276,8 @@ impl Replica {
         }
     }
 
-    /// Finishes the query once enough peers have replied, `MORE_REPLIES_TIMEOUT` has passed since the first
-    /// reply, or there are no peers. The further checks below can still delay that.
+    /// Finishes the query once enough peers have replied, `MORE_REPLIES_TIMEOUT` has passed since
+    /// the first reply, or there are no peers. The further checks below can still delay that.
     pub(super) fn try_begin_writing(&mut self, now: Instant) {
         // Wait while a write is in progress, because its commit would clear `raise`. The next
         // timeout tries again.

@@ -21,9 +21,9 @@ impl Store {
         })
     }
 
-    /// The old and new version of each log that may differ in `current`; [`Log::changed`] lists their
-    /// records. If one store descends from a clone of the other, only the logs that were modified
-    /// since are visited.
+    /// The old and new version of each log that may differ in `current`; [`Log::changed`] lists
+    /// their records. If one store descends from a clone of the other, only the logs that were
+    /// modified since are visited.
     pub fn changed_logs<'a>(
         &'a self,
         current: &'a Self,

@@ -144,8 +144,8 @@ impl PendingJoins {
         Self { cluster, slots: BTreeMap::new() }
     }
 
-    /// Takes a commitment. `nonce` is random, and never used again; `manager` and `admission_chain` are
-    /// this node's.
+    /// Takes a commitment. `nonce` is random, and never used again; `manager` and `admission_chain`
+    /// are this node's.
     ///
     /// # Errors
     /// A total or per-source limit is reached, or this commitment was seen before.

@@ -15,8 +15,8 @@
 //! transit disconnect no node. Removals are never provisionally valid.
 //!
 //! A removed manager's cluster-scope records are no longer valid; its remover has copied them (see
-//! [`kept`](super::kept)). Removals in the older format name only a log position, and records at or
-//! below it stay valid.
+//! [`preserved`](super::preserved)). Removals in the older format name only a log position, and
+//! records at or below it stay valid.
 //!
 //! A *demotion* is evaluated like a removal, but the node stays as a worker. It can still write,
 //! and could rewrite its log without its earlier decisions. So the demoting manager first repeats

@@ -29,8 +29,8 @@ pub(super) struct Changes<'a> {
 }
 
 impl<'a> Changes<'a> {
-    /// Computes the changes from `before` to `current`. If `before` is `None`, every record counts as
-    /// added.
+    /// Computes the changes from `before` to `current`. If `before` is `None`, every record counts
+    /// as added.
     pub(super) fn between(before: Option<&'a Store>, current: &'a Store) -> Self {
         let mut changes = Self::default();
         match before {

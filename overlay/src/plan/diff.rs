@@ -90,7 +90,7 @@ impl<'a> Pass<'a> {
         differing.map(|(ns, want)| (ns, &**want)).collect()
     }
 
-    fn now(&self, ns: &NetnsKey) -> Option<&Namespace> {
+    fn current_namespace(&self, ns: &NetnsKey) -> Option<&Namespace> {
         self.current.namespaces.get(ns).map(|ns| &**ns)
     }
 
@@ -101,7 +101,7 @@ impl<'a> Pass<'a> {
         want: &'a Namespace,
         part: fn(&Namespace) -> &BTreeMap<K, V>,
     ) -> Vec<(&'a K, &'a V)> {
-        let actual = self.now(ns).map(part);
+        let actual = self.current_namespace(ns).map(part);
         actual.map_or_else(
             || part(want).iter().collect(),
             |actual| differing(part(want), actual, PartialEq::eq).collect(),
@@ -111,7 +111,7 @@ impl<'a> Pass<'a> {
     fn namespaces(&mut self) {
         for (ns, _) in self.changed_namespaces() {
             match ns {
-                _ if self.now(ns).is_some() => {}
+                _ if self.current_namespace(ns).is_some() => {}
                 NetnsKey::Network(_) | NetnsKey::Tunnels => {
                     self.push(Step::AddNamespace { ns: ns.clone() });
                 }
@@ -124,7 +124,8 @@ impl<'a> Pass<'a> {
     fn sysctls(&mut self, phase: SysctlPhase) {
         for (ns, want) in self.changed_namespaces() {
             for (path, value) in &want.sysctls {
-                let current = self.now(ns).and_then(|namespace| namespace.sysctls.get(path));
+                let current =
+                    self.current_namespace(ns).and_then(|namespace| namespace.sysctls.get(path));
                 let is_due = SysctlPhase::for_setting(ns, path, current.is_some()) == phase;
                 if is_due && current != Some(value) {
                     let (path, value) = (path.clone(), value.clone());
@@ -144,7 +145,7 @@ impl<'a> Pass<'a> {
         for (ns, want) in self.changed_namespaces() {
             for (family, table) in &want.tables {
                 let (ns, family) = (ns.clone(), *family);
-                let step = match self.now(&ns).and_then(|n| n.tables.get(&family)) {
+                let step = match self.current_namespace(&ns).and_then(|n| n.tables.get(&family)) {
                     Some(actual) if actual.shape == table.shape => {
                         if matches!(ns, NetnsKey::Sandbox(_)) {
                             continue;
@@ -281,7 +282,7 @@ impl<'a> Pass<'a> {
     fn addresses(&mut self) {
         for (ns, want) in self.changed_namespaces() {
             for key in &want.addresses {
-                if !self.now(ns).is_some_and(|n| n.addresses.contains(key)) {
+                if !self.current_namespace(ns).is_some_and(|n| n.addresses.contains(key)) {
                     let (device, address) = key.clone();
                     self.push(Step::AddAddress { ns: ns.clone(), device, address });
                 }
@@ -293,7 +294,7 @@ impl<'a> Pass<'a> {
     /// deleted after its MAC has moved.
     fn stale_fdb(&mut self) {
         for (ns, want) in self.changed_namespaces() {
-            let Some(actual) = self.now(ns) else { continue };
+            let Some(actual) = self.current_namespace(ns) else { continue };
             let stale = without(&actual.fdb, &want.fdb);
             let steps = stale.map(|((device, mac), entry)| {
                 let (device, mac, entry) = (device.clone(), *mac, *entry);
@@ -314,7 +315,7 @@ impl<'a> Pass<'a> {
                 }
             }
             for flood in &want.floods {
-                if !self.now(ns).is_some_and(|n| n.floods.contains(flood)) {
+                if !self.current_namespace(ns).is_some_and(|n| n.floods.contains(flood)) {
                     let (device, vtep) = flood.clone();
                     self.push(Step::AddFlood { ns: ns.clone(), device, vtep });
                 }
@@ -352,7 +353,7 @@ impl<'a> Pass<'a> {
                 want.routes.iter().partition(|(_, hop)| hop.gateway.is_none());
             for (key, hop) in on_link.into_iter().chain(others) {
                 let (ns, key) = (ns.clone(), *key);
-                let actual = self.now(&ns).and_then(|n| n.routes.get(&key)).cloned();
+                let actual = self.current_namespace(&ns).and_then(|n| n.routes.get(&key)).cloned();
                 if actual.as_ref() == Some(hop) {
                     continue;
                 }
@@ -368,7 +369,7 @@ impl<'a> Pass<'a> {
     fn rules(&mut self) {
         for (ns, want) in self.changed_namespaces() {
             for rule in &want.rules {
-                if !self.now(ns).is_some_and(|n| n.rules.contains(rule)) {
+                if !self.current_namespace(ns).is_some_and(|n| n.rules.contains(rule)) {
                     self.push(Step::AddRule { ns: ns.clone(), rule: *rule });
                 }
             }
@@ -421,7 +422,9 @@ impl<'a> Pass<'a> {
     }
 
     fn stale_floods(&mut self, ns: &NetnsKey) {
-        let (Some(actual), Some(want)) = (self.now(ns), self.desired.namespaces.get(ns)) else {
+        let (Some(actual), Some(want)) =
+            (self.current_namespace(ns), self.desired.namespaces.get(ns))
+        else {
             return;
         };
         let stale = actual.floods.difference(&want.floods);
@@ -431,7 +434,7 @@ impl<'a> Pass<'a> {
     }
 
     fn stale_leaves(&mut self, ns: &NetnsKey, want: &Namespace) {
-        let Some(actual) = self.now(ns) else { return };
+        let Some(actual) = self.current_namespace(ns) else { return };
         let stays = |device: &String| want.links.contains_key(device);
         let mut steps = Vec::new();
         // Remove policy rules before the routes in the tables that they select.
@@ -456,7 +459,7 @@ impl<'a> Pass<'a> {
 
     /// Removes unwanted links. The kernel deletes their addresses, routes and entries with them.
     fn stale_links(&mut self, ns: &NetnsKey, want: &Namespace) {
-        let Some(actual) = self.now(ns) else { return };
+        let Some(actual) = self.current_namespace(ns) else { return };
         let stale = without(&actual.links, &want.links);
         let stale = stale.filter(|(_, link)| link.kind != LinkKind::Loopback);
         let mut stale: Vec<String> = stale.map(|(name, _)| name.clone()).collect();
@@ -471,7 +474,7 @@ impl<'a> Pass<'a> {
     }
 
     fn stale_tables(&mut self, ns: &NetnsKey, want: &Namespace) {
-        let Some(actual) = self.now(ns) else { return };
+        let Some(actual) = self.current_namespace(ns) else { return };
         let stale = actual.tables.iter().filter_map(|(family, table)| {
             let (ns, family) = (ns.clone(), *family);
             let Some(wanted) = want.tables.get(&family) else {

@@ -1,7 +1,7 @@
 //! Describes what a plan does to mounts, and warns about its effects on data.
 //!
-//! The comparison runs after planning and changes no step. [`MountQueries`] says what to read from a
-//! host, [`Storage`] holds the answers, and [`describe`] adds the lines and warnings to the plan.
+//! The comparison runs after planning and changes no step. [`MountQueries`] says what to read from
+//! a host, [`Storage`] holds the answers, and [`describe`] adds the lines and warnings to the plan.
 
 mod compare;
 mod mounted;

@@ -35,8 +35,8 @@ enum Presence {
 }
 
 /// Keeps the best `wanted` replica slots. `data` has the nodes with the service's data, and
-/// `group_nodes` those with other members of its group. It is an error if the choice between two copies
-/// is a guess.
+/// `group_nodes` those with other members of its group. It is an error if the choice between two
+/// copies is a guess.
 pub(super) fn keep<'a>(
     of: &Observed<'a>,
     replicas: Vec<ReplicaSlot<'a>>,

@@ -73,7 +73,8 @@ impl StoredObject {
             && name.starts_with(|first: char| first.is_ascii_alphanumeric())
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
         if !is_valid {
-            return Err(Failure::new(format!("`{}` is not a valid name for a {kind}", escape_untrusted(name))).hint(format!(
+            let message = format!("`{}` is not a valid name for a {kind}", escape_untrusted(name));
+            return Err(Failure::new(message).hint(format!(
                 "use up to {MAX_NAME_BYTES} letters, digits, `-`, `_` and `.`, starting with a letter \
                  or digit"
             )));
