@@ -34,6 +34,7 @@ mod forward;
 pub mod fuzz;
 mod handler;
 mod health;
+mod health_check;
 mod hold;
 mod notify;
 mod quota;

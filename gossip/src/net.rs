@@ -11,6 +11,7 @@
 
 mod actor;
 mod admission;
+mod admission_state;
 mod clock;
 mod command;
 mod disk;

@@ -1,19 +1,15 @@
 //! Checks that modules import each other in one direction.
 //!
-//! A crate's top-level modules have no import cycle. Inside a module, a cycle may span up to
-//! [`CLOSE`] files. Tests may import anything.
+//! Sibling modules have no import cycle, at any depth. Tests may import anything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The maximum number of sibling files in one import cycle.
-const CLOSE: usize = 3;
-
 /// Modules, from the outermost to the innermost.
 type Module = Vec<String>;
 /// For each module, the imports between its children, with one example location each.
-type Rooms = BTreeMap<Module, BTreeMap<String, BTreeMap<String, String>>>;
+type ImportGraphs = BTreeMap<Module, BTreeMap<String, BTreeMap<String, String>>>;
 
 #[test]
 fn modules_import_each_other_in_one_direction() {
@@ -21,35 +17,34 @@ fn modules_import_each_other_in_one_direction() {
     let sources = files(root);
     let crates: BTreeSet<_> = sources.iter().map(|(source, _)| source).collect();
     assert!(crates.len() > 10, "{crates:?}");
-    let mut circles = Vec::new();
+    let mut cycles = Vec::new();
     for source in crates {
-        for (room, imports) in rooms(source, &sources) {
-            let allowed = if room.is_empty() { 1 } else { CLOSE };
-            let name = source.join(room.join("/"));
+        for (parent, imports) in import_graphs(source, &sources) {
+            let name = source.join(parent.join("/"));
             let name = name.strip_prefix(root).expect("below").display();
-            for circle in circles_of(&imports).into_iter().filter(|circle| circle.len() > allowed) {
-                let arrows = circle.iter().flat_map(|from| {
-                    let inside = imports[from].iter().filter(|(to, _)| circle.contains(*to));
+            for cycle in find_cycles(&imports) {
+                let edges = cycle.iter().flat_map(|from| {
+                    let inside = imports[from].iter().filter(|(to, _)| cycle.contains(*to));
                     inside.map(move |(to, at)| format!("\n  {from} -> {to}, as in {at}"))
                 });
-                circles.push(format!("{name}: {}", arrows.collect::<String>()));
+                cycles.push(format!("{name}: {}", edges.collect::<String>()));
             }
         }
     }
-    assert!(circles.is_empty(), "modules that import each other:\n{}", circles.join("\n"));
+    assert!(cycles.is_empty(), "modules that import each other:\n{}", cycles.join("\n"));
 }
 
 #[test]
-fn a_circle_is_found_through_nested_imports() {
+fn a_cycle_is_found_through_nested_imports() {
     let paths = |text: &str| references(&["a".into(), "b".into()], text);
     let path = |text: &str| text.split("::").map(str::to_owned).collect::<Module>();
     assert_eq!(paths("use crate::{c::{self, D}, e};"), ["c::self", "c::D", "e"].map(path));
     assert_eq!(paths("super::c::d(super::super::e)"), ["a::c::d", "e"].map(path));
-    let arrows = |to: &[&str]| to.iter().map(|to| ((*to).to_owned(), String::new())).collect();
-    let imports = [("a", arrows(&["b", "d"])), ("b", arrows(&["c"])), ("c", arrows(&["a"]))];
+    let edges = |to: &[&str]| to.iter().map(|to| ((*to).to_owned(), String::new())).collect();
+    let imports = [("a", edges(&["b", "d"])), ("b", edges(&["c"])), ("c", edges(&["a"]))];
     let imports = imports.map(|(from, to)| (from.to_owned(), to)).into();
     let all = ["a", "b", "c"].map(str::to_owned);
-    assert_eq!(circles_of(&imports), [BTreeSet::from(all)]);
+    assert_eq!(find_cycles(&imports), [BTreeSet::from(all)]);
 }
 
 /// All non-test source files, each with its crate's source directory.
@@ -74,11 +69,11 @@ fn files(root: &Path) -> Vec<(PathBuf, PathBuf)> {
     found
 }
 
-fn rooms(source: &Path, sources: &[(PathBuf, PathBuf)]) -> Rooms {
+fn import_graphs(source: &Path, sources: &[(PathBuf, PathBuf)]) -> ImportGraphs {
     let own = sources.iter().filter(|(of, _)| of == source);
     let modules: BTreeMap<Module, &PathBuf> =
         own.map(|(_, file)| (module(source, file), file)).collect();
-    let mut rooms = Rooms::new();
+    let mut graphs = ImportGraphs::new();
     for (module, file) in &modules {
         let text = fs::read_to_string(file).expect("text");
         let product = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
@@ -89,14 +84,14 @@ fn rooms(source: &Path, sources: &[(PathBuf, PathBuf)]) -> Rooms {
                     continue;
                 };
                 if modules.contains_key(&path[..=shared]) {
-                    let room = rooms.entry(path[..shared].to_vec()).or_default();
+                    let graph = graphs.entry(path[..shared].to_vec()).or_default();
                     let at = format!("{}:{n}", file.strip_prefix(source).expect("below").display());
-                    room.entry(from.clone()).or_default().entry(to.clone()).or_insert(at);
+                    graph.entry(from.clone()).or_default().entry(to.clone()).or_insert(at);
                 }
             }
         }
     }
-    rooms
+    graphs
 }
 
 fn module(source: &Path, file: &Path) -> Module {
@@ -163,7 +158,7 @@ fn expand<'a>(base: &[String], text: &'a str, found: &mut Vec<Module>) -> &'a st
 }
 
 /// The import cycles: strongly connected components with more than one module.
-fn circles_of(imports: &BTreeMap<String, BTreeMap<String, String>>) -> Vec<BTreeSet<String>> {
+fn find_cycles(imports: &BTreeMap<String, BTreeMap<String, String>>) -> Vec<BTreeSet<String>> {
     let reached = |from: &String| {
         let (mut seen, mut next) = (BTreeSet::new(), vec![from]);
         while let Some(from) = next.pop() {
@@ -173,10 +168,10 @@ fn circles_of(imports: &BTreeMap<String, BTreeMap<String, String>>) -> Vec<BTree
         seen
     };
     let reached: BTreeMap<_, _> = imports.keys().map(|from| (from, reached(from))).collect();
-    let circle = |from: &String| -> BTreeSet<String> {
+    let cycle = |from: &String| -> BTreeSet<String> {
         let back = |to: &&String| reached.get(to).is_some_and(|further| further.contains(from));
         reached[from].iter().filter(back).cloned().collect()
     };
-    let circles: BTreeSet<_> = imports.keys().map(circle).filter(|all| all.len() > 1).collect();
-    circles.into_iter().collect()
+    let cycles: BTreeSet<_> = imports.keys().map(cycle).filter(|all| all.len() > 1).collect();
+    cycles.into_iter().collect()
 }

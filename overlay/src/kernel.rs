@@ -18,6 +18,7 @@ mod nftables;
 mod observe;
 pub mod packet_socket;
 mod prefix_routes;
+mod preflight;
 pub mod tap;
 mod wireguard;
 
@@ -43,10 +44,6 @@ pub use host::path_mtu_cache::PathMtuCache;
 pub use host::port_owners::{
     PortOwner, Transport, accept_queue, listeners, port_owner, port_owners,
 };
-pub use host::preflight::ProbeError;
-pub use host::preflight::tables::{
-    MINIMUM_VERSIONS, NftFeature, TablesError, installed_versions, try_tables,
-};
 pub use host::routing::{filtered_uplinks, host_routing};
 pub use host::sysctl_files::SysctlFiles;
 pub use host::sysctls::keep_router_advertisements;
@@ -66,6 +63,10 @@ pub use nftables::traffic_reader::TrafficReader;
 pub use observe::incremental::{Observation, PreviousPass};
 pub use observe::sandbox_addresses::SandboxAddresses;
 pub use observe::sandbox_interfaces::{Interface, set_loopback_up};
+pub use preflight::ProbeError;
+pub use preflight::tables::{
+    MINIMUM_VERSIONS, NftFeature, TablesError, installed_versions, try_tables,
+};
 pub use wireguard::{Tunnel, has_wireguard};
 
 use parking_lot::{Mutex, MutexGuard};

@@ -11,6 +11,7 @@ mod events;
 mod files;
 mod followers;
 mod peers;
+mod pollers;
 mod query;
 mod reloads;
 mod routes;

@@ -19,7 +19,8 @@ use crate::advice::Advice;
 use crate::host::find_compose;
 use crate::host::operation::{ComposeTask, HostOperation};
 use crate::host::script::strings;
-use crate::host::shell::{Process, Shell, Writer, failed, within};
+use crate::host::shell::{Shell, failed, within};
+use crate::host::transport::{Process, Writer};
 use crate::supervisor::waiting_for;
 
 /// The flags with which Compose reads only its standard input, and no `.env` file.

@@ -35,6 +35,7 @@ mod state;
 mod stored_image;
 pub(crate) mod swarm;
 mod system;
+pub(crate) mod transport;
 pub(crate) mod tunnel;
 pub(crate) mod volumes;
 

@@ -1,6 +1,6 @@
 //! Runs the real executor against a model of the hosts and the cluster, and fails it at every step.
 //!
-//! The model sits behind [`Dialer`](crate::host::shell::Dialer) and [`Agent`](crate::agent::Agent),
+//! The model sits behind [`Dialer`](crate::host::transport::Dialer) and [`Agent`](crate::agent::Agent),
 //! and runs on a paused clock. `invariants` says what must hold. `conformance` keeps the model
 //! honest: an end-to-end test runs the same steps with real Docker, and expects the same results.
 //!

@@ -3,17 +3,19 @@
 //! The replacement is not part of a service's version, unless `x-overlayd.docker_socket` states it.
 //! A container that has Docker's socket therefore stays until its service changes.
 
+mod command_line;
 pub(crate) mod mount;
 pub(crate) mod programs;
 #[cfg(test)]
 mod tests;
 mod traefik;
+pub(crate) mod usage;
 
 use api::error::{Failure, escape_untrusted};
 use compose::DockerSocket;
 use types::swarm_api::{MOUNTED_SOCKET, SWARM_SOCKET};
 
-use self::programs::Usage;
+use self::usage::Usage;
 use crate::model::socket::STATED_LABEL;
 use crate::model::{Container, Service};
 

@@ -13,12 +13,11 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
-use super::SharedZones;
-use super::health::{self, UpstreamFailure};
+use super::health::UpstreamFailure;
 use super::quota::{Pool, Slot};
 use super::resolv_conf::ResolvConf;
-use super::special;
 use super::upstream::{Timers, Upstream, ask};
+use super::{SharedZones, health_check, special};
 use crate::packet::{Outcome, UpstreamQuery};
 use crate::zone::Upstreams;
 
@@ -109,7 +108,7 @@ impl Forwarder {
                     Some(views.find(|(_, view)| view.upstreams == *upstreams)?.0.clone())
                 }
             };
-            let failure = health::check(&self.servers(upstreams, Instant::now())).await?;
+            let failure = health_check::check(&self.servers(upstreams, Instant::now())).await?;
             Some(UpstreamFailure { sandbox, ..failure })
         });
         join_all(checks).await.into_iter().flatten().collect()

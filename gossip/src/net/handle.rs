@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
 use types::{ClusterId, NodeId};
 
-use super::admission::Admissions;
+use super::admission_state::Admissions;
 use super::command::{ApproveError, CallError, Command, LeaveError, PendingJoin, admit, ask};
 use super::hello::DialError;
 use super::link::MAX_CALL;

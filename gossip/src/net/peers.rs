@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use types::NodeId;
 
-use super::admission::Admissions;
+use super::admission_state::Admissions;
 use super::command::{CallError, Command, LeaveError, RpcCall, ask};
 use super::frame::FrameError;
 use super::hello::{DialError, MemberHello};

@@ -1,5 +1,5 @@
 //! Facts and settings of the host or the current namespace: addresses, routes, parent links, port
-//! owners, sysctls and the preflight checks.
+//! owners and sysctls.
 
 pub mod current_netns;
 pub mod engine_settings;
@@ -7,7 +7,6 @@ pub(super) mod forwarding;
 pub(super) mod parent_links;
 pub(super) mod path_mtu_cache;
 pub(super) mod port_owners;
-pub(super) mod preflight;
 pub(super) mod routing;
 pub(super) mod sysctl_files;
 pub(super) mod sysctls;

@@ -7,6 +7,7 @@ pub(super) mod decode;
 pub(super) mod encode;
 pub(super) mod lookup;
 pub(super) mod netfilter;
+pub(super) mod notifications;
 mod reply;
 pub(super) mod retry;
 pub(super) mod route_socket;

@@ -3,12 +3,16 @@
 use std::collections::BTreeSet;
 
 use gossip::service::Service;
-use gossip::{Endpoint, NodeId, Tag};
+use gossip::{Endpoint, EndpointId, NodeId, Tag};
+use imbl::OrdMap;
 use types::Diff;
 
 use super::ServiceTable;
-use super::build::InvalidClaims;
 use crate::Inputs;
+use crate::addresses::ClaimState;
+
+/// The endpoints whose address claims are not valid.
+pub(crate) type InvalidClaims = OrdMap<EndpointId, ClaimState>;
 
 /// What differs between two consecutive inputs, as far as backends depend on it.
 pub(crate) struct Affected<'a> {

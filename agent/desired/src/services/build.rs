@@ -4,19 +4,15 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use gossip::{ClusterState, Endpoint, EndpointId, Level, NetworkId, service};
-use imbl::OrdMap;
+use gossip::{ClusterState, Endpoint, Level, NetworkId, service};
 
-use super::affected::Affected;
+use super::affected::{Affected, InvalidClaims};
 use super::{Affinity, Backend, EndpointMode, Ineligible, Service, ServiceTable, is_starting};
 use crate::Inputs;
 use crate::addresses::{ClaimState, Spaces, vips_in};
 use crate::ports::{Publisher, held};
 use crate::publishing::{ClusterPorts, LocalPorts};
 use crate::site::Site;
-
-/// The endpoints whose address claims are not valid.
-pub(crate) type InvalidClaims = OrdMap<EndpointId, ClaimState>;
 
 /// Table entries by network and id.
 type Entries<Id> = BTreeMap<NetworkId, BTreeMap<Id, Arc<Service>>>;

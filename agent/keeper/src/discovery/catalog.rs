@@ -13,8 +13,8 @@ use types::side_by_side;
 use types::swarm_api::SWARM_SOCKET;
 
 use super::followers::Followers;
+use super::pollers::{Pollers, RoutesVersion};
 use super::reloads::Reloads;
-use super::swarm::{Pollers, RoutesVersion};
 
 /// A network without its containers.
 #[derive(PartialEq)]
@@ -160,7 +160,10 @@ impl Catalog {
             events,
             first_event,
             followers,
-            routes_version: RoutesVersion::for_state(&swarm, previous.map(Arc::as_ref)),
+            routes_version: RoutesVersion::for_state(
+                &swarm,
+                previous.map(|previous| (&*previous.swarm, previous.routes_version)),
+            ),
             swarm,
             pollers: previous.map(|previous| previous.pollers.clone()).unwrap_or_default(),
             reloads: previous.map(|previous| previous.reloads.clone()).unwrap_or_default(),

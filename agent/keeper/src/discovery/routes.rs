@@ -125,7 +125,11 @@ impl Session {
             }
             self.has_polled = true;
             let catalog = self.catalog.borrow();
-            catalog.pollers.note_poll(self.peer.traefik_pid, &catalog);
+            catalog.pollers.note_poll(
+                self.peer.traefik_pid,
+                &catalog.swarm,
+                catalog.routes_version,
+            );
         }
         let api = SwarmApi { swarm: &self.swarm(), viewer, peer: &self.peer };
         match key {

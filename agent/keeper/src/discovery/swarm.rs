@@ -1,23 +1,30 @@
 //! The read-only part of Swarm's API: `/services`, `/tasks` and `/nodes`.
 
 mod documents;
-mod pollers;
 #[cfg(test)]
 mod tests;
 
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::response::Response;
 use keeper_types::discovery::swarm::{Attachment, Node, Service, Swarm, Task};
 use serde_json::Value;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 
-pub(super) use self::pollers::{Pollers, RoutesVersion, hold_poll};
+use super::catalog::Catalog;
 use super::documents::encode;
 use super::peers::Peer;
+use super::pollers::MAX_HOLD;
 use super::query::{BadQuery, Query};
 use super::routes::{error, ok};
 use super::viewer::Viewer;
+
+/// How long a released poll waits for related changes, each of which could cost an interval.
+const BATCH_DELAY: Duration = Duration::from_millis(250);
 
 const SERVICE_FILTERS: &[&str] = &["id", "label", "mode", "name"];
 const TASK_FILTERS: &[&str] =
@@ -188,4 +195,15 @@ fn matches_node(query: &Query, id: &str, node: &Node) -> bool {
         && query.matches_labels("node.label", &node.labels)
         // This filter is for the labels of Docker's daemon, which no record has.
         && query.any("label", |_| false)
+}
+
+/// Waits until the routes differ from those that the process has read.
+pub(super) async fn hold_poll(catalog: &mut watch::Receiver<Arc<Catalog>>, pid: i32) {
+    let pollers = catalog.borrow().pollers.clone();
+    let known = catalog.borrow().routes_version;
+    if pollers.begin_hold(pid, known) {
+        let _ = timeout(MAX_HOLD, catalog.wait_for(|next| next.routes_version != known)).await;
+        sleep(BATCH_DELAY).await;
+        pollers.end_hold(pid);
+    }
 }

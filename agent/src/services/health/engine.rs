@@ -3,7 +3,7 @@
 use gossip::EndpointId;
 use gossip::service::Health;
 
-use super::records::Verdicts;
+use super::records::{ENGINE_OUTPUT, Verdicts};
 use super::state::Verdict;
 use crate::docker_engine::Containers;
 
@@ -32,9 +32,6 @@ pub(super) fn add<'a>(
         verdicts.entry(*id).or_insert(verdict);
     }
 }
-
-/// The output in the health record. The engine keeps the real output of its check.
-pub(super) const ENGINE_OUTPUT: &str = "reported by Docker; see docker ps";
 
 #[cfg(test)]
 mod tests {

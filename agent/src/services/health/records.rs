@@ -6,9 +6,11 @@ use std::time::Duration;
 use gossip::service::{EndpointHealth, Health};
 use gossip::{Body as _, ClusterState, Draft, EndpointId, Endpoints, Level, NodeId, Tag};
 
-use super::engine::ENGINE_OUTPUT;
 use super::exec::NO_EXECUTOR;
 use super::state::Verdict;
+
+/// The output in the health record. The engine keeps the real output of its check.
+pub(super) const ENGINE_OUTPUT: &str = "reported by Docker; see docker ps";
 
 /// The verdict for each checked endpoint. `None` means that there is none yet, and the record stays
 /// as it is.

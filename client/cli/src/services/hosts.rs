@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use api::client::Client;
 use api::error::Failure;
 use codes::ErrorCode;
-use deploy::{Manager, SshOptions, Stream};
+use deploy::{Manager, Output, SshOptions, Stream, VolumeStatus};
 use gossip::Level;
 
 use crate::terminal::output::Io;
@@ -75,4 +75,12 @@ fn parse_destination(text: &str) -> Result<(String, String), String> {
     let parts = text.split_once('=').filter(|(node, to)| !node.is_empty() && !to.is_empty());
     let (node, destination) = parts.ok_or("expected NODE=DESTINATION")?;
     Ok((node.to_owned(), destination.to_owned()))
+}
+
+pub(crate) async fn list_volumes(
+    client: &Client,
+    ssh: &SshOptions,
+    io: &mut Io<'_>,
+) -> Result<Vec<VolumeStatus>, Failure> {
+    Box::pin(deploy::list_volumes(client, ssh, Output(&printer(io, || ())))).await
 }

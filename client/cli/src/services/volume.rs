@@ -6,9 +6,9 @@ use api::client::Client;
 use api::error::{Failure, escape_untrusted};
 use clap::Subcommand;
 use codes::ErrorCode;
-use deploy::{MoveOptions, Operation, Output, SshOptions, VolumeState, VolumeStatus};
+use deploy::{MoveOptions, Operation, SshOptions, VolumeState, VolumeStatus};
 
-use super::hosts::{SshArgs, printer, require_manager};
+use super::hosts::{SshArgs, list_volumes, require_manager};
 use super::stack::flags::RunArgs;
 use super::stack::releases::replay;
 use crate::node_lookup::find;
@@ -62,7 +62,7 @@ pub(crate) async fn run(
     match command {
         VolumeCommand::Ls { stack, format, ssh } => {
             require_manager(client, "volume ls").await?;
-            let mut volumes = read(client, &ssh.into_options(client), io).await?;
+            let mut volumes = list_volumes(client, &ssh.into_options(client), io).await?;
             volumes.retain(|volume| {
                 stack.as_ref().is_none_or(|name| volume.stack.eq_ignore_ascii_case(name))
             });
@@ -70,14 +70,6 @@ pub(crate) async fn run(
         }
         VolumeCommand::Move(args) => move_volume(client, args, io).await,
     }
-}
-
-pub(crate) async fn read(
-    client: &Client,
-    ssh: &SshOptions,
-    io: &mut Io<'_>,
-) -> Result<Vec<VolumeStatus>, Failure> {
-    Box::pin(deploy::list_volumes(client, ssh, Output(&printer(io, || ())))).await
 }
 
 async fn move_volume(client: &Client, args: MoveArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
@@ -118,7 +110,8 @@ async fn find_stack(
     io: &mut Io<'_>,
 ) -> anyhow::Result<String> {
     let subject = &request.subject;
-    let volumes = read(client, ssh, io).await?.into_iter().filter(|volume| volume.name == *subject);
+    let volumes =
+        list_volumes(client, ssh, io).await?.into_iter().filter(|volume| volume.name == *subject);
     let mut stacks = BTreeSet::from_iter(volumes.map(|volume| volume.stack));
     if stacks.is_empty() {
         let mut records = client.deployments().await?;

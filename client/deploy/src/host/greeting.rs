@@ -6,7 +6,7 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _};
 use tokio::process::Child;
 
 use super::limits::tail;
-use super::shell::SSH_FAILED;
+use super::transport::SSH_FAILED;
 
 pub(super) const REFUSAL_HINT: &str = "follow the server's message, or log in as another user; the account needs a shell, and its \
      key no forced command";

@@ -11,11 +11,11 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep};
 
 use super::greeting::is_refusal;
-use super::limits::raise_file_limit;
+use super::limits::{raise_file_limit, within};
 use super::manager::Manager;
 use super::master::{Askpass, Master};
 use super::operation::HostOperation;
-use super::shell::{Dialer, Process, RESPONSE_TIMEOUT, Transport, within};
+use super::transport::{Dialer, Process, RESPONSE_TIMEOUT, Transport};
 use crate::supervisor::{explain, waiting_for};
 
 /// By default, sshd starts to drop logins when ten are in progress. All hosts may be behind one

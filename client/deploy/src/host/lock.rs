@@ -25,7 +25,8 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep};
 
 use super::operation::HostOperation;
-use super::shell::{Process, Shell, within};
+use super::shell::{Shell, within};
+use super::transport::Process;
 use crate::model::random_hex;
 use crate::supervisor::waiting_for;
 

@@ -8,7 +8,8 @@ use inspection::{StateView, view};
 use super::log_line::{LogLine, printable};
 use super::operation::{HostOperation, LogSelection};
 use super::script::Words;
-use super::shell::{Process, RESPONSE_TIMEOUT, within};
+use super::shell::within;
+use super::transport::{Process, RESPONSE_TIMEOUT};
 use super::{Host, LogPosition};
 use crate::supervisor::{waiting_for, with_progress};
 

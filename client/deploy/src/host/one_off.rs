@@ -11,7 +11,8 @@ use tokio::time::sleep;
 use super::Host;
 use super::operation::HostOperation;
 use super::script::strings;
-use super::shell::{Process, RESPONSE_TIMEOUT, Shell, within};
+use super::shell::{Shell, within};
+use super::transport::{Process, RESPONSE_TIMEOUT};
 use crate::model::Service;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);

@@ -7,7 +7,8 @@ use tokio::io::AsyncReadExt as _;
 use super::Host;
 use super::operation::{HostOperation, ReleasePart};
 use super::script::strings;
-use super::shell::{RESPONSE_TIMEOUT, within};
+use super::shell::within;
+use super::transport::RESPONSE_TIMEOUT;
 use crate::supervisor::with_progress;
 
 const DIRECTORY: &str = "releases";

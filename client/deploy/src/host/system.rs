@@ -14,7 +14,7 @@ use super::greeting::{self, skip_to};
 use super::master::{Askpass, Master};
 use super::operation::HostOperation;
 use super::script::Script;
-use super::shell::{Dialer, Process, Transport, Writer};
+use super::transport::{Dialer, Process, Transport, Writer};
 
 /// The line that precedes a script's output. A login shell may print other lines before it.
 const START: &str = "overlayd-script-start";

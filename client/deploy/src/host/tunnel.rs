@@ -12,7 +12,8 @@ use super::link::{Connector, Link};
 use super::operation::HostOperation;
 use super::relay::relay;
 use super::route::{SshOptions, dial};
-use super::shell::{Process, RESPONSE_TIMEOUT, failed, within};
+use super::shell::{failed, within};
+use super::transport::{Process, RESPONSE_TIMEOUT};
 
 /// The SSH connections to one host. Another is opened whenever sshd allows no further session.
 pub(crate) struct Tunnel<'a> {

@@ -16,7 +16,7 @@ use super::reference::{repository, tag_or_digest};
 use crate::host::Host;
 use crate::host::docker_error::DockerError;
 use crate::host::operation::HostOperation;
-use crate::host::shell::Process;
+use crate::host::transport::Process;
 use crate::progress::Progress;
 
 /// The time in which a registry must provide a manifest.

@@ -125,15 +125,6 @@ pub(super) fn uses(container: &Container, mount: &Mount) -> bool {
     })
 }
 
-/// The container's volumes at the targets of the service's anonymous mounts, by target.
-pub(super) fn anonymous<'a>(
-    service: &'a Service,
-    container: &'a Container,
-) -> impl Iterator<Item = (&'a String, &'a String)> {
-    let mounts = service.mounts.iter().filter(|mount| mount.source == Source::Anonymous);
-    mounts.filter_map(|mount| container.volumes.get_key_value(&mount.target))
-}
-
 /// The base directory of the service's relative mounts on a reachable node. A directory that is
 /// in use wins over the host's default, so the command can run from anywhere.
 pub(super) fn base(of: &Observed<'_>, node: &str) -> Option<String> {

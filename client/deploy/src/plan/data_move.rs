@@ -9,7 +9,7 @@ use api::error::{Failure, escape_untrusted};
 use api::text::some_of;
 use api::types::{PendingMove, UnclaimedVolume};
 
-use super::observed::Observed;
+use super::observed::{Observed, anonymous_volumes};
 use super::replica_slots::runs;
 use super::stale_data::{avoid, possible_slots, source};
 use super::{data, eligibility, seniority, slots};
@@ -289,7 +289,7 @@ fn add_containers(planned: &mut DataMove, of: &Observed<'_>) -> Result<(), Failu
             .hint(format!("finish it with `{}`", service.command())));
     }
     let mut anonymous =
-        BTreeSet::from_iter(here.iter().flat_map(|own| data::anonymous(service, own)));
+        BTreeSet::from_iter(here.iter().flat_map(|own| anonymous_volumes(service, own)));
     // A job is not sealed, so only its containers know the volumes of its image.
     for job in here.iter().filter(|_| service.version.is_empty()) {
         let targets = MountLabel::for_container(job).anonymous;

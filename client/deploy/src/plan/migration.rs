@@ -4,7 +4,7 @@
 use api::text::some_of;
 
 use super::observed::Observed;
-use super::slots::SlotNodes;
+use super::replica_slots::SlotNodes;
 use crate::model::{New, ServicePlan, Source, SwarmTask};
 use crate::templates::swarm::{Task, slot_sources};
 

@@ -201,3 +201,12 @@ pub(super) fn is_fenced(container: &Container, deployment: Option<&Deployment>) 
     container.by_up
         && deployment.is_some_and(|deployment| deployment.replaced.contains(&container.node))
 }
+
+/// The container's volumes at the targets of the service's anonymous mounts, by target.
+pub(super) fn anonymous_volumes<'a>(
+    service: &'a Service,
+    container: &'a Container,
+) -> impl Iterator<Item = (&'a String, &'a String)> {
+    let mounts = service.mounts.iter().filter(|mount| mount.source == Source::Anonymous);
+    mounts.filter_map(|mount| container.volumes.get_key_value(&mount.target))
+}

@@ -7,7 +7,7 @@ use api::error::Failure;
 use api::text::some_of;
 use serde_json::{Value, json};
 
-use super::observed::Observed;
+use super::observed::{Observed, anonymous_volumes};
 use super::{data, stale_data};
 use crate::model::{Kind, Mount, Node, Project, Scope, Service, Source, State, World};
 use crate::project::clean;
@@ -69,7 +69,7 @@ pub(crate) fn plan<'a>(
     });
     let node = best.expect("there is a candidate");
     let replica = replica_on(&node.name).filter(|_| with_volumes || original.kind != Kind::Server);
-    let anonymous = replica.into_iter().flat_map(|replica| data::anonymous(original, replica));
+    let anonymous = replica.into_iter().flat_map(|replica| anonymous_volumes(original, replica));
     let scope = Scope::default();
     let observed = Observed::new(original, world, &scope, &BTreeSet::new());
     let is_named = |mount: &Mount| mount.writable && mount.source != Source::Anonymous;

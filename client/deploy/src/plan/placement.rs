@@ -25,9 +25,8 @@ use self::ties::Tie;
 use super::groups::Groups;
 use super::observed::Observed;
 use super::occupancy::{Crowding, Occupancy};
-use super::replica_slots::{self, Assignments, ReplicaSlot};
-use super::slots::{self, SlotNodes};
-use super::{data, jobs, retention, seniority};
+use super::replica_slots::{self, Assignments, ReplicaSlot, SlotNodes};
+use super::{data, jobs, retention, seniority, slots};
 use crate::model::{Container, FIXED_ADDRESS, Kind, Plan, State};
 
 type Nodes<'a> = BTreeSet<&'a str>;

@@ -3,10 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use super::data;
-use super::observed::{Observed, is_fenced};
+use super::observed::{Observed, anonymous_volumes, is_fenced};
 use crate::model::{Condition, Container, Health, Kind, Service, State};
 use crate::render::mount_label::MountLabel;
+
+/// The node that has the data of each slot.
+pub(super) type SlotNodes<'a> = BTreeMap<u32, &'a str>;
 
 /// The replica slots of each service.
 pub(super) type Assignments<'a> = BTreeMap<&'a str, Vec<ReplicaSlot<'a>>>;
@@ -140,7 +142,7 @@ fn own_volumes(service: &Service, container: &Container) -> Vec<String> {
     if !service.settings().volumes_from.is_empty() {
         return Vec::new();
     }
-    let volumes = data::anonymous(service, container).map(|(_, volume)| volume.clone());
+    let volumes = anonymous_volumes(service, container).map(|(_, volume)| volume.clone());
     volumes.chain(MountLabel::for_container(container).superseded.into_values()).collect()
 }
 

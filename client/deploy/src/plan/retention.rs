@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::error::Failure;
 
 use super::observed::Observed;
-use super::replica_slots::{ReplicaSlot, runs};
+use super::replica_slots::{ReplicaSlot, SlotNodes, runs};
 use super::seniority::{self, Estimate, Seniority};
-use super::slots::{self, SlotNodes};
+use super::slots;
 use crate::model::{Container, Kind, PORTABLE_HINT, Source, State};
 
 /// The evidence that a replica slot has the data that is in use. The fields are in order of

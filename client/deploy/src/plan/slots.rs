@@ -9,13 +9,10 @@ use api::error::Failure;
 use api::text::some_of;
 
 use super::observed::Observed;
-use super::replica_slots::{ReplicaSlot, runs};
+use super::replica_slots::{ReplicaSlot, SlotNodes, runs};
 use super::{jobs, migration};
 use crate::model::{Container, PORTABLE_HINT, Source};
 use crate::templates::swarm::{Task, slot_sources};
-
-/// The node that has the data of each slot.
-pub(super) type SlotNodes<'a> = BTreeMap<u32, &'a str>;
 
 /// The start of a slot's key in the record's `data_ranks`.
 pub(super) const RANK_PREFIX: char = '#';

@@ -18,7 +18,8 @@ use crate::host::manager::SshUrl;
 use crate::host::operation::HostOperation;
 use crate::host::route::{DIRECTLY, THROUGH_MANAGER, open_shell};
 use crate::host::script::strings;
-use crate::host::shell::{Dialer as _, Shell, failed};
+use crate::host::shell::{Shell, failed};
+use crate::host::transport::Dialer as _;
 use crate::host::{SshOptions, System, ssh_config};
 
 /// These options override a configuration that accepts any key, or hides why a login has failed.

@@ -19,7 +19,7 @@ use types::swarm_api::TRAEFIK_POLL_INTERVAL;
 
 use crate::agent::Agent;
 use crate::host::System;
-use crate::host::shell::Dialer;
+use crate::host::transport::Dialer;
 use crate::model::Container;
 use crate::output::Output;
 use crate::supervisor::waiting_for;

@@ -9,7 +9,7 @@ use tokio::sync::OnceCell;
 use super::cluster::Cluster;
 use super::context::Run;
 use super::jobs::{after_exit, await_report, read_report};
-use super::prepare::Prepared;
+use super::prepared::Prepared;
 use super::store::ReleaseStore;
 use crate::model::{Container, Kind, commit_versions, keep_completions, task_state};
 use crate::release::Manifest;

@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, POLL};
 use super::definitions::Definitions;
-use super::prepare::{Prepared, Uploads};
-use super::replica::ExpectedPorts;
+use super::expected_ports::ExpectedPorts;
+use super::prepared::{Prepared, Uploads};
 use crate::host::Host;
 use crate::model::{Container, JobHistory, State};
 use crate::output::Output;

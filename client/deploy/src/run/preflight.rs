@@ -5,7 +5,7 @@ use api::error::Failure;
 use super::cluster::Cluster;
 use super::definitions::Definitions;
 use super::input::Input;
-use super::prepare::Prepared;
+use super::prepared::Prepared;
 use super::{data_move, limits};
 use crate::host::Host;
 use crate::output::{all, wrap};

@@ -2,10 +2,10 @@
 //! and observes the hosts, plans, and delivers images and files.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use api::error::Failure;
-use api::types::{Dialect, Project as ProjectRecord, ReleaseId, Run, RunHistory, ServiceRequest};
+use api::types::{Dialect, Project as ProjectRecord};
 use serde_json::Value;
 
 use super::checkout::Checkout;
@@ -19,58 +19,22 @@ use super::fleet::Fleet;
 use super::images::{Images, unresolved};
 use super::input::{Input, ResolveImage, Sources, UpOptions};
 use super::jobs::{JobSurvey, forget_runs};
+use super::prepared::Prepared;
 use super::sockets::Sockets;
 use super::status::service_names;
 use super::store::ReleaseStore;
 use super::{awaited_jobs, capacity, move_marks, omissions, swarm};
-use crate::config::EnvFiles;
+use crate::config::{self, EnvFiles};
 use crate::files::{self, Bundle, Contents};
 use crate::host::Host;
 use crate::host::shell::Shell;
 use crate::images::SavedImage;
-use crate::model::{Content, DataMove, Plan, Project, Scope, Service, World};
-use crate::output::{Output, all};
-use crate::plan::data_move;
+use crate::model::{Content, Plan, Project, Scope, Service, World};
+use crate::output::all;
 use crate::plan::mounts::{self, MountQueries, Storage};
-use crate::release::runs;
+use crate::plan::{self, data_move};
+use crate::project;
 use crate::release::{Operation, Replay};
-use crate::{config, plan, project};
-
-/// The directory of the copied files, by node and service.
-pub(super) type Uploads = BTreeMap<(String, String), String>;
-
-/// A plan, with the locked hosts and the state that it is based on.
-pub(super) struct Prepared {
-    pub(super) fleet: Fleet,
-    pub(super) project: Project,
-    pub(super) world: World,
-    pub(super) scope: Scope,
-    pub(super) plan: Plan,
-    /// The move that must precede the plan. `world` is the state after it.
-    pub(super) data_move: Option<DataMove>,
-    /// Whether an earlier move may have left its helper containers.
-    pub(super) may_have_helpers: bool,
-    /// The project's definitions before the run.
-    pub(super) saved: Vec<ServiceRequest>,
-    /// The names of the services before the run, in lower case.
-    pub(super) existing: BTreeSet<String>,
-    pub(super) images: Images,
-    /// Whether the run maintains saved releases. A rollout never does.
-    pub(super) saves: bool,
-    /// The services that have proxy labels.
-    pub(super) proxied: BTreeSet<String>,
-    /// The files of each selected service.
-    pub(super) bundles: BTreeMap<String, Bundle>,
-    pub(super) copies: Copies,
-    /// The project's dialect and releases before the run.
-    pub(super) record: ProjectRecord,
-    /// The recorded runs, or `None` below protocol level 6.
-    pub(super) history: Option<RunHistory>,
-    /// The project as Docker Compose has resolved it.
-    pub(super) config: Value,
-    /// The project directory that the relative mounts in `config` start at.
-    pub(super) directory: PathBuf,
-}
 
 impl Prepared {
     pub(super) async fn new(
@@ -241,68 +205,6 @@ impl Prepared {
             directory: base,
             copies,
         })
-    }
-
-    /// The state of a run that creates no container.
-    pub(super) fn without_plan(
-        fleet: Fleet,
-        project: Project,
-        world: World,
-        saved: Vec<ServiceRequest>,
-    ) -> Self {
-        let (scope, plan, images, saves, proxied, bundles, record, config) = Default::default();
-        Self {
-            fleet,
-            project,
-            world,
-            scope,
-            plan,
-            saved,
-            images,
-            saves,
-            proxied,
-            bundles,
-            record,
-            config,
-            history: None,
-            data_move: None,
-            may_have_helpers: false,
-            existing: BTreeSet::new(),
-            directory: PathBuf::new(),
-            copies: Copies::default(),
-        }
-    }
-
-    /// The release that `stack rollback` restores if this run fails.
-    pub(super) fn last_finished(&self) -> Option<&ReleaseId> {
-        runs::last_finished(self.runs(), &self.record.releases)
-    }
-
-    /// The recorded runs, oldest first.
-    pub(super) fn runs(&self) -> &[Run] {
-        self.history.as_ref().map_or(&[], |history| &history.runs)
-    }
-
-    /// Gives a host the images and files of the containers that it will create.
-    pub(super) async fn supply(
-        &self,
-        host: &Host,
-        input: &Input,
-        output: Output<'_>,
-    ) -> Result<Uploads, Failure> {
-        let mut uploads = Uploads::new();
-        for plan in self.plan.waves.iter().flatten().filter(|plan| plan.creates_on(&host.name)) {
-            let service = &self.project.services[&plan.key];
-            self.images.deliver(service, &self.fleet, host, output).await?;
-            let directory = host.upload(&self.bundles[&plan.key]).await?;
-            uploads.insert((host.name.clone(), plan.key.clone()), directory);
-            if input.replay.is_none() {
-                let owner = self.fleet.is_remote.then(|| files::portable_owner(service));
-                host.seed(service, &input.sources.directory, &plan.bases[&host.name], owner)
-                    .await?;
-            }
-        }
-        Ok(uploads)
     }
 }
 

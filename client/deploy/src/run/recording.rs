@@ -6,7 +6,7 @@ use api::types::{ReleaseId, RunOperation};
 use super::cluster::Cluster;
 use super::input::{Input, UpOptions};
 use super::journal::{Intent, Journal};
-use super::prepare::Prepared;
+use super::prepared::Prepared;
 use crate::output::Output;
 use crate::release::{Operation, runs};
 

@@ -18,7 +18,7 @@ use super::cluster::Cluster;
 use super::down::stopping;
 use super::fleet::Fleet;
 use super::journal::{Intent, Journal};
-use super::prepare::Prepared;
+use super::prepared::Prepared;
 use super::saving;
 use super::store::ReleaseStore;
 use crate::agent::Fenced;

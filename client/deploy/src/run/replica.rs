@@ -1,7 +1,7 @@
 //! Creates and starts one container, and waits until it is ready.
 
-mod expected_ports;
 mod gate;
+mod port_survey;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -12,8 +12,8 @@ use api::error::Failure;
 use api::types::{BackendHealth, HealthGate};
 use tokio::time::Instant;
 
-pub(super) use self::expected_ports::{ExpectedPorts, listening_ports, targets};
 use self::gate::Gate;
+pub(super) use self::port_survey::{listening_ports, targets};
 use super::cluster::{POLL, is_backend_of};
 use super::context::Run;
 use super::readiness::{Uptime, Verdict, as_backend};

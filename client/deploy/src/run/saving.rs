@@ -14,7 +14,7 @@ use api::types::{Project as ProjectRecord, ReleaseId};
 use super::cluster::Cluster;
 use super::images::release_others;
 use super::input::Input;
-use super::prepare::Prepared;
+use super::prepared::Prepared;
 use super::store::ReleaseStore;
 use crate::concurrent::join_all;
 use crate::files::saved::{Blobs, SavedFiles};

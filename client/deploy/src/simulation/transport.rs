@@ -22,7 +22,7 @@ use super::scripts::actions;
 use super::world::World;
 use crate::host::lock;
 use crate::host::operation::HostOperation;
-use crate::host::shell::{Dialer, Process, Transport};
+use crate::host::transport::{Dialer, Process, Transport};
 
 const ACTION_TIME: Duration = Duration::from_millis(20);
 const PIPE_BYTES: usize = 1 << 20;

@@ -4,32 +4,12 @@ use std::path::Path;
 
 use compose::Stack;
 
+use super::command_line::{flag, words};
 use super::traefik;
+use super::usage::Usage;
 use crate::model::Service;
 use crate::project::clean;
-use crate::project::values::items;
 use crate::view::MountKind;
-
-/// What a program asks of Docker's socket.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Usage {
-    /// It reads services, tasks or nodes.
-    Swarm,
-    /// It reads those, and its host's containers.
-    SwarmAndContainers,
-    /// It is a Traefik whose configuration is in its image or in a volume, with labels that only the
-    /// Swarm provider reads.
-    ProbablySwarm,
-    /// It reads Swarm's API from another container.
-    SwarmOverTcp,
-    /// It reads at most its host's containers.
-    Containers,
-    /// It is caddy-docker-proxy, which follows the events of a network's socket.
-    Caddy,
-    /// It changes the Swarm. The text says what to use instead.
-    Writes(&'static str),
-    Unknown,
-}
 
 /// A program whose configuration decides its [`Usage`].
 enum Program {
@@ -123,34 +103,6 @@ fn runs(service: &Service, name: &str) -> bool {
     let after_exec = words.windows(2).filter(|pair| pair[0] == "exec").map(|pair| &pair[1]);
     let mut executables = words.first().into_iter().chain(after_exec);
     image == Some(name) || executables.any(|path| path.rsplit('/').next() == Some(name))
-}
-
-/// The flags in the service's command line, in lower case, with their values.
-pub(super) fn flags(service: &Service) -> Vec<(String, String)> {
-    let mut words = words(service).into_iter().peekable();
-    let mut flags = Vec::new();
-    while let Some(word) = words.next() {
-        let Some(flag) = word.strip_prefix("--") else { continue };
-        let (name, value) = match flag.split_once('=') {
-            Some((name, value)) => (name, Some(value.to_owned())),
-            None => (flag, words.next_if(|next| !next.starts_with('-'))),
-        };
-        flags.push((name.to_ascii_lowercase(), value.unwrap_or_default()));
-    }
-    flags
-}
-
-fn flag(service: &Service, name: &str) -> Option<String> {
-    flags(service).into_iter().find(|(flag, _)| flag == name).map(|(_, value)| value)
-}
-
-/// The words of `entrypoint` and `command`, also within a script for a shell.
-fn words(service: &Service) -> Vec<String> {
-    let arguments = ["entrypoint", "command"].into_iter().flat_map(|key| items(&service.body[key]));
-    let lines = arguments.filter_map(|argument| argument.as_str()).flat_map(str::lines);
-    let code = lines.filter(|line| !line.trim_start().starts_with('#'));
-    let words = code.flat_map(str::split_whitespace).filter(|word| *word != "\\");
-    words.map(|word| word.replace(['"', '\''], "")).collect()
 }
 
 /// `default` is the working directory of the program's official image.

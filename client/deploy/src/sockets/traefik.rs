@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::programs::{Usage, flags};
+use super::command_line::flags;
+use super::usage::Usage;
 use crate::model::Service;
 
 /// Values by their keys in the form of flags, such as `providers.swarm.endpoint`.

@@ -11,7 +11,8 @@ use crate::files::{self, Contents};
 use crate::model::{Content, Service};
 use crate::project;
 use crate::sockets::SocketContext;
-use crate::sockets::programs::{self, Usage, config_paths, host_path};
+use crate::sockets::programs::{self, config_paths, host_path};
+use crate::sockets::usage::Usage;
 
 /// What a file needs. Each of its services may add a reason, and the last one counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

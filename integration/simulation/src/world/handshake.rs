@@ -5,19 +5,11 @@ use std::time::Duration;
 use gossip::node::{ConnectionId, DialId, DialResult, Handshake, Refusal, VerifiedPeer};
 
 use super::process::Process;
-use super::transport::{Flight, Message};
+use super::transport::{Flight, Message, Step};
 use super::{Event, Input, ProcessId, World};
 use crate::cost;
 use crate::network::{HostId, address_of};
 use crate::settings::Bug;
-
-/// The flights of a handshake, in order. The replies name the process that dialled.
-pub(super) enum Step {
-    Initial(DialId),
-    Accepted(DialId, ProcessId),
-    Hello(DialId, Box<VerifiedPeer>),
-    Verdict(DialId, ProcessId, DialResult),
-}
 
 impl World {
     pub(super) fn dial(&mut self, process: &mut Process, dial: DialId, to: HostId) {

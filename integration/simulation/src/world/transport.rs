@@ -8,10 +8,9 @@
 use std::time::Duration;
 
 use gossip::net::rpc::{Request, Response};
-use gossip::node::{CloseReason, ConnectionId, Environment};
+use gossip::node::{CloseReason, ConnectionId, DialId, DialResult, Environment, VerifiedPeer};
 use gossip::{NodeId, Record, SyncReply, SyncRequest, wire};
 
-use super::handshake::Step;
 use super::process::{Exchange, Process};
 use super::{Event, Input, ProcessId, World};
 use crate::agent::Call;
@@ -21,6 +20,14 @@ use crate::invariants::Invariant;
 use crate::network::{HEADERS, HostId, RTT};
 use crate::queue::Time;
 use crate::settings::Bug;
+
+/// The flights of a handshake, in order. The replies name the process that dialled.
+pub(super) enum Step {
+    Initial(DialId),
+    Accepted(DialId, ProcessId),
+    Hello(DialId, Box<VerifiedPeer>),
+    Verdict(DialId, ProcessId, DialResult),
+}
 
 /// A connection between two processes. The dialling end comes first.
 pub(super) struct Connection([End; 2]);

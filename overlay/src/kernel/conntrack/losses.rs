@@ -22,8 +22,8 @@ use tokio::time::sleep;
 
 use super::constants::*;
 use super::eviction::{connection, is_open};
-use crate::kernel::monitor::rulesets::{HEADERS_BYTES, is_usable, listen_to_others};
 use crate::kernel::netlink::netfilter::{attribute, be32};
+use crate::kernel::netlink::notifications::{HEADERS_BYTES, is_usable, listen_to_others};
 use crate::kernel::netns::Netns;
 use crate::state::NetnsKey;
 

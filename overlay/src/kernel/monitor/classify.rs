@@ -13,10 +13,11 @@ use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use types::MacAddr;
 
-use super::rulesets::{PORT_ID, TableOwner, concerns};
+use super::rulesets::{TableOwner, concerns};
 use crate::kernel::netlink::decode;
 use crate::kernel::netlink::encode::ROUTE_PROTOCOL;
 use crate::kernel::netlink::netfilter::{attribute, text_of};
+use crate::kernel::netlink::notifications::PORT_ID;
 use crate::names::{LINK_GROUP, may_be_ours, port_mac};
 use crate::state::NetnsKey;
 

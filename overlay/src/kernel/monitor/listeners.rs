@@ -4,11 +4,10 @@
 //! A notification only says where to look. The reconcile pass reads the state itself.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use std::{io, mem};
 
 use futures_util::FutureExt as _;
 use netlink_sys::constants::NETLINK_ROUTE;
@@ -20,10 +19,11 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::classify::{self, ExpectedNotifications, Notification};
-use super::rulesets::{is_usable, listen_to, listen_to_rules};
+use super::rulesets::listen_to_rules;
 use super::shared_socket::SharedSocket;
 use crate::kernel::Kernel;
 use crate::kernel::conntrack::losses::{self, LossQueue, LostConnection};
+use crate::kernel::netlink::notifications::{is_usable, listen_to};
 use crate::kernel::netns::Netns;
 use crate::kernel::nftables::writer::close;
 use crate::state::NetnsKey;

@@ -5,15 +5,12 @@
 
 use std::io;
 
-use libc::{BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W};
-use netlink_sys::constants::NETLINK_NETFILTER;
-use netlink_sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
+use netlink_sys::{AsyncSocketExt, TokioSocket};
 use nft::TABLE;
-use socket2::{SockFilter, SockRef};
 use tracing::warn;
 
 use crate::kernel::Kernel;
-use crate::kernel::netlink::netfilter::OUR_PORTS;
+use crate::kernel::netlink::notifications::{HEADERS_BYTES, is_usable, listen_to_others};
 use crate::kernel::netns::Netns;
 use crate::state::NetnsKey;
 
@@ -73,57 +70,6 @@ pub(crate) async fn listen_to_rules(ns: &Netns) -> io::Result<TokioSocket> {
     listen_to_others(ns, NFTABLES_GROUP, Vec::new()).await
 }
 
-/// Opens a socket for a group of netfilter notifications. A socket filter drops those that `filter`
-/// rejects, and those caused by our own netlink sockets.
-pub(crate) async fn listen_to_others(
-    ns: &Netns,
-    group: u32,
-    mut filter: Vec<SockFilter>,
-) -> io::Result<TokioSocket> {
-    filter.extend(foreign_sender_filter());
-    let socket = listen_to(ns, NETLINK_NETFILTER, vec![group]).await?;
-    SockRef::from(socket.socket_ref()).attach_filter(&filter)?;
-    Ok(socket)
-}
-
-/// The end of a socket filter, which passes all notifications that our netlink sockets did not cause.
-pub(super) fn foreign_sender_filter() -> [SockFilter; 5] {
-    let step = |code: u32, skip_unless, value| SockFilter::new(code as u16, 0, skip_unless, value);
-    // Classic BPF (`linux/filter.h`), which loads numbers in network byte order.
-    [
-        step(BPF_LD | BPF_W | BPF_ABS, 0, PORT_ID as u32),
-        step(BPF_ALU | BPF_AND | BPF_K, 0, 0xffff_0000_u32.to_be()),
-        step(BPF_JMP | BPF_JEQ | BPF_K, 1, OUR_PORTS.to_be()),
-        step(BPF_RET | BPF_K, 0, 0),
-        step(BPF_RET | BPF_K, 0, u32::MAX),
-    ]
-}
-
-/// Opens a socket that subscribes to netlink multicast groups in a namespace.
-pub(crate) async fn listen_to(
-    ns: &Netns,
-    protocol: isize,
-    groups: Vec<u32>,
-) -> io::Result<TokioSocket> {
-    let runtime = tokio::runtime::Handle::current();
-    ns.spawn(move || {
-        let _guard = runtime.enter();
-        let mut socket = TokioSocket::new(protocol)?;
-        socket.socket_mut().bind(&SocketAddr::new(0, 0))?;
-        for group in groups {
-            socket.socket_mut().add_membership(group)?;
-        }
-        Ok(socket)
-    })
-    .await?
-}
-
-/// Whether a notification socket is still usable after a read. `ENOBUFS` only means that
-/// notifications were lost.
-pub(crate) fn is_usable<T>(read: &io::Result<T>) -> bool {
-    read.as_ref().err().is_none_or(|error| error.raw_os_error() == Some(libc::ENOBUFS))
-}
-
 /// Which program a table belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TableOwner {
@@ -172,10 +118,6 @@ pub(super) const NFTABLES_GROUP: u32 = 7;
 /// NFNL_SUBSYS_NFTABLES (10) with NFT_MSG_NEWGEN (15).
 pub(super) const NEW_GENERATION: u16 = 10 << 8 | 15;
 const TABLE_NAME: u16 = 1;
-/// The offset of `nlmsg_pid`.
-pub(crate) const PORT_ID: usize = 12;
-/// `nlmsghdr` and `nfgenmsg`.
-pub(crate) const HEADERS_BYTES: usize = 20;
 /// The size of the receive buffer, which exceeds the maximum size of a notification
 /// (`linux/netlink.h` NLMSG_GOODSIZE).
 const BUFFER_BYTES: usize = 32 << 10;

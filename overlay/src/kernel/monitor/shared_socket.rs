@@ -29,12 +29,13 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::rulesets::{NEW_GENERATION, NFTABLES_GROUP, foreign_sender_filter};
+use super::rulesets::{NEW_GENERATION, NFTABLES_GROUP};
 use crate::kernel::conntrack::constants::DELETE;
 use crate::kernel::conntrack::losses::{
     DESTROY_GROUP, EVENT_BYTES, FLUSH_TIME, LossQueue, LostConnection, open_connections_filter,
 };
 use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
+use crate::kernel::netlink::notifications::foreign_sender_filter;
 use crate::kernel::netns::{Netns, enter_new};
 use crate::state::NetnsKey;
 

@@ -12,9 +12,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use types::swarm_api::{SWARM_SOCKET, TRAEFIK_POLL_INTERVAL};
 
-use super::pollers::{EXPIRY, MAX_HOLD};
 use super::*;
 use crate::discovery::catalog::Catalog;
+use crate::discovery::pollers::{EXPIRY, MAX_HOLD};
 use crate::discovery::reloads::MAX_RELOAD;
 use crate::discovery::routes::Session;
 use crate::discovery::tests::filtered;

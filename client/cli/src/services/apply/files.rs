@@ -152,7 +152,11 @@ impl FileArgs {
             _ => self.select(working, environment())?,
         };
         if let Some(rename) = selection.rename.take() {
-            rename.undo_if_applied(&former::projects(client).await?, &mut selection);
+            rename.undo_if_applied(
+                &former::projects(client).await?,
+                &mut selection.request,
+                &mut selection.disk,
+            );
         }
         if self.dialect.is_none() {
             match lookup::projects(client).await {

@@ -10,8 +10,7 @@ use deploy::{Operation, Output, UpOptions, VolumeState, VolumeStatus};
 
 use super::drain::{movable_projects, vacate};
 use super::releases::replay;
-use crate::services::hosts::{printer, require_manager};
-use crate::services::volume;
+use crate::services::hosts::{list_volumes, printer, require_manager};
 use crate::terminal::output::Io;
 
 /// Moves the replicas off a node, drains it, and removes the stacks' other containers from it. It
@@ -85,7 +84,7 @@ async fn check_no_data(
             }));
         }
     }
-    let mut volumes = volume::read(client, &options.ssh.clone().unwrap_or_default(), io).await?;
+    let mut volumes = list_volumes(client, &options.ssh.clone().unwrap_or_default(), io).await?;
     volumes.retain(|volume| volume.node == node);
     for VolumeStatus { stack, name, .. } in
         volumes.iter().filter(|volume| volume.state == VolumeState::Unused)

@@ -8,7 +8,7 @@ use api::types::{Deployment, JobVersion};
 
 use crate::model::New;
 use crate::run::context::Run;
-use crate::run::prepare::Prepared;
+use crate::run::prepared::Prepared;
 
 impl Run<'_> {
     /// Drops the outdated tasks of all sidecars, including those that the run does not select.

@@ -7,7 +7,8 @@ use std::time::Duration;
 use api::error::Failure;
 use tokio::time::Instant;
 
-use super::{ExpectedPorts, Replica};
+use super::Replica;
+use crate::run::expected_ports::ExpectedPorts;
 
 /// Whether a container has passed the wait for its listeners.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]

@@ -18,7 +18,7 @@ use crate::output::{Output, all};
 use crate::plan::eligibility;
 use crate::run::cluster::Cluster;
 use crate::run::fleet::Fleet;
-use crate::run::prepare::Prepared;
+use crate::run::prepared::Prepared;
 
 /// How long the record or an event shows where a task ran last.
 const EVIDENCE_SECONDS: u64 = 15 * 60;

@@ -13,7 +13,7 @@ use crate::model::{Content, Service, Source, SwarmTask, World, digest, includes_
 use crate::output::{Output, all};
 use crate::plan::eligibility;
 use crate::run::input::Input;
-use crate::run::prepare::Prepared;
+use crate::run::prepared::Prepared;
 use crate::run::swarm_objects::{ServiceSpec, SwarmStack};
 use crate::templates::swarm::Task;
 

@@ -15,7 +15,7 @@ use crate::model::{New, Plan, Project, Service, Source, World};
 use crate::output::all;
 use crate::run::cluster::Cluster;
 use crate::run::input::{Input, UpOptions};
-use crate::run::prepare::Prepared;
+use crate::run::prepared::Prepared;
 use crate::templates::swarm::Task;
 
 const POLL: Duration = Duration::from_millis(250);

@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use api::client::Client;
 use compose::{FileKind, Request, Source};
 
-use super::discovery::Selection;
 use super::disk::Disk;
 use super::{FileArgs, is_stdin, notice};
 
@@ -61,7 +60,12 @@ impl Rename {
     }
 
     /// Selects the former name if `projects` has it, and does not have the current one.
-    pub(super) fn undo_if_applied(self, projects: &BTreeSet<String>, selection: &mut Selection) {
+    pub(super) fn undo_if_applied(
+        self,
+        projects: &BTreeSet<String>,
+        request: &mut Request,
+        disk: &mut Disk,
+    ) {
         let Self { former, current } = self;
         if !projects.contains(&former)
             || current.as_ref().is_some_and(|current| projects.contains(current))
@@ -74,8 +78,8 @@ impl Rename {
             message += &format!(", although Docker Compose names it `{current}` here");
             hint += &format!(", or `-p {current}` to overlayd for a separate project");
         }
-        selection.disk.notices += &notice(&message, &hint);
-        selection.request.project = Some(former);
+        disk.notices += &notice(&message, &hint);
+        request.project = Some(former);
     }
 }
 

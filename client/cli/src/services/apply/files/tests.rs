@@ -62,7 +62,7 @@ impl Tree {
         let mut selection = selected.map_err(|error| api::error::report(&error))?;
         if let Some(rename) = selection.rename.take() {
             let projects = self.projects.iter().map(ToString::to_string).collect();
-            rename.undo_if_applied(&projects, &mut selection);
+            rename.undo_if_applied(&projects, &mut selection.request, &mut selection.disk);
         }
         let (stack, notices) = match parse(selection) {
             ParsedFiles::Stack { stack, notices } => (stack, notices),

@@ -9,9 +9,9 @@ use std::thread;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage;
 
-use super::port_owners::{PortOwner, udp_owner};
 use crate::kernel::Kernel;
 use crate::kernel::error::NetlinkError;
+use crate::kernel::host::port_owners::{PortOwner, udp_owner};
 use crate::kernel::netlink::client::{Client, errno};
 use crate::kernel::netlink::encode;
 use crate::kernel::netns::{Netns, enter_new};

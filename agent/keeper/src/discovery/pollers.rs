@@ -14,34 +14,27 @@ use std::time::Duration;
 
 use keeper_types::discovery::swarm::{Service, Swarm};
 use parking_lot::Mutex;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::Instant;
 use types::swarm_api::TRAEFIK_POLL_INTERVAL;
-
-use crate::discovery::catalog::Catalog;
 
 /// The longest hold.
 pub(super) const MAX_HOLD: Duration = Duration::from_secs(300);
-/// How long a released poll waits for related changes, each of which could cost an interval.
-const BATCH_DELAY: Duration = Duration::from_millis(250);
 /// How long after its last poll a client is still expected to poll again.
 pub(super) const EXPIRY: Duration = Duration::from_secs(65);
 const MAX_PROCESSES: usize = 128;
 
 /// Identifies what Traefik makes of a state.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::discovery) struct RoutesVersion {
+pub(super) struct RoutesVersion {
     number: u64,
     since: Instant,
 }
 
 impl RoutesVersion {
-    pub(in crate::discovery) fn for_state(swarm: &Swarm, previous: Option<&Catalog>) -> Self {
+    pub(super) fn for_state(swarm: &Swarm, previous: Option<(&Swarm, Self)>) -> Self {
         match previous {
-            Some(previous) if routes(&previous.swarm).eq(routes(swarm)) => previous.routes_version,
-            Some(previous) => {
-                Self { number: previous.routes_version.number + 1, since: Instant::now() }
-            }
+            Some((state, version)) if routes(state).eq(routes(swarm)) => version,
+            Some((_, version)) => Self { number: version.number + 1, since: Instant::now() },
             None => Self { number: 0, since: Instant::now() },
         }
     }
@@ -62,7 +55,7 @@ fn routes(swarm: &Swarm) -> impl Iterator<Item = impl PartialEq> {
 
 /// The instances of Traefik that poll one socket.
 #[derive(Default)]
-pub(in crate::discovery) struct Pollers {
+pub(super) struct Pollers {
     by_pid: Mutex<BTreeMap<i32, Poller>>,
     /// The time of the last poll through a socket proxy.
     relayed_at: Mutex<Option<Instant>>,
@@ -82,12 +75,12 @@ struct Poller {
 }
 
 impl Pollers {
-    pub(in crate::discovery) fn note_restart(&self) {
+    pub(super) fn note_restart(&self) {
         *self.restarted_at.lock() = Some(Instant::now());
     }
 
-    /// Notes that Traefik has listed the services of `catalog`. A relayed poll has no `pid`.
-    pub(in crate::discovery) fn note_poll(&self, pid: Option<i32>, catalog: &Catalog) {
+    /// Notes that Traefik has listed the services of `state`. A relayed poll has no `pid`.
+    pub(super) fn note_poll(&self, pid: Option<i32>, state: &Arc<Swarm>, version: RoutesVersion) {
         let now = Instant::now();
         let mut by_pid = self.by_pid.lock();
         by_pid.retain(|_, poller| now < poller.expires_at);
@@ -96,11 +89,10 @@ impl Pollers {
             *self.relayed_at.lock() = Some(now);
             return;
         };
-        let has_found_change =
-            earlier.as_ref().is_some_and(|earlier| earlier.version != catalog.routes_version);
+        let has_found_change = earlier.as_ref().is_some_and(|earlier| earlier.version != version);
         let poller = Poller {
-            state: catalog.swarm.clone(),
-            version: catalog.routes_version,
+            state: state.clone(),
+            version,
             has_found_change,
             expires_at: now + EXPIRY,
             has_unanswered_poll: earlier.is_some_and(|earlier| earlier.has_unanswered_poll),
@@ -109,17 +101,17 @@ impl Pollers {
     }
 
     /// The state from which a process's current poll is answered.
-    pub(in crate::discovery) fn state_for(&self, pid: i32) -> Option<Arc<Swarm>> {
+    pub(super) fn state_for(&self, pid: i32) -> Option<Arc<Swarm>> {
         self.by_pid.lock().get(&pid).map(|poller| poller.state.clone())
     }
 
     /// Whether a process's current poll makes it reload.
-    pub(in crate::discovery) fn has_found_change(&self, pid: i32) -> bool {
+    pub(super) fn has_found_change(&self, pid: i32) -> bool {
         self.by_pid.lock().get(&pid).is_some_and(|poller| poller.has_found_change)
     }
 
     /// Whether a running Traefik has yet to read the `current` routes.
-    pub(in crate::discovery) fn has_stale(&self, current: RoutesVersion) -> bool {
+    pub(super) fn has_stale(&self, current: RoutesVersion) -> bool {
         let has_relay = self.relayed_at.lock().is_some_and(|at| at.elapsed() < EXPIRY);
         let is_stale = |(pid, poller): (&i32, &Poller)| {
             poller.version != current
@@ -132,7 +124,7 @@ impl Pollers {
     }
 
     /// Returns whether a process's poll may be held.
-    fn begin_hold(&self, pid: i32, current: RoutesVersion) -> bool {
+    pub(super) fn begin_hold(&self, pid: i32, current: RoutesVersion) -> bool {
         let mut by_pid = self.by_pid.lock();
         let Some(poller) = by_pid.get_mut(&pid) else { return false };
         if poller.version != current || poller.has_unanswered_poll {
@@ -143,20 +135,9 @@ impl Pollers {
         true
     }
 
-    fn end_hold(&self, pid: i32) {
+    pub(super) fn end_hold(&self, pid: i32) {
         if let Some(poller) = self.by_pid.lock().get_mut(&pid) {
             poller.has_unanswered_poll = false;
         }
-    }
-}
-
-/// Waits until the routes differ from those that the process has read.
-pub(in crate::discovery) async fn hold_poll(catalog: &mut watch::Receiver<Arc<Catalog>>, pid: i32) {
-    let pollers = catalog.borrow().pollers.clone();
-    let known = catalog.borrow().routes_version;
-    if pollers.begin_hold(pid, known) {
-        let _ = timeout(MAX_HOLD, catalog.wait_for(|next| next.routes_version != known)).await;
-        sleep(BATCH_DELAY).await;
-        pollers.end_hold(pid);
     }
 }
