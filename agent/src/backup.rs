@@ -29,7 +29,8 @@ use crate::storage::shared_directory;
 pub(crate) async fn create(data_dir: &DataDir, joined: &Joined) -> Result<BackupAnswer, Failure> {
     // Read the files before taking the snapshot. If the snapshot then succeeds, gossip is still
     // running, so the files belong to this membership.
-    let (chain, identity) = (data_dir.admission_chain()?, data_dir.identity()?);
+    let chain = data_dir.admission_chain()?;
+    let identity = data_dir.identity()?;
     let snapshot = joined.gossip.snapshot().await;
     let (Some(chain), Some(snapshot)) = (chain, snapshot) else {
         return Err(Failure::unavailable(
@@ -84,7 +85,8 @@ pub fn restore(backup: &Backup, data_dir: &Path) -> Result<Option<PathBuf>, Fail
         error => Failure::from(error),
     })?;
     if is_foreign_to(backup, &dir)? {
-        let (node, cluster) = (&backup.payload.node_name, &backup.owner.genesis.name);
+        let node = &backup.payload.node_name;
+        let cluster = &backup.owner.genesis.name;
         return Err(Failure::new(format!("{} belongs to another node", data_dir.display()))
                 .because_of(format!("the backup is of node {node} in cluster {cluster}"))
                 .hint("restore this host's own backup; to give up its identity, run overlayd teardown --purge first"));
@@ -135,7 +137,8 @@ fn write_files(backup: &Backup, dir: &Path) -> Result<(), Failure> {
         let path = dir.join(name);
         write_whole(&path, &bytes).map_err(|source| DataDirError::Io { path, source })?;
     }
-    let (records, addresses) = (payload.records.clone(), payload.peer_addresses.clone());
+    let records = payload.records.clone();
+    let addresses = payload.peer_addresses.clone();
     let snapshot = Snapshot { records, addresses };
     write_database(&dir.join("cluster.redb"), backup.owner.cluster, &snapshot)
         .map_err(|error| Failure::internal(ErrorCode::Disk, &error).hint(DISK_HINT))

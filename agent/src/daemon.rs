@@ -130,7 +130,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     keeper::client::prepare_redirect(agent.run_dir(), agent.config.dns.listen).await;
     let scope = supervisor.cancel().child_token();
     supervisor.spawn("keeper", scope.clone(), {
-        let (run_dir, intent) = (agent.run_dir().to_owned(), agent.keeper.intent.subscribe());
+        let run_dir = agent.run_dir().to_owned();
+        let intent = agent.keeper.intent.subscribe();
         let plugin = agent.config.docker_plugin();
         let options = keeper::client::Options {
             early_sockets: agent.keeper.early_sockets.clone(),
@@ -142,17 +143,18 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
             Ok(())
         }
     });
-    let (kernel, config, persisted) =
-        (agent.dataplane.kernel.clone(), agent.config.clone(), agent.local.watch());
-    let (status_sender, scope) =
-        (agent.dataplane.firewall.clone(), supervisor.cancel().child_token());
+    let kernel = agent.dataplane.kernel.clone();
+    let config = agent.config.clone();
+    let persisted = agent.local.watch();
+    let status_sender = agent.dataplane.firewall.clone();
+    let scope = supervisor.cancel().child_token();
     supervisor.spawn(
         "firewall",
         scope.clone(),
         firewalls::run(kernel, config, persisted, status_sender, scope),
     );
-    let (settings, reconcile) =
-        (agent.dataplane.forwarding.clone(), agent.dataplane.reconcile.clone());
+    let settings = agent.dataplane.forwarding.clone();
+    let reconcile = agent.dataplane.reconcile.clone();
     let marker = forwarding::inherited_marker(agent.run_dir());
     supervisor.follow("forwarding", forwarding::follow(settings, reconcile, marker));
     supervisor.follow("address", address_change::run(agent.clone()));

@@ -165,7 +165,8 @@ pub(crate) async fn release_after_pass(agent: &Agent, places: &[LocalEndpoint]) 
     }
     let sandboxes: BTreeSet<_> = places.iter().map(|place| place.sandbox.clone()).collect();
     let release = |sandbox: String| {
-        let (kernel, local) = (agent.dataplane.kernel.clone(), agent.local.clone());
+        let kernel = agent.dataplane.kernel.clone();
+        let local = agent.local.clone();
         tokio::task::spawn_blocking(move || release_sandbox(&kernel, &local, &sandbox)).map(drop)
     };
     stream::iter(sandboxes).for_each_concurrent(PARALLEL_UNMOUNTS, release).await;
@@ -229,7 +230,8 @@ async fn attach_pinned(
     if let Some(sibling) = places.inside(sandbox).find_map(|(id, _)| state.endpoints.get(id)) {
         requests::containers::link(&mut body, &sibling.body);
     }
-    let (netns_path, dns) = (request.netns.clone(), request.dns.clone());
+    let netns_path = request.netns.clone();
+    let dns = request.dns.clone();
     let new = NewEndpoint { body, local, engine: None, netns_path, dns };
     let added = records::add(agent, joined, new).await;
     drop(choosing);
@@ -288,7 +290,8 @@ fn existing_endpoint(
     request: &AttachRequest,
     sandbox: &str,
 ) -> Option<Endpoint> {
-    let (state, persisted) = (joined.state(), agent.local.state());
+    let state = joined.state();
+    let persisted = agent.local.state();
     let mut in_it =
         persisted.endpoints.inside(sandbox).filter_map(|(id, _)| state.endpoints.get(id));
     let endpoint = in_it.find(|e| e.node == joined.id && e.body.network == network.id)?;

@@ -55,7 +55,8 @@ async fn control(
     mut saved: watch::Receiver<BTreeSet<String>>,
 ) -> anyhow::Result<()> {
     let mut states = joined.gossip.state();
-    let (mut own_log, mut provisional) = (joined.gossip.own_log(), joined.gossip.provisional());
+    let mut own_log = joined.gossip.own_log();
+    let mut provisional = joined.gossip.provisional();
     let mut unreachable = agent.backends.unreachable.subscribe();
     let mut statuses = agent.docker.status.subscribe();
     states.wait_for(|state| state.level() >= Level::OPERATIONS).await?;
@@ -63,7 +64,8 @@ async fn control(
 
     let mut listing =
         Listing::new(joined.id, agent.docker.events.subscribe(), joined.host.pending.clone());
-    let (mut controller, mut running) = (Controller::new(joined.id), JoinSet::new());
+    let mut controller = Controller::new(joined.id);
+    let mut running = JoinSet::new();
     let mut deployments = joined.state().deployments.clone();
     loop {
         let is_down = statuses.borrow_and_update().is_unreachable;

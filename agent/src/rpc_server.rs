@@ -37,7 +37,9 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     let limit = Arc::new(RateLimit::default());
     while let Some(RpcCall { from, request, reply }) = incoming.recv().await {
-        let (agent, joined, limit) = (agent.clone(), joined.clone(), limit.clone());
+        let agent = agent.clone();
+        let joined = joined.clone();
+        let limit = limit.clone();
         tokio::spawn(async move {
             let response = match Request::decode(&request) {
                 Ok(Request::Space(ask)) => {

@@ -40,7 +40,8 @@ impl<'a> Lookup<'a> {
     pub(crate) fn find(self, key: &str) -> Option<Entry<'a>> {
         let scoped = |(zone, name)| self.scoped(zone, name);
         let shared = |(zone, name)| shared(zone, name);
-        let (whole, split) = (|| self.whole(key), || self.split(key));
+        let whole = || self.whole(key);
+        let split = || self.split(key);
         whole()
             .find_map(scoped)
             .or_else(|| whole().find_map(shared))
@@ -93,6 +94,7 @@ pub(crate) fn in_domain(key: &str) -> Option<&str> {
 
 fn strip_suffix_ignoring_case<'a>(text: &'a str, suffix: &str) -> Option<&'a str> {
     let at = text.len().checked_sub(suffix.len())?;
-    let (head, tail) = (text.get(..at)?, text.get(at..)?);
+    let head = text.get(..at)?;
+    let tail = text.get(at..)?;
     tail.eq_ignore_ascii_case(suffix).then_some(head)
 }

@@ -87,7 +87,8 @@ pub fn react(zones: &Zones, sandbox: &str, packet: &[u8], transport: Transport) 
 /// container engine gets a new ID. Neither server supports more than one question.
 pub(crate) fn reject_compressed_question(packet: &[u8]) -> Option<Vec<u8>> {
     let head = Head::read(packet)?;
-    let (mut offset, mut questions) = (HEADER_LEN_BYTES, head.questions);
+    let mut offset = HEADER_LEN_BYTES;
+    let mut questions = head.questions;
     while questions > 0 {
         match *packet.get(offset)? {
             0 => {
@@ -137,7 +138,8 @@ impl From<Query> for UpstreamQuery {
 /// The options that a forwarder passes on, up to [`MAX_OPTIONS_BYTES`]. Cookies, keepalives and
 /// padding apply to one hop only.
 pub(crate) fn end_to_end_options(edns: &Edns) -> Vec<EdnsOption> {
-    let (mut kept, mut room) = (Vec::new(), MAX_OPTIONS_BYTES);
+    let mut kept = Vec::new();
+    let mut room = MAX_OPTIONS_BYTES;
     for (code, option) in &edns.options().options {
         // An option's code and length take four bytes.
         if !matches!(code, EdnsCode::Cookie | EdnsCode::Keepalive | EdnsCode::Padding)

@@ -143,7 +143,8 @@ impl Server {
         sockets.tcp.set_nonblocking(true)?;
         let queue =
             || Queue { pending: forwarder.pending.quota(), in_flight: forwarder.in_flight.quota() };
-        let (forwards, returns) = (queue(), queue());
+        let forwards = queue();
+        let returns = queue();
         let responder = Responder {
             sandbox: sandbox.as_str().into(),
             hold: Arc::new(Hold::new(sandbox.clone(), zones.clone())),
@@ -197,7 +198,8 @@ async fn serve_udp(socket: Arc<UdpSocket>, responder: Responder) {
             }
         };
         if let Some(held) = responder.hold.admit(&buffer[..len]) {
-            let (socket, responder) = (socket.clone(), responder.clone());
+            let socket = socket.clone();
+            let responder = responder.clone();
             let packet = buffer[..len].to_vec();
             tasks.spawn(async move {
                 responder.hold.wait(&held).await;
@@ -212,7 +214,8 @@ async fn serve_udp(socket: Arc<UdpSocket>, responder: Responder) {
             Reaction::Reply(reply) => send(&socket, &reply, from).await,
             Reaction::Forward(request) => match responder.room(&request) {
                 Some(permit) => {
-                    let (socket, responder) = (socket.clone(), responder.clone());
+                    let socket = socket.clone();
+                    let responder = responder.clone();
                     let packet = buffer[..len].to_vec();
                     tasks.spawn(async move {
                         let reply = responder.forward(request, packet, Transport::Udp).await;

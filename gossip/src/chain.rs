@@ -66,7 +66,8 @@ impl Chain {
 
     /// The stored records among `tips` and their predecessors, and whether all of them are stored.
     pub(crate) fn up_to(&self, tips: &[Hash]) -> (BTreeSet<Hash>, bool) {
-        let (mut found, mut is_whole) = (BTreeSet::new(), true);
+        let mut found = BTreeSet::new();
+        let mut is_whole = true;
         for tip in tips {
             let mut next = Some(*tip);
             while let Some(hash) = next {

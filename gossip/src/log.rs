@@ -279,7 +279,8 @@ impl Log {
     /// Reopens the log when its origin's removal becomes invalid. The dropped records are treated
     /// as not received yet.
     pub(crate) fn reopen(&mut self) {
-        (self.closed, self.closed_whole) = (false, false);
+        self.closed = false;
+        self.closed_whole = false;
     }
 
     /// Adds a record to a closed log. If two authority records have the same key, the higher one is

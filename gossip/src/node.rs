@@ -125,7 +125,9 @@ impl Node {
     pub fn new(env: &mut dyn Environment, config: NodeConfig, mut replica: Replica) -> Self {
         let NodeConfig { admission_chain, verified, seal, agree, facts, contacts, proved, random } =
             config;
-        let (now, me, state) = (env.now(), replica.node(), replica.state());
+        let now = env.now();
+        let me = replica.node();
+        let state = replica.state();
         let sealer =
             Sealer::new(verified.cluster, me, seal.clone(), random).with_key_agreement(agree);
         let mut node = Self {
@@ -385,7 +387,8 @@ impl Node {
     /// Publishes the status of this node's own log, and queues the writes that a status change
     /// requires.
     fn follow_own_log(&mut self) {
-        let (now, before) = (self.replica.own_log(), self.own_log);
+        let now = self.replica.own_log();
+        let before = self.own_log;
         let unconfirmed = self.replica.is_unconfirmed();
         // Report the disk as confirmed only after this node has written a head that covers the
         // records recovered from peers.

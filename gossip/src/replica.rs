@@ -333,7 +333,8 @@ impl Replica {
         if !self.hears(now, from) {
             return;
         }
-        let (compares, had_caught_up) = (rounds::compares(&reply), !self.caught_up().is_empty());
+        let compares = rounds::compares(&reply);
+        let had_caught_up = !self.caught_up().is_empty();
         self.note_returned_in(&reply);
         let step = self.rounds.handle_reply(now, &mut self.store, from, reply);
         if compares {

@@ -71,7 +71,9 @@ impl Retired {
         let mut distinct = BTreeMap::new();
         for Source { record, of_manager } in sources {
             let Some(id) = content_id(record) else { continue };
-            retired.held_by_managers.extend(of_manager.then_some(id));
+            if *of_manager {
+                retired.held_by_managers.insert(id);
+            }
             if record.kind != Kind::Manifest as u16 {
                 distinct.insert((id, record.kind), *record);
             }

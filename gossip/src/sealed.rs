@@ -132,7 +132,8 @@ impl Sealer {
             TokenBucket::new(UNKNOWN_PEER_OPENS_PER_SEC, UNKNOWN_PEER_OPENS_BURST);
         let mut salt = ProcessSalt::default();
         salt.copy_from_slice(&derive(b"ovl-salt1")[..16]);
-        let (agree, (sealed, peers, recent)) = (SealKey::agree, Default::default());
+        let agree = SealKey::agree;
+        let (sealed, peers, recent) = Default::default();
         Self {
             cluster,
             node,
@@ -208,8 +209,8 @@ impl Sealer {
         let (header, sealed) = datagram.split_at_checked(HEADER_LEN)?;
         let (sender, rest) = header[2..].split_first_chunk()?;
         let (salt, rest) = rest.split_first_chunk()?;
-        let (sender, counter) =
-            (NodeId::from_bytes(*sender), u64::from_le_bytes(rest.try_into().ok()?));
+        let sender = NodeId::from_bytes(*sender);
+        let counter = u64::from_le_bytes(rest.try_into().ok()?);
         let peer = self.peers.get_mut(&sender)?;
         let known = peer.address == Some(from);
         let budget = if known { &mut peer.opens } else { &mut self.unknown_peer_opens };
@@ -313,14 +314,16 @@ impl Sealer {
     }
 
     fn seal_swim(&mut self, to: NodeId, counter: u64, payload: &[u8]) -> Option<Vec<u8>> {
-        let (token, session) = (self.peers.get(&to)?.sending.token, self.session);
+        let token = self.peers.get(&to)?.sending.token;
+        let session = self.session;
         self.seal_inner(to, &[&[SWIM], &session, &token, &counter.to_le_bytes(), payload])
     }
 
     fn seal_inner(&mut self, to: NodeId, inner: &[&[u8]]) -> Option<Vec<u8>> {
         let counter = self.sealed;
         self.sealed += 1;
-        let (node, number) = (self.node.as_bytes().as_slice(), counter.to_le_bytes());
+        let node = self.node.as_bytes().as_slice();
+        let number = counter.to_le_bytes();
         let header = [&[FIRST_BYTE, VERSION], node, &self.salt, &number].concat();
         let way = Direction { cluster: &self.cluster, from: self.node, to };
         let peer = self.peers.get_mut(&to)?;

@@ -551,7 +551,8 @@ impl Store {
     /// it is now a manager.
     fn admit(&mut self, record: &Record) -> Option<(NodeId, bool)> {
         let admission = admission_in(record)?;
-        let (node, recovery) = (admission.key.id(), self.genesis.recovery.id());
+        let node = admission.key.id();
+        let recovery = self.genesis.recovery.id();
         let by_manager = self.admitted.get(&record.origin).is_some_and(|origin| origin.manager);
         if node == recovery || !(by_manager || record.origin == recovery) {
             return None;

@@ -79,10 +79,13 @@ impl Swim {
         use rand::SeedableRng;
         let id = SwimId { node, generation };
         let foca = Foca::new(id, config(1), SmallRng::from_rng(&mut rng), WireCodec);
-        let (timers, transmits) = (BTreeMap::new(), VecDeque::new());
-        let (late, touched) = (Duration::ZERO, Vec::new());
+        let timers = BTreeMap::new();
+        let transmits = VecDeque::new();
+        let late = Duration::ZERO;
+        let touched = Vec::new();
         let outbox = Outbox { now, late, timers, next: 0, transmits, touched };
-        let (suspects, started_as) = (BTreeMap::new(), generation);
+        let suspects = BTreeMap::new();
+        let started_as = generation;
         Self {
             foca,
             outbox,
@@ -198,7 +201,9 @@ impl Swim {
             self.read_own_incarnation();
         }
         let sender = Member::new(checked.header.src, checked.header.src_incarnation, State::Alive);
-        self.outbox.touched.extend(self.table.is_news(&sender).then_some(from));
+        if self.table.is_news(&sender) {
+            self.outbox.touched.push(from);
+        }
         self.outbox.touched.extend(checked.members.iter().map(|member| member.id().node));
         self.follow_foca();
     }
@@ -206,7 +211,8 @@ impl Swim {
     /// Drops redundant updates, because foca would scan its list for each. Also drops the
     /// suspicions and down verdicts that are left from a healed partition.
     fn drop_stale_updates(&self, packet: &mut CheckedPacket<'_>) {
-        let (own, ignores_rumours) = (*self.foca.identity(), self.ignores_rumours());
+        let own = *self.foca.identity();
+        let ignores_rumours = self.ignores_rumours();
         let is_ping = matches!(packet.header.message, Message::Ping(_));
         packet.retain(|update| {
             if update.id().node != own.node {

@@ -108,8 +108,8 @@ impl FreeList<'_> {
         &self,
         wishes: impl IntoIterator<Item = (Option<u128>, Option<&'n str>)>,
     ) -> Result<Vec<u128>, (usize, AllocateError)> {
-        let (mut used, mut unused) =
-            (self.used.clone(), self.runs(self.range, self.history.indices()));
+        let mut used = self.used.clone();
+        let mut unused = self.runs(self.range, self.history.indices());
         let mut picked = Vec::new();
         for (want, name) in wishes {
             let left = FreeList { used: &used, ..*self };

@@ -117,11 +117,13 @@ impl Ring {
         for children in by_parent.values_mut() {
             children.sort_by_key(|grant| (grant.order, grant.id));
         }
-        let (segments, contested) = (SpanMap::new(), SpanMap::new());
+        let segments = SpanMap::new();
+        let contested = SpanMap::new();
         let mut ring = Self { space, segments, contests: Vec::new(), contested };
         let mut bases: Vec<_> = bases.into_iter().collect();
         bases.sort_by_key(|base| (base.generation, base.id));
-        let (mut open, mut of_root) = (Vec::new(), SpanMap::new());
+        let mut open = Vec::new();
+        let mut of_root = SpanMap::new();
         of_root.insert(space, ());
         for base in bases.into_iter().rev() {
             let spans = base.spans.iter().flat_map(|span| of_root.cut(*span)).collect();

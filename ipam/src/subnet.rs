@@ -106,7 +106,8 @@ impl FromStr for Pool {
         let parsed = net.trim().parse::<Ipv4Net>().ok().zip(prefix.trim().parse::<u8>().ok());
         let (net, prefix) = parsed.ok_or_else(|| PoolError::Malformed { text: text.to_owned() })?;
         check(net.into())?;
-        let (shortest, longest) = (net.prefix_len(), (net.prefix_len() + POOL_BITS).min(30));
+        let shortest = net.prefix_len();
+        let longest = (net.prefix_len() + POOL_BITS).min(30);
         if !(shortest..=longest).contains(&prefix) {
             return Err(PoolError::Prefix { net, prefix, shortest, longest });
         }

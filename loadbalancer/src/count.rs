@@ -58,7 +58,8 @@ pub const COUNTER_CHAINS: [&str; 2] = ["vip_count_out", "vip_count_in"];
 
 /// Adds the counters for the connections to services that a sandbox opens or forwards.
 pub(crate) fn in_sandbox(table: &mut Rules) {
-    let (sent, received) = ("vip_count_sent", "vip_count_received");
+    let sent = "vip_count_sent";
+    let received = "vip_count_received";
     let key = |ip: &str, side: &str| format!("ct original {ip} daddr . {ip} {side}");
     declare(table, "vip", |address| format!("type {address} . {address}"), key);
     let destinations = ["vip_all", "mesh_nodes"];

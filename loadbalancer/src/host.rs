@@ -87,7 +87,8 @@ pub fn host(host: &Host<'_>) -> Rules {
         Some(address) => format!("snat {family} to {address}"),
         None => "masquerade".to_string(),
     };
-    let (v4, v6) = (from("ip", host.v4.map(Into::into)), from("ip6", host.v6.map(Into::into)));
+    let v4 = from("ip", host.v4.map(Into::into));
+    let v6 = from("ip6", host.v6.map(Into::into));
     let own = host.uplinks.iter().map(|net| match IpFamily::for_address(net.addr()) {
         IpFamily::V4 => format!("oifgroup {group} ip saddr {net} {v4}"),
         IpFamily::V6 => format!("oifgroup {group} ip6 saddr {net} {v6}"),
@@ -127,7 +128,8 @@ fn elements(table: &mut Rules, network: &HostNetwork<'_>) {
         else {
             continue;
         };
-        let (d, inner) = (family.digit(), *inner);
+        let d = family.digit();
+        let inner = *inner;
         let PortMapping { protocol, port, host_ip, source, .. } = *published;
         missed_nat::add_port(table, family, published);
         if let Some(at) = host_ip.filter(|address| !address.is_unspecified()) {

@@ -26,7 +26,8 @@ pub type PortLinks = BTreeMap<(IpAddr, Protocol, u16), BTreeSet<String>>;
 pub fn confine(table: &mut Rules, ports: &PortLinks) {
     let mut rules = vec!["ct direction reply accept".into(), r#"iifname "lo" accept"#.to_owned()];
     for (d, name) in [('4', "ip"), ('6', "ip6")] {
-        let (links, confined) = (format!("mesh_acl_links{d}"), format!("mesh_acl_on_link{d}"));
+        let links = format!("mesh_acl_links{d}");
+        let confined = format!("mesh_acl_on_link{d}");
         let types = format!("type ipv{d}_addr . inet_proto . inet_service");
         let key = format!("{name} daddr . meta l4proto . th dport");
         rules.push(format!(

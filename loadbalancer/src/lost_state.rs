@@ -66,7 +66,8 @@ pub(crate) fn declare(table: &mut Rules, group: u32) {
 }
 
 fn declare_sets(table: &mut Rules, d: &str) {
-    let (address, port) = (format!("ipv{d}_addr"), "inet_service");
+    let address = format!("ipv{d}_addr");
+    let port = "inet_service";
     table.set(format!("mesh_lost_from{d}"), format!("type {address} . inet_proto . {port}"));
     table.map(format!("mesh_lost_port{d}"), format!("type ifname . {port} : {port}"));
     table.map(format!("mesh_lost_at{d}"), format!("type {address} . {port} : {address}"));

@@ -58,7 +58,8 @@ pub(crate) fn add_port(table: &mut Rules, family: IpFamily, published: &PortMapp
     if published.protocol != Protocol::Tcp {
         return;
     }
-    let (d, port) = (family.digit(), published.port);
+    let d = family.digit();
+    let port = published.port;
     match published.host_ip.filter(|address| !address.is_unspecified()) {
         Some(address) => table.element(format!("mesh_tcp_at{d}"), element![address, port]),
         None => table.element(format!("mesh_tcp{d}"), element![port]),

@@ -189,7 +189,9 @@ fn route_forwarded(table: &mut Rules, interfaces: &[Interface]) {
     // The rules contain the untrusted names, because `nft` cannot concatenate `fib daddr oifname`.
     let marked = interfaces.iter().filter(|one| one.marked && Value::from(&*one.ifname).is_plain());
     let rules = marked.map(|interface| {
-        let (ifname, mark, mask) = (&interface.ifname, interface.mark(), !Interface::WILDCARD);
+        let ifname = &interface.ifname;
+        let mark = interface.mark();
+        let mask = !Interface::WILDCARD;
         format!(
             r#"ct mark & {mask:#x} == {mark:#x} ct direction reply fib daddr oifname != "{ifname}" meta mark set {mark:#x}"#
         )

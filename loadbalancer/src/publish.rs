@@ -43,7 +43,8 @@ pub(crate) fn declare(table: &mut Rules, prefix: &str, place: KeyKind) {
     }
     pick_chains(table, prefix, "th sport", |name, family| {
         let address = if by_address { format!("{name} daddr . ") } else { String::new() };
-        let (key, d) = (format!("{address}meta l4proto . th dport"), family.digit());
+        let key = format!("{address}meta l4proto . th dport");
+        let d = family.digit();
         format!(
             "meta l4proto {{ tcp, udp }} dnat {name} to {key} . {SLOT} map @{prefix}_slot{d} : {key} map @{prefix}_port{d}"
         )

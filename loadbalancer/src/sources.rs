@@ -47,8 +47,10 @@ pub fn declare(table: &mut Rules) {
     table.set("mesh_acl_from_link", "type classid . ifname");
     let mut deny = Vec::new();
     for (family, denied) in IpFamily::BOTH.into_iter().zip(DENIED) {
-        let (d, name) = (family.digit(), keyword(family));
-        let (address, port) = (format!("ipv{d}_addr"), "inet_proto . inet_service");
+        let d = family.digit();
+        let name = keyword(family);
+        let address = format!("ipv{d}_addr");
+        let port = "inet_proto . inet_service";
         for prefix in prefixes(family) {
             table.set(range_set(prefix), format!("type classid . {address}"));
         }
@@ -112,7 +114,8 @@ impl Filter {
         let pass = "meta priority set 0 accept";
         let mut find_list: Vec<_> = self.skip.iter().map(ToString::to_string).collect();
         for family in IpFamily::BOTH {
-            let (d, name) = (family.digit(), keyword(family));
+            let d = family.digit();
+            let name = keyword(family);
             let port = format!("meta l4proto . th {host_port}");
             find_list.extend([
                 format!("meta priority set {name} {host_address} . {port} map @mesh_acl_port_at{d} goto {chain}{d}"),
@@ -120,7 +123,8 @@ impl Filter {
             ]);
             let mut check = vec![format!("fib {host_address} type != local {pass}")];
             check.extend(prefixes(family).into_iter().map(|prefix| {
-                let (mask, set) = (prefix.netmask(), range_set(prefix));
+                let mask = prefix.netmask();
+                let set = range_set(prefix);
                 format!("meta priority . {name} {client_address} & {mask} @{set} {pass}")
             }));
             check.push(format!("meta priority . {client_link} @mesh_acl_from_link {pass}"));
@@ -133,7 +137,8 @@ impl Filter {
 
 /// The elements of the sets that [`declare`] adds.
 pub fn elements(restricted: &RestrictedPorts) -> Elements {
-    let (mut elements, mut taken) = (Elements::new(), BTreeSet::new());
+    let mut elements = Elements::new();
+    let mut taken = BTreeSet::new();
     let mut add = |set: String, element| add_element(&mut elements, set, element);
     for (clients, ports) in restricted {
         let mut list = clients.digest();

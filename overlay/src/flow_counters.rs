@@ -133,7 +133,8 @@ impl FlowSets {
             v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
         };
         let (first, second) = addresses.split_at(addresses.len() / 2);
-        let (first, second) = (address(first)?, address(second)?);
+        let first = address(first)?;
+        let second = address(second)?;
         let path = match self {
             Self::Client => FlowPath::Outbound { addressed: first, server: second },
             Self::Server => {
@@ -141,7 +142,8 @@ impl FlowSets {
             }
             Self::Denied | Self::Sources => FlowPath::Denied { client: first, server: second },
         };
-        let (port, is_refusal) = (u16::from_be_bytes([high, low]), status & DYING != 0);
+        let port = u16::from_be_bytes([high, low]);
+        let is_refusal = status & DYING != 0;
         // Any other dying entry is being evicted, and its key must not collide with the live one's.
         let key = FlowKey { path, protocol, port, is_first: status == UNCONFIRMED, is_refusal };
         (protocol == TCP || !is_refusal).then_some(key)
@@ -154,7 +156,8 @@ pub const BASE_CHAINS: [&str; 2] = ["flow_output", "flow_input"];
 /// Adds the sets and the rules that fill them to a sandbox's `inet` table.
 pub fn add(table: &mut Rules, clients: &ClientSubnets) {
     for sets in [FlowSets::Client, FlowSets::Server] {
-        let (size, timeout) = (sets.size(), sets.timeout().as_secs());
+        let size = sets.size();
+        let timeout = sets.timeout().as_secs();
         for (name, address) in sets.names().into_iter().zip(["ipv4_addr", "ipv6_addr"]) {
             let key = format!("{address} . {address} . inet_proto . inet_service . ct_status");
             let limits = format!("size {size}; flags dynamic,timeout; timeout {timeout}s");
@@ -163,7 +166,8 @@ pub fn add(table: &mut Rules, clients: &ClientSubnets) {
     }
     for hook in [OUTPUT, INPUT] {
         let Hook { name, local, remote, as_client, as_server, .. } = hook;
-        let (client, server) = (format!("flow_client_{name}"), format!("flow_server_{name}"));
+        let client = format!("flow_client_{name}");
+        let server = format!("flow_server_{name}");
         let mut rules = vec![format!("ct direction {} goto {client}", as_client.0)];
         rules
             .extend(clients.ignored.iter().map(|net| format!("{} {remote} {net} accept", ip(net))));
@@ -283,8 +287,10 @@ impl Hook {
                 client,
             ]
         };
-        let (rules4, rules6) = (rules(0, "protocol", 72), rules(1, "nexthdr", 48));
-        let (base, ipv6) = (format!("flow_{name}"), format!("flow_{name}6"));
+        let rules4 = rules(0, "protocol", 72);
+        let rules6 = rules(1, "nexthdr", 48);
+        let base = format!("flow_{name}");
+        let ipv6 = format!("flow_{name}6");
         table.chain(&ipv6, None, rules6);
         let by_version = format!("@nh,0,8 & 0xf0 != 0x40 goto {ipv6}");
         let hook = format!("type filter hook {name} priority {priority}");
@@ -296,7 +302,8 @@ impl Hook {
         let Self { remote, remote_bit, .. } = self;
         let excludes = |net: &IpNet| match net {
             IpNet::V4(net) => {
-                let (mask, network) = (net.netmask().to_bits(), net.network().to_bits());
+                let mask = net.netmask().to_bits();
+                let network = net.network().to_bits();
                 format!("@nh,{remote_bit},32 & {mask:#x} != {network:#x} ")
             }
             IpNet::V6(net) => format!("ip6 {remote} != {net} "),

@@ -190,7 +190,8 @@ impl Kernel {
         netns: &Netns,
         among: impl IntoIterator<Item = &'a String>,
     ) -> io::Result<Option<&'a String>> {
-        let (wanted, mut mounted) = (netns.id()?, self.mounted());
+        let wanted = netns.id()?;
+        let mut mounted = self.mounted();
         Ok(among.into_iter().find(|name| {
             if mounted.get(*name).is_some_and(|known| *known != wanted) {
                 return false;

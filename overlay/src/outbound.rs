@@ -71,7 +71,8 @@ pub fn restrict(tables: &mut BTreeMap<Family, Rules>, network: &NetworkIntent, a
 /// A list's number is derived from its content. An edit therefore adds a second list, switches the
 /// endpoints to it, and then removes the first. Sets are filled in the order of their names.
 fn match_ranges(rules: &mut Rules, lists: &BTreeMap<Ranges, Vec<MacAddr>>) {
-    let (mut taken, mut lookups) = (BTreeSet::new(), BTreeMap::new());
+    let mut taken = BTreeSet::new();
+    let mut lookups = BTreeMap::new();
     for (list, macs) in lists {
         let [a, b, c, d, ..] = *Hash::of(&[format!("{list:?}").as_bytes()]).as_bytes();
         let mut number = u32::from_be_bytes([a, b, c, d]);
@@ -175,7 +176,8 @@ fn deny(rules: &mut Rules, network: &NetworkIntent) {
         rules.set(set, format!("type inet_service . inet_service; {flags}"));
     }
     let named = format!("ct mark {:#x}-{:#x}", NAME_MARKS + 1, NAME_MARKS | !MARK_PREFIX);
-    let (open, ports) = ("tcp flags & syn == 0", "th sport . th dport");
+    let open = "tcp flags & syn == 0";
+    let ports = "th sport . th dport";
     let pause = format!("add @outbound_seen {{ {ports} }} add @outbound_paused {{ {ports} }}");
     rules.chain(
         "outbound_deny",

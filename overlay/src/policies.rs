@@ -208,7 +208,8 @@ fn checks(network: &NetworkIntent) -> Ruleset {
     }
     // Accept errors from outside the network about a connection that left through an egress host.
     for gateway in network.gateways.iter().filter(|_| network.egress.is_some()) {
-        let (ip, net) = (ip(gateway.addr()), gateway.trunc());
+        let ip = ip(gateway.addr());
+        let net = gateway.trunc();
         errors.push(format!("{ip} saddr != {net} ct original {ip} daddr != {net} accept"));
     }
     for (ip, _, digit) in FAMILIES {
@@ -333,7 +334,9 @@ fn lifts(network: &NetworkIntent) -> Ruleset {
     }
     let mut lift = vec!["ether type != { ip, ip6 } accept".to_string()];
     for gateway in &network.gateways {
-        let (ip, net, gateway) = (ip(gateway.addr()), gateway.trunc(), gateway.addr());
+        let ip = ip(gateway.addr());
+        let net = gateway.trunc();
+        let gateway = gateway.addr();
         // Other hosts may route into the network through this router only with mesh traffic, which
         // has a mark.
         lift.push(format!(
@@ -345,7 +348,8 @@ fn lifts(network: &NetworkIntent) -> Ruleset {
         // Outbound connections pass through this router, so its connection tracking must see their
         // replies too.
         lift.extend(network.gateways.iter().map(|gateway| {
-            let (ip, net) = (ip(gateway.addr()), gateway.trunc());
+            let ip = ip(gateway.addr());
+            let net = gateway.trunc();
             format!(
                 r#"iifname "vx0" ether saddr @policy_egress ether type {ip} {ip} saddr != {net} {ip} daddr {net} ether daddr set {own} meta pkttype set host"#
             )

@@ -214,7 +214,9 @@ impl Scope {
                 || self.keeps_all_remotes(*vni)
                 || self.macs.iter().any(|mac| network.remotes.contains_key(mac))
                 || network.endpoints.values().any(|e| self.sandboxes.contains(&e.sandbox));
-            self.networks.extend(is_kept.then_some(*vni));
+            if is_kept {
+                self.networks.insert(*vni);
+            }
         }
     }
 

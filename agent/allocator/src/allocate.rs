@@ -178,7 +178,9 @@ impl Allocator {
         choose: impl Fn(&ClusterState, &Reservations, u64) -> Result<T, AllocationFailure>,
     ) -> Result<T, AddressError> {
         self.require_own_log()?;
-        let (mut tries, deadline, mut recorded) = (TRIES, self.gossip.now() + MAX_WAIT, None);
+        let mut tries = TRIES;
+        let deadline = self.gossip.now() + MAX_WAIT;
+        let mut recorded = None;
         loop {
             let (state, ring, want, here) = {
                 let mut reservations = self.reservations.lock().await;

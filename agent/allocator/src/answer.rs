@@ -113,8 +113,11 @@ impl Allocator {
     async fn answer_waiting(&self, mut reservations: OwnedMutexGuard<Reservations>) {
         let state = self.state();
         reservations.observe(&state, self.now_ms());
-        let (rings, mut batches) = (Rings::new(&state), BTreeMap::new());
-        let (mut pieces, mut granted, mut later) = (Vec::new(), Vec::new(), Vec::new());
+        let rings = Rings::new(&state);
+        let mut batches = BTreeMap::new();
+        let mut pieces = Vec::new();
+        let mut granted = Vec::new();
+        let mut later = Vec::new();
         let waiting = mem::take(&mut *self.waiting.lock());
         // Skip requests whose caller was cancelled, because no reply can be sent. The requester
         // asks again.
@@ -145,7 +148,8 @@ impl Allocator {
                     .iter()
                     .filter(|grant| (grant.grant.ring, grant.grant.to) == (request.ring, from));
                 given.extend(own.cloned());
-                let (ring, to) = (label(state, request.ring), state.node_name(from));
+                let ring = label(state, request.ring);
+                let to = state.node_name(from);
                 info!(%ring, %to, grants = given.len(), "granted a range");
                 with_ancestors(state, given)
             });
@@ -161,7 +165,8 @@ impl Allocator {
         batch: &mut RingBatch,
         WaitingRequest { from, request, .. }: &WaitingRequest,
     ) -> Result<Decision, SpaceRefusal> {
-        let (from, ring): (NodeId, RingId) = (*from, request.ring);
+        let from: NodeId = *from;
+        let ring: RingId = request.ring;
         let want = request.want.and_then(|(first, last)| Span::new(first, last));
         let is_first = batch.recipients.is_empty();
         if !is_first && (want.is_some() || batch.rest.is_none() || batch.recipients.contains(&from))
@@ -201,7 +206,9 @@ impl Allocator {
         if new.is_empty() && earlier.is_empty() {
             return Err(SpaceRefusal::NothingFree);
         }
-        batch.recipients.extend((!new.is_empty()).then_some(from));
+        if !new.is_empty() {
+            batch.recipients.insert(from);
+        }
         Ok(Decision::Grant(earlier, new))
     }
 }
@@ -225,7 +232,8 @@ fn size_limit(state: &ClusterState, space: &Space, requester: NodeId, pending: u
 
 /// Reduces a piece to its last `limit` indices, and returns the rest.
 fn split_off(piece: &mut Piece, limit: u128) -> Option<Piece> {
-    let (first, last) = (piece.span.first(), piece.span.last());
+    let first = piece.span.first();
+    let last = piece.span.last();
     let rest = Span::new(first, last.checked_sub(limit)?)?;
     piece.span = Span::new(rest.last() + 1, last)?;
     Some(Piece { span: rest, ..*piece })

@@ -57,7 +57,8 @@ fn are_managers_alive(state: &ClusterState, members: &Members, own: NodeId) -> b
 /// A base for each ring in which `node` owns ranges that removed nodes once owned. Empty if there
 /// are fewer than [`MIN_OWNERS`] such nodes.
 fn due(state: &ClusterState, node: NodeId) -> Vec<RingBase> {
-    let (mut bases, mut removed) = (Vec::new(), BTreeSet::new());
+    let mut bases = Vec::new();
+    let mut removed = BTreeSet::new();
     for space in Rings::usable(state, node).all() {
         let former = removed_owners(state, &space, node);
         if !former.is_empty() && space.ring.contests().is_empty() {
@@ -70,7 +71,8 @@ fn due(state: &ClusterState, node: NodeId) -> Vec<RingBase> {
 
 /// The removed nodes in the chains of grants that lead to `node`.
 fn removed_owners(state: &ClusterState, space: &Space, node: NodeId) -> BTreeSet<NodeId> {
-    let (mut owners, mut seen) = (BTreeSet::new(), BTreeSet::new());
+    let mut owners = BTreeSet::new();
+    let mut seen = BTreeSet::new();
     for segment in space.ring.spans_of(to_holder(node)) {
         let mut next = segment.tip.map(|tip| Hash::from_bytes(tip.0));
         while let Some(id) = next.filter(|id| seen.insert(*id)) {

@@ -87,7 +87,8 @@ pub(super) fn known(
 /// not deleted. So ineffective grants are skipped, and copying stops when half of the node's record
 /// quota is used.
 pub(super) fn to_copy(state: &ClusterState, node: NodeId) -> Vec<SignedRangeGrant> {
-    let (mut lacking, mut seen) = (BTreeSet::new(), BTreeSet::new());
+    let mut lacking = BTreeSet::new();
+    let mut seen = BTreeSet::new();
     for (id, grant) in state.range_grants.iter().filter(|(_, grant)| grant.signed.grant.to == node)
     {
         let mut next = Some(*id);
@@ -106,7 +107,8 @@ pub(super) fn to_copy(state: &ClusterState, node: NodeId) -> Vec<SignedRangeGran
     let room =
         room.min((known.share.bytes / 2).saturating_sub(known.written.bytes) / MAX_GRANT_BYTES);
     let rings = Rings::new(state);
-    let (mut copies, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut copies = Vec::new();
+    let mut seen = BTreeSet::new();
     for space in lacking.into_iter().filter_map(|ring| rings.space(ring)) {
         for segment in space.ring.spans_of(to_holder(node)) {
             let mut next = segment.tip.map(|tip| Hash::from_bytes(tip.0));

@@ -65,8 +65,10 @@ impl Allocator {
     /// to this node into its log, and takes part in reclaiming. On a manager it also requests
     /// ranges of VNIs and subnets.
     pub async fn run(self: Arc<Self>) {
-        let (mut states, mut own_log) = (self.gossip.state(), self.gossip.own_log());
-        let (mut failing, mut reclaiming) = (false, ReclaimProgress::default());
+        let mut states = self.gossip.state();
+        let mut own_log = self.gossip.own_log();
+        let mut failing = false;
+        let mut reclaiming = ReclaimProgress::default();
         loop {
             let state = {
                 let mut reservations = self.reservations.lock().await;

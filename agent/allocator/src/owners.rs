@@ -24,8 +24,10 @@ impl Allocator {
         owner: NodeId,
         request: SpaceRequest,
     ) -> Result<Response, RpcError> {
-        let (ring, request) = (request.ring, Request::Space(request));
-        let (begun, mut last) = (self.gossip.now(), None);
+        let ring = request.ring;
+        let request = Request::Space(request);
+        let begun = self.gossip.now();
+        let mut last = None;
         let attempts = async {
             loop {
                 let may_pass = match last.insert(self.gossip.call(owner, &request, ATTEMPT).await) {
@@ -62,8 +64,10 @@ impl Allocator {
             let state = self.state();
             state.range_grants.values().filter(|grant| grant.signed.grant.from == owner).count()
         };
-        let (mut done, deadline) = (pin!(done), self.gossip.now() + MAX_WAIT);
-        let (mut seen, mut stalled) = (granted(), Duration::ZERO);
+        let mut done = pin!(done);
+        let deadline = self.gossip.now() + MAX_WAIT;
+        let mut seen = granted();
+        let mut stalled = Duration::ZERO;
         while self.gossip.timeout(POLL_INTERVAL, &mut done).await.is_none() {
             let has_granted = mem::replace(&mut seen, granted()) < seen;
             stalled = if has_granted { Duration::ZERO } else { stalled + POLL_INTERVAL };

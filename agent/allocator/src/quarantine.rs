@@ -41,7 +41,8 @@ impl Quarantine {
 impl fmt::Display for Quarantine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.count > 0 {
-            let (count, seconds) = (self.count, self.next_ms.div_ceil(1000));
+            let count = self.count;
+            let seconds = self.next_ms.div_ceil(1000);
             write!(f, "; {count} in quarantine on this node, the first for another {seconds} s")?;
         }
         for (owner, count) in &self.elsewhere {

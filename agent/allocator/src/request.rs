@@ -38,7 +38,9 @@ impl Allocator {
         }
         let space = Rings::new(&state).space(ring).ok_or(AddressError::UnknownNetwork)?;
         let before = self.owned(&space, want);
-        let (mut silent, mut refusers, mut exhausted) = (Vec::new(), Vec::new(), Vec::new());
+        let mut silent = Vec::new();
+        let mut refusers = Vec::new();
+        let mut exhausted = Vec::new();
         let asked = self.candidates(&state, &space, want);
         for (owner, free) in asked.iter().copied() {
             if self.gossip.now() >= deadline {
@@ -51,14 +53,17 @@ impl Allocator {
                     let space =
                         Rings::new(&state).space(ring).ok_or(AddressError::UnknownNetwork)?;
                     if self.owned(&space, want) > before {
-                        let (ring, owner) = (label(&state, ring), state.node_name(owner));
+                        let ring = label(&state, ring);
+                        let owner = state.node_name(owner);
                         info!(%ring, %owner, "received a range grant");
                         return Ok(());
                     }
                 }
                 SpaceReply::Refused(refusal) => {
                     refusers.push(owner);
-                    exhausted.extend((refusal == SpaceRefusal::NothingFree).then_some(owner));
+                    if refusal == SpaceRefusal::NothingFree {
+                        exhausted.push(owner);
+                    }
                 }
                 SpaceReply::Unavailable(reason) => {
                     let name = state.node_name(owner);
@@ -95,7 +100,8 @@ impl Allocator {
         if silent.is_empty() {
             return Err(self.full(ring, quarantine));
         }
-        let (what, owners) = (describe_ring(&state, &space), silent.join("; "));
+        let what = describe_ring(&state, &space);
+        let owners = silent.join("; ");
         Err(AddressError::Unreachable { what, owners, quarantine })
     }
 

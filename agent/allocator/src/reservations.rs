@@ -113,7 +113,8 @@ impl Reservations {
                 None => usage.freed(index, now_ms),
             }
         }
-        (self.endpoints, self.vips) = (state.endpoints.clone(), vips);
+        self.endpoints = state.endpoints.clone();
+        self.vips = vips;
         self.rings.retain(|ring, _| match ring {
             RingId::Addresses4(of) | RingId::Addresses6(of) => state.networks.contains_key(of),
             RingId::Vnis | RingId::Subnets4 | RingId::Subnets6 => true,
@@ -171,7 +172,8 @@ impl Reservations {
         avoid: &BTreeSet<IpAddr>,
         now_ms: u64,
     ) -> Result<Vec<u128>, (usize, AllocateError)> {
-        let (mut used, none) = (self.used(state, space), History::new(QUARANTINE_MS));
+        let mut used = self.used(state, space);
+        let none = History::new(QUARANTINE_MS);
         let history = self.rings.get(&space.id).map_or(&none, |usage| &usage.history);
         let mut picked = vec![0; wishes.len()];
         let mut pick = |positions: &[usize], used: &BTreeSet<u128>| {

@@ -8,7 +8,8 @@ use super::reclaim;
 
 /// The status of every ring, with its owners sorted by name.
 pub fn ring_status(state: &ClusterState, members: &Members) -> Vec<RingStatus> {
-    let (rings, pending) = (Rings::new(state).all(), reclaim::pending(state, members));
+    let rings = Rings::new(state).all();
+    let pending = reclaim::pending(state, members);
     rings.iter().map(|space| one(state, space, &pending)).collect()
 }
 
@@ -23,7 +24,8 @@ fn share(state: &ClusterState, space: &Space, node: NodeId, pending: &str) -> Sh
     let used = space.used(state, node);
     let mut ranges: Vec<(u128, u128)> = Vec::new();
     for segment in space.ring.segments().filter(|segment| to_node(segment.holder) == node) {
-        let (first, last) = (segment.span.first(), segment.span.last());
+        let first = segment.span.first();
+        let last = segment.span.last();
         match ranges.last_mut() {
             // show adjacent grants as one range
             Some(range) if range.1.checked_add(1) == Some(first) => range.1 = last,

@@ -279,7 +279,8 @@ impl RawResponse {
     }
 
     fn parse<A: DeserializeOwned>(self) -> Result<A, ClientError> {
-        let (request, status) = (self.request, self.status.into());
+        let request = self.request;
+        let status = self.status.into();
         serde_json::from_slice(&self.body).map_err(|source| ClientError::Answer {
             request,
             status,

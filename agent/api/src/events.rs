@@ -51,7 +51,8 @@ fn apply_names(events: Vec<Event>) -> Vec<Event> {
 /// keep their order.
 fn merge_observers(events: Vec<Event>) -> Vec<Event> {
     let mut merged: Vec<(Event, Vec<String>)> = Vec::new();
-    let (mut last_equal, mut last_of_host) = (BTreeMap::<_, usize>::new(), BTreeMap::new());
+    let mut last_equal = BTreeMap::<_, usize>::new();
+    let mut last_of_host = BTreeMap::new();
     for event in events {
         let Some(host) = event.node.clone() else {
             merged.push((event, Vec::new()));

@@ -67,7 +67,8 @@ impl<S: Clone + Send + Sync + 'static> Handlers<S> {
     ) where
         F: Future<Output = Result<Answer, Failure>> + Send + 'static,
     {
-        let (state, read) = (self.state.clone(), route.read);
+        let state = self.state.clone();
+        let read = route.read;
         let handler: Handler = Arc::new(move |call| {
             let answer = handler(state.clone(), read(call)?);
             Ok(Box::pin(async { Ok(Json::<Out>(answer.await?.into()).into_response()) }))
@@ -83,7 +84,8 @@ impl<S: Clone + Send + Sync + 'static> Handlers<S> {
     ) where
         L: Stream<Item = Line> + Send + 'static,
     {
-        let (state, read) = (self.state.clone(), route.read);
+        let state = self.state.clone();
+        let read = route.read;
         let handler: Handler = Arc::new(move |call| {
             let lines = handler(state.clone(), read(call)?);
             let lines = lines.map(|line| io::Result::Ok(serde_json::to_string(&line)? + "\n"));

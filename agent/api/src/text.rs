@@ -66,7 +66,8 @@ pub fn bytes(n: u64) -> String {
     if n < 1000 {
         return format!("{n} B");
     }
-    let (mut value, mut unit) = (n as f64 / 1e3, 0);
+    let mut value = n as f64 / 1e3;
+    let mut unit = 0;
     while value >= 999.5 && unit + 1 < UNITS.len() {
         value /= 1e3;
         unit += 1;

@@ -66,7 +66,8 @@ fn dispatch(cli: Cli<Command>) -> anyhow::Result<u8> {
             Ok(0)
         }
         command => {
-            let (mut out, mut err) = (io::stdout(), io::stderr());
+            let mut out = io::stdout();
+            let mut err = io::stderr();
             let mut io = Io { out: &mut out, err: &mut err };
             runtime(Builder::new_current_thread())?.block_on(command.run(&cli.connection, &mut io))
         }

@@ -69,7 +69,8 @@ impl Reader {
                 Value::Null => {}
                 Value::List(items) if items.is_empty() => {}
                 _ => {
-                    let (keys, example) = (keys_of(&name), example(first));
+                    let keys = keys_of(&name);
+                    let example = example(first);
                     let reason = format!("`{name}` is a section with the keys {keys}");
                     return Err(Problem(
                         entry.node.at,
@@ -102,7 +103,8 @@ impl Reader {
             (setting.set)(&mut self.config, text)
                 .map_err(|error| Problem(at, format!("`{key}`: {error}")))
         };
-        let (mut texts, mut length) = (Vec::new(), 0);
+        let mut texts = Vec::new();
+        let mut length = 0;
         for item in items {
             match &item.value {
                 Value::Null => {}

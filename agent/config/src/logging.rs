@@ -22,7 +22,8 @@ pub fn start(log: &Log) {
     // Two libraries are filtered: boringtun logs an error for every failed handshake, which
     // `overlayd status` reports instead, and hickory-server logs every query. This module's
     // warnings are shown at every level.
-    let (own, directives) = (module_path!(), directives.join(","));
+    let own = module_path!();
+    let directives = directives.join(",");
     let filter =
         EnvFilter::new(format!("boringtun=off,hickory_server=off,{own}=warn,{directives}"));
     let stderr = Stderr::new(Level::INFO);
@@ -72,7 +73,8 @@ struct Filter {
 
 impl Filter {
     fn parse(text: &str) -> Self {
-        let (mut directives, mut warnings) = (Vec::new(), Vec::new());
+        let mut directives = Vec::new();
+        let mut warnings = Vec::new();
         let mut default = LevelFilter::INFO;
         let text = text.split('=').map(str::trim).collect::<Vec<_>>().join("=");
         // Span names and field values, in brackets, may contain spaces.
@@ -97,7 +99,9 @@ impl Filter {
                     redact(part)
                 ));
             }
-            directives.extend(is_valid.then_some(directive));
+            if is_valid {
+                directives.push(directive);
+            }
         }
         directives.insert(0, default.to_string());
         Self { directives, warnings }

@@ -144,7 +144,9 @@ impl<'text> Reader<'text> {
     }
 
     fn map(&mut self, depth: usize) -> Result<Value, Problem> {
-        let (mut entries, mut sources, mut seen) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let mut entries = Vec::new();
+        let mut sources = Vec::new();
+        let mut seen = BTreeMap::new();
         loop {
             let (key, at) = match self.next()? {
                 (Event::MappingEnd, _) => break,

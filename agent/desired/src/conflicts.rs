@@ -55,7 +55,8 @@ impl fmt::Display for Conflict {
 /// The conflict between two networks in one sandbox. `is_gateway` tells whether a route's gateway
 /// endpoint is in this sandbox. Such routes are ignored, because the gateway does not get them.
 pub fn between(a: &Network, b: &Network, is_gateway: impl Fn(&str) -> bool) -> Option<Conflict> {
-    let (name_a, name_b) = (a.settings.name.clone(), b.settings.name.clone());
+    let name_a = a.settings.name.clone();
+    let name_b = b.settings.name.clone();
     if has_egress(a) && has_egress(b) && a.settings.egress != b.settings.egress {
         return Some(Conflict::Egress(name_a, name_b));
     }

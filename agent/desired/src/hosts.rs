@@ -103,13 +103,16 @@ impl NetworkHosts {
             |node: &&Node| node.id != local.id && node.participations.contains(&network.id);
         let others = macs::by_seniority(state.nodes.values().filter(participates));
         let mut taken = BTreeSet::from([macs::router(local.id, network.id), PLACEHOLDER_MAC]);
-        let (mut routers, mut nodes) = (OrdMap::new(), OrdMap::new());
+        let mut routers = OrdMap::new();
+        let mut nodes = OrdMap::new();
         for node in &others {
             let Some(vtep) = vtep(inputs, network, node.id) else { continue };
             let mac = macs::router(node.id, network.id);
             if taken.insert(mac) {
                 routers.insert(mac, RemoteRouter { vtep });
-                nodes.extend(network.body.encrypted.then_some((mac, node.id)));
+                if network.body.encrypted {
+                    nodes.insert(mac, node.id);
+                }
             }
         }
         Self { routers, nodes, path_limit: path_mtu::limit(state, network, local) }

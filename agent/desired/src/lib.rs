@@ -133,10 +133,12 @@ impl DesiredCache {
         let (roster, spaces) = self.roster.follow(inputs, &sites);
         let hosts = self.hosts.follow(inputs, &sites);
         let is_valid = |id: &EndpointId| !roster.invalid_claims.contains_key(id);
-        let (mut networks, mut encrypted_macs) = (BTreeMap::new(), EncryptedMacs::new());
+        let mut networks = BTreeMap::new();
+        let mut encrypted_macs = EncryptedMacs::new();
         let mut physical = BTreeMap::new();
         for site in &sites {
-            let (vni, (on_it, _)) = (site.network.body.vni, &roster.networks[&site.network.id]);
+            let vni = site.network.body.vni;
+            let (on_it, _) = &roster.networks[&site.network.id];
             if site.network.body.is_physical() {
                 let placed = physical::network(state, local, site.network, on_it);
                 physical.extend(placed.map(|intent| (vni, intent)));
@@ -272,7 +274,8 @@ pub fn mtu(network: &Network, local: &LocalNode) -> u32 {
 /// `slot`th /31 of 169.254.240.0/20, and the `slot`th /127 of subnet `ffff` of the cluster's /48. A
 /// host without IPv6 gets no IPv6 addresses.
 pub fn uplink(state: &ClusterState, network: &Network, local: &LocalNode, slot: u16) -> Uplink {
-    let (even, odd) = (u32::from(slot) * 2, u32::from(slot) * 2 + 1);
+    let even = u32::from(slot) * 2;
+    let odd = u32::from(slot) * 2 + 1;
     let v4 = |offset: u32| {
         let address = Ipv4Addr::from(u32::from(UPLINKS_V4) + offset);
         IpNet::from(Ipv4Net::new_assert(address, 31))

@@ -50,7 +50,8 @@ pub fn of_endpoint(
 pub fn of_wanted(network: &NetworkBody, ips: &[IpAddr]) -> Option<MacAddr> {
     let v4 = |ip: &IpAddr| if let IpAddr::V4(ip) = ip { Some(*ip) } else { None };
     let v6 = |ip: &IpAddr| if let IpAddr::V6(ip) = ip { Some(*ip) } else { None };
-    let (ipv4, ipv6) = (ips.iter().find_map(v4), ips.iter().find_map(v6));
+    let ipv4 = ips.iter().find_map(v4);
+    let ipv6 = ips.iter().find_map(v6);
     (network.subnet4.is_none() || ipv4.is_some()).then(|| of_addresses(network, ipv4, ipv6))?
 }
 

@@ -382,12 +382,11 @@ pub(crate) fn block_engine_resolver(rules: &mut Rules, is_blocked: bool) {
 /// priority -100, because the first chain that sets up NAT wins. Queries from overlayd's resolver
 /// to the engine's resolver are left to the engine's chain.
 fn dns_redirect_chain() -> overlay::Chain {
-    let (at, asker, ours) = (
-        keeper_types::DNS_ADDRESS,
-        keeper_types::DNS_FORWARD_SOURCE,
-        keeper_types::DNS_LISTEN_ADDRESS,
-    );
-    let (ip, port) = (at.ip(), at.port());
+    let at = keeper_types::DNS_ADDRESS;
+    let asker = keeper_types::DNS_FORWARD_SOURCE;
+    let ours = keeper_types::DNS_LISTEN_ADDRESS;
+    let ip = at.ip();
+    let port = at.port();
     let rule = format!(
         "ip saddr != {asker} ip daddr {ip} meta l4proto {{ tcp, udp }} th dport {port} {MUTE_EVENTS} dnat ip to {ours}"
     );
@@ -398,7 +397,8 @@ fn dns_redirect_chain() -> overlay::Chain {
 /// the rules for published ports, because those may match port 53 on every local address.
 /// overlayd's port rules have priority -101, and the engines' have priority -100.
 fn redirect_host_dns(rules: &mut Rules) {
-    let (ip, port) = (HOST_DNS_ADDRESS.ip(), HOST_DNS_ADDRESS.port());
+    let ip = HOST_DNS_ADDRESS.ip();
+    let port = HOST_DNS_ADDRESS.port();
     let redirect = format!(
         "ip daddr {ip} meta l4proto {{ tcp, udp }} th dport {port} dnat ip to {HOST_DNS_LISTEN_ADDRESS}"
     );

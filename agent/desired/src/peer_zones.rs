@@ -30,7 +30,8 @@ pub(super) fn add<'a>(
             let endpoints = service.backends.values().filter_map(|backend| backend.endpoint);
             let places = endpoints.filter_map(|(id, _)| local.persisted.endpoints.get(&id));
             let sandboxes: BTreeSet<_> = places.map(|place| &place.sandbox).collect();
-            let (shared, key) = (network.to_string(), format!("{network}/{id}"));
+            let shared = network.to_string();
+            let key = format!("{network}/{id}");
             let both = of_endpoints(*network).zip(zones.networks.get(&shared));
             let Some((base, public)) = both.filter(|_| !sandboxes.is_empty()) else { continue };
             let peers = with_peers(state, *network, services, *id, base);
@@ -63,7 +64,8 @@ fn with_peers(
     id: ServiceId,
     base: &Zone,
 ) -> Zone {
-    let (mut services, mut zone) = (services.clone(), base.clone());
+    let mut services = services.clone();
+    let mut zone = base.clone();
     if let Some(service) = services.get_mut(&id).map(Arc::make_mut) {
         service.local_first = false;
         for backend in service.backends.values_mut() {

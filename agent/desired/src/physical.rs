@@ -26,7 +26,8 @@ pub(super) fn place_endpoints(
     left_out: &mut OrdMap<EndpointId, String>,
 ) -> Placements {
     let unfit = without_endpoints(state, network, local).err();
-    let (mut placements, mut taken) = (Placements::default(), BTreeSet::new());
+    let mut placements = Placements::default();
+    let mut taken = BTreeSet::new();
     for endpoint in endpoints {
         let Some(own) = placement::local_endpoint(endpoint, network, local, routing) else {
             continue;
@@ -101,7 +102,8 @@ pub fn without_endpoints(
     })?;
     let link = parent(state, network, local)?;
     let link = link.ok_or("its VLAN interface is still being created")?;
-    let (name, mtu) = (&link.parent.name, network.settings.mtu.map(u32::from));
+    let name = &link.parent.name;
+    let mtu = network.settings.mtu.map(u32::from);
     if sharing == Sharing::Bridged && !link.is_bridge {
         return Err(format!("{name} is not a bridge; use -d macvlan for other kinds of interface"));
     }
@@ -144,7 +146,8 @@ pub fn parent<'a>(
     network: &Network,
     local: &'a LocalNode,
 ) -> Result<Option<&'a HostLink>, String> {
-    let (node, name) = (state.node_name(local.id), &network.settings.name);
+    let node = state.node_name(local.id);
+    let name = &network.settings.name;
     let parent = network
         .settings
         .parents

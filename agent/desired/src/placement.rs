@@ -76,7 +76,9 @@ pub(super) fn place_endpoints(
         let remote = RemoteEndpoint { vtep, addresses: endpoint.body.addresses().collect() };
         let mac = endpoint.body.mac;
         remotes.push((mac, remote));
-        placements.nodes.extend(network.body.encrypted.then_some((mac, endpoint.node)));
+        if network.body.encrypted {
+            placements.nodes.insert(mac, endpoint.node);
+        }
     }
     remotes.sort_unstable_by_key(|(mac, _)| *mac);
     extend_packed(&mut placements.remotes, remotes);
@@ -97,7 +99,8 @@ pub(super) fn network(
     hosts: &NetworkHosts,
     is_valid: impl Fn(&EndpointId) -> bool,
 ) -> Option<(NetworkIntent, OrdMap<MacAddr, NodeId>)> {
-    let (Inputs { state, unreachable, local, .. }, network) = (inputs, site.network);
+    let Inputs { state, unreachable, local, .. } = inputs;
+    let network = site.network;
     if !takes_part(inputs, network) {
         return None;
     }

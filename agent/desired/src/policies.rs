@@ -29,7 +29,8 @@ pub(super) fn for_network(
         let remote = intent.remotes.get(&endpoint.body.mac);
         remote.is_some_and(|remote| endpoint.body.addresses().eq(remote.addresses.iter().copied()))
     };
-    let (mut closed, mut members) = (BTreeMap::new(), BTreeMap::<u32, Vec<EndpointId>>::new());
+    let mut closed = BTreeMap::new();
+    let mut members = BTreeMap::<u32, Vec<EndpointId>>::new();
     for (id, group) in &groups {
         let endpoint = &state.endpoints[id];
         if is_here(endpoint) || is_there(endpoint) {

@@ -107,7 +107,9 @@ impl PolicyRouting {
                 routes: at.routes(),
             };
             let mark = Fwmark { mark: interface.mark(), mask: Interface::MASK };
-            self.marks.extend(interface.marked.then_some((id, mark)));
+            if interface.marked {
+                self.marks.insert(id, mark);
+            }
             interfaces.push(interface);
         }
         interfaces.extend(foreign.map(|link| Interface {

@@ -120,8 +120,8 @@ pub fn published_on<'a>(
         ports.extend(own.map(|port| NodePort { publisher, port, network }));
     }
     ports.extend(services.iter().filter_map(|on| {
-        let (publisher, network) =
-            (Publisher::Service(on.service.id), mesh_network(state, on.service)?);
+        let publisher = Publisher::Service(on.service.id);
+        let network = mesh_network(state, on.service)?;
         Some(NodePort { publisher, port: on.port, network })
     }));
     ports

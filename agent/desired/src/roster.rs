@@ -125,7 +125,8 @@ impl Roster {
         mut some: Vec<(&Site<'_>, Vec<&Endpoint>)>,
     ) -> Self {
         let Inputs { state, local, .. } = inputs;
-        let (mut roster, mut here) = (Self::default(), Vec::new());
+        let mut roster = Self::default();
+        let mut here = Vec::new();
         for (site, endpoints) in &mut some {
             here.extend(endpoints.iter().filter_map(|e| Some((*e, local.place(e)?))));
             let claims = claim_states_of(state, &spaces[&site.network.id], site.network, endpoints);

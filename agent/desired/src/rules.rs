@@ -79,13 +79,15 @@ impl<'a> Rules<'a> {
         }
         let endpoints: BTreeMap<_, _> =
             state.endpoints.on(network.id).map(|endpoint| (endpoint.body.id, endpoint)).collect();
-        let (mut rules, names) = (Vec::new(), NameIndex::new(state, network, &endpoints));
+        let mut rules = Vec::new();
+        let names = NameIndex::new(state, network, &endpoints);
         for (id, policy) in state.policies_on(network.id) {
             let from = match policy.from {
                 Party::Everyone => None,
                 _ => Some(names.members(&policy.from)),
             };
-            let (to, ports) = (names.closed(&policy.to), policy.ports.clone());
+            let to = names.closed(&policy.to);
+            let ports = policy.ports.clone();
             rules.push(Rule { by: RuleSource::Policy(id), from, to, ports });
         }
         for service in services() {
@@ -93,7 +95,8 @@ impl<'a> Rules<'a> {
             if let Some(allowed) = &service.body.spec.allow_from {
                 let from = (!allowed.contains(&Party::Everyone))
                     .then(|| allowed.iter().flat_map(|party| names.members(party)).collect());
-                let (by, to) = (RuleSource::Service(service.id), to.clone());
+                let by = RuleSource::Service(service.id);
+                let to = to.clone();
                 rules.push(Rule { by, from, to, ports: BTreeSet::new() });
             }
             if service.body.is_retained {
@@ -101,7 +104,8 @@ impl<'a> Rules<'a> {
             }
             let [ports, on_loopback] = targets(&service.body.spec.ports);
             if !on_loopback.is_empty() {
-                let (by, from) = (RuleSource::Loopback(service.id), Some(BTreeSet::new()));
+                let by = RuleSource::Loopback(service.id);
+                let from = Some(BTreeSet::new());
                 rules.push(Rule { by, from, to: to.clone(), ports: on_loopback });
             }
             if !ports.is_empty() {
@@ -109,7 +113,8 @@ impl<'a> Rules<'a> {
             }
         }
         for endpoint in endpoints.values() {
-            let (id, [ports, _]) = (endpoint.body.id, targets(&endpoint.body.ports));
+            let id = endpoint.body.id;
+            let [ports, _] = targets(&endpoint.body.ports);
             if !ports.is_empty() {
                 rules.push(Rule {
                     by: RuleSource::Endpoint(id),
@@ -206,7 +211,8 @@ impl<'n, 'a> NameIndex<'n, 'a> {
         network: &Network,
         endpoints: &'n BTreeMap<EndpointId, &'a Endpoint>,
     ) -> Self {
-        let (mut named, mut claimed) = (BTreeMap::new(), BTreeMap::new());
+        let mut named = BTreeMap::new();
+        let mut claimed = BTreeMap::new();
         let add = |map: &mut BTreeMap<String, BTreeSet<EndpointId>>, name, id| {
             map.entry(name).or_default().insert(id);
         };

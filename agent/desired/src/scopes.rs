@@ -120,7 +120,8 @@ impl Scopes<'_> {
 
     /// The links of a service that apply on this host.
     fn links(&self, service: &service::Service) -> Vec<(String, ScopedName)> {
-        let (Inputs { state, local, .. }, body) = (self.inputs, &service.body);
+        let Inputs { state, local, .. } = self.inputs;
+        let body = &service.body;
         let may_use =
             |alias: &str| service.may_check(local.id) || state.may_name(body.requested_by, alias);
         // Prefer the service in the same project, because on a shared network the short name may
@@ -155,7 +156,9 @@ impl Scopes<'_> {
         endpoint: &Endpoint,
         names: &[(String, ScopedName)],
     ) {
-        let (local, zones, here) = (&self.inputs.local, self.zones, self.network.to_string());
+        let local = &self.inputs.local;
+        let zones = self.zones;
+        let here = self.network.to_string();
         let Some(place) = local.place(endpoint) else { return };
         let Some(view) = zones.sandboxes.get(&place.sandbox) else { return };
         let shadows = |(name, scoped): &(String, ScopedName)| {

@@ -133,7 +133,9 @@ impl Backend {
     /// The backend as input for selection. `None` if it must not influence the service at all, not
     /// even its number of slots.
     pub(crate) fn candidate(&self) -> Option<loadbalancer::Backend> {
-        let (mut healthy, mut reachable, mut draining) = (true, true, false);
+        let mut healthy = true;
+        let mut reachable = true;
+        let mut draining = false;
         match self.ineligible {
             None => {}
             Some(

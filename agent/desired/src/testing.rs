@@ -210,7 +210,8 @@ impl Cluster {
         addresses: &str,
     ) -> EndpointId {
         let made = self.next();
-        let (mut ipv4, mut ipv6) = (None, None);
+        let mut ipv4 = None;
+        let mut ipv6 = None;
         for address in addresses.split(',') {
             match address.parse().expect("an address") {
                 IpAddr::V4(address) => ipv4 = Some(address),
@@ -287,7 +288,8 @@ impl Cluster {
 
     /// The deployment of the service `web` in the project `shop`, which is empty at first.
     pub fn deployment(&mut self) -> &mut gossip::Deployment {
-        let (project, service) = ("shop".to_owned(), "web".to_owned());
+        let project = "shop".to_owned();
+        let service = "web".to_owned();
         let entry = self.state.deployments.entry(gossip::Deployment::key_of(&project, &service));
         entry.or_insert(gossip::Deployment { project, service, ..Default::default() })
     }
@@ -356,7 +358,8 @@ impl Cluster {
         (first, last): (u128, u128),
         parent: Option<Hash>,
     ) -> Hash {
-        let (serial, to) = (self.next(), self.node(to));
+        let serial = self.next();
+        let to = self.node(to);
         let from_id = self.node(from);
         let grant =
             RangeGrantBody { ring, first, last, from: from_id, to, parent, epoch: 1, serial };
@@ -379,7 +382,8 @@ impl Cluster {
 
     /// Adds a grant to the log of node `n`.
     pub fn hold(&mut self, n: usize, signed: SignedRangeGrant) -> Hash {
-        let (id, node) = (signed.id(), self.node(n));
+        let id = signed.id();
+        let node = self.node(n);
         let grant = RangeGrant { signed, logs: BTreeSet::new() };
         self.state.range_grants.entry(id).or_insert(grant).logs.insert(node);
         id

@@ -91,7 +91,8 @@ impl Controller {
             return Decision { report: self.report_without_docker(inputs), ..Decision::default() };
         };
         let services = services_of_standbys(inputs, containers);
-        let (mut decision, mut before) = (Decision::default(), std::mem::take(&mut self.histories));
+        let mut decision = Decision::default();
+        let mut before = std::mem::take(&mut self.histories);
         for container in containers {
             let mut history = before.remove(&container.id).unwrap_or_default();
             if !self.busy.contains(&container.id)

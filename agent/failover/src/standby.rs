@@ -169,7 +169,8 @@ impl Position<'_> {
             StandbyState::Failed => Some((2, rank)),
             _ => None,
         };
-        let (standbys, rank) = (&self.census?.standbys, self.rank?);
+        let standbys = &self.census?.standbys;
+        let rank = self.rank?;
         let own = order((rank, &standbys[rank]))?;
         let ahead = standbys.iter().enumerate().filter_map(order).filter(|other| *other < own);
         ahead.count().try_into().ok()

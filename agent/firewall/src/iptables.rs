@@ -122,7 +122,8 @@ fn ports(text: &str) -> Vec<(u16, u16)> {
 
 /// Splits at unquoted spaces. Inside quotes, a backslash escapes the next character.
 fn words(line: &str) -> Vec<String> {
-    let (mut words, mut word) = (Vec::new(), None::<String>);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
     let mut quoted = false;
     let mut letters = line.chars();
     while let Some(letter) = letters.next() {

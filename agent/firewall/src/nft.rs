@@ -91,7 +91,8 @@ fn is_for_tracked_replies(map: &Value) -> bool {
 }
 
 fn condition(body: &Value) -> Match {
-    let (left, right) = (&body["left"], &body["right"]);
+    let left = &body["left"];
+    let right = &body["right"];
     let negated = body["op"] == "!=";
     let all = match &right["set"] {
         Value::Array(items) => items.iter().collect(),

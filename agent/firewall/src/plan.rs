@@ -101,7 +101,8 @@ pub(crate) fn advice(table: &Table, chain: &str) -> String {
         let insert = |link: &str| {
             format!("nft insert rule {} {} {chain} {link} accept", table.family, table.name)
         };
-        let (from, to) = (insert("iifname \"ov-*\""), insert("oifname \"ov-*\""));
+        let from = insert("iifname \"ov-*\"");
+        let to = insert("oifname \"ov-*\"");
         return format!("{from}; {to}");
     }
     let chain = if table.chains.contains_key(DOCKER_USER) { DOCKER_USER } else { chain };

@@ -135,7 +135,8 @@ impl Table {
 
     /// The rules that are reachable from a base chain, each with its chain.
     pub(crate) fn below(&self, chain: &str) -> Vec<(&str, &Rule)> {
-        let (mut seen, mut found) = (BTreeSet::new(), Vec::new());
+        let mut seen = BTreeSet::new();
+        let mut found = Vec::new();
         let mut ahead = vec![chain];
         while let Some(chain) = ahead.pop() {
             let Some((name, chain)) = self.chains.get_key_value(chain) else { continue };

@@ -136,7 +136,8 @@ fn requests() -> Vec<Value> {
         "upstreams": {"servers": ["192.0.2.53:53"]},
     });
     let key = "hmac-sha256:ns2.example.:MDEyMzQ1Njc4OWFiY2RlZg==";
-    let (secret, boot) = ([1; 32], [2; 16]);
+    let secret = [1; 32];
+    let boot = [2; 16];
     let life =
         json!({"process": {"pid": 7, "start_ticks": 8, "boot": boot}, "namespace": "/run/n"});
     let tunnels = json!({

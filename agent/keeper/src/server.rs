@@ -97,7 +97,8 @@ pub async fn run(run_dir: &Path, plugin: Option<PathBuf>) -> Result<(), KeeperEr
     // The plugin runs in its own task, so that DNS and ports do not depend on it.
     let mut docker = None;
     let mut serve_plugin = |inherited| {
-        let (run_dir, scope) = (run_dir.clone(), scope.clone());
+        let run_dir = run_dir.clone();
+        let scope = scope.clone();
         docker = plugin.clone().map(|socket| {
             tokio::spawn(async move { plugin::run(&socket, inherited, &run_dir, scope).await })
         });
@@ -316,7 +317,8 @@ impl Keeper {
             full_sandboxes: learner.full_sandboxes,
             has_stale_proxy: self.discovery.has_stale_proxy().await,
         };
-        let (serving, holding) = (ours.serving.len(), ours.holding.len());
+        let serving = ours.serving.len();
+        let holding = ours.holding.len();
         // Do not log visitors: every `overlayd status` connects as one.
         if hello.role == Role::Agent {
             info!(role = ?hello.role, build = hello.build, serving, holding, "client connected");

@@ -63,7 +63,8 @@ pub(crate) fn engine_resolver(ours: &Sockets) -> EngineResolver {
             let absent: io::Result<OwnedFd> = Err(io::ErrorKind::NotFound.into());
             return Box::pin(std::future::ready(absent)) as SocketFuture;
         }
-        let (netns, presence) = (netns.clone(), presence.clone());
+        let netns = netns.clone();
+        let presence = presence.clone();
         let asker = SocketAddr::new(DNS_FORWARD_SOURCE.into(), 0);
         let socket = move || {
             // Fail if the engine has no DNS server here. The query could otherwise reach a DNS
@@ -123,7 +124,8 @@ fn has_engine(table: impl Read) -> io::Result<bool> {
     table.take(TABLE_LIMIT_BYTES).read_to_string(&mut text)?;
     let IpAddr::V4(ip) = DNS_ADDRESS.ip() else { return Ok(false) };
     let ip = u32::from_ne_bytes(ip.octets());
-    let (at, ours) = (format!("{ip:08X}:"), format!("{ip:08X}:{:04X}", DNS_LISTEN_ADDRESS.port()));
+    let at = format!("{ip:08X}:");
+    let ours = format!("{ip:08X}:{:04X}", DNS_LISTEN_ADDRESS.port());
     let mut sockets = text.lines().filter_map(|line| line.split_whitespace().nth(1));
     Ok(sockets.any(|local| local.starts_with(&at) && local != ours))
 }

@@ -106,7 +106,8 @@ impl FailureDetector {
         }
         self.update(tunnel, |probed, _| {
             if !probed.is_busy() {
-                (probed.is_stale, probed.next) = (true, probed.next.min(now));
+                probed.is_stale = true;
+                probed.next = probed.next.min(now);
             }
             probed.busy_until = Some(now + BUSY_FOR);
         });
@@ -114,7 +115,8 @@ impl FailureDetector {
 
     /// Returns the tunnels to probe now, and schedules their next probes.
     pub(crate) fn due(&mut self, now: Instant) -> Vec<Tunnel> {
-        let (due, mut failures) = (self.queues.due(now, self.is_limited), 0);
+        let due = self.queues.due(now, self.is_limited);
+        let mut failures = 0;
         for tunnel in &due {
             self.update(*tunnel, |probed, is_limited| {
                 // Count the previous, answered probe as a verification only now, when the replies
@@ -144,7 +146,8 @@ impl FailureDetector {
         self.update(tunnel, |probed, _| match &mut probed.liveness {
             Liveness::Pending { unsent, .. } if *unsent < UNSENT_AT_MOST => {
                 *unsent += 1;
-                (probed.silent, probed.next) = (0, now + FIRST_RETRY);
+                probed.silent = 0;
+                probed.next = now + FIRST_RETRY;
             }
             Liveness::Up { since }
                 if !probed.known && now < *since + FIRST_RETRY * UNSENT_AT_MOST =>
@@ -160,8 +163,10 @@ impl FailureDetector {
         let mut recovered_from = None;
         self.update(tunnel, |probed, is_limited| {
             recovered_from = (probed.liveness == Liveness::Down).then(|| probed.queue_while_down());
-            (probed.silent, probed.known) = (0, true);
-            (probed.is_urgent, probed.is_stale) = (false, false);
+            probed.silent = 0;
+            probed.known = true;
+            probed.is_urgent = false;
+            probed.is_stale = false;
             if matches!(probed.liveness, Liveness::Down | Liveness::Pending { .. }) {
                 probed.liveness = Liveness::Recovering { since: now };
             }
@@ -230,7 +235,8 @@ impl FailureDetector {
     /// gets [`Self::is_limited`].
     fn update(&mut self, tunnel: Tunnel, change: impl FnOnce(&mut Probed, bool)) {
         let Some(probed) = self.tunnels.get_mut(&tunnel) else { return };
-        let (place, before) = ((probed.queue(), probed.next), probed.outcome(self.is_limited));
+        let place = (probed.queue(), probed.next);
+        let before = probed.outcome(self.is_limited);
         change(probed, self.is_limited);
         if place != (probed.queue(), probed.next) {
             self.queues.remove(place.0, place.1, tunnel);

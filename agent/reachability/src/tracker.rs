@@ -120,7 +120,8 @@ impl Tracker {
         here: &BTreeMap<NetworkId, u32>,
         exists: impl Fn(NetworkId) -> bool,
     ) {
-        let (networks, recalled) = (paths::networks(state, here), self.recalled.take());
+        let networks = paths::networks(state, here);
+        let recalled = self.recalled.take();
         let updates = self.changed_tunnels(state, &networks);
         self.detector.set_limited(now, self.peers > PROBE_BUDGET);
         // A new endpoint waits until the unproven tunnels have been probed. Above the budget it
@@ -165,7 +166,8 @@ impl Tracker {
             }
             self.tunnels.insert(tunnel, shared);
         }
-        (self.networks, self.last_state) = (networks, Some(state.clone()));
+        self.networks = networks;
+        self.last_state = Some(state.clone());
     }
 
     /// The tunnels that differ from `self.tunnels`, each with its new value. This also updates the

@@ -114,7 +114,8 @@ pub fn check_subnets(state: &ClusterState, from: NodeId, subnets: &[IpNet]) -> R
     let shortest = |subnet: &IpNet| if subnet.addr().is_ipv4() { 16 } else { 56 };
     let large = subnets.iter().find(|subnet| subnet.prefix_len() < shortest(subnet));
     let Some(large) = large.filter(|_| !state.is_manager(from)) else { return Ok(()) };
-    let (node, shortest) = (state.node_name(from), shortest(large));
+    let node = state.node_name(from);
+    let shortest = shortest(large);
     let what = format!(
         "{node} is a worker, and {large} is larger than the /{shortest} that workers may use"
     );

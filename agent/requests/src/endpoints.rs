@@ -78,7 +78,8 @@ pub fn is_abbreviated(state: &ClusterState, endpoint: &Endpoint, text: &str) -> 
 }
 
 fn fit(state: &ClusterState, endpoint: &Endpoint, name: &str) -> Option<Fit> {
-    let (body, id) = (&endpoint.body, endpoint.body.id.to_string());
+    let body = &endpoint.body;
+    let id = endpoint.body.id.to_string();
     let abbreviates = |id: &str| name.len() >= MIN_PREFIX && id.starts_with(name);
     let is_taken = || {
         let mut named = state.endpoints.with(Tag::Name(body.network, name));

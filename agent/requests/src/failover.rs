@@ -97,7 +97,8 @@ impl<'a> Census<'a> {
     /// The nodes that run a copy, and without which too few copies would run or be able to start.
     fn critical_nodes(&self) -> impl Iterator<Item = NodeId> {
         use StandbyState::{Idle, Pending, Running};
-        let (mut capacity, mut active) = (self.running.clone(), self.running.clone());
+        let mut capacity = self.running.clone();
+        let mut active = self.running.clone();
         for CountedStandby { standby, state, .. } in &self.standbys {
             let is_usable = matches!(state, Idle | Pending | Running);
             *capacity.entry(standby.node).or_default() += u32::from(is_usable);
@@ -174,7 +175,8 @@ impl<'a> Counter<'a> {
     }
 
     fn standby<'s>(&self, standby: &'s Standby) -> CountedStandby<'s> {
-        let (node, own) = (standby.node, || self.backends_of(standby));
+        let node = standby.node;
+        let own = || self.backends_of(standby);
         let member = self.state.nodes.get(&node);
         let reported =
             member.and_then(|member| member.reports.failover.standbys.get(&standby.container));

@@ -83,7 +83,9 @@ pub fn check_free_in(subnet: IpNet, state: &ClusterState) -> Result<(), Failure>
 /// Why a network is suspended and what to do, if an older network has its VNI.
 pub fn vni_conflict(network: &gossip::Network, state: &ClusterState) -> Option<(String, String)> {
     let holder = &state.networks.get(&network.vni_conflict?)?.settings.name;
-    let (name, id, vni) = (&network.settings.name, network.id.short(), network.body.vni);
+    let name = &network.settings.name;
+    let id = network.id.short();
+    let vni = network.body.vni;
     let message = format!(
         "network {name} is suspended: a manager with an old disk gave it VNI {vni}, which the older network {holder} has"
     );

@@ -22,7 +22,8 @@ pub fn update(
     labels.retain(|key, _| !request.remove.contains(key));
     labels.extend(request.add.clone());
     if labels.len() > MAX_LABELS {
-        let (name, count) = (state.node_name(node), labels.len());
+        let name = state.node_name(node);
+        let count = labels.len();
         let message = format!("{name} would have {count} labels, and the limit is {MAX_LABELS}");
         return Err(Failure::bad_request(ErrorCode::BadRequest, message)
             .hint(format!("overlayd node update {name} --label-rm KEY")));

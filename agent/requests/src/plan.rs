@@ -197,7 +197,8 @@ struct Planner<'a> {
 
 impl<'a> Planner<'a> {
     fn new(state: &'a ClusterState, project: &'a str, requester: Requester) -> Self {
-        let (mut named, mut on_networks) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
+        let mut named = BTreeMap::new();
+        let mut on_networks = BTreeMap::<_, Vec<_>>::new();
         for service in state.services.values() {
             let spec = &service.body.spec;
             if service.conflict.is_none() {
@@ -253,7 +254,8 @@ impl<'a> Planner<'a> {
         fields: Vec<FieldChange>,
     ) {
         let (name, id) = what;
-        let (action, subject) = (action.into(), subject.into());
+        let action = action.into();
+        let subject = subject.into();
         self.plan.changes.push(Change { action, subject, name, id, fields });
     }
 
@@ -292,7 +294,8 @@ impl<'a> Planner<'a> {
     /// `prune`, and otherwise lists them in a notice.
     fn leftovers(&mut self, request: &ApplyRequest) {
         let kept: BTreeSet<_> = request.services.iter().map(|service| &service.name).collect();
-        let (mut services, mut networks) = (Vec::new(), Vec::new());
+        let mut services = Vec::new();
+        let mut networks = Vec::new();
         for service in self.services_of_project() {
             if kept.contains(&service.body.spec.name) {
                 continue;
@@ -331,7 +334,8 @@ impl<'a> Planner<'a> {
             _ => ("are", "them"),
         };
         names.sort();
-        let (subject, project) = (notices::subject(noun, &names), self.project);
+        let subject = notices::subject(noun, &names);
+        let project = self.project;
         let advice = Advice::new(self.state, project);
         // Most commands that act on a deployed project lack the flag.
         let prune = match advice.is_deployed() {

@@ -45,9 +45,12 @@ pub fn list(state: &ClusterState) -> Vec<Policy> {
         };
         let retained = state.retained_on(network.id).filter(is_in_effect);
         for service in state.services_on(network.id).chain(retained) {
-            let (spec, mut rows) = (&service.body.spec, lists::of_service(service, network));
+            let spec = &service.body.spec;
+            let mut rows = lists::of_service(service, network);
             if let Some(from) = &spec.allow_from {
-                rows.extend(from.is_empty().then(|| closing(&spec.name)));
+                if from.is_empty() {
+                    rows.push(closing(&spec.name));
+                }
                 let allowed = from.iter().map(ToString::to_string);
                 rows.extend(allowed.map(|from| Policy { from, ..closing(&spec.name) }));
             }
@@ -77,7 +80,8 @@ pub type NewPolicy = (Option<PolicyBody>, Policy);
 /// # Errors
 /// The request is invalid, or its network is unknown or ambiguous.
 pub fn allow(state: &ClusterState, request: &PolicyRequest) -> Result<NewPolicy, Failure> {
-    let (from, to) = (party(&request.from)?, party(&request.to)?);
+    let from = party(&request.from)?;
+    let to = party(&request.to)?;
     let network = network_of(state, request.network.as_deref(), &from, &to)?;
     check_enforceable(network)?;
     if let Some(service) = outside(state, network, &to) {

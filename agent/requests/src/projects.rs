@@ -96,12 +96,16 @@ type Vips = BTreeMap<(ServiceId, NetworkId), Vec<IpAddr>>;
 
 /// The valid VIPs on the networks of `services`. A request for any other VIP could fail.
 fn valid_vips(state: &ClusterState, services: &[&Service]) -> Vips {
-    let (rings, mut vips) = (Rings::new(state), Vips::new());
+    let rings = Rings::new(state);
+    let mut vips = Vips::new();
     let networks: BTreeSet<_> =
         services.iter().flat_map(|service| service.body.networks.keys()).collect();
     for network in networks.into_iter().filter_map(|id| state.networks.get(id)) {
         for ((service, vip), claim) in vips_on(state, &rings, network) {
-            vips.entry((service, network.id)).or_default().extend(claim.is_valid().then_some(vip));
+            let valid = vips.entry((service, network.id)).or_default();
+            if claim.is_valid() {
+                valid.push(vip);
+            }
         }
     }
     vips

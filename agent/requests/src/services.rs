@@ -190,7 +190,8 @@ impl<'a> View<'a> {
     }
 
     fn service(&self, service: &ServiceRecord, backends: &[Backend]) -> Service {
-        let (body, state) = (&service.body, self.state);
+        let body = &service.body;
+        let state = self.state;
         let spec = &body.spec;
         let named =
             |id| state.services.get(&id).map_or_else(|| format!("{id}"), |service| service.name());

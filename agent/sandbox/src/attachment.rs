@@ -68,7 +68,9 @@ impl Attachment {
     pub fn from_labels(labels: &BTreeMap<String, String>) -> Option<Self> {
         Plugin::ALL.into_iter().find_map(|plugin| {
             let [network, container, ifname] = plugin.labels().map(|key| labels.get(&key).cloned());
-            let (network, container, ifname) = (network?, container?, ifname?);
+            let network = network?;
+            let container = container?;
+            let ifname = ifname?;
             Some(Self { plugin, network, container, ifname })
         })
     }

@@ -139,7 +139,8 @@ pub(super) fn watchdog(descriptors: &[i32]) -> io::Result<()> {
 /// Hundreds of watchdogs can scan at once, so this reads little about other processes. After a scan
 /// that finds nothing, `outside` has the sorted pids that the next scan skips.
 fn sandbox_processes(is_inside: impl Fn(u32) -> bool, outside: &mut Vec<u32>) -> Vec<Entry> {
-    let (skipped, mut listed) = (std::mem::take(outside), Vec::from_iter(all_pids()));
+    let skipped = std::mem::take(outside);
+    let mut listed = Vec::from_iter(all_pids());
     let new = listed.iter().copied().filter(|pid| skipped.binary_search(pid).is_err());
     let mut found: Vec<_> = new.filter(|pid| is_inside(*pid)).filter_map(Entry::read).collect();
     // A pid may have been reused before its entry was read.

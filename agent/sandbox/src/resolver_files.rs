@@ -30,8 +30,8 @@ impl ResolverFiles {
     pub fn for_namespace(netns: &Netns, pid: Option<u32>) -> io::Result<Option<Self>> {
         let namespace =
             |pid: u32, kind| FileId::of(Path::new(&format!("/proc/{pid}/ns/{kind}"))).ok();
-        let (wanted, own_mounts) =
-            (FileId::of(&netns.place())?, namespace(std::process::id(), "mnt"));
+        let wanted = FileId::of(&netns.place())?;
+        let own_mounts = namespace(std::process::id(), "mnt");
         let entries = fs::read_dir("/proc")?.flatten();
         let mut inside: Vec<_> = entries
             .filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok())

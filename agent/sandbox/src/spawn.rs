@@ -183,7 +183,8 @@ impl Helper {
         drained: impl Future<Output = ()>,
         mut reap_orphans: impl FnMut(),
     ) -> io::Result<ExitStatus> {
-        let (mut got_sigterm, mut is_draining) = (false, false);
+        let mut got_sigterm = false;
+        let mut is_draining = false;
         tokio::pin!(drained);
         loop {
             if let Some(status) = self.child.try_wait()? {
@@ -244,7 +245,8 @@ enum PipeEnd {
 /// A pipe of which one end is inherited by the next program that is started.
 fn inherited_pipe(inherited: PipeEnd) -> io::Result<(OwnedFd, OwnedFd)> {
     let (read, write) = io::pipe()?;
-    let (read, write) = (OwnedFd::from(read), OwnedFd::from(write));
+    let read = OwnedFd::from(read);
+    let write = OwnedFd::from(write);
     let end = match inherited {
         PipeEnd::Read => &read,
         PipeEnd::Write => &write,

@@ -23,11 +23,16 @@ pub(crate) struct ClusterRows<R> {
 impl<R> ClusterRows<R> {
     /// Concatenates the responses. A member that is too old to count is listed as unreachable.
     pub(crate) fn merge(responses: Vec<(NodeId, Option<Vec<R>>)>, mut missing: Missing) -> Self {
-        let (mut rows, mut truncated) = (Vec::new(), Vec::new());
+        let mut rows = Vec::new();
+        let mut truncated = Vec::new();
         for (node, response) in responses {
-            missing.unreachable.extend(response.is_none().then_some(node));
+            if response.is_none() {
+                missing.unreachable.insert(node);
+            }
             let response = response.unwrap_or_default();
-            truncated.extend((response.len() >= MAX_ROWS).then_some(node));
+            if response.len() >= MAX_ROWS {
+                truncated.push(node);
+            }
             rows.extend(response.into_iter().take(MAX_ROWS));
         }
         Self { rows, missing, truncated }

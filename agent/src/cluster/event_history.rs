@@ -48,16 +48,20 @@ pub(crate) async fn merged(
 
     let entries = events.select(&request.0).into_iter().map(Arc::unwrap_or_clone).collect();
     let mut logs = vec![NodeLog { name: state.node_name(joined.id), is_trusted: true, entries }];
-    let (mut unsupported, mut truncated) = (Vec::new(), Vec::new());
+    let mut unsupported = Vec::new();
+    let mut truncated = Vec::new();
     for (node, excerpt) in responses {
         let Some(excerpt) = excerpt else {
             unsupported.push(node);
             continue;
         };
-        truncated.extend(excerpt.truncated.then_some(node));
+        if excerpt.truncated {
+            truncated.push(node);
+        }
         let entries = excerpt.entries.into_iter().take(limit).map(Entry::bounded);
         let entries = entries.filter(|entry| request.0.matches(&entry.event)).collect();
-        let (name, is_trusted) = (state.node_name(node), state.is_manager(node));
+        let name = state.node_name(node);
+        let is_trusted = state.is_manager(node);
         logs.push(NodeLog { name, is_trusted, entries });
     }
     Ok(EventHistory {

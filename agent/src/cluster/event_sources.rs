@@ -43,14 +43,17 @@ pub(crate) async fn run(joined: Arc<Joined>, baseline: Baseline) -> anyhow::Resu
             (joined.state(), false)
         }
     };
-    let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
+    let mut states = joined.gossip.state();
+    let mut members = joined.gossip.members();
     let mut probes = joined.probes.subscribe();
-    let (mut synced, mut is_synced) = (pin!(synced(&joined)), !catching_up);
+    let mut synced = pin!(synced(&joined));
+    let mut is_synced = !catching_up;
     let mut peers = Peers::default();
     loop {
         let after = states.borrow_and_update().clone();
         if !Arc::ptr_eq(&before, &after) {
-            let (own, requests) = (joined.id, events.requests());
+            let own = joined.id;
+            let requests = events.requests();
             let transition =
                 Transition { before: &before, after: &after, own, requests, catching_up };
             transition.entries().into_iter().for_each(|entry| events.record(entry));

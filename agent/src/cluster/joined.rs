@@ -121,7 +121,8 @@ impl Joined {
 
     /// The members whose tunnels pass through the hub.
     pub(crate) fn relayed_peers(&self) -> BTreeSet<NodeId> {
-        let (state, members) = (self.state(), self.members());
+        let state = self.state();
+        let members = self.members();
         let relayed = members.0.iter().filter(|(id, member)| {
             member.address.is_some_and(|address| state.is_relay_address(**id, address))
         });

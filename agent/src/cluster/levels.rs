@@ -16,7 +16,8 @@ use crate::cluster::joined::{Joined, upgrade_required};
 pub(crate) async fn raise(joined: &Joined) -> Result<RaisedLevel, Failure> {
     joined.require_manager("raise the cluster's protocol level")?;
     let state = joined.state();
-    let (previous, level) = (state.level(), supported_by_all(&state));
+    let previous = state.level();
+    let level = supported_by_all(&state);
     if level > previous {
         joined.write(vec![ClusterLevel { level }.draft()]).await?;
     } else if previous < Level::CURRENT {

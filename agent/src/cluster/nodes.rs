@@ -19,7 +19,8 @@ use crate::cluster::tokens::parse_role;
 
 /// Lists the members, sorted by name.
 pub(crate) fn list(joined: &Joined) -> Vec<Node> {
-    let (state, members) = (joined.state(), joined.members());
+    let state = joined.state();
+    let members = joined.members();
     let mut nodes: Vec<_> =
         state.nodes.keys().map(|id| describe(joined, *id, &state, &members)).collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
@@ -39,7 +40,8 @@ pub(crate) fn describe(
     let outdated = member.and_then(|member| member.outdated);
     let address = member.and_then(|member| member.address);
     let is_relayed = address.is_some_and(|address| state.is_relay_address(id, address));
-    let (this, host) = (id == joined.id, reachability::host(joined, id));
+    let this = id == joined.id;
+    let host = reachability::host(joined, id);
     Node {
         id: id.to_string(),
         name: state.node_name(id),
@@ -120,7 +122,8 @@ pub(crate) async fn remove(
     force: bool,
 ) -> Result<RemovedNode, Failure> {
     joined.require_manager("remove nodes")?;
-    let (state, members) = (joined.state(), joined.members());
+    let state = joined.state();
+    let members = joined.members();
     let id = find_node(&state, name)?;
     if id == joined.id {
         return Err(Failure::bad_request(ErrorCode::BadRequest, "this node cannot remove itself")

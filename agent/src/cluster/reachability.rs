@@ -86,15 +86,18 @@ impl Prober {
         joined: Arc<Joined>,
         mut fast_path: mpsc::Receiver<Vec<NodeId>>,
     ) -> anyhow::Result<()> {
-        let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
+        let mut states = joined.gossip.state();
+        let mut members = joined.gossip.members();
         let mut persisted = joined.host.local.clone();
         let mut tracker = Tracker::new(joined.id, self.unreachable.borrow().clone());
         let mut sockets = ProbeSockets::default();
         // Endpoints that a keeper reported as exited. Each stays here until its record is deleted
         // or the keeper reports it as running.
         let mut ended: BTreeMap<EndpointId, NodeId> = BTreeMap::new();
-        let (mut last, mut here) = (None, BTreeMap::new());
-        let (mut provisional, mut is_alone) = (joined.gossip.provisional(), false);
+        let mut last = None;
+        let mut here = BTreeMap::new();
+        let mut provisional = joined.gossip.provisional();
+        let mut is_alone = false;
         let mut next_traffic_poll = Instant::now();
         loop {
             let now = Instant::now();
@@ -241,7 +244,9 @@ impl Prober {
         if has_changed || before.ended != ended || before.down_since != down_since {
             self.unreachable.send_modify(|now| {
                 let now = Arc::make_mut(now);
-                (now.nodes, now.networks, now.ended) = (nodes, networks, ended);
+                now.nodes = nodes;
+                now.networks = networks;
+                now.ended = ended;
                 now.down_since = down_since;
             });
         }
@@ -255,7 +260,8 @@ impl Prober {
 fn log_tunnels(state: &ClusterState, before: &ProbeReport, now: &ProbeReport) -> BTreeSet<NodeId> {
     let mut failed = BTreeSet::new();
     for (tunnel, [was, is]) in before.tunnels.changed(&now.tunnels) {
-        let (peer, port) = (tunnel.peer, tunnel.transport.port(state));
+        let peer = tunnel.peer;
+        let port = tunnel.transport.port(state);
         match (was, is) {
             (_, Some(TunnelStatus::Down)) => {
                 warn!(peer = %state.node_name(peer), port, "peer is unreachable through this tunnel");
@@ -280,7 +286,8 @@ fn look_elsewhere<'a>(
     let facts = |node: &NodeId| state.nodes.get(node)?.facts.as_ref();
     let has_choice = |facts: &NodeFacts| !facts.others.is_empty() || facts.hub_link.is_some();
     for node in lost.copied().filter(|node| facts(node).is_some_and(has_choice)) {
-        let (gossip, cancel) = (joined.gossip.clone(), joined.lifetime.cancel.clone());
+        let gossip = joined.gossip.clone();
+        let cancel = joined.lifetime.cancel.clone();
         joined.lifetime.tasks.spawn(async move {
             cancel.run_until_cancelled(gossip.dial_other_addresses(node)).await
         });

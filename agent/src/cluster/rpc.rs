@@ -79,7 +79,8 @@ impl<In: Serialize + DeserializeOwned, Out: Serialize + DeserializeOwned> Call<I
         skipped: &[MemberState],
         with: &In,
     ) -> (Vec<(NodeId, Option<Out>)>, Missing) {
-        let (state, members) = (joined.state(), joined.members());
+        let state = joined.state();
+        let members = joined.members();
         let others = state.nodes.keys().copied().filter(|id| *id != joined.id);
         let (unreachable, asked): (Vec<_>, _) =
             others.partition(|id| skipped.iter().any(|state| is_in(&members, *id, *state)));
@@ -181,7 +182,8 @@ fn check_size(what: &str, bytes: &[u8]) -> Result<(), Failure> {
     if bytes.len() + 16 <= rpc::MAX_LEN {
         return Ok(());
     }
-    let (len, limit) = (bytes.len(), rpc::MAX_LEN >> 20);
+    let len = bytes.len();
+    let limit = rpc::MAX_LEN >> 20;
     let message = format!("the {what} has {len} bytes, and the limit between nodes is {limit} MiB");
     Err(Failure::bad_request(ErrorCode::BadRequest, message).hint("run it on a manager"))
 }
@@ -193,7 +195,8 @@ async fn ask_a_manager(
     request: &Request,
     deadline: Duration,
 ) -> Result<Vec<u8>, Failure> {
-    let (state, mut members) = (joined.state(), joined.gossip.members());
+    let state = joined.state();
+    let mut members = joined.gossip.members();
     let mut reasons = Vec::new();
     for manager in managers(&state, &joined.members()) {
         let is_down = |members: &Members| is_in(members, manager, MemberState::Down);

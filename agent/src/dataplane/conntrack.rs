@@ -121,8 +121,11 @@ impl ConntrackCleaner {
     /// Deletes the stale entries of one namespace. The rules are computed after the entries are
     /// listed, so that no entry belongs to a backend that the rules do not know yet.
     async fn sweep(&self, clocks: &DrainTimers, made: &Arc<RuleCache>, ns: &NetnsKey) {
-        let (rules, key, views) = (OnceLock::new(), ns.clone(), self.reconcile.targets());
-        let (mut clocks, made) = (clocks.clone(), made.clone());
+        let rules = OnceLock::new();
+        let key = ns.clone();
+        let views = self.reconcile.targets();
+        let mut clocks = clocks.clone();
+        let made = made.clone();
         let (report, evicted) = mpsc::channel::<Flow>();
         let is_stale = move |flow: &Flow| {
             let rules = rules.get_or_init(|| {

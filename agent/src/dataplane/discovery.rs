@@ -28,15 +28,18 @@ pub(crate) async fn run(
     let _ = timeout(if trusts_disk { CATCH_UP } else { FULL_SYNC }, joined.synced()).await;
     // After this pass, the target has the fetched records and the keeper's intent exists.
     reconcile.settled(Duration::MAX).await;
-    let (mut targets, mut passes) = (reconcile.targets(), reconcile.statuses());
-    let (mut cache, mut sent) = (SnapshotCache::default(), None);
+    let mut targets = reconcile.targets();
+    let mut passes = reconcile.statuses();
+    let mut cache = SnapshotCache::default();
+    let mut sent = None;
     loop {
         let described = targets.wait_for(|latest| {
             latest.as_ref().is_none_or(|target| !cache.awaits_details(&target.inputs))
         });
         let _ = timeout(DETAILS, described).await;
         let target = targets.borrow_and_update().clone();
-        let (pass, begun) = (reconcile.status().begun, Instant::now());
+        let pass = reconcile.status().begun;
+        let begun = Instant::now();
         let snapshot = target.map(|target| cache.compute(&target.inputs));
         let pause = (begun.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE);
         if snapshot.is_some() && snapshot != sent {

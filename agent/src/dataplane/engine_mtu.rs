@@ -26,7 +26,8 @@ pub(crate) async fn run(kernel: Kernel, reconcile: reconcile::Handle) -> anyhow:
                 }
                 let mounted = Some(Engine { sandbox_mounted: true });
                 for endpoint in network.endpoints.values() {
-                    let (sandbox, mac) = (&endpoint.sandbox, endpoint.mac);
+                    let sandbox = &endpoint.sandbox;
+                    let mac = endpoint.mac;
                     if endpoint.engine == mounted
                         && let Err(error) = kernel.set_engine_mtu(sandbox, mac, network.mtu).await
                     {

@@ -110,7 +110,8 @@ struct Report {
 
 impl Report {
     fn describe(&mut self, programs: &FastPath) {
-        (self.endpoints, self.limits) = (programs.endpoints(), programs.limits());
+        self.endpoints = programs.endpoints();
+        self.limits = programs.limits();
     }
 }
 
@@ -190,7 +191,8 @@ impl FastPathState {
     pub(crate) async fn suspend(&self) {
         let Some(driver) = &self.driver else { return };
         let driver = &mut *driver.lock().await;
-        (driver.phase, driver.peers) = (Phase::Suspended, Peers::new());
+        driver.phase = Phase::Suspended;
+        driver.peers = Peers::new();
         self.report.send_replace(Report { is_suspended: true, ..Report::default() });
         // A failure detaches the filters, which has the same effect.
         let _ = self.withdraw_locked(driver).await;

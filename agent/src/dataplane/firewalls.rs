@@ -24,7 +24,8 @@ pub(crate) async fn run(
     status_sender: watch::Sender<Arc<FirewallStatus>>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let (mut links, mut rules) = (kernel.notices().await, kernel.ruleset_notices().await);
+    let mut links = kernel.notices().await;
+    let mut rules = kernel.ruleset_notices().await;
     let may_add = config.firewall == Firewall::Integrate;
     let mut before = None;
     let mut blocks = BlockLog::default();

@@ -15,7 +15,8 @@ use crate::cluster::joined::Joined;
 /// Keeps this node's claims equal to what the reconciler finds in its sandboxes, for the life of a
 /// membership.
 pub(crate) async fn run(joined: Arc<Joined>, reconcile: Handle) -> anyhow::Result<()> {
-    let (mut states, mut added) = (joined.gossip.state(), reconcile.added_addresses());
+    let mut states = joined.gossip.state();
+    let mut added = reconcile.added_addresses();
     loop {
         let state = states.borrow_and_update().clone();
         let own = state.nodes.get(&joined.id);

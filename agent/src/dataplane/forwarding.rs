@@ -20,7 +20,8 @@ pub(crate) async fn follow(
     reconcile: reconcile::Handle,
     inherited_marker: PathBuf,
 ) -> anyhow::Result<()> {
-    let (mut may_be_marked, mut files) = (true, SysctlFiles::default());
+    let mut may_be_marked = true;
+    let mut files = SysctlFiles::default();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let now;

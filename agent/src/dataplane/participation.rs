@@ -25,7 +25,8 @@ pub(crate) async fn run(
     local: Arc<LocalStore>,
     reconcile: Handle,
 ) -> anyhow::Result<()> {
-    let (mut states, mut persisted) = (joined.gossip.state(), local.watch());
+    let mut states = joined.gossip.state();
+    let mut persisted = local.watch();
     let mut failed: Option<String> = None;
     loop {
         states.borrow_and_update();

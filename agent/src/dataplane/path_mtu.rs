@@ -56,15 +56,18 @@ pub(crate) async fn run(
     reconcile: reconcile::Handle,
     run_dir: PathBuf,
 ) -> anyhow::Result<()> {
-    let (mut members, mut probes) = (joined.gossip.members(), joined.probes.subscribe());
-    let (mut all, mut report) = (Arc::<Members>::default(), Arc::<ProbeReport>::default());
+    let mut members = joined.gossip.members();
+    let mut probes = joined.probes.subscribe();
+    let mut all = Arc::<Members>::default();
+    let mut report = Arc::<ProbeReport>::default();
     // What the probes last found. The published MTU is lower if the host's own route has a lower
     // one.
     let mut probed: BTreeMap<NodeId, u32> =
         joined.path_mtus.borrow().peers.iter().map(|(peer, path)| (*peer, path.mtu)).collect();
     let mut schedule = MtuSchedule::default();
     let flusher = CacheFlusher::default();
-    let (mut running, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
+    let mut running = FuturesUnordered::new();
+    let mut busy = BTreeSet::new();
     let mut measured = None;
     loop {
         joined.gossip.reply_to_path_probes(joined.underlay.for_tunnels(&joined.state()).mtu);

@@ -113,7 +113,8 @@ impl Reconciler {
             let (begun, begun_at) = (self.handle.status.borrow().begun + 1, Instant::now());
             self.handle.status.send_modify(|status| {
                 let status = Arc::make_mut(status);
-                (status.begun, status.begun_at) = (begun, begun_at.into_std());
+                status.begun = begun;
+                status.begun_at = begun_at.into_std();
             });
             // Read the inputs only now: a caller that saw a lower pass number expects its earlier
             // changes in this pass.
@@ -217,8 +218,10 @@ impl Reconciler {
         is_new: bool,
         memory: &mut PassHistory,
     ) -> Vec<PassFailure> {
-        let (desired, now) = (withdrawn.desired(), Instant::now());
-        let (state, local) = (&wanted.inputs.state, &wanted.inputs.local);
+        let desired = withdrawn.desired();
+        let now = Instant::now();
+        let state = &wanted.inputs.state;
+        let local = &wanted.inputs.local;
         let in_backoff =
             memory.backoff.sandboxes_to_skip(&memory.backoff.desired_state(&desired.intent), now);
         self.kernel
@@ -272,7 +275,8 @@ impl Reconciler {
             }
         }
         memory.left = Some(desired.clone());
-        let (mut common, mut repaired) = (Plan::default(), BTreeMap::new());
+        let mut common = Plan::default();
+        let mut repaired = BTreeMap::new();
         for step in plan.steps {
             match Location::of(&step).sandbox(desired) {
                 Some(name) => _ = repaired.entry(name).or_insert(step),
@@ -308,7 +312,8 @@ impl Reconciler {
         desired: &Desired,
         memory: &mut PassHistory,
     ) -> Result<Observation, ObserveError> {
-        let (intent, now) = (&desired.intent, Instant::now());
+        let intent = &desired.intent;
+        let now = Instant::now();
         memory.looks.set_remote_endpoints(
             intent.networks.values().map(|network| network.remotes.len()).sum(),
         );
@@ -321,7 +326,8 @@ impl Reconciler {
             all.extend(self.kernel.mounts().list().unwrap_or_default());
             memory.looks.begin(all, now);
         }
-        let (left, mut doubted) = (memory.left.take(), memory.looks.take());
+        let left = memory.left.take();
+        let mut doubted = memory.looks.take();
         doubted.extend(memory.backoff.namespaces_to_reread());
         let known = left.as_ref().map(|left| PreviousPass { intent: &left.intent, dirty: doubted });
         let look = self.kernel.observe_changed(intent, known).await?;
@@ -332,7 +338,8 @@ impl Reconciler {
     /// Updates the keeper's intent. This runs after the kernel is programmed, so that a new DNS
     /// name resolves only once it is reachable.
     fn update_keeper_intent(&self, desired: &Desired, memory: &mut PassHistory) {
-        let ((before, sandboxes), current) = (&mut memory.served, &desired.intent.sandboxes);
+        let (before, sandboxes) = &mut memory.served;
+        let current = &desired.intent.sandboxes;
         for change in mem::replace(before, current.clone()).diff(current) {
             match change {
                 DiffItem::Add(name) => {
@@ -414,7 +421,8 @@ impl RepeatedPlan {
     /// Records a pass with this plan, and returns how many passes in a row have had it.
     fn count(&mut self, plan: Plan, now: Instant) -> u32 {
         self.times = if plan == self.plan { self.times + 1 } else { 1 };
-        (self.plan, self.last) = (plan, Some(now));
+        self.plan = plan;
+        self.last = Some(now);
         self.times
     }
 

@@ -28,7 +28,8 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
             let key = (network.id, family(source));
             let recalled = Uplink { is_lost: reported.0.contains(&key), contradicting_checks: 0 };
             let mut uplink = before.get(&key).copied().unwrap_or(recalled);
-            let (name, family) = (&network.settings.name, key.1);
+            let name = &network.settings.name;
+            let family = key.1;
             match joined.host.kernel.has_uplink(network.body.vni, source).await {
                 Ok(works) => match (uplink.record(works), works) {
                     (false, _) => {}

@@ -103,7 +103,8 @@ struct Probed {
 impl Run<'_> {
     /// Tests transports concurrently. The caller removes the networks.
     async fn round(&mut self, transports: &[Transport]) -> Result<(), Failure> {
-        let (joined, state) = (self.joined, self.joined.state());
+        let joined = self.joined;
+        let state = self.joined.state();
         let mut planned = Vec::new();
         for &transport in transports {
             let is_usable =
@@ -133,7 +134,8 @@ impl Run<'_> {
             for Probed { path, agents, result } in probed {
                 let pair = self.pairs.entry(path).or_default();
                 if let Some(agents) = agents.filter(|_| pair.gossip_ms.is_none()) {
-                    (pair.gossip_ms, pair.path_mtu) = (agents.gossip_ms, agents.path_mtu);
+                    pair.gossip_ms = agents.gossip_ms;
+                    pair.path_mtu = agents.path_mtu;
                     pair.wrong = verdict::of_gossip(&state, path.1, agents.gossip_ms);
                 }
                 pair.transports.push(result);
@@ -183,7 +185,8 @@ async fn probe_all(
         let both = [(*from, *to), (*to, *from)];
         let is_lossy = both.iter().any(|path| arrivals.get(path) == Some(&Arrival::Part));
         result.arrives = arrives((*from, *to));
-        let (from_name, to_name) = (state.node_name(*from), state.node_name(*to));
+        let from_name = state.node_name(*from);
+        let to_name = state.node_name(*to);
         let directions =
             Directions { from: &from_name, to: &to_name, back: arrives((*to, *from)), is_lossy };
         result.wrong = result.wrong.take().or_else(|| verdict::of_tunnel(result, &directions));

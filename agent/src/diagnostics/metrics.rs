@@ -105,7 +105,8 @@ impl Family {
 }
 
 fn of_status(status: &Status) -> Vec<Family> {
-    let (members, plane) = (&status.members, &status.data_plane);
+    let members = &status.members;
+    let plane = &status.data_plane;
     let mut families = vec![
         Family::gauge("build_info", "Version of the running agent")
             .by("version", [(&status.version, 1)]),

@@ -114,7 +114,8 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
             let state = joined.state();
             status.notices.extend(levels::notices(&state));
             status.notices.extend(maintenance::notices(&state));
-            let (services, now) = (backends::service_health(agent, &state), Instant::now());
+            let services = backends::service_health(agent, &state);
+            let now = Instant::now();
             status.notices.extend(backends::notice(&state, &services, now));
             status.problems.extend(backends::problems(&state, &services, now));
             status.notices.extend(restrictions::notices(&state));
@@ -154,7 +155,8 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
 /// Fills in the fields that only a cluster member has, and the problems that follow from the
 /// cluster's state.
 fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
-    let (state, members) = (joined.state(), joined.members());
+    let state = joined.state();
+    let members = joined.members();
     status.node = Some(nodes::describe(joined, joined.id, &state, &members));
     status.cluster = Some(cluster(&state));
     status.workers_may = Some(state.settings.workers_may.to_string());

@@ -69,7 +69,8 @@ pub(crate) async fn explain(agent: &Agent, request: &WhyRequest) -> Result<WhyAn
         // The probe leaves from a host's own namespace, so a worker's records must not choose its
         // destination.
         if request.to.parse::<IpAddr>().is_err() && !state.is_manager(path.origin) {
-            let (members, is_local) = (joined.members(), path.origin == joined.id);
+            let members = joined.members();
+            let is_local = path.origin == joined.id;
             path.address =
                 path.address.filter(|ip| is_local || is_verified(&members, path.origin, *ip));
         }
@@ -135,7 +136,8 @@ fn validate(request: &WhyRequest) -> Result<(), Failure> {
 
 /// The hosts that can act as an outside client, in order of preference.
 fn probers(joined: &Joined) -> Vec<NodeId> {
-    let (state, members) = (joined.state(), joined.members());
+    let state = joined.state();
+    let members = joined.members();
     let alive = members.0.iter().filter(|(_, member)| member.state == MemberState::Alive);
     let others = alive.map(|(id, _)| *id).filter(|id| state.nodes.contains_key(id));
     let mut others: Vec<_> = others.filter(|_| state.is_manager(joined.id)).collect();
@@ -199,8 +201,10 @@ async fn probe(joined: &Joined, path: &Path, first_port: Option<u16>) -> Fact<Ve
 
 /// Repeats the probes from known source ports, while every namespace on the path traces them.
 async fn add_traces(joined: &Joined, state: &ClusterState, path: &Path, facts: &mut Facts) {
-    let (nonce, first_port) = (rand::random(), rand::random_range(TRACED_PORTS));
-    let (hosts, ports) = (&facts.hosts, path.port.zip(path.server_port));
+    let nonce = rand::random();
+    let first_port = rand::random_range(TRACED_PORTS);
+    let hosts = &facts.hosts;
+    let ports = path.port.zip(path.server_port);
     let call = |node: NodeId, start| async move {
         if let Some(Err(missing)) = hosts.get(&node) {
             return Err(missing.clone());

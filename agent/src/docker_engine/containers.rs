@@ -91,7 +91,8 @@ pub(crate) async fn nowhere_else(
     if using.is_empty() {
         return Ok(());
     }
-    let (name, using) = (&network.settings.name, using.join(", "));
+    let name = &network.settings.name;
+    let using = using.join(", ");
     let message = format!(
         "network {name} was not removed from the cluster: these hosts have containers on it or did not respond: {using}"
     );

@@ -72,7 +72,8 @@ impl Container {
     pub(crate) async fn run(&self, command: &[String]) -> Result<CheckResult, String> {
         let turn = self.turn.clone().lock_owned().await;
         let (sender, receiver) = oneshot::channel();
-        let (container, command) = (self.clone(), command.to_vec());
+        let container = self.clone();
+        let command = command.to_vec();
         tokio::spawn(async move {
             container.follow(command, sender).await;
             drop(turn);

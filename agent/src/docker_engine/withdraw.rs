@@ -28,7 +28,8 @@ async fn remove(socket: &Path) -> Result<Vec<String>, bollard::errors::Error> {
     let options = ListNetworksOptions { filters: Some(filters) };
     let mut stay = Vec::new();
     for network in docker.list_networks(Some(options)).await? {
-        let (id, name) = (network.id.unwrap_or_default(), network.name.unwrap_or_default());
+        let id = network.id.unwrap_or_default();
+        let name = network.name.unwrap_or_default();
         if let Err(error) = docker.remove_network(&id).await {
             stay.push(format!("cannot remove network {name} from Docker: {}", Chain(&error)));
         }

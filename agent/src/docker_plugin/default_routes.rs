@@ -16,7 +16,8 @@ use crate::state::Agent;
 /// Records the interface names and default routes of this node's containers. Replies from published
 /// ports depend on them.
 pub(super) async fn refresh(agent: &Agent, joined: &Joined) {
-    let (persisted, state) = (agent.local.state(), joined.state());
+    let persisted = agent.local.state();
+    let state = joined.state();
     let mac = |id: &EndpointId| state.endpoints.get(id).map(|endpoint| endpoint.body.mac);
     let ours: BTreeSet<MacAddr> = persisted.engines.keys().filter_map(mac).collect();
     let mut seen: BTreeMap<&str, Links> = BTreeMap::new();

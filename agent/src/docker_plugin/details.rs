@@ -10,7 +10,8 @@ use gossip::{Body as _, ContainerDetails, DetailsLimit, EndpointBody, Record};
 /// Reads the details that Docker's list of containers lacks.
 pub(super) fn read(container: &ContainerInspectResponse) -> ContainerDetails {
     use HealthStatusEnum::{HEALTHY, STARTING, UNHEALTHY};
-    let (config, state) = (container.config.as_ref(), container.state.as_ref());
+    let config = container.config.as_ref();
+    let state = container.state.as_ref();
     let env = config.and_then(|config| config.env.as_ref()).into_iter().flatten();
     let env = env
         .filter_map(|variable| variable.split_once('='))

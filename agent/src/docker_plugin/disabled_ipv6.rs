@@ -21,7 +21,8 @@ use crate::state::Agent;
 
 /// Checks the dual-stack endpoints of running containers.
 pub(super) async fn release_addresses(agent: &Agent, joined: &Joined, containers: &[Container]) {
-    let (persisted, state) = (agent.local.state(), joined.state());
+    let persisted = agent.local.state();
+    let state = joined.state();
     for id in containers.iter().flat_map(|container| container.endpoints.keys()) {
         let (Some(endpoint), Some(place)) = (state.endpoints.get(id), persisted.endpoints.get(id))
         else {
@@ -50,7 +51,8 @@ async fn is_unused(
     let (Some(_), Some(address), false) = (body.ipv4, body.ipv6, place.ifname.is_empty()) else {
         return Ok(false);
     };
-    let (ifname, mac) = (place.ifname.clone(), body.mac);
+    let ifname = place.ifname.clone();
+    let mac = body.mac;
     let netns = netns::open(kernel, &place.sandbox).map_err(io::Error::other)?;
     if !netns.spawn(move || is_ipv6_disabled(&ifname, mac)).await?? {
         return Ok(false);

@@ -23,7 +23,9 @@ pub(super) fn set_left(agent: &Agent, id: EndpointId, has_left: bool) {
     let persisted = agent.local.state();
     agent.docker.left.send_modify(|left| {
         left.retain(|other| *other != id && persisted.engines.contains_key(other));
-        left.extend(has_left.then_some(id));
+        if has_left {
+            left.insert(id);
+        }
     });
 }
 
@@ -34,7 +36,8 @@ pub(super) async fn remove_endpoint(agent: &Arc<Agent>, id: EndpointId) -> Resul
     if !agent.local.state().engines.contains_key(&id) {
         return Ok(());
     }
-    let (places, agent) = (records::forget(agent, &joined, &[id]).await?, agent.clone());
+    let places = records::forget(agent, &joined, &[id]).await?;
+    let agent = agent.clone();
     tokio::spawn(async move { release_after_pass(&agent, &places).await });
     Ok(())
 }

@@ -58,7 +58,8 @@ pub(super) async fn learn(agent: Arc<Agent>, id: EndpointId) -> Option<()> {
     if is_known(&body) {
         return Some(());
     }
-    let (network, docker) = (docker_id(&agent, body.network)?, client(&agent.docker).await?);
+    let network = docker_id(&agent, body.network)?;
+    let docker = client(&agent.docker).await?;
     let details = timeout(TIMEOUT, docker.inspect_network(&network, None)).await.ok()?.ok()?;
     let state = joined.state();
     let uses = details.containers?.into_values().filter_map(|listed| {
@@ -77,7 +78,8 @@ async fn requester(
     network: NetworkId,
     requesters: &mut Requesters,
 ) -> Option<String> {
-    let (state, mut unused) = (joined.state(), agent.last_addresses.on(network));
+    let state = joined.state();
+    let mut unused = agent.last_addresses.on(network);
     unused.retain(|(container, address)| {
         matches!(container, ContainerKey::Docker(_))
             && state.endpoints.with(Tag::Address(network, *address)).next().is_none()
@@ -89,7 +91,8 @@ async fn requester(
         let key = ContainerKey::docker(name);
         unused.iter().any(|(container, _)| *container == key)
     };
-    let (network, docker) = (docker_id(agent, network)?, client(&agent.docker).await?);
+    let network = docker_id(agent, network)?;
+    let docker = client(&agent.docker).await?;
     let found = timeout(TIMEOUT, requesters.find(&docker, &network, is_returning)).await.ok()?;
     let found = found.inspect_err(|error| {
         debug!(error = %Chain(error), "cannot ask Docker which container requests an address");

@@ -57,7 +57,8 @@ pub(super) fn drafts(state: &ClusterState, node: NodeId, containers: &[Container
     let mut containers: Vec<_> = containers.iter().collect();
     containers
         .sort_by_key(|container| container.details.as_ref().map(|details| details.created_unix_ms));
-    let (mut drafts, mut quota) = (Vec::new(), ContainerDetails::HOST_QUOTA);
+    let mut drafts = Vec::new();
+    let mut quota = ContainerDetails::HOST_QUOTA;
     for container in containers {
         for (id, aliases) in &container.endpoints {
             let Some(endpoint) = state.endpoints.get(id).filter(|e| e.node == node) else {
@@ -149,7 +150,8 @@ fn without_inherited_traffic(
 
 fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>) -> EndpointBody {
     let label = |name: &str| container.labels.get(name).map(|value| value.to_lowercase());
-    let (project, service) = (label(compose::PROJECT), label(compose::SERVICE));
+    let project = label(compose::PROJECT);
+    let service = label(compose::SERVICE);
     let name = resolvable(&container.name);
     let short = requests::containers::short_id(&container.id).map(str::to_owned);
     let uses_aliases = aliases.iter().any(|alias| Some(alias.to_lowercase()) == service);

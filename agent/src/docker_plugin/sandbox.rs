@@ -98,7 +98,8 @@ async fn queue_queries(agent: &Agent, sandbox: &str, netns: &Netns) {
     if let Err(error) = create_table(netns, Family::Inet, &desired::initial_sandbox_table()).await {
         debug!(sandbox, %error, "wrote no early DNS redirect");
     }
-    let (sockets, sandbox) = (agent.keeper.early_sockets.clone(), sandbox.to_owned());
+    let sockets = agent.keeper.early_sockets.clone();
+    let sandbox = sandbox.to_owned();
     tokio::spawn(async move {
         sleep(MAX_QUEUE_TIME).await;
         sockets.close(&sandbox);
@@ -110,7 +111,8 @@ fn mount(kernel: &Kernel, key: &Path, sandbox: &str) -> Result<(), String> {
     let path = path.map_err(|error| Chain(&error).to_string())?;
     if netns::open(kernel, sandbox).is_ok() {
         // Already mounted, for another endpoint of the same container or by an earlier agent.
-        let (there, wanted) = (FileId::of(&path), FileId::of(key));
+        let there = FileId::of(&path);
+        let wanted = FileId::of(key);
         if matches!((there, wanted), (Ok(there), Ok(wanted)) if there == wanted) {
             return Ok(());
         }

@@ -68,7 +68,8 @@ pub(crate) async fn run(
             tokio::spawn(sandbox::mount_when_there(agent.clone(), *id));
         }
     }
-    let (status, socket) = (agent.docker.status.clone(), agent.config.docker.socket.clone());
+    let status = agent.docker.status.clone();
+    let socket = agent.config.docker.socket.clone();
     let (known, missing, ending, health, starting, processes, images) = Default::default();
     let mut engine =
         Synchronizer { agent, joined, known, missing, ending, health, starting, processes, images };
@@ -136,8 +137,9 @@ impl Synchronizer {
             let action = event.as_ref().ok().and_then(|event| event.action.as_deref());
             ready(!action.is_some_and(|action| action.starts_with("exec_")))
         });
-        let (agent, joined, ending) =
-            (self.agent.clone(), self.joined.clone(), self.ending.clone());
+        let agent = self.agent.clone();
+        let joined = self.joined.clone();
+        let ending = self.ending.clone();
         let (notify, notified) = watch::channel(());
         // Events are read beside the sync, which can wait for Docker for seconds. A container
         // refuses connections from its stop signal until it is drained.
@@ -254,7 +256,8 @@ impl Synchronizer {
         let listed = docker.list_networks(None::<ListNetworksOptions>).await?;
         // Read the state after listing Docker's networks, so that it reflects any network that a
         // user has removed meanwhile.
-        let (state, persisted) = (self.joined.state(), self.agent.local.state());
+        let state = self.joined.state();
+        let persisted = self.agent.local.state();
         let mut changes = networks::changes(&state, &persisted.docker_networks, &listed, quiet);
         for (docker_id, request) in changes.adopt {
             let name = request.name.clone();

@@ -100,7 +100,8 @@ pub(crate) async fn wait_for_withdrawal(agent: &Agent, joined: &Joined) {
     let persisted = agent.local.state();
     let dead =
         persisted.endpoints.iter().filter(|(id, place)| !may_live(agent, id, &place.sandbox));
-    let (dead, mut states) = (Vec::from_iter(dead.map(|(id, _)| *id)), joined.gossip.state());
+    let dead = Vec::from_iter(dead.map(|(id, _)| *id));
+    let mut states = joined.gossip.state();
     let withdrawn =
         states.wait_for(|state| !dead.iter().any(|id| state.endpoints.contains_key(id)));
     let _ = timeout(WITHDRAWAL_TIMEOUT, withdrawn).await;
@@ -272,12 +273,14 @@ async fn withdraw_for(
     joined: &Joined,
     reasons: BTreeMap<EndpointId, &str>,
 ) -> Vec<EndpointId> {
-    let (persisted, state) = (agent.local.state(), joined.state());
+    let persisted = agent.local.state();
+    let state = joined.state();
     // Some endpoints may be gone already, because a detach often coincides with the exit of the
     // process.
     let is_left =
         |id: &EndpointId| persisted.endpoints.contains_key(id) || state.endpoints.contains_key(id);
-    let (locks, mut held) = (&agent.endpoint_locks.resources, HeldKeys::default());
+    let locks = &agent.endpoint_locks.resources;
+    let mut held = HeldKeys::default();
     let is_locked =
         |id: &EndpointId| locks.try_add(&mut held, resources::of_endpoint(agent, joined, *id));
     let (ids, busy): (Vec<_>, _) = reasons.keys().copied().filter(is_left).partition(is_locked);

@@ -34,7 +34,8 @@ pub(crate) async fn run(
     // How many checks in a row have missed each interface. The previous agent's findings hold until
     // the interface is seen.
     let mut misses: BTreeMap<EndpointId, u32> = {
-        let (persisted, state) = (agent.local.state(), joined.state());
+        let persisted = agent.local.state();
+        let state = joined.state();
         let recorded = persisted.endpoints.keys().filter(|id| state.has_lost_interface(**id));
         recorded.map(|id| (*id, LOST_AFTER)).collect()
     };
@@ -43,7 +44,8 @@ pub(crate) async fn run(
         publish(&lost, Some(confirmed.map(|(id, _)| *id).collect()));
         tokio::time::sleep(INTERVAL).await;
 
-        let (persisted, state) = (agent.local.state(), joined.state());
+        let persisted = agent.local.state();
+        let state = joined.state();
         misses.retain(|id, _| persisted.endpoints.contains_key(id));
         let mut sandboxes = agent.dataplane.reconcile.take_read_sandboxes();
         sandboxes.extend(agent.dataplane.reconcile.status().failing_sandboxes.keys().cloned());
@@ -84,7 +86,8 @@ fn find<'a>(interfaces: &'a [Interface], endpoint: &EndpointBody) -> Option<&'a 
 /// Whether a missing interface is a fault. It is not while Docker or the reconciler is adding or
 /// removing it.
 fn is_expected(agent: &Agent, id: EndpointId, sandbox: &str) -> bool {
-    let (persisted, pass) = (agent.local.state(), agent.dataplane.reconcile.status());
+    let persisted = agent.local.state();
+    let pass = agent.dataplane.reconcile.status();
     // Such an endpoint is reported with a better reason.
     if pass.left_out.contains_key(&id) {
         return false;

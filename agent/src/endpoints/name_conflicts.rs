@@ -22,7 +22,8 @@ use gossip::net::unix_ms;
 
 /// Resolves name conflicts for the life of a membership.
 pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
-    let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
+    let mut states = joined.gossip.state();
+    let mut members = joined.gossip.members();
     let mut tunnels = joined.probes.subscribe();
     joined.caught_up().await;
     let mut disputes = Disputes::new(states.borrow_and_update().clone());
@@ -112,7 +113,8 @@ impl Disputes {
             let (_, claimants) = disputed.entry(name).or_insert((holder, [holder].into()));
             claimants.insert(loser.body.id);
         }
-        let (mut first, mut displaced) = (BTreeMap::new(), BTreeSet::new());
+        let mut first = BTreeMap::new();
+        let mut displaced = BTreeSet::new();
         for (name, (holder, claimants)) in disputed {
             let held = |id: &&EndpointId| {
                 let before = self.before.endpoints.get(id).filter(|e| e.conflict.is_none());
@@ -126,7 +128,8 @@ impl Disputes {
             }
             first.insert(name, was_first);
         }
-        (self.first, self.before) = (first, state.clone());
+        self.first = first;
+        self.before = state.clone();
         displaced
     }
 }

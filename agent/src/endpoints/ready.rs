@@ -65,7 +65,8 @@ async fn wait_for_firewalls(agent: &Agent, id: EndpointId) {
 /// The endpoint's uplink or its port on a host bridge, where other firewalls see its traffic.
 fn filtered_interfaces(agent: &Agent, id: EndpointId) -> Option<Interfaces> {
     let target = agent.dataplane.reconcile.targets().borrow().clone()?;
-    let (state, intent) = (&target.inputs.state, &target.desired.intent);
+    let state = &target.inputs.state;
+    let intent = &target.desired.intent;
     let vni = state.networks.get(&state.endpoints.get(&id)?.body.network)?.body.vni;
     let mut needed = Interfaces::default();
     if let Some(network) = intent.physical.get(&vni) {
@@ -86,8 +87,8 @@ async fn wait_for_keeper(
     has_failed: impl Fn(&KeeperStatus) -> bool,
     is_done: impl Fn(&KeeperStatus) -> bool,
 ) -> Result<(), TimedOut> {
-    let (mut statuses, mut pass_progressed) =
-        (agent.keeper.status.subscribe(), agent.dataplane.progress());
+    let mut statuses = agent.keeper.status.subscribe();
+    let mut pass_progressed = agent.dataplane.progress();
     let has_progressed = || {
         let (intent, status) = (&agent.keeper.intent, agent.keeper.status.borrow().clone());
         match intent.borrow().as_deref().is_some_and(&is_asked) {

@@ -118,10 +118,13 @@ async fn write_all(agent: &Agent, joined: &Joined, batch: &[NewEndpoint]) -> Res
             Failure::conflict(ErrorCode::ShareUsed, message).hint("use fewer aliases or labels")
         );
     }
-    let (mut drafts, mut vnis) = (Vec::new(), Vec::new());
+    let mut drafts = Vec::new();
+    let mut vnis = Vec::new();
     for id in batch.iter().map(|new| new.body.network).collect::<BTreeSet<_>>() {
         let network = validate::live_network(&state, id)?;
-        vnis.extend((!network.body.is_physical()).then_some(network.body.vni));
+        if !network.body.is_physical() {
+            vnis.push(network.body.vni);
+        }
         if !state.nodes.get(&joined.id).is_some_and(|node| node.participations.contains(&id)) {
             drafts.push(Participation { network: id }.draft());
         }

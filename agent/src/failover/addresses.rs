@@ -30,7 +30,8 @@ pub(crate) async fn run(
     joined: Arc<Joined>,
     results: watch::Sender<HasAddresses>,
 ) -> anyhow::Result<()> {
-    let (mut states, mut checked) = (joined.gossip.state(), BTreeMap::new());
+    let mut states = joined.gossip.state();
+    let mut checked = BTreeMap::new();
     loop {
         let state = states.borrow_and_update().clone();
         let demands = demands(&state, joined.id);
@@ -82,7 +83,8 @@ fn demands(state: &ClusterState, node: NodeId) -> BTreeMap<NetworkId, Demand> {
 /// Allocates `count` addresses and frees them again, which leaves their ranges with this host.
 async fn obtain(joined: &Joined, network: NetworkId, count: usize) -> Result<(), AddressError> {
     let claim = Claim { network, name: None, wanted: &[] };
-    let (mut taken, mut result) = (Vec::new(), Ok(()));
+    let mut taken = Vec::new();
+    let mut result = Ok(());
     while result.is_ok() && taken.len() < count {
         result = joined.allocator.take_addresses(&claim).await.map(|one| taken.push(one));
     }

@@ -36,7 +36,8 @@ impl Listing {
 
     pub(super) fn invalidate(&mut self) {
         self.events.mark_unchanged();
-        (self.cached, self.settled_at) = (None, Some(Instant::now() + SETTLED));
+        self.cached = None;
+        self.settled_at = Some(Instant::now() + SETTLED);
     }
 
     /// Waits until the containers may have changed. Cancel-safe.

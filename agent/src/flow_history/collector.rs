@@ -147,7 +147,8 @@ impl FlowCollector {
             }
             let started = Instant::now();
             self.poll(&joined, under).await;
-            let (now, pause) = (Instant::now(), started.elapsed() * PAUSE_FACTOR);
+            let now = Instant::now();
+            let pause = started.elapsed() * PAUSE_FACTOR;
             self.stale_at.send_replace(now + pause.clamp(MIN_PAUSE, POLL_INTERVAL));
             due = now + POLL_INTERVAL;
         }
@@ -182,7 +183,9 @@ impl FlowCollector {
                 namespaces.extend(network.map(|network| NetnsKey::Network(network.body.vni)));
             }
         }
-        let (collector, own, (done, is_done)) = (self.clone(), joined.id, oneshot::channel());
+        let collector = self.clone();
+        let own = joined.id;
+        let (done, is_done) = oneshot::channel();
         tokio::spawn(async move {
             let samples = collector.read_all(&state, &local, namespaces).await;
             // The caller may have stopped waiting.

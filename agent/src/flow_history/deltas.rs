@@ -51,7 +51,8 @@ impl Baseline {
             let before =
                 self.counters.insert(key, known).filter(|counter| counter.continues_as(count, now));
             let before = before.map_or_else(Count::default, |counter| counter.count);
-            let (packets, bytes) = (count.packets - before.packets, count.bytes - before.bytes);
+            let packets = count.packets - before.packets;
+            let bytes = count.bytes - before.bytes;
             if packets > 0 || bytes > 0 {
                 let connections = if key.is_first { packets } else { 0 };
                 let refused = if key.is_refusal { packets } else { 0 };

@@ -222,7 +222,8 @@ impl<'a> Directory<'a> {
         server: &Endpoint,
         key: FlowKey,
     ) -> Result<Option<String>, Denied> {
-        let (state, server) = (self.state, server.body.id);
+        let state = self.state;
+        let server = server.body.id;
         let client = client.map_or(EndpointId::from_bytes([0; 16]), |client| client.body.id);
         let Some(rules) = self.index(network).rules.as_ref().filter(|_| client != server) else {
             return Ok(None);

@@ -61,15 +61,21 @@ pub(crate) async fn merged(
     let (own, (responses, missing)) = tokio::join!(own, others);
     let responses = responses.into_iter().map(|(node, excerpt)| (node, excerpt.flatten()));
 
-    let (mut edges, mut not_collecting, mut truncated) = (Vec::new(), Vec::new(), Vec::new());
+    let mut edges = Vec::new();
+    let mut not_collecting = Vec::new();
+    let mut truncated = Vec::new();
     let mut restarted = Vec::new();
     for (node, excerpt) in responses.chain([(joined.id, own?)]) {
         let Some(mut excerpt) = excerpt else {
             not_collecting.push(node);
             continue;
         };
-        truncated.extend(excerpt.truncated.then_some(node));
-        restarted.extend((excerpt.truncated && excerpt.restarted).then_some(node));
+        if excerpt.truncated {
+            truncated.push(node);
+        }
+        if excerpt.truncated && excerpt.restarted {
+            restarted.push(node);
+        }
         excerpt.edges.truncate(limit);
         if node != joined.id && !state.is_manager(node) {
             keep_plausible(&mut excerpt.edges, &state, node, unix_ms());
@@ -126,7 +132,8 @@ fn normalize(mut query: FlowQuery) -> Result<FlowQuery, Failure> {
 /// Sums the edges that differ only in their counts, and sorts them.
 fn sum(mut edges: Vec<FlowEdge>) -> Vec<FlowEdge> {
     fn key(edge: &FlowEdge) -> impl Ord {
-        let (from, to) = ((&edge.from.name, edge.from.kind), (&edge.to.name, edge.to.kind));
+        let from = (&edge.from.name, edge.from.kind);
+        let to = (&edge.to.name, edge.to.kind);
         (from, to, edge.port, &edge.protocol, edge.denied, &edge.policy)
     }
     edges.sort_by(|a, b| key(a).cmp(&key(b)));
@@ -189,7 +196,8 @@ fn keep_plausible(
     let services: BTreeMap<_, _> =
         state.services.values().map(|service| (service.name(), may_serve(service))).collect();
     let is_own = |peer: &FlowPeer| {
-        let (endpoint, service) = (endpoints.get(&peer.name), services.get(&peer.name));
+        let endpoint = endpoints.get(&peer.name);
+        let service = services.get(&peer.name);
         // Endpoints and services look alike in the output, so an unknown name is also checked
         // against the other kind.
         match peer.kind {

@@ -41,7 +41,8 @@ pub(crate) async fn of_servers(
     vni: u32,
     pairs: BTreeSet<(IpAddr, IpAddr)>,
 ) -> BTreeMap<(IpAddr, IpAddr), String> {
-    let (mut by_client, mut names) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+    let mut by_client = BTreeMap::<_, Vec<_>>::new();
+    let mut names = BTreeMap::new();
     let Some(network) = state.vni_holders().find(|network| network.body.vni == vni) else {
         return names;
     };

@@ -21,7 +21,8 @@ pub(crate) fn resolve(
     family: Option<Family>,
     default_port: u16,
 ) -> Result<Vec<SocketAddr>, AdvertiseError> {
-    let (mut found, mut missing) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut missing = None;
     for place in &given.0 {
         match address_of(place, family, default_port) {
             Ok(address) if found.contains(&address) => {}

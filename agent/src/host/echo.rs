@@ -109,10 +109,13 @@ pub(crate) async fn measure(
             let _ = socket.send(&request).await;
         }
     };
-    let (mut found, mut probes) = (Measurement::default(), Vec::<Probe>::new());
-    let (mut next, end) = (Instant::now(), Instant::now() + TIME);
+    let mut found = Measurement::default();
+    let mut probes = Vec::<Probe>::new();
+    let mut next = Instant::now();
+    let end = Instant::now() + TIME;
     // Large probes are truncated to this buffer.
-    let (mut buffer, mut large_sent) = ([0; 128], 0);
+    let mut buffer = [0; 128];
+    let mut large_sent = 0;
     while Instant::now() < end && !(found.large_answered && decided(&probes).len() >= PROBES) {
         if Instant::now() >= next {
             probes.push(Probe { sent_at: Instant::now(), large_before: large_sent, rtt: None });

@@ -33,7 +33,8 @@ impl OwnPorts {
 
     /// Replaces the owner of each port that overlayd uses with the port's purpose and setting.
     pub(crate) fn explain(&self, genesis: &Genesis, in_use: &mut [PortInUse]) {
-        let (tcp, udp) = (Protocol::Tcp, Protocol::Udp);
+        let tcp = Protocol::Tcp;
+        let udp = Protocol::Udp;
         // Keep these descriptions short: a manager shows only the first 64 characters of an owner.
         let dns = "overlayd's DNS server (to free it, set `dns: {listen: none}`)";
         let owners = [

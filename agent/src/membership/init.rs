@@ -76,7 +76,8 @@ pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<Ini
     .await?;
     let manager_token = mint(&joined, Role::Manager).await?;
     let worker_token = mint(&joined, Role::Worker).await?;
-    let (state, members) = (joined.state(), joined.members());
+    let state = joined.state();
+    let members = joined.members();
     Ok(InitAnswer {
         cluster: status::cluster(&state),
         node: nodes::describe(&joined, joined.id, &state, &members),

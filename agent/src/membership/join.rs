@@ -44,7 +44,8 @@ pub(crate) async fn join_reporting(
         Ok(joined) => {
             has_caught_up(&joined).await;
             docker_plugin::wait_for_networks(&agent, &joined).await;
-            let (state, members) = (joined.state(), joined.members());
+            let state = joined.state();
+            let members = joined.members();
             let node = nodes::describe(&joined, joined.id, &state, &members);
             JoinProgress::Joined { cluster: status::cluster(&state), node }
         }
@@ -185,7 +186,8 @@ async fn ask_through(
     // `reporting` finishes when `joining` drops the channel's sender.
     let (admitted, ()) = tokio::join!(joining, reporting);
     let admitted = admitted.map_err(|error| refused(peer, &error))?;
-    let (admission_chain, records) = (admitted.admission_chain, admitted.records);
+    let admission_chain = admitted.admission_chain;
+    let records = admitted.records;
     Ok(MemberSetup {
         socket,
         admission_chain,

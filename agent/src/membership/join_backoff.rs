@@ -23,7 +23,8 @@ impl<'a> JoinBackoff<'a> {
     /// Reports `failure`, and waits twice as long as the last time. It returns early if the
     /// configured token is no longer `tried`, or if the host has joined through the API.
     pub(crate) async fn after(&mut self, failure: Failure, tried: Option<&str>) {
-        let (agent, delay) = (self.agent, BACKOFF.delay(self.rejections));
+        let agent = self.agent;
+        let delay = BACKOFF.delay(self.rejections);
         self.rejections = self.rejections.saturating_add(1);
         let hint = failure.hint.as_deref();
         error!(error = %failure, hint, retry_seconds = delay.as_secs(), "cannot join the cluster");

@@ -28,7 +28,8 @@ use crate::state::Agent;
 pub(crate) async fn take(joined: &Joined, seconds: u64) -> Result<(), Failure> {
     let seconds = u32::try_from(seconds).ok().filter(|seconds| Lease::SECONDS.contains(seconds));
     let seconds = seconds.ok_or_else(|| {
-        let (from, to) = (Lease::SECONDS.start(), Lease::SECONDS.end() / 86_400);
+        let from = Lease::SECONDS.start();
+        let to = Lease::SECONDS.end() / 86_400;
         Failure::bad_request(
             ErrorCode::BadRequest,
             format!("a lease must last between {from} s and {to} d"),
@@ -42,7 +43,8 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
     let mut silences = UnreachableSince::default();
     loop {
         tokio::time::sleep(LOOK).await;
-        let (state, members) = (joined.state(), joined.members());
+        let state = joined.state();
+        let members = joined.members();
         let goes_on = |node| reachability::host(&joined, node) == HostStatus::AgentLost;
         for node in silences.over(Instant::now(), silent(joined.id, &state, &members, goes_on)) {
             if node == joined.id {

@@ -111,7 +111,8 @@ async fn start(
     let gossip_cancel = lifetime.gossip_cancel.clone();
     let (calls, incoming) = mpsc::channel(RPC_QUEUE);
     let config = config(calls);
-    let (advertise, others) = (config.advertise, config.others.clone());
+    let advertise = config.advertise;
+    let others = config.others.clone();
     let key = config.identity.key.clone();
     let hub_key = config.identity.seal.hub_key();
     let is_resumed = config.records.is_empty();

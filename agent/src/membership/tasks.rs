@@ -43,9 +43,11 @@ pub(super) struct Tasks<'a> {
 
 impl Tasks<'_> {
     pub(super) async fn start(&self, incoming: mpsc::Receiver<RpcCall>, baseline: Baseline) {
-        let (agent, config, cancel) =
-            (self.agent, &self.agent.config, &self.joined.lifetime.cancel);
-        let (joined, reconcile) = (|| self.joined.clone(), || agent.dataplane.reconcile.clone());
+        let agent = self.agent;
+        let config = &self.agent.config;
+        let cancel = &self.joined.lifetime.cancel;
+        let joined = || self.joined.clone();
+        let reconcile = || agent.dataplane.reconcile.clone();
         let at_once = Tasks { is_behind: false, ..*self };
         at_once.follow("rpc", rpc_server::run(Arc::downgrade(agent), joined(), incoming));
         at_once.follow("reconnect", reconnect::run(joined(), config.join.clone()));
@@ -55,9 +57,10 @@ impl Tasks<'_> {
         ports::held::clear_if_stale(&agent.dataplane.kernel, &agent.local);
         let outside = ExternalProber::recall(&config.run_dir, agent.backends.unreachable.clone());
         self.spawn("reconcile", run_reconciler(agent.clone(), joined()).map(Ok).boxed());
-        let (intents, statuses) =
-            (agent.keeper.intent.subscribe(), agent.keeper.status.subscribe());
-        let (local, events) = (agent.local.clone(), agent.events.clone());
+        let intents = agent.keeper.intent.subscribe();
+        let statuses = agent.keeper.status.subscribe();
+        let local = agent.local.clone();
+        let events = agent.events.clone();
         self.follow("ports", ports::held::run(intents, statuses, local, reconcile(), events));
         let is_resumed = self.is_behind || matches!(baseline, Baseline::Stored(_));
         self.follow("events", event_sources::run(joined(), baseline));
@@ -69,7 +72,8 @@ impl Tasks<'_> {
             Prober::new(&config.run_dir, agent.backends.unreachable.clone())
                 .run(joined(), fast_path_peers),
         );
-        let (kernel, draining) = (agent.dataplane.kernel.clone(), agent.backends.draining.clone());
+        let kernel = agent.dataplane.kernel.clone();
+        let draining = agent.backends.draining.clone();
         let cleaner = ConntrackCleaner {
             kernel: kernel.clone(),
             fast_path: agent.dataplane.fast_path.clone(),
@@ -109,8 +113,8 @@ impl Tasks<'_> {
         self.follow("site", overlap::run(joined()));
         self.follow("parents", parents::run(joined()));
         if let Some(listen) = config.dns.listen {
-            let (keeper, transfer_keys) =
-                (agent.keeper.intent.clone(), config.dns.transfer_keys.clone());
+            let keeper = agent.keeper.intent.clone();
+            let transfer_keys = config.dns.transfer_keys.clone();
             let kernel = agent.dataplane.kernel.clone();
             let names = HostDns { reconcile: reconcile(), kernel, keeper, listen, transfer_keys };
             self.follow("host-names", names.run());
@@ -145,7 +149,8 @@ impl Tasks<'_> {
     /// Removes stale endpoints if this node can write. If a peer has yet to confirm this node's
     /// log, it also starts the task that waits for the confirmation.
     async fn recover_endpoints(&self) {
-        let (agent, joined) = (self.agent, self.joined);
+        let agent = self.agent;
+        let joined = self.joined;
         let is_asking = *joined.gossip.own_log().borrow() == OwnLog::Asking;
         if !is_asking || joined.is_provisional() {
             cleanup::remove_stale(agent, joined).await;
@@ -172,9 +177,10 @@ impl Tasks<'_> {
     /// Spawns a task that handles cancellation itself. If it exits because gossip stopped, only
     /// gossip reports an error.
     fn spawn(&self, name: &'static str, task: BoxFuture<'static, anyhow::Result<()>>) {
-        let (states, scope) =
-            (self.joined.gossip.state(), self.joined.lifetime.gossip_cancel.clone());
-        let (is_behind, mut own_log) = (self.is_behind, self.joined.gossip.own_log());
+        let states = self.joined.gossip.state();
+        let scope = self.joined.lifetime.gossip_cancel.clone();
+        let is_behind = self.is_behind;
+        let mut own_log = self.joined.gossip.own_log();
         let task = self.joined.lifetime.tasks.track_future(async move {
             let may_run =
                 !is_behind || own_log.wait_for(|log| *log != OwnLog::Asking).await.is_ok();
@@ -201,7 +207,8 @@ async fn run_reconciler(agent: Arc<Agent>, joined: Arc<Joined>) {
 
 fn reconciler(agent: &Arc<Agent>, joined: &Arc<Joined>) -> Reconciler {
     let local = {
-        let (agent, joined) = (agent.clone(), joined.clone());
+        let agent = agent.clone();
+        let joined = joined.clone();
         move |state: &ClusterState| agent.local_node(&joined, state)
     };
     Reconciler {

@@ -187,7 +187,9 @@ impl<'a> UnderlayMap<'a> {
                 }
                 let more = hidden.len().saturating_sub(SHOWN);
                 hidden.truncate(SHOWN);
-                hidden.extend((more > 0).then(|| format!("{more} more")));
+                if more > 0 {
+                    hidden.push(format!("{more} more"));
+                }
                 let network = network.settings.name.clone();
                 overlaps.push(Overlap { network, subnet, hidden: hidden.join(", ") });
             }

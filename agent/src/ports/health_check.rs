@@ -42,7 +42,8 @@ async fn respond(State(agent): State<Arc<Agent>>) -> (StatusCode, &'static str) 
 /// Marks a membership as ready once its published ports forward to current backends. It then stays
 /// ready, because one record that no host can program must not fail the check on all of them.
 pub(crate) async fn await_ready(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Result<()> {
-    let (mut own_log, mut provisional) = (joined.gossip.own_log(), joined.gossip.provisional());
+    let mut own_log = joined.gossip.own_log();
+    let mut provisional = joined.gossip.provisional();
     // A wait at the boot gate before this would make the host serve alone.
     tokio::select! {
         // cancel-safe: watches

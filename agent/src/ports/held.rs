@@ -75,7 +75,8 @@ pub(crate) async fn settled(agent: &Agent, joined: &Joined, max_wait: Duration) 
         }
         // The first pass computes the ports that the keeper should bind.
         agent.dataplane.reconcile.settled(max_wait).await;
-        let (mut statuses, mut persisted) = (agent.keeper.status.subscribe(), agent.local.watch());
+        let mut statuses = agent.keeper.status.subscribe();
+        let mut persisted = agent.local.watch();
         loop {
             let known = {
                 let (intent, status) = (agent.keeper.intent.borrow(), statuses.borrow_and_update());

@@ -60,7 +60,8 @@ pub(crate) async fn allocate_locked(
     requests: &[PortRequest],
     is_reserved: bool,
 ) -> Result<Vec<PublishedPort>, Failure> {
-    let (state, interfaces) = (joined.state(), interfaces::interfaces()?);
+    let state = joined.state();
+    let interfaces = interfaces::interfaces()?;
     let mut held = joined.host.local.borrow().held.clone();
     // Add the ports that the keeper still binds: it releases a removed endpoint's ports only after
     // they have left the stored set.

@@ -27,7 +27,8 @@ pub(crate) async fn while_progressing<T>(
     mut has_progressed: impl FnMut() -> bool,
     done: impl Future<Output = T>,
 ) -> Result<T, TimedOut> {
-    let (mut done, mut stalled) = (pin!(done), Duration::ZERO);
+    let mut done = pin!(done);
+    let mut stalled = Duration::ZERO;
     loop {
         if let Ok(done) = timeout(POLL_INTERVAL, &mut done).await {
             return Ok(done);

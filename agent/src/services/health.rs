@@ -45,7 +45,8 @@ pub(crate) async fn run(
     mut lost: watch::Receiver<LostInterfaces>,
 ) -> anyhow::Result<()> {
     lost.wait_for(Option::is_some).await?;
-    let (mut states, mut persisted) = (joined.gossip.state(), joined.host.local.clone());
+    let mut states = joined.gossip.state();
+    let mut persisted = joined.host.local.clone();
     let mut docker = executors.containers.clone();
     let mut checks = Checks::new(executors);
     let mut unwritten = None;

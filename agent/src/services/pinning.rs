@@ -37,7 +37,8 @@ pub(crate) async fn run(
     joined: Arc<Joined>,
     mut unreachable: watch::Receiver<Arc<Unreachable>>,
 ) -> anyhow::Result<()> {
-    let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
+    let mut states = joined.gossip.state();
+    let mut members = joined.gossip.members();
     let mut tunnels = joined.probes.subscribe();
     joined.caught_up().await;
     let mut homes = PinTimers::default();
@@ -110,8 +111,10 @@ impl PinTimers {
         gone: impl Fn(&Endpoint) -> bool,
         now: Instant,
     ) -> (Vec<PinnedNode>, Option<Instant>) {
-        let (ended, beside) = (take(&mut self.ended), take(&mut self.beside));
-        let (mut words, mut next) = (Vec::new(), None::<Instant>);
+        let ended = take(&mut self.ended);
+        let beside = take(&mut self.beside);
+        let mut words = Vec::new();
+        let mut next = None::<Instant>;
         // Pins are keyed by name, so skip a service that has lost a name conflict.
         for service in state.services.values().filter(|service| service.conflict.is_none()) {
             if !service.body.spec.one_replica || service.external().next().is_some() {
@@ -128,7 +131,9 @@ impl PinTimers {
             };
             let Some(pinned) = service.home.as_ref().filter(|pinned| pinned.node == Some(home))
             else {
-                words.extend(most.then(|| after(state, service, Some(home), [])));
+                if most {
+                    words.push(after(state, service, Some(home), []));
+                }
                 continue;
             };
             let fit = backends.iter().filter(|b| b.is_fit() && !gone(b.endpoint));
@@ -194,7 +199,8 @@ fn after(
 pub(crate) async fn move_to(caller: Caller<'_>, service: &str, node: &str) -> Result<(), Failure> {
     let Caller { joined, from, .. } = caller;
     let state = joined.state();
-    let (service, node) = (find_one_service(&state, service)?, names::find_node(&state, node)?);
+    let service = find_one_service(&state, service)?;
+    let node = names::find_node(&state, node)?;
     if caller.relays() {
         let is_there = |state: &ClusterState, _: &_| {
             let home = state.services.get(&service.id).and_then(|service| service.home.as_ref());
@@ -203,7 +209,8 @@ pub(crate) async fn move_to(caller: Caller<'_>, service: &str, node: &str) -> Re
         let request = (service.id.to_string(), MoveRequest { node: node.to_string() });
         return caller.relay(routes::move_service, request, is_there).await.map(drop);
     }
-    let (name, on) = (service.name(), state.node_name(node));
+    let name = service.name();
+    let on = state.node_name(node);
     if !state.is_manager(from) && service.body.requested_by != from {
         return Err(plan::not_owner_error("service", &name, service.body.requested_by, &state));
     }

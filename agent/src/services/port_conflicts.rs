@@ -39,7 +39,8 @@ pub(super) async fn plan_of_apply(
     request: &ApplyRequest,
     requester: Requester,
 ) -> Result<Plan, Failure> {
-    let (mut avoid, mut silent) = (BTreeSet::new(), BTreeSet::new());
+    let mut avoid = BTreeSet::new();
+    let mut silent = BTreeSet::new();
     let mut rounds = 0;
     let deadline = Instant::now() + DEADLINE;
     loop {
@@ -85,7 +86,8 @@ pub(super) async fn plan_of_apply(
 /// Also returns the conflicts with endpoints' own ports, which the records show without a query.
 fn questions(state: &ClusterState, plan: &Plan) -> (PortQueries, Vec<(NodeId, PortInUse)>) {
     let published_by = per_endpoint::published(state);
-    let (mut questions, mut taken) = (PortQueries::new(), Vec::new());
+    let mut questions = PortQueries::new();
+    let mut taken = Vec::new();
     for wanted in &plan.services {
         let networks = known_networks(wanted).collect();
         let existing = wanted.existing.and_then(|id| state.services.get(&id));

@@ -24,7 +24,8 @@ pub(crate) const IN_USE: Call<Ids, Ids> = Call::new("retained_in_use");
 
 /// Removes unused restrictions while this node is a manager.
 pub(crate) async fn remove_unused(joined: Arc<Joined>) -> anyhow::Result<()> {
-    let (mut states, mut delay) = (joined.gossip.state(), FIRST_DELAY);
+    let mut states = joined.gossip.state();
+    let mut delay = FIRST_DELAY;
     joined.caught_up().await;
     loop {
         let state = states.borrow_and_update().clone();

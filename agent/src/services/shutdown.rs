@@ -43,7 +43,8 @@ fn replaceable<'a>(
     node: NodeId,
     unreachable: &Unreachable,
 ) -> Vec<&'a Endpoint> {
-    let (mut found, mut needed) = (BTreeMap::new(), BTreeSet::new());
+    let mut found = BTreeMap::new();
+    let mut needed = BTreeSet::new();
     for service in state.services.values() {
         let (local, remote): (Vec<_>, Vec<_>) =
             state.backends_of(service).into_iter().partition(|b| b.endpoint.node == node);

@@ -56,7 +56,8 @@ fn shown(state: &ClusterState, all: ClusterRows<Row>) -> Traffic {
         sums.entry((service, place)).or_default().add(row.counts);
     }
     let known = sums.into_iter().filter_map(|((service, place), counts)| {
-        let (name, id) = (state.services.get(&service)?.name(), service.to_string());
+        let name = state.services.get(&service)?.name();
+        let id = service.to_string();
         let endpoint = match place {
             BackendKey::Endpoint(endpoint) => state.endpoints.get(&endpoint),
             BackendKey::Gone(_) => None,

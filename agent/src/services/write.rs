@@ -41,7 +41,8 @@ pub(super) async fn carry_out(
         return Ok(plan.answer(!dry_run));
     }
     // VIPs stay reserved until the records that use them are written.
-    let (mut created, mut reserved_vips) = (Vec::new(), Vips::new());
+    let mut created = Vec::new();
+    let mut reserved_vips = Vips::new();
     let written = write(caller, &plan, &mut created, &mut reserved_vips).await;
     if written.is_err() {
         reserved_vips.into_values().for_each(Addresses::release);
@@ -115,7 +116,8 @@ async fn take_vips(
         let addresses = joined.allocator.take_vips(network, &wanted, &plan.static_addresses).await;
         let addresses = addresses.map_err(|(n, error)| {
             let name = state.networks.get(&network).map(|network| network.settings.name.clone());
-            let (service, name) = (wanted[n].0, name.unwrap_or_else(|| network.short()));
+            let service = wanted[n].0;
+            let name = name.unwrap_or_else(|| network.short());
             Failure::from(error)
                 .within(format!("cannot allocate a VIP for service {service} on network {name}"))
         })?;
@@ -136,7 +138,8 @@ fn body<'a>(
     for (network, on) in &wanted.networks {
         let id = resolve(state, network)?;
         let (taken4, taken6) = taken(id).map_or((None, None), |taken| (taken.ipv4, taken.ipv6));
-        let (vip4, vip6) = (on.vip4.or(taken4), on.vip6.or(taken6));
+        let vip4 = on.vip4.or(taken4);
+        let vip6 = on.vip6.or(taken6);
         networks.insert(id, ServiceNetwork { vip4, vip6, aliases: on.aliases.clone() });
     }
     let id = ServiceId::from_bytes(derived(nonce, "service", &wanted.spec.full_name()));

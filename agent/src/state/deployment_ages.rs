@@ -17,7 +17,8 @@ impl DeploymentAges {
         let key = Deployment::key_of(&deployment.project, &deployment.service);
         let (revision, since) = seen.entry(key).or_insert((deployment.revision, now));
         if *revision != deployment.revision {
-            (*revision, *since) = (deployment.revision, now);
+            *revision = deployment.revision;
+            *since = now;
         }
         now.saturating_duration_since(*since)
     }

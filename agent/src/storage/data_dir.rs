@@ -247,7 +247,8 @@ impl DataDir {
     /// # Errors
     /// A file cannot be removed.
     pub(crate) fn forget_identity(&self) -> Result<(), DataDirError> {
-        let (admission_chain, left) = (self.path.join("passport"), self.path.join(LEFT));
+        let admission_chain = self.path.join("passport");
+        let left = self.path.join(LEFT);
         allow_missing(fs::rename(&admission_chain, &left))
             .map_err(|source| DataDirError::Io { path: admission_chain, source })?;
         self.sync()?;

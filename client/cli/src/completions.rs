@@ -134,15 +134,20 @@ fn locate(command: Command, before: &[String], flag: &str) -> Option<Position> {
     let mut root = lenient(command).ignore_errors(true);
     let words = before.iter().cloned().chain([format!("{flag}{CURSOR}")]);
     let all = root.try_get_matches_from_mut(words).ok()?;
-    let (mut command, mut matches) = (&root, &all);
+    let mut command = &root;
+    let mut matches = &all;
     while let Some((name, inner)) = matches.subcommand() {
-        (command, matches) = (command.find_subcommand(name)?, inner);
+        command = command.find_subcommand(name)?;
+        matches = inner;
     }
     let is_at_cursor = |id: &str| last_value(matches, id) == Some(CURSOR);
-    let argument = command.get_arguments().find(|any| is_at_cursor(any.get_id().as_str()))?;
+    let argument =
+        command.get_arguments().find(|argument| is_at_cursor(argument.get_id().as_str()))?;
     let suffix = if argument.get_value_names()?.first()?.contains('=') { "=" } else { "" };
     let subject = match subject(argument)? {
-        Subject::Service if command.get_arguments().any(|any| any.get_id() == "project") => {
+        Subject::Service
+            if command.get_arguments().any(|argument| argument.get_id() == "project") =>
+        {
             Subject::ServiceKey(last_value(matches, "project").map(str::to_owned))
         }
         subject => subject,

@@ -47,7 +47,8 @@ impl Selection {
             return Ok(None);
         }
         let source = if is_flag { "-H" } else { "OVERLAYD_HOST" };
-        let (mut path, mut matches) = (Vec::new(), root);
+        let mut path = Vec::new();
+        let mut matches = root;
         while let Some((name, inner)) = matches.subcommand() {
             path.push(name);
             matches = inner;
@@ -58,7 +59,8 @@ impl Selection {
             Scope::Helper(_) if !is_flag => return Ok(None),
             Scope::Local(HostOnly { reason, advice })
             | Scope::Helper(HostOnly { reason, advice }) => {
-                let (command, undo) = (path.join(" "), if is_flag { "omit" } else { "unset" });
+                let command = path.join(" ");
+                let undo = if is_flag { "omit" } else { "unset" };
                 return Err(format!(
                     "`overlayd {command}` {reason}, so it does not work with {source}\n  \
                      try: {advice}; to act on this machine, {undo} {source}\n"
@@ -97,8 +99,9 @@ impl Selection {
         let status = client.status().await?;
         // The command itself reports a host that is in no cluster.
         if let Some((cluster, node)) = status.cluster.zip(status.node) {
-            let (cluster, node, url) =
-                (escape_untrusted(&cluster.name), escape_untrusted(&node.name), manager.url());
+            let cluster = escape_untrusted(&cluster.name);
+            let node = escape_untrusted(&node.name);
+            let url = manager.url();
             io.explain(&format!("Cluster {cluster}, through {node} ({url})\n"))?;
         }
         Ok(())

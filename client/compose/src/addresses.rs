@@ -102,7 +102,8 @@ impl Plan {
             return;
         };
         for entry in aux.entries.iter().filter(|entry| entry.node.scalar() != Some("")) {
-            let (what, node) = (format!("`{}`", entry.key), &entry.node);
+            let what = format!("`{}`", entry.key);
+            let node = &entry.node;
             if let Some(ip) = fields::parsed::<IpAddr>(&what, "an IP address", node, findings)
                 && self.contains(subnet, &what, ip.into(), node, findings)
             {

@@ -78,7 +78,8 @@ fn delay(node: &Node, findings: &mut Findings) -> Option<Duration> {
     let (least, most) = api::types::Failover::DELAYS_MS.into_inner();
     let [least, most] = [least, most].map(Duration::from_millis);
     if !(least..=most).contains(&delay) {
-        let ([least, most], shown) = ([least, most].map(duration::shown), fields::shown(node));
+        let [least, most] = [least, most].map(duration::shown);
+        let shown = fields::shown(node);
         findings.error(&node.place, format!("`delay` must be from {least} to {most}, not {shown}"));
     }
     Some(delay)

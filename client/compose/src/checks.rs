@@ -76,7 +76,8 @@ impl Claims {
         let folded = settings.name.to_ascii_lowercase();
         if let Some((known, first)) = self.networks.get(&folded) {
             if known.name != settings.name {
-                let (other, name) = (&known.name, &settings.name);
+                let other = &known.name;
+                let name = &settings.name;
                 let message = format!("networks `{other}` and `{name}` have the same DNS name");
                 findings.error(place, message).related(first, "first defined here");
             } else if *known != settings {
@@ -125,7 +126,8 @@ impl Claims {
     }
 
     pub(super) fn port(&mut self, service: &str, port: &PortRequest, place: &Place) {
-        let (service, port) = (service.to_owned(), port.clone());
+        let service = service.to_owned();
+        let port = port.clone();
         self.ports.push(PortClaim { service, port, place: place.clone() });
     }
 
@@ -245,7 +247,8 @@ impl Claims {
                     near.find(|other| fixed(&other.port).is_some_and(|p| p.overlaps(&ours)));
                 before.add(&ours, at);
                 let Some(other) = other else { continue };
-                let (ours, protocol) = (run(ours.published, ours.count), port.protocol);
+                let ours = run(ours.published, ours.count);
+                let protocol = port.protocol;
                 let message =
                     format!("port {ours}/{protocol} of service `{service}` is published twice");
                 findings.error(place, message).related(&other.place, "first published here");

@@ -182,7 +182,8 @@ struct Reader {
 impl Reader {
     fn deploy(&mut self, service: &Map, availability: Availability) -> Deploy {
         let Availability { failover, restart_unhealthy, shared, disposable } = availability;
-        let (deploy, ours) = (child(service, "deploy"), child(service, "x-overlayd"));
+        let deploy = child(service, "deploy");
+        let ours = child(service, "x-overlayd");
         let placement = child(deploy, "placement");
         let modes = [
             ("replicated", false),

@@ -156,7 +156,8 @@ impl Findings {
         hint: &str,
         check: impl FnOnce(&mut Self) -> T,
     ) -> Option<T> {
-        let (first, errors) = (self.found.len(), self.counts[0]);
+        let first = self.found.len();
+        let errors = self.counts[0];
         let result = check(self);
         if self.counts[0] == errors {
             return Some(result);
@@ -186,7 +187,8 @@ impl Findings {
             d.place.as_ref().map(|p| (rank.get(&*p.file), p.line, p.column, d.severity as u8))
         });
         let mut sorted: Vec<Diagnostic> = Vec::with_capacity(self.found.len());
-        let (mut seen, mut notices) = (HashSet::new(), HashMap::<_, usize>::new());
+        let mut seen = HashSet::new();
+        let mut notices = HashMap::<_, usize>::new();
         for diagnostic in self.found.iter().filter(|diagnostic| seen.insert(*diagnostic)) {
             if diagnostic.severity == Severity::Notice {
                 match notices.entry((&diagnostic.message, &diagnostic.hint)) {
@@ -209,7 +211,9 @@ impl Findings {
         message: String,
     ) -> &mut Diagnostic {
         let place = place.cloned();
-        let (related, hint, repeats) = (None, None, Vec::new());
+        let related = None;
+        let hint = None;
+        let repeats = Vec::new();
         let mut diagnostic = Diagnostic { severity, place, message, related, hint, repeats };
         let (count, limit, what) = match severity {
             Severity::Error => (&mut self.counts[0], MAX_ERRORS, "errors"),

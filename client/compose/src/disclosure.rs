@@ -19,7 +19,8 @@ pub(super) fn warn(stack: &Stack, findings: &mut Findings) {
     }
     // Search the final model, because a value may be overridden or belong to a skipped service.
     let recorded = recorded_text(stack);
-    let (mut first, mut names) = (None, BTreeSet::new());
+    let mut first = None;
+    let mut names = BTreeSet::new();
     for substitution in &findings.secrets.substitutions {
         let all = substitution.values.iter().map(|(name, _)| name);
         let mut named = all.filter(|name| substitution.is_free_text || is_secret(name)).peekable();

@@ -90,7 +90,8 @@ impl Document {
     /// Sets the number of a service's replicas. A new `deploy` section would change the default
     /// restart policy, so a service without one gets `scale`.
     pub fn set_replicas(&mut self, service: &str, count: u32) {
-        let (service, count) = (self.service(service), Tree::Plain(count.to_string()));
+        let service = self.service(service);
+        let count = Tree::Plain(count.to_string());
         let has_section = service.map("deploy").is_some();
         if has_section {
             service.map_mut("deploy").set("replicas", count.clone());
@@ -154,7 +155,9 @@ impl Document {
             let volumes = document.service(key).0.iter_mut().find(|(key, _)| key == "volumes");
             let mounts: Vec<_> = match volumes {
                 Some((_, Tree::List(mounts))) => mounts.iter_mut().collect(),
-                Some((_, Tree::Merged(mounts))) => mounts.iter_mut().map(|(_, any)| any).collect(),
+                Some((_, Tree::Merged(mounts))) => {
+                    mounts.iter_mut().map(|(_, mount)| mount).collect()
+                }
                 _ => continue,
             };
             for mount in mounts {
@@ -231,7 +234,9 @@ impl Tree {
         match node.value {
             Value::Scalar(Scalar { text, plain: true }) => Self::Plain(text),
             Value::Scalar(Scalar { text, plain: false }) => Self::Quoted(text),
-            Value::List(items) if items.iter().any(|any| any.place.file != items[0].place.file) => {
+            Value::List(items)
+                if items.iter().any(|item| item.place.file != items[0].place.file) =>
+            {
                 let mut numbers = BTreeMap::new();
                 let numbered = items.into_iter().map(|item| {
                     let next = numbers.len();

@@ -118,7 +118,8 @@ impl<'a> Reader<'a> {
     }
 
     fn interpolate(&mut self, name: &str, text: &str) -> Result<(), Limit> {
-        let (environment, variables) = (self.environment, &*self.variables);
+        let environment = self.environment;
+        let variables = &*self.variables;
         let lookup =
             |name: &str| environment.get(name).or_else(|| variables.get(name)).map(String::as_str);
         match template::expand(text, &lookup, &mut self.findings.budget) {

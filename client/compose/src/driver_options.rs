@@ -40,7 +40,8 @@ impl Options {
         // them.
         let is_bridge = !matches!(driver, Some("overlay" | "macvlan" | "ipvlan"));
         for entry in &map.entries {
-            let (what, node) = (format!("`{}`", entry.key), &entry.node);
+            let what = format!("`{}`", entry.key);
+            let node = &entry.node;
             let is_empty = node.is_null() || node.scalar() == Some("");
             match (entry.key.as_str(), physical) {
                 ("encrypted", None) if is_empty => options.encrypted = Some(true),

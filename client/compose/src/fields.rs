@@ -85,7 +85,9 @@ pub(super) fn integer(
     let number = node.scalar().and_then(|text| text.parse::<u32>().ok());
     let found = number.filter(|number| range.contains(number));
     if found.is_none() {
-        let (first, last, shown) = (range.start(), range.end(), shown(node));
+        let first = range.start();
+        let last = range.end();
+        let shown = shown(node);
         findings.error(
             &node.place,
             format!("{what} must be an integer from {first} to {last}, not {shown}"),
@@ -118,9 +120,11 @@ pub(super) fn within(
     node: &Node,
     findings: &mut Findings,
 ) {
-    let (least, most) = (Duration::from_millis(least_ms), Duration::from_secs(86_400));
+    let least = Duration::from_millis(least_ms);
+    let most = Duration::from_secs(86_400);
     if !(least..=most).contains(&value) {
-        let (least, value) = (duration::shown(least), duration::shown(value));
+        let least = duration::shown(least);
+        let value = duration::shown(value);
         findings.error(&node.place, format!("{what} must be from {least} to 24h, not {value}"));
     }
 }

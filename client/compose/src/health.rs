@@ -129,7 +129,8 @@ fn times(ours: Option<&Map>, compose: Option<&Map>, findings: &mut Findings) -> 
         }
         value.map(duration::millis).filter(|ms| *ms > 0).unwrap_or(default_ms)
     };
-    let (interval_ms, timeout_ms) = (read("interval", 100, 30_000), read("timeout", 1, 30_000));
+    let interval_ms = read("interval", 100, 30_000);
+    let timeout_ms = read("timeout", 1, 30_000);
     let start_period_ms = read("start_period", 0, 0);
     let start_interval_ms = read("start_interval", 100, 5_000);
     let retries = match ours("retries") {

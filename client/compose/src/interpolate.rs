@@ -131,7 +131,8 @@ impl Walk<'_> {
     fn scalar(&mut self, template: &str, place: &Place, path: &[&str]) -> Option<String> {
         // Stop silently if the budget is exhausted, because that error has already been reported.
         self.findings.budget.check().ok()?;
-        let (role, variables) = (Role::at_path(path, self.dialect), self.variables);
+        let role = Role::at_path(path, self.dialect);
+        let variables = self.variables;
         let lookup = |name: &str| variables.get(name).map(String::as_str);
         let expand = match self.dialect {
             Dialect::Compose => template::expand,

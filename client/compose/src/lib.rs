@@ -237,7 +237,8 @@ pub fn read_document(
     project: &str,
     dialect: Dialect,
 ) -> Result<Stack, Problems> {
-    let (root, mut findings) = (document.to_map(), Findings::default());
+    let root = document.to_map();
+    let mut findings = Findings::default();
     let request = Request { dialect, ..Request::default() };
     match model(project.to_owned(), &root, &Variables::new(), &request, &mut findings) {
         Some(mut stack) if !findings.has_errors() => {
@@ -331,7 +332,9 @@ fn model(
         let Some(read) = read else { continue };
         match read {
             Some(NetworkDeclaration::Ours(network, _)) => {
-                unused_networks.extend(is_unused.then(|| entry.key.clone()));
+                if is_unused {
+                    unused_networks.insert(entry.key.clone());
+                }
                 networks.insert(entry.key.clone(), *network);
             }
             Some(NetworkDeclaration::Foreign) => _ = foreign.insert(entry.key.clone()),
@@ -345,7 +348,8 @@ fn model(
     if !declared_default && !foreign.contains("default") {
         networks.insert("default".into(), network::undeclared_default(&project));
     }
-    let (mut services, mut containers) = (BTreeMap::new(), BTreeSet::new());
+    let mut services = BTreeMap::new();
+    let mut containers = BTreeSet::new();
     let mut reader = service::Reader {
         project: &project,
         dialect: request.dialect,

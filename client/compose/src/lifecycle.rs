@@ -29,7 +29,9 @@ pub(super) fn read(services: &BTreeMap<&str, &Map>) -> Lifecycle {
             dependencies(service).filter(|(other, _)| services.contains_key(other))
         {
             found.depends_on.entry(key.into()).or_default().insert(other.into(), condition);
-            found.jobs.extend((condition == COMPLETED).then(|| other.to_owned()));
+            if condition == COMPLETED {
+                found.jobs.insert(other.to_owned());
+            }
         }
         let deploy = service.get("deploy").and_then(Node::map);
         let mode = deploy.and_then(|deploy| word(deploy, "mode")).unwrap_or_default();
@@ -46,7 +48,9 @@ pub(super) fn read(services: &BTreeMap<&str, &Map>) -> Lifecycle {
             // restarted. A dependent that awaits its completion still makes it a job.
             let is_server =
                 service.get("ports").is_some() || awaited.contains(key) && !mode.ends_with("-job");
-            found.jobs.extend((!is_server).then(|| key.to_owned()));
+            if !is_server {
+                found.jobs.insert(key.to_owned());
+            }
         } else if has_container && !matches!(policy, Some("always" | "any" | "unless-stopped")) {
             found.not_restarted.insert(key.into());
         }

@@ -38,7 +38,9 @@ impl Links {
                     fields::not_resolvable("a link's alias", &item.place, findings);
                 }
                 if !to.is_empty() {
-                    let (from, to, place) = (key.to_owned(), to.to_owned(), item.place.clone());
+                    let from = key.to_owned();
+                    let to = to.to_owned();
+                    let place = item.place.clone();
                     self.0.push(Link { from, to, is_external, alias, place });
                 }
             }
@@ -90,7 +92,8 @@ impl Link {
         if self.is_external {
             return resolvable(&self.to);
         }
-        let (from, to) = (services.get(&self.from)?, services.get(&self.to)?);
+        let from = services.get(&self.from)?;
+        let to = services.get(&self.to)?;
         let share_network = || {
             let mut both = [&from.networks, &to.networks];
             both.sort_by_key(|networks| networks.len());

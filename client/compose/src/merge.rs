@@ -23,7 +23,8 @@ pub(super) fn merge(layers: Vec<Node>, path: &[&str]) -> Option<Node> {
         return layers.pop().map(|node| Node { mark, ..node });
     }
     let place = layers[0].place.clone();
-    let (mut maps, mut lists) = (Vec::new(), Vec::new());
+    let mut maps = Vec::new();
+    let mut lists = Vec::new();
     for layer in layers {
         match layer.value {
             Value::Map(map) => maps.push(map),
@@ -177,7 +178,8 @@ fn is_replaced(path: &[&str]) -> bool {
 
 fn merge_maps(maps: Vec<Map>, path: &[&str]) -> Map {
     let entries = group(maps).into_iter().filter_map(|group| {
-        let (key, place) = (group[0].key.clone(), group[0].place.clone());
+        let key = group[0].key.clone();
+        let place = group[0].place.clone();
         let layers = group.into_iter().map(|entry| entry.node).collect();
         let node = merge(layers, &[path, &[key.as_str()]].concat())?;
         Some(Entry { key, place, node })

@@ -72,16 +72,22 @@ pub(super) fn read(
     let mut flag = |key: &str| {
         map.get(key).and_then(|node| fields::boolean(&format!("`{key}`"), node, findings))
     };
-    let (ipv4, ipv6) = (flag("enable_ipv4"), flag("enable_ipv6"));
+    let ipv4 = flag("enable_ipv4");
+    let ipv6 = flag("enable_ipv6");
     let internal = flag("internal").unwrap_or(false);
     if ipv4 == Some(false) && ipv6 == Some(false) {
         findings.error(&entry.place, format!("{what} disables both IPv4 and IPv6"));
     }
     let options = Options::read(map, driver.as_deref(), internal, findings);
     let Options { mut encrypted, mut mtu, parent, mode, mut isolated, host_binding } = options;
-    let (mut parents, mut routes, mut egress) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
-    let (mut multicast, mut hosts, mut ipv4_only_dns) = (false, false, None);
-    let (mut discovery, mut discovery_labels) = (None, None);
+    let mut parents = BTreeMap::new();
+    let mut routes = BTreeMap::new();
+    let mut egress = Vec::new();
+    let mut multicast = false;
+    let mut hosts = false;
+    let mut ipv4_only_dns = None;
+    let mut discovery = None;
+    let mut discovery_labels = None;
     if let Some(node) = map.get("x-overlayd")
         && let Some(x) = keys::X_NETWORK.check("`x-overlayd` of a network", node, findings)
     {

@@ -188,7 +188,8 @@ impl Node {
     pub(super) fn section(&mut self, key: &str) -> &mut Self {
         let mut map = self.map_mut().map(std::mem::take).unwrap_or_default();
         let at = map.entries.iter().position(|entry| entry.key == key).unwrap_or_else(|| {
-            let (place, node) = (self.place.clone(), Self::mapping(self.place.clone()));
+            let place = self.place.clone();
+            let node = Self::mapping(self.place.clone());
             map.entries.push(Entry { key: key.to_owned(), place, node });
             map.entries.len() - 1
         });

@@ -25,7 +25,8 @@ pub(super) fn parse(file: &Arc<str>, text: &str, findings: &mut Findings) -> Vec
         return Vec::new();
     }
     let text = lenient::repaired(text);
-    let (anchors, anchor_ids) = (BTreeMap::new(), BTreeMap::new());
+    let anchors = BTreeMap::new();
+    let anchor_ids = BTreeMap::new();
     let mut reader =
         Reader { file, parser: lenient::parser(&text), anchors, anchor_ids, depth: 0, findings };
     let (place, message) = match reader.documents() {
@@ -174,7 +175,8 @@ impl<'text> Reader<'_, 'text> {
 
     fn mapping(&mut self) -> Result<Value, Stop> {
         let mut map = Map::default();
-        let (mut merged, mut known) = (Vec::new(), BTreeMap::new());
+        let mut merged = Vec::new();
+        let mut known = BTreeMap::new();
         loop {
             let key = match self.next()? {
                 (Event::MappingEnd, _) => break,

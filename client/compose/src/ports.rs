@@ -367,7 +367,8 @@ fn span(text: &str) -> Result<Span, String> {
             .ok_or_else(|| format!("`{text}` is not a port number from 1 to 65535"))
     };
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last) = (port(first)?, port(last)?);
+    let first = port(first)?;
+    let last = port(last)?;
     match first <= last {
         true => Ok(Span { first, last }),
         false => Err(format!("the range {first}-{last} ends before it starts")),

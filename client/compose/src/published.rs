@@ -51,7 +51,8 @@ impl Reader<'_> {
             ports.dedup_by(|(next, _), (run, _)| extend(run, next));
         }
         if ports.len() > MOST_ENTRIES || sum(&ports) > MOST_PORTS {
-            let (sum, entries) = (sum(&ports), ports.len());
+            let sum = sum(&ports);
+            let entries = ports.len();
             let message = format!(
                 "service `{key}` publishes {sum} ports, but the limit is {MOST_PORTS} ports in {MOST_ENTRIES} entries (it has {entries})"
             );

@@ -37,7 +37,8 @@ pub(super) fn merged(
     interpolation: Interpolation,
     files: &mut Files<'_>,
 ) -> Option<Node> {
-    let (directory, variables) = (&request.base, &request.environment);
+    let directory = &request.base;
+    let variables = &request.environment;
     let mut layers = Vec::new();
     for source in &request.files {
         let Some(mut document) = first_document(source, files.findings) else { continue };

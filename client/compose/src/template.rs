@@ -67,7 +67,8 @@ impl<'a, 'v> Expander<'a, 'v, '_> {
         if depth > MAX_DEPTH {
             return Err(Problem::TooLarge(Limit::DefaultsDepth));
         }
-        let (template, mut at) = (&self.template[..range.end], range.start);
+        let template = &self.template[..range.end];
+        let mut at = range.start;
         while let Some(literal) = template[at..].find('$') {
             self.output.text += &template[at..at + literal];
             at += literal + 1;
@@ -89,7 +90,8 @@ impl<'a, 'v> Expander<'a, 'v, '_> {
 
     /// Expands the `{…}` that `range` starts with, and returns the offset after it.
     fn braced(&mut self, range: Range<usize>, depth: usize) -> Result<usize, Problem<'a>> {
-        let (template, inner) = (&self.template[..range.end], range.start + 1);
+        let template = &self.template[..range.end];
+        let inner = range.start + 1;
         let name = leading_name(&template[inner..]);
         let after_name = inner + name.len();
         if !name.is_empty() && template[after_name..].starts_with('}') {
@@ -163,7 +165,8 @@ fn leading_name(text: &str) -> &str {
 /// Like Compose, it counts every `{`, and does not count a brace directly after a counted `{`.
 fn closing_braces(template: &str) -> BTreeMap<usize, usize> {
     let bytes = template.as_bytes();
-    let (mut closing, mut open) = (BTreeMap::new(), Vec::new());
+    let mut closing = BTreeMap::new();
+    let mut open = Vec::new();
     for (at, byte) in bytes.iter().enumerate() {
         match byte {
             b'\n' => open.clear(),

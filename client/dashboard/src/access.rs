@@ -100,7 +100,8 @@ pub(crate) async fn guard(
         Ok(()) => next.run(request).await,
     };
     for (name, value) in HEADERS {
-        let (name, value) = (HeaderName::from_static(name), HeaderValue::from_static(value));
+        let name = HeaderName::from_static(name);
+        let value = HeaderValue::from_static(value);
         response.headers_mut().insert(name, value);
     }
     response

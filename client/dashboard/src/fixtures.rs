@@ -83,11 +83,13 @@ pub(crate) fn agent(hosts: usize, service_count: usize) -> Router {
     let name = |n: usize| format!("p{}_s{}", n / 10, n % 10);
     let mut services: Vec<_> = (0..service_count).map(|n| service(&name(n))).collect();
     services[service_count - 1].ready = 0;
-    (services[1].replicas, services[1].missing) = (Some(3), 1);
+    services[1].replicas = Some(3);
+    services[1].missing = 1;
     let standby = |node, state| json!({"node": node, "container": "0123456789ab", "state": state});
     let standbys = [standby("h1", "running"), standby(HOSTILE, "failed")];
     let failover = json!({"standbys": standbys, "critical_nodes": ["h1"]});
-    (services[0].replicas, services[0].failover) = (Some(2), parse(failover.clone()));
+    services[0].replicas = Some(2);
+    services[0].failover = parse(failover.clone());
     let calls = |n: usize| [1, 2, 5].map(|d| flow(&name(n), &name(n / 10 * 10 + (n + d) % 10), 80));
     let mut edges: Vec<_> = (0..service_count).flat_map(calls).collect();
     edges.push(FlowEdge { denied: true, ..flow(&name(service_count - 1), HOSTILE, 5432) });

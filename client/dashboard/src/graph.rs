@@ -22,7 +22,8 @@ pub(crate) struct Graph<'a> {
 /// The flows that match the filter and the focus. Denied flows come first, then refused ones, and
 /// then the busiest.
 pub(crate) fn matching<'a>(flows: &'a [FlowEdge], params: &Params) -> Vec<&'a FlowEdge> {
-    let (filter, focus) = (params.filter(), params.name.as_ref());
+    let filter = params.filter();
+    let focus = params.name.as_ref();
     let is_match = |flow: &&FlowEdge| {
         focus.is_none_or(|name| flow.from.name == *name || flow.to.name == *name)
             && filter(&[&flow.from.name, &flow.to.name, &port(flow)])
@@ -38,7 +39,8 @@ pub(crate) fn matching<'a>(flows: &'a [FlowEdge], params: &Params) -> Vec<&'a Fl
 impl<'a> Graph<'a> {
     /// Takes flows in order, and skips those that would exceed a limit.
     pub(crate) fn new(candidates: &[&'a FlowEdge]) -> Self {
-        let (mut peers, mut flows) = (BTreeSet::new(), Vec::new());
+        let mut peers = BTreeSet::new();
+        let mut flows = Vec::new();
         let mut per_pair = BTreeMap::<_, usize>::new();
         for flow in candidates {
             let ends = [&flow.from, &flow.to];

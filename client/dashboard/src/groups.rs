@@ -37,8 +37,9 @@ impl<'a> Map<'a> {
             services.iter().map(|service| (service.name.as_str(), service)).collect();
         let project =
             |peer: &FlowPeer| find(&by_name, peer).and_then(|service| service.project.as_deref());
-        let (filter, focus, only) =
-            (params.filter(), params.name.as_deref(), params.project.as_deref());
+        let filter = params.filter();
+        let focus = params.name.as_deref();
+        let only = params.project.as_deref();
         let mut flows = graph::matching(flows, params);
         flows.retain(|flow| {
             only.is_none() || [project(&flow.from), project(&flow.to)].contains(&only)

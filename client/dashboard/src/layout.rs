@@ -79,18 +79,22 @@ fn compute(shape: &Shape) -> Layout {
     let graph = run_dagre(shape);
     let node = |(index, width): (usize, &usize)| {
         let placed = graph.node(&index.to_string()).expect("dagre keeps its nodes");
-        let (x, y) = (placed.x.unwrap_or_default(), placed.y.unwrap_or_default());
+        let x = placed.x.unwrap_or_default();
+        let y = placed.y.unwrap_or_default();
         Rect { x: x.round(), y: y.round(), width: *width as f64 }
     };
     let nodes: Vec<_> = shape.node_widths.iter().enumerate().map(node).collect();
     let route = |(index, link): (usize, &Link)| {
-        let (from, to, width) = (nodes[link.from], nodes[link.to], link.label_width as f64);
+        let from = nodes[link.from];
+        let to = nodes[link.to];
+        let width = link.label_width as f64;
         if link.from == link.to {
             return self_loop(from, loops(&shape.links[..=index], link.from), width);
         }
         let [v, w, name] = [link.from, link.to, index].map(|number| number.to_string());
         let edge = graph.edge(&v, &w, Some(&name)).expect("dagre keeps its edges");
-        let (x, y) = (edge.x.unwrap_or_default(), edge.y.unwrap_or_default());
+        let x = edge.x.unwrap_or_default();
+        let y = edge.y.unwrap_or_default();
         let label = Rect { x: x.round(), y: y.round(), width };
         // Skip the first and last points, which are on the nodes' outlines. `curve` computes the
         // end points itself.
@@ -113,7 +117,8 @@ fn run_dagre(shape: &Shape) -> Graph<NodeLabel, EdgeLabel> {
         graph.set_node(index.to_string(), Some(node));
     }
     for (index, link) in shape.links.iter().enumerate().filter(|(_, link)| link.from != link.to) {
-        let (width, height) = (link.label_width as f64, LABEL_HEIGHT);
+        let width = link.label_width as f64;
+        let height = LABEL_HEIGHT;
         let edge = EdgeLabel { width, height, labelpos: LabelPos::Center, ..EdgeLabel::default() };
         let name = index.to_string();
         graph.set_edge(link.from.to_string(), link.to.to_string(), Some(edge), Some(&name));
@@ -158,7 +163,8 @@ fn curve(from: Rect, waypoints: &[(f64, f64)], label: Rect, to: Rect) -> String 
     for (x, y) in points {
         let middle = f64::midpoint(x0, x);
         let _ = write!(path, "C{middle} {y0} {middle} {y} {x} {y}");
-        (x0, y0) = (x, y);
+        x0 = x;
+        y0 = y;
     }
     path
 }
@@ -166,10 +172,12 @@ fn curve(from: Rect, waypoints: &[(f64, f64)], label: Rect, to: Rect) -> String 
 /// The `number`th arc above a node, from 1.
 fn self_loop(node: Rect, number: f64, label_width: f64) -> Route {
     let top = node.y - NODE_HEIGHT / 2.0;
-    let (y, half_width) =
-        (top - LOOP_HEIGHT * number + 6.0, node.width / 2.0 - 24.0 + 4.0 * number);
-    let (left, right, corner, end) =
-        (node.x - half_width, node.x + half_width, y + 8.0, top - ARROW_LENGTH);
+    let y = top - LOOP_HEIGHT * number + 6.0;
+    let half_width = node.width / 2.0 - 24.0 + 4.0 * number;
+    let left = node.x - half_width;
+    let right = node.x + half_width;
+    let corner = y + 8.0;
+    let end = top - ARROW_LENGTH;
     let path = format!("M{right} {top}V{corner}q0 -8 -8 -8H{}q-8 0 -8 8V{end}", left + 8.0);
     Route { path, label: Rect { x: node.x, y, width: label_width } }
 }

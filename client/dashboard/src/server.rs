@@ -151,7 +151,8 @@ async fn content(
                 source.networks(),
                 source.flows(params.flow_query())
             );
-            let (services, networks) = (services?, networks?);
+            let services = services?;
+            let networks = networks?;
             let map =
                 Map::new(history.as_ref().map_or(&[], |history| &history.edges), &services, params);
             let mut layouts = Vec::new();

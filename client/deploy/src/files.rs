@@ -75,7 +75,8 @@ pub(crate) struct Widening {
 pub(crate) fn read(service: &mut Service, contents: &mut Contents) -> Result<Bundle, Failure> {
     let mut bundle = Bundle::default();
     for (index, file) in service.files.iter().enumerate() {
-        let (path, first) = (PathBuf::from(index.to_string()), bundle.entries.len());
+        let path = PathBuf::from(index.to_string());
+        let first = bundle.entries.len();
         let mode = file.mode.unwrap_or(0o444);
         match &file.content {
             Content::Path(source) => bundle.add_tree(file, source, path.clone(), contents)?,
@@ -163,14 +164,17 @@ impl Bundle {
     /// Gives the [`portable_owner`] to the files that have the owner of their source. Returns the
     /// targets with something that only root can read as a result.
     pub(crate) fn disown<'a>(&mut self, service: &'a Service) -> BTreeSet<&'a str> {
-        let (owner, mut private) = (portable_owner(service), BTreeSet::new());
+        let owner = portable_owner(service);
+        let mut private = BTreeSet::new();
         for file in &service.files {
             let File { target, content: Content::Path(_), owner: None, .. } = file else {
                 continue;
             };
             for entry in self.entries.iter_mut().filter(|entry| entry.target == *target) {
                 entry.owner = owner;
-                private.extend((owner.0 == 0 && entry.mode & 0o004 == 0).then_some(&**target));
+                if owner.0 == 0 && entry.mode & 0o004 == 0 {
+                    private.insert(&**target);
+                }
             }
         }
         private
@@ -205,7 +209,8 @@ impl Bundle {
     pub(crate) fn widenings(&self, for_root: bool) -> BTreeMap<&str, Widening> {
         let mut found = BTreeMap::new();
         for entry in self.mounted() {
-            let (source_mode, mode) = (entry.source_mode, entry.copied_mode(for_root));
+            let source_mode = entry.source_mode;
+            let mode = entry.copied_mode(for_root);
             if mode & !source_mode != 0 {
                 found.entry(entry.target.as_str()).or_insert(Widening { source_mode, mode });
             }

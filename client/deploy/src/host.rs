@@ -181,7 +181,8 @@ impl Host {
         lease.allow_for(limit);
         let mut attempts = 1..MAX_ATTEMPTS;
         loop {
-            let (tenure, generation) = (lease.tenure().await?, self.shell.link.generation());
+            let tenure = lease.tenure().await?;
+            let generation = self.shell.link.generation();
             let locked = HostOperation::UnderLock {
                 prefix: self.lock_prefix.clone(),
                 marker: tenure.marker.clone(),

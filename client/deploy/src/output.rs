@@ -59,7 +59,8 @@ pub(crate) async fn all<T>(
 }
 
 fn combine_results<T>(results: Vec<Result<T, Failure>>) -> Result<Vec<T>, Failure> {
-    let (mut values, mut failures) = (Vec::new(), Vec::new());
+    let mut values = Vec::new();
+    let mut failures = Vec::new();
     for result in results {
         match result {
             Ok(value) => values.push(value),

@@ -57,7 +57,7 @@ pub(crate) fn plan(project: &Project, world: &World, scope: &Scope) -> Result<Pl
     let services: Vec<_> = waves.iter().flatten().collect();
     let mut plan = Plan::default();
     orphans::plan(project, world, scope, &services, &mut plan)?;
-    let mut changing = services.iter().filter(|any| any.is_selected && !scope.local_only);
+    let mut changing = services.iter().filter(|service| service.is_selected && !scope.local_only);
     changing.try_for_each(|observed| writers::check(project, observed))?;
     for observed in services.iter().filter(|observed| observed.is_selected) {
         stale_data::check(observed, &services)?;
@@ -179,7 +179,8 @@ fn check_sidecars(owner: &ServicePlan, services: &[&Observed<'_>]) -> Result<(),
     }) {
         None => Ok(()),
         Some(sidecar) => {
-            let (owner, sidecar) = (&owner.key, &sidecar.service);
+            let owner = &owner.key;
+            let sidecar = &sidecar.service;
             Err(Failure::new(format!("cannot replace {owner} without {sidecar}"))
                 .because_of(format!("{sidecar} uses the namespaces or volumes of {owner}"))
                 .hint(format!("add {sidecar} to the command")))
@@ -191,7 +192,8 @@ fn check_sidecars(owner: &ServicePlan, services: &[&Observed<'_>]) -> Result<(),
 fn check_hosts_differ(world: &World) -> Result<(), Failure> {
     let mut nodes = BTreeMap::new();
     for container in world.all_containers() {
-        let (node, name) = (&container.node, &container.name);
+        let node = &container.node;
+        let name = &container.name;
         if let Some(other) = nodes.insert(&container.id, node) {
             return Err(Failure::new(format!(
                 "{other} and {node} report the same container {name}"

@@ -37,7 +37,9 @@ impl Progress {
         report: &dyn Fn(&str),
         work: impl Future<Output = io::Result<T>>,
     ) -> io::Result<T> {
-        let (mut work, start, mut next_report) = (pin!(work), Instant::now(), FIRST_REPORT);
+        let mut work = pin!(work);
+        let start = Instant::now();
+        let mut next_report = FIRST_REPORT;
         loop {
             if let Ok(result) = timeout(TICK, &mut work).await {
                 return result;

@@ -157,7 +157,8 @@ pub(crate) fn contract(request: &ServiceRequest) -> String {
 
 /// A service without its networks, storage and restart policy. `stated` is a view of `json`.
 fn outline(stack: &Stack, key: &str, stated: &Settings<'_>, json: &Value) -> Service {
-    let (startup, request) = (&stack.startup, stack.services.get(key));
+    let startup = &stack.startup;
+    let request = stack.services.get(key);
     let text = |value: Option<&str>| value.filter(|text| !text.is_empty()).map(str::to_owned);
     let image = text(stated.image).unwrap_or_else(|| format!("{}-{key}", stack.project));
     let mut body: Value = members(json)

@@ -28,8 +28,8 @@ struct Supervisor {
 
 /// Runs a command, and the tasks that it spawns.
 pub(crate) async fn supervise<T>(output: Output<'_>, command: impl Future<Output = T>) -> T {
-    let ((lines, mut new_lines), (tasks, mut new_tasks)) =
-        (unbounded_channel::<String>(), unbounded_channel());
+    let (lines, mut new_lines) = unbounded_channel::<String>();
+    let (tasks, mut new_tasks) = unbounded_channel();
     let mut command = Box::pin(command);
     let work = async {
         let mut running = FuturesUnordered::new();

@@ -96,7 +96,8 @@ impl Tools {
         let mut found: Vec<_> =
             silent.map(|key| (Verdict::Different, format!("no notice for {key}"))).collect();
         for path in BTreeSet::from_iter(expected.keys().chain(actual.keys())) {
-            let (docker, ours) = (expected.get(path), actual.get(path));
+            let docker = expected.get(path);
+            let ours = actual.get(path);
             if docker != ours {
                 let is_announced = path.ends_with(".host_ip") && says("only on its address");
                 let verdict = if is_announced { Verdict::Announced } else { Verdict::Different };
@@ -143,13 +144,16 @@ fn stack_files(directory: &Path) -> io::Result<BTreeSet<PathBuf>> {
     let mut found = BTreeSet::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+        let path = entry.path();
+        let name = entry.file_name().to_string_lossy().into_owned();
         let is_yaml = name.ends_with(".yml") || name.ends_with(".yaml");
         if entry.file_type()?.is_dir() {
             found.extend(stack_files(&path)?);
         } else if is_yaml && !name.ends_with(".override.yml") {
             let text = fs::read_to_string(&path).unwrap_or_default();
-            found.extend(text.lines().any(|line| line.starts_with("services:")).then_some(path));
+            if text.lines().any(|line| line.starts_with("services:")) {
+                found.insert(path);
+            }
         }
     }
     Ok(found)

@@ -147,7 +147,8 @@ fn flatten(queried: &Name, outcome: &mut Outcome) {
         Some(&record.name) == end.as_ref() && record.record_type() != RecordType::RRSIG
     });
     for record in &mut outcome.answers {
-        (record.name, record.ttl) = (queried.clone(), ttl);
+        record.name = queried.clone();
+        record.ttl = ttl;
     }
     outcome.authorities.retain(|record| record.record_type() == RecordType::SOA);
 }

@@ -50,7 +50,8 @@ impl DomainSnapshot {
         let keys: Arc<[TransferKey]> = settings.keys.clone().into();
         let mut catalog = Catalog::new();
         for zone in domain.zones() {
-            let (origin, keys) = (LowerName::new(zone), keys.clone());
+            let origin = LowerName::new(zone);
+            let keys = keys.clone();
             let zone = Zone { origin: origin.clone(), domain: domain.clone(), keys };
             catalog.upsert(origin, vec![Arc::new(zone)]);
         }

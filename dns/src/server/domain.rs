@@ -47,7 +47,8 @@ impl DomainServer {
     /// Answers until cancelled; then the sockets are closed.
     pub async fn run(self, cancel: CancellationToken) {
         let Self { udp, tcp, handler } = self;
-        let (address, changes) = (handler.address, handler.domain.serial.subscribe());
+        let address = handler.address;
+        let changes = handler.domain.serial.subscribe();
         let telling = handler.secondaries.clone().follow(address, changes);
         let handler = Arc::new(handler);
         tokio::select! {

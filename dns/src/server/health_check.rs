@@ -43,7 +43,8 @@ fn probe_once(server: &Arc<Upstream>) -> (Instant, CancellationToken) {
     probe.take_if(|(_, done)| done.is_cancelled());
     let start = || {
         let done = CancellationToken::new();
-        let (server, guard) = (server.clone(), done.clone().drop_guard());
+        let server = server.clone();
+        let guard = done.clone().drop_guard();
         tokio::spawn(async move {
             server.probe().await;
             drop(guard);

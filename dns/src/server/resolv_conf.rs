@@ -48,7 +48,8 @@ impl ResolvConf {
 
     /// Reads a file. A missing or unreadable file is treated as empty.
     pub fn read(path: impl AsRef<Path>) -> Self {
-        let (path, mut bytes) = (path.as_ref(), Vec::new());
+        let path = path.as_ref();
+        let mut bytes = Vec::new();
         let read = File::open(path).and_then(|file| file.take(MAX_BYTES).read_to_end(&mut bytes));
         if let Err(error) = read {
             debug!(file = %path.display(), %error, "cannot read the list of DNS servers");

@@ -100,7 +100,8 @@ impl ResolvedNames {
     /// Records the addresses in `answers` under the queried name, whichever CNAME target owns them.
     /// For another type of record, it records only the name.
     pub(super) fn record(&self, question: &Query, code: ResponseCode, answers: &[Record]) {
-        let (name, kind) = (question.name(), question.query_type());
+        let name = question.name();
+        let kind = question.query_type();
         if kind.is_ip_addr() {
             return self.record_addresses(name, answers);
         }

@@ -70,7 +70,8 @@ impl StubResolver {
     pub async fn addresses(&self, name: &str) -> [Option<Vec<IpAddr>>; 2] {
         let Ok(mut name) = Name::from_ascii(name) else { return [None, None] };
         name.set_fqdn(true);
-        let (servers, timers) = (self.servers(), self.timers);
+        let servers = self.servers();
+        let timers = self.timers;
         let lookup = async |kind| {
             let reply = ask_in_order(&servers, &name, kind, timers.head_start);
             match timeout(timers.timeout, reply).await {
@@ -104,8 +105,8 @@ fn ask_in_order<'a>(
 ) -> BoxFuture<'a, Reply> {
     Box::pin(async move {
         let Some((first, others)) = servers.split_first() else { return Reply::Failed };
-        let (mut first, others) =
-            (pin!(first.ask(name, kind)), ask_in_order(others, name, kind, head_start));
+        let mut first = pin!(first.ask(name, kind));
+        let others = ask_in_order(others, name, kind, head_start);
         let earliest = match timeout(head_start, &mut first).await {
             Ok(reply) => Either::Left((reply, others)),
             Err(_) => select(first, others).await,
@@ -129,7 +130,9 @@ impl NameServer {
             let config = ResolverConfig::from_name_servers(vec![config]);
             let mut builder = Resolver::builder_with_config(config, connector);
             let settings = builder.options_mut();
-            (settings.edns0, settings.timeout, settings.attempts) = (edns, timeout, 0);
+            settings.edns0 = edns;
+            settings.timeout = timeout;
+            settings.attempts = 0;
             settings.use_hosts_file = ResolveHosts::Never;
             // hickory's own choice could take a port outside the host's ephemeral range.
             settings.os_port_selection = true;
@@ -179,7 +182,8 @@ impl ConnectionProvider for Connector {
         config: &ConnectionConfig,
         context: &PoolContext,
     ) -> Result<Self::FutureConn, NetError> {
-        let (Self { server, runtime }, options) = (self.clone(), &context.options);
+        let Self { server, runtime } = self.clone();
+        let options = &context.options;
         if config.protocol == ProtocolConfig::Tcp {
             let limit = Some(options.max_active_requests);
             let exchange = TcpClientStream::exchange(server, None, options.timeout, limit, runtime);

@@ -110,7 +110,8 @@ impl Signer {
             Self::Next { key, before } => {
                 let length = u16::try_from(before.len()).ok()?.to_be_bytes();
                 // The TSIG timers: a 48-bit time in seconds, and the allowed clock skew.
-                let (time, fudge) = (now.to_be_bytes(), key.fudge().to_be_bytes());
+                let time = now.to_be_bytes();
+                let fudge = key.fudge().to_be_bytes();
                 let signed = [&length[..], before, message, &time[2..], &fudge].concat();
                 let mac = key.sign(&signed).ok()?;
                 let algorithm = key.algorithm().clone();

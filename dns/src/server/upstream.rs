@@ -95,8 +95,11 @@ pub(super) async fn ask(
         match next {
             Some(server) if none_is_awaited || next_at <= Instant::now() => {
                 next_at = Instant::now() + server.head_start();
-                let (server, at) = (server.clone(), attempts.len());
-                let (query, say, slot) = (query.clone(), say.clone(), slot.clone());
+                let server = server.clone();
+                let at = attempts.len();
+                let query = query.clone();
+                let say = say.clone();
+                let slot = slot.clone();
                 tokio::spawn(async move {
                     let say = |attempt| say.send((at, attempt)).is_ok();
                     let cached = server.cache.lock().get(&query, Instant::now().into_std());

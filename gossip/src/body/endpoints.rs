@@ -68,7 +68,8 @@ impl EndpointBody {
     /// name.
     pub fn name_claim(&self) -> Option<Hash> {
         let name = self.name.as_ref()?.to_lowercase();
-        let (id, network) = (self.id.as_bytes(), self.network.as_bytes());
+        let id = self.id.as_bytes();
+        let network = self.network.as_bytes();
         Some(Hash::of(&[NAME_DOMAIN, id, network, name.as_bytes()]))
     }
 }

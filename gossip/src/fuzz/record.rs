@@ -116,7 +116,8 @@ fn parse<T: FromStr<Err: Debug>>(text: &str) -> T {
 /// At least one draft of every kind.
 pub(super) fn drafts() -> Vec<Draft> {
     let key = NodeKey::from_seed([1; 32]);
-    let (public, hash) = (key.public(), Hash::of(&[]));
+    let public = key.public();
+    let hash = Hash::of(&[]);
     let params = GenesisParams::new("lab", public, [2; 32]);
     let (genesis, _) = genesis::create(params, &key, Hlc(1)).expect("a valid name");
     let mut removal: Removal = from_fields((NODE, Some((1u64, 2u64, hash)), Some(hash)));
@@ -183,14 +184,17 @@ fn network_drafts() -> Vec<Draft> {
     planned.plan.ranges.insert(parse("10.0.0.128/25"));
     planned.plan.aux.insert("router".into(), parse("fd00::2"));
     let mut settings = NetworkSettings::new(NETWORK, "app", NODE);
-    (settings.labels, settings.mtu, settings.isolated) = (labels(), Some(1_400), true);
+    settings.labels = labels();
+    settings.mtu = Some(1_400);
+    settings.isolated = true;
     settings.parents.by_node.insert("host".into(), "eth1".into());
     settings.routes.insert(parse("198.51.100.0/24"), "vpn".into());
     settings.egress.push(NODE);
     settings.allow_to = AllowList::parse(["*.example:443", "[fd00::/8]:53-54/udp"]).ok();
     let policy = PolicyBody::new(NETWORK, Party::Everyone, Party::Everyone, [].into());
     let addresses = (Some(parse::<Ipv4Addr>("10.0.0.2")), Some(parse::<Ipv6Addr>("fd00::3")));
-    let (names, mac) = ((Some("web-1"), vec!["www"]), MacAddr([2; 6]));
+    let names = (Some("web-1"), vec!["www"]);
+    let mac = MacAddr([2; 6]);
     let ports = vec![PublishedPort::new(80, 8080)];
     let parties = (Party::Everyone, Party::Labelled("tier".into(), "db".into()));
     vec![

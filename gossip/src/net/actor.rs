@@ -216,7 +216,9 @@ impl Actor {
     /// Handles a command. Sending a reply fails only if the caller has stopped waiting, so that
     /// error is ignored.
     fn take(&mut self, command: Command) {
-        let (node, host, callers) = (&mut self.node, &mut self.host, &mut self.callers);
+        let node = &mut self.node;
+        let host = &mut self.host;
+        let callers = &mut self.callers;
         match command {
             Command::Write { write: Write::Drafts(drafts), reply }
                 if self.provisional.takes(&drafts) && node.removed().is_none() =>
@@ -278,7 +280,8 @@ impl Actor {
     }
 
     fn handle(&mut self, event: Event) {
-        let (node, host) = (&mut self.node, &mut self.host);
+        let node = &mut self.node;
+        let host = &mut self.host;
         match event {
             Event::Pushed { from, records } => node.handle_push(host, from, records),
             Event::Asked { from, request, reply } => {
@@ -307,14 +310,15 @@ impl Actor {
     }
 
     fn act(&mut self, output: Output) {
-        let (published, callers) = (&self.published, &mut self.callers);
+        let published = &self.published;
+        let callers = &mut self.callers;
         match output {
             Output::Datagram { to, bytes } => self.socket.send(to, &bytes),
             Output::Push { connection, to, records } => self.push(connection, to, records),
             Output::Request { connection, to, request } => self.request(connection, to, request),
             Output::Dial { dial, address } => {
-                let (socket, own) =
-                    (self.socket.clone(), Hello::Member(self.peers.hello().clone()));
+                let socket = self.socket.clone();
+                let own = Hello::Member(self.peers.hello().clone());
                 let dialling = async move { (dial, hello::dial(&socket, address, &own).await) };
                 self.running_dials.insert(dial, self.dials.spawn(dialling));
             }
@@ -385,7 +389,8 @@ impl Actor {
     /// Updates both member watches, and wakes the watchers that the arguments select. A changed
     /// time of last contact wakes neither.
     fn publish_members(&self, wakes_members: bool, wakes_comparisons: bool) {
-        let (members, published) = (self.node.replica().members(), &self.published);
+        let members = self.node.replica().members();
+        let published = &self.published;
         for (watch, wakes) in
             [(&published.members, wakes_members), (&published.comparisons, wakes_comparisons)]
         {

@@ -136,7 +136,8 @@ async fn approval(
     let FromJoiner::Reveal(reveal) = next(receive).await? else {
         return Err(FrameError::lost(UnexpectedMessage));
     };
-    let (applicant, state) = (reveal.applicant.key, peers.state());
+    let applicant = reveal.applicant.key;
+    let state = peers.state();
     let (decision, decided) = oneshot::channel();
     let revealed = {
         let mut approvals = admissions.0.approvals.lock();

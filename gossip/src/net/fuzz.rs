@@ -26,7 +26,8 @@ use crate::wire;
 
 /// Single messages of every type, and the replies of a whole sync round.
 pub fn seeds() -> Vec<Vec<Vec<u8>>> {
-    let (origin, hash) = (manager_id(), Hash::of(&[]));
+    let origin = manager_id();
+    let hash = Hash::of(&[]);
     let mut manager = replica(MANAGER, &LOG);
     let mut messages = Vec::new();
     for request in [
@@ -134,7 +135,8 @@ fn typed(kind: u8, message: &impl Serialize) -> Vec<u8> {
 
 /// The replies that bring the worker up to date.
 fn sync_round(manager: &mut Replica) -> Vec<Vec<u8>> {
-    let (mut worker, mut replies) = (syncing_worker(), Vec::new());
+    let mut worker = syncing_worker();
+    let mut replies = Vec::new();
     while let Some(transmit) = worker.poll_transmit() {
         if let Payload::Request(request) = transmit.what {
             let reply = manager.handle_request(Instant::now(), worker.node(), request);

@@ -167,7 +167,10 @@ pub(super) async fn announce_departure(
     others.sort_by_key(|node| (!alive(node.id), node.role != Role::Manager));
     let mut notifications = JoinSet::new();
     for node in others.into_iter().take(MAX_NOTIFIED) {
-        let (peers, records, role, node) = (peers.clone(), records.clone(), node.role, node.id);
+        let peers = peers.clone();
+        let records = records.clone();
+        let role = node.role;
+        let node = node.id;
         notifications.spawn(async move {
             let is_delivered = match notify_departure(&peers, node, &records).await {
                 Some(is_delivered) => is_delivered,

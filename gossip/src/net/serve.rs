@@ -46,7 +46,8 @@ pub(super) async fn accept(peers: Peers, mut incoming: mpsc::Receiver<Incoming>)
                 continue;
             }
         };
-        let (peers, guests) = (peers.clone(), guests.clone());
+        let peers = peers.clone();
+        let guests = guests.clone();
         tokio::spawn(async move {
             match timeout(DIAL, handshake(&peers, incoming)).await {
                 Ok(Ok(Some(guest))) => serve_guest(&peers, guest, place, &guests).await,
@@ -221,7 +222,8 @@ async fn call(
 async fn serve_guest(peers: &Peers, guest: Guest, handshake: Slot, guests: &Guests) {
     let Guest { connection, mut reply } = guest;
     let from = connection.remote_address();
-    let (place, level) = (guests.enter(from.ip()), peers.state().level());
+    let place = guests.enter(from.ip());
+    let level = peers.state().level();
     if place.is_some() && levels::is_outdated(&connection, level) {
         warn!(%from, %level, "refused a join: that host's overlayd is below the cluster's protocol level");
         return levels::refuse(&connection, level);
@@ -292,7 +294,8 @@ impl Slots {
     }
 
     fn enter(self: &Arc<Self>, from: IpAddr, validated: bool) -> SlotOutcome {
-        let (site, share) = (site(from), self.limit / 4);
+        let site = site(from);
+        let share = self.limit / 4;
         let mut places = self.taken.lock();
         let taken: usize = places.values().sum();
         let by_it = places.get(&site).copied().unwrap_or_default();

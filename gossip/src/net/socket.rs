@@ -81,7 +81,8 @@ impl Socket {
         let port = socket.try_clone()?;
         let probes = Arc::new(ProbePort::new(socket.try_clone()?));
         let udp = TokioRuntime.wrap_udp_socket(socket)?;
-        let (outlet, is_renewed) = (Arc::new(Outlet::default()), Arc::new(AtomicBool::new(false)));
+        let outlet = Arc::new(Outlet::default());
+        let is_renewed = Arc::new(AtomicBool::new(false));
         let released = CancellationToken::new();
         let guard = released.clone().drop_guard();
         let demux = Arc::new(Demux {

@@ -97,7 +97,8 @@ pub async fn start(
     if verified.key != key.public() || socket.identity().key.public() != verified.key {
         return Err(StartError::NotOurs);
     }
-    let (node, cluster) = (key.id(), verified.cluster);
+    let node = key.id();
+    let cluster = verified.cluster;
     let opened = tokio::task::spawn_blocking(move || Disk::open(&disk, cluster)).await;
     let (mut disk, saved) = opened.unwrap_or(Err(DiskError::Ended)).map_err(StartError::Disk)?;
     // Make the admission chain and initial records durable before contacting any peer.

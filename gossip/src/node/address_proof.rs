@@ -268,7 +268,8 @@ fn dial_target(
     let mut in_use = proved.iter().chain(&relay);
     let rank = in_use.find_map(|address| usable.iter().position(|at| at.ip() == *address));
     usable.truncate(rank.unwrap_or(usable.len()));
-    let (is_known, is_new) = (rank.is_some() || relay.is_some(), proved.is_empty());
+    let is_known = rank.is_some() || relay.is_some();
+    let is_new = proved.is_empty();
     (!usable.is_empty()).then_some(DialTarget { addresses: usable, is_known, is_new })
 }
 

@@ -131,7 +131,9 @@ impl PeerAddresses {
             *at = now + KEEPALIVE_RETRY;
             let is_mapped =
                 self.heard.get(node).is_some_and(|(_, heard)| now < *heard + NAT_MAPPING_LIFETIME);
-            due.extend(is_mapped.then_some(*node));
+            if is_mapped {
+                due.push(*node);
+            }
             is_mapped
         });
         due

@@ -54,7 +54,8 @@ pub(super) struct Waiters {
 impl Node {
     /// Requests a connection. [`Output::Connected`] answers it.
     pub fn connect(&mut self, env: &mut dyn Environment, target: Target) -> RequestId {
-        let (request, now) = (self.next_request(), env.now());
+        let request = self.next_request();
+        let now = env.now();
         match target {
             Target::Member(node) => {
                 if let Some(connection) = self.pool.get(env, node) {
@@ -120,7 +121,8 @@ impl Node {
         env: &mut dyn Environment,
         handshake: Handshake,
     ) -> Result<(), Refusal> {
-        let (node, verified) = (handshake.peer.node(), &handshake.peer.verified);
+        let node = handshake.peer.node();
+        let verified = &handshake.peer.verified;
         if node == self.id() || verified.cluster != self.state.id {
             return Err(Refusal::Invalid);
         }
@@ -314,8 +316,10 @@ impl Node {
         handshake: Handshake,
         how: ContactKind,
     ) -> Result<(NodeId, ConnectionId), ConnectError> {
-        let (address, connection) = (dial.address, handshake.connection);
-        let (found, verified) = (handshake.peer.node(), &handshake.peer.verified);
+        let address = dial.address;
+        let connection = handshake.connection;
+        let found = handshake.peer.node();
+        let verified = &handshake.peer.verified;
         let status = verified.membership_status(&self.state);
         let (reason, error) = if verified.cluster != self.state.id {
             (CloseReason::Refused, ConnectError::OtherCluster { address, found: verified.cluster })
@@ -354,7 +358,9 @@ impl Node {
         how: ContactKind,
     ) {
         let Handshake { connection: id, address, level, peer, .. } = handshake;
-        let (now, node, session) = (env.now(), peer.node(), peer.session);
+        let now = env.now();
+        let node = peer.node();
+        let session = peer.session;
         self.dialler.clear_backoff(node);
         for (spare, why) in self.pool.insert(env, node, Connection { id, address, level, session })
         {

@@ -59,7 +59,8 @@ impl Dialler {
         let attempt = (DialId(self.next_id + 1), DialId(self.next_id + addresses.len() as u64));
         for (address, index) in addresses.iter().copied().zip(0..) {
             self.next_id += 1;
-            let (id, not_before) = (DialId(self.next_id), now + STAGGER * index);
+            let id = DialId(self.next_id);
+            let not_before = now + STAGGER * index;
             self.dials.insert(id, Dial { address, expected, purpose, not_before, attempt });
             self.queue.insert((not_before, id));
         }

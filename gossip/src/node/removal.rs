@@ -17,7 +17,8 @@ impl Node {
     /// admission is invalid because its issuer was removed or demoted, other managers first get
     /// [`READMISSION_GRACE`] to admit it again.
     pub(super) fn follow_removal(&mut self, now: Instant) {
-        let (me, state) = (self.id(), &self.state);
+        let me = self.id();
+        let state = &self.state;
         if self.removed.is_some() {
             return;
         }

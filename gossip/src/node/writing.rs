@@ -241,7 +241,9 @@ impl Node {
     fn own_drafts(&mut self) -> Vec<Draft> {
         let state = self.replica.state();
         let Some(node) = state.nodes.get(&self.replica.node()) else { return Vec::new() };
-        let (me, own, proved) = (self.replica.node(), self.facts.advertise.ip(), &self.proved);
+        let me = self.replica.node();
+        let own = self.facts.advertise.ip();
+        let proved = &self.proved;
         let mut drafts = self.replica.due(|node| match node == me {
             true => vec![own],
             false => {

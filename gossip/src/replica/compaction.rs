@@ -50,8 +50,8 @@ impl ClusterState {
     /// retirements and, once enough nodes are removed, members that have not seen those removals.
     pub fn compaction_waits_for(&self) -> Vec<NodeId> {
         let has_old_nodes = self.level() >= Level::EXTENSIONS && self.removed.len() >= TAIL + BATCH;
-        let (retired, removed) =
-            (self.retired.digest, has_old_nodes.then(|| self.removed_digest()));
+        let retired = self.retired.digest;
+        let removed = has_old_nodes.then(|| self.removed_digest());
         let is_awaited = |node: &&Node| {
             (retired.is_some() && self.is_manager(node.id) && node.acknowledged != retired)
                 || (removed.is_some()
@@ -212,7 +212,8 @@ fn old_removals(store: &Store, log: &Log, state: &ClusterState) -> Option<Retire
         let records = with_copies(log, kind).filter(|record| !record.tombstone);
         records.filter_map(|record| Some((id_of(&record)?, record.hlc))).collect()
     };
-    let (networks, services) = (of_kind(Kind::NetworkRemoval), of_kind(Kind::ServiceRemoval));
+    let networks = of_kind(Kind::NetworkRemoval);
+    let services = of_kind(Kind::ServiceRemoval);
     if networks.len().max(services.len()) < TAIL + BATCH {
         return None;
     }

@@ -60,7 +60,8 @@ impl Replica {
         let pushes = std::mem::take(&mut self.inbox.pushes);
         self.inbox.bytes = 0;
         let rejected = self.store.rejected().count();
-        let (mut inserted, mut only_sender) = (Vec::new(), None);
+        let mut inserted = Vec::new();
+        let mut only_sender = None;
         for (from, records) in pushes {
             self.note_returned(&records);
             let (new, is_forged) = self.store.insert_pushed(records);

@@ -44,7 +44,8 @@ impl Loaded {
         let member = |node: &NodeId| {
             let facts = self.state.nodes.get(node).and_then(|node| node.facts.as_ref());
             let address = facts.map(|facts| facts.advertise.ip());
-            let (state, last_heard) = (MemberState::Alive, Some(now));
+            let state = MemberState::Alive;
+            let last_heard = Some(now);
             (*node, Member { state, last_heard, address, ..Member::UNKNOWN })
         };
         let members = self.nodes.0.iter().map(member).collect();

@@ -272,7 +272,8 @@ impl Replica {
     pub(super) fn noted_own_head(&mut self) {
         let head = self.store.log(self.node).and_then(|log| log.head());
         if let (Some(asking), Some(head)) = (&mut self.asking, head) {
-            (asking.began_at, asking.has_written) = (head.at(), true);
+            asking.began_at = head.at();
+            asking.has_written = true;
         }
     }
 
@@ -310,7 +311,8 @@ impl Replica {
         let was_behind = self.has_returned() || self.store.foreign().is_some();
         if head > asking.began_at || forked || strays || was_behind {
             self.raise = true;
-            let (had, found) = (asking.began_at.1, head.1);
+            let had = asking.began_at.1;
+            let found = head.1;
             tracing::warn!(
                 had,
                 found,

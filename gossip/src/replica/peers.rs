@@ -55,7 +55,8 @@ impl Replica {
         if (peer.address != address || peer.others != others)
             && let Some(peer) = self.peers.get_mut(&node)
         {
-            (peer.address, peer.others) = (address, others);
+            peer.address = address;
+            peer.others = others;
             self.events.push_back(ReplicaEvent::MemberChanged(node));
         }
     }
@@ -68,7 +69,8 @@ impl Replica {
         if self.peers.get(&node).and_then(|peer| peer.address).is_some_and(is_unfit)
             && let Some(peer) = self.peers.get_mut(&node)
         {
-            (peer.address, peer.others) = (None, Vec::new());
+            peer.address = None;
+            peer.others = Vec::new();
             self.events.push_back(ReplicaEvent::MemberChanged(node));
         }
     }
@@ -157,7 +159,8 @@ impl Replica {
 
     /// Replaces the partners that were lost or are due for rotation.
     pub(super) fn refresh_partners(&mut self, now: Instant) {
-        let (state, in_backoff) = (&self.state, &self.notes.in_backoff);
+        let state = &self.state;
+        let in_backoff = &self.notes.in_backoff;
         let eligible = self.peers.iter().filter(|(node, peer)| {
             is_dialable(state, node, peer) && !in_backoff.contains_key(node)
         });

@@ -101,11 +101,13 @@ impl Replica {
         if member.role == Role::Manager && self.may_admit(node, Role::Manager) {
             return Ok(());
         }
-        let (none, previous) = (Log::default(), self.store.authority_tip(recovery.id()));
+        let none = Log::default();
+        let previous = self.store.authority_tip(recovery.id());
         let log = self.store.log(recovery.id()).unwrap_or(&none);
         let last = log.head().into_iter().chain(log.strays()).map(|record| record.version).max();
         let hlc = self.hlc.tick(unix_ms);
-        let (epoch, version) = (log.epoch().max(FIRST_EPOCH), last.unwrap_or_default() + 1);
+        let epoch = log.epoch().max(FIRST_EPOCH);
+        let version = last.unwrap_or_default() + 1;
         let admission = Admission {
             key: member.key,
             role: Role::Manager,
@@ -207,7 +209,8 @@ impl Replica {
         let none = Log::default();
         let log = self.store.log(self.node).unwrap_or(&none);
         let last = log.head().into_iter().chain(log.strays()).map(|record| record.version).max();
-        let (epoch, version) = (log.epoch().max(FIRST_EPOCH), last.unwrap_or_default());
+        let epoch = log.epoch().max(FIRST_EPOCH);
+        let version = last.unwrap_or_default();
         let rivals = self.rivals();
         let (epoch, version) = match (rivals, self.store.foreign()) {
             (Some(rivals), foreign) if raise || !rivals.is_running => {
@@ -258,7 +261,8 @@ impl Replica {
     /// Whether the log would grow past this node's quota. Membership and compaction records may
     /// exceed it, up to the limit that peers accept.
     pub(super) fn outgrows(&self, log: &Log, records: &[Record]) -> bool {
-        let (mut size, share) = (log.size(), self.store.share(self.node));
+        let mut size = log.size();
+        let share = self.store.share(self.node);
         for record in records {
             let standing = log.get(&record.record_key()).filter(|standing| standing.is_lasting());
             if record.is_lasting() {
@@ -280,7 +284,8 @@ impl Replica {
     /// # Panics
     /// `records` are not the ones that were prepared last.
     pub fn commit(&mut self, now: Instant, records: Vec<Record>) {
-        let (first, last) = (records.first(), records.last());
+        let first = records.first();
+        let last = records.last();
         let versions = first.zip(last).map(|(first, last)| (first.version, last.version));
         assert_eq!(versions, self.prepared.take(), "commit follows prepare, with the same records");
         if !records.is_empty() {

@@ -24,7 +24,8 @@ pub fn seeds() -> Vec<Vec<Vec<u8>>> {
         packets.chunks(3).map(|some| some.iter().flat_map(with_pause).collect()).collect();
     let Link { mut sender, receiver, .. } = Link::new();
     let token = sender.peers[&node(RECEIVER)].sending.token;
-    let (session, counter) = (sender.session, 7u64.to_le_bytes());
+    let session = sender.session;
+    let counter = 7u64.to_le_bytes();
     let datagram = sender.seal(node(RECEIVER), GREETING).expect("the key is known");
     seeds.extend([
         vec![typed(DATAGRAM, &[&datagram])],
@@ -106,7 +107,8 @@ impl Link {
             sealer.set_peer(node(peer), key(peer).public());
             sealer
         };
-        let (mut sender, mut receiver) = (sealer(SENDER, RECEIVER), sealer(RECEIVER, SENDER));
+        let mut sender = sealer(SENDER, RECEIVER);
+        let mut receiver = sealer(RECEIVER, SENDER);
         let now = Instant::now();
         let first = sender.seal(node(RECEIVER), GREETING).expect("the key is known");
         let OpenOutcome::Reply(hello) = receiver.open(now, ADDRESS, &first) else {
@@ -125,7 +127,8 @@ fn swim_packets() -> Vec<Vec<u8>> {
     let mut swims = NODES.map(|n| swim(n, start));
     let mut packets = Vec::new();
     for tick in 0..50 {
-        let (now, running) = (start + TICK * tick, if tick < 15 { 3 } else { 2 });
+        let now = start + TICK * tick;
+        let running = if tick < 15 { 3 } else { 2 };
         swims[..running].iter_mut().for_each(|swim| swim.handle_timeout(now));
         while let Some((from, (to, packet))) =
             NODES.into_iter().zip(&mut swims).find_map(|(n, swim)| Some((n, swim.poll_transmit()?)))

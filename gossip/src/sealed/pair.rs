@@ -63,7 +63,8 @@ impl Pair {
         sealed: &[u8],
     ) -> Option<Vec<u8>> {
         let open = |key: &Key| {
-            let (key, mut inner) = (key.cipher(), sealed.to_vec());
+            let key = key.cipher();
+            let mut inner = sealed.to_vec();
             let len = key.open_in_place(nonce(counter), Aad::from(clear), &mut inner).ok()?.len();
             inner.truncate(len);
             Some(inner)

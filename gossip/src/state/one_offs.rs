@@ -29,7 +29,9 @@ impl EndpointBody {
             self.labels.extend(value.map(|value| (key.to_owned(), value)));
         }
         self.labels.insert(Self::ONE_OFF.into(), TRUE.into());
-        self.labels.extend(uses_aliases.then(|| (USES_ALIASES.into(), TRUE.into())));
+        if uses_aliases {
+            self.labels.insert(USES_ALIASES.into(), TRUE.into());
+        }
         self
     }
 

@@ -22,7 +22,8 @@ impl ClusterState {
     /// The endpoints that `retained` restricts: those that it selects, unless a service has taken
     /// over.
     pub fn retained_endpoints(&self, retained: &Service) -> Vec<&Endpoint> {
-        let (spec, networks) = (&retained.body.spec, || retained.body.networks.keys().copied());
+        let spec = &retained.body.spec;
+        let networks = || retained.body.networks.keys().copied();
         // Policies find the containers by the service's names, which another service lacks.
         let needs_name = self.is_policy_target(&retained.body);
         // The lists of single ports concern only the endpoints that publish those ports.

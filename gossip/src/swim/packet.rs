@@ -128,7 +128,8 @@ impl<'a> CheckedPacket<'a> {
         if dst.generation < own.generation
             && !matches!(message, Message::TurnUndead | Message::Announce)
         {
-            (*dst, self.received) = (own, None);
+            *dst = own;
+            self.received = None;
         }
     }
 

@@ -46,7 +46,8 @@ impl Swim {
             self.cancel_probe(src, target, number);
         } else if self.is_large() {
             let after = |time| self.outbox.now + self.outbox.stretched(time);
-            let (repeat_at, next_at) = (after(REPEAT_EVERY), after(SHORT_PERIOD));
+            let repeat_at = after(REPEAT_EVERY);
+            let next_at = after(SHORT_PERIOD);
             self.probe = Some(Probe { target, number, repeat_at, next_at });
         }
     }
@@ -58,7 +59,8 @@ impl Swim {
             return;
         };
         probe.repeat_at = now + self.outbox.stretched(REPEAT_EVERY);
-        let (target, number) = (probe.target, probe.number);
+        let target = probe.target;
+        let number = probe.number;
         self.send_ping(target, number, None);
     }
 

@@ -46,7 +46,8 @@ impl Swim {
     /// Starts or extends a recovery if `node` is one of many failed members. Called when foca lists
     /// `node` as alive, or when `node` itself has sent a packet (`is_direct`).
     pub(super) fn note_return(&mut self, node: NodeId, is_direct: bool) {
-        let (now, failed) = (self.outbox.now, self.table.failed());
+        let now = self.outbox.now;
+        let failed = self.table.failed();
         let are_many = self.is_large() && failed.len() >= MANY.max(self.cluster_size / 100);
         if !failed.contains_key(&node) || !(are_many || self.recovery.is_some()) {
             return;
@@ -106,7 +107,8 @@ impl Swim {
     /// Pings the members that are still suspect after a verdict was due. This node has probably
     /// missed their refutation.
     pub(super) fn ping_old_suspects(&mut self) {
-        let (now, age) = (self.outbox.now, self.outbox.stretched(OLD_SUSPICION));
+        let now = self.outbox.now;
+        let age = self.outbox.stretched(OLD_SUSPICION);
         let is_old = |node| self.table.failed().get(&node).is_some_and(|at| *at + age <= now);
         let old = self.table.suspects().filter(|member| is_old(member.id().node));
         let mut old: Vec<_> = old.collect();

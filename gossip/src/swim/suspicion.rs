@@ -82,7 +82,8 @@ impl Swim {
         number: ProbeNumber,
         update: Option<Member<SwimId>>,
     ) {
-        let (src, message) = (*self.foca.identity(), Message::Ping(number));
+        let src = *self.foca.identity();
+        let message = Message::Ping(number);
         let header = Header { src, src_incarnation: self.own_incarnation(), dst, message };
         let packet = packet::encode(&header, update.as_slice());
         self.outbox.transmits.push_back((dst.node, packet.into()));

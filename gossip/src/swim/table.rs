@@ -38,7 +38,8 @@ struct Entry {
 impl MemberTable {
     /// A table in which all `nodes` are alive at `generation`.
     pub(super) fn all_alive(nodes: impl Iterator<Item = NodeId>, generation: u64) -> Self {
-        let (state, reported) = (Some(State::Alive), MemberState::Alive);
+        let state = Some(State::Alive);
+        let reported = MemberState::Alive;
         let entry = Entry { generation, incarnation: 0, state, reported };
         Self { entries: nodes.map(|node| (node, entry)).collect(), ..Self::default() }
     }
@@ -90,7 +91,8 @@ impl MemberTable {
         let Some(entry) = self.entries.get_mut(&node) else { return false };
         entry.state = listed.map(Member::state);
         if let Some(member) = listed {
-            (entry.generation, entry.incarnation) = (member.id().generation, member.incarnation());
+            entry.generation = member.id().generation;
+            entry.incarnation = member.incarnation();
         }
         match entry.state {
             Some(State::Alive) => self.not_alive.remove(&node),

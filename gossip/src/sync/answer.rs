@@ -82,7 +82,8 @@ fn listing(store: &Store, origin: NodeId, after: Option<&RecordKey>) -> Option<S
     let head = provable_head(log)?.clone();
     let mut records = log.range((0, 0), head.at());
     records.sort_by_key(|record| record.record_key());
-    let (mut entries, mut len) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut len = 0;
     for record in records {
         let key = record.record_key();
         if after.is_some_and(|after| key <= *after) {

@@ -262,7 +262,8 @@ pub fn decode_push(bytes: &[u8]) -> Result<Vec<Record>, DecodeError> {
 
 /// As many of `records` as fit in one message, and whether some did not. One always fits.
 pub(crate) fn fill<'a>(records: impl IntoIterator<Item = &'a Record>) -> (Vec<Record>, bool) {
-    let (mut taken, mut len) = (Vec::new(), 0);
+    let mut taken = Vec::new();
+    let mut len = 0;
     for record in records {
         if len > 0 && len + record.bytes().len() > CHUNK {
             return (taken, true);

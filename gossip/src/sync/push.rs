@@ -32,7 +32,8 @@ pub(crate) struct Partners {
 
 impl Partners {
     pub(crate) fn new(own: NodeId, now: Instant, rng: &mut StdRng) -> Self {
-        let (order, rotate_at) = (rng.random(), now + ROTATE_EVERY.mul_f64(rng.random()));
+        let order = rng.random();
+        let rotate_at = now + ROTATE_EVERY.mul_f64(rng.random());
         Self { own, ring: None, random: Vec::new(), order, start: 0, rotate_at, is_stale: true }
     }
 
@@ -49,11 +50,13 @@ impl Partners {
     /// `eligible` only if a partner is replaced.
     pub(crate) fn refresh(&mut self, now: Instant, eligible: impl Iterator<Item = NodeId>) {
         if let Some((second, _)) = self.random.get(1).filter(|_| self.rotate_at <= now) {
-            (self.start, self.rotate_at) = (self.start.wrapping_add(*second), now + ROTATE_EVERY);
+            self.start = self.start.wrapping_add(*second);
+            self.rotate_at = now + ROTATE_EVERY;
             self.is_stale = true;
         }
         if std::mem::take(&mut self.is_stale) {
-            (self.ring, self.random) = (None, Vec::new());
+            self.ring = None;
+            self.random = Vec::new();
             eligible.for_each(|node| self.offer(node));
         }
     }

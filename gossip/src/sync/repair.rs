@@ -60,7 +60,8 @@ impl Repair {
         let mut lost = self.excess_strays(store, &unlisted);
         lost.extend(unlisted.into_iter().filter(|record| self.is_lost(store, record)).cloned());
 
-        let (mut present, mut size) = (BTreeSet::new(), Size::default());
+        let mut present = BTreeSet::new();
+        let mut size = Size::default();
         for record in listed.into_iter().chain(self.staged()) {
             if present.insert(record.record_key()) {
                 size += record;

@@ -77,7 +77,9 @@ impl Session {
         digest: [u8; 16],
         own: Option<NodeId>,
     ) -> (Self, SyncRequest) {
-        let (began, asked, queue) = (now, now, VecDeque::new());
+        let began = now;
+        let asked = now;
+        let queue = VecDeque::new();
         let session = Self {
             peer,
             began,
@@ -298,7 +300,8 @@ fn fetch_or_apply(
     store: &mut Store,
     step: &mut Step,
 ) -> Result<Option<SyncRequest>, &'static str> {
-    let (head, origin) = (&repair.head, repair.head.origin);
+    let head = &repair.head;
+    let origin = repair.head.origin;
     if is_proved(store, origin, head) || store.is_guarded(origin) || store.is_closed(origin) {
         return Ok(None);
     }

@@ -102,7 +102,9 @@ impl AdmissionChain {
             return Err(AdmissionChainError::TooLong { len: self.0.len() });
         }
         let (cluster, genesis) = genesis::verify(first).map_err(AdmissionChainError::Genesis)?;
-        let (mut key, mut role, mut issuers) = (genesis.manager, Role::Manager, Vec::new());
+        let mut key = genesis.manager;
+        let mut role = Role::Manager;
+        let mut issuers = Vec::new();
         for (index, record) in (1..).zip(admissions) {
             let admission =
                 admission_in(record).ok_or(AdmissionChainError::NotAnAdmission { index })?;
@@ -115,7 +117,8 @@ impl AdmissionChain {
                 return Err(AdmissionChainError::Forged { index });
             }
             issuers.push(key.id());
-            (key, role) = (admission.key, admission.role);
+            key = admission.key;
+            role = admission.role;
         }
         Ok(VerifiedChain { cluster, genesis, key, role, issuers })
     }
@@ -165,7 +168,8 @@ impl Store {
     }
 
     fn chain_to(&self, node: NodeId, role: Role) -> Option<AdmissionChain> {
-        let (first, recovery) = (self.genesis().manager.id(), self.genesis().recovery.id());
+        let first = self.genesis().manager.id();
+        let recovery = self.genesis().recovery.id();
         let mut geneses = self.log(first)?.of_kind(Kind::Genesis);
         let genesis = geneses.find(|record| genesis::cluster_of(record) == self.cluster())?;
         let root = vec![genesis.clone()];

@@ -145,7 +145,8 @@ impl Authority {
         let (demoted, removed): (BTreeMap<_, _>, BTreeMap<_, _>) =
             all.into_iter().partition(|(_, removed)| removed.stays());
         let admitted = admissions(store, &words);
-        let (recovery, first) = (store.genesis().recovery, store.genesis().manager);
+        let recovery = store.genesis().recovery;
+        let first = store.genesis().manager;
         let is_node = |id: &NodeId| *id != recovery.id() || recovery == first;
         let members = admitted
             .iter()
@@ -365,7 +366,8 @@ impl Removals {
         let named: Vec<_> =
             self.deciding().filter_map(|c| Some((c.at(), c.tips.as_ref()?))).collect();
         if named.is_empty() {
-            let (known, at) = (BTreeSet::new(), Some(head));
+            let known = BTreeSet::new();
+            let at = Some(head);
             return ValidHistory {
                 head,
                 known,
@@ -377,7 +379,9 @@ impl Removals {
         }
         // A demoter first repeats the node's decisions, so nothing is provisional after a demotion.
         let is_demoted = self.0.iter().any(|counted| counted.demotes);
-        let (mut known, mut is_exact, mut is_settled) = (BTreeSet::new(), is_demoted, is_demoted);
+        let mut known = BTreeSet::new();
+        let mut is_exact = is_demoted;
+        let mut is_settled = is_demoted;
         for (_, tips) in &named {
             let found = named_by(store, chain, tips);
             known.extend(found.hashes);
@@ -425,7 +429,8 @@ fn named_by(store: &Store, chain: &Chain, tips: &[Hash]) -> NamedRecords {
 /// All valid removals and demotions, by target node.
 fn removals(store: &Store) -> BTreeMap<NodeId, Removals> {
     let mut removed: BTreeMap<NodeId, Removals> = BTreeMap::new();
-    let (recovery, first) = (store.genesis().recovery.id(), store.genesis().manager.id());
+    let recovery = store.genesis().recovery.id();
+    let first = store.genesis().manager.id();
     let first_rank = (1, vec![(0, Hash::from_bytes([0; 32]))]);
     let mut queue = BTreeSet::from([(Rank::default(), recovery), (first_rank, first)]);
     let mut done = BTreeSet::new();
@@ -465,7 +470,8 @@ fn removals(store: &Store) -> BTreeMap<NodeId, Removals> {
             for node in
                 managers.iter().copied().filter(|node| list.lists(*node) && may_remove(*node))
             {
-                let (weight, tips) = (weight(node), Some(Vec::new()));
+                let weight = weight(node);
+                let tips = Some(Vec::new());
                 let counted =
                     ValidRemoval { by: manager, demotes: false, weight, head: None, tips };
                 removed.entry(node).or_default().0.push(counted);

@@ -105,8 +105,8 @@ impl Derivation {
     }
 
     fn update(&mut self, before: Option<&Store>, store: &Store) {
-        let (old_endpoints, old_rejections) =
-            (self.state.endpoints.clone(), self.rejections.clone());
+        let old_endpoints = self.state.endpoints.clone();
+        let old_rejections = self.rejections.clone();
         let mut changes = Changes::between(before, store);
         let new_workers = self.update_members(before, store, &mut changes);
         for record in &changes.gone {

@@ -45,7 +45,8 @@ impl PendingGrants {
                     continue;
                 }
             };
-            let (id, origin) = (signed.id(), record.origin);
+            let id = signed.id();
+            let origin = record.origin;
             let known = grants.get(&id);
             match verify(store, record, signed, known) {
                 Ok(()) if known.is_some_and(|known| known.signed == **signed) => {

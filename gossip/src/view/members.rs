@@ -85,7 +85,8 @@ impl AuthorityCache {
     /// active manager admits a key that no membership decision has named.
     fn new_worker(&self, before: &Store, record: &Record) -> Option<Node> {
         let admission = admission_in(record).filter(|admission| admission.role == Role::Worker)?;
-        let (issuer, id) = (record.origin, admission.key.id());
+        let issuer = record.origin;
+        let id = admission.key.id();
         let is_plain = self.authority.check_manager(issuer).is_ok()
             && !self.authority.is_silenced(issuer)
             && !self.awaited_logs.contains(&issuer)

@@ -21,7 +21,8 @@ pub(super) fn derive(
         if body.vni == 0 || body.vni >= VNI_END {
             view.refuse(record, "its VNI is 0 or does not fit in 24 bits");
         } else {
-            let (id, claim) = (NetworkBody::id_of(record.value()), view.claim(record));
+            let id = NetworkBody::id_of(record.value());
+            let claim = view.claim(record);
             let (_, created) = bodies.entry(id).or_insert((body, claim));
             *created = claim.min(*created);
         }
@@ -71,7 +72,8 @@ pub(super) fn apply_removals(
     let is_inhabited =
         |id: &NetworkId| of_services.contains(id) || endpoints.on(*id).next().is_some();
     networks.retain(|id, _| !removals.contains(id) || is_inhabited(id));
-    let (mut claims, mut vnis) = (Claims::new(), Claims::new());
+    let mut claims = Claims::new();
+    let mut vnis = Claims::new();
     // Look-ups and DNS ignore case, so names that differ only in case conflict.
     let folded = |network: &Network| network.settings.name.to_ascii_lowercase();
     for network in networks.values() {

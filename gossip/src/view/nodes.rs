@@ -20,7 +20,8 @@ use super::validation::{Validator, decode};
 
 /// The members that `changes` affects, as they are now.
 pub(super) fn changed(validator: &mut Validator<'_>, changes: &Changes<'_>) -> Vec<Node> {
-    let (store, members) = (validator.store, validator.members);
+    let store = validator.store;
+    let members = validator.members;
     let affected = changes.nodes.iter().filter_map(|id| members.get(id));
     let mut nodes: BTreeMap<NodeId, Node> =
         affected.map(|node| (node.id, read_log(store, node.clone()))).collect();

@@ -51,7 +51,8 @@ pub(super) fn records(
 /// removal or demotion.
 pub(crate) fn drafts(store: &Store, remover: NodeId, node: NodeId) -> Vec<Draft> {
     let authority = Authority::judge(store);
-    let (before, mut checked) = (SignatureCache::default(), SignatureCache::default());
+    let before = SignatureCache::default();
+    let mut checked = SignatureCache::default();
     let preserved = match authority.is_silenced(node) {
         true => records(store, &authority, &before, &mut checked),
         false => BTreeMap::new(),
@@ -75,10 +76,12 @@ pub(crate) fn drafts(store: &Store, remover: NodeId, node: NodeId) -> Vec<Draft>
     let lists = lists.filter(|record| authority.check_cluster_scope(record).is_ok());
     let drafts = own.chain(preserved).chain(lists).filter(is_wanted).map(|record| {
         if record.kind == Kind::Preserved as u16 || Kind::is_copied(record.kind) {
-            let (key, value) = (record.key().to_vec(), Some(record.value().to_vec()));
+            let key = record.key().to_vec();
+            let value = Some(record.value().to_vec());
             return Draft { kind: record.kind, key, value };
         }
-        let (key, value) = (record.hash().as_bytes().to_vec(), Some(record.bytes().to_vec()));
+        let key = record.hash().as_bytes().to_vec();
+        let value = Some(record.bytes().to_vec());
         Draft { kind: Kind::Preserved as u16, key, value }
     });
     let held = |draft: &Draft| {

@@ -32,7 +32,8 @@ pub(super) fn derive(
                 view.mentioned.insert(claim.1);
                 *claim = view.dated(*claim);
             }
-            let (at, written) = (view.claim(record), (record.hlc, record.origin));
+            let at = view.claim(record);
+            let written = (record.hlc, record.origin);
             stated.entry(body.id).or_default().push(ServiceRecord { at, written, body });
         }
     }
@@ -98,7 +99,8 @@ impl ServiceRecord {
             Some(known) => known.contains(&other.written),
             None => self.body.revision > other.body.revision,
         };
-        let (own, its) = (&self.body, &other.body);
+        let own = &self.body;
+        let its = &other.body;
         let asks_the_same =
             own.spec == its.spec && own.networks == its.networks && own.nodes == its.nodes;
         self.at.1 != other.at.1 && !knew && !asks_the_same
@@ -170,7 +172,8 @@ fn settle_names(
     services: &mut BTreeMap<ServiceId, Service>,
     networks: &BTreeMap<NetworkId, Network>,
 ) {
-    let (mut full, mut on_networks) = (Claims::new(), Claims::new());
+    let mut full = Claims::new();
+    let mut on_networks = Claims::new();
     for (id, service) in services.iter() {
         let spec = &service.body.spec;
         full.claim(spec.full_name(), service.claimed, *id);

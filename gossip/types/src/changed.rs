@@ -50,7 +50,8 @@ pub fn side_by_side<'a, K: Ord + 'a, V: 'a, M: IntoIterator<Item = (&'a K, &'a V
     left: M,
     right: M,
 ) -> impl Iterator<Item = (&'a K, [Option<&'a V>; 2])> {
-    let (mut left, mut right) = (left.into_iter().peekable(), right.into_iter().peekable());
+    let mut left = left.into_iter().peekable();
+    let mut right = right.into_iter().peekable();
     iter::from_fn(move || {
         let both = left.peek().zip(right.peek());
         let order = both.map_or(Ordering::Equal, |((left, _), (right, _))| left.cmp(right));

@@ -10,7 +10,8 @@ pub fn extend_packed<K: Ord + Clone, V: Clone>(
     map: &mut OrdMap<K, V>,
     sorted: impl IntoIterator<Item = (K, V)>,
 ) {
-    let (mut sorted, mut held_back) = (sorted.into_iter().fuse(), Vec::<(K, V)>::new());
+    let mut sorted = sorted.into_iter().fuse();
+    let mut held_back = Vec::<(K, V)>::new();
     while let Some((key, value)) = sorted.next() {
         map.insert(key, value);
         held_back.extend(sorted.next());

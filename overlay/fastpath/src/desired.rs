@@ -56,7 +56,8 @@ impl Desired {
         let input = std::mem::replace(&mut self.input, input);
         let previous = Self { input, local_keys: self.local_keys.clone() };
         let old = &previous.input;
-        let (mut changes, mut touched) = (Changes::default(), BTreeSet::new());
+        let mut changes = Changes::default();
+        let mut touched = BTreeSet::new();
         let peers = old.peers.keys().chain(self.input.peers.keys());
         let changed_peers: BTreeSet<_> =
             peers.filter(|vtep| old.peers.get(vtep) != self.input.peers.get(vtep)).collect();

@@ -237,7 +237,8 @@ pub(crate) fn for_each(
 /// detached first, so that no frame is sent over a handoff link that has no program at its other
 /// end.
 pub(crate) fn remove_all(mounts: &Mounts) -> Result<usize, Error> {
-    let (mut seen, mut removed) = (0, 0);
+    let mut seen = 0;
+    let mut removed = 0;
     let first = for_each(mounts, |netlink, link, filter| {
         seen += 1;
         match Program::entry_point(&filter.name) {
@@ -271,7 +272,8 @@ fn hook(namespace: &NetnsKey, link: &Link) -> TcHandle {
 
 fn filter(namespace: &NetnsKey, link: &Link) -> TcMessage {
     let mut message = TcMessage::with_index(link.index.cast_signed());
-    (message.header.parent, message.header.handle) = (hook(namespace, link), HANDLE);
+    message.header.parent = hook(namespace, link);
+    message.header.handle = HANDLE;
     message.header.info = u32::from(PRIORITY) << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
     message.attributes.push(TcAttribute::Kind(TcFilterBpf::KIND.into()));
     message
@@ -279,7 +281,8 @@ fn filter(namespace: &NetnsKey, link: &Link) -> TcMessage {
 
 fn clsact(link: &Link) -> TcMessage {
     let mut message = TcMessage::with_index(link.index.cast_signed());
-    (message.header.parent, message.header.handle) = (TcHandle::CLSACT, QDISC);
+    message.header.parent = TcHandle::CLSACT;
+    message.header.handle = QDISC;
     message.attributes.push(TcAttribute::Kind("clsact".into()));
     message
 }

@@ -66,7 +66,8 @@ pub(crate) fn network(vni: u32, links: Links, settings: Settings) -> NetworkByte
     let words = [vni, handoff, host_handoff, tunnel, bridge, uplink, settings.mtu, flags];
     // A family without a gateway gets a mask of zeros, so none of its addresses is external.
     let addressing = [0, 1].map(|family| {
-        let (gateway, uplink) = (settings.gateways[family], settings.uplink[family]);
+        let gateway = settings.gateways[family];
+        let uplink = settings.uplink[family];
         [
             gateway.map(|net| net.network()),
             gateway.map(|net| net.netmask()),
@@ -98,7 +99,8 @@ pub(crate) fn endpoint(entry: Entry<'_>, port: u32, slot: u16, group: u32) -> En
     }
     let (device, outer) =
         host.map(|(vtep, peer)| (peer.device, [vtep, peer.source].map(mapped))).unwrap_or_default();
-    let (mut ipv4, mut ipv6) = ([0; 4], [0; 16]);
+    let mut ipv4 = [0; 4];
+    let mut ipv6 = [0; 16];
     for address in addresses.iter().rev() {
         match address {
             IpAddr::V4(address) => ipv4 = address.octets(),
@@ -237,7 +239,8 @@ fn mapped(address: IpAddr) -> [u8; 16] {
 
 /// Concatenates fields, and pads them with zeros.
 fn pack<const N: usize>(fields: &[&[u8]]) -> [u8; N] {
-    let (mut bytes, fields) = ([0; N], fields.concat());
+    let mut bytes = [0; N];
+    let fields = fields.concat();
     bytes[..fields.len()].copy_from_slice(&fields);
     bytes
 }

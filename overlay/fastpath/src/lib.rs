@@ -62,7 +62,8 @@ impl FastPath {
             object.copy_counters(earlier);
         }
         let driver = Driver { kernel, object, state: State::default() };
-        let (features, driver) = (driver.object.features, Arc::new(Mutex::new(driver)));
+        let features = driver.object.features;
+        let driver = Arc::new(Mutex::new(driver));
         Ok(Self {
             driver,
             invalidated: false,

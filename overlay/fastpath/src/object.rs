@@ -233,7 +233,9 @@ impl Object {
         // Each step takes the first key, because the programs add and delete keys meanwhile.
         for _ in 0..2 * layout::MAX_PROVISIONAL {
             let Some(Ok(key)) = self.provisional.keys().next() else { break };
-            keys.extend(self.provisional.remove(&key).is_ok().then_some(key));
+            if self.provisional.remove(&key).is_ok() {
+                keys.insert(key);
+            }
         }
         let read = |key| Connection::parse(key, self.flows.get(&key, 0).ok()?);
         keys.into_iter().filter_map(read).filter(|connection| connection.is_untracked).collect()

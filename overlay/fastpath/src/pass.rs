@@ -81,7 +81,8 @@ struct Network {
 
 impl State {
     pub(crate) fn invalidate(&mut self) {
-        (self.valid, self.prepared) = (false, None);
+        self.valid = false;
+        self.prepared = None;
     }
 
     /// A provisional connection opens only under an allow rule.

@@ -306,7 +306,9 @@ impl Table {
                 Some(wanted) if is_interval(set) => present - wanted,
                 _ => new.iter().filter_map(|one| one.rival_in(present)).cloned().collect(),
             };
-            gone.extend((!old.is_empty()).then(|| (set.clone(), old)));
+            if !old.is_empty() {
+                gone.insert(set.clone(), old);
+            }
         }
         gone
     }

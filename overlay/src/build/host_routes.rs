@@ -15,7 +15,8 @@ use crate::state::{Hop, Namespace, PolicyRule, RouteKey};
 /// Adds the routes, policy rules and marking rules to the host's namespace, which must already have
 /// its nftables table.
 pub(super) fn add(ns: &mut Namespace, intent: &Intent) {
-    let (routing, mut published) = (&*intent.routing, Vec::new());
+    let routing = &*intent.routing;
+    let mut published = Vec::new();
     for (vni, network) in &intent.networks {
         let Some(uplink) = &network.uplink else { continue };
         into_network(ns, &uplink_name(*vni), network, uplink, routing);
@@ -40,7 +41,8 @@ pub(super) fn add(ns: &mut Namespace, intent: &Intent) {
             let table = TABLES | u32::from(path.slot);
             let routes = path.routes.iter();
             ns.routes.extend(routes.map(|(to, hop)| (RouteKey::new(table, *to), hop.clone())));
-            let (ipv6, priority) = (*ipv6, *priority);
+            let ipv6 = *ipv6;
+            let priority = *priority;
             ns.rules.insert(PolicyRule { ipv6, priority, mark: mark(path), mask: MASK, table });
         }
     }
@@ -102,7 +104,8 @@ fn marking(replies: &[ReplyRouting]) -> Rules {
     rules.set("reply_uplinks4", "type ipv4_addr");
     rules.set("reply_uplinks6", "type ipv6_addr");
     let others = !MASK;
-    let (mut requests, mut restore) = (Vec::new(), Vec::new());
+    let mut requests = Vec::new();
+    let mut restore = Vec::new();
     for ReplyRouting { ipv6, paths, rejected, .. } in replies {
         let (ip, version) = if *ipv6 { ("ip6", 6) } else { ("ip", 4) };
         let rejected: Vec<_> = rejected.iter().map(IpNet::to_string).collect();
@@ -115,7 +118,8 @@ fn marking(replies: &[ReplyRouting]) -> Rules {
             restore.push(format!("ct direction reply {ip} daddr {{ {rejected} }} return"));
         }
         for path in paths {
-            let (interface, mark) = (path.interface, mark(path));
+            let interface = path.interface;
+            let mark = mark(path);
             let to =
                 path.local.map(|to| format!(" ct original {ip} daddr {to}")).unwrap_or_default();
             record.push(format!(

@@ -73,7 +73,8 @@ fn first_rules(ports: Ports, hub: &HubLink) -> [(&'static str, Vec<String>); 3] 
 fn received(underlay: &Underlay, hub: &HubLink) -> Rules {
     let Underlay { gossip_port, ports: Ports { vxlan, wireguard, .. }, .. } = underlay;
     let ip = keyword(hub);
-    let (own, subnet) = (hub.address.addr(), hub.address.trunc());
+    let own = hub.address.addr();
+    let subnet = hub.address.trunc();
     let (address_type, icmp, redirect, errors) = match subnet {
         IpNet::V4(_) => ("ipv4_addr", "icmp", "redirect", "destination-unreachable"),
         IpNet::V6(_) => {

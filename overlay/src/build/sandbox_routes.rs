@@ -20,7 +20,8 @@ pub(super) fn add(ns: &mut Namespace, vni: u32, network: &NetworkIntent, own: &L
             // container engine. More specific routes in the main table would not work: Docker
             // refuses a new interface whose address lies inside such a route.
             for (after, table) in [(1, RouteKey::MAIN), (2, mesh::table(vni))] {
-                let (ipv6, priority) = (address.is_ipv6(), PolicyRule::PRIORITY + after);
+                let ipv6 = address.is_ipv6();
+                let priority = PolicyRule::PRIORITY + after;
                 ns.rules.insert(PolicyRule { ipv6, priority, mark: 0, mask: 0, table });
             }
         }

@@ -24,7 +24,8 @@ pub(super) fn rules() -> Ruleset {
             Chain::base(format!("type filter hook {hook} priority 100"), rules),
         )
     };
-    let (sent, received) = (("oifname", "daddr"), ("iifname", "saddr"));
+    let sent = ("oifname", "daddr");
+    let received = ("iifname", "saddr");
     // Keep the set small: the kernel allocates hash buckets for the full size, and both the kernel
     // and the agent walk them each second. While the set is full, further MACs are not recorded.
     let set = Set::from_spec("type ether_addr; size 3072; flags dynamic,timeout; timeout 3s");

@@ -87,7 +87,8 @@ impl PacketSocket {
     pub fn receive(&self, buffer: &mut [u8]) -> io::Result<Option<FrameInfo>> {
         let mut control = nix::cmsg_space!(libc::timespec);
         let mut parts = [IoSliceMut::new(buffer)];
-        let (fd, flags) = (self.0.as_raw_fd(), MsgFlags::MSG_TRUNC);
+        let fd = self.0.as_raw_fd();
+        let flags = MsgFlags::MSG_TRUNC;
         let message = match recvmsg::<LinkAddr>(fd, &mut parts, Some(&mut control[..]), flags) {
             Err(Errno::EAGAIN) => return Ok(None),
             message => message?,
@@ -117,7 +118,8 @@ impl PacketSocket {
         // `struct tpacket_stats`: packets, drops.
         let mut counts = [0_u32; 2];
         let mut length = size_of_val(&counts) as libc::socklen_t;
-        let (fd, value) = (self.0.as_raw_fd(), counts.as_mut_ptr().cast());
+        let fd = self.0.as_raw_fd();
+        let value = counts.as_mut_ptr().cast();
         // SAFETY: the descriptor is open, and the kernel writes at most `length` bytes.
         Errno::result(unsafe {
             libc::getsockopt(fd, libc::SOL_PACKET, PACKET_STATISTICS, value, &raw mut length)

@@ -79,7 +79,8 @@ pub(crate) fn read_here(
     let of = WireguardAttribute::IfName(name.into());
     let request = family.message(WireguardCmd::GetDevice, vec![of]);
     let answers = family.socket.dump(request)?;
-    let (mut device, mut tunnels) = (Wireguard::default(), BTreeMap::new());
+    let mut device = Wireguard::default();
+    let mut tunnels = BTreeMap::new();
     for attribute in answers.into_iter().flat_map(|answer| answer.payload.attributes) {
         match attribute {
             WireguardAttribute::PrivateKey(secret) => device.secret = Secret(secret),
@@ -100,7 +101,9 @@ pub(crate) fn read_here(
 }
 
 fn read(peer: &Peer) -> Option<(PublicKey, BTreeSet<IpNet>, Tunnel)> {
-    let (mut key, mut addresses, mut tunnel) = (None, BTreeSet::new(), Tunnel::default());
+    let mut key = None;
+    let mut addresses = BTreeSet::new();
+    let mut tunnel = Tunnel::default();
     for attribute in &peer.0 {
         match attribute {
             Attribute::PublicKey(public_key) => key = Some(*public_key),
@@ -116,7 +119,8 @@ fn read(peer: &Peer) -> Option<(PublicKey, BTreeSet<IpNet>, Tunnel)> {
 }
 
 fn read_allowed(allowed: &WireguardAllowedIp) -> Option<IpNet> {
-    let (mut address, mut length) = (None, None);
+    let mut address = None;
+    let mut length = None;
     for attribute in &allowed.0 {
         match attribute {
             WireguardAllowedIpAttr::IpAddr(found) => address = Some(*found),

@@ -144,7 +144,8 @@ impl<'a> Pass<'a> {
         let mut redirections = Vec::new();
         for (ns, want) in self.changed_namespaces() {
             for (family, table) in &want.tables {
-                let (ns, family) = (ns.clone(), *family);
+                let ns = ns.clone();
+                let family = *family;
                 let step = match self.current_namespace(&ns).and_then(|n| n.tables.get(&family)) {
                     Some(actual) if actual.shape == table.shape => {
                         if matches!(ns, NetnsKey::Sandbox(_)) {
@@ -297,7 +298,9 @@ impl<'a> Pass<'a> {
             let Some(actual) = self.current_namespace(ns) else { continue };
             let stale = without(&actual.fdb, &want.fdb);
             let steps = stale.map(|((device, mac), entry)| {
-                let (device, mac, entry) = (device.clone(), *mac, *entry);
+                let device = device.clone();
+                let mac = *mac;
+                let entry = *entry;
                 Step::DelFdb { ns: ns.clone(), device, mac, entry }
             });
             self.push_all(steps.collect());
@@ -352,7 +355,8 @@ impl<'a> Pass<'a> {
             let (on_link, others): (Vec<_>, Vec<_>) =
                 want.routes.iter().partition(|(_, hop)| hop.gateway.is_none());
             for (key, hop) in on_link.into_iter().chain(others) {
-                let (ns, key) = (ns.clone(), *key);
+                let ns = ns.clone();
+                let key = *key;
                 let actual = self.current_namespace(&ns).and_then(|n| n.routes.get(&key)).cloned();
                 if actual.as_ref() == Some(hop) {
                     continue;
@@ -476,7 +480,8 @@ impl<'a> Pass<'a> {
     fn stale_tables(&mut self, ns: &NetnsKey, want: &Namespace) {
         let Some(actual) = self.current_namespace(ns) else { return };
         let stale = actual.tables.iter().filter_map(|(family, table)| {
-            let (ns, family) = (ns.clone(), *family);
+            let ns = ns.clone();
+            let family = *family;
             let Some(wanted) = want.tables.get(&family) else {
                 return Some(Step::DelTable { ns, family });
             };
@@ -494,7 +499,8 @@ fn with_elements(
     actual: &Namespace,
     want: &Arc<Namespace>,
 ) -> (Vec<(Family, Arc<ElementsChange>)>, Arc<Namespace>) {
-    let (mut changes, mut then) = (Vec::new(), actual.clone());
+    let mut changes = Vec::new();
+    let mut then = actual.clone();
     for (family, table) in &mut then.tables {
         let wanted = want
             .tables
@@ -502,7 +508,9 @@ fn with_elements(
             .filter(|wanted| wanted.shape == table.shape && *wanted != table);
         if let Some(wanted) = wanted {
             let change = ElementsChange::between(&table.elements, &wanted.elements);
-            changes.extend((change.count() > 0).then(|| (*family, Arc::new(change))));
+            if change.count() > 0 {
+                changes.push((*family, Arc::new(change)));
+            }
             table.elements.clone_from(&wanted.elements);
         }
     }

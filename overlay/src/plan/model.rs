@@ -214,7 +214,8 @@ fn remove_here(ns: &mut Namespace, name: &str) {
         .collect();
     for port in ports {
         if let Some(link) = ns.links.get_mut(&port) {
-            (link.master, link.port) = (None, None);
+            link.master = None;
+            link.port = None;
         }
         forget_port(ns, &port);
     }

@@ -103,7 +103,8 @@ fn from_tap(bytes: &[u8]) -> Option<()> {
 
 /// Coalesces the frames as the worker does. Segmenting the result must give the same frames.
 fn coalesce(frames: &[Vec<u8>]) {
-    let (mut buffer, mut joined) = (frames.concat(), Coalescer::default());
+    let mut buffer = frames.concat();
+    let mut joined = Coalescer::default();
     let mut ranges = frames
         .iter()
         .scan(0, |end, frame| Some(std::mem::replace(end, *end + frame.len())..*end))
@@ -122,8 +123,8 @@ fn coalesce(frames: &[Vec<u8>]) {
             let segments = split(offload, &long).expect("a coalesced frame is valid");
             let normalize =
                 |frames: &[Vec<u8>]| frames.iter().map(|frame| normalized(frame)).collect();
-            let (segments, originals): (Vec<_>, Vec<_>) =
-                (normalize(&segments), normalize(originals));
+            let segments: Vec<_> = normalize(&segments);
+            let originals: Vec<_> = normalize(originals);
             assert_eq!(segments, originals);
         }
     }
@@ -133,7 +134,8 @@ fn coalesce(frames: &[Vec<u8>]) {
 /// checksums are valid.
 fn normalized(frame: &[u8]) -> (Vec<u8>, [bool; 2]) {
     let layout = Layout::parse(frame).expect("only TCP and UDP are coalesced");
-    let (ip, transport) = (&frame[IP..layout.header], &frame[layout.header..]);
+    let ip = &frame[IP..layout.header];
+    let transport = &frame[layout.header..];
     let are_valid = [
         layout.version == Version::V6 || is_valid(sum(ip)),
         is_valid(layout.pseudo(frame, transport.len()) + sum(transport)),
@@ -151,7 +153,8 @@ fn normalized(frame: &[u8]) -> (Vec<u8>, [bool; 2]) {
 }
 
 fn split(offload: Offload, long: &[u8]) -> Option<Vec<Vec<u8>>> {
-    let (mut frames, mut buffer) = (Frames::new(offload, long)?, vec![0; long.len()]);
+    let mut frames = Frames::new(offload, long)?;
+    let mut buffer = vec![0; long.len()];
     Some(
         iter::from_fn(|| frames.write_next(&mut buffer).map(|len| buffer[..len].to_vec()))
             .collect(),

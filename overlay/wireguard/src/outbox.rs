@@ -66,7 +66,8 @@ impl Outbox {
             let sent = socket.send_batch(self.to, &self.buffer[..self.len], self.size);
             self.refused += u64::from(sent.is_err());
         }
-        (self.len, self.count) = (0, 0);
+        self.len = 0;
+        self.count = 0;
     }
 }
 

@@ -34,7 +34,8 @@ pub(crate) enum Decrypted {
 impl PeerTunnel {
     /// Creates a tunnel. `number` identifies it in the receiver index of incoming datagrams.
     pub(crate) fn new(peer: Peer, identity: &Identity, number: u32) -> Self {
-        let (secret, limiter) = (identity.own.secret.clone(), identity.limiter.clone());
+        let secret = identity.own.secret.clone();
+        let limiter = identity.limiter.clone();
         let tunnel = Tunn::new(secret, peer.key, None, Some(KEEPALIVE), number, Some(limiter));
         let endpoint = peer.endpoints.first().copied();
         Self { endpoint, peer, local_key: identity.public, tunnel, has_queued: false }
@@ -163,7 +164,8 @@ impl PeerTunnel {
             let room = out.room(socket, to, crate::outbox::LONGEST);
             match self.tunnel.decapsulate(None, &[], room) {
                 TunnResult::WriteToNetwork(datagram) => {
-                    let (len, is_data) = (datagram.len(), is_data(datagram));
+                    let len = datagram.len();
+                    let is_data = is_data(datagram);
                     out.send_alone(socket, len);
                     if !is_data {
                         return;

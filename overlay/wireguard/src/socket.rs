@@ -70,7 +70,8 @@ impl Socket {
     fn send_with_gso(&self, to: SocketAddr, batch: &[u8], size: usize) -> nix::Result<()> {
         let size = u16::try_from(size).map_err(|_| Errno::EMSGSIZE)?;
         let control = [ControlMessage::UdpGsoSegments(&size)];
-        let (fd, to) = (self.udp.as_raw_fd(), SockaddrStorage::from(to));
+        let fd = self.udp.as_raw_fd();
+        let to = SockaddrStorage::from(to);
         sendmsg(fd, &[IoSlice::new(batch)], &control, MsgFlags::empty(), Some(&to)).map(drop)
     }
 }

@@ -169,7 +169,8 @@ impl Worker {
                 Command::Network { vni, tap } => {
                     let source = epoll::EventData::new_u64(vni.into());
                     epoll::add(&self.epoll, &tap, source, epoll::EventFlags::IN)?;
-                    let (remote_macs, wanted) = (HashMap::new(), HashMap::new());
+                    let remote_macs = HashMap::new();
+                    let wanted = HashMap::new();
                     self.networks
                         .insert(vni, Network { tap, remote_macs, all: Vec::new(), wanted });
                 }
@@ -221,7 +222,8 @@ impl Worker {
     fn status(&self) -> Status {
         let refused = self.drops.refused + self.out.refused;
         let networks = self.networks.keys().copied().collect();
-        let (has_device, drops) = (self.device.is_some(), Drops { refused, ..self.drops });
+        let has_device = self.device.is_some();
+        let drops = Drops { refused, ..self.drops };
         Status { tunnels: self.peers.status(), networks, has_device, drops }
     }
 

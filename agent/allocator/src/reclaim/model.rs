@@ -73,7 +73,8 @@ impl World {
         let (logs, uses) = (vec![Vec::new(); NODES], vec![BTreeSet::new(); NODES]);
         let (alive, side) = ((0..FIRST).collect(), vec![false; NODES]);
         let random = (seed + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let (sent, vip) = (Vec::new(), None);
+        let sent = Vec::new();
+        let vip = None;
         Self {
             cluster,
             app,
@@ -120,7 +121,8 @@ impl World {
     fn view(&self, n: usize) -> ClusterState {
         let mut state = self.cluster.state.clone();
         let mut members: BTreeMap<usize, bool> = (0..FIRST).map(|n| (n, n < MANAGERS)).collect();
-        let (mut removed, mut reclaimed) = (BTreeMap::new(), Vec::new());
+        let mut removed = BTreeMap::new();
+        let mut reclaimed = Vec::new();
         let mut uses = BTreeMap::new();
         for (log, entry) in self.entries(n) {
             match entry {
@@ -144,9 +146,11 @@ impl World {
                 }
                 Entry::Uses(indices) => _ = uses.insert(log, indices),
                 Entry::Service(index) => {
-                    let (mut service, vip) = (self.service.clone(), [10, 0, 0, *index as u8]);
+                    let mut service = self.service.clone();
+                    let vip = [10, 0, 0, *index as u8];
                     service.body.networks.values_mut().for_each(|on| on.vip4 = Some(vip.into()));
-                    (service.vips[0].address, service.vips[0].at.1) = (vip.into(), self.id(log));
+                    service.vips[0].address = vip.into();
+                    service.vips[0].at.1 = self.id(log);
                     state.services.insert(service.id, service);
                 }
                 Entry::Reclaimed(grants) => {
@@ -164,7 +168,8 @@ impl World {
                 state.nodes.remove(&id);
             }
             if let Some(is_settled) = removed.get(&n).copied() {
-                let (name, by) = (None, BTreeSet::new());
+                let name = None;
+                let by = BTreeSet::new();
                 state.removed.insert(id, RemovedNode { key, name, by, is_settled });
             }
         }
@@ -213,7 +218,8 @@ impl World {
 
     /// Handles newly received records, like [`Allocator::run`](super::Allocator::run).
     fn react(&mut self, n: usize) {
-        let (id, state) = (self.id(n), self.view(n));
+        let id = self.id(n);
+        let state = self.view(n);
         if !state.nodes.contains_key(&id) {
             return;
         }
@@ -335,7 +341,8 @@ impl World {
         let manager = self.draw(2) == 0;
         self.append(a, Entry::Admit { node, manager });
         self.alive.insert(node);
-        (self.known[node], self.side[node]) = (self.known[a].clone(), self.side[a]);
+        self.known[node] = self.known[a].clone();
+        self.side[node] = self.side[a];
         self.react(node);
     }
 
@@ -397,7 +404,8 @@ impl World {
 
     /// Finds an address with two holders.
     fn held_twice(&self) -> Option<(u128, usize, usize)> {
-        let (removed, mut holders) = (self.removed(), BTreeMap::new());
+        let removed = self.removed();
+        let mut holders = BTreeMap::new();
         for n in self.alive.iter().filter(|n| !removed.contains(n)) {
             let held: BTreeSet<_> = self.holds(*n, &self.view(*n)).into_keys().collect();
             for index in held.union(&self.uses[*n]) {
@@ -450,7 +458,8 @@ impl World {
 /// Runs one history per seed. Returns how many had an address with two holders, and the number of
 /// unreclaimed ranges in each that could complete.
 fn run_histories(waits: bool, seeds: Range<u64>) -> (usize, Vec<usize>) {
-    let (mut twice, mut left) = (0, Vec::new());
+    let mut twice = 0;
+    let mut left = Vec::new();
     for seed in seeds {
         let mut world = World::new(seed, waits);
         let held = (0..STEPS).find_map(|_| {

@@ -203,7 +203,8 @@ impl fmt::Display for Port {
             (None, Some(interface)) => f.write_str(interface)?,
             (None, None) => f.write_str("*")?,
         }
-        let (published, target) = (run(self.published, self.count), run(self.target, self.count));
+        let published = run(self.published, self.count);
+        let target = run(self.target, self.count);
         write!(f, ":{published}->{target}/{}", self.protocol)
     }
 }

@@ -108,7 +108,8 @@ async fn write(
         }
     });
     let mut collected = collect.buffer_unordered(CONCURRENT_ITEMS);
-    let (mut rows, mut failed) = (Vec::new(), 0_usize);
+    let mut rows = Vec::new();
+    let mut failed = 0_usize;
     while let Some((name, content)) = collected.next().await {
         let result = match content {
             Ok(mut text) => {

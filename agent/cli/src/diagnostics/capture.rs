@@ -54,8 +54,8 @@ pub(crate) async fn capture(
     let socket = target.netns.run(|| PacketSocket::open(&program)).flatten();
     let socket = socket.with_context(|| format!("cannot capture on {}", args.endpoint))?;
     let output = private_file::create(&args.write)?;
-    let (mut interrupt, mut terminate) =
-        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let limits = Limits { packets: args.count, bytes: args.max_size, duration: args.duration };
     let recorder = Recorder::new(socket, target, output, limits)?;
     io.explain(&format!("Capturing on {} ({}).\n", args.endpoint, list(recorder.interfaces())))?;
@@ -93,7 +93,8 @@ fn describe(summary: &Summary) -> String {
         StopReason::EndpointGone => "the endpoint is gone",
         StopReason::ReaderGone => "the reader closed the pipe",
     };
-    let (packets, drops) = (count(summary.packets, "packet"), summary.drops);
+    let packets = count(summary.packets, "packet");
+    let drops = summary.drops;
     format!("Stopped: {reason}.\n{packets} captured, {drops} dropped by the kernel.\n")
 }
 

@@ -160,7 +160,8 @@ fn check_running(installed: &Path) -> anyhow::Result<()> {
     if running == fs::canonicalize(installed)? {
         return Ok(());
     }
-    let (installed, running) = (installed.display(), running.display());
+    let installed = installed.display();
+    let running = running.display();
     Err(Failure::new(format!("installed {installed}, but the agent runs {running}"))
         .because_of("another unit file or a drop-in takes precedence")
         .hint("find it with `systemctl cat overlayd`; remove it, or install with its --prefix")

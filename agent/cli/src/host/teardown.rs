@@ -54,7 +54,9 @@ pub(crate) async fn teardown(args: TeardownArgs, io: &mut Io<'_>) -> anyhow::Res
             .hint("use sudo")
             .into());
     }
-    let (config, data_dir, run_dir) = (args.config, args.data_dir, args.run_dir);
+    let config = args.config;
+    let data_dir = args.data_dir;
+    let run_dir = args.run_dir;
     let config = Config::load(Flags { config, data_dir, run_dir, ..Flags::default() })?;
     let (removed, kept) = host(&config).await?;
     io.explain(&format!("Removed {}.\n", count(removed, "kernel object")))?;

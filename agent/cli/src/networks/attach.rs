@@ -200,7 +200,8 @@ async fn follow(
         match attaching.await {
             Ok((endpoint, process)) => {
                 format.print_one(&endpoint, &endpoint.id, attached, io)?;
-                (attached_before, last_failure) = (true, None);
+                attached_before = true;
+                last_failure = None;
                 process.ended().await?;
             }
             Err(failure) if !attached_before => return Err(failure.into()),

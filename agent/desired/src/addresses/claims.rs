@@ -80,7 +80,8 @@ impl ClaimState {
                 }
                 None => EndpointState::Up,
                 Some(holder) => {
-                    let (id, node) = (holder.body.id.short(), state.node_name(holder.node));
+                    let id = holder.body.id.short();
+                    let node = state.node_name(holder.node);
                     let word = match endpoint.replaced_for.is_empty() {
                         true => EndpointState::Conflicted,
                         false => EndpointState::Replaced,
@@ -135,7 +136,8 @@ pub fn claim_states(state: &ClusterState) -> BTreeMap<EndpointId, ClaimState> {
 
 /// The claim states of one node's endpoints.
 pub fn own_claim_states(state: &ClusterState, node: NodeId) -> BTreeMap<EndpointId, ClaimState> {
-    let (rings, mut states) = (Rings::new(state), BTreeMap::new());
+    let rings = Rings::new(state);
+    let mut states = BTreeMap::new();
     for network in state.networks.values() {
         let own: Vec<_> = state.endpoints.with(Tag::Node(network.id, node)).collect();
         if !own.is_empty() {

@@ -24,7 +24,8 @@ pub(super) fn range(network: &NetworkBody, net: IpNet) -> Span {
 
 /// The indices that no endpoint may use.
 pub(super) fn reserved(network: &NetworkBody, net: IpNet) -> BTreeSet<u128> {
-    let (own, usual) = (gateway(network, net), subnet::gateway(net));
+    let own = gateway(network, net);
+    let usual = subnet::gateway(net);
     let mut reserved = subnet::reserved(net);
     reserved.retain(|index| own == usual || subnet::index(net, usual) != Some(*index));
     let others = network.plan.aux.values().copied().chain([own]);

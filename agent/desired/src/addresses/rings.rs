@@ -232,7 +232,9 @@ impl Space {
         history: &'a History,
         now_ms: u64,
     ) -> FreeList<'a> {
-        let (ring, reserved, range) = (&self.ring, &self.unallocatable, self.range);
+        let ring = &self.ring;
+        let reserved = &self.unallocatable;
+        let range = self.range;
         FreeList { ring, holder, used, reserved, range, history, now_ms }
     }
 }

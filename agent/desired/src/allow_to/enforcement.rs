@@ -48,7 +48,8 @@ struct Sandbox<'a> {
 
 impl Enforcement {
     pub(crate) fn apply(&mut self, inputs: &Inputs, desired: &mut Desired) {
-        let (state, mut previous) = (&*inputs.state, mem::take(self));
+        let state = &*inputs.state;
+        let mut previous = mem::take(self);
         let vni = |id| Some(state.networks.get(&id)?.body.vni);
         let is_here = |id| vni(id).is_some_and(|vni| desired.intent.networks.contains_key(&vni));
         let lists = AllowLists::on(state, |id| is_here(*id));
@@ -92,8 +93,9 @@ impl Enforcement {
             if let Some(view) = Arc::make_mut(&mut desired.zones).sandboxes.get_mut(name) {
                 // A keeper that does not know the filter then forwards nothing.
                 let view = Arc::make_mut(view);
-                (view.forward, view.engine, view.filter) =
-                    (false, false, Some(names.filter.clone()));
+                view.forward = false;
+                view.engine = false;
+                view.filter = Some(names.filter.clone());
             }
             self.names.insert(name.into(), names);
         }
@@ -182,14 +184,16 @@ impl Names {
         let marks = || entries.iter().map(|(_, mark)| *mark);
         let elements =
             endpoints.iter().map(|endpoint| outbound::name_elements(endpoint.1, marks()).into());
-        let (elements, is_pending) = (elements.collect(), endpoints.is_empty());
+        let elements = elements.collect();
+        let is_pending = endpoints.is_empty();
         Self { filter: Arc::new(NameFilter { entries, endpoints, reserved, is_pending }), elements }
     }
 }
 
 /// The entries whose addresses the agent knows: ranges, the host and external services.
 fn ranges(Inputs { state, unreachable, .. }: &Inputs, restriction: &Restriction<'_>) -> Ranges {
-    let (external, mut ranges) = (restriction.external_services(state), Ranges::new());
+    let external = restriction.external_services(state);
+    let mut ranges = Ranges::new();
     let servers = |name: &String| -> BTreeSet<IpAddr> {
         let services = external.iter().filter(|(_, names)| names.contains(name));
         let addresses = services.flat_map(|(service, _)| {

@@ -8,7 +8,8 @@ use crate::roster::has_same_owners;
 
 /// Whether `network` must be computed again.
 pub(super) fn is_affected(before: &Inputs, current: &Inputs, network: NetworkId) -> bool {
-    let (old, new) = (&before.state, &current.state);
+    let old = &before.state;
+    let new = &current.state;
     let services =
         || new.services.values().filter(|service| service.body.networks.contains_key(&network));
     let judged = (old.health.changed(&new.health).map(|(id, _)| id))

@@ -112,7 +112,8 @@ impl Application<'_> {
     /// Projects with different names may share a service on purpose, as in a blue-green deployment.
     /// They then serve the same sites, or only one has routers.
     fn is_unrelated_to(&self, other: &Self) -> bool {
-        let (ours, theirs) = (&self.profile, &other.profile);
+        let ours = &self.profile;
+        let theirs = &other.profile;
         match self.default_name == other.default_name {
             true => {
                 self.group.split_on != other.group.split_on || !ours.is_same_application(theirs)
@@ -125,7 +126,8 @@ impl Application<'_> {
 
     /// Whether Traefik would merge or drop the definition `name`, which both have.
     fn clashes_with(&self, other: &Self, name: &Name) -> bool {
-        let (ours, theirs) = (&self.definitions[name], &other.definitions[name]);
+        let ours = &self.definitions[name];
+        let theirs = &other.definitions[name];
         let is_harmless = match name.kind.as_str() {
             SERVICES => false,
             ROUTERS => ours.options == theirs.options && ours.option("service").is_some(),

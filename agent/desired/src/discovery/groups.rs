@@ -172,12 +172,15 @@ fn cluster<'s, 'e: 's, 'a: 'e>(
     is_same: impl Fn(&Profile, &Profile) -> bool,
     found: impl Fn(&Entry<'a>) -> Group<'a>,
 ) -> BTreeMap<Origin, Group<'a>> {
-    let (mut founders, mut groups) = (Vec::<&Sample<'_, '_>>::new(), BTreeMap::new());
+    let mut founders = Vec::<&Sample<'_, '_>>::new();
+    let mut groups = BTreeMap::new();
     for sample in samples {
         let founder =
             founders.iter().copied().find(|founder| is_same(&founder.profile, &sample.profile));
         groups.insert(origin(sample.entry), found(founder.unwrap_or(sample).entry));
-        founders.extend(founder.is_none().then_some(sample));
+        if founder.is_none() {
+            founders.push(sample);
+        }
     }
     groups
 }

@@ -43,7 +43,8 @@ impl Profile {
     /// Whether one has sites, and the other has all of them. One shared site is not enough, because
     /// many projects have the same catch-all redirect.
     pub(super) fn shares_sites(&self, other: &Self) -> bool {
-        let (ours, theirs) = (&self.sites, &other.sites);
+        let ours = &self.sites;
+        let theirs = &other.sites;
         !ours.is_empty() && !theirs.is_empty() && (ours.is_subset(theirs) || theirs.is_subset(ours))
     }
 
@@ -77,7 +78,9 @@ pub(super) fn of_router(name: &Name, router: &Definition) -> Vec<String> {
 
 /// The operands of a rule's outermost `||`, without spaces and quotes, and in lower case.
 fn alternatives(rule: &str) -> Vec<String> {
-    let (mut all, mut current, mut depth) = (Vec::new(), String::new(), 0);
+    let mut all = Vec::new();
+    let mut current = String::new();
+    let mut depth = 0;
     for c in rule.chars().filter(|c| !c.is_whitespace() && !matches!(c, '`' | '"')) {
         depth += i32::from(c == '(') - i32::from(c == ')');
         match c {

@@ -60,7 +60,10 @@ pub(super) type Definitions = BTreeMap<Name, Definition>;
 /// Splits a label's key into the definition's name, its prefix and the option.
 pub(super) fn parse(key: &str) -> Option<(Name, &str, &str)> {
     let mut parts = key.splitn(5, '.');
-    let (root, protocol, kind, name) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
+    let root = parts.next()?;
+    let protocol = parts.next()?;
+    let kind = parts.next()?;
+    let name = parts.next()?;
     let option = parts.next()?;
     let is_known =
         ["http", "tcp", "udp", "tls"].iter().any(|known| known.eq_ignore_ascii_case(protocol));

@@ -166,7 +166,8 @@ fn host_routing() -> HostRouting {
         }
     });
     let filters = prefixed(8, 0).into_iter().flat_map(|subnet| {
-        let (ipv6, net) = (subnet.addr().is_ipv6(), Some(subnet.trunc()));
+        let ipv6 = subnet.addr().is_ipv6();
+        let net = Some(subnet.trunc());
         let any =
             ForwardFilter { ipv6, source: None, destination: None, interface: None, rejects: true };
         [

@@ -28,7 +28,8 @@ pub(super) struct Transition<'a> {
 /// participation and reports.
 pub(crate) fn has_same_owners(before: &ClusterState, current: &ClusterState) -> bool {
     let is_same = |a: &Node, b: &Node| {
-        let (participations, reports) = (a.participations.clone(), a.reports.clone());
+        let participations = a.participations.clone();
+        let reports = a.reports.clone();
         *a == Node { written: a.written, participations, reports, ..b.clone() }
     };
     // Destructured, so that a new field causes a compile error here.
@@ -81,8 +82,9 @@ impl Transition<'_> {
         let mut next = self.changed_endpoints();
         next.extend(self.of_changed_nodes());
         next.extend(self.spaces.into_iter().flat_map(|spaces| self.with_other_owners(spaces)));
-        let (mut found, mut tags, mut sandboxes) =
-            (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        let mut found = BTreeSet::new();
+        let mut tags = BTreeSet::new();
+        let mut sandboxes = BTreeSet::new();
         while let Some(id) = next.pop() {
             if !found.insert(id) {
                 continue;
@@ -110,10 +112,12 @@ impl Transition<'_> {
     }
 
     fn affects_all(&self) -> bool {
-        let (before, current) = (self.before, self.current);
+        let before = self.before;
+        let current = self.current;
         let [part, part_now] =
             [before, current].map(|of| Some(&of.state.nodes.get(&of.local.id)?.participations));
-        let (persisted, paths) = (current.local.persisted.clone(), current.local.paths.clone());
+        let persisted = current.local.persisted.clone();
+        let paths = current.local.paths.clone();
         let differs = |id| before.state.networks.get(id) != current.state.networks.get(id);
         // Participation affects only placements, and none are computed for the host's DNS zones.
         let has_placements = self.sites.iter().any(|site| site.need != Need::default());
@@ -128,7 +132,8 @@ impl Transition<'_> {
 
     /// The endpoints whose record, sandbox, interface or liveness has changed.
     fn changed_endpoints(&self) -> Vec<EndpointId> {
-        let (before, current) = (self.before, self.current);
+        let before = self.before;
+        let current = self.current;
         // Destructured, so that a new field causes a compile error here.
         let PersistentState {
             endpoints,
@@ -158,7 +163,8 @@ impl Transition<'_> {
 
     /// The endpoints of nodes whose address, reachability, role or admission time has changed.
     fn of_changed_nodes(&self) -> Vec<EndpointId> {
-        let (before, current) = (self.before, self.current);
+        let before = self.before;
+        let current = self.current;
         let rank = |node: Option<&Node>| node.map(|node| (node.role, node.admitted));
         let ranked = before.state.nodes.changed(&current.state.nodes);
         let ranked = ranked.filter(|(_, [a, b])| rank(*a) != rank(*b)).map(|(id, _)| id);
@@ -174,7 +180,8 @@ impl Transition<'_> {
 
     /// The endpoints whose claim state, or reason for being left out, may have changed.
     fn with_other_owners(&self, [old, new]: [&Spaces; 2]) -> Vec<EndpointId> {
-        let (before, current) = (&self.before.state, &self.current.state);
+        let before = &self.before.state;
+        let current = &self.current.state;
         let mut ids: Vec<_> = self.roster.left_out.keys().copied().collect();
         let services =
             before.services.changed(&current.services).flat_map(|(_, both)| both).flatten();

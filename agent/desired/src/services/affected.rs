@@ -32,7 +32,8 @@ impl<'a> Affected<'a> {
         [was_invalid, invalid]: [&InvalidClaims; 2],
         table: &ServiceTable,
     ) -> Option<Self> {
-        let (old, new) = (&before.state, &current.state);
+        let old = &before.state;
+        let new = &current.state;
         if table.services.is_empty()
             || old.settings != new.settings
             || old.node_labels != new.node_labels
@@ -70,7 +71,8 @@ impl<'a> Affected<'a> {
 
 /// The nodes whose role, drain or reachability differs.
 fn changed_nodes(before: &Inputs, current: &Inputs) -> BTreeSet<NodeId> {
-    let (old, new) = (&before.state, &current.state);
+    let old = &before.state;
+    let new = &current.state;
     let roles = old.nodes.changed(&new.nodes);
     let roles = roles.filter(|(_, [a, b])| a.map(|a| a.role) != b.map(|b| b.role));
     (roles.map(|(id, _)| id))

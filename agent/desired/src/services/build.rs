@@ -63,7 +63,8 @@ impl ServiceTable {
             .collect();
         for service in state.services.values() {
             for (site, claims) in sites.iter().zip(&claims) {
-                let (network, spec) = (site.network.id, &service.body.spec);
+                let network = site.network.id;
+                let spec = &service.body.spec;
                 let Some(on) = service.body.networks.get(&network) else { continue };
                 let is_valid = |vip: &IpAddr| {
                     claims.get(&(service.id, *vip)).is_some_and(ClaimState::is_valid)

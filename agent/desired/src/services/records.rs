@@ -18,7 +18,8 @@ pub(crate) fn add_records(
     services: &BTreeMap<ServiceId, Arc<Service>>,
     zone: &mut Zone,
 ) {
-    let (mut own, mut aliases) = (BTreeMap::new(), BTreeMap::<String, Vec<IpAddr>>::new());
+    let mut own = BTreeMap::new();
+    let mut aliases = BTreeMap::<String, Vec<IpAddr>>::new();
     for (id, entry) in services {
         let Some(service) = state.services.get(id) else { continue };
         let backends = dns_addresses(state, network, eligible(entry));

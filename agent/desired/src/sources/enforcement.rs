@@ -48,7 +48,8 @@ fn restricted_ports(
     ports: &[NodePort<'_>],
     published: &LocalPorts,
 ) -> RestrictedPorts {
-    let (all, mut restricted) = (SourceLists::new(state), RestrictedPorts::new());
+    let all = SourceLists::new(state);
+    let mut restricted = RestrictedPorts::new();
     if all.services.is_empty() && all.policies.is_empty() {
         return restricted;
     }

@@ -55,7 +55,8 @@ impl Attempts {
         let Some(keeper) = keeper.filter(|keeper| self.successor != Some(*keeper)) else {
             return false;
         };
-        let (ours, theirs) = (options.program.clone(), format!("/proc/{}/exe", keeper.pid));
+        let ours = options.program.clone();
+        let theirs = format!("/proc/{}/exe", keeper.pid);
         // If an executable cannot be read, rely on the version check above.
         matches!(spawn_blocking(move || is_same_build(&ours, theirs.as_ref())).await, Ok(Ok(false)))
     }
@@ -81,7 +82,8 @@ impl Attempts {
                 self.error = Some(error);
                 let backoff =
                     self.backoff.map_or(FIRST_BACKOFF, |last| LONGEST_BACKOFF.min(last * 2));
-                (self.backoff, self.retry_at) = (Some(backoff), Some(Instant::now() + backoff));
+                self.backoff = Some(backoff);
+                self.retry_at = Some(Instant::now() + backoff);
             }
         }
     }

@@ -151,7 +151,8 @@ impl Client {
         self.discovery = DiscoverySync::new(&hello);
         let is_other_build = self.upgrade.is_needed(&self.options, keeper, &hello).await;
         if hello.protocol != PROTOCOL {
-            let (options, is_idle) = (&self.options, hello.is_idle());
+            let options = &self.options;
+            let is_idle = hello.is_idle();
             let known = self.intent.wait_for(|intent| {
                 is_idle || intent.as_ref().is_some_and(|intent| options.is_complete(intent))
             });
@@ -227,7 +228,8 @@ impl Client {
             host: None,
             predecessor,
         };
-        let (serving, holding) = (held.serving.len(), held.ports.held.len());
+        let serving = held.serving.len();
+        let holding = held.ports.held.len();
         info!(pid = hello.pid, serving, holding, "connected to the keeper");
         loop {
             let intent = self.current_intent();

@@ -228,7 +228,8 @@ impl SyncState {
         id: FileId,
         sockets: &[OwnedFd],
     ) -> Result<(), ClientError> {
-        let (sandbox, netns) = (sandbox.to_owned(), netns.to_owned());
+        let sandbox = sandbox.to_owned();
+        let netns = netns.to_owned();
         let descriptors: Vec<_> = sockets.iter().map(AsFd::as_fd).collect();
         let serve = Request::Serve { sandbox: sandbox.clone(), netns, id };
         request(frames, &serve, &descriptors).await?;

@@ -41,7 +41,8 @@ impl Entry {
             let running = Container { running: true, ..Container::clone(&container) };
             Self::new(id.clone(), Arc::new(running), network.clone())
         });
-        let (list_item, details) = (OnceLock::new(), OnceLock::new());
+        let list_item = OnceLock::new();
+        let details = OnceLock::new();
         Arc::new(Self { id, container, network, list_item, details, running })
     }
 
@@ -118,7 +119,8 @@ impl Catalog {
         let names = by_id.values().map(|entry| (entry.container.name.clone(), entry.clone()));
         let by_id_or_name = names.chain(by_id.clone()).collect();
 
-        let (mut events, mut first_event) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut first_event = 0;
         if let Some(previous) = previous {
             let expired = previous.events.len().saturating_sub(HISTORY);
             first_event = previous.first_event + expired;

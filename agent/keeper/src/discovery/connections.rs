@@ -66,7 +66,8 @@ async fn serve_connection(stream: UnixStream, session: Session) {
     let Ok(socket) = stream.as_fd().try_clone_to_owned() else { return };
     let session = Arc::new(Mutex::new(session));
     let service = service_fn(move |request: Request<Incoming>| {
-        let (session, (head, _)) = (session.clone(), request.into_parts());
+        let session = session.clone();
+        let (head, _) = request.into_parts();
         async move { Ok::<_, Infallible>(session.lock().await.respond(&head, Instant::now()).await) }
     });
     let mut http = http1::Builder::new();

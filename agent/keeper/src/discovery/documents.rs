@@ -222,7 +222,8 @@ fn endpoints(entry: &Entry) -> BTreeMap<&str, Value> {
         });
         return endpoints.collect();
     }
-    let (v4, v6) = (address(entry, IpAddr::is_ipv4), address(entry, IpAddr::is_ipv6));
+    let v4 = address(entry, IpAddr::is_ipv4);
+    let v6 = address(entry, IpAddr::is_ipv6);
     let endpoint = json!({
         "NetworkID": entry.network.settings.id,
         "EndpointID": "",

@@ -68,7 +68,8 @@ impl Subscription {
                 if !event.reloads_traefik() {
                     continue;
                 }
-                (self.position, *at) = (end, Instant::now() + BATCH_INTERVAL);
+                self.position = end;
+                *at = Instant::now() + BATCH_INTERVAL;
             }
             return Some(event);
         }

@@ -67,7 +67,8 @@ fn container_id(mounts: impl Read) -> Option<Arc<str>> {
     BufReader::new(mounts.take(MAX_MOUNTS_BYTES)).split(b'\n').map_while(Result::ok).find_map(
         |line| {
             let mut fields = str::from_utf8(&line).ok()?.split(' ').skip(3);
-            let (source, target) = (fields.next()?, fields.next()?);
+            let source = fields.next()?;
+            let target = fields.next()?;
             let is_own = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"].contains(&target);
             source.rsplit('/').find(is_id).filter(|_| is_own).map(Arc::from)
         },
@@ -81,7 +82,8 @@ const MAX_MOUNTS_BYTES: u64 = 256 << 10;
 pub(super) fn eviction_candidate<'a>(
     peers: impl Iterator<Item = &'a Peer> + Clone,
 ) -> Option<usize> {
-    let (mut containers, mut processes) = (BTreeMap::new(), BTreeMap::new());
+    let mut containers = BTreeMap::new();
+    let mut processes = BTreeMap::new();
     for peer in peers.clone() {
         *containers.entry(peer.container).or_insert(0) += 1;
         *processes.entry(peer.pid).or_insert(0) += 1;

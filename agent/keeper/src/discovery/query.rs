@@ -51,7 +51,8 @@ impl Query {
             let invalid = || BadQuery(format!("invalid {name}: use a Unix timestamp"));
             get(name).map(|text| timestamp(text).ok_or_else(invalid)).transpose()
         };
-        let (since, until) = (time("since")?, time("until")?);
+        let since = time("since")?;
+        let until = time("until")?;
         if until.is_some() && since > until {
             return Err(BadQuery("since must not be later than until".into()));
         }
@@ -68,7 +69,8 @@ impl Query {
     }
 
     pub(super) fn matches_container(&self, entry: &Entry) -> bool {
-        let (container, network) = (&entry.container, &entry.network);
+        let container = &entry.container;
+        let network = &entry.network;
         self.any("id", |id| entry.id.starts_with(id))
             && self
                 .any("container", |wanted| entry.id.starts_with(wanted) || container.name == wanted)

@@ -219,7 +219,8 @@ impl Session {
         };
         let is_traefik = matches!(viewer, Viewer::Traefik);
         let tracked = is_traefik.then(|| catalog.followers.add(&self.peer.position));
-        let (catalog, peer) = (self.catalog.clone(), self.peer.clone());
+        let catalog = self.catalog.clone();
+        let peer = self.peer.clone();
         let next_batch = is_traefik.then(Instant::now);
         ok(Subscription { catalog, peer, viewer, query, position, next_batch, _tracked: tracked }
             .into_body())

@@ -75,7 +75,8 @@ impl Learner {
     pub(super) fn add_sandbox(&self, sandbox: &str, resolved: ResolvedNames) -> Arc<dyn Admission> {
         let name = sandbox.to_owned();
         self.send(move |tables| tables.add_sandbox(name, resolved));
-        let (learner, turn) = (self.clone(), Mutex::default());
+        let learner = self.clone();
+        let turn = Mutex::default();
         Arc::new(SandboxAdmission { learner, sandbox: sandbox.into(), turn })
     }
 
@@ -95,7 +96,8 @@ impl Admission for SandboxAdmission {
             let _turn = self.turn.lock().await;
             loop {
                 let (sender, result) = oneshot::channel();
-                let (sandbox, answer) = (self.sandbox.clone(), answer.clone());
+                let sandbox = self.sandbox.clone();
+                let answer = answer.clone();
                 self.learner.send(move |tables| _ = sender.send(tables.admit(&sandbox, &answer)));
                 match result.await {
                     Ok(Some(excess)) => return excess,
@@ -114,7 +116,8 @@ async fn run(
     mut queue: mpsc::UnboundedReceiver<Job>,
     health: watch::Sender<LearnerHealth>,
 ) {
-    let (mut check_at, mut last_panic) = (Instant::now() + CHECK_INTERVAL, None);
+    let mut check_at = Instant::now() + CHECK_INTERVAL;
+    let mut last_panic = None;
     loop {
         let mut jobs = Vec::new();
         if timeout_at(check_at, queue.recv_many(&mut jobs, usize::MAX)).await == Ok(0) {

@@ -111,7 +111,8 @@ impl NamespaceServers {
     ) -> io::Result<()> {
         let cancel = CancellationToken::new();
         let mut sandboxes = self.sandboxes.lock().await;
-        let (mut resolved, mut network) = (None, None);
+        let mut resolved = None;
+        let mut network = None;
         let answering: Pin<Box<dyn Future<Output = ()> + Send>> = match sockets(descriptors)? {
             (udp, Some(tcp)) if sandbox.starts_with(HOST) => {
                 let server = DomainServer::new(Sockets { udp, tcp }, self.domain.clone())?;
@@ -121,7 +122,8 @@ impl NamespaceServers {
                 let sockets = Sockets { udp, tcp };
                 make_room_for_bursts(&sockets);
                 let zones = self.zones.clone();
-                let (forwarder, engine) = (self.forwarder.clone(), engine_resolver(&sockets));
+                let forwarder = self.forwarder.clone();
+                let engine = engine_resolver(&sockets);
                 let mut server = Server::new(sandbox.clone(), sockets, zones, forwarder, engine)?;
                 server.set_admission(self.learner.add_sandbox(&sandbox, server.resolved_names()));
                 resolved = Some(server.resolved_names());
@@ -207,7 +209,8 @@ fn sockets(descriptors: Vec<OwnedFd>) -> io::Result<(net::UdpSocket, Option<net:
         )
     };
     let mut descriptors = descriptors.into_iter();
-    let (udp, tcp) = (descriptors.next().ok_or_else(refused)?, descriptors.next());
+    let udp = descriptors.next().ok_or_else(refused)?;
+    let tcp = descriptors.next();
     let listens = |tcp: &OwnedFd| {
         Ok::<_, io::Error>(
             sockopt::socket_type(tcp)? == SocketType::STREAM && sockopt::socket_acceptconn(tcp)?,

@@ -213,7 +213,8 @@ fn adopt_ports(
     hello: &KeeperHello,
     netns: FileId,
 ) -> io::Result<()> {
-    let (mut ports, mut descriptors) = (Vec::new(), Vec::new());
+    let mut ports = Vec::new();
+    let mut descriptors = Vec::new();
     for port in &hello.holding {
         let kind = if port.protocol == Protocol::Udp { Kind::Datagram } else { Kind::Bound };
         let copy = |at: SocketAddr| inventory.socket(netns, kind, at);

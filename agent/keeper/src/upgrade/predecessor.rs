@@ -81,7 +81,8 @@ pub(super) fn copy(pidfd: impl AsFd, number: RawFd) -> io::Result<Option<OwnedFd
 /// Whether two executables have the same bytes. Comparing inodes or versions is not enough: a
 /// reinstalled package has another inode, and two builds may share a version.
 pub(crate) fn is_same_build(one: &Path, other: &Path) -> io::Result<bool> {
-    let (one, other) = (File::open(one)?, File::open(other)?);
+    let one = File::open(one)?;
+    let other = File::open(other)?;
     if FileId::of_open(&one)? == FileId::of_open(&other)? {
         return Ok(true);
     }
@@ -89,9 +90,11 @@ pub(crate) fn is_same_build(one: &Path, other: &Path) -> io::Result<bool> {
         return Ok(false);
     }
     let reader = |file| BufReader::with_capacity(CHUNK_BYTES, file);
-    let (mut one, mut other) = (reader(one), reader(other));
+    let mut one = reader(one);
+    let mut other = reader(other);
     loop {
-        let (left, right) = (one.fill_buf()?, other.fill_buf()?);
+        let left = one.fill_buf()?;
+        let right = other.fill_buf()?;
         let len = left.len().min(right.len());
         if len == 0 || left[..len] != right[..len] {
             return Ok(left.is_empty() && right.is_empty());

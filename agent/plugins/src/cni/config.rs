@@ -106,7 +106,8 @@ impl Env {
 
     /// The attachment that the request refers to.
     pub(super) fn attachment(&self, config: &Config) -> Result<Attachment, CniError> {
-        let (container, ifname) = (self.required("CNI_CONTAINERID")?, self.required("CNI_IFNAME")?);
+        let container = self.required("CNI_CONTAINERID")?;
+        let ifname = self.required("CNI_IFNAME")?;
         Attachment::new(Plugin::Cni, &config.name, container, ifname).map_err(|bad| {
             bad_environment(format!("invalid container ID or interface name {bad:?}"))
         })

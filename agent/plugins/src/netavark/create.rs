@@ -43,7 +43,8 @@ pub(super) async fn create(stdin: &[u8]) -> Result<Value, Failure> {
         }
     }
     // A Quadlet's `.network` unit creates its network at every boot.
-    let (client, name) = (&wanted.client()?, wanted.cluster_name());
+    let client = &wanted.client()?;
+    let name = wanted.cluster_name();
     let network = when_ready(|| async move { Ok(client.network(name).await?) }).await?;
     wanted.fits(&network)?;
     let subnets = network.network.subnets.iter().map(|subnet| {
@@ -82,7 +83,8 @@ impl Network {
 
     /// Checks that the cluster's network matches the requested settings.
     fn fits(&self, network: &NetworkDetail) -> Result<(), Failure> {
-        let (name, there) = (&network.network.name, &network.network.subnets);
+        let name = &network.network.name;
+        let there = &network.network.subnets;
         for Subnet { subnet } in self.subnets.iter().flatten() {
             if !there.contains(&subnet.trunc()) {
                 let there: Vec<_> = there.iter().map(IpNet::to_string).collect();

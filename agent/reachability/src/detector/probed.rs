@@ -131,7 +131,8 @@ impl Probed {
     }
 
     pub(super) fn expedite(&mut self, now: Instant) {
-        (self.is_urgent, self.next) = (true, now);
+        self.is_urgent = true;
+        self.next = now;
     }
 
     pub(super) fn queue(&self) -> Queue {
@@ -213,7 +214,9 @@ impl Probed {
         }
         // A tunnel that has never responded has not flapped.
         self.falls = (self.falls + u32::from(self.known)).min(MANY);
-        (self.liveness, self.fell_at, self.verifications) = (Liveness::Down, now, 0);
+        self.liveness = Liveness::Down;
+        self.fell_at = now;
+        self.verifications = 0;
     }
 }
 

@@ -70,7 +70,8 @@ pub fn notices(state: &ClusterState, own: NodeId) -> Vec<String> {
     let name = state.node_name(own);
     let notice = |network: &gossip::Network| {
         let parents = &network.settings.parents;
-        let (other, parent) = (parents.ids.get(&name)?, parents.by_node.get(&name)?);
+        let other = parents.ids.get(&name)?;
+        let parent = parents.by_node.get(&name)?;
         (state.nodes.contains_key(other) && parents.ids.values().all(|id| *id != own)).then(|| {
             format!(
                 "network {} sets parent {parent} for an earlier node named {name} ({}), not for this host; to use it here, run {} or recreate the network",

@@ -49,7 +49,8 @@ impl Planner<'_> {
 
     /// Checks the update of a service to `next`, or its removal, and reports the lists that it lifts.
     pub(super) fn check_lifted_lists(&mut self, service: &Service, next: Option<&ServiceSpec>) {
-        let (name, spec) = (service.name(), &service.body.spec);
+        let name = service.name();
+        let spec = &service.body.spec;
         if !spec.has_lists() && !next.is_some_and(ServiceSpec::has_lists) {
             return;
         }
@@ -72,7 +73,8 @@ impl Planner<'_> {
                 (0..spec.ports.len()).filter(|at| spec.sources_of(*at).is_some() == has_list);
             indices.map(|at| (spec.ports[at].target, spec.ports[at].protocol)).collect()
         };
-        let (restricted, open) = (targets(spec, true), targets(spec, false));
+        let restricted = targets(spec, true);
+        let open = targets(spec, false);
         if targets(next, false)
             .iter()
             .any(|target| restricted.contains(target) && !open.contains(target))

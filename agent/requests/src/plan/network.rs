@@ -253,7 +253,8 @@ fn in_use(name: &str, on_it: &[String]) -> Failure {
 /// The immutable settings in which `wanted` differs from an existing network.
 pub(super) fn immutable_differences(network: &Network, wanted: &NetworkRequest) -> Vec<String> {
     let body = &network.body;
-    let (driver, mode) = (check::driver(wanted), check::mode(wanted));
+    let driver = check::driver(wanted);
+    let mode = check::mode(wanted);
     if (&body.driver, &body.mode) != (&driver.to_owned(), &mode) {
         let is = format!("its driver is {} {}", body.driver, body.mode);
         return vec![format!("{}, not {}", is.trim_end(), format!("{driver} {mode}").trim_end())];

@@ -16,7 +16,8 @@ pub(super) fn request(
     state: &ClusterState,
     asked: &ApplyRequest,
 ) -> (ApplyRequest, ServiceNotices) {
-    let (mut request, mut notices) = (asked.clone(), ServiceNotices::default());
+    let mut request = asked.clone();
+    let mut notices = ServiceNotices::default();
     request.networks.iter_mut().for_each(network);
     let is_proxy_label = super::discovery::label_filter(state, &asked.networks);
     for service in &mut request.services {
@@ -92,7 +93,8 @@ pub(super) const UNPUBLISHED: &str = "ports are not published without an overlay
 
 /// Clears the host bits of subnets, and drops the addresses of a disabled IP family.
 fn network(network: &mut NetworkRequest) {
-    let (ipv4, ipv6) = (network.ipv4, network.ipv6);
+    let ipv4 = network.ipv4;
+    let ipv6 = network.ipv6;
     let is_enabled = |ip: IpAddr| (if ip.is_ipv4() { ipv4 } else { ipv6 }) != Some(false);
     network.subnets.retain(|subnet| is_enabled(subnet.addr()));
     network.subnets.iter_mut().for_each(|subnet| *subnet = subnet.trunc());

@@ -133,8 +133,10 @@ impl<'a> Planner<'a> {
                     self.problem(Failure::bad_request(ErrorCode::BadRequest, message));
                     continue;
                 }
-                let (name, service) = (name.clone(), service.name.as_str());
-                let (port, chosen) = (None, false);
+                let name = name.clone();
+                let service = service.name.as_str();
+                let port = None;
+                let chosen = false;
                 asked.push(RequestedPort {
                     service,
                     name,
@@ -172,7 +174,8 @@ impl<'a> Planner<'a> {
         avoid: &AvoidedPorts,
     ) {
         for index in 0..asked.len() {
-            let (port, request) = (&asked[index], asked[index].request);
+            let port = &asked[index];
+            let request = asked[index].request;
             let Some((first, last)) = request.published.choices() else { continue };
             if port.port.is_some() {
                 continue;
@@ -196,7 +199,8 @@ impl<'a> Planner<'a> {
                     asked[index].chosen = true;
                 }
                 None => {
-                    let (free, protocol) = (free_ports(request.count), request.protocol);
+                    let free = free_ports(request.count);
+                    let protocol = request.protocol;
                     let message =
                         format!("{}: there is no {free} in {first}-{last}/{protocol}", port.what);
                     self.problem(Failure::conflict(ErrorCode::PortTaken, message));
@@ -352,7 +356,8 @@ fn settled(mut asked: Vec<RequestedPort<'_>>) -> Ports {
     let mut ports = Ports::default();
     for (index, port) in asked.into_iter().enumerate() {
         if let (true, Some((first, last))) = (port.chosen, port.request.published.choices()) {
-            let (free, range) = (free_ports(port.request.count), run(first, last - first + 1));
+            let free = free_ports(port.request.count);
+            let range = run(first, last - first + 1);
             ports.chosen.insert(index, format!("a {free} of {range}"));
         }
         if let Some(list) = port.sources {

@@ -18,7 +18,8 @@ impl<'a> Planner<'a> {
         if !self.state.restricts(&service.body) {
             return;
         }
-        let (spec, is_rollback) = (&service.body.spec, !self.retain_for.is_empty());
+        let spec = &service.body.spec;
+        let is_rollback = !self.retain_for.is_empty();
         if next.is_none_or(|next| loses_containers(&service.body, next)) {
             let source = next.filter(|_| !is_rollback).map_or(spec, |next| &next.spec);
             self.retain(service, retained_copy(&service.body, source), next);
@@ -68,7 +69,8 @@ impl<'a> Planner<'a> {
         if !self.state.restricts(&body) {
             return;
         }
-        let (state, keys) = (self.state, body.spec.restrictions());
+        let state = self.state;
+        let keys = body.spec.restrictions();
         let keys = if keys.is_empty() { "their policies".into() } else { keys.join(", ") };
         let deleted = next.map_or(Vec::new(), |next| deleted_ports::find(&body.spec, &next.spec));
         let is_deleted = |port: &PublishedPort| {
@@ -85,14 +87,18 @@ impl<'a> Planner<'a> {
         let mut endpoints = state.selected(&body.spec, body.networks.keys().copied());
         let copy = Service { body: body.clone(), ..service.clone() };
         endpoints.extend(body.networks.keys().flat_map(|id| state.one_offs(&copy, *id)));
-        let (name, has_containers) = (service.name(), endpoints.iter().any(is_left));
+        let name = service.name();
+        let has_containers = endpoints.iter().any(is_left);
         if state.level() < Level::OPERATIONS {
             let warning = format!(
                 "service {name}: the remaining containers lose {keys}, because the cluster is below protocol level {}; \
                  stop them, and see `overlayd cluster raise-level`",
                 Level::OPERATIONS
             );
-            return self.plan.unretained.extend(has_containers.then_some(warning));
+            if has_containers {
+                self.plan.unretained.push(warning);
+            }
+            return;
         }
         if has_containers {
             let text = format!(

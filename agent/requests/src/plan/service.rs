@@ -97,11 +97,13 @@ impl Planner<'_> {
         }
         for index in ports.chosen.keys() {
             let PublishedPort { target, count, protocol, .. } = spec.ports[*index];
-            let (target, port) = (run(target, count), &spec.ports[*index]);
+            let target = run(target, count);
+            let port = &spec.ports[*index];
             let outcome = format!("service {name}: {target}/{protocol} is published as {port}");
             self.plan.outcomes.push(outcome);
         }
-        let (existing_id, chosen) = (existing.map(|s| s.id), ports.chosen);
+        let existing_id = existing.map(|s| s.id);
+        let chosen = ports.chosen;
         let for_labels = existing
             .is_some_and(|service| self.needs_manager_as_owner(service, &spec, created))
             && networks.keys().any(|network| self.has_discovery(network));
@@ -140,11 +142,13 @@ impl Planner<'_> {
                     let mut fields =
                         facts::changed(&before, &facts::of_wanted(&wanted, self.state));
                     fields.extend(facts::resolved_conflict(service, self.state));
-                    fields.extend(takes_over.then(|| FieldChange {
-                        field: "owner".into(),
-                        before: Some(self.state.node_name(service.body.requested_by)),
-                        after: Some(self.state.node_name(self.requester.node)),
-                    }));
+                    if takes_over {
+                        fields.push(FieldChange {
+                            field: "owner".into(),
+                            before: Some(self.state.node_name(service.body.requested_by)),
+                            after: Some(self.state.node_name(self.requester.node)),
+                        });
+                    }
                     self.change("update", "service", (name, Some(service.id.to_string())), fields);
                     self.notices_on_check(&wanted.spec, existing.filter(|_| !takes_over));
                     self.plan.services.push(wanted);
@@ -365,7 +369,8 @@ impl Planner<'_> {
         let vip6 = has6.filter(|has| keeps((*has).into()) && held((*has).into()));
         let kept = [vip4.map(IpAddr::from), vip6.map(IpAddr::from)];
         let take = on.vips.iter().copied().filter(|vip| !kept.contains(&Some(*vip))).collect();
-        let (want4, want6) = (network.body.subnet4.is_some(), network.body.subnet6.is_some());
+        let want4 = network.body.subnet4.is_some();
+        let want6 = network.body.subnet6.is_some();
         let lacks_vip = (want4 && vip4.is_none()) || (want6 && vip6.is_none());
         PlannedAttachment { aliases, vip4, vip6, take, lacks_vip }
     }
@@ -450,7 +455,8 @@ fn is_up_to_date(service: &Service, wanted: &PlannedService) -> bool {
         let wanted = ServiceNetwork { vip4: on.vip4, vip6: on.vip6, aliases: on.aliases.clone() };
         !on.lacks_vip && body.networks.get(id) == Some(&wanted)
     };
-    let (host_data, static_addresses) = (body.spec.host_data, body.spec.static_addresses.clone());
+    let host_data = body.spec.host_data;
+    let static_addresses = body.spec.static_addresses.clone();
     let swarm = body.spec.swarm.clone();
     service.overruled.is_empty()
         && !wanted.takes_over

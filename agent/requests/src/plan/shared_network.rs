@@ -22,7 +22,8 @@ impl Planner<'_> {
         network: &Network,
         wanted: &NetworkRequest,
     ) -> bool {
-        let (name, by) = (&network.settings.name, network.settings.requested_by);
+        let name = &network.settings.name;
+        let by = network.settings.requested_by;
         let is_trusted = by == self.requester.node || self.state.is_manager(by);
         let Some(owner) = project_of(network).filter(|_| is_trusted) else { return false };
         let differences = self.contradictions(network, wanted);
@@ -47,7 +48,8 @@ impl Planner<'_> {
     }
 
     fn contradictions(&self, network: &Network, wanted: &NetworkRequest) -> Vec<String> {
-        let (body, has) = (&network.body, &network.settings);
+        let body = &network.body;
+        let has = &network.settings;
         // A family that the file does not mention may be absent.
         let ipv4 = wanted.ipv4.or(Some(body.subnet4.is_some()));
         let mut differences =

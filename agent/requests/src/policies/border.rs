@@ -27,7 +27,8 @@ pub struct Border<'a> {
 impl<'a> Border<'a> {
     /// Collects the lists.
     pub fn new(state: &'a ClusterState) -> Self {
-        let (allow_to, sources) = (AllowLists::new(state), SourceLists::new(state));
+        let allow_to = AllowLists::new(state);
+        let sources = SourceLists::new(state);
         Self { state, allow_to, sources, restrictions: BTreeMap::new(), ports: BTreeMap::new() }
     }
 
@@ -37,7 +38,8 @@ impl<'a> Border<'a> {
             return None;
         }
         let find = || {
-            let (state, key) = (self.state, containers::key(endpoint));
+            let state = self.state;
+            let key = containers::key(endpoint);
             let on_node = state
                 .networks
                 .keys()

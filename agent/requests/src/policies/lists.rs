@@ -17,7 +17,8 @@ use crate::{lists, names};
 /// # Errors
 /// The request is invalid, or its network is unknown, ambiguous or physical.
 pub fn allow_to(state: &ClusterState, request: &AllowToRequest) -> Result<NewPolicy, Failure> {
-    let (from, allow_to) = (party(&request.from)?, Some(lists::allow_to(&request.allow_to)?));
+    let from = party(&request.from)?;
+    let allow_to = Some(lists::allow_to(&request.allow_to)?);
     let network = network_of(state, request.network.as_deref(), &from, "allow_to")?;
     let body = PolicyBody::new(network.id, from, Party::Everyone, BTreeSet::new());
     create(state, network, PolicyBody { allow_to, ..body })
@@ -28,7 +29,8 @@ pub fn allow_to(state: &ClusterState, request: &AllowToRequest) -> Result<NewPol
 /// # Errors
 /// As [`allow_to`].
 pub fn allow_sources(state: &ClusterState, request: &SourcesRequest) -> Result<NewPolicy, Failure> {
-    let (to, sources) = (party(&request.to)?, Some(lists::sources(&request.sources)?));
+    let to = party(&request.to)?;
+    let sources = Some(lists::sources(&request.sources)?);
     let network = network_of(state, request.network.as_deref(), &to, "sources")?;
     check_published(state, network, &to, &request.ports)?;
     let body = PolicyBody::new(network.id, Party::Everyone, to, request.ports.clone());
@@ -136,7 +138,8 @@ fn check_published(
     let Some(port) = known.iter().find(|port| is_listed(range(port, port.target))) else {
         return Ok(());
     };
-    let (target, published) = (range(port, port.target), range(port, port.published));
+    let target = range(port, port.target);
+    let published = range(port, port.published);
     let message =
         format!("{target} is a container port of {to}, which is published as {published}");
     Err(Failure::bad_request(ErrorCode::BadRequest, message)

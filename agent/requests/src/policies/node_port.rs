@@ -29,7 +29,8 @@ pub(super) fn judge(
     let has_address = |node: &NodeId| advertised(state, *node).any(|own| own == address);
     let node =
         if is_uplink { client.node } else { state.nodes.keys().copied().find(has_address)? };
-    let (host, is_local) = (state.node_name(node), node == client.node);
+    let host = state.node_name(node);
+    let is_local = node == client.node;
     let mut ports = published_on(state, node, |_| true);
     ports.retain(|on| on.port.has(protocol, number));
 

@@ -43,7 +43,8 @@ pub fn test(state: &ClusterState, request: &PolicyTest) -> Result<PolicyVerdict,
     let (Some(clients), Some(servers)) = (ends.next(), ends.next()) else {
         unreachable!("there are two parties")
     };
-    let (clients, servers) = (clients?, servers?);
+    let clients = clients?;
+    let servers = servers?;
     let verdict = |allowed, reason| {
         Ok(PolicyVerdict { network: network.settings.name.clone(), allowed, reason })
     };
@@ -88,7 +89,9 @@ fn outbound(
         (range.first..=range.last).map(move |port| Some((range.protocol, port))).collect()
     };
     let ports: Vec<_> = request.port.map_or_else(|| vec![None], each);
-    let (mut border, mut allowed, mut checked) = (Border::new(state), None, Vec::new());
+    let mut border = Border::new(state);
+    let mut allowed = None;
+    let mut checked = Vec::new();
     for network in networks {
         for id in members(state, network, from) {
             let client = &state.endpoints[&id];
@@ -154,10 +157,12 @@ fn inbound(
     to: &Party,
     wanted: Option<Exposed>,
 ) -> Result<PolicyVerdict, Failure> {
-    let (lists, mut allowed) = (SourceLists::new(state), None);
+    let lists = SourceLists::new(state);
+    let mut allowed = None;
     let ports = published_by(state, networks, to);
     for found in &ports {
-        let (protocol, first) = (found.port.protocol, found.port.published);
+        let protocol = found.port.protocol;
+        let first = found.port.published;
         let is_wanted = |number: &u16| {
             wanted.is_none_or(|range| {
                 range.protocol == protocol && (range.first..=range.last).contains(number)

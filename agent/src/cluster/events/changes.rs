@@ -54,7 +54,9 @@ type Changes = Vec<(Entry, Cause)>;
 impl Transition<'_> {
     /// The events, with each object before those that depend on it.
     pub(crate) fn entries(&self) -> Vec<Entry> {
-        let (before, after, mut changes) = (self.before, self.after, Changes::new());
+        let before = self.before;
+        let after = self.after;
+        let mut changes = Changes::new();
         self.cluster(&mut changes);
         self.tokens(&mut changes);
         for (id, nodes) in before.nodes.changed(&after.nodes) {
@@ -114,7 +116,8 @@ impl Transition<'_> {
     }
 
     fn cluster(&self, changes: &mut Changes) {
-        let (before, after) = (self.before, self.after);
+        let before = self.before;
+        let after = self.after;
         let entry =
             |action| Entry::new("cluster", &after.genesis.name, action).origin(Origin::Managers);
         if before.settings != after.settings {
@@ -234,7 +237,8 @@ impl Transition<'_> {
             return;
         };
         if old.settings != new.settings {
-            let (cause, key) = (written(), format!("{id} {}", settings.revision));
+            let cause = written();
+            let key = format!("{id} {}", settings.revision);
             if old.settings.isolated != settings.isolated {
                 let action = if settings.isolated { "isolated" } else { "unisolated" };
                 changes.push((entry(action).unique(&key), cause));
@@ -254,7 +258,9 @@ impl Transition<'_> {
 
     fn service(&self, [old, new]: [Option<&Service>; 2], changes: &mut Changes) {
         let Some(service) = new.or(old) else { return };
-        let (id, body, owner) = (service.id, &service.body, service.body.requested_by);
+        let id = service.id;
+        let body = &service.body;
+        let owner = service.body.requested_by;
         let entry = |action| {
             Entry::new("service", service.name(), action).origin(self.origin(owner)).unique(id)
         };
@@ -331,7 +337,8 @@ impl Transition<'_> {
 
     fn endpoint(&self, [old, new]: [Option<&Endpoint>; 2], changes: &mut Changes) {
         let Some(endpoint) = new.or(old) else { return };
-        let (id, node) = (endpoint.body.id, endpoint.node);
+        let id = endpoint.body.id;
+        let node = endpoint.node;
         let state = if new.is_some() { self.after } else { self.before };
         let entry = |action| {
             let entry = Entry::new("endpoint", full_name(endpoint, state), action);
@@ -363,7 +370,8 @@ impl Transition<'_> {
             let updated = updated.provisional_name(new.body.name.as_ref().and(unnamed(old)));
             changes.push((updated.detail(format!("{detail}; {}", place())), cause));
         }
-        let (old_rival, new_rival) = (self.before.name_rival(old), self.after.name_rival(new));
+        let old_rival = self.before.name_rival(old);
+        let new_rival = self.after.name_rival(new);
         if let Some(action) = conflict(old_rival.is_some(), new_rival.is_some()) {
             changes.push((entry(action).detail(place()), Cause::default()));
         }

@@ -16,7 +16,8 @@ pub(crate) fn trim(entries: &mut Vec<Arc<Entry>>, limit: usize) {
     if entries.len() <= limit {
         return;
     }
-    let (mut per_object, mut per_origin) = (BTreeMap::new(), BTreeMap::new());
+    let mut per_object = BTreeMap::new();
+    let mut per_origin = BTreeMap::new();
     let mut ranked = Vec::with_capacity(entries.len());
     for (index, entry) in entries.iter().enumerate().rev() {
         let object = (&entry.origin, &entry.event.subject, &entry.event.name);

@@ -133,7 +133,8 @@ impl Requests {
         if nonce != asked || from.map(|from| *from.ip()) != Some(*router) {
             return None;
         }
-        let (at, lost) = (Instant::now(), header[SEQUENCE]);
+        let at = Instant::now();
+        let lost = header[SEQUENCE];
         let sample = sent.get(usize::from(lost)).map(|sent| Sample {
             at,
             rtt: at - *sent,

@@ -45,7 +45,8 @@ struct NetworkSockets {
 
 impl NetworkSockets {
     fn open(path: &Path) -> io::Result<Self> {
-        let (echo, questions) = (EchoSocket::open(path)?, LivenessSocket::open(path)?);
+        let echo = EchoSocket::open(path)?;
+        let questions = LivenessSocket::open(path)?;
         let traffic = TrafficReader::open(&Netns::open(path).map_err(io::Error::other)?)?;
         Ok(Self { echo, questions, traffic, netns: FileId::of(path)?, failed: false })
     }

@@ -73,7 +73,8 @@ impl<T: Transport> Search<T> {
         // Cap the search at both interfaces' MTUs. An interface may accept frames above its MTU,
         // but the peer's endpoints do not.
         let widest = link_mtu.min(self.peer_link_mtu).clamp(MIN_PATH_MTU, u16::MAX.into());
-        let (mut passing, mut failing) = (MIN_PATH_MTU, widest + 1);
+        let mut passing = MIN_PATH_MTU;
+        let mut failing = widest + 1;
         let mut guesses = [widest].into_iter().chain(previous).chain(previous.map(|mtu| mtu + 1));
         while passing + 1 < failing {
             let guess = guesses.find(|size| (passing + 1..failing).contains(size));
@@ -85,10 +86,13 @@ impl<T: Transport> Search<T> {
 
     /// Whether packets of `size` bytes reach the peer.
     async fn passes(&mut self, size: u32) -> Option<bool> {
-        let (probe, mut controls, mut timeouts) = (self.next_tag(), 0, TIMEOUTS.into_iter());
+        let probe = self.next_tag();
+        let mut controls = 0;
+        let mut timeouts = TIMEOUTS.into_iter();
         let mut timeout = timeouts.next()?;
         while controls < CONTROLS {
-            let (control, deadline) = (self.next_tag(), Instant::now() + timeout);
+            let control = self.next_tag();
+            let deadline = Instant::now() + timeout;
             self.transport.send(probe, size);
             self.transport.send(control, 0);
             loop {

@@ -56,7 +56,8 @@ impl AddedAddresses {
             return false;
         }
         self.record_removals(state, intent, plan);
-        let (none, mut changed) = (BTreeSet::new(), false);
+        let none = BTreeSet::new();
+        let mut changed = false;
         for network in intent.networks.values() {
             for (key, endpoint) in &network.endpoints {
                 let Some(sandbox) = read.get(&endpoint.sandbox) else { continue };

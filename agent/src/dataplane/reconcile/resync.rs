@@ -38,7 +38,8 @@ impl ResyncSchedule {
     }
 
     pub(super) fn begin(&mut self, all: impl IntoIterator<Item = NetnsKey>, now: Instant) {
-        (self.turn, self.last_turn) = (all.into_iter().collect(), now);
+        self.turn = all.into_iter().collect();
+        self.last_turn = now;
     }
 
     /// The namespaces to reread in this pass.

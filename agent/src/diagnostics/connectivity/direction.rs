@@ -85,7 +85,8 @@ pub(crate) async fn one_way(
     peers: &[NodeId],
 ) -> Result<Exchange, Failure> {
     let sandbox = TestSandbox::open(joined, network)?;
-    let (state, members) = (joined.state(), joined.members());
+    let state = joined.state();
+    let members = joined.members();
     let is_encrypted = state.networks.get(&network).is_some_and(|network| network.body.encrypted);
     let address = |peer: &NodeId| match is_encrypted {
         // A peer behind NAT has no address.
@@ -108,7 +109,8 @@ pub(crate) async fn one_way(
     let expected: Vec<_> = peers.iter().map(|peer| (*peer, payload(*peer))).collect();
     let mut received = BTreeMap::<NodeId, BTreeSet<u8>>::new();
     let exchange = async {
-        let (mut ticks, mut packet) = (interval(INTERVAL), [0; 512]);
+        let mut ticks = interval(INTERVAL);
+        let mut packet = [0; 512];
         loop {
             tokio::select! {
                 // cancel-safe: a timer

@@ -66,7 +66,9 @@ fn probe_name(name: &str) -> ProbeResult {
     let begun = Instant::now();
     // Retry, because the other sandboxes are starting too. Their A and AAAA records may appear
     // separately, and before their echo servers listen.
-    let (mut ipv4, mut ipv6, mut named) = (None, None, false);
+    let mut ipv4 = None;
+    let mut ipv6 = None;
+    let mut named = false;
     while (ipv4.is_none() || ipv6.is_none()) && begun.elapsed() < TIMEOUT {
         let addresses = nss::addresses(name, PORT).unwrap_or_default();
         named |= !addresses.is_empty();

@@ -43,7 +43,8 @@ pub(crate) async fn probe_peers(
     rpc::until_seen(joined, |state| state.networks.contains_key(&network)).await;
     let answers = join_all(others.iter().map(|other| by_gossip(joined, *other)));
     let (found, answers) = tokio::join!(from_sandbox(joined, network, others), answers);
-    let (found, state) = (found?, joined.state());
+    let found = found?;
+    let state = joined.state();
     let transport = state.networks.get(&network).map_or(Transport::Vxlan, Transport::of);
     let pair = |(other, gossip_ms): (&NodeId, Option<f64>)| {
         let found = found.iter().find(|found| found.name == name_of(*other));
@@ -101,7 +102,8 @@ async fn from_sandbox(
     run.env("RES_OPTIONS", "timeout:1 attempts:1");
     run.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut run = run.spawn().map_err(|error| failed(&error.to_string()))?;
-    let (out, err) = (run.stdout.take(), run.stderr.take());
+    let out = run.stdout.take();
+    let err = run.stderr.take();
     let mut line = String::new();
     if let Some(out) = out {
         let mut out = BufReader::new(out.take(MAX_FOUND));

@@ -37,7 +37,8 @@ pub(super) fn of_gossip(state: &ClusterState, to: NodeId, ms: Option<f64>) -> Op
 
 /// The most fundamental failure of a transport, if it has one.
 pub(super) fn of_tunnel(result: &TransportResult, directions: &Directions<'_>) -> Option<String> {
-    let (port, Directions { from, to, back, is_lossy }) = (result.port, directions);
+    let port = result.port;
+    let Directions { from, to, back, is_lossy } = directions;
     // Loss comes first, because it can also explain a missing reply or a lost full-size packet.
     if let Some(quality) = result.quality().filter(LinkQuality::is_lossy) {
         return Some(format!(
@@ -80,7 +81,9 @@ pub(super) fn of_tunnel(result: &TransportResult, directions: &Directions<'_>) -
 /// Fills in the fields that describe a pair as a whole, from its transports.
 pub(super) fn summarize(mut pair: Pair) -> Pair {
     if let Some(first) = pair.transports.iter().find(|result| result.skipped.is_none()) {
-        (pair.named, pair.ipv4, pair.ipv6) = (first.named, first.ipv4, first.ipv6);
+        pair.named = first.named;
+        pair.ipv4 = first.ipv4;
+        pair.ipv6 = first.ipv6;
     }
     let wrong = pair.transports.iter().find_map(|result| result.wrong.clone());
     pair.wrong = pair.wrong.or(wrong);

@@ -16,7 +16,8 @@ use crate::diagnostics::status::{compaction, maintenance};
 /// healthy service has two series.
 pub(super) fn of_backends(services: &[ServiceHealth]) -> [Family; 2] {
     // Aggregate by name, because two services can have the same name after a partition.
-    let (mut backends, mut available) = (BTreeMap::<_, u64>::new(), BTreeMap::<_, u64>::new());
+    let mut backends = BTreeMap::<_, u64>::new();
+    let mut available = BTreeMap::<_, u64>::new();
     for service in services {
         let name = service.name.as_str();
         backends.entry([name, State::Ready.as_str()]).or_default();

@@ -11,7 +11,8 @@ use crate::storage::data_dir::AdvertiseSetting;
 pub(super) fn missing(agent: &Agent) -> Option<Problem> {
     let message = match agent.joined() {
         Ok(joined) => {
-            let (address, dataplane) = (joined.underlay.address, &agent.dataplane);
+            let address = joined.underlay.address;
+            let dataplane = &agent.dataplane;
             let interfaces = dataplane.interfaces.interfaces(dataplane.kernel.host_changes());
             if interfaces.values().any(|own| own.contains(&address)) {
                 return None;

@@ -44,7 +44,9 @@ pub(super) fn duplicated(state: &ClusterState, unreachable: &Unreachable) -> Vec
             else {
                 continue;
             };
-            let (name, winner, other) = (&network.settings.name, own_name(winner), own_name(other));
+            let name = &network.settings.name;
+            let winner = own_name(winner);
+            let other = own_name(other);
             let message = format!(
                 "endpoints {winner} and {other} both have the floating address {address} on network {name}; its traffic goes to {winner}"
             );

@@ -15,10 +15,12 @@ use crate::host::netns;
 use crate::state::Agent;
 
 pub(super) async fn problems(agent: &Agent, state: &ClusterState) -> Vec<Problem> {
-    let (local, mut problems) = (agent.local.state(), Vec::new());
+    let local = agent.local.state();
+    let mut problems = Vec::new();
     let target = agent.dataplane.reconcile.targets().borrow().clone();
     let Some(target) = target else { return problems };
-    let (restricted, blocked) = (&target.desired.restricted, &target.desired.awaiting_identity);
+    let restricted = &target.desired.restricted;
+    let blocked = &target.desired.awaiting_identity;
     for sandbox in restricted.union(blocked) {
         let on_overlays: Vec<_> = local
             .endpoints
@@ -44,7 +46,8 @@ pub(super) async fn problems(agent: &Agent, state: &ClusterState) -> Vec<Problem
 
 fn bypassed(state: &ClusterState, endpoint: &Endpoint, exits: &[String]) -> Option<Problem> {
     (!exits.is_empty()).then(|| {
-        let (name, exits) = (full_name(endpoint, state), some_of(exits));
+        let name = full_name(endpoint, state);
+        let exits = some_of(exits);
         let message = format!(
             "{name} can bypass its allow_to through {}: only overlay networks enforce the list",
             harmless(&exits, &[])

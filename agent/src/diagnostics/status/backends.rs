@@ -116,8 +116,10 @@ impl ServiceHealth {
     }
 
     fn problems(&self, state: &ClusterState, now: Instant) -> Vec<Problem> {
-        let (name, total) = (&self.name, self.backends.len());
-        let (mut problems, ps) = (Vec::new(), format!("overlayd service ps {name}"));
+        let name = &self.name;
+        let total = self.backends.len();
+        let mut problems = Vec::new();
+        let ps = format!("overlayd service ps {name}");
         let mut report = |code, what: String, hint: &str| {
             let message = format!("service {name} {what}");
             problems.push(problem(code, message, hint).subject(format!("service/{name}")));
@@ -280,7 +282,8 @@ fn endpoints(
     service: &Service,
 ) -> Vec<Backend> {
     let backends = state.backends_of(service).into_iter().map(|selected| {
-        let (endpoint, id) = (selected.endpoint, selected.endpoint.body.id);
+        let endpoint = selected.endpoint;
+        let id = selected.endpoint.body.id;
         let claim = claims.get(&id).copied().unwrap_or(ClaimState::Unaddressed);
         let ineligible = match Ineligible::for_backend(&selected, claim, unreachable) {
             // Unreachable overrides "starting", which a dead host's last record would show

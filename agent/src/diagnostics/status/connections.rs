@@ -11,7 +11,8 @@ use crate::state::Agent;
 /// Reports one problem for each table that is at least 90 % full. All containers on a network share
 /// that network's table.
 pub(super) async fn problems(agent: &Agent, joined: &Joined) -> Vec<Problem> {
-    let (persisted, state) = (agent.local.state(), joined.state());
+    let persisted = agent.local.state();
+    let state = joined.state();
     let mut problems = Vec::new();
     // Ignore an error, because a namespace that tracks no connections has no conntrack table.
     if let Ok(usage) = current_conntrack_usage() {
@@ -21,7 +22,8 @@ pub(super) async fn problems(agent: &Agent, joined: &Joined) -> Vec<Problem> {
     for network in
         state.vni_holders().filter(|network| persisted.uplinks.contains_key(&network.body.vni))
     {
-        let (name, vni) = (&network.settings.name, network.body.vni);
+        let name = &network.settings.name;
+        let vni = network.body.vni;
         let Ok(usage) = agent.dataplane.kernel.conntrack_usage(vni).await else { continue };
         let owner = format!("network {name} on this host");
         let affected = "connections to isolated endpoints and published ports";

@@ -58,7 +58,8 @@ fn unlisted(state: &ClusterState, service: &Service) -> Option<Problem> {
 }
 
 fn of_container(state: &ClusterState, endpoint: &Endpoint, finding: Finding) -> Problem {
-    let (name, node) = (full_name(endpoint, state), state.node_name(endpoint.node));
+    let name = full_name(endpoint, state);
+    let node = state.node_name(endpoint.node);
     let withheld = |reason: String| {
         let message = format!("container {name} on {node} is withheld from discovery: {reason}");
         let hint = "shorten the labels, or move long settings into the proxy's own configuration";
@@ -131,9 +132,11 @@ fn of_service(state: &ClusterState, network: &Network, service: &Service) -> Opt
     if is_trusted_service(state, service) || !service.body.networks.contains_key(&network.id) {
         return None;
     }
-    let (spec, settings) = (&service.body.spec, &network.settings);
+    let spec = &service.body.spec;
+    let settings = &network.settings;
     let keys = spec.labels.keys().filter(|key| settings.is_discovery_label(key));
-    let (keys, name): (Vec<_>, _) = (keys.cloned().collect(), spec.full_name());
+    let keys: Vec<_> = keys.cloned().collect();
+    let name = spec.full_name();
     let owner = format!("service {name} on network {}", settings.name);
     let update = Advice::for_service(state, service).update_command();
     let remedy = format!("run overlayd service rm {name}, then {update}");

@@ -22,11 +22,12 @@ fn of_network(
     network: &Network,
 ) -> Option<Problem> {
     let name = &network.settings.name;
-    let (mut sentences, mut lacks_uplink) = (Vec::new(), false);
+    let mut sentences = Vec::new();
+    let mut lacks_uplink = false;
     let all = families(network).map(|(_, subnet)| egress::family(subnet.addr()));
     for family in all.filter(|family| is_expected(state, network, *family)) {
-        let (mut causes, mut effect) =
-            (Vec::new(), "has no egress host with a default route".to_owned());
+        let mut causes = Vec::new();
+        let mut effect = "has no egress host with a default route".to_owned();
         for (node, outage) in egress::hosts(state, unreachable, network, family) {
             let node = state.node_name(node);
             lacks_uplink |= outage == Some(Outage::NoUplink);

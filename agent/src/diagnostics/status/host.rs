@@ -159,7 +159,8 @@ pub(super) fn recovery_key_problem(problems: &mut Vec<Problem>, data_dir: &DataD
 /// The endpoints in a sandbox, by name.
 fn endpoint_names(agent: &Agent, sandbox: &str) -> String {
     let Ok(joined) = agent.joined() else { return sandbox.to_owned() };
-    let (state, persisted) = (joined.state(), agent.local.state());
+    let state = joined.state();
+    let persisted = agent.local.state();
     let inside = persisted.endpoints.inside(sandbox);
     let endpoints = inside.filter_map(|(id, _)| state.endpoints.get(id));
     let names: Vec<_> = endpoints.map(|e| full_name(e, &state)).collect();

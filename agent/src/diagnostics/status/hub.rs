@@ -46,7 +46,8 @@ pub(super) async fn report(
 
 /// The problem of a path through the hub that does not work.
 pub(super) fn unreachable(state: &ClusterState, hub: &Hub, message: String) -> Problem {
-    let (name, port) = (state.node_name(hub.node), hub.port);
+    let name = state.node_name(hub.node);
+    let port = hub.port;
     let hint = format!("check that {name} is up, and that all hosts can reach its UDP port {port}");
     problem(ProblemCode::HubUnreachable, message, &hint)
 }

@@ -27,7 +27,8 @@ pub(super) fn notices(state: &ClusterState) -> Vec<String> {
         let builds: Vec<_> = builds.into_iter().map(describe).collect();
         notices.push(format!("the cluster runs mixed versions: {}", builds.join("; ")));
     }
-    let (level, supported) = (state.level(), supported_by_all(state));
+    let level = state.level();
+    let supported = supported_by_all(state);
     if supported > level {
         notices.push(format!(
             "every host supports protocol level {supported}, and the cluster is at level {level}; once you no longer need to roll back, run `overlayd cluster raise-level` on a manager"

@@ -17,9 +17,11 @@ pub(super) fn report(status: &mut Status, joined: &Joined) {
             continue;
         }
         let Some(quality) = history.quality(tunnel) else { continue };
-        let (node, transport) = (state.node_name(tunnel.peer), tunnel.transport.name().into());
+        let node = state.node_name(tunnel.peer);
+        let transport = tunnel.transport.name().into();
         if is_lossy {
-            let (own, port) = (state.node_name(joined.id), tunnel.transport.port(&state));
+            let own = state.node_name(joined.id);
+            let port = tunnel.transport.port(&state);
             let message = format!("the tunnel to {node} on UDP port {port} loses packets");
             let hint = format!(
                 "check the links for errors and congestion; overlayd test {own} {node} measures the loss"

@@ -13,12 +13,13 @@ use crate::state::Agent;
 /// Adds the MTUs that the reconciler applies, and their problems.
 pub(super) fn report(status: &mut Status, agent: &Agent) {
     let Some(target) = agent.dataplane.reconcile.targets().borrow().clone() else { return };
-    let (Inputs { state, local, .. }, programmed) =
-        (&target.inputs, &target.desired.intent.networks);
+    let Inputs { state, local, .. } = &target.inputs;
+    let programmed = &target.desired.intent.networks;
     let mut paths = Vec::new();
     for (peer, path) in &local.paths.peers {
         let Some(node) = state.nodes.get(peer) else { continue };
-        let (name, mtu) = (state.node_name(*peer), path.mtu);
+        let name = state.node_name(*peer);
+        let mtu = path.mtu;
         let shared = user_networks(state, node.id);
         let affected: Vec<_> = shared
             .filter(|network| programmed.contains_key(&network.body.vni))

@@ -15,9 +15,11 @@ use crate::networks::overlap::Overlap;
 /// Reports networks that got the same VNI or subnet after a restore or during a partition, and
 /// parent interfaces that are down.
 pub(super) fn problems(state: &ClusterState, local: &LocalNode) -> Vec<Problem> {
-    let (mut problems, overlapping) = (Vec::new(), overlapping(state));
+    let mut problems = Vec::new();
+    let overlapping = overlapping(state);
     for network in state.networks.values().filter(|network| !is_test_network(network)) {
-        let (name, id) = (&network.settings.name, network.id.short());
+        let name = &network.settings.name;
+        let id = network.id.short();
         if let Some((message, hint)) = requests::networks::vni_conflict(network, state) {
             problems.push(
                 problem(ProblemCode::VniShared, message, &hint).subject(format!("network/{name}")),

@@ -66,7 +66,8 @@ pub(crate) async fn of_cluster(agent: &Agent) -> Status {
 /// finishes in the background, and the scrape gets the previous result.
 pub(crate) async fn recent_cluster_problems(agent: &Agent) -> Option<ClusterProblems> {
     let joined = agent.joined().ok().filter(|joined| joined.is_manager())?;
-    let (cache, scraped) = (agent.status_cache.others.clone(), agent.status_cache.scraped.clone());
+    let cache = agent.status_cache.others.clone();
+    let scraped = agent.status_cache.scraped.clone();
     let refresh = tokio::spawn(async move {
         scraped.send_replace(Some(cached(&cache, &joined.state(), collect(&joined)).await));
     });
@@ -125,7 +126,8 @@ fn merge(
     // Sort managers first, because they are trusted. A merged problem shows the first member's
     // hint, and operators run hints as root.
     reports.sort_by_key(|(node, _)| (!state.is_manager(*node), *node));
-    let (mut merged, mut entries) = (ClusterProblems::default(), Vec::new());
+    let mut merged = ClusterProblems::default();
+    let mut entries = Vec::new();
     for (node, report) in reports {
         let name = state.node_name(node);
         let Some(Report { problems, omitted }) = report else {

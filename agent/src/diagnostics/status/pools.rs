@@ -11,7 +11,8 @@ use super::problem::problem;
 
 /// Reports one problem for each pool that is at least 90 % full.
 pub(super) fn problems(state: &ClusterState, own: NodeId) -> Vec<Problem> {
-    let (rings, mut problems) = (Rings::new(state), Vec::new());
+    let rings = Rings::new(state);
+    let mut problems = Vec::new();
     for network in state.networks.values() {
         let name = &network.settings.name;
         for space in rings.of_network(network) {
@@ -59,7 +60,8 @@ fn addresses(state: &ClusterState, network: &Network, space: &Space) -> BTreeSet
 fn usage(space: &Space, used: BTreeSet<u128>) -> Option<String> {
     let is_allocatable =
         |index: &&u128| space.range.contains(**index) && !space.unallocatable.contains(index);
-    let (used, capacity) = (used.iter().filter(is_allocatable).count() as u128, space.capacity());
+    let used = used.iter().filter(is_allocatable).count() as u128;
+    let capacity = space.capacity();
     (used > 0 && used >= capacity - capacity / 10).then(|| format!("{used} of {capacity}"))
 }
 

@@ -89,7 +89,8 @@ fn report(
     let others = peers.iter().filter(|probes| probes.peer != node);
     let unique: BTreeMap<_, _> = others.map(|probes| (probes.peer, *probes)).collect();
     let named = |PeerProbes { peer, agent, vxlan, wireguard, quality }| {
-        let (node, [vxlan_quality, wireguard_quality]) = (names.get(&peer)?.clone(), quality);
+        let node = names.get(&peer)?.clone();
+        let [vxlan_quality, wireguard_quality] = quality;
         Some(PeerReachability { node, agent, vxlan, wireguard, vxlan_quality, wireguard_quality })
     };
     ReachabilityReport {

@@ -26,7 +26,8 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
         let on = |endpoint: &gossip::Endpoint| {
             format!("{} on {}", full_name(endpoint, state), state.node_name(endpoint.node))
         };
-        let (name, node) = (service.name(), state.node_name(second.node));
+        let name = service.name();
+        let node = state.node_name(second.node);
         let several = allow_several(state, service);
         let again = match state.drained.contains(&home.id) {
             true => format!("overlayd node drain --undo {}", state.node_name(home.id)),
@@ -71,7 +72,8 @@ fn split_data(state: &ClusterState) -> impl Iterator<Item = Problem> {
         if nodes.len() < 2 {
             return None;
         }
-        let (name, hosts) = (service.name(), some_of(&state.node_names(nodes)));
+        let name = service.name();
+        let hosts = some_of(&state.node_names(nodes));
         let what = format!(
             "service {name} has a writable bind mount and is load-balanced across {hosts}, each with its own data"
         );

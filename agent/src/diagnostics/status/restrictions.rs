@@ -14,7 +14,8 @@ use crate::services::health::NO_EXECUTOR;
 pub(super) fn notices(state: &ClusterState) -> Vec<String> {
     let reserved = state.networks.values().filter(|network| is_reserved(&network.settings.name));
     let reserved = reserved.map(|network| {
-        let (name, id) = (&network.settings.name, network.id);
+        let name = &network.settings.name;
+        let id = network.id;
         format!("network {name} has a reserved name; use its id: overlayd run --network {id}")
     });
     let checks = state.services.values().filter_map(|service| unchecked_backends(state, service));

@@ -44,8 +44,8 @@ pub(super) fn conflict_problems(problems: &mut Vec<Problem>, state: &ClusterStat
 /// Notices for the containers that keep the restrictions of a removed or moved service.
 pub(super) fn retained_notices(state: &ClusterState) -> impl Iterator<Item = String> {
     state.retained.values().filter_map(|retained| {
-        let (keys, endpoints) =
-            (retained.body.spec.restrictions().join(", "), state.retained_endpoints(retained));
+        let keys = retained.body.spec.restrictions().join(", ");
+        let endpoints = state.retained_endpoints(retained);
         let left: Vec<_> = endpoints.iter().map(|endpoint| place(endpoint, state)).collect();
         (!keys.is_empty() && !left.is_empty()).then(|| {
             format!(

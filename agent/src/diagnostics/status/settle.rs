@@ -33,7 +33,8 @@ pub(crate) enum Scope {
 /// The host is not a member.
 pub(crate) async fn of_cluster(agent: &Agent) -> Result<Vec<String>, Failure> {
     let joined = agent.joined()?;
-    let (state, members) = (joined.state(), joined.members());
+    let state = joined.state();
+    let members = joined.members();
     let is_up = |id: &NodeId| {
         let state = members.0.get(id).map(|member| member.state);
         *id == joined.id || matches!(state, Some(MemberState::Alive | MemberState::Suspect))

@@ -28,14 +28,16 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
         "let a manager with a public address relay for them: overlayd cluster set hub={}; see docs/guides/connect-through-nat.md",
         suggested_hub(joined, state)
     );
-    let (mut problems, mut by_port) = (Vec::new(), BTreeMap::<u16, Vec<String>>::new());
+    let mut problems = Vec::new();
+    let mut by_port = BTreeMap::<u16, Vec<String>>::new();
     for (id, member) in members.0.iter().filter(|(_, member)| member.state == MemberState::Alive) {
         let mut down = tunnels::Tunnel::all_to(*id).to_vec();
         down.retain(|tunnel| probes.is_down(*tunnel));
         if down.is_empty() && member.address.is_some() {
             continue;
         }
-        let (other, all_encrypted) = (shown(id), all_encrypted(state, joined.id, *id));
+        let other = shown(id);
+        let all_encrypted = all_encrypted(state, joined.id, *id);
         let is_relayed = member.address.is_some_and(|at| state.is_relay_address(*id, at));
         let is_hidden = member.address.or(member.direct).is_none();
         if let Some(hub) = state.hub.as_ref().filter(|_| is_relayed) {
@@ -102,7 +104,8 @@ pub(super) fn flapping(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
         }
     }
     let waiting = penalties.iter().map(|(id, until)| {
-        let (name, left) = (state.node_name(*id), until.saturating_duration_since(Instant::now()));
+        let name = state.node_name(*id);
+        let left = until.saturating_duration_since(Instant::now());
         let message = format!(
             "{name} is flapping: DNS and services on this host use its endpoints again once it has stayed reachable for {} s more",
             left.as_secs() + 1
@@ -135,8 +138,10 @@ pub(super) async fn encryption(
             ("userspace", peers.collect(), status.drops)
         }
     };
-    let (state, relayed) = (joined.state(), joined.relayed_peers());
-    let (mut tunnels, mut problems) = (Vec::new(), Vec::new());
+    let state = joined.state();
+    let relayed = joined.relayed_peers();
+    let mut tunnels = Vec::new();
+    let mut problems = Vec::new();
     for node in state.nodes.values() {
         let Some(peer) = node.tunnel.and_then(|key| peers.get(&key.0)) else { continue };
         if !shared_networks(&state, joined.id, node.id).any(|network| network.body.encrypted) {

@@ -24,7 +24,8 @@ pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Fai
     let start = Instant::now();
     let joined = membership(agent, deadline).await?;
     let mut own_log = joined.gossip.own_log();
-    let (mut states, mut members) = (joined.gossip.state(), joined.gossip.comparisons());
+    let mut states = joined.gossip.state();
+    let mut members = joined.gossip.comparisons();
     let mut reconciled = agent.dataplane.reconcile.statuses();
     let mut unfinished = "the records have not been compared with every member";
     let holds = async {
@@ -79,7 +80,8 @@ async fn fetch_records(
     since: Instant,
     fetched: &mut BTreeSet<NodeId>,
 ) {
-    let (known, mut members) = (joined.members(), joined.gossip.members());
+    let known = joined.members();
+    let mut members = joined.gossip.members();
     if known.0.len() > MAX_FETCHED_MEMBERS {
         return;
     }

@@ -116,8 +116,8 @@ pub(crate) async fn host_facts(agent: &Agent, joined: &Joined, query: &HostQuery
         tunnels.iter().find_map(|result| Some(Chain(result.as_ref().err()?).to_string()));
     let tunnels: Vec<_> = tunnels.into_iter().flatten().flatten().collect();
     let lost = || tunnels.iter().map(|(_, probe)| probe).filter(|probe| probe.micros.is_none());
-    let (has_lost, misses_probes) =
-        (lost().next().is_some(), lost().any(|probe| !probe.received_small));
+    let has_lost = lost().next().is_some();
+    let misses_probes = lost().any(|probe| !probe.received_small);
     let wireguard_is_stopped = async {
         network.is_some_and(|network| network.body.encrypted)
             && !agent.dataplane.wireguard_in_kernel

@@ -196,7 +196,8 @@ impl Judge<'_> {
     }
 
     fn connection(&self) -> Finding {
-        let (path, stage) = (self.path, Stage::Connection);
+        let path = self.path;
+        let stage = Stage::Connection;
         let (address, outcome) = match (path.address, &self.facts.connections) {
             (None, _) => return stage.not_checked("there is no address to connect to"),
             (_, Err(missing)) => return stage.not_checked(&missing.reason),
@@ -223,7 +224,8 @@ impl Judge<'_> {
         });
         let faults: Vec<_> = faults.collect();
         if !faults.is_empty() {
-            let (bad, all) = (faults.len(), servers.len());
+            let bad = faults.len();
+            let all = servers.len();
             let message = format!("{bad} of {all} backends fail: {}", some_of(&faults));
             return stage.fail(message, "Repair or stop those backends, and add a health check.");
         }

@@ -310,8 +310,10 @@ impl<'a> Planner<'a> {
         addresses: &[IpAddr],
         first: Option<IpAddr>,
     ) {
-        let (name, to) = (&network.settings.name, &self.request.to);
-        (path.network, path.service) = (Some(network.id), service.map(|service| service.id));
+        let name = &network.settings.name;
+        let to = &self.request.to;
+        path.network = Some(network.id);
+        path.service = service.map(|service| service.id);
         let Some(from) = client.on(network.id) else {
             let (client, own) = (client.name(), client.network_names(self.state));
             return path.stop(Stage::Network.fail(
@@ -351,7 +353,8 @@ impl<'a> Planner<'a> {
     /// Judges the VIP stage. Returns `None` if `address` is not a VIP of the service.
     fn vip(&self, network: &Network, service: &Service, address: IpAddr) -> Option<Finding> {
         let claims = vips_on(self.state, &Rings::new(self.state), network);
-        let (claim, name) = (claims.get(&(service.id, address))?, service.name());
+        let claim = claims.get(&(service.id, address))?;
+        let name = service.name();
         Some(match claim.reason(self.state).filter(|_| !claim.is_valid()) {
             None => Stage::Vip.ok(format!("{address} is assigned to {name}")),
             Some(reason) => Stage::Vip.fail(
@@ -369,7 +372,8 @@ impl<'a> Planner<'a> {
         source: &Fact<SourceFacts>,
         address: IpAddr,
     ) {
-        let (state, name) = (self.state, client.name());
+        let state = self.state;
+        let name = client.name();
         if address.is_loopback() {
             path.set_servers(&[client.endpoint], address.is_ipv4());
             path.servers.iter_mut().for_each(|server| server.address = address);
@@ -429,7 +433,8 @@ impl<'a> Planner<'a> {
         let selected = egress::selected(state, self.unreachable, network, egress::family(address));
         let exit = selected.map_or(path.origin, |(node, _)| node);
         path.forwarder = Some((exit, Direction::Outbound));
-        let (network, host) = (&network.settings.name, state.node_name(exit));
+        let network = &network.settings.name;
+        let host = state.node_name(exit);
         path.findings.push(Stage::Egress.ok(format!("leaves {network} through NAT on {host}")));
     }
 }

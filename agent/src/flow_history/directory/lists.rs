@@ -94,7 +94,8 @@ impl<'a> Directory<'a> {
     /// Packets to a published port that its source lists denied. Like an allowed edge, the result
     /// has the container's port.
     pub(super) fn denied_source(&mut self, key: FlowKey, address: IpAddr) -> Option<Resolution> {
-        let (state, own) = (self.state, self.own);
+        let state = self.state;
+        let own = self.own;
         let (found, lists) = self.border().published(own, address, (protocol(key)?, key.port))?;
         let mut to = match found.publisher {
             Publisher::Service(id) => service_side(state.services.get(&id)?, found.network.id),

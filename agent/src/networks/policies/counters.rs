@@ -86,7 +86,8 @@ pub(crate) async fn cluster_counters(
         (node, rows.map(|rows| rows.into_iter().map(|row| (node, row)).collect()))
     };
     let responses = responses.into_iter().map(with_node).collect();
-    let (state, all) = (joined.state(), ClusterRows::merge(responses, missing));
+    let state = joined.state();
+    let all = ClusterRows::merge(responses, missing);
     Ok(Flows {
         flows: shown(&state, all.rows.into_iter()),
         silent: state.node_names(all.missing.unreachable),

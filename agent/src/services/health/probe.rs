@@ -83,7 +83,8 @@ async fn connect(target: &Target, address: SocketAddr) -> Result<TcpStream, Stri
 
 /// Sends an HTTP GET. Only the status code is checked, and the body is not read.
 async fn get(stream: TcpStream, path: &str, host: &str) -> Outcome {
-    let (target, path) = (path, api::mask::path(path));
+    let target = path;
+    let path = api::mask::path(path);
     let request = Request::get(target)
         .header(header::HOST, host)
         .header(header::USER_AGENT, concat!("overlayd/", env!("CARGO_PKG_VERSION")))

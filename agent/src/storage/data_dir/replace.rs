@@ -47,7 +47,8 @@ impl DataDir {
 
     /// Discards a replacement that was not committed, and completes one that was.
     pub(super) fn finish_replacing(&self) -> Result<Option<PathBuf>, DataDirError> {
-        let (staged, ready) = (self.path.join(STAGED), self.path.join(READY));
+        let staged = self.path.join(STAGED);
+        let ready = self.path.join(READY);
         if staged.exists() {
             fs::remove_dir_all(&staged)
                 .map_err(|source| DataDirError::Io { path: staged, source })?;

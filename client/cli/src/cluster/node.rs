@@ -374,7 +374,8 @@ fn details(node: &Node) -> String {
 
 /// How much of its record quota a node uses.
 fn quota(node: &Node) -> String {
-    let (written, may) = (node.written, node.may_write);
+    let written = node.written;
+    let may = node.may_write;
     format!(
         "{} of {}, {} of {}",
         written.records,

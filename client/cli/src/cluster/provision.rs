@@ -93,7 +93,9 @@ pub(super) async fn add(client: &Client, mut args: AddArgs, io: &mut Io<'_>) -> 
         matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes")
     };
     let has_terminal = stdin().is_terminal() && stderr().is_terminal();
-    let (name, pool, manager) = (args.name, args.pool, Manager::for_client(client));
+    let name = args.name;
+    let pool = args.pool;
+    let manager = Manager::for_client(client);
     let options = AddOptions {
         hosts: new_hosts(&args.destinations, &args.advertise)?,
         init: key_files.as_ref().map(|recovery| NewCluster { name, pool, recovery }),
@@ -114,8 +116,10 @@ pub(super) async fn upgrade(
     args: UpgradeArgs,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    let (mut nodes, ssh) = (client.nodes().await?, args.ssh.into_options(client));
-    let (named, skipped) = (ids(&nodes, &args.nodes)?, ids(&nodes, &ssh.skipped)?);
+    let mut nodes = client.nodes().await?;
+    let ssh = args.ssh.into_options(client);
+    let named = ids(&nodes, &args.nodes)?;
+    let skipped = ids(&nodes, &ssh.skipped)?;
     nodes.retain(|node| {
         (named.is_empty() || named.contains(&node.id)) && !skipped.contains(&node.id)
     });

@@ -106,7 +106,8 @@ impl TemporaryKeyFile {
         match rename_new(&self.path, name) {
             Ok(()) => Ok(name.to_owned()),
             Err(source) => {
-                let (path, name) = (self.path.clone(), name.to_owned());
+                let path = self.path.clone();
+                let name = name.to_owned();
                 Err(RecoveryError::Name { path, name, source })
             }
         }

@@ -153,7 +153,9 @@ fn line(edge: &FlowEdge) -> String {
         (connections, size) => format!("+{}, +{}", count(connections, "connection"), bytes(size)),
     };
     let policy = optional(edge.policy.as_ref().map(|policy| format!(" (policy: {policy})")));
-    let (at, from, to) = (timestamp_ms(edge.last_unix_ms, false), &edge.from.name, &edge.to.name);
+    let at = timestamp_ms(edge.last_unix_ms, false);
+    let from = &edge.from.name;
+    let to = &edge.to.name;
     let line = format!("{at} {from} -> {to} {} {}: {amount}{policy}", port(edge), verdict(edge));
     format!("{}\n", harmless(&line, &[]))
 }

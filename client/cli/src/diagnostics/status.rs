@@ -61,7 +61,8 @@ async fn cluster_status(client: &Client, io: &mut Io<'_>) -> anyhow::Result<Stat
 }
 
 fn fast_path(state: &FastPathStatus) -> String {
-    let (local, remote) = (state.local_endpoints, state.remote_endpoints);
+    let local = state.local_endpoints;
+    let remote = state.remote_endpoints;
     let active = format!("active for {local} local and {remote} remote endpoints");
     match (state.active, &state.reason) {
         (true, None) => active,

@@ -37,7 +37,8 @@ pub struct WaitArgs {
 }
 
 pub(crate) async fn run(client: &Client, args: WaitArgs) -> anyhow::Result<u8> {
-    let (start, timeout) = (Instant::now(), args.timeout);
+    let start = Instant::now();
+    let timeout = args.timeout;
     loop {
         let unmet = match attempt(client, &args, start).await {
             Ok(None) => return Ok(0),

@@ -24,7 +24,8 @@ pub const COMMAND_GROUPS: &[(&str, &[&str])] = &[
 
 /// Replaces the command list in the help of `root`. Commands that it lacks are left out.
 pub(super) fn apply(root: Command) -> Command {
-    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
+    let header = root.get_styles().get_header();
+    let literal = root.get_styles().get_literal();
     let names = COMMAND_GROUPS.iter().flat_map(|(_, names)| *names);
     let width = names.map(|name| name.len()).max().unwrap_or(0);
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();

@@ -90,8 +90,8 @@ impl TargetArgs {
 pub(crate) async fn exec(client: &Client, args: ExecArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let ExecArgs { target, user, no_tty, command } = args;
     let terminal = !no_tty && stdin().is_terminal() && stdout().is_terminal();
-    let (target, options) =
-        (target.resolve(client).await?, ExecOptions { command, user, terminal });
+    let target = target.resolve(client).await?;
+    let options = ExecOptions { command, user, terminal };
     Ok(Box::pin(deploy::exec(client, &target, &options, Output(&printer(io, || ())))).await?)
 }
 
@@ -115,7 +115,8 @@ pub(crate) async fn forward(
     args: ForwardArgs,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    let (target, (local_port, port)) = (args.target.resolve(client).await?, args.ports);
+    let target = args.target.resolve(client).await?;
+    let (local_port, port) = args.ports;
     let print = printer(io, || ());
     match Box::pin(deploy::forward(client, &target, local_port, port, Output(&print))).await? {}
 }

@@ -73,7 +73,8 @@ pub(crate) async fn apply(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(1) };
-    let (prune, ports_later) = (args.prune, args.ports_later);
+    let prune = args.prune;
+    let ports_later = args.ports_later;
     let request = ApplyRequest { prune, ports_later, ..stack.to_request() };
     let mut request = request::for_agent(client, request).await?;
     limit::check(&request)?;

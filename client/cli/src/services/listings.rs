@@ -151,7 +151,8 @@ pub(crate) async fn services(
 pub(crate) async fn ps(client: &Client, args: PsArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let PsArgs { stack, tasks, ssh } = args;
     let filters = tasks.filters(client).await?;
-    let (services, mut found) = (read(client, &stack, ssh, io).await?, Vec::new());
+    let services = read(client, &stack, ssh, io).await?;
+    let mut found = Vec::new();
     for service in &services {
         found.extend(tasks.select(service, &stack, &filters));
         if service.versions.len() > 1 {
@@ -197,7 +198,8 @@ async fn read(
     ssh: SshArgs,
     io: &mut Io<'_>,
 ) -> Result<Vec<ServiceStatus>, Failure> {
-    let (ssh, print) = (ssh.into_options(client), printer(io, || ()));
+    let ssh = ssh.into_options(client);
+    let print = printer(io, || ());
     let project = stack.to_lowercase();
     let mut services = Box::pin(deploy::status(client, &project, &ssh, Output(&print))).await?;
     services.sort_by_cached_key(|service| cells::natural_order(&service.name));

@@ -86,9 +86,9 @@ fn find_by_name<'a>(
     text: &str,
 ) -> Result<Option<&'a StackService>, Failure> {
     let mut found: Vec<_> =
-        all.iter().filter(|any| any.to_string().eq_ignore_ascii_case(text)).collect();
+        all.iter().filter(|candidate| candidate.to_string().eq_ignore_ascii_case(text)).collect();
     if found.is_empty() {
-        found.extend(all.iter().filter(|any| any.service.eq_ignore_ascii_case(text)));
+        found.extend(all.iter().filter(|candidate| candidate.service.eq_ignore_ascii_case(text)));
     }
     if found.len() > 1 {
         let message = format!("{text} is ambiguous: it matches {}", list(found));

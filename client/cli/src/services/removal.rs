@@ -119,7 +119,8 @@ async fn remaining_restrictions(client: &Client, service: &Service) -> anyhow::R
     if keys.is_empty() {
         return Ok(String::new());
     }
-    let (keys, policies) = (keys.join(", "), client.policies().await?);
+    let keys = keys.join(", ");
+    let policies = client.policies().await?;
     let retained = policies.iter().find(|policy| policy.retained_from.as_ref() == Some(name));
     Ok(match retained.and_then(|policy| policy.id.as_deref()) {
         Some(id) => format!(

@@ -30,7 +30,8 @@ pub(crate) async fn run(client: &Client, args: RestartArgs, io: &mut Io<'_>) -> 
     for name in &args.services {
         resolved.push(resolve_service(client, name).await?);
     }
-    let (ssh, print) = (args.ssh.into_options(client), printer(io, || ()));
+    let ssh = args.ssh.into_options(client);
+    let print = printer(io, || ());
     for batch in resolved.chunk_by(|a, b| a.project == b.project) {
         let services = batch.iter().map(|found| found.service.clone()).collect();
         let options = RestartOptions { ssh: ssh.clone(), services, timeout: args.timeout };

@@ -38,7 +38,8 @@ pub async fn read(what: &str, io: &mut Io<'_>) -> anyhow::Result<String> {
 /// Returns the first line that is neither blank nor a comment. Only one line of typed input is
 /// read. This function does not wait for the end of the input, which the writer may keep open.
 fn first_line(input: impl BufRead, is_typed: bool) -> io::Result<String> {
-    let (mut input, mut bytes) = (input.take(MAX_LEN), Vec::new());
+    let mut input = input.take(MAX_LEN);
+    let mut bytes = Vec::new();
     loop {
         let is_last = input.read_until(b'\n', &mut bytes)? == 0 || is_typed;
         let text = decode(&bytes);

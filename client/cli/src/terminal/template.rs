@@ -63,7 +63,8 @@ pub(crate) fn render_with_labels<T>(
         Value::from(BTreeMap::from_iter(cells.chain(labels)))
     };
 
-    let (template, mut text) = (parse(&source, false).map_err(invalid)?, String::new());
+    let template = parse(&source, false).map_err(invalid)?;
+    let mut text = String::new();
     for item in items {
         let own_labels = labels.map(|labels| labels(item));
         let values = row(&|(_, value)| harmless(&value(item), &[]).into_owned(), own_labels);

@@ -181,7 +181,8 @@ impl Redactor<'_> {
         if self.names.contains(text) {
             return None;
         }
-        let (lower, squashed) = (text.to_lowercase(), squashed(text));
+        let lower = text.to_lowercase();
+        let squashed = squashed(text);
         let whole = self.near.iter().find_map(|index| index.templates.get(&squashed));
         let whole = whole.or_else(|| self.anywhere.get(&lower));
         let part = self.near.iter().find_map(|index| {

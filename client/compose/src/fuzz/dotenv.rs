@@ -33,7 +33,8 @@ pub fn run(messages: &[Vec<u8>]) -> bool {
 
 fn read(files: &[String]) -> (Variables, bool) {
     let environment = [("HOME".to_owned(), "/root".to_owned())].into();
-    let (mut variables, mut findings) = (Variables::new(), Findings::default());
+    let mut variables = Variables::new();
+    let mut findings = Findings::default();
     for text in files {
         dotenv::read(&".env".into(), text, &environment, &mut variables, &mut findings);
     }

@@ -134,7 +134,8 @@ impl Checker<'_> {
         if matches!(shape, Integer | Number) {
             scalars::resolve_value(node);
         }
-        let (place, text) = (node.place.clone(), node.scalar().unwrap_or_default());
+        let place = node.place.clone();
+        let text = node.scalar().unwrap_or_default();
         let typed = match shape {
             _ if self.interpolation == Interpolation::Skip && text.contains('$') => return true,
             Duration if fields::duration(what, node, self.findings).is_none() => return false,

@@ -248,7 +248,8 @@ struct Unfinished;
 /// Reads the next word of a command. Unlike in Compose, `;`, `&` and `|` are ordinary characters,
 /// and `#` starts a comment. Unlike in a shell, a backslash in double quotes escapes anything.
 fn next_word(characters: &mut impl Iterator<Item = char>) -> Option<Result<String, Unfinished>> {
-    let (mut word, mut quote) = (None::<String>, None);
+    let mut word = None::<String>;
+    let mut quote = None;
     while let Some(character) = characters.next() {
         match (quote, character) {
             (None, ' ' | '\t' | '\r' | '\n') if word.is_some() => break,

@@ -15,11 +15,13 @@ pub(crate) fn expand<'a, 'v>(
     lookup: &dyn Fn(&str) -> Option<&'v str>,
     budget: &mut Budget,
 ) -> Result<Expansion<'a>, Problem<'a>> {
-    let (closing, output) = (BTreeMap::new(), Expansion::default());
+    let closing = BTreeMap::new();
+    let output = Expansion::default();
     let mut expander = Expander { template, closing, lookup, budget, substituted: 0, output };
     // Many unclosed `${` would otherwise each search to the end.
     let unclosed_bytes = template.rsplit('}').next().map_or(0, str::len);
-    let (mut rest, mut pending) = (template, None);
+    let mut rest = template;
+    let mut pending = None;
     while let Some((literal, after)) = rest.split_once('$') {
         expander.output.text += literal;
         if let Some(after) = after.strip_prefix('$') {

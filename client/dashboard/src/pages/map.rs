@@ -122,7 +122,8 @@ fn list(group: &Group<'_>, limit: usize, params: &Params) -> Markup {
 }
 
 fn edge(flow: &FlowEdge, Route { path, label }: &Route) -> Markup {
-    let (id, description) = (graph::flow_id(flow), describe(flow));
+    let id = graph::flow_id(flow);
+    let description = describe(flow);
     html! {
         g.edge.denied[flow.denied].refused[!flow.denied && flow.refused > 0].busy[flow.connections >= 1000] id={ "edge-" (id) } data-flow=(id)
             role="button" tabindex="0" aria-label=(description) {
@@ -146,7 +147,8 @@ fn node(map: &Map<'_>, group: &Group<'_>, peer: &FlowPeer, rect: Rect, params: &
     let is_foreign = service.and_then(|service| service.project.as_deref()) != group.project;
     let tone = service.map_or(Tone::Neutral, services::tone);
     let detail = service.map_or_else(|| kind.to_owned(), services::readiness);
-    let (left, top) = (rect.x - rect.width / 2.0, rect.y - NODE_HEIGHT / 2.0);
+    let left = rect.x - rect.width / 2.0;
+    let top = rect.y - NODE_HEIGHT / 2.0;
     html! {
         a class={ "node " (kind) " " (tone) @if is_foreign { " foreign" } }
             id={ "node-" (group.project.unwrap_or_default()) "/" (kind) "-" (peer.name) } href=(focus_link(&peer.name, params)) {

@@ -31,7 +31,8 @@ pub(crate) fn list(networks: &[Network], params: &Params) -> Markup {
 }
 
 pub(crate) fn detail(detail: &NetworkDetail, params: &Params) -> Markup {
-    let (network, filter) = (&detail.network, params.filter());
+    let network = &detail.network;
+    let filter = params.filter();
     let is_match = |endpoint: &&Endpoint| {
         let addresses: Vec<_> = endpoint.ips.iter().map(ToString::to_string).collect();
         filter(&[&endpoint.name, &endpoint.node, &endpoint.state, &addresses.join(" ")])

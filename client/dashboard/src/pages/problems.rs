@@ -9,7 +9,8 @@ use super::widgets::{Tone, ago, badge, gaps, missing, paged, toolbar};
 use crate::params::Params;
 
 pub(crate) fn render(status: &Status, params: &Params) -> Markup {
-    let (all, filter) = (api::problems::cluster_wide(status), params.filter());
+    let all = api::problems::cluster_wide(status);
+    let filter = params.filter();
     let is_match = |shared: &&SharedProblem| {
         filter(&[&shared.problem.code, &shared.problem.message, &shared.nodes.join(" ")])
     };

@@ -40,7 +40,8 @@ pub(crate) fn list(services: &[Service], params: &Params) -> Markup {
 }
 
 pub(crate) fn detail(detail: &ServiceDetail, deployed: &[Deployment], params: &Params) -> Markup {
-    let (service, filter) = (&detail.service, params.filter());
+    let service = &detail.service;
+    let filter = params.filter();
     let is_match = |backend: &&Backend| {
         filter(&[&backend.name, &backend.node, &backend.network, &backend.health])
     };

@@ -112,7 +112,8 @@ pub(super) fn paged<T>(items: &[T], params: &Params, render: impl Fn(&[T]) -> Ma
     }
     let pages = items.len().div_ceil(PAGE_SIZE);
     let page = params.page.unwrap_or(1).clamp(1, pages);
-    let (start, end) = ((page - 1) * PAGE_SIZE, items.len().min(page * PAGE_SIZE));
+    let start = (page - 1) * PAGE_SIZE;
+    let end = items.len().min(page * PAGE_SIZE);
     let link = |to| {
         (1..=pages).contains(&to).then(|| Params { page: Some(to), ..params.clone() }.link(""))
     };

@@ -33,7 +33,8 @@ impl<'a> EnvFiles<'a> {
         directory: &Path,
         variables: &BTreeMap<String, String>,
     ) -> Result<Self, Failure> {
-        let (mut texts, mut total_bytes) = (BTreeMap::new(), 0);
+        let mut texts = BTreeMap::new();
+        let mut total_bytes = 0;
         for (key, environment) in services {
             let mut expanded = Vec::new();
             for EnvFile { path, is_raw } in &environment.files {
@@ -50,7 +51,9 @@ impl<'a> EnvFiles<'a> {
                     let why = format!("the env files of all services exceed {limit} MiB");
                     return Err(refuse().because_of(why).hint(HINT));
                 }
-                expanded.extend((!is_raw).then(|| Source { name, text: texts[path].clone() }));
+                if !is_raw {
+                    expanded.push(Source { name, text: texts[path].clone() });
+                }
             }
             compose::check_env_files(&expanded, variables).map_err(|problems| {
                 Failure::new(format!("cannot use the env files of service {key}"))

@@ -47,7 +47,8 @@ struct ApiTunnel {
 impl Manager {
     /// Returns a client for the API socket that has the path `socket` on the manager.
     pub fn client(&self, socket: impl Into<PathBuf>) -> Client {
-        let (path, (working, spare, version)) = (socket.into(), Default::default());
+        let path = socket.into();
+        let (working, spare, version) = Default::default();
         let socket = path.display().to_string();
         Client::through(
             Box::new(ApiTunnel { manager: self.clone(), socket, working, spare, version }),
@@ -170,7 +171,8 @@ impl ApiTunnel {
 
     /// Fails with the reason for which the manager closes the connections, if it still does.
     async fn check(&self) -> Result<(), ClientError> {
-        let (url, socket) = (self.manager.url(), &self.socket);
+        let url = self.manager.url();
+        let socket = &self.socket;
         // The agent may stop between the script and the request of one round.
         for _ in 0..2 {
             let diagnose = HostOperation::DiagnoseAgent { socket: socket.clone() };

@@ -139,11 +139,13 @@ impl Lease {
     /// Takes a lock, and starts to renew it.
     pub(super) async fn take(mut claim: Claim, is_manager: bool) -> Result<Self, Refusal> {
         let mut holder = claim.take().await?;
-        let (host, leases) = (claim.shell.link.host.clone(), leases());
+        let host = claim.shell.link.host.clone();
+        let leases = leases();
         let mut tenure = leases.begin(&host, &holder);
         let busy_timeout = claim.busy_timeout.clone();
         let (keep, renewal) = abortable({
-            let (host, leases) = (host.clone(), leases.clone());
+            let host = host.clone();
+            let leases = leases.clone();
             async move {
                 let mut retakes = 0..MAX_RETAKES;
                 let refusal = loop {

@@ -94,7 +94,8 @@ impl Route {
 
     /// Logs in to a host that was reachable before, whatever the errors are meanwhile.
     async fn reconnect(&self) -> io::Result<Box<dyn Transport>> {
-        let (deadline, mut attempt) = (Instant::now() + RECONNECT_TIMEOUT, 0);
+        let deadline = Instant::now() + RECONNECT_TIMEOUT;
+        let mut attempt = 0;
         loop {
             match self.log_in().await {
                 Err(_) if Instant::now() < deadline => sleep(backoff(attempt)).await,

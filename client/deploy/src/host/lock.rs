@@ -139,7 +139,8 @@ impl Claim {
             is_first: self.earlier.is_none(),
         };
         let process = self.shell.start(&hold).await?;
-        let (mut holder, mut seen) = (Holder { marker, renewed, process }, BTreeSet::new());
+        let mut holder = Holder { marker, renewed, process };
+        let mut seen = BTreeSet::new();
         let mut state = holder.line().await?;
         for _ in 0..MAX_MARKERS {
             let Some(marker) = state.strip_prefix("seen ") else { break };

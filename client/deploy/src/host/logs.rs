@@ -57,7 +57,8 @@ impl LogStream<'_> {
             let Some(line) = process.line().await? else {
                 return process.wait().await.map(|()| None);
             };
-            (self.process, self.latest) = (Some(process), self.latest.parse_next(&line));
+            self.process = Some(process);
+            self.latest = self.latest.parse_next(&line);
             if self.query.covers(&self.latest) {
                 return Ok(Some(self.latest.clone()));
             }
@@ -107,7 +108,8 @@ impl Host {
         let what = || self.shell.describe(operation);
         let began = with_progress(what, within(RESPONSE_TIMEOUT, process.line())).await?;
         if let Some(began) = began.and_then(|line| line.parse().ok()) {
-            let (process, latest) = (Some(process), LogLine::default());
+            let process = Some(process);
+            let latest = LogLine::default();
             return Ok(LogStream { host: self, began, query, process, latest });
         }
         within(RESPONSE_TIMEOUT, process.wait()).await?;

@@ -129,7 +129,8 @@ impl Host {
     ) -> Result<(), Failure> {
         for mount in service.mounts.iter().filter(|mount| mount.writable) {
             if let Source::Relative(path) = &mount.source {
-                let (source, target) = (directory.join(path), files::join(base, path));
+                let source = directory.join(path);
+                let target = files::join(base, path);
                 let result = self.seed_file(&source, &target, owner).await;
                 result.map_err(self.cannot(&format!("create {path} for {}", service.key)))?;
             }

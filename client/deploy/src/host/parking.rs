@@ -143,7 +143,8 @@ impl Host {
         copies: &BTreeMap<&str, &str>,
     ) -> Result<Container, Failure> {
         let cannot = self.cannot(&format!("create the removed container {} again", old.name));
-        let (name, image) = (inspect::parked_name(old), self.provide_image(old).await?);
+        let name = inspect::parked_name(old);
+        let image = self.provide_image(old).await?;
         let mut labels = old.snapshot.config.labels.clone();
         labels.insert(ORIGINAL.into(), old.id.clone());
         labels.remove(RECREATED_FROM);
@@ -215,9 +216,10 @@ pub(super) fn merge(mut containers: Vec<Container>, saved: Vec<Container>) -> Ve
             Some(container) => {
                 container.is_half_parked = true;
                 if matches!(container.state, State::Exited(_)) {
-                    (container.parked, container.had_failed) = (true, had_failed);
-                    (container.restart_policy, container.snapshot) =
-                        (saved.restart_policy, saved.snapshot);
+                    container.parked = true;
+                    container.had_failed = had_failed;
+                    container.restart_policy = saved.restart_policy;
+                    container.snapshot = saved.snapshot;
                 }
             }
             None => containers.push(Container {

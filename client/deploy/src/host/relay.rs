@@ -21,8 +21,8 @@ pub async fn relay(
     outgoing: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<()> {
     let (reader, writer) = tokio::io::split(socket);
-    let (mut sending, mut receiving) =
-        (pin!(send(reader, outgoing)), pin!(receive(incoming, writer)));
+    let mut sending = pin!(send(reader, outgoing));
+    let mut receiving = pin!(receive(incoming, writer));
     // cancel-safe: both futures are pinned outside
     let mut incoming = tokio::select! {
         sent = &mut sending => {

@@ -43,7 +43,8 @@ impl Host {
     async fn read_file(&self, operation: HostOperation, limit_bytes: u64) -> io::Result<Vec<u8>> {
         let read = self.shell.repeat(async || {
             let mut process = self.shell.open(&operation).await?;
-            let (mut output, mut file) = ((&mut process.output).take(limit_bytes), Vec::new());
+            let mut output = (&mut process.output).take(limit_bytes);
+            let mut file = Vec::new();
             while within(RESPONSE_TIMEOUT, output.read_buf(&mut file)).await? > 0 {}
             within(RESPONSE_TIMEOUT, process.wait()).await.map(|()| file)
         });

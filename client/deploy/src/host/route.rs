@@ -55,7 +55,8 @@ pub(crate) async fn node_shell(
         (false, _) => dial(connector, node, ssh).await?,
         (true, None) => Link::new(name, connector.dialer.local(), None),
         (true, Some(manager)) => {
-            let (via, (flags, destination)) = (Via::Shared(manager.clone()), Default::default());
+            let via = Via::Shared(manager.clone());
+            let (flags, destination) = Default::default();
             let route = Route { connector: connector.clone(), flags, destination, via };
             let hint = "run this command again when the manager is reachable";
             let cannot = failed(cannot_connect(name), hint);
@@ -81,7 +82,8 @@ pub(super) async fn dial(
     node: &Node,
     ssh: &SshOptions,
 ) -> Result<Link, Failure> {
-    let (name, named) = (&node.name, ssh.addresses.get(&node.name));
+    let name = &node.name;
+    let named = ssh.addresses.get(&node.name);
     let mut advertised = advertised_ips(node.address.as_deref().unwrap_or_default());
     let mut destinations = match named {
         Some(destination) => vec![named_destination(destination)],
@@ -183,7 +185,8 @@ impl Login<'_> {
             flags.extend(["-l".into(), user.into()]);
         }
         let open = |via| {
-            let (flags, destination) = (flags.clone(), self.destination.to_owned());
+            let flags = flags.clone();
+            let destination = self.destination.to_owned();
             Route { connector: connector.clone(), flags, destination, via }.open(self.name)
         };
         let labelled =
@@ -203,7 +206,8 @@ impl Login<'_> {
 
 /// Returns the first success, or both errors. `other` starts when `preferred` fails or is slow.
 async fn race<T, E, F: Future<Output = Result<T, E>>>(preferred: F, other: F) -> Result<T, [E; 2]> {
-    let (mut preferred, other) = (pin!(preferred), pin!(other));
+    let mut preferred = pin!(preferred);
+    let other = pin!(other);
     let finished = match timeout(HEAD_START, &mut preferred).await {
         Ok(result) => Either::Left((result, other)),
         Err(_) => select(preferred, other).await,

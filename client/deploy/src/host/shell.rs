@@ -49,7 +49,8 @@ impl Shell {
     }
 
     pub(super) fn over(link: Link) -> Self {
-        let (permits, limit) = (Semaphore::new(MAX_SESSIONS), Cell::new(MAX_SESSIONS));
+        let permits = Semaphore::new(MAX_SESSIONS);
+        let limit = Cell::new(MAX_SESSIONS);
         Self { link: Rc::new(link), sessions: Rc::new(Sessions { permits, limit }) }
     }
 

@@ -158,7 +158,8 @@ async fn pump(mut from: BufReader<Reader>, mut to: Writer, on_progress: impl Fn(
 }
 
 async fn read_bounded(output: BufReader<Reader>) -> io::Result<String> {
-    let (mut output, mut bytes) = (output.take(MAX_OUTPUT_BYTES), Vec::new());
+    let mut output = output.take(MAX_OUTPUT_BYTES);
+    let mut bytes = Vec::new();
     output.read_to_end(&mut bytes).await?;
     if output.limit() == 0 {
         return Err(io::Error::other(format!("the output exceeds {} MiB", MAX_OUTPUT_BYTES >> 20)));

@@ -103,7 +103,8 @@ impl<'a> Search<'a> {
     }
 
     async fn survey(&self) -> Result<Survey<'a>, Failure> {
-        let (local, name) = (self.local(), self.name());
+        let local = self.local();
+        let name = self.name();
         let asks = |host: &Host| host.is_manager && uses_registry(self.service);
         let (stored, on_managers) = tokio::try_join!(find(local, name), self.other_copies(asks))?;
         let identity = stored.as_ref().map(|stored| &stored.identity);
@@ -111,7 +112,8 @@ impl<'a> Search<'a> {
         if self.containers.iter().any(|container| Some(&container.image_identity) != identity) {
             deployed = history::deployed(self.hosts, self.containers, name).await?;
         }
-        let (mut digest, mut tagged) = (None, None);
+        let mut digest = None;
+        let mut tagged = None;
         if let Some(stored) = &stored {
             // The manager that sent a copy knows where it is from.
             let same = on_managers.iter().filter(|(_, copy)| copy.identity == stored.identity);
@@ -174,7 +176,9 @@ impl<'a> Search<'a> {
 
     /// Asks the registry whether it has a copy of unknown origin in the containerd store.
     async fn ask_origin(&self, digest: &str) -> Verdict {
-        let (local, name, report) = (self.local(), self.name(), self.report);
+        let local = self.local();
+        let name = self.name();
+        let report = self.report;
         let error = match tokio::join!(
             registry::manifest(local, digest, self.login, report),
             registry::manifest(local, name, self.login, report)
@@ -196,7 +200,8 @@ impl<'a> Search<'a> {
 
     /// Pulls the tag.
     async fn follow(&self, survey: &Survey<'_>) -> Result<Option<Choice>, Failure> {
-        let (local, name) = (self.local(), self.name());
+        let local = self.local();
+        let name = self.name();
         let before = ImageList::read(local).await?;
         let pull = registry::pull(local, name, self.platform(), self.login, self.report);
         let digest = match pull.await {
@@ -206,7 +211,8 @@ impl<'a> Search<'a> {
         let Some(pulled) = find(local, name).await? else { return Ok(None) };
         before.record_delivery(local, &pulled, name).await;
         if let Some(old) = survey.stored.as_ref().filter(|old| old.identity != pulled.identity) {
-            let (new, old) = (self.label(&pulled, digest.as_deref()), self.label(old, None));
+            let new = self.label(&pulled, digest.as_deref());
+            let old = self.label(old, None);
             (self.report)(&format!("{name} on {}: pulled {new} in place of {old}", local.name));
         }
         let choice = Choice { origin: Origin::Pulled, ..self.describe(local, &pulled, digest) };
@@ -216,7 +222,8 @@ impl<'a> Search<'a> {
 
     /// Predicts the result of [`Search::follow`] from the registry's manifests.
     async fn preview(&self, survey: &Survey<'_>) -> Result<Option<Choice>, Failure> {
-        let (local, name) = (self.local(), self.name());
+        let local = self.local();
+        let name = self.name();
         let current = match registry::manifest(local, name, self.login, self.report).await {
             Ok(current) => current,
             Err(error) => return self.fall_back(survey, &error).await,
@@ -245,7 +252,8 @@ impl<'a> Search<'a> {
         survey: &Survey<'_>,
         error: &io::Error,
     ) -> Result<Option<Choice>, Failure> {
-        let (local, name) = (&self.local().name, self.name());
+        let local = &self.local().name;
+        let name = self.name();
         let failed = format!("cannot pull {name} on {local}");
         if !self.dry_run && self.service.pull_policy.as_deref() == Some("always") {
             return Err(Failure::new(format!("{failed}, so nothing was changed")).because(error).hint(
@@ -283,7 +291,8 @@ impl<'a> Search<'a> {
 
     /// Chooses the local copy, or else another host's.
     async fn keep(&self, survey: &Survey<'_>) -> Result<Option<Choice>, Failure> {
-        let (local, name) = (self.local(), self.name());
+        let local = self.local();
+        let name = self.name();
         let Some(stored) = &survey.stored else { return self.find_elsewhere(survey).await };
         let choice = self.describe(local, stored, survey.digest.clone());
         if let Some(latest) = survey.superseding(|_| true) {
@@ -316,7 +325,9 @@ impl<'a> Search<'a> {
     }
 
     fn warn_diverged(&self, choice: Choice) -> Choice {
-        let (local, name, label) = (&self.local().name, self.name(), &choice.label);
+        let local = &self.local().name;
+        let name = self.name();
+        let label = &choice.label;
         let Advice { follow_tag, keep_image, .. } = self.service.advice();
         (self.report)(&format!(
             "warning: the registry has another image for {name}, but {label} runs instead, because \

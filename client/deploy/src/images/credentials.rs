@@ -160,7 +160,8 @@ impl Login {
     async fn from_helper(program: &str, server: &str) -> io::Result<Option<Self>> {
         let mut command = Command::new(program);
         command.arg("get").stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
-        let (mut child, mut output) = (command.spawn()?, Vec::new());
+        let mut child = command.spawn()?;
+        let mut output = Vec::new();
         // A helper for one registry may not read its input.
         let _ = child.stdin.take().expect("the input is piped").write_all(server.as_bytes()).await;
         let stdout = child.stdout.take().expect("the output is piped");

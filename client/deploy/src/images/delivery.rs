@@ -58,7 +58,8 @@ async fn fetch(
     login: Option<&Login>,
     report: Report<'_>,
 ) -> Result<StoredImage, Failure> {
-    let (image, name) = (&choice.image, choice.image.name.as_str());
+    let image = &choice.image;
+    let name = choice.image.name.as_str();
     let mut failure = Failure::new(format!("cannot get the image {name} to {}", to.name));
     let changed = |failure: Failure| {
         failure.because_of("the image has changed").hint("run this command again")

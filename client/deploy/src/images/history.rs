@@ -78,7 +78,8 @@ async fn deployed_on<'a>(
     }
     let output = host.shell.query(&HostOperation::ListContainerImages { ids: strings(&ids) }).await;
     let output = output.map_err(host.cannot("inspect containers"))?;
-    let (mut times, mut images) = (Vec::new(), Vec::new());
+    let mut times = Vec::new();
+    let mut images = Vec::new();
     for line in output.lines().take(ids.len()) {
         if let [created, image, used] = line.split(' ').collect::<Vec<_>>()[..]
             && used == name
@@ -130,7 +131,9 @@ fn place(host: &Host, name: &str) -> [String; 2] {
 /// Parses a time in RFC 3339 format, which Docker prints with any offset.
 fn unix_time(text: &str) -> Option<i64> {
     let number = |from: usize, to: usize| text.get(from..to)?.parse::<i64>().ok();
-    let (year, month, day) = (number(0, 4)?, number(5, 7)?, number(8, 10)?);
+    let year = number(0, 4)?;
+    let month = number(5, 7)?;
+    let day = number(8, 10)?;
     // In a year that starts in March, the leap day comes last.
     let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
     let days = year * 365 + year / 4 - year / 100 + year / 400 + (month * 153 + 2) / 5 + day;

@@ -37,7 +37,9 @@ impl ImageList {
             if is_image_id(id) {
                 let image = image_list.0.entry(id.to_owned()).or_default();
                 image.size = escape_untrusted(size);
-                image.tags.extend((!tag.ends_with("<none>")).then(|| escape_untrusted(tag)));
+                if !tag.ends_with("<none>") {
+                    image.tags.insert(escape_untrusted(tag));
+                }
             }
         }
         image_list

@@ -129,7 +129,8 @@ async fn request_pull(
     let [image, tag, platform] = [reference, tag_or_digest(reference), platform].map(escape);
     let route = format!("POST /images/create?fromImage={image}&tag={tag}&platform={platform}");
     send_request(&mut process, &route, Some(login)).await;
-    let (mut digest, mut is_complete) = (None, false);
+    let mut digest = None;
+    let mut is_complete = false;
     for _ in 0..MAX_EVENTS {
         let Some(line) = process.line().await? else {
             process.wait().await?;

@@ -222,9 +222,9 @@ impl ImageSources<'_> {
         }
         let before = ImageList::read(host).await?;
         if let Err(error) = registry::pull(host, digest, platform, self.login, self.report).await {
-            self.stalled
-                .borrow_mut()
-                .extend((error.kind() == io::ErrorKind::TimedOut).then_some(route));
+            if error.kind() == io::ErrorKind::TimedOut {
+                self.stalled.borrow_mut().insert(route);
+            }
             errors.push(format!("the pull on {} failed: {error}", host.name));
             return Ok(None);
         }
@@ -242,7 +242,8 @@ pub(crate) fn project_of_tag(tag: &str) -> Option<&str> {
 
 /// Removes a host's release tags of the project, except those of the `kept` images.
 pub(crate) async fn untag_others(host: &Host, kept: &[&SavedImage]) -> Result<(), Failure> {
-    let (image_list, project) = (ImageList::read(host).await?, host.project.as_str());
+    let image_list = ImageList::read(host).await?;
+    let project = host.project.as_str();
     let own = image_list.tags().filter(|tag| project_of_tag(tag) == Some(project));
     let others = own.filter(|tag| kept.iter().all(|image| image.tag(project) != *tag));
     untag(host, &Vec::from_iter(others)).await

@@ -86,7 +86,8 @@ pub(super) mod tests {
     }
 
     pub(crate) fn duplicate(stored: &StoredImage) -> StoredImage {
-        let (identity, created) = (stored.identity.clone(), stored.created.clone());
+        let identity = stored.identity.clone();
+        let created = stored.created.clone();
         StoredImage { identity, created, digests: stored.digests.clone(), ..StoredImage::default() }
     }
 
@@ -101,10 +102,14 @@ pub(super) mod tests {
 
     #[test]
     fn leftover_yields_only_to_a_copy_that_the_managers_favour() {
-        let (manager, worker) = (Host::stub("h2", true), Host::stub("h3", false));
-        let (old, local, new) = (image("old", 2020), image("local", 2021), image("new", 2022));
+        let manager = Host::stub("h2", true);
+        let worker = Host::stub("h3", false);
+        let old = image("old", 2020);
+        let local = image("local", 2021);
+        let new = image("new", 2022);
         let yields = |deployed, copy: &StoredImage| {
-            let (stored, digest) = (Some(duplicate(&local)), Some(format!("{NAME}@sha256:1")));
+            let stored = Some(duplicate(&local));
+            let digest = Some(format!("{NAME}@sha256:1"));
             let on_managers = vec![(&manager, duplicate(copy))];
             Survey { stored, digest, on_managers, ..survey(deployed) }.successor().is_some()
         };
@@ -117,8 +122,11 @@ pub(super) mod tests {
 
     #[test]
     fn workers_are_considered_only_if_no_manager_has_a_copy() {
-        let (manager, worker) = (Host::stub("h2", true), Host::stub("h3", false));
-        let (old, new, forged) = (image("old", 2020), image("new", 2022), image("forged", 2999));
+        let manager = Host::stub("h2", true);
+        let worker = Host::stub("h3", false);
+        let old = image("old", 2020);
+        let new = image("new", 2022);
+        let forged = image("forged", 2999);
         let copies = [(&manager, old), (&manager, new), (&worker, duplicate(&forged))];
         let best = |runs_on, stored: &StoredImage, copies| {
             let best = survey(vec![running(runs_on, stored, 1)]).best_among(copies);

@@ -168,7 +168,8 @@ fn judge(service: &Service, own: &LocalImage, theirs: Option<&Choice>) -> Verdic
         return if is_pulled { Verdict::Ignore } else { Verdict::Deploy };
     };
     let is_from_registry = uses_registry(service) && *origin != Origin::Unknown;
-    let (is_same, is_older) = (image.identity == own.stored.identity, own.touched < *built);
+    let is_same = image.identity == own.stored.identity;
+    let is_older = own.touched < *built;
     // A dry run does not know the identity of an image that it would pull.
     if image.identity.is_empty() || name.contains('@') {
         Verdict::Ignore
@@ -213,10 +214,12 @@ async fn without_own(
 
 /// Describes this machine's copy as the manager's, which it becomes before its delivery.
 async fn offer(search: &Search<'_>, own: StoredImage) -> Result<Choice, Failure> {
-    let (manager, name) = (search.hosts[0], &search.service.image);
+    let manager = search.hosts[0];
+    let name = &search.service.image;
     let mut choice = search.describe(manager, &own, None);
     if !has_platform(search.service, &own) {
-        let (platform, architecture) = (&choice.image.platform, &own.architecture);
+        let platform = &choice.image.platform;
+        let architecture = &own.architecture;
         return Err(Failure::new(format!(
             "the image {name} is not for {platform}, so nothing was changed"
         ))

@@ -39,7 +39,8 @@ impl Resources {
 
 impl fmt::Display for Resources {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (cpus, mebibytes) = (self.millicpus as f64 / 1000.0, self.memory_bytes >> 20);
+        let cpus = self.millicpus as f64 / 1000.0;
+        let mebibytes = self.memory_bytes >> 20;
         write!(formatter, "{cpus} CPUs and {mebibytes} MiB")
     }
 }

@@ -98,7 +98,8 @@ pub(super) fn sharing_notice(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) ->
         |node: &&str| replicas.iter().filter(|replica| replica.node == *node).count() > 1;
     let nodes: Vec<_> = of.nodes().filter(has_several).collect();
     (!nodes.is_empty()).then(|| {
-        let (key, nodes) = (of.key, some_of(&nodes));
+        let key = of.key;
+        let nodes = some_of(&nodes);
         format!(
             "{key}: several replicas on {nodes} write to the same volume {volume}; if each needs \
              its own, set `deploy.placement.max_replicas_per_node: 1`"

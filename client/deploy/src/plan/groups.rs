@@ -67,7 +67,8 @@ impl<'a> Groups<'a> {
     }
 
     fn join(&mut self, a: &str, b: &str) {
-        let (a, b) = (self.position(a), self.position(b));
+        let a = self.position(a);
+        let b = self.position(b);
         if a != b {
             let removed = self.0.remove(a.max(b));
             let group = &mut self.0[a.min(b)];

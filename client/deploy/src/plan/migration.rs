@@ -65,7 +65,8 @@ fn new_volume(of: &Observed<'_>, tasks: &[Task<'_>]) -> Option<String> {
         } else {
             return None;
         };
-        let (name, node) = (task.expand(of.service, template), &task.node.name);
+        let name = task.expand(of.service, template);
+        let node = &task.node.name;
         Some(format!("volume {name} starts empty on {node}; {advice}"))
     })
 }

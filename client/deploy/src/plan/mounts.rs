@@ -88,7 +88,8 @@ pub(crate) fn describe(
     let mounts = |old: &Container| storage.get(&old.node)?.containers.get(&old.id);
     let mut warnings = Vec::new();
     for planned in plan.waves.iter().flatten() {
-        let (service, mut report) = (&project.services[&planned.key], Report::default());
+        let service = &project.services[&planned.key];
+        let mut report = Report::default();
         for (container, new) in replacements(planned) {
             let (node, slot) = new.place();
             if let Some((old, base)) = mounts(container).zip(planned.bases.get(node)) {
@@ -122,7 +123,8 @@ pub(crate) fn describe(
             let disposal = Disposal { project: Some(project), world };
             let old = old.filter(|mount| !mount.is_disposable(container, disposal));
             for mount in old.filter(|mount| mount.is_abandoned(container, project)) {
-                let (origin, node) = (&mount.origin, &container.node);
+                let origin = &mount.origin;
+                let node = &container.node;
                 report.warn(format!(
                     "its data stays in {origin} on {node}, which no service mounts; mount it in \
                      another service, or delete it there if it is not needed"
@@ -212,7 +214,8 @@ fn check_data(
     report: &mut Report,
 ) {
     let is_known = recorded_data(planned, world).next().is_some();
-    let (former, base) = (former_nodes(planned, world, node), &planned.bases[node]);
+    let former = former_nodes(planned, world, node);
+    let base = &planned.bases[node];
     let wanted = mounted::wanted(service, base).into_iter();
     for (target, mount) in wanted.filter(|(target, _)| !service.deploy.is_portable(target)) {
         let (is_empty, remedy) = match &mount.origin {
@@ -239,7 +242,8 @@ fn check_data(
             report.line(format!("start with an empty {target} on {node}"));
         }
         if is_empty && !former.is_empty() {
-            let (origin, former) = (&mount.origin, some_of(&former));
+            let origin = &mount.origin;
+            let former = some_of(&former);
             report.warn(format!(
                 "{target} starts empty on {node}, in {origin}, although the service is recorded \
                  as having data on {former}; {remedy}"

@@ -53,7 +53,8 @@ impl<'a, 's> Occupancy<'a, 's> {
     }
 
     pub(super) fn crowding(&self, of: &Observed<'_>, node: &str) -> Crowding {
-        let (nodes, spread) = (&of.world.nodes, &of.service.deploy.spread);
+        let nodes = &of.world.nodes;
+        let spread = &of.service.deploy.spread;
         let in_group = |depth: usize| {
             let is_member = |other: &str| {
                 let mut keys = spread[..=depth].iter();

@@ -125,7 +125,9 @@ fn has_writer(mount: &Mount, project: &Project, world: &World) -> bool {
     };
     let mut mounts =
         project.services.values().filter(is_active).flat_map(|service| &service.mounts);
-    let orphans = world.all_containers().filter(|any| !project.services.contains_key(&any.service));
+    let orphans = world
+        .all_containers()
+        .filter(|container| !project.services.contains_key(&container.service));
     let mut volumes = orphans.flat_map(|orphan| orphan.volumes.values());
     mounts.any(|other| other.writable && other.overlaps(mount))
         || volumes.any(|name| mount.source == Source::Volume(name.clone()))

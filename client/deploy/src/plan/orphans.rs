@@ -40,8 +40,11 @@ pub(super) fn plan(
                 .hint(format!("remove the containers of {old}, or run `{command} --prune` for the whole project")));
         } else {
             let mut running = containers.iter().filter(|container| runs(container));
-            if let Some(left) = running.find(|any| scope.vacate.as_ref() == Some(&any.node)) {
-                let (key, node) = (escape_untrusted(&key), &left.node);
+            if let Some(left) =
+                running.find(|container| scope.vacate.as_ref() == Some(&container.node))
+            {
+                let key = escape_untrusted(&key);
+                let node = &left.node;
                 plan.blocked.push(format!(
                     "{key}: stays on {node}; the files no longer define it, so remove it with `{command} --prune`"
                 ));
@@ -82,7 +85,8 @@ fn check_disabled(
     if active.is_some_and(is_wanted) {
         return Ok(());
     }
-    let containers = world.all_containers().filter(|any| any.service.eq_ignore_ascii_case(old));
+    let containers =
+        world.all_containers().filter(|container| container.service.eq_ignore_ascii_case(old));
     let containers: Vec<_> = containers.cloned().collect();
     // A service that already shared the data may have been stopped by an interrupted update. With
     // profiles, a container that is merely stopped may instead be left from an earlier switch.

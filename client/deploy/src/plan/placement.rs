@@ -157,11 +157,13 @@ impl<'a, 's> Placer<'a, 's> {
         of: &Observed<'a>,
         usable: &Nodes<'a>,
     ) -> Result<Vec<ReplicaSlot<'a>>, Failure> {
-        let (data, slot_nodes) = (&self.data[of.key], &self.slot_nodes[of.key]);
+        let data = &self.data[of.key];
+        let slot_nodes = &self.slot_nodes[of.key];
         let others =
             self.groups.containing(of.key).members.iter().filter(|member| member.key != of.key);
         let group_nodes: Nodes<'a> = others.flat_map(|member| self.nodes(member.key)).collect();
-        let (mut replicas, mut lost) = (Vec::new(), Vec::new());
+        let mut replicas = Vec::new();
+        let mut lost = Vec::new();
         for node in of.nodes() {
             let mut here = self.claims(of, node);
             let is_stuck = of.is_down(node) && of.recorded(node) > 0 && !of.service.deploy.global;
@@ -280,7 +282,8 @@ impl<'a, 's> Placer<'a, 's> {
         replicas: &[ReplicaSlot<'a>],
         plan: &mut Plan,
     ) {
-        let (key, nodes) = (of.key, Nodes::from_iter(replicas.iter().map(|replica| replica.node)));
+        let key = of.key;
+        let nodes = Nodes::from_iter(replicas.iter().map(|replica| replica.node));
         for node in nodes.into_iter().filter(|node| of.is_down(node)) {
             if of.service.deploy.global {
                 let command = of.service.command();
@@ -342,7 +345,8 @@ impl<'a, 's> Placer<'a, 's> {
         usable: &Nodes<'a>,
         plan: &mut Plan,
     ) -> Result<(), Failure> {
-        let (key, new) = (of.key, &(&of.eligible & usable) - &self.nodes(of.key));
+        let key = of.key;
+        let new = &(&of.eligible & usable) - &self.nodes(of.key);
         let available = new.into_iter().filter(|node| !of.is_down(node) && !of.is_drained(node));
         let (open, full): (Vec<_>, Vec<_>) =
             available.partition(|node| self.has_resources(of, node));
@@ -550,7 +554,9 @@ fn check_data_stays(
 /// Names the volumes that were removed together with a parked container.
 pub(super) fn report_lost_volumes(observed: &Observed<'_>, plan: &mut Plan) {
     for container in observed.containers.iter().filter(|container| container.parked) {
-        let (key, name, node) = (observed.key, &container.name, &container.node);
+        let key = observed.key;
+        let name = &container.name;
+        let node = &container.node;
         let deploy = &observed.service.deploy;
         let volumes = container.volumes.iter().filter(|(target, _)| !deploy.is_portable(target));
         for (target, _) in volumes.filter(|(_, volume)| !observed.has_volume(node, volume)) {

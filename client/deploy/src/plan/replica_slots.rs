@@ -58,7 +58,8 @@ pub(super) fn held<'a>(
         let quality = (container.condition(), container.draining, container.restarts);
         (!is_current, presence, quality, container.number)
     });
-    let (mut replicas, mut unmatched) = (Vec::<ReplicaSlot<'a>>::new(), Vec::new());
+    let mut replicas = Vec::<ReplicaSlot<'a>>::new();
+    let mut unmatched = Vec::new();
     for (is_current, container) in here {
         let volumes = own_volumes(of.service, container);
         let is_related = |other: &Container| {

@@ -154,8 +154,8 @@ impl Cluster {
     fn create_in_slot(&mut self, key: &str, node: &str, slot: Option<u32>) -> &mut Container {
         self.created += 1;
         let task = Task::planned(&self.world.nodes[node], slot);
-        let (service, number) =
-            (instance(&self.project.services[key], task).into_owned(), self.created);
+        let service = instance(&self.project.services[key], task).into_owned();
+        let number = self.created;
         let mut container = Container {
             id: number.to_string(),
             name: format!("{key}-{number}"),
@@ -270,8 +270,8 @@ pub(super) fn swarm(service: Service) -> Service {
 }
 
 pub(super) fn with_default_failover(mut service: Service) -> Service {
-    (service.deploy.failover, service.deploy.failover_by_default) =
-        (Some(Failover::default()), true);
+    service.deploy.failover = Some(Failover::default());
+    service.deploy.failover_by_default = true;
     swarm(service)
 }
 

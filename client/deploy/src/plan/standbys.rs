@@ -181,8 +181,9 @@ impl<'a, 'o> Layout<'a, 'o> {
 
     fn warning(&self, wanted: Option<usize>) -> Option<String> {
         const MAKE_ROOM: &str = "add or undrain a host, or relax its placement";
-        let (key, placed, critical) =
-            (self.observed.key, self.standbys.len(), self.critical_nodes());
+        let key = self.observed.key;
+        let placed = self.standbys.len();
+        let critical = self.critical_nodes();
         if critical.is_empty() {
             let wanted = wanted.filter(|wanted| *wanted > placed && placed > 0)?;
             return Some(format!("{key}: only {placed} of {wanted} standbys fit; {MAKE_ROOM}"));

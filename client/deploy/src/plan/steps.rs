@@ -64,7 +64,8 @@ pub(super) fn plan(
         .chain(standbys.added.iter().map(String::as_str));
     let bases = hosts.filter_map(|node| Some((node.to_owned(), data::base(of, node)?)));
     let after = record_after(project, of, replicas, completed, &standbys);
-    let (mut given_up, data) = (replaced::containers(&after, of.world), data::known_nodes(of));
+    let mut given_up = replaced::containers(&after, of.world);
+    let data = data::known_nodes(of);
     given_up.retain(|node, _| !data.contains(node.as_str()));
     let gives_up_first = of.has_exclusive_slots() && steps.iter().any(|step| step.new.is_some());
     let mut plan = ServicePlan {
@@ -126,7 +127,7 @@ fn pair<'a>(of: &Observed<'a>, replicas: &[ReplicaSlot<'a>], completed: &Tasks) 
     // Those with the same slot are paired first.
     open.retain_mut(|(replica, old)| {
         let twin =
-            running.iter().position(|any| replica.slot.is_some() && any.slot == replica.slot);
+            running.iter().position(|other| replica.slot.is_some() && other.slot == replica.slot);
         **old = twin.map(|index| running.remove(index)).or(**old);
         twin.is_none()
     });

@@ -41,8 +41,12 @@ fn check_standbys(observed: &Observed<'_>) -> Result<(), Failure> {
         return Ok(());
     }
     for mount in service.data_mounts().chain(service.shared_mounts()).filter(|own| own.writable) {
-        if let Some(standby) = standbys.iter().find(|any| runs(any) && data::uses(any, mount)) {
-            let (name, node, command) = (&standby.name, &standby.node, service.command());
+        if let Some(standby) =
+            standbys.iter().find(|standby| runs(standby) && data::uses(standby, mount))
+        {
+            let name = &standby.name;
+            let node = &standby.node;
+            let command = service.command();
             return Err(Failure::new(format!("{key} would be a second writer to {mount}"))
                 .because_of(format!("its standby {name} runs on {node}"))
                 .hint(format!(

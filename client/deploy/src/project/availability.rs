@@ -204,10 +204,12 @@ fn check_targets(service: &Service) -> Result<(), Failure> {
     if service.image_identity.is_empty() {
         return Ok(());
     }
-    let (targets, deploy) = (storage::targets(service), &service.deploy);
+    let targets = storage::targets(service);
+    let deploy = &service.deploy;
     for (list, paths) in [("shared", &deploy.shared), ("disposable", &deploy.disposable)] {
         let Some(path) = paths.difference(&targets).next() else { continue };
-        let (key, targets) = (&service.key, escape_untrusted(&some_of(&Vec::from_iter(&targets))));
+        let key = &service.key;
+        let targets = escape_untrusted(&some_of(&Vec::from_iter(&targets)));
         let message = format!("{key} lists {path} as `{list}`, but has no mount at that path");
         return Err(Failure::new(message).hint(match targets.is_empty() {
             true => format!("add the mount to `volumes`, or remove `x-overlayd.{list}`"),
@@ -244,7 +246,9 @@ fn check_agreement(service: &Service, project: &Project) -> Result<(), Failure> 
         for other in project.services.values() {
             let mut twins = other.mounts.iter().filter(|twin| twin.source == mount.source);
             let Some(twin) = twins.find(|twin| class(other, &twin.target) != own) else { continue };
-            let (key, target, theirs) = (&other.key, &twin.target, class(other, &twin.target));
+            let key = &other.key;
+            let target = &twin.target;
+            let theirs = class(other, &twin.target);
             return Err(Failure::new(format!(
                 "{}: {mount} is {own}, but {key} mounts it at {target} as {theirs}",
                 service.key

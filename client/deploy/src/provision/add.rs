@@ -68,7 +68,8 @@ pub async fn add_nodes(
 ) -> Result<(), Failure> {
     let command = async {
         let candidates = Box::pin(check(client, options, output)).await?;
-        let (mut candidates, mut client) = (candidates.iter(), client.clone());
+        let mut candidates = candidates.iter();
+        let mut client = client.clone();
         if let Some(init) = &options.init
             && let Some(first) = candidates.next()
         {
@@ -84,7 +85,9 @@ pub async fn add_nodes(
         for candidate in candidates {
             candidate.prepare(output).await?;
             let Candidate { host: NewHost { destination, advertise }, machine, .. } = candidate;
-            let (client, role, advertise) = (&client, &*options.role, advertise.as_deref());
+            let client = &client;
+            let role = &*options.role;
+            let advertise = advertise.as_deref();
             Join { client, machine, destination, role, advertise }.run(output).await?;
         }
         Ok(())
@@ -98,7 +101,8 @@ async fn check<'a>(
     options: &'a AddOptions<'_>,
     output: Output<'_>,
 ) -> Result<Vec<Candidate<'a>>, Failure> {
-    let (connector, mut ssh) = (Connector::new(Rc::new(System)), options.ssh.clone());
+    let connector = Connector::new(Rc::new(System));
+    let mut ssh = options.ssh.clone();
     let mut source = Source::open(options.release.as_deref(), client, &connector, &ssh).await?;
     let inspect = async |host: &'a NewHost, ssh: &SshOptions| {
         let name = &host.destination.host;
@@ -107,7 +111,9 @@ async fn check<'a>(
         Candidate::inspect(host, Machine::inspect(name, shell).await?).await
     };
 
-    let (mut hosts, mut candidates, mut failures) = (options.hosts.iter(), Vec::new(), Vec::new());
+    let mut hosts = options.hosts.iter();
+    let mut candidates = Vec::new();
+    let mut failures = Vec::new();
     let cluster = if let Some(init) = &options.init
         && let Some(first) = hosts.next()
     {
@@ -177,7 +183,8 @@ impl<'a> Candidate<'a> {
 
     /// Installs overlayd, and checks that the host can run its networks.
     async fn prepare(&self, output: Output<'_>) -> Result<(), Failure> {
-        let (machine, name) = (&self.machine, &self.machine.name);
+        let machine = &self.machine;
+        let name = &self.machine.name;
         if let Some(artifact) = &self.artifact {
             artifact.install(machine, output).await?;
         }

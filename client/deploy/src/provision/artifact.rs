@@ -23,7 +23,8 @@ pub(super) struct Artifact {
 impl Artifact {
     /// Fails unless `file` has this SHA-256 checksum.
     pub(super) fn verify(name: &str, checksum: &str, mut file: File) -> io::Result<Self> {
-        let (mut context, mut buffer) = (Context::new(&SHA256), vec![0; 64 << 10]);
+        let mut context = Context::new(&SHA256);
+        let mut buffer = vec![0; 64 << 10];
         file.rewind()?;
         while let length @ 1.. = file.read(&mut buffer)? {
             context.update(&buffer[..length]);

@@ -48,7 +48,8 @@ pub(super) async fn log_in(
     ssh: &SshOptions,
     policy: &HostKeyPolicy<'_>,
 ) -> Result<Shell, Failure> {
-    let (host, (mut flags, destination)) = (&url.host, url.arguments());
+    let host = &url.host;
+    let (mut flags, destination) = url.arguments();
     flags.extend(STRICT.map(OsString::from));
     let open = async || Box::pin(open_shell(connector, &destination, ssh, &flags)).await;
     let hint = format!("check that `ssh {destination}` logs in without a password");

@@ -34,7 +34,8 @@ pub(super) struct Join<'a> {
 impl Join<'_> {
     /// Does what an earlier run has left, up to the node's [`SSH_LABEL`].
     pub(super) async fn run(&self, output: Output<'_>) -> Result<(), Failure> {
-        let (client, host) = (self.client, &self.machine.name);
+        let client = self.client;
+        let host = &self.machine.name;
         let (cluster, manager) = membership::manager(client).await?;
         let unfinished = manager.labels.get(&self.label()).and_then(|value| value.split_once(','));
         if let Some((token, _)) = unfinished {
@@ -56,7 +57,8 @@ impl Join<'_> {
         };
 
         let node = membership::reachable(client, host, &id).await?;
-        let (Node { name, role, .. }, url) = (&node, destination_label(client, self.destination));
+        let Node { name, role, .. } = &node;
+        let url = destination_label(client, self.destination);
         if is_trusted {
             set_label(client, &node, SSH_LABEL, Some(url)).await?;
         } else if node.labels.get(SSH_LABEL) != Some(&url) {

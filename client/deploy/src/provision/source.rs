@@ -166,7 +166,8 @@ fn version_in(name: &str) -> Option<Version> {
 
 /// Returns the release's version, and the checksums of its files for hosts by name.
 fn parse_index(index: &[u8]) -> io::Result<(Version, BTreeMap<String, String>)> {
-    let (mut versions, mut checksums) = (BTreeSet::new(), BTreeMap::new());
+    let mut versions = BTreeSet::new();
+    let mut checksums = BTreeMap::new();
     for line in api::encoding::decode(index).split(['\r', '\n']) {
         let mut words = line.split_whitespace();
         let (Some(checksum), Some(name)) = (words.next(), words.next()) else { continue };

@@ -172,7 +172,7 @@ impl Manifest {
             Ok(stack) => stack.startup.deploy_errors,
             Err(problems) => problems.0,
         };
-        let errors = problems.iter().filter(|any| any.severity == compose::Severity::Error);
+        let errors = problems.iter().filter(|problem| problem.severity == compose::Severity::Error);
         let failure = Failure::new(format!("the release of {project} would be invalid"))
             .hint("make the change in the files, and deploy them");
         Err(errors.fold(failure, |failure, error| failure.because_of(&error.message)))

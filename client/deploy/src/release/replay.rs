@@ -96,7 +96,8 @@ impl Replay {
         let manifest = &mut release.manifest;
         let stack = manifest.stack(project)?;
         let reproduced = reproduced(manifest, &stack)?;
-        let (deploy, number) = (stack.startup.deploy, manifest.number);
+        let deploy = stack.startup.deploy;
+        let number = manifest.number;
         let mut edited = BTreeSet::new();
         let mut find = |name: &str| {
             let key = deploy.keys().find(|key| key.eq_ignore_ascii_case(name));
@@ -133,7 +134,8 @@ impl Replay {
                     manifest.document.set_image(key, image);
                 }
                 let settings = &mut manifest.config["services"][key];
-                (settings["image"], settings["build"]) = (json!(image), json!(null));
+                settings["image"] = json!(image);
+                settings["build"] = json!(null);
             }
             Operation::Rollback(_)
             | Operation::Rebalance
@@ -223,7 +225,9 @@ impl Replay {
         let saved = &self.release.manifest.services;
         let runs = |name: &str| {
             let mut here = world.all_containers().filter(|container| container.node == *node);
-            here.any(|any| any.state == State::Running && any.service.eq_ignore_ascii_case(name))
+            here.any(|container| {
+                container.state == State::Running && container.service.eq_ignore_ascii_case(name)
+            })
         };
         let placed = world.deployments.values().filter(|record| {
             (record.replicas > 0 || runs(&record.service))
@@ -250,13 +254,16 @@ impl Replay {
     /// Refuses a sealed service that differs from the saved one. Except in a rollback, also refuses
     /// one that runs another version, because the operation would undo that update.
     pub(crate) fn verify(&self, service: &Service, world: &World) -> Result<(), Failure> {
-        let (Service { key, version, .. }, manifest) = (service, &self.release.manifest);
+        let Service { key, version, .. } = service;
+        let manifest = &self.release.manifest;
         let saved = manifest.services.get(key).filter(|_| self.reproduced.contains(key));
         if !saved.is_some_and(|saved| saved.version == *version || !self.keeps_image(key)) {
             return Err(self.not_reproduced(key));
         }
         let mut others = deviations(world, manifest);
-        let other = others.find(|any| any.service == *key && any.version.as_ref() != Some(version));
+        let other = others.find(|container| {
+            container.service == *key && container.version.as_ref() != Some(version)
+        });
         let other = other.filter(|_| !matches!(self.operation, Operation::Rollback(_)));
         let (Some(Container { node, .. }), number) = (other, manifest.number) else {
             return Ok(());
@@ -319,7 +326,8 @@ pub(crate) fn deviations<'a>(
 }
 
 fn reproduced(release: &Manifest, stack: &compose::Stack) -> Result<BTreeSet<String>, Failure> {
-    let (Manifest { config, directory, .. }, hashes) = (release, BTreeMap::new());
+    let Manifest { config, directory, .. } = release;
+    let hashes = BTreeMap::new();
     let built = project::build(stack, config, &hashes, directory, &release.variables())?;
     let equal = built.services.into_iter().filter_map(|(key, mut service)| {
         let saved = release.services.get(&key)?;

@@ -98,8 +98,9 @@ impl Checkout {
                     mount["source"] = json!(self.in_cluster(&source));
                     self.sources.push((key.clone(), target, source.into()));
                 } else {
-                    let own = world.all_containers().filter(|any| any.service == *key);
-                    let mounted = Vec::from_iter(own.filter_map(|any| any.binds.get(&target)));
+                    let own = world.all_containers().filter(|container| container.service == *key);
+                    let mounted =
+                        Vec::from_iter(own.filter_map(|container| container.binds.get(&target)));
                     mount["source"] = json!(self.resolve(key, source, &mounted, hosts).await?);
                 }
             }
@@ -129,7 +130,9 @@ impl Checkout {
                 file.content = Content::Path(source);
             }
         }
-        for profile in project.services.values_mut().flat_map(|any| &mut any.seccomp_profile) {
+        for profile in
+            project.services.values_mut().flat_map(|service| &mut service.seccomp_profile)
+        {
             *profile = self.local.join(relative(profile, &self.directory));
         }
         project.notices.extend(self.notices);
@@ -166,7 +169,9 @@ impl Checkout {
                     if *path == source { "the same path".into() } else { escape_untrusted(path) };
                 let notice =
                     format!("{key}: {source} stands for {shown} on the hosts, and is not copied");
-                self.notices.extend((in_use != Some(&source)).then_some(notice));
+                if in_use != Some(&source) {
+                    self.notices.insert(notice);
+                }
                 return Ok(path.clone());
             }
             [first, second, ..] => Failure::new(format!(

@@ -25,7 +25,8 @@ pub(super) fn checked_record(
     input: &Input,
     options: &UpOptions,
 ) -> Result<ProjectRecord, Failure> {
-    let (name, dialect) = (input.stack.project.clone(), state.dialect);
+    let name = input.stack.project.clone();
+    let dialect = state.dialect;
     if let Some(replay) = &input.replay {
         if replay.based_on.releases != state.releases || replay.based_on.services != state.services
         {

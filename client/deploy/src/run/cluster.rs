@@ -55,7 +55,8 @@ impl<'a> Cluster<'a> {
     /// Waits until every reachable host and its proxies have seen what this node knows now. The
     /// wait is bounded, so that one broken worker cannot block all updates.
     pub(super) async fn settle(&self) -> Result<(), Failure> {
-        let (began, mut is_announced) = (Instant::now(), false);
+        let began = Instant::now();
+        let mut is_announced = false;
         let mut late = self.retry(|| self.agent.settle()).await?;
         loop {
             late.retain(|node| !self.lagging.borrow().contains(node));
@@ -143,8 +144,8 @@ impl<'a> Cluster<'a> {
         container: &Container,
         draining: bool,
     ) -> Result<(), Failure> {
-        let (name, request) =
-            (self.full_name(&container.service), DrainRequest { undo: !draining });
+        let name = self.full_name(&container.service);
+        let request = DrainRequest { undo: !draining };
         confirm("drain state", container, async || {
             let (own, _) = self.backends(container).await?;
             let Some(backend) = own.iter().find(|backend| backend.draining != draining) else {
@@ -168,7 +169,8 @@ impl<'a> Cluster<'a> {
     /// Pins a single-replica service to `node`, once all hosts know its backend there.
     pub(super) async fn pin(&self, key: &str, node: &str) -> Result<(), Failure> {
         self.settle().await?;
-        let (name, request) = (self.full_name(key), MoveRequest { node: node.to_owned() });
+        let name = self.full_name(key);
+        let request = MoveRequest { node: node.to_owned() };
         self.retry(|| self.agent.move_service(&name, &request)).await.map(drop)
     }
 
@@ -189,7 +191,8 @@ impl<'a> Cluster<'a> {
     /// Names the project's services that have left restrictions on running containers. This only
     /// informs, so an error is ignored.
     pub(super) async fn report_retained(&self) {
-        let (began, prefix) = (Instant::now(), self.full_name(""));
+        let began = Instant::now();
+        let prefix = self.full_name("");
         let retained = loop {
             let policies =
                 self.retry(|| self.agent.policies()).await.unwrap_or_default().into_iter();

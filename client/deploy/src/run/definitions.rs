@@ -83,7 +83,8 @@ impl<'a> Definitions<'a> {
         let by_name = |all: &[ServiceRequest]| -> ByName {
             all.iter().map(|service| (service.name.to_lowercase(), service.clone())).collect()
         };
-        let (mut saved, wanted) = (by_name(saved), by_name(&request.services));
+        let mut saved = by_name(saved);
+        let wanted = by_name(&request.services);
         let live = Mutex::new(saved.clone());
         let moves = InterruptedMoves::new(&saved);
         for definition in saved.values_mut() {
@@ -170,7 +171,8 @@ impl<'a> Definitions<'a> {
     pub(super) async fn remove(&self, key: &str) -> Result<(), Failure> {
         let (mut live, name) = (self.live.lock().await, key.to_lowercase());
         let Some(definition) = live.get(&name) else { return Ok(()) };
-        let (project, services) = (self.request.project.clone(), [definition.name.clone()].into());
+        let project = self.request.project.clone();
+        let services = [definition.name.clone()].into();
         let request = RemoveRequest { project, services, ..RemoveRequest::default() };
         self.has_written.set(true);
         self.cluster.remove(&request).await?;

@@ -36,7 +36,8 @@ pub async fn down(
     ssh: &SshOptions,
     output: Output<'_>,
 ) -> Result<(), Failure> {
-    let (agent, project) = (Fenced(client), request.project.clone());
+    let agent = Fenced(client);
+    let project = request.project.clone();
     let cluster = Cluster::through(&agent, Rc::new(System), &project, output);
     with_leases(output, remove_project(&cluster, stack, request, ssh)).await
 }

@@ -62,7 +62,8 @@ async fn exec_in_replica(
             && (target.node.is_some() || !records.has_replaced(&container.node, &container.id))
     });
     let best = running.min_by_key(|container| {
-        let is_ready = records.backends().any(|any| any.ready && is_backend_of(any, container));
+        let is_ready =
+            records.backends().any(|backend| backend.ready && is_backend_of(backend, container));
         let is_local = nodes.iter().any(|node| node.this && node.name == container.node);
         (container.condition(), !is_ready, container.is_standby(), !is_local, container.number)
     });

@@ -169,7 +169,8 @@ impl Fleet {
                  run this command again without --skip-host when {node} works"
             ));
         }
-        let (mut failures, mut flags) = (Vec::new(), Vec::new());
+        let mut failures = Vec::new();
+        let mut flags = Vec::new();
         for (node, failure) in &self.unusable {
             if is_needed(node) {
                 failures.push(failure.clone());
@@ -341,9 +342,12 @@ fn add_service(
                     .iter()
                     .any(|backend| backend.draining && is_backend_of(backend, container));
         }
-        for standby in existing.iter_mut().filter(|any| any.service.eq_ignore_ascii_case(&name)) {
+        for standby in
+            existing.iter_mut().filter(|container| container.service.eq_ignore_ascii_case(&name))
+        {
             let id = standby.short_id();
-            let status = listed.iter().find(|any| any.node == standby.node && any.container == id);
+            let status =
+                listed.iter().find(|status| status.node == standby.node && status.container == id);
             standby.standby_state = status.map(|status| status.state);
             standbys.insert((standby.node.clone(), id));
         }

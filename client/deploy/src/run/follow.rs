@@ -74,13 +74,15 @@ pub(super) async fn follow(
     let mut hosts: BTreeMap<_, _> =
         hosts.into_iter().map(|host| (host.name.clone(), host)).collect();
     let follower = Follower { cluster, ssh, query, printer, connector, nodes: nodes.into() };
-    let (mut followed, mut streams) = (ssh.skipped.clone(), FuturesUnordered::new());
+    let mut followed = ssh.skipped.clone();
+    let mut streams = FuturesUnordered::new();
     loop {
         let names: BTreeSet<_> =
             follower.nodes.borrow().iter().map(|node| node.name.clone()).collect();
         for name in names.into_iter().filter(|name| followed.insert(name.clone())) {
             printer.make_room(&name);
-            let (host, position) = (hosts.remove(&name), positions.remove(&name));
+            let host = hosts.remove(&name);
+            let position = positions.remove(&name);
             streams.push(follower.follow_node(name, host, position.unwrap_or_default()));
         }
         let list = async {
@@ -105,7 +107,8 @@ impl Follower<'_> {
         mut connected: Option<Host>,
         mut position: LogPosition,
     ) -> Infallible {
-        let (output, is_missing) = (self.cluster.output, Cell::new(connected.is_none()));
+        let output = self.cluster.output;
+        let is_missing = Cell::new(connected.is_none());
         loop {
             let host = match connected.take() {
                 Some(host) => host,
@@ -147,7 +150,8 @@ impl Follower<'_> {
             sleep(POLL).await;
             let node = self.nodes.borrow().iter().find(|node| node.name == name).cloned();
             let Some(node) = node.filter(|node| !is_down(node)) else { continue };
-            let (project, ssh) = (self.cluster.project, self.ssh);
+            let project = self.cluster.project;
+            let ssh = self.ssh;
             if let Ok(host) = Host::connect(&self.connector, &node, project, ssh).await {
                 let verdicts = daemons::check(self.cluster, std::slice::from_ref(&host)).await;
                 if !matches!(verdicts[..], [Verdict::Refused(_)]) {

@@ -58,9 +58,11 @@ pub async fn history(
     let current = current(project, &state)?;
     let list = async {
         let fleet = Fleet::connect(&cluster, Some(ssh)).await?;
-        let (store, mut summaries) = (ReleaseStore(&fleet), Vec::new());
+        let store = ReleaseStore(&fleet);
+        let mut summaries = Vec::new();
         for id in &state.releases {
-            let ((holders, _), manifest) = (store.holders(id).await, store.manifest(id).await);
+            let (holders, _) = store.holders(id).await;
+            let manifest = store.manifest(id).await;
             let manifest = manifest.inspect_err(|failure| output.notice(&failure.to_string()));
             summaries.push(ReleaseSummary {
                 number: id.number,
@@ -94,14 +96,16 @@ pub(crate) async fn load(
     mut operation: Operation,
     ssh: &SshOptions,
 ) -> Result<Input, Failure> {
-    let (project, output) = (cluster.project, cluster.output);
+    let project = cluster.project;
+    let output = cluster.output;
     let fleet = Fleet::connect(cluster, Some(ssh)).await?;
     let is_rollback = matches!(operation, Operation::Rollback(_));
     let (world, state) = match is_rollback {
         true => fleet.observe(cluster, Path::new("/")).await?,
         false => (World::default(), fleet.records(cluster).await?),
     };
-    let (store, mut id) = (ReleaseStore(&fleet), current(project, &state)?);
+    let store = ReleaseStore(&fleet);
+    let mut id = current(project, &state)?;
     let manifests = if is_rollback { store.manifests(&state.releases).await } else { Vec::new() };
     let latest = manifests.last().and_then(Option::as_ref);
     let unfinished = Vec::from_iter(latest.iter().flat_map(|latest| deviations(&world, latest)));
@@ -116,10 +120,11 @@ pub(crate) async fn load(
         output.answer(&format!("{project}: return to release {}", id.number));
         // The settings of an unfinished deployment are unknown, so all restored ones are shown.
         let mut running = latest.cloned().unwrap_or_default();
-        running.services.retain(|key, _| unfinished.iter().all(|any| any.service != *key));
+        running.services.retain(|key, _| unfinished.iter().all(|pending| pending.service != *key));
         describe_changes(project, &running, manifest).iter().for_each(|line| output.answer(line));
     }
-    let (directory, variables) = (manifest.directory.clone(), manifest.variables());
+    let directory = manifest.directory.clone();
+    let variables = manifest.variables();
     let sources = Sources { directory, variables, ..Sources::default() };
     let mut input = Input::new(manifest.stack(project)?, sources);
     if is_rollback {
@@ -128,7 +133,8 @@ pub(crate) async fn load(
         restore_network_settings(cluster, store, &replay, &manifests, has_deviations, request)
             .await?;
     }
-    (input.request.prune, input.replay) = (is_rollback, Some(replay));
+    input.request.prune = is_rollback;
+    input.replay = Some(replay);
     Ok(input)
 }
 

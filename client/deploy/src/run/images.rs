@@ -66,7 +66,8 @@ impl Images {
         cluster: &Cluster<'_>,
         saved: &BTreeMap<String, SavedImage>,
     ) -> Result<Self, Failure> {
-        let (hosts, output) = (fleet.local_first(), cluster.output);
+        let hosts = fleet.local_first();
+        let output = cluster.output;
         let shell = Shell::new(cluster.dialer.local());
         let workstation = fleet.is_remote.then_some(Workstation(&shell));
         if !options.dry_run {
@@ -128,7 +129,8 @@ impl Images {
         }
         let Choice { image, other_identities, .. } = &self.by_name[&service.image];
         let variants = other_identities.iter().chain([&image.identity]).map(|identity| {
-            let (mut variant, identity) = (service.clone(), identity.clone());
+            let mut variant = service.clone();
+            let identity = identity.clone();
             project::seal(&mut variant, &Image { identity, ..image.clone() }, files_digest);
             variant
         });
@@ -192,7 +194,8 @@ impl Images {
         plan: &Plan,
         output: Output<'_>,
     ) -> Result<(), Failure> {
-        let (mut deliveries, mut failures) = (BTreeMap::new(), Vec::new());
+        let mut deliveries = BTreeMap::new();
+        let mut failures = Vec::new();
         for planned in plan.waves.iter().flatten() {
             let name = &project.services[&planned.key].image;
             let Some(saved) = self.saved.get(&planned.key) else {
@@ -241,8 +244,8 @@ impl Images {
             self.preview(project, plan, Output(&|_, _| {}))?;
         }
         for choice in unsent {
-            let (shell, manager) =
-                (Shell::new(cluster.dialer.local()), fleet.host(&choice.image.source)?);
+            let shell = Shell::new(cluster.dialer.local());
+            let manager = fleet.host(&choice.image.source)?;
             Workstation(&shell).send(choice, manager, &|line| cluster.output.explain(line)).await?;
         }
         Ok(())
@@ -261,8 +264,8 @@ impl Images {
         if let Some(saved) = self.saved.get(&service.key) {
             return Box::pin(self.supply(saved, fleet, &report).deliver(host)).await;
         }
-        let (choice, login) =
-            (&self.by_name[&service.image], self.logins.for_image(&service.image));
+        let choice = &self.by_name[&service.image];
+        let login = self.logins.for_image(&service.image);
         images::deliver(choice, fleet.host(&choice.image.source)?, host, login, &report).await
     }
 

@@ -109,12 +109,20 @@ async fn find_logs<'a>(
 ) -> Result<(Vec<&'a Host>, Vec<String>), Failure> {
     let listings = fleet.hosts.iter().map(async |host| match options.previous {
         true => host.services_with_saved_logs().await,
-        false => Ok(host.all_containers().await?.into_iter().map(|any| any.service).collect()),
+        false => Ok(host
+            .all_containers()
+            .await?
+            .into_iter()
+            .map(|container| container.service)
+            .collect()),
     });
-    let (mut hosts, mut found) = (Vec::new(), BTreeSet::new());
+    let mut hosts = Vec::new();
+    let mut found = BTreeSet::new();
     for (host, listing) in fleet.hosts.iter().zip(join_all(listings).await) {
         let keys = listing.inspect_err(|failure| cluster.output.warn(failure)).unwrap_or_default();
-        hosts.extend((!keys.is_empty()).then_some(host));
+        if !keys.is_empty() {
+            hosts.push(host);
+        }
         found.extend(keys);
     }
     let mut names = options.services.iter();
@@ -153,11 +161,13 @@ async fn merge(
 ) -> BTreeMap<String, LogPosition> {
     let mut streams: Vec<_> = streams.map(|stream| (stream, LogPosition::default())).collect();
     let mut time_left = vec![limit; streams.len()];
-    let (mut unread, mut heads) = (Vec::from_iter(0..streams.len()), BTreeMap::new());
+    let mut unread = Vec::from_iter(0..streams.len());
+    let mut heads = BTreeMap::new();
     loop {
         for index in unread.drain(..) {
             let (stream, position) = &mut streams[index];
-            let (began, left) = (Instant::now(), &mut time_left[index]);
+            let began = Instant::now();
+            let left = &mut time_left[index];
             let read = timeout(*left, stream.next_in_time()).await;
             *left = left.saturating_sub(began.elapsed());
             let Some(read) = read.ok().filter(|_| !left.is_zero()) else {

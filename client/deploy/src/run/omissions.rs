@@ -46,7 +46,8 @@ pub(super) fn notices(
                 && !others.is_empty()
                 && has_content(&directory.join(path))
             {
-                let (key, others) = (&planned.key, some_of(&others));
+                let key = &planned.key;
+                let others = some_of(&others);
                 let (why, remedy) = match mount.writable {
                     true => ("is writable", "add `:ro`"),
                     false => ("overlaps a writable mount", "separate them"),
@@ -123,7 +124,9 @@ fn uncopied(
         let Some(base) = planned.bases.get(node) else { continue };
         for mount in &project.services[&planned.key].mounts {
             let Source::Relative(path) = &mount.source else { continue };
-            let (key, here, there) = (&planned.key, directory.join(path), files::join(base, path));
+            let key = &planned.key;
+            let here = directory.join(path);
+            let there = files::join(base, path);
             let is_seeded = mount.writable && here.is_file();
             if has_content(&here) && !is_seeded {
                 let why = if mount.writable { "is writable" } else { "overlaps a writable mount" };

@@ -96,7 +96,8 @@ async fn prepare(
     let input = Input::new(manifest.stack(cluster.project)?, Sources::default());
     let project = build(&input, manifest)?;
     capacity::observe(&fleet.hosts, &project, &Scope::default(), &mut world).await?;
-    let found = project.services.values().find(|any| any.key.eq_ignore_ascii_case(&target.service));
+    let found =
+        project.services.values().find(|service| service.key.eq_ignore_ascii_case(&target.service));
     let mut service = found.cloned().ok_or_else(|| {
         Failure::new(format!("release {} has no containers of {target}", manifest.number))
             .hint("deploy the service from its files first")

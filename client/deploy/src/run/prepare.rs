@@ -63,7 +63,8 @@ impl Prepared {
             }
         };
         let (config, observed) = tokio::join!(config, observe);
-        let (mut config, (fleet, mut world, state)) = (config?, observed?);
+        let mut config = config?;
+        let (fleet, mut world, state) = observed?;
         if let Some(refusal) = options.taken_ports.as_ref().filter(|_| !world.has_swarm()) {
             return Err(refusal.clone());
         }
@@ -75,7 +76,8 @@ impl Prepared {
         project.notices.extend(env_files.notices(&config));
         let is_needed = |node: &str| node == world.local || plan::concerns(&project, &world, node);
         fleet.require(is_needed, cluster.output)?;
-        let (services, local_only) = (options.services.clone(), options.ssh.is_none());
+        let services = options.services.clone();
+        let local_only = options.ssh.is_none();
         if let Some(replay) = &input.replay {
             let skipped = replay.skipped(&project, &world);
             project.notices.extend(skipped);
@@ -255,7 +257,8 @@ fn read_files(
     fleet: &Fleet,
     input: &Input,
 ) -> Result<BTreeMap<String, Bundle>, Failure> {
-    let (mut bundles, mut contents) = (BTreeMap::new(), Contents::default());
+    let mut bundles = BTreeMap::new();
+    let mut contents = Contents::default();
     for (key, service) in project.services.iter_mut().filter(|(key, _)| keys.contains(*key)) {
         for file in &mut service.files {
             if let Content::Path(path) = &file.content

@@ -111,7 +111,8 @@ async fn clean(
     let mut removed = Vec::new();
     for image in images {
         match unused::remove(host, &image.id).await {
-            Ok(is_removed) => removed.extend(is_removed.then_some(image)),
+            Ok(true) => removed.push(image),
+            Ok(false) => {}
             Err(failure) => {
                 // Deployments wait for the prune, so a hung daemon gets no further image.
                 failures.push(failure);
@@ -134,7 +135,8 @@ async fn read_released(
         let message = "this node may not know the latest releases, so no image was removed";
         wrap(message.into(), cause.into(), "check `overlayd status`, and run the command again")
     })?;
-    let (store, mut released) = (ReleaseStore(fleet), Released::new());
+    let store = ReleaseStore(fleet);
+    let mut released = Released::new();
     for project in cluster.retry(|| client.projects()).await? {
         let manifests =
             all(project.releases.iter().map(|id| store.manifest_of(&project.name, id))).await;

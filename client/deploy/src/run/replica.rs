@@ -87,7 +87,8 @@ impl<'a> Replica<'a> {
         base: &str,
         role: Role<'_>,
     ) -> Result<Self, Failure> {
-        let (host, key) = (run.prepared.fleet.host(node)?, &service.key);
+        let host = run.prepared.fleet.host(node)?;
+        let key = &service.key;
         let mut owners = BTreeMap::new();
         for owner in &service.shares {
             let unparked =
@@ -102,7 +103,8 @@ impl<'a> Replica<'a> {
         }
         let files = &run.uploads[&(node.to_owned(), key.clone())];
         let run_id = run.definitions.as_ref().map(|definitions| definitions.run_id.as_str());
-        let (node, owners) = (&run.prepared.world.nodes[node], &owners);
+        let node = &run.prepared.world.nodes[node];
+        let owners = &owners;
         let tag = &unique_tag();
         let (inherit, slot, is_standby) = match role {
             Role::Replica { inherit, slot } => (inherit, slot, false),
@@ -336,7 +338,8 @@ impl<'a> Replica<'a> {
         let Container { id, name, node, service, .. } = &self.container;
         self.has_failed.set(true);
         if let Ok(host) = self.run.host(&self.container) {
-            let (log, output) = (host.log_tail(id).await, self.run.output);
+            let log = host.log_tail(id).await;
+            let output = self.run.output;
             output.explain(&format!("{service} on {node}: {name} {reason}; its log ends with:"));
             for line in log.lines() {
                 output.explain(&format!("  | {line}"));

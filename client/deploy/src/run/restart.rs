@@ -63,7 +63,8 @@ pub(crate) async fn restart_services(
     cluster: &Cluster<'_>,
     RestartOptions { ssh, services, timeout }: &RestartOptions,
 ) -> Result<(), Failure> {
-    let (project, output) = (cluster.project, cluster.output);
+    let project = cluster.project;
+    let output = cluster.output;
     let fleet = Fleet::connect(cluster, Some(ssh)).await?;
     fleet.lock().await?;
     let (world, state) = fleet.observe(cluster, Path::new("/")).await?;
@@ -172,14 +173,15 @@ impl<'a> Restart<'a> {
         // Docker or the agent may have restarted or stopped one since the command began.
         for member in &mut *members {
             let current = host.inspect(&member.id).await?;
-            (member.state, member.snapshot) = (current.state, current.snapshot);
+            member.state = current.state;
+            member.snapshot = current.snapshot;
         }
         if is_idle_standby(&members[0]) {
             return Ok(());
         }
         if let Err(failure) = host.restart(members).await {
             let existing = host.all_containers().await?;
-            if members.iter().all(|member| existing.iter().any(|any| any.id == member.id)) {
+            if members.iter().all(|member| existing.iter().any(|listed| listed.id == member.id)) {
                 return Err(failure);
             }
             for member in &mut *members {

@@ -30,8 +30,9 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
         definitions::report_replaced_lists(run, definitions).await;
         definitions::begin(run, definitions, updates).await;
     }
-    let (mut failures, mut kept, mut deferred) =
-        (Vec::new(), BTreeMap::new(), Vec::<&Update<'_>>::new());
+    let mut failures = Vec::new();
+    let mut kept = BTreeMap::new();
+    let mut deferred = Vec::<&Update<'_>>::new();
     failures.extend(run.prepared.copies.restore(&run.prepared.fleet).await.err());
     // A new container that is still there may have the data, the name or the ports of an orphan.
     let mut may_restore_orphans = true;
@@ -53,7 +54,9 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
         let restored = update.restore_deployment(&outcome).await;
         failures.extend(outcome.failures);
         failures.extend(restored.err());
-        deferred.extend(outcome.has_deferred_removal.then_some(*update));
+        if outcome.has_deferred_removal {
+            deferred.push(*update);
+        }
     }
     // A service that has not returned may still need the new containers of the others.
     for update in deferred {
@@ -152,7 +155,8 @@ impl<'a> Update<'a> {
     /// The definition that the remaining containers need, if it is not the saved one. Each step of
     /// the rollback leaves one that suits them, so an unfinished rollback keeps the live one.
     async fn definition_after(&self, outcome: &Outcome) -> Option<ServiceRequest> {
-        let (definitions, key) = (self.run.definitions.as_ref()?, &self.plan.key);
+        let definitions = self.run.definitions.as_ref()?;
+        let key = &self.plan.key;
         let has_started_one = |task: &Task<'a>| {
             stays(task.step)
                 && task.new.get().is_some_and(|new| !new.was_started() && !new.is_pending())

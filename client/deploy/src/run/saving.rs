@@ -125,7 +125,8 @@ async fn save(
     input: &Input,
 ) -> Result<Vec<ReleaseId>, Failure> {
     let Prepared { fleet, project, images, bundles, record, .. } = prepared;
-    let (store, known) = (ReleaseStore(fleet), &record.releases);
+    let store = ReleaseStore(fleet);
+    let known = &record.releases;
     let encoded = encode(cluster, prepared, input).await?;
     let deployed = Vec::from_iter(bundles.keys().map(|key| &project.services[key]));
     images.keep(&deployed, fleet, cluster.output).await;
@@ -208,7 +209,8 @@ fn describe(prepared: &Prepared, input: &Input) -> io::Result<Release> {
         input.replay.as_ref().map_or(Blobs::new(), |replay| replay.release.blobs.clone());
     let services = bundles.iter().map(|(key, bundle)| {
         let service = &project.services[key];
-        let (version, image) = (service.version.clone(), images.saved(service));
+        let version = service.version.clone();
+        let image = images.saved(service);
         let files = SavedFiles::new(service, bundle, &mut blobs);
         let writable_files = writable_files(service, input);
         (key.clone(), SavedService { version, image, files, writable_files })

@@ -70,7 +70,8 @@ impl<'a> ReleaseStore<'a> {
             );
             (host, read.await.is_ok())
         });
-        let (mut holders, mut others) = (Vec::new(), Vec::new());
+        let mut holders = Vec::new();
+        let mut others = Vec::new();
         for (host, has_copy) in join_all(checks).await {
             if has_copy { holders.push(host) } else { others.push(host) }
         }

@@ -6,7 +6,8 @@ use crate::model::{Condition, Container, State};
 
 /// Reads the hosts again, and prints the running containers of each service that the run was to change.
 pub(super) async fn report_containers(run: &Run<'_>) {
-    let (prepared, output) = (run.prepared, run.output);
+    let prepared = run.prepared;
+    let output = run.output;
     let hosts = &prepared.fleet.hosts;
     let listed = join_all(hosts.iter().map(|host| host.all_containers())).await;
     let is_any_known = listed.iter().any(Result::is_ok);

@@ -60,7 +60,8 @@ pub async fn up(
             (output.0)(stream, line);
         }
     };
-    let (agent, output) = (Fenced(client), Output(&print));
+    let agent = Fenced(client);
+    let output = Output(&print);
     let cluster = Cluster::through(&agent, Rc::new(System), &input.stack.project, output);
     with_leases(output, deploy(&cluster, input, options)).await
 }
@@ -129,7 +130,8 @@ async fn plan_and_execute(
     {
         output.warn(&failure);
     }
-    let (name, has_changed) = (&project.name, has_changed(&run));
+    let name = &project.name;
+    let has_changed = has_changed(&run);
     if has_changed {
         cluster.report_retained().await;
     }

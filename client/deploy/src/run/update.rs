@@ -314,7 +314,8 @@ impl<'a> Update<'a> {
 
     /// Replaces all containers together, and changes the definition in between.
     async fn replace_at_once(&self, transition: Transition<'_>) -> Result<(), Failure> {
-        let (run, tasks) = (self.run, &self.tasks);
+        let run = self.run;
+        let tasks = &self.tasks;
         self.each(tasks, |task| self.create(task)).await?;
         self.create_standbys().await?;
         if self.plan.stop_first.is_some() {
@@ -367,7 +368,8 @@ impl<'a> Update<'a> {
     }
 
     async fn handle(&self, task: &Task<'a>, failure: Failure) {
-        let (run, config) = (self.run, &self.service.deploy.update);
+        let run = self.run;
+        let config = &self.service.deploy.update;
         let failed = 1 + self.tasks.iter().filter(|task| task.is_abandoned.get()).count();
         let is_tolerated = config.on_failure == OnFailure::Continue
             || failed * 1000 <= config.max_failure_permille as usize * self.tasks.len();
@@ -389,7 +391,8 @@ impl<'a> Update<'a> {
     async fn create(&self, task: &Task<'a>) -> Result<(), Failure> {
         if let (Some(New::Create { node, slot, inherit }), None) = (&task.step.new, task.new.get())
         {
-            let (base, role) = (&self.plan.bases[node], Role::Replica { inherit, slot: *slot });
+            let base = &self.plan.bases[node];
+            let role = Role::Replica { inherit, slot: *slot };
             let created = Replica::create(self.run, self.service, node, base, role).await?;
             task.new.first.get_or_init(|| created);
         }

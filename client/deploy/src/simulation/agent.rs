@@ -338,7 +338,8 @@ fn retain(
     }
     let loses_lists = next.is_some_and(|next| !restrictions(before).is_subset(&restrictions(next)));
     if loses_lists && !retain_for.is_empty() {
-        let (definition, labels) = (before.clone(), retain_for.clone());
+        let definition = before.clone();
+        let labels = retain_for.clone();
         records.retained.push(Retained { definition, labels, since });
     }
 }
@@ -370,12 +371,13 @@ fn find<'a>(state: &State, name: &'a str) -> Result<(&'a str, Rc<ServiceRequest>
 fn failover_status(state: &State, key: &str) -> Option<FailoverStatus> {
     let listed = state.records().failover(key)?.standbys.iter().cloned();
     let standbys = listed.map(|Standby { node, container }| {
-        let state = match state.containers().find(|(_, any)| any.id.starts_with(&container)) {
-            None => StandbyState::Missing,
-            Some((_, own)) if !state.records_on(&node).lists(own) => StandbyState::Pending,
-            Some((_, own)) if own.is_active(Instant::now()) => StandbyState::Running,
-            Some(_) => StandbyState::Idle,
-        };
+        let state =
+            match state.containers().find(|(_, candidate)| candidate.id.starts_with(&container)) {
+                None => StandbyState::Missing,
+                Some((_, own)) if !state.records_on(&node).lists(own) => StandbyState::Pending,
+                Some((_, own)) if own.is_active(Instant::now()) => StandbyState::Running,
+                Some(_) => StandbyState::Idle,
+            };
         StandbyStatus { node, container, state }
     });
     Some(FailoverStatus { standbys: standbys.collect(), ..FailoverStatus::default() })

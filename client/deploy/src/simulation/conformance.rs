@@ -18,17 +18,20 @@ fn model_has_the_results_of_real_docker() {
     super::with_paused_clock(async {
         let mut state = State::new();
         for step in script::steps() {
-            let (mut exit, mut output) = (0, String::new());
+            let mut exit = 0;
+            let mut output = String::new();
             if step.command == "prune" {
                 state.hosts.values_mut().for_each(Docker::prune);
             } else {
                 let command = if step.command == "up" { Command::Up } else { Command::Down };
                 let outcome = run(&state, command, &File::new(step.file), None).await;
                 exit = i32::from(outcome.result.expect("the command ends").is_err());
-                (state, output) = (outcome.state, outcome.output);
+                state = outcome.state;
+                output = outcome.output;
             }
-            let inspected =
-                state.containers().map(|(node, any)| (node, any.inspect(Instant::now())));
+            let inspected = state
+                .containers()
+                .map(|(node, container)| (node, container.inspect(Instant::now())));
             assert_eq!((exit, script::rows(inspected)), (step.exit, step.rows), "{output}");
         }
     });

@@ -25,7 +25,8 @@ pub(super) fn create(
 ) -> Result<(), String> {
     check_networks(networks, call, state)?;
     let file: Value = serde_json::from_str(call.input).map_err(|error| error.to_string())?;
-    let (body, id) = (&file["services"][key], state.new_id());
+    let body = &file["services"][key];
+    let id = state.new_id();
     let docker = state.docker(call.node);
     let own = || docker.containers.iter().filter(|container| container.service() == key);
     if own().any(|container| !known.contains(&container.id)) {
@@ -92,7 +93,8 @@ pub(super) fn recreate(
     check_networks(networks, call, state)?;
     let (_, body) = call.input.split_once(' ').ok_or("no request")?;
     let body: Value = serde_json::from_str(body).map_err(|error| error.to_string())?;
-    let (settings, id) = (&body["HostConfig"], state.new_id());
+    let settings = &body["HostConfig"];
+    let id = state.new_id();
     let docker = state.docker(call.node);
     images::require(docker, &scalar(&body["Image"]))?;
     let replaced =

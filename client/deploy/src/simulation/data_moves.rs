@@ -46,7 +46,9 @@ async fn refuses(state: &State, command: Command, file: &Rc<File>, reason: &str)
 
 /// Requires that each running container has all writes to its paths. Returns the nodes that serve `db`.
 fn serving(Outcome { state, output, .. }: &Outcome) -> Vec<&str> {
-    for (node, container) in state.containers().filter(|(_, any)| any.is_active(Instant::now())) {
+    for (node, container) in
+        state.containers().filter(|(_, container)| container.is_active(Instant::now()))
+    {
         for (target, volume) in &container.spec.volumes {
             let all = state.hosts.values().flat_map(|host| &host.writes);
             let expected =

@@ -290,7 +290,10 @@ impl Docker {
             _ => Behaviour::Serves,
         };
         self.volumes.extend(spec.volumes.values().cloned());
-        let (spec, started, stopped, drains) = (Rc::new(spec), None, None, Vec::new());
+        let spec = Rc::new(spec);
+        let started = None;
+        let stopped = None;
+        let drains = Vec::new();
         let container = Container {
             id,
             name,
@@ -309,7 +312,8 @@ impl Docker {
     }
 
     pub(super) fn start(&mut self, id: &str) -> Result<(), String> {
-        let (now, spec) = (Instant::now(), self.find(id)?.spec.clone());
+        let now = Instant::now();
+        let spec = self.find(id)?.spec.clone();
         if let Some(owner) = &spec.owner
             && !self.find(owner)?.is_active(now)
         {
@@ -321,7 +325,8 @@ impl Docker {
         }
         let container = self.find(id)?;
         if !container.is_active(now) {
-            (container.started, container.stopped) = (Some(now), None);
+            container.started = Some(now);
+            container.stopped = None;
             container.drains.clear();
             self.write_to_volumes(id, &spec);
         }

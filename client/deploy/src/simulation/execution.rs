@@ -156,7 +156,8 @@ async fn execute(
     file: &File,
     ssh: SshOptions,
 ) -> Result<(), Failure> {
-    let (input, web) = (&file.input, "web".to_owned());
+    let input = &file.input;
+    let web = "web".to_owned();
     let mut removal = RemoveRequest { project: "shop".into(), ..RemoveRequest::default() };
     let options = UpOptions {
         ssh: Some(ssh.clone()),

@@ -109,7 +109,8 @@ impl Case {
     }
 
     async fn find_violations(&self, mut is_injected: impl FnMut(&Fault) -> bool) -> Findings {
-        let (mut findings, mut start) = (Findings::default(), State::new());
+        let mut findings = Findings::default();
+        let mut start = State::new();
         (self.setup)(&mut start);
         for previous in self.earlier.iter().chain(&self.previous) {
             let outcome = run(&start, self.deploy_command(), previous, None).await;
@@ -145,7 +146,8 @@ impl Case {
                 self.recover(&start, &outcome.state, &history, &mut findings).await;
             }
         }
-        let (steps, states) = (plain.steps.len(), findings.recovered.len());
+        let steps = plain.steps.len();
+        let states = findings.recovered.len();
         println!("{steps} steps, {points} fault points, {states} end states");
         findings
     }
@@ -219,9 +221,8 @@ impl Case {
                 }
             }
             Some(Err(_)) if command.removes() && demand == Demand::Safety => {}
-            Some(Err(_)) if command == Command::Restart => {
-                found.extend((demand != Demand::Safety).then(|| "the command fails".into()));
-            }
+            Some(Err(_)) if command == Command::Restart && demand == Demand::Safety => {}
+            Some(Err(_)) if command == Command::Restart => found.push("the command fails".into()),
             Some(Err(_)) => {
                 found.extend(unreported(before, run, file));
                 let may_fail = is_broken(file);
@@ -272,7 +273,8 @@ fn is_broken(file: &File) -> bool {
 
 /// Describes a state without its times and random names, so that equal states are explored once.
 fn summary(state: &State) -> String {
-    let (now, records) = (Instant::now(), state.records());
+    let now = Instant::now();
+    let records = state.records();
     let containers = state.containers().map(|(node, container)| {
         let facts = (container.page(), &container.restart_policy, &container.spec.volumes);
         let status = (container.started.is_some(), container.is_active(now));

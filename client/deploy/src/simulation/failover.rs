@@ -24,7 +24,12 @@ fn settings(state: &State) -> &Failover {
 /// The versions of the listed standbys, once a run has ended and removed all others.
 fn listed_pages(state: &State) -> Vec<&str> {
     assert!(!settings(state).updating);
-    let standbys = || state.containers().map(|(_, any)| any).filter(|any| any.is_standby());
+    let standbys = || {
+        state
+            .containers()
+            .map(|(_, container)| container)
+            .filter(|container| container.is_standby())
+    };
     assert!(standbys().all(|standby| state.records().lists(standby)));
     standbys().map(|standby| standby.page()).collect()
 }
@@ -273,7 +278,8 @@ fn replaced_containers_are_named_from_the_commit_until_their_removal() {
         let id = deployed.docker("h2").containers[0].short_id();
         let expected = ContainerIds::from([("h2".into(), [id].into())]);
         deployed.skipped = Some("h2");
-        let (mut only_in_gossip, mut only_recorded) = (deployed.clone(), deployed);
+        let mut only_in_gossip = deployed.clone();
+        let mut only_recorded = deployed;
         forget_containers(&mut only_in_gossip);
         only_recorded.docker("h2").containers[0].started = None;
         let other = json!({"services": {"other": service("one", json!({}))}});
@@ -284,7 +290,8 @@ fn replaced_containers_are_named_from_the_commit_until_their_removal() {
                 (Command::Down, web("one")),
                 (Command::Up, other.clone()),
             ] {
-                let (file, mut state) = (File::new(file), start.clone());
+                let file = File::new(file);
+                let mut state = start.clone();
                 for _ in 0..2 {
                     state = run(&state, command, &file, None).await.state;
                     assert_eq!(named(&state), expected);
@@ -312,5 +319,7 @@ fn a_container_with_data_is_never_named_as_replaced() {
 
 /// Leaves the records as 0.3.0 writes them.
 fn forget_containers(state: &mut State) {
-    state.write(|records| records.deployments.values_mut().for_each(|any| any.containers.clear()));
+    state.write(|records| {
+        records.deployments.values_mut().for_each(|deployment| deployment.containers.clear())
+    });
 }

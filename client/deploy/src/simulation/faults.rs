@@ -38,7 +38,9 @@ impl Step {
         let mut faults = vec![Fault::Error, Fault::Hang];
         faults.extend([Fault::LostReply, Fault::Death].into_iter().filter(|_| self.is_write));
         faults.extend([Fault::Drop, Fault::Outage].into_iter().filter(|_| self.is_connected));
-        faults.extend(can_prune.then_some(Fault::Prune));
+        if can_prune {
+            faults.push(Fault::Prune);
+        }
         faults
     }
 }

@@ -75,8 +75,11 @@ impl Watch {
         self.violations.extend(unsafe_standbys(state));
         self.violations.extend(unsafe_releases(state));
         self.violations.extend(self.files.violations(state));
-        let (now, mut writers) = (Instant::now(), BTreeMap::new());
-        for (node, container) in state.containers().filter(|(_, any)| any.is_active(now)) {
+        let now = Instant::now();
+        let mut writers = BTreeMap::new();
+        for (node, container) in
+            state.containers().filter(|(_, container)| container.is_active(now))
+        {
             let name = &container.name;
             for (target, volume) in &container.spec.volumes {
                 if let Some(other) = writers.insert((node, volume), name) {
@@ -145,16 +148,18 @@ pub(super) fn serving_differences(
     Outcome { state, output, .. }: &Outcome,
     file: &File,
 ) -> Vec<String> {
-    let (now, mut found) = (Instant::now(), Vec::new());
-    for (node, container) in state.containers().filter(|(_, any)| any.is_active(now)) {
-        let (key, name) = (container.service(), &container.name);
+    let now = Instant::now();
+    let mut found = Vec::new();
+    for (node, container) in state.containers().filter(|(_, container)| container.is_active(now)) {
+        let key = container.service();
+        let name = &container.name;
         let gets_traffic = |viewer: &&str| {
             let backends = state.backends(key, viewer);
             backends.iter().any(|seen| seen.gets_traffic && seen.container.id == container.id)
                 && responds(state, container, viewer)
         };
         let is_sidecar = container.spec.owner.as_ref().is_some_and(|owner| {
-            let owner = state.containers().find(|(_, any)| any.id == *owner);
+            let owner = state.containers().find(|(_, other)| other.id == *owner);
             owner.is_some_and(|(_, owner)| {
                 owner.is_active(now) && owner.started <= container.started
             })
@@ -188,9 +193,9 @@ pub(super) fn serving_differences(
 pub(super) fn outages(state: &State, file: &File) -> Vec<String> {
     let works = |key: &str| match state.records().services.contains_key(key) {
         true => state.hosts.keys().all(|viewer| is_served(state, key, viewer)),
-        false => {
-            state.containers().any(|(_, any)| any.service() == key && any.works(Instant::now()))
-        }
+        false => state
+            .containers()
+            .any(|(_, container)| container.service() == key && container.works(Instant::now())),
     };
     file.services()
         .filter(|(key, _)| !works(key))
@@ -201,7 +206,9 @@ pub(super) fn outages(state: &State, file: &File) -> Vec<String> {
 /// The ways in which the cluster differs from what `command` should leave.
 pub(super) fn differences(outcome: &Outcome, command: Command, file: &File) -> Vec<String> {
     let state = &outcome.state;
-    let (now, records, is_up) = (Instant::now(), state.records(), !command.removes());
+    let now = Instant::now();
+    let records = state.records();
+    let is_up = !command.removes();
     let mut found = if is_up { serving_differences(outcome, file) } else { Vec::new() };
     for (node, container) in state.containers() {
         let is_current_job = container.behaviour == Behaviour::Finishes
@@ -233,7 +240,7 @@ pub(super) fn differences(outcome: &Outcome, command: Command, file: &File) -> V
         records.deployments.iter().filter(|(key, _)| !file.page(key).contains("job"))
     {
         let mut counts = BTreeMap::new();
-        for (node, _) in state.replicas().filter(|(_, any)| any.service() == key) {
+        for (node, _) in state.replicas().filter(|(_, container)| container.service() == key) {
             *counts.entry(node.to_owned()).or_default() += 1;
         }
         if record.nodes != counts
@@ -251,12 +258,17 @@ pub(super) fn differences(outcome: &Outcome, command: Command, file: &File) -> V
 pub(super) fn unreported(before: &State, outcome: &Outcome, file: &File) -> Vec<String> {
     let now = Instant::now();
     let versions = |state: &State, key: &str| -> BTreeSet<String> {
-        let own = state.containers().filter(|(_, any)| any.service() == key && any.is_active(now));
+        let own = state
+            .containers()
+            .filter(|(_, container)| container.service() == key && container.is_active(now));
         own.map(|(_, container)| container.page().to_owned()).collect()
     };
     let mut found = Vec::new();
-    for (node, container) in outcome.state.containers().filter(|(_, any)| any.is_active(now)) {
-        let (key, name) = (container.service(), &container.name);
+    for (node, container) in
+        outcome.state.containers().filter(|(_, container)| container.is_active(now))
+    {
+        let key = container.service();
+        let name = &container.name;
         let after = versions(&outcome.state, key);
         let is_new = container.page() == file.page(key);
         let name = name.split("-replaced-").next().unwrap_or_default();

@@ -17,7 +17,8 @@ pub(super) struct File {
 
 impl File {
     pub(super) fn new(mut config: Value) -> Rc<Self> {
-        let (name, text) = ("compose.yaml".into(), format!("{config:#}"));
+        let name = "compose.yaml".into();
+        let text = format!("{config:#}");
         let (files, project) = (vec![compose::Source { name, text }], Some("shop".into()));
         let dialect = if config["version"].is_null() { Dialect::Compose } else { Dialect::Swarm };
         let read =

@@ -15,8 +15,10 @@ use crate::release::Release;
 
 /// A cluster with a release of `db`, which has a config, and `web`.
 async fn saved(worker: Option<&'static str>) -> (State, Rc<File>) {
-    let (mut state, mut file) = (State::new(), database("one"));
-    (state.worker, file["services"]["web"]) = (worker, service("one", json!({})));
+    let mut state = State::new();
+    let mut file = database("one");
+    state.worker = worker;
+    file["services"]["web"] = service("one", json!({}));
     let file = File::new(file);
     (run(&state, Command::Save, &file, None).await.state, file)
 }

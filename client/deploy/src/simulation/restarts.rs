@@ -63,7 +63,8 @@ fn an_unfinished_update_is_refused() {
             let state = up(&State::new(), file("one")).await.state;
             let steps = up(&state, file("two")).await.steps;
             let step = steps.iter().position(|(name, _)| name.contains(last)).expect("that step");
-            let (next, fault) = (File::new(file("two")), Some((step, Fault::Death)));
+            let next = File::new(file("two"));
+            let fault = Some((step, Fault::Death));
             let killed = run(&state, Command::Up, &next, fault).await.state;
             let Outcome { output, has_changed, .. } = restart(&killed, file("one")).await;
             assert!(output.contains("update is unfinished") && !has_changed, "{output}");

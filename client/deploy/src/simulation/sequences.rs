@@ -18,8 +18,9 @@ use super::with_paused_clock;
 /// The services and versions of the containers that work.
 fn working(state: &State) -> Vec<String> {
     let working = state.containers().filter(|(_, container)| container.works(Instant::now()));
-    let mut found =
-        Vec::from_iter(working.map(|(_, any)| format!("{} {}", any.service(), any.page())));
+    let mut found = Vec::from_iter(
+        working.map(|(_, container)| format!("{} {}", container.service(), container.page())),
+    );
     found.sort();
     found
 }

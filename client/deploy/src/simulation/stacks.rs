@@ -49,7 +49,8 @@ pub(super) fn database(page: &str) -> Value {
         "deploy": replicas(1),
         "x-overlayd": {"nodes": ["h2"]},
     });
-    let (volumes, configs) = (json!({"data": {}}), json!({"settings": {"content": page}}));
+    let volumes = json!({"data": {}});
+    let configs = json!({"settings": {"content": page}});
     json!({"services": {"db": service(page, db)}, "volumes": volumes, "configs": configs})
 }
 

@@ -195,14 +195,15 @@ impl State {
     /// retained restrictions.
     pub(super) fn maintain(&mut self) {
         self.report_tasks();
-        let retired = self
-            .containers()
-            .filter(|(node, any)| any.is_standby() && self.records_on(node).has_retired(any));
+        let retired = self.containers().filter(|(node, container)| {
+            container.is_standby() && self.records_on(node).has_retired(container)
+        });
         for (node, id) in Vec::from_iter(retired.map(|(node, standby)| (node, standby.id.clone())))
         {
             self.docker(node).stop(&id).expect("an existing container");
         }
-        let (now, records) = (Instant::now(), self.records());
+        let now = Instant::now();
+        let records = self.records();
         let unpinned = records
             .services
             .iter()
@@ -259,7 +260,8 @@ impl State {
                 let mut rules = definition.weights.iter();
                 let rule = rules.find(|rule| has_labels(container, &rule.backends.labels));
                 let weight = rule.map_or(1, |rule| rule.weight);
-                let (health, is_draining) = (container.health(at), container.is_draining(at));
+                let health = container.health(at);
+                let is_draining = container.is_draining(at);
                 let is_fit = matches!(health, "healthy" | "unchecked")
                     && !is_draining
                     && !self.drained.contains(node);

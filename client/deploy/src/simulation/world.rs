@@ -36,7 +36,8 @@ impl World {
         }
         let fault = {
             let state = self.state.borrow();
-            let can_prune = state.containers().any(|(_, any)| !any.is_active(Instant::now()));
+            let can_prune =
+                state.containers().any(|(_, container)| !container.is_active(Instant::now()));
             self.steps.borrow_mut().next(step, revision(&state), can_prune)
         };
         match fault {

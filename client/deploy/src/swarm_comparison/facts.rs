@@ -44,7 +44,8 @@ pub(super) fn from_swarm(mut config: Value, stack: &str) -> (Facts, BTreeSet<Str
             }
         }
     }
-    let (networks, mut ignored) = (config["networks"].clone(), BTreeSet::new());
+    let networks = config["networks"].clone();
+    let mut ignored = BTreeSet::new();
     for (_, service) in members_mut(&mut config["services"]) {
         convert(service, &networks, &mut ignored);
     }

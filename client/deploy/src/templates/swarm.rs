@@ -90,7 +90,8 @@ pub(crate) fn resolve(
     labels: &BTreeMap<String, String>,
 ) -> Result<(), Failure> {
     let mut resolver = Resolver { name, labels, inserted_bytes: 0 };
-    let (mut invalid, mut uses_slot) = (None, false);
+    let mut invalid = None;
+    let mut uses_slot = false;
     visit(service, &mut |place, template| match resolver.resolve(template) {
         Some(resolved) => {
             uses_slot |= resolved.contains(SLOT);
@@ -143,7 +144,8 @@ struct Resolver<'a> {
 
 impl Resolver<'_> {
     fn resolve(&mut self, template: &str) -> Option<String> {
-        let (mut resolved, mut text) = (String::new(), String::new());
+        let mut resolved = String::new();
+        let mut text = String::new();
         for part in parse(template)? {
             match part {
                 Part::Text(constant) => text.push_str(constant),

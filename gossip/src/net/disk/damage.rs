@@ -14,7 +14,8 @@ use super::error::DiskError;
 /// The file cannot be renamed.
 pub fn keep_damaged(path: &Path) -> io::Result<PathBuf> {
     let first = path.with_added_extension("damaged");
-    let (mut kept, mut number) = (first.clone(), 1);
+    let mut kept = first.clone();
+    let mut number = 1;
     while kept.try_exists()? {
         number += 1;
         kept = first.with_added_extension(number.to_string());

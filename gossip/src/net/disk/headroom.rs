@@ -59,7 +59,8 @@ fn allocate(
     end: u64,
     mut allocate_range: impl FnMut(u64, u64) -> Result<(), Errno>,
 ) -> Result<(), Errno> {
-    let (mut offset, mut step) = (0, end);
+    let mut offset = 0;
+    let mut step = end;
     while offset < end {
         step = step.min(end - offset);
         match allocate_range(offset, step) {

@@ -340,7 +340,8 @@ pub fn spec_errors(spec: &ServiceSpec) -> Vec<SpecError> {
         errors.push(SpecError::Tasks { name: spec.name.clone() });
     }
     if let Some(project) = spec.project.as_ref().filter(|project| !is_project_name(project)) {
-        let (field, what) = ("project".into(), "a project");
+        let field = "project".into();
+        let what = "a project";
         errors.push(SpecError::Name { field, what, name: project.clone() });
     }
     errors.extend(label_error("labels", &spec.labels));
@@ -409,7 +410,8 @@ fn port_errors(mode: EndpointMode, ports: &[PublishedPort]) -> Vec<SpecError> {
             errors.push(SpecError::DnsrrIngress { index, port: port.to_string() });
         }
         if let Some(other) = ports[..index].iter().find(|other| other.overlaps(port)) {
-            let (port, other) = (port.to_string(), other.to_string());
+            let port = port.to_string();
+            let other = other.to_string();
             errors.push(SpecError::PortTwice { index, port, other });
         }
         if let Some(host_ip) = port.host_ip.filter(|ip| ip.is_multicast() || is_broadcast(ip)) {

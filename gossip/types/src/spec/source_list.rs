@@ -39,7 +39,8 @@ impl TryFrom<BTreeSet<IpNet>> for SourceList {
     type Error = String;
 
     fn try_from(ranges: BTreeSet<IpNet>) -> Result<Self, String> {
-        let (size, limit) = (ranges.len(), Self::MAX_ENTRIES);
+        let size = ranges.len();
+        let limit = Self::MAX_ENTRIES;
         if size > limit {
             return Err(format!(
                 "the list has {size} entries, and the limit is {limit}; use wider ranges"

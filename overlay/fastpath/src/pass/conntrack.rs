@@ -69,7 +69,8 @@ impl Pass<'_> {
     /// Creates entries for the untracked connections from isolated clients to `servers`, which are
     /// no longer isolated. Without an allow rule, a router cannot infer their direction.
     pub(super) fn hand_over(&self, servers: &BTreeSet<Key>) -> Result<(), Error> {
-        let (desired, cached) = (&self.state.desired, self.object.connections());
+        let desired = &self.state.desired;
+        let cached = self.object.connections();
         for vni in servers.iter().map(|(vni, _)| *vni).collect::<BTreeSet<_>>() {
             let clients = desired.addresses(vni, |mac| desired.group((vni, mac)) != 0);
             let servers = desired.addresses(vni, |mac| servers.contains(&(vni, mac)));

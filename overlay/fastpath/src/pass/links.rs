@@ -19,7 +19,8 @@ impl Pass<'_> {
         slot: u16,
         settings: Settings,
     ) -> Result<(), Error> {
-        let (handoff, bridge) = (inside.link_named(HANDOFF)?, inside.link_named(NETWORK_BRIDGE)?);
+        let handoff = inside.link_named(HANDOFF)?;
+        let bridge = inside.link_named(NETWORK_BRIDGE)?;
         // The programs never learn of a link that leads out of an encrypted network.
         let is_plain = settings.underlay.is_some();
         let [outer, tunnel, uplink] = if is_plain {

@@ -32,7 +32,8 @@ impl Kernel {
         mac: MacAddr,
         mtu: u32,
     ) -> Result<String, ApplyError> {
-        let (port, mtu) = (veth(None, Some(mtu)), Some(mtu));
+        let port = veth(None, Some(mtu));
+        let mtu = Some(mtu);
         self.engine_pair(NetnsKey::Network(vni), (&port_name(mac), &port), mac, mtu).await
     }
 
@@ -75,12 +76,14 @@ impl Kernel {
     ) -> Result<String, ApplyError> {
         if network.sharing == Sharing::Bridged {
             let port = bridge_port(network, mac, None);
-            let (name, mtu) = (bridge_port_name(network.vni, mac), network.mtu);
+            let name = bridge_port_name(network.vni, mac);
+            let mtu = network.mtu;
             return self.engine_pair(NetnsKey::Host, (&name, &port), mac, mtu).await;
         }
         let host = self.open(&NetnsKey::Host).map_err(|e| no_namespace(&NetnsKey::Host, e))?;
         let mut client = Client::open(&host).await?;
-        let (name, own) = (engine_link_name(mac), physical::link(network, mac));
+        let name = engine_link_name(mac);
+        let own = physical::link(network, mac);
         if let Ok(index) = client.index(&name).await {
             client.forget(&name);
             client.request(Message::DelLink(encode::link_at(index)), 0).await?;

@@ -137,7 +137,8 @@ impl Pass<'_> {
             Step::DelLink { ns, name } if ns == network && port_mac(name).is_some() => Some(name),
             _ => None,
         });
-        let (ports, kernel) = (ports.collect::<Vec<_>>(), self.kernel);
+        let ports = ports.collect::<Vec<_>>();
+        let kernel = self.kernel;
         if ports.len() > 1
             && let Ok((_, client)) = self.socket(network).await
         {
@@ -201,7 +202,8 @@ impl Pass<'_> {
             }
             Step::SetSysctl { ns, path, value } => {
                 let (netns, _) = self.socket(ns).await?;
-                let (path, value) = (path.clone(), value.clone());
+                let path = path.clone();
+                let value = value.clone();
                 netns.spawn(move || sysctls::set_here(&path, &value)).await??;
             }
             Step::WriteTable { ns, family, table } => {

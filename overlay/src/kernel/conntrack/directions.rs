@@ -102,7 +102,8 @@ fn seen_by_sandbox(
     let is_inside = |end: SocketAddr| network.gateways.iter().any(|net| net.contains(&end.ip()));
     let is_routed = |end: SocketAddr| network.routes.keys().any(|net| net.contains(&end.ip()));
     let direction = |flow: &TrackedFlow| {
-        let ([client, called], [server, caller]) = (flow.original, flow.reply);
+        let [client, called] = flow.original;
+        let [server, caller] = flow.reply;
         if has_address(endpoint, caller) && !is_inside(server) {
             Some(((flow.protocol, [caller, server]), Direction::Outbound))
         } else if has_address(endpoint, called) && is_routed(client) && flow.protocol == UDP {
@@ -180,7 +181,8 @@ fn list(socket: &mut Netfilter) -> Result<Vec<TrackedFlow>, NetlinkError> {
 
 impl TrackedFlow {
     fn read(entry: &[u8]) -> Option<Self> {
-        let (original, reply) = (attribute(entry, TUPLE_ORIGINAL)?, attribute(entry, TUPLE_REPLY)?);
+        let original = attribute(entry, TUPLE_ORIGINAL)?;
+        let reply = attribute(entry, TUPLE_REPLY)?;
         let protocol =
             *attribute(attribute(original, TUPLE_PROTOCOL)?, PROTOCOL_NUMBER)?.first()?;
         if protocol != UDP && !is_open(entry) {

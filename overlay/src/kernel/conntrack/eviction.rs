@@ -185,7 +185,8 @@ impl<'a> Entry<'a> {
             is_dnat: status & DST_NAT != 0,
             seen_reply: status & SEEN_REPLY != 0,
         };
-        let (id, zone) = (attribute(entry, ID)?, attribute(entry, ZONE));
+        let id = attribute(entry, ID)?;
+        let zone = attribute(entry, ZONE);
         let is_over = tcp_info(entry, TCP_STATE).is_some_and(|state| TCP_OVER.contains(&state));
         let both = connection(tuple).zip(connection(reply));
         let waiting =

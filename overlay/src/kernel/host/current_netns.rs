@@ -26,7 +26,8 @@ use crate::state::{Link, LinkKind};
 pub fn addresses() -> io::Result<Vec<(String, IpNet)>> {
     let mut socket = BlockingSocket::open_here(ReadBudget::ALL)?;
     // The ioctl needs a socket of any family.
-    let (ioctl, mut addresses) = (UnixDatagram::unbound()?, Vec::new());
+    let ioctl = UnixDatagram::unbound()?;
+    let mut addresses = Vec::new();
     for message in addresses::all(&mut socket).map_err(io::Error::other)? {
         let Some(address) = decode::any_address(&message) else { continue };
         let label = message.attributes.into_iter().find_map(|attribute| match attribute {
@@ -50,7 +51,8 @@ pub fn addresses() -> io::Result<Vec<(String, IpNet)>> {
 /// The addresses cannot be listed, or there are too many.
 pub fn other_exits(known: &[IpAddr]) -> io::Result<Vec<String>> {
     let mut socket = BlockingSocket::open_here(ReadBudget::SHORT)?;
-    let (mut addressed, mut excluded) = (BTreeSet::new(), BTreeSet::new());
+    let mut addressed = BTreeSet::new();
+    let mut excluded = BTreeSet::new();
     for message in addresses::all(&mut socket).map_err(io::Error::other)? {
         let links = match decode::any_address(&message).map(|net| net.addr()) {
             Some(IpAddr::V6(address)) if address.is_unicast_link_local() => continue,

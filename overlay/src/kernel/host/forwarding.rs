@@ -38,7 +38,8 @@ pub fn poll_host_forwarding(files: &mut SysctlFiles) -> HostForwarding {
 /// Returns `settings` with the global switches read again. This is much cheaper than
 /// [`host_forwarding`], which reads a file for each interface.
 pub fn with_current_modes(files: &mut SysctlFiles, mut settings: HostForwarding) -> HostForwarding {
-    (settings.ipv4.mode, settings.ipv6.mode) = (mode(files, IPV4_SYSCTL), mode(files, IPV6_SYSCTL));
+    settings.ipv4.mode = mode(files, IPV4_SYSCTL);
+    settings.ipv6.mode = mode(files, IPV6_SYSCTL);
     settings
 }
 

@@ -40,7 +40,8 @@ impl PathMtuCache<'_> {
     ///
     /// The caller lacks `CAP_NET_RAW`, or a firewall rejects the packet.
     pub fn lower(self, mtu: u32) -> io::Result<()> {
-        let (local, peer) = (self.0.local_addr()?, self.0.peer_addr()?);
+        let local = self.0.local_addr()?;
+        let peer = self.0.peer_addr()?;
         let (family, protocol) = match peer {
             SocketAddr::V4(_) => (net::AddressFamily::INET, ipproto::ICMP),
             SocketAddr::V6(_) => (net::AddressFamily::INET6, ipproto::ICMPV6),

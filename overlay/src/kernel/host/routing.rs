@@ -85,9 +85,13 @@ fn rule(message: &RouteNetlinkMessage) -> Option<ForeignRule> {
     if !is_ip || decode::rule(message).is_some() {
         return None;
     }
-    let (mut priority, mut table, mut source, mut mark) = (0, u32::from(header.table), None, 0);
+    let mut priority = 0;
+    let mut table = u32::from(header.table);
+    let mut source = None;
+    let mut mark = 0;
     let is_inverted = header.flags.contains(RuleFlags::Invert);
-    let (mut destination, mut interface) = (None, None);
+    let mut destination = None;
+    let mut interface = None;
     let mut has_other_selectors = is_inverted || header.tos != 0;
     // Accept only plain interface names, because the name goes into an nftables rule.
     let is_plain =
@@ -126,7 +130,8 @@ fn rule(message: &RouteNetlinkMessage) -> Option<ForeignRule> {
 fn routes() -> io::Result<Option<Vec<ForeignRoute>>> {
     let mut socket = BlockingSocket::open_here(ReadBudget::HOST_ROUTES)?;
     // The ioctl needs a socket of any family.
-    let (ioctl, mut names) = (UnixDatagram::unbound()?, BTreeMap::new());
+    let ioctl = UnixDatagram::unbound()?;
+    let mut names = BTreeMap::new();
     let mut routes = Vec::new();
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         let mut request = RouteMessage::default();
@@ -175,7 +180,8 @@ fn key(message: &RouteMessage) -> Option<RouteKey> {
         AddressFamily::Inet => Ipv4Addr::UNSPECIFIED.into(),
         _ => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let (mut table, mut metric) = (u32::from(header.table), 0);
+    let mut table = u32::from(header.table);
+    let mut metric = 0;
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Destination(destination) => address = decode::ip(destination)?,

@@ -64,7 +64,8 @@ pub fn underlay_routes(source: IpAddr, peers: &[IpAddr]) -> io::Result<UnderlayR
     let mut socket = BlockingSocket::open_here(ReadBudget::ALL)?;
     let rules = socket.dump(RouteNetlinkMessage::GetRule(RuleMessage::default()));
     let rules = rules.map_err(io::Error::other)?;
-    let (mut routes, mut devices) = (BTreeMap::new(), BTreeMap::new());
+    let mut routes = BTreeMap::new();
+    let mut devices = BTreeMap::new();
     for peer in peers {
         let Some((index, source)) = route(&mut socket, source, *peer) else { continue };
         if let Some(device) = devices.entry(index).or_insert_with(|| device(&mut socket, index)) {
@@ -141,7 +142,8 @@ fn selective_rule(message: &RouteNetlinkMessage) -> Option<(bool, u32)> {
     let RouteNetlinkMessage::NewRule(rule) = message else { return None };
     let family = rule.header.family;
     let is_ip = [AddressFamily::Inet, AddressFamily::Inet6].contains(&family);
-    let (mut priority, mut is_selective) = (0, rule.header.tos != 0);
+    let mut priority = 0;
+    let mut is_selective = rule.header.tos != 0;
     for attribute in &rule.attributes {
         match attribute {
             RuleAttribute::Priority(number) => priority = *number,

@@ -37,7 +37,8 @@ impl RecentAddresses {
 
     /// Records that any address may be in a sandbox's neighbour cache.
     pub(crate) fn mark_incomplete(&mut self) {
-        (self.seen, self.unknown) = (HashMap::new(), Some(self.turn));
+        self.seen = HashMap::new();
+        self.unknown = Some(self.turn);
     }
 
     pub(crate) fn may_have(&self, address: IpAddr) -> bool {

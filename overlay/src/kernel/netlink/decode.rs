@@ -168,7 +168,8 @@ pub(crate) fn address(message: &AddressMessage) -> Option<(u32, IpNet)> {
 
 /// The local address in a message, even a link-local one.
 pub(crate) fn any_address(message: &AddressMessage) -> Option<IpNet> {
-    let (mut local, mut remote) = (None, None);
+    let mut local = None;
+    let mut remote = None;
     for attribute in &message.attributes {
         match attribute {
             AddressAttribute::Local(a) => local = Some(*a),
@@ -191,8 +192,11 @@ pub(crate) fn route(
     let v4 = header.address_family == AddressFamily::Inet;
     let mut destination =
         if v4 { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
-    let (mut table, mut metric) = (u32::from(header.table), 0);
-    let (mut gateway, mut device, mtu) = (None, None, route_mtu(message));
+    let mut table = u32::from(header.table);
+    let mut metric = 0;
+    let mut gateway = None;
+    let mut device = None;
+    let mtu = route_mtu(message);
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Destination(a) => destination = ip(a)?,
@@ -256,7 +260,9 @@ pub(crate) fn ip(address: &RouteAddress) -> Option<IpAddr> {
 /// Decodes one FDB row: the port's index, the MAC and a partial entry. A MAC has one row in the
 /// device's table and one in the bridge's.
 pub(crate) fn fdb(message: &NeighbourMessage) -> Option<(u32, MacAddr, FdbEntry)> {
-    let (mut known, mut vtep, mut bridge) = (None, None, false);
+    let mut known = None;
+    let mut vtep = None;
+    let mut bridge = false;
     for attribute in &message.attributes {
         match attribute {
             NeighbourAttribute::LinkLayerAddress(bytes) => known = mac(bytes),
@@ -283,7 +289,8 @@ pub(crate) fn fdb(message: &NeighbourMessage) -> Option<(u32, MacAddr, FdbEntry)
 
 /// Decodes a neighbour: the device index, the address, and the MAC if the entry is permanent.
 pub(crate) fn neighbour(message: &NeighbourMessage) -> Option<(u32, IpAddr, Option<MacAddr>)> {
-    let (mut address, mut known) = (None, None);
+    let mut address = None;
+    let mut known = None;
     for attribute in &message.attributes {
         match attribute {
             NeighbourAttribute::LinkLayerAddress(bytes) => known = mac(bytes),

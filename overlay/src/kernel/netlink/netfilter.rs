@@ -154,7 +154,8 @@ impl Netfilter {
         self.write(&mut bytes, &bound(BATCH_END, Attributes::default()), 0, resource);
         self.socket.send(&bytes, 0).map_err(|e| whole(failed(&e)))?;
 
-        let (mut refusals, mut heard) = (Vec::new(), false);
+        let mut refusals = Vec::new();
+        let mut heard = false;
         while let Some(answer) = self.receive().map_err(|e| whole(failed(&e)))? {
             for Reply { kind, flags, sequence, payload, .. } in split(&answer) {
                 if kind != ERROR {

@@ -74,7 +74,8 @@ pub(super) fn verdict(payload: &[u8], flags: u16) -> Option<NetlinkError> {
 pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let header = bytes.get(..4)?;
-        let (length, kind) = (usize::from(u16_at(header, 0)), u16_at(header, 2) & TYPE_BITS);
+        let length = usize::from(u16_at(header, 0));
+        let kind = u16_at(header, 2) & TYPE_BITS;
         let value = bytes.get(4..length)?;
         bytes = bytes.get(aligned(length)..).unwrap_or_default();
         Some((kind, value))

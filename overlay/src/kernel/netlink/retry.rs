@@ -17,7 +17,8 @@ use crate::kernel::error::NetlinkError;
 pub(crate) fn retry_interrupted<T>(
     mut read: impl FnMut() -> Result<T, NetlinkError>,
 ) -> Result<T, NetlinkError> {
-    let (started, mut attempts) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut attempts = 0;
     loop {
         match read() {
             Err(error) if error.is_interrupted() => attempts += 1,

@@ -101,7 +101,8 @@ impl Layout {
             Some(VERDICT_TYPE) => None,
             _ => Some(side(SET_DATA)?),
         };
-        let (key, ranges) = (side(SET_KEY)?, flags & INTERVAL != 0);
+        let key = side(SET_KEY)?;
+        let ranges = flags & INTERVAL != 0;
         // An interval set is supported only if its key is a concatenation. Otherwise the kernel
         // stores each interval as two elements.
         (!ranges || key.len() > 1).then_some(Self { key, value, ranges })

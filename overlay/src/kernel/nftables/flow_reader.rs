@@ -62,7 +62,8 @@ impl Kernel {
         // A sandbox's sets are small, so the reconciler's open socket can be borrowed. That saves a
         // thread and a socket.
         if matches!(ns, NetnsKey::Sandbox(_)) {
-            let (kernel, ns) = (self.clone(), ns.clone());
+            let kernel = self.clone();
+            let ns = ns.clone();
             let borrowed = spawn_blocking(move || {
                 let writers = &kernel.inner.writers;
                 let result = writers.ask(&ns, |socket| read(socket, &ns));
@@ -77,7 +78,8 @@ impl Kernel {
         let result = match result {
             Some(result) => result,
             None => {
-                let (open, key) = (self.open(ns), ns.clone());
+                let open = self.open(ns);
+                let key = ns.clone();
                 let open =
                     open.map_err(|source| ObserveError::Open { ns: ns.to_string(), source })?;
                 let inside =

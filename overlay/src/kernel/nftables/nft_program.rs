@@ -51,10 +51,12 @@ pub(super) async fn rule_text(ns: &Netns, chain: [&str; 3], handle: u64) -> Opti
     let mut command = Command::new("nft");
     command.args(["--handle", "--stateless", "--terse", "list", "chain"]).args(chain);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-    let (mut child, mut listing) = (start(ns, command).await.ok()?, Vec::new());
+    let mut child = start(ns, command).await.ok()?;
+    let mut listing = Vec::new();
     let mut stdout = child.stdout.take()?.take(LISTING_BYTES);
     timeout(LISTING_TIME, stdout.read_to_end(&mut listing)).await.ok()?.ok()?;
-    let (listing, suffix) = (String::from_utf8_lossy(&listing), format!(" # handle {handle}"));
+    let listing = String::from_utf8_lossy(&listing);
+    let suffix = format!(" # handle {handle}");
     let rule = listing.lines().find_map(|line| line.strip_prefix("\t\t")?.strip_suffix(&suffix));
     rule.map(|rule| rule.trim().into())
 }

@@ -61,7 +61,8 @@ impl Kernel {
         let open = open.map_err(|source| ObserveError::Open { ns: name.clone(), source })?;
         let enter = |source| ObserveError::Enter { ns: name.clone(), source };
         let mut writer = self.inner.writers.take(ns, &open).await.map_err(enter)?;
-        let (set, budget) = (set.to_owned(), ReadBudget::for_namespace(ns, COUNTERS_BYTES));
+        let set = set.to_owned();
+        let budget = ReadBudget::for_namespace(ns, COUNTERS_BYTES);
         // A large set is slow to dump, so stay off the async runtime.
         let counted = spawn_blocking(move || (writer.counted(family, &set, budget), writer));
         let (counted, writer) = counted.await.map_err(|e| enter(io::Error::other(e)))?;

@@ -134,7 +134,8 @@ impl DropVerdict {
 /// Reads the waiting reports, which include those of other traces in the namespace.
 fn read(mut socket: Netfilter, patterns: &[Pattern]) -> (TraceReport, Vec<DropVerdict>) {
     let mut report = TraceReport { is_complete: !has_legacy_tables(), ..TraceReport::default() };
-    let (mut packets, mut drops) = (BTreeMap::new(), Vec::new());
+    let mut packets = BTreeMap::new();
+    let mut drops = Vec::new();
     let has_all = socket.read_notifications(TRACE, |family, event| {
         let number = |kind| attribute(event, kind).and_then(be32);
         let text = |kind| attribute(event, kind).map(text_of).unwrap_or_default();
@@ -155,7 +156,8 @@ fn read(mut socket: Netfilter, patterns: &[Pattern]) -> (TraceReport, Vec<DropVe
             Some(libc::NF_DROP) if drops.len() < MAX_DROPS => {
                 let handle = attribute(event, RULE_HANDLE).filter(|_| policy.is_none());
                 let handle = handle.and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
-                let (table, chain) = (text(IN_TABLE), text(CHAIN));
+                let table = text(IN_TABLE);
+                let chain = text(CHAIN);
                 let found = DropVerdict { family, table, chain, handle, is_reply };
                 if !drops.contains(&found) {
                     drops.push(found);

@@ -169,8 +169,10 @@ impl Kernel {
     ) -> Result<Observation, ObserveError> {
         let quarantined = self.quarantined();
         unread.namespaces.retain(|key, _| !due.contains(key) && !quarantined.contains(key));
-        let (mut observed, mut links) = (NodeState::default(), RawLinks::new());
-        let (mut unseen, mut addresses) = (BTreeMap::new(), BTreeMap::new());
+        let mut observed = NodeState::default();
+        let mut links = RawLinks::new();
+        let mut unseen = BTreeMap::new();
+        let mut addresses = BTreeMap::new();
         for key in due.difference(&quarantined) {
             self.begin_operation();
             let ns = match self.open(key) {

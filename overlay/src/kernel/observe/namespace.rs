@@ -63,7 +63,9 @@ pub(crate) async fn namespace(
     desired: Option<Arc<Namespace>>,
     writers: &Writers,
 ) -> Result<NamespaceDump, ObserveError> {
-    let (inside, wanted, desired) = (key.clone(), desired.clone(), desired.as_deref());
+    let inside = key.clone();
+    let wanted = desired.clone();
+    let desired = desired.as_deref();
     let listed = ns.spawn(move || lists(&inside, wanted.as_deref()));
     let listed = match key {
         NetnsKey::Sandbox(_) => timeout(TIMEOUT, listed)
@@ -100,11 +102,12 @@ pub(crate) async fn some_links(
     desired: Arc<Namespace>,
     names: &BTreeSet<String>,
 ) -> Option<BTreeMap<String, Link>> {
-    let (key, mut names) = (key.clone(), names.clone());
+    let key = key.clone();
+    let mut names = names.clone();
     names.insert(BRIDGE.into());
     let read = move || {
-        let (mut lists, mut answers) =
-            (BlockingSocket::open_here(ReadBudget::ALL).ok()?, Vec::new());
+        let mut lists = BlockingSocket::open_here(ReadBudget::ALL).ok()?;
+        let mut answers = Vec::new();
         for name in names {
             match lists.request(get_link(Some(name))) {
                 Err(error) if error.errno == errno::ENODEV => {}
@@ -154,8 +157,8 @@ fn lists(key: &NetnsKey, desired: Option<&Namespace>) -> Result<NamespaceDump, O
         let things =
             |ns: &Namespace| ns.links.len() + ns.addresses.len() + ns.routes.len() + ns.rules.len();
         if things(&seen) > things(desired) + MAX_EXTRA_OBJECTS {
-            let (what, source) =
-                ("interfaces, addresses and routes", NetlinkError::too_many_entries());
+            let what = "interfaces, addresses and routes";
+            let source = NetlinkError::too_many_entries();
             return Err(ObserveError::Netlink { ns: key.to_string(), what, source });
         }
         assume_taken(&mut seen, desired, &all);
@@ -239,7 +242,8 @@ async fn tables(
     desired: Option<&Namespace>,
     writers: &Writers,
 ) -> Result<Tables, ObserveError> {
-    let (mut wanted, mut elements) = (WantedSets::new(), 0);
+    let mut wanted = WantedSets::new();
+    let mut elements = 0;
     for (family, table) in desired.into_iter().flat_map(|desired| &desired.tables) {
         if let Shape::Rules(rules) = &table.shape {
             wanted.insert(*family, rules.sets.keys().cloned().collect());
@@ -259,7 +263,8 @@ async fn tables(
         // Close the socket, because its dump may be unfinished.
         Err(_) => close([writer]),
     }
-    let (ns, what) = (key.to_string(), "the nftables tables");
+    let ns = key.to_string();
+    let what = "the nftables tables";
     tables.map_err(|source| ObserveError::Netlink { ns, what, source })
 }
 

@@ -18,7 +18,8 @@ use super::{MAX_ITEM_BYTES, redact};
 /// The output of `ip`, `bridge` or `nft` command lines, each under a heading. Fails only if all of
 /// them fail.
 pub(super) async fn commands(netns: Option<PathBuf>, lines: Vec<&str>) -> Result<String> {
-    let (mut text, mut errors) = (String::new(), Vec::new());
+    let mut text = String::new();
+    let mut errors = Vec::new();
     for line in &lines {
         match command(netns.as_deref(), line).await {
             Ok(output) => text += &format!("# {line}\n{}\n", redact::kernel_objects(&output)),
@@ -143,7 +144,8 @@ fn log_file(path: &Path) -> Result<String> {
         if !fs::metadata(path)?.is_file() {
             return Err(io::Error::other("it is not a regular file"));
         }
-        let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+        let mut file = File::open(path)?;
+        let mut bytes = Vec::new();
         let start = file.metadata()?.len().saturating_sub(LOG_BYTES);
         file.seek(SeekFrom::Start(start))?;
         file.take(LOG_BYTES).read_to_end(&mut bytes)?;

@@ -68,7 +68,8 @@ impl Recorder {
     ) -> io::Result<Self> {
         let link = |name: &String| Some((name_to_index(&socket, name).ok()?, name.clone()));
         let links: Vec<_> = target.ifnames.iter().filter_map(link).collect();
-        let (mut pending, mut numbers) = (Vec::new(), BTreeMap::new());
+        let mut pending = Vec::new();
+        let mut numbers = BTreeMap::new();
         pcapng::section(&mut pending);
         // Describe the known interfaces now, because readers reject a file without any. The
         // sandbox's other interfaces are described before their first packet.

@@ -47,7 +47,8 @@ fn check(version: u8, needed: u64, limit: Option<u32>) -> Check {
     if needed <= u64::from(limit) {
         return Check::new(Outcome::Good, subject, text);
     }
-    let (sysctl, soft) = (format!("net.ipv{version}.neigh.default"), needed.next_power_of_two());
+    let sysctl = format!("net.ipv{version}.neigh.default");
+    let soft = needed.next_power_of_two();
     let hard = 2 * soft;
     Check::new(Outcome::Note, subject, format!("{text}; a full table drops packets to new peers")).hint(format!(
         "run `sysctl -w {sysctl}.gc_thresh2={soft} {sysctl}.gc_thresh3={hard}`, and save both in /etc/sysctl.d"

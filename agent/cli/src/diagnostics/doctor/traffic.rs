@@ -82,8 +82,8 @@ fn forward_drop(found: &ForwardDrop, usage: &Usage, will_open: bool) -> Check {
 }
 
 fn input_drop(found: InputDrop, port: &UnderlayPort) -> Check {
-    let (InputDrop { table, chain, command }, UnderlayPort { port, purpose, is_used }) =
-        (found, port);
+    let InputDrop { table, chain, command } = found;
+    let UnderlayPort { port, purpose, is_used } = port;
     let text = format!("{chain} of {table} drops {port}/udp, which other hosts need for {purpose}");
     Check::new(Outcome::bad_if(*is_used), "firewall", text).hint(command)
 }

@@ -92,7 +92,9 @@ impl Layout {
         files.extend([BASH, ZSH, ZSH_DEBIAN, FISH].map(|path| self.in_prefix(path)));
         files.extend(UNITS.map(|(name, _)| self.unit(name)));
         files.push(self.in_root(NETWORKD_DROP_IN));
-        files.extend(purge.then(|| config.clone()));
+        if purge {
+            files.push(config.clone());
+        }
         files.extend(PLUGIN_LINKS.map(|link| self.in_root(link)));
         files.extend(self.previous_binaries());
         files.push(self.binary());

@@ -109,7 +109,8 @@ impl LearnedAddresses {
     /// Adds the addresses of an answer, and evicts others if there are too many. Returns those that
     /// would not fit even into an empty table, or `None` if the name is not listed.
     pub(super) fn learn(&mut self, answer: &Answer, now: Instant) -> Option<BTreeSet<IpAddr>> {
-        let (name, ports) = (answer.name.as_str(), self.ports(&answer.name));
+        let name = answer.name.as_str();
+        let ports = self.ports(&answer.name);
         let room = MAX_SERVERS.checked_div(ports.len())?.max(1);
         let addresses = answer.addresses.iter().copied().filter(|at| self.filter.may_admit(*at));
         let mut addresses = Vec::from_iter(BTreeSet::from_iter(addresses));

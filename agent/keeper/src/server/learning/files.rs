@@ -72,7 +72,8 @@ impl LeaseFiles {
     }
 
     fn write(&self, path: &Path, leases: &[NamedLease]) -> io::Result<()> {
-        let (now, mut rows) = (Instant::now(), Vec::<Row<&str>>::new());
+        let now = Instant::now();
+        let mut rows = Vec::<Row<&str>>::new();
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         for (name, address, Lease { resolved_at, ttl, is_in_latest_answer }) in leases {
             rows.push((name, *address, ms(now - *resolved_at), ms(*ttl), *is_in_latest_answer));

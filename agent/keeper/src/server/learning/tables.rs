@@ -93,7 +93,8 @@ impl Tables {
             self.sandboxes.remove(sandbox);
             return;
         };
-        let (old, now) = (self.sandboxes.get(sandbox), Instant::now());
+        let old = self.sandboxes.get(sandbox);
+        let now = Instant::now();
         let leases = old.map_or_else(|| self.files.load(sandbox, now), LearnedAddresses::leases);
         let mut learned = LearnedAddresses::new(filter.clone(), leases, now);
         // A running container may not resolve a newly listed name again.
@@ -201,7 +202,8 @@ impl Tables {
         if found.is_none() {
             Handle::current().block_on(LearnedTable::create(ns))?;
         }
-        let (found, now) = (found.unwrap_or_default(), Instant::now());
+        let found = found.unwrap_or_default();
+        let now = Instant::now();
         for (mac, server, mark) in found.values().flatten().filter_map(learned::parse) {
             if let Some(addresses) =
                 users.get(&mac).and_then(|sandbox| self.sandboxes.get_mut(sandbox))

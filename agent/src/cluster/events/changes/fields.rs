@@ -71,7 +71,8 @@ pub(super) fn new_service(body: &ServiceBody) -> String {
 }
 
 pub(super) fn service(old: &ServiceBody, new: &ServiceBody) -> String {
-    let (was, is) = (&old.spec, &new.spec);
+    let was = &old.spec;
+    let is = &new.spec;
     let published = transition("ports", ports(was), ports(is));
     let mut other = vec![
         ("ports", published.is_none() && was.ports != is.ports),

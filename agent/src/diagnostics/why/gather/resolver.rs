@@ -78,14 +78,16 @@ pub(super) async fn look_up(
 /// Tries each candidate name on each server, as a stub resolver does. Without an address, the
 /// result is that for `name` itself.
 async fn search(netns: &Netns, files: &ResolverFiles, name: &str) -> (DnsReply, Resolution) {
-    let (begun, mut skipped, mut result) = (Instant::now(), Vec::new(), None);
+    let begun = Instant::now();
+    let mut skipped = Vec::new();
+    let mut result = None;
     for candidate in files.candidates(name).into_iter().filter(|candidate| is_dns_name(candidate)) {
         for server in files.servers() {
             if skipped.contains(server) {
                 continue;
             }
-            let (left, is_ours) =
-                (STUB_TIME.saturating_sub(begun.elapsed()), *server == DNS_ADDRESS.ip());
+            let left = STUB_TIME.saturating_sub(begun.elapsed());
+            let is_ours = *server == DNS_ADDRESS.ip();
             let may_be_slow = is_ours || files.servers().last() == Some(server);
             let max_wait = if may_be_slow { left } else { left.min(SERVER_TIME) };
             let reply =
@@ -101,7 +103,9 @@ async fn search(netns: &Netns, files: &ResolverFiles, name: &str) -> (DnsReply, 
             if is_found {
                 return (reply, resolution);
             }
-            skipped.extend((reply == DnsReply::NoResponse).then_some(*server));
+            if reply == DnsReply::NoResponse {
+                skipped.push(*server);
+            }
             let is_final = !reply.has_failed();
             if result.is_none() || (candidate == name && (is_final || is_ours)) {
                 result = Some((reply, resolution));
@@ -160,7 +164,8 @@ async fn query(
         let mut request = Message::new(rand::random(), MessageType::Query, OpCode::Query);
         request.metadata.recursion_desired = true;
         request.add_query(Query::query(Name::from_ascii(name).ok()?, kind));
-        let (socket, mut response) = (sockets::udp(netns, server, None).await.ok()?, None);
+        let socket = sockets::udp(netns, server, None).await.ok()?;
+        let mut response = None;
         let is_reply = |packet: &[u8]| {
             let parsed = Message::from_vec(packet).ok();
             response = parsed.filter(|response| response.metadata.id == request.metadata.id);

@@ -59,7 +59,8 @@ pub(super) async fn inspect(
 
 /// The length of the accept queue, unless it is empty or shrinks within [`ACCEPT_TIME`].
 async fn stuck_connections(netns: &Netns, port: u16) -> Result<Option<u32>, String> {
-    let (begun, mut longest) = (Instant::now(), 1);
+    let begun = Instant::now();
+    let mut longest = 1;
     loop {
         let is_last = begun.elapsed() > ACCEPT_TIME;
         let read = move || kernel::accept_queue(port, Instant::now() + SCAN_TIME);

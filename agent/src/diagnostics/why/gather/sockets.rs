@@ -59,7 +59,9 @@ pub(super) async fn exchange(
     request: &[u8],
     mut is_reply: impl FnMut(&[u8]) -> bool,
 ) -> io::Result<Duration> {
-    let (mut resend, mut sent, mut buffer) = (interval(RESEND), Instant::now(), vec![0; 4096]);
+    let mut resend = interval(RESEND);
+    let mut sent = Instant::now();
+    let mut buffer = vec![0; 4096];
     loop {
         // Both arms are cancel-safe.
         tokio::select! {
@@ -111,7 +113,8 @@ async fn handshake(
     let socket = open(netns, address, Type::STREAM, socket2::Protocol::TCP, source_port).await?;
     let begun = Instant::now();
     let stream = TcpSocket::from_std_stream(socket.into()).connect(address).await?;
-    let (took, socket) = (begun.elapsed(), Socket::from(stream.into_std()?));
+    let took = begun.elapsed();
+    let socket = Socket::from(stream.into_std()?);
     // A lingering close waits for the acknowledgement of its FIN, which shows that the server's
     // side is established too.
     socket.set_linger(Some(LINGER))?;
@@ -127,7 +130,8 @@ async fn handshake(
 }
 
 async fn ping(netns: &Netns, address: SocketAddr, identifier: Option<u16>) -> io::Result<Duration> {
-    let (socket, echo) = (icmp(netns, address).await?, Echo::icmp(address.ip()));
+    let socket = icmp(netns, address).await?;
+    let echo = Echo::icmp(address.ip());
     let mut nonce: [u8; 16] = rand::random();
     // A request's identifier is the start of its nonce.
     if let Some(identifier) = identifier {

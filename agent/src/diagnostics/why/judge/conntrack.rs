@@ -44,7 +44,8 @@ impl Judge<'_> {
         usage: Result<&ConntrackUsage, &String>,
     ) -> Finding {
         let owner = self.owner(table);
-        let (stage, host) = (Stage::Conntrack, self.state.node_name(node));
+        let stage = Stage::Conntrack;
+        let host = self.state.node_name(node);
         match usage {
             Err(error) => stage.not_checked(format!(
                 "cannot read the table of {owner} on {host}: {}",

@@ -21,8 +21,9 @@ pub(in crate::diagnostics::why) fn both_families(ipv4: Diagnosis, ipv6: Diagnosi
         None => last.message = both,
         Some(cause) if other.falls_back => {
             let mut message = both;
-            message
-                .extend((cause.stage != Stage::Connection).then(|| format!(": {}", cause.message)));
+            if cause.stage != Stage::Connection {
+                message.push_str(&format!(": {}", cause.message));
+            }
             let hint = cause.hint.as_deref().unwrap_or_default();
             *last = Stage::Connection
                 .warn(message, format!("Clients that use only {family} fail. {hint}"));

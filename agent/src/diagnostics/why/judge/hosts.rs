@@ -22,7 +22,8 @@ impl Judge<'_> {
             }
             Err(missing) => Some(Stage::Port.not_checked(&missing.reason)),
             Ok(facts) if facts.is_off_interface && !self.has_connected() => {
-                let (interface, address) = (self.path.interface.as_ref()?, self.path.address?);
+                let interface = self.path.interface.as_ref()?;
+                let address = self.path.address?;
                 Some(Stage::Port.fail(
                     format!("{host} publishes the port on interface {interface} only, which does not have {address}"),
                     format!("Connect to an address of {interface}, from that link."),
@@ -51,7 +52,8 @@ impl Judge<'_> {
 
     pub(super) fn input_chains(&self) -> Vec<Finding> {
         let Some(network) = self.overlay_network() else { return Vec::new() };
-        let (origin, port) = (self.path.origin, Transport::of(network).port(self.state));
+        let origin = self.path.origin;
+        let port = Transport::of(network).port(self.state);
         let drops = |node| {
             let InputDrop { chain, command } = self.facts.host(node).ok()?.input_drop.as_ref()?;
             Some(self.blocked(node, chain, &format!("UDP port {port}"), command))
@@ -101,7 +103,8 @@ impl Judge<'_> {
     }
 
     fn blocked(&self, node: NodeId, chain: &str, traffic: &str, command: &str) -> Finding {
-        let (host, command) = (self.state.node_name(node), untrusted(command));
+        let host = self.state.node_name(node);
+        let command = untrusted(command);
         // If a worker supplied the command, the hint says so, because the operator would run it as
         // root.
         let hint = match self.state.is_manager(node) {

@@ -44,7 +44,9 @@ impl Judge<'_> {
         listeners: &[Listener],
         outcome: Option<&Outcome>,
     ) -> Finding {
-        let (name, protocol, stage) = (&server.name, self.path.protocol, Stage::Listener);
+        let name = &server.name;
+        let protocol = self.path.protocol;
+        let stage = Stage::Listener;
         let ipv4 = server.address.is_ipv4();
         let on_port: Vec<_> =
             listeners.iter().filter(|listener| listener.address.port() == port).collect();

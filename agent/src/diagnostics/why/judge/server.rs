@@ -13,8 +13,9 @@ impl Judge<'_> {
     }
 
     fn server(&self, Server { id, node, name, .. }: &Server) -> Option<Finding> {
-        let (stage, port, host) =
-            (Stage::Server, self.path.server_port?, self.state.node_name(*node));
+        let stage = Stage::Server;
+        let port = self.path.server_port?;
+        let host = self.state.node_name(*node);
         let facts = match self.facts.host(*node) {
             Ok(facts) => facts,
             Err(missing) => return Some(stage.not_checked(&missing.reason)),

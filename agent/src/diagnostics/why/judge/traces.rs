@@ -31,7 +31,8 @@ impl Judge<'_> {
 
     /// Chooses the verdict on an `allow_to` or `sources` list.
     pub(super) fn list<'l>(&self, list: &'l ListCheck) -> &'l Finding {
-        let ((node, table), chain) = (list.place, format!("chain {}", list.chain));
+        let (node, table) = list.place;
+        let chain = format!("chain {}", list.chain);
         let mut drops = self.trace(node, table).into_iter().flat_map(|trace| &trace.drops);
         if drops.any(|drop| drop.is_ours && drop.chain.starts_with(&chain)) {
             &list.if_denied
@@ -92,7 +93,8 @@ impl Judge<'_> {
         if self.path.port.is_none() {
             return Some(Stage::Path.ok("ping takes the ordinary path; TCP and UDP may not"));
         }
-        let (mut fast, mut ordinary) = (Vec::new(), Vec::new());
+        let mut fast = Vec::new();
+        let mut ordinary = Vec::new();
         for node in self.hosts_in_use() {
             let host = self.state.node_name(node);
             let flows = match self.facts.host(node).map(|facts| facts.fast_flows) {
@@ -105,8 +107,12 @@ impl Judge<'_> {
                 Err(missing) => return Some(Stage::Path.not_checked(&missing.reason)),
             };
             let all = self.path.flows(self.state, node).len().max(1);
-            fast.extend((flows > 0).then(|| host.clone()));
-            ordinary.extend((flows < all).then_some(host));
+            if flows > 0 {
+                fast.push(host.clone());
+            }
+            if flows < all {
+                ordinary.push(host);
+            }
         }
         let paths = [("fast", &fast), ("ordinary", &ordinary)]
             .into_iter()
@@ -136,7 +142,8 @@ impl Judge<'_> {
             self.servers_in_use().filter(|(_, outcome)| *outcome == Some(&Outcome::TimedOut));
         lost.find_map(|(server, _)| {
             let far = self.trace(server.node, Table::Sandbox(server.id))?;
-            let (client, server) = (self.owner(client), &server.name);
+            let client = self.owner(client);
+            let server = &server.name;
             if !far.saw_request {
                 return Some(format!("{client} sends the probe, but it does not reach {server}"));
             }

@@ -42,7 +42,8 @@ impl Judge<'_> {
 
     fn tunnel(&self, network: &Network, peer: NodeId) -> [Finding; 2] {
         let origin = self.path.origin;
-        let (here, there) = (self.state.node_name(origin), self.state.node_name(peer));
+        let here = self.state.node_name(origin);
+        let there = self.state.node_name(peer);
         let without_mtu = |tunnel| [tunnel, Stage::Mtu.not_checked("it needs a working tunnel")];
         let not_programmed = |host: &str| {
             without_mtu(Stage::Tunnel.fail(

@@ -23,7 +23,8 @@ impl Planner<'_> {
         ipv4: bool,
         host_mode: bool,
     ) {
-        let (state, origin) = (self.state, path.origin);
+        let state = self.state;
+        let origin = path.origin;
         // Unreachable hosts are left to the tunnel stage, which can say what is broken.
         let Unreachable { ended, outside, .. } = self.unreachable.clone();
         let observed = Unreachable { ended, outside, ..Unreachable::default() };

@@ -84,7 +84,8 @@ pub(super) fn resolve<'a>(
                 format!("On {}, run overlayd status.", state.node_name(client.endpoint.node)),
             ),
             (None, Some(holder)) => {
-                let (network, own) = (&holder.network.settings.name, client.network_names(state));
+                let network = &holder.network.settings.name;
+                let own = client.network_names(state);
                 Stage::Dns.fail(
                     format!(
                         "{name} is on network {network}, but {} is only on {own}",
@@ -124,7 +125,8 @@ fn with_files(
     reply: &DnsReply,
     shadowed: Option<&Holder<'_>>,
 ) -> Finding {
-    let (message, file) = (&finding.message, format!("/etc/resolv.conf in {client}"));
+    let message = &finding.message;
+    let file = format!("/etc/resolv.conf in {client}");
     let use_ours = format!("Make 127.0.0.11 the first nameserver of {file}.");
     let is_found = matches!(reply, DnsReply::Addresses(found) if !found.is_empty());
     let (origin, hint) = match resolution {
@@ -274,7 +276,8 @@ fn unresolved(
 }
 
 fn no_resolver(state: &ClusterState, client: &Client<'_>, keeper_responds: bool) -> Finding {
-    let (name, host) = (client.name(), state.node_name(client.endpoint.node));
+    let name = client.name();
+    let host = state.node_name(client.endpoint.node);
     match keeper_responds {
         false => Stage::Dns.fail(
             format!("the keeper on {host}, which serves DNS, is stopped or hangs"),

@@ -39,7 +39,8 @@ impl Planner<'_> {
         client: &Client<'_>,
         source: &Fact<SourceFacts>,
     ) {
-        let (state, from) = (self.state, client.name());
+        let state = self.state;
+        let from = client.name();
         if source.as_ref().is_ok_and(|source| source.awaits_identity) {
             path.is_restricted = true;
             return path.findings.push(Stage::Source.fail(
@@ -136,8 +137,8 @@ impl Planner<'_> {
             ),
             None => [OPEN; 2].map(|text| Stage::Policy.ok(text)).into(),
         };
-        let (host, lists) =
-            (state.node_name(path.prober), lists.unwrap_or_else(|| "the port's sources".into()));
+        let host = state.node_name(path.prober);
+        let lists = lists.unwrap_or_else(|| "the port's sources".into());
         let if_denied = Stage::Policy.fail(
             format!("the address of the probe from {host} is not in {lists}"),
             format!("Listed clients are not affected. To check one, run overlayd policy test ADDRESS SERVICE:{number}/{}", path.protocol),

@@ -22,7 +22,8 @@ impl<'a> Planner<'a> {
     /// The destination is neither a node nor a service with a published port, or its port is
     /// unclear.
     pub(in crate::diagnostics::why) fn outside(&self, probers: &[NodeId]) -> Result<Path, Failure> {
-        let (state, to) = (self.state, &self.request.to);
+        let state = self.state;
+        let to = &self.request.to;
         let address = to.parse::<IpAddr>().ok();
         // A service's name takes precedence over the prefix of a node's ID.
         let is_service = !state.services_named(to).is_empty();
@@ -74,8 +75,10 @@ impl<'a> Planner<'a> {
     /// Follows the path's port on `node` to its backends. Without `address`, the client connects to
     /// the address on which the port is published.
     pub(super) fn published(&self, path: &mut Path, node: NodeId, address: Option<IpAddr>) {
-        let (state, host) = (self.state, self.state.node_name(node));
-        let (ports, number) = (self.ports(node), path.port.unwrap_or_default());
+        let state = self.state;
+        let host = self.state.node_name(node);
+        let ports = self.ports(node);
+        let number = path.port.unwrap_or_default();
         let shown = format!("{number}/{}", path.protocol);
         let matching =
             || ports.iter().filter(|published| self.covers(published.port, Some(number)));
@@ -85,7 +88,8 @@ impl<'a> Planner<'a> {
         let address = address
             .or_else(|| matching().filter_map(bound).find(|ip| !ip.is_loopback()))
             .or(advertised.map(|facts| facts.advertise.ip()));
-        (path.origin, path.is_published) = (node, true);
+        path.origin = node;
+        path.is_published = true;
         // Records are untrusted, so ignore an address that would reach the prober's own loopback.
         path.address = address.filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
         let Some(found) =
@@ -104,11 +108,13 @@ impl<'a> Planner<'a> {
         };
         let target = found.port.target.saturating_add(number - found.port.published);
         let ipv4 = address.is_none_or(|address| address.is_ipv4());
-        (path.network, path.server_port) = (Some(found.network.id), Some(target));
+        path.network = Some(found.network.id);
+        path.server_port = Some(target);
         path.forwarder = Some((node, Direction::Inbound));
         let owner = match found.publisher {
             Publisher::Service(id) => {
-                let (service, mode) = (&state.services[&id], found.port.mode);
+                let service = &state.services[&id];
+                let mode = found.port.mode;
                 path.service = Some(id);
                 self.backends(path, found.network, service, ipv4, mode == PublishMode::Host);
                 format!("service {}", service.name())

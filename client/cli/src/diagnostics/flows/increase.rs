@@ -113,7 +113,8 @@ impl Baseline {
             }
         }
         self.never_seen.retain(|host| missing.contains(host));
-        (self.missing, self.is_truncated) = (missing, is_truncated);
+        self.missing = missing;
+        self.is_truncated = is_truncated;
         self.polled_unix_ms = now_unix_ms;
         increases
     }
@@ -122,7 +123,8 @@ impl Baseline {
 impl Counter {
     /// Stores the new total, and returns the part of its rise that is new traffic.
     fn advance(&mut self, total: u64, coverage: Coverage) -> u64 {
-        let (rise, fall) = (total.saturating_sub(self.total), self.total.saturating_sub(total));
+        let rise = total.saturating_sub(self.total);
+        let fall = self.total.saturating_sub(total);
         let regained = if coverage.has_regained { rise.min(self.hidden) } else { 0 };
         let lost = if coverage.has_lost { fall } else { 0 };
         let hidden = (self.hidden - regained).saturating_add(lost);
@@ -147,7 +149,8 @@ fn merge_policies(edges: &[FlowEdge]) -> BTreeMap<EdgeKey, FlowEdge> {
             sum.refused = sum.refused.saturating_add(edge.refused);
             sum.bytes = sum.bytes.saturating_add(edge.bytes);
             if edge.last_unix_ms > sum.last_unix_ms {
-                (sum.last_unix_ms, sum.policy) = (edge.last_unix_ms, edge.policy.clone());
+                sum.last_unix_ms = edge.last_unix_ms;
+                sum.policy = edge.policy.clone();
             }
         };
         let entry = merged.entry((from, to, protocol, port, denied));

@@ -26,11 +26,13 @@ pub(super) async fn run(
     let level = client.status().await?.cluster.and_then(|cluster| cluster.level);
     let mut outbound = Outbound::default();
     outbound.add_clients(client, &name).await?;
-    let (mut ended, mut interrupted) =
-        (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut ended = signal(SignalKind::terminate())?;
+    let mut interrupted = signal(SignalKind::interrupt())?;
     client.watch(&name, &SettingRequest { undo: false }).await?;
     io.explain(&format!("Watching {name}. Press Ctrl-C to stop early.\n"))?;
-    let (started, span, mut is_over) = (Instant::now(), Duration::from_secs(seconds), false);
+    let started = Instant::now();
+    let span = Duration::from_secs(seconds);
+    let mut is_over = false;
     while !is_over {
         is_over = tokio::select! {
             // cancel-safe: a timer, and signal streams that outlive the loop
@@ -48,7 +50,8 @@ pub(super) async fn run(
     }
     let (seen, refused) = tokio::join!(client.seen(), client.refused());
     client.watch(&name, &SettingRequest { undo: true }).await?;
-    let (seen, refused) = (seen?, refused?);
+    let seen = seen?;
+    let refused = refused?;
     // Do not suggest policies for traffic that is already denied.
     let what = |flow: &Flow| Flow { packets: 0, ..flow.clone() };
     let refused: Vec<_> = refused.flows.iter().map(what).collect();

@@ -167,7 +167,9 @@ impl<'a> Adviser<'a> {
             self.directory.join(network).display()
         )];
         steps.extend(configuration(mount.program));
-        steps.extend((!self.enabled.contains(network)).then(|| self.enable(network)));
+        if !self.enabled.contains(network) {
+            steps.push(self.enable(network));
+        }
         let hidden = self
             .stack
             .startup

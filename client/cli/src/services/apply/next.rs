@@ -190,7 +190,8 @@ impl<'a> Steps<'a> {
 
     /// The direct and indirect dependencies of `keys`.
     fn needed_by(&self, keys: impl IntoIterator<Item = &'a String>) -> Keys<'a> {
-        let (mut pending, mut found) = (Vec::from_iter(keys), Keys::new());
+        let mut pending = Vec::from_iter(keys);
+        let mut found = Keys::new();
         while let Some(key) = pending.pop() {
             let others = self.stack.startup.lifecycle.depends_on.get(key);
             for other in others.into_iter().flat_map(BTreeMap::keys) {
@@ -293,7 +294,8 @@ impl<'a> Steps<'a> {
     fn update_containers(&self, keys: &Keys<'a>) -> Vec<String> {
         let mut lines = Vec::new();
         for (node, containers) in &self.running {
-            let (mut outdated, mut flags) = (Keys::new(), "");
+            let mut outdated = Keys::new();
+            let mut flags = "";
             for (&key, endpoints) in containers {
                 if keys.contains(key) && self.is_outdated(key, endpoints) {
                     outdated.insert(key);
@@ -365,8 +367,9 @@ impl<'a> Steps<'a> {
                 said += &format!("{title}: {}. ", listed(keys));
             }
         }
-        let (mut pending, mut keys, mut pairs) =
-            (Vec::from_iter(starting.clone()), Keys::new(), Vec::new());
+        let mut pending = Vec::from_iter(starting.clone());
+        let mut keys = Keys::new();
+        let mut pairs = Vec::new();
         while let Some(key) = pending.pop() {
             if keys.insert(key) {
                 for other in startup.same_host.get(key).into_iter().flatten() {

@@ -63,7 +63,8 @@ impl RunArgs {
     ) -> anyhow::Result<UpOptions> {
         let Self { dry_run, timeout, with_registry_auth, quiet, detach, ssh } = self;
         detach.report(io)?;
-        let (ssh, registry_auth) = (Some(ssh.into_options(client)), with_registry_auth);
+        let ssh = Some(ssh.into_options(client));
+        let registry_auth = with_registry_auth;
         Ok(UpOptions { ssh, dry_run, timeout, registry_auth, quiet, ..UpOptions::default() })
     }
 }

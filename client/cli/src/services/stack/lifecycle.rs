@@ -86,7 +86,9 @@ pub(super) async fn remove(
     let projects = stacks.iter().map(|name| project_name(name)).collect::<Result<Vec<_>, _>>()?;
     detach.report(io)?;
     require_manager(client, "stack rm").await?;
-    let (ssh, print, mut failures) = (ssh.into_options(client), printer(io, || ()), Vec::new());
+    let ssh = ssh.into_options(client);
+    let print = printer(io, || ());
+    let mut failures = Vec::new();
     for project in projects {
         let request = RemoveRequest { project, dry_run, ..RemoveRequest::default() };
         let removal = Box::pin(deploy::down(client, None, request, &ssh, Output(&print)));

@@ -55,7 +55,8 @@ pub(super) async fn rollback(
     args: RollbackArgs,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    let (project, options) = (project_name(&args.stack)?, args.run.into_options(client, io)?);
+    let project = project_name(&args.stack)?;
+    let options = args.run.into_options(client, io)?;
     require_manager(client, "stack rollback").await?;
     replay(client, &project, Operation::Rollback(args.to), &options, io).await.map(|_| 0)
 }
@@ -65,7 +66,8 @@ pub(super) async fn rebalance(
     args: RebalanceArgs,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    let (project, options) = (project_name(&args.stack)?, args.run.into_options(client, io)?);
+    let project = project_name(&args.stack)?;
+    let options = args.run.into_options(client, io)?;
     require_manager(client, "stack rebalance").await?;
     replay(client, &project, Operation::Rebalance, &options, io).await.map(|_| 0)
 }
@@ -105,9 +107,11 @@ async fn load_and_deploy(
     options: &UpOptions,
     io: &mut Io<'_>,
 ) -> anyhow::Result<Deployed> {
-    let (is_rollback, ssh) = (matches!(operation, Operation::Rollback(_)), options.ssh.clone());
+    let is_rollback = matches!(operation, Operation::Rollback(_));
+    let ssh = options.ssh.clone();
     let mut input = {
-        let (ssh, print) = (ssh.unwrap_or_default(), printer(io, || ()));
+        let ssh = ssh.unwrap_or_default();
+        let print = printer(io, || ());
         Box::pin(deploy::load_release(client, project, operation, &ssh, Output(&print))).await?
     };
     // The ports were accepted with the release, and a busy one must not block a rollback.

@@ -121,8 +121,9 @@ fn move_command(record: &Deployment, node: &str, volumes: &[VolumeStatus]) -> St
         .iter()
         .filter(|volume| volume.services.iter().any(|user| user.eq_ignore_ascii_case(&service)));
     // A worker reports these names, and the user pastes the command into a shell.
-    let is_word =
-        |name: &&String| name.chars().all(|any| any.is_ascii_alphanumeric() || "_.-".contains(any));
+    let is_word = |name: &&String| {
+        name.chars().all(|character| character.is_ascii_alphanumeric() || "_.-".contains(character))
+    };
     let shortest = own.map(|volume| &volume.name).filter(is_word).min_by_key(|name| name.len());
     let from = if record.data.len() > 1 { format!(" --from {node}") } else { String::new() };
     format!("overlayd volume move {}{from} --to NODE\n", shortest.unwrap_or(&service))

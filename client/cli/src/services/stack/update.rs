@@ -111,6 +111,8 @@ fn parse_image(text: &str) -> Result<String, String> {
     let is_valid = (1..=512).contains(&text.len())
         && text.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '[')
         && text.ends_with(|last: char| !":@/".contains(last))
-        && text.chars().all(|any| any.is_ascii_alphanumeric() || "._-/:@[]".contains(any));
+        && text
+            .chars()
+            .all(|character| character.is_ascii_alphanumeric() || "._-/:@[]".contains(character));
     is_valid.then(|| text.to_owned()).ok_or_else(|| "expected an image, such as web:1.2".to_owned())
 }

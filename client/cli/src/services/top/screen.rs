@@ -23,8 +23,8 @@ impl Screen {
     /// # Errors
     /// The signal handlers or terminal modes cannot be set up.
     pub(super) fn open() -> io::Result<Self> {
-        let (interrupt, terminate) =
-            (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let interrupt = signal(SignalKind::interrupt())?;
+        let terminate = signal(SignalKind::terminate())?;
         let (pressed, keys) = mpsc::unbounded_channel();
         let mut before = None;
         if io::stdin().is_terminal() {

@@ -23,7 +23,8 @@ pub(super) struct Replacement<'a> {
 
 impl Replacement<'_> {
     pub(super) fn compare(&self, report: &mut Report) {
-        let (old, new) = (&self.old.by_target, self.new_mounts());
+        let old = &self.old.by_target;
+        let new = self.new_mounts();
         for (target, mount) in &new {
             match old.get(target) {
                 Some(before) => self.compare_target(target, before, mount, report),
@@ -146,7 +147,8 @@ impl Replacement<'_> {
         new: Option<&Mounted>,
         report: &mut Report,
     ) {
-        let (from, to) = (&self.container.node, self.node);
+        let from = &self.container.node;
+        let to = self.node;
         let Some(new) = new else {
             if old.is_abandoned(self.container, self.project) {
                 report.warn(format!(

@@ -58,7 +58,8 @@ pub(super) fn explain_reservation(
     failure: Failure,
 ) -> Failure {
     let left = full.iter().map(|node| format!("{node} has {}", occupancy.unreserved(of, node)));
-    let (needed, left) = (of.service.reservation, some_of(&Vec::from_iter(left)));
+    let needed = of.service.reservation;
+    let left = some_of(&Vec::from_iter(left));
     failure
         .because_of(format!("each replica reserves {needed}, but {left} left"))
         .hint("lower `deploy.resources.reservations` of this or another service, or add resources")

@@ -91,7 +91,8 @@ impl<'a> Copier<'a> {
         let Self { source, target, planned, .. } = self;
         let (size, room) =
             tokio::join!(self.measure(source, &planned.copied), self.measure(target, replaced));
-        let (size, room) = (size?, room?);
+        let size = size?;
+        let room = room?;
         let needed_kib = size.used_kib.saturating_add(RESERVE_KIB);
         let available_kib = room.free_kib.saturating_add(room.used_kib);
         if needed_kib > available_kib {

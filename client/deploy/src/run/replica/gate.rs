@@ -63,7 +63,8 @@ impl Replica<'_> {
     /// Returns whether it did.
     pub(super) async fn open_gate(&self, uptime: Duration) -> Result<bool, Failure> {
         let Self { run, container, .. } = self;
-        let (host, key) = (run.host(container)?, &container.service);
+        let host = run.host(container)?;
+        let key = &container.service;
         if let Some(expected) = self.expected_ports().await? {
             if let Some(problem) = self.missing_ports(&expected).await? {
                 if uptime < run.timeout.unwrap_or(LISTEN_TIMEOUT) {
@@ -99,7 +100,8 @@ impl Replica<'_> {
 
     /// Describes the ports that the container does not listen on yet, if there are any.
     async fn missing_ports(&self, expected: &ExpectedPorts) -> Result<Option<String>, Failure> {
-        let (container, name) = (&self.container, &self.container.name);
+        let container = &self.container;
+        let name = &self.container.name;
         let wanted = expected.for_container(container);
         if wanted.is_empty() {
             return Ok(None);

@@ -117,7 +117,8 @@ fn without_random(mut listening: Ports, stated: &Ports) -> Ports {
 
 /// The ports of a version that may replace some targets with others.
 fn after_change(listening: &Ports, old_targets: &Ports, new_targets: &Ports) -> Ports {
-    let (removed, added) = (old_targets - new_targets, new_targets - old_targets);
+    let removed = old_targets - new_targets;
+    let added = new_targets - old_targets;
     if added.is_empty() || listening.is_disjoint(&removed) {
         return listening.clone();
     }

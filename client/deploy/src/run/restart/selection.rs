@@ -30,10 +30,10 @@ pub(super) fn groups<'a>(
     services: &[String],
     advice: &Advice,
 ) -> Result<Vec<Group<'a>>, Failure> {
-    let eligible = || world.all_containers().filter(|any| is_eligible(world, any));
+    let eligible = || world.all_containers().filter(|container| is_eligible(world, container));
     let mut groups = Vec::<Group<'_>>::new();
     for name in services {
-        let mut own: Vec<_> = eligible().filter(|any| belongs(any, name)).collect();
+        let mut own: Vec<_> = eligible().filter(|container| belongs(container, name)).collect();
         if own.is_empty() {
             check_no_update(world, name, advice)?;
             return Err(Failure::new(format!(
@@ -42,7 +42,8 @@ pub(super) fn groups<'a>(
             .hint("deploy the stack again to create its replicas; a job is not run again"));
         }
         own.sort_by_key(|container| {
-            let is_held = definitions.iter().any(|any| is_held(container, &any.weights));
+            let is_held =
+                definitions.iter().any(|definition| is_held(container, &definition.weights));
             (
                 Reverse((container.condition(), container.draining || is_held)),
                 container.is_standby(),
@@ -102,10 +103,14 @@ pub(super) fn project(name: &str, world: &World) -> Project {
     };
     // The last one decides: a replica that the records place, and no leftover.
     let mut containers = Vec::from_iter(world.all_containers());
-    containers.sort_by_key(|any| {
-        (is_eligible(world, any), has_replicas(world, &[any.service.to_lowercase()], &any.node))
+    containers.sort_by_key(|container| {
+        (
+            is_eligible(world, container),
+            has_replicas(world, &[container.service.to_lowercase()], &container.node),
+        )
     });
-    let services = containers.into_iter().map(|any| (any.service.clone(), describe(any)));
+    let services =
+        containers.into_iter().map(|container| (container.service.clone(), describe(container)));
     Project { name: name.to_owned(), services: services.collect(), ..Project::default() }
 }
 
@@ -127,8 +132,9 @@ fn check_no_update(world: &World, name: &str, advice: &Advice) -> Result<(), Fai
         true => !world.listed_standbys(name).contains(&container.as_standby()),
         false => container.parked || container.is_half_parked || container.state == State::Created,
     };
-    let own = || world.all_containers().filter(|any| belongs(any, name));
-    let count = own().filter(|any| !any.is_standby() && is_eligible(world, any)).count();
+    let own = || world.all_containers().filter(|container| belongs(container, name));
+    let count =
+        own().filter(|container| !container.is_standby() && is_eligible(world, container)).count();
     let wanted = world.deployments.get(name).map_or(0, |record| record.replicas as usize);
     let cause = match own().find(is_left_over) {
         Some(left) => format!("it has left {} on {}", left.name, left.node),

@@ -20,7 +20,8 @@ pub(super) type Listings = BTreeMap<String, Vec<Container>>;
 pub(super) fn describe(records: &Records, nodes: &[Node], listings: &Listings) -> ServiceStatus {
     let Records { deployment, detail, .. } = records;
     let name = format!("{}_{}", deployment.project, deployment.service);
-    let is_own = |any: &&Container| any.service.eq_ignore_ascii_case(&deployment.service);
+    let is_own =
+        |container: &&Container| container.service.eq_ignore_ascii_case(&deployment.service);
     let mut containers = jobs::on_removed_nodes(deployment, &name);
     let unplaced = containers.len();
     for node in nodes {
@@ -39,10 +40,11 @@ pub(super) fn describe(records: &Records, nodes: &[Node], listings: &Listings) -
         containers.extend(found);
     }
 
-    let mut active: Vec<_> = containers.iter().filter(|any| any.is_active()).collect();
+    let mut active: Vec<_> = containers.iter().filter(|container| container.is_active()).collect();
     active.sort_by_key(|container| Reverse(&container.created));
     let placed = unplaced + deployment.nodes.values().map(|count| *count as usize).sum::<usize>();
-    let current = listings.values().flatten().filter(|any| is_own(any) && !any.parked);
+    let current =
+        listings.values().flatten().filter(|container| is_own(container) && !container.parked);
     let recorded = jobs::current(deployment).map(|version| version.mode.as_str());
     let mode = current
         .filter_map(|container| container.label(MODE_LABEL))
@@ -58,7 +60,10 @@ pub(super) fn describe(records: &Records, nodes: &[Node], listings: &Listings) -
             (0, placed) => placed,
             (replicas, _) => replicas as usize,
         },
-        running: active.iter().filter(|any| any.state == ContainerState::Running).count(),
+        running: active
+            .iter()
+            .filter(|container| container.state == ContainerState::Running)
+            .count(),
         completed: active
             .iter()
             .filter(|task| task.exit_code == Some(0) && task.error.is_none())
@@ -72,9 +77,15 @@ pub(super) fn describe(records: &Records, nodes: &[Node], listings: &Listings) -
         failover: definition.and_then(|service| service.failover.clone()),
         containers: Vec::new(),
     };
-    containers.sort_by_cached_key(|any| {
-        let node = any.slot.is_none().then(|| any.node.clone());
-        (any.role == ContainerRole::Standby, node, any.slot, any.role, Reverse(any.created.clone()))
+    containers.sort_by_cached_key(|container| {
+        let node = container.slot.is_none().then(|| container.node.clone());
+        (
+            container.role == ContainerRole::Standby,
+            node,
+            container.slot,
+            container.role,
+            Reverse(container.created.clone()),
+        )
     });
     ServiceStatus { containers, ..service }
 }
@@ -161,7 +172,8 @@ fn from_records(
     let is_found = |id: &str| found.iter().any(|container| container.id.starts_with(id));
     if blank.observed {
         // An update or a rollout may have created others in their place.
-        let present = found.iter().filter(|any| any.role == ContainerRole::Replica).count();
+        let present =
+            found.iter().filter(|container| container.role == ContainerRole::Replica).count();
         let missing = replicas.len().saturating_sub(present);
         replicas.retain(|id| !is_found(id));
         replicas.truncate(missing);

@@ -197,7 +197,8 @@ impl Import<'_> {
         for (host, activities) in hosts.iter().zip(listed) {
             for activity in activities {
                 let Activity::Container { name, task, networks, .. } = activity else { continue };
-                let is_swarms = |own: &&str| self.swarm.networks.iter().any(|any| any.name == *own);
+                let is_swarms =
+                    |own: &&str| self.swarm.networks.iter().any(|network| network.name == *own);
                 if task.is_empty()
                     && let Some(network) = networks.split(',').find(is_swarms)
                 {

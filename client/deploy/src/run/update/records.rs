@@ -92,7 +92,8 @@ impl Update<'_> {
         let Some(definitions) = &self.run.definitions else { return Ok(()) };
         definitions.release_all(&self.plan.key).await?;
         self.job_history().promote();
-        let (replicas, interim) = (self.replicas(), self.interim_record().failover);
+        let replicas = self.replicas();
+        let interim = self.interim_record().failover;
         let mut record = Deployment { failover: interim.clone(), ..self.plan.after.clone() };
         record.unfinished = self.plan.during.unfinished;
         add_ids(&mut record.containers, &replicas);
@@ -201,7 +202,11 @@ impl Update<'_> {
         for (host, listing) in join_all(listings).await {
             let Ok(containers) = listing else { continue };
             record.containers.remove(&host.name);
-            replicas.extend(containers.into_iter().filter(|any| !any.parked && !any.is_standby()));
+            replicas.extend(
+                containers
+                    .into_iter()
+                    .filter(|container| !container.parked && !container.is_standby()),
+            );
         }
         add_ids(&mut record.containers, &replicas);
         replicas
@@ -224,9 +229,12 @@ impl Update<'_> {
         }
         let Some(mut failover) = self.plan.during.failover.clone() else { return Ok(None) };
         // An interrupted run may have replaced all replicas, but not the standbys.
-        let working = || replicas.iter().filter(|any| any.condition() == Condition::Working);
+        let working =
+            || replicas.iter().filter(|container| container.condition() == Condition::Working);
         for old in self.plan.standbys.old().filter(|old| old.state != State::Running) {
-            let differs = |any: &Container| any.version.is_some() && any.version != old.version;
+            let differs = |container: &Container| {
+                container.version.is_some() && container.version != old.version
+            };
             if working().next().is_some() && working().all(differs) {
                 failover.standbys.retain(|listed| !old.is_listed_as(listed));
             }
@@ -258,8 +266,10 @@ impl Update<'_> {
         {
             return definitions.has_wanted_contract(&self.plan.key).await;
         }
-        let is_new = |any: &Container| any.version.as_ref() == Some(&self.service.version);
-        let working = || replicas.iter().filter(|any| any.condition() == Condition::Working);
+        let is_new =
+            |container: &Container| container.version.as_ref() == Some(&self.service.version);
+        let working =
+            || replicas.iter().filter(|container| container.condition() == Condition::Working);
         // A running standby stays for as long as a replica is missing.
         let needed =
             if self.plan.standbys.removes_running() { self.plan.after.replicas } else { 1 };

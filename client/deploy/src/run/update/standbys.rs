@@ -57,7 +57,8 @@ impl Update<'_> {
     }
 
     pub(super) async fn create_standbys(&self) -> Result<(), Failure> {
-        let (plan, created) = (&self.plan.standbys, &self.standbys.created);
+        let plan = &self.plan.standbys;
+        let created = &self.standbys.created;
         all(plan.added.iter().enumerate().map(|(position, node)| async move {
             if !created.borrow().contains_key(&position) {
                 let base = &self.plan.bases[node];
@@ -83,7 +84,8 @@ impl Update<'_> {
         failover: &mut Failover,
         replicas: &[Container],
     ) -> Result<(), Failure> {
-        let (run, key) = (self.run, &self.plan.key);
+        let run = self.run;
+        let key = &self.plan.key;
         let Some(sample) = replicas.first() else { return Ok(()) };
         let known = self.plan.during.failover.clone().filter(|_| self.tasks.is_empty());
         let known = known.unwrap_or_default();
@@ -152,7 +154,8 @@ impl Update<'_> {
         if self.plan.after.failover.is_none() {
             return Ok(());
         }
-        let (key, began) = (&self.plan.key, Instant::now());
+        let key = &self.plan.key;
+        let began = Instant::now();
         let timeout = if self.plan.changes_failover() { READY_TIMEOUT } else { Duration::ZERO };
         let unready = loop {
             let status = self.run.cluster.service(key).await?.and_then(|own| own.service.failover);

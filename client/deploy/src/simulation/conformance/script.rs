@@ -41,7 +41,8 @@ pub(super) fn rows<'a>(containers: impl Iterator<Item = (&'a str, Value)>) -> Ve
         let page =
             items(&json["Config"]["Env"]).find_map(|entry| text(entry).strip_prefix("PAGE="));
         let runs = matches!(text(&json["State"]["Status"]), "running" | "restarting");
-        let (page, state) = (page.unwrap_or_default(), if runs { "runs" } else { "stopped" });
+        let page = page.unwrap_or_default();
+        let state = if runs { "runs" } else { "stopped" };
         let policy = text(&json["HostConfig"]["RestartPolicy"]["Name"]);
         let volumes = items(&json["Mounts"]).filter(|mount| mount["Type"] == "volume").count();
         format!("{host} {name} {page} {state} {policy} {volumes}")

@@ -19,9 +19,9 @@ pub(in crate::simulation) fn operation_differences(
     let is_done = match command {
         Command::Restart => {
             let latest = before.containers().filter_map(|(_, old)| old.started).max();
-            state
-                .containers()
-                .all(|(_, any)| !any.is_active(Instant::now()) || any.started > latest)
+            state.containers().all(|(_, container)| {
+                !container.is_active(Instant::now()) || container.started > latest
+            })
         }
         Command::Rebalance => {
             let fewest = state.hosts.keys().map(|host| count(host)).min().unwrap_or_default();
@@ -33,7 +33,7 @@ pub(in crate::simulation) fn operation_differences(
     let mut found = Vec::from_iter((!is_done).then(|| format!("{command:?} has left work undone")));
     for (key, _) in file.services().filter(|_| file.is_swarm()) {
         let slots: BTreeMap<u32, String> = (state.replicas())
-            .filter(|(_, any)| any.service() == key)
+            .filter(|(_, container)| container.service() == key)
             .filter_map(|(node, own)| {
                 Some((own.spec.labels.get(SLOT_LABEL)?.parse().ok()?, node.into()))
             })

@@ -47,8 +47,9 @@ pub(in crate::simulation) fn record_differences(
     state: &State,
     file: &File,
 ) -> Vec<String> {
-    let (records, mut found) = (state.records(), Vec::new());
-    for (node, standby) in state.containers().filter(|(_, any)| any.is_standby()) {
+    let records = state.records();
+    let mut found = Vec::new();
+    for (node, standby) in state.containers().filter(|(_, container)| container.is_standby()) {
         if !records.lists(standby) || standby.page() != file.page(standby.service()) {
             found.push(format!("standby {} on {node} is unlisted or outdated", standby.name));
         }
@@ -73,7 +74,8 @@ pub(in crate::simulation) fn record_differences(
             found.push(format!("the failover of {key} is {:?}", record.failover));
         }
         let mut replicas = ContainerIds::new();
-        for (node, replica) in state.replicas().filter(|(_, any)| any.service() == key) {
+        for (node, replica) in state.replicas().filter(|(_, container)| container.service() == key)
+        {
             replicas.entry(node.to_owned()).or_default().insert(replica.short_id());
         }
         // A prune may remove a finished job at any time.

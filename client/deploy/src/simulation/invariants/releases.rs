@@ -54,7 +54,8 @@ pub(in crate::simulation) fn release_differences(
     command: Command,
     file: &File,
 ) -> Vec<String> {
-    let (record, mut found) = (&state.records().project, Vec::new());
+    let record = &state.records().project;
+    let mut found = Vec::new();
     let is_expected = match command {
         Command::Down | Command::Remove => record.releases.is_empty(),
         Command::Up | Command::Restart => true,

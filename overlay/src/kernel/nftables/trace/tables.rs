@@ -97,7 +97,8 @@ pub(super) fn create(socket: &mut Netfilter, patterns: &[Pattern]) -> Result<(),
         let mut add = |kind, body| batch.push(Message { kind, flags: CREATE, family, body });
         add(NEWTABLE, in_table().put(TABLE_FLAGS, &OWNER.to_be_bytes()));
         for (n, hook) in hooks.into_iter().enumerate() {
-            let (chain, hook) = (format!("c{n}"), hook.put(HOOK_PRIORITY, &PRIORITY.to_be_bytes()));
+            let chain = format!("c{n}");
+            let hook = hook.put(HOOK_PRIORITY, &PRIORITY.to_be_bytes());
             add(NEWCHAIN, in_table().text(CHAIN_NAME, &chain).nest(CHAIN_HOOK, &hook));
             for rule in patterns.iter().map(Pattern::expressions) {
                 add(NEWRULE, in_table().text(RULE_CHAIN, &chain).nest(RULE_EXPRESSIONS, &rule));

@@ -61,7 +61,8 @@ impl Batches {
             {
                 let at = (set, element.key());
                 let remove = !add || changes.contains_key(&at);
-                let (set, element) = (set.clone(), element.clone());
+                let set = set.clone();
+                let element = element.clone();
                 changes.insert(at, Change { set, element, remove, add });
             }
         }
@@ -99,7 +100,9 @@ impl Batches {
                 (None, false) => {}
                 _ => return None,
             }
-            elements.extend(change.add.then(|| change.element.clone()));
+            if change.add {
+                elements.insert(change.element.clone());
+            }
         }
         Some(tables)
     }

@@ -55,7 +55,8 @@ impl Rename {
         if former.directory == request.directory && env_texts(&former).eq(env_texts(request)) {
             return None;
         }
-        let (former, current) = (former.project_name()?, request.project_name());
+        let former = former.project_name()?;
+        let current = request.project_name();
         (current.as_ref() != Some(&former)).then_some(Self { former, current })
     }
 
