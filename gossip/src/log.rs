@@ -106,8 +106,8 @@ impl Log {
 
     /// The current records in order of key, then the strays. Node-scope tombstones are omitted.
     pub fn live(&self) -> impl Iterator<Item = &Record> {
-        let standing = self.chains.values().filter_map(|chain| chain.last());
-        standing.filter(|record| record.is_lasting()).chain(self.strays())
+        let current = self.chains.values().filter_map(|chain| chain.last());
+        current.filter(|record| record.is_lasting()).chain(self.strays())
     }
 
     /// Authority records that the complete head does not cover, in order of their hash.
@@ -174,8 +174,8 @@ impl Log {
 
     /// The current records above `at` in order, including tombstones and the head.
     pub(crate) fn unproved(&self, at: LogPosition) -> Vec<&Record> {
-        let standing = self.chains.values().filter_map(|chain| chain.last());
-        let mut found: Vec<_> = standing.filter(|record| record.at() > at).collect();
+        let current = self.chains.values().filter_map(|chain| chain.last());
+        let mut found: Vec<_> = current.filter(|record| record.at() > at).collect();
         found.sort_by_key(|record| record.at());
         let head = self.head.iter().filter(|head| head.at() > at && found.last() != Some(head));
         found.extend(head.collect::<Vec<_>>());
@@ -289,12 +289,12 @@ impl Log {
         if self.holds(&record) {
             return Placement::Known;
         }
-        let standing = self.get(&record.record_key()).filter(|_| record.is_authority()).cloned();
-        if let Some(standing) = standing {
-            if order(&standing, &record).is_gt() {
+        let current = self.get(&record.record_key()).filter(|_| record.is_authority()).cloned();
+        if let Some(current) = current {
+            if order(&current, &record).is_gt() {
                 return self.set_aside(record);
             }
-            self.discard(&standing);
+            self.discard(&current);
         }
         self.place(record)
     }
@@ -346,26 +346,26 @@ impl Log {
             Err(at) => at,
         };
         let before = at.checked_sub(1).map(|before| chain[before].clone());
-        let stands = at == chain.len();
-        if !stands && self.dead.reaches(MAX_DEAD) {
+        let is_current = at == chain.len();
+        if !is_current && self.dead.reaches(MAX_DEAD) {
             return Placement::Known;
         }
         self.chains.edit(key, |chain| chain.insert(at, record.clone()));
         if record.at() <= self.complete() {
             self.matches_complete.take();
         }
-        if let Some(before) = before.as_ref().filter(|before| stands && before.is_lasting()) {
+        if let Some(before) = before.as_ref().filter(|before| is_current && before.is_lasting()) {
             self.size -= before;
             self.dead += before;
         }
-        match stands && record.is_lasting() {
+        match is_current && record.is_lasting() {
             true => self.size += &record,
             false => self.dead += &record,
         }
         if self.head.as_ref().is_none_or(|head| order(head, &record).is_lt()) {
             self.head = Some(record.clone());
         }
-        if !stands {
+        if !is_current {
             return Placement::Stale;
         }
         self.live.apply(&record);

@@ -249,9 +249,9 @@ impl Node {
         self.replica.sync_with(env.now(), node);
     }
 
-    /// See [`Replica::hurry_sweep`].
-    pub fn hurry_sweep(&mut self) {
-        self.replica.hurry_sweep();
+    /// See [`Replica::expedite_sweep`].
+    pub fn expedite_sweep(&mut self) {
+        self.replica.expedite_sweep();
     }
 
     /// See [`Replica::trust_disk`].
@@ -259,7 +259,7 @@ impl Node {
     /// # Errors
     /// The disk holds none of this node's records.
     pub fn trust_disk(&mut self) -> Result<(), EmptyLog> {
-        self.pace.hurry();
+        self.pace.expedite();
         self.replica.trust_disk()
     }
 
@@ -387,7 +387,7 @@ impl Node {
     /// Publishes the status of this node's own log, and queues the writes that a status change
     /// requires.
     fn follow_own_log(&mut self) {
-        let now = self.replica.own_log();
+        let current = self.replica.own_log();
         let before = self.own_log;
         let unconfirmed = self.replica.is_unconfirmed();
         // Report the disk as confirmed only after this node has written a head that covers the
@@ -398,10 +398,10 @@ impl Node {
         }
         // When the status leaves `Asking`, the agent removes sandboxes without a record. So the
         // state is published first.
-        if now == before || (before == OwnLog::Asking && self.pace.stale) {
+        if current == before || (before == OwnLog::Asking && self.pace.stale) {
             return;
         }
-        match (before, now) {
+        match (before, current) {
             (OwnLog::Asking, _) => {
                 if unconfirmed {
                     warn!(
@@ -422,8 +422,8 @@ impl Node {
             }
             _ => info!("no other machine uses this node's identity any more"),
         }
-        self.own_log = now;
-        self.outputs.push_back(Output::OwnLog(now));
+        self.own_log = current;
+        self.outputs.push_back(Output::OwnLog(current));
         self.want_own();
     }
 

@@ -261,12 +261,12 @@ impl Sealer {
 
     fn open_hello(&mut self, sender: NodeId, inner: &[u8]) -> Option<OpenOutcome> {
         let (_their_session, rest) = inner.split_first_chunk::<8>()?;
-        let (asker, rest) = rest.split_first_chunk::<8>()?;
+        let (requester, rest) = rest.split_first_chunk::<8>()?;
         let (counter, rest) = rest.split_first_chunk::<8>()?;
         let (token, rest) = rest.split_first_chunk::<8>()?;
         let counter = u64::from_le_bytes(*counter);
         let sending = &mut self.peers.get_mut(&sender)?.sending;
-        let answers_us = *asker == self.session && rest.is_empty();
+        let answers_us = *requester == self.session && rest.is_empty();
         if !answers_us || counter < sending.unanswered || counter >= sending.counter {
             return None;
         }
@@ -304,13 +304,13 @@ impl Sealer {
     fn hello(
         &mut self,
         to: NodeId,
-        asker: SealSession,
+        requester: SealSession,
         counter: u64,
         token: SealToken,
     ) -> Option<Vec<u8>> {
         let counter = counter.to_le_bytes();
         let session = self.session;
-        self.seal_inner(to, &[&[HELLO], &session, &asker, &counter, &token])
+        self.seal_inner(to, &[&[HELLO], &session, &requester, &counter, &token])
     }
 
     fn seal_swim(&mut self, to: NodeId, counter: u64, payload: &[u8]) -> Option<Vec<u8>> {

@@ -409,10 +409,10 @@ impl ClusterState {
         !name.contains('.') || self.settings.workers_may.names || self.is_manager(node)
     }
 
-    /// Whether the endpoints of `node` may be backends of a service that `asker` requested and that
+    /// Whether the endpoints of `node` may be backends of a service that `requester` requested and that
     /// has no node list.
-    pub fn may_serve(&self, node: NodeId, asker: NodeId) -> bool {
-        node == asker || self.settings.workers_may.serve || self.is_manager(node)
+    pub fn may_serve(&self, node: NodeId, requester: NodeId) -> bool {
+        node == requester || self.settings.workers_may.serve || self.is_manager(node)
     }
 
     /// Whether a node was removed, recently or long ago. Its key is never admitted again.

@@ -92,17 +92,18 @@ impl NodeState {
         let mut state = Self::default();
         // Sandboxes that need only loopback and a table mostly have the same rules, so they share
         // one value.
-        let mut alike = BTreeMap::new();
+        let mut bare_by_rules = BTreeMap::new();
         for name in &intent.sandboxes {
             let key = NetnsKey::Sandbox(name.clone());
             if let Some(ns) = namespaces.get_mut(&key) {
                 ns.links.insert("lo".into(), Link::loopback());
                 continue;
             }
-            let bare = alike.entry(intent.rules.get(&key).map(Arc::as_ptr)).or_insert_with(|| {
-                let links = [("lo".into(), Link::loopback())].into();
-                with_rules(intent, &key, Namespace { links, ..Namespace::default() })
-            });
+            let bare =
+                bare_by_rules.entry(intent.rules.get(&key).map(Arc::as_ptr)).or_insert_with(|| {
+                    let links = [("lo".into(), Link::loopback())].into();
+                    with_rules(intent, &key, Namespace { links, ..Namespace::default() })
+                });
             state.namespaces.insert(key, bare.clone());
         }
         for (key, ns) in namespaces {
@@ -166,14 +167,14 @@ fn host(intent: &Intent) -> Namespace {
             }
         }
         for address in &uplink.host {
-            let (sysctl, now) = match address {
+            let (sysctl, current) = match address {
                 IpNet::V4(_) => (IPV4_SYSCTL, &intent.forwarding.ipv4),
                 IpNet::V6(_) => {
                     ns.sysctls.insert(accept_dad(&name), "0".into());
                     (IPV6_SYSCTL, &intent.forwarding.ipv6)
                 }
             };
-            if now.mode != ForwardingMode::Unrestricted {
+            if current.mode != ForwardingMode::Unrestricted {
                 ns.sysctls.insert(sysctl.into(), OVERLAY_ONLY.into());
             }
         }

@@ -4,20 +4,20 @@
 //! nothing is reclaimed until every member has promised that it uses no more than its log shows:
 //!
 //! 1. When a member sees a removal, it writes one promise record, after its copies of all grants
-//!    that it relies on. The record names the removed nodes and one manager, the heir.
-//! 2. When all members have made the same promise, and the heir has their logs up to that point,
-//!    the heir takes what is left.
+//!    that it relies on. The record names the removed nodes and one manager, the successor.
+//! 2. When all members have made the same promise, and the successor has their logs up to that point,
+//!    the successor takes what is left.
 //!
 //! The invariants:
 //!
-//! - Every member promises, including managers and the heir. A member that is down is waited for,
+//! - Every member promises, including managers and the successor. A member that is down is waited for,
 //!   because it may have unique grants.
 //! - A node uses a grant only after copying it to its own log, and copies none from a donor that it
 //!   knows to be removed.
-//! - The heir is the manager with the lowest ID. Two managers with different views may each
-//!   consider themselves the heir, but each then lacks the other's promise. A node that promises to
-//!   another heir reclaims nothing afterwards. What it reclaimed before is in its log, which the
-//!   new heir has.
+//! - The successor is the manager with the lowest ID. Two managers with different views may each
+//!   consider themselves the successor, but each then lacks the other's promise. A node that promises to
+//!   another successor reclaims nothing afterwards. What it reclaimed before is in its log, which the
+//!   new successor has.
 //! - Reclaiming overrides everything else that the removed key has signed or will sign. The grants
 //!   under which that key held the range stay valid permanently
 //!   ([`ValidGrants`](desired::addresses::ValidGrants)).
@@ -50,14 +50,14 @@ use super::{AddressError, Allocator};
 pub(super) struct ReclaimProgress {
     last_promise: Option<ReclaimPromise>,
     /// The removed nodes, their VIPs and the time of the last check for ranges to reclaim.
-    looked: Option<(Hash, VipsOfRemoved, Instant)>,
+    last_check: Option<(Hash, VipsOfRemoved, Instant)>,
     /// The digest of the removed nodes and the number of reclaimed ranges when this node last
     /// checked whether ring bases were due.
     pub(super) bases_checked: Option<(Hash, usize)>,
 }
 
 impl Allocator {
-    /// Writes this node's promise. On the heir, reclaims the ranges of removed nodes once all
+    /// Writes this node's promise. On the successor, reclaims the ranges of removed nodes once all
     /// members have promised.
     ///
     /// # Errors
@@ -75,11 +75,11 @@ impl Allocator {
             }
             return Ok(());
         }
-        if promise.heir != self.id() {
+        if promise.successor != self.id() {
             return Ok(());
         }
         let vips = vips_of_removed(&state);
-        let lately = done.looked.as_ref().is_some_and(|(of, with, at)| {
+        let lately = done.last_check.as_ref().is_some_and(|(of, with, at)| {
             (of, with) == (&promise.removed, &vips) && self.gossip.now() < *at + AGAIN
         });
         if lately || !is_agreed(&state, &promise) {
@@ -95,15 +95,16 @@ impl Allocator {
                 grants.iter().map(|grant| state.node_name(grant.from)).collect();
             info!(?from, ranges = grants.len(), "reclaimed the address ranges of removed nodes");
         }
-        done.looked = Some((promise.removed, vips, self.gossip.now()));
+        done.last_check = Some((promise.removed, vips, self.gossip.now()));
         Ok(())
     }
 }
 
 /// The promise that every member must make; `None` if no node is removed or there is no manager.
 fn promise(state: &ClusterState) -> Option<ReclaimPromise> {
-    let heir = state.managers().map(|node| node.id).min()?;
-    (!state.removed.is_empty()).then(|| ReclaimPromise { removed: state.removed_digest(), heir })
+    let successor = state.managers().map(|node| node.id).min()?;
+    (!state.removed.is_empty())
+        .then(|| ReclaimPromise { removed: state.removed_digest(), successor })
 }
 
 /// The members whose promise is missing.
@@ -146,15 +147,15 @@ pub(super) fn pending(state: &ClusterState, members: &Members) -> String {
                 "its ranges are reclaimed once this node has all records that {} wrote before its removal",
                 state.node_name(*id)
             ),
-            None => format!("{} is reclaiming its ranges", state.node_name(promise.heir)),
+            None => format!("{} is reclaiming its ranges", state.node_name(promise.successor)),
         };
     }
     let are = if away.len() == 1 { "is" } else { "are" };
     format!("its ranges are reclaimed once {} {are} reachable again, or removed", names(&away))
 }
 
-/// The grants that transfer all ranges of removed nodes to `heir`, except VIPs.
-fn reclaimable_grants(state: &ClusterState, heir: NodeId) -> Vec<RangeGrantBody> {
+/// The grants that transfer all ranges of removed nodes to `successor`, except VIPs.
+fn reclaimable_grants(state: &ClusterState, successor: NodeId) -> Vec<RangeGrantBody> {
     let mut grants = Vec::new();
     for space in Rings::new(state).all() {
         let kept = vips(state, &space);
@@ -169,7 +170,7 @@ fn reclaimable_grants(state: &ClusterState, heir: NodeId) -> Vec<RangeGrantBody>
                 first: span.first(),
                 last: span.last(),
                 from,
-                to: heir,
+                to: successor,
                 parent,
                 epoch: RECLAIMED,
                 // The lowest serial wins, so a grant that accounts for more removals takes
@@ -189,7 +190,7 @@ fn vips(state: &ClusterState, space: &Space) -> BTreeSet<u128> {
     stated_vips(state, network).filter_map(|(_, vip)| space.index(vip)).collect()
 }
 
-/// How often the heir rechecks the same removed nodes, because a member may have granted them a
+/// How often the successor rechecks the same removed nodes, because a member may have granted them a
 /// range since.
 const AGAIN: Duration = Duration::from_secs(60);
 
@@ -205,10 +206,10 @@ mod tests {
     }
 
     fn take(cluster: &mut Cluster) -> NodeId {
-        let heir = promise(&cluster.state).expect("a node is removed").heir;
-        let grants = reclaimable_grants(&cluster.state, heir);
+        let successor = promise(&cluster.state).expect("a node is removed").successor;
+        let grants = reclaimable_grants(&cluster.state, successor);
         cluster.state.reclaimed.extend(grants.into_iter().map(|grant| (grant.id(), grant)));
-        heir
+        successor
     }
 
     #[test]
@@ -217,7 +218,7 @@ mod tests {
         assert_eq!(promise(&cluster.state), None, "no node is removed");
         cluster.remove(3);
         let wanted = promise(&cluster.state).expect("one is removed");
-        assert!(cluster.state.is_manager(wanted.heir));
+        assert!(cluster.state.is_manager(wanted.successor));
         assert_eq!(missing(&cluster.state, &wanted).len(), 3);
         all_promise(&mut cluster);
         assert!(is_agreed(&cluster.state, &wanted));
@@ -234,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn heir_reclaims_everything_except_vips() {
+    fn successor_reclaims_everything_except_vips() {
         let mut cluster = Cluster::new(4);
         let app = cluster.network(3, "app", "10.0.0.0/24");
         cluster.grant(3, 2, app, (128, 254));
@@ -244,20 +245,20 @@ mod tests {
         cluster.service(3, app, "web", "10.0.0.7");
         cluster.remove(3);
 
-        let heir = take(&mut cluster);
+        let successor = take(&mut cluster);
 
         let rings = Rings::new(&cluster.state);
         let space = rings.space(RingId::Addresses4(app)).expect("a ring");
         let owner = |index| space.owner(index);
-        assert_eq!([owner(2), owner(9), owner(127)], [Some(heir); 3]);
+        assert_eq!([owner(2), owner(9), owner(127)], [Some(successor); 3]);
         assert_eq!(owner(128), Some(cluster.node(2)), "given away before");
         assert_eq!(owner(7), Some(cluster.node(3)), "a service has it");
         let claims = claim_states(&cluster.state);
         assert!(claims[&own].is_valid() && !claims[&greedy].is_valid());
-        let again = reclaimable_grants(&cluster.state, heir);
+        let again = reclaimable_grants(&cluster.state, successor);
         assert!(again.is_empty(), "{again:?}");
         cluster.state.services.clear();
-        assert_eq!(reclaimable_grants(&cluster.state, heir).len(), 1, "its service has ended");
+        assert_eq!(reclaimable_grants(&cluster.state, successor).len(), 1, "its service has ended");
     }
 
     #[test]
@@ -272,11 +273,11 @@ mod tests {
         // No member has copied this grant.
         cluster.sign_grant(RingId::Addresses4(app), 3, 2, (2, 254), None);
         assert_eq!(owner(&cluster), Some(cluster.node(3)));
-        let heir = take(&mut cluster);
-        assert_eq!(owner(&cluster), Some(heir));
-        // A member copies the grant after the heir has reclaimed the range.
+        let successor = take(&mut cluster);
+        assert_eq!(owner(&cluster), Some(successor));
+        // A member copies the grant after the successor has reclaimed the range.
         cluster.grant(3, 2, app, (2, 254));
-        assert_eq!(owner(&cluster), Some(heir));
+        assert_eq!(owner(&cluster), Some(successor));
     }
 
     #[test]
@@ -288,15 +289,15 @@ mod tests {
         let second = cluster.grant_in_ring(ring, 2, 3, (192, 254), Some(first));
         cluster.grant_in_ring(ring, 3, 4, (224, 254), Some(second));
         cluster.remove(4);
-        let heir = take(&mut cluster);
-        let n = (0..2).find(|n| cluster.node(*n) == heir).expect("a manager");
+        let successor = take(&mut cluster);
+        let n = (0..2).find(|n| cluster.node(*n) == successor).expect("a manager");
         let taken = cluster.state.reclaimed.keys().next().copied();
         cluster.grant_in_ring(ring, n, 5, (240, 254), taken);
         let runs = cluster.endpoint(5, app, "runs", "10.0.0.240");
         for earlier in [2, 3] {
             cluster.remove(earlier);
             assert!(claim_states(&cluster.state)[&runs].is_valid(), "without {earlier}");
-            let again = reclaimable_grants(&cluster.state, heir);
+            let again = reclaimable_grants(&cluster.state, successor);
             assert!(again.iter().all(|grant| grant.last < 224), "{again:?}");
         }
     }
@@ -318,9 +319,9 @@ mod tests {
             assert_eq!(vips.values().filter(|vip| vip.is_valid()).count(), 2, "{n}: {vips:?}");
         }
         cluster.state.services.clear();
-        let heir = take(&mut cluster);
+        let successor = take(&mut cluster);
         for space in Rings::new(&cluster.state).of_network(&cluster.state.networks[&app]) {
-            assert_eq!(space.owner(9), Some(heir), "the service has ended");
+            assert_eq!(space.owner(9), Some(successor), "the service has ended");
         }
     }
 

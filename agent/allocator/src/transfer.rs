@@ -92,15 +92,15 @@ pub(super) fn has_enough(
     let idle = |span: Span| span.count() - used.range(span.first()..=span.last()).count() as u128;
     // Addresses outside the allocation range are usable only by a request for a specific address.
     let within = if want.is_some() { space.ring.space() } else { space.range };
-    let of_asker = || {
+    let of_requester = || {
         let segments = space.ring.spans_of(to_holder(requester));
         segments.filter_map(|segment| segment.span.intersection(&within))
     };
     match want {
         Some(want) if want.count() > 1 => true,
-        Some(_) => of_asker().filter(|span| span.count() == 1).map(idle).sum::<u128>() >= SPARE,
+        Some(_) => of_requester().filter(|span| span.count() == 1).map(idle).sum::<u128>() >= SPARE,
         None => {
-            let idle = of_asker().map(idle).fold(0, u128::saturating_add);
+            let idle = of_requester().map(idle).fold(0, u128::saturating_add);
             let left = || space.owners(state).into_iter().find(|(node, _)| *node == owner);
             idle >= SPARE && idle > left().map_or(0, |(_, free)| free)
         }

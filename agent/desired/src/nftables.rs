@@ -63,7 +63,7 @@ struct SandboxTables {
     attached: OrdMap<String, SandboxNetworks>,
     tables: Tables,
     /// Sandboxes on the same networks share one table.
-    alike: BTreeMap<BTreeSet<NetworkId>, overlay::Tables>,
+    tables_by_networks: BTreeMap<BTreeSet<NetworkId>, overlay::Tables>,
 }
 
 /// The set elements of each network, rendered once for all its sandboxes.
@@ -178,7 +178,8 @@ impl SandboxTables {
             let on_those = attached.iter().filter(|(_, to)| !to.networks.is_disjoint(&changed));
             due.extend(on_those.map(|(name, to)| (name, Some(to))));
         }
-        self.alike.retain(|on, tables| on.is_disjoint(&changed) && Arc::strong_count(tables) > 1);
+        self.tables_by_networks
+            .retain(|on, tables| on.is_disjoint(&changed) && Arc::strong_count(tables) > 1);
         for (sandbox, to) in due {
             let ns = NetnsKey::Sandbox(sandbox.clone());
             let Some(to) = to else {
@@ -187,7 +188,9 @@ impl SandboxTables {
             };
             let make = || of_sandbox(inputs, to, &self.elements);
             let tables = match to.interfaces.is_empty() {
-                true => self.alike.entry(to.networks.clone()).or_insert_with(make).clone(),
+                true => {
+                    self.tables_by_networks.entry(to.networks.clone()).or_insert_with(make).clone()
+                }
                 false => make(),
             };
             self.tables.insert(ns, tables);
@@ -383,12 +386,12 @@ pub(crate) fn block_engine_resolver(rules: &mut Rules, is_blocked: bool) {
 /// to the engine's resolver are left to the engine's chain.
 fn dns_redirect_chain() -> overlay::Chain {
     let at = keeper_types::DNS_ADDRESS;
-    let asker = keeper_types::DNS_FORWARD_SOURCE;
+    let forward_source = keeper_types::DNS_FORWARD_SOURCE;
     let ours = keeper_types::DNS_LISTEN_ADDRESS;
     let ip = at.ip();
     let port = at.port();
     let rule = format!(
-        "ip saddr != {asker} ip daddr {ip} meta l4proto {{ tcp, udp }} th dport {port} {MUTE_EVENTS} dnat ip to {ours}"
+        "ip saddr != {forward_source} ip daddr {ip} meta l4proto {{ tcp, udp }} th dport {port} {MUTE_EVENTS} dnat ip to {ours}"
     );
     overlay::Chain::base("type nat hook output priority -110", [rule])
 }

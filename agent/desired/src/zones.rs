@@ -115,13 +115,13 @@ pub(super) fn sandboxes(
         let is_there = local.persisted.engines.get(&endpoint.body.id).is_none_or(|e| e.mounted);
         sites.iter().position(|site| site.network.id == endpoint.body.network).filter(|_| is_there)
     };
-    let mut alike = BTreeMap::new();
+    let mut shared_views = BTreeMap::new();
     let views = by_sandbox(placed).filter_map(|(sandbox, its)| {
         let on: Vec<_> = its.iter().filter_map(site).collect();
         let servers = local.persisted.name_servers.get(sandbox).map_or(&[][..], Vec::as_slice);
         let key = (on, servers, its.iter().any(|(endpoint, _)| is_unidentified(local, endpoint)));
         (!key.0.is_empty())
-            .then(|| (sandbox.clone(), alike.entry(key).or_insert_with_key(view).clone()))
+            .then(|| (sandbox.clone(), shared_views.entry(key).or_insert_with_key(view).clone()))
     });
     views.collect()
 }

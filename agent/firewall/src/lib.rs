@@ -154,8 +154,8 @@ async fn apply_plan(run_dir: &Path, tables: Vec<Table>, ours: &Interfaces) -> (u
         }
     }
     // Record only successful steps, so that a failed removal is retried.
-    let now = plan::placed_after(&seen, &done);
-    if let Err(error) = remember(&file, &(&placed | &seen.placed), &now) {
+    let current = plan::placed_after(&seen, &done);
+    if let Err(error) = remember(&file, &(&placed | &seen.placed), &current) {
         failed.push(format!("{}: {error}", file.display()));
     }
     (done.len() + failed.len(), failed)

@@ -57,8 +57,9 @@ pub(crate) fn plan(seen: &FirewallState, ours: &Interfaces) -> Vec<Step> {
 pub(crate) fn placed_after(seen: &FirewallState, steps: &[Step]) -> BTreeSet<String> {
     // During a firewalld reload the table may be missing, but zones keep their interfaces.
     let table = seen.tables.iter().find(|table| is_firewalld(table));
-    let stands = |link: &String| table.is_none_or(|table| firewalld::has_zone(table, link));
-    let mut placed: BTreeSet<String> = seen.placed.iter().filter(|l| stands(l)).cloned().collect();
+    let has_zone = |link: &String| table.is_none_or(|table| firewalld::has_zone(table, link));
+    let mut placed: BTreeSet<String> =
+        seen.placed.iter().filter(|l| has_zone(l)).cloned().collect();
     for step in steps.iter().filter(|step| step.program == FIREWALLD) {
         for arg in &step.args {
             if let Some(link) = arg.strip_prefix("--add-interface=") {

@@ -36,11 +36,14 @@ pub(crate) enum BindOutcome {
     Failed(io::Error),
 }
 
-/// Tries to bind each port. With `look`, it also finds the owners of the ports that are in use.
-pub(crate) fn bind_all(ports: &BTreeSet<HostPort>, look: bool) -> BTreeMap<HostPort, BindOutcome> {
+/// Tries to bind each port. With `find_owners`, it also finds the owners of the ports that are in use.
+pub(crate) fn bind_all(
+    ports: &BTreeSet<HostPort>,
+    find_owners: bool,
+) -> BTreeMap<HostPort, BindOutcome> {
     let tried: Vec<_> = ports.iter().map(|port| (*port, bind(*port))).collect();
     let in_use = |(_, tried): &(HostPort, Result<_, BindError>)| match tried {
-        Err(BindError { key: Some(key), error }) if look && is(error, Errno::ADDRINUSE) => {
+        Err(BindError { key: Some(key), error }) if find_owners && is(error, Errno::ADDRINUSE) => {
             Some(*key)
         }
         _ => None,
@@ -51,7 +54,7 @@ pub(crate) fn bind_all(ports: &BTreeSet<HostPort>, look: bool) -> BTreeMap<HostP
             Ok(sockets) => BindOutcome::Here(sockets),
             Err(BindError { key: Some(key), error }) if is(&error, Errno::ADDRINUSE) => {
                 match owners.get(&key) {
-                    _ if !look => BindOutcome::StillTaken,
+                    _ if !find_owners => BindOutcome::StillTaken,
                     Some(owner) => BindOutcome::Taken(owner.clone()),
                     None => bind_over_leftovers(port),
                 }
@@ -168,8 +171,8 @@ mod tests {
         HostPort { protocol, port: tcp.local_addr().expect("bound").port(), address }
     }
 
-    fn bind_one(port: HostPort, look: bool) -> BindOutcome {
-        bind_all(&BTreeSet::from([port]), look).remove(&port).expect("it was asked for")
+    fn bind_one(port: HostPort, find_owners: bool) -> BindOutcome {
+        bind_all(&BTreeSet::from([port]), find_owners).remove(&port).expect("it was asked for")
     }
 
     fn held(port: HostPort) -> Vec<OwnedFd> {

@@ -328,4 +328,4 @@ const HUB: &str = "net/hub";
 /// The timeout for a reply from the keeper.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// How often the namespaces are rechecked while the intent is unchanged.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);

@@ -68,7 +68,7 @@ impl ProcessExt for Process {
     }
 
     fn is_alive(&self) -> bool {
-        Self::from_pid(self.pid).is_ok_and(|now| now == *self)
+        Self::from_pid(self.pid).is_ok_and(|current| current == *self)
     }
 
     async fn ended(&self) -> io::Result<()> {

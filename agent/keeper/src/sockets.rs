@@ -65,7 +65,7 @@ pub(crate) fn engine_resolver(ours: &Sockets) -> EngineResolver {
         }
         let netns = netns.clone();
         let presence = presence.clone();
-        let asker = SocketAddr::new(DNS_FORWARD_SOURCE.into(), 0);
+        let forward_source = SocketAddr::new(DNS_FORWARD_SOURCE.into(), 0);
         let socket = move || {
             // Fail if the engine has no DNS server here. The query could otherwise reach a DNS
             // server in the sandbox that forwards it back to the keeper.
@@ -73,8 +73,8 @@ pub(crate) fn engine_resolver(ours: &Sockets) -> EngineResolver {
                 return Err(io::ErrorKind::NotFound.into());
             }
             match transport {
-                Transport::Udp => socket(Type::DGRAM, Protocol::UDP, asker),
-                Transport::Tcp => socket(Type::STREAM, Protocol::TCP, asker),
+                Transport::Udp => socket(Type::DGRAM, Protocol::UDP, forward_source),
+                Transport::Tcp => socket(Type::STREAM, Protocol::TCP, forward_source),
             }
         };
         Box::pin(async move { Ok(netns?.spawn(socket).await??.into()) }) as SocketFuture

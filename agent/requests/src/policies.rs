@@ -276,8 +276,8 @@ pub fn describe_rule(state: &ClusterState, rule: &Rule) -> String {
     let ports = || rule.ports.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     match &rule.by {
         RuleSource::Policy(id) => {
-            let said = state.policies.get(id).map_or_else(String::new, ToString::to_string);
-            format!("policy {} ({said})", id.short())
+            let description = state.policies.get(id).map_or_else(String::new, ToString::to_string);
+            format!("policy {} ({description})", id.short())
         }
         RuleSource::Service(id) => format!("allow_from of {}", service(id)),
         RuleSource::Published(id) => {

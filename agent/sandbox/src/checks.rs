@@ -151,8 +151,9 @@ impl Checks {
     /// Runs a check in its own process group until it exits. Dropping the future kills the group.
     async fn run(&self, command: &[String], endpoint: &str) -> Result<CheckResult, String> {
         let failed = |error: io::Error| error.to_string();
-        let now = confinement(self.pid).map_err(failed)?;
-        let differs = self.confined.iter().zip(&now).find(|(before, now)| before != now);
+        let current = confinement(self.pid).map_err(failed)?;
+        let differs =
+            self.confined.iter().zip(&current).find(|(before, current)| before != current);
         if let Some(((what, _), _)) = differs {
             return Err(format!(
                 "the command now has a {what} of its own, which a health check cannot share; \

@@ -215,7 +215,7 @@ impl Entry {
     /// Signals this process, never a later one with the same pid.
     fn signal(&self, signal: Signal) {
         let Ok(Some(pidfd)) = process::open(self.pid) else { return };
-        if Self::read(self.pid).is_some_and(|now| now.start_ticks == self.start_ticks) {
+        if Self::read(self.pid).is_some_and(|current| current.start_ticks == self.start_ticks) {
             let _ = pidfd_send_signal(pidfd, signal);
         }
     }

@@ -191,9 +191,9 @@ impl Prober {
                         }
                         tracker.answered(Instant::now(), peer, network);
                     }
-                    ProbeReply::Ended(said) if tracker.tunnel(said.node, network).is_some() => {
-                        ended.retain(|id, _| !said.live.contains(id));
-                        ended.extend(said.ended.into_iter().map(|id| (id, said.node)));
+                    ProbeReply::Ended(exits) if tracker.tunnel(exits.node, network).is_some() => {
+                        ended.retain(|id, _| !exits.live.contains(id));
+                        ended.extend(exits.ended.into_iter().map(|id| (id, exits.node)));
                     }
                     ProbeReply::Ended(_) => continue,
                 }
@@ -206,7 +206,7 @@ impl Prober {
         let down = members.0.iter().filter(|(_, member)| member.state == MemberState::Down);
         let agents: BTreeSet<_> = down.map(|(node, _)| *node).collect();
         if self.unreachable.borrow().agents != agents {
-            self.unreachable.send_modify(|now| Arc::make_mut(now).agents = agents);
+            self.unreachable.send_modify(|current| Arc::make_mut(current).agents = agents);
         }
     }
 
@@ -235,19 +235,19 @@ impl Prober {
         }
         let mut failed = log_tunnels(state, &last_report, &report);
         failed.extend(nodes.difference(&before.nodes));
-        look_elsewhere(joined, state, failed.iter());
+        try_other_addresses(joined, state, failed.iter());
 
         let has_changed = before.nodes != nodes || before.networks != networks;
         if has_changed && let Err(error) = saved::save(&self.run_dir, &nodes, &networks) {
             debug!(%error, "cannot save the list of unreachable peers");
         }
         if has_changed || before.ended != ended || before.down_since != down_since {
-            self.unreachable.send_modify(|now| {
-                let now = Arc::make_mut(now);
-                now.nodes = nodes;
-                now.networks = networks;
-                now.ended = ended;
-                now.down_since = down_since;
+            self.unreachable.send_modify(|current| {
+                let current = Arc::make_mut(current);
+                current.nodes = nodes;
+                current.networks = networks;
+                current.ended = ended;
+                current.down_since = down_since;
             });
         }
         // Publish the report after `unreachable`, so that a reconcile pass that starts once the
@@ -257,9 +257,13 @@ impl Prober {
 }
 
 /// Logs the tunnels that have failed or recovered, and returns the peers of the failed ones.
-fn log_tunnels(state: &ClusterState, before: &ProbeReport, now: &ProbeReport) -> BTreeSet<NodeId> {
+fn log_tunnels(
+    state: &ClusterState,
+    before: &ProbeReport,
+    current: &ProbeReport,
+) -> BTreeSet<NodeId> {
     let mut failed = BTreeSet::new();
-    for (tunnel, [was, is]) in before.tunnels.changed(&now.tunnels) {
+    for (tunnel, [was, is]) in before.tunnels.changed(&current.tunnels) {
         let peer = tunnel.peer;
         let port = tunnel.transport.port(state);
         match (was, is) {
@@ -278,7 +282,7 @@ fn log_tunnels(state: &ClusterState, before: &ProbeReport, now: &ProbeReport) ->
 
 /// Tries the other addresses of newly unreachable peers, because only one link may have
 /// failed.
-fn look_elsewhere<'a>(
+fn try_other_addresses<'a>(
     joined: &Joined,
     state: &ClusterState,
     lost: impl Iterator<Item = &'a NodeId>,

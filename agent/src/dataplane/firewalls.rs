@@ -48,7 +48,7 @@ pub(crate) async fn run(
             // cancel-safe: the next check reads the current state
             others = persisted.wait_for(|persisted| persisted.held != held) => drop(others?),
             () = rules.changed() => {}
-            () = wait_for_interfaces(&kernel, &mut links, |now| *now != ours) => {}
+            () = wait_for_interfaces(&kernel, &mut links, |current| *current != ours) => {}
             () = sleep(POLL_INTERVAL) => {}
         }
         // Batches bursts of changes.
@@ -56,7 +56,7 @@ pub(crate) async fn run(
             () = cancel.cancelled() => return Ok(()),
             () = sleep_until(next) => {}
             // A new uplink does not wait, because its first endpoint waits for the check.
-            () = wait_for_interfaces(&kernel, &mut links, |now| now.exceeds(&ours)) => {}
+            () = wait_for_interfaces(&kernel, &mut links, |current| current.exceeds(&ours)) => {}
         }
     }
 }

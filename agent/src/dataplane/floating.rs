@@ -21,8 +21,8 @@ pub(crate) async fn run(joined: Arc<Joined>, reconcile: Handle) -> anyhow::Resul
         let state = states.borrow_and_update().clone();
         let own = state.nodes.get(&joined.id);
         let before = own.map(|node| node.reports.floating.clone()).unwrap_or_default();
-        let now = claims(&state, joined.id, &before, &added.borrow_and_update().held);
-        if now == *before {
+        let current = claims(&state, joined.id, &before, &added.borrow_and_update().held);
+        if current == *before {
             tokio::select! {
                 // cancel-safe: watches
                 changed = states.changed() => changed?,
@@ -30,8 +30,8 @@ pub(crate) async fn run(joined: Arc<Joined>, reconcile: Handle) -> anyhow::Resul
             }
             continue;
         }
-        match joined.write(vec![now.draft()]).await {
-            Ok(_) => log_changes(&state, &before, &now),
+        match joined.write(vec![current.draft()]).await {
+            Ok(_) => log_changes(&state, &before, &current),
             Err(error) => debug!(%error, "cannot publish the floating addresses yet"),
         }
         sleep(WRITE_INTERVAL).await;
@@ -68,8 +68,8 @@ fn claims(
     FloatingClaims(claims)
 }
 
-fn log_changes(state: &ClusterState, before: &FloatingClaims, now: &FloatingClaims) {
-    for (from, to, change) in [(before, now, "released"), (now, before, "claimed")] {
+fn log_changes(state: &ClusterState, before: &FloatingClaims, current: &FloatingClaims) {
+    for (from, to, change) in [(before, current, "released"), (current, before, "claimed")] {
         for (id, address) in from.0.keys().filter(|key| !to.0.contains_key(key)) {
             let name = state.endpoints.get(id).map_or_else(|| id.short(), |e| full_name(e, state));
             info!(endpoint = %name, %address, "floating address {change}");

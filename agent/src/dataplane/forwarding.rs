@@ -24,18 +24,19 @@ pub(crate) async fn follow(
     let mut files = SysctlFiles::default();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let now;
-        (now, files) = tokio::task::spawn_blocking(move || (poll(&mut files), files)).await?;
-        if may_be_marked && ![now.ipv4.mode, now.ipv6.mode].contains(&ForwardingMode::Unrestricted)
+        let current;
+        (current, files) = tokio::task::spawn_blocking(move || (poll(&mut files), files)).await?;
+        if may_be_marked
+            && ![current.ipv4.mode, current.ipv6.mode].contains(&ForwardingMode::Unrestricted)
         {
             // The settings inherited from release 0.1.0 are no longer in effect, so remove their
             // marker. The error is ignored because the file rarely exists.
             let _ = fs::remove_file(&inherited_marker);
             may_be_marked = false;
         }
-        if *forwarding.borrow() != now {
-            info!(ipv4 = ?now.ipv4.mode, ipv6 = ?now.ipv6.mode, "the host's IP forwarding settings changed");
-            forwarding.send_replace(now);
+        if *forwarding.borrow() != current {
+            info!(ipv4 = ?current.ipv4.mode, ipv6 = ?current.ipv6.mode, "the host's IP forwarding settings changed");
+            forwarding.send_replace(current);
             reconcile.change();
         }
     }
@@ -44,13 +45,13 @@ pub(crate) async fn follow(
 /// Reads the settings. While only overlayd needs IPv6 forwarding, it also keeps router
 /// advertisements working on interfaces that are new or whose sysctls were reset.
 fn poll(files: &mut SysctlFiles) -> HostForwarding {
-    let now = poll_host_forwarding(files);
-    if now.ipv6.mode == ForwardingMode::OverlayOnly
+    let current = poll_host_forwarding(files);
+    if current.ipv6.mode == ForwardingMode::OverlayOnly
         && let Err(error) = keep_router_advertisements(files)
     {
         debug!(%error, "cannot keep accepting router advertisements");
     }
-    now
+    current
 }
 
 /// The file that marks the forwarding settings as inherited from release 0.1.0. A reboot removes

@@ -195,14 +195,15 @@ fn publish(joined: &Joined, run_dir: &Path, peer: NodeId, entry: Option<PathMtu>
     let mtu = joined.underlay.for_tunnels(&state).mtu;
     let path = entry.unwrap_or(PathMtu { mtu, drops_fragments: false });
     info!(peer = %state.node_name(peer), mtu = path.mtu, path.drops_fragments, "path MTU changed");
-    let mut now = PathMtus::clone(&before);
-    now.peers.retain(|other, _| *other != peer && state.nodes.contains_key(other));
-    now.peers.extend(entry.map(|path| (peer, path)));
-    let saved = serde_json::to_vec(&Vec::from_iter(&now.peers)).expect("a list of plain values");
+    let mut current = PathMtus::clone(&before);
+    current.peers.retain(|other, _| *other != peer && state.nodes.contains_key(other));
+    current.peers.extend(entry.map(|path| (peer, path)));
+    let saved =
+        serde_json::to_vec(&Vec::from_iter(&current.peers)).expect("a list of plain values");
     if let Err(error) = write_whole(&run_dir.join(FILE), &saved) {
         debug!(%error, "cannot save the path MTUs");
     }
-    joined.path_mtus.send_replace(Arc::new(now));
+    joined.path_mtus.send_replace(Arc::new(current));
     true
 }
 

@@ -72,8 +72,8 @@ pub(crate) struct Reconciler {
 /// # Errors
 /// The kernel cannot be read.
 pub(crate) async fn plan(kernel: &Kernel, wanted: &Target) -> Result<Plan, ObserveError> {
-    let look = kernel.observe_most(NodeState::from_intent(&wanted.desired.intent)).await?;
-    Ok(plan::diff(&look.desired, &look.observed))
+    let observation = kernel.observe_most(NodeState::from_intent(&wanted.desired.intent)).await?;
+    Ok(plan::diff(&observation.desired, &observation.observed))
 }
 
 impl Reconciler {
@@ -95,7 +95,7 @@ impl Reconciler {
         let mut memory = PassHistory {
             repeats: RepeatedPlan::default(),
             backoff: Backoff::default(),
-            looks: ResyncSchedule::new(Instant::now()),
+            resyncs: ResyncSchedule::new(Instant::now()),
             desired: TargetCache::default(),
             served: Default::default(),
             left: None,
@@ -134,7 +134,7 @@ impl Reconciler {
                 let now = Instant::now();
                 // Schedule the resync and the check of a repair only when in sync, so that they do
                 // not shorten the backoff after a failure.
-                let next = in_sync.then(|| memory.looks.next(now));
+                let next = in_sync.then(|| memory.resyncs.next(now));
                 let repaired = memory.repeats.last.filter(|_| in_sync).map(|last| last + RETRY);
                 let next = next.into_iter().chain(repaired).chain(memory.backoff.next(now));
                 again = next.fold(now + wait(failures), Instant::min);
@@ -151,7 +151,7 @@ impl Reconciler {
                     // cancel-safe: see its documentation
                     changed = self.causes.changed(batch_until) => if changed.is_ok() { break false } else { return },
                     // cancel-safe: an unconsumed permit is kept
-                    () = self.handle.look.notified() => break true,
+                    () = self.handle.resync.notified() => break true,
                     // cancel-safe: an unconsumed permit is kept
                     () = self.handle.changed.notified() => break false,
                     // cancel-safe: an unread notification is kept
@@ -230,7 +230,7 @@ impl Reconciler {
         let before = memory.left.clone().filter(|_| self.fast_path.is_loaded());
         let Observation { desired: wanted, observed, read, addresses, unreadable: unseen } =
             match self.observe(desired, memory).await {
-                Ok(look) => look,
+                Ok(observation) => observation,
                 Err(error) => return vec![PassFailure::everything(Chain(&error).to_string())],
             };
         debug!(?read, of = wanted.namespaces.len(), "observed namespaces");
@@ -270,7 +270,7 @@ impl Reconciler {
                     Some(name) if !follows => sandboxes.entry(name).or_default().push(step),
                     _ => failed.push(step),
                 }
-                memory.looks.failed(&error.step);
+                memory.resyncs.failed(&error.step);
                 memory.sysctls.failed(&error.step);
             }
         }
@@ -314,25 +314,25 @@ impl Reconciler {
     ) -> Result<Observation, ObserveError> {
         let intent = &desired.intent;
         let now = Instant::now();
-        memory.looks.set_remote_endpoints(
+        memory.resyncs.set_remote_endpoints(
             intent.networks.values().map(|network| network.remotes.len()).sum(),
         );
-        if memory.looks.is_due(now) {
+        if memory.resyncs.is_due(now) {
             self.kernel.listen().await;
             self.kernel.next_round();
             self.fast_path.invalidate().await;
             let mut all = BTreeSet::from([NetnsKey::Host]);
             all.extend(intent.networks.keys().copied().map(NetnsKey::Network));
             all.extend(self.kernel.mounts().list().unwrap_or_default());
-            memory.looks.begin(all, now);
+            memory.resyncs.begin(all, now);
         }
         let left = memory.left.take();
-        let mut doubted = memory.looks.take();
-        doubted.extend(memory.backoff.namespaces_to_reread());
-        let known = left.as_ref().map(|left| PreviousPass { intent: &left.intent, dirty: doubted });
-        let look = self.kernel.observe_changed(intent, known).await?;
-        memory.sysctls.learn(&look);
-        Ok(look)
+        let mut dirty = memory.resyncs.take();
+        dirty.extend(memory.backoff.namespaces_to_reread());
+        let known = left.as_ref().map(|left| PreviousPass { intent: &left.intent, dirty });
+        let observation = self.kernel.observe_changed(intent, known).await?;
+        memory.sysctls.learn(&observation);
+        Ok(observation)
     }
 
     /// Updates the keeper's intent. This runs after the kernel is programmed, so that a new DNS
@@ -398,7 +398,7 @@ struct PassHistory {
     served: (OrdSet<String>, OrdMap<String, PathBuf>),
     repeats: RepeatedPlan,
     backoff: Backoff,
-    looks: ResyncSchedule,
+    resyncs: ResyncSchedule,
     /// The state that the last pass programmed. `None` before the first pass, and after one that
     /// could not read the kernel.
     left: Option<Arc<Desired>>,

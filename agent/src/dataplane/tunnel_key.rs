@@ -72,7 +72,7 @@ async fn announce_key(joined: &Joined) -> Result<(), Failure> {
     let own = TunnelKey { key: joined.tunnel_key.borrow().public() };
     let state = joined.state();
     match state.nodes.get(&joined.id) {
-        Some(said) if said.tunnel != Some(own.key) => {
+        Some(published) if published.tunnel != Some(own.key) => {
             joined.write(vec![own.draft()]).await.map(drop)
         }
         _ => Ok(()),

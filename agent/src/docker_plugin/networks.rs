@@ -61,10 +61,10 @@ pub(super) fn changes(
     let (made_here, users): (Vec<_>, Vec<_>) = ours.into_iter().partition(|n| label(n).is_some());
     for network in users.into_iter().chain(made_here) {
         let Some(docker_id) = &network.id else { continue };
-        let stands_for = label(network)
+        let represented = label(network)
             .or_else(|| of_user(state, docker_id).map(|network| network.id))
             .or_else(|| known.get(docker_id).copied());
-        match stands_for {
+        match represented {
             Some(id) if !is_there(&id) => {
                 changes.known.insert(docker_id.clone(), id);
                 changes.remove.push((docker_id.clone(), "removed from the cluster"));

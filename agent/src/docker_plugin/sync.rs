@@ -314,13 +314,13 @@ impl Synchronizer {
         }
         let status =
             DockerStatus { answers: true, is_unreachable: false, problems: changes.problems };
-        self.agent.docker.status.send_if_modified(|now| {
-            let changed = **now != status;
+        self.agent.docker.status.send_if_modified(|current| {
+            let changed = **current != status;
             if changed {
                 for Problem { message, .. } in &status.problems {
                     warn!("{message}");
                 }
-                *now = Arc::new(status);
+                *current = Arc::new(status);
             }
             changed
         });

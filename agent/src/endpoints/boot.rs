@@ -96,9 +96,9 @@ async fn sign(agent: &Agent, joined: &Joined) {
         Err(_) if joined.require_running().is_err() => {}
         Err(error) => {
             let reason = format!("their records could not be written ({})", Chain(&error));
-            let now = joined.state();
+            let current = joined.state();
             let ids = own_endpoints(&before, joined.id).map(|endpoint| endpoint.body.id);
-            let lost = ids.filter(|id| !now.endpoints.contains_key(id));
+            let lost = ids.filter(|id| !current.endpoints.contains_key(id));
             let lost: BTreeMap<_, _> = lost.map(|id| (id, reason.clone())).collect();
             give_up(agent, joined, &before, lost).await;
             cleanup::remove_stale(agent, joined).await;

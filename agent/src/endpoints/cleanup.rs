@@ -34,13 +34,13 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
     let mut persisted = agent.local.watch();
     let mut watched = Arc::<PersistentState>::default();
     let mut exits = Exits::new()?;
-    let mut looks = tokio::time::interval(LOOK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut checks = tokio::time::interval(CHECK_INTERVAL);
+    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // Endpoints whose process has exited while a request held their resources.
     let mut busy = Vec::new();
     loop {
-        let now = persisted.borrow_and_update().clone();
-        for (id, both) in watched.endpoints.changed(&now.endpoints) {
+        let current = persisted.borrow_and_update().clone();
+        for (id, both) in watched.endpoints.changed(&current.endpoints) {
             if let [None, Some(process)] = both.map(|place| place?.process)
                 && let Err(error) = exits.watch(*id, process)
             {
@@ -49,12 +49,12 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
                 warn!(endpoint = %id.short(), %error, "cannot watch the sandbox's process");
             }
         }
-        watched = now;
+        watched = current;
         tokio::select! {
             // cancel-safe: a watch
             changed = persisted.changed() => changed?,
             // cancel-safe: a timer
-            _ = looks.tick() => periodic_check(&agent, &joined).await,
+            _ = checks.tick() => periodic_check(&agent, &joined).await,
             // cancel-safe: see its documentation
             ended = exits.any() => {
                 ended?;
@@ -304,7 +304,7 @@ const UNKNOWN: &str = "it is missing from the local state";
 const ENDED: &str = "its process exited";
 const TAKEN_AWAY: &str = "its namespace was removed from the path that it was attached by";
 /// The interval of the periodic check.
-const LOOK: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How soon the removal of a busy endpoint is tried again.
 const BUSY_RETRY: Duration = Duration::from_millis(20);
 /// A host that finds no peer cannot write the withdrawal, and must still program its networks.

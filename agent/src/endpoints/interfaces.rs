@@ -49,8 +49,8 @@ pub(crate) async fn run(
         misses.retain(|id, _| persisted.endpoints.contains_key(id));
         let mut sandboxes = agent.dataplane.reconcile.take_read_sandboxes();
         sandboxes.extend(agent.dataplane.reconcile.status().failing_sandboxes.keys().cloned());
-        let doubted = misses.keys().filter_map(|id| persisted.endpoints.get(id));
-        sandboxes.extend(doubted.map(|place| place.sandbox.clone()));
+        let suspects = misses.keys().filter_map(|id| persisted.endpoints.get(id));
+        sandboxes.extend(suspects.map(|place| place.sandbox.clone()));
         for sandbox in &sandboxes {
             // The sandbox is being removed, or the reconciler reports that it cannot be read.
             let Ok(interfaces) = agent.dataplane.kernel.interfaces(sandbox).await else { continue };

@@ -163,8 +163,9 @@ fn verdict(
     }
     let displacers: BTreeSet<_> =
         displaced.iter().filter_map(|endpoint| endpoint.conflict).collect();
-    let said = || state.endpoints.with(Tag::Disputed).filter(is_recorded);
-    let stays = said().filter(|e| e.conflict.is_none() && !displacers.contains(&e.body.id));
+    let recorded_holders = || state.endpoints.with(Tag::Disputed).filter(is_recorded);
+    let stays =
+        recorded_holders().filter(|e| e.conflict.is_none() && !displacers.contains(&e.body.id));
     let holders = NameHolders {
         claims: shared_out(stays.chain(displaced)),
         replaced: shared_out(replaced().filter(|e| !is_back(e)).chain(outlived)),
@@ -172,7 +173,8 @@ fn verdict(
     let claims = |endpoints: &mut dyn Iterator<Item = &Endpoint>| -> BTreeSet<_> {
         endpoints.filter_map(|e| e.body.name_claim()).collect()
     };
-    let before = NameHolders { claims: claims(&mut said()), replaced: claims(&mut replaced()) };
+    let before =
+        NameHolders { claims: claims(&mut recorded_holders()), replaced: claims(&mut replaced()) };
     (holders != before).then_some(holders)
 }
 
@@ -229,8 +231,8 @@ mod tests {
         assert_eq!(verdict_of(&cluster.state, cluster.node(2), &displaced), None, "a worker");
 
         // The victim gets its name back. The other endpoint does not count as a first holder.
-        let said = [cluster.node(0)].into();
-        cluster.edit(victim).first_for = said;
+        let recorded_holders = [cluster.node(0)].into();
+        cluster.edit(victim).first_for = recorded_holders;
         assert_eq!(verdict_of(&cluster.state, cluster.node(0), &displaced), None);
         conflict(&mut cluster, later, Some(victim));
         conflict(&mut cluster, victim, None);
@@ -297,9 +299,10 @@ mod tests {
         let lost = lost_at(Hlc(claimed.0 - 1));
         let outlived = outlived(&cluster.state, lost);
         assert_eq!(outlived, [old].into());
-        let said = verdict(&cluster.state, manager, &nobody, &outlived, lost).expect("news");
+        let recorded_holders =
+            verdict(&cluster.state, manager, &nobody, &outlived, lost).expect("news");
         let claim = cluster.state.endpoints[&old].body.name_claim().expect("it has a name");
-        assert_eq!((said.claims.len(), said.replaced), (0, [claim].into()));
+        assert_eq!((recorded_holders.claims.len(), recorded_holders.replaced), (0, [claim].into()));
 
         // The view applies the replacement. When the host returns, its endpoint must not get the
         // name back.
@@ -315,7 +318,7 @@ mod tests {
         // dropped once its host is back, or it would lose to the next claim.
         cluster.edit(old).conflict = None;
         assert_eq!(verdict(&cluster.state, manager, &nobody, &nobody, lost), None, "still dead");
-        let said = verdict_of(&cluster.state, manager, &nobody).expect("news");
-        assert_eq!(said, NameHolders::default());
+        let recorded_holders = verdict_of(&cluster.state, manager, &nobody).expect("news");
+        assert_eq!(recorded_holders, NameHolders::default());
     }
 }

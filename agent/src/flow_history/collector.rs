@@ -308,14 +308,14 @@ impl FlowCollector {
     /// The DNS queries that a sandbox was denied since the last poll.
     async fn denied_names(&self, sandbox: &str) -> Vec<DeniedName> {
         let mut namespaces = self.namespaces.lock().await;
-        let now = resolved_names::denied(&self.run_dir, sandbox).await;
-        if now.is_empty() {
+        let current = resolved_names::denied(&self.run_dir, sandbox).await;
+        if current.is_empty() {
             // Keep the baseline, because the keeper may only have failed to respond.
-            return now;
+            return current;
         }
         let known =
             &mut namespaces.entry(NetnsKey::Sandbox(sandbox.into())).or_default().denied_names;
-        new_queries(&mem::replace(known, now), known, self.started_unix_ms)
+        new_queries(&mem::replace(known, current), known, self.started_unix_ms)
     }
 
     /// The DNS names that a sandbox last resolved to these addresses. A name that the keeper has

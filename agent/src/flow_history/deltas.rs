@@ -86,7 +86,7 @@ impl KnownCounter {
 /// known to an earlier agent, so its first reading only sets the baseline.
 pub(super) fn new_queries(
     before: &[DeniedName],
-    now: &[DeniedName],
+    current: &[DeniedName],
     start_unix_ms: u64,
 ) -> Vec<DeniedName> {
     let increase = |new: &DeniedName| {
@@ -97,7 +97,7 @@ pub(super) fn new_queries(
             old.map(|old| old.queries).or((new.first_unix_ms >= start_unix_ms).then_some(0))?;
         (new.queries > old).then(|| DeniedName { queries: new.queries - old, ..new.clone() })
     };
-    now.iter().filter_map(increase).collect()
+    current.iter().filter_map(increase).collect()
 }
 
 /// A margin for the time between the kernel's dump and `now`.

@@ -97,8 +97,11 @@ impl Origin {
     /// fallback, so the origin then remains `before`.
     pub(crate) fn after(before: Option<Self>, address: IpAddr) -> Option<Self> {
         let holder = addresses().ok().into_iter().flatten().find(|(_, own)| *own == address);
-        let now = holder.map(|(interface, address)| Self { interface, address });
-        now.filter(|now| before.as_ref().is_none_or(|before| before.interface == now.interface))
+        let current = holder.map(|(interface, address)| Self { interface, address });
+        current
+            .filter(|current| {
+                before.as_ref().is_none_or(|before| before.interface == current.interface)
+            })
             .or(before)
     }
 }

@@ -68,8 +68,8 @@ async fn elsewhere(agent: &Agent) -> Option<Vec<IpAddr>> {
     }
     // An interface may have gained an address since the start, its MTU may have changed, or the
     // route to the NAT gateway may have moved.
-    let now = underlay::detect(&agent.dataplane.kernel, &today).await.ok();
-    now.is_some_and(|now| now != joined.underlay).then_some(today)
+    let current = underlay::detect(&agent.dataplane.kernel, &today).await.ok();
+    current.is_some_and(|current| current != joined.underlay).then_some(today)
 }
 
 /// The address of any other member.

@@ -31,7 +31,7 @@ impl<'a> JoinBackoff<'a> {
         agent.join_error.send_replace(Some(failure));
         let is_outdated = || {
             let has_joined = !matches!(&*agent.phase.borrow(), Phase::Unjoined | Phase::Joining);
-            has_joined || agent.config.read_token().is_ok_and(|now| now.as_deref() != tried)
+            has_joined || agent.config.read_token().is_ok_and(|current| current.as_deref() != tried)
         };
         sleep_unless(delay, is_outdated).await;
     }

@@ -50,7 +50,7 @@ impl LastKnown {
         let origin = before.as_ref().and_then(|before| before.origin.clone());
         let setting = setting(agent, reached.given.as_ref());
         let unchanged = before.as_ref().filter(|before| before.setting == setting);
-        let now = Self {
+        let current = Self {
             vpn_peers: unchanged.map(|before| before.vpn_peers.clone()).unwrap_or_default(),
             setting,
             advertised: reached.address,
@@ -63,8 +63,8 @@ impl LastKnown {
                 None => Origin::after(origin, reached.address.ip()),
             },
         };
-        if before.as_ref() != Some(&now) {
-            now.write(agent);
+        if before.as_ref() != Some(&current) {
+            current.write(agent);
         }
     }
 

@@ -42,7 +42,7 @@ pub(crate) async fn take(joined: &Joined, seconds: u64) -> Result<(), Failure> {
 pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Result<()> {
     let mut silences = UnreachableSince::default();
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
         let state = joined.state();
         let members = joined.members();
         let goes_on = |node| reachability::host(&joined, node) == HostStatus::AgentLost;
@@ -83,7 +83,7 @@ fn silent(
         return BTreeMap::new();
     }
     let silent = leased.filter(|(id, _)| !answers(id) && !goes_on(*id));
-    silent.map(|(id, lease)| (id, lease + lease / 10 + 2 * LOOK)).collect()
+    silent.map(|(id, lease)| (id, lease + lease / 10 + 2 * CHECK_INTERVAL)).collect()
 }
 
 /// When the lease timer of each node started.
@@ -103,7 +103,7 @@ impl UnreachableSince {
 }
 
 /// The interval between lease checks.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {

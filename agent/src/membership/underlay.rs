@@ -185,8 +185,8 @@ pub(crate) async fn detect(kernel: &Kernel, advertised: &[IpAddr]) -> Result<Und
         return Ok(Underlay { mtu, by_route: own.len() > 1, ..*first });
     }
     let here = advertise::alone(0).map(|found| found.ip()).ok();
-    let is_alike = |here: &IpAddr| advertised.iter().any(|at| at.is_ipv4() == here.is_ipv4());
-    if let Some(here) = here.filter(is_alike)
+    let is_same_family = |here: &IpAddr| advertised.iter().any(|at| at.is_ipv4() == here.is_ipv4());
+    if let Some(here) = here.filter(is_same_family)
         && let Some(link) = link(kernel, here).await?
     {
         return Ok(link);

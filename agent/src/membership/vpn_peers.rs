@@ -47,10 +47,10 @@ pub(super) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
             let has_vpn = !before.is_empty();
             match spawn_blocking(move || Routing::read(any_source, &addresses, has_vpn)).await? {
                 Ok(routing) => {
-                    let now = update(&before, &peers, &routing, &advertised);
-                    if now != before {
-                        LastKnown::save_vpn_peers(&agent, &now);
-                        joined.vpn_peers.send_replace(now);
+                    let current = update(&before, &peers, &routing, &advertised);
+                    if current != before {
+                        LastKnown::save_vpn_peers(&agent, &current);
+                        joined.vpn_peers.send_replace(current);
                         agent.dataplane.reconcile.change();
                     }
                     checked = inputs;
@@ -97,21 +97,21 @@ fn update(
     routing: &Routing,
     advertised: &[IpAddr],
 ) -> VpnPeers {
-    let mut now = before.clone();
-    now.retain(|peer, _| peers.contains(peer));
+    let mut current = before.clone();
+    current.retain(|peer, _| peers.contains(peer));
     for (peer, UnderlayRoute { source, device }) in &routing.routes {
         let covers = |(link, net): &(String, IpNet)| *link == device.name && net.contains(peer);
         let is_vpn = device.kind.as_deref().is_some_and(|kind| VPN_KINDS.contains(&kind));
         let is_on_link = routing.subnets.iter().any(covers);
         // A public address may be in the VPN only while that is the default route.
         if is_vpn && advertised.contains(source) && (is_on_link || is_private(*peer)) {
-            now.insert(*peer, device.name.clone());
+            current.insert(*peer, device.name.clone());
         } else if before.get(peer) != Some(&device.name) && routing.host_routes.iter().any(covers) {
             // A wider route does not show a move. It also matches whenever the VPN's is missing.
-            now.remove(peer);
+            current.remove(peer);
         }
     }
-    now
+    current
 }
 
 fn is_private(address: IpAddr) -> bool {

@@ -34,8 +34,8 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
     loop {
         let state = joined.state();
         let here = local_networks(&state, &joined.host.dns_upstreams);
-        let said = state.nodes.get(&joined.id).map(|node| &node.host_networks);
-        if said.is_some_and(|said| *said != here)
+        let published = state.nodes.get(&joined.id).map(|node| &node.host_networks);
+        if published.is_some_and(|published| *published != here)
             && let Err(error) = joined.write(vec![here.draft()]).await
         {
             debug!(%error, "cannot publish this host's routes and DNS servers yet");

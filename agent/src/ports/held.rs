@@ -105,8 +105,8 @@ pub(crate) async fn settled(agent: &Agent, joined: &Joined, max_wait: Duration) 
 /// process may have such a port by now, and its traffic must not be taken.
 pub(crate) fn clear_if_stale(kernel: &Kernel, local: &LocalStore) {
     let mounted = kernel.mounts().list();
-    let stands = |keys: Vec<_>| keys.iter().any(|key| matches!(key, NetnsKey::Network(_)));
-    if mounted.map_or(true, stands) {
+    let has_network = |keys: Vec<_>| keys.iter().any(|key| matches!(key, NetnsKey::Network(_)));
+    if mounted.map_or(true, has_network) {
         return;
     }
     if let Err(error) = local.update(|persisted| persisted.held.clear()) {
@@ -128,14 +128,14 @@ fn after(
 }
 
 /// Logs and emits an event for each port that became unavailable or available.
-fn report(events: &Events, before: &KeeperStatus, now: &KeeperStatus) {
-    for (port, why) in &now.refused {
+fn report(events: &Events, before: &KeeperStatus, current: &KeeperStatus) {
+    for (port, why) in &current.refused {
         if before.refused.get(port) != Some(why) {
             warn!(%port, %why, "cannot bind a published port; it is not published on this host");
             events.announce("port", port.to_string(), "refused", Some(why.to_string()));
         }
     }
-    for port in before.refused.keys().filter(|port| now.held.contains(port)) {
+    for port in before.refused.keys().filter(|port| current.held.contains(port)) {
         info!(%port, "bound a published port that was unavailable");
         events.announce("port", port.to_string(), "held", None);
     }

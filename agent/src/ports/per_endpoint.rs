@@ -313,13 +313,13 @@ fn in_runs(mut ports: Vec<PublishedPort>) -> Vec<PublishedPort> {
         if let Some(run) = runs.last_mut() {
             let after = |first: u16| first.checked_add(run.count);
             let next = (after(run.published), after(run.target));
-            let alike = PublishedPort {
+            let continuation = PublishedPort {
                 published: port.published,
                 target: port.target,
                 count: port.count,
                 ..run.clone()
             };
-            if next == (Some(port.published), Some(port.target)) && alike == port {
+            if next == (Some(port.published), Some(port.target)) && continuation == port {
                 run.count = run.count.saturating_add(port.count);
                 continue;
             }

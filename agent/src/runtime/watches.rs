@@ -6,8 +6,8 @@ use tokio::sync::watch;
 /// that case.
 pub(crate) fn publish<T: PartialEq>(watch: &watch::Sender<T>, value: T) -> Option<T> {
     let mut before = None;
-    watch.send_if_modified(|now| {
-        before = (*now != value).then(|| std::mem::replace(now, value));
+    watch.send_if_modified(|current| {
+        before = (*current != value).then(|| std::mem::replace(current, value));
         before.is_some()
     });
     before

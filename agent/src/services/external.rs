@@ -88,7 +88,7 @@ impl ExternalProber {
         let unreachable = &*unreachable;
         let before =
             wanted.iter().map(|e| (e.clone(), self.known.get(e).cloned().unwrap_or_default()));
-        let looks = before.collect::<Vec<_>>().into_iter().map(|(external, before)| async move {
+        let lookups = before.collect::<Vec<_>>().into_iter().map(|(external, before)| async move {
             let is_direct = |address| is_direct(state, unreachable, &external, address);
             let found = check_backend(&external, before, resolver, &is_direct).await;
             (external, found)
@@ -96,8 +96,8 @@ impl ExternalProber {
         let before = self.known.clone();
         self.known.retain(|external, _| wanted.contains(external));
         self.publish();
-        let mut looking = pin!(stream::iter(looks).buffer_unordered(AT_ONCE));
-        while let Some((external, found)) = looking.next().await {
+        let mut pending_lookups = pin!(stream::iter(lookups).buffer_unordered(AT_ONCE));
+        while let Some((external, found)) = pending_lookups.next().await {
             self.known.insert(external, found);
             // Publish each result at once, so that a slow backend delays no other.
             self.publish();
@@ -118,11 +118,11 @@ impl ExternalProber {
         };
         let outside =
             self.known.iter().map(|(external, known)| (external.clone(), shown(known))).collect();
-        self.unreachable.send_if_modified(|now| {
-            let differs = now.outside != outside;
+        self.unreachable.send_if_modified(|current| {
+            let differs = current.outside != outside;
             if differs {
                 info!(?outside, "external backends changed");
-                Arc::make_mut(now).outside = outside;
+                Arc::make_mut(current).outside = outside;
             }
             differs
         });

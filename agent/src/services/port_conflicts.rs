@@ -200,13 +200,13 @@ async fn ports_in_use(
 }
 
 /// Sanitizes a node's reply: only the queried ports, with owner names of bounded length.
-fn sanitize_reply(asked: &[PublishedPort], mut said: Vec<PortInUse>) -> Vec<PortInUse> {
+fn sanitize_reply(asked: &[PublishedPort], mut reply: Vec<PortInUse>) -> Vec<PortInUse> {
     let is_asked = |at: &HostPort| asked.iter().any(|port| port.has(at.protocol, at.port));
-    said.retain(|taken| is_asked(&taken.port));
-    for taken in &mut said {
+    reply.retain(|taken| is_asked(&taken.port));
+    for taken in &mut reply {
         taken.by = taken.by.chars().take(LONGEST_OWNER).collect();
     }
-    said
+    reply
 }
 
 fn refused(state: &ClusterState, taken: &[(NodeId, PortInUse)]) -> Failure {
@@ -267,9 +267,9 @@ mod tests {
         let at = |protocol, port| HostPort { protocol, port, address: None };
         let (tcp, udp) = (Protocol::Tcp, Protocol::Udp);
         let ports = [at(tcp, 8079), at(tcp, 8080), at(udp, 8080), at(tcp, 8082), at(tcp, 8083)];
-        let said =
+        let reply =
             ports.map(|port| PortInUse { port, by: "x".repeat(1 << 16), project: None }).to_vec();
-        let believed = sanitize_reply(&asked, said);
+        let believed = sanitize_reply(&asked, reply);
         let heard: Vec<_> = believed.iter().map(|taken| taken.port).collect();
         assert_eq!(heard, [at(tcp, 8080), at(tcp, 8082)]);
         assert!(believed.iter().all(|taken| taken.by.len() == LONGEST_OWNER));

@@ -76,7 +76,7 @@ async fn serve_udp(socket: UdpSocket, handler: &Handler) {
 
 async fn serve_tcp(listener: TcpListener, handler: &Arc<Handler>) {
     let room = Arc::new(Semaphore::new(CONNECTIONS));
-    let mut askers: BTreeMap<IpAddr, Arc<()>> = BTreeMap::new();
+    let mut clients: BTreeMap<IpAddr, Arc<()>> = BTreeMap::new();
     let mut tasks = JoinSet::new();
     loop {
         while tasks.try_join_next().is_some() {}
@@ -85,8 +85,8 @@ async fn serve_tcp(listener: TcpListener, handler: &Arc<Handler>) {
             sleep(PAUSE).await;
             continue;
         };
-        askers.retain(|_, connections| Arc::strong_count(connections) > 1);
-        let connection = askers.entry(from.ip()).or_default().clone();
+        clients.retain(|_, connections| Arc::strong_count(connections) > 1);
+        let connection = clients.entry(from.ip()).or_default().clone();
         // The map holds one reference, and each connection another.
         if Arc::strong_count(&connection) - 1 > CONNECTIONS_EACH {
             continue; // this client is at its connection limit

@@ -122,7 +122,8 @@ pub struct ReclaimPromise {
     /// state.
     pub removed: Hash,
     /// The manager that may reclaim their ranges.
-    pub heir: NodeId,
+    #[serde(rename = "heir")]
+    pub successor: NodeId,
 }
 
 /// Reassigns the ranges of removed nodes. Written by the manager that every member named in its

@@ -147,7 +147,7 @@ fn own(samples: &mut Samples) {
     samples.body("health.never-passed", &EndpointHealth { never_passed: true, ..health });
     let (routes, resolvers) = (vec!["10.9.0.0/16".parse().unwrap()], vec![[10, 9, 0, 53].into()]);
     samples.body("surroundings", &HostNetworks { routes, resolvers });
-    samples.body("promise", &ReclaimPromise { removed: HASH, heir: NODE });
+    samples.body("promise", &ReclaimPromise { removed: HASH, successor: NODE });
     samples.body("lease", &Lease { seconds: 3600 });
     samples.body("tunnel-key", &TunnelKey { key: seal });
     samples.body("lost-uplinks", &LostUplinks([(NETWORK, Family::V6)].into()));

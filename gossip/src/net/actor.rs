@@ -267,7 +267,7 @@ impl Actor {
                 let _ = reply.send(Snapshot::from_store(node.replica().store(), addresses));
             }
             Command::SyncWith(member) => node.sync_with(host, member),
-            Command::HurrySweep => node.hurry_sweep(),
+            Command::ExpediteSweep => node.expedite_sweep(),
             Command::Connect { target, reply } => self.connect(target, reply),
             Command::Accept { link, peer, reply } => {
                 let accepted = node.handle_incoming(host, link.handshake(*peer, None));
@@ -417,7 +417,7 @@ impl Actor {
                 Ok((reply, unix_ms)) => Event::Answered { from: to, reply, unix_ms },
                 Err(_) => Event::Failed { to },
             };
-            peers.tell(event).await;
+            peers.send_event(event).await;
         });
         if !is_sent {
             self.node.handle_failed(&mut self.host, to);

@@ -123,7 +123,7 @@ pub(super) enum Command {
     Snapshot { reply: oneshot::Sender<Snapshot> },
     Offer { token: PublicKey, reply: oneshot::Sender<Option<Box<TokenOffer>>> },
     SyncWith(NodeId),
-    HurrySweep,
+    ExpediteSweep,
     Connect { target: Target, reply: oneshot::Sender<Result<Arc<Link>, DialError>> },
     // This is a command and not an event, so that a handshake does not wait behind pushed records.
     Accept { link: Arc<Link>, peer: Box<VerifiedPeer>, reply: oneshot::Sender<Result<(), Refusal>> },

@@ -84,7 +84,7 @@ impl Handle {
     /// Compares digests with all members much faster than usual, until the future is dropped. It
     /// never resolves.
     pub async fn compare_with_all(&self) {
-        while self.commands.send(Command::HurrySweep).await.is_ok() {
+        while self.commands.send(Command::ExpediteSweep).await.is_ok() {
             tokio::time::sleep(ASK_AGAIN).await;
         }
         std::future::pending().await

@@ -87,7 +87,7 @@ impl Peers {
     }
 
     /// Sends an event to the actor. The event is dropped if the actor has stopped.
-    pub(super) async fn tell(&self, event: Event) {
+    pub(super) async fn send_event(&self, event: Event) {
         let _ = self.0.events.send(event).await;
     }
 
@@ -137,7 +137,7 @@ pub(super) async fn call(
         let was_closed = !link.is_open();
         match link.call(request.clone(), left).await {
             Ok(answer) => {
-                peers.tell(Event::Heard { from: to }).await;
+                peers.send_event(Event::Heard { from: to }).await;
                 return Ok(answer);
             }
             Err(_) if began.elapsed() >= deadline => {

@@ -137,13 +137,15 @@ pub(super) async fn member(peers: Peers, link: Arc<Link>) {
         }
     };
     debug!(node = %link.node.short(), %error, "connection closed");
-    peers.tell(Event::Closed { connection: link.id, says_removed: link.says_removed() }).await;
+    peers
+        .send_event(Event::Closed { connection: link.id, says_removed: link.says_removed() })
+        .await;
 }
 
 async fn pushed(peers: Peers, link: Arc<Link>, mut receive: RecvStream) {
     let _in_use = link.in_use();
     match link::read_push(&mut receive).await {
-        Ok(records) => peers.tell(Event::Pushed { from: link.node, records }).await,
+        Ok(records) => peers.send_event(Event::Pushed { from: link.node, records }).await,
         Err(error) => {
             let error = &error as &dyn std::error::Error;
             debug!(node = %link.node.short(), error, "cannot read a push");
@@ -185,7 +187,7 @@ async fn sync(
     let request = link::read_request(receive, SyncRequest::MAX_LEN).await?;
     let request = SyncRequest::decode(&request).map_err(FrameError::Malformed)?;
     let (reply, answer) = oneshot::channel();
-    peers.tell(Event::Asked { from: link.node, request, reply }).await;
+    peers.send_event(Event::Asked { from: link.node, request, reply }).await;
     let answer = answer.await.map_err(FrameError::lost)?;
     link::answer(send, link::encode_answer(unix_ms(), &answer)).await
 }
@@ -202,7 +204,7 @@ async fn call(
     let mut state = peers.watch_state();
     let known = state.wait_for(|state| state.nodes.contains_key(&link.node));
     drop(timeout(LINGER, known).await.map_err(FrameError::lost)?.map_err(FrameError::lost)?);
-    peers.tell(Event::Heard { from: link.node }).await;
+    peers.send_event(Event::Heard { from: link.node }).await;
     let (reply, answer) = oneshot::channel();
     let call = RpcCall { from: link.node, request, reply };
     peers.rpc().send(call).await.map_err(|_| FrameError::lost(NoHandler))?;

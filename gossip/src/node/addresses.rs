@@ -84,7 +84,7 @@ impl PeerAddresses {
             && how == ContactKind::InPassing
             && *before != from
             && now.saturating_duration_since(*heard) < STAYS
-            && rank(before).zip(rank(&from)).is_some_and(|(before, now)| before < now)
+            && rank(before).zip(rank(&from)).is_some_and(|(before, current)| before < current)
         {
             return *before;
         }

@@ -22,7 +22,7 @@ impl Pace {
     }
 
     /// Lifts the rate limit for the next derivation.
-    pub(super) fn hurry(&mut self) {
+    pub(super) fn expedite(&mut self) {
         self.not_before = None;
     }
 
@@ -55,7 +55,7 @@ mod tests {
         assert!(!pace.is_due(start + ms(249)));
         assert_eq!(pace.timeout(), Some(start + ms(250)));
         assert!(pace.is_due(start + ms(250)));
-        pace.hurry();
+        pace.expedite();
         assert!(pace.is_due(start + ms(51)), "this node's own writes do not wait");
         pace.done(start, start + ms(5_000), ms(1));
         pace.stale = true;

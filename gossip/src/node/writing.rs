@@ -116,7 +116,7 @@ impl Node {
         self.outputs.extend(head.map(|head| Output::OwnHead(head.at())));
         self.replica.commit(env.now(), batch.records.clone());
         // The requester reads the published state next.
-        self.pace.hurry();
+        self.pace.expedite();
         self.writes.committed = Some(batch);
     }
 

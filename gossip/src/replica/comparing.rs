@@ -73,9 +73,9 @@ impl Replica {
 
     /// Sends the digest to many members at once. A caller that waits for all members to be equal
     /// calls this repeatedly.
-    pub fn hurry_sweep(&mut self) {
+    pub fn expedite_sweep(&mut self) {
         if self.is_large() {
-            self.advance_sweep(self.peers.len(), HURRIED_DATAGRAMS, true);
+            self.advance_sweep(self.peers.len(), EXPEDITED_DATAGRAMS, true);
         }
     }
 
@@ -163,6 +163,6 @@ const SWEEP_STEPS: usize = 32;
 const SWEEP_DATAGRAMS: usize = 1;
 /// The maximum number of digests in a hurried sweep. The replies must fit the rate limit for
 /// datagrams from new addresses.
-const HURRIED_DATAGRAMS: usize = 128;
+const EXPEDITED_DATAGRAMS: usize = 128;
 /// A peer's clock is measured again if its skew exceeds this.
 const SKEW_MS: u64 = 10_000;

@@ -91,5 +91,5 @@ impl Replica {
 }
 
 fn is_missing(log: &Log, record: &Record) -> bool {
-    log.get(&record.record_key()).is_none_or(|standing| standing.at() < record.at())
+    log.get(&record.record_key()).is_none_or(|current| current.at() < record.at())
 }

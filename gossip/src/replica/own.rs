@@ -122,13 +122,14 @@ impl Replica {
             return Vec::new();
         }
         let state = self.state();
-        let stands = |node: NodeId, at: LogPosition| {
+        let is_active = |node: NodeId, at: LogPosition| {
             state.nodes.get(&node).is_some_and(|member| member.epoch <= at.0)
         };
-        let standing = self.store.forks().filter(|fork| stands(fork.node(), fork.at()));
+        let active_forks = self.store.forks().filter(|fork| is_active(fork.node(), fork.at()));
         // This node's next write resolves a fork of its own log, unless a second machine runs.
-        let standing = standing.filter(|fork| fork.node() != self.node || self.has_running_rival());
-        let news = standing.filter_map(|fork| {
+        let active_forks =
+            active_forks.filter(|fork| fork.node() != self.node || self.has_running_rival());
+        let news = active_forks.filter_map(|fork| {
             let mut addresses: BTreeSet<_> = met_at(fork.node()).into_iter().collect();
             if let Some(known) = state.forked.get(&fork.node())
                 && known.at.0 >= fork.at().0
@@ -144,7 +145,7 @@ impl Replica {
         let own = self.store.log(self.node).into_iter().flat_map(|log| log.of_kind(Kind::Fork));
         let cured = own.filter_map(|record| {
             let fork = Fork::decode(record).ok();
-            let cured = fork.is_none_or(|fork| !stands(fork.node(), fork.at()));
+            let cured = fork.is_none_or(|fork| !is_active(fork.node(), fork.at()));
             let key = record.key().to_vec();
             cured.then_some(Draft { kind: Kind::Fork as u16, key, value: None })
         });
@@ -263,7 +264,7 @@ impl Replica {
         let pool = if alive.is_empty() { all } else { alive };
         let left = |asking: &OwnLogQuery| pool.iter().any(|node| !asking.answered.contains(node));
         if self.asking.as_ref().is_some_and(left) {
-            self.rounds.hurry(now);
+            self.rounds.expedite(now);
         }
     }
 

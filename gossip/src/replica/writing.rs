@@ -264,12 +264,12 @@ impl Replica {
         let mut size = log.size();
         let share = self.store.share(self.node);
         for record in records {
-            let standing = log.get(&record.record_key()).filter(|standing| standing.is_lasting());
+            let current = log.get(&record.record_key()).filter(|current| current.is_lasting());
             if record.is_lasting() {
                 size += record;
             }
-            if let Some(standing) = standing {
-                size -= standing;
+            if let Some(current) = current {
+                size -= current;
             }
         }
         let is_ack = |record: &Record| record.kind == Kind::RetirementAck as u16;

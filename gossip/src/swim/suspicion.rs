@@ -59,8 +59,8 @@ impl Swim {
     /// acknowledgement refutes it (Lifeguard's buddy system). When many updates are queued, gossip
     /// may deliver the suspicion or the refutation too late.
     pub(super) fn notify_suspects(&mut self) {
-        let standing = self.outbox.timers.values().filter(|timer| !self.is_refuted(timer));
-        let accused = standing.filter_map(|timer| match timer {
+        let unrefuted = self.outbox.timers.values().filter(|timer| !self.is_refuted(timer));
+        let accused = unrefuted.filter_map(|timer| match timer {
             Timer::ChangeSuspectToDown { member_id, incarnation, .. } => {
                 Some((*member_id, *incarnation))
             }

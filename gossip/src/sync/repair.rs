@@ -55,8 +55,8 @@ impl Repair {
     pub(super) fn verdict(&self, store: &Store) -> Verdict {
         let origin = self.head.origin;
         let log = store.log(origin).into_iter();
-        let standing = log.flat_map(|log| log.current_as_of(self.head.at()));
-        let (listed, unlisted): (Vec<_>, Vec<_>) = standing.partition(|record| self.lists(record));
+        let current = log.flat_map(|log| log.current_as_of(self.head.at()));
+        let (listed, unlisted): (Vec<_>, Vec<_>) = current.partition(|record| self.lists(record));
         let mut lost = self.excess_strays(store, &unlisted);
         lost.extend(unlisted.into_iter().filter(|record| self.is_lost(store, record)).cloned());
 
@@ -100,8 +100,8 @@ impl Repair {
         let mut dropped = Vec::new();
         loop {
             let log = store.log(self.head.origin).into_iter();
-            let standing = log.flat_map(|log| log.current_as_of(self.head.at()));
-            let dead: Vec<_> = standing.filter(is_dead).cloned().collect();
+            let current = log.flat_map(|log| log.current_as_of(self.head.at()));
+            let dead: Vec<_> = current.filter(is_dead).cloned().collect();
             if dead.is_empty() {
                 return dropped;
             }

@@ -79,7 +79,7 @@ impl Rounds {
     }
 
     /// Makes the next round due now. The round is skipped if a comparison is still in progress.
-    pub(crate) fn hurry(&mut self, now: Instant) {
+    pub(crate) fn expedite(&mut self, now: Instant) {
         self.next_at = now;
     }
 

@@ -200,10 +200,10 @@ impl Derivation {
 
     /// Whether a removed network has gained its first endpoint or lost its last one.
     fn changes_removed_network(&self, before: &Endpoints) -> bool {
-        let now = &self.state.endpoints;
-        before.changed(now).map(|endpoint| endpoint.body.network).any(|network| {
+        let current = &self.state.endpoints;
+        before.changed(current).map(|endpoint| endpoint.body.network).any(|network| {
             self.cluster_scope.removed_networks.contains(&network)
-                && before.on(network).next().is_some() != now.on(network).next().is_some()
+                && before.on(network).next().is_some() != current.on(network).next().is_some()
         })
     }
 

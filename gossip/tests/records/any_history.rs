@@ -137,7 +137,7 @@ impl Cluster {
                 .draft(),
             30 if variant < 3 => Lease { seconds: hlc as u32 }.draft(),
             30 => TunnelKey { key: SealKey::from_bytes([object; 32]).public() }.draft(),
-            31 => ReclaimPromise { removed: Hash::of(&[]), heir: other.id() }.draft(),
+            31 => ReclaimPromise { removed: Hash::of(&[]), successor: other.id() }.draft(),
             32 => LostUplinks([(network, Family::V4)].into()).draft(),
             33..35 => {
                 let signer = if variant == 0 { writer } else { other };

@@ -94,7 +94,7 @@ fn a_hurried_sweep_compares_all_members_at_once(world: &mut World, network: Netw
     write(world, network, 5, "hurried".to_owned());
     world.run(SECOND / 5);
     let waiter = world.ids[7];
-    world.replica(waiter).hurry_sweep();
+    world.replica(waiter).expedite_sweep();
     world.run(SECOND / 5);
     assert!(world.replica(waiter).members().all_equal());
 }

@@ -128,7 +128,8 @@ impl<'a> Pass<'a> {
                     self.current_namespace(ns).and_then(|namespace| namespace.sysctls.get(path));
                 let is_due = SysctlPhase::for_setting(ns, path, current.is_some()) == phase;
                 if is_due && current != Some(value) {
-                    let (path, value) = (path.clone(), value.clone());
+                    let path = path.clone();
+                    let value = value.clone();
                     self.push(Step::SetSysctl { ns: ns.clone(), path, value });
                 }
             }
@@ -177,7 +178,7 @@ impl<'a> Pass<'a> {
     /// removals happen together, and a backend is withdrawn before its link is deleted. Sandboxes
     /// that share their current and desired states are compared only once.
     fn elements_of_sandboxes(&mut self) {
-        let mut alike = BTreeMap::new();
+        let mut shared_changes = BTreeMap::new();
         for (ns, want) in self.changed_namespaces() {
             let (NetnsKey::Sandbox(_), Some(actual)) = (ns, self.current.namespaces.get_mut(ns))
             else {
@@ -185,7 +186,7 @@ impl<'a> Pass<'a> {
             };
             // Keep the old `Arc` alive, because its address is part of the key.
             let (_stood, changes, then) =
-                alike.entry([Arc::as_ptr(actual), want]).or_insert_with(|| {
+                shared_changes.entry([Arc::as_ptr(actual), want]).or_insert_with(|| {
                     let (changes, then) = with_elements(actual, &self.desired.namespaces[ns]);
                     (actual.clone(), changes, then)
                 });

@@ -57,7 +57,7 @@ struct World {
     /// Grants that are in flight.
     sent: Vec<(usize, Vec<SignedRangeGrant>)>,
     random: u64,
-    /// Whether the heir waits for the promises.
+    /// Whether the successor waits for the promises.
     waits: bool,
 }
 
@@ -229,7 +229,7 @@ impl World {
             self.append(n, Entry::Promise(promise.clone()));
         }
         let state = self.view(n);
-        if promise.heir == id && (!self.waits || is_agreed(&state, &promise)) {
+        if promise.successor == id && (!self.waits || is_agreed(&state, &promise)) {
             let grants = reclaimable_grants(&state, id);
             if !grants.is_empty() {
                 self.append(n, Entry::Reclaimed(grants));
@@ -366,7 +366,7 @@ impl World {
                 self.all_hear_through(a);
                 self.alive.remove(&b);
                 self.remove(a);
-                // One round each for the removal, the promises and the heir's reclamation.
+                // One round each for the removal, the promises and the successor's reclamation.
                 (0..3).for_each(|_| self.all_hear_through(a));
             }
             _ => {}

@@ -9,13 +9,13 @@ use ipnet::IpNet;
 
 /// The gateway of a network's subnet, the same on every node.
 pub fn gateway(network: &NetworkBody, net: IpNet) -> IpAddr {
-    let stated = network.plan.gateways.iter().find(|gateway| is_alike(gateway, net));
+    let stated = network.plan.gateways.iter().find(|gateway| is_same_family(gateway, net));
     stated.copied().unwrap_or_else(|| subnet::gateway(net))
 }
 
 /// The range for automatic allocation, as indices of the subnet.
 pub(super) fn range(network: &NetworkBody, net: IpNet) -> Span {
-    let range = network.plan.ranges.iter().find(|range| is_alike(&range.addr(), net));
+    let range = network.plan.ranges.iter().find(|range| is_same_family(&range.addr(), net));
     let index = |address| subnet::index(net, address);
     let span =
         range.and_then(|range| Span::new(index(range.network())?, index(range.broadcast())?));
@@ -63,7 +63,7 @@ pub fn purpose(network: &NetworkBody, net: IpNet, address: IpAddr) -> String {
     }
 }
 
-fn is_alike(address: &IpAddr, net: IpNet) -> bool {
+fn is_same_family(address: &IpAddr, net: IpNet) -> bool {
     address.is_ipv4() == net.addr().is_ipv4()
 }
 

@@ -66,7 +66,7 @@ impl DrainTimers {
         Inputs { state, unreachable, local, peers, .. }: &Inputs,
         now: Instant,
     ) -> EvictionPlan {
-        let mut look = Evaluation {
+        let mut evaluation = Evaluation {
             state,
             unreachable,
             now,
@@ -82,14 +82,14 @@ impl DrainTimers {
         let nodes: BTreeSet<_> = peers.values().flatten().chain(own).copied().collect();
         let nodes = Arc::new(nodes);
         for network in here {
-            let rules = NetworkRules { nodes: nodes.clone(), ..look.network(network) };
+            let rules = NetworkRules { nodes: nodes.clone(), ..evaluation.network(network) };
             networks.insert(network.id, rules);
         }
         for service in state.services.values() {
             if !service.body.networks.keys().any(|network| networks.contains_key(network)) {
                 continue;
             }
-            look.service(service, self.leaving.entry(service.id).or_default(), &mut networks);
+            evaluation.service(service, self.leaving.entry(service.id).or_default(), &mut networks);
         }
         self.selected.retain(|id| state.endpoints.contains_key(id));
         self.selected.extend(self.leaving.values().flat_map(BTreeMap::keys));
@@ -133,7 +133,7 @@ impl DrainTimers {
             endpoints: state.endpoints.clone(),
             places: local.persisted.endpoints.clone(),
         };
-        EvictionPlan { rules, draining: look.draining, next: look.next }
+        EvictionPlan { rules, draining: evaluation.draining, next: evaluation.next }
     }
 }
 

@@ -49,7 +49,7 @@ impl Namespaces {
         };
         let due = |ns: NetnsKey| {
             let due = match (self.get(&ns)?, before) {
-                (now, Some(before)) => compared.due(&now, &before.get(&ns)?)?,
+                (current, Some(before)) => compared.due(&current, &before.get(&ns)?)?,
                 (_, None) => SweepScope::Any,
             };
             Some((ns, due))

@@ -69,7 +69,7 @@ fn restricted_ports(
                 && (local.persisted.held.contains(at) || reserved.contains(at))
         };
         // The ports of a range mostly share their lists, which are then merged only once.
-        let mut alike: BTreeMap<Vec<_>, (_, Vec<_>)> = BTreeMap::new();
+        let mut ports_by_lists: BTreeMap<Vec<_>, (_, Vec<_>)> = BTreeMap::new();
         for at in
             host_ports(on.port, Some(on.network), &local.interfaces).into_iter().filter(is_ours)
         {
@@ -80,9 +80,13 @@ fn restricted_ports(
             // An engine may also forward its port in an IP family that the network lacks.
             let address = if reserved.contains(&at) { on.port.host_ip } else { at.address };
             let key = lists.values().map(|list| std::ptr::from_ref(*list)).collect();
-            alike.entry(key).or_insert((lists, Vec::new())).1.push((at.protocol, at.port, address));
+            ports_by_lists.entry(key).or_insert((lists, Vec::new())).1.push((
+                at.protocol,
+                at.port,
+                address,
+            ));
         }
-        for (lists, ports) in alike.into_values() {
+        for (lists, ports) in ports_by_lists.into_values() {
             let networks = own.networks.iter().filter_map(|id| state.networks.get(id));
             let clients = Clients {
                 ranges: lists.values().flat_map(|list| list.ranges()).copied().collect(),

@@ -19,13 +19,13 @@ pub(super) struct Ports {
     /// The ports that the last pass tried to bind.
     tried: BTreeSet<HostPort>,
     /// When port owners were last looked up. `None` forces a lookup at the next attempt.
-    looked: Option<Instant>,
+    last_owner_lookup: Option<Instant>,
 }
 
 impl Ports {
     /// Starts from the ports that the keeper reports.
     pub(super) fn held(held: BTreeSet<HostPort>) -> Self {
-        Self { held, refused: BTreeMap::new(), tried: BTreeSet::new(), looked: None }
+        Self { held, refused: BTreeMap::new(), tried: BTreeSet::new(), last_owner_lookup: None }
     }
 
     /// Makes the keeper hold exactly the wanted ports, except those that cannot be bound.
@@ -44,14 +44,14 @@ impl Ports {
         self.refused.retain(|port, _| wanted.contains(port));
         let missing: BTreeSet<_> = wanted.difference(&self.held).copied().collect();
         // A bind takes microseconds, but finding a port's owner scans all processes.
-        let look = !missing.is_subset(&self.tried)
-            || self.looked.is_none_or(|last| last.elapsed() >= LOOK_EVERY);
-        if look {
-            self.looked = Some(Instant::now());
+        let find_owners = !missing.is_subset(&self.tried)
+            || self.last_owner_lookup.is_none_or(|last| last.elapsed() >= OWNER_LOOKUP_INTERVAL);
+        if find_owners {
+            self.last_owner_lookup = Some(Instant::now());
         }
         self.tried.clone_from(&missing);
         for ports in missing.into_iter().collect::<Vec<_>>().chunks(PORTS_AT_ONCE) {
-            self.hold(frames, ports.iter().copied().collect(), look).await?;
+            self.hold(frames, ports.iter().copied().collect(), find_owners).await?;
         }
         Ok(())
     }
@@ -60,10 +60,10 @@ impl Ports {
         &mut self,
         frames: &mut Frames,
         ports: BTreeSet<HostPort>,
-        look: bool,
+        find_owners: bool,
     ) -> Result<(), ClientError> {
         let _binding = BINDING.lock().await;
-        let binding = tokio::task::spawn_blocking(move || bind_all(&ports, look)).await;
+        let binding = tokio::task::spawn_blocking(move || bind_all(&ports, find_owners)).await;
         let mut bound = Vec::new();
         for (port, became) in binding.expect("binding does not panic") {
             let reason = match became {
@@ -73,7 +73,7 @@ impl Ports {
                 }
                 BindOutcome::StillTaken => {
                     if !self.refused.contains_key(&port) {
-                        self.looked = None;
+                        self.last_owner_lookup = None;
                     }
                     continue;
                 }
@@ -116,6 +116,6 @@ impl Ports {
 }
 
 /// How often the owners of unavailable ports are looked up.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const OWNER_LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
 /// Ports per request. Each has at most two sockets, and a frame holds 253 descriptors.
 const PORTS_AT_ONCE: usize = 100;

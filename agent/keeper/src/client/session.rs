@@ -18,7 +18,8 @@ use super::replace::{self, Attempts};
 use super::sync::SyncState;
 use super::termination::kill;
 use super::{
-    ClientError, ENCRYPTED, HUB, KeeperIntent, KeeperStatus, LOOK_AGAIN, Options, connect, greet,
+    ClientError, ENCRYPTED, HUB, KeeperIntent, KeeperStatus, Options, RECHECK_INTERVAL, connect,
+    greet,
 };
 use crate::file_id::FileId;
 use crate::frames::Frames;
@@ -218,7 +219,7 @@ impl Client {
         }
         let mut held = SyncState {
             last_sent: None,
-            look_at: Instant::now(),
+            recheck_at: Instant::now(),
             carried: None,
             hub: None,
             supports_hub: self.supports_hub,
@@ -241,13 +242,13 @@ impl Client {
                 let keeper = held.predecessor.as_mut().unwrap_or(&mut *frames);
                 self.discovery.bring_to(keeper, snapshot).await?;
             }
-            let look_again = match failures.is_empty() {
+            let recheck_after = match failures.is_empty() {
                 false => RETRY_AFTER,
-                true if held.ports.refused.is_empty() && held.host.is_none() => LOOK_AGAIN,
+                true if held.ports.refused.is_empty() && held.host.is_none() => RECHECK_INTERVAL,
                 true => PORTS_AGAIN,
             };
             let backoff = self.upgrade.backoff.filter(|_| is_other_build);
-            let look_again = backoff.map_or(look_again, |backoff| backoff.min(look_again));
+            let recheck_after = backoff.map_or(recheck_after, |backoff| backoff.min(recheck_after));
             self.publish(KeeperStatus {
                 connected: true,
                 zones: held.last_sent.as_ref().map(|intent| intent.zones.clone()),
@@ -285,7 +286,7 @@ impl Client {
                 }),
                 // Recheck periodically: a namespace may have appeared or changed, or a port may be
                 // free.
-                () = sleep(look_again) => {}
+                () = sleep(recheck_after) => {}
             }
         }
     }

@@ -16,7 +16,7 @@ use types::Diff;
 
 use super::ports::Ports;
 use super::{
-    ClientError, ENCRYPTED, EarlySockets, HUB, HostNames, KeeperIntent, LOOK_AGAIN, request,
+    ClientError, ENCRYPTED, EarlySockets, HUB, HostNames, KeeperIntent, RECHECK_INTERVAL, request,
 };
 use crate::file_id::FileId;
 use crate::frames::Frames;
@@ -36,7 +36,7 @@ pub(super) struct SyncState {
     pub(super) serving: OrdMap<String, FileId>,
     pub(super) early_sockets: EarlySockets,
     /// When to check again that the served sandboxes are still in the same namespaces.
-    pub(super) look_at: Instant,
+    pub(super) recheck_at: Instant,
     /// Why the host's DNS server is not running.
     pub(super) host: Option<String>,
     pub(super) ports: Ports,
@@ -68,9 +68,9 @@ impl SyncState {
         }
         let before = self.last_sent.replace(intent.clone());
         // For a new intent, check only the sandboxes that changed, unless a full check is due.
-        let before = before.filter(|before| *before != intent && Instant::now() < self.look_at);
+        let before = before.filter(|before| *before != intent && Instant::now() < self.recheck_at);
         if before.is_none() {
-            self.look_at = Instant::now() + LOOK_AGAIN;
+            self.recheck_at = Instant::now() + RECHECK_INTERVAL;
         }
 
         let mut failures = BTreeMap::new();
@@ -167,7 +167,7 @@ impl SyncState {
         let refused = host.and_then(|(name, _)| failures.remove(&name));
         self.host = refused.map(|error| Chain(&error).to_string());
         if !failures.is_empty() {
-            self.look_at = Instant::now();
+            self.recheck_at = Instant::now();
         }
         self.ports.bring_to(frames, &intent.ports).await?;
         Ok(failures)

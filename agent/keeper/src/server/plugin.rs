@@ -199,7 +199,7 @@ fn bind(socket: &Path) -> io::Result<(UnixListener, FileId)> {
 async fn serve(plugin: &Arc<Plugin>, listener: UnixListener, socket: &Path, id: FileId) {
     let lost = async {
         while FileId::of(socket).is_ok_and(|found| found == id) {
-            sleep(LOOK_AGAIN).await;
+            sleep(RECHECK_INTERVAL).await;
         }
     };
     let router = router(plugin.clone());
@@ -240,7 +240,7 @@ const ENDS_FIRST: Duration = Duration::from_secs(1);
 /// The delay before a retry.
 const AGAIN: Duration = Duration::from_millis(250);
 /// How often the socket's file is checked.
-const LOOK_AGAIN: Duration = Duration::from_secs(2);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {

@@ -114,10 +114,10 @@ impl Tunnels {
     /// briefly.
     pub(super) fn repair(&self) {
         let mut running = self.running.lock();
-        let Some(now) = running.as_mut() else { return };
-        if now.engine.status().is_none() {
+        let Some(current) = running.as_mut() else { return };
+        if current.engine.status().is_none() {
             warn!("WireGuard forwarding stopped; restarting it");
-            let wanted = now.wanted.clone();
+            let wanted = current.wanted.clone();
             *running = None;
             drop(running);
             if let Err(error) = self.apply(Some(wanted)) {
@@ -126,7 +126,7 @@ impl Tunnels {
             return;
         }
         // `apply` reports these errors to the agent.
-        let _ = now.open(&self.mounts);
+        let _ = current.open(&self.mounts);
     }
 
     /// The tunnels' status; `None` if there are none.

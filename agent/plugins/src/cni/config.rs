@@ -151,11 +151,11 @@ impl Config {
             CniError::new(error::UNDECODABLE, "the network configuration is not a JSON object")
                 .details(error.to_string())
         })?;
-        let said = raw.get("cniVersion").and_then(Value::as_str).unwrap_or("0.1.0");
-        let version = VERSIONS.iter().position(|known| *known == said).ok_or_else(|| {
+        let requested = raw.get("cniVersion").and_then(Value::as_str).unwrap_or("0.1.0");
+        let version = VERSIONS.iter().position(|known| *known == requested).ok_or_else(|| {
             CniError::new(
                 error::INCOMPATIBLE_VERSION,
-                format!("CNI version {said} is not supported"),
+                format!("CNI version {requested} is not supported"),
             )
             .details(format!("supported versions: {}", VERSIONS.join(", ")))
         })?;
@@ -319,9 +319,10 @@ impl Dns {
 
 /// The version in the configuration if it is supported, otherwise the newest.
 pub(super) fn requested_version(stdin: &[u8]) -> String {
-    let said = keys::parse(stdin).ok();
-    let said = said.as_ref().and_then(|value| value.get("cniVersion")).and_then(Value::as_str);
-    let known = said.filter(|said| VERSIONS.contains(said));
+    let requested = keys::parse(stdin).ok();
+    let requested =
+        requested.as_ref().and_then(|value| value.get("cniVersion")).and_then(Value::as_str);
+    let known = requested.filter(|requested| VERSIONS.contains(requested));
     known.unwrap_or(VERSIONS[VERSIONS.len() - 1]).to_owned()
 }
 

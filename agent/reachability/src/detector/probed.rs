@@ -160,10 +160,10 @@ impl Probed {
         match (self.liveness, self.silent, self.interest) {
             // A new endpoint is waiting for the reply.
             (Liveness::Pending { is_used: false, .. }, sent, _) => {
-                HURRY.min(FIRST_RETRY * sent.max(1))
+                FAST_INTERVAL.min(FIRST_RETRY * sent.max(1))
             }
             (Liveness::Up { .. }, BURST_FROM.., _) if !self.is_new(now, is_limited) => BURST,
-            (Liveness::Pending { .. }, ..) | (Liveness::Up { .. }, 1.., _) => HURRY,
+            (Liveness::Pending { .. }, ..) | (Liveness::Up { .. }, 1.., _) => FAST_INTERVAL,
             _ if is_limited && (self.is_busy() || self.is_suspected) => IN_USE,
             (Liveness::Up { .. }, 0, Interest::Idle) if self.known => IDLE,
             _ => IN_USE,
@@ -239,7 +239,7 @@ const SILENT_HANDSHAKE: u32 = 42;
 /// How long a new peer may need to program its side.
 const NEW_FOR: Duration = Duration::from_secs(3);
 pub(super) const FIRST_RETRY: Duration = Duration::from_millis(25);
-const HURRY: Duration = Duration::from_millis(150);
+const FAST_INTERVAL: Duration = Duration::from_millis(150);
 const BURST: Duration = Duration::from_millis(50);
 pub(super) const IN_USE: Duration = Duration::from_secs(1);
 pub(super) const IDLE: Duration = Duration::from_secs(10);

@@ -156,8 +156,8 @@ fn check_subnets(request: &NetworkRequest) -> Result<(), Failure> {
 /// Checks that gateways, ranges and auxiliary addresses lie in the requested subnets.
 fn check_plan(request: &NetworkRequest) -> Result<(), Failure> {
     let subnet = |address: IpAddr| {
-        let is_alike = |net: &&IpNet| net.addr().is_ipv4() == address.is_ipv4();
-        request.subnets.iter().find(is_alike).ok_or_else(|| {
+        let is_same_family = |net: &&IpNet| net.addr().is_ipv4() == address.is_ipv4();
+        request.subnets.iter().find(is_same_family).ok_or_else(|| {
             bad(format!("{address} is not in any of the given subnets"))
                 .hint("specify its subnet with --subnet")
         })

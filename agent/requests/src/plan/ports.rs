@@ -321,8 +321,8 @@ impl RequestedPort<'_> {
 }
 
 /// Gives each unassigned entry a port that its service already holds for the same target, if
-/// `alike` accepts it. Its arguments say whether the settings and the source list are unchanged.
-fn keep(asked: &mut [RequestedPort<'_>], alike: impl Fn(bool, bool) -> bool) {
+/// `is_match` accepts it. Its arguments say whether the settings and the source list are unchanged.
+fn keep(asked: &mut [RequestedPort<'_>], is_match: impl Fn(bool, bool) -> bool) {
     for index in 0..asked.len() {
         let port = &asked[index];
         let Some((first, last)) = port.request.published.choices() else { continue };
@@ -331,18 +331,18 @@ fn keep(asked: &mut [RequestedPort<'_>], alike: impl Fn(bool, bool) -> bool) {
         let held = held.filter(|(_, (_, claimed))| claimed.conflict.is_none());
         let last = last - (port.request.count - 1);
         let mut pairs = held.map(|(at, (held, _))| (at, held, port.at(held.published)));
-        let kept = pairs.find(|(at, held, now)| {
+        let kept = pairs.find(|(at, held, current)| {
             let target = |p: &PublishedPort| (p.target, p.count, p.protocol);
             let mut taken = asked.iter().filter_map(|other| other.port.as_ref());
             (first..=last).contains(&held.published)
-                && target(held) == target(now)
-                && alike(
-                    *held == now,
+                && target(held) == target(current)
+                && is_match(
+                    *held == current,
                     existing.body.spec.own_sources_of(*at) == port.sources.as_ref(),
                 )
-                && !taken.any(|taken| taken.overlaps(now))
+                && !taken.any(|taken| taken.overlaps(current))
         });
-        let kept = kept.map(|(.., now)| now);
+        let kept = kept.map(|(.., current)| current);
         asked[index].port = kept;
     }
 }

@@ -83,8 +83,8 @@ impl LivenessSocket {
         if from.ip() != *router {
             return None;
         }
-        let said: BTreeSet<_> = answer.endpoints.into_iter().collect();
-        let (ended, live) = asked.iter().copied().partition(|id| said.contains(id));
+        let reported: BTreeSet<_> = answer.endpoints.into_iter().collect();
+        let (ended, live) = asked.iter().copied().partition(|id| reported.contains(id));
         Some(LivenessReply { node: *node, ended, live })
     }
 }

@@ -128,7 +128,7 @@ impl ProbeSockets {
                 let answer = tokio::select! {
                     // cancel-safe: an unread reply stays in its socket
                     (peer, sample) = sockets.echo.answer() => ProbeReply::Alive(peer, sample),
-                    said = sockets.questions.answer() => ProbeReply::Ended(said),
+                    exits = sockets.questions.answer() => ProbeReply::Ended(exits),
                 };
                 (answer, *network)
             })

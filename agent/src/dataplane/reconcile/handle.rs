@@ -19,7 +19,7 @@ pub(crate) struct Handle {
     pub(super) status: watch::Sender<Arc<ReconcileStatus>>,
     pub(super) added: watch::Sender<AddedAddresses>,
     pub(super) read_sandboxes: watch::Sender<BTreeSet<String>>,
-    pub(super) look: Arc<Notify>,
+    pub(super) resync: Arc<Notify>,
     pub(super) changed: Arc<Notify>,
     pub(super) host_table: Arc<Notify>,
 }
@@ -68,7 +68,7 @@ impl Handle {
 
     /// Triggers a pass, even if the desired state is unchanged.
     pub(crate) fn force_pass(&self) {
-        self.look.notify_one();
+        self.resync.notify_one();
     }
 
     /// Recomputes the desired state after a host-local change, and applies it if it differs.
@@ -79,7 +79,7 @@ impl Handle {
     /// Like [`force_pass`](Self::force_pass), and waits up to `max_wait` for a pass that began
     /// after this call.
     pub(crate) async fn force_pass_and_wait(&self, max_wait: Duration) {
-        self.passed(&self.look, max_wait).await;
+        self.passed(&self.resync, max_wait).await;
     }
 
     /// Like [`change`](Self::change), and waits up to `max_wait` for a pass that began after this

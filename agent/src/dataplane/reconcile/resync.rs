@@ -44,9 +44,9 @@ impl ResyncSchedule {
 
     /// The namespaces to reread in this pass.
     pub(super) fn take(&mut self) -> BTreeSet<NetnsKey> {
-        let mut doubted = mem::take(&mut self.failed);
-        doubted.extend(self.turn.split_off(self.turn.len().saturating_sub(AT_ONCE)));
-        doubted
+        let mut dirty = mem::take(&mut self.failed);
+        dirty.extend(self.turn.split_off(self.turn.len().saturating_sub(AT_ONCE)));
+        dirty
     }
 
     pub(super) fn failed(&mut self, step: &Step) {
@@ -88,22 +88,22 @@ mod tests {
     #[test]
     fn failed_namespaces_are_reread_at_once_and_the_rest_in_turn() {
         let mut now = Instant::now();
-        let mut looks = ResyncSchedule::new(now);
-        looks.failed(&Step::DelNamespace { ns: NetnsKey::Network(3) });
-        assert_eq!(looks.next(now), now + PAUSE);
-        assert_eq!(looks.take(), [NetnsKey::Network(3)].into());
-        assert!(looks.take().is_empty() && !looks.is_due(now));
+        let mut resyncs = ResyncSchedule::new(now);
+        resyncs.failed(&Step::DelNamespace { ns: NetnsKey::Network(3) });
+        assert_eq!(resyncs.next(now), now + PAUSE);
+        assert_eq!(resyncs.take(), [NetnsKey::Network(3)].into());
+        assert!(resyncs.take().is_empty() && !resyncs.is_due(now));
 
-        now = looks.next(now);
-        assert!(looks.is_due(now));
-        looks.begin((1..=40).map(NetnsKey::Network), now);
+        now = resyncs.next(now);
+        assert!(resyncs.is_due(now));
+        resyncs.begin((1..=40).map(NetnsKey::Network), now);
         let mut seen = BTreeSet::new();
         for most in [AT_ONCE, AT_ONCE, 8] {
-            assert_eq!(looks.next(now), now + PAUSE);
-            let due = looks.take();
+            assert_eq!(resyncs.next(now), now + PAUSE);
+            let due = resyncs.take();
             assert_eq!(due.len(), most);
             seen.extend(due);
         }
-        assert_eq!((seen.len(), looks.next(now)), (40, now + RESYNC));
+        assert_eq!((seen.len(), resyncs.next(now)), (40, now + RESYNC));
     }
 }

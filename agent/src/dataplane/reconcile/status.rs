@@ -196,11 +196,12 @@ impl ReconcileStatus {
         failed: &[PassFailure],
         failing_sandboxes: &BTreeMap<String, Vec<PassFailure>>,
     ) -> Self {
-        let said = |failed: &[PassFailure]| {
-            let mut said: Vec<_> = failed.iter().take(SAID).map(|f| f.what.clone()).collect();
-            let more = failed.len().checked_sub(SAID).filter(|more| *more > 0);
-            said.extend(more.map(|more| format!("{more} more")));
-            said
+        let summarize = |failed: &[PassFailure]| {
+            let mut summaries: Vec<_> =
+                failed.iter().take(MAX_REPORTED_FAILURES).map(|f| f.what.clone()).collect();
+            let more = failed.len().checked_sub(MAX_REPORTED_FAILURES).filter(|more| *more > 0);
+            summaries.extend(more.map(|more| format!("{more} more")));
+            summaries
         };
         let in_sync = failed.is_empty();
         let same = in_sync == self.in_sync && self.ended > 0;
@@ -210,10 +211,10 @@ impl ReconcileStatus {
             ended: self.begun,
             in_sync,
             since: if same { self.since } else { Instant::now() },
-            failed: said(failed),
+            failed: summarize(failed),
             failing_sandboxes: failing_sandboxes
                 .iter()
-                .map(|(name, what)| (name.clone(), said(what)))
+                .map(|(name, what)| (name.clone(), summarize(what)))
                 .collect(),
             ready: ReadyEndpoints::new(
                 desired,
@@ -225,7 +226,7 @@ impl ReconcileStatus {
 }
 
 /// The most failures that are listed individually.
-const SAID: usize = 20;
+const MAX_REPORTED_FAILURES: usize = 20;
 
 /// The endpoints of a pass, minus those that a failure affects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -18,10 +18,10 @@ pub(super) struct HostSysctls(watch::Sender<BTreeMap<String, String>>);
 impl HostSysctls {
     /// Takes the wanted values from a pass. A pass that has not read the host's namespace knows
     /// only some of them.
-    pub(super) fn learn(&self, look: &Observation) {
-        let Some(host) = look.desired.namespaces.get(&NetnsKey::Host) else { return };
+    pub(super) fn learn(&self, observation: &Observation) {
+        let Some(host) = observation.desired.namespaces.get(&NetnsKey::Host) else { return };
         self.0.send_modify(|sysctls| {
-            if look.read.contains(&NetnsKey::Host) {
+            if observation.read.contains(&NetnsKey::Host) {
                 sysctls.clear();
             }
             sysctls.extend(host.sysctls.clone());

@@ -75,7 +75,7 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
             "no traffic passes through the tunnel between {own} and {}, although the agents are up: check that UDP port {port} is open in both directions",
             peers.join(", "),
         );
-        problem(ProblemCode::TunnelBlocked, message, &look_at(port))
+        problem(ProblemCode::TunnelBlocked, message, &port_hint(port))
     };
     problems.extend(by_port.into_iter().map(closed));
     problems
@@ -160,7 +160,7 @@ pub(super) async fn encryption(
                 "encrypted networks do not reach {name}, although the host is up: check that UDP port {port} is open in both directions"
             );
             problems.push(
-                problem(ProblemCode::EncryptionBlocked, message, &look_at(port))
+                problem(ProblemCode::EncryptionBlocked, message, &port_hint(port))
                     .subject(format!("node/{name}")),
             );
         }
@@ -175,6 +175,6 @@ pub(super) async fn encryption(
     Some((encryption, drops, problems))
 }
 
-fn look_at(port: u16) -> String {
+fn port_hint(port: u16) -> String {
     format!("run tcpdump -ni any udp port {port} on both hosts to see where packets are lost")
 }

@@ -45,12 +45,12 @@ pub(crate) async fn run(
     let mut screen = Screen::open()?;
     let mut before: Option<Traffic> = None;
     loop {
-        let now = tokio::select! {
-            now = client.traffic() => now?,
+        let current = tokio::select! {
+            current = client.traffic() => current?,
             () = screen.quit() => return Ok(0),
         };
-        screen.show(|rows| rates(&now, before.as_ref(), rows))?;
-        before = Some(now);
+        screen.show(|rows| rates(&current, before.as_ref(), rows))?;
+        before = Some(current);
         tokio::select! {
             () = tokio::time::sleep(REFRESH) => {}
             () = screen.quit() => return Ok(0),
@@ -75,9 +75,9 @@ fn totals(traffic: &Traffic) -> String {
 }
 
 /// The busiest backends that fit in `rows` lines, with their rates since `before`.
-fn rates(now: &Traffic, before: Option<&Traffic>, rows: usize) -> String {
+fn rates(current: &Traffic, before: Option<&Traffic>, rows: usize) -> String {
     let seconds =
-        before.map(|before| now.at_unix_ms.saturating_sub(before.at_unix_ms) as f64 / 1e3);
+        before.map(|before| current.at_unix_ms.saturating_sub(before.at_unix_ms) as f64 / 1e3);
     let earlier: BTreeMap<_, _> =
         before.iter().flat_map(|before| &before.backends).map(|row| (key(row), row)).collect();
     let rate = |row: &TrafficOfBackend, of: fn(&TrafficOfBackend) -> u64| {
@@ -87,7 +87,7 @@ fn rates(now: &Traffic, before: Option<&Traffic>, rows: usize) -> String {
         let since = of(row).checked_sub(earlier).unwrap_or(of(row));
         Some(since as f64 / seconds)
     };
-    let mut busiest: Vec<_> = now
+    let mut busiest: Vec<_> = current
         .backends
         .iter()
         .map(|row| (row, rate(row, |row| row.connections), rate(row, all_bytes)))
@@ -105,7 +105,7 @@ fn rates(now: &Traffic, before: Option<&Traffic>, rows: usize) -> String {
         "sent",
         "received",
     ]);
-    let notes = gaps(now);
+    let notes = gaps(current);
     let room = rows.saturating_sub(HEADER_LINES + notes.lines().count());
     for (row, new, per_second) in busiest.iter().take(room) {
         table.row([

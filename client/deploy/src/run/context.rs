@@ -110,8 +110,10 @@ impl<'a> Run<'a> {
         }
         if let Err(failure) = self.cluster.set_draining(container, true).await {
             let existing = self.host(container)?.containers(&container.service).await?;
-            let now = existing.iter().find(|now| now.id == container.id);
-            if now.is_some_and(|now| !now.is_failing() && now.restarts == container.restarts) {
+            let current = existing.iter().find(|current| current.id == container.id);
+            if current.is_some_and(|current| {
+                !current.is_failing() && current.restarts == container.restarts
+            }) {
                 return Err(failure);
             }
         }

@@ -233,11 +233,11 @@ async fn execute<'a>(run: &'a Run<'a>, journal: Option<&Journal>) -> Result<(), 
         run.abort(failure, OnFailure::Rollback);
     }
     for wave in &waves {
-        let (later, now): (Vec<_>, Vec<_>) =
+        let (later, immediate): (Vec<_>, Vec<_>) =
             wave.iter().partition(|update| is_awaited_last(update, &updates));
         tokio::join!(
             join_all(later.iter().map(|update| guard(update, update.launch()))),
-            join_all(now.iter().map(|update| guard(update, update.complete())))
+            join_all(immediate.iter().map(|update| guard(update, update.complete())))
         );
     }
     let deferred = updates.iter().filter(|update| is_awaited_last(update, &updates));

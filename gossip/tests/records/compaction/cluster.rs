@@ -190,8 +190,8 @@ impl Cluster {
         let mut drafts = replica.due(|_| Vec::new());
         drafts.extend(replica.level_due());
         drafts.extend(replica.must_write().then(facts));
-        let heir = state.managers().next().map_or(node.id, |manager| manager.id);
-        let promise = ReclaimPromise { removed: state.removed_digest(), heir };
+        let successor = state.managers().next().map_or(node.id, |manager| manager.id);
+        let promise = ReclaimPromise { removed: state.removed_digest(), successor };
         if !state.removed.is_empty() && node.promise.as_ref() != Some(&promise) {
             drafts.push(promise.draft());
         }

@@ -84,11 +84,11 @@ impl Kernel {
                 }
             }
         }
-        let standing = plan.steps.iter().filter_map(|step| match step {
+        let existing = plan.steps.iter().filter_map(|step| match step {
             Step::SetNeighbour { address, .. } => Some(*address),
             _ => None,
         });
-        self.recent_addresses().saw(standing);
+        self.recent_addresses().saw(existing);
         close(mem::take(&mut pass.announcers));
         drop(pass);
         self.listen_in(plan.steps.iter().flat_map(Step::namespaces).collect()).await;

@@ -25,7 +25,7 @@ impl Kernel {
         let inner = self.inner.clone();
         let differ = move || {
             let mut files = inner.host_sysctls.lock();
-            read_here(&mut files, &wanted).iter().any(|(path, now)| wanted[path] != *now)
+            read_here(&mut files, &wanted).iter().any(|(path, current)| wanted[path] != *current)
         };
         if host.spawn(differ).await.unwrap_or(false) {
             self.mark_dirty([NetnsKey::Host]);
@@ -55,20 +55,20 @@ pub(crate) fn read_here(
             if lacks(path) {
                 return Some((path.clone(), value.clone()));
             }
-            let now = files.read(format!("/proc/sys/{path}")).ok()?;
+            let current = files.read(format!("/proc/sys/{path}")).ok()?;
             let seconds = |text: &str| text.parse::<u32>().ok();
-            let is_on_already = is_overlay_forwarding(path, value) && now != "0"
-                || path == SRC_VALID_MARK_SYSCTL && src_valid_mark_satisfies(&now, value);
+            let is_on_already = is_overlay_forwarding(path, value) && current != "0"
+                || path == SRC_VALID_MARK_SYSCTL && src_valid_mark_satisfies(&current, value);
             let is_timeout = is_conntrack(path) && path.contains("_timeout_");
             let is_acceptable = match path.as_str() {
-                TIME_WAIT_SYSCTL => now != DEFAULT_TIME_WAIT_S,
-                FIN_WAIT_SYSCTL => seconds(&now) >= Some(MIN_FIN_WAIT_S),
-                _ => is_timeout && seconds(&now) >= seconds(value),
+                TIME_WAIT_SYSCTL => current != DEFAULT_TIME_WAIT_S,
+                FIN_WAIT_SYSCTL => seconds(&current) >= Some(MIN_FIN_WAIT_S),
+                _ => is_timeout && seconds(&current) >= seconds(value),
             };
             if is_on_already || is_acceptable {
                 return Some((path.clone(), value.clone()));
             }
-            Some((path.clone(), now))
+            Some((path.clone(), current))
         })
         .collect()
 }

@@ -20,9 +20,9 @@ pub fn probe_address(link: &HostLink, address: Ipv4Addr) -> io::Result<Option<Ma
     let Some(own) = link.mac else { return Ok(None) };
     let arp = i32::from((libc::ETH_P_ARP as u16).to_be());
     let mut socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(arp)))?;
-    let asker = Announcer::open()?;
+    let announcer = Announcer::open()?;
     for _ in 0..PROBES {
-        asker.send(link.parent.index, &probe(own, address))?;
+        announcer.send(link.parent.index, &probe(own, address))?;
         let until = Instant::now() + WAIT;
         while let Some(left) = until.checked_duration_since(Instant::now()).filter(|d| !d.is_zero())
         {

@@ -55,7 +55,7 @@ impl LearnedTable {
 
     /// Whether another program may have changed the table since it was read.
     pub fn is_stale(&mut self) -> bool {
-        !reader::generation(&mut self.socket).is_ok_and(|now| Some(now) == self.generation)
+        !reader::generation(&mut self.socket).is_ok_and(|current| Some(current) == self.generation)
     }
 
     /// Changes elements. They are in effect when this returns.

@@ -99,26 +99,31 @@ impl Kernel {
         // The loop repeats only if `due` has grown, so it terminates.
         loop {
             due.iter().for_each(|ns| scope.add(ns.clone()));
-            let (mut stood, desired) = states(&mut scope, known.intent, intent);
+            let (mut previous_state, desired) = states(&mut scope, known.intent, intent);
             let unknown = desired.namespaces.iter().filter(|(ns, wanted)| {
-                stood.namespaces.get(ns).is_none_or(|stands| !covers(ns, stands, wanted))
+                previous_state
+                    .namespaces
+                    .get(ns)
+                    .is_none_or(|existing| !covers(ns, existing, wanted))
             });
             due.extend(unknown.map(|(ns, _)| ns.clone()));
-            due.extend(stood.namespaces.keys().filter(|ns| !self.is_there(ns)).cloned());
+            due.extend(previous_state.namespaces.keys().filter(|ns| !self.is_there(ns)).cloned());
             for (vni, names) in &links {
                 let ns = NetnsKey::Network(*vni);
-                if !due.contains(&ns) && self.refresh(&mut stood, &ns, names).await.is_none() {
+                if !due.contains(&ns)
+                    && self.refresh(&mut previous_state, &ns, names).await.is_none()
+                {
                     due.insert(ns);
                 }
             }
             if !due.iter().all(|ns| scope.is_whole(ns)) {
                 continue;
             }
-            let look = self.read(desired, stood, &due).await?;
+            let observation = self.read(desired, previous_state, &due).await?;
             let count = due.len();
-            due.extend(lost_ends(&look).cloned());
+            due.extend(lost_ends(&observation).cloned());
             if due.len() == count {
-                return Ok(look);
+                return Ok(observation);
             }
         }
     }
@@ -130,31 +135,31 @@ impl Kernel {
     /// Rereads some links of a network. `None` if the whole namespace must be read instead.
     async fn refresh(
         &self,
-        stood: &mut NodeState,
+        previous_state: &mut NodeState,
         key: &NetnsKey,
         names: &BTreeSet<String>,
     ) -> Option<()> {
-        let stands = stood.namespaces.get_mut(key)?;
-        let mut seen = some_links(key, &self.open(key).ok()?, stands.clone(), names).await?;
+        let existing = previous_state.namespaces.get_mut(key)?;
+        let mut seen = some_links(key, &self.open(key).ok()?, existing.clone(), names).await?;
         for name in names {
-            let (before, mut now) = match (stands.links.get(name), seen.remove(name)) {
-                (Some(before), Some(now)) => (before, now),
+            let (before, mut current) = match (existing.links.get(name), seen.remove(name)) {
+                (Some(before), Some(current)) => (before, current),
                 (None, None) => continue,
                 _ => return None,
             };
-            if let (LinkKind::Veth { .. }, LinkKind::Veth { .. }) = (&before.kind, &now.kind) {
-                now.kind = before.kind.clone();
+            if let (LinkKind::Veth { .. }, LinkKind::Veth { .. }) = (&before.kind, &current.kind) {
+                current.kind = before.kind.clone();
             }
             // A port for a container engine is created outside the reconcile pass, without a
             // bridge.
-            let is_loose = now.master != before.master;
-            if now.kind != before.kind || (is_loose && port_mac(name).is_none()) {
+            let is_loose = current.master != before.master;
+            if current.kind != before.kind || (is_loose && port_mac(name).is_none()) {
                 return None;
             }
-            let stands = Arc::make_mut(stands);
-            stands.links.insert(name.clone(), now);
+            let existing = Arc::make_mut(existing);
+            existing.links.insert(name.clone(), current);
             if is_loose {
-                forget_port(stands, name);
+                forget_port(existing, name);
             }
         }
         Some(())
@@ -226,10 +231,10 @@ fn is_missing(error: &NetnsError) -> bool {
 }
 
 /// The previous and the desired state, within a scope.
-fn states(scope: &mut Scope, before: &Intent, now: &Intent) -> (NodeState, NodeState) {
-    let [before, now] = scope.narrow([before, now]);
-    let desired = NodeState::from_intent(&now);
-    match before == now {
+fn states(scope: &mut Scope, before: &Intent, current: &Intent) -> (NodeState, NodeState) {
+    let [before, current] = scope.narrow([before, current]);
+    let desired = NodeState::from_intent(&current);
+    match before == current {
         true => (desired.clone(), desired),
         false => (NodeState::from_intent(&before).sharing(&desired), desired),
     }
@@ -239,32 +244,36 @@ fn states(scope: &mut Scope, before: &Intent, now: &Intent) -> (NodeState, NodeS
 /// namespace must be read if a new sysctl is wanted, a table's shape changes, a VLAN is no longer
 /// wanted (it may be the operator's), or anything but elements changes in a sandbox (where foreign
 /// objects may conflict).
-fn covers(key: &NetnsKey, stands: &Arc<Namespace>, wanted: &Arc<Namespace>) -> bool {
-    if Arc::ptr_eq(stands, wanted) {
+fn covers(key: &NetnsKey, existing: &Arc<Namespace>, wanted: &Arc<Namespace>) -> bool {
+    if Arc::ptr_eq(existing, wanted) {
         return true;
     }
-    let shapes = [stands, wanted].map(|ns| ns.tables.iter().map(|(of, table)| (of, &table.shape)));
-    let [stood, shapes] = shapes;
+    let shapes =
+        [existing, wanted].map(|ns| ns.tables.iter().map(|(of, table)| (of, &table.shape)));
+    let [previous_state, shapes] = shapes;
     let is_wanted = |(name, link): (&String, &Link)| {
         !matches!(link.kind, LinkKind::Vlan(_)) || wanted.links.contains_key(name)
     };
-    let [before, now] =
-        [stands, wanted].map(|ns| (&ns.links, &ns.addresses, &ns.routes, &ns.rules));
-    stood.eq(shapes)
-        && wanted.sysctls.keys().all(|path| stands.sysctls.contains_key(path))
-        && stands.links.iter().all(is_wanted)
-        && (!matches!(key, NetnsKey::Sandbox(_)) || before == now)
+    let [before, current] =
+        [existing, wanted].map(|ns| (&ns.links, &ns.addresses, &ns.routes, &ns.rules));
+    previous_state.eq(shapes)
+        && wanted.sysctls.keys().all(|path| existing.sysctls.contains_key(path))
+        && existing.links.iter().all(is_wanted)
+        && (!matches!(key, NetnsKey::Sandbox(_)) || before == current)
 }
 
 /// The namespaces whose assumed state still has the peer of a deleted veth. Deleting one end
 /// deletes both, so these namespaces must be read.
-fn lost_ends(look: &Observation) -> impl Iterator<Item = &NetnsKey> {
-    let wanted = look.read.iter().filter_map(|ns| Some((ns, look.desired.namespaces.get(ns)?)));
+fn lost_ends(observation: &Observation) -> impl Iterator<Item = &NetnsKey> {
+    let wanted = observation
+        .read
+        .iter()
+        .filter_map(|ns| Some((ns, observation.desired.namespaces.get(ns)?)));
     let missing = wanted.flat_map(|(ns, wanted)| {
-        wanted.links.iter().filter(|(name, _)| look.observed.link(ns, name).is_none())
+        wanted.links.iter().filter(|(name, _)| observation.observed.link(ns, name).is_none())
     });
     let ends = missing.filter_map(|(_, link)| link.far_end());
-    ends.filter(|(far, name)| look.observed.link(far, name).is_some()).map(|(far, _)| far)
+    ends.filter(|(far, name)| observation.observed.link(far, name).is_some()).map(|(far, _)| far)
 }
 
 #[cfg(test)]
@@ -277,8 +286,8 @@ mod tests {
         let parent = Parent { index: 2, lowest_index: 2, name: "eth0".into() };
         let mut host = Namespace::default();
         host.links.insert("eth0.40".into(), Link::tagged(&Vlan { parent, id: 40 }));
-        let stands = Arc::new(host.clone());
-        assert!(covers(&NetnsKey::Host, &stands, &Arc::new(host)));
-        assert!(!covers(&NetnsKey::Host, &stands, &Arc::default()));
+        let existing = Arc::new(host.clone());
+        assert!(covers(&NetnsKey::Host, &existing, &Arc::new(host)));
+        assert!(!covers(&NetnsKey::Host, &existing, &Arc::default()));
     }
 }

@@ -337,33 +337,33 @@ fn complete(
     match (&mut raw.link.kind, wanted) {
         // Infer the socket's namespace from the port, which differs between plain and encrypted
         // VXLAN.
-        (LinkKind::Vxlan(now), Some(LinkKind::Vxlan(wanted))) => {
-            now.encrypted = wanted.encrypted && now.port == wanted.port;
+        (LinkKind::Vxlan(current), Some(LinkKind::Vxlan(wanted))) => {
+            current.encrypted = wanted.encrypted && current.port == wanted.port;
             // The kernel omits an unspecified source address.
-            now.local = now.local.or(wanted.local.filter(IpAddr::is_unspecified));
+            current.local = current.local.or(wanted.local.filter(IpAddr::is_unspecified));
         }
         (LinkKind::Shared { parent, .. }, Some(LinkKind::Shared { parent: wanted, .. }))
             if parent.lowest_index == wanted.lowest_index =>
         {
             parent.clone_from(wanted);
         }
-        (LinkKind::Vlan(now), Some(LinkKind::Vlan(wanted)))
-            if now.parent.lowest_index == wanted.parent.index =>
+        (LinkKind::Vlan(current), Some(LinkKind::Vlan(wanted)))
+            if current.parent.lowest_index == wanted.parent.index =>
         {
-            now.parent.clone_from(&wanted.parent);
+            current.parent.clone_from(&wanted.parent);
         }
-        (LinkKind::Wireguard(now), wanted) => {
+        (LinkKind::Wireguard(current), wanted) => {
             let what = "the WireGuard peers";
             let failed = |source| ObserveError::Netlink { ns: key.to_string(), what, source };
             let tunnels;
-            (*now, tunnels) = wireguard::read_here(&raw.name).map_err(failed)?;
+            (*current, tunnels) = wireguard::read_here(&raw.name).map_err(failed)?;
             if let Some(LinkKind::Wireguard(wanted)) = wanted {
                 // The device follows roaming peers, so a changed endpoint is not a difference. The hub
                 // does not roam.
-                for (peer, now) in &mut now.peers {
-                    now.endpoint = wanted.peers.get(peer).and_then(|wanted| wanted.endpoint);
-                    if raw.name == HUB_LINK && now.endpoint.is_some() {
-                        now.endpoint = tunnels.get(peer).and_then(|tunnel| tunnel.endpoint);
+                for (peer, current) in &mut current.peers {
+                    current.endpoint = wanted.peers.get(peer).and_then(|wanted| wanted.endpoint);
+                    if raw.name == HUB_LINK && current.endpoint.is_some() {
+                        current.endpoint = tunnels.get(peer).and_then(|tunnel| tunnel.endpoint);
                     }
                 }
             }

@@ -50,7 +50,7 @@ pub(crate) fn join_pairs(
             let by_name = || {
                 ends.iter().find(|(other, name)| {
                     let end = state.link(other, name);
-                    named_alike(ns, link, other, name, end.and_then(|l| l.mac))
+                    has_matching_names(ns, link, other, name, end.and_then(|l| l.mac))
                 })
             };
             let seen = wanted.filter(|wanted| ends.contains(*wanted)).cloned();
@@ -77,7 +77,7 @@ fn ends(state: &NodeState) -> BTreeMap<(&NetnsKey, &String), (&NetnsKey, &String
 }
 
 /// Whether one of two ends is named after the other.
-fn named_alike(
+fn has_matching_names(
     ns: &NetnsKey,
     link: &RawLink,
     other: &NetnsKey,

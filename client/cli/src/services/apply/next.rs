@@ -358,13 +358,13 @@ impl<'a> Steps<'a> {
         let startup = &self.stack.startup;
         let (untracked, waiting): (Keys<'a>, Keys<'a>) =
             starting.iter().copied().partition(|key| startup.engine_only.contains(*key));
-        let mut said = String::new();
+        let mut preamble = String::new();
         for (title, keys) in [
             ("No container yet", &waiting & &self.idle),
             ("Left to the container engine", untracked),
         ] {
             if !keys.is_empty() {
-                said += &format!("{title}: {}. ", listed(keys));
+                preamble += &format!("{title}: {}. ", listed(keys));
             }
         }
         let mut pending = Vec::from_iter(starting.clone());
@@ -388,8 +388,9 @@ impl<'a> Steps<'a> {
                 lines.push(format!("Start {key} only on {}.", listed(*nodes)));
             }
         }
-        lines
-            .push(format!("{said}Run this on each host, listing the services that it should run:"));
+        lines.push(format!(
+            "{preamble}Run this on each host, listing the services that it should run:"
+        ));
         lines.push(self.up(keys, ""));
         lines
     }

@@ -235,11 +235,12 @@ impl<'a> Update<'a> {
     /// The parked container that had the place and the data of a step's old one.
     fn earlier(&self, task: &Task<'a>) -> Option<&'a Container> {
         let old = task.step.old.as_ref().filter(|_| self.service.kind == Kind::Server)?;
-        let is_alike = |other: &&Container| other.node == old.node && other.volumes == old.volumes;
+        let has_same_data =
+            |other: &&Container| other.node == old.node && other.volumes == old.volumes;
         let mut peers =
-            self.plan.steps.iter().filter_map(|step| step.old.as_ref()).filter(is_alike);
+            self.plan.steps.iter().filter_map(|step| step.old.as_ref()).filter(has_same_data);
         let position = peers.position(|peer| peer.id == old.id).filter(|_| !stays(task.step))?;
-        let parked = self.plan.garbage.iter().filter(is_alike);
+        let parked = self.plan.garbage.iter().filter(has_same_data);
         parked.filter(|earlier| earlier.condition() == Condition::Parked).nth(position)
     }
 

@@ -111,12 +111,12 @@ impl Batches {
 impl Batch {
     fn new(family: Family, table: &str, changes: &[Change]) -> Self {
         let places = in_order(changes);
-        let alike = places.chunk_by(|a, b| a.1 == b.1 && changes[a.0].set == changes[b.0].set);
-        let pack = |alike: &[(usize, bool)]| {
-            let these: Vec<_> = alike.iter().map(|(n, _)| &changes[*n]).collect();
-            message(family, table, alike[0].1, &these)
+        let runs = places.chunk_by(|a, b| a.1 == b.1 && changes[a.0].set == changes[b.0].set);
+        let pack = |run: &[(usize, bool)]| {
+            let these: Vec<_> = run.iter().map(|(n, _)| &changes[*n]).collect();
+            message(family, table, run[0].1, &these)
         };
-        let packed = alike.map(pack).collect();
+        let packed = runs.map(pack).collect();
         Self { changes: changes.to_vec(), packed }
     }
 }
