@@ -57,6 +57,8 @@ impl Shell {
     /// Returns the real shell of this host.
     #[cfg(test)]
     pub(crate) fn local() -> Self {
+        use super::transport::Dialer as _;
+
         Self::new(super::System.local())
     }
 

@@ -15,7 +15,7 @@ pub(super) struct ExpectedPorts {
     pub(super) old: Ports,
     /// The ports of the version in the files.
     pub(super) new: RefCell<Ports>,
-    /// The [`Service::version`] in the files.
+    /// The [`Service::version`](crate::model::Service::version) in the files.
     pub(super) version: String,
     /// Why no ports are known, although the service may have clients.
     pub(super) obstacle: Option<&'static str>,

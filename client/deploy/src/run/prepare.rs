@@ -1,5 +1,5 @@
-//! Everything that `up` does before it changes a container or a record: it reads the project, locks
-//! and observes the hosts, plans, and delivers images and files.
+//! What `up` does before it changes a container or a record: it reads the project, locks and
+//! observes the hosts, and plans.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
