@@ -48,7 +48,7 @@ pub(super) fn tunnels(
         },
         networks: encrypted_macs
             .iter()
-            .map(|(vni, encrypted_macs)| (*vni, encrypted_macs.iter().filter_map(behind).collect()))
+            .map(|(vni, macs)| (*vni, macs.iter().filter_map(behind).collect()))
             .collect(),
         peers: known,
         hub: None,

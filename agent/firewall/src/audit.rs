@@ -71,8 +71,8 @@ impl Audit {
         tables.find_map(|table| {
             let (chain, _) = table.hooked(Hook::Input).find(|(name, chain)| {
                 let drops = |link: &String| {
-                    let fate = Walk { table, link, port, known: BTreeMap::new() }.chain(name);
-                    !fate.may_accept && (chain.drops || !fate.may_return)
+                    let outcome = Walk { table, link, port, known: BTreeMap::new() }.chain(name);
+                    !outcome.may_accept && (chain.drops || !outcome.may_return)
                 };
                 !links.is_empty() && links.iter().all(drops)
             })?;
@@ -102,13 +102,13 @@ struct Walk<'a> {
 impl<'a> Walk<'a> {
     fn chain(&mut self, name: &'a str) -> ChainOutcome {
         const RETURNS: ChainOutcome = ChainOutcome { may_accept: false, may_return: true };
-        if let Some(fate) = self.known.get(name) {
-            return *fate;
+        if let Some(outcome) = self.known.get(name) {
+            return *outcome;
         }
         // A target such as LOG is not a chain.
         let Some(chain) = self.table.chains.get(name) else { return RETURNS };
         self.known.insert(name, RETURNS);
-        let mut fate = ChainOutcome { may_accept: false, may_return: false };
+        let mut outcome = ChainOutcome { may_accept: false, may_return: false };
         let mut reaches_end = true;
         for rule in &chain.rules {
             let matches: Vec<_> = rule.matches.iter().map(|found| self.holds(found)).collect();
@@ -130,16 +130,16 @@ impl<'a> Walk<'a> {
                     (target.may_accept, target.may_return, false)
                 }
             };
-            fate.may_accept |= accepts;
-            fate.may_return |= returns;
+            outcome.may_accept |= accepts;
+            outcome.may_return |= returns;
             if !continues && !matches.contains(&None) {
                 reaches_end = false;
                 break;
             }
         }
-        fate.may_return |= reaches_end;
-        self.known.insert(name, fate);
-        fate
+        outcome.may_return |= reaches_end;
+        self.known.insert(name, outcome);
+        outcome
     }
 
     fn holds(&self, found: &Match) -> Option<bool> {

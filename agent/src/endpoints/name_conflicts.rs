@@ -231,8 +231,8 @@ mod tests {
         assert_eq!(verdict_of(&cluster.state, cluster.node(2), &displaced), None, "a worker");
 
         // The victim gets its name back. The other endpoint does not count as a first holder.
-        let recorded_holders = [cluster.node(0)].into();
-        cluster.edit(victim).first_for = recorded_holders;
+        let managers = [cluster.node(0)].into();
+        cluster.edit(victim).first_for = managers;
         assert_eq!(verdict_of(&cluster.state, cluster.node(0), &displaced), None);
         conflict(&mut cluster, later, Some(victim));
         conflict(&mut cluster, victim, None);

@@ -247,10 +247,10 @@ impl DataDir {
     /// # Errors
     /// A file cannot be removed.
     pub(crate) fn forget_identity(&self) -> Result<(), DataDirError> {
-        let admission_chain = self.path.join("passport");
+        let chain_path = self.path.join("passport");
         let left = self.path.join(LEFT);
-        allow_missing(fs::rename(&admission_chain, &left))
-            .map_err(|source| DataDirError::Io { path: admission_chain, source })?;
+        allow_missing(fs::rename(&chain_path, &left))
+            .map_err(|source| DataDirError::Io { path: chain_path, source })?;
         self.sync()?;
         let path = self.path.join(SAVED_CONTAINERS);
         allow_missing(fs::remove_dir_all(&path))

@@ -116,21 +116,21 @@ mod tests {
 
     /// Simulates failing passes, each at the end of the previous backoff. Returns the backoff
     /// periods in seconds.
-    fn is_in_backoff(
+    fn backoff_periods(
         backoff: &mut Backoff,
         now: &mut Instant,
         what: &PassFailure,
         passes: usize,
     ) -> Vec<u64> {
-        let mut is_in_backoff = Vec::new();
+        let mut periods = Vec::new();
         for _ in 0..passes {
             let found = BTreeMap::from([("web".to_owned(), vec![what.clone()])]);
             backoff.learn(found, &BTreeSet::new(), &state(1), *now);
             let until = backoff.next(*now).unwrap_or(*now);
-            is_in_backoff.push((until - *now).as_secs());
+            periods.push((until - *now).as_secs());
             *now = until;
         }
-        is_in_backoff
+        periods
     }
 
     #[test]
@@ -138,11 +138,11 @@ mod tests {
         let (mut backoff, mut now) = (Backoff::default(), Instant::now());
         let undone = PassFailure::undone(&Step::DelNamespace { ns: NetnsKey::Host });
         assert_eq!(
-            is_in_backoff(&mut backoff, &mut now, &undone, 9),
+            backoff_periods(&mut backoff, &mut now, &undone, 9),
             [0, 0, 1, 2, 4, 8, 16, 30, 30]
         );
         backoff.learn(BTreeMap::new(), &BTreeSet::new(), &state(1), now + MEMORY);
-        assert_eq!(is_in_backoff(&mut backoff, &mut now, &undone, 1), [0], "long forgotten");
+        assert_eq!(backoff_periods(&mut backoff, &mut now, &undone, 1), [0], "long forgotten");
     }
 
     #[test]
@@ -150,7 +150,7 @@ mod tests {
         let (mut backoff, mut now) = (Backoff::default(), Instant::now());
         let failed = PassFailure::in_sandbox("web", "no".into());
         let before = now;
-        assert_eq!(is_in_backoff(&mut backoff, &mut now, &failed, 1), [1]);
+        assert_eq!(backoff_periods(&mut backoff, &mut now, &failed, 1), [1]);
         let web = BTreeSet::from(["web".to_owned()]);
         assert_eq!(backoff.sandboxes_to_skip(&state(1), before), web);
         assert_eq!(backoff.sandboxes_to_skip(&state(2), before), BTreeSet::new());
