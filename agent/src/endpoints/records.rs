@@ -175,7 +175,7 @@ async fn delete_all(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> Resul
 /// Deletes endpoints' local state, and leaves networks that nothing else on this node needs.
 async fn delete_locally(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> Result<(), Failure> {
     let state = joined.state();
-    let has_egress = |id: &EndpointId| {
+    let has_uplink = |id: &EndpointId| {
         let network = state.endpoints.get(id).map(|endpoint| endpoint.body.network);
         network.and_then(|id| state.networks.get(&id)).is_some_and(|network| !network.body.internal)
     };
@@ -193,7 +193,7 @@ async fn delete_locally(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> R
             }
         }
         for gone in left {
-            pass_on_default_route(persisted, &gone.sandbox, has_egress);
+            pass_on_default_route(persisted, &gone.sandbox, has_uplink);
         }
     });
     forgotten.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
@@ -205,11 +205,11 @@ async fn delete_locally(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> R
 fn pass_on_default_route(
     persisted: &mut PersistentState,
     sandbox: &str,
-    has_egress: impl Fn(&EndpointId) -> bool,
+    has_uplink: impl Fn(&EndpointId) -> bool,
 ) {
     let PersistentState { endpoints, engines, .. } = persisted;
     let others =
-        endpoints.inside(sandbox).filter(|(id, _)| !engines.contains_key(*id) && has_egress(id));
+        endpoints.inside(sandbox).filter(|(id, _)| !engines.contains_key(*id) && has_uplink(id));
     if let Some((&next, _)) = others.min_by_key(|(_, place)| &place.ifname) {
         endpoints.change(next, |place| place.default_route = true);
     }
