@@ -58,7 +58,7 @@ pub struct Sealer {
     /// The last packets and their receivers. A packet is repeated if its receiver replies with a
     /// hello.
     recent: VecDeque<(NodeId, Vec<u8>)>,
-    unknown_peer_opens: TokenBucket,
+    new_address_opens: TokenBucket,
 }
 
 /// Computes the shared secret of two nodes. An agent uses [`SealKey::agree`]. A simulation
@@ -128,8 +128,8 @@ impl Sealer {
         let mut session = [0; 8];
         session.copy_from_slice(&derive(b"ovl-session1")[..8]);
         let secret = Zeroizing::new(derive(b"ovl-tokens1"));
-        let unknown_peer_opens =
-            TokenBucket::new(UNKNOWN_PEER_OPENS_PER_SEC, UNKNOWN_PEER_OPENS_BURST);
+        let new_address_opens =
+            TokenBucket::new(NEW_ADDRESS_OPENS_PER_SEC, NEW_ADDRESS_OPENS_BURST);
         let mut salt = ProcessSalt::default();
         salt.copy_from_slice(&derive(b"ovl-salt1")[..16]);
         let agree = SealKey::agree;
@@ -145,7 +145,7 @@ impl Sealer {
             sealed,
             peers,
             recent,
-            unknown_peer_opens,
+            new_address_opens,
         }
     }
 
@@ -213,7 +213,7 @@ impl Sealer {
         let counter = u64::from_le_bytes(rest.try_into().ok()?);
         let peer = self.peers.get_mut(&sender)?;
         let known = peer.address == Some(from);
-        let budget = if known { &mut peer.opens } else { &mut self.unknown_peer_opens };
+        let budget = if known { &mut peer.opens } else { &mut self.new_address_opens };
         if !budget.take(now) {
             return None;
         }
@@ -366,8 +366,8 @@ const RECENT: usize = 256;
 const PEER_OPENS_PER_SEC: u32 = 200;
 const PEER_OPENS_BURST: u32 = 200;
 /// The shared rate limit for datagrams that do not come from their claimed sender's last address.
-const UNKNOWN_PEER_OPENS_PER_SEC: u32 = 400;
-const UNKNOWN_PEER_OPENS_BURST: u32 = 400;
+const NEW_ADDRESS_OPENS_PER_SEC: u32 = 400;
+const NEW_ADDRESS_OPENS_BURST: u32 = 400;
 const HELLOS_PER_SEC: u32 = 10;
 const HELLOS_BURST: u32 = 10;
 

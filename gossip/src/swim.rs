@@ -299,7 +299,7 @@ impl Swim {
         }
         self.repeat_probe();
         if self.notify_at <= now {
-            self.notify_at = now + self.outbox.stretched(TELL_EVERY).min(2 * TELL_EVERY);
+            self.notify_at = now + self.outbox.stretched(NOTIFY_EVERY).min(2 * NOTIFY_EVERY);
             self.notify_suspects();
         }
         if self.announce_at <= now {
@@ -461,7 +461,7 @@ const REJECTED_AGAIN: Duration = Duration::from_secs(3);
 const STEP_GROWTH: u64 = 16;
 /// The interval at which a suspect is notified directly. At 10 % loss, all ten attempts fail once
 /// in 16 million suspicions.
-const TELL_EVERY: Duration = Duration::from_millis(190);
+const NOTIFY_EVERY: Duration = Duration::from_millis(190);
 /// In a large cluster, a new update is gossiped ahead of foca's next round if at most this many
 /// updates are queued. Such early rounds are at least `GOSSIP_GAP` apart.
 const QUIET_BACKLOG: usize = 2;

@@ -95,12 +95,12 @@ fn wildcard_udp(table: &mut Rules, interfaces: &[Interface]) {
         let ip = keyword(source);
         rules.push(format!("{ip} saddr {prefix} dnat {ip} to {source}"));
     }
-    for (ip, keyword) in [(IpFamily::V4, "ip"), (IpFamily::V6, "ip6")] {
-        let d = ip.digit();
+    for (family, keyword) in [(IpFamily::V4, "ip"), (IpFamily::V6, "ip6")] {
+        let d = family.digit();
         table.map(format!("leg_primary{d}"), format!("type mark : ipv{d}_addr"));
         rules.push(format!("dnat {keyword} to ct mark map @leg_primary{d}"));
         let by_preference = interfaces.iter().filter(|one| one.default).chain(interfaces);
-        let mut addressed = by_preference.filter_map(|one| Some((one, address(one, ip)?)));
+        let mut addressed = by_preference.filter_map(|one| Some((one, address(one, family)?)));
         let Some((primary, source)) = addressed.next() else { continue };
         for interface in interfaces.iter().filter(|one| one.marked && *one != primary) {
             let mark = interface.mark() | Interface::WILDCARD;

@@ -164,8 +164,8 @@ impl PortMapping {
     fn is_on(&self, address: IpAddr) -> bool {
         match self.host_ip {
             None => true,
-            Some(family) if family.is_unspecified() => family.is_ipv4() == address.is_ipv4(),
-            Some(family) => family == address,
+            Some(host_ip) if host_ip.is_unspecified() => host_ip.is_ipv4() == address.is_ipv4(),
+            Some(host_ip) => host_ip == address,
         }
     }
 }

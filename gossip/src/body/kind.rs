@@ -160,8 +160,8 @@ impl Kind {
     }
 }
 
-/// Calls the generic `$function` with the value type of `$kind`. [`Kind::Preserved`] holds a whole
-/// record and has no such type, so it evaluates to `$kept`.
+/// Calls the generic `$function` with the value type of `$kind`. [`Kind::Preserved`] holds a
+/// whole record and has no such type, so it evaluates to `$preserved`.
 macro_rules! with_body_type {
     ($kind:expr, $($function:ident)::+($($argument:expr),*), else $preserved:expr) => {
         match $kind {

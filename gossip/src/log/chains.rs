@@ -50,12 +50,12 @@ impl Chains {
         self.by_key.range(first..).filter_map(|(_, chain)| chain.records().last())
     }
 
-    /// The current record in `self` and in `current`, for each key whose chain differs.
+    /// The current record in `self` and in `newer`, for each key whose chain differs.
     pub(super) fn changed<'a>(
         &'a self,
-        current: &'a Self,
+        newer: &'a Self,
     ) -> impl Iterator<Item = [Option<&'a Record>; 2]> {
-        let changed = self.by_key.changed(&current.by_key);
+        let changed = self.by_key.changed(&newer.by_key);
         changed.map(|(_, both)| both.map(|chain| chain?.records().last()))
     }
 

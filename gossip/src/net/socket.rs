@@ -346,9 +346,9 @@ mod tests {
         let first = Socket::bind(loopback(), &identity(1)).expect("loopback");
         let peer = Socket::bind(loopback(), &identity(2)).expect("loopback");
         let listen = first.local_addr();
-        let mut inlet = peer.attach();
+        let mut receivers = peer.attach();
         let connecting = first.connect(peer.local_addr()).expect("a valid address");
-        let server = async { inlet.incoming.recv().await.expect("attached").await };
+        let server = async { receivers.incoming.recv().await.expect("attached").await };
         let (client, _server) = tokio::join!(connecting, server);
         drop(client);
         first.close(Duration::from_secs(5)).await;
@@ -359,16 +359,16 @@ mod tests {
     async fn a_port_has_another_key_while_connections_to_the_old_one_still_drain() {
         let first = Socket::bind(loopback(), &identity(1)).expect("loopback");
         let peer = Socket::bind(loopback(), &identity(2)).expect("loopback");
-        let mut inlet = peer.attach();
+        let mut receivers = peer.attach();
         let connecting = first.connect(peer.local_addr()).expect("a valid address");
-        let server = async { inlet.incoming.recv().await.expect("attached").await };
+        let server = async { receivers.incoming.recv().await.expect("attached").await };
         let (_client, _server) = tokio::join!(connecting, server);
         let (listen, _used) = (first.local_addr(), first.clone());
         let second = first.renewed(&identity(3)).expect("a descriptor");
         assert_eq!(second.local_addr(), listen);
-        let mut inlet = second.attach();
+        let mut receivers = second.attach();
         let connecting = peer.connect(listen).expect("a valid address");
-        let server = async { inlet.incoming.recv().await.expect("attached").await };
+        let server = async { receivers.incoming.recv().await.expect("attached").await };
         let (client, _server) = tokio::join!(connecting, server);
         let client = client.expect("it has the new key");
         assert_eq!(peer_key(&client), Some(identity(3).key.public()));
@@ -378,10 +378,10 @@ mod tests {
     async fn quic_and_sealed_datagrams_share_the_port() {
         let a = Socket::bind(loopback(), &identity(1)).expect("loopback");
         let b = Socket::bind(loopback(), &identity(2)).expect("loopback");
-        let mut inlet = b.attach();
+        let mut receivers = b.attach();
         let connecting = a.connect(b.local_addr()).expect("a valid address");
         let server = async {
-            let incoming = inlet.incoming.recv().await.expect("attached");
+            let incoming = receivers.incoming.recv().await.expect("attached");
             incoming.await.expect("both sides hold their keys")
         };
         let (client, server) = tokio::join!(connecting, server);
@@ -392,7 +392,7 @@ mod tests {
         a.send(b.local_addr(), b"\x21not ours, not QUIC");
         a.send(b.local_addr(), b"\x20again");
         for expected in [&b"\x20sealed"[..], b"\x20again"] {
-            let (from, datagram) = inlet.datagrams.recv().await.expect("attached");
+            let (from, datagram) = receivers.datagrams.recv().await.expect("attached");
             assert_eq!((from, &datagram[..]), (a.local_addr(), expected));
         }
     }

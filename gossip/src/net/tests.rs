@@ -301,13 +301,13 @@ async fn a_removal_claimed_by_a_non_member_is_ignored() {
     let (me, cluster) = (a.handle.id(), a.handle.cluster());
     let non_member = identity();
     let socket = bind(&non_member);
-    let mut inlet = socket.attach();
+    let mut receivers = socket.attach();
     let removal = Removal { node: me, head: None, previous: None, tips: None }.draft();
     let stamp = crate::record::Stamp { epoch: 1, version: 1, hlc: Hlc::from_unix_ms(2) };
     let proof = crate::live::LiveSet::default().sign(&non_member.key, stamp, &removal);
     let reply = HelloReply::Removed(vec![proof.expect("short")]);
     let answering = async {
-        let incoming = inlet.incoming.recv().await.expect("attached");
+        let incoming = receivers.incoming.recv().await.expect("attached");
         let connection = incoming.await.expect("a handshake");
         let (_, mut send) = hello::listen(&connection, cluster).await.expect("a hello");
         hello::answer(&mut send, &reply).await.expect("open");

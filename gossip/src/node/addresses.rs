@@ -75,8 +75,7 @@ impl PeerAddresses {
         from: SocketAddr,
         how: ContactKind,
     ) -> SocketAddr {
-        let rank =
-            |at: &SocketAddr| advertised.iter().position(|advertised| advertised.ip() == at.ip());
+        let rank = |at: &SocketAddr| advertised.iter().position(|address| address.ip() == at.ip());
         // Prefer the advertised port: NAT may rewrite the source port, while inbound traffic is
         // still forwarded on the advertised one.
         let from = rank(&from).map_or(from, |at| advertised[at]);

@@ -175,15 +175,15 @@ fn a_flood_of_forgeries_leaves_room_for_a_known_source() {
     let mut forged = one.seal(node(2), &packet("forged")).expect("a key");
     forged[60] ^= 1;
     let mut opened = 0;
-    while two.unknown_peer_opens.clone().take(now) {
+    while two.new_address_opens.clone().take(now) {
         assert_eq!(two.open(now, address(66), &forged), OpenOutcome::Nothing);
         opened += 1;
-        assert!(opened <= UNKNOWN_PEER_OPENS_BURST);
+        assert!(opened <= NEW_ADDRESS_OPENS_BURST);
     }
     let datagram = one.seal(node(2), &packet("still")).expect("a key");
     assert_eq!(deliver(now, &mut one, &mut two, datagram).0, [packet("still")]);
     let later = now + Duration::from_secs(1);
-    assert!(two.unknown_peer_opens.take(later), "the budget comes back");
+    assert!(two.new_address_opens.take(later), "the budget comes back");
 }
 
 #[test]

@@ -185,7 +185,7 @@ impl<'a> Pass<'a> {
                 continue;
             };
             // Keep the old `Arc` alive, because its address is part of the key.
-            let (_stood, changes, then) =
+            let (_previous, changes, then) =
                 shared_changes.entry([Arc::as_ptr(actual), want]).or_insert_with(|| {
                     let (changes, then) = with_elements(actual, &self.desired.namespaces[ns]);
                     (actual.clone(), changes, then)

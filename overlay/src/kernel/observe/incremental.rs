@@ -250,16 +250,16 @@ fn covers(key: &NetnsKey, existing: &Arc<Namespace>, wanted: &Arc<Namespace>) ->
     }
     let shapes =
         [existing, wanted].map(|ns| ns.tables.iter().map(|(of, table)| (of, &table.shape)));
-    let [previous_state, shapes] = shapes;
+    let [existing_shapes, wanted_shapes] = shapes;
     let is_wanted = |(name, link): (&String, &Link)| {
         !matches!(link.kind, LinkKind::Vlan(_)) || wanted.links.contains_key(name)
     };
-    let [before, current] =
+    let [before, after] =
         [existing, wanted].map(|ns| (&ns.links, &ns.addresses, &ns.routes, &ns.rules));
-    previous_state.eq(shapes)
+    existing_shapes.eq(wanted_shapes)
         && wanted.sysctls.keys().all(|path| existing.sysctls.contains_key(path))
         && existing.links.iter().all(is_wanted)
-        && (!matches!(key, NetnsKey::Sandbox(_)) || before == current)
+        && (!matches!(key, NetnsKey::Sandbox(_)) || before == after)
 }
 
 /// The namespaces whose assumed state still has the peer of a deleted veth. Deleting one end
