@@ -25,7 +25,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     compare(&variants, &kinds, effort.rounds * 2 - 1)
 }
 
-/// Few rounds suffice under `guest.sh --icount`, where the rates hardly vary.
+/// Runs few rounds, because they are slow under `guest.sh --icount`.
 pub(crate) fn beside_swarm(effort: &Effort) -> Result<()> {
     if !begin_section("Real programs beside Swarm", &[Feature::Docker, Feature::Servers]) {
         return Ok(());
