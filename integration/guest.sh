@@ -119,6 +119,6 @@ tuning='mitigations=off norandmaps init_on_alloc=0 cryptomgr.notests'
 "${enter[@]}" qemu-system-x86_64 "${processors[@]}" -m 3072 -nodefaults -display none -serial stdio -no-reboot "${nics[@]}" \
     -kernel "$kernel/vmlinuz" -initrd "$dir/initrd" -append "console=ttyS0 quiet panic=-1 $tuning" \
     -virtfs local,path=/,mount_tag=files,security_model=none,readonly=on,multidevs=remap </dev/null 2>&1 |
-    tr -d '\r' | tee "$dir/said"
+    stdbuf -oL tr -d '\r' | tee "$dir/said"
 code=$(sed -n 's/^guest: exit //p' "$dir/said")
 exit "${code:-1}"
