@@ -28,9 +28,12 @@ impl Allocator {
         let request = Request::Space(request);
         let begun = self.gossip.now();
         let mut last = None;
+        let granted_before = self.granted_by(owner);
         let attempts = async {
             loop {
-                let may_pass = match last.insert(self.gossip.call(owner, &request, ATTEMPT).await) {
+                let is_busy = self.granted_by(owner) > granted_before;
+                let timeout = if is_busy { ATTEMPT_IF_BUSY } else { ATTEMPT };
+                let may_pass = match last.insert(self.gossip.call(owner, &request, timeout).await) {
                     Ok(Response::Space(Err(SpaceRefusal::UnknownRing))) => {
                         Rings::new(&self.state()).space(ring).is_some()
                     }
@@ -60,22 +63,24 @@ impl Allocator {
     /// [`MAX_WAIT`]. The stall is measured in polls, so time in which this process does not run is
     /// not counted.
     async fn wait_for_owner(&self, owner: NodeId, done: impl Future<Output = ()>) {
-        let granted = || {
-            let state = self.state();
-            state.range_grants.values().filter(|grant| grant.signed.grant.from == owner).count()
-        };
         let mut done = pin!(done);
         let deadline = self.gossip.now() + MAX_WAIT;
-        let mut seen = granted();
+        let mut seen = self.granted_by(owner);
         let mut stalled = Duration::ZERO;
         while self.gossip.timeout(POLL_INTERVAL, &mut done).await.is_none() {
-            let has_granted = mem::replace(&mut seen, granted()) < seen;
+            let has_granted = mem::replace(&mut seen, self.granted_by(owner)) < seen;
             stalled = if has_granted { Duration::ZERO } else { stalled + POLL_INTERVAL };
             let max_stall = if self.is_up(owner) { MAX_STALL } else { MAX_STALL_IF_DOWN };
             if stalled >= max_stall || self.gossip.now() >= deadline {
                 return;
             }
         }
+    }
+
+    /// The number of grants that `owner` has made, as far as this node knows.
+    fn granted_by(&self, owner: NodeId) -> usize {
+        let state = self.state();
+        state.range_grants.values().filter(|grant| grant.signed.grant.from == owner).count()
     }
 
     /// Whether the owner's agent may be running. This includes `Suspect`, because an overloaded
@@ -93,4 +98,7 @@ pub(super) const MAX_STALL: Duration = Duration::from_secs(15);
 const MAX_STALL_IF_DOWN: Duration = Duration::from_secs(1);
 /// The timeout of one call.
 const ATTEMPT: Duration = Duration::from_secs(5);
+/// The timeout of a repeated call to an owner that is serving others. Each timeout discards the
+/// owner's work on the handshake, so short ones from many nodes keep it overloaded.
+const ATTEMPT_IF_BUSY: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

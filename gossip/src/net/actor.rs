@@ -16,9 +16,9 @@ use tracing::debug;
 use types::NodeId;
 
 use super::clock::unix_ms;
-use super::command::Command;
+use super::command::{Command, ConnectRequest};
 use super::disk::{Disk, DiskError};
-use super::hello::{self, DONE, DialError, DialOutcome, Hello};
+use super::hello::{self, DIAL, DONE, DialError, DialOutcome, Hello};
 use super::host::Host;
 use super::link::Link;
 use super::peers::{Event, Peers};
@@ -31,7 +31,7 @@ use super::witness::Witness;
 use crate::members::Members;
 use crate::node::{
     AdmitError, ConnectError, ConnectionId, DialId, DialResult, DiskChange, JoinBundle, Node,
-    Output, RequestId, Target, Write, WriteError,
+    Output, RequestId, Write, WriteError,
 };
 use crate::record::Record;
 use crate::replica::OwnLog;
@@ -94,7 +94,7 @@ struct Callers {
     written: BTreeMap<RequestId, Reply<Arc<ClusterState>, WriteError>>,
     admitted: BTreeMap<RequestId, Reply<JoinBundle, AdmitError>>,
     left: BTreeMap<RequestId, Reply<Vec<Record>, WriteError>>,
-    connected: BTreeMap<RequestId, (Target, Reply<Arc<Link>, DialError>)>,
+    connected: BTreeMap<RequestId, ConnectRequest>,
 }
 
 impl Actor {
@@ -268,7 +268,7 @@ impl Actor {
             }
             Command::SyncWith(member) => node.sync_with(host, member),
             Command::ExpediteSweep => node.expedite_sweep(),
-            Command::Connect { target, reply } => self.connect(target, reply),
+            Command::Connect(caller) => self.connect(caller),
             Command::Accept { link, peer, reply } => {
                 let accepted = node.handle_incoming(host, link.handshake(*peer, None));
                 if accepted.is_ok() {
@@ -316,12 +316,7 @@ impl Actor {
             Output::Datagram { to, bytes } => self.socket.send(to, &bytes),
             Output::Push { connection, to, records } => self.push(connection, to, records),
             Output::Request { connection, to, request } => self.request(connection, to, request),
-            Output::Dial { dial, address } => {
-                let socket = self.socket.clone();
-                let own = Hello::Member(self.peers.hello().clone());
-                let dialling = async move { (dial, hello::dial(&socket, address, &own).await) };
-                self.running_dials.insert(dial, self.dials.spawn(dialling));
-            }
+            Output::Dial { dial, address } => self.dial(dial, address),
             Output::CancelDial(dial) => {
                 if let Some(task) = self.running_dials.remove(&dial) {
                     task.abort();
@@ -444,17 +439,27 @@ impl Actor {
         true
     }
 
-    fn connect(&mut self, target: Target, reply: Reply<Arc<Link>, DialError>) {
-        if !reply.is_closed() {
-            let request = self.node.connect(&mut self.host, target);
-            self.callers.connected.insert(request, (target, reply));
+    fn connect(&mut self, caller: ConnectRequest) {
+        if !caller.reply.is_closed() {
+            let request = self.node.connect(&mut self.host, caller.target);
+            self.callers.connected.insert(request, caller);
         }
+    }
+
+    fn dial(&mut self, dial: DialId, address: SocketAddr) {
+        let request = self.node.dial_initiator(dial);
+        let caller = request.and_then(|request| self.callers.connected.get(&request));
+        let time_limit = caller.map_or(DIAL, |caller| caller.dial_timeout);
+        let socket = self.socket.clone();
+        let own = Hello::Member(self.peers.hello().clone());
+        let dialling = async move { (dial, hello::dial(&socket, address, &own, time_limit).await) };
+        self.running_dials.insert(dial, self.dials.spawn(dialling));
     }
 
     /// Frees the dial slots of callers whose deadline has passed.
     fn cancel_abandoned_connects(&mut self) {
-        for (request, _) in self.callers.connected.extract_if(.., |_, (_, reply)| reply.is_closed())
-        {
+        let abandoned = self.callers.connected.extract_if(.., |_, caller| caller.reply.is_closed());
+        for (request, _) in abandoned {
             self.node.cancel_connect(request);
         }
     }
@@ -464,13 +469,13 @@ impl Actor {
         request: RequestId,
         result: Result<(NodeId, ConnectionId), ConnectError>,
     ) {
-        let Some((target, reply)) = self.callers.connected.remove(&request) else { return };
+        let Some(caller) = self.callers.connected.remove(&request) else { return };
         let result = match result {
             Ok((_, connection)) => match self.host.links.get(&connection) {
                 Some(link) => Ok(link.clone()),
-                None => return self.connect(target, reply),
+                None => return self.connect(caller),
             },
-            Err(ConnectError::Retry) => return self.connect(target, reply),
+            Err(ConnectError::Retry) => return self.connect(caller),
             Err(ConnectError::Failed(_)) => {
                 Err(self.dial_error.take().unwrap_or(DialError::Stopping))
             }
@@ -488,7 +493,7 @@ impl Actor {
             Err(ConnectError::Removed(address)) => Err(DialError::Removed { address }),
             Err(ConnectError::Unproved(address)) => Err(DialError::Unproved { address }),
         };
-        answer(Some(reply), result);
+        answer(Some(caller.reply), result);
     }
 
     fn dialled(&mut self, dial: DialId, outcome: Result<DialOutcome, DialError>) {

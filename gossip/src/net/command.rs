@@ -124,9 +124,17 @@ pub(super) enum Command {
     Offer { token: PublicKey, reply: oneshot::Sender<Option<Box<TokenOffer>>> },
     SyncWith(NodeId),
     ExpediteSweep,
-    Connect { target: Target, reply: oneshot::Sender<Result<Arc<Link>, DialError>> },
+    Connect(ConnectRequest),
     // This is a command and not an event, so that a handshake does not wait behind pushed records.
     Accept { link: Arc<Link>, peer: Box<VerifiedPeer>, reply: oneshot::Sender<Result<(), Refusal>> },
+}
+
+/// A request for a connection.
+pub(super) struct ConnectRequest {
+    pub(super) target: Target,
+    /// The timeout of the dials that this request begins.
+    pub(super) dial_timeout: Duration,
+    pub(super) reply: oneshot::Sender<Result<Arc<Link>, DialError>>,
 }
 
 pub(super) async fn admit(

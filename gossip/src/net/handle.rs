@@ -12,7 +12,7 @@ use types::{ClusterId, NodeId};
 
 use super::admission_state::Admissions;
 use super::command::{ApproveError, CallError, Command, LeaveError, PendingJoin, admit, ask};
-use super::hello::DialError;
+use super::hello::{DIAL, DialError};
 use super::link::MAX_CALL;
 use super::path_probe::{PathProbe, ProbePort};
 use super::peers::{self, Peers};
@@ -231,10 +231,20 @@ impl Handle {
         request: Bytes,
         deadline: Duration,
     ) -> Result<Bytes, CallError> {
+        self.call_with_dial_timeout(to, request, deadline, DIAL).await
+    }
+
+    pub(super) async fn call_with_dial_timeout(
+        &self,
+        to: NodeId,
+        request: Bytes,
+        deadline: Duration,
+        dial_timeout: Duration,
+    ) -> Result<Bytes, CallError> {
         if request.len() > MAX_CALL {
             return Err(CallError::TooLong { len: request.len() });
         }
-        peers::call(&self.peers, to, request, deadline).await
+        peers::call(&self.peers, to, request, deadline, dial_timeout).await
     }
 
     /// Connects to whichever member is at `address`, so that this node can learn the addresses of

@@ -226,25 +226,27 @@ impl MemberHello {
 }
 
 /// Connects to `address` and sends the hello. Returns the authenticated peer, not yet checked
-/// against removals, or the peer's unverified proof that this node was removed.
+/// against removals, or the peer's unverified proof that this node was removed. `time_limit`
+/// applies to the handshake, and separately to the hello.
 pub(super) async fn dial(
     socket: &Socket,
     address: SocketAddr,
     hello: &Hello,
+    time_limit: Duration,
 ) -> Result<DialOutcome, DialError> {
-    let unreachable = |_| DialError::Unreachable { address, after: DIAL };
+    let unreachable = |_| DialError::Unreachable { address, after: time_limit };
     let connecting = match socket.connect(address) {
         Ok(connecting) => connecting,
         Err(quinn::ConnectError::EndpointStopping) => return Err(DialError::Stopping),
         Err(source) => return Err(DialError::Refused { address, source }),
     };
-    let connection = timeout(DIAL, connecting)
+    let connection = timeout(time_limit, connecting)
         .await
         .map_err(unreachable)?
         .map_err(|error| explain(address, error))?;
     let not_overlayd = DialError::NotOverlayd { address };
     let key = peer_key(&connection).ok_or(not_overlayd)?;
-    let reply = timeout(DIAL, greet(&connection, hello)).await.map_err(unreachable)?;
+    let reply = timeout(time_limit, greet(&connection, hello)).await.map_err(unreachable)?;
     let reply = match reply {
         Ok(reply) => reply,
         Err(FrameError::Malformed(_) | FrameError::TooLong { .. }) => {
@@ -371,5 +373,8 @@ pub(super) const REMOVED: VarInt = VarInt::from_u32(2);
 pub(super) const REPLACED: VarInt = VarInt::from_u32(3);
 /// Longest hello in bytes: an admission chain of 64 records, with a margin.
 const MAX_HELLO: usize = 64 * 1024;
-/// The timeout for the handshake, and separately for the hello.
+/// The usual timeout for the handshake, and separately for the hello.
 pub(super) const DIAL: Duration = Duration::from_secs(4);
+/// The longest such timeout, and the acceptor's. An overloaded node reads its packets seconds late.
+/// If every handshake expired by then, it would spend its time on new ones and complete none.
+pub(super) const SLOW_DIAL: Duration = Duration::from_secs(15);

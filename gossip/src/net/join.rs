@@ -253,7 +253,8 @@ pub async fn join(
     let identity = socket.identity();
     let applicant =
         Applicant::new(&identity.key, &identity.seal, &hello.name).map_err(JoinError::Name)?;
-    let dialled = hello::dial(socket, peer, &Hello::Guest).await.map_err(JoinError::Peer)?;
+    let dialled =
+        hello::dial(socket, peer, &Hello::Guest, hello::DIAL).await.map_err(JoinError::Peer)?;
     let DialOutcome::Peer(connection, member, _) = dialled else {
         return Err(JoinError::OutOfTurn);
     };

@@ -227,7 +227,8 @@ impl Link {
     }
 
     /// Runs `work` with the timeout `time_limit`. If it times out and no datagram has arrived from
-    /// the peer, the connection is closed, so that the next request dials again.
+    /// the peer, the connection is closed, so that the next request dials again. It stays open if
+    /// the time was too short for its round trips, because a handshake adds to a slow peer's load.
     async fn with_timeout<T>(
         &self,
         time_limit: Duration,
@@ -238,7 +239,7 @@ impl Link {
         match timeout(time_limit, work).await {
             Ok(result) => result,
             Err(elapsed) => {
-                if received() == before {
+                if received() == before && time_limit >= 3 * self.connection.rtt() {
                     self.connection.close(REPLACED, b"");
                 }
                 Err(FrameError::lost(elapsed))

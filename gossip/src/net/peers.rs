@@ -10,9 +10,9 @@ use tokio::task::JoinSet;
 use types::NodeId;
 
 use super::admission_state::Admissions;
-use super::command::{CallError, Command, LeaveError, RpcCall, ask};
+use super::command::{CallError, Command, ConnectRequest, LeaveError, RpcCall, ask};
 use super::frame::FrameError;
-use super::hello::{DialError, MemberHello};
+use super::hello::{DIAL, DialError, MemberHello};
 use super::link::Link;
 use crate::body::Role;
 use crate::members::Members;
@@ -97,8 +97,16 @@ impl Peers {
     }
 
     pub(super) async fn connect(&self, target: Target) -> Result<Arc<Link>, DialError> {
-        let connected = ask(&self.0.commands, |reply| Command::Connect { target, reply }).await;
-        connected.unwrap_or(Err(DialError::Stopping))
+        self.connect_with_timeout(target, DIAL).await
+    }
+
+    async fn connect_with_timeout(
+        &self,
+        target: Target,
+        dial_timeout: Duration,
+    ) -> Result<Arc<Link>, DialError> {
+        let command = |reply| Command::Connect(ConnectRequest { target, dial_timeout, reply });
+        ask(&self.0.commands, command).await.unwrap_or(Err(DialError::Stopping))
     }
 
     /// Offers an incoming connection to the node, which either serves or refuses it. Returns `None`
@@ -118,12 +126,14 @@ pub(super) async fn call(
     to: NodeId,
     request: Bytes,
     deadline: Duration,
+    dial_timeout: Duration,
 ) -> Result<Bytes, CallError> {
     let began = Instant::now();
     let mut again = true;
     loop {
         let left = deadline.saturating_sub(began.elapsed());
-        let dial = tokio::time::timeout(left, peers.link(to)).await;
+        let dial = peers.connect_with_timeout(Target::Member(to), dial_timeout);
+        let dial = tokio::time::timeout(left, dial).await;
         let link = dial.map_err(|_| CallError::Deadline { node: to, after: deadline })?.map_err(
             |source| match again {
                 true => CallError::Unreachable { node: to, source },

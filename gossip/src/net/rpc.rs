@@ -8,6 +8,7 @@ use types::{Hash, NodeId};
 
 use super::command::CallError;
 use super::handle::Handle;
+use super::hello::{DIAL, SLOW_DIAL};
 use crate::body::{RingId, SignedRangeGrant};
 use crate::wire::{self, DecodeError};
 
@@ -88,7 +89,14 @@ pub async fn call(
     request: &Request,
     deadline: Duration,
 ) -> Result<Response, RpcError> {
-    let answer = gossip.call(to, wire::encode(request).into(), deadline).await?;
+    // All nodes may ask one owner for space at once. Other calls have a long deadline only for their
+    // work, and must soon move on from an unreachable node.
+    let dial_timeout = match request {
+        Request::Space(_) => (deadline / 2).clamp(DIAL, SLOW_DIAL),
+        Request::Command(_) => DIAL,
+    };
+    let request = wire::encode(request).into();
+    let answer = gossip.call_with_dial_timeout(to, request, deadline, dial_timeout).await?;
     Ok(wire::decode::<_, MAX_LEN>(&answer)?)
 }
 

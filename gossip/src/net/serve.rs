@@ -16,7 +16,9 @@ use super::admission;
 use super::clock::unix_ms;
 use super::command::RpcCall;
 use super::frame::FrameError;
-use super::hello::{self, DIAL, DONE, HelloRefusal, HelloReply, IncomingHello, REFUSED, REMOVED};
+use super::hello::{
+    self, DONE, HelloRefusal, HelloReply, IncomingHello, REFUSED, REMOVED, SLOW_DIAL,
+};
 use super::levels;
 use super::link::{self, Link, MAX_CALL, NOT_SERVED, Purpose};
 use super::peers::{Event, Peers};
@@ -49,7 +51,7 @@ pub(super) async fn accept(peers: Peers, mut incoming: mpsc::Receiver<Incoming>)
         let peers = peers.clone();
         let guests = guests.clone();
         tokio::spawn(async move {
-            match timeout(DIAL, handshake(&peers, incoming)).await {
+            match timeout(SLOW_DIAL, handshake(&peers, incoming)).await {
                 Ok(Ok(Some(guest))) => serve_guest(&peers, guest, place, &guests).await,
                 Ok(Ok(None)) => {}
                 Ok(Err(error)) => {
@@ -380,7 +382,8 @@ const MAX_HANDSHAKES: usize = 64;
 const MAX_GUESTS: usize = 64;
 const GUESTS_PER_SEC: u32 = 20;
 const GUESTS_BURST: u32 = 64;
-/// How long a guest may wait for the rate limits. It is below the guest's own timeout, [`DIAL`].
+/// How long a guest may wait for the rate limits. It is below the guest's own timeout,
+/// [`hello::DIAL`].
 const GUEST_QUEUE: Duration = Duration::from_secs(3);
 /// The maximum number of sites whose rate limit is tracked.
 const MAX_SITES: usize = 1024;

@@ -25,6 +25,7 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, Runtime, TokioRuntime, UdpPoller};
 use socket2::{Domain, Protocol, Type};
 use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::TrySendError;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::debug;
 
@@ -220,8 +221,11 @@ impl Outlet {
     fn incoming(&self, incoming: quinn::Incoming) {
         let sender = self.0.lock().as_ref().map(|a| a.incoming.clone());
         let Some(sender) = sender else { return incoming.refuse() };
-        if let Err(error) = sender.try_send(incoming) {
-            error.into_inner().refuse();
+        match sender.try_send(incoming) {
+            Ok(()) => {}
+            // The client retransmits. A refusal would tell it that this node is not in a cluster.
+            Err(TrySendError::Full(incoming)) => incoming.ignore(),
+            Err(TrySendError::Closed(incoming)) => incoming.refuse(),
         }
     }
 
@@ -406,6 +410,33 @@ mod tests {
         drop(b.attach());
         let refused = a.connect(b.local_addr()).expect("a valid address").await;
         assert!(matches!(refused, Err(quinn::ConnectionError::ConnectionClosed(_))));
+    }
+
+    #[tokio::test]
+    async fn a_full_queue_delays_connections_and_refuses_none() {
+        let a = Socket::bind(loopback(), &identity(1)).expect("loopback");
+        let b = Socket::bind(loopback(), &identity(2)).expect("loopback");
+        let mut receivers = b.attach();
+        let connect = || a.connect(b.local_addr()).expect("a valid address");
+        let _queued: Vec<_> = (0..INCOMING_QUEUE).map(|_| connect()).collect();
+        while receivers.incoming.len() < INCOMING_QUEUE {
+            tokio::task::yield_now().await;
+        }
+        let surplus = connect();
+        let rejected = || {
+            let stats = b.shared.endpoint.stats();
+            stats.ignored_handshakes + stats.refused_handshakes
+        };
+        while rejected() == 0 {
+            tokio::task::yield_now().await;
+        }
+        tokio::spawn(async move {
+            let mut accepted = Vec::new();
+            while let Some(incoming) = receivers.incoming.recv().await {
+                accepted.push(incoming.accept());
+            }
+        });
+        surplus.await.expect("the retransmission is accepted");
     }
 
     #[tokio::test]

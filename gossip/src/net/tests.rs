@@ -1,4 +1,4 @@
-//! Tests with peers that violate the protocol, on real connections over loopback.
+//! Tests with peers that are slow or violate the protocol, on real connections over loopback.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,14 +9,15 @@ use tempfile::TempDir;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use types::NodeId;
+use types::{ClusterId, NodeId};
 
 use super::frame::{self, FrameError};
-use super::hello::{self, DialOutcome, Hello, HelloRefusal, HelloReply, MemberHello};
+use super::hello::{self, DIAL, DialOutcome, Hello, HelloRefusal, HelloReply, MemberHello};
 use super::link::{self, Purpose};
+use super::rpc::{self, Request, Response, SpaceRequest};
 use super::tls::TlsConfig;
 use super::{Config, DialError, Handle, Identity, Socket, start};
-use crate::body::{AdmissionMethod, Body, Removal, Role};
+use crate::body::{AdmissionMethod, Body, Removal, RingId, Role};
 use crate::genesis::{self, GenesisParams};
 use crate::hlc::Hlc;
 use crate::keys::{NodeKey, SealKey};
@@ -117,6 +118,59 @@ async fn an_invalid_hello_closes_only_its_connection() {
 }
 
 #[tokio::test]
+async fn a_late_hello_is_accepted() {
+    let a = member().await;
+    let socket = bind(&identity());
+    let (_connection, mut send, mut receive) = say(&socket, a.at, Bytes::new()).await;
+    tokio::time::sleep(OVERLOAD_DELAY).await;
+    frame::write(&mut send, &Hello::Guest).await.expect("still open");
+    let reply = frame::read::<HelloReply, 65_536>(&mut receive).await;
+    assert!(matches!(reply, Ok(HelloReply::Member(_))), "{reply:?}");
+}
+
+#[tokio::test]
+async fn a_range_request_reaches_an_overloaded_owner() {
+    let a = member().await;
+    let slow = identity();
+    let admitted = a.handle.admit(slow.key.public(), Role::Worker, AdmissionMethod::Approval);
+    let admission_chain = admitted.await.expect("a manager").admission_chain;
+    let own = MemberHello { admission_chain, seal: slow.seal.public(), session: [0; 8] };
+    let socket = bind(&slow);
+    let mut receivers = socket.attach();
+    // This connection gives `a` the address, and closes at once.
+    hello::dial(&socket, a.at, &Hello::Member(own.clone()), DIAL).await.expect("welcome");
+    let cluster = a.handle.cluster();
+    tokio::spawn(async move {
+        while let Some(incoming) = receivers.incoming.recv().await {
+            tokio::spawn(answer_calls_late(incoming, cluster, own.clone()));
+        }
+    });
+    let request =
+        Request::Space(SpaceRequest { ring: RingId::Subnets4, want: None, known: vec![] });
+    let answer = rpc::call(&a.handle, slow.key.public().id(), &request, SOON).await;
+    assert!(matches!(answer, Ok(Response::Space(Ok(_)))), "{answer:?}");
+}
+
+async fn answer_calls_late(
+    incoming: quinn::Incoming,
+    cluster: ClusterId,
+    own: MemberHello,
+) -> Option<()> {
+    tokio::time::sleep(OVERLOAD_DELAY).await;
+    let connection = incoming.await.ok()?;
+    let (_, mut reply) = hello::listen(&connection, cluster).await.ok()?;
+    hello::answer(&mut reply, &HelloReply::Member(own)).await.ok()?;
+    loop {
+        let (mut send, mut receive) = connection.accept_bi().await.ok()?;
+        if link::purpose(&mut receive).await.ok()? == Some(Purpose::Call) {
+            link::read_request(&mut receive, link::MAX_CALL).await.ok()?;
+            let response = crate::wire::encode(&Response::Space(Ok(Vec::new())));
+            link::answer(&mut send, response.into()).await.ok()?;
+        }
+    }
+}
+
+#[tokio::test]
 async fn an_earlier_version_is_asked_for_one_log_at_a_time() {
     let (a, old, other) = (member().await, identity(), identity());
     let admit = |identity: &Identity| {
@@ -127,7 +181,8 @@ async fn an_earlier_version_is_asked_for_one_log_at_a_time() {
     let hello =
         Hello::Member(MemberHello { admission_chain, seal: old.seal.public(), session: [0; 8] });
     let socket = bind(&old);
-    let Ok(DialOutcome::Peer(connection, ..)) = hello::dial(&socket, a.at, &hello).await else {
+    let Ok(DialOutcome::Peer(connection, ..)) = hello::dial(&socket, a.at, &hello, DIAL).await
+    else {
         panic!("not welcome")
     };
     let asked = async || {
@@ -156,7 +211,7 @@ async fn an_admission_chain_is_valid_only_for_its_key_and_cluster() {
         seal: thief.seal.public(),
         session: [0; 8],
     };
-    let reply = hello::dial(&bind(&thief), a.at, &Hello::Member(stolen)).await;
+    let reply = hello::dial(&bind(&thief), a.at, &Hello::Member(stolen), DIAL).await;
     assert_eq!(refused(reply), Some(HelloRefusal::Invalid));
 
     let foreign = MemberHello {
@@ -165,7 +220,7 @@ async fn an_admission_chain_is_valid_only_for_its_key_and_cluster() {
         session: [0; 8],
     };
     let again = bind(&b.identity);
-    let reply = hello::dial(&again, a.at, &Hello::Member(foreign)).await.err();
+    let reply = hello::dial(&again, a.at, &Hello::Member(foreign), DIAL).await.err();
     let cluster = a.handle.cluster();
     assert!(
         matches!(reply, Some(DialError::OtherCluster { found, .. }) if found == cluster),
@@ -179,7 +234,7 @@ async fn a_guest_is_served_the_join_exchange_only() {
     let a = member().await;
     let socket = bind(&identity());
     for purpose in [Purpose::Sync, Purpose::Call, Purpose::RelayedJoin] {
-        let dialled = hello::dial(&socket, a.at, &Hello::Guest).await.expect("welcome");
+        let dialled = hello::dial(&socket, a.at, &Hello::Guest, DIAL).await.expect("welcome");
         let DialOutcome::Peer(connection, ..) = dialled else {
             panic!("expected a peer, not a removal proof")
         };
@@ -190,7 +245,7 @@ async fn a_guest_is_served_the_join_exchange_only() {
         assert!(matches!(answer, Err(FrameError::Lost(_))), "{purpose:?}: {answer:?}");
     }
     // A guest cannot open a push stream.
-    let dialled = hello::dial(&socket, a.at, &Hello::Guest).await.expect("welcome");
+    let dialled = hello::dial(&socket, a.at, &Hello::Guest, DIAL).await.expect("welcome");
     let DialOutcome::Peer(connection, ..) = dialled else {
         panic!("expected a peer, not a removal proof")
     };
@@ -286,7 +341,7 @@ async fn a_removed_key_gets_the_proof_of_its_removal_and_nothing_more() {
         matches!(&closed, ConnectionError::ApplicationClosed(c) if c.error_code == hello::REMOVED),
         "{closed:?}"
     );
-    let dialled = hello::dial(&socket, a.at, &hello).await.expect("an answer");
+    let dialled = hello::dial(&socket, a.at, &hello, DIAL).await.expect("an answer");
     let DialOutcome::Removed(_, records) = dialled else { panic!("it was removed") };
     let removal = records.last().expect("a proof");
     let admission_chain =
@@ -341,7 +396,7 @@ async fn admitted(a: &Member) -> Puppet {
         seal: own.seal.public(),
         session: rand::random(),
     });
-    let dialled = hello::dial(&socket, a.at, &hello).await.expect("welcome");
+    let dialled = hello::dial(&socket, a.at, &hello, DIAL).await.expect("welcome");
     let DialOutcome::Peer(connection, peer, _) = dialled else {
         panic!("expected a peer, not a removal proof")
     };
@@ -361,8 +416,10 @@ async fn another_protocol_is_distinguished_from_a_timeout() {
             let _ = incoming.await;
         }
     });
-    let reply = hello::dial(&bind(&own), at, &Hello::Guest).await.err();
+    let reply = hello::dial(&bind(&own), at, &Hello::Guest, DIAL).await.err();
     assert!(matches!(reply, Some(DialError::NotOverlayd { .. })), "{reply:?}");
 }
 
 const SOON: Duration = Duration::from_secs(25);
+/// How late an overloaded peer is. It exceeds [`DIAL`].
+const OVERLOAD_DELAY: Duration = Duration::from_secs(5);

@@ -112,6 +112,15 @@ impl Node {
         self.outputs.extend(self.dialler.cancel(purpose).into_iter().map(Output::CancelDial));
     }
 
+    /// The request that began a dial, if it still waits.
+    pub fn dial_initiator(&self, dial: DialId) -> Option<RequestId> {
+        match self.dialler.purpose(dial)? {
+            Purpose::Background => None,
+            Purpose::Waiters(node) => self.waiters.get(&node)?.initiator,
+            Purpose::Request(request) => Some(request),
+        }
+    }
+
     /// Adds an incoming connection to the pool.
     ///
     /// # Errors

@@ -90,6 +90,10 @@ impl Dialler {
         self.queue.len() >= MAX_DIALS
     }
 
+    pub(super) fn purpose(&self, id: DialId) -> Option<Purpose> {
+        self.dials.get(&id).map(|dial| dial.purpose)
+    }
+
     /// Ends a running dial; `None` if it was cancelled.
     pub(super) fn finish(&mut self, id: DialId) -> Option<Dial> {
         self.dials.remove(&id)
