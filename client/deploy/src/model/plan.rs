@@ -64,6 +64,8 @@ pub(crate) struct ServicePlan {
     /// The containers that were replaced while their node was down. They are removed first.
     pub(crate) fenced: Vec<Container>,
     pub(crate) steps: Vec<Step>,
+    /// The number of leading steps that remove a slot's second container, before any start.
+    pub(crate) duplicate_count: usize,
     /// The replicas, if the service needs no step.
     pub(crate) settled: Vec<Container>,
     /// The number of replicas that have completed, and whose containers are gone.

@@ -27,6 +27,7 @@ pub(super) fn plan(
     slots::assign(of, replicas, &predecessors);
     let reachable: Vec<_> =
         replicas.iter().copied().filter(|replica| !of.is_down(replica.node)).collect();
+    let duplicate_count = duplicates.len();
     let removal = |old: &Container| Step { new: None, old: Some(old.clone()) };
     let steps = duplicates.into_iter().map(removal).chain(steps(of, replicas, &predecessors));
     let mut steps = Vec::from_iter(steps.chain(surplus.into_iter().map(removal)));
@@ -73,6 +74,7 @@ pub(super) fn plan(
         stop_first: order::stop_first(project, of, &steps),
         fenced: of.fenced.iter().copied().cloned().collect(),
         steps,
+        duplicate_count,
         garbage,
         pin: only.filter(|node| of.pin.is_some_and(|pin| pin != *node)).map(str::to_owned),
         bases: bases.collect(),

@@ -252,9 +252,7 @@ impl<'a> Update<'a> {
     /// Adds containers, then replaces them in batches, and removes the surplus last. While one
     /// batch starts, the previous one's old containers drain, and the next one is created.
     async fn replace_in_batches(&self) -> Result<(), Failure> {
-        // The plan puts a removal before the other steps if its container repeats a slot.
-        let leading = self.tasks.iter().position(|task| task.step.new.is_some());
-        let (duplicates, tasks) = self.tasks.split_at(leading.unwrap_or(0));
+        let (duplicates, tasks) = self.tasks.split_at(self.plan.duplicate_count);
         if !duplicates.is_empty() {
             match self.move_pin().await {
                 // The pin moves later, once its new node has a replica.
