@@ -182,11 +182,13 @@ impl<'a> Run<'a> {
             // is ignored while its node is not allowed.
             let nodes = [node.to_owned()].into();
             self.define(&ServiceRequest { nodes, ..definition.clone() }).await?;
-            match self.cluster.pin(name, node).await {
-                Err(failure) if failure.code == ErrorCode::NoBackend => {}
-                result => result?,
-            }
+            self.cluster.pin(name, node).await.or_else(tolerate_no_backend)?;
         }
         self.define(definition).await
     }
+}
+
+/// Ignores the refusal to pin a service to a node on which it has no backend.
+pub(super) fn tolerate_no_backend(failure: Failure) -> Result<(), Failure> {
+    if failure.code == ErrorCode::NoBackend { Ok(()) } else { Err(failure) }
 }

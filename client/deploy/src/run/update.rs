@@ -13,14 +13,13 @@ use std::time::Duration;
 
 use api::error::Failure;
 use api::types::Failover;
-use codes::ErrorCode;
 use compose::OnFailure;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
 pub(super) use self::records::Ending;
 use self::records::LatestRecord;
-use super::context::Run;
+use super::context::{Run, tolerate_no_backend};
 use super::definitions::Transition;
 use super::expected_ports::ExpectedPorts;
 use super::replica::{Goal, Replica, Role, UNCHECKED_UPTIME};
@@ -254,11 +253,8 @@ impl<'a> Update<'a> {
     async fn replace_in_batches(&self) -> Result<(), Failure> {
         let (duplicates, tasks) = self.tasks.split_at(self.plan.duplicate_count);
         if !duplicates.is_empty() {
-            match self.move_pin().await {
-                // The pin moves later, once its new node has a replica.
-                Err(failure) if failure.code == ErrorCode::NoBackend => {}
-                result => result?,
-            }
+            // If its new node has no replica yet, the pin moves later.
+            self.move_pin().await.or_else(tolerate_no_backend)?;
             self.each(duplicates, |task| self.retire(task)).await?;
         }
         let (removals, rest): (Vec<_>, Vec<_>) =
