@@ -6,7 +6,7 @@ pub(crate) mod containers;
 pub(crate) mod docker_error;
 mod greeting;
 mod inspect;
-mod job_keys;
+pub(crate) mod job_keys;
 pub(crate) mod lease;
 mod limits;
 pub(crate) mod link;

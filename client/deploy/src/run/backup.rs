@@ -12,7 +12,7 @@ use super::fleet::Fleet;
 use super::hand_over::with_releases;
 use super::store::ReleaseStore;
 use crate::host::lease::with_leases;
-use crate::host::{Host, SshOptions};
+use crate::host::{Host, SshOptions, job_keys};
 use crate::output::{Output, all, wrap};
 
 /// Returns a backup with a verified copy of each release that its records name.
@@ -67,8 +67,8 @@ async fn read(
             Err(failure) => output.explain(&format!("warning: {}: {failure}", project.name)),
         }
     }
-    let files = all(store.managers().into_iter().map(Host::job_keys)).await?;
-    let keys = BTreeSet::from_iter(files.iter().flat_map(|file| file.lines()));
-    let job_keys = keys.iter().map(|key| format!("{key}\n")).collect();
+    let copies = all(store.managers().into_iter().map(Host::job_keys)).await?;
+    let keys = BTreeSet::from_iter(copies.into_iter().flatten());
+    let job_keys = job_keys::encode(&keys);
     Ok(SavedProject { name: project.name.clone(), releases, job_keys })
 }

@@ -1,7 +1,6 @@
 //! Deletes the releases and secrets of a node that stops being a manager, once another manager has a
 //! verified copy.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::client::{Client, ClientError};
@@ -147,10 +146,8 @@ async fn copy_job_keys(leaving: &Host, managers: &[&Host]) -> Result<(), Failure
     let keys = leaving.job_keys().await?;
     for manager in managers.iter().filter(|_| !keys.is_empty()) {
         let own = manager.job_keys().await?;
-        let all = BTreeSet::from_iter(own.lines().chain(keys.lines()));
-        let file = String::from_iter(all.iter().map(|key| format!("{key}\n")));
-        if file != own {
-            manager.write_job_keys(&file).await?;
+        if !keys.is_subset(&own) {
+            manager.write_job_keys(&(&own | &keys)).await?;
         }
     }
     Ok(())

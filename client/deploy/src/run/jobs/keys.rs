@@ -12,6 +12,7 @@ use ring::hmac;
 
 use crate::concurrent::join_all;
 use crate::host::Host;
+use crate::host::job_keys::KEY_BYTES;
 use crate::model::random_hex;
 use crate::output::combine;
 use crate::run::fleet::Fleet;
@@ -31,10 +32,10 @@ impl<'a> Keys<'a> {
         let managers = fleet.hosts.iter().filter(|host| host.is_manager);
         let mut copies = Vec::new();
         let mut failures = Vec::new();
-        for (host, file) in join_all(managers.map(async |host| (host, host.job_keys().await))).await
+        for (host, read) in join_all(managers.map(async |host| (host, host.job_keys().await))).await
         {
-            match file {
-                Ok(file) => copies.push((host, parse(&file))),
+            match read {
+                Ok(keys) => copies.push((host, keys)),
                 Err(failure) => failures.push(failure),
             }
         }
@@ -49,9 +50,8 @@ impl<'a> Keys<'a> {
 
     /// Gives the keys to the managers that lack one. One copy is enough to go on.
     pub(super) async fn replicate(&self) -> Result<(), Failure> {
-        let file = String::from_iter(self.keys.iter().map(|key| format!("{key}\n")));
         let lacking = self.copies.iter().filter(|(_, keys)| *keys != self.keys);
-        let results = join_all(lacking.map(|(host, _)| host.write_job_keys(&file))).await;
+        let results = join_all(lacking.map(|(host, _)| host.write_job_keys(&self.keys))).await;
         let failures = Vec::from_iter(results.into_iter().filter_map(Result::err));
         if failures.len() == self.copies.len() { combine(failures) } else { Ok(()) }
     }
@@ -72,10 +72,6 @@ impl<'a> Keys<'a> {
     }
 }
 
-fn parse(file: &str) -> BTreeSet<String> {
-    file.lines().filter(|line| line.len() == 2 * KEY_BYTES).map(str::to_owned).collect()
-}
-
 fn id(key: &str, version: &str) -> String {
     format!("{}-{:.32}", fingerprint(key), sign(key, version))
 }
@@ -88,5 +84,3 @@ fn sign(key: &str, text: &str) -> String {
     let key = hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes());
     HEXLOWER.encode(hmac::sign(&key, text.as_bytes()).as_ref())
 }
-
-const KEY_BYTES: usize = 32;
