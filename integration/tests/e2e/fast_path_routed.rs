@@ -1,6 +1,7 @@
 //! The fast path for traffic that otherwise crosses a network's router: isolated endpoints,
 //! published ports and outbound connections. Encrypted networks use it within a host.
 
+mod full_caches;
 mod high_ports;
 mod published;
 mod site;
@@ -35,6 +36,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         })
         .needs(&[Feature::Root, Feature::Programs, Feature::Guest])
         .full_tier(),
+        Scenario::new("fast_path_routed::full_caches_cost_no_connection", 2, full_caches::run)
+            .full_tier(),
     ];
     all.extend(high_ports::scenarios().map(Scenario::full_tier));
     all.extend(published::scenarios().map(Scenario::full_tier));
