@@ -22,6 +22,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         scenario("a_connection_resumes_wherever_its_entry_is_lost", lost_entries::anywhere),
         scenario("a_connection_with_snat_resumes", lost_entries::with_snat).full_tier(),
         scenario("a_restricted_connection_resumes", lost_entries::restricted).full_tier(),
+        scenario("a_connection_resumes_without_cap_net_broadcast", lost_entries::without_broadcast)
+            .full_tier(),
         scenario("an_expired_entry_leaves_no_end_waiting", lost_entries::expired).full_tier(),
         scenario("only_open_connections_are_reported", lost_entries::reports).full_tier(),
         scenario("another_backend_resets_both_ends", lost_entries::other_backend).full_tier(),

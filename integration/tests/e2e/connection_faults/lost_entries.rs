@@ -2,12 +2,14 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::thread::sleep;
+use std::panic::resume_unwind;
+use std::thread::{scope, sleep};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use integration::{Host, Job, Lab, Namespace, eventually, eventually_lacks};
 use rustix::net::sockopt::set_tcp_quickack;
+use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 
 use super::{Connection, Database, FILE, TIMEOUT, VIP, send};
 use crate::fast_path_routed::routers;
@@ -25,6 +27,21 @@ pub(super) fn with_snat(lab: &Lab) -> Result<()> {
 pub(super) fn restricted(lab: &Lab) -> Result<()> {
     let file = FILE.replace("drain", "allow_from: [client], allow_to: [], drain");
     lose_entries(lab, &format!("{file}    driver_opts: {{encrypted: 'true'}}\n"))
+}
+
+/// The sandboxes cannot share a netfilter socket, so each reports its losses on its own.
+pub(super) fn without_broadcast(lab: &Lab) -> Result<()> {
+    // The bounding set belongs to a thread, and the processes that it starts inherit it.
+    let test = || {
+        remove_capability_from_bounding_set(CapabilitySet::NET_BROADCAST)?;
+        lose_entries(lab, FILE)?;
+        for host in lab.hosts() {
+            let log = host.agent_log()?;
+            ensure!(log.contains("each sandbox gets its own sockets"), "{log}");
+        }
+        anyhow::Ok(())
+    };
+    scope(|threads| threads.spawn(test).join()).unwrap_or_else(|panic| resume_unwind(panic))
 }
 
 fn lose_entries(lab: &Lab, file: &str) -> Result<()> {
