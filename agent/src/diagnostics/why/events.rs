@@ -30,9 +30,20 @@ pub(super) fn concerning(
     // `shop-db-1` for `db`.
     let wanted = service.map_or(request.to.as_str(), |service| &service.body.spec.name);
     let wanted = wanted.to_ascii_lowercase();
-    let is_namesake = |name: &str| {
-        let name = name.trim_end_matches(|c: char| c.is_ascii_digit()).trim_end_matches(['-', '_']);
-        name.strip_suffix(&wanted).is_some_and(|rest| rest.is_empty() || rest.ends_with(['-', '_']))
+    let project = service.and_then(|service| service.body.spec.project.as_deref());
+    let is_replica = |name: &str| {
+        namesake_project(name, &wanted)
+            .is_some_and(|found| found.is_empty() || project.is_none_or(|own| own == found))
+    };
+    let is_on_path = |project: &str| {
+        let mut parts = endpoints.iter().flat_map(|name| name.split('/'));
+        parts
+            .any(|part| part.strip_prefix(project).is_some_and(|rest| rest.starts_with(SEPARATORS)))
+    };
+    let may_have_served = |name: &str| {
+        let Some(project) = namesake_project(name, &wanted) else { return false };
+        let is_removed = state.services.values().all(|service| service.name() != name);
+        project.is_empty() || is_on_path(project) || (is_removed && path.servers.is_empty())
     };
     let port = path.port.filter(|_| path.is_published && path.origin == this);
     let port = port.map(|port| format!("{port}/{}", path.protocol));
@@ -40,11 +51,13 @@ pub(super) fn concerning(
         "node" | "agent" => nodes.contains(name),
         "network" => networks.contains(name.as_str()),
         "policy" => name.split_once(": ").is_some_and(|(network, _)| networks.contains(network)),
-        "service" => service.map_or_else(|| is_namesake(name), |service| service.name() == *name),
+        "service" => {
+            service.map_or_else(|| may_have_served(name), |service| service.name() == *name)
+        }
         "endpoint" | "backend" => {
             endpoints.contains(name)
                 || name.split_once('/').is_some_and(|(network, own)| {
-                    networks.contains(network) && (own == wanted || is_namesake(own))
+                    networks.contains(network) && (own == wanted || is_replica(own))
                 })
         }
         // Match by port alone, because this node's log has events only for its own ports.
@@ -55,6 +68,14 @@ pub(super) fn concerning(
     events.split_off(events.len().saturating_sub(MAX_EVENTS))
 }
 
+/// The project in a name of `service` or of its replica: `shop` in `shop-db-1`, and empty in `db`.
+fn namesake_project<'a>(name: &'a str, service: &str) -> Option<&'a str> {
+    let stem = name.trim_end_matches(|c: char| c.is_ascii_digit()).trim_end_matches(SEPARATORS);
+    let prefix = stem.strip_suffix(service)?;
+    if prefix.is_empty() { Some(prefix) } else { prefix.strip_suffix(SEPARATORS) }
+}
+
+const SEPARATORS: [char; 2] = ['-', '_'];
 /// How far back events count as recent.
 pub(super) const WINDOW_MS: u64 = 3_600_000;
 const MAX_EVENTS: usize = 8;

@@ -413,7 +413,8 @@ fn only_events_about_the_path_are_kept() {
         ("network", "other", false),
         ("policy", "app: web -> db", true),
         ("policy", "other: web -> db", false),
-        ("service", "shop_db", true),
+        ("service", "db", true),
+        ("service", "blog_db", false),
         ("service", "shop_mongodb", false),
         ("endpoint", "app/web", true),
         ("endpoint", "app/shop-db-1", true),
@@ -443,6 +444,29 @@ fn only_events_about_the_path_are_kept() {
     assert!(many.len() == 8 && many.last() == kept.last());
     let published = Path { is_published: true, ..case.path() };
     assert_eq!(select(&published, events.clone()).last(), events.last());
+}
+
+#[test]
+fn a_namesakes_events_are_kept_only_if_it_may_be_the_destination() {
+    let is_kept = |case: &Case, path: &Path, subject: &str, name: &str| {
+        let event =
+            serde_json::json!({"at_unix_ms": 0, "subject": subject, "name": name, "action": ""});
+        let log = vec![serde_json::from_value(event).expect("an event")];
+        let cluster = &case.cluster;
+        !events::concerning(&cluster.state, cluster.node(0), &case.request, path, log).is_empty()
+    };
+    let mut case = Case::new();
+    let mut path = Path { servers: Vec::new(), ..case.path() };
+    assert!(is_kept(&case, &path, "service", "shop_db"));
+
+    let id = case.cluster.service(0, case.app, "db", "10.0.0.200");
+    let service = case.cluster.state.services.get_mut(&id).expect("the service");
+    service.body.spec.project = Some("shop".into());
+    assert!(!is_kept(&case, &path, "service", "shop_db"));
+
+    path.service = Some(id);
+    assert!(is_kept(&case, &path, "endpoint", "app/shop-db-1"));
+    assert!(!is_kept(&case, &path, "endpoint", "app/blog-db-1"));
 }
 
 #[test]
