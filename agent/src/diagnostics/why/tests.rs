@@ -352,6 +352,18 @@ fn a_dead_upstream_behind_a_working_one_is_a_warning() {
 }
 
 #[test]
+fn an_unknown_name_with_a_dead_upstream_gets_both_hints() {
+    let mut case = Case::new();
+    case.request.to = "cache".into();
+    case.dns = DnsReply::Error(2);
+    case.upstreams = vec![("192.0.2.53:53".parse().expect("an address"), DnsReply::NoResponse)];
+    let (_, stages) = case.judge(|_| {});
+    let dns = stages.iter().find(|row| row.stage == "dns").expect("the stage");
+    let hint = dns.hint.as_deref().expect("a hint");
+    assert!(hint.contains("endpoint ls") && hint.contains("dns.upstreams"), "{hint}");
+}
+
+#[test]
 fn a_successful_connection_overrules_the_socket_table() {
     let case = Case::new();
     let (ok, stages) = case.judge(|facts| case.host(facts, 1).listeners[0].1 = Ok(Vec::new()));

@@ -262,15 +262,23 @@ fn unresolved(
             format!("If it is an external host, add {name} and its port to allow_to."),
         );
     }
+    let either = |external: &str| {
+        format!(
+            "If {name} is a container, check that it runs and has that name: overlayd endpoint ls. Otherwise {external}."
+        )
+    };
     match (reply, failing(upstreams)) {
         (DnsReply::NxDomain | DnsReply::Addresses(_), _) => Stage::Dns.fail(
             format!("{unknown}, and upstream DNS has no address for it"),
             "Check that the container runs and has that name: overlayd endpoint ls",
         ),
-        (_, Some(failing)) => Stage::Dns.fail(format!("{unknown}, and {failing}"), UPSTREAM_HINT),
+        (_, Some(failing)) => Stage::Dns.fail(
+            format!("{unknown}, and {failing}"),
+            either("repair that DNS server, or set another with the agent's dns.upstreams"),
+        ),
         (reply, None) => Stage::Dns.fail(
             format!("{unknown}, and the resolver {} for it", describe(reply)),
-            "Check dns.upstreams in the agent's configuration, and the DNS servers of the host and the container.",
+            either("check the agent's dns.upstreams, and the host's and client's DNS servers"),
         ),
     }
 }
