@@ -51,10 +51,12 @@ fn render(pairs: &[Pair], throughput: bool) -> String {
     }
     let tested = pairs.iter().filter(|pair| pair.skipped.is_none()).count() as u64;
     let paths = count(tested, "path");
+    let tested_rows = pairs.iter().flat_map(rows).filter(|row| row.skipped.is_none());
+    let tunnels = count(tested_rows.count() as u64, "tunnel");
     text.push_str(&match pairs.iter().filter(|pair| pair.wrong.is_some()).count() {
         0 if tested == 0 => "\nNo path could be tested.\n".into(),
-        0 => format!("\nAll {paths} work.\n"),
-        failed => format!("\n{failed} of {paths} fail:\n"),
+        0 => format!("\nAll {paths} work ({tunnels} tested).\n"),
+        failed => format!("\n{failed} of {paths} fail ({tunnels} tested):\n"),
     });
     text.push_str(&lines(pairs, |pair| {
         let of_transports = pair.transports.iter().filter_map(|result| result.wrong.clone());
