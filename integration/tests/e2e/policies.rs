@@ -158,7 +158,7 @@ fn a_file_says(lab: &Lab) -> Result<()> {
             lab.host(2).exec(&["curl", "-sSf", "-m", "3", &published])
         })?;
     }
-    h2.overlayd(&["policy", "ls"])?.prints(&["service shop_db", "nobody"])?;
+    h2.overlayd(&["policy", "ls"])?.prints(&["service shop_db", "(none)"])?;
 
     let open = write(h1, "open.yaml", &FILE.replace("isolated: true", "isolated: false"))?;
     h1.overlayd(&["apply", "-f", &open])?.prints(&["isolated"])?;

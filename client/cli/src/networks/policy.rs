@@ -279,15 +279,12 @@ fn table(policies: &[Policy]) -> String {
     let mut table = Table::new(["network", "from", "to", "ports", "id", "set by"]);
     for policy in policies {
         let ports = if policy.ports.is_empty() { "all".into() } else { list(&policy.ports) };
+        let allows_no_client = policy.from == "nobody" && policy.set_by.is_some();
         table.row([
             policy.network.clone(),
-            policy.clients(),
+            if allows_no_client { "(none)".into() } else { policy.clients() },
             policy.destinations(),
-            if policy.from == "nobody" || policy.allow_to.is_some() {
-                String::new()
-            } else {
-                ports
-            },
+            if allows_no_client || policy.allow_to.is_some() { String::new() } else { ports },
             policy.id.as_deref().map(short).unwrap_or_default().to_owned(),
             policy.set_by.clone().unwrap_or_default(),
         ]);
