@@ -233,8 +233,13 @@ pub async fn ask(run_dir: &Path) -> Result<Option<KeeperInfo>, ClientError> {
 
 /// Whether a proxy may have yet to read a change from a discovery socket of this run dir.
 pub async fn has_stale_proxy(run_dir: &Path) -> bool {
-    let Ok(hello) = visit(run_dir).await else { return true };
-    hello.is_some_and(|hello| hello.has_stale_proxy)
+    let Ok(stream) = connect(run_dir).await else { return true };
+    let Some(stream) = stream else { return false };
+    let hello = ClientHello { ignores_proxies: false, ..ClientHello::new(Role::Visitor) };
+    match exchange(&mut Frames::new(stream), &Request::Hello(hello), &[]).await {
+        Ok(Reply::Hello(hello)) => hello.has_stale_proxy,
+        _ => true,
+    }
 }
 
 /// Exchanges hellos with the keeper of a run dir; `None` if there is none.

@@ -198,12 +198,22 @@ pub(crate) struct ClientHello {
     /// because older keepers ignore unknown fields, but close the connection on an unknown request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) resolved_names: Option<NamesQuery>,
+    /// Whether the client ignores [`KeeperHello::has_stale_proxy`], which costs a scan of `/proc`.
+    /// Older clients read that field without asking for it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) ignores_proxies: bool,
 }
 
 impl ClientHello {
     /// The hello of this build.
     pub(crate) fn new(role: Role) -> Self {
-        Self { protocol: PROTOCOL, build: BUILD.to_owned(), role, resolved_names: None }
+        Self {
+            protocol: PROTOCOL,
+            build: BUILD.to_owned(),
+            role,
+            resolved_names: None,
+            ignores_proxies: true,
+        }
     }
 }
 
@@ -301,6 +311,7 @@ mod tests {
         let hello = Request::Hello(ClientHello {
             protocol: 1,
             build: "0.1.0".into(),
+            ignores_proxies: false,
             ..ClientHello::new(Role::Visitor)
         });
         let text = r#"{"hello":{"protocol":1,"build":"0.1.0","role":"visitor"}}"#;

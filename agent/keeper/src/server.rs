@@ -315,7 +315,7 @@ impl Keeper {
             }),
             admission_failure: learner.failure,
             full_sandboxes: learner.full_sandboxes,
-            has_stale_proxy: self.discovery.has_stale_proxy().await,
+            has_stale_proxy: !hello.ignores_proxies && self.discovery.has_stale_proxy().await,
         };
         let serving = ours.serving.len();
         let holding = ours.holding.len();
@@ -553,6 +553,30 @@ mod tests {
         assert!(keeper.has_agent());
         assert!(matches!(ask(&mut first, &zones).await, Some(Reply::Refused { .. })));
         assert_eq!(ask(&mut second, &zones).await, Some(Reply::Done));
+    }
+
+    #[tokio::test]
+    async fn proxies_are_checked_only_for_a_client_that_reads_the_result() {
+        let keeper = keeper();
+        let older: Request =
+            serde_json::from_str(&hello_text(PROTOCOL, "visitor")).expect("a hello");
+        // A change that is being applied makes every proxy stale.
+        let (begin, begun) = tokio::sync::oneshot::channel();
+        let (finish, finished) = tokio::sync::oneshot::channel();
+        let change = keeper.discovery.with(move |_| {
+            begin.send(()).expect("the test waits");
+            finished.blocking_recv().expect("the test ends the change");
+        });
+        let visits = async {
+            begun.await.expect("the change begins");
+            for (request, is_stale) in [(hello(Role::Visitor), false), (older, true)] {
+                let reply = ask(&mut connect(&keeper, 1), &request).await;
+                let Some(Reply::Hello(reply)) = reply else { panic!("a hello") };
+                assert_eq!(reply.has_stale_proxy, is_stale);
+            }
+            finish.send(()).expect("the change waits");
+        };
+        tokio::join!(change, visits);
     }
 
     #[tokio::test]
