@@ -74,9 +74,15 @@ pub const IN_FLIGHT_DELAY: Duration = Duration::from_secs(1);
 /// How long to wait for proxies to use a change, after the cluster took `settling` to learn it.
 /// Proxies on hosts that were slow to settle are slow too.
 pub fn proxy_delay(settling: Duration) -> Duration {
+    reload_delay(settling) + IN_FLIGHT_DELAY
+}
+
+/// The start of [`proxy_delay`], within which a proxy begins its reload.
+pub fn reload_delay(settling: Duration) -> Duration {
     // Traefik applies at most one change in 2 s.
-    const USUAL: Duration = Duration::from_secs(2).saturating_add(IN_FLIGHT_DELAY);
-    USUAL + settling.min(USUAL)
+    const THROTTLE: Duration = Duration::from_secs(2);
+    const MAX_EXTENSION: Duration = Duration::from_secs(3);
+    THROTTLE + settling.min(MAX_EXTENSION)
 }
 
 /// The default backend selectors of a service. They match endpoints started with `--service` and

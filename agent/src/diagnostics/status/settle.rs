@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use api::compose::{IN_FLIGHT_DELAY, proxy_delay};
+use api::compose::{IN_FLIGHT_DELAY, reload_delay};
 use api::error::Failure;
 use desired::discovery::SnapshotCache;
 use gossip::{MemberState, NodeId};
@@ -62,7 +62,7 @@ pub(crate) async fn await_proxies(agent: &Agent) -> Result<(), Failure> {
     {
         sleep(BETWEEN_ROUNDS).await;
     }
-    sleep(proxy_delay(began.elapsed()).saturating_sub(IN_FLIGHT_DELAY)).await;
+    sleep(reload_delay(began.elapsed())).await;
     // These rounds wait for a reload that is slow, or that Traefik has postponed.
     while !of_cluster(agent).await?.is_empty() && began.elapsed() <= LAST_ROUND {
         sleep(BETWEEN_ROUNDS).await;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use api::client::{Client, ClientError};
-use api::compose::{IN_FLIGHT_DELAY, proxy_delay};
+use api::compose::{IN_FLIGHT_DELAY, reload_delay};
 use api::error::Failure;
 use api::text::some_of;
 use api::types::{
@@ -105,7 +105,7 @@ impl<'a> Cluster<'a> {
         if !self.lagging.borrow().is_empty() {
             sleep(TRAEFIK_POLL_INTERVAL.saturating_sub(began.elapsed())).await;
         }
-        let until_reload = proxy_delay(began.elapsed()).saturating_sub(IN_FLIGHT_DELAY);
+        let until_reload = reload_delay(began.elapsed());
         sleep(until_reload).await;
         self.settle().await?;
         sleep(minimum.saturating_sub(until_reload).max(IN_FLIGHT_DELAY)).await;
