@@ -108,7 +108,7 @@ fn of_this_node(api: &mut Api) {
         let unreachable = agent.backends.unreachable.borrow().clone();
         let drained = services::shutdown::drain(&joined, &unreachable).await?;
         if !drained.is_empty() && status::settle::has_swarm_reader(&joined) {
-            status::settle::await_proxies(&agent).await?;
+            status::settle::await_proxies(&agent, status::settle::Occasion::Shutdown).await?;
         }
         Ok(drained)
     });

@@ -94,7 +94,7 @@ impl Executor {
         self.remember(Change::Drain).context("cannot write to the run directory")?;
         // The controller would otherwise stop a standby that still gets traffic.
         self.set_draining(true).await.inspect_err(|_| self.forget(Change::Drain))?;
-        settle::await_proxies(&self.agent).await?;
+        settle::await_proxies(&self.agent, settle::Occasion::Drain).await?;
         Ok(())
     }
 

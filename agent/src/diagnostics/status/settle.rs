@@ -48,23 +48,42 @@ pub(crate) async fn of_cluster(agent: &Agent) -> Result<Vec<String>, Failure> {
     Ok(state.node_names(nodes.into_iter().filter(|node| is_current.get(node) != Some(&true))))
 }
 
+/// Why an agent waits for the proxies.
+#[derive(Clone, Copy)]
+pub(crate) enum Occasion {
+    /// A container is about to stop.
+    Drain,
+    /// The host is shutting down, so the whole wait must fit into the shutdown's timeout.
+    Shutdown,
+}
+
 /// Waits, for a limited time, until the proxies of all hosts use this node's records.
 ///
 /// # Errors
 /// The host is not a member.
-pub(crate) async fn await_proxies(agent: &Agent) -> Result<(), Failure> {
-    let began = Instant::now();
+pub(crate) async fn await_proxies(agent: &Agent, occasion: Occasion) -> Result<(), Failure> {
     let may_poll = has_swarm_reader(&*agent.joined()?);
+    repeat_rounds(|| of_cluster(agent), may_poll, occasion).await
+}
+
+/// Waits for the proxies' read, and then for their reload. `round` returns the hosts that lag.
+async fn repeat_rounds<F: Future<Output = Result<Vec<String>, Failure>>>(
+    round: impl Fn() -> F,
+    may_poll: bool,
+    occasion: Occasion,
+) -> Result<(), Failure> {
+    let began = tokio::time::Instant::now();
     // One round is shorter than the interval of a proxy that polls.
-    while !of_cluster(agent).await?.is_empty()
-        && may_poll
-        && began.elapsed() <= TRAEFIK_POLL_INTERVAL
-    {
+    while !round().await?.is_empty() && may_poll && began.elapsed() <= TRAEFIK_POLL_INTERVAL {
         sleep(BETWEEN_ROUNDS).await;
     }
+    let last_round = match occasion {
+        Occasion::Drain => began.elapsed() + LAST_ROUND,
+        Occasion::Shutdown => LAST_ROUND,
+    };
     sleep(reload_delay(began.elapsed())).await;
     // These rounds wait for a reload that is slow, or that Traefik has postponed.
-    while !of_cluster(agent).await?.is_empty() && began.elapsed() <= LAST_ROUND {
+    while !round().await?.is_empty() && began.elapsed() <= last_round {
         sleep(BETWEEN_ROUNDS).await;
     }
     sleep(IN_FLIGHT_DELAY).await;
@@ -126,9 +145,29 @@ fn is_published(agent: &Agent, cache: &mut SnapshotCache) -> bool {
 
 /// The longest wait on each host.
 const MAX_WAIT: Duration = Duration::from_secs(5);
-/// When a failed round is no longer repeated. The whole wait must fit into the timeout of a
-/// shutdown.
+/// When a failed round is no longer repeated. It counts from the proxies' read, or from the start
+/// of a shutdown's wait.
 const LAST_ROUND: Duration = Duration::from_secs(20);
 const BETWEEN_ROUNDS: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(50);
 const TIMEOUT: Duration = MAX_WAIT.saturating_mul(2);
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_shutdown_cuts_short_a_slow_reload_after_a_late_poll() {
+        let reloaded_after = TRAEFIK_POLL_INTERVAL + Duration::from_secs(15);
+        for (occasion, is_awaited) in [(Occasion::Drain, true), (Occasion::Shutdown, false)] {
+            let began = tokio::time::Instant::now();
+            let has_reloaded = || began.elapsed() >= reloaded_after;
+            let round =
+                || ready(Ok(if has_reloaded() { Vec::new() } else { vec!["h1".to_owned()] }));
+            repeat_rounds(round, true, occasion).await.expect("no round fails");
+            assert_eq!(has_reloaded(), is_awaited);
+        }
+    }
+}
