@@ -54,7 +54,8 @@ pub const RESTART_UNHEALTHY: &str = "io.overlayd.restart-unhealthy";
 pub const DRAIN_MS: &str = "io.overlayd.drain-ms";
 /// The label with the ID of the pruned container that a rollback has created this one for.
 pub const ORIGINAL: &str = "io.overlayd.original";
-/// The label with the short ID of the pruned container that an agent has created this one for.
+/// The label with the short ID of the pruned container that an agent has created this one for. The
+/// IDs of its predecessors follow, separated by commas.
 pub const RECREATED_FROM: &str = "io.overlayd.recreated-from";
 
 /// The start of the paths that lock a project on a node.

@@ -138,14 +138,23 @@ impl Container {
         self.name.ends_with(INCOMPLETE)
     }
 
-    /// The short ID of the container that an agent has created this one for.
-    pub(crate) fn recreated_from(&self) -> Option<&str> {
-        self.labels.get(RECREATED_FROM).map(String::as_str)
+    /// The label [`RECREATED_FROM`] of its copy. This host's records have `listed_id`, but those
+    /// beyond a partition may have an earlier ID.
+    pub fn lineage(&self, listed_id: &str) -> String {
+        let mut ids = vec![listed_id];
+        ids.extend(self.known_ids().filter(|id| *id != listed_id));
+        ids.truncate(MAX_PREDECESSORS);
+        ids.join(",")
+    }
+
+    /// The short IDs of the pruned containers that an agent has created this one for.
+    pub(crate) fn predecessors(&self) -> impl Iterator<Item = &str> {
+        self.labels.get(RECREATED_FROM).into_iter().flat_map(|ids| ids.split(','))
     }
 
     /// The short IDs under which a deployment may list it.
     pub(crate) fn known_ids(&self) -> impl Iterator<Item = &str> {
-        [self.short_id()].into_iter().chain(self.recreated_from())
+        [self.short_id()].into_iter().chain(self.predecessors())
     }
 
     /// Whether it was created as a standby, and is not parked.
@@ -188,3 +197,5 @@ impl Container {
 }
 
 const INCOMPLETE: &str = "-overlayd-incomplete";
+/// Enough for a month of nightly prunes in one partition.
+const MAX_PREDECESSORS: usize = 32;

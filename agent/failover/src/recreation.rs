@@ -60,7 +60,7 @@ impl Inventory<'_> {
             false => container.status == Status::Created && !container.is_parked(),
         };
         let is_complete = |record| has_completed(self.state, record, container.short_id());
-        container.recreated_from().is_some()
+        container.predecessors().next().is_some()
             && is_unused
             && !container.deployment(self.state).is_some_and(is_complete)
             && !self.should_save(container)
@@ -98,8 +98,9 @@ impl Inventory<'_> {
         let Some(own) = self.state.nodes.get(&self.node) else { return BTreeMap::new() };
         let reported = &own.reports.failover.recreated;
         let complete = self.containers.into_iter().flatten().filter(|copy| !copy.is_incomplete());
-        let successors: BTreeMap<_, _> =
-            complete.filter_map(|copy| Some((copy.recreated_from()?, copy.short_id()))).collect();
+        let successors: BTreeMap<_, _> = complete
+            .flat_map(|copy| copy.predecessors().map(move |id| (id, copy.short_id())))
+            .collect();
         if self.state.level() < Level::HISTORY || reported.is_empty() && successors.is_empty() {
             return BTreeMap::new();
         }

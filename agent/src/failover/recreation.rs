@@ -185,7 +185,7 @@ impl Task<'_> {
         let _turn = Turn::take(self.joined, old, self.has_met_peer).await?;
         let existing = listing::list(docker).await?;
         let Some(listed_id) = self.due_id(old, &existing) else { return Ok(()) };
-        let id = creation.create(&old.incomplete_name(), listed_id).await?;
+        let id = creation.create(&old.incomplete_name(), &old.lineage(listed_id)).await?;
         // The next prune may come at once.
         self.saver.store.save(socket, &id).await?;
         self.saver.store.set_awaits_start(&id, old.has_failed_start);

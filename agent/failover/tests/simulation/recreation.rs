@@ -29,9 +29,10 @@ fn first(world: &mut World) -> &mut Container {
 }
 
 fn add_copy(world: &mut World) -> &mut Container {
-    let original = first(world).short_id().to_owned();
+    let original = first(world);
+    let lineage = original.lineage(original.short_id());
     let copy = &mut world.create(0, STANDBY_LABELS).container;
-    copy.labels.insert(RECREATED_FROM.into(), original);
+    copy.labels.insert(RECREATED_FROM.into(), lineage);
     copy
 }
 
@@ -77,4 +78,23 @@ fn nightly_prunes_leave_one_entry_in_the_report() {
         world.run(2);
         assert_eq!(world.hosts[0].log.report.recreated, [(recorded.clone(), copy)].into());
     }
+}
+
+#[test]
+fn copy_of_a_copy_is_found_under_an_id_that_the_report_lacks() {
+    let mut world = with_standby();
+    world.hosts[0].state.recorded_deployments = world.hosts[0].state.deployments.clone();
+    let recorded = first(&mut world).short_id().to_owned();
+    for _ in 0..2 {
+        add_copy(&mut world);
+        world.hosts[0].workloads.remove(0);
+    }
+    let copy = first(&mut world).clone();
+    let host = &world.hosts[0];
+    assert!(!Inventory { state: &host.state, node: host.id, containers: None }.is_leftover(&copy));
+    world.run(2);
+    assert_eq!(
+        world.hosts[0].log.report.recreated,
+        [(recorded, copy.short_id().to_owned())].into()
+    );
 }

@@ -59,8 +59,8 @@ impl Creation<'_> {
         Ok(missing)
     }
 
-    /// Creates the container as `name`, in place of the one with `listed_id`. Returns its ID.
-    pub(super) async fn create(&self, name: &str, listed_id: &str) -> anyhow::Result<String> {
+    /// Creates the container as `name`, in place of those in `lineage`. Returns its ID.
+    pub(super) async fn create(&self, name: &str, lineage: &str) -> anyhow::Result<String> {
         let Self { docker, socket, snapshot } = *self;
         for VolumeView { name, driver, options, labels } in self.check_data().await? {
             let body =
@@ -77,7 +77,7 @@ impl Creation<'_> {
         }
         let mut labels = snapshot.config.labels.clone();
         labels.remove(ORIGINAL);
-        labels.insert(RECREATED_FROM.into(), listed_id.into());
+        labels.insert(RECREATED_FROM.into(), lineage.into());
         labels.entry(IMAGE.into()).or_insert_with(|| snapshot.config.image.clone());
         let recreation = Recreation {
             snapshot,
