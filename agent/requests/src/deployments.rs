@@ -7,7 +7,7 @@ use api::names::{check_project_name, check_service_name};
 use api::types::{Deployment, Failover, Standby};
 use codes::ErrorCode;
 use desired::Unreachable;
-use gossip::service::Service;
+use gossip::service::{Service, ServiceBody};
 use gossip::{
     Body as _, ClusterState, Deployment as DeploymentRecord, Kind, Level, NodeId, Record, ServiceId,
 };
@@ -185,6 +185,18 @@ pub fn on_removal(state: &ClusterState, service: ServiceId) -> Option<Deployment
         mounts_swarm_socket: false,
         ..known.clone()
     })
+}
+
+/// The record that undoes [`on_removal`] when the service is created again. Only `failover` tells
+/// the record of a removed server from that of a job, which has no count.
+pub fn on_creation(state: &ClusterState, service: &ServiceBody) -> Option<DeploymentRecord> {
+    let known = state.deployment(service.spec.project.as_deref()?, &service.spec.name)?;
+    let replicas = known.nodes.values().copied().fold(0, u32::saturating_add);
+    let was_removed = known.replicas == 0 && !state.services.contains_key(&service.id);
+    if !was_removed || replicas == 0 || known.failover.is_none() {
+        return None;
+    }
+    Some(DeploymentRecord { revision: known.revision + 1, replicas, ..known.clone() })
 }
 
 /// Whether `overlayd down` is removing the service's containers. It first sets the count of each

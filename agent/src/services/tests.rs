@@ -385,6 +385,32 @@ async fn lists_need_level_4_and_a_worker_cannot_lift_them() {
 }
 
 #[tokio::test]
+async fn applying_a_removed_service_with_failover_restores_its_count() {
+    let manager = Member::first().await;
+    let request = shop("203.0.113.0/24", &["web"]);
+    manager.applied(&request).await;
+    manager.sees(|state| state.members_below(Level::OPERATIONS).next().is_none()).await;
+    levels::raise(&manager.joined).await.expect("it runs this build");
+    let failover = api::types::Failover { delay_ms: 10_000, ..Default::default() };
+    // The second record is a job's.
+    for (replicas, failover) in [(2, Some(failover)), (0, None)] {
+        let web = Deployment {
+            project: "shop".into(),
+            service: "web".into(),
+            replicas,
+            nodes: [(manager.joined.state().node_name(manager.joined.id), 2)].into(),
+            failover,
+            ..Deployment::default()
+        };
+        set_deployment(&manager.joined, &web).await.expect("allowed");
+        remove_one(manager.joined.caller(), "web").await.expect("it exists");
+        manager.applied(&request).await;
+        assert_eq!(requests::deployments::list(&manager.joined.state()), [web]);
+    }
+    manager.stop().await;
+}
+
+#[tokio::test]
 async fn only_managers_record_deployments_and_node_labels() {
     let manager = Member::first().await;
     let worker = manager.admit(1, Role::Worker).await;

@@ -86,6 +86,9 @@ async fn write(
         let body = body(&state, wanted, nonce, from, |network| reserved_vips.get(&(n, network)))?;
         check_service(&body)?;
         drafts.push(body.draft());
+        if plan.deployment.is_none() {
+            drafts.extend(deployments::on_creation(&state, &body).map(|record| record.draft()));
+        }
     }
     drafts.extend(plan.deployment.iter().map(gossip::Deployment::draft));
     match drafts.is_empty() {
