@@ -108,11 +108,12 @@ fn every_record_of_a_failed_switch_lists_standbys() {
         without_replica.docker("h1").containers.clear();
         for start in [deployed, without_replica] {
             let mut outcomes = vec![up(&start, with_failure(next.clone())).await];
-            let steps = up(&start, next.clone()).await.steps;
-            let file = File::new(next.clone());
-            for number in (0..steps.len()).filter(|number| steps[*number].0.contains("apply")) {
-                for fault in [Fault::Error, Fault::LostReply] {
-                    outcomes.push(run(&start, Command::Up, &file, Some((number, fault))).await);
+            for file in [next.clone(), with_failure(next.clone())].map(File::new) {
+                let steps = run(&start, Command::Up, &file, None).await.steps;
+                for number in (0..steps.len()).filter(|number| steps[*number].0.contains("apply")) {
+                    for fault in [Fault::Error, Fault::LostReply] {
+                        outcomes.push(run(&start, Command::Up, &file, Some((number, fault))).await);
+                    }
                 }
             }
             assert!(outcomes.len() > 1);

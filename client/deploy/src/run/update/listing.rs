@@ -25,7 +25,35 @@ impl Update<'_> {
         if let Some(listing) = &mut listing {
             self.unpark_standbys(listing).await;
         }
-        self.define_and_list(&transition.only_old(), listing).await
+        let before = self.listing.borrow().clone();
+        let switched = self.define_and_list(&transition.only_old(), listing).await;
+        if switched.is_err() {
+            // If this fails too, the end of the run lists the standbys.
+            let _ = Box::pin(self.relist_new(before)).await;
+        }
+        switched
+    }
+
+    /// Applies the new definition and its `listing` again, after a request to switch back whose
+    /// effect is unknown.
+    async fn relist_new(&self, listing: Option<Failover>) -> Result<(), Failure> {
+        let key = &self.plan.key;
+        let Some(definitions) = &self.run.definitions else { return Ok(()) };
+        let Some(live) = definitions.live(key).await else { return Ok(()) };
+        if listing.is_none() || !definitions.has_wanted_contract(key).await {
+            return Ok(());
+        }
+        self.expect_other_write();
+        let record = self.record_with(listing.clone());
+        definitions.define_all([&live], Extra::Record(&record)).await?;
+        self.unconfirmed_listing.take();
+        self.list(listing).await
+    }
+
+    /// The record to send together with a definition.
+    fn record_with(&self, failover: Option<Failover>) -> Deployment {
+        let job_versions = self.job_history().versions();
+        Deployment { failover, job_versions, ..self.interim_record() }
     }
 
     /// Applies a definition and lists its standbys in one write.
@@ -44,9 +72,7 @@ impl Update<'_> {
         // After a failure, either definition may be live.
         self.listing.replace(self.empty_listing());
         self.expect_other_write();
-        let job_versions = self.job_history().versions();
-        let record =
-            Deployment { failover: listing.clone(), job_versions, ..self.interim_record() };
+        let record = self.record_with(listing.clone());
         self.unconfirmed_listing.replace(listing);
         definitions.define_with(definition, Extra::Record(&record)).await?;
         self.list(self.unconfirmed_listing.take()).await
