@@ -35,6 +35,11 @@ pub(super) fn run(lab: &Lab) -> Result<()> {
     lab.converged()?;
     eventually("the backend responds", SOON, || open_flows(lab, &backend, 1999..2000))?;
 
+    // The VIP's idle UDP flows must outlast the load.
+    for timeout in ["udp_timeout", "udp_timeout_stream"] {
+        let setting = format!("net.netfilter.nf_conntrack_{timeout}=3600");
+        site.stations["open1"].netns.exec(&["sysctl", "-qw", &setting])?;
+    }
     let routes = cached_routes(&site)?;
     let open = || routes.iter().map(Route::open).collect::<Result<Vec<_>>>();
     let open_cached = || {
