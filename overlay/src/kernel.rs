@@ -47,7 +47,9 @@ pub use host::port_owners::{
 pub use host::routing::{filtered_uplinks, host_routing};
 pub use host::sysctl_files::SysctlFiles;
 pub use host::sysctls::keep_router_advertisements;
-pub use host::underlay_routes::{UnderlayDevice, UnderlayRoute, UnderlayRoutes, underlay_routes};
+pub use host::underlay_routes::{
+    UnderlayDevice, UnderlayRoute, UnderlayRoutes, peer_routes, underlay_routes,
+};
 pub use monitor::listeners::ChangeNotifications;
 pub use monitor::rulesets::RulesetNotices;
 pub use neighbours::arp_probe::probe_address;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::{IpNet, Ipv4Net};
-use overlay::kernel::{UnderlayRoute, current_netns, underlay_routes};
+use overlay::kernel::{UnderlayRoute, current_netns, peer_routes};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::debug;
@@ -81,7 +81,7 @@ struct Routing {
 
 impl Routing {
     fn read(source: IpAddr, peers: &[IpAddr], has_vpn: bool) -> io::Result<Self> {
-        let routes = underlay_routes(source, peers)?.routes;
+        let routes = peer_routes(source, peers)?;
         let mut host_routes = Vec::new();
         if has_vpn {
             let all = current_netns::foreign_routes().map(|route| (route.link, route.destination));

@@ -64,20 +64,55 @@ pub fn underlay_routes(source: IpAddr, peers: &[IpAddr]) -> io::Result<UnderlayR
     let mut socket = BlockingSocket::open_here(ReadBudget::ALL)?;
     let rules = socket.dump(RouteNetlinkMessage::GetRule(RuleMessage::default()));
     let rules = rules.map_err(io::Error::other)?;
-    let mut routes = BTreeMap::new();
-    let mut devices = BTreeMap::new();
-    for peer in peers {
-        let Some((index, source)) = route(&mut socket, source, *peer) else { continue };
-        if let Some(device) = devices.entry(index).or_insert_with(|| device(&mut socket, index)) {
-            routes.insert(*peer, UnderlayRoute { source, device: device.clone() });
-        }
-    }
+    let routes = look_up(&mut socket, source, peers, is_plain);
     let selective_rules = rules.iter().filter_map(selective_rule).collect();
     Ok(UnderlayRoutes { routes, has_ipsec: has_ipsec()?, selective_rules })
 }
 
+/// The unicast route to each peer, even if it has encapsulation or an MTU of its own.
+///
+/// # Errors
+/// No netlink socket can be opened.
+pub fn peer_routes(
+    source: IpAddr,
+    peers: &[IpAddr],
+) -> io::Result<BTreeMap<IpAddr, UnderlayRoute>> {
+    let mut socket = BlockingSocket::open_here(ReadBudget::ALL)?;
+    Ok(look_up(&mut socket, source, peers, |_| true))
+}
+
+fn look_up(
+    socket: &mut BlockingSocket,
+    source: IpAddr,
+    peers: &[IpAddr],
+    accepts: fn(&RouteMessage) -> bool,
+) -> BTreeMap<IpAddr, UnderlayRoute> {
+    let mut routes = BTreeMap::new();
+    let mut devices = BTreeMap::new();
+    for peer in peers {
+        let Some((index, source)) = route(socket, source, *peer, accepts) else { continue };
+        if let Some(device) = devices.entry(index).or_insert_with(|| device(socket, index)) {
+            routes.insert(*peer, UnderlayRoute { source, device: device.clone() });
+        }
+    }
+    routes
+}
+
+/// `bpf_fib_lookup` ignores a route's encapsulation, and an MTU that is not locked.
+fn is_plain(route: &RouteMessage) -> bool {
+    let encapsulates = route.attributes.iter().any(|attribute| {
+        matches!(attribute, RouteAttribute::Encap(_) | RouteAttribute::EncapType(_))
+    });
+    !encapsulates && decode::route_mtu(route).is_none()
+}
+
 /// The output device and the source address, as `ip route get` finds them.
-fn route(socket: &mut BlockingSocket, source: IpAddr, peer: IpAddr) -> Option<(u32, IpAddr)> {
+fn route(
+    socket: &mut BlockingSocket,
+    source: IpAddr,
+    peer: IpAddr,
+    accepts: fn(&RouteMessage) -> bool,
+) -> Option<(u32, IpAddr)> {
     let (family, bits) =
         if peer.is_ipv4() { (AddressFamily::Inet, 32) } else { (AddressFamily::Inet6, 128) };
     let mut request = RouteMessage::default();
@@ -98,13 +133,10 @@ fn route(socket: &mut BlockingSocket, source: IpAddr, peer: IpAddr) -> Option<(u
         match attribute {
             RouteAttribute::Oif(found) => index = Some(*found),
             RouteAttribute::PrefSource(address) => source = source.or(decode::ip(address)),
-            RouteAttribute::Encap(_) | RouteAttribute::EncapType(_) => return None,
             _ => {}
         }
     }
-    // Skip a route with its own MTU, because `bpf_fib_lookup` ignores an MTU that is not locked.
-    let is_plain = answer.header.kind == RouteType::Unicast && decode::route_mtu(&answer).is_none();
-    index.zip(source).filter(|_| is_plain)
+    index.zip(source).filter(|_| answer.header.kind == RouteType::Unicast && accepts(&answer))
 }
 
 fn device(socket: &mut BlockingSocket, index: u32) -> Option<UnderlayDevice> {
@@ -251,6 +283,7 @@ mod tests {
             assert!(!after("ip xfrm policy flush").has_ipsec);
             assert!(after("ip xfrm policy setdefault in block").has_ipsec);
             assert!(after("ip route add 198.51.100.2 dev ovt-a mtu 1300").routes.is_empty());
+            assert_eq!(peer_routes(own, &[peer]).expect("readable"), plain.routes);
         };
         thread::spawn(test).join().expect("the test passes");
     }
