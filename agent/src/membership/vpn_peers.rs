@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::{IpNet, Ipv4Net};
-use overlay::kernel::{UnderlayRoute, current_netns, peer_routes};
+use overlay::kernel::{UnderlayDevice, UnderlayRoute, current_netns, peer_routes};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::debug;
@@ -44,12 +44,15 @@ pub(super) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
             }
             let addresses = Vec::from_iter(peers.iter().copied());
             let before = joined.vpn_peers.borrow().clone();
-            let has_vpn = !before.is_empty();
-            match spawn_blocking(move || Routing::read(any_source, &addresses, has_vpn)).await? {
+            let known = before.clone();
+            let read = move || Routing::read(peer_routes(any_source, &addresses)?, &known);
+            match spawn_blocking(read).await? {
                 Ok(routing) => {
                     let current = update(&before, &peers, &routing, &advertised);
                     if current != before {
-                        LastKnown::save_vpn_peers(&agent, &current);
+                        let owner = agent.clone();
+                        let saved = current.clone();
+                        spawn_blocking(move || LastKnown::save_vpn_peers(&owner, &saved)).await?;
                         joined.vpn_peers.send_replace(current);
                         agent.dataplane.reconcile.change();
                     }
@@ -73,21 +76,26 @@ pub(super) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
 struct Routing {
     /// The route to each peer.
     routes: BTreeMap<IpAddr, UnderlayRoute>,
-    /// The subnets of each interface.
+    /// The subnets of each interface. They are read only if a route uses a VPN.
     subnets: Vec<(String, IpNet)>,
-    /// The routes to single addresses, with their interfaces. Only a host with a VPN needs them.
+    /// The routes to single addresses, with their interfaces. They are read only if a remembered
+    /// peer's route has left its VPN.
     host_routes: Vec<(String, IpNet)>,
 }
 
 impl Routing {
-    fn read(source: IpAddr, peers: &[IpAddr], has_vpn: bool) -> io::Result<Self> {
-        let routes = peer_routes(source, peers)?;
+    fn read(routes: BTreeMap<IpAddr, UnderlayRoute>, known: &VpnPeers) -> io::Result<Self> {
+        let uses_vpn = routes.values().any(|route| is_vpn(&route.device));
+        let subnets = if uses_vpn { current_netns::addresses()? } else { Vec::new() };
+        let has_moved = known
+            .iter()
+            .any(|(peer, vpn)| routes.get(peer).is_some_and(|route| route.device.name != *vpn));
         let mut host_routes = Vec::new();
-        if has_vpn {
+        if has_moved {
             let all = current_netns::foreign_routes().map(|route| (route.link, route.destination));
             host_routes.extend(all.filter(|(_, net)| net.prefix_len() == net.max_prefix_len()));
         }
-        Ok(Self { routes, subnets: current_netns::addresses()?, host_routes })
+        Ok(Self { routes, subnets, host_routes })
     }
 }
 
@@ -101,10 +109,9 @@ fn update(
     current.retain(|peer, _| peers.contains(peer));
     for (peer, UnderlayRoute { source, device }) in &routing.routes {
         let covers = |(link, net): &(String, IpNet)| *link == device.name && net.contains(peer);
-        let is_vpn = device.kind.as_deref().is_some_and(|kind| VPN_KINDS.contains(&kind));
         let is_on_link = routing.subnets.iter().any(covers);
         // A public address may be in the VPN only while that is the default route.
-        if is_vpn && advertised.contains(source) && (is_on_link || is_private(*peer)) {
+        if is_vpn(device) && advertised.contains(source) && (is_on_link || is_private(*peer)) {
             current.insert(*peer, device.name.clone());
         } else if before.get(peer) != Some(&device.name) && routing.host_routes.iter().any(covers) {
             // A wider route does not show a move. It also matches whenever the VPN's is missing.
@@ -112,6 +119,10 @@ fn update(
         }
     }
     current
+}
+
+fn is_vpn(device: &UnderlayDevice) -> bool {
+    device.kind.as_deref().is_some_and(|kind| VPN_KINDS.contains(&kind))
 }
 
 fn is_private(address: IpAddr) -> bool {
@@ -129,8 +140,6 @@ const BATCH_PAUSE: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
-    use overlay::kernel::UnderlayDevice;
-
     use super::*;
 
     const OWN: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1));
@@ -151,6 +160,13 @@ mod tests {
             host_routes: vec![("bond".into(), peer.into())],
         };
         update(before, &[peer].into(), &routing, &[OWN])
+    }
+
+    #[test]
+    fn nothing_is_listed_without_a_route_that_needs_it() {
+        let known = VpnPeers::from([(OWN, "wg0".to_owned())]);
+        let routing = Routing::read(BTreeMap::new(), &known).expect("nothing to read");
+        assert!(routing.subnets.is_empty() && routing.host_routes.is_empty());
     }
 
     #[test]
