@@ -23,28 +23,36 @@ use ipam::subnet::overlap;
 use ipnet::IpNet;
 use overlay::kernel::current_netns::foreign_routes;
 use overlay::kernel::host_routing;
-use tokio::time::sleep;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use crate::cluster::joined::Joined;
 
 /// Publishes this host's routes and DNS servers for the life of a membership.
 pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
-    let mut notices = joined.host.kernel.notices().await;
+    let kernel = &joined.host.kernel;
+    let mut notices = kernel.notices().await;
     loop {
+        let checked = kernel.host_changes();
         let state = joined.state();
-        let here = local_networks(&state, &joined.host.dns_upstreams);
+        let upstreams = joined.host.dns_upstreams.clone();
+        let here = spawn_blocking(move || local_networks(&state, &upstreams)).await?;
+        let state = joined.state();
         let published = state.nodes.get(&joined.id).map(|node| &node.host_networks);
         if published.is_some_and(|published| *published != here)
             && let Err(error) = joined.write(vec![here.draft()]).await
         {
             debug!(%error, "cannot publish this host's routes and DNS servers yet");
         }
-        // cancel-safe: a notification and a timer
-        tokio::select! {
-            () = notices.changed() => {}
-            () = sleep(POLL_INTERVAL) => {}
-        }
+        // The notifications also cover routers and sandboxes.
+        let host_change = async {
+            while kernel.host_changes() == checked {
+                notices.changed().await;
+            }
+        };
+        // cancel-safe: the counter keeps a change
+        let _ = timeout(POLL_INTERVAL, host_change).await;
         // Batches bursts of changes.
         sleep(PAUSE).await;
     }
