@@ -33,7 +33,7 @@ pub use apply::executor::ApplyReport;
 pub use conntrack::bypassed::{track_connections, untrack_connections};
 pub use conntrack::eviction::{Flow, FlowsError};
 pub use conntrack::losses::LostConnection;
-pub use conntrack::time_wait::adapt_time_wait;
+pub use conntrack::time_wait::{adapt_time_wait, restore_time_wait};
 pub use conntrack::usage::current_conntrack_usage;
 pub use error::{ApplyError, ElementsError, NetlinkError, NftError, ObserveError, StepError};
 pub use host::current_netns;

@@ -83,7 +83,7 @@ impl Tasks<'_> {
         self.follow("flows", cleaner.run());
         let fast_path = agent.dataplane.fast_path.clone();
         self.follow("lost-connections", lost_connections::run(kernel, fast_path, reconcile()));
-        self.follow("time-wait", time_wait::run());
+        self.follow("time-wait", time_wait::run(reconcile()));
         if let Some(collector) = agent.flows.clone() {
             self.follow("flow-history", collector.run(joined(), is_resumed));
         }

@@ -32,7 +32,11 @@ fn adapt(count: u64, max: u64) -> io::Result<()> {
 }
 
 /// Undoes [`adapt_time_wait`].
-pub(crate) fn restore_time_wait() -> io::Result<()> {
+///
+/// # Errors
+///
+/// As [`adapt_time_wait`].
+pub fn restore_time_wait() -> io::Result<()> {
     replace(SHORT_TIME_WAIT_S, DEFAULT_TIME_WAIT_S)
 }
 
