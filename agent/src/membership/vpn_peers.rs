@@ -50,9 +50,8 @@ pub(super) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
                 Ok(routing) => {
                     let current = update(&before, &peers, &routing, &advertised);
                     if current != before {
-                        let owner = agent.clone();
-                        let saved = current.clone();
-                        spawn_blocking(move || LastKnown::save_vpn_peers(&owner, &saved)).await?;
+                        // A blocking task could outlive this membership, and undo a later save.
+                        LastKnown::save_vpn_peers(&agent, &current);
                         joined.vpn_peers.send_replace(current);
                         agent.dataplane.reconcile.change();
                     }
