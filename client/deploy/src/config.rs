@@ -16,11 +16,12 @@ use tokio::io::AsyncWriteExt as _;
 pub(crate) use self::env_files::EnvFiles;
 pub(crate) use self::repair::{repair, restore_zero_limits};
 use crate::advice::Advice;
-use crate::host::find_compose;
+use crate::host::ComposeProgram;
 use crate::host::operation::{ComposeTask, HostOperation};
 use crate::host::script::strings;
 use crate::host::shell::{Shell, failed, within};
 use crate::host::transport::{Process, Writer};
+use crate::output::Output;
 use crate::supervisor::waiting_for;
 
 /// The flags with which Compose reads only its standard input, and no `.env` file.
@@ -45,8 +46,12 @@ pub(crate) async fn read(
     stack: &compose::Stack,
     flags: &[OsString],
     stdin: Option<&str>,
+    messages: Output<'_>,
 ) -> Result<Value, Failure> {
     let compose = Compose::find(shell, stdin.unwrap_or_default()).await?;
+    if let Some(notice) = compose.program.upgrade_notice("this host") {
+        messages.notice(&notice);
+    }
     let flags: Vec<_> = flags.iter().map(|flag| flag.to_string_lossy()).collect();
     let mut arguments = vec!["-p", &stack.project];
     arguments.extend(flags.iter().map(|flag| &**flag).chain(["config"]));
@@ -120,13 +125,13 @@ pub(crate) async fn build(
 /// Docker Compose on this host, with the text that it gets on standard input.
 struct Compose<'a> {
     shell: &'a Shell,
-    program: String,
+    program: ComposeProgram,
     input: &'a str,
 }
 
 impl<'a> Compose<'a> {
     async fn find(shell: &'a Shell, input: &'a str) -> Result<Self, Failure> {
-        Ok(Self { shell, program: find_compose(shell, "this host").await?, input })
+        Ok(Self { shell, program: ComposeProgram::find(shell, "this host").await?, input })
     }
 
     /// Starts Compose. It is killed when the returned writer is dropped, or this process dies.
@@ -137,7 +142,7 @@ impl<'a> Compose<'a> {
     ) -> io::Result<(Process<'a>, Writer)> {
         let compose = HostOperation::Compose {
             compose_task: task,
-            program: self.program.clone(),
+            program: self.program.command.clone(),
             input_bytes: self.input.len(),
             arguments: strings(arguments),
         };

@@ -2,6 +2,7 @@
 
 pub(crate) mod api_stdio;
 mod api_tunnel;
+mod compose_program;
 pub(crate) mod containers;
 pub(crate) mod docker_error;
 mod greeting;
@@ -48,6 +49,7 @@ use api::error::{Failure, escape_untrusted};
 use api::types::Node;
 use tokio::sync::Mutex;
 
+pub(crate) use self::compose_program::ComposeProgram;
 use self::lease::Lease;
 use self::link::Connector;
 use self::lock::{Claim, Refusal};
@@ -59,8 +61,6 @@ pub(crate) use self::stored_image::StoredImage;
 pub(crate) use self::system::System;
 use crate::supervisor::with_progress;
 
-/// The first version that has `create --scale`.
-const MIN_COMPOSE: (u32, u32) = (2, 16);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(180);
 /// The slowest transfer of a change's input that its time limit allows for.
 const MIN_BYTES_PER_SECOND: u64 = 32 << 10;
@@ -76,8 +76,7 @@ pub(crate) struct Host {
     /// Held while containers are created or removed, because Compose must be given their number.
     scaling: Mutex<()>,
     pub(crate) project: String,
-    /// The command that runs Compose. Scripts split it into words.
-    compose: String,
+    pub(crate) compose: ComposeProgram,
     facts: Facts,
     shared: OnceCell<state::SharedState>,
     pub(crate) lock_prefix: String,
@@ -105,7 +104,8 @@ impl Host {
         ssh: &SshOptions,
     ) -> Result<Self, Failure> {
         let shell = route::node_shell(connector, node, ssh).await?;
-        let (facts, compose) = tokio::join!(preflight(&shell), find_compose(&shell, &node.name));
+        let (facts, compose) =
+            tokio::join!(preflight(&shell), ComposeProgram::find(&shell, &node.name));
         let hint =
             "install Docker, awk, flock, tar and timeout there, and check that docker ps works";
         let facts = facts.map_err(failed(format!("cannot use Docker on {}", node.name), hint))?;
@@ -233,36 +233,6 @@ impl Host {
     }
 }
 
-/// Returns the command that runs Compose on a host: the plugin or the standalone program.
-pub(crate) async fn find_compose(shell: &Shell, host: &str) -> Result<String, Failure> {
-    let (major, minor) = MIN_COMPOSE;
-    let hint = format!(
-        "install Docker Compose {major}.{minor} or later, such as the package docker-compose-plugin"
-    );
-    let cannot = failed(format!("cannot run Docker Compose on {host}"), &hint);
-    let mut found = Vec::new();
-    for command in ["docker compose", "docker-compose"] {
-        let find = HostOperation::FindCompose { compose: command.to_owned() };
-        let version = shell.query(&find).await.map_err(&cannot)?;
-        found.push(match version.trim() {
-            "" => format!("`{command}` is not installed"),
-            version if is_too_old(version) => {
-                format!("`{command}` is version {}", escape_untrusted(version))
-            }
-            _ => return Ok(command.to_owned()),
-        });
-    }
-    Err(cannot(io::Error::other(found.join(", and "))))
-}
-
-/// Whether a version such as `v2.15.1` or `2.6.1-4` is below [`MIN_COMPOSE`]. A build from source
-/// reports `dev`, and is accepted.
-fn is_too_old(version: &str) -> bool {
-    let mut numbers = version.trim_start_matches('v').split(|c: char| !c.is_ascii_digit());
-    let mut next = || numbers.next()?.parse::<u32>().ok();
-    next().zip(next()).is_some_and(|version| version < MIN_COMPOSE)
-}
-
 async fn preflight(shell: &Shell) -> io::Result<Facts> {
     let output = shell.query(&HostOperation::Preflight).await?;
     match output.lines().collect::<Vec<_>>()[..] {
@@ -289,26 +259,11 @@ impl Host {
             receiving: Mutex::default(),
             scaling: Mutex::default(),
             project: String::new(),
-            compose: String::new(),
+            compose: ComposeProgram::default(),
             facts: Facts { is_root: false, user, hostname, architecture, home },
             lock_prefix: String::new(),
             lock: OnceCell::new(),
             shared: OnceCell::new(),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn compose_is_too_old_before_2_16() {
-        for version in ["1.29.2", "v2.15.1", "2.6.1-4", "2.9.0+ds1"] {
-            assert!(is_too_old(version), "{version}");
-        }
-        for version in ["v2.16.0", "2.26.1-4", "2.40.3-desktop.1", "5.0.0", "dev"] {
-            assert!(!is_too_old(version), "{version}");
         }
     }
 }

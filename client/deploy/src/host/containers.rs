@@ -148,7 +148,7 @@ impl Host {
     /// The command that runs Compose without the variables that a service unsets.
     pub(super) fn compose_for(&self, service: &Service) -> String {
         let unset = service.unset_variables.iter().map(|name| format!("-u {name} "));
-        format!("env {}{}", String::from_iter(unset), self.compose)
+        format!("env {}{}", String::from_iter(unset), self.compose.command)
     }
 
     /// Starts a container, after giving it `name`.

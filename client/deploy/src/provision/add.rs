@@ -18,7 +18,7 @@ use crate::host::manager::{Manager, SshUrl};
 use crate::host::operation::HostOperation;
 use crate::host::route::SSH_LABEL;
 use crate::host::shell::failed;
-use crate::host::{SshOptions, System, find_compose};
+use crate::host::{ComposeProgram, SshOptions, System};
 use crate::output::{Output, combine};
 use crate::supervisor::supervise;
 
@@ -154,7 +154,7 @@ impl<'a> Candidate<'a> {
         let name = &machine.name;
         let cannot = failed(format!("cannot use Docker on {name}"), "install and start it there");
         machine.query(HostOperation::CheckDocker).await.map_err(cannot)?;
-        find_compose(&machine.shell, name).await?;
+        ComposeProgram::find(&machine.shell, name).await?.check_can_create(name)?;
         let status = match machine.status().await {
             Ok(_) => Some(settled_status(&machine).await?),
             Err(error) if machine.has_data => {

@@ -29,6 +29,14 @@ pub(super) async fn check(
     if let Some(planned) = &prepared.data_move {
         data_move::check(fleet, planned).await?;
     }
+    // The Compose that has read the files has had its notice.
+    for host in
+        fleet.hosts.iter().filter(|host| fleet.is_remote || host.name != prepared.world.local)
+    {
+        if let Some(notice) = host.compose.upgrade_notice(&host.name) {
+            cluster.output.notice(&notice);
+        }
+    }
     let checked = all(fleet.hosts.iter().map(|host| check_host(host, prepared, input))).await;
     checked.map(drop).map_err(host_not_ready)
 }
@@ -38,12 +46,13 @@ pub(super) fn host_not_ready(cause: Failure) -> Failure {
     wrap("a host is not ready, so nothing was changed".into(), cause, hint)
 }
 
-/// Checks the mounts of the containers that `host` will create.
+/// Checks that `host` can create its containers, and has their mounts.
 async fn check_host(host: &Host, prepared: &Prepared, input: &Input) -> Result<(), Failure> {
     let Prepared { project, plan, world, .. } = prepared;
     let data_move = prepared.data_move.as_ref().filter(|planned| planned.route.to == host.name);
     let arriving = data_move.map(|planned| planned.copied.clone()).unwrap_or_default();
     for planned in plan.waves.iter().flatten().filter(|planned| planned.creates_on(&host.name)) {
+        host.compose.check_can_create(&host.name)?;
         let service = &project.services[&planned.key];
         for instance in mounts::instances(service, planned, world, &host.name) {
             host.check_mounts_except(&instance, &arriving).await?;

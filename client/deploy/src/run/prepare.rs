@@ -59,7 +59,16 @@ impl Prepared {
         let config = async {
             match &input.replay {
                 Some(replay) => Ok(replay.release.manifest.config.clone()),
-                None => config::read(&shell, &input.stack, compose_flags, stdin.as_deref()).await,
+                None => {
+                    config::read(
+                        &shell,
+                        &input.stack,
+                        compose_flags,
+                        stdin.as_deref(),
+                        cluster.output,
+                    )
+                    .await
+                }
             }
         };
         let (config, observed) = tokio::join!(config, observe);

@@ -29,6 +29,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         full("a_loaded_image_is_kept", 1, loaded),
         full("architectures_are_respected", 2, |lab| architectures(lab, classic)),
         full("architectures_with_containerd", 2, |lab| architectures(lab, containerd)),
+        new("an_old_compose_only_prevents_new_containers", 2, old_compose).full_tier(),
         full("release_033f7ad9_is_continued", 2, |lab| upgrade(lab, classic))
             .needs_release(Release::Fourth),
         full("release_033f7ad9_with_containerd", 2, |lab| upgrade(lab, containerd))
@@ -216,6 +217,19 @@ fn architectures(lab: &Lab, store: Store) -> Result<()> {
     app.preview(1)?.explains(1, &["cannot run on h1", FOREIGN])?;
     ensure!(app.fleet.containers("app")? == containers, "a container was replaced");
     Ok(())
+}
+
+fn old_compose(lab: &Lab) -> Result<()> {
+    let app = App::start(lab, classic)?;
+    app.build_locally(1)?;
+    app.fleet.intercept_docker(1, r#"[ "$1 $2" != 'compose version' ] || exec echo 2.15.1"#)?;
+    lab.host(1).add_program("docker-compose", "echo 1.29.2")?;
+    app.place(2, "")?;
+    app.deploys(1, 2, "local")?.explains(0, &["is version 2.15.1 on this host"])?;
+    app.place(1, "")?;
+    app.fleet.overlayd(1, &["up"])?.explains(1, &["on h1 is too old", "nothing was changed"])?;
+    app.fleet.overlayd(1, &["down"])?.ok()?;
+    app.fleet.has("app", &[0, 0])
 }
 
 fn pruning(lab: &Lab) -> Result<()> {
