@@ -4,6 +4,7 @@ pub(crate) mod api_stdio;
 mod api_tunnel;
 mod compose_program;
 pub(crate) mod containers;
+mod cpu;
 pub(crate) mod docker_error;
 mod greeting;
 mod inspect;
@@ -50,6 +51,7 @@ use api::types::Node;
 use tokio::sync::Mutex;
 
 pub(crate) use self::compose_program::ComposeProgram;
+pub(crate) use self::cpu::Cpu;
 use self::lease::Lease;
 use self::link::Connector;
 use self::lock::{Claim, Refusal};
@@ -91,7 +93,7 @@ struct Facts {
     /// The name of the user, or of the one who ran `sudo`.
     user: String,
     hostname: String,
-    architecture: String,
+    cpu: Cpu,
     home: String,
 }
 
@@ -229,20 +231,26 @@ impl Host {
 
     /// The output of `uname -m`.
     pub(crate) fn machine(&self) -> &str {
-        &self.facts.architecture
+        &self.facts.cpu.machine
+    }
+
+    pub(crate) fn cpu(&self) -> &Cpu {
+        &self.facts.cpu
     }
 }
 
 async fn preflight(shell: &Shell) -> io::Result<Facts> {
     let output = shell.query(&HostOperation::Preflight).await?;
     match output.lines().collect::<Vec<_>>()[..] {
-        [uid, user, hostname, architecture, home] if home.starts_with('/') => Ok(Facts {
-            is_root: uid == "0",
-            user: escape_untrusted(if user.is_empty() { uid } else { user }),
-            hostname: escape_untrusted(hostname),
-            architecture: escape_untrusted(architecture),
-            home: home.to_owned(),
-        }),
+        [uid, user, hostname, machine, home, ref handlers @ ..] if home.starts_with('/') => {
+            Ok(Facts {
+                is_root: uid == "0",
+                user: escape_untrusted(if user.is_empty() { uid } else { user }),
+                hostname: escape_untrusted(hostname),
+                cpu: Cpu::new(machine, handlers),
+                home: home.to_owned(),
+            })
+        }
         _ => Err(io::Error::other("the user has no home directory")),
     }
 }
@@ -251,7 +259,7 @@ async fn preflight(shell: &Shell) -> io::Result<Facts> {
 impl Host {
     /// Returns an unlocked host whose scripts run in the local shell.
     pub(crate) fn stub(name: &str, is_manager: bool) -> Self {
-        let [user, hostname, architecture, home] = Default::default();
+        let [user, hostname, home] = Default::default();
         Self {
             name: name.to_owned(),
             is_manager,
@@ -260,7 +268,7 @@ impl Host {
             scaling: Mutex::default(),
             project: String::new(),
             compose: ComposeProgram::default(),
-            facts: Facts { is_root: false, user, hostname, architecture, home },
+            facts: Facts { is_root: false, user, hostname, cpu: Cpu::default(), home },
             lock_prefix: String::new(),
             lock: OnceCell::new(),
             shared: OnceCell::new(),

@@ -46,7 +46,7 @@ impl Host {
             containers,
             standbys,
             hostname: self.facts.hostname.clone(),
-            architecture: self.facts.architecture.clone(),
+            architecture: self.machine().to_owned(),
             default_base: self.default_base(),
             ..Inventory::default()
         };

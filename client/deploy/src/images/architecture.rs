@@ -2,6 +2,7 @@
 
 use api::error::Failure;
 
+use crate::host::{Cpu, Host};
 use crate::model::Image;
 
 /// Whether a host whose `uname -m` is `machine` executes images built for `architecture`. An
@@ -28,16 +29,39 @@ pub(super) fn runs_natively(architecture: &str, machine: &str) -> bool {
     architecture.is_empty() || supported.contains(&architecture)
 }
 
-/// Fails unless the image [`runs_on`] the node.
+/// Whether the image [`runs_on`] a host, or the host emulates its architecture.
+pub(super) fn can_execute(image: &Image, architecture: &str, cpu: &Cpu) -> bool {
+    runs_on(image, architecture, &cpu.machine) || cpu.emulated.contains(docker_name(architecture))
+}
+
+/// As [`check_architecture`], with a notice about emulation that the service does not ask for.
+pub(super) fn check_delivered(
+    image: &Image,
+    architecture: &str,
+    host: &Host,
+    report: &dyn Fn(&str),
+) -> Result<(), Failure> {
+    check_architecture(image, architecture, &host.name, host.cpu())?;
+    if !runs_on(image, architecture, host.machine()) {
+        report(&format!(
+            "notice: {} is for {architecture}, so {} runs it under emulation, which is slower",
+            image.name, host.name
+        ));
+    }
+    Ok(())
+}
+
+/// Fails unless the node [`can_execute`] the image.
 pub(crate) fn check_architecture(
     image: &Image,
     architecture: &str,
     node: &str,
-    machine: &str,
+    cpu: &Cpu,
 ) -> Result<(), Failure> {
-    if runs_on(image, architecture, machine) {
+    if can_execute(image, architecture, cpu) {
         return Ok(());
     }
+    let machine = &cpu.machine;
     let mut hint =
         "push a multi-platform image to a registry, or constrain node.platform.arch".to_owned();
     if image.can_state_platform {
@@ -54,14 +78,14 @@ pub(crate) fn check_unsent(
     image: &Image,
     architecture: &str,
     node: &str,
-    machine: &str,
+    cpu: &Cpu,
 ) -> Result<(), Failure> {
-    let platform = format!("linux/{}", docker_name(machine));
+    let platform = format!("linux/{}", docker_name(&cpu.machine));
     let mut build = format!("run `docker build --platform {platform}`");
     if image.can_state_platform {
         build += &format!(", or add `platform: {platform}` to a service with `build`");
     }
-    check_architecture(image, architecture, node, machine).map_err(|failure| {
+    check_architecture(image, architecture, node, cpu).map_err(|failure| {
         failure.hint(format!(
             "{build}; for hosts with different CPUs, push a multi-platform image to a registry"
         ))
@@ -82,6 +106,13 @@ pub(super) fn docker_name(machine: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn emulated_architecture_needs_no_stated_platform() {
+        let cpu = Cpu { machine: "x86_64".into(), emulated: ["arm64"].into() };
+        assert!(check_architecture(&Image::default(), "arm64", "h1", &cpu).is_ok());
+        assert!(check_architecture(&Image::default(), "s390x", "h1", &cpu).is_err());
+    }
 
     #[test]
     fn foreign_architecture_needs_a_stated_platform() {

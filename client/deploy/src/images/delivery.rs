@@ -8,6 +8,7 @@ use std::time::Duration;
 use api::error::Failure;
 use tokio::io::{AsyncRead, ReadBuf};
 
+use super::architecture::check_delivered;
 use super::credentials::Login;
 use super::image_list::ImageList;
 use super::reference::{has_digest, with_tag};
@@ -48,7 +49,7 @@ pub(crate) async fn deliver(
     if choice.origin != Origin::Unknown {
         history::record(to, &Image { identity: stored.identity, ..choice.image.clone() }).await;
     }
-    check_architecture(&choice.image, &stored.architecture, &to.name, to.machine())
+    check_delivered(&choice.image, &stored.architecture, to, report)
 }
 
 async fn fetch(
@@ -82,7 +83,7 @@ async fn fetch(
     }
     let variant = choice.variants.get(to.machine());
     let architecture = variant.map_or(&choice.architecture, |variant| &variant.architecture);
-    if let Err(mut refusal) = check_architecture(image, architecture, &to.name, to.machine()) {
+    if let Err(mut refusal) = check_architecture(image, architecture, &to.name, to.cpu()) {
         refusal.causes.append(&mut failure.causes);
         return Err(refusal);
     }

@@ -11,14 +11,12 @@ use std::io;
 use api::error::Failure;
 use serde::{Deserialize, Serialize};
 
+use super::architecture::check_delivered;
 use super::credentials::Login;
 use super::delivery::{Archive, tag_image, transfer};
 use super::image_list::ImageList;
 use super::reference::{has_digest, repository};
-use super::{
-    Choice, Origin, Report, check_architecture, find, is_usable, registry, registry_of, runs_on,
-    variants,
-};
+use super::{Choice, Origin, Report, find, is_usable, registry, registry_of, runs_on, variants};
 use crate::host::operation::HostOperation;
 use crate::host::script::strings;
 use crate::host::{Host, StoredImage};
@@ -137,7 +135,7 @@ impl ImageSources<'_> {
     /// Makes the release tag on `to` refer to a copy that the host can run.
     pub(crate) async fn deliver(&self, to: &Host) -> Result<(), Failure> {
         let stored = self.store(to).await?;
-        check_architecture(&self.saved.image(), &stored.architecture, &to.name, to.machine())
+        check_delivered(&self.saved.image(), &stored.architecture, to, self.report)
     }
 
     /// Makes the release tag on `to` refer to a copy, which may be of another architecture.

@@ -10,8 +10,8 @@ use super::cluster::Cluster;
 use super::fleet::Fleet;
 use super::input::{Input, ResolveImage, Sources, UpOptions};
 use crate::concurrent::join_all;
-use crate::host::Host;
 use crate::host::shell::Shell;
+use crate::host::{Cpu, Host};
 use crate::images::saved::{ImageSources, Stalled, untag_others};
 use crate::images::{self, Choice, Login, SavedImage, Search, Workstation};
 use crate::model::{Container, IMAGE_LABEL, Image, Plan, Project, Service, State, World};
@@ -30,8 +30,8 @@ pub(super) struct Images {
     lacking: Vec<(String, String)>,
     logins: Logins,
     stalled: Stalled,
-    /// The output of `uname -m` by node.
-    machines: BTreeMap<String, String>,
+    /// The processors of the usable hosts, by node.
+    cpus: BTreeMap<String, Cpu>,
 }
 
 /// The user's logins by registry.
@@ -104,9 +104,6 @@ impl Images {
             Box::pin(find_or_build(&search, workstation.as_ref(), input, options, output)).await
         });
         let found = all(found).await?;
-        let machines = world.nodes.iter().filter_map(|(name, node)| {
-            Some((name.clone(), node.inventory.as_ref()?.architecture.clone()))
-        });
         Ok(Self {
             project: input.stack.project.clone(),
             by_name: deciding.into_keys().zip(found).collect(),
@@ -114,7 +111,7 @@ impl Images {
             lacking: if options.dry_run { find_lacking(saved, &hosts).await? } else { Vec::new() },
             logins,
             stalled: Stalled::default(),
-            machines: machines.collect(),
+            cpus: hosts.iter().map(|host| (host.name.clone(), host.cpu().clone())).collect(),
         })
     }
 
@@ -216,14 +213,14 @@ impl Images {
             }
         }
         for ((name, node), Choice { image, architecture, unsent, variants, .. }) in deliveries {
-            let machine = self.machine(node);
+            let Some(cpu) = self.cpus.get(node) else { continue };
+            let machine = cpu.machine.as_str();
             let architecture =
                 variants.get(machine).map_or(architecture, |variant| &variant.architecture);
             if unsent.is_some() {
-                failures.extend(images::check_unsent(image, architecture, node, machine).err());
+                failures.extend(images::check_unsent(image, architecture, node, cpu).err());
             } else if image.digest.is_none() || machine == self.machine(&image.source) {
-                failures
-                    .extend(images::check_architecture(image, architecture, node, machine).err());
+                failures.extend(images::check_architecture(image, architecture, node, cpu).err());
             } else if !images::runs_on(image, architecture, machine) {
                 output.notice(&format!("whether {name} can run on {node} was not checked"));
             }
@@ -285,7 +282,7 @@ impl Images {
     }
 
     fn machine(&self, node: &str) -> &str {
-        self.machines.get(node).map_or("", String::as_str)
+        self.cpus.get(node).map_or("", |cpu| cpu.machine.as_str())
     }
 }
 

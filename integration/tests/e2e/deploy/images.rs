@@ -30,6 +30,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         full("architectures_are_respected", 2, |lab| architectures(lab, classic)),
         full("architectures_with_containerd", 2, |lab| architectures(lab, containerd)),
         new("an_old_compose_only_prevents_new_containers", 2, old_compose).full_tier(),
+        new("an_emulated_architecture_is_accepted", 1, emulation).full_tier(),
         full("release_033f7ad9_is_continued", 2, |lab| upgrade(lab, classic))
             .needs_release(Release::Fourth),
         full("release_033f7ad9_with_containerd", 2, |lab| upgrade(lab, containerd))
@@ -212,11 +213,34 @@ fn architectures(lab: &Lab, store: Store) -> Result<()> {
     }
 
     let containers = app.fleet.containers("app")?;
+    set_emulator(lab.host(1), "disabled")?;
     app.registry.publish("v3", &[FOREIGN])?;
     app.fleet.overlayd(1, &["up"])?.explains(1, &["cannot run on h1", "nothing was changed"])?;
     app.preview(1)?.explains(1, &["cannot run on h1", FOREIGN])?;
     ensure!(app.fleet.containers("app")? == containers, "a container was replaced");
     Ok(())
+}
+
+/// Makes a host report one `binfmt_misc` handler, for [`FOREIGN`], in place of the machine's own.
+pub(super) fn set_emulator(host: &Host, state: &str) -> Result<()> {
+    let machine = if IS_AMD64 { "b700" } else { "3e00" };
+    let script = format!(
+        r#"case $1 in
+        */binfmt_misc/status) echo enabled ;;
+        */binfmt_misc/*) echo {state}; echo magic 7f454c460201010000000000000000000200{machine} ;;
+        *) exec /bin/cat "$@"
+        esac"#
+    );
+    host.add_program("cat", &script)
+}
+
+fn emulation(lab: &Lab) -> Result<()> {
+    let app = App::start(lab, classic)?;
+    let _server = app.registry.serve(lab.host(1))?;
+    app.registry.publish("v1", &[FOREIGN])?;
+    app.place(1, "")?;
+    set_emulator(lab.host(1), "enabled")?;
+    app.deploys(1, 1, "v1")?.explains(0, &["h1 runs it under emulation"]).map(drop)
 }
 
 fn old_compose(lab: &Lab) -> Result<()> {

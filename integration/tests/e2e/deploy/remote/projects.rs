@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::{full, up};
 use crate::deploy::fleet::{Fleet, HEADER, RUN};
-use crate::deploy::images::{FOREIGN, NATIVE};
+use crate::deploy::images::{FOREIGN, NATIVE, set_emulator};
 use crate::services::write;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
@@ -133,6 +133,7 @@ fn local_images(lab: &Lab) -> Result<()> {
     laptop.write("image.json", &settings.to_string())?;
     laptop.write("manifest.json", &manifest.to_string())?;
     laptop.sh("tar -c image.json manifest.json | docker load")?.ok()?;
+    set_emulator(lab.host(2), "disabled")?;
     let platform = format!("platform: linux/{NATIVE}");
     up(&laptop, &stack(""))?.explains(1, &["cannot run on h2", &platform])?;
     up(&laptop, &stack(&format!("{platform},")))?.explains(1, &["is not for linux/"])?;
