@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use api::error::escape_untrusted;
 
 /// The instruction sets that a host executes.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Cpu {
     /// The output of `uname -m`.
     pub(crate) machine: String,

@@ -39,6 +39,13 @@ struct ResponseLine {
     error_detail: Option<ErrorDetail>,
     #[serde(rename = "Descriptor")]
     descriptor: Option<Descriptor>,
+    #[serde(rename = "Platforms")]
+    platforms: Option<Vec<Platform>>,
+}
+
+#[derive(Deserialize)]
+struct Platform {
+    architecture: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -68,17 +75,31 @@ impl ResponseLine {
 
 /// What identifies an image in its registry.
 pub(super) enum Manifest {
-    /// Its digest, as in `sha256:HEX`.
-    Digest(String),
+    /// Its digest, as in `sha256:HEX`, and the architectures of its variants.
+    Digest { digest: String, architectures: Vec<String> },
     /// The lines that Docker's client prints, which lack the digest.
     Text(Vec<String>),
 }
 
 impl Manifest {
+    /// The architectures of the image's variants. An image with one platform may list none.
+    pub(super) fn architectures(&self) -> Vec<&str> {
+        match self {
+            Self::Digest { architectures, .. } => {
+                architectures.iter().map(String::as_str).collect()
+            }
+            // The lines are escaped, so they may not be valid JSON.
+            Self::Text(lines) => {
+                let values = lines.iter().filter_map(|line| line.split_once(r#""architecture":"#));
+                values.filter_map(|(_, value)| value.split('"').nth(1)).collect()
+            }
+        }
+    }
+
     /// Whether this is the manifest of the reference `REPOSITORY@sha256:HEX`.
     pub(super) async fn matches(&self, reference: &str, host: &Host, report: Report<'_>) -> bool {
         match self {
-            Self::Digest(digest) => tag_or_digest(reference) == digest,
+            Self::Digest { digest, .. } => tag_or_digest(reference) == digest,
             Self::Text(lines) => {
                 download(host, reference, report).await.is_ok_and(|other| other == *lines)
             }
@@ -168,7 +189,7 @@ pub(super) async fn manifest(
         Err(error) if login.is_none() && error.kind() != io::ErrorKind::TimedOut => {
             download(host, reference, report).await.map(Manifest::Text)
         }
-        result => result.map(Manifest::Digest),
+        result => result,
     }
 }
 
@@ -182,12 +203,17 @@ async fn request_digest(
     mut process: Process<'_>,
     reference: &str,
     login: Option<&Login>,
-) -> io::Result<String> {
+) -> io::Result<Manifest> {
     send_request(&mut process, &format!("GET /distribution/{}/json", escape(reference)), login)
         .await;
     while let Some(line) = process.line().await? {
-        if let Some(descriptor) = ResponseLine::parse(&line, login)?.descriptor {
-            return Ok(escape_untrusted(&descriptor.digest));
+        let response = ResponseLine::parse(&line, login)?;
+        if let Some(descriptor) = response.descriptor {
+            let platforms = response.platforms.into_iter().flatten();
+            return Ok(Manifest::Digest {
+                digest: escape_untrusted(&descriptor.digest),
+                architectures: platforms.filter_map(|platform| platform.architecture).collect(),
+            });
         }
     }
     process.wait().await?;
@@ -254,6 +280,12 @@ async fn read_lines(
 mod tests {
     use super::*;
     use crate::host::shell::Shell;
+
+    #[test]
+    fn printed_index_lists_its_architectures() {
+        let lines = ["\t\"architecture\": \"arm64\",", "\t\"os\": \"linux\""];
+        assert_eq!(Manifest::Text(lines.map(escape_untrusted).into()).architectures(), ["arm64"]);
+    }
 
     #[tokio::test]
     async fn job_keeps_its_status_and_ends_with_its_input() -> io::Result<()> {

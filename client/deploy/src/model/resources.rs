@@ -56,6 +56,8 @@ pub(crate) struct Capacity {
     pub(crate) engine_labels: BTreeMap<String, String>,
     /// The services for which the host lacks a path, a volume or a network.
     pub(crate) unsuited: BTreeSet<String>,
+    /// The services whose image has no variant for the host's CPU. This is set in any scope.
+    pub(crate) wrong_platform: BTreeSet<String>,
     /// The unrecorded slots, each with its service, whose own data path exists on the host.
     pub(crate) slots_with_paths: BTreeSet<(String, u32)>,
 }

@@ -12,7 +12,7 @@ pub(super) struct Group<'a> {
 }
 
 impl<'a> Group<'a> {
-    /// The eligible nodes that have what each member mounts.
+    /// The eligible nodes that have each member's CPU and mounts.
     pub(super) fn suited(&self) -> BTreeSet<&'a str> {
         let suits = |node: &&str| self.members.iter().all(|member| member.suits(node));
         self.eligible.iter().copied().filter(suits).collect()

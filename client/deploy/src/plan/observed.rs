@@ -98,9 +98,14 @@ impl<'a> Observed<'a> {
         self.service.reservation != Resources::default()
     }
 
-    /// Whether `node` has the paths, volumes and networks that the service expects.
+    /// Whether `node` has the CPU, paths, volumes and networks that the service expects.
     pub(super) fn suits(&self, node: &str) -> bool {
-        !self.world.nodes[node].capacity.unsuited.contains(self.key)
+        self.has_image_for(node) && !self.world.nodes[node].capacity.unsuited.contains(self.key)
+    }
+
+    /// Whether the image may have a variant for the CPU of `node`.
+    pub(super) fn has_image_for(&self, node: &str) -> bool {
+        !self.world.nodes[node].capacity.wrong_platform.contains(self.key)
     }
 
     /// The eligible nodes that have the data path of an unrecorded slot.

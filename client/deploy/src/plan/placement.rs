@@ -95,7 +95,7 @@ fn place_with<'a>(
         } else {
             placer.fill(of, &(&usable & &placer.groups.containing(of.key).suited()));
             placer.return_to_drained(of, &usable);
-            // The check of the mounts will say what such a node lacks.
+            // The checks of the mounts and the image will say what such a node lacks.
             placer.fill(of, &usable);
             plan.blocked.extend(placer.settle_shortfall(of)?);
         }
@@ -346,7 +346,15 @@ impl<'a, 's> Placer<'a, 's> {
         plan: &mut Plan,
     ) -> Result<(), Failure> {
         let key = of.key;
-        let new = &(&of.eligible & usable) - &self.nodes(of.key);
+        let allowed = &of.eligible & usable;
+        let mut new = &allowed - &self.nodes(of.key);
+        let foreign = Vec::from_iter(new.iter().copied().filter(|node| !of.has_image_for(node)));
+        // If no node can run the image, its check refuses the plan.
+        if !foreign.is_empty() && allowed.iter().any(|node| of.has_image_for(node)) {
+            plan.notices
+                .push(format!("{key}: its image is not for the CPU of {}", some_of(&foreign)));
+            new.retain(|node| of.has_image_for(node));
+        }
         let available = new.into_iter().filter(|node| !of.is_down(node) && !of.is_drained(node));
         let (open, full): (Vec<_>, Vec<_>) =
             available.partition(|node| self.has_resources(of, node));

@@ -108,6 +108,7 @@ impl<'a, 'o> Layout<'a, 'o> {
         hosts.retain(|host| {
             !observed.is_down(host)
                 && !observed.is_drained(host)
+                && observed.has_image_for(host)
                 && occupancy.has_resources(observed, host)
                 && (!observed.service.deploy.failover_by_default || is_safe(host))
         });

@@ -13,7 +13,7 @@ use crate::concurrent::join_all;
 use crate::host::shell::Shell;
 use crate::host::{Cpu, Host};
 use crate::images::saved::{ImageSources, Stalled, untag_others};
-use crate::images::{self, Choice, Login, SavedImage, Search, Workstation};
+use crate::images::{self, Choice, Login, PlatformSearch, SavedImage, Search, Workstation};
 use crate::model::{Container, IMAGE_LABEL, Image, Plan, Project, Service, State, World};
 use crate::output::{Output, all, combine};
 use crate::{config, project};
@@ -139,6 +139,42 @@ impl Images {
             current.count()
         });
         *service = best.expect("the image has an identity");
+    }
+
+    /// Adds to `world` the hosts that cannot run an image which the plan gives to one of them.
+    /// Returns whether it has added any.
+    pub(super) async fn mark_unsupported(
+        &self,
+        fleet: &Fleet,
+        project: &Project,
+        plan: &Plan,
+        world: &mut World,
+        output: Output<'_>,
+    ) -> Result<bool, Failure> {
+        let hosts = fleet.local_first();
+        if hosts.iter().all(|host| host.cpu() == hosts[0].cpu()) {
+            return Ok(false);
+        }
+        let mut is_changed = false;
+        for planned in
+            plan.waves.iter().flatten().filter(|planned| planned.creations().next().is_some())
+        {
+            let name = &project.services[&planned.key].image;
+            let search = PlatformSearch {
+                hosts: &hosts,
+                planned,
+                login: self.logins.for_image(name),
+                report: &|line| output.explain(line),
+            };
+            let unsupported = match self.saved.get(&planned.key) {
+                Some(saved) => search.for_saved(saved).await?,
+                None => search.for_choice(&self.by_name[name]).await,
+            };
+            for node in world.nodes.values_mut().filter(|node| unsupported.contains(&node.name)) {
+                is_changed |= node.capacity.wrong_platform.insert(planned.key.clone());
+            }
+        }
+        Ok(is_changed)
     }
 
     /// Describes the image of a sealed service for a release.

@@ -172,6 +172,11 @@ impl Prepared {
         let copies = inspect_copies(&fleet, &project, &bundles, &mut world, input).await?;
         awaited_jobs::link(&mut project, &input.stack.startup.document, &world, &keys);
         let mut plan = plan::plan(&project, &world, &scope)?;
+        while Box::pin(images.mark_unsupported(&fleet, &project, &plan, &mut world, cluster.output))
+            .await?
+        {
+            plan = plan::plan(&project, &world, &scope)?;
+        }
         awaited_jobs::check(&project, &world, &plan)?;
         plan.blocked.extend(input.replay.iter().flat_map(|replay| replay.unreleased(&world)));
         plan.notices.extend(omissions::notices(

@@ -31,6 +31,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         full("architectures_with_containerd", 2, |lab| architectures(lab, containerd)),
         new("an_old_compose_only_prevents_new_containers", 2, old_compose).full_tier(),
         new("an_emulated_architecture_is_accepted", 1, emulation).full_tier(),
+        new("placement_follows_the_platforms", 2, placement).full_tier(),
         full("release_033f7ad9_is_continued", 2, |lab| upgrade(lab, classic))
             .needs_release(Release::Fourth),
         full("release_033f7ad9_with_containerd", 2, |lab| upgrade(lab, containerd))
@@ -241,6 +242,29 @@ fn emulation(lab: &Lab) -> Result<()> {
     app.place(1, "")?;
     set_emulator(lab.host(1), "enabled")?;
     app.deploys(1, 1, "v1")?.explains(0, &["h1 runs it under emulation"]).map(drop)
+}
+
+fn placement(lab: &Lab) -> Result<()> {
+    let App { fleet, registry } = App::start(lab, classic)?;
+    let _servers = [registry.serve(lab.host(1))?, registry.serve(lab.host(2))?];
+    let machine = if IS_AMD64 { "aarch64" } else { "x86_64" };
+    let uname = format!(r#"[ "$1" = -m ] && echo {machine} || exec /bin/uname "$@""#);
+    lab.host(2).add_program("uname", &uname)?;
+    fleet.intercept_docker(2, &format!("export DOCKER_DEFAULT_PLATFORM=linux/{FOREIGN}"))?;
+    let stack = format!(
+        "services:\n  app: {{image: '{IMAGE}', command: [sleep, '3600'], stop_signal: SIGKILL, \
+         deploy: {{replicas: 2, update_config: {{monitor: 1ms}}}}}}"
+    );
+    fleet.write(1, &stack)?;
+    registry.publish("v1", &[NATIVE])?;
+    fleet.overlayd(1, &["up", "--save"])?.ok()?;
+    fleet.overlayd(1, &["service", "scale", "app=3"])?.ok()?;
+    fleet.has("app", &[3, 0])?;
+
+    fleet.overlayd(1, &["down"])?.ok()?;
+    registry.publish("v2", &[NATIVE, FOREIGN])?;
+    fleet.overlayd(1, &["up"])?.ok()?;
+    fleet.has("app", &[1, 1])
 }
 
 fn old_compose(lab: &Lab) -> Result<()> {

@@ -201,3 +201,14 @@ fn a_move_after_an_interrupted_update_runs_no_slot_twice() {
     cluster.service("web").deploy.constraints = hostname(true, "h2");
     assert_eq!(scale(&mut cluster, "web", 2), "h2:2 h2:1");
 }
+
+#[test]
+fn replicas_avoid_a_cpu_that_their_image_lacks() {
+    for global in [false, true] {
+        let mut cluster = Cluster::new([swarm(stateless("web", 2))]);
+        cluster.service("web").deploy.global = global;
+        cluster.node("h1").capacity.wrong_platform.insert("web".into());
+        up(&mut cluster);
+        assert_eq!(nodes(&cluster, "web"), "h2 h3");
+    }
+}

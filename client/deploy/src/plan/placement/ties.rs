@@ -113,8 +113,8 @@ pub(super) fn report_drained<'a>(
                  constraint `node.hostname != {node}`"
             ),
             _ if of.eligible.iter().any(|other| !of.suits(other)) => {
-                "no other node has room and the paths, volumes and networks that it needs; create \
-                 them on another node"
+                "no other node has room and the CPU, paths, volumes and networks that it needs; \
+                 provide them on another node"
                     .to_owned()
             }
             _ if of.is_selected => {
