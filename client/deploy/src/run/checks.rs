@@ -21,7 +21,6 @@ use crate::project;
 /// Returns the project's record, if it allows the run.
 pub(super) fn checked_record(
     state: &ProjectState,
-    world: &World,
     input: &Input,
     options: &UpOptions,
 ) -> Result<ProjectRecord, Failure> {
@@ -33,10 +32,7 @@ pub(super) fn checked_record(
             return Err(Failure::new(format!("another command has just changed {name}"))
                 .hint(format!("check `overlayd stack history {name}`, and run this one again")));
         }
-    } else if dialect != input.stack.startup.dialect
-        && world.is_deployed()
-        && !options.switch_dialect
-    {
+    } else if input.switches_dialect(state) && !options.switch_dialect {
         let command = Advice::for_dialect(dialect).deploy;
         return Err(Failure::new(format!("{name} was deployed with `{command}`"))
             .because_of(

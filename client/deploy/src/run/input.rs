@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::error::Failure;
-use api::types::ApplyRequest;
+use api::types::{ApplyRequest, ProjectState};
 
 use super::definitions::use_engine_checks;
 use super::journal::Journal;
@@ -33,6 +33,12 @@ impl Input {
         let mut request = stack.to_request();
         use_engine_checks(&mut request);
         Self { stack, request, sources, replay: None }
+    }
+
+    /// Whether the project has containers from files of the other dialect.
+    pub fn switches_dialect(&self, state: &ProjectState) -> bool {
+        state.dialect != self.stack.startup.dialect
+            && state.deployments.iter().any(|record| !record.nodes.is_empty())
     }
 }
 

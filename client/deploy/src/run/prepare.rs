@@ -77,7 +77,7 @@ impl Prepared {
         if let Some(refusal) = options.taken_ports.as_ref().filter(|_| !world.has_swarm()) {
             return Err(refusal.clone());
         }
-        let record = checked_record(&state, &world, input, options)?;
+        let record = checked_record(&state, input, options)?;
         let checkout = Box::pin(translate(&mut config, &fleet, &mut world, &record, input)).await?;
         let base = checkout.as_ref().map_or(directory, |checkout| &checkout.directory).clone();
         let hashes = compose_hashes(&shell, cluster.project, &config, &world).await?;

@@ -155,8 +155,14 @@ async fn read_and_deploy(
     input.request.ports_later = ports_later || options.prepare.is_some();
     let project = input.stack.project.clone();
     deploy::record_run(client, &project, RunOperation::Deploy, &options, async |mut options| {
-        let planned =
+        let mut planned =
             plan_beside_swarm(client, &mut input, &mut options, &files.for_compose()).await?;
+        // The deployment refuses this, once it has the locks and current records.
+        if !switch_dialect
+            && client.project(&project).await.is_ok_and(|state| input.switches_dialect(&state))
+        {
+            planned = ApplyAnswer::default();
+        }
         io.explain(&warnings::credentials(&input.stack))?;
         io.explain(&discovery::notices(client, &input.stack).await?)?;
         execute(client, &input, &planned, &UpOptions { switch_dialect, ..options }, io)

@@ -117,8 +117,10 @@ fn releases_of_up(lab: &Lab) -> Result<()> {
     fleet.has("api", &[2, 0])?;
     ensure!([page("web")?, page("api")?] == ["v2", "v1"]);
 
-    fleet.stack_deploy(&two_services("v3"), &[])?.explains(1, &["--switch-dialect"])?;
     let with_cache = two_services("v3") + "  cache: *idle\n";
+    let refused = fleet.stack_deploy(&with_cache, &[])?;
+    ensure!(refused.stdout.is_empty(), "{refused}");
+    refused.explains(1, &["--switch-dialect"])?;
     fleet.stack_deploy(&with_cache, &["--switch-dialect"])?.ok()?;
     refuses(&fleet, 1, "up --dry-run", &["was deployed with `overlayd stack deploy`"])?;
     run(&fleet, 2, "stack rollback shop")?;
