@@ -44,7 +44,7 @@ pub(crate) async fn vacate(
             refuse_cut_off(name, &dependent, &staying, "it is not drained")?;
         }
         client.drain_node(id, &DrainRequest { undo: false }).await?;
-        io.answer(&format!("{name}\n"))?;
+        io.answer(&format!("{name} is drained.\n"))?;
     }
     if staying.is_empty() {
         return Ok(0);

@@ -64,7 +64,9 @@ fn swarm_database(lab: &Lab) -> Result<()> {
     run(&fleet, "node drain h2 --move")?.explains(1, &refusal)?;
     ensure!(!is_drained(lab)?);
     fleet.has("web", &[0, 1])?;
-    run(&fleet, "node drain h2 --move --force")?.explains(1, &["db: stays on h2"])?;
+    let forced = run(&fleet, "node drain h2 --move --force")?;
+    ensure!(forced.stdout.ends_with("h2 is drained.\n"), "{forced}");
+    forced.explains(1, &["db: stays on h2"])?;
     ensure!(is_drained(lab)?);
     fleet.has("web", &[1, 0])?;
 
