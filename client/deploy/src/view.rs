@@ -66,6 +66,8 @@ views! {
         pull_policy: Option<&'a str>,
         platform: Option<&'a str>,
         container_name: Option<&'a str>,
+        entrypoint: Vec<&'a str>,
+        command: Vec<&'a str>,
         user: &'a str,
         restart: Option<&'a str>,
         /// A variable without a value is `None`.
@@ -209,7 +211,7 @@ pub(crate) enum MountKind {
     Other,
 }
 
-#[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum PortMode {
     #[default]

@@ -8,6 +8,7 @@ use types::swarm_api::STACK_NAMESPACE;
 
 use crate::model::SwarmTask;
 use crate::release::objects::ObjectKind;
+use crate::view::PortMode;
 
 pub(super) type Labels = BTreeMap<String, String>;
 
@@ -99,8 +100,21 @@ objects! {
         labels: Labels,
         task_template: TaskTemplate,
         mode: Mode,
+        endpoint_spec: EndpointSpec,
         /// Where old clients have put the task's networks.
         networks: Vec<Attachment>,
+    }
+
+    struct EndpointSpec {
+        ports: Vec<PortConfig>,
+    }
+
+    struct PortConfig {
+        protocol: String,
+        target_port: u32,
+        /// 0 if Swarm chooses it.
+        published_port: u32,
+        publish_mode: PortMode,
     }
 
     struct Mode {
@@ -125,6 +139,10 @@ objects! {
 
     struct ContainerSpec {
         image: String,
+        /// A file's `entrypoint`.
+        command: Vec<String>,
+        /// A file's `command`.
+        args: Vec<String>,
         env: Vec<String>,
         secrets: Vec<Reference>,
         configs: Vec<Reference>,

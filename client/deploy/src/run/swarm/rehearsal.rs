@@ -16,6 +16,7 @@ use crate::run::input::Input;
 use crate::run::prepared::Prepared;
 use crate::run::swarm_objects::{ServiceSpec, SwarmStack};
 use crate::templates::swarm::Task;
+use crate::view::{self, PortMode, Settings};
 
 /// Warns about what will differ from the live stack.
 pub(in crate::run) async fn compare(
@@ -34,6 +35,10 @@ pub(in crate::run) async fn compare(
         let tasks = Vec::from_iter(stack.tasks.iter().filter(|task| task.service == *name));
         let mut warnings =
             differences(service, live, stack.jobs.contains(name), &tasks, &prepared.world);
+        // The service's own settings lack the ports of the routing mesh.
+        let stated: Settings<'_> = view::read(&prepared.config["services"][&service.key]);
+        warnings.extend(changed_command_line(&stated, live));
+        warnings.extend(changed_ports(&stated, live));
         warnings.extend(changed_variables(service, live));
         warnings.extend(changed_labels(service, live));
         warnings.extend(changed_files(service, name, stack));
@@ -88,6 +93,43 @@ fn differences(
         }
     }
     warnings
+}
+
+/// Names only the keys, because arguments may be secret.
+fn changed_command_line(stated: &Settings<'_>, live: &ServiceSpec) -> Vec<String> {
+    let container = &live.task_template.container_spec;
+    let parts = [
+        ("entrypoint", &stated.entrypoint, &container.command),
+        ("command", &stated.command, &container.args),
+    ];
+    let changed = parts.into_iter().filter(|(_, ours, theirs)| ours != theirs);
+    let warnings = changed.map(|(key, ..)| {
+        format!("its {key} will differ from Swarm's; `docker service inspect` shows the live one")
+    });
+    warnings.collect()
+}
+
+fn changed_ports(stated: &Settings<'_>, live: &ServiceSpec) -> Vec<String> {
+    let ours = BTreeSet::from_iter(stated.ports.iter().map(|port| {
+        let published = port.published.0.parse().unwrap_or_default();
+        let target = port.target.0.parse().unwrap_or_default();
+        describe_port(published, target, port.protocol.unwrap_or("tcp"), port.mode)
+    }));
+    let theirs = BTreeSet::from_iter(live.endpoint_spec.ports.iter().map(|port| {
+        describe_port(port.published_port, port.target_port, &port.protocol, port.publish_mode)
+    }));
+    let sides = [("Swarm publishes", &theirs - &ours), ("the files publish", &ours - &theirs)];
+    let changed = sides.into_iter().filter(|(_, ports)| !ports.is_empty());
+    changed
+        .map(|(side, ports)| format!("only {side} {}", some_of(&Vec::from_iter(ports))))
+        .collect()
+}
+
+fn describe_port(published: u32, target: u32, protocol: &str, mode: PortMode) -> String {
+    let published = if published == 0 { String::new() } else { format!("{published}:") };
+    let protocol = escape_untrusted(&protocol.to_lowercase());
+    let mode = if mode == PortMode::Host { " in host mode" } else { "" };
+    format!("{published}{target}/{protocol}{mode}")
 }
 
 /// Finds what `docker service update --env-add` or another shell's variables have changed.
@@ -210,4 +252,35 @@ pub(in crate::run) async fn deliver(
     let name = &project.name;
     output.answer(&format!("{name} is prepared. Run {removal}this command without --prepare."));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn ports_and_commands_are_compared_with_swarm() -> serde_json::Result<()> {
+        let live: ServiceSpec = from_value(json!({
+            "TaskTemplate": {"ContainerSpec": {"Command": ["serve"], "Args": ["--key=a"]}},
+            "EndpointSpec": {"Ports": [
+                {"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 8080, "PublishMode": "ingress"},
+                {"Protocol": "udp", "TargetPort": 53, "PublishMode": "host"},
+            ]},
+        }))?;
+        let file = json!({
+            "entrypoint": ["serve"],
+            "command": ["--key=b"],
+            "ports": [{"target": 80, "published": "8080"}, {"target": 53, "protocol": "udp"}],
+        });
+        let stated: Settings<'_> = view::read(&file);
+        assert_eq!(
+            changed_ports(&stated, &live),
+            ["only Swarm publishes 53/udp in host mode", "only the files publish 53/udp"]
+        );
+        let warnings = changed_command_line(&stated, &live).concat();
+        assert!(warnings.starts_with("its command") && !warnings.contains("key"), "{warnings}");
+        Ok(())
+    }
 }
