@@ -1,17 +1,22 @@
 #!/bin/bash
 # Installs missing packages, builds overlayd and runs its tests. Without root, the tests that need it are listed as ignored.
-# Usage: integration/test.sh [--full] [NAME...] [-E FILTERSET]
+# Usage: integration/test.sh [--full [--left] [--fresh]] [NAME...] [-E FILTERSET]
 #   --full    adds the slow tests: emulated guests, packaging, the oldest nft, long runs, older releases, the benchmarks and the macOS check
+#             Outside CI, it records each pass and skips what has passed for the same sources.
+#   --left    lists what the full tier has left to run, and runs none of it
+#   --fresh   first forgets the passes for these sources
 #   NAME      runs only the tests whose names contain it
 #   -E        runs only the tests that match a nextest filterset
 # Captures of failed tests are in target/lab-failures.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-arguments=() filterset=
+arguments=() filterset='' left='' fresh=''
 while [ $# -gt 0 ]; do
     case $1 in
     --full) export OVERLAYD_TEST_FULL=1 ;;
+    --left) left=1 ;;
+    --fresh) fresh=1 ;;
     -E | --filterset | --filter-expr) filterset+="${filterset:+ | }(${2:?$1 needs a filterset})" && shift ;;
     -E=* | --filterset=* | --filter-expr=*) filterset+="${filterset:+ | }(${1#*=})" ;;
     -E*) filterset+="${filterset:+ | }(${1#-E})" ;;
@@ -20,6 +25,19 @@ while [ $# -gt 0 ]; do
     shift
 done
 . deploy/setup.sh
+
+resume() { python3 -B integration/resume/resume.py "$@"; }
+resume_mode=
+if [ -n "${OVERLAYD_TEST_FULL:-}" ] && [ "${CI:-}" != true ] && [ -e .git ] && cargo nextest --version >/dev/null 2>&1; then
+    resume_mode=rest
+    if [ -n "${arguments[*]}$filterset" ]; then resume_mode=selected; fi
+    if [ -n "$left" ]; then resume_mode=left; fi
+    need python3 python3
+elif [ -n "$left$fresh" ]; then
+    echo "--left and --fresh need --full, cargo-nextest and a git checkout, and do not work with CI=true." >&2
+    exit 2
+fi
+recorded_stage() { stage "$1" ${resume_mode:+resume stage "$1"} "${@:2}"; }
 
 # Property tests try the same cases in every run of the default tier, and new ones in the full tier.
 if [ -z "${OVERLAYD_TEST_FULL:-}" ]; then
@@ -43,12 +61,12 @@ if cargo nextest --version >/dev/null 2>&1; then
         if [ "$(id -u)" -eq 0 ]; then
             # Runs the tests marked "needs root" too, but not the end-to-end tests that this machine or this tier leaves out.
             ignored=all
-            unmet=$(cargo nextest list --locked --workspace -E 'package(integration)' --run-ignored only --message-format oneline |
+            unmet=$(cargo nextest list --locked --workspace -E 'package(integration)' --run-ignored only --message-format oneline --color never |
                 awk '{ printf " - test(/(^| )%s$/)", $NF }') || return
         fi
         rm -f "$report"
         # One -E, because nextest takes the union of several.
-        cargo nextest run --locked --workspace --no-fail-fast --profile "$profile" --test-threads "$threads" \
+        ${resume_mode:+resume "$resume_mode"} cargo nextest run --locked --workspace --no-fail-fast --profile "$profile" --test-threads "$threads" \
             --run-ignored "$ignored" -E "(${filterset:-all()})$unmet" "$@" || code=$?
         if [ -f "$report" ]; then
             echo "slowest tests:"
@@ -93,6 +111,7 @@ releases=(d38cd084)
 if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then releases+=(033f7ad9 6f949a0a 109a418 c01ca53); fi
 
 stage "packages for the build" install_missing
+if [ -n "$fresh" ]; then resume forget; fi
 trap wait EXIT
 stage "packages for the tests" programs &
 installing=$!
@@ -111,12 +130,17 @@ if [ -n "${arguments[*]}$filterset" ]; then
     stage "selected tests" run_tests "${arguments[@]}"
     exit
 fi
+if [ -n "$left" ]; then
+    run_tests
+    resume left-stages "brief benchmarks" "client for macOS"
+    exit
+fi
 # rustdoc uses one processor, so the tests run beside it.
 stage "examples in docs" cargo test --locked --workspace --doc --quiet &
 examples=$!
 stage "tests" run_tests
 stage "cores without drivers" cores
 wait "$examples"
-if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then stage "brief benchmarks" cargo test --locked --workspace --bench services -- --brief; fi
-if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then stage "client for macOS" integration/check-macos.sh; fi
+if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then recorded_stage "brief benchmarks" cargo test --locked --workspace --bench services -- --brief; fi
+if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then recorded_stage "client for macOS" integration/check-macos.sh; fi
 echo "== all stages of test.sh: $SECONDS s"

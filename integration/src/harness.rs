@@ -132,11 +132,16 @@ pub fn main(mut scenarios: Vec<Scenario>) -> ExitCode {
     // `--include-ignored` is meant for the crates' tests that need root. It must not enable an
     // ignored scenario.
     arguments.include_ignored = false;
-    libtest_mimic::run(
-        &arguments,
-        scenarios.into_iter().map(|scenario| scenario.trial(run)).collect(),
-    )
-    .exit_code()
+    let trials = scenarios.into_iter().map(|scenario| scenario.trial(run)).collect();
+    let conclusion = libtest_mimic::run(&arguments, trials);
+    // A feature can disappear after nextest has listed the tests. Nextest reads only the exit code,
+    // so `integration/resume` would record the ignored scenario as passed.
+    let is_recorded = std::env::var_os("OVERLAYD_TEST_RECORDED").is_some();
+    if is_recorded && arguments.exact && conclusion.num_passed + conclusion.num_failed == 0 {
+        eprintln!("the scenario did not run: a feature that it needs is no longer available");
+        return ExitCode::FAILURE;
+    }
+    conclusion.exit_code()
 }
 
 fn failed(error: anyhow::Error) -> Failed {
