@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{is_arriving, is_named, swarm_hosts};
 use crate::host::swarm::Activity;
-use crate::model::{New, Plan, Project, Service, Source, World};
+use crate::model::{New, Plan, Project, Service, Source, State, World};
 use crate::output::all;
 use crate::run::cluster::Cluster;
 use crate::run::input::{Input, UpOptions};
@@ -77,7 +77,10 @@ impl<'a> Needs<'a> {
                 let Source::Volume(name) = &mount.source else { continue };
                 for &(node, slot) in &places {
                     let task = Task::planned(&world.nodes[node], slot);
-                    needs.volumes.insert((node, task.expand(service, name)));
+                    let volume = task.expand(service, name);
+                    if !runs_with_volume(world, &service.key, node, &volume) {
+                        needs.volumes.insert((node, volume));
+                    }
                 }
             }
         }
@@ -236,6 +239,17 @@ async fn obstacles(prepared: &Prepared, needs: &Needs<'_>) -> Result<Vec<Obstacl
     Ok(found)
 }
 
+/// Whether the service `key` already uses a volume on `node`. A task that has it too is no new
+/// conflict.
+fn runs_with_volume(world: &World, key: &str, node: &str, volume: &str) -> bool {
+    world.all_containers().any(|container| {
+        container.service == key
+            && container.node == node
+            && container.state == State::Running
+            && container.volumes.values().any(|own| own == volume)
+    })
+}
+
 fn describe(obstacles: &[Obstacle]) -> String {
     some_of(&Vec::from_iter(obstacles.iter().map(Obstacle::describe)))
 }
@@ -258,6 +272,7 @@ async fn await_ports(cluster: &Cluster<'_>, request: &ApplyRequest) -> Result<()
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::{Container, Inventory, Node};
 
     fn container(task: &str, service: &str, mounts: &str) -> Activity {
         Activity::Container {
@@ -266,6 +281,25 @@ mod tests {
             service: service.into(),
             mounts: mounts.into(),
             networks: String::new(),
+        }
+    }
+
+    #[test]
+    fn only_a_running_container_already_shares_its_volume() {
+        for (state, expected) in [(State::Running, true), (State::Exited(0), false)] {
+            let backup = Container {
+                service: "backup".into(),
+                node: "h1".into(),
+                state,
+                volumes: [("/data".into(), "data".into())].into(),
+                ..Container::default()
+            };
+            let inventory = Some(Inventory { containers: vec![backup], ..Inventory::default() });
+            let node = Node { inventory, ..Node::default() };
+            let world = World { nodes: [("h1".into(), node)].into(), ..World::default() };
+            assert_eq!(runs_with_volume(&world, "backup", "h1", "data"), expected);
+            assert!(!runs_with_volume(&world, "db", "h1", "data"));
+            assert!(!runs_with_volume(&world, "backup", "h2", "data"));
         }
     }
 
