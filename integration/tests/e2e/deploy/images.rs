@@ -241,7 +241,7 @@ fn emulation(lab: &Lab) -> Result<()> {
     app.registry.publish("v1", &[FOREIGN])?;
     app.place(1, "")?;
     set_emulator(lab.host(1), "enabled")?;
-    app.deploys(1, 1, "v1")?.explains(0, &["h1 runs it under emulation"]).map(drop)
+    app.deploys(1, 1, "v1")?.explains(0, &["h1 runs it under emulation"])
 }
 
 fn placement(lab: &Lab) -> Result<()> {
