@@ -113,7 +113,7 @@ pub(super) fn report_drained<'a>(
                  constraint `node.hostname != {node}`"
             ),
             _ if of.eligible.iter().any(|other| !of.suits(other)) => {
-                "no other node has room and the CPU, paths, volumes and networks that it needs; \
+                "no other node has room and the paths, volumes, networks and CPU that it needs; \
                  provide them on another node"
                     .to_owned()
             }
