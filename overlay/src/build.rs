@@ -2,7 +2,7 @@
 
 mod egress;
 mod fast_path;
-mod floating;
+pub(crate) mod floating;
 mod host_routes;
 mod hub;
 mod mac_hosts;

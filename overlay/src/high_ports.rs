@@ -10,6 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use types::spec::Protocol;
 use types::{Diff, MacAddr};
 
+use crate::build::floating::with_holders;
 use crate::intent::{AllowRule, LocalEndpoint, NetworkIntent, Policies};
 use crate::policies::{CLIENTS, addresses};
 
@@ -18,7 +19,9 @@ use crate::policies::{CLIENTS, addresses};
 /// stop of a replica selects none.
 pub fn affected_servers(before: Option<&NetworkIntent>, current: &NetworkIntent) -> Vec<MacAddr> {
     let Some(policies) = &current.policies else { return Vec::new() };
-    if before.is_some_and(|before| before.policies == current.policies) {
+    if before.is_some_and(|before| {
+        before.policies == current.policies && before.floating == current.floating
+    }) {
         return Vec::new();
     }
     let mut outbound = BTreeMap::<Option<IpAddr>, BTreeSet<u32>>::new();
@@ -46,13 +49,20 @@ pub fn affected_servers(before: Option<&NetworkIntent>, current: &NetworkIntent)
     current.endpoints.values().filter(is_affected).map(|endpoint| endpoint.mac).collect()
 }
 
-/// Keeps the TCP connections that the policies deny, but would allow with the ends swapped. Each is
-/// a client and a server.
-pub fn retain_denied(network: &NetworkIntent, connections: &mut Vec<[SocketAddr; 2]>) {
+/// Keeps the TCP connections to `endpoint` that the policies deny, but would allow with the ends
+/// swapped. Each is a client and a server.
+pub fn retain_denied(
+    network: &NetworkIntent,
+    endpoint: MacAddr,
+    connections: &mut Vec<[SocketAddr; 2]>,
+) {
     connections.retain(|ends| ends.iter().all(|end| end.port() >= CLIENTS));
     let Some(policies) = network.policies.as_ref().filter(|_| !connections.is_empty()) else {
         return connections.clear();
     };
+    let network = &*with_holders(network);
+    let own_addresses = addresses(network, endpoint);
+    connections.retain(|[_, server]| own_addresses.contains(&server.ip()));
     let mut groups = BTreeMap::new();
     for (mac, group) in &policies.isolated {
         groups.extend(addresses(network, *mac).into_iter().map(|address| (address, *group)));
@@ -78,7 +88,7 @@ pub fn retain_denied(network: &NetworkIntent, connections: &mut Vec<[SocketAddr;
 #[derive(Default)]
 struct Changes {
     running: BTreeSet<MacAddr>,
-    /// The endpoints that have a new group, and those groups.
+    /// The endpoints that have a new group or a new floating address, and their groups.
     regrouped: BTreeSet<MacAddr>,
     joined_groups: BTreeSet<u32>,
     /// The groups that have lost a rule.
@@ -95,6 +105,16 @@ impl Changes {
             if changes.running.contains(mac) {
                 changes.regrouped.insert(*mac);
                 changes.joined_groups.extend(group);
+            }
+        }
+        // A connection can outlive a period in which another endpoint holds its address.
+        for (address, holder) in &current.floating {
+            if let Some(mac) = holder
+                && changes.running.contains(mac)
+                && before.floating.get(address) != Some(holder)
+            {
+                changes.regrouped.insert(*mac);
+                changes.joined_groups.extend(policies.isolated.get(mac));
             }
         }
         let stopped = &macs(before) - &changes.running;
@@ -188,8 +208,33 @@ mod tests {
         let ends =
             |(client, server, port)| [(ip(client), 40_000).into(), (ip(server), port).into()];
         let all = [(2, 1, 32_768), (2, 1, 32_767), (1, 2, 50_000), (3, 1, 50_000), (2, 3, 50_000)];
-        let mut connections = all.map(ends).to_vec();
-        retain_denied(&network, &mut connections);
-        assert_eq!(connections, [ends(all[0])]);
+        for (endpoint, denied) in [(1, vec![ends(all[0])]), (2, vec![]), (3, vec![])] {
+            let mut connections = all.map(ends).to_vec();
+            retain_denied(&network, MacAddr([endpoint; 6]), &mut connections);
+            assert_eq!(connections, denied);
+        }
+    }
+
+    #[test]
+    fn a_floating_address_at_either_end_has_the_policies_of_its_holder() {
+        let mut network = network(&[(1, 10), (2, 20)], &[(1, 20), (101, 20)]);
+        network.floating.insert(ip(101), Some(MacAddr([1; 6])));
+        network.floating.insert(ip(102), Some(MacAddr([2; 6])));
+        let ends = |pair: [u8; 2]| pair.map(|number| SocketAddr::new(ip(number), 40_000));
+        let all = [[2, 101], [102, 1], [102, 101], [101, 102], [1, 101]].map(ends);
+        let mut connections = all.to_vec();
+        retain_denied(&network, MacAddr([1; 6]), &mut connections);
+        assert_eq!(connections, all[..3]);
+    }
+
+    #[test]
+    fn a_server_is_checked_when_either_end_gains_a_floating_address() {
+        let before = network(&[(1, 10), (2, 20)], &[(1, 20)]);
+        for holder in [1, 2] {
+            let mut current = before.clone();
+            current.floating.insert(ip(100), Some(MacAddr([holder; 6])));
+            assert_eq!(affected_servers(Some(&before), &current), [MacAddr([1; 6])]);
+            assert_eq!(affected_servers(Some(&current), &current), []);
+        }
     }
 }

@@ -12,7 +12,7 @@ use crate::intent::{LocalEndpoint, NetworkIntent};
 use crate::state::{Namespace, NetnsKey};
 
 /// The network, with each floating address among the addresses of its holder.
-pub(super) fn with_holders(network: &NetworkIntent) -> Cow<'_, NetworkIntent> {
+pub(crate) fn with_holders(network: &NetworkIntent) -> Cow<'_, NetworkIntent> {
     let mut result = Cow::Borrowed(network);
     for (address, holder) in &network.floating {
         let Some(mac) = holder else { continue };

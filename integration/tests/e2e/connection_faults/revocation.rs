@@ -10,17 +10,24 @@ use rustix::net::sockopt::set_tcp_quickack;
 use super::{Connection, TIMEOUT, send};
 use crate::fast_path_routed::{allow, routers};
 
+const FLOATING: &str = "10.200.0.222";
+
 pub(super) fn high_ports(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h2, idle) = (lab.host(1), lab.host(2), ["sleep", "600"]);
-    h1.overlayd(&["network", "create", "app"])?.ok()?;
+    let reserved = format!("--aux-address=vip={FLOATING}");
+    h1.overlayd(&["network", "create", "app", "--subnet=10.200.0.0/24", &reserved])?.ok()?;
     let db = h2.run("app", "db", &idle)?;
     let label = ["--label", "tier=web"];
     let webs =
         [h1.run_with("app", "far", &label, &idle)?, h2.run_with("app", "near", &label, &idle)?];
     eventually("the hosts are connected", TIMEOUT, || db.ping(webs[0].v4()))?;
-    let to_db = || connect(webs.iter().map(|web| [web, &db]));
-    let (from_db, _) = connect(webs.iter().map(|web| [&db, web]))?;
+    db.exec(&["ip", "addr", "add", &format!("{FLOATING}/24"), "dev", "eth0"])?;
+    for web in &webs {
+        eventually("the floating address responds", TIMEOUT, || web.ping(FLOATING))?;
+    }
+    let to_db = || connect(webs.iter().map(|web| [web, &db]), Some(FLOATING));
+    let (from_db, _) = connect(webs.iter().map(|web| [&db, web]), None)?;
 
     // Their listeners close at once.
     let (older_than_isolation, _) = to_db()?;
@@ -72,13 +79,14 @@ fn expect_cut(lab: &Lab, denied: Vec<Connection>, allowed: &[Connection]) -> Res
     Ok(())
 }
 
-/// Connects each client to an ephemeral port of its server, in both IP families.
+/// Connects each client to an ephemeral port of its server, in both IP families and at `floating`.
 fn connect<'a>(
     pairs: impl Iterator<Item = [&'a Sandbox; 2]>,
+    floating: Option<&str>,
 ) -> Result<(Vec<Connection>, Vec<TcpListener>)> {
     let (mut connections, mut listeners) = (Vec::new(), Vec::new());
     for [client, server] in pairs {
-        for ip in [server.v4(), server.v6()] {
+        for ip in [server.v4(), server.v6()].into_iter().chain(floating) {
             let listener =
                 Namespace::of_process(server.pid()).within(|| Ok(TcpListener::bind((ip, 0))?))?;
             let address = listener.local_addr()?;

@@ -70,7 +70,8 @@ impl Kernel {
             }
         }
         let flows = self.with_conntrack(&NetnsKey::Host, list).await?;
-        directions.extend(endpoints.iter().flat_map(|endpoint| seen_by_host(&flows, endpoint)));
+        directions
+            .extend(endpoints.iter().flat_map(|endpoint| seen_by_host(&flows, network, endpoint)));
         if directions.is_empty() {
             return Ok(());
         }
@@ -104,9 +105,12 @@ fn seen_by_sandbox(
     let direction = |flow: &TrackedFlow| {
         let [client, called] = flow.original;
         let [server, caller] = flow.reply;
-        if has_address(endpoint, caller) && !is_inside(server) {
+        if has_address(network, endpoint, caller) && !is_inside(server) {
             Some(((flow.protocol, [caller, server]), Direction::Outbound))
-        } else if has_address(endpoint, called) && is_routed(client) && flow.protocol == UDP {
+        } else if has_address(network, endpoint, called)
+            && is_routed(client)
+            && flow.protocol == UDP
+        {
             Some(((flow.protocol, [called, client]), Direction::ClaimedInbound))
         } else {
             None
@@ -116,18 +120,24 @@ fn seen_by_sandbox(
 }
 
 /// The host applies NAT on the far side of the uplink.
-fn seen_by_host(flows: &[TrackedFlow], endpoint: &LocalEndpoint) -> Directions {
+fn seen_by_host(
+    flows: &[TrackedFlow],
+    network: &NetworkIntent,
+    endpoint: &LocalEndpoint,
+) -> Directions {
     let direction = |flow: &TrackedFlow| {
         let both = [(flow.original, Direction::Outbound), (flow.reply, Direction::Inbound)];
         let (ends, direction) =
-            both.into_iter().find(|(ends, _)| has_address(endpoint, ends[0]))?;
+            both.into_iter().find(|(ends, _)| has_address(network, endpoint, ends[0]))?;
         Some(((flow.protocol, ends), direction))
     };
     flows.iter().filter_map(direction).collect()
 }
 
-pub(super) fn has_address(endpoint: &LocalEndpoint, end: SocketAddr) -> bool {
+/// Whether `end` is at an address of the endpoint, or at a floating address that it holds.
+fn has_address(network: &NetworkIntent, endpoint: &LocalEndpoint, end: SocketAddr) -> bool {
     endpoint.addresses.iter().any(|own| own.addr() == end.ip())
+        || network.floating.get(&end.ip()) == Some(&Some(endpoint.mac))
 }
 
 /// Replaces the router's entries that are missing or reversed. The others keep their marks.
@@ -191,5 +201,42 @@ impl TrackedFlow {
         let ends = |tuple| connection(tuple).map(|found| [found.client, found.server]);
         let is_dnat = attribute(entry, STATUS).and_then(be32)? & DST_NAT != 0;
         Some(Self { protocol, original: ends(original)?, reply: ends(reply)?, is_dnat })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use types::MacAddr;
+
+    use super::*;
+    use crate::samples;
+
+    #[test]
+    fn a_flow_from_a_floating_address_belongs_to_its_holder() {
+        let endpoint = LocalEndpoint {
+            sandbox: "web".into(),
+            ifname: "eth0".into(),
+            mac: MacAddr([1; 6]),
+            addresses: Vec::new(),
+            default_route: true,
+            overrides_default: false,
+            fwmark: None,
+            engine: None,
+        };
+        let own = SocketAddr::from(([10, 0, 0, 100], 40_000));
+        let peer = SocketAddr::from(([203, 0, 113, 1], 443));
+        let flows = [TrackedFlow {
+            protocol: TCP,
+            original: [own, peer],
+            reply: [peer, own],
+            is_dnat: false,
+        }];
+        let outbound = Directions::from([((TCP, [own, peer]), Direction::Outbound)]);
+        let mut network = samples::network("app".into(), 1450, MacAddr([0; 6]));
+        for (holder, expected) in [(endpoint.mac, outbound), (MacAddr([2; 6]), Directions::new())] {
+            network.floating.insert(own.ip(), Some(holder));
+            assert_eq!(seen_by_sandbox(&flows, &network, &endpoint), expected);
+            assert_eq!(seen_by_host(&flows, &network, &endpoint), expected);
+        }
     }
 }

@@ -11,7 +11,7 @@ use tracing::warn;
 
 use super::bypassed::{creation, deletion};
 use super::constants::*;
-use super::directions::{has_address, replace};
+use super::directions::replace;
 use super::eviction::{FlowsError, connection, dump, is_open, tcp_info};
 use super::reset::{Connection, Segment};
 use crate::high_ports;
@@ -70,8 +70,7 @@ impl Kernel {
             warn!(%sandbox, %error, "cannot check open connections against the policies; restart the container");
             Vec::new()
         });
-        connections.retain(|[_, called]| has_address(server, *called));
-        high_ports::retain_denied(network, &mut connections);
+        high_ports::retain_denied(network, server.mac, &mut connections);
         if connections.len() > MAX_CONNECTIONS {
             warn!(%sandbox, "too many denied connections to cut them all; restart the container");
             connections.truncate(MAX_CONNECTIONS);
