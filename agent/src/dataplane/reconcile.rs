@@ -13,6 +13,7 @@ mod added_addresses;
 mod backoff;
 mod handle;
 mod newly_restricted;
+mod pending_endpoints;
 mod resync;
 mod revocations;
 mod status;

@@ -1,17 +1,16 @@
 //! Finds the running endpoints that get their first `allow_to` list, and tells their routers the
 //! directions of their flows.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use api::error::Chain;
 use overlay::kernel::Kernel;
 use overlay::{Intent, MacAddr};
 
+use super::pending_endpoints::PendingEndpoints;
 use super::status::PassFailure;
 
-/// The restricted endpoints whose flows may have started unseen by their router, by VNI.
+/// The restricted endpoints whose flows may have started unseen by their router.
 #[derive(Debug, Default)]
-pub(super) struct NewlyRestricted(BTreeMap<u32, BTreeSet<MacAddr>>);
+pub(super) struct NewlyRestricted(PendingEndpoints);
 
 impl NewlyRestricted {
     /// Adds the endpoints that were unrestricted `before`. Without it, any of them may have been.
@@ -25,30 +24,24 @@ impl NewlyRestricted {
                 })
             };
             for mac in network.restricted.iter().flatten().filter(was_unrestricted) {
-                self.0.entry(*vni).or_default().insert(*mac);
+                self.0.insert(*vni, *mac);
             }
         }
     }
 
-    /// Copies the directions. After a pass with any failure, the next pass does it again, because
-    /// a router may have lacked its rules.
+    /// Copies the directions.
     pub(super) async fn copy_directions(
         &mut self,
         kernel: &Kernel,
         intent: &Intent,
         failed: &mut Vec<PassFailure>,
     ) {
-        for (vni, macs) in &self.0 {
-            let Some(network) = intent.networks.get(vni) else { continue };
-            let endpoints = network.endpoints.values().filter(|own| macs.contains(&own.mac));
-            let endpoints: Vec<_> = endpoints.collect();
-            if let Err(error) = kernel.copy_flow_directions(*vni, network, &endpoints).await {
+        for (vni, network, endpoints) in self.0.by_network(intent) {
+            if let Err(error) = kernel.copy_flow_directions(vni, network, &endpoints).await {
                 let what = format!("cannot apply allow_to to open connections: {}", Chain(&error));
-                failed.push(PassFailure::in_network(*vni, what));
+                failed.push(PassFailure::in_network(vni, what));
             }
         }
-        if failed.is_empty() {
-            self.0.clear();
-        }
+        self.0.finish_pass(failed);
     }
 }
