@@ -35,7 +35,7 @@ pub use self::learning::remove_learned_addresses;
 use self::namespaces::NamespaceServers;
 use self::ports::HeldPorts;
 use self::rollback::EarlyDrops;
-use self::tunnels::{Tunnels, with_tunnels};
+use self::tunnels::{Tunnels, with_running_tunnels, with_tunnels};
 use super::frames::{FrameError, Frames};
 use super::launch::{NAME, SOCKET};
 use super::message::{BUILD, KeeperHello, PROTOCOL, Reply, Request, Role};
@@ -198,8 +198,8 @@ async fn accept(keeper: Arc<Keeper>, run_dir: &Path, lock: &File, mut listener: 
                 }
                 // cancel-safe: no tick is consumed
                 _ = repair.tick() => {
-                    with_tunnels(&keeper.tunnels, Tunnels::repair).await;
-                    with_tunnels(&keeper.hub, Tunnels::repair).await;
+                    with_running_tunnels(&keeper.tunnels, Tunnels::repair).await;
+                    with_running_tunnels(&keeper.hub, Tunnels::repair).await;
                     keeper.discovery.with(Sockets::repair).await;
                 }
                 // cancel-safe: a result stays until it is taken
@@ -303,8 +303,8 @@ impl Keeper {
             serving,
             socket: Some(DNS_LISTEN_ADDRESS),
             holding: self.held.ports(),
-            tunnels: with_tunnels(&self.tunnels, Tunnels::status).await,
-            hub: Some(with_tunnels(&self.hub, Tunnels::status).await.unwrap_or_default()),
+            tunnels: with_running_tunnels(&self.tunnels, Tunnels::status).await,
+            hub: Some(with_running_tunnels(&self.hub, Tunnels::status).await.unwrap_or_default()),
             upstream_failures: match hello.role {
                 Role::Visitor => self.served.upstream_failures().await,
                 Role::Agent => Vec::new(),

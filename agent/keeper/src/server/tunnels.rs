@@ -51,6 +51,16 @@ pub(super) async fn with_tunnels<T: Send + 'static>(
     spawn_blocking(move || work(&tunnels)).await.expect("it does not panic")
 }
 
+/// As [`with_tunnels`], but returns the default at once if WireGuard is not running.
+pub(super) async fn with_running_tunnels<T: Default + Send + 'static>(
+    tunnels: &Arc<Tunnels>,
+    work: impl FnOnce(&Tunnels) -> T + Send + 'static,
+) -> T {
+    // A thread that holds the lock may be starting WireGuard.
+    let is_stopped = tunnels.running.try_lock().is_some_and(|running| running.is_none());
+    if is_stopped { T::default() } else { with_tunnels(tunnels, work).await }
+}
+
 impl Tunnels {
     /// Creates an empty set of tunnels. `mounts` locates the networks' namespaces.
     pub(super) fn new(mounts: Mounts) -> Self {
@@ -247,6 +257,7 @@ mod tests {
     use std::net::Ipv6Addr;
     use std::time::Duration;
 
+    use futures_util::FutureExt as _;
     use overlay::Secret;
 
     use super::*;
@@ -283,5 +294,14 @@ mod tests {
 
         tunnels.apply(Some(wanted(at(&moved)))).expect("it runs");
         assert_eq!(tunnels.status().expect("it runs").peers[0].endpoint, Some(at(&moved)));
+    }
+
+    /// There is no runtime here, so a blocking task would panic.
+    #[test]
+    fn stopped_tunnels_need_no_blocking_thread() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let tunnels = Arc::new(Tunnels::new(Mounts::new(directory.path()).expect("it is ours")));
+        let status = with_running_tunnels(&tunnels, Tunnels::status).now_or_never();
+        assert!(matches!(status, Some(None)));
     }
 }
