@@ -98,7 +98,7 @@ pub(crate) async fn create_locked(
         check_free_in(*subnet, &state)?;
     }
     routes::check(&state, request.routes.keys())?;
-    let site = UnderlayMap::for_local_node(joined, &state);
+    let site = UnderlayMap::for_local_node(joined, &state).await;
     let is_physical = check::is_physical(&request);
     // A physical network is expected to overlap the underlay.
     let refusals = if is_physical { Vec::new() } else { site.refusals(&request.subnets) };

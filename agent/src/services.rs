@@ -101,9 +101,8 @@ async fn apply_prepared(caller: Caller<'_>, request: ApplyRequest) -> Result<App
     // A physical network is expected to overlap the underlay.
     let overlays = plan.create_networks.iter().filter(|network| !is_physical(network));
     let subnets: Vec<_> = overlays.flat_map(|network| network.subnets.clone()).collect();
-    if let Some(refusal) =
-        Failure::several(UnderlayMap::for_local_node(joined, &state).refusals(&subnets))
-    {
+    let underlay = UnderlayMap::for_local_node(joined, &state).await;
+    if let Some(refusal) = Failure::several(underlay.refusals(&subnets)) {
         return Err(refusal);
     }
     write::carry_out(caller, plan, request.dry_run).await

@@ -102,7 +102,7 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
     let keeper = keeper::client::health(agent.run_dir()).await;
     match &phase {
         Phase::Joined(joined) => {
-            add_cluster(&mut status, agent, joined);
+            add_cluster(&mut status, agent, joined).await;
             status.names = names(agent);
             status.problems.extend(status.names.as_ref().and_then(resolver::host_dns_problem));
             mtu::report(&mut status, agent);
@@ -154,7 +154,8 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
 
 /// Fills in the fields that only a cluster member has, and the problems that follow from the
 /// cluster's state.
-fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
+async fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
+    let overlaps = UnderlayMap::for_local_node(joined, &joined.state()).await.overlaps();
     let state = joined.state();
     let members = joined.members();
     status.node = Some(nodes::describe(joined, joined.id, &state, &members));
@@ -174,12 +175,7 @@ fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
     problems.extend(compaction::blocked(&state, &members));
     members::manager_problems(problems, joined, &state, &members);
     networks::conflict_problems(problems, &state);
-    problems.extend(
-        UnderlayMap::for_local_node(joined, &state)
-            .overlaps()
-            .iter()
-            .map(networks::overlap_problem),
-    );
+    problems.extend(overlaps.iter().map(networks::overlap_problem));
     problems.extend(networks::problems(&state, &agent.local_node(joined, &state)));
     problems.extend(egress::problems(&state, &agent.backends.unreachable.borrow()));
     problems.extend(addresses::duplicated(&state, &agent.backends.unreachable.borrow()));

@@ -30,7 +30,7 @@ use crate::state::Agent;
 ///
 /// # Errors
 /// The requested subnet is invalid or taken.
-pub(super) fn pool(
+pub(super) async fn pool(
     agent: &Agent,
     joined: &Joined,
     request: &RequestPool,
@@ -43,7 +43,7 @@ pub(super) fn pool(
         ));
     }
     if request.pool.is_empty() {
-        return free(joined, &state, request.v6);
+        return free(joined, request.v6).await;
     }
     let subnet: IpNet = request.pool.parse().map_err(|error: ipnet::AddrParseError| {
         Failure::bad_request(
@@ -78,6 +78,7 @@ pub(super) fn pool(
     })?;
     check_free_in(subnet, &state)?;
     UnderlayMap::for_local_node(joined, &state)
+        .await
         .refusals(&[subnet])
         .into_iter()
         .next()
@@ -98,9 +99,10 @@ pub(super) fn appearing<'a>(
     missing.find(|network| families(network).any(|(_, net)| net == subnet))
 }
 
-fn free(joined: &Joined, state: &ClusterState, is_v6: bool) -> Result<IpNet, Failure> {
-    let avoid = UnderlayMap::for_local_node(joined, state).avoid();
-    proposed(state, joined.id, is_v6, &avoid, rand::random()).ok_or_else(|| {
+async fn free(joined: &Joined, is_v6: bool) -> Result<IpNet, Failure> {
+    let state = joined.state();
+    let avoid = UnderlayMap::for_local_node(joined, &state).await.avoid();
+    proposed(&state, joined.id, is_v6, &avoid, rand::random()).ok_or_else(|| {
         Failure::conflict(ErrorCode::NoSubnet, "the cluster's pool has no free subnet")
             .hint("choose a subnet with --subnet")
     })

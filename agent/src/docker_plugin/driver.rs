@@ -74,7 +74,7 @@ pub(crate) async fn answer(agent: &Arc<Agent>, method: &str, body: &[u8]) -> Val
             leave(agent, &request).await
         }
         Call::DeleteEndpoint(request) => delete_endpoint(agent, &request).await,
-        Call::RequestPool(request) => request_pool(agent, &request),
+        Call::RequestPool(request) => request_pool(agent, &request).await,
         Call::ReleasePool(request) => release_pool(&agent.docker, &request),
         Call::RequestAddress(request) => request_address(agent, &request).await,
         Call::ReleaseAddress(request) => release_address(agent, &request),

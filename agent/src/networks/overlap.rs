@@ -35,9 +35,7 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
     let mut notices = kernel.notices().await;
     loop {
         let checked = kernel.host_changes();
-        let state = joined.state();
-        let upstreams = joined.host.dns_upstreams.clone();
-        let here = spawn_blocking(move || local_networks(&state, &upstreams)).await?;
+        let here = read_local_networks(joined.state(), &joined.host.dns_upstreams).await;
         let state = joined.state();
         let published = state.nodes.get(&joined.id).map(|node| &node.host_networks);
         if published.is_some_and(|published| *published != here)
@@ -56,6 +54,12 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
         // Batches bursts of changes.
         sleep(PAUSE).await;
     }
+}
+
+/// Runs [`local_networks`] on a blocking thread, because a routing table can be large.
+async fn read_local_networks(state: Arc<ClusterState>, upstreams: &[SocketAddr]) -> HostNetworks {
+    let upstreams = upstreams.to_vec();
+    spawn_blocking(move || local_networks(&state, &upstreams)).await.expect("it does not panic")
 }
 
 /// This host's routes and DNS servers. Private ranges come first, because the record's size is
@@ -132,8 +136,9 @@ enum PrefixKind {
 
 impl<'a> UnderlayMap<'a> {
     /// The map as this node sees it now.
-    pub(crate) fn for_local_node(joined: &Joined, state: &'a ClusterState) -> Self {
-        Self::new(state, joined.id, &local_networks(state, &joined.host.dns_upstreams))
+    pub(crate) async fn for_local_node(joined: &Joined, state: &'a Arc<ClusterState>) -> Self {
+        let here = read_local_networks(state.clone(), &joined.host.dns_upstreams).await;
+        Self::new(state, joined.id, &here)
     }
 
     fn new(state: &'a ClusterState, own: NodeId, here: &HostNetworks) -> Self {
@@ -244,6 +249,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 mod tests {
     use super::*;
     use desired::testing::Cluster;
+    use futures_util::FutureExt as _;
 
     fn around(routes: &[&str], resolvers: &[&str]) -> HostNetworks {
         let routes = routes.iter().map(|net| net.parse().expect("a subnet")).collect();
@@ -308,5 +314,19 @@ mod tests {
         let check = |net: &str| is_aggregate(&cluster.state, net.parse().expect("a prefix"));
         assert_eq!(["10.0.0.0/8", "fc00::/7", "172.16.0.0/12"].map(check), [true; 3]);
         assert_eq!(["10.128.0.0/16", "172.20.1.0/24", "172.20.1.0/25"].map(check), [false; 3]);
+    }
+
+    #[test]
+    fn routes_are_read_on_a_blocking_thread() {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .max_blocking_threads(1)
+            .build()
+            .expect("a runtime");
+        let _context = runtime.enter();
+        // Occupy the only blocking thread until the test ends.
+        let (_release, released) = std::sync::mpsc::channel::<()>();
+        let _occupant = spawn_blocking(move || released.recv());
+        let state = Arc::new(Cluster::new(1).state);
+        assert!(read_local_networks(state, &[]).now_or_never().is_none());
     }
 }

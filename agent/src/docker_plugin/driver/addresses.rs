@@ -21,8 +21,9 @@ use crate::docker_plugin::{create, last_addresses};
 use crate::state::Agent;
 
 /// Chooses or validates a new network's subnet. The subnet also serves as Docker's pool ID.
-pub(super) fn request_pool(agent: &Agent, request: &RequestPool) -> Result<Value, Failure> {
-    let subnet = create::pool(agent, &*agent.joined()?, request)?;
+pub(super) async fn request_pool(agent: &Agent, request: &RequestPool) -> Result<Value, Failure> {
+    let joined = agent.joined()?;
+    let subnet = create::pool(agent, &joined, request).await?;
     agent.docker.new_pools.send_modify(|pools| _ = pools.insert(subnet));
     Ok(json!({ "PoolID": subnet, "Pool": subnet, "Data": {} }))
 }
