@@ -73,10 +73,7 @@ fn peers(Inputs { state, direct, local, .. }: &Inputs, hub: &Hub) -> Vec<Peer> {
 
 /// The first advertised address that is not private, or else the first.
 fn public_address(facts: &NodeFacts) -> IpAddr {
-    let is_public = |address: &IpAddr| match address {
-        IpAddr::V4(address) => !address.is_private(),
-        IpAddr::V6(address) => !address.is_unique_local(),
-    };
+    let is_public = |address: &IpAddr| !types::is_private(*address);
     facts.addresses().map(|at| at.ip()).find(is_public).unwrap_or(facts.advertise.ip())
 }
 

@@ -10,11 +10,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::IpNet;
 use overlay::kernel::{UnderlayDevice, UnderlayRoute, current_netns, peer_routes};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::debug;
+use types::is_private;
 
 use super::last_known::LastKnown;
 use crate::cluster::joined::{Joined, VpnPeers};
@@ -124,15 +125,6 @@ fn is_vpn(device: &UnderlayDevice) -> bool {
     device.kind.as_deref().is_some_and(|kind| VPN_KINDS.contains(&kind))
 }
 
-fn is_private(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(address) => address.is_private() || SHARED_RANGE.contains(&address),
-        IpAddr::V6(address) => address.is_unique_local(),
-    }
-}
-
-/// RFC 6598, from which Tailscale takes its addresses.
-const SHARED_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
 /// The link kinds of WireGuard, userspace VPNs, route-based IPsec and OpenVPN.
 const VPN_KINDS: [&str; 7] = ["wireguard", "tun", "xfrm", "vti", "vti6", "ovpn", "ovpn-dco"];
 const BATCH_PAUSE: Duration = Duration::from_secs(1);

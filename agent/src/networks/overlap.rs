@@ -75,10 +75,7 @@ fn local_networks(state: &ClusterState, upstreams: &[SocketAddr]) -> HostNetwork
     if routes.len() > HostNetworks::MAX_ROUTES {
         routes = IpNet::aggregate(&routes);
     }
-    routes.sort_by_key(|net| match net.addr() {
-        IpAddr::V4(address) => !address.is_private(),
-        IpAddr::V6(address) => !address.is_unique_local(),
-    });
+    routes.sort_by_key(|net| !types::is_private(net.addr()));
     let listed = RESOLV_CONF.iter().flat_map(|file| ResolvConf::read(file).servers);
     let mut resolvers: Vec<_> = upstreams.iter().map(SocketAddr::ip).collect();
     resolvers.extend(listed.map(|server| server.ip()));

@@ -6,6 +6,7 @@ mod backoff;
 mod changed;
 pub mod checksum;
 mod id;
+mod ip;
 mod mac;
 mod packed;
 pub mod proxy_labels;
@@ -20,6 +21,7 @@ pub use id::{
     ClusterId, EndpointId, Hash, NetworkId, NodeId, ParseIdError, PolicyId, SealPublicKey,
     ServiceId,
 };
+pub use ip::is_private;
 pub use mac::{MacAddr, link_local};
 pub use packed::extend_packed;
 pub use size::Size;
