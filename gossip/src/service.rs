@@ -17,6 +17,7 @@ pub use crate::body::{
 pub use crate::state::{
     Backend, ClaimStatus, ClaimSubject, Ineligibility, PortOnNode, Service, VipClaim,
 };
+pub use types::spec::check::is_node_label_key;
 pub use types::spec::{
     Affinity, AllowList, Destination, EndpointMode, Exposed, External, HealthCheck, HealthGate,
     HostPattern, PortsByNumber, Probe, Protocol, PublishMode, PublishedPort, Selector, ServiceSpec,

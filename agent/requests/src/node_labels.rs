@@ -3,6 +3,7 @@
 use api::error::Failure;
 use api::types::NodeLabelsRequest;
 use codes::ErrorCode;
+use gossip::service::is_node_label_key;
 use gossip::{ClusterState, NodeId, NodeLabels};
 
 /// The record that applies `request` to `node`, or `None` if nothing changes.
@@ -34,10 +35,10 @@ pub fn update(
 fn check(key: &str, value: &str) -> Result<(), Failure> {
     let reason = if key.len() + value.len() > MAX_BYTES {
         format!("its key and value exceed {MAX_BYTES} bytes")
-    } else if key.is_empty() || key.contains(|c: char| c.is_whitespace() || "=!".contains(c)) {
-        "a constraint cannot name a key that is empty or has a space, = or !".to_owned()
     } else if key.chars().chain(value.chars()).any(char::is_control) {
         "it has a control character".to_owned()
+    } else if !is_node_label_key(key) {
+        "a constraint cannot name a key that is empty or has a space, = or !".to_owned()
     } else {
         return Ok(());
     };

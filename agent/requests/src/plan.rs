@@ -33,6 +33,7 @@ use crate::policies;
 pub use facts::overruled;
 pub use limits::check_service;
 pub use planned_service::{NetworkRef, PlannedAttachment, PlannedService};
+pub use ports::cluster_udp_ports;
 pub use quota::{WORKER_PORT_QUOTA, workers_at_quota};
 
 /// The node that made a request.

@@ -123,9 +123,7 @@ impl Joined {
     pub(crate) fn relayed_peers(&self) -> BTreeSet<NodeId> {
         let state = self.state();
         let members = self.members();
-        let relayed = members.0.iter().filter(|(id, member)| {
-            member.address.is_some_and(|address| state.is_relay_address(**id, address))
-        });
+        let relayed = members.0.iter().filter(|(id, member)| state.is_relayed(**id, member));
         relayed.map(|(id, _)| *id).collect()
     }
 

@@ -38,8 +38,7 @@ pub(crate) fn describe(
     let facts = node.and_then(|node| node.facts.as_ref());
     let member = members.0.get(&id);
     let outdated = member.and_then(|member| member.outdated);
-    let address = member.and_then(|member| member.address);
-    let is_relayed = address.is_some_and(|address| state.is_relay_address(id, address));
+    let is_relayed = member.is_some_and(|member| state.is_relayed(id, member));
     let this = id == joined.id;
     let host = reachability::host(joined, id);
     Node {

@@ -1,11 +1,14 @@
 //! Cluster-wide settings, which only managers may change.
 
+use std::collections::BTreeSet;
+
 use api::error::Failure;
 use api::types::SettingsRequest;
 use codes::ErrorCode;
 use gossip::service::Protocol;
 use gossip::{Body as _, ClusterState, HubSetting, Level, Settings, WorkerPermissions};
 use requests::names::find_node;
+use requests::plan::cluster_udp_ports;
 
 use crate::cluster::joined::Joined;
 use crate::cluster::levels;
@@ -62,14 +65,11 @@ fn hub(state: &ClusterState, text: &str) -> Result<Option<HubSetting>, Failure> 
 
 /// Whether any host uses a UDP port for gossip or tunnels, or publishes it.
 fn is_udp_port_used(state: &ClusterState, port: u16) -> bool {
-    let genesis = &state.genesis;
-    let mut facts = state.nodes.values().filter_map(|node| node.facts.as_ref());
     let of_services = state.services.values().flat_map(|service| &service.body.spec.ports);
     let of_endpoints = state.endpoints.values().flat_map(|endpoint| &endpoint.body.ports);
     let udp =
         of_services.chain(of_endpoints).filter(|published| published.protocol == Protocol::Udp);
-    [genesis.vxlan_port, genesis.wireguard_port, genesis.encrypted_port].contains(&port)
-        || facts.any(|facts| facts.advertise.port() == port)
+    cluster_udp_ports(state, &BTreeSet::new()).contains_key(&port)
         || udp.flat_map(|published| published.ports()).any(|published| published == port)
 }
 

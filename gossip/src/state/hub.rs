@@ -8,6 +8,7 @@ use types::{Hash, NodeId};
 
 use super::ClusterState;
 use crate::body::Family;
+use crate::members::Member;
 use crate::settings::HubSetting;
 
 /// The manager that relays traffic between the members that have no direct path.
@@ -67,6 +68,11 @@ impl ClusterState {
     /// Whether `address` is the relay address of `node`.
     pub fn is_relay_address(&self, node: NodeId, address: IpAddr) -> bool {
         self.hub.as_ref().is_some_and(|hub| hub.addresses.get(&node) == Some(&address))
+    }
+
+    /// Whether this node's tunnels to `node` pass through the hub.
+    pub fn is_relayed(&self, node: NodeId, member: &Member) -> bool {
+        member.address.is_some_and(|address| self.is_relay_address(node, address))
     }
 
     /// Whether `address` is in the relay subnet although it is no current address of `node`.

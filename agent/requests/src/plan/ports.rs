@@ -11,7 +11,7 @@ use api::types::{ApplyRequest, PortRequest, Published, run};
 use codes::ErrorCode;
 use gossip::service::PortsByNumber;
 use gossip::service::{Protocol, PublishMode, PublishedPort, Service, SourceList, SpecError};
-use gossip::{Hash, NodeId};
+use gossip::{ClusterState, Hash, NodeId};
 
 use super::Planner;
 use crate::lists;
@@ -266,19 +266,29 @@ impl<'a> Planner<'a> {
         if protocol != Protocol::Udp {
             return BTreeMap::new();
         }
-        let genesis = &self.state.genesis;
-        let on = self.state.nodes.values().filter(|n| nodes.is_empty() || nodes.contains(&n.id));
-        let facts = on.filter_map(|node| node.facts.as_ref());
-        let gossip = facts.map(|facts| (facts.advertise.port(), "gossip (`ports.gossip`)"));
-        gossip
-            .chain([
-                (genesis.vxlan_port, "VXLAN (`ports.vxlan`)"),
-                (genesis.wireguard_port, "WireGuard (`ports.wireguard`)"),
-                (genesis.encrypted_port, "encrypted networks (`ports.encrypted`)"),
-            ])
-            .chain(self.state.hub.iter().map(|hub| (hub.port, "the link to the hub")))
-            .collect()
+        let mut ports = cluster_udp_ports(self.state, nodes);
+        ports.extend(self.state.hub.iter().map(|hub| (hub.port, "the link to the hub")));
+        ports
     }
+}
+
+/// The UDP ports of gossip and of the networks' tunnels on `nodes`, each with its purpose. An empty
+/// `nodes` means all. The hub's port is not included.
+pub fn cluster_udp_ports(
+    state: &ClusterState,
+    nodes: &BTreeSet<NodeId>,
+) -> BTreeMap<u16, &'static str> {
+    let genesis = &state.genesis;
+    let selected = state.nodes.values().filter(|node| nodes.is_empty() || nodes.contains(&node.id));
+    let facts = selected.filter_map(|node| node.facts.as_ref());
+    let gossip = facts.map(|facts| (facts.advertise.port(), "gossip (`ports.gossip`)"));
+    gossip
+        .chain([
+            (genesis.vxlan_port, "VXLAN (`ports.vxlan`)"),
+            (genesis.wireguard_port, "WireGuard (`ports.wireguard`)"),
+            (genesis.encrypted_port, "encrypted networks (`ports.encrypted`)"),
+        ])
+        .collect()
 }
 
 /// A port of one service of the request.

@@ -38,7 +38,7 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
         }
         let other = shown(id);
         let all_encrypted = all_encrypted(state, joined.id, *id);
-        let is_relayed = member.address.is_some_and(|at| state.is_relay_address(*id, at));
+        let is_relayed = state.is_relayed(*id, member);
         let is_hidden = member.address.or(member.direct).is_none();
         if let Some(hub) = state.hub.as_ref().filter(|_| is_relayed) {
             let via = state.node_name(hub.node);

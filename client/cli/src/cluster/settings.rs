@@ -62,13 +62,13 @@ async fn set(client: &Client, setting: SettingsRequest, io: &mut Io<'_>) -> anyh
 }
 
 /// Reads the hub back, because an older agent ignores the setting.
-async fn report_hub(client: &Client, wanted: &str, io: &mut Io<'_>) -> anyhow::Result<()> {
+async fn report_hub(client: &Client, requested_hub: &str, io: &mut Io<'_>) -> anyhow::Result<()> {
     match client.status().await?.hub {
         Some(HubStatus { node, port, .. }) => {
             io.answer(&format!("hub={node}\n"))?;
             io.explain(&format!("All hosts must be able to reach UDP port {port} of {node}.\n"))
         }
-        None if wanted == "none" => io.answer("hub=none\n"),
+        None if requested_hub == "none" => io.answer("hub=none\n"),
         None => Err(Failure::new("this agent does not support a hub")
             .hint("upgrade overlayd on all hosts, and run overlayd cluster raise-level")
             .into()),
