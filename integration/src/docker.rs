@@ -156,7 +156,11 @@ impl<'a> Engine<'a> {
         ids.lines().map(|id| self.pid(id)).collect()
     }
 
-    fn pid(&self, container: &str) -> Result<u32> {
+    /// The ID of a running container's first process.
+    ///
+    /// # Errors
+    /// There is no such container.
+    pub fn pid(&self, container: &str) -> Result<u32> {
         Ok(self.docker(&["inspect", "--format", "{{.State.Pid}}", container])?.parse()?)
     }
 

@@ -49,8 +49,7 @@ impl Traefik {
     /// # Errors
     /// The container does not exist.
     pub fn in_container(engine: &Engine<'_>, container: &str) -> Result<Self> {
-        let pid = engine.docker(&["inspect", "--format", "{{.State.Pid}}", container])?;
-        Ok(Self { namespace: Namespace::of_process(pid.parse()?) })
+        Ok(Self { namespace: engine.namespace(container)? })
     }
 
     /// Waits until a router is enabled and balances over `count` servers.

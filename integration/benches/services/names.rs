@@ -33,10 +33,9 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
             engine.docker(&[&on[..], &["image", "sleep", "3600"]].concat())
         };
         start("web")?;
-        let pid = engine.docker(&["inspect", "--format", "{{.State.Pid}}", &start("client")?])?;
-        let ns = format!("/proc/{pid}/ns/net");
+        let ns = engine.namespace(&start("client")?)?;
         eventually("the name resolves", Duration::from_secs(10), || {
-            ask(Path::new(&ns), 1, Duration::from_millis(1))
+            ask(ns.path(), 1, Duration::from_millis(1))
         })?;
         clients.push(ns);
     }
@@ -46,7 +45,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     println!("|---|---|---|---|");
     for waiting in WAITING {
         let rates = Turns::take(effort.rounds, clients.len(), |i| {
-            ask(Path::new(&clients[i]), waiting, effort.slice)
+            ask(clients[i].path(), waiting, effort.slice)
         })?;
         let (theirs, ours) = (rates.median(0), rates.median(1));
         println!("| {waiting} | {theirs:.0} | {ours:.0} | {:.1} |", rates.ratio(1, 0));

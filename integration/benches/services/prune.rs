@@ -72,7 +72,7 @@ fn measure(padding_mib: usize) -> Result<()> {
 fn try_sleeper(engine: &Engine<'_>) -> Result<(f64, bool)> {
     let image = engine.docker(&["images", "-q"])?;
     let id = engine.docker(&["run", "-d", "--network=none", &image, "sleep", "3600"])?;
-    let pid = engine.docker(&["inspect", "-f", "{{.State.Pid}}", &id])?;
+    let pid = engine.pid(&id)?.to_string();
     let shim = engine.host.exec(&["ps", "-o", "ppid=", &pid])?;
     let memory = memory_mib(shim.trim(), "RssAnon:")?;
     engine.docker(&["kill", &id])?;

@@ -59,7 +59,7 @@ fn stack(lab: &Lab) -> Result<()> {
     lab.converged()?;
 
     lab.cut(&[1], &[2])?;
-    let pid = engine.docker(&["inspect", "--format", "{{.State.Pid}}", "site-web-1"])?;
+    let pid = engine.pid("site-web-1")?.to_string();
     h2.kill_agent()?;
     engine.kill()?;
     h2.exec(&["kill", "-KILL", &pid])?;

@@ -92,7 +92,7 @@ fn stack(lab: &Lab) -> Result<()> {
 fn port_53(lab: &Lab, engine: &Engine<'_>) -> Result<()> {
     let host = lab.host(1);
     let serves = |container: &str| {
-        let pid = engine.docker(&["inspect", "--format", "{{.State.Pid}}", container])?;
+        let pid = engine.pid(container)?.to_string();
         let mut command = host.command("nsenter");
         command.args(["--target", &pid, "--net"]).args(echo(container, &["53"]));
         let _server = Job::start(command, &host.jobs())?;

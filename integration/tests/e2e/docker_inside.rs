@@ -117,7 +117,7 @@ fn first_query(lab: &Lab) -> Result<()> {
     fs::write(file("slow"), "")?;
 
     let id = one.docker(&["run", "-d", "--network", "shop_net", "image", "sleep", "600"])?;
-    let pid = one.docker(&["inspect", "--format", "{{.State.Pid}}", &id])?;
+    let pid = one.pid(&id)?;
     let netns = format!("--net=/proc/{pid}/ns/net");
     eventually("the pass is held back", TIMEOUT, || Ok(fs::metadata(file("waiting"))?))?;
     // Docker's resolver does not know the service.
@@ -150,7 +150,7 @@ fn health_and_ways(lab: &Lab) -> Result<()> {
         one.docker(&["network", "connect", network, "both"])?;
     }
 
-    let pid = one.docker(&["inspect", "--format", "{{.State.Pid}}", "both"])?;
+    let pid = one.pid("both")?.to_string();
     let mut command = host.command("nsenter");
     command.args(["--target", &pid, "--net"]).args(echo("echo", &["7"]));
     let mut server = Job::start(command, &host.jobs())?;

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use integration::{
-    Engine, Feature, Host, Lab, Namespace, Sandbox, Scenario, eventually, eventually_lacks,
-};
+use integration::{Engine, Feature, Host, Lab, Sandbox, Scenario, eventually, eventually_lacks};
 
 use crate::names::SERVER;
 use crate::physical::in_sync;
@@ -89,8 +87,7 @@ fn docker(lab: &Lab) -> Result<()> {
     create(host)?;
     engine.has_network("app")?;
     engine.docker(&["run", "-d", "--name", "lb", "--network", "app", "image", "sleep", "600"])?;
-    let pid = engine.docker(&["inspect", "-f", "{{.State.Pid}}", "lb"])?;
-    let container = Namespace::of_process(pid.trim().parse()?);
+    let container = engine.namespace("lb")?;
     let client = host.run("app", "client", &["sleep", "600"])?;
     for address in [V4, "10.200.0.223"] {
         container.ip(&["addr", "add", &format!("{address}/32"), "dev", "eth0"])?;

@@ -121,7 +121,7 @@ fn confined(lab: &Lab) -> Result<()> {
 
     // Checks also run in a container that was attached later, and hanging checks do not accumulate.
     run("late", "none")?;
-    let pid = docker.docker(&["inspect", "--format", "{{.State.Pid}}", "late"])?;
+    let pid = docker.pid("late")?.to_string();
     host.overlayd(&["attach", "--network", "app", "--name", "late", "--pid", &pid])?.ok()?;
     host.apply(&service("late", "late", "echo x >> /w/tries; sleep 500 & sleep 500"))?;
     backend(host, "late_late", "unhealthy", "timed out after 1 s")?;

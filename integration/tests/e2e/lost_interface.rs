@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use integration::{Engine, Feature, Lab, Namespace, Sandbox, Scenario, eventually};
+use integration::{Engine, Feature, Lab, Sandbox, Scenario, eventually};
 
 use crate::discovery::has_running;
 use crate::names::SERVER;
@@ -90,9 +90,7 @@ fn docker(lab: &Lab) -> Result<()> {
     let site = Site::start(lab)?;
     engine.has_network("app")?;
     let docker = |line: &str| engine.docker(&line.split(' ').collect::<Vec<_>>());
-    let netns = || -> Result<Namespace> {
-        Ok(Namespace::of_process(docker("inspect --format {{.State.Pid}} web1")?.parse()?))
-    };
+    let netns = || engine.namespace("web1");
     docker("run -d --name web1 --network app -l overlayd.service=shop_web image httpd -f -h /www")?;
     for ordinary in ["restart -t 0 web1", "network disconnect app web1", "network connect app web1"]
     {

@@ -85,8 +85,8 @@ fn docker_container(lab: &Lab) -> Result<()> {
     engine.has_network("app")?;
     let remote = h2.run("app", "remote", &["sleep", "600"])?;
     engine.docker(&["run", "-d", "--network", "app", "--name", "web", "image", "sleep", "600"])?;
-    let pid = engine.docker(&["inspect", "-f", "{{.State.Pid}}", "web"])?;
-    let inside = |words: &[&str]| h1.exec(&[&["nsenter", "-n", "-t", pid.trim()], words].concat());
+    let web = engine.namespace("web")?;
+    let inside = |words: &[&str]| web.exec(words);
     let has = |words: &[&str], mtu: &str| {
         eventually_contains(&format!("{words:?} shows {mtu}"), TIMEOUT, mtu, || inside(words))
     };

@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Engine, Lab, Namespace, eventually, fetch_compose};
+use integration::{Engine, Lab, eventually, fetch_compose};
 
 use super::site::{SOON, Site};
 use crate::compose::run;
@@ -69,7 +69,7 @@ pub(super) fn connect(lab: &Lab) -> Result<()> {
     }
     let docker = |line: &str| engine.docker(&line.split(' ').collect::<Vec<_>>());
     docker(&format!("run -d --name job --network app --dns {} image sleep 3600", lab.router()))?;
-    let job = Namespace::of_process(docker("inspect -f {{.State.Pid}} job")?.parse()?);
+    let job = engine.namespace("job")?;
     let fetch = |url: &str| docker(&format!("exec job curl -sSf -m 3 {url}"));
     let ask_docker = |name: &str| -> Result<[bool; 2]> {
         let ask = |protocol, transport| -> Result<bool> {

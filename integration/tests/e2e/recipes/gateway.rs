@@ -159,14 +159,19 @@ fn on_manager(lab: &Lab, script: &str) -> Result<Finished> {
     lab.host(1).spawn_command(command)?.wait(RUN)
 }
 
-fn inspect(fleet: &Fleet<'_>, host: usize, service: &str, format: &str) -> Result<String> {
+fn container_id(fleet: &Fleet<'_>, host: usize, service: &str) -> Result<String> {
     let containers = fleet.containers(service)?;
     let id = containers[host - 1].first().with_context(|| format!("no {service} on h{host}"))?;
-    fleet.engines[host - 1].docker(&["inspect", "--format", format, id])
+    Ok(id.clone())
+}
+
+fn inspect(fleet: &Fleet<'_>, host: usize, service: &str, format: &str) -> Result<String> {
+    let id = container_id(fleet, host, service)?;
+    fleet.engines[host - 1].docker(&["inspect", "--format", format, &id])
 }
 
 fn namespace_of(fleet: &Fleet<'_>, host: usize, service: &str) -> Result<Namespace> {
-    Ok(Namespace::of_process(inspect(fleet, host, service, "{{.State.Pid}}")?.parse()?))
+    fleet.engines[host - 1].namespace(&container_id(fleet, host, service)?)
 }
 
 fn open(laptop: &Client, address: &str) -> Result<TcpStream> {

@@ -236,8 +236,7 @@ impl<'a> Recipe<'a> {
     }
 
     fn namespace(&self, host: usize, service: &str) -> Result<Namespace> {
-        let inspect = ["inspect", "-f", "{{.State.Pid}}", &self.container(host, service)?];
-        Ok(Namespace::of_process(self.fleet.engines[host - 1].docker(&inspect)?.parse()?))
+        self.fleet.engines[host - 1].namespace(&self.container(host, service)?)
     }
 
     /// Runs a curl that trusts Pebble's root.
