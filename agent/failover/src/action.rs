@@ -13,7 +13,7 @@ pub enum Action {
     Stop,
     /// Stops a replaced container, and turns its restart policy off.
     StopReplaced,
-    /// Drains, stops and starts an unhealthy container.
+    /// Drains, stops and starts an unhealthy container, or a sidecar whose owner has restarted.
     Restart,
     /// Starts a replica that Docker has failed to restart.
     RetryStart,

@@ -25,13 +25,15 @@ pub struct Container {
     pub status: Status,
     /// The names of its networks.
     pub networks: BTreeSet<String>,
+    /// The IDs of the containers whose namespaces it uses. It need only be set for a saved container.
+    pub namespace_owners: BTreeSet<String>,
     /// Whether it can write to a volume or a bind mount.
     pub has_writable_mount: bool,
     /// Whether it fails its health check.
     pub is_unhealthy: bool,
     /// Whether this host's agent has drained it, rather than an operator or `overlayd up`.
     pub is_drained: bool,
-    /// Whether a [restart](crate::Action::Restart) has begun to stop it, and not started it yet.
+    /// Whether a [restart](crate::Action::Restart) is due or under way, and has not started it yet.
     pub is_restart_pending: bool,
     /// Whether it has a restart policy, and is stopped because its last start failed, or that of the
     /// container that it was recreated for. It need only be set for a [listed
@@ -157,12 +159,18 @@ impl Container {
         [self.short_id()].into_iter().chain(self.predecessors())
     }
 
+    /// Whether `id` is its full or short ID, or that of a container that it was recreated for.
+    pub fn is_known_as(&self, id: &str) -> bool {
+        self.known_ids().any(|known| id.get(..12) == Some(known))
+    }
+
     /// Whether it was created as a standby, and is not parked.
     pub fn is_standby(&self) -> bool {
         self.has_label(STANDBY) && !self.is_parked()
     }
 
-    pub(crate) fn restarts_when_unhealthy(&self) -> bool {
+    /// Whether its service has `restart_unhealthy`.
+    pub fn restarts_when_unhealthy(&self) -> bool {
         self.has_label(RESTART_UNHEALTHY)
     }
 

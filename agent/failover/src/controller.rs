@@ -153,7 +153,8 @@ impl Controller {
         if history.retries.step(needs_start, self.clock) {
             return Some(Action::RetryStart);
         }
-        if !container.restarts_when_unhealthy() || container.is_being_replaced(all) {
+        let may_restart = container.restarts_when_unhealthy() || container.is_restart_pending;
+        if !may_restart || container.is_being_replaced(all) {
             history.restarts = Restarts::default();
             return None;
         }

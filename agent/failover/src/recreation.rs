@@ -14,7 +14,7 @@ pub enum Verdict<'a> {
     Keep,
     /// Delete its saved settings.
     Forget,
-    /// Create it again. The deployment lists it under this short ID.
+    /// Create it again, after removing it if it exists. The deployment lists it under this short ID.
     Recreate(&'a str),
 }
 
@@ -43,14 +43,35 @@ impl Inventory<'_> {
         let mut complete = containers.iter().filter(|container| !container.is_incomplete());
         match complete.find(|container| container.known_ids().any(|id| id == listed)) {
             Some(existing) if existing.is_parked() => Verdict::Forget,
-            Some(_) => Verdict::Keep,
+            Some(existing) if !self.is_stranded(saved, existing) => Verdict::Keep,
             None if saved.is_standby() => Verdict::Recreate(listed),
             None if !saved.has_failed_start => Verdict::Forget,
-            None if saved.has_current_definition(self.state) && self.lacks_replica(saved) => {
+            _ if saved.has_current_definition(self.state) && self.lacks_replica(saved) => {
                 Verdict::Recreate(listed)
             }
-            None => Verdict::Keep,
+            _ => Verdict::Keep,
         }
+    }
+
+    /// Whether a sidecar awaits a start that must fail, because it names its owner by an old ID.
+    fn is_stranded(&self, saved: &Container, existing: &Container) -> bool {
+        existing.id == saved.id
+            && !existing.runs()
+            && saved.has_failed_start
+            && saved.namespace_owners.iter().any(|owner| self.copy_of(owner).is_some())
+    }
+
+    /// The container that this agent has created in place of the one with this ID.
+    pub fn copy_of(&self, id: &str) -> Option<&Container> {
+        let mut copies = self.containers?.iter().filter(|copy| !copy.id.starts_with(id));
+        copies.find(|copy| copy.is_known_as(id) && !copy.is_incomplete() && !copy.is_parked())
+    }
+
+    /// Whether a container may be restarted together with the owner of its namespaces.
+    pub fn may_follow_owner(&self, container: &Container) -> bool {
+        container.status == Status::Running
+            && self.should_save(container)
+            && container.has_current_definition(self.state)
     }
 
     /// Whether this agent has created a container that nothing needs, as from outdated records.
@@ -86,6 +107,7 @@ impl Inventory<'_> {
         let placed = record.and_then(|record| record.nodes.get(&self.node)).copied().unwrap_or(0);
         let replicas = self.containers.into_iter().flatten().filter(|other| {
             other.service_name() == saved.service_name()
+                && other.id != saved.id
                 && !other.is_standby()
                 && !other.is_incomplete()
         });

@@ -26,7 +26,7 @@ impl Restarts {
         if self.recovered.has_reached(RECOVERY, now) {
             *self = Self::default();
         }
-        // The previous agent was interrupted, and may have left the container stopped.
+        // Its owner has restarted, or an interrupted agent may have left the container stopped.
         let is_resumed = container.is_restart_pending && self.count == 0;
         let is_due = is_resumed || self.unhealthy.has_reached(BACKOFF.delay(self.count), now);
         if is_due {

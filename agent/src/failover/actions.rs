@@ -4,18 +4,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use api::compose::PROJECT;
 use bollard::Docker;
 use bollard::models::{
     ContainerUpdateBody, EndpointSettings, NetworkConnectRequest, RestartPolicy,
     RestartPolicyNameEnum,
 };
-use failover::{Action, Container, Status};
+use failover::{Action, Container, Inventory, Status};
+use inspection::Snapshot;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::{listing, recreation};
 use crate::cluster::joined::Joined;
 use crate::diagnostics::status::settle;
+use crate::docker_engine::raw;
 use crate::docker_engine::summary::awaits_start;
 use crate::services::drain_container_for;
 use crate::state::Agent;
@@ -39,7 +42,10 @@ impl Executor {
             Action::Undrain => ("undrain a container", self.undrain().await),
             Action::Stop => ("stop a standby", self.stop().await),
             Action::StopReplaced => ("stop a replaced container", self.stop_replaced().await),
-            Action::Restart => ("restart an unhealthy container", self.restart().await),
+            Action::Restart if self.container.restarts_when_unhealthy() => {
+                ("restart an unhealthy container", self.restart("unhealthy").await)
+            }
+            Action::Restart => ("restart a sidecar", self.restart("its owner has restarted").await),
             Action::RetryStart => ("start a replica", self.retry_start().await),
         };
         let container = &self.container.name;
@@ -129,7 +135,7 @@ impl Executor {
     }
 
     /// Docker's own restart would also start a container that was stopped on purpose meanwhile.
-    async fn restart(&self) -> anyhow::Result<()> {
+    async fn restart(&self, reason: &str) -> anyhow::Result<()> {
         if !self.container.is_restart_pending {
             self.drain().await?;
             sleep(self.container.drain_time()).await;
@@ -144,7 +150,7 @@ impl Executor {
             self.forget(Change::Drain);
             sleep(PARKING_TIME).await;
         }
-        self.start_unless_replaced("unhealthy").await
+        self.start_unless_replaced(reason).await
     }
 
     async fn retry_start(&self) -> anyhow::Result<()> {
@@ -160,14 +166,47 @@ impl Executor {
         if self.status_unless_replaced().await?.is_none() {
             return Ok(());
         }
+        let sidecars = self.running_sidecars().await?;
         self.start().await?;
         self.announce("restarted", reason);
         // `overlayd up` stops a container again after renaming it, so one of the two sees the other.
         let all = listing::list(&self.docker).await?;
-        match all.iter().any(|listed| listed.id == self.container.id && listed.is_parked()) {
-            true => self.stop().await,
-            false => Ok(()),
+        if all.iter().any(|listed| listed.id == self.container.id && listed.is_parked()) {
+            return self.stop().await;
         }
+        for sidecar in all.iter().filter(|listed| listed.runs() && sidecars.contains(&listed.id)) {
+            let scheduled = self.joined.host.pending.add(Change::Restart, &sidecar.id);
+            scheduled.with_context(|| format!("cannot restart its sidecar {}", sidecar.name))?;
+        }
+        Ok(())
+    }
+
+    /// The IDs of the replicas with a restart policy that run in the container's old namespaces.
+    async fn running_sidecars(&self) -> anyhow::Result<Vec<String>> {
+        let mut candidates = listing::list(&self.docker).await?;
+        let state = self.joined.state();
+        let records = Inventory { state: &state, node: self.joined.id, containers: None };
+        let project = self.container.labels.get(PROJECT);
+        candidates.retain(|other| {
+            other.labels.get(PROJECT) == project && records.may_follow_owner(other)
+        });
+        let mut sidecars = Vec::new();
+        for Container { id, .. } in candidates {
+            let path = format!("/containers/{id}/json");
+            // It may have been removed since the listing.
+            let Ok(details) = raw::get(&self.agent.config.docker.socket, &path).await else {
+                continue;
+            };
+            let snapshot = Snapshot::new(details);
+            let settings = &snapshot.host_config;
+            let has_policy = !matches!(settings.restart_policy.name.as_str(), "" | "no");
+            if has_policy
+                && settings.namespace_owners().any(|owner| self.container.is_known_as(owner))
+            {
+                sidecars.push(id);
+            }
+        }
+        Ok(sidecars)
     }
 
     fn remember(&self, change: Change) -> std::io::Result<()> {

@@ -185,7 +185,14 @@ impl Task<'_> {
         let _turn = Turn::take(self.joined, old, self.has_met_peer).await?;
         let existing = listing::list(docker).await?;
         let Some(listed_id) = self.due_id(old, &existing) else { return Ok(()) };
-        let id = creation.create(&old.incomplete_name(), &old.lineage(listed_id)).await?;
+        // A sidecar can outlast its owner.
+        if existing.iter().any(|found| found.id == old.id) {
+            docker.remove_container(&old.id, None::<RemoveContainerOptions>).await?;
+        }
+        let state = self.joined.state();
+        let inventory = self.inventory(&state, Some(&existing));
+        let id =
+            creation.create(&old.incomplete_name(), &old.lineage(listed_id), inventory).await?;
         // The next prune may come at once.
         self.saver.store.save(socket, &id).await?;
         self.saver.store.set_awaits_start(&id, old.has_failed_start);

@@ -19,7 +19,7 @@ pub struct PendingChanges {
 pub(crate) enum Change {
     /// This agent has drained the container. It never undoes an operator's drain.
     Drain,
-    /// This agent has stopped the container, and must start it again.
+    /// This agent must stop the container if it still runs, and start it again.
     Restart,
 }
 

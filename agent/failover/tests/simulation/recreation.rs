@@ -1,7 +1,7 @@
 //! Which saved containers return after a prune.
 
 use api::compose::{RECREATED_FROM, STARTED_BY_UP};
-use failover::{Container, Inventory, Verdict};
+use failover::{Container, Inventory, Status, Verdict};
 use gossip::{Level, TaskState};
 
 use crate::failed_starts::after_a_failed_start;
@@ -97,4 +97,24 @@ fn copy_of_a_copy_is_found_under_an_id_that_the_report_lacks() {
         world.hosts[0].log.report.recreated,
         [(recorded, copy.short_id().to_owned())].into()
     );
+}
+
+#[test]
+fn sidecar_that_awaits_a_start_follows_the_copy_of_its_owner() {
+    let is_replaced = |change: fn(&mut Container)| {
+        let mut world = after_a_failed_start();
+        let mut sidecar = first(&mut world).clone();
+        sidecar.namespace_owners = ["ab".repeat(32)].into();
+        change(&mut sidecar);
+        let labels = [(RECREATED_FROM.into(), "ab".repeat(6))].into();
+        let owner = Container { id: "cd".repeat(32), labels, ..Container::default() };
+        let all = [owner, sidecar.clone()];
+        let host = &world.hosts[0];
+        let inventory = Inventory { state: &host.state, node: host.id, containers: Some(&all) };
+        inventory.judge(&sidecar) == Verdict::Recreate(sidecar.short_id())
+    };
+    assert!(is_replaced(|_| {}));
+    assert!(!is_replaced(|sidecar| sidecar.has_failed_start = false));
+    assert!(!is_replaced(|sidecar| sidecar.status = Status::Running));
+    assert!(!is_replaced(|sidecar| sidecar.namespace_owners = ["cd".repeat(32)].into()));
 }

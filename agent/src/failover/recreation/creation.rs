@@ -8,6 +8,7 @@ use api::compose::{IMAGE, ORIGINAL, PROJECT, RECREATED_FROM, STANDBY, STATELESS}
 use bollard::Docker;
 use bollard::errors::Error;
 use bollard::query_parameters::RemoveVolumeOptions;
+use failover::Inventory;
 use inspection::{MountKind, MountPoint, Recreation, Snapshot, VolumeView, view};
 use serde_json::json;
 
@@ -60,7 +61,12 @@ impl Creation<'_> {
     }
 
     /// Creates the container as `name`, in place of those in `lineage`. Returns its ID.
-    pub(super) async fn create(&self, name: &str, lineage: &str) -> anyhow::Result<String> {
+    pub(super) async fn create(
+        &self,
+        name: &str,
+        lineage: &str,
+        inventory: Inventory<'_>,
+    ) -> anyhow::Result<String> {
         let Self { docker, socket, snapshot } = *self;
         for VolumeView { name, driver, options, labels } in self.check_data().await? {
             let body =
@@ -68,9 +74,18 @@ impl Creation<'_> {
             raw::post(socket, "/volumes/create", &body).await?;
         }
         self.restore_networks().await?;
+        let settings = &snapshot.host_config;
+        let volume_owners =
+            settings.volumes_from.iter().filter_map(|entry| entry.split(':').next());
+        let mut copies = BTreeMap::new();
+        for owner in settings.namespace_owners().chain(volume_owners) {
+            if let Some(copy) = inventory.copy_of(owner) {
+                copies.insert(owner, copy.id.as_str());
+            }
+        }
         // Docker would accept a missing owner or network, and fail at each start.
-        for owner in snapshot.host_config.namespace_owners() {
-            docker.inspect_container(owner, None).await?;
+        for owner in settings.namespace_owners() {
+            docker.inspect_container(copies.get(owner).copied().unwrap_or(owner), None).await?;
         }
         for network in snapshot.network_settings.networks.keys() {
             docker.inspect_network(network, None).await?;
@@ -84,7 +99,7 @@ impl Creation<'_> {
             name,
             image: &snapshot.image,
             labels: &labels,
-            copies: &BTreeMap::new(),
+            copies: &copies,
             // `docker rm -v` would leave a volume that was given by its name.
             keeps_anonymous_volumes: !self.is_standby(),
         };

@@ -130,6 +130,7 @@ impl Store {
             name: Container::complete_name(snapshot.name.trim_start_matches('/')).to_owned(),
             labels: snapshot.config.labels.clone(),
             networks: snapshot.network_settings.networks.keys().cloned().collect(),
+            namespace_owners: snapshot.host_config.namespace_owners().map(str::to_owned).collect(),
             has_failed_start: self.path(&snapshot.id, "start").exists(),
             ..Container::default()
         };

@@ -184,6 +184,55 @@ pub(super) fn failed_replicas(lab: &Lab) -> Result<()> {
     fleet.has("stopped", &[0])
 }
 
+const SIDECAR: &str = "
+services:
+  db:
+    <<: *idle
+    restart: unless-stopped
+    deploy: *quick
+    volumes: [{type: bind, source: DISK, target: /late, bind: {create_host_path: false}}]
+  exporter:
+    <<: *idle
+    restart: unless-stopped
+    deploy: *quick
+    network_mode: service:db
+";
+
+/// The owner's start is retried, first in the same container and then in a copy.
+pub(super) fn sidecars(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let engine = &fleet.engines[0];
+    let disk = lab.directory().join("disk");
+    fs::create_dir(&disk)?;
+    let stack = with_anchors(SIDECAR).replace("DISK", &disk.to_string_lossy());
+    fleet.up(&stack)?.ok()?;
+    let replica = |name| anyhow::Ok(Service::new(&fleet, name).runs(1, 0)?.remove(0));
+    let namespace = |name| replica(name)?.exec("busybox readlink /proc/self/ns/net");
+    let await_marks = |count: usize| {
+        eventually(&format!("{count} replicas await a start"), TIMEOUT, || {
+            ensure!(saved_files(engine.host, "*.start")?.lines().count() == count);
+            Ok(())
+        })
+    };
+    for is_pruned in [false, true] {
+        fs::remove_dir(&disk)?;
+        super::failed_starts::crash(&replica("db")?)?;
+        await_marks(1)?;
+        if is_pruned {
+            ensure!(prune(engine)?.contains("Deleted Containers"), "the owner stays");
+        }
+        fs::create_dir(&disk)?;
+        eventually("the sidecar is in its owner's namespace", TIMEOUT, || {
+            ensure!(namespace("db")? == namespace("exporter")?);
+            Ok(())
+        })?;
+        await_marks(0)?;
+    }
+    fleet.has("exporter", &[1])?;
+    fleet.is_up_to_date(1, &stack)?;
+    Ok(())
+}
+
 fn saved_files(host: &Host, pattern: &str) -> Result<String> {
     let directory = host.data_dir().join("containers");
     host.exec(&["find", &directory.to_string_lossy(), "-type", "f", "-name", pattern])
