@@ -6,7 +6,7 @@
 mod recreation;
 mod views;
 
-pub use recreation::Recreation;
+pub use recreation::{Recreation, mac_address_label};
 pub use views::{
     ContainerView, HealthStatus, Healthcheck, HostConfig, MountKind, MountPoint, RestartPolicy,
     Snapshot, StateView, Status, VolumeView, view,

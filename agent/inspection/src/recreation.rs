@@ -9,6 +9,12 @@ use serde_json::{Map, Value, json};
 
 use crate::views::{MountKind, Snapshot, Status};
 
+/// The label with the MAC address that was requested on a network. After a start, Docker does not
+/// show whether an address was requested or generated.
+pub fn mac_address_label(network: &str) -> String {
+    format!("io.overlayd.mac-address.{network}")
+}
+
 /// A copy of a container, without a restart policy.
 #[derive(Debug)]
 pub struct Recreation<'a> {
@@ -132,6 +138,9 @@ fn endpoint_config(snapshot: &Snapshot, network: &str) -> Map<String, Value> {
         "MacAddress" => matches!(snapshot.state.status, Status::Created),
         _ => false,
     });
+    if let Some(address) = snapshot.label(&mac_address_label(network)) {
+        config.insert("MacAddress".into(), address.into());
+    }
     let endpoint = &snapshot.network_settings.networks[network];
     let aliases = endpoint.iter().flat_map(|endpoint| &endpoint.aliases);
     let aliases = aliases.filter(|alias| Some(alias.as_str()) != snapshot.id.get(..12));
@@ -200,6 +209,20 @@ mod tests {
         assert_eq!(*endpoints, json!({"b": {"IPAMConfig": fixed, "Aliases": []}}));
         assert_eq!(path, "/networks/a%20b/connect");
         assert_eq!(connection["EndpointConfig"], json!({"Aliases": ["web"]}));
+    }
+
+    #[test]
+    fn copy_keeps_a_fixed_mac_address_and_drops_a_generated_one() {
+        let requests = requests(json!({
+            "Config": {"Labels": {"io.overlayd.mac-address.a": "02:00:00:00:00:01"}},
+            "NetworkSettings": {"Networks": {
+                "a": {"MacAddress": ""},
+                "b": {"MacAddress": "02:42:0a:00:00:02"},
+            }},
+        }));
+        let fixed = &requests[0].1["NetworkingConfig"]["EndpointsConfig"]["a"];
+        assert_eq!(fixed["MacAddress"], "02:00:00:00:00:01");
+        assert_eq!(requests[1].1["EndpointConfig"], json!({"Aliases": []}));
     }
 
     #[test]

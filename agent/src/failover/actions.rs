@@ -11,7 +11,7 @@ use bollard::models::{
     RestartPolicyNameEnum,
 };
 use failover::{Action, Container, Inventory, Status};
-use inspection::Snapshot;
+use inspection::{Snapshot, mac_address_label};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
@@ -80,6 +80,7 @@ impl Executor {
             }
             let settings = EndpointSettings {
                 ipam_config: old.ipam_config,
+                mac_address: container.labels.get(&mac_address_label(&name)).cloned(),
                 aliases: old.aliases,
                 links: old.links,
                 driver_opts: old.driver_opts,

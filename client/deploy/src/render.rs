@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use api::compose::{DRAIN_MS, STANDBY, STARTED_BY_UP, STATELESS};
+use inspection::mac_address_label;
 use serde_json::{Value, json};
 
 use crate::model::{
@@ -103,6 +104,13 @@ fn add_labels(labels: &mut Value, service: &Service, site: &Site<'_>) {
     }
     if service.data_mounts().next().is_none() && service.settings().volumes_from.is_empty() {
         labels[STATELESS] = json!("true");
+    }
+    for (key, attachment) in service.settings().networks {
+        let view::Network { name, .. } = view::read(&service.networks[key]);
+        let address = attachment.and_then(|attachment| attachment.mac_address);
+        if let Some((network, address)) = name.zip(address) {
+            labels[mac_address_label(network)] = json!(address);
+        }
     }
     let mut mounts = MountLabel::for_service(service, site.files);
     mounts.superseded.clone_from(site.inherit);
@@ -242,6 +250,17 @@ mod tests {
         assert_eq!(labels(&web), json!(["true", "2000"]));
         web.body["volumes_from"] = json!(["db"]);
         assert_eq!(labels(&web), json!([null, "2000"]));
+    }
+
+    #[test]
+    fn fixed_mac_address_is_recorded_under_the_name_of_its_network() {
+        let body = json!({"networks": {"lan": {"mac_address": "02:00:00:00:00:01"}, "back": null}});
+        let networks = json!({"lan": {"name": "shop_lan"}, "back": {"name": "shop_back"}});
+        let service = Service { key: "web".into(), body, networks, ..Service::default() };
+        let file = rendered(&service, &site(&Node::default()));
+        let labels = &file["services"]["web"]["labels"];
+        assert_eq!(labels[mac_address_label("shop_lan")], "02:00:00:00:00:01");
+        assert!(labels[mac_address_label("shop_back")].is_null());
     }
 
     #[test]
