@@ -17,7 +17,7 @@ pub struct DataMoves {
     /// The move whose copy is verified, while the deployments may still name its source.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending: Option<PendingMove>,
-    /// The anonymous volumes that have moved, and that no replica mounts yet.
+    /// The copies of moved anonymous volumes that no replica mounts, including the old ones.
     #[serde(default)]
     pub unclaimed: Vec<UnclaimedVolume>,
 }
@@ -33,7 +33,7 @@ pub struct PendingMove {
     pub services: BTreeSet<String>,
 }
 
-/// An anonymous volume that the next replica of a service on its node mounts.
+/// An anonymous volume that the next replica of a service on its node mounts, unless it is old.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnclaimedVolume {
     /// The node that has the volume.

@@ -61,7 +61,14 @@ impl DataMove {
         for name in &self.originals {
             moves.old.entry(from.clone()).or_default().insert(name.clone());
         }
-        moves.unclaimed.retain(|volume| !self.originals.contains(&volume.name));
+        moves.unclaimed.retain(|volume| {
+            let has_left = volume.node == *from && self.originals.contains(&volume.name);
+            !has_left && !self.anonymous.contains(volume)
+        });
+        // Nothing else says where an old anonymous volume was mounted.
+        for volume in self.anonymous.iter().filter(|volume| self.originals.contains(&volume.name)) {
+            moves.unclaimed.push(UnclaimedVolume { node: from.clone(), ..volume.clone() });
+        }
         moves.unclaimed.extend(self.anonymous.iter().cloned());
         moves.pending = (from != to).then(|| self.route.clone());
         moves

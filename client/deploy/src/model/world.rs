@@ -245,6 +245,15 @@ impl World {
         key: &str,
         node: &str,
     ) -> impl Iterator<Item = &UnclaimedVolume> {
+        self.adoptable(key, node).filter(|volume| !self.moves.is_stale(&volume.node, &volume.name))
+    }
+
+    /// As [`Self::unclaimed`], with the copies that moves have left behind, oldest first.
+    pub(crate) fn adoptable(
+        &self,
+        key: &str,
+        node: &str,
+    ) -> impl Iterator<Item = &UnclaimedVolume> {
         let all = self.moves.unclaimed.iter();
         all.filter(move |volume| volume.node == node && volume.service.eq_ignore_ascii_case(key))
     }

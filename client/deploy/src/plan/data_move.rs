@@ -104,7 +104,7 @@ fn mounts_volume(of: &Observed<'_>, name: &str, node: &str, slots: BTreeSet<Opti
     });
     let mut anonymous = of.containers.iter().flat_map(|container| container.volumes.values());
     let is_unclaimed =
-        of.nodes().any(|node| of.world.unclaimed(of.key, node).any(|volume| volume.name == name));
+        of.nodes().any(|node| of.world.adoptable(of.key, node).any(|volume| volume.name == name));
     named.any(|own| own == name)
         || is_unclaimed
         || is_generated(name) && anonymous.any(|own| own == name)
@@ -165,6 +165,9 @@ pub(crate) fn plan(
         check_target(&of, to)?;
         add_named(&mut planned, &of, options)?;
         add_containers(&mut planned, &of)?;
+        if options.adopts {
+            adopt_anonymous(&mut planned, &of, &options.subject);
+        }
         planned
             .records
             .extend(of.deployment.map(|record| (record.service.clone(), record.clone())));
@@ -295,7 +298,10 @@ fn add_containers(planned: &mut DataMove, of: &Observed<'_>) -> Result<(), Failu
         let targets = MountLabel::for_container(job).anonymous;
         anonymous.extend(job.volumes.iter().filter(|(target, _)| targets.contains(*target)));
     }
-    anonymous.extend(of.world.unclaimed(key, &from).map(|volume| (&volume.target, &volume.name)));
+    if from != to {
+        anonymous
+            .extend(of.world.unclaimed(key, &from).map(|volume| (&volume.target, &volume.name)));
+    }
     anonymous
         .retain(|(target, name)| !service.deploy.is_portable(target) && of.has_volume(&from, name));
     if !anonymous.is_empty() && here.len() > 1 {
@@ -316,6 +322,25 @@ fn add_containers(planned: &mut DataMove, of: &Observed<'_>) -> Result<(), Failu
     planned.leftovers.extend(of.fenced.iter().copied().filter(|old| old.node == to).cloned());
     planned.containers.extend(here.into_iter().cloned());
     Ok(())
+}
+
+/// Adopts an anonymous volume on the new node for each path whose current data is lost. Among
+/// several, that is the `subject`, or else the last one that a move has left.
+fn adopt_anonymous(planned: &mut DataMove, of: &Observed<'_>, subject: &str) {
+    let PendingMove { from, to, .. } = planned.route.clone();
+    for target in of.service.anonymous_targets() {
+        let copies = of.world.adoptable(of.key, &to).filter(|copy| copy.target == *target);
+        let Some(copy) = copies.max_by_key(|copy| copy.name == subject) else { continue };
+        let is_filled = planned
+            .anonymous
+            .iter()
+            .any(|volume| volume.service == copy.service && volume.target == *target);
+        let has_original = from != to && of.has_volume(&from, &copy.name);
+        if !is_filled && !has_original && !of.service.deploy.is_portable(target) {
+            planned.adopted.insert(copy.name.clone());
+            planned.anonymous.push(copy.clone());
+        }
+    }
 }
 
 fn check_adoption(planned: &DataMove, options: &MoveOptions) -> Result<(), Failure> {

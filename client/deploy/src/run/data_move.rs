@@ -235,7 +235,9 @@ impl<'a> Mover<'a> {
     async fn delete_copy(&self) -> Result<(), Failure> {
         self.copier.remove_volumes().await?;
         let mut moves = self.planned.before.clone();
-        self.planned.copied.iter().for_each(|name| moves.unmark(&self.planned.route.to, name));
+        let DataMove { route, copied, .. } = self.planned;
+        copied.iter().for_each(|name| moves.unmark(&route.to, name));
+        moves.unclaimed.retain(|volume| volume.node != route.to || !copied.contains(&volume.name));
         self.run.cluster.record_moves(&moves).await
     }
 

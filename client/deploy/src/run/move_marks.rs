@@ -35,7 +35,9 @@ pub(super) async fn update(
         let mut users = world.all_containers().filter(|user| {
             user.node == volume.node && user.volumes.values().any(|name| *name == volume.name)
         });
-        !lacks_volume(&volume.node, &volume.name) && !users.any(|user| world.records_replica(user))
+        let is_claimed = !world.moves.is_stale(&volume.node, &volume.name)
+            && users.any(|user| world.records_replica(user));
+        !lacks_volume(&volume.node, &volume.name) && !is_claimed
     });
     let pending = moves.pending.take();
     if writes && moves != world.moves {

@@ -163,6 +163,26 @@ fn no_later_command_serves_the_old_copy() {
 }
 
 #[test]
+fn an_old_anonymous_volume_is_adopted_only_once_the_current_one_is_lost() {
+    with_paused_clock(async {
+        let adopt = Command::AdoptData("db", "h2");
+        let file = File::new(with(database("one"), "x-overlayd", json!({"nodes": ["h2", "h3"]})));
+        let start = deployed(&file).await;
+        let moved = succeeds(&start, MOVE, &file).await.state;
+        let mut state = succeeds(&moved, Command::Save, &file).await.state;
+        refuses(&state, adopt, &file, "marked as old").await;
+
+        super::histories::hosts::remove(&mut state, "h3");
+        let adopted = succeeds(&state, adopt, &file).await;
+        let volumes = |state: &State| {
+            Vec::from_iter(state.containers().map(|(_, container)| container.spec.volumes.clone()))
+        };
+        assert_eq!(volumes(&adopted.state), volumes(&start), "{}", adopted.output);
+        assert!(adopted.state.records().moves.old.is_empty());
+    });
+}
+
+#[test]
 fn a_rerun_goes_forward_while_the_old_node_is_down_or_removed() {
     with_paused_clock(async {
         let file = File::new(group("one"));

@@ -195,11 +195,14 @@ async fn execute(
         Command::Rebalance => Operation::Rebalance,
         Command::Vacate => Operation::Vacate("h2".into()),
         Command::VacateNode(node) => Operation::Vacate(node.into()),
-        Command::MoveData(key, node) => Operation::MoveData(MoveOptions {
-            subject: format!("shop_{key}"),
-            to: node.into(),
-            ..MoveOptions::default()
-        }),
+        Command::MoveData(key, node) | Command::AdoptData(key, node) => {
+            Operation::MoveData(MoveOptions {
+                subject: format!("shop_{key}"),
+                to: node.into(),
+                adopts: matches!(command, Command::AdoptData(..)),
+                ..MoveOptions::default()
+            })
+        }
         Command::RunOneOff(key) => {
             let target = Target { project: "shop".into(), service: key.into(), node: None, ssh };
             let code = one_off::run(cluster, &target, &OneOffOptions::default()).await?;

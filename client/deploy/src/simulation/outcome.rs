@@ -38,6 +38,8 @@ pub(super) enum Command {
     VacateNode(&'static str),
     /// `volume move` of this service to this node.
     MoveData(&'static str, &'static str),
+    /// As [`Command::MoveData`], with `--adopt`.
+    AdoptData(&'static str, &'static str),
     /// The part of `node retire` that follows the drain.
     ClearNode(&'static str),
     /// `service run` of this service.
