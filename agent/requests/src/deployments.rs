@@ -187,16 +187,22 @@ pub fn on_removal(state: &ClusterState, service: ServiceId) -> Option<Deployment
     })
 }
 
-/// The record that undoes [`on_removal`] when the service is created again. Only `failover` tells
-/// the record of a removed server from that of a job, which has no count.
+/// The record that undoes [`on_removal`] when the service is created again.
 pub fn on_creation(state: &ClusterState, service: &ServiceBody) -> Option<DeploymentRecord> {
     let known = state.deployment(service.spec.project.as_deref()?, &service.spec.name)?;
     let replicas = known.nodes.values().copied().fold(0, u32::saturating_add);
     let was_removed = known.replicas == 0 && !state.services.contains_key(&service.id);
-    if !was_removed || replicas == 0 || known.failover.is_none() {
+    if !was_removed || replicas == 0 || !is_server(state, known, service) {
         return None;
     }
     Some(DeploymentRecord { revision: known.revision + 1, replicas, ..known.clone() })
+}
+
+/// Tells the record of a removed server from that of a job, which has no count either. A job that
+/// was deployed below level 6 has no versions, but its containers exit.
+fn is_server(state: &ClusterState, record: &DeploymentRecord, service: &ServiceBody) -> bool {
+    let endpoints = state.selected(&service.spec, service.networks.keys().copied());
+    record.failover.is_some() || record.job_versions.is_empty() && !endpoints.is_empty()
 }
 
 /// Whether `overlayd down` is removing the service's containers. It first sets the count of each
@@ -323,6 +329,27 @@ mod tests {
             slots: [(1, "host0".into())].into(),
             ..Deployment::default()
         }
+    }
+
+    #[test]
+    fn running_server_without_failover_gets_its_count_back() {
+        let mut cluster = Cluster::new(1);
+        let node = cluster.node(0);
+        cluster.deployment().replicas = 0;
+        cluster.deployment().nodes = [(node, 2)].into();
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let web = cluster.service(0, app, "web", "10.0.0.100");
+        let mut body = cluster.state.services.remove(&web).expect("it exists").body;
+        body.spec.project = Some("shop".into());
+        let count =
+            |cluster: &Cluster| on_creation(&cluster.state, &body).map(|record| record.replicas);
+        assert_eq!(count(&cluster), None, "it may be a job that has exited");
+
+        let endpoint = cluster.endpoint(0, app, "shop-web-1", "10.0.0.2");
+        cluster.body(endpoint).service = Some("web".into());
+        assert_eq!(count(&cluster), Some(2));
+        cluster.deployment().job_versions = vec![gossip::JobVersion::default()];
+        assert_eq!(count(&cluster), None, "it may be a running job");
     }
 
     #[test]
