@@ -3,6 +3,7 @@
 mod gateway;
 mod https;
 mod nat;
+mod traefik;
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -10,11 +11,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use integration::recipes::{self, FLOATING, code_block, set_connected};
 use integration::{
-    Feature, Host, HttpClient, HttpLoad, Internet, Job, Lab, Scenario, eventually,
-    eventually_contains, recipe_program,
+    Feature, Finished, Host, HttpClient, HttpLoad, Internet, Job, Lab, Namespace, Scenario,
+    eventually, eventually_contains, recipe_program,
 };
 
 use crate::health_check::reports;
+use crate::transcript::run_step;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::SERVICES, &[Feature::Recipes]].concat();
@@ -28,6 +30,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     .chain(gateway::scenarios())
     .chain(https::scenarios())
     .chain(nat::scenarios())
+    .chain(traefik::scenarios())
     .collect()
 }
 
@@ -50,6 +53,8 @@ fn keepalived(lab: &Lab) -> Result<()> {
         })
     };
     is_served_by(h1)?;
+    run_step(FLOAT, "address show", |line| sh(lab, h1.namespace(), line))?;
+    run_step(FLOAT, "curl", |line| sh(lab, lab.fabric(), line))?;
 
     h1.stop_agent()?;
     let checks = || backends.iter().map(|backend| backend.clients().len()).sum::<usize>();
@@ -84,6 +89,8 @@ fn haproxy(lab: &Lab) -> Result<()> {
     let mut backends = recipes::publish(lab)?;
     let _haproxy = start_haproxy(lab)?;
     balancer_sees(lab, ["UP", "UP"])?;
+    reports(lab, h1, "ok\n200")?;
+    run_step(BALANCER, "/healthz", |line| sh(lab, lab.fabric(), line))?;
     let load = HttpLoad::start(lab.fabric(), &[format!("{}:80", lab.outside()).parse()?], "web");
     let step = |what: &'static str, states| {
         balancer_sees(lab, states).and_then(|()| load.has_lost_nothing()).context(what).map(drop)
@@ -189,9 +196,18 @@ fn tinyproxy(lab: &Lab) -> Result<()> {
     ensure!(!internet.take_contacted()?.contains(&"203.0.113.2".parse()?));
     eventually_contains("the denial is listed", SOON, "203.0.113.2", || {
         h1.overlayd(&["flows", "--denied"])?.ok()
-    })
+    })?;
+    run_step(PROXY, "overlayd flows", |line| h1.overlayd(&Vec::from_iter(line.split(' ').skip(1))))
+        .map(drop)
+}
+
+fn sh(lab: &Lab, machine: &Namespace, line: &str) -> Result<Finished> {
+    let mut command = machine.command("sh");
+    command.args(["-c", line]);
+    Job::start(command, &lab.directory())?.wait(SOON)
 }
 
 const BALANCER: &str = include_str!("../../../docs/guides/use-a-load-balancer.md");
+const FLOAT: &str = include_str!("../../../docs/guides/float-an-address.md");
 const PROXY: &str = include_str!("../../../docs/guides/use-a-forward-proxy.md");
 const SOON: Duration = Duration::from_secs(40);

@@ -16,8 +16,18 @@ pub(crate) const IMPORT_IMAGES: &str = include_str!("../../src/programs/manual-i
 /// The line that marks omitted output.
 const CUT: &str = "[…]";
 /// Parts of the commands that change nothing. They are repeated until their output has settled.
-const QUERIES: [&str; 9] =
-    [" -sI ", " ls", " ps ", " services ", " logs ", " status", " why ", " test ", " refused"];
+const QUERIES: [&str; 10] = [
+    " -sI ",
+    " ls",
+    " ps ",
+    " services ",
+    " logs ",
+    " status",
+    " why ",
+    " test ",
+    " refused",
+    " flows ",
+];
 /// How a line starts in the output of a command that exits with 1.
 const FAILURES: [&str; 3] = ["error:", "FAIL", "refused:"];
 
@@ -33,27 +43,44 @@ impl Step {
     /// Calls `execute` to run the command, checks the result, and returns stdout and stderr.
     pub(crate) fn run(&self, execute: impl Fn() -> Result<Finished>) -> Result<String> {
         if QUERIES.iter().any(|query| self.command.contains(query)) {
-            eventually(&self.command, TIMEOUT, || self.check(&execute()?))
+            eventually(&self.command, TIMEOUT, || check(&self.shown, &execute()?))
         } else {
-            self.check(&execute()?)
+            check(&self.shown, &execute()?)
         }
     }
+}
 
-    fn check(&self, finished: &Finished) -> Result<String> {
-        let output = format!("{}\n{}", finished.stdout, finished.stderr);
-        let mut expected_code = 0;
-        let mut unmatched: Vec<&str> = output.lines().collect();
-        for shown in &self.shown {
-            let index = unmatched.iter().position(|line| has_same_form(shown, line));
-            let missing = || format!("the manual shows {shown:?}, but: {finished}");
-            unmatched.remove(index.with_context(missing)?);
-            if FAILURES.iter().any(|start| shown.starts_with(start)) {
-                expected_code = 1;
-            }
+fn check(shown_lines: &[String], finished: &Finished) -> Result<String> {
+    let output = format!("{}\n{}", finished.stdout, finished.stderr);
+    let mut expected_code = 0;
+    let mut unmatched: Vec<&str> = output.lines().collect();
+    for shown in shown_lines {
+        let index = unmatched.iter().position(|line| has_same_form(shown, line));
+        let missing = || format!("the manual shows {shown:?}, but: {finished}");
+        unmatched.remove(index.with_context(missing)?);
+        if FAILURES.iter().any(|start| shown.starts_with(start)) {
+            expected_code = 1;
         }
-        ensure!(finished.code == expected_code, "expected exit code {expected_code}: {finished}");
-        Ok(output)
     }
+    ensure!(finished.code == expected_code, "expected exit code {expected_code}: {finished}");
+    Ok(output)
+}
+
+/// Passes the page's first command that contains `words` to `execute`, as [`Step::run`] does.
+pub(crate) fn run_step(
+    page: &str,
+    words: &str,
+    execute: impl Fn(&str) -> Result<Finished>,
+) -> Result<String> {
+    let step = steps(page)?.into_iter().find(|step| step.command.contains(words));
+    let step = step.with_context(|| format!("the page shows no `{words}` command"))?;
+    step.run(|| execute(&step.command))
+}
+
+/// Checks a script's result against a block that has only its output.
+pub(crate) fn check_output(block: &str, finished: &Finished) -> Result<()> {
+    let shown = Vec::from_iter(content_lines(block).map(str::to_owned));
+    check(&shown, finished).map(drop)
 }
 
 /// The commands of a page. A block after "Save this file as" becomes a command that writes it.
@@ -70,7 +97,7 @@ pub(crate) fn steps(page: &str) -> Result<Vec<Step>> {
             let command = format!("cat >{name} <<'END'\n{block}END\n");
             steps.push(Step { host, command, shown: Vec::new() });
         } else if language == "console" {
-            for line in block.lines().filter(|line| !line.is_empty() && *line != CUT) {
+            for line in content_lines(block) {
                 if let Some(command) = line.strip_prefix("$ ") {
                     steps.push(Step { host, command: command.to_owned(), shown: Vec::new() });
                 } else {
@@ -82,6 +109,10 @@ pub(crate) fn steps(page: &str) -> Result<Vec<Step>> {
     }
     ensure!(!steps.is_empty(), "the page shows no command");
     Ok(steps)
+}
+
+fn content_lines(block: &str) -> impl Iterator<Item = &str> {
+    block.lines().filter(|line| !line.is_empty() && *line != CUT)
 }
 
 /// Compares a table's rows by cell, because an age can have any number of words, and other lines

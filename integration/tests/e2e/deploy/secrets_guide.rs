@@ -10,6 +10,7 @@ use integration::recipes::code_block;
 use integration::{Feature, Finished, Lab, Laptop, Scenario, recipe_program};
 
 use super::fleet::{Fleet, RUN};
+use crate::transcript::check_output;
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// The end of every secret. Shells, YAML and Compose must not interpret it.
@@ -72,7 +73,11 @@ fn deploy_and_change(
 ) -> Result<[String; 3]> {
     let [password, old_key, new_key] = [random_token()?, random_token()?, random_token()?];
     let deploy = |key: &str| {
-        checkout.run_block(command)?.ok()?;
+        let deployment = checkout.run_block(command)?;
+        if key == new_key {
+            check_output(code_block(&checkout.guide, "text")?, &deployment)?;
+        }
+        deployment.ok()?;
         // The output goes to files that the search covers.
         checkout.sh("overlayd stack ps shop --json; overlayd service ls --json")?.ok()?;
         checkout.laptop.has_no_leftovers()?;

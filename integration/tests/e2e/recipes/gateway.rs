@@ -15,6 +15,7 @@ use integration::{
 
 use self::client::Client;
 use crate::deploy::fleet::{Fleet, RUN};
+use crate::transcript::{check_output, run_step};
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     let programs = [Feature::Docker, Feature::Ssh, Feature::Servers, Feature::Recipes];
@@ -53,6 +54,7 @@ fn join_and_leave(lab: &Lab) -> Result<()> {
         fs::copy(home.join("shop.conf"), laptop.home.join("shop.conf"))?;
         laptop.sh(connect)?.ok()?;
     }
+    run_step(&guide, "getent", |line| first.sh(line))?;
     refuses_bad_peers(lab)?;
 
     let (vip, container) = (first.resolve("web")?, first.resolve("tasks.web")?);
@@ -67,7 +69,9 @@ fn join_and_leave(lab: &Lab) -> Result<()> {
 
     let (mut removed, mut kept) = (open(&first, &vip)?, open(&second, &vip)?);
     echo(&mut removed, b"before the removal")?;
-    let peers = on_manager(lab, remove)?.ok()?;
+    let removal = on_manager(lab, remove)?;
+    check_output(code_block(&guide, "text")?, &removal)?;
+    let peers = removal.stdout;
     ensure!(peers.starts_with("laptop2 10.98.0.3 ") && peers.lines().count() == 1, "{peers}");
     removed.write_all(b"after the removal")?;
     first.get(&vip)?.fails(CURL_TIMEOUT)?;

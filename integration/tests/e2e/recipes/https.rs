@@ -14,6 +14,7 @@ use integration::{
 
 use self::pebble::Pebble;
 use crate::deploy::fleet::{Fleet, RUN};
+use crate::transcript::run_step;
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/recipes/https");
@@ -64,6 +65,12 @@ fn follow(recipe: &Recipe<'_>, guide: &str) -> Result<()> {
     recipe.ca.add_record(SHOP, h1)?;
     recipe.sh(add_site)?;
     recipe.has_certificate(SHOP, &[])?;
+    let ingress = format!("::{}:", h1.address());
+    run_step(guide, "curl", |line| {
+        let mut arguments = vec!["--connect-to", ingress.as_str()];
+        arguments.extend(line.split(' ').skip(1));
+        recipe.curl(recipe.lab.fabric(), &arguments)
+    })?;
 
     // The second site gets its DNS record only after an order has failed.
     recipe.sh(&add_site.replace("shop", "blog"))?;

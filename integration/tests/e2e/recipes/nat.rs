@@ -13,6 +13,7 @@ use serde_json::json;
 
 use crate::encrypted::translate;
 use crate::mtu::SIZES;
+use crate::transcript::run_step;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::SERVICES, &[Feature::Recipes]].concat();
@@ -44,7 +45,9 @@ fn new_cluster(lab: &Lab) -> Result<()> {
     let services = start_services(lab)?;
     expect_mtus(lab, 1370, 1290)?;
     expect_traffic(lab, &services)?;
-    let report = lab.host(1).spawn(&["test"])?.wait(TIMEOUT)?.ok()?;
+    let report = run_step(&vpn::read_guide()?, "overlayd test", |line| {
+        lab.host(1).spawn(&arguments(line))?.wait(TIMEOUT)
+    })?;
     ensure!(!report.contains("NAT"), "a pair was skipped: {report}");
     Ok(())
 }

@@ -8,6 +8,7 @@ use integration::{Finished, Lab, Laptop, Registry, Scenario};
 
 use crate::deploy::fleet::{Fleet, RUN};
 use crate::deploy::images::NATIVE;
+use crate::transcript::check_output;
 
 const GUIDE: &str = include_str!("../../../../../docs/guides/deploy-from-ci.md");
 const REGISTRY: &str = include_str!("../../../../src/programs/registry.py");
@@ -63,7 +64,7 @@ fn deploys(lab: &Lab) -> Result<()> {
     job("", "--ovt-unknown")?.explains(2, &["--ovt-unknown"])?;
     fleet.has("web", &[0, 0])?;
 
-    job("", "")?.ok()?;
+    check_output(code_block(GUIDE, "text")?, &job("", "")?)?;
     for host in [1, 2] {
         let seen = fleet.exec(host, "web", "echo $VERSION $(busybox cat /run/secrets/*)")?;
         ensure!(seen == "v1 ovt-password", "{seen}");

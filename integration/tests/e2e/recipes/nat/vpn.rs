@@ -8,9 +8,13 @@ use integration::{Host, Lab, eventually};
 
 const GUIDE: &str = "docs/guides/connect-through-a-vpn.md";
 
+pub(super) fn read_guide() -> Result<String> {
+    Ok(fs::read_to_string(format!("{}/../{GUIDE}", env!("CARGO_MANIFEST_DIR")))?)
+}
+
 /// The content of the guide's first code block that contains `text`.
 pub(super) fn block_with(text: &str) -> Result<String> {
-    let page = fs::read_to_string(format!("{}/../{GUIDE}", env!("CARGO_MANIFEST_DIR")))?;
+    let page = read_guide()?;
     let block = page.split("```").skip(1).step_by(2).find(|block| block.contains(text));
     let (_language, content) = block
         .and_then(|block| block.split_once('\n'))
