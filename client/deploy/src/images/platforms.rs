@@ -1,7 +1,5 @@
 //! Finds the hosts for whose CPU an image has no variant.
 
-use api::error::Failure;
-
 use super::architecture::{can_execute, runs_natively};
 use super::credentials::Login;
 use super::{Choice, Origin, Report, SavedImage, registry, variants};
@@ -30,10 +28,11 @@ impl<'a> PlatformSearch<'a> {
     }
 
     /// The names of the hosts that cannot run the image of a release.
-    pub(crate) async fn for_saved(&self, saved: &SavedImage) -> Result<Vec<String>, Failure> {
+    pub(crate) async fn for_saved(&self, saved: &SavedImage) -> Vec<String> {
         let image = saved.image();
         for manager in self.hosts.iter().filter(|host| host.is_manager) {
-            let Some((copy, _)) = saved.find_on(manager).await? else { continue };
+            // The delivery reports a host that cannot inspect images, if it needs that host.
+            let Ok(Some((copy, _))) = saved.find_on(manager).await else { continue };
             let mut foreign = Vec::new();
             for &host in self.hosts {
                 if can_execute(&image, &copy.architecture, host.cpu()) {
@@ -41,13 +40,13 @@ impl<'a> PlatformSearch<'a> {
                 }
                 let platform = variants::needed_platform("", &copy.architecture, host.machine());
                 let variant = variants::find(&manager.shell, &copy.id, platform).await;
-                if variant.map_err(manager.cannot("inspect images"))?.is_none() {
+                if matches!(variant, Ok(None)) {
                     foreign.push(host);
                 }
             }
-            return Ok(self.confirm(foreign, saved.digest.as_deref(), Origin::Registry).await);
+            return self.confirm(foreign, saved.digest.as_deref(), Origin::Registry).await;
         }
-        Ok(Vec::new())
+        Vec::new()
     }
 
     /// Returns those `foreign` hosts for which the registry has no variant either.

@@ -150,10 +150,10 @@ impl Images {
         plan: &Plan,
         world: &mut World,
         output: Output<'_>,
-    ) -> Result<bool, Failure> {
+    ) -> bool {
         let hosts = fleet.local_first();
         if hosts.iter().all(|host| host.cpu() == hosts[0].cpu()) {
-            return Ok(false);
+            return false;
         }
         let mut is_changed = false;
         for planned in
@@ -167,14 +167,14 @@ impl Images {
                 report: &|line| output.explain(line),
             };
             let unsupported = match self.saved.get(&planned.key) {
-                Some(saved) => search.for_saved(saved).await?,
+                Some(saved) => search.for_saved(saved).await,
                 None => search.for_choice(&self.by_name[name]).await,
             };
             for node in world.nodes.values_mut().filter(|node| unsupported.contains(&node.name)) {
                 is_changed |= node.capacity.wrong_platform.insert(planned.key.clone());
             }
         }
-        Ok(is_changed)
+        is_changed
     }
 
     /// Describes the image of a sealed service for a release.

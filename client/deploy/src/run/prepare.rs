@@ -173,7 +173,7 @@ impl Prepared {
         awaited_jobs::link(&mut project, &input.stack.startup.document, &world, &keys);
         let mut plan = plan::plan(&project, &world, &scope)?;
         while Box::pin(images.mark_unsupported(&fleet, &project, &plan, &mut world, cluster.output))
-            .await?
+            .await
         {
             plan = plan::plan(&project, &world, &scope)?;
         }
