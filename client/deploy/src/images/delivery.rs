@@ -94,7 +94,7 @@ async fn fetch(
 }
 
 /// Whether a host's copy is the chosen image, or its variant for the host's platform.
-fn is_chosen(choice: &Choice, stored: &StoredImage, host: &Host) -> bool {
+pub(super) fn is_chosen(choice: &Choice, stored: &StoredImage, host: &Host) -> bool {
     let image = &choice.image;
     let variant = choice.variants.get(host.machine());
     stored.identity == image.identity

@@ -2,7 +2,8 @@
 
 use super::architecture::{can_execute, runs_natively};
 use super::credentials::Login;
-use super::{Choice, Origin, Report, SavedImage, registry, variants};
+use super::delivery::is_chosen;
+use super::{Choice, Origin, Report, SavedImage, find, registry, variants};
 use crate::host::Host;
 use crate::model::ServicePlan;
 
@@ -19,11 +20,15 @@ pub(crate) struct PlatformSearch<'a> {
 impl<'a> PlatformSearch<'a> {
     /// The names of the hosts that cannot run a chosen image.
     pub(crate) async fn for_choice(&self, choice: &Choice) -> Vec<String> {
-        let mut foreign = self.hosts.to_vec();
-        foreign.retain(|host| {
-            !can_execute(&choice.image, &choice.architecture, host.cpu())
+        let mut foreign = Vec::new();
+        for &host in self.hosts {
+            if !can_execute(&choice.image, &choice.architecture, host.cpu())
                 && !choice.variants.contains_key(host.machine())
-        });
+                && !has_chosen_variant(host, choice).await
+            {
+                foreign.push(host);
+            }
+        }
         self.confirm(foreign, choice.image.digest.as_deref(), choice.origin).await
     }
 
@@ -35,7 +40,9 @@ impl<'a> PlatformSearch<'a> {
             let Ok(Some((copy, _))) = saved.find_on(manager).await else { continue };
             let mut foreign = Vec::new();
             for &host in self.hosts {
-                if can_execute(&image, &copy.architecture, host.cpu()) {
+                if can_execute(&image, &copy.architecture, host.cpu())
+                    || has_saved_variant(host, saved).await
+                {
                     continue;
                 }
                 let platform = variants::needed_platform("", &copy.architecture, host.machine());
@@ -73,4 +80,16 @@ impl<'a> PlatformSearch<'a> {
         }
         foreign.iter().map(|host| host.name.clone()).collect()
     }
+}
+
+/// Whether a host already has a copy of the chosen image that it can run.
+async fn has_chosen_variant(host: &Host, choice: &Choice) -> bool {
+    let Ok(Some(copy)) = find(host, &choice.image.name).await else { return false };
+    is_chosen(choice, &copy, host) && can_execute(&choice.image, &copy.architecture, host.cpu())
+}
+
+/// As [`has_chosen_variant`], for the image of a release.
+async fn has_saved_variant(host: &Host, saved: &SavedImage) -> bool {
+    let Ok(Some((copy, _))) = saved.find_on(host).await else { return false };
+    can_execute(&saved.image(), &copy.architecture, host.cpu())
 }

@@ -32,6 +32,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         new("an_old_compose_only_prevents_new_containers", 2, old_compose).full_tier(),
         new("an_emulated_architecture_is_accepted", 1, emulation).full_tier(),
         new("placement_follows_the_platforms", 2, placement).full_tier(),
+        full("a_host_with_its_own_variant_needs_no_registry", 2, own_variant),
         full("release_033f7ad9_is_continued", 2, |lab| upgrade(lab, classic))
             .needs_release(Release::Fourth),
         full("release_033f7ad9_with_containerd", 2, |lab| upgrade(lab, containerd))
@@ -244,13 +245,36 @@ fn emulation(lab: &Lab) -> Result<()> {
     app.deploys(1, 1, "v1")?.explains(0, &["h1 runs it under emulation"])
 }
 
+/// Makes a host report the CPU of [`FOREIGN`], and pull images for it.
+fn set_foreign_cpu(lab: &Lab, fleet: &Fleet<'_>, host: usize) -> Result<()> {
+    let machine = if IS_AMD64 { "aarch64" } else { "x86_64" };
+    let uname = format!(r#"[ "$1" = -m ] && echo {machine} || exec /bin/uname "$@""#);
+    lab.host(host).add_program("uname", &uname)?;
+    fleet.intercept_docker(host, &format!("export DOCKER_DEFAULT_PLATFORM=linux/{FOREIGN}"))
+}
+
+fn own_variant(lab: &Lab) -> Result<()> {
+    let App { fleet, registry } = App::start(lab, containerd)?;
+    set_foreign_cpu(lab, &fleet, 2)?;
+    registry.publish("v1", &[NATIVE, FOREIGN])?;
+    for (host, architecture) in [(1, NATIVE), (2, FOREIGN)] {
+        let _server = registry.serve(lab.host(host))?;
+        let platform = format!("--platform=linux/{architecture}");
+        fleet.engines[host - 1].docker(&["pull", &platform, IMAGE])?;
+    }
+    let stack = format!(
+        "services:\n  app: {{image: '{IMAGE}', command: [sleep, '3600'], stop_signal: SIGKILL, \
+         pull_policy: missing, deploy: {{mode: global, update_config: {{monitor: 1ms}}}}}}"
+    );
+    fleet.write(1, &stack)?;
+    fleet.overlayd(1, &["up"])?.ok()?;
+    fleet.has("app", &[1, 1])
+}
+
 fn placement(lab: &Lab) -> Result<()> {
     let App { fleet, registry } = App::start(lab, classic)?;
     let _servers = [registry.serve(lab.host(1))?, registry.serve(lab.host(2))?];
-    let machine = if IS_AMD64 { "aarch64" } else { "x86_64" };
-    let uname = format!(r#"[ "$1" = -m ] && echo {machine} || exec /bin/uname "$@""#);
-    lab.host(2).add_program("uname", &uname)?;
-    fleet.intercept_docker(2, &format!("export DOCKER_DEFAULT_PLATFORM=linux/{FOREIGN}"))?;
+    set_foreign_cpu(lab, &fleet, 2)?;
     let stack = format!(
         "services:\n  app: {{image: '{IMAGE}', command: [sleep, '3600'], stop_signal: SIGKILL, \
          deploy: {{replicas: 2, update_config: {{monitor: 1ms}}}}}}"
