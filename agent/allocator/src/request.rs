@@ -6,7 +6,7 @@ use api::error::Chain;
 use desired::addresses::{Rings, Space, label, to_holder, to_node};
 use gossip::net::rpc::{self, Response, SpaceRefusal, SpaceRequest};
 use gossip::net::{CallError, WriteError};
-use gossip::{ClusterState, Hash, Member, Members, NodeId, RingId, SignedRangeGrant};
+use gossip::{ClusterState, Hash, Member, NodeId, RingId, SignedRangeGrant};
 use ipam::{AllocateError, Span};
 use tracing::info;
 
@@ -15,10 +15,8 @@ use super::transfer::{GOSSIP_TIMEOUT, SPARE, has_enough};
 use super::{AddressError, Allocator, Quarantine, grants, reclaim};
 
 impl Allocator {
-    /// Requests space in a ring, or the range `want`, trying the owners in the order of
-    /// [`rank_owners`].
-    ///
-    /// `here` is the local error in the state `seen`. Unsolicited grants are used first,
+    /// Requests space in a ring, or the range `want`, trying the owners with the most free indices
+    /// first. `here` is the local error in the state `seen`. Unsolicited grants are used first,
     /// even if they arrived after `seen`, because their donors would not send them again. `Ok`
     /// means that the caller should try to allocate again. No owner is asked after `deadline`.
     pub(super) async fn ask(
@@ -43,8 +41,7 @@ impl Allocator {
         let mut silent = Vec::new();
         let mut refusers = Vec::new();
         let mut exhausted = Vec::new();
-        let mut asked = self.candidates(&state, &space, want);
-        rank_owners(&mut asked, &self.gossip.members().borrow());
+        let asked = self.candidates(&state, &space, want);
         for (owner, free) in asked.iter().copied() {
             if self.gossip.now() >= deadline {
                 return Err(self.too_slow(ring, Quarantine::from_local_error(here, self.now_ms())));
@@ -266,15 +263,6 @@ enum SpaceReply {
     Unavailable(String),
 }
 
-/// Moves the owners that this node has never heard from to the end, and otherwise keeps the order.
-/// An owner without a path from here is alive through indirect probes, so a request to it fails
-/// only after [`MAX_STALL`].
-fn rank_owners(owners: &mut [(NodeId, u128)], members: &Members) {
-    owners.sort_by_key(|(owner, _)| {
-        members.0.get(owner).is_none_or(|member| member.last_heard.is_none())
-    });
-}
-
 fn silence(error: &rpc::RpcError, member: Option<&Member>, now: Instant) -> String {
     let heard = member.and_then(|member| member.last_heard);
     let contact = heard.map_or_else(
@@ -322,26 +310,3 @@ fn holders(state: &ClusterState, space: &Space) -> String {
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(3);
 /// A request lists at most this many of the grants under which the owner holds its ranges.
 const MAX_TIPS: usize = 64;
-
-#[cfg(test)]
-mod tests {
-    use desired::testing::member;
-    use gossip::MemberState;
-
-    use super::*;
-
-    #[test]
-    fn owners_without_direct_contact_are_asked_last() {
-        let node = |number| NodeId::from_bytes([number; NodeId::LEN]);
-        let alive = |last_heard| Member { last_heard, ..member(MemberState::Alive) };
-        let heard = Some(Instant::now());
-        let members = Members::from_iter([
-            (node(1), alive(None)),
-            (node(2), alive(heard)),
-            (node(3), alive(heard)),
-        ]);
-        let mut owners = [(node(1), 128), (node(3), 64), (node(2), 32)];
-        rank_owners(&mut owners, &members);
-        assert_eq!(owners, [(node(3), 64), (node(2), 32), (node(1), 128)]);
-    }
-}
