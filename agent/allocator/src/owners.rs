@@ -17,25 +17,35 @@ impl Allocator {
     /// Sends a request to an owner. While the owner is up, the request is repeated if it gets no
     /// response, or if the owner still lacks the records that it refers to.
     ///
-    /// # Errors
-    /// The last attempt got no response.
+    /// Returns the result of the last attempt, or `None` if `alternatives` should be asked first:
+    /// one of them is up, and the owner neither responds nor grants anything. Such an owner may be
+    /// up only through indirect probes, with no path from this node.
     pub(super) async fn call_owner(
         &self,
         owner: NodeId,
         request: SpaceRequest,
-    ) -> Result<Response, RpcError> {
+        alternatives: &[NodeId],
+    ) -> Option<Result<Response, RpcError>> {
         let ring = request.ring;
         let request = Request::Space(request);
         let begun = self.gossip.now();
         let mut last = None;
         let granted_before = self.granted_by(owner);
+        let is_busy = || self.granted_by(owner) > granted_before;
+        let mut is_deferred = false;
         let attempts = async {
             loop {
-                let is_busy = self.granted_by(owner) > granted_before;
-                let timeout = if is_busy { ATTEMPT_IF_BUSY } else { ATTEMPT };
+                let timeout = if is_busy() { ATTEMPT_IF_BUSY } else { ATTEMPT };
                 let may_pass = match last.insert(self.gossip.call(owner, &request, timeout).await) {
                     Ok(Response::Space(Err(SpaceRefusal::UnknownRing))) => {
                         Rings::new(&self.state()).space(ring).is_some()
+                    }
+                    Err(RpcError::Call(
+                        CallError::Unreachable { .. } | CallError::Deadline { .. },
+                    )) => {
+                        let has_alternative = alternatives.iter().any(|other| self.is_up(*other));
+                        is_deferred = has_alternative && self.is_up(owner) && !is_busy();
+                        !is_deferred
                     }
                     Err(RpcError::Call(_)) => true,
                     _ => false,
@@ -47,8 +57,11 @@ impl Allocator {
             }
         };
         self.wait_for_owner(owner, attempts).await;
+        if is_deferred {
+            return None;
+        }
         let after = Duration::from_secs((self.gossip.now() - begun).as_secs());
-        last.unwrap_or_else(|| Err(CallError::Deadline { node: owner, after }.into()))
+        Some(last.unwrap_or_else(|| Err(CallError::Deadline { node: owner, after }.into())))
     }
 
     /// Waits until this node has received the current records of `owners`, or until they stop

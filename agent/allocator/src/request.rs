@@ -1,5 +1,6 @@
 //! Requests ranges from the nodes that own them.
 
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use api::error::Chain;
@@ -42,11 +43,14 @@ impl Allocator {
         let mut refusers = Vec::new();
         let mut exhausted = Vec::new();
         let asked = self.candidates(&state, &space, want);
-        for (owner, free) in asked.iter().copied() {
+        let mut queue = VecDeque::from(asked.clone());
+        let mut untried: Vec<_> = asked.iter().map(|(owner, _)| *owner).collect();
+        while let Some((owner, free)) = queue.pop_front() {
+            untried.retain(|other| *other != owner);
             if self.gossip.now() >= deadline {
                 return Err(self.too_slow(ring, Quarantine::from_local_error(here, self.now_ms())));
             }
-            match self.ask_one(&state, &space, want, owner).await? {
+            match self.ask_one(&state, &space, want, owner, &untried).await? {
                 SpaceReply::Grants(sent) => {
                     self.store_grants(&sent).await?;
                     let state = self.state();
@@ -65,6 +69,8 @@ impl Allocator {
                         exhausted.push(owner);
                     }
                 }
+                // No owner is untried by its second turn, so it then gets the full wait.
+                SpaceReply::Deferred => queue.push_back((owner, free)),
                 SpaceReply::Unavailable(reason) => {
                     let name = state.node_name(owner);
                     silent.push(format!("{name}, which has {} free, {reason}", amount(free)));
@@ -216,6 +222,7 @@ impl Allocator {
         space: &Space,
         want: Option<Span>,
         owner: NodeId,
+        alternatives: &[NodeId],
     ) -> Result<SpaceReply, AddressError> {
         let ring = space.id;
         if !state.nodes.contains_key(&owner) {
@@ -233,7 +240,11 @@ impl Allocator {
         known.extend(theirs.filter_map(|s| Some(Hash::from_bytes(s.tip?.0))).take(MAX_TIPS));
         let known = known.into_iter().collect();
         let want = want.map(|span| (span.first(), span.last()));
-        Ok(match self.call_owner(owner, SpaceRequest { ring, want, known }).await {
+        let request = SpaceRequest { ring, want, known };
+        let Some(response) = self.call_owner(owner, request, alternatives).await else {
+            return Ok(SpaceReply::Deferred);
+        };
+        Ok(match response {
             Ok(Response::Space(Ok(sent))) => SpaceReply::Grants(sent),
             Ok(Response::Space(Err(refusal))) => {
                 info!(owner = %state.node_name(owner), ring = %label(state, ring), %refusal, "the owner refused a range request");
@@ -260,6 +271,8 @@ impl Allocator {
 enum SpaceReply {
     Grants(Vec<SignedRangeGrant>),
     Refused(SpaceRefusal),
+    /// The owner has not responded, and is asked again after the others.
+    Deferred,
     Unavailable(String),
 }
 
