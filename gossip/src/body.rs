@@ -35,7 +35,7 @@ pub(crate) use kind::with_body_type;
 pub use networks::{AddressPlan, NetworkBody, NetworkRemoval, NetworkSettings, Parents};
 pub use nodes::{HostNetworks, HubLink, Lease, NodeFacts, TunnelKey};
 pub use placement::{
-    Deployment, Failover, NodeLabels, PendingMove, Project, Standby, UnclaimedVolume,
+    ClearedFields, Deployment, Failover, NodeLabels, PendingMove, Project, Standby, UnclaimedVolume,
 };
 pub use policies::PolicyBody;
 pub use reports::{

@@ -52,13 +52,14 @@ pub use body::{
     NodeFacts, OnUnsupported, Parents, Participation, PolicyBody, RangeGrantBody, ReclaimPromise,
     Reclamation, Removal, RingId, Role, SignedRangeGrant, TokenBody, TokenRevocation, TunnelKey,
 };
+pub use body::{
+    ClearedFields, Deployment, Failover, NodeLabels, PendingMove, Project, RunHistory, Standby,
+    UnclaimedVolume,
+};
 pub use body::{ContainerDetails, DetailsLimit};
 pub use body::{
     Crash, FailedProbes, FailoverReport, FloatingClaims, LostUplinks, ProbeFailure, Reports,
     StandbyState,
-};
-pub use body::{
-    Deployment, Failover, NodeLabels, PendingMove, Project, RunHistory, Standby, UnclaimedVolume,
 };
 pub use body::{JobStage, JobTask, JobVersion, TaskState};
 pub use body::{Manifest, Retirement, RetirementAck, RingBase};

@@ -9,7 +9,8 @@ use codes::ErrorCode;
 use desired::Unreachable;
 use gossip::service::{Service, ServiceBody};
 use gossip::{
-    Body as _, ClusterState, Deployment as DeploymentRecord, Kind, Level, NodeId, Record, ServiceId,
+    Body as _, ClearedFields, ClusterState, Deployment as DeploymentRecord, Kind, Level, NodeId,
+    Record, ServiceId,
 };
 
 use crate::containers::{self, check_container_id};
@@ -70,6 +71,7 @@ pub fn update(
         is_unfinished: request.unfinished && state.level() >= Level::HISTORY,
         mounts_swarm_socket: request.mounts_swarm_socket && state.level() >= Level::HISTORY,
         hosts_for_failover: request.hosts_for_failover.filter(|_| state.level() >= Level::HISTORY),
+        before_removal: None,
     };
     shed_lists(&mut record);
     let revision = record.revision + 1;
@@ -177,32 +179,34 @@ fn failover_record(
 pub fn on_removal(state: &ClusterState, service: ServiceId) -> Option<DeploymentRecord> {
     let service = state.services.get(&service).filter(|service| service.conflict.is_none())?;
     let known = state.deployment_of(service).filter(|deployment| deployment.replicas > 0)?;
-    let revision = known.revision + 1;
-    Some(DeploymentRecord {
-        revision,
+    let DeploymentRecord { replicas, hosts_for_failover, mounts_swarm_socket, .. } = *known;
+    let cleared = ClearedFields { replicas, hosts_for_failover, mounts_swarm_socket };
+    let mut record = DeploymentRecord {
+        revision: known.revision + 1,
         replicas: 0,
         hosts_for_failover: None,
         mounts_swarm_socket: false,
+        before_removal: (state.level() >= Level::HISTORY).then_some(cleared),
         ..known.clone()
-    })
+    };
+    shed_lists(&mut record);
+    Some(record)
 }
 
-/// The record that undoes [`on_removal`] when the service is created again.
+/// The record that undoes [`on_removal`] when the service is created again. There is none if the
+/// removal was below level 6, or an [`update`] has followed it.
 pub fn on_creation(state: &ClusterState, service: &ServiceBody) -> Option<DeploymentRecord> {
     let known = state.deployment(service.spec.project.as_deref()?, &service.spec.name)?;
-    let replicas = known.nodes.values().copied().fold(0, u32::saturating_add);
-    let was_removed = known.replicas == 0 && !state.services.contains_key(&service.id);
-    if !was_removed || replicas == 0 || !is_server(state, known, service) {
-        return None;
-    }
-    Some(DeploymentRecord { revision: known.revision + 1, replicas, ..known.clone() })
-}
-
-/// Tells the record of a removed server from that of a job, which has no count either. A job that
-/// was deployed below level 6 has no versions, but its containers exit.
-fn is_server(state: &ClusterState, record: &DeploymentRecord, service: &ServiceBody) -> bool {
-    let endpoints = state.selected(&service.spec, service.networks.keys().copied());
-    record.failover.is_some() || record.job_versions.is_empty() && !endpoints.is_empty()
+    let ClearedFields { replicas, hosts_for_failover, mounts_swarm_socket } =
+        known.before_removal?;
+    Some(DeploymentRecord {
+        revision: known.revision + 1,
+        replicas,
+        hosts_for_failover,
+        mounts_swarm_socket,
+        before_removal: None,
+        ..known.clone()
+    })
 }
 
 /// Whether `overlayd down` is removing the service's containers. It first sets the count of each
@@ -332,24 +336,30 @@ mod tests {
     }
 
     #[test]
-    fn running_server_without_failover_gets_its_count_back() {
+    fn creation_undoes_only_a_removal_at_level_6() {
         let mut cluster = Cluster::new(1);
-        let node = cluster.node(0);
-        cluster.deployment().replicas = 0;
-        cluster.deployment().nodes = [(node, 2)].into();
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let web = cluster.service(0, app, "web", "10.0.0.100");
-        let mut body = cluster.state.services.remove(&web).expect("it exists").body;
-        body.spec.project = Some("shop".into());
-        let count =
-            |cluster: &Cluster| on_creation(&cluster.state, &body).map(|record| record.replicas);
-        assert_eq!(count(&cluster), None, "it may be a job that has exited");
+        let service = cluster.state.services.get_mut(&web).expect("it exists");
+        service.body.spec.project = Some("shop".into());
+        let body = service.body.clone();
+        let before = DeploymentRecord {
+            replicas: 2,
+            hosts_for_failover: Some(3),
+            mounts_swarm_socket: true,
+            ..cluster.deployment().clone()
+        };
+        let restored = DeploymentRecord { revision: 2, ..before.clone() };
+        for (level, expected) in [(Level::OPERATIONS, None), (Level::HISTORY, Some(restored))] {
+            cluster.state.compatibility.level = level;
+            cluster.deployment().clone_from(&before);
+            *cluster.deployment() = on_removal(&cluster.state, web).expect("it has replicas");
+            assert_eq!(on_creation(&cluster.state, &body), expected);
+        }
 
-        let endpoint = cluster.endpoint(0, app, "shop-web-1", "10.0.0.2");
-        cluster.body(endpoint).service = Some("web".into());
-        assert_eq!(count(&cluster), Some(2));
-        cluster.deployment().job_versions = vec![gossip::JobVersion::default()];
-        assert_eq!(count(&cluster), None, "it may be a running job");
+        let request = list(&cluster.state).remove(0);
+        let record = update(&cluster.state, &request).expect("it is valid").expect("it differs");
+        assert!(record.is_empty());
     }
 
     #[test]

@@ -48,7 +48,7 @@ pub fn count_completed(state: &ClusterState, deployment: &Deployment) -> u32 {
 /// The number of replicas that have not completed.
 pub fn count_unfinished(state: &ClusterState, deployment: &Deployment) -> u32 {
     let wanted = match deployment.replicas {
-        // A job has no count. `service rm` clears it too, and an older agent never restores it.
+        // A job has no count. `service rm` clears it too, and `apply` may not restore it.
         0 => deployment.nodes.values().copied().fold(0, u32::saturating_add),
         replicas => replicas,
     };

@@ -385,15 +385,15 @@ async fn lists_need_level_4_and_a_worker_cannot_lift_them() {
 }
 
 #[tokio::test]
-async fn applying_a_removed_service_with_failover_restores_its_count() {
+async fn applying_a_removed_service_restores_its_count() {
     let manager = Member::first().await;
     let request = shop("203.0.113.0/24", &["web"]);
     manager.applied(&request).await;
-    manager.sees(|state| state.members_below(Level::OPERATIONS).next().is_none()).await;
+    manager.sees(|state| state.members_below(Level::HISTORY).next().is_none()).await;
     levels::raise(&manager.joined).await.expect("it runs this build");
     let failover = api::types::Failover { delay_ms: 10_000, ..Default::default() };
-    // The second record is a job's.
-    for (replicas, failover) in [(2, Some(failover)), (0, None)] {
+    // The last record is a job's.
+    for (replicas, failover) in [(2, Some(failover)), (2, None), (0, None)] {
         let web = Deployment {
             project: "shop".into(),
             service: "web".into(),

@@ -122,6 +122,20 @@ pub struct Deployment {
     /// Whether its containers mount the Swarm socket, which their nodes must then serve.
     #[serde(skip)]
     pub mounts_swarm_socket: bool,
+    /// What to restore if its removed service is applied again.
+    #[serde(skip)]
+    pub before_removal: Option<ClearedFields>,
+}
+
+/// The values that the removal of a service has cleared in its [`Deployment`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClearedFields {
+    /// See [`Deployment::replicas`].
+    pub replicas: u32,
+    /// See [`Deployment::hosts_for_failover`].
+    pub hosts_for_failover: Option<u32>,
+    /// See [`Deployment::mounts_swarm_socket`].
+    pub mounts_swarm_socket: bool,
 }
 
 /// The stopped containers that agents start in place of a service's missing replicas.
@@ -236,7 +250,8 @@ extension!(Deployment, tagged: [
     16 => disposable since Level::HISTORY,
     18 => is_unfinished since Level::HISTORY,
     20 => hosts_for_failover since Level::HISTORY,
-    22 => mounts_swarm_socket since Level::HISTORY
+    22 => mounts_swarm_socket since Level::HISTORY,
+    24 => before_removal since Level::HISTORY
 ]);
 
 impl Body for Deployment {

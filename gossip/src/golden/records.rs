@@ -353,6 +353,10 @@ fn placement(samples: &mut Samples) {
     samples.body("deployment-unprotected", &unprotected);
     let reader = Deployment { mounts_swarm_socket: true, ..deployment.clone() };
     samples.body("deployment-with-swarm-socket", &reader);
+    let cleared =
+        ClearedFields { replicas: 2, hosts_for_failover: Some(3), mounts_swarm_socket: true };
+    let removed = Deployment { before_removal: Some(cleared), ..deployment.clone() };
+    samples.body("deployment-removed", &removed);
     samples.body("deployment-unfinished", &Deployment { is_unfinished: true, ..with_ranks });
     samples.body("deployment-with-slots", &Deployment { slots: [(1, NODE)].into(), ..deployment });
     let (name, releases) = ("shop".into(), [(7, "ab".repeat(32))].into());
