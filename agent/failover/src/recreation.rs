@@ -53,20 +53,6 @@ impl Inventory<'_> {
         }
     }
 
-    /// Whether a listed replica is permanently gone, and its volume at `target` is disposable. The
-    /// rollback of an unfinished run may still need that volume.
-    pub fn may_delete_volume(&self, saved: &Container, target: &str) -> bool {
-        let Some(record) = saved.deployment(self.state) else { return false };
-        let Some((listed, containers)) = self.listed_id(saved).zip(self.containers) else {
-            return false;
-        };
-        record.disposable.contains(target)
-            && !record.is_unfinished
-            && !record.is_updating()
-            && !containers.iter().any(|container| container.is_known_as(listed))
-            && self.judge(saved) == Verdict::Forget
-    }
-
     /// Whether a sidecar awaits a start that must fail, because it names its owner by an old ID.
     fn is_stranded(&self, saved: &Container, existing: &Container) -> bool {
         existing.id == saved.id

@@ -168,7 +168,6 @@ views! {
 
     /// A mount that was asked for at the creation.
     struct MountRequest {
-        source: String,
         target: String,
         volume_options: VolumeOptions,
     }
@@ -247,16 +246,6 @@ impl ContainerView {
 
     pub fn mounts_of_kind(&self, kind: MountKind) -> impl Iterator<Item = &MountPoint> {
         self.mounts.iter().filter(move |mount| mount.kind == kind)
-    }
-
-    /// Whether Docker has created the volume for this container. One that was given by its name, or
-    /// may come from another container, can hold older data.
-    pub fn has_created(&self, volume: &MountPoint) -> bool {
-        let HostConfig { volumes_from, binds, mounts, .. } = &self.host_config;
-        volume.is_anonymous_volume()
-            && volumes_from.is_empty()
-            && binds.iter().all(|bind| !bind.starts_with(&volume.name))
-            && mounts.iter().all(|mount| mount.source != volume.name)
     }
 }
 

@@ -11,11 +11,9 @@ mod turn;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use bollard::Docker;
-use bollard::query_parameters::{
-    RemoveContainerOptions, RemoveVolumeOptions, RenameContainerOptions,
-};
+use bollard::query_parameters::{RemoveContainerOptions, RenameContainerOptions};
 use failover::{Container, Inventory, Verdict};
 use gossip::{ClusterState, Deployment};
 use tokio::sync::watch;
@@ -158,32 +156,6 @@ impl Task<'_> {
         Ok(())
     }
 
-    /// The names of the volumes to delete because a replica will not return.
-    fn disposable_volumes(&self, old: &Container, existing: &[Container]) -> Vec<String> {
-        let state = self.joined.state();
-        let inventory = self.inventory(&state, Some(existing));
-        let mut volumes = self.saver.store.exclusive_volumes(&old.id);
-        volumes.retain(|target, _| inventory.may_delete_volume(old, target));
-        volumes.into_values().collect()
-    }
-
-    async fn remove_disposable_volumes(
-        &self,
-        docker: &Docker,
-        old: &Container,
-    ) -> anyhow::Result<()> {
-        // A deployment can make a path hold data without replacing the container.
-        let _turn = Turn::take(self.joined, old, self.has_met_peer).await?;
-        let existing = listing::list(docker).await?;
-        for volume in self.disposable_volumes(old, &existing) {
-            // The prune may have deleted it too, and Docker refuses one that is in use.
-            if docker.remove_volume(&volume, None::<RemoveVolumeOptions>).await.is_ok() {
-                info!(container = old.name, volume, "deleted a disposable volume");
-            }
-        }
-        Ok(())
-    }
-
     /// Returns the ID to recreate a container for, and forgets one that must not return.
     fn due_id<'c>(&mut self, old: &'c Container, existing: &[Container]) -> Option<&'c str> {
         match self.inventory(&self.joined.state(), Some(existing)).judge(old) {
@@ -195,12 +167,7 @@ impl Task<'_> {
     }
 
     async fn recreate(&mut self, docker: &Docker, old: &Container) -> anyhow::Result<()> {
-        let existing = listing::list(docker).await?;
-        if !self.disposable_volumes(old, &existing).is_empty() {
-            let removed = self.remove_disposable_volumes(docker, old).await;
-            removed.context("it stays removed, and its disposable volumes stay for now")?;
-        }
-        if self.due_id(old, &existing).is_none() {
+        if self.due_id(old, &listing::list(docker).await?).is_none() {
             return Ok(());
         }
         let socket = &self.agent.config.docker.socket;

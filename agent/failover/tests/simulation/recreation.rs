@@ -118,26 +118,3 @@ fn sidecar_that_awaits_a_start_follows_the_copy_of_its_owner() {
     assert!(!is_replaced(|sidecar| sidecar.status = Status::Running));
     assert!(!is_replaced(|sidecar| sidecar.namespace_owners = ["cd".repeat(32)].into()));
 }
-
-#[test]
-fn only_a_disposable_volume_of_a_replica_that_stays_removed_is_deleted() {
-    let is_deleted = |change: fn(&mut World)| {
-        let mut world = after_a_failed_start();
-        first(&mut world).has_failed_start = false;
-        world.deployment.disposable = ["/cache".into()].into();
-        change(&mut world);
-        world.publish(0);
-        let saved = first(&mut world).clone();
-        let host = &world.hosts[0];
-        let pruned = Inventory { state: &host.state, node: host.id, containers: Some(&[]) };
-        for containers in [None, Some(std::slice::from_ref(&saved))] {
-            assert!(!Inventory { containers, ..pruned }.may_delete_volume(&saved, "/cache"));
-        }
-        pruned.may_delete_volume(&saved, "/cache")
-    };
-    assert!(is_deleted(|_| {}));
-    assert!(!is_deleted(|world| world.deployment.disposable.clear()));
-    assert!(!is_deleted(|world| world.deployment.is_unfinished = true));
-    assert!(!is_deleted(|world| world.deployment.containers.clear()));
-    assert!(!is_deleted(|world| first(world).has_failed_start = true));
-}

@@ -5,7 +5,7 @@
 //! and its host-local networks under `Networks`. The empty file `ID.start` marks a replica that
 //! awaits a start.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -29,8 +29,6 @@ pub(super) struct Saved {
     pub(super) container: Container,
     /// The ID of its image.
     pub(super) image: String,
-    /// The names of its anonymous volumes, by target.
-    anonymous_volumes: BTreeMap<String, String>,
 }
 
 pub(super) struct Store {
@@ -39,21 +37,13 @@ pub(super) struct Store {
     pub(super) saved: BTreeMap<String, Saved>,
     /// Whether a file could not be read, so that its image is unknown.
     pub(super) is_incomplete: bool,
-    /// The anonymous volumes that a container has taken from another one. An entry outlasts its
-    /// container, because one prune can remove both.
-    reused_volumes: BTreeSet<String>,
 }
 
 impl Store {
     /// Reads the directory, and deletes the files that are damaged or incomplete.
     pub(super) fn open(directory: PathBuf) -> Self {
         let files = fs::read_dir(&directory).into_iter().flatten().flatten();
-        let mut store = Self {
-            directory,
-            saved: BTreeMap::new(),
-            is_incomplete: false,
-            reused_volumes: BTreeSet::new(),
-        };
+        let mut store = Self { directory, saved: BTreeMap::new(), is_incomplete: false };
         for path in files.map(|file| file.path()).filter(|path| path.is_file()) {
             let id = path.file_stem().unwrap_or_default().to_string_lossy();
             match store.read(&id) {
@@ -104,14 +94,6 @@ impl Store {
         read(&self.directory, id)
     }
 
-    /// The names of the anonymous volumes that only this container has had, by target.
-    pub(super) fn exclusive_volumes(&self, id: &str) -> BTreeMap<String, String> {
-        let saved = self.saved.get(id).filter(|_| !self.is_incomplete);
-        let mut volumes = saved.map(|saved| saved.anonymous_volumes.clone()).unwrap_or_default();
-        volumes.retain(|_, name| !self.reused_volumes.contains(name));
-        volumes
-    }
-
     /// Records whether a replica awaits a start. A full disk usually accepts an empty file.
     pub(super) fn set_awaits_start(&mut self, id: &str, awaits_start: bool) {
         let path = self.path(id, "start");
@@ -152,15 +134,7 @@ impl Store {
             has_failed_start: self.path(&snapshot.id, "start").exists(),
             ..Container::default()
         };
-        let mut anonymous_volumes = BTreeMap::new();
-        for volume in snapshot.mounts.iter().filter(|mount| mount.is_anonymous_volume()) {
-            anonymous_volumes.insert(volume.destination.clone(), volume.name.clone());
-            if !snapshot.has_created(volume) {
-                self.reused_volumes.insert(volume.name.clone());
-            }
-        }
-        let saved = Saved { container, image: snapshot.image.clone(), anonymous_volumes };
-        self.saved.insert(snapshot.id.clone(), saved);
+        self.saved.insert(snapshot.id.clone(), Saved { container, image: snapshot.image.clone() });
     }
 
     fn path(&self, id: &str, extension: &str) -> PathBuf {
@@ -184,31 +158,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-
-    #[test]
-    fn volume_that_another_container_has_had_is_not_exclusive() -> io::Result<()> {
-        let directory = tempfile::Builder::new().prefix("ovt-").tempdir()?;
-        let name = "ab".repeat(32);
-        let mounts = json!([
-            {"Type": "volume", "Name": name, "Destination": "/cache"},
-            {"Type": "volume", "Name": "shop_data", "Destination": "/data"},
-        ]);
-        for reuse in [
-            json!({"Mounts": [{"Source": name}]}),
-            json!({"Binds": [format!("{name}:/cache")]}),
-            json!({"VolumesFrom": ["a"]}),
-        ] {
-            let mut store = Store::open(directory.path().to_owned());
-            store.remember(&Snapshot::new(json!({"Id": "a", "Mounts": mounts})));
-            assert!(store.exclusive_volumes("a").keys().eq(["/cache"]));
-            let other = json!({"Id": "b", "Mounts": mounts, "HostConfig": reuse});
-            store.remember(&Snapshot::new(other));
-            assert!(store.exclusive_volumes("b").is_empty(), "{reuse}");
-            store.forget("b");
-            assert!(store.exclusive_volumes("a").is_empty(), "{reuse}");
-        }
-        Ok(())
-    }
 
     #[test]
     fn intact_files_are_private_and_the_others_are_deleted() -> io::Result<()> {

@@ -100,9 +100,6 @@ pub(super) fn same_settings(lab: &Lab) -> Result<()> {
     worker.docker(&["network", "prune", "--force"])?;
     app.runs(1, 0)?[0].docker(&["rm", "--force"])?;
     app.runs(0, 1)?;
-    eventually_empty("the replica's disposable volume is deleted", TIMEOUT, || {
-        fleet.engines[0].docker(&["volume", "ls", "-q"])
-    })?;
     app.has_ready(1)?;
     fleet.has("app", &[0, 1])?;
     fleet.overlayd(1, &["down"])?.ok()?;
