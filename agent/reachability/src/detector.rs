@@ -143,16 +143,18 @@ impl FailureDetector {
     /// Records that a due probe could not be sent. The timeout of a new tunnel starts once this host
     /// has programmed the network.
     pub(crate) fn not_sent(&mut self, now: Instant, tunnel: Tunnel) {
-        self.update(tunnel, |probed, _| {
-            let retry = match probed.liveness {
-                Liveness::Pending { .. } => FIRST_RETRY,
-                Liveness::Up { .. } if !probed.known => probed::IN_USE,
-                _ => return,
-            };
-            if now < *probed.send_deadline.get_or_insert(now + SEND_TIMEOUT) {
+        self.update(tunnel, |probed, _| match &mut probed.liveness {
+            Liveness::Pending { unsent, .. } if *unsent < UNSENT_AT_MOST => {
+                *unsent += 1;
                 probed.silent = 0;
-                probed.next = now + retry;
+                probed.next = now + FIRST_RETRY;
             }
+            Liveness::Up { since }
+                if !probed.known && now < *since + FIRST_RETRY * UNSENT_AT_MOST =>
+            {
+                (probed.silent, probed.next) = (0, now + probed::IN_USE);
+            }
+            _ => {}
         });
     }
 
@@ -266,8 +268,8 @@ fn set_member<T: Ord>(set: &mut BTreeSet<T>, value: T, is_member: bool) -> bool 
     if is_member { set.insert(value) } else { set.remove(&value) }
 }
 
-/// How long unsent probes restart the timeout of a new tunnel, from the first of them.
-const SEND_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many unsent probes may restart the timeout of a pending tunnel. They take about 5 s.
+const UNSENT_AT_MOST: u32 = 200;
 /// How many answered probes verify the tunnel to a suspected peer. One is not enough: a reply on
 /// any network answers a probe, while the reply on another network may be lost.
 const VERIFICATIONS: u8 = 3;

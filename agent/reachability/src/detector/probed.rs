@@ -40,8 +40,6 @@ pub(super) struct Probed {
     pub(super) known: bool,
     /// Probes since the last reply.
     pub(super) silent: u32,
-    /// When unsent probes begin to count as unanswered. `None` before the first of them.
-    pub(super) send_deadline: Option<Instant>,
     pub(super) liveness: Liveness,
     /// When the tunnel last became [`Liveness::Down`].
     pub(super) fell_at: Instant,
@@ -72,8 +70,8 @@ pub(super) struct Outcome {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Liveness {
-    /// Waiting for the first reply.
-    Pending { is_used: bool },
+    /// Waiting for the first reply. `unsent` counts the probes that could not be sent.
+    Pending { is_used: bool, unsent: u32 },
     /// Reachable.
     Up { since: Instant },
     /// Unreachable.
@@ -86,8 +84,8 @@ impl Probed {
     pub(super) fn new(now: Instant, start: Start, is_suspected: bool) -> Self {
         let (liveness, next) = match start {
             Start::Assumed => (Liveness::Up { since: now }, now + IN_USE),
-            Start::Inherited => (Liveness::Pending { is_used: true }, now),
-            Start::Unproven => (Liveness::Pending { is_used: false }, now),
+            Start::Inherited => (Liveness::Pending { is_used: true, unsent: 0 }, now),
+            Start::Unproven => (Liveness::Pending { is_used: false, unsent: 0 }, now),
             Start::Down => (Liveness::Down, now),
         };
         Self {
@@ -95,7 +93,6 @@ impl Probed {
             next,
             known: start == Start::Down,
             silent: 0,
-            send_deadline: None,
             liveness,
             fell_at: now,
             falls: 0,
@@ -121,7 +118,7 @@ impl Probed {
             status,
             is_avoided: !matches!(
                 self.liveness,
-                Liveness::Up { .. } | Liveness::Pending { is_used: true }
+                Liveness::Up { .. } | Liveness::Pending { is_used: true, .. }
             ),
             is_pending: matches!(self.liveness, Liveness::Pending { .. }),
             is_active: status == Some(TunnelStatus::Up) && is_current,
@@ -162,7 +159,7 @@ impl Probed {
     pub(super) fn pace(&self, now: Instant, is_limited: bool) -> Duration {
         match (self.liveness, self.silent, self.interest) {
             // A new endpoint is waiting for the reply.
-            (Liveness::Pending { is_used: false }, sent, _) => {
+            (Liveness::Pending { is_used: false, .. }, sent, _) => {
                 FAST_INTERVAL.min(FIRST_RETRY * sent.max(1))
             }
             (Liveness::Up { .. }, BURST_FROM.., _) if !self.is_new(now, is_limited) => BURST,
@@ -176,7 +173,7 @@ impl Probed {
     /// How many probes may go unanswered before the tunnel is down.
     pub(super) fn limit(&self, now: Instant, transport: Transport, is_limited: bool) -> u32 {
         match (self.liveness, transport) {
-            (Liveness::Pending { is_used: false }, Transport::Wireguard) => SILENT_HANDSHAKE,
+            (Liveness::Pending { is_used: false, .. }, Transport::Wireguard) => SILENT_HANDSHAKE,
             (Liveness::Pending { .. }, _) => SILENT_PENDING,
             (Liveness::Recovering { .. }, _) => SILENT_RECOVERING,
             _ if self.is_new(now, is_limited) => SILENT_AT_FIRST,

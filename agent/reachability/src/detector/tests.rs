@@ -63,22 +63,6 @@ fn timeout_of_an_unproven_tunnel_starts_when_probes_can_be_sent() {
 }
 
 #[test]
-fn wait_for_this_host_does_not_depend_on_the_rate_of_probes() {
-    let mut scene = Scene { verdicts: FailureDetector::default(), now: Instant::now() };
-    scene.verdicts.watch(scene.now, TUNNEL, Interest::InUse, Start::Inherited);
-    let start = scene.now;
-    for (seconds, is_out) in [(5, false), (10, true)] {
-        while scene.now < start + Duration::from_secs(seconds) {
-            for tunnel in scene.verdicts.due(scene.now) {
-                scene.verdicts.not_sent(scene.now, tunnel);
-            }
-            scene.now += Duration::from_millis(200);
-        }
-        assert_eq!(scene.is_out(), is_out, "after {seconds} s");
-    }
-}
-
-#[test]
 fn assumed_tunnel_waits_a_bounded_time_for_this_host_to_program_it() {
     let mut scene = Scene::new(Interest::InUse);
     let start = scene.now;
