@@ -126,6 +126,7 @@ pub(in crate::simulation) fn remove(state: &mut State, node: &str) {
     state.write(|records| {
         records.moves.old.remove(node);
         records.moves.incomplete.remove(node);
+        records.moves.unclaimed.retain(|volume| volume.node != node);
         records.moves.pending.take_if(|pending| pending.to == node);
         records.pins.retain(|_, pinned| pinned != node);
         for record in records.deployments.values_mut() {
