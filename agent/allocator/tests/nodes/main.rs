@@ -1,6 +1,7 @@
 //! Tests of allocation and range grants between nodes that gossip over loopback.
 
 mod node;
+mod owners;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};

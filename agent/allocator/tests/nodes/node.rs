@@ -26,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(super) struct Node {
     pub(super) gossip: Handle,
+    pub(super) key: NodeKey,
     pub(super) addresses: Arc<Allocator>,
     pub(super) advertise: SocketAddr,
     cancel: CancellationToken,
@@ -90,13 +91,14 @@ impl Node {
         let cancel = CancellationToken::new();
         let (gossip, task) =
             net::start(config, cancel.clone()).await.expect("the record is written");
-        let addresses = Arc::new(Allocator::new(gossip.clone(), key));
+        let addresses = Arc::new(Allocator::new(gossip.clone(), key.clone()));
         let (calls_to_drop, refusals) = (Arc::<AtomicUsize>::default(), watch::Sender::new(0));
         tokio::spawn(serve(addresses.clone(), calls, calls_to_drop.clone(), refusals.clone()));
         let keeps_up =
             tokio::spawn(cancel.clone().run_until_cancelled_owned(addresses.clone().run()));
         Self {
             gossip,
+            key,
             addresses,
             advertise,
             cancel,
