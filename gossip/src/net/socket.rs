@@ -412,6 +412,15 @@ mod tests {
         assert!(matches!(refused, Err(quinn::ConnectionError::ConnectionClosed(_))));
     }
 
+    async fn wait_until(what: &str, condition: impl Fn() -> bool) {
+        let met = async {
+            while !condition() {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(25), met).await.expect(what);
+    }
+
     #[tokio::test]
     async fn a_full_queue_delays_connections_and_refuses_none() {
         let a = Socket::bind(loopback(), &identity(1)).expect("loopback");
@@ -419,17 +428,13 @@ mod tests {
         let mut receivers = b.attach();
         let connect = || a.connect(b.local_addr()).expect("a valid address");
         let _queued: Vec<_> = (0..INCOMING_QUEUE).map(|_| connect()).collect();
-        while receivers.incoming.len() < INCOMING_QUEUE {
-            tokio::task::yield_now().await;
-        }
+        wait_until("the queue is full", || receivers.incoming.len() >= INCOMING_QUEUE).await;
         let surplus = connect();
         let rejected = || {
             let stats = b.shared.endpoint.stats();
             stats.ignored_handshakes + stats.refused_handshakes
         };
-        while rejected() == 0 {
-            tokio::task::yield_now().await;
-        }
+        wait_until("a handshake is rejected", || rejected() > 0).await;
         tokio::spawn(async move {
             let mut accepted = Vec::new();
             while let Some(incoming) = receivers.incoming.recv().await {

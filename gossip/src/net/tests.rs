@@ -14,9 +14,9 @@ use types::{ClusterId, NodeId};
 use super::frame::{self, FrameError};
 use super::hello::{self, DIAL, DialOutcome, Hello, HelloRefusal, HelloReply, MemberHello};
 use super::link::{self, Purpose};
-use super::rpc::{self, Request, Response, SpaceRequest};
+use super::rpc::{self, Request, Response, RpcError, SpaceRequest};
 use super::tls::TlsConfig;
-use super::{Config, DialError, Handle, Identity, Socket, start};
+use super::{CallError, Config, DialError, Handle, Identity, Socket, start};
 use crate::body::{AdmissionMethod, Body, Removal, RingId, Role};
 use crate::genesis::{self, GenesisParams};
 use crate::hlc::Hlc;
@@ -147,7 +147,16 @@ async fn a_range_request_reaches_an_overloaded_owner() {
     });
     let request =
         Request::Space(SpaceRequest { ring: RingId::Subnets4, want: None, known: vec![] });
-    let answer = rpc::call(&a.handle, slow.key.public().id(), &request, SOON).await;
+    let answer = async {
+        loop {
+            match rpc::call(&a.handle, slow.key.public().id(), &request, SOON).await {
+                // `a` used the first connection before it saw it close.
+                Err(RpcError::Call(CallError::Lost { .. })) => tokio::task::yield_now().await,
+                answer => break answer,
+            }
+        }
+    };
+    let answer = timeout(SOON * 2, answer).await.expect("a new connection");
     assert!(matches!(answer, Ok(Response::Space(Ok(_)))), "{answer:?}");
 }
 
