@@ -190,7 +190,7 @@ impl Environment for Handle {
             self.send(Command::Call(Call { to, request: request.clone(), timeout, reply }));
             match select(response, self.sleep(timeout)).await {
                 Either::Left((Ok(response), _)) => Ok(response),
-                // The allocator treats all failures alike.
+                // The model reports every failure as a timeout.
                 _ => Err(CallError::Deadline { node: to, after: timeout }.into()),
             }
         })

@@ -98,5 +98,5 @@ impl Process {
 
 /// The bytes of a handshake in both directions, with the admission chains.
 const HANDSHAKE_LEN: usize = 7000;
-/// This equals the dial timeout of `gossip::net`.
+/// The default dial timeout of `gossip::net`. Its longer one for range requests is not modelled.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(4);
