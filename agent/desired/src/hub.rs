@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use gossip::{ClusterState, Hub, Node, NodeFacts, NodeId, SealKey};
+use gossip::{ClusterState, Hub, Node, NodeId, SealKey};
 use ipnet::IpNet;
 use keeper_types::{LocalTunnelConfig, Peer, Tunnels};
 use overlay::{HubLink, IPV6_MIN_MTU, Wireguard, WireguardPeer};
@@ -60,7 +60,7 @@ fn peers(Inputs { state, direct, local, .. }: &Inputs, hub: &Hub) -> Vec<Peer> {
         let key = Some(node.facts.as_ref()?.hub_link?.key).filter(|key| *key != own_key)?;
         let address = mapped(*hub.addresses.get(&node.id)?);
         // A hub whose agent is down proves no address, but still relays.
-        let advertised = public_address(node.facts.as_ref()?);
+        let advertised = most_reachable(node.facts.as_ref()?.addresses().map(|at| at.ip()))?;
         let underlay = direct.get(&node.id).copied().unwrap_or(advertised);
         let mut endpoints = Vec::new();
         if node.id == hub.node {
@@ -71,10 +71,14 @@ fn peers(Inputs { state, direct, local, .. }: &Inputs, hub: &Hub) -> Vec<Peer> {
     nodes.into_iter().filter_map(peer).collect()
 }
 
-/// The first advertised address that is not private, or else the first.
-fn public_address(facts: &NodeFacts) -> IpAddr {
-    let is_public = |address: &IpAddr| !types::is_private(*address);
-    facts.addresses().map(|at| at.ip()).find(is_public).unwrap_or(facts.advertise.ip())
+/// The first public address, or else the first in the shared range that Tailscale uses, or else the
+/// first.
+fn most_reachable(addresses: impl Iterator<Item = IpAddr>) -> Option<IpAddr> {
+    addresses.min_by_key(|&address| {
+        let is_private = types::is_private(address);
+        let is_shared = is_private && matches!(address, IpAddr::V4(v4) if !v4.is_private());
+        (is_private, !is_shared)
+    })
 }
 
 fn in_kernel(
@@ -102,3 +106,18 @@ fn mapped(address: IpAddr) -> std::net::Ipv6Addr {
 
 /// The link crosses the internet, so it never has jumbo frames.
 const ETHERNET_MTU: u32 = 1500;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shared_address_ranks_between_public_and_private() {
+        let advertised = ["10.0.0.1", "fd00::1", "100.64.0.1", "192.0.2.1"];
+        let best = |count: usize| {
+            let addresses = advertised[..count].iter().map(|address| address.parse().unwrap());
+            most_reachable(addresses).unwrap().to_string()
+        };
+        assert_eq!([2, 3, 4].map(best), ["10.0.0.1", "100.64.0.1", "192.0.2.1"]);
+    }
+}
