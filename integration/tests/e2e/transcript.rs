@@ -52,6 +52,7 @@ impl Step {
 
 fn check(shown_lines: &[String], finished: &Finished) -> Result<String> {
     let output = format!("{}\n{}", finished.stdout, finished.stderr);
+    println!("$ {}\n{output}", finished.what);
     let mut expected_code = 0;
     let mut unmatched: Vec<&str> = output.lines().collect();
     for shown in shown_lines {
