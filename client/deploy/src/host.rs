@@ -274,4 +274,11 @@ impl Host {
             shared: OnceCell::new(),
         }
     }
+
+    /// Gives a stub another shell and CPU.
+    pub(crate) fn with_machine(mut self, shell: Shell, cpu: Cpu) -> Self {
+        self.shell = shell;
+        self.facts.cpu = cpu;
+        self
+    }
 }

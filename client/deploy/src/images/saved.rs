@@ -80,6 +80,17 @@ impl SavedImage {
         Ok(None)
     }
 
+    /// Whether the `copy` on `from` has a further variant that `to` needs.
+    pub(super) async fn has_variant(
+        &self,
+        from: &Host,
+        copy: &StoredImage,
+        to: &Host,
+    ) -> io::Result<bool> {
+        let platform = variants::needed_platform(&self.platform, &copy.architecture, to.machine());
+        Ok(variants::find(&from.shell, &copy.id, platform).await?.is_some())
+    }
+
     /// Whether the image's name refers to another image on a host.
     pub(crate) async fn has_moved_on(&self, host: &Host) -> Result<bool, Failure> {
         Ok(find(host, &self.name).await?.is_some_and(|stored| !self.is(&stored, host)))
@@ -182,13 +193,13 @@ impl ImageSources<'_> {
 
     /// Returns a manager with its copy, preferably one that `to` can run. If none has a copy, the
     /// local one tries the registry, for which it may have the only login.
-    async fn source(
+    pub(super) async fn source(
         &self,
         to: &Host,
         errors: &mut Vec<String>,
     ) -> Result<Option<(&Host, StoredImage)>, Failure> {
         let managers = || self.hosts.iter().filter(|host| host.is_manager && host.name != to.name);
-        let mut foreign = None;
+        let mut foreign = Vec::new();
         for &manager in managers() {
             match self.saved.protect(manager).await {
                 Ok(Some(copy))
@@ -196,13 +207,21 @@ impl ImageSources<'_> {
                 {
                     return Ok(Some((manager, copy)));
                 }
-                Ok(copy) => foreign = foreign.or(copy.map(|copy| (manager, copy))),
+                Ok(Some(copy)) => foreign.push((manager, copy)),
+                Ok(None) => {}
                 Err(failure) => errors.push(failure.to_string()),
             }
         }
-        match (foreign, managers().next()) {
+        let mut fallback = None;
+        for (manager, copy) in foreign {
+            if self.saved.has_variant(manager, &copy, to).await.unwrap_or(false) {
+                return Ok(Some((manager, copy)));
+            }
+            fallback = fallback.or(Some((manager, copy)));
+        }
+        match (fallback, managers().next()) {
             (None, Some(&first)) => Ok(self.pull(first, errors).await?.map(|copy| (first, copy))),
-            (foreign, _) => Ok(foreign),
+            (fallback, _) => Ok(fallback),
         }
     }
 

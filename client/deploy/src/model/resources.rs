@@ -58,6 +58,8 @@ pub(crate) struct Capacity {
     pub(crate) unsuited: BTreeSet<String>,
     /// The services whose image has no variant for the host's CPU. This is set in any scope.
     pub(crate) wrong_platform: BTreeSet<String>,
+    /// The services whose image the host runs only under emulation. They are not in `wrong_platform`.
+    pub(crate) emulated: BTreeSet<String>,
     /// The unrecorded slots, each with its service, whose own data path exists on the host.
     pub(crate) slots_with_paths: BTreeSet<(String, u32)>,
 }

@@ -103,6 +103,11 @@ impl<'a> Observed<'a> {
         self.has_image_for(node) && !self.world.nodes[node].capacity.unsuited.contains(self.key)
     }
 
+    /// Whether `node` runs the image only under emulation.
+    pub(super) fn is_emulated_on(&self, node: &str) -> bool {
+        self.world.nodes[node].capacity.emulated.contains(self.key)
+    }
+
     /// Whether the image may have a variant for the CPU of `node`.
     pub(super) fn has_image_for(&self, node: &str) -> bool {
         !self.world.nodes[node].capacity.wrong_platform.contains(self.key)

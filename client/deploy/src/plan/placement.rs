@@ -413,6 +413,7 @@ impl<'a, 's> Placer<'a, 's> {
                 !is_together,
                 self.is_port_taken(of, node),
                 !occupancy.has_resources_for_all(&group.members, node),
+                members().any(|member| member.is_emulated_on(node)),
                 replicas,
                 Reverse(present),
                 !is_preferred,

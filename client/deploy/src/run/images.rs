@@ -141,7 +141,7 @@ impl Images {
         *service = best.expect("the image has an identity");
     }
 
-    /// Adds to `world` the hosts that cannot run an image which the plan gives to one of them.
+    /// Adds to `world` the hosts whose CPU an image lacks, if the plan gives it to one of them.
     /// Returns whether it has added any.
     pub(super) async fn mark_unsupported(
         &self,
@@ -162,16 +162,21 @@ impl Images {
             let name = &project.services[&planned.key].image;
             let search = PlatformSearch {
                 hosts: &hosts,
-                planned,
+                creates_on: &|host| planned.creates_on(host),
                 login: self.logins.for_image(name),
                 report: &|line| output.explain(line),
             };
-            let unsupported = match self.saved.get(&planned.key) {
+            let foreign = match self.saved.get(&planned.key) {
                 Some(saved) => search.for_saved(saved).await,
                 None => search.for_choice(&self.by_name[name]).await,
             };
-            for node in world.nodes.values_mut().filter(|node| unsupported.contains(&node.name)) {
-                is_changed |= node.capacity.wrong_platform.insert(planned.key.clone());
+            for node in world.nodes.values_mut() {
+                let services = match foreign.iter().find(|found| found.host.name == node.name) {
+                    Some(found) if found.emulates => &mut node.capacity.emulated,
+                    Some(_) => &mut node.capacity.wrong_platform,
+                    None => continue,
+                };
+                is_changed |= services.insert(planned.key.clone());
             }
         }
         is_changed

@@ -212,3 +212,14 @@ fn replicas_avoid_a_cpu_that_their_image_lacks() {
         assert_eq!(nodes(&cluster, "web"), "h2 h3");
     }
 }
+
+#[test]
+fn replicas_are_emulated_only_if_no_native_host_fits() {
+    let mut cluster = Cluster::new([swarm(stateless("web", 2))]);
+    cluster.node("h1").capacity.emulated.insert("web".into());
+    up(&mut cluster);
+    assert_eq!(nodes(&cluster, "web"), "h2 h3");
+    cluster.service("web").deploy.constraints = hostname(true, "h1");
+    up(&mut cluster);
+    assert_eq!(nodes(&cluster, "web"), "h1 h1");
+}
