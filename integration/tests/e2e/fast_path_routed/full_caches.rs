@@ -17,13 +17,14 @@ use super::sockets::{Connection, End, Route, TCP};
 const STACK: &str = "\
 name: load
 services:
-  echo: {networks: [edge], ports: ['9000-9003:9000-9003/udp']}
+  echo: {networks: [edge], ports: ['9000-9004:9000-9004/udp']}
 networks:
   edge: {}
 ";
-const SERVER_PORTS: Range<u16> = 9000..9004;
-/// They give 120,000 flows, and are below the ports of the site's outside clients.
-const CLIENT_PORTS: Range<u16> = 2000..32_000;
+const SERVER_PORTS: Range<u16> = 9000..9005;
+/// They give 120,000 flows. They lie above the tunnel ports, which get no replies, and below the
+/// ports of the site's outside clients.
+const CLIENT_PORTS: Range<u16> = 8000..32_000;
 
 pub(super) fn run(lab: &Lab) -> Result<()> {
     let site = Site::start(lab)?;
