@@ -216,7 +216,7 @@ mod tests {
     #[tokio::test]
     async fn compose_gets_exactly_its_input() -> io::Result<()> {
         let (shell, input) = (&Shell::local(), &format!("{}%s\\n.\n\n", "ä".repeat(100_000)));
-        let compose = Compose { shell, program: "cat".into(), input };
+        let compose = Compose { shell, program: ComposeProgram::stub("cat"), input };
         assert!(compose.run(ComposeTask::ConfigAsYaml, &[]).await? == *input);
         Ok(())
     }
@@ -224,7 +224,8 @@ mod tests {
     #[tokio::test]
     async fn blocked_compose_is_killed_when_its_input_closes()
     -> Result<(), Box<dyn std::error::Error>> {
-        let compose = Compose { shell: &Shell::local(), program: "sh -c".into(), input: "" };
+        let compose =
+            Compose { shell: &Shell::local(), program: ComposeProgram::stub("sh -c"), input: "" };
         let blocked = ["trap '' TERM; echo started; sleep 100"];
         let (mut process, input) = compose.start(ComposeTask::Build, &blocked).await?;
         assert_eq!(process.line().await?.as_deref(), Some("started"));

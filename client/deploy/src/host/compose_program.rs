@@ -45,6 +45,11 @@ impl ComposeProgram {
         fallback.ok_or_else(|| cannot(io::Error::other(reasons.join(", and "))))
     }
 
+    #[cfg(test)]
+    pub(crate) fn stub(command: &str) -> Self {
+        Self { command: command.to_owned(), version: String::new() }
+    }
+
     /// Fails unless this version can add a container to a service.
     pub(crate) fn check_can_create(&self, host: &str) -> Result<(), Failure> {
         if !self.is_before(MIN_VERSION_TO_CREATE) {
