@@ -115,8 +115,9 @@ mod tests {
     fn shared_address_ranks_between_public_and_private() {
         let advertised = ["10.0.0.1", "fd00::1", "100.64.0.1", "192.0.2.1"];
         let best = |count: usize| {
-            let addresses = advertised[..count].iter().map(|address| address.parse().unwrap());
-            most_reachable(addresses).unwrap().to_string()
+            let addresses =
+                advertised[..count].iter().map(|address| address.parse().expect("an address"));
+            most_reachable(addresses).expect("an address").to_string()
         };
         assert_eq!([2, 3, 4].map(best), ["10.0.0.1", "100.64.0.1", "192.0.2.1"]);
     }
