@@ -183,8 +183,8 @@ fn input_and_output_are_the_commands() {
 
 fn signals_are_passed_on() {
     let agent = Agent::start();
-    let mut cli = agent.start_command(&["sh", "-c", "trap 'exit 9' TERM; echo ready; read line"]);
-    let _input = cli.stdin.take(); // Otherwise `wait` closes stdin, and `read` returns.
+    let script = format!("trap 'exit 9' TERM; echo ready; {}", agent.busy_loop());
+    let mut cli = agent.start_command(&["sh", "-c", &script]);
     let mut ready = String::new();
     BufReader::new(cli.stdout.take().expect("piped")).read_line(&mut ready).expect("a line");
     kill_process(Pid::from_child(&cli), Signal::TERM).expect("it runs");
@@ -195,23 +195,22 @@ fn a_signal_at_the_first_moment() {
     let agent = Agent::start();
     // `overlayd run` may see the signal and the command's start together. It must still forward the
     // signal.
-    let command = ["sh", "-c", "trap 'exit 9' TERM; kill -TERM $PPID; read line"];
+    let script = format!("trap 'exit 9' TERM; kill -TERM $PPID; {}", agent.busy_loop());
     for round in 0..20 {
-        let mut cli = agent.start_command(&command);
-        let _input = cli.stdin.take(); // Otherwise `wait` closes stdin, and `read` returns.
-        assert_eq!(cli.wait().expect("it ends").code(), Some(9), "round {round}");
+        let mut cli = agent.start_command(&["sh", "-c", &script]);
+        assert_eq!(eventually(|| cli.try_wait().expect("ours")).code(), Some(9), "round {round}");
     }
 }
 
 fn a_terminal_is_shared() {
     let agent = Agent::start();
-    // `script` provides a terminal, on which byte 3 is Ctrl-C. The shell blocks in `read` and
-    // starts no process, because dash drops a signal during vfork(2). Without `exec`, the signal
-    // would also kill the outer shell.
+    // `script` provides a terminal, on which byte 3 is Ctrl-C. Without `exec`, the signal would
+    // also kill the outer shell.
     let line = format!(
-        "exec {} run --socket={} --network app -- sh -c 'trap \"exit 3\" INT; tty; echo ready; read line'",
+        "exec {} run --socket={} --network app -- sh -c 'trap \"exit 3\" INT; tty; echo ready; {}'",
         env!("CARGO_BIN_EXE_overlayd"),
-        agent.socket.display()
+        agent.socket.display(),
+        agent.busy_loop()
     );
     let mut script = Command::new("script")
         .args(["--quiet", "--return", "--command", &line, "/dev/null"])
@@ -225,7 +224,7 @@ fn a_terminal_is_shared() {
     assert!(said.starts_with("/dev/pts/"), "{said}");
     let mut input = script.stdin.take().expect("piped");
     input.write_all(b"\x03").expect("it reads");
-    assert_eq!(script.wait().expect("ours").code(), Some(3));
+    assert_eq!(eventually(|| script.try_wait().expect("ours")).code(), Some(3));
 }
 
 fn the_command_dies_with_a_killed_cli() {
@@ -404,6 +403,14 @@ impl Agent {
             .stderr(Stdio::piped())
             .spawn()
             .expect("the binary starts")
+    }
+
+    /// Shell code that waits for a trapped signal, at most until this agent is dropped.
+    ///
+    /// It neither blocks nor starts a process. If a signal arrives just before `read` blocks, dash
+    /// runs the trap only after `read` returns, and it drops a signal during vfork(2).
+    fn busy_loop(&self) -> String {
+        format!("while test -e {}; do :; done", self.socket.display())
     }
 
     /// Asks the `overlayd run` of the only endpoint for a health check, as the agent does.
