@@ -79,3 +79,17 @@ const SEPARATORS: [char; 2] = ['-', '_'];
 /// How far back events count as recent.
 pub(super) const WINDOW_MS: u64 = 3_600_000;
 const MAX_EVENTS: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use super::namesake_project;
+
+    #[test]
+    fn a_services_name_may_end_in_a_digit() {
+        assert_eq!(namesake_project("s3", "s3"), Some(""));
+        assert_eq!(namesake_project("shop_s3", "s3"), Some("shop"));
+        assert_eq!(namesake_project("shop-s3-1", "s3"), Some("shop"));
+        assert_eq!(namesake_project("shop_s4", "s3"), None);
+        assert_eq!(namesake_project("shop_aws3", "s3"), None);
+    }
+}
