@@ -71,7 +71,7 @@ pub(super) fn concerning(
 /// The project in a name of `service` or of its replica: `shop` in `shop-db-1`, and empty in `db`.
 fn namesake_project<'a>(name: &'a str, service: &str) -> Option<&'a str> {
     let stem = name.trim_end_matches(|c: char| c.is_ascii_digit()).trim_end_matches(SEPARATORS);
-    let prefix = stem.strip_suffix(service)?;
+    let prefix = name.strip_suffix(service).or_else(|| stem.strip_suffix(service))?;
     if prefix.is_empty() { Some(prefix) } else { prefix.strip_suffix(SEPARATORS) }
 }
 
