@@ -369,6 +369,14 @@ mod tests {
     }
 
     #[test]
+    fn outbound_list_of_a_service_named_nobody_shows_its_name() {
+        let default_deny = crate::fixtures::policies::policies().remove(0);
+        let outbound = Policy { allow_to: Some(Vec::new()), ..default_deny.clone() };
+        assert!(table(&[default_deny]).contains("(none)"));
+        assert!(table(&[outbound]).contains("nobody"));
+    }
+
+    #[test]
     fn ports_follow_the_last_colon() {
         let read =
             |text: &str| with_ports(text).map(|(to, ports)| format!("{to} {}", list(&ports))).ok();
