@@ -28,7 +28,7 @@ pub fn list(state: &ClusterState) -> Vec<Policy> {
         let closing = |to: &str| Policy {
             id: None,
             network: name.clone(),
-            from: "nobody".into(),
+            from: Policy::NO_CLIENT.into(),
             to: to.into(),
             ports: BTreeSet::new(),
             set_by: Some("network".into()),

@@ -86,6 +86,14 @@ pub struct Policy {
 }
 
 impl Policy {
+    /// The value of `from` in a setting that allows no client.
+    pub const NO_CLIENT: &str = "nobody";
+
+    /// Whether it is a setting that isolates endpoints and allows no client.
+    pub fn allows_no_client(&self) -> bool {
+        self.from == Self::NO_CLIENT && self.set_by.is_some() && self.allow_to.is_none()
+    }
+
     /// The allowed clients, as text for a table.
     pub fn clients(&self) -> String {
         party_text(&self.from, self.sources.as_deref())

@@ -279,7 +279,7 @@ fn table(policies: &[Policy]) -> String {
     let mut table = Table::new(["network", "from", "to", "ports", "id", "set by"]);
     for policy in policies {
         let ports = if policy.ports.is_empty() { "all".into() } else { list(&policy.ports) };
-        let allows_no_client = policy.from == "nobody" && policy.set_by.is_some();
+        let allows_no_client = policy.allows_no_client();
         table.row([
             policy.network.clone(),
             if allows_no_client { "(none)".into() } else { policy.clients() },

@@ -34,7 +34,7 @@ pub(crate) fn render(policies: &[Policy], params: &Params) -> Markup {
 }
 
 fn row(policy: &Policy) -> Markup {
-    let allows_nothing = policy.id.is_none() && policy.from == "nobody";
+    let allows_nothing = policy.allows_no_client();
     html! {
         tr {
             td { @if allows_nothing { (badge(Tone::Neutral, "default deny")) } @else { b { (policy.clients()) } } }
