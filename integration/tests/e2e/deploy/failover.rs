@@ -35,6 +35,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         full("a_removed_container_never_returns", 2, prunes::removals_last),
         full("a_pruned_replica_returns_only_with_its_data", 1, prunes::failed_replicas),
         full("a_sidecar_follows_its_retried_owner", 1, prunes::sidecars),
+        full("an_ipc_sidecar_is_drained_before_it_follows", 1, prunes::ipc_sidecar),
         full("crashes_and_resource_use_are_shown", 1, crashes::out_of_memory),
         full("stop_first_stops_a_running_standby", 2, versions::stop_first),
         full("a_record_controls_only_labelled_containers", 2, authority::forged_record),

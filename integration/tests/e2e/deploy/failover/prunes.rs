@@ -233,6 +233,46 @@ pub(super) fn sidecars(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
+const IPC_SIDECAR: &str = "
+services:
+  db:
+    <<: *idle
+    restart: unless-stopped
+    deploy: *quick
+    ipc: shareable
+    volumes: [{type: bind, source: DISK, target: /late, bind: {create_host_path: false}}]
+  web:
+    <<: *web
+    restart: unless-stopped
+    ipc: service:db
+    x-overlayd: {restart_unhealthy: true}
+";
+
+/// This sidecar has its own endpoint, which serves while the owner is down.
+pub(super) fn ipc_sidecar(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let disk = lab.directory().join("disk");
+    fs::create_dir(&disk)?;
+    fleet.up(&with_anchors(IPC_SIDECAR).replace("DISK", &disk.to_string_lossy()))?.ok()?;
+    let replica = |name| anyhow::Ok(Service::new(&fleet, name).runs(1, 0)?.remove(0));
+    let namespace = |name| replica(name)?.exec("busybox readlink /proc/self/ns/ipc");
+    let owner = replica("db")?;
+    let mark = lab.host(1).data_dir().join(format!("pending/{}.sidecars", owner.field("Id")?));
+    fs::remove_dir(&disk)?;
+    super::failed_starts::crash(&owner)?;
+    eventually("the owner is marked before it runs", TIMEOUT, || {
+        lab.host(1).exec(&["test", "-e", &mark.to_string_lossy()]).map(drop)
+    })?;
+    fs::create_dir(&disk)?;
+    eventually("the sidecar was drained and has followed its owner", TIMEOUT, || {
+        ensure!(namespace("db")? == namespace("web")?);
+        let events = fleet.overlayd(1, &["events", "--since", "1h", "--json"])?.ok()?;
+        ensure!(events.contains(r#""drained""#), "{events}");
+        ensure!(events.contains("its owner has restarted, service shop_web"), "{events}");
+        Ok(())
+    })
+}
+
 fn saved_files(host: &Host, pattern: &str) -> Result<String> {
     let directory = host.data_dir().join("containers");
     host.exec(&["find", &directory.to_string_lossy(), "-type", "f", "-name", pattern])
