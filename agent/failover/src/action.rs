@@ -17,4 +17,6 @@ pub enum Action {
     Restart,
     /// Starts a replica that Docker has failed to restart.
     RetryStart,
+    /// Schedules a restart of the sidecars that run in a container's old namespaces.
+    RestartSidecars,
 }

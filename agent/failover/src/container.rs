@@ -35,6 +35,8 @@ pub struct Container {
     pub is_drained: bool,
     /// Whether a [restart](crate::Action::Restart) is due or under way, and has not started it yet.
     pub is_restart_pending: bool,
+    /// Whether the agent has tried to start it again, and has not checked its sidecars since.
+    pub may_have_stale_sidecars: bool,
     /// Whether it has a restart policy, and is stopped because its last start failed, or that of the
     /// container that it was recreated for. It need only be set for a [listed
     /// replica](Self::is_listed_replica).

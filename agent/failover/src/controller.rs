@@ -153,6 +153,9 @@ impl Controller {
         if history.retries.step(needs_start, self.clock) {
             return Some(Action::RetryStart);
         }
+        if container.may_have_stale_sidecars && container.runs() && !container.is_restart_pending {
+            return Some(Action::RestartSidecars);
+        }
         let may_restart = container.restarts_when_unhealthy() || container.is_restart_pending;
         if !may_restart || container.is_being_replaced(all) {
             history.restarts = Restarts::default();

@@ -11,6 +11,7 @@ use bollard::models::{
     RestartPolicyNameEnum,
 };
 use failover::{Action, Container, Inventory, Status};
+use humantime::parse_rfc3339;
 use inspection::{Snapshot, mac_address_label};
 use tokio::time::sleep;
 use tracing::{info, warn};
@@ -47,6 +48,7 @@ impl Executor {
             }
             Action::Restart => ("restart a sidecar", self.restart("its owner has restarted").await),
             Action::RetryStart => ("start a replica", self.retry_start().await),
+            Action::RestartSidecars => ("check for sidecars", self.restart_sidecars().await),
         };
         let container = &self.container.name;
         match &result {
@@ -167,7 +169,8 @@ impl Executor {
         if self.status_unless_replaced().await?.is_none() {
             return Ok(());
         }
-        let sidecars = self.running_sidecars().await?;
+        // The agent may be killed during the start. A full disk must not prevent the attempt.
+        let marked = self.remember(Change::Sidecars);
         self.start().await?;
         self.announce("restarted", reason);
         // `overlayd up` stops a container again after renaming it, so one of the two sees the other.
@@ -175,15 +178,24 @@ impl Executor {
         if all.iter().any(|listed| listed.id == self.container.id && listed.is_parked()) {
             return self.stop().await;
         }
-        for sidecar in all.iter().filter(|listed| listed.runs() && sidecars.contains(&listed.id)) {
-            let scheduled = self.joined.host.pending.add(Change::Restart, &sidecar.id);
-            scheduled.with_context(|| format!("cannot restart its sidecar {}", sidecar.name))?;
+        let marked = marked.or_else(|_| self.remember(Change::Sidecars));
+        marked.context("cannot write to the data directory")
+    }
+
+    async fn restart_sidecars(&self) -> anyhow::Result<()> {
+        for id in self.stale_sidecars().await? {
+            let scheduled = self.joined.host.pending.add(Change::Restart, &id);
+            scheduled.context("cannot write to the data directory")?;
         }
+        self.forget(Change::Sidecars);
         Ok(())
     }
 
     /// The IDs of the replicas with a restart policy that run in the container's old namespaces.
-    async fn running_sidecars(&self) -> anyhow::Result<Vec<String>> {
+    async fn stale_sidecars(&self) -> anyhow::Result<Vec<String>> {
+        let details = self.docker.inspect_container(&self.container.id, None).await?;
+        let owner_start = details.state.and_then(|state| state.started_at).unwrap_or_default();
+        let owner_start = parse_rfc3339(&owner_start).ok();
         let mut candidates = listing::list(&self.docker).await?;
         let state = self.joined.state();
         let records = Inventory { state: &state, node: self.joined.id, containers: None };
@@ -201,7 +213,9 @@ impl Executor {
             let snapshot = Snapshot::new(details);
             let settings = &snapshot.host_config;
             let has_policy = !matches!(settings.restart_policy.name.as_str(), "" | "no");
+            let is_older = parse_rfc3339(&snapshot.state.started_at).ok() < owner_start;
             if has_policy
+                && is_older
                 && settings.namespace_owners().any(|owner| self.container.is_known_as(owner))
             {
                 sidecars.push(id);

@@ -91,15 +91,19 @@ impl Listing {
 
     /// Lists the containers with their pending changes, and forgets those that no longer apply.
     async fn list_with_changes(&self, client: &Docker) -> Result<Vec<Container>, Error> {
-        let [mut drains, mut restarts] =
-            [Change::Drain, Change::Restart].map(|change| self.pending.containers(change));
+        let [mut drains, mut restarts, mut owners] =
+            [Change::Drain, Change::Restart, Change::Sidecars]
+                .map(|change| self.pending.containers(change));
         let mut listed = list(client).await?;
         for container in &mut listed {
             container.is_drained = container.runs() && drains.remove(&container.id);
             container.is_restart_pending = !container.is_parked() && restarts.remove(&container.id);
+            container.may_have_stale_sidecars =
+                !container.is_parked() && owners.remove(&container.id);
         }
         drains.iter().for_each(|id| self.pending.remove(Change::Drain, id));
         restarts.iter().for_each(|id| self.pending.remove(Change::Restart, id));
+        owners.iter().for_each(|id| self.pending.remove(Change::Sidecars, id));
         Ok(listed)
     }
 }

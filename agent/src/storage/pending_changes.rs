@@ -21,6 +21,8 @@ pub(crate) enum Change {
     Drain,
     /// This agent must stop the container if it still runs, and start it again.
     Restart,
+    /// Once the container runs, this agent must restart the sidecars that started before it.
+    Sidecars,
 }
 
 impl PendingChanges {
@@ -66,7 +68,7 @@ impl PendingChanges {
     fn directory(&self, change: Change) -> &Path {
         match change {
             Change::Drain => &self.drains,
-            Change::Restart => &self.restarts,
+            Change::Restart | Change::Sidecars => &self.restarts,
         }
     }
 
@@ -80,6 +82,7 @@ impl Change {
         match self {
             Self::Drain => ".drain",
             Self::Restart => ".restart",
+            Self::Sidecars => ".sidecars",
         }
     }
 }

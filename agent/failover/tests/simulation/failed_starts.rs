@@ -40,6 +40,16 @@ fn start_is_retried_with_a_backoff_until_it_succeeds() {
 }
 
 #[test]
+fn next_agent_restarts_the_sidecars_once_their_owner_runs() {
+    let mut world = after_a_failed_start();
+    replica(&mut world).may_have_stale_sidecars = true;
+    assert_eq!(world.run(3), [(2, 0, Action::RetryStart)]);
+    world.hosts[0].workloads[0].set_running(true);
+    world.hosts[0].set_agent(true);
+    assert_eq!(world.run(10), [(0, 0, Action::RestartSidecars)]);
+}
+
+#[test]
 fn only_a_wanted_replica_is_retried() {
     let stays_stopped = |reason: &str, change: fn(&mut World)| {
         let mut world = after_a_failed_start();

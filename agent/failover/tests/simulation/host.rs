@@ -195,6 +195,7 @@ impl Host {
                     own.container.is_restart_pending =
                         own.cannot_start && action == Action::Restart;
                 }
+                Action::RestartSidecars => own.container.may_have_stale_sidecars = false,
                 Action::Drain => {}
                 Action::Undrain => own.container.is_drained = false,
                 Action::Stop if own.ignores_stop => {}
