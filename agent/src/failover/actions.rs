@@ -139,12 +139,15 @@ impl Executor {
 
     /// Docker's own restart would also start a container that was stopped on purpose meanwhile.
     async fn restart(&self, reason: &str) -> anyhow::Result<()> {
-        if !self.container.is_restart_pending {
+        if !self.container.is_restart_pending || self.gets_traffic() {
             self.drain().await?;
             sleep(self.container.drain_time()).await;
             if self.status_unless_replaced().await? != Some(Status::Running) {
+                self.forget(Change::Restart);
                 return self.undrain().await;
             }
+        }
+        if !self.container.is_restart_pending {
             // On a full disk, the container could be stopped but not attached again.
             self.remember(Change::Restart).context("cannot write to the data directory")?;
         }
@@ -154,6 +157,13 @@ impl Executor {
             sleep(PARKING_TIME).await;
         }
         self.start_unless_replaced(reason).await
+    }
+
+    /// A sidecar in its owner's network namespace has no endpoints.
+    fn gets_traffic(&self) -> bool {
+        self.container.runs()
+            && !self.container.is_drained
+            && !self.agent.docker.endpoints_of(&self.container.id).is_empty()
     }
 
     async fn retry_start(&self) -> anyhow::Result<()> {
