@@ -43,10 +43,10 @@ impl Executor {
             Action::Undrain => ("undrain a container", self.undrain().await),
             Action::Stop => ("stop a standby", self.stop().await),
             Action::StopReplaced => ("stop a replaced container", self.stop_replaced().await),
-            Action::Restart if self.container.restarts_when_unhealthy() => {
-                ("restart an unhealthy container", self.restart("unhealthy").await)
+            Action::Restart if self.joined.host.pending.has_sidecar_restart(&self.container.id) => {
+                ("restart a sidecar", self.restart("its owner has restarted").await)
             }
-            Action::Restart => ("restart a sidecar", self.restart("its owner has restarted").await),
+            Action::Restart => ("restart an unhealthy container", self.restart("unhealthy").await),
             Action::RetryStart => ("start a replica", self.retry_start().await),
             Action::RestartSidecars => ("check for sidecars", self.restart_sidecars().await),
         };
@@ -194,7 +194,7 @@ impl Executor {
 
     async fn restart_sidecars(&self) -> anyhow::Result<()> {
         for id in self.stale_sidecars().await? {
-            let scheduled = self.joined.host.pending.add(Change::Restart, &id);
+            let scheduled = self.joined.host.pending.add_sidecar_restart(&id);
             scheduled.context("cannot write to the data directory")?;
         }
         self.forget(Change::Sidecars);

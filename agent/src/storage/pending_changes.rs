@@ -42,9 +42,22 @@ impl PendingChanges {
 
     /// Fails on a full disk, which would still accept an empty file.
     pub(crate) fn add(&self, change: Change, container: &str) -> io::Result<()> {
+        self.write(change, container, "\n")
+    }
+
+    /// Adds a [`Change::Restart`] for a sidecar whose owner has restarted.
+    pub(crate) fn add_sidecar_restart(&self, container: &str) -> io::Result<()> {
+        self.write(Change::Restart, container, SIDECAR)
+    }
+
+    pub(crate) fn has_sidecar_restart(&self, container: &str) -> bool {
+        fs::read_to_string(self.path(Change::Restart, container)).is_ok_and(|text| text == SIDECAR)
+    }
+
+    fn write(&self, change: Change, container: &str, text: &str) -> io::Result<()> {
         fs::create_dir_all(self.directory(change))?;
         let path = self.path(change, container);
-        fs::write(&path, "\n").inspect_err(|_| self.remove(change, container))?;
+        fs::write(&path, text).inspect_err(|_| self.remove(change, container))?;
         path.ancestors().take(3).try_for_each(|written| File::open(written)?.sync_all())
     }
 
@@ -87,9 +100,24 @@ impl Change {
     }
 }
 
+/// The content of the file of a sidecar's restart.
+const SIDECAR: &str = "sidecar\n";
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pending_restart_keeps_its_reason() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let pending = PendingChanges::new(directory.path(), directory.path());
+        pending.add(Change::Restart, "unhealthy")?;
+        pending.add_sidecar_restart("follower")?;
+        assert_eq!(pending.containers(Change::Restart).len(), 2);
+        assert!(pending.has_sidecar_restart("follower"));
+        assert!(!pending.has_sidecar_restart("unhealthy"));
+        Ok(())
+    }
 
     #[test]
     fn a_drain_is_remembered_without_the_data_directory() -> io::Result<()> {
