@@ -48,6 +48,19 @@ pub(crate) fn may_have_added_services(runs: &[Run]) -> bool {
     unfinished_deployment(runs).is_some()
 }
 
+/// Whether an edit of single services leaves the rest of a partly deployed release undeployed.
+/// `staged` are the project's releases after the edit.
+pub(crate) fn edit_stays_unfinished(
+    runs: &[Run],
+    releases: &[ReleaseId],
+    staged: &[ReleaseId],
+) -> bool {
+    let is_partial = releases.last().is_some_and(|current| !is_finished(runs, current));
+    // Only an equal release replaces the last finished one.
+    let repeats_finished = last_finished(runs, releases).is_some_and(|id| !staged.contains(id));
+    is_partial && !repeats_finished && unfinished_deployment(runs).is_some()
+}
+
 fn unfinished_deployment(runs: &[Run]) -> Option<usize> {
     let last = runs.iter().rposition(|run| {
         matches!(run.operation, RunOperation::Deploy | RunOperation::Rollback)
@@ -60,7 +73,13 @@ fn unfinished_deployment(runs: &[Run]) -> Option<usize> {
 }
 
 /// Adds `run` or updates its entry, and drops the oldest entries that no decision needs.
-pub(crate) fn record(runs: &mut Vec<Run>, run: &Run, releases: &[ReleaseId]) {
+/// A success finishes the current release, unless that `stays_unfinished`.
+pub(crate) fn record(
+    runs: &mut Vec<Run>,
+    run: &Run,
+    releases: &[ReleaseId],
+    stays_unfinished: bool,
+) {
     // The runs that change something are in the order in which they had the lock. One that fails
     // earlier moves to the end too, or its rollback would undo a run that has succeeded meanwhile.
     if run.outcome != RunOutcome::Preparing {
@@ -72,6 +91,7 @@ pub(crate) fn record(runs: &mut Vec<Run>, run: &Run, releases: &[ReleaseId]) {
     }
     if let Some(current) = releases.last()
         && run.outcome == RunOutcome::Succeeded
+        && !stays_unfinished
     {
         let deploys_release =
             matches!(run.operation, RunOperation::Deploy | RunOperation::Rollback);
@@ -136,7 +156,7 @@ mod tests {
                 outcome,
                 ..Run::default()
             };
-            record(&mut runs, &run, &releases);
+            record(&mut runs, &run, &releases, false);
             assert!(runs.len() <= RunHistory::MAX_RUNS);
         }
         default_target(&runs, &releases).map(|target| match target {
@@ -184,7 +204,7 @@ mod tests {
         let releases = [1, 2].map(|number| ReleaseId { number, digest: number.to_string() });
         let mut runs = Vec::new();
         for (id, outcome) in [(1, Preparing), (2, Running), (2, Succeeded), (1, Aborted)] {
-            record(&mut runs, &Run { id, outcome, ..Run::default() }, &releases);
+            record(&mut runs, &Run { id, outcome, ..Run::default() }, &releases, false);
         }
         let expected = DefaultTarget::Finished(&releases[1], &runs[1]);
         assert_eq!(default_target(&runs, &releases), Some(expected));
@@ -195,5 +215,19 @@ mod tests {
         let followed_by = |first, later| target_after(&[vec![first], vec![later; 40]].concat());
         assert_eq!(followed_by(KILLED, (Move, 3, 3, Succeeded)), Some(3));
         assert_eq!(followed_by(PARTLY_DEPLOYED, KILLED), Some(2));
+    }
+
+    #[test]
+    fn edit_stays_unfinished_only_on_top_of_a_partial_deployment() {
+        let releases = [1, 2, 3].map(|number| ReleaseId { number, digest: number.to_string() });
+        let stays_after = |operation, digest: &str, staged: &[ReleaseId]| {
+            let unfinished_release = Some(digest.to_owned());
+            let run = Run { operation, unfinished_release, outcome: Failed, ..Run::default() };
+            edit_stays_unfinished(&[run], &releases[..2], staged)
+        };
+        assert!(stays_after(Deploy, "2", &releases));
+        assert!(!stays_after(Scale, "2", &releases), "only a scaling has failed");
+        assert!(!stays_after(Deploy, "unsaved", &releases), "release 2 has finished");
+        assert!(!stays_after(Deploy, "2", &releases[1..]), "release 3 repeats release 1");
     }
 }

@@ -21,6 +21,8 @@ pub(super) struct Intent {
     pub(super) author: String,
     pub(super) target: Option<u32>,
     pub(super) unfinished_release: Option<String>,
+    /// Whether even a success leaves the release only partly deployed.
+    pub(super) stays_unfinished: bool,
     /// The recorded runs, or `None` below protocol level 6.
     pub(super) history: Option<RunHistory>,
     /// The project's releases before the run.
@@ -34,6 +36,7 @@ pub struct Journal(Rc<RefCell<Entry>>);
 #[derive(Clone, Debug)]
 struct Entry {
     run: Run,
+    stays_unfinished: bool,
     /// The runs as they were last read, or `None` while nothing is to be recorded.
     history: Option<RunHistory>,
     /// The project's releases.
@@ -58,14 +61,16 @@ impl Journal {
         // A mistyped name must leave no record.
         let exists = !state.releases.is_empty() || !service_names(&state).is_empty();
         let history = state.history.filter(|_| exists);
-        let journal = Self(Rc::new(Entry { run, history, releases: state.releases }.into()));
+        let entry = Entry { run, stays_unfinished: false, history, releases: state.releases };
+        let journal = Self(Rc::new(entry.into()));
         let _ = timeout(OPTIONAL_TIMEOUT, journal.write(cluster, RunOutcome::Preparing)).await;
         journal
     }
 
     /// Records that the run is about to make changes.
     pub(super) async fn start(&self, cluster: &Cluster<'_>, intent: Intent) -> Result<(), Failure> {
-        let Intent { mut author, target, unfinished_release, history, releases } = intent;
+        let Intent { mut author, target, unfinished_release, stays_unfinished, history, releases } =
+            intent;
         author.truncate(author.floor_char_boundary(RunHistory::MAX_AUTHOR_BYTES));
         let run = Run {
             author: Some(author),
@@ -74,7 +79,7 @@ impl Journal {
             unfinished_release,
             ..self.0.borrow().run.clone()
         };
-        self.0.replace(Entry { run, history, releases });
+        self.0.replace(Entry { run, stays_unfinished, history, releases });
         self.write(cluster, RunOutcome::Running).await
     }
 
@@ -106,11 +111,12 @@ impl Journal {
     }
 
     async fn write(&self, cluster: &Cluster<'_>, outcome: RunOutcome) -> Result<(), Failure> {
-        let Entry { mut run, history, releases } = self.0.borrow().clone();
+        let Entry { mut run, stays_unfinished, history, releases } = self.0.borrow().clone();
         let Some(history) = history else { return Ok(()) };
         run.outcome = outcome;
-        let stored = update(cluster, history, |all| runs::record(all, &run, &releases)).await?;
-        self.0.replace(Entry { run, history: Some(stored), releases });
+        let record = |all: &mut Vec<Run>| runs::record(all, &run, &releases, stays_unfinished);
+        let stored = update(cluster, history, record).await?;
+        self.0.replace(Entry { run, stays_unfinished, history: Some(stored), releases });
         Ok(())
     }
 }

@@ -46,17 +46,21 @@ pub(crate) async fn recorded<T>(
 
 /// What a run is about to do. `staged` are the project's releases after a success.
 pub(super) fn intent(prepared: &Prepared, input: &Input, staged: &[ReleaseId]) -> Intent {
+    let operation = input.replay.as_ref().map(|replay| &replay.operation);
+    // A new image is not among these, because it is the usual repair of a failed deployment.
+    let is_edit = matches!(operation, Some(Operation::Scale(_) | Operation::Redeploy(_)));
     let mut intent = Intent {
         author: prepared.fleet.login(),
         history: prepared.history.clone(),
         releases: prepared.record.releases.clone(),
         target: staged.last().map(|id| id.number),
         unfinished_release: None,
+        stays_unfinished: is_edit
+            && runs::edit_stays_unfinished(prepared.runs(), &prepared.record.releases, staged),
     };
     // An equal release replaces the last finished one, and is then finished too.
     let mut original = prepared.last_finished().filter(|id| !staged.contains(id));
-    if let Some(Operation::Rollback(number)) = input.replay.as_ref().map(|replay| &replay.operation)
-    {
+    if let Some(Operation::Rollback(number)) = operation {
         intent.target = *number;
         original = intent.releases.iter().find(|id| Some(id.number) == *number);
     }

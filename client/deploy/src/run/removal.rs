@@ -28,7 +28,7 @@ use crate::model::{Container, Project, World, commit_versions, keep_completions,
 use crate::output::{Output, all, wrap};
 use crate::plan::disposable::Disposal;
 use crate::plan::replaced::vacated;
-use crate::release::{self, Manifest};
+use crate::release::{self, Manifest, runs};
 use crate::render::mount_label::MountLabel;
 
 /// Removes services of a project from all hosts, and keeps their volumes and networks. `names` are
@@ -77,6 +77,7 @@ async fn execute(
         author: fleet.login(),
         target: releases.last().map(|id| id.number),
         unfinished_release: staged.map(|id| id.digest.clone()),
+        stays_unfinished: runs::edit_stays_unfinished(prepared.runs(), &old.releases, &releases),
         history: prepared.history.clone(),
         releases: old.releases.clone(),
     };

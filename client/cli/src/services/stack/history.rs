@@ -82,8 +82,8 @@ fn run_table(runs: &[Run], now_unix_seconds: u64) -> String {
     for run in runs {
         let target = match run.unfinished_release {
             // A later release may have the same number.
-            Some(_) => Some("new".to_owned()),
-            None => run.target.map(|number| number.to_string()),
+            Some(_) if run.outcome != RunOutcome::Succeeded => Some("new".to_owned()),
+            _ => run.target.map(|number| number.to_string()),
         };
         table.row([
             span(now_unix_seconds.saturating_sub(run.started_unix_seconds)),

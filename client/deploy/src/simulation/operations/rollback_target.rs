@@ -3,11 +3,11 @@
 use api::types::RunOutcome;
 use serde_json::json;
 
-use crate::simulation::execution::run;
+use crate::simulation::execution::{run, run_unwatched, succeeds};
 use crate::simulation::faults::Fault;
-use crate::simulation::outcome::Command::{self, Rollback, Save, ScaleTo};
+use crate::simulation::outcome::Command::{self, RemoveService, Rollback, Save, ScaleTo};
 use crate::simulation::project::File;
-use crate::simulation::stacks::{swarm, web, with};
+use crate::simulation::stacks::{replicas, service, swarm, web, with};
 use crate::simulation::state::State;
 use crate::simulation::with_paused_clock;
 
@@ -78,6 +78,31 @@ fn partly_deployed_releases_do_not_evict_the_last_finished_one() {
         }
         assert_eq!(numbers(&state), [1, 3, 4]);
         assert_eq!(pages(&after(state, &[(Rollback(None), "one")]).await), ["one"; 2]);
+    });
+}
+
+#[test]
+fn scaling_or_removal_does_not_finish_a_partly_deployed_release() {
+    with_paused_clock(async {
+        let [good, broken] = ["one", "broken"].map(|page| {
+            let deploy = json!({"replicas": 2, "update_config": {"failure_action": "continue"}});
+            let mut file = with(web(page), "deploy", deploy);
+            file["services"]["api"] = service("one", json!({"deploy": replicas(1)}));
+            File::new(swarm(file))
+        });
+        let deploy_partly = async |state: &State| {
+            let outcome = run_unwatched(state, Save, &broken, None).await;
+            assert!(outcome.output.contains("only partly deployed"), "{}", outcome.output);
+            outcome.state
+        };
+        let start = succeeds(&State::new(), Save, &good).await.state;
+        let start = deploy_partly(&start).await;
+        for edit in [ScaleTo("api", 2), RemoveService("api")] {
+            let state = succeeds(&start, edit, &broken).await.state;
+            let state = deploy_partly(&state).await;
+            let output = succeeds(&state, Rollback(None), &good).await.output;
+            assert!(output.contains("return to release 1"), "{edit:?}: {output}");
+        }
     });
 }
 

@@ -13,6 +13,8 @@ pub(super) struct Releases {
     kept: Vec<Release>,
     /// The commands that have failed since the last success.
     failures: Vec<FailedRun>,
+    /// Whether the last deployment or rollback that left changes has failed.
+    has_unfinished_deployment: bool,
 }
 
 struct Release {
@@ -106,7 +108,13 @@ impl Releases {
                 self.failures.push(FailedRun { operation, resumed: resumed.cloned() });
             }
         }
-        is_finished
+        if run.event.deploys_all() && has_begun && run.exit != Exit::RolledBack {
+            self.has_unfinished_deployment = run.exit != Exit::Succeeded;
+        }
+        let scales_partial_release = operation == Operation::Scale
+            && self.has_unfinished_deployment
+            && self.kept.last().is_some_and(|current| !current.is_finished);
+        is_finished && !scales_partial_release
     }
 
     /// Drops a release that differs from a later one only in its counts, or else the oldest.
