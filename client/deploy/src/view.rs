@@ -179,8 +179,20 @@ views! {
 }
 
 #[derive(Default, Deserialize)]
+#[serde(default)]
 pub(crate) struct Resources {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) limits: Limits,
+    #[serde(deserialize_with = "or_default")]
     pub(crate) reservations: Reservations,
+}
+
+#[derive(Default, Deserialize)]
+pub(crate) struct Limits {
+    pub(crate) cpus: Option<Scalar>,
+    /// In bytes.
+    pub(crate) memory: Option<Scalar>,
+    pub(crate) pids: Option<Scalar>,
 }
 
 #[derive(Default, Deserialize)]

@@ -130,6 +130,20 @@ objects! {
     struct TaskTemplate {
         container_spec: ContainerSpec,
         networks: Vec<Attachment>,
+        resources: TaskResources,
+    }
+
+    struct TaskResources {
+        limits: ResourceAmounts,
+        reservations: ResourceAmounts,
+    }
+
+    /// An amount that is not positive is unset.
+    struct ResourceAmounts {
+        #[serde(rename = "NanoCPUs")]
+        nano_cpus: f64,
+        memory_bytes: f64,
+        pids: f64,
     }
 
     struct Attachment {

@@ -14,7 +14,7 @@ use crate::output::{Output, all};
 use crate::plan::eligibility;
 use crate::run::input::Input;
 use crate::run::prepared::Prepared;
-use crate::run::swarm_objects::{ServiceSpec, SwarmStack};
+use crate::run::swarm_objects::{ServiceSpec, SwarmStack, TaskResources};
 use crate::templates::swarm::Task;
 use crate::view::{self, PortMode, Settings};
 
@@ -39,6 +39,7 @@ pub(in crate::run) async fn compare(
         let stated: Settings<'_> = view::read(&prepared.config["services"][&service.key]);
         warnings.extend(changed_command_line(&stated, live));
         warnings.extend(changed_ports(&stated, live));
+        warnings.extend(changed_resources(&stated, live));
         warnings.extend(changed_variables(service, live));
         warnings.extend(changed_labels(service, live));
         warnings.extend(changed_files(service, name, stack));
@@ -130,6 +131,30 @@ fn describe_port(published: u32, target: u32, protocol: &str, mode: PortMode) ->
     let protocol = escape_untrusted(&protocol.to_lowercase());
     let mode = if mode == PortMode::Host { " in host mode" } else { "" };
     format!("{published}{target}/{protocol}{mode}")
+}
+
+fn changed_resources(stated: &Settings<'_>, live: &ServiceSpec) -> Vec<String> {
+    let files = &stated.deploy.resources;
+    let TaskResources { limits, reservations } = &live.task_template.resources;
+    let amounts = [
+        ("limits.cpus", &files.limits.cpus, limits.nano_cpus / 1e9),
+        ("limits.memory", &files.limits.memory, limits.memory_bytes),
+        ("limits.pids", &files.limits.pids, limits.pids),
+        ("reservations.cpus", &files.reservations.cpus, reservations.nano_cpus / 1e9),
+        ("reservations.memory", &files.reservations.memory, reservations.memory_bytes),
+    ];
+    let warnings = amounts.into_iter().filter_map(|(key, ours, theirs)| {
+        let ours = ours.as_ref().and_then(|amount| amount.0.parse::<f64>().ok());
+        let ours = describe_amount(ours.unwrap_or_default());
+        let theirs = describe_amount(theirs);
+        (ours != theirs)
+            .then(|| format!("`resources.{key}` changes from {theirs} in Swarm to {ours}"))
+    });
+    warnings.collect()
+}
+
+fn describe_amount(amount: f64) -> String {
+    if amount > 0.0 { amount.to_string() } else { "none".to_owned() }
 }
 
 /// Finds what `docker service update --env-add` or another shell's variables have changed.
@@ -281,6 +306,30 @@ mod tests {
         );
         let warnings = changed_command_line(&stated, &live).concat();
         assert!(warnings.starts_with("its command") && !warnings.contains("key"), "{warnings}");
+        Ok(())
+    }
+
+    #[test]
+    fn resources_are_compared_with_swarm() -> serde_json::Result<()> {
+        let live: ServiceSpec = from_value(json!({"TaskTemplate": {"Resources": {
+            "Limits": {"NanoCPUs": 100_000_000, "MemoryBytes": 2048, "Pids": -1},
+            "Reservations": {"NanoCPUs": 250_000_000},
+        }}}))?;
+        let changes = |resources: serde_json::Value| {
+            let file = json!({"deploy": {"resources": resources}});
+            let stated: Settings<'_> = view::read(&file);
+            changed_resources(&stated, &live)
+        };
+        let limits = json!({"cpus": 0.1, "memory": "2048"});
+        assert!(changes(json!({"limits": limits, "reservations": {"cpus": "0.250"}})).is_empty());
+        assert_eq!(
+            changes(json!({"limits": {"cpus": "0.10", "memory": "1024", "pids": 50}})),
+            [
+                "`resources.limits.memory` changes from 2048 in Swarm to 1024",
+                "`resources.limits.pids` changes from none in Swarm to 50",
+                "`resources.reservations.cpus` changes from 0.25 in Swarm to none",
+            ]
+        );
         Ok(())
     }
 }
