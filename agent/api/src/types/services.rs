@@ -318,6 +318,7 @@ pub struct Service {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub one_replica: bool,
     /// The node that a single-replica service is pinned to; absent until it has had a backend.
+    /// It has no effect while the service has standbys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub home: Option<String>,
     /// Its backends outside the cluster.

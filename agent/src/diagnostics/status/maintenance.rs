@@ -66,10 +66,11 @@ pub(crate) fn policy_counts(state: &ClusterState) -> BTreeMap<&str, u64> {
         .collect()
 }
 
-/// The node of each pinned service.
+/// The node of each pinned service. A pin has no effect on a service with standbys.
 pub(crate) fn pins(state: &ClusterState) -> BTreeMap<String, String> {
     let single = state.services.values().filter(|service| service.body.spec.one_replica);
     single
+        .filter(|service| state.deployment_of(service).is_none_or(|own| own.standbys().is_empty()))
         .filter_map(|service| Some((service.name(), state.node_name(service.home.as_ref()?.node?))))
         .collect()
 }
@@ -137,5 +138,21 @@ mod tests {
                 "new networks are encrypted by default"
             ]
         );
+    }
+
+    #[test]
+    fn service_with_standbys_is_not_reported_as_pinned() {
+        let mut cluster = Cluster::new(2);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let id = cluster.service(0, app, "web", "10.0.0.100");
+        let node = Some(cluster.node(0));
+        let web = cluster.state.services.get_mut(&id).expect("created");
+        web.body.spec.project = Some("shop".into());
+        web.body.spec.one_replica = true;
+        web.home = Some(PinnedNode { service: web.name(), revision: 1, node, others: [].into() });
+        assert_eq!(pins(&cluster.state).len(), 1);
+        let standbys = vec![gossip::Standby { node: cluster.node(1), container: "c1".into() }];
+        cluster.deployment().failover = Some(gossip::Failover { standbys, ..Default::default() });
+        assert!(pins(&cluster.state).is_empty());
     }
 }

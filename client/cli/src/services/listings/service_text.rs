@@ -10,6 +10,17 @@ use deploy::ServiceStatus;
 use super::services::replicas;
 use crate::terminal::output::{Fields, Table, id_cell, labels, list, list_or_none};
 
+/// How many replicas get traffic, and where. A pin has no effect on a service with standbys.
+fn replica_rule(service: &Service) -> String {
+    let has_standbys =
+        service.failover.as_ref().is_some_and(|failover| !failover.standbys.is_empty());
+    match (service.one_replica && !has_standbys, &service.home) {
+        (true, Some(home)) => format!("one, on {home}"),
+        (true, None) => "one".into(),
+        (false, _) => "any number".into(),
+    }
+}
+
 /// The ready backends, out of the replicas that `overlayd up` deployed or else out of all backends.
 fn readiness(service: &Service) -> String {
     let Service { ready, backends, missing, .. } = *service;
@@ -161,14 +172,7 @@ pub(in crate::services) fn details(detail: &ServiceDetail) -> String {
         .field("health", api::mask::health(&health_text(&service.health)))
         .field("allow from", service.allow_from.as_ref().map_or_else(|| "all".into(), list))
         .field("external", list(&service.external))
-        .field(
-            "replicas",
-            match (service.one_replica, &service.home) {
-                (true, Some(home)) => format!("one, on {home}"),
-                (true, None) => "one".into(),
-                (false, _) => "any number".into(),
-            },
-        )
+        .field("replicas", replica_rule(service))
         .field("labels", labels(&service.labels))
         .field("requested by", &service.requested_by)
         .field("revision", service.revision)
@@ -261,5 +265,17 @@ mod tests {
             text.lines().filter_map(|line| line.rsplit("  ").next()).collect();
         assert_eq!(last_column, ["STANDBYS", "1 idle, 1 running (at risk: needs h2)", "-"]);
         assert!(!table(&services[1..], &[], false).contains("STANDBYS"));
+    }
+
+    #[test]
+    fn pin_is_not_shown_for_a_service_with_standbys() {
+        use api::types::{StandbyState, StandbyStatus};
+        let plain = crate::fixtures::services().remove(0);
+        let mut web = Service { one_replica: true, home: Some("h1".into()), ..plain };
+        assert_eq!(replica_rule(&web), "one, on h1");
+        let standby =
+            StandbyStatus { node: "h2".into(), container: "c1".into(), state: StandbyState::Idle };
+        web.failover = Some(FailoverStatus { standbys: vec![standby], critical_nodes: Vec::new() });
+        assert_eq!(replica_rule(&web), "any number");
     }
 }

@@ -62,8 +62,9 @@ impl Records {
         all.filter(|backend| backend.container.is_some())
     }
 
+    /// A pin has no effect on a service with standbys.
     pub(in crate::run) fn pinned_node(&self) -> Option<&str> {
-        self.detail.as_ref()?.service.home.as_deref()
+        self.detail.as_ref()?.service.home.as_deref().filter(|_| self.standbys().next().is_none())
     }
 
     /// Whether a container was replaced while its node was down.
@@ -75,5 +76,27 @@ impl Records {
 
     pub(super) fn standbys(&self) -> impl Iterator<Item = &Standby> {
         self.deployment.failover.iter().flat_map(|failover| &failover.standbys)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use api::types::{Failover, Service};
+
+    use super::*;
+
+    #[test]
+    fn service_with_standbys_has_no_pinned_node() {
+        let service = Service { one_replica: true, home: Some("h1".into()), ..Service::default() };
+        let mut records = Records {
+            deployment: Deployment::default(),
+            detail: Some(ServiceDetail { service, serving: Vec::new(), not_held: Vec::new() }),
+            release: None,
+            crashes: BTreeMap::new(),
+        };
+        assert_eq!(records.pinned_node(), Some("h1"));
+        let standbys = vec![Standby { node: "h2".into(), container: "c1".into() }];
+        records.deployment.failover = Some(Failover { standbys, ..Failover::default() });
+        assert_eq!(records.pinned_node(), None);
     }
 }
