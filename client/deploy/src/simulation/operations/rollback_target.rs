@@ -84,22 +84,18 @@ fn partly_deployed_releases_do_not_evict_the_last_finished_one() {
 #[test]
 fn scaling_or_removal_does_not_finish_a_partly_deployed_release() {
     with_paused_clock(async {
-        let [good, broken] = ["one", "broken"].map(|page| {
+        let [good, broken, still_broken] = ["one", "broken", "still-broken"].map(|page| {
             let deploy = json!({"replicas": 2, "update_config": {"failure_action": "continue"}});
             let mut file = with(web(page), "deploy", deploy);
             file["services"]["api"] = service("one", json!({"deploy": replicas(1)}));
             File::new(swarm(file))
         });
-        let deploy_partly = async |state: &State| {
-            let outcome = run_unwatched(state, Save, &broken, None).await;
-            assert!(outcome.output.contains("only partly deployed"), "{}", outcome.output);
-            outcome.state
-        };
         let start = succeeds(&State::new(), Save, &good).await.state;
-        let start = deploy_partly(&start).await;
+        let partial = run_unwatched(&start, Save, &broken, None).await;
+        assert!(partial.output.contains("only partly deployed"), "{}", partial.output);
         for edit in [ScaleTo("api", 2), RemoveService("api")] {
-            let state = succeeds(&start, edit, &broken).await.state;
-            let state = deploy_partly(&state).await;
+            let state = succeeds(&partial.state, edit, &broken).await.state;
+            let state = run_unwatched(&state, Save, &still_broken, None).await.state;
             let output = succeeds(&state, Rollback(None), &good).await.output;
             assert!(output.contains("return to release 1"), "{edit:?}: {output}");
         }
