@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay::kernel::{adapt_time_wait, restore_time_wait};
+use overlay::kernel::{SysctlFiles, adapt_time_wait, restore_time_wait};
 use tokio::time::sleep;
 use tracing::trace;
 
@@ -17,6 +17,7 @@ pub(crate) async fn run(reconcile: reconcile::Handle) -> anyhow::Result<()> {
         let intent = target.as_ref().map(|target| &target.desired.intent);
         intent.is_some_and(|intent| intent.networks.is_empty() && intent.physical.is_empty())
     };
+    let mut files = SysctlFiles::default();
     loop {
         if is_idle(&targets.borrow()) {
             if let Err(error) = restore_time_wait() {
@@ -24,7 +25,7 @@ pub(crate) async fn run(reconcile: reconcile::Handle) -> anyhow::Result<()> {
             }
             targets.wait_for(|target| !is_idle(target)).await?;
         }
-        if let Err(error) = adapt_time_wait() {
+        if let Err(error) = adapt_time_wait(&mut files) {
             trace!(%error, "cannot adapt conntrack's timeout for closed connections");
         }
         sleep(INTERVAL).await;

@@ -1,8 +1,9 @@
 //! Reports how full the conntrack table is.
 
-use std::{fs, io};
+use std::io;
 
 use crate::kernel::Kernel;
+use crate::kernel::host::sysctl_files::SysctlFiles;
 use crate::state::NetnsKey;
 
 impl Kernel {
@@ -24,9 +25,13 @@ impl Kernel {
 ///
 /// Conntrack is not loaded.
 pub fn current_conntrack_usage() -> io::Result<(u64, u64)> {
-    let read = |what: &str| {
-        let text = fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{what}"))?;
-        text.trim().parse::<u64>().map_err(io::Error::other)
+    read_usage(&mut SysctlFiles::default())
+}
+
+pub(super) fn read_usage(files: &mut SysctlFiles) -> io::Result<(u64, u64)> {
+    let mut read = |what: &str| {
+        let text = files.read(format!("/proc/sys/net/netfilter/nf_conntrack_{what}"))?;
+        text.parse::<u64>().map_err(io::Error::other)
     };
     Ok((read("count")?, read("max")?))
 }

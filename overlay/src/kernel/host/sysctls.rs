@@ -52,10 +52,9 @@ pub(crate) fn read_here(
     wanted
         .iter()
         .filter_map(|(path, value)| {
-            if lacks(path) {
-                return Some((path.clone(), value.clone()));
-            }
-            let current = files.read(format!("/proc/sys/{path}")).ok()?;
+            let Ok(current) = files.read(format!("/proc/sys/{path}")) else {
+                return lacks(path).then(|| (path.clone(), value.clone()));
+            };
             let seconds = |text: &str| text.parse::<u32>().ok();
             let is_on_already = is_overlay_forwarding(path, value) && current != "0"
                 || path == SRC_VALID_MARK_SYSCTL && src_valid_mark_satisfies(&current, value);
