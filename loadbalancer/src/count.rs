@@ -10,7 +10,7 @@
 //! ```
 //! A packet without DNAT costs only two conntrack status checks.
 
-use nft::{Rules, SharedChain};
+use nft::{DYNAMIC_SET_SIZE, Rules, SharedChain};
 
 use crate::events::mute_closed;
 use crate::pick::SLOT;
@@ -139,13 +139,8 @@ fn declare(
     for counted in TrafficCounter::ALL {
         for ((_, address), set) in families.iter().zip(counted.sets(prefix)) {
             let kind = kind(address);
-            table.set(
-                set,
-                format!("{kind}; size {SIZE}; flags dynamic,timeout; timeout 1d; counter"),
-            );
+            let limits = format!("size {DYNAMIC_SET_SIZE}; flags dynamic,timeout; timeout 1d");
+            table.set(set, format!("{kind}; {limits}; counter"));
         }
     }
 }
-
-/// The capacity of each set. Further keys are not counted.
-const SIZE: u32 = 65_536;

@@ -19,7 +19,7 @@
 
 use std::net::IpAddr;
 
-use nft::{Rules, SharedChain, element};
+use nft::{DYNAMIC_SET_SIZE, Rules, SharedChain, element};
 
 use crate::aliases::LocalPort;
 use crate::service::{IpFamily, PortMapping, Protocol};
@@ -79,7 +79,7 @@ fn declare_sets(table: &mut Rules, d: &str) {
         ("tried", "1s"), // Its client may still respond.
     ];
     for (name, timeout) in flow_sets {
-        let limits = format!("size 65535; flags dynamic,timeout; timeout {timeout}");
+        let limits = format!("size {DYNAMIC_SET_SIZE}; flags dynamic,timeout; timeout {timeout}");
         let spec = format!("type {address} . {port} . {port}; {limits}");
         table.set(format!("mesh_lost_{name}{d}"), spec);
     }

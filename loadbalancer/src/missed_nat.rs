@@ -4,7 +4,7 @@
 //! A SYN can miss it while the table is replaced. A FIN misses it if its conntrack entry is lost,
 //! because a FIN creates none. Only the first FINs are dropped, in case the entry never returns.
 
-use nft::{Rules, SharedChain, element};
+use nft::{DYNAMIC_SET_SIZE, Rules, SharedChain, element};
 
 use crate::service::{IpFamily, PortMapping, Protocol};
 
@@ -42,7 +42,7 @@ pub(crate) fn declare_in_network(table: &mut Rules) {
 /// Declares the chain that drops a client's first FINs.
 fn declare_fin_drops(table: &mut Rules) {
     let rules = [("4", "ip"), ("6", "ip6")].map(|(d, ip)| {
-        let limits = "size 65535; flags dynamic,timeout; timeout 1m";
+        let limits = format!("size {DYNAMIC_SET_SIZE}; flags dynamic,timeout; timeout 1m");
         table.set(
             format!("mesh_missed_fin{d}"),
             format!("type ipv{d}_addr . inet_service; {limits}"),

@@ -16,7 +16,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use nft::{Elements, Rules, add_element, element};
+use nft::{DYNAMIC_SET_SIZE, Elements, Rules, add_element, element};
 
 use crate::service::{IpFamily, Service};
 
@@ -32,8 +32,9 @@ pub(crate) fn declare(table: &mut Rules, destinations: Option<&[&str]>) {
         table.set(format!("vip_retry_from{d}"), format!("type ipv{d}_addr"));
         table.set(format!("vip_serving{d}"), format!("type ipv{d}_addr"));
     }
-    let dynamic =
-        |key, timeout| format!("{key}; size {SIZE}; flags dynamic,timeout; timeout {timeout}");
+    let dynamic = |key, timeout| {
+        format!("{key}; size {DYNAMIC_SET_SIZE}; flags dynamic,timeout; timeout {timeout}")
+    };
     let window = format!("{WINDOW_MS}ms");
     table.set("vip_retry_open", dynamic("typeof tcp ackseq", window.as_str()));
     table.set("vip_retry_seen", dynamic("typeof tcp ackseq", "30s"));
@@ -111,5 +112,3 @@ pub(crate) fn add_backends(elements: &mut Elements, service: &Service) {
 /// How long an attempt's resets are dropped. Common TCP stacks retransmit a SYN after 1 s and after
 /// 3 s, so the last attempt is made after 3 s.
 const WINDOW_MS: u32 = 2500;
-/// The capacity of each dynamic set.
-const SIZE: u32 = 65_536;

@@ -25,7 +25,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use nft::Rules;
 
-use crate::policies::{FLOWS_SIZE, FLOWS_TIMEOUT, REFUSED};
+use crate::policies::{FLOWS_TIMEOUT, REFUSED};
 
 /// The sources that a sandbox's rules distinguish among the clients that connect to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -108,7 +108,7 @@ impl FlowSets {
         match self {
             Self::Client => 3072,
             Self::Server => 768,
-            Self::Denied => FLOWS_SIZE,
+            Self::Denied => nft::DYNAMIC_SET_SIZE,
             Self::Sources => 4096,
         }
     }

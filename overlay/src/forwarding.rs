@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 
-use nft::{Chain, Ruleset, Set};
+use nft::{Chain, DYNAMIC_SET_SIZE, Ruleset, Set};
 
 /// The counter of forwarded packets that are dropped because they are not overlay traffic. A host
 /// table without this counter was written by release 0.1.0.
@@ -85,7 +85,8 @@ pub(crate) fn restrict(ruleset: &mut Ruleset, forwarding: &HostForwarding, is_ne
         "meta iifkind \"bridge\" update @same_bridge { iif . iif } iif . oif @same_bridge accept"
             .into(),
     ];
-    let pairs = "type iface_index . iface_index; size 65535; flags dynamic,timeout; timeout 1h";
+    let limits = format!("size {DYNAMIC_SET_SIZE}; flags dynamic,timeout; timeout 1h");
+    let pairs = format!("type iface_index . iface_index; {limits}");
     ruleset.sets.insert("same_bridge".into(), Set::from_spec(pairs));
     ruleset
         .chains

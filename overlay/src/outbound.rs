@@ -18,7 +18,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use nft::{Elements, Family, Rules, element};
+use nft::{DYNAMIC_SET_SIZE, Elements, Family, Rules, element};
 use types::{Hash, MacAddr};
 
 use self::learned::PORT_KEYS;
@@ -172,7 +172,7 @@ fn deny(rules: &mut Rules, network: &NetworkIntent) {
         rules.ruleset.merge(&refusals());
     }
     for (set, timeout) in [("outbound_paused", "2s"), ("outbound_seen", "5m")] {
-        let flags = format!("size 65535; flags dynamic,timeout; timeout {timeout}");
+        let flags = format!("size {DYNAMIC_SET_SIZE}; flags dynamic,timeout; timeout {timeout}");
         rules.set(set, format!("type inet_service . inet_service; {flags}"));
     }
     let named = format!("ct mark {:#x}-{:#x}", NAME_MARKS + 1, NAME_MARKS | !MARK_PREFIX);

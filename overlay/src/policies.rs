@@ -21,7 +21,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use nft::{Chain, Rules, Ruleset, Set, Value, add_element, element};
+use nft::{Chain, DYNAMIC_SET_SIZE, Rules, Ruleset, Set, Value, add_element, element};
 use types::{MacAddr, link_local};
 
 use crate::intent::NetworkIntent;
@@ -50,8 +50,9 @@ pub const REFUSED: [&str; 2] = ["policy_refused4", "policy_refused6"];
 /// both directions are recorded.
 pub const SEEN: [&str; 2] = ["policy_seen4", "policy_seen6"];
 
-/// The most elements in each of [`REFUSED`] and [`SEEN`].
-pub(crate) const FLOWS_SIZE: usize = 65_535;
+/// The capacity of a watched network's sets. Another value would replace the bridge table in an
+/// upgrade, and lose the connections that [`SEEN`] has recorded.
+const WATCH_SET_SIZE: usize = 65_535;
 /// How long an element of `REFUSED` or `SEEN` remains after its last packet, in whole hours.
 pub(crate) const FLOWS_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -248,8 +249,8 @@ pub(crate) fn refusals() -> Ruleset {
     let mut rules = Ruleset::default();
     rules.counters.insert("refused_by_policy".into());
     for (_, address, digit) in FAMILIES {
-        rules.sets.insert(format!("policy_refused{digit}"), flow_set(address));
-        rules.sets.insert(format!("policy_told{digit}"), senders(address));
+        rules.sets.insert(format!("policy_refused{digit}"), flow_set(address, DYNAMIC_SET_SIZE));
+        rules.sets.insert(format!("policy_told{digit}"), senders(address, DYNAMIC_SET_SIZE));
     }
     let mut chain = |name: &str, chain| rules.chains.insert(name.into(), chain);
     let mut refuse = vec!["counter name refused_by_policy".to_string()];
@@ -414,8 +415,8 @@ fn watch(network: &NetworkIntent) -> Ruleset {
             "update @policy_news{digit} {{ {ip} saddr limit rate over 60/minute burst 600 packets }} accept"
         ));
         watch.push(format!("update @policy_seen{digit} {{ {flow} counter }}"));
-        rules.sets.insert(format!("policy_seen{digit}"), flow_set(address));
-        rules.sets.insert(format!("policy_news{digit}"), senders(address));
+        rules.sets.insert(format!("policy_seen{digit}"), flow_set(address, WATCH_SET_SIZE));
+        rules.sets.insert(format!("policy_news{digit}"), senders(address, WATCH_SET_SIZE));
     }
     let watch = Chain::base("type filter hook prerouting priority -286", watch);
     rules.chains.insert("policy_watch".into(), watch);
@@ -423,16 +424,16 @@ fn watch(network: &NetworkIntent) -> Ruleset {
 }
 
 /// A dynamic set keyed by `CLIENT . SERVER . PROTOCOL . PORT`.
-fn flow_set(address: &str) -> Set {
+fn flow_set(address: &str, size: usize) -> Set {
     let hours = FLOWS_TIMEOUT.as_secs() / 3600;
     Set::from_spec(format!(
-        "type {address} . {address} . inet_proto . inet_service; size {FLOWS_SIZE}; flags dynamic,timeout; timeout {hours}h; counter"
+        "type {address} . {address} . inet_proto . inet_service; size {size}; flags dynamic,timeout; timeout {hours}h; counter"
     ))
 }
 
 /// A dynamic set of source addresses, each with a rate limiter.
-fn senders(address: &str) -> Set {
-    Set::from_spec(format!("type {address}; size 65535; flags dynamic,timeout; timeout 1h"))
+fn senders(address: &str, size: usize) -> Set {
+    Set::from_spec(format!("type {address}; size {size}; flags dynamic,timeout; timeout 1h"))
 }
 
 /// Matches IPv6 neighbour discovery.

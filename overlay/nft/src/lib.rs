@@ -18,6 +18,13 @@ pub const TABLE: &str = "overlayd";
 /// saves time, and is not written to a kernel without conntrack events.
 pub const MUTE_EVENTS: &str = "ct event set new";
 
+/// The capacity of a large set that packets fill.
+///
+/// The kernel sizes a new set's hash table by the low 16 bits of its capacity (`nelem_hint`), and
+/// walks that table every second to expire elements. With this value, the table starts small and
+/// grows on demand. With 65,535, an empty set would take 2 MiB.
+pub const DYNAMIC_SET_SIZE: usize = 65_536;
+
 const SHAPE_PREFIX: &str = "shape_";
 
 /// Families of nft tables.

@@ -80,6 +80,6 @@ impl Kernel {
     }
 }
 
-/// The extra read budget for the counters of a sandbox's table. A dynamic set has up to 65,535
+/// The extra read budget for the counters of a sandbox's table. A dynamic set has up to 65,536
 /// elements.
 const COUNTERS_BYTES: usize = 16 << 20;
