@@ -11,6 +11,7 @@ use bollard::models::{
     RestartPolicyNameEnum,
 };
 use failover::{Action, Container, Inventory, Status};
+use gossip::EndpointId;
 use humantime::parse_rfc3339;
 use inspection::{Snapshot, mac_address_label};
 use tokio::time::sleep;
@@ -114,8 +115,7 @@ impl Executor {
     }
 
     async fn set_draining(&self, draining: bool) -> anyhow::Result<()> {
-        self.agent.docker.containers.subscribe().wait_for(Option::is_some).await?;
-        for endpoint in self.agent.docker.endpoints_of(&self.container.id) {
+        for endpoint in self.endpoints().await? {
             drain_container_for(&self.joined, endpoint, draining, self.joined.id).await?;
         }
         Ok(())
@@ -139,10 +139,12 @@ impl Executor {
 
     /// Docker's own restart would also start a container that was stopped on purpose meanwhile.
     async fn restart(&self, reason: &str) -> anyhow::Result<()> {
-        if !self.container.is_restart_pending || self.gets_traffic() {
+        if !self.container.is_restart_pending || self.is_sidecar_with_endpoints().await? {
             self.drain().await?;
             sleep(self.container.drain_time()).await;
-            if self.status_unless_replaced().await? != Some(Status::Running) {
+            // An earlier agent may have begun the stop, which is then no reason to give up.
+            let is_resumed = self.container.is_restart_pending && self.container.is_drained;
+            if !is_resumed && self.status_unless_replaced().await? != Some(Status::Running) {
                 self.forget(Change::Restart);
                 return self.undrain().await;
             }
@@ -160,10 +162,15 @@ impl Executor {
     }
 
     /// A sidecar in its owner's network namespace has no endpoints.
-    fn gets_traffic(&self) -> bool {
-        self.container.runs()
-            && !self.container.is_drained
-            && !self.agent.docker.endpoints_of(&self.container.id).is_empty()
+    async fn is_sidecar_with_endpoints(&self) -> anyhow::Result<bool> {
+        let is_sidecar = self.joined.host.pending.has_sidecar_restart(&self.container.id);
+        Ok(is_sidecar && self.container.runs() && !self.endpoints().await?.is_empty())
+    }
+
+    /// Waits until the agent has listed Docker's containers.
+    async fn endpoints(&self) -> anyhow::Result<Vec<EndpointId>> {
+        self.agent.docker.containers.subscribe().wait_for(Option::is_some).await?;
+        Ok(self.agent.docker.endpoints_of(&self.container.id))
     }
 
     async fn retry_start(&self) -> anyhow::Result<()> {
@@ -216,10 +223,8 @@ impl Executor {
         let mut sidecars = Vec::new();
         for Container { id, .. } in candidates {
             let path = format!("/containers/{id}/json");
-            // It may have been removed since the listing.
-            let Ok(details) = raw::get(&self.agent.config.docker.socket, &path).await else {
-                continue;
-            };
+            // After a failure, the owner is still marked, so the next attempt lists them again.
+            let details = raw::get(&self.agent.config.docker.socket, &path).await?;
             let snapshot = Snapshot::new(details);
             let settings = &snapshot.host_config;
             let has_policy = !matches!(settings.restart_policy.name.as_str(), "" | "no");
