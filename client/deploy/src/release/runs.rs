@@ -57,7 +57,8 @@ pub(crate) fn edit_stays_unfinished(
 ) -> bool {
     let is_partial = releases.last().is_some_and(|current| !is_finished(runs, current));
     // Only an equal release replaces the last finished one.
-    let repeats_finished = last_finished(runs, releases).is_some_and(|id| !staged.contains(id));
+    let finished = releases.iter().rfind(|id| is_finished(runs, id));
+    let repeats_finished = finished.is_some_and(|id| !staged.contains(id));
     is_partial && !repeats_finished && unfinished_deployment(runs).is_some()
 }
 
@@ -229,5 +230,10 @@ mod tests {
         assert!(!stays_after(Scale, "2", &releases), "only a scaling has failed");
         assert!(!stays_after(Deploy, "unsaved", &releases), "release 2 has finished");
         assert!(!stays_after(Deploy, "2", &releases[1..]), "release 3 repeats release 1");
+
+        let unfinished_release = Some("1".to_owned());
+        let first =
+            Run { operation: Deploy, unfinished_release, outcome: Failed, ..Run::default() };
+        assert!(edit_stays_unfinished(&[first], &releases[..1], &releases[1..2]), "none finished");
     }
 }
