@@ -407,6 +407,7 @@ pub(crate) fn multicast() -> Ruleset {
     // Keep the router's ARP and ND requests local. Their targets do not exist, and remote endpoints
     // would learn this router's MAC for their own gateway.
     let own = [format!(r#"oifname "vx0" {} drop"#, TO_ONE.replace("==", "!="))];
+    // Another size would replace the bridge table in an upgrade: see `WATCH_SET_SIZE`.
     ruleset(
         &[("multicast_senders", "type ifname; size 65535; flags dynamic,timeout; timeout 1m")],
         &["multicast_limit"],
