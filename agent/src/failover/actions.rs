@@ -1,7 +1,7 @@
 //! Carries out the controller's actions through Docker.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use api::compose::PROJECT;
@@ -228,9 +228,9 @@ impl Executor {
             let snapshot = Snapshot::new(details);
             let settings = &snapshot.host_config;
             let has_policy = !matches!(settings.restart_policy.name.as_str(), "" | "no");
-            let is_older = parse_rfc3339(&snapshot.state.started_at).ok() < owner_start;
+            let start = parse_rfc3339(&snapshot.state.started_at).ok();
             if has_policy
-                && is_older
+                && started_before(start, owner_start, SystemTime::now())
                 && settings.namespace_owners().any(|owner| self.container.is_known_as(owner))
             {
                 sidecars.push(id);
@@ -260,9 +260,29 @@ impl Executor {
     }
 }
 
+/// Whether a sidecar started before its owner, which has just started. A start in the future was
+/// recorded before the clock stepped back.
+fn started_before(sidecar: Option<SystemTime>, owner: Option<SystemTime>, now: SystemTime) -> bool {
+    sidecar < owner || sidecar > Some(now)
+}
+
 /// How long `overlayd up` may take to rename a container that it has stopped.
 const PARKING_TIME: Duration = Duration::from_secs(2);
 /// Docker responds only after the container's `stop_grace_period`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Limits the rate of an action that keeps failing.
 const AFTER_FAILURE: Duration = Duration::from_secs(2);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sidecar_from_before_a_backward_clock_step_is_older_than_its_owner() {
+        let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        let is_older = |start| started_before(Some(at(start)), Some(at(100)), at(102));
+        assert!(is_older(99));
+        assert!(!is_older(101));
+        assert!(is_older(3700));
+    }
+}
