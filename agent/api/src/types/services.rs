@@ -369,6 +369,15 @@ pub struct ServiceNetwork {
     pub name_held_by: Option<String>,
 }
 
+impl Service {
+    /// Whether only one replica gets traffic. A service with standbys ignores `one_replica`.
+    pub fn is_limited_to_one_replica(&self) -> bool {
+        let has_standbys =
+            self.failover.as_ref().is_some_and(|failover| !failover.standbys.is_empty());
+        self.one_replica && !has_standbys
+    }
+}
+
 /// A service with its backends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceDetail {

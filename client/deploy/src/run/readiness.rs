@@ -79,8 +79,8 @@ pub(super) fn as_backend(
         return Verdict::Waiting(format!("is not a backend of {}", service.name));
     }
     let is_pinned_elsewhere = service.home.as_ref().is_some_and(|home| *home != container.node);
-    let is_standby =
-        service.one_replica && (is_pinned_elsewhere || others.iter().any(|backend| backend.ready));
+    let is_standby = service.is_limited_to_one_replica()
+        && (is_pinned_elsewhere || others.iter().any(|backend| backend.ready));
     for backend in own.into_iter().filter(|backend| !backend.ready) {
         let is_fit = backend.health().can_serve() && !backend.draining;
         if is_fit && (is_standby || is_on_drained_node || backend.weight == 0) {
@@ -104,6 +104,8 @@ const SELECTION_TIME: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests {
+    use api::types::{Service, StandbyState, StandbyStatus};
+
     use super::*;
 
     const STABLE: Duration = Duration::from_secs(5);
@@ -128,6 +130,26 @@ mod tests {
         assert!(matches!(at(6), Verdict::Failing(_)));
         assert!(matches!(at(10), Verdict::Waiting(_)));
         assert_eq!(at(11), Verdict::Ready);
+    }
+
+    #[test]
+    fn a_pin_excuses_a_backend_without_traffic_only_if_there_are_no_standbys() {
+        let container = Container { id: "abc".into(), node: "h2".into(), ..Container::default() };
+        let backend = serde_json::json!({
+            "id": "1", "name": "web", "network": "app", "node": "h2", "container": "abc",
+            "ips": [], "health": "healthy", "weight": 1, "ready": false,
+        });
+        let mut detail = ServiceDetail {
+            service: Service { one_replica: true, home: Some("h1".into()), ..Service::default() },
+            serving: vec![serde_json::from_value(backend).expect("a backend")],
+            not_held: Vec::new(),
+        };
+        assert_eq!(as_backend(&detail, &container, false, STABLE), Verdict::Ready);
+
+        let standby =
+            StandbyStatus { node: "h3".into(), container: "def".into(), state: StandbyState::Idle };
+        detail.service.failover.get_or_insert_default().standbys.push(standby);
+        assert!(matches!(as_backend(&detail, &container, false, STABLE), Verdict::Waiting(_)));
     }
 
     #[test]

@@ -10,11 +10,9 @@ use deploy::ServiceStatus;
 use super::services::replicas;
 use crate::terminal::output::{Fields, Table, id_cell, labels, list, list_or_none};
 
-/// How many replicas get traffic, and where. A pin has no effect on a service with standbys.
+/// How many replicas get traffic, and where.
 fn replica_rule(service: &Service) -> String {
-    let has_standbys =
-        service.failover.as_ref().is_some_and(|failover| !failover.standbys.is_empty());
-    match (service.one_replica && !has_standbys, &service.home) {
+    match (service.is_limited_to_one_replica(), &service.home) {
         (true, Some(home)) => format!("one, on {home}"),
         (true, None) => "one".into(),
         (false, _) => "any number".into(),
