@@ -7,7 +7,7 @@ use std::fmt;
 use types::spec::{HealthGate, Selector, ServiceSpec};
 use types::{EndpointId, NetworkId, NodeId, ServiceId};
 
-use crate::body::{EndpointHealth, Health};
+use crate::body::{Deployment, EndpointHealth, Health};
 
 use super::{ClusterState, Endpoint, Node, Service, Tag};
 
@@ -86,13 +86,19 @@ impl ClusterState {
             Backend { endpoint, weight, ineligible, starting: starting && weight > 0 }
         };
         let mut backends: Vec<_> = found.into_iter().map(backend).collect();
-        // `apply` can pin a service that has standbys, which must still get its traffic.
-        let has_standbys =
-            || self.deployment_of(service).is_some_and(|own| !own.standbys().is_empty());
-        if spec.one_replica && !has_standbys() {
+        if self.is_limited_to_one_replica(service) {
             self.keep_one(service, &mut backends);
         }
         backends
+    }
+
+    /// Whether only the replica on the pinned node gets traffic. `apply` can pin a service that has
+    /// standbys, which must still get its traffic. Standbys on removed nodes are ignored.
+    pub fn is_limited_to_one_replica(&self, service: &Service) -> bool {
+        let has_standbys = |deployment: &Deployment| {
+            deployment.standbys().iter().any(|standby| self.nodes.contains_key(&standby.node))
+        };
+        service.body.spec.one_replica && !self.deployment_of(service).is_some_and(has_standbys)
     }
 
     /// Restricts a single-replica service to the oldest fit backend per network on its pinned node,

@@ -132,3 +132,25 @@ fn one_off_with_the_services_port_serves_it_only_without_a_replica_or_a_pin_else
     shop.scene.body(replica).service = Some("shop_web".into());
     assert_eq!(shop.backends(), [replica]);
 }
+
+#[test]
+fn pin_keeps_traffic_from_a_one_off_unless_a_member_has_a_standby() {
+    let mut shop = Shop::with_aliases(true);
+    let other = shop.scene.cluster.node(1);
+    let service = shop.service();
+    service.body.spec.one_replica = true;
+    service.home = Some(PinnedNode {
+        service: service.name(),
+        revision: 1,
+        node: Some(other),
+        others: BTreeSet::new(),
+    });
+
+    let removed = Cluster::new(3).node(2);
+    for (node, expected) in [(other, vec![shop.one_off]), (removed, vec![])] {
+        let standbys = vec![gossip::Standby { node, container: "c1".into() }];
+        let failover = gossip::Failover { standbys, ..Default::default() };
+        shop.scene.cluster.deployment().failover = Some(failover);
+        assert_eq!(shop.backends(), expected);
+    }
+}

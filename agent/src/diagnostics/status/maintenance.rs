@@ -68,9 +68,8 @@ pub(crate) fn policy_counts(state: &ClusterState) -> BTreeMap<&str, u64> {
 
 /// The node of each pinned service. A pin has no effect on a service with standbys.
 pub(crate) fn pins(state: &ClusterState) -> BTreeMap<String, String> {
-    let single = state.services.values().filter(|service| service.body.spec.one_replica);
+    let single = state.services.values().filter(|service| state.is_limited_to_one_replica(service));
     single
-        .filter(|service| state.deployment_of(service).is_none_or(|own| own.standbys().is_empty()))
         .filter_map(|service| Some((service.name(), state.node_name(service.home.as_ref()?.node?))))
         .collect()
 }
