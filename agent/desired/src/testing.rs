@@ -268,7 +268,7 @@ impl Cluster {
             body,
             written_by: node,
             by_manager: true,
-            home: None,
+            pin: None,
             claimed,
             checked: claimed,
             conflict: None,

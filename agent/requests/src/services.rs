@@ -262,9 +262,9 @@ impl<'a> View<'a> {
                 allow_to: spec.allow_to.as_ref().map(|list| list.texts()),
                 sources: spec.sources.as_ref().map(|list| list.texts()),
                 home: service
-                    .home
+                    .pin
                     .as_ref()
-                    .and_then(|home| home.node)
+                    .and_then(|pin| pin.node)
                     .filter(|_| spec.one_replica)
                     .map(|node| state.node_name(node)),
                 external: spec.external.iter().map(ToString::to_string).collect(),

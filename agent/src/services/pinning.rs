@@ -41,7 +41,7 @@ pub(crate) async fn run(
     let mut members = joined.gossip.members();
     let mut tunnels = joined.probes.subscribe();
     joined.caught_up().await;
-    let mut homes = PinTimers::default();
+    let mut timers = PinTimers::default();
     loop {
         let state = states.borrow_and_update().clone();
         members.borrow_and_update();
@@ -54,19 +54,19 @@ pub(crate) async fn run(
                 && host(&joined, node) == HostStatus::Lost
         };
         let is_gone = |one: &Endpoint| ended.contains(&one.body.id) || is_lost(one.node);
-        let (words, mut next) = match joined.is_manager() {
+        let (pins, mut next) = match joined.is_manager() {
             true => {
                 let has_pins = state.services.values().any(|service| service.body.spec.one_replica);
-                homes.plan_pins(&state, has_pins && most_answer(&joined, &state), is_gone, now)
+                timers.plan_pins(&state, has_pins && most_answer(&joined, &state), is_gone, now)
             }
             false => (Vec::new(), None),
         };
-        if !words.is_empty() {
-            for PinnedNode { service, node, .. } in &words {
+        if !pins.is_empty() {
+            for PinnedNode { service, node, .. } in &pins {
                 let node = node.map(|node| state.node_name(node));
                 info!(service, node, "pinning a single-replica service");
             }
-            if let Err(error) = joined.write(words.iter().map(PinnedNode::draft).collect()).await {
+            if let Err(error) = joined.write(pins.iter().map(PinnedNode::draft).collect()).await {
                 warn!(%error, "cannot write the pinned nodes of services");
                 next = Some(now + HOLD);
             }
@@ -113,36 +113,35 @@ impl PinTimers {
     ) -> (Vec<PinnedNode>, Option<Instant>) {
         let ended = take(&mut self.ended);
         let beside = take(&mut self.beside);
-        let mut words = Vec::new();
+        let mut pins = Vec::new();
         let mut next = None::<Instant>;
         // Pins are keyed by name, so skip a service that has lost a name conflict.
         for service in state.services.values().filter(|service| service.conflict.is_none()) {
             if !service.body.spec.one_replica || service.external().next().is_some() {
                 // Clear the pin. If the service returns to one replica, it is pinned wherever it
                 // runs then.
-                if service.home.as_ref().is_some_and(|home| home.node.is_some()) {
-                    words.push(after(state, service, None, []));
+                if service.pin.as_ref().is_some_and(|pin| pin.node.is_some()) {
+                    pins.push(after(state, service, None, []));
                 }
                 continue;
             }
             let backends = state.backends_of(service);
-            let Some(home) = state.home(service, &backends).map(|node| node.id) else {
+            let Some(pinned) = state.pinned_node(service, &backends).map(|node| node.id) else {
                 continue;
             };
-            let Some(pinned) = service.home.as_ref().filter(|pinned| pinned.node == Some(home))
-            else {
+            let Some(pin) = service.pin.as_ref().filter(|pin| pin.node == Some(pinned)) else {
                 if most {
-                    words.push(after(state, service, Some(home), []));
+                    pins.push(after(state, service, Some(pinned), []));
                 }
                 continue;
             };
             let fit = backends.iter().filter(|b| b.is_fit() && !gone(b.endpoint));
             let fit: Vec<&Endpoint> = fit.map(|backend| backend.endpoint).collect();
             let is_new = |endpoint: &&&Endpoint| {
-                endpoint.node != home && !pinned.others.contains(&endpoint.node)
+                endpoint.node != pinned && !pin.others.contains(&endpoint.node)
             };
             let mut again = |at: Instant| next = Some(next.map_or(at, |next| next.min(at)));
-            if fit.iter().any(|endpoint| endpoint.node == home) {
+            if fit.iter().any(|endpoint| endpoint.node == pinned) {
                 let mut others = BTreeSet::new();
                 for node in fit.iter().filter(is_new).map(|endpoint| endpoint.node) {
                     let since = beside.get(&(service.id, node)).copied().unwrap_or(now);
@@ -154,22 +153,22 @@ impl PinTimers {
                         false => again(since + HOLD),
                     }
                 }
-                if !others.is_empty() && pinned.others.len() < PinnedNode::MOST {
-                    words.push(after(state, service, Some(home), others));
+                if !others.is_empty() && pin.others.len() < PinnedNode::MOST {
+                    pins.push(after(state, service, Some(pinned), others));
                 }
             } else if most {
                 let since = ended.get(&service.id).copied().unwrap_or(now);
                 self.ended.insert(service.id, since);
                 match fit.iter().filter(is_new).min_by_key(|endpoint| endpoint.claimed) {
                     Some(new) if since + HOLD <= now => {
-                        words.push(after(state, service, Some(new.node), []));
+                        pins.push(after(state, service, Some(new.node), []));
                     }
                     Some(_) => again(since + HOLD),
                     None => {}
                 }
             }
         }
-        (words, next)
+        (pins, next)
     }
 }
 
@@ -180,12 +179,12 @@ fn after(
     node: Option<NodeId>,
     also: impl IntoIterator<Item = NodeId>,
 ) -> PinnedNode {
-    let before = service.home.as_ref();
-    let is_move = before.is_none_or(|home| home.node != node);
+    let before = service.pin.as_ref();
+    let is_move = before.is_none_or(|pin| pin.node != node);
     let name = service.body.spec.full_name();
     let retired = state.retired.revision(Kind::PinnedNode, name.as_bytes());
-    let revision = before.map_or(retired, |home| home.revision) + u64::from(is_move);
-    let known = before.into_iter().flat_map(|home| home.others.iter().copied().chain(home.node));
+    let revision = before.map_or(retired, |pin| pin.revision) + u64::from(is_move);
+    let known = before.into_iter().flat_map(|pin| pin.others.iter().copied().chain(pin.node));
     let others = known.chain(also).filter(|other| node.is_some_and(|node| node != *other));
     let others = others.collect::<BTreeSet<_>>().into_iter().take(PinnedNode::MOST).collect();
     PinnedNode { service: name, revision, node, others }
@@ -203,8 +202,8 @@ pub(crate) async fn move_to(caller: Caller<'_>, service: &str, node: &str) -> Re
     let node = names::find_node(&state, node)?;
     if caller.relays() {
         let is_there = |state: &ClusterState, _: &_| {
-            let home = state.services.get(&service.id).and_then(|service| service.home.as_ref());
-            home.is_some_and(|home| home.node == Some(node))
+            let pin = state.services.get(&service.id).and_then(|service| service.pin.as_ref());
+            pin.is_some_and(|pin| pin.node == Some(node))
         };
         let request = (service.id.to_string(), MoveRequest { node: node.to_string() });
         return caller.relay(routes::move_service, request, is_there).await.map(drop);
@@ -228,11 +227,11 @@ pub(crate) async fn move_to(caller: Caller<'_>, service: &str, node: &str) -> Re
             .hint(format!("start its container there first; overlayd service ps {name}")));
     }
     let elsewhere = backends.iter().filter(|b| b.is_fit()).map(|b| b.endpoint.node);
-    let word = after(&state, service, Some(node), elsewhere);
+    let pin = after(&state, service, Some(node), elsewhere);
     // Raise the revision even if the node is unchanged, so that this record overrides a concurrent
     // automatic move.
-    let word = PinnedNode { revision: word.revision + 1, ..word };
-    joined.write_for(from, vec![word.draft()]).await?;
+    let pin = PinnedNode { revision: pin.revision + 1, ..pin };
+    joined.write_for(from, vec![pin.draft()]).await?;
     Ok(())
 }
 
@@ -247,7 +246,7 @@ mod tests {
 
     struct Scene {
         cluster: Cluster,
-        homes: PinTimers,
+        timers: PinTimers,
         db: ServiceId,
         app: gossip::NetworkId,
         now: Instant,
@@ -259,7 +258,7 @@ mod tests {
             let app = cluster.network(0, "app", "10.0.0.0/24");
             let db = cluster.service(0, app, "db", "10.0.0.100");
             cluster.state.services.get_mut(&db).expect("made").body.spec.one_replica = true;
-            Self { cluster, homes: PinTimers::default(), db, app, now: Instant::now() }
+            Self { cluster, timers: PinTimers::default(), db, app, now: Instant::now() }
         }
 
         fn start(&mut self, node: usize, address: &str) -> gossip::EndpointId {
@@ -269,18 +268,18 @@ mod tests {
         }
 
         /// Advances the time, applies the resulting pins, and returns the pinned node.
-        fn home_after(&mut self, seconds: u64, lost: &[usize]) -> Option<usize> {
+        fn pinned_after(&mut self, seconds: u64, lost: &[usize]) -> Option<usize> {
             self.now += Duration::from_secs(seconds);
             let lost: Vec<_> = lost.iter().map(|node| self.cluster.node(*node)).collect();
             let is_lost = |one: &Endpoint| lost.contains(&one.node);
             let (moves, _) =
-                self.homes.plan_pins(&self.cluster.state, lost.len() < 2, is_lost, self.now);
+                self.timers.plan_pins(&self.cluster.state, lost.len() < 2, is_lost, self.now);
             let service = self.cluster.state.services.get_mut(&self.db).expect("made");
-            for home in moves {
-                service.home = Some(home);
+            for pin in moves {
+                service.pin = Some(pin);
             }
-            let home = service.home.as_ref()?.node?;
-            (0..4).find(|node| self.cluster.node(*node) == home)
+            let pinned = service.pin.as_ref()?.node?;
+            (0..4).find(|node| self.cluster.node(*node) == pinned)
         }
 
         fn end(&mut self, endpoint: gossip::EndpointId) {
@@ -291,65 +290,65 @@ mod tests {
     #[test]
     fn traffic_waits_for_a_container_that_restarts_and_never_goes_to_one_that_was_beside() {
         let mut scene = Scene::new();
-        assert_eq!(scene.home_after(0, &[]), None);
+        assert_eq!(scene.pinned_after(0, &[]), None);
         let first = scene.start(1, "10.0.0.2");
-        assert_eq!(scene.home_after(0, &[]), Some(1));
+        assert_eq!(scene.pinned_after(0, &[]), Some(1));
         let second = scene.start(2, "10.0.0.3");
-        scene.home_after(0, &[]);
-        assert_eq!(scene.home_after(10, &[]), Some(1));
+        scene.pinned_after(0, &[]);
+        assert_eq!(scene.pinned_after(10, &[]), Some(1));
         scene.end(first);
-        assert_eq!(scene.home_after(1, &[]), Some(1), "it restarts");
+        assert_eq!(scene.pinned_after(1, &[]), Some(1), "it restarts");
         scene.end(second);
         scene.start(2, "10.0.0.4");
-        scene.homes = PinTimers::default();
-        scene.home_after(0, &[]);
-        assert_eq!(scene.home_after(60, &[]), Some(1), "all started again, after a power cut");
+        scene.timers = PinTimers::default();
+        scene.pinned_after(0, &[]);
+        assert_eq!(scene.pinned_after(60, &[]), Some(1), "all started again, after a power cut");
         scene.start(1, "10.0.0.5");
-        assert_eq!(scene.home_after(0, &[]), Some(1));
-        scene.home_after(0, &[1]);
-        assert_eq!(scene.home_after(60, &[1]), Some(1), "its host is dead, or cut off");
+        assert_eq!(scene.pinned_after(0, &[]), Some(1));
+        scene.pinned_after(0, &[1]);
+        assert_eq!(scene.pinned_after(60, &[1]), Some(1), "its host is dead, or cut off");
     }
 
     #[test]
     fn a_service_moves_to_where_it_is_started_after_it_has_ended() {
         let mut scene = Scene::new();
         let first = scene.start(1, "10.0.0.2");
-        scene.home_after(0, &[]);
+        scene.pinned_after(0, &[]);
         scene.end(first);
-        assert_eq!(scene.home_after(0, &[]), Some(1));
+        assert_eq!(scene.pinned_after(0, &[]), Some(1));
         let second = scene.start(2, "10.0.0.3");
-        assert_eq!(scene.home_after(1, &[]), Some(1), "it may restart where it was");
-        assert_eq!(scene.home_after(10, &[]), Some(2));
+        assert_eq!(scene.pinned_after(1, &[]), Some(1), "it may restart where it was");
+        assert_eq!(scene.pinned_after(10, &[]), Some(2));
         scene.end(second);
-        scene.home_after(0, &[]);
+        scene.pinned_after(0, &[]);
         let old = scene.start(1, "10.0.0.4");
-        assert_eq!(scene.home_after(60, &[]), Some(2), "what is there is older");
+        assert_eq!(scene.pinned_after(60, &[]), Some(2), "what is there is older");
         scene.end(old);
         // The pinned host dies, and the service is started elsewhere before that is detected.
         scene.start(2, "10.0.0.5");
-        scene.home_after(0, &[]);
+        scene.pinned_after(0, &[]);
         let third = scene.start(3, "10.0.0.6");
-        scene.home_after(0, &[]);
-        scene.home_after(3, &[2]);
-        assert_eq!(scene.home_after(10, &[2]), Some(3));
-        assert_eq!(scene.home_after(0, &[]), Some(3), "the old host is back");
+        scene.pinned_after(0, &[]);
+        scene.pinned_after(3, &[2]);
+        assert_eq!(scene.pinned_after(10, &[2]), Some(3));
+        assert_eq!(scene.pinned_after(0, &[]), Some(3), "the old host is back");
         scene.end(third);
         scene.cluster.state.nodes.remove(&scene.cluster.node(3));
-        assert_eq!(scene.home_after(0, &[]), Some(2), "its node was removed");
+        assert_eq!(scene.pinned_after(0, &[]), Some(2), "its node was removed");
     }
 
     #[test]
     fn a_manager_in_a_minority_does_not_move_services() {
         let mut scene = Scene::new();
         let first = scene.start(1, "10.0.0.2");
-        assert_eq!(scene.home_after(0, &[0, 3]), None);
-        assert_eq!(scene.home_after(0, &[]), Some(1));
+        assert_eq!(scene.pinned_after(0, &[0, 3]), None);
+        assert_eq!(scene.pinned_after(0, &[]), Some(1));
         scene.end(first);
         scene.start(2, "10.0.0.3");
-        scene.home_after(0, &[0, 3]);
-        assert_eq!(scene.home_after(60, &[0, 3]), Some(1));
-        assert_eq!(scene.home_after(0, &[]), Some(1), "what happened meanwhile is on its way");
-        assert_eq!(scene.home_after(10, &[]), Some(2));
+        scene.pinned_after(0, &[0, 3]);
+        assert_eq!(scene.pinned_after(60, &[0, 3]), Some(1));
+        assert_eq!(scene.pinned_after(0, &[]), Some(1), "what happened meanwhile is on its way");
+        assert_eq!(scene.pinned_after(10, &[]), Some(2));
     }
 
     #[test]
@@ -359,14 +358,14 @@ mod tests {
         let another = ServiceId::from_bytes([9; 16]);
         let service = scene.cluster.state.services.get_mut(&scene.db).expect("made");
         service.conflict = Some(another);
-        assert_eq!(scene.home_after(0, &[]), None);
+        assert_eq!(scene.pinned_after(0, &[]), None);
     }
 
     #[test]
     fn a_service_scaled_down_to_one_is_pinned_where_it_runs() {
         let mut scene = Scene::new();
         scene.start(1, "10.0.0.2");
-        scene.home_after(0, &[]);
+        scene.pinned_after(0, &[]);
         scene.start(2, "10.0.0.3");
         // The pinned replica has restarted, so the other one now has the earlier timestamp.
         let node = scene.cluster.node(1);
@@ -374,11 +373,11 @@ mod tests {
         ends.values()
             .filter(|e| e.node == node)
             .for_each(|e| scene.cluster.edit(e.body.id).claimed.0 = gossip::Hlc(u64::MAX));
-        assert_eq!(scene.home_after(0, &[]), Some(1));
+        assert_eq!(scene.pinned_after(0, &[]), Some(1));
         let mut home_as = |one| {
             let service = scene.cluster.state.services.get_mut(&scene.db).expect("made");
             service.body.spec.one_replica = one;
-            scene.home_after(0, &[])
+            scene.pinned_after(0, &[])
         };
         assert_eq!(home_as(false), None);
         assert_eq!(home_as(true), Some(2));

@@ -43,7 +43,7 @@ pub enum Ineligibility<'a> {
     /// The service has a single replica, and this endpoint is not it.
     Second {
         /// The pinned node.
-        home: &'a Node,
+        pinned: &'a Node,
         /// The endpoint that gets all traffic instead, if there is one.
         first: Option<&'a Endpoint>,
     },
@@ -113,9 +113,9 @@ impl ClusterState {
             }
             return;
         }
-        let Some(home) = self.home(service, backends) else { return };
+        let Some(pinned) = self.pinned_node(service, backends) else { return };
         let mut first: BTreeMap<NetworkId, &'a Endpoint> = BTreeMap::new();
-        for backend in backends.iter().filter(|b| b.is_fit() && b.endpoint.node == home.id) {
+        for backend in backends.iter().filter(|b| b.is_fit() && b.endpoint.node == pinned.id) {
             let holder = first.entry(backend.endpoint.body.network).or_insert(backend.endpoint);
             if backend.endpoint.claimed < holder.claimed {
                 *holder = backend.endpoint;
@@ -128,7 +128,7 @@ impl ClusterState {
                     || self.share_volumes(first, backend.endpoint)
             });
             if !has_data {
-                backend.ineligible.get_or_insert(Ineligibility::Second { home, first });
+                backend.ineligible.get_or_insert(Ineligibility::Second { pinned, first });
                 backend.starting = false;
             }
         }
@@ -136,13 +136,17 @@ impl ClusterState {
 
     /// The node of a single-replica service: the pinned node if it is a member that the service
     /// allows, and otherwise the node of the oldest fit backend.
-    pub fn home<'a>(&'a self, service: &Service, backends: &[Backend<'a>]) -> Option<&'a Node> {
-        let pinned = service.home.as_ref().and_then(|home| home.node);
+    pub fn pinned_node<'a>(
+        &'a self,
+        service: &Service,
+        backends: &[Backend<'a>],
+    ) -> Option<&'a Node> {
+        let pinned = service.pin.as_ref().and_then(|pin| pin.node);
         let pinned = pinned.filter(|node| self.is_allowed(service, *node));
         let fit = backends.iter().filter(|backend| backend.is_fit());
         let first = || fit.map(|b| b.endpoint).min_by_key(|endpoint| endpoint.claimed);
-        let home = pinned.filter(|node| self.nodes.contains_key(node));
-        self.nodes.get(&home.or_else(|| first().map(|endpoint| endpoint.node))?)
+        let pinned = pinned.filter(|node| self.nodes.contains_key(node));
+        self.nodes.get(&pinned.or_else(|| first().map(|endpoint| endpoint.node))?)
     }
 
     /// The endpoints that a service of this specification would select on these networks, in order
@@ -248,9 +252,9 @@ impl fmt::Display for Ineligibility<'_> {
                 "a worker created the service, so its health check runs on that worker's endpoints only: \
                  remove it with `overlayd service rm`, then run `overlayd apply` on a manager",
             ),
-            Self::Second { home, first } => {
-                let host = home.facts.as_ref().map(|facts| facts.name.clone());
-                let host = host.unwrap_or_else(|| home.id.short());
+            Self::Second { pinned, first } => {
+                let host = pinned.facts.as_ref().map(|facts| facts.name.clone());
+                let host = host.unwrap_or_else(|| pinned.id.short());
                 let Some(first) = first else {
                     return write!(f, "the service has one replica, which is pinned to {host}");
                 };

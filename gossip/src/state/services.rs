@@ -22,7 +22,7 @@ pub struct Service {
     /// Whether a manager requested it, even one that has since been removed or demoted.
     pub by_manager: bool,
     /// The winning record of its pinned node, for a single-replica service.
-    pub home: Option<PinnedNode>,
+    pub pin: Option<PinnedNode>,
     /// When its full name was claimed.
     pub claimed: Claim,
     /// When it got its health check, if it has one.

@@ -45,26 +45,26 @@ pub(super) fn derive(
         service.by_manager = view.authority.has_been_manager(service.body.requested_by);
     }
     let retained = services.extract_if(.., |_, service| service.body.is_retained).collect();
-    let mut homes: BTreeMap<String, PinnedNode> = BTreeMap::new();
-    for (record, home) in view.cluster_scope::<PinnedNode>() {
+    let mut pins: BTreeMap<String, PinnedNode> = BTreeMap::new();
+    for (record, pin) in view.cluster_scope::<PinnedNode>() {
         if view.authority.retired.has_dead_revision::<PinnedNode>(record) {
             continue;
         }
-        match homes.get_mut(&home.service) {
-            Some(known) if known.revision > home.revision => {}
-            Some(known) if known.revision == home.revision => {
-                let node = known.node.max(home.node);
-                known.others.extend(home.others.iter().copied().chain(known.node).chain(home.node));
+        match pins.get_mut(&pin.service) {
+            Some(known) if known.revision > pin.revision => {}
+            Some(known) if known.revision == pin.revision => {
+                let node = known.node.max(pin.node);
+                known.others.extend(pin.others.iter().copied().chain(known.node).chain(pin.node));
                 known.node = node;
             }
-            _ => _ = homes.insert(home.service.clone(), (**home).clone()),
+            _ => _ = pins.insert(pin.service.clone(), (**pin).clone()),
         }
     }
-    for home in homes.values_mut() {
-        home.others.retain(|other| Some(*other) != home.node);
+    for pin in pins.values_mut() {
+        pin.others.retain(|other| Some(*other) != pin.node);
     }
     for service in services.values_mut() {
-        service.home = homes.get(&service.body.spec.full_name()).cloned();
+        service.pin = pins.get(&service.body.spec.full_name()).cloned();
     }
     settle_names(&mut services, networks);
     settle_ports(&mut services);
@@ -155,7 +155,7 @@ fn prevailing(
         body,
         written_by,
         by_manager: false,
-        home: None,
+        pin: None,
         claimed,
         checked,
         conflict: None,

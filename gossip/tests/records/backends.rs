@@ -242,8 +242,8 @@ fn a_single_replica_service_uses_only_its_pinned_node() {
     assert_eq!(eligible(&three.state(), id(2)), [""; 0]);
     let others = [three.founder.id(), three.manager.id()].into();
     three.manager.write(35, &PinnedNode { others, ..at(three.manager.id(), 3) }.draft());
-    let home = three.state().services[&id(2)].home.clone().expect("it has one");
-    assert_eq!((home.node, home.others), (Some(three.manager.id()), [three.founder.id()].into()));
+    let pin = three.state().services[&id(2)].pin.clone().expect("it has one");
+    assert_eq!((pin.node, pin.others), (Some(three.manager.id()), [three.founder.id()].into()));
 }
 
 #[test]

@@ -139,14 +139,14 @@ fn a_removal_a_drain_and_a_health_stay() {
     };
     let hex = "22222222222222222222222222222222030144444444444444444444444444444444";
     stays(&drain, 39, &[0x22; 16], hex);
-    let home = PinnedNode {
+    let pin = PinnedNode {
         service: "db".into(),
         revision: 3,
         node: Some(NodeId::from_bytes([0x22; 16])),
         others: [NodeId::from_bytes([0x33; 16])].into(),
     };
     let hex = "0264620301222222222222222222222222222222220133333333333333333333333333333333";
-    stays(&home, 45, b"db", hex);
+    stays(&pin, 45, b"db", hex);
     let health = EndpointHealth {
         endpoint: EndpointId::from_bytes([0x55; 16]),
         health: Health::Unhealthy,

@@ -70,8 +70,8 @@ impl Ineligible {
             Some(Recorded::Starting) => Self::Starting,
             Some(Recorded::Unhealthy { .. }) => Self::Unhealthy,
             Some(Recorded::NoWeight) => Self::NoWeight,
-            Some(Recorded::Second { home, first }) => {
-                Self::SecondReplica { pinned: home.id, active: first.map(|first| first.body.id) }
+            Some(Recorded::Second { pinned, first }) => {
+                Self::SecondReplica { pinned: pinned.id, active: first.map(|first| first.body.id) }
             }
             Some(Recorded::Outside) => Self::ExternalReplica,
             None if unreachable.ended.contains(&endpoint.body.id) => Self::Exited,
@@ -100,10 +100,10 @@ impl Ineligible {
             }
             Self::NoWeight => Recorded::NoWeight,
             Self::SecondReplica { pinned, active } => {
-                let Some(home) = state.nodes.get(&pinned) else {
+                let Some(pinned) = state.nodes.get(&pinned) else {
                     return "the service has one replica, which is on another node".into();
                 };
-                Recorded::Second { home, first: active.and_then(|id| state.endpoints.get(&id)) }
+                Recorded::Second { pinned, first: active.and_then(|id| state.endpoints.get(&id)) }
             }
             Self::ExternalReplica => Recorded::Outside,
         };

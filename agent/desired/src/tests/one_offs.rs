@@ -124,7 +124,7 @@ fn one_off_with_the_services_port_serves_it_only_without_a_replica_or_a_pin_else
     for (node, expected) in [(1, vec![]), (0, vec![shop.one_off])] {
         let (node, others) = (Some(shop.scene.cluster.node(node)), BTreeSet::new());
         let pin = PinnedNode { service: "shop_web".into(), revision: 1, node, others };
-        shop.service().home = Some(pin);
+        shop.service().pin = Some(pin);
         assert_eq!(shop.backends(), expected);
     }
 
@@ -139,7 +139,7 @@ fn pin_keeps_traffic_from_a_one_off_unless_a_member_has_a_standby() {
     let other = shop.scene.cluster.node(1);
     let service = shop.service();
     service.body.spec.one_replica = true;
-    service.home = Some(PinnedNode {
+    service.pin = Some(PinnedNode {
         service: service.name(),
         revision: 1,
         node: Some(other),

@@ -146,7 +146,7 @@ fn carry_out(cluster: &mut Cluster, plan: &Plan, by: usize) {
             id: body.id,
             written_by: node,
             by_manager: true,
-            home: None,
+            pin: None,
             claimed,
             checked: claimed,
             conflict: None,

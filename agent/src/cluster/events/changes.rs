@@ -290,14 +290,14 @@ impl Transition<'_> {
         if let Some(action) = conflict(old.is_some_and(is_conflicted), is_conflicted(new)) {
             changes.push((entry(action).recurring(id), Cause::default()));
         }
-        let pin = |service: &Service| service.home.as_ref().and_then(|home| home.node);
-        if let Some(home) = new.home.as_ref().filter(|home| home.node != old.and_then(pin)) {
-            let (action, detail) = match home.node {
+        let pinned_node = |service: &Service| service.pin.as_ref().and_then(|pin| pin.node);
+        if let Some(pin) = new.pin.as_ref().filter(|pin| pin.node != old.and_then(pinned_node)) {
+            let (action, detail) = match pin.node {
                 Some(node) => ("pinned", format!("to {}", self.after.node_name(node))),
                 None => ("unpinned", String::new()),
             };
-            let key = format!("{id} {} {detail}", home.revision);
-            let cause = self.cause(Kind::PinnedNode, home.service.as_bytes());
+            let key = format!("{id} {} {detail}", pin.revision);
+            let cause = self.cause(Kind::PinnedNode, pin.service.as_bytes());
             changes.push((entry(action).detail(detail).unique(key), cause));
         }
     }

@@ -70,7 +70,7 @@ pub(crate) fn policy_counts(state: &ClusterState) -> BTreeMap<&str, u64> {
 pub(crate) fn pins(state: &ClusterState) -> BTreeMap<String, String> {
     let single = state.services.values().filter(|service| state.is_limited_to_one_replica(service));
     single
-        .filter_map(|service| Some((service.name(), state.node_name(service.home.as_ref()?.node?))))
+        .filter_map(|service| Some((service.name(), state.node_name(service.pin.as_ref()?.node?))))
         .collect()
 }
 
@@ -127,7 +127,7 @@ mod tests {
         let (id, node) = (cluster.service(0, app, "db", "10.0.0.100"), Some(cluster.node(1)));
         let db = cluster.state.services.get_mut(&id).expect("created");
         (db.body.spec.one_replica, db.body.spec.allow_from) = (true, Some([].into()));
-        db.home = Some(PinnedNode { service: db.name(), revision: 1, node, others: [].into() });
+        db.pin = Some(PinnedNode { service: db.name(), revision: 1, node, others: [].into() });
         cluster.state.settings.encrypted = true;
         assert_eq!(
             notices(&cluster.state),
@@ -148,7 +148,7 @@ mod tests {
         let web = cluster.state.services.get_mut(&id).expect("created");
         web.body.spec.project = Some("shop".into());
         web.body.spec.one_replica = true;
-        web.home = Some(PinnedNode { service: web.name(), revision: 1, node, others: [].into() });
+        web.pin = Some(PinnedNode { service: web.name(), revision: 1, node, others: [].into() });
         assert_eq!(pins(&cluster.state).len(), 1);
         let standbys = vec![gossip::Standby { node: cluster.node(1), container: "c1".into() }];
         cluster.deployment().failover = Some(gossip::Failover { standbys, ..Default::default() });

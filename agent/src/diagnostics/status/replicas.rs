@@ -19,18 +19,20 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
     for service in state.services.values().filter(|service| service.body.spec.one_replica) {
         let backends = state.backends_of(service);
         let second = backends.iter().find_map(|backend| match backend.ineligible {
-            Some(Ineligibility::Second { home, first }) => Some((home, first, backend.endpoint)),
+            Some(Ineligibility::Second { pinned, first }) => {
+                Some((pinned, first, backend.endpoint))
+            }
             _ => None,
         });
-        let Some((home, first, second)) = second else { continue };
+        let Some((pinned, first, second)) = second else { continue };
         let on = |endpoint: &gossip::Endpoint| {
             format!("{} on {}", full_name(endpoint, state), state.node_name(endpoint.node))
         };
         let name = service.name();
         let node = state.node_name(second.node);
         let several = allow_several(state, service);
-        let again = match state.drained.contains(&home.id) {
-            true => format!("overlayd node drain --undo {}", state.node_name(home.id)),
+        let again = match state.drained.contains(&pinned.id) {
+            true => format!("overlayd node drain --undo {}", state.node_name(pinned.id)),
             false => "start it there again".to_owned(),
         };
         let (what, hint) = match first.filter(|first| !unreachable.has(first)) {
@@ -41,7 +43,7 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
             None => (
                 format!(
                     "it has no backend on {}, where its data is, and {} gets no traffic",
-                    state.node_name(home.id),
+                    state.node_name(pinned.id),
                     on(second)
                 ),
                 format!(

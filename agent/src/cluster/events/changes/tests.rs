@@ -81,8 +81,8 @@ fn each_change_is_one_event() {
     assert_eq!(fixture.actions(isolate), ["network isolated"]);
     let pin = |state: &mut ClusterState| {
         let others = BTreeSet::new();
-        let home = PinnedNode { service: "web".into(), revision: 1, node: Some(worker), others };
-        state.services.get_mut(&service).expect("known").home = Some(home);
+        let pin = PinnedNode { service: "web".into(), revision: 1, node: Some(worker), others };
+        state.services.get_mut(&service).expect("known").pin = Some(pin);
     };
     assert_eq!(fixture.actions(pin), ["service pinned"]);
     let label = |state: &mut ClusterState| {
