@@ -374,12 +374,12 @@ mod tests {
             .filter(|e| e.node == node)
             .for_each(|e| scene.cluster.edit(e.body.id).claimed.0 = gossip::Hlc(u64::MAX));
         assert_eq!(scene.pinned_after(0, &[]), Some(1));
-        let mut home_as = |one| {
+        let mut pinned_if_single = |one| {
             let service = scene.cluster.state.services.get_mut(&scene.db).expect("made");
             service.body.spec.one_replica = one;
             scene.pinned_after(0, &[])
         };
-        assert_eq!(home_as(false), None);
-        assert_eq!(home_as(true), Some(2));
+        assert_eq!(pinned_if_single(false), None);
+        assert_eq!(pinned_if_single(true), Some(2));
     }
 }
