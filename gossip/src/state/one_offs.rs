@@ -82,7 +82,7 @@ impl ClusterState {
     /// are reachable there only through it.
     pub(super) fn substitutes<'a>(&'a self, service: &Service) -> Vec<&'a Endpoint> {
         let spec = &service.body.spec;
-        let pinned = service.pin.as_ref().and_then(|pin| pin.node);
+        let pinned = self.pinned_node(service, &[]).map(|node| node.id);
         let pinned = pinned.filter(|_| self.is_limited_to_one_replica(service));
         let networks = service.body.networks.keys();
         let mut found: Vec<_> = networks.flat_map(|id| self.one_offs(service, *id)).collect();

@@ -46,6 +46,19 @@ impl Shop {
         self.scene.cluster.state.services.get_mut(&self.web).expect("the service")
     }
 
+    fn pin_to_the_other_host(&mut self) -> gossip::NodeId {
+        let node = self.scene.cluster.node(1);
+        let service = self.service();
+        service.body.spec.one_replica = true;
+        service.pin = Some(PinnedNode {
+            service: service.name(),
+            revision: 1,
+            node: Some(node),
+            others: BTreeSet::new(),
+        });
+        node
+    }
+
     fn backends(&self) -> Vec<EndpointId> {
         let backends = self.scene.cluster.state.backends(self.web);
         backends.iter().map(|backend| backend.endpoint.body.id).collect()
@@ -136,16 +149,7 @@ fn one_off_with_the_services_port_serves_it_only_without_a_replica_or_a_pin_else
 #[test]
 fn pin_keeps_traffic_from_a_one_off_unless_a_member_has_a_standby() {
     let mut shop = Shop::with_aliases(true);
-    let other = shop.scene.cluster.node(1);
-    let service = shop.service();
-    service.body.spec.one_replica = true;
-    service.pin = Some(PinnedNode {
-        service: service.name(),
-        revision: 1,
-        node: Some(other),
-        others: BTreeSet::new(),
-    });
-
+    let other = shop.pin_to_the_other_host();
     let removed = Cluster::new(3).node(2);
     for (node, expected) in [(other, vec![shop.one_off]), (removed, vec![])] {
         let standbys = vec![gossip::Standby { node, container: "c1".into() }];
@@ -153,4 +157,13 @@ fn pin_keeps_traffic_from_a_one_off_unless_a_member_has_a_standby() {
         shop.scene.cluster.deployment().failover = Some(failover);
         assert_eq!(shop.backends(), expected);
     }
+}
+
+#[test]
+fn one_off_serves_a_service_whose_pinned_node_was_removed() {
+    let mut shop = Shop::with_aliases(true);
+    let pinned = shop.pin_to_the_other_host();
+    assert_eq!(shop.backends(), []);
+    shop.scene.cluster.state.nodes.remove(&pinned);
+    assert_eq!(shop.backends(), [shop.one_off]);
 }
