@@ -135,7 +135,7 @@ impl Tasks<'_> {
         self.follow("engine-mtu", engine_mtu::run(agent.dataplane.kernel.clone(), reconcile()));
         self.follow("disputes", name_conflicts::run(joined()));
         self.follow(
-            "homes",
+            "pins",
             services::pin_services(joined(), agent.backends.unreachable.subscribe()),
         );
         self.follow("retained", services::retained::remove_unused(joined()));
