@@ -66,7 +66,7 @@ pub(crate) fn policy_counts(state: &ClusterState) -> BTreeMap<&str, u64> {
         .collect()
 }
 
-/// The node of each pinned service. A pin has no effect on a service with standbys.
+/// The node of each service whose pin is in effect.
 pub(crate) fn pins(state: &ClusterState) -> BTreeMap<String, String> {
     let single = state.services.values().filter(|service| state.is_limited_to_one_replica(service));
     single

@@ -119,6 +119,31 @@ mod tests {
     }
 
     #[test]
+    fn second_replica_gets_traffic_only_while_a_member_has_a_standby() {
+        let mut cluster = Cluster::new(3);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let web = cluster.service(0, app, "web", "10.0.0.100");
+        for (node, address) in [(0, "10.0.0.2"), (1, "10.0.0.3")] {
+            let id = cluster.endpoint(node, app, address, address);
+            cluster.body(id).service = Some("web".into());
+        }
+        let spec = &mut cluster.state.services.get_mut(&web).expect("created").body.spec;
+        spec.project = Some("shop".into());
+        spec.one_replica = true;
+        let node = cluster.node(2);
+        let standbys = vec![gossip::Standby { node, container: "c1".into() }];
+        cluster.deployment().failover = Some(gossip::Failover { standbys, ..Default::default() });
+        let serving = |state: &ClusterState| {
+            state.backends(web).iter().filter(|backend| backend.ineligible.is_none()).count()
+        };
+        assert_eq!(serving(&cluster.state), 2);
+
+        cluster.state.nodes.remove(&node);
+        assert_eq!(serving(&cluster.state), 1);
+        assert_eq!(problems(&cluster.state, &Unreachable::default()).len(), 1);
+    }
+
+    #[test]
     fn containers_of_one_compose_service_on_the_pinned_node_all_serve() {
         use gossip::Level;
         let problems_with = |node, project, level| {
