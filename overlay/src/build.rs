@@ -45,10 +45,12 @@ pub(crate) const EVENTS_SYSCTL: &str = "net/netfilter/nf_conntrack_events";
 /// How long conntrack keeps a connection after its first FIN.
 pub(crate) const FIN_WAIT_SYSCTL: &str = "net/netfilter/nf_conntrack_tcp_timeout_fin_wait";
 /// With a shorter timeout, the load balancer's rules take a half-closed connection for a closed one.
+#[cfg(feature = "kernel")]
 pub(crate) const MIN_FIN_WAIT_S: u32 = 32;
 /// How long conntrack keeps a connection that both ends have closed.
 pub(crate) const TIME_WAIT_SYSCTL: &str = "net/netfilter/nf_conntrack_tcp_timeout_time_wait";
 /// The kernel's value.
+#[cfg(feature = "kernel")]
 pub(crate) const DEFAULT_TIME_WAIT_S: &str = "120";
 /// Replaces the default, with which 2,200 connections a second fill a table. The number is
 /// unusual, so that it can be told from an operator's.
