@@ -338,6 +338,19 @@ mod tests {
     }
 
     #[test]
+    fn one_off_that_serves_after_the_pinned_node_is_removed_takes_the_pin() {
+        let mut scene = Scene::new();
+        let first = scene.start(1, "10.0.0.2");
+        assert_eq!(scene.pinned_after(0, &[]), Some(1));
+        scene.end(first);
+        scene.cluster.state.nodes.remove(&scene.cluster.node(1));
+        let one_off = scene.start(2, "10.0.0.3");
+        let replica = (*scene.cluster.state.endpoints[&one_off].body).clone();
+        *scene.cluster.body(one_off) = replica.into_one_off(true);
+        assert_eq!(scene.pinned_after(0, &[]), Some(2), "clients now write to that host's volume");
+    }
+
+    #[test]
     fn a_manager_in_a_minority_does_not_move_services() {
         let mut scene = Scene::new();
         let first = scene.start(1, "10.0.0.2");
