@@ -66,7 +66,8 @@ pub(crate) fn policy_counts(state: &ClusterState) -> BTreeMap<&str, u64> {
         .collect()
 }
 
-/// The node of each service whose pin is in effect.
+/// The recorded pin of each service that is limited to one replica. A pin to a removed node stays
+/// until another node takes it, because the alert for a move compares consecutive values.
 pub(crate) fn pins(state: &ClusterState) -> BTreeMap<String, String> {
     let single = state.services.values().filter(|service| state.is_limited_to_one_replica(service));
     single
@@ -137,6 +138,21 @@ mod tests {
                 "new networks are encrypted by default"
             ]
         );
+    }
+
+    #[test]
+    fn pin_is_still_reported_after_its_node_is_removed() {
+        let mut cluster = Cluster::new(2);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let id = cluster.service(0, app, "db", "10.0.0.100");
+        let removed = cluster.node(1);
+        let db = cluster.state.services.get_mut(&id).expect("created");
+        db.body.spec.one_replica = true;
+        let node = Some(removed);
+        db.pin = Some(PinnedNode { service: db.name(), revision: 1, node, others: [].into() });
+        cluster.state.nodes.remove(&removed);
+        let name = cluster.state.node_name(removed);
+        assert_eq!(pins(&cluster.state), [("db".into(), name)].into());
     }
 
     #[test]
