@@ -143,16 +143,7 @@ fn change_policies(lab: &Lab, dice: &mut Dice, policies: &mut Vec<Policy>) -> Re
     for policy in removed {
         lab.host(1).overlayd(&["policy", "rm", &policy.id])?.ok()?;
     }
-    let ids: BTreeSet<_> = policies.iter().map(|policy| policy.id.as_str()).collect();
-    lab.hosts().iter().try_for_each(|host| {
-        eventually("the policies are enforced", SOON, || {
-            let listed = host.list(&["policy", "ls"])?;
-            let listed: BTreeSet<_> =
-                listed.iter().filter_map(|policy| policy["id"].as_str()).collect();
-            ensure!(listed == ids, "{listed:?}");
-            host.overlayd(&["verify"])?.ok().map(drop)
-        })
-    })
+    lab.converged()
 }
 
 /// Two hosts with an endpoint for each role.
