@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use integration::{Lab, Sandbox, Scenario, ask, echo, eventually_equals};
+use integration::{Lab, Namespace, Sandbox, Scenario, ask, echo, eventually_equals};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
@@ -61,6 +61,8 @@ fn combined(lab: &Lab) -> Result<()> {
     let shares_with = |keys: &str| -> Result<[usize; 3]> {
         h1.apply(&FILE.replace("zone", &format!("zone, {keys}")))?;
         lab.converged()?;
+        // A UDP flow that reuses the source port of an earlier one would keep that one's backend.
+        Namespace::of_process(client.pid()).exec(&["conntrack", "-F"])?;
         let replies = client.exec(&ask(&[&["each", "7"][..], &["web"; 100]].concat()))?;
         Ok([" a ", " b ", " far "].map(|name| replies.matches(name).count()))
     };
