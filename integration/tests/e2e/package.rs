@@ -1,10 +1,11 @@
 //! Each way to install overlayd, on a machine with systemd.
 
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Feature, Job, Lab, Release, Sandbox, Scenario, eventually};
+use integration::{Feature, Job, Lab, Release, Sandbox, Scenario, binary, eventually};
 use serde_json::Value;
 
 use crate::faults::Load;
@@ -315,7 +316,11 @@ fn no_files_remain(machine: &Machine<'_>, except: &[&str]) -> Result<()> {
     // dpkg removes /opt with the last file in it.
     machine.run(&["mkdir", "-p", "/opt"])?;
     let files = machine.run(&["find", "/usr", "/opt", "/etc", "-xdev", "-name", "*overlayd*"])?;
-    ensure!(files.lines().eq(except.iter().copied()), "these files remain: {files}");
+    // The machine has this host's files, and the binary under test can be among them.
+    let binary = binary()?;
+    let directory = binary.parent().context("the binary has no directory")?;
+    let installed = files.lines().filter(|file| !Path::new(file).starts_with(directory));
+    ensure!(installed.eq(except.iter().copied()), "these files remain: {files}");
     Ok(())
 }
 
