@@ -9,6 +9,8 @@ mod exits;
 mod failed_starts;
 mod listing;
 mod recreation;
+mod stale_endpoints;
+mod turn;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -41,9 +43,10 @@ pub(crate) async fn run(
     let listings = watch::Sender::new(None);
     let (settled, saved) = watch::channel(BTreeSet::new());
     let recreating = Box::pin(recreation::run(&agent, &joined, listings.subscribe(), settled));
+    let renaming = Box::pin(stale_endpoints::restore_names(&agent, &joined, listings.subscribe()));
     let controlling = control(agent.clone(), joined.clone(), has_addresses, exits, listings, saved);
     let emptying = shared_directory::keep_trash_empty(&joined.host.shared_directory);
-    tokio::try_join!(following, recreating, controlling, emptying).map(drop)
+    tokio::try_join!(following, recreating, renaming, controlling, emptying).map(drop)
 }
 
 async fn control(

@@ -133,9 +133,19 @@ impl Container {
         format!("{}{INCOMPLETE}", self.name)
     }
 
-    /// The reverse of [`Self::incomplete_name`].
+    /// The name without the suffix of [`Self::incomplete_name`] or [`Self::repair_name`].
     pub fn complete_name(name: &str) -> &str {
-        name.trim_end_matches(INCOMPLETE)
+        name.trim_end_matches(INCOMPLETE).trim_end_matches(REPAIR)
+    }
+
+    /// The name of a container while the agent deletes its stale endpoints.
+    pub fn repair_name(name: &str) -> String {
+        format!("{name}{REPAIR}")
+    }
+
+    /// The reverse of [`Self::repair_name`], or `None` for any other name.
+    pub fn name_before_repair(name: &str) -> Option<&str> {
+        name.strip_suffix(REPAIR)
     }
 
     pub(crate) fn is_incomplete(&self) -> bool {
@@ -207,5 +217,6 @@ impl Container {
 }
 
 const INCOMPLETE: &str = "-overlayd-incomplete";
+const REPAIR: &str = "-overlayd-repair";
 /// Enough for a month of nightly prunes in one partition.
 const MAX_PREDECESSORS: usize = 32;

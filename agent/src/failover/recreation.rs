@@ -6,7 +6,6 @@ mod images;
 mod retries;
 mod saving;
 mod store;
-mod turn;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,6 +20,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::listing;
+use super::turn::Turn;
 use crate::cluster::joined::Joined;
 use crate::runtime::watches::publish;
 use crate::state::Agent;
@@ -29,7 +29,6 @@ use crate::storage::space;
 use creation::{Creation, LostVolume};
 use retries::Retries;
 use saving::Saver;
-use turn::Turn;
 
 /// Runs for the life of a membership. `settled` gets the IDs of the containers that are saved, or
 /// cannot be.

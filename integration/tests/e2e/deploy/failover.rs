@@ -43,6 +43,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         default("a_replica_starts_once_its_mount_is_back", 1, failed_starts::late_mount),
         full("a_replica_restarts_on_a_full_disk", 1, failed_starts::full_disk),
         full("a_replica_starts_once_docker_has_space", 1, failed_starts::full_docker_disk),
+        full("a_stale_docker_endpoint_is_deleted", 1, failed_starts::stale_endpoint),
         full("commands_free_a_full_disk", 2, full_disk::commands),
         full("a_second_host_is_offered_the_standbys", 2, moves::second_host),
         full("a_restart_outlives_its_agent_and_its_service", 1, restarts::interrupted),

@@ -109,29 +109,60 @@ pub(super) fn full_disk(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
+/// Runs a script in the mount namespace of Docker, with its root directory as `$0`.
+fn in_docker_mounts(fleet: &Fleet<'_>, script: &str) -> Result<String> {
+    let root = fleet.engines[0].docker(&["info", "--format", "{{.DockerRootDir}}"])?;
+    let daemon = fs::read_to_string(fleet.engines[0].at("pid"))?;
+    let command = ["nsenter", "--mount", "--target", daemon.trim(), "sh", "-ec", script, &root];
+    fleet.lab.host(1).exec(&command)
+}
+
 /// Docker cannot save the container's state, and so keeps listing it as running.
 pub(super) fn full_docker_disk(lab: &Lab) -> Result<()> {
     let fleet = Fleet::start(lab)?;
-    let root = fleet.engines[0].docker(&["info", "--format", "{{.DockerRootDir}}"])?;
-    let daemon = fs::read_to_string(fleet.engines[0].at("pid"))?;
-    let run = |script: &str| {
-        lab.host(1).exec(&[
-            "nsenter",
-            "--mount",
-            "--target",
-            daemon.trim(),
-            "sh",
-            "-ec",
-            script,
-            &root,
-        ])
-    };
-    run("mount -t tmpfs -o size=4m ovt-disk $0/containers")?;
+    in_docker_mounts(&fleet, "mount -t tmpfs -o size=4m ovt-disk $0/containers")?;
     let [db, _] = deploy(&fleet)?;
-    run("! cat /dev/zero >$0/containers/filler")?;
+    in_docker_mounts(&fleet, "! cat /dev/zero >$0/containers/filler")?;
     crash(&db)?;
     await_failed_retry(lab)?;
-    run("rm $0/containers/filler")?;
+    in_docker_mounts(&fleet, "rm $0/containers/filler")?;
     eventually("db runs", TIMEOUT, || db.exec("true"))?;
     Service::new(&fleet, "db").has_ready(1)
+}
+
+/// Docker cannot delete the endpoint of a crashed container, which then blocks its start.
+/// On a full disk, that happens only when its network database needs another block.
+pub(super) fn stale_endpoint(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let [db, other] = deploy(&fleet)?;
+    let names = [db.field("Name")?, other.field("Name")?];
+    let database = "$0/network/files/local-kv.db";
+    in_docker_mounts(&fleet, &format!("mount --bind -o ro {database} {database}"))?;
+    for container in [&db, &other] {
+        crash(container)?;
+        let error = container.field("State.Error")?;
+        ensure!(error.contains("already exists in network"), "the start failed with {error}");
+    }
+    await_failed_retry(lab)?;
+
+    // The agent is killed during its repair of `other`.
+    lab.host(1).kill_agent()?;
+    let temporary = format!("{}-overlayd-repair", names[1]);
+    if other.field("Name")? != temporary {
+        fleet.engines[0].docker(&["rename", &other.id, &temporary])?;
+    }
+    in_docker_mounts(&fleet, &format!("umount {database}"))?;
+    lab.host(1).start_agent(&[])?;
+    for (container, service) in [(&db, "db"), (&other, "other")] {
+        eventually("the same container runs", TIMEOUT, || container.exec("true"))?;
+        Service::new(&fleet, service).has_ready(1)?;
+    }
+
+    // Docker or a user can start a container before its repair has finished.
+    fleet.engines[0].docker(&["rename", &other.id, &temporary])?;
+    eventually("both have their names", TIMEOUT, || {
+        let after = [db.field("Name")?, other.field("Name")?];
+        ensure!(after == names, "the names are {after:?}");
+        Ok(())
+    })
 }

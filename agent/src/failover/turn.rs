@@ -1,5 +1,5 @@
-//! Keeps a recreation apart from deployments. A deployment that has seen a replica missing creates
-//! another one, and the two must not share a volume.
+//! Keeps recreations and renames apart from deployments. A deployment that has seen a replica missing
+//! creates another one, and the two must not share a volume.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -20,6 +20,14 @@ pub(super) struct Turn {
 }
 
 impl Turn {
+    /// Takes the lock of the container's project, or fails if a command has it.
+    pub(super) fn lock(joined: &Joined, container: &Container) -> anyhow::Result<Self> {
+        let project = container.labels.get(api::compose::PROJECT).map_or("", String::as_str);
+        api::names::check_project_name(project)?;
+        let path = format!("{}.busy", api::compose::lock_prefix(&joined.id.to_string(), project));
+        Ok(Self { _lock: lock_either(&path, &path.replacen("/tmp", "/dev/shm", 1))? })
+    }
+
     /// Takes the lock, and then fetches the records that the last command has written.
     /// `has_met_peer` says whether any peer has responded since the agent's start.
     pub(super) async fn take(
@@ -27,10 +35,7 @@ impl Turn {
         container: &Container,
         has_met_peer: bool,
     ) -> anyhow::Result<Self> {
-        let project = container.labels.get(api::compose::PROJECT).map_or("", String::as_str);
-        api::names::check_project_name(project)?;
-        let path = format!("{}.busy", api::compose::lock_prefix(&joined.id.to_string(), project));
-        let lock = lock_either(&path, &path.replacen("/tmp", "/dev/shm", 1))?;
+        let turn = Self::lock(joined, container)?;
 
         let now = Some(Instant::now());
         let peers = informed_peers(joined, has_met_peer)?.into_iter();
@@ -40,7 +45,7 @@ impl Turn {
         let is_confirmed = fetched.iter().all(Result::is_ok)
             || container.is_standby() && fetched.iter().any(Result::is_ok);
         ensure!(is_confirmed, "a peer has not confirmed the records");
-        Ok(Self { _lock: lock })
+        Ok(turn)
     }
 }
 
