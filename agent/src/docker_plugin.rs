@@ -28,6 +28,7 @@ mod multicast;
 mod names;
 mod networks;
 mod ready;
+mod repair;
 mod restart;
 mod sandbox;
 mod several_networks;

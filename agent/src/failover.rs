@@ -9,7 +9,6 @@ mod exits;
 mod failed_starts;
 mod listing;
 mod recreation;
-mod stale_endpoints;
 mod turn;
 
 use std::collections::BTreeSet;
@@ -31,6 +30,7 @@ use crate::storage::shared_directory;
 use actions::Executor;
 use addresses::HasAddresses;
 use listing::Listing;
+pub(crate) use turn::Turn;
 
 /// Runs for the life of a membership.
 pub(crate) async fn run(
@@ -43,10 +43,9 @@ pub(crate) async fn run(
     let listings = watch::Sender::new(None);
     let (settled, saved) = watch::channel(BTreeSet::new());
     let recreating = Box::pin(recreation::run(&agent, &joined, listings.subscribe(), settled));
-    let renaming = Box::pin(stale_endpoints::restore_names(&agent, &joined, listings.subscribe()));
     let controlling = control(agent.clone(), joined.clone(), has_addresses, exits, listings, saved);
     let emptying = shared_directory::keep_trash_empty(&joined.host.shared_directory);
-    tokio::try_join!(following, recreating, renaming, controlling, emptying).map(drop)
+    tokio::try_join!(following, recreating, controlling, emptying).map(drop)
 }
 
 async fn control(

@@ -33,6 +33,7 @@ use super::image_labels::ImageLabels;
 use super::listening::StartingContainers;
 use super::mirror::{create_request, unsupported};
 use super::names::{self, Container};
+use super::repair::{Repairs, Suspect};
 use super::stopping::StoppingContainers;
 use super::unpaused::LastHealth;
 use super::{
@@ -143,16 +144,29 @@ impl Synchronizer {
         let (notify, notified) = watch::channel(());
         // Events are read beside the sync, which can wait for Docker for seconds. A container
         // refuses connections from its stop signal until it is drained.
+        let client = &docker;
         let reading = async move {
-            let mut compose = ComposeEvents::default();
-            while let Some(event) = events.next().await.transpose()? {
-                ending.begin(&agent.docker, &joined, &event).await;
-                notify.send_replace(());
-                if compose.includes(&event) {
-                    agent.docker.events.send_replace(());
+            let suspects = watch::Sender::new(BTreeSet::new());
+            let dispatching = async {
+                let mut compose = ComposeEvents::default();
+                while let Some(event) = events.next().await.transpose()? {
+                    ending.begin(&agent.docker, &joined, &event).await;
+                    notify.send_replace(());
+                    if compose.includes(&event) {
+                        agent.docker.events.send_replace(());
+                    }
+                    if let Some(suspect) = Suspect::for_event(&event) {
+                        suspects.send_if_modified(|queued| queued.insert(suspect));
+                    }
                 }
+                Ok(())
+            };
+            let repairs = Repairs { agent: &agent, joined: &joined, docker: client, sync: &notify };
+            tokio::select! {
+                // cancel-safe: the next connection checks every object again
+                ended = dispatching => ended,
+                failed = Box::pin(repairs.run(&suspects)) => failed,
             }
-            Ok(())
         };
         let mut syncing = pin!(self.sync_on_changes(&docker, notified));
         // The end of the events ends the sync too, but only between two rounds.

@@ -17,7 +17,7 @@ use inspection::{Snapshot, mac_address_label};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use super::{listing, recreation, stale_endpoints};
+use super::{listing, recreation};
 use crate::cluster::joined::Joined;
 use crate::diagnostics::status::settle;
 use crate::docker_engine::raw;
@@ -65,7 +65,6 @@ impl Executor {
     async fn start(&self) -> anyhow::Result<()> {
         recreation::restore_networks(&self.agent, &self.docker, &self.container.id).await?;
         self.reconnect().await?;
-        stale_endpoints::repair(&self.joined, &self.docker, &self.container).await;
         self.docker.start_container(&self.container.id, None).await?;
         self.forget(Change::Restart);
         Ok(())

@@ -15,14 +15,13 @@ use tokio::time::timeout;
 use crate::cluster::joined::Joined;
 
 /// While it exists, no command changes the project on this host. One that starts waits for it.
-pub(super) struct Turn {
+pub(crate) struct Turn {
     _lock: File,
 }
 
 impl Turn {
-    /// Takes the lock of the container's project, or fails if a command has it.
-    pub(super) fn lock(joined: &Joined, container: &Container) -> anyhow::Result<Self> {
-        let project = container.labels.get(api::compose::PROJECT).map_or("", String::as_str);
+    /// Takes the lock of a project, or fails if a command has it.
+    pub(crate) fn lock(joined: &Joined, project: &str) -> anyhow::Result<Self> {
         api::names::check_project_name(project)?;
         let path = format!("{}.busy", api::compose::lock_prefix(&joined.id.to_string(), project));
         Ok(Self { _lock: lock_either(&path, &path.replacen("/tmp", "/dev/shm", 1))? })
@@ -35,7 +34,8 @@ impl Turn {
         container: &Container,
         has_met_peer: bool,
     ) -> anyhow::Result<Self> {
-        let turn = Self::lock(joined, container)?;
+        let project = container.labels.get(api::compose::PROJECT).map_or("", String::as_str);
+        let turn = Self::lock(joined, project)?;
 
         let now = Some(Instant::now());
         let peers = informed_peers(joined, has_met_peer)?.into_iter();

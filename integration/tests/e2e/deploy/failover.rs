@@ -4,6 +4,7 @@ mod authority;
 mod causes;
 mod crashes;
 mod dead_manager;
+mod docker_disk;
 mod failed_starts;
 mod false_starts;
 mod full_disk;
@@ -42,8 +43,13 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         default("an_unhealthy_container_restarts_on_request", 1, restarts::unhealthy),
         default("a_replica_starts_once_its_mount_is_back", 1, failed_starts::late_mount),
         full("a_replica_restarts_on_a_full_disk", 1, failed_starts::full_disk),
-        full("a_replica_starts_once_docker_has_space", 1, failed_starts::full_docker_disk),
-        full("a_stale_docker_endpoint_is_deleted", 1, failed_starts::stale_endpoint),
+        full("a_replica_starts_once_docker_has_space", 1, docker_disk::killed_replica),
+        full("a_standby_starts_once_docker_has_space", 2, docker_disk::killed_standby),
+        full("a_stale_docker_listing_is_refreshed", 1, docker_disk::stale_listing),
+        full("a_stale_docker_endpoint_is_deleted", 1, docker_disk::stale_endpoint),
+        full("a_stale_docker_endpoint_of_a_crash_loop_is_deleted", 1, docker_disk::crash_loop),
+        full("a_removed_container_leaves_no_stale_endpoint", 1, docker_disk::removed_stack),
+        full("a_repair_spares_other_containers", 1, docker_disk::other_containers),
         full("commands_free_a_full_disk", 2, full_disk::commands),
         full("a_second_host_is_offered_the_standbys", 2, moves::second_host),
         full("a_restart_outlives_its_agent_and_its_service", 1, restarts::interrupted),

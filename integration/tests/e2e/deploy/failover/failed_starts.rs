@@ -21,7 +21,7 @@ services:
 ";
 
 /// Returns the containers of `db` and `other`.
-fn deploy<'a>(fleet: &'a Fleet<'a>) -> Result<[Container<'a>; 2]> {
+pub(super) fn deploy<'a>(fleet: &'a Fleet<'a>) -> Result<[Container<'a>; 2]> {
     let disk = fleet.lab.directory().join("disk");
     fs::create_dir(&disk)?;
     fleet.up(&with_anchors(STACK).replace("DISK", &disk.to_string_lossy()))?.ok()?;
@@ -30,7 +30,7 @@ fn deploy<'a>(fleet: &'a Fleet<'a>) -> Result<[Container<'a>; 2]> {
     Ok([db, other])
 }
 
-fn kill_process(container: &Container<'_>) -> Result<()> {
+pub(super) fn kill_process(container: &Container<'_>) -> Result<()> {
     let pid = container.field("State.Pid")?;
     ensure!(pid.parse::<u32>()? > 1, "the container does not run");
     container.engine.host.exec(&["sh", "-c", "kill -9 $0", &pid]).map(drop)
@@ -46,7 +46,7 @@ pub(super) fn crash(container: &Container<'_>) -> Result<()> {
     })
 }
 
-fn await_failed_retry(lab: &Lab) -> Result<()> {
+pub(super) fn await_failed_retry(lab: &Lab) -> Result<()> {
     eventually("a retry of db fails", TIMEOUT, || {
         let log = lab.host(1).agent_log()?;
         ensure!(
@@ -107,62 +107,4 @@ pub(super) fn full_disk(lab: &Lab) -> Result<()> {
     Service::new(&fleet, "db").has_ready(1)?;
     ensure!(other.field("State.Status")? == "exited", "it has started without a restart policy");
     Ok(())
-}
-
-/// Runs a script in the mount namespace of Docker, with its root directory as `$0`.
-fn in_docker_mounts(fleet: &Fleet<'_>, script: &str) -> Result<String> {
-    let root = fleet.engines[0].docker(&["info", "--format", "{{.DockerRootDir}}"])?;
-    let daemon = fs::read_to_string(fleet.engines[0].at("pid"))?;
-    let command = ["nsenter", "--mount", "--target", daemon.trim(), "sh", "-ec", script, &root];
-    fleet.lab.host(1).exec(&command)
-}
-
-/// Docker cannot save the container's state, and so keeps listing it as running.
-pub(super) fn full_docker_disk(lab: &Lab) -> Result<()> {
-    let fleet = Fleet::start(lab)?;
-    in_docker_mounts(&fleet, "mount -t tmpfs -o size=4m ovt-disk $0/containers")?;
-    let [db, _] = deploy(&fleet)?;
-    in_docker_mounts(&fleet, "! cat /dev/zero >$0/containers/filler")?;
-    crash(&db)?;
-    await_failed_retry(lab)?;
-    in_docker_mounts(&fleet, "rm $0/containers/filler")?;
-    eventually("db runs", TIMEOUT, || db.exec("true"))?;
-    Service::new(&fleet, "db").has_ready(1)
-}
-
-/// Docker cannot delete the endpoint of a crashed container, which then blocks its start.
-/// On a full disk, that happens only when its network database needs another block.
-pub(super) fn stale_endpoint(lab: &Lab) -> Result<()> {
-    let fleet = Fleet::start(lab)?;
-    let [db, other] = deploy(&fleet)?;
-    let names = [db.field("Name")?, other.field("Name")?];
-    let database = "$0/network/files/local-kv.db";
-    in_docker_mounts(&fleet, &format!("mount --bind -o ro {database} {database}"))?;
-    for container in [&db, &other] {
-        crash(container)?;
-        let error = container.field("State.Error")?;
-        ensure!(error.contains("already exists in network"), "the start failed with {error}");
-    }
-    await_failed_retry(lab)?;
-
-    // The agent is killed during its repair of `other`.
-    lab.host(1).kill_agent()?;
-    let temporary = format!("{}-overlayd-repair", names[1]);
-    if other.field("Name")? != temporary {
-        fleet.engines[0].docker(&["rename", &other.id, &temporary])?;
-    }
-    in_docker_mounts(&fleet, &format!("umount {database}"))?;
-    lab.host(1).start_agent(&[])?;
-    for (container, service) in [(&db, "db"), (&other, "other")] {
-        eventually("the same container runs", TIMEOUT, || container.exec("true"))?;
-        Service::new(&fleet, service).has_ready(1)?;
-    }
-
-    // Docker or a user can start a container before its repair has finished.
-    fleet.engines[0].docker(&["rename", &other.id, &temporary])?;
-    eventually("both have their names", TIMEOUT, || {
-        let after = [db.field("Name")?, other.field("Name")?];
-        ensure!(after == names, "the names are {after:?}");
-        Ok(())
-    })
 }

@@ -1,0 +1,141 @@
+//! Repairs the state that Docker has failed to save, as it can on a full disk.
+//!
+//! Docker never repeats such a write. Until its next start, it keeps the [`endpoints`] of a container
+//! that has exited, and its [`listing`] shows the container's last saved state.
+
+mod endpoints;
+mod listing;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::compose::STARTED_BY_UP;
+use bollard::Docker;
+use bollard::errors::Error;
+use bollard::models::{ContainerInspectResponse, EventMessage, EventMessageTypeEnum as EventType};
+use bollard::query_parameters::{ListContainersOptions, ListNetworksOptions};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout_at};
+use tracing::warn;
+
+use crate::cluster::joined::Joined;
+use crate::state::Agent;
+
+/// The ID of an object that may be stale. Networks sort first, so that an interrupted repair deletes
+/// its endpoint before the container gets its name back.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Suspect {
+    Network(String),
+    Container(String),
+}
+
+impl Suspect {
+    /// The object that Docker has tried to save for this event.
+    pub(super) fn for_event(event: &EventMessage) -> Option<Self> {
+        let id = event.actor.as_ref()?.id.as_ref()?;
+        match (event.typ?, event.action.as_deref()?) {
+            (EventType::NETWORK, "disconnect") => Some(Self::Network(id.clone())),
+            (EventType::CONTAINER, "start" | "die" | "pause" | "unpause" | "rename") => {
+                Some(Self::Container(id.clone()))
+            }
+            _ => None,
+        }
+    }
+}
+
+/// The repairs during one connection to Docker.
+pub(super) struct Repairs<'a> {
+    pub(super) agent: &'a Arc<Agent>,
+    pub(super) joined: &'a Joined,
+    pub(super) docker: &'a Docker,
+    /// Requests a sync. Docker emits no event when it deletes an endpoint by name.
+    pub(super) sync: &'a watch::Sender<()>,
+}
+
+impl Repairs<'_> {
+    /// Checks the objects that are added to `queue`, and repeats a failed repair until it succeeds.
+    /// Every object is checked at intervals too, because Docker emits no event for a failed start.
+    ///
+    /// # Errors
+    /// Docker cannot list its objects.
+    pub(super) async fn run(&self, queue: &watch::Sender<BTreeSet<Suspect>>) -> Result<(), Error> {
+        let mut failed = BTreeMap::new();
+        let mut next_sweep = Instant::now();
+        loop {
+            let mut suspects = queue.send_replace(BTreeSet::new());
+            suspects.extend(failed.keys().cloned());
+            if Instant::now() >= next_sweep {
+                suspects.extend(self.list_all().await?);
+                next_sweep = Instant::now() + SWEEP_INTERVAL;
+            }
+            for suspect in suspects {
+                let last_error = failed.remove(&suspect);
+                let Err(error) = self.repair(&suspect).await else { continue };
+                let error = format!("{error:#}");
+                if last_error.as_ref() != Some(&error) {
+                    warn!(object = ?suspect, error, "cannot repair Docker's state yet");
+                }
+                failed.insert(suspect, error);
+            }
+            if failed.is_empty() {
+                let mut queued = queue.subscribe();
+                let _ = timeout_at(next_sweep, queued.wait_for(|queued| !queued.is_empty())).await;
+                sleep(PAUSE).await;
+            } else {
+                sleep(RETRY).await;
+            }
+        }
+    }
+
+    async fn list_all(&self) -> Result<BTreeSet<Suspect>, Error> {
+        let networks = self.docker.list_networks(None::<ListNetworksOptions>).await?;
+        let all = ListContainersOptions { all: true, ..ListContainersOptions::default() };
+        let containers = self.docker.list_containers(Some(all)).await?;
+        let networks = networks.into_iter().filter_map(|network| network.id);
+        let containers = containers.into_iter().filter_map(|container| container.id);
+        Ok(networks.map(Suspect::Network).chain(containers.map(Suspect::Container)).collect())
+    }
+
+    async fn repair(&self, suspect: &Suspect) -> anyhow::Result<()> {
+        match suspect {
+            Suspect::Network(id) => self.delete_stale_endpoints(id).await,
+            Suspect::Container(id) => {
+                let Some(container) = self.look_up(id).await? else { return Ok(()) };
+                self.restore_name(&container).await?;
+                self.refresh_listing(&container).await
+            }
+        }
+    }
+
+    /// The container that has this ID or name, or else one whose ID begins with it. Docker responds
+    /// only once the container's start or stop has finished.
+    async fn look_up(&self, name: &str) -> Result<Option<ContainerInspectResponse>, Error> {
+        unless_missing(self.docker.inspect_container(name, None).await)
+    }
+}
+
+fn unless_missing<T>(response: Result<T, Error>) -> Result<Option<T>, Error> {
+    match response {
+        Err(Error::DockerResponseServerError { status_code: 404, .. }) => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+fn label<'a>(container: &'a ContainerInspectResponse, key: &str) -> Option<&'a str> {
+    container.config.as_ref()?.labels.as_ref()?.get(key).map(String::as_str)
+}
+
+/// Whether `overlayd up` has created the container.
+fn is_deployed(container: &ContainerInspectResponse) -> bool {
+    label(container, STARTED_BY_UP) == Some("true")
+}
+
+fn is_running(container: &ContainerInspectResponse) -> bool {
+    container.state.as_ref().is_some_and(|state| state.running == Some(true))
+}
+
+/// Batches bursts of events.
+const PAUSE: Duration = Duration::from_secs(1);
+const RETRY: Duration = Duration::from_secs(5);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(300);
