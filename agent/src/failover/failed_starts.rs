@@ -1,7 +1,7 @@
-//! Finds the replicas that Docker has failed to restart.
+//! Finds the replicas that Docker has failed to restart, and the standbys whose exit it does not list.
 //!
 //! No event tells of such a failure. Docker's listing may not either: a container that exits while
-//! Docker's disk is full stays listed as running. Each replica is therefore inspected, unless its
+//! Docker's disk is full stays listed as running. Each one is therefore inspected, unless its
 //! last known process is alive.
 
 use std::collections::BTreeMap;
@@ -16,31 +16,32 @@ use tokio::time::timeout;
 
 use crate::docker_engine::summary::awaits_start;
 
-/// The first process of each running replica, by container ID.
+/// The first process of each running container, by container ID.
 #[derive(Default)]
-pub(super) struct ReplicaProcesses(BTreeMap<String, Process>);
+pub(super) struct Processes(BTreeMap<String, Process>);
 
-impl ReplicaProcesses {
-    /// Sets [`Container::has_failed_start`]. Returns whether the result holds until the next event.
-    pub(super) async fn mark_failed_starts(
+impl Processes {
+    /// Corrects [`Container::status`], and sets [`Container::has_failed_start`]. Returns whether the
+    /// result holds until the next event.
+    pub(super) async fn mark_stopped(
         &mut self,
         docker: &Docker,
-        replicas: Vec<&mut Container>,
+        containers: Vec<&mut Container>,
     ) -> bool {
         let mut before = mem::take(&mut self.0);
         let mut inspections = Vec::new();
-        for replica in replicas {
-            if let Some(process) = before.remove(&replica.id).filter(Process::is_alive) {
-                self.0.insert(replica.id.clone(), process);
+        for container in containers {
+            if let Some(process) = before.remove(&container.id).filter(Process::is_alive) {
+                self.0.insert(container.id.clone(), process);
                 continue;
             }
             inspections.push(async move {
-                let details = timeout(TIMEOUT, docker.inspect_container(&replica.id, None)).await;
-                (replica, details)
+                let details = timeout(TIMEOUT, docker.inspect_container(&container.id, None)).await;
+                (container, details)
             });
         }
         let mut is_final = true;
-        for (replica, details) in join_all(inspections).await {
+        for (container, details) in join_all(inspections).await {
             let Ok(Ok(details)) = details else {
                 is_final = false;
                 continue;
@@ -52,11 +53,11 @@ impl ReplicaProcesses {
             } else if state.running == Some(true) {
                 let pid = state.pid.and_then(|pid| u32::try_from(pid).ok());
                 if let Some(process) = pid.and_then(|pid| Process::from_pid(pid).ok()) {
-                    self.0.insert(replica.id.clone(), process);
+                    self.0.insert(container.id.clone(), process);
                 }
-            } else if awaits_start {
-                replica.status = Status::Stopped;
-                replica.has_failed_start = true;
+            } else if awaits_start || container.runs() {
+                container.status = Status::Stopped;
+                container.has_failed_start = awaits_start;
             }
         }
         is_final

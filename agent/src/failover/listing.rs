@@ -13,14 +13,14 @@ use gossip::{ClusterState, EndpointBody, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use super::failed_starts::ReplicaProcesses;
+use super::failed_starts::Processes;
 use crate::docker_engine::{DockerState, summary};
 use crate::storage::pending_changes::{Change, PendingChanges};
 
 /// A cache of Docker's containers.
 pub(super) struct Listing {
     node: NodeId,
-    processes: ReplicaProcesses,
+    processes: Processes,
     events: watch::Receiver<()>,
     pending: PendingChanges,
     cached: Option<Vec<Container>>,
@@ -30,7 +30,7 @@ pub(super) struct Listing {
 
 impl Listing {
     pub(super) fn new(node: NodeId, events: watch::Receiver<()>, pending: PendingChanges) -> Self {
-        let processes = ReplicaProcesses::default();
+        let processes = Processes::default();
         Self { node, processes, events, pending, cached: None, settled_at: None }
     }
 
@@ -67,11 +67,12 @@ impl Listing {
         }
         if self.cached.is_none() {
             let mut listed = self.list_with_changes(client).await?;
-            let replicas = listed
-                .iter_mut()
-                .filter(|container| container.is_listed_replica(state, self.node))
-                .collect();
-            if !self.processes.mark_failed_starts(client, replicas).await {
+            let should_run = |container: &&mut Container| {
+                container.is_listed_replica(state, self.node)
+                    || container.is_standby() && container.runs()
+            };
+            let expected = listed.iter_mut().filter(should_run).collect();
+            if !self.processes.mark_stopped(client, expected).await {
                 self.settled_at.get_or_insert(Instant::now() + WHILE_RESTARTING);
             }
             self.cached = Some(listed);
