@@ -8,6 +8,7 @@ pub(crate) mod raw;
 mod requester;
 mod state;
 pub(crate) mod summary;
+mod suspect;
 mod withdraw;
 
 use std::os::unix::net::UnixStream;
@@ -23,6 +24,7 @@ pub(crate) use exec::Container;
 pub(crate) use identity::{IDENTIFY, identify, identify_on};
 pub(crate) use requester::Requesters;
 pub(crate) use state::{ContainerInfo, Containers, DockerState, DockerStatus};
+pub(crate) use suspect::Suspect;
 pub use withdraw::withdraw;
 
 /// Whether Docker seems to run. This check does not connect: with socket activation, a connection

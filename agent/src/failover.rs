@@ -6,8 +6,8 @@ mod actions;
 pub(crate) mod addresses;
 mod crashes;
 mod exits;
-mod failed_starts;
 mod listing;
+mod processes;
 mod recreation;
 mod turn;
 

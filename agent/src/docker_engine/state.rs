@@ -13,6 +13,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
 use super::requester::Requesters;
+use super::suspect::Suspect;
 
 /// The state of the Docker integration. It is held in memory only.
 #[derive(Debug, Default)]
@@ -48,6 +49,8 @@ pub(crate) struct DockerState {
     pub(crate) containers: watch::Sender<Option<Containers>>,
     /// Notified after each of Docker's events that can concern a Compose container, except `exec`.
     pub(crate) events: watch::Sender<()>,
+    /// The objects that wait for a check of Docker's saved state.
+    pub(crate) suspects: watch::Sender<BTreeSet<Suspect>>,
     /// The crashes of the deployed containers.
     pub(crate) crashes: parking_lot::Mutex<failover::CrashLog>,
     /// Why a service's containers could not be recreated after a prune, by its full name.
@@ -62,6 +65,10 @@ pub(crate) struct DockerState {
 }
 
 impl DockerState {
+    pub(crate) fn queue_check(&self, suspect: Suspect) {
+        self.suspects.send_if_modified(|queued| queued.insert(suspect));
+    }
+
     /// The endpoints of a running container.
     pub(crate) fn endpoints_of(&self, container: &str) -> Vec<EndpointId> {
         let containers = self.containers.borrow();

@@ -13,36 +13,15 @@ use std::time::Duration;
 use api::compose::STARTED_BY_UP;
 use bollard::Docker;
 use bollard::errors::Error;
-use bollard::models::{ContainerInspectResponse, EventMessage, EventMessageTypeEnum as EventType};
+use bollard::models::ContainerInspectResponse;
 use bollard::query_parameters::{ListContainersOptions, ListNetworksOptions};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::warn;
 
 use crate::cluster::joined::Joined;
+use crate::docker_engine::Suspect;
 use crate::state::Agent;
-
-/// The ID of an object that may be stale. Networks sort first, so that an interrupted repair deletes
-/// its endpoint before the container gets its name back.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Suspect {
-    Network(String),
-    Container(String),
-}
-
-impl Suspect {
-    /// The object that Docker has tried to save for this event.
-    pub(super) fn for_event(event: &EventMessage) -> Option<Self> {
-        let id = event.actor.as_ref()?.id.as_ref()?;
-        match (event.typ?, event.action.as_deref()?) {
-            (EventType::NETWORK, "disconnect") => Some(Self::Network(id.clone())),
-            (EventType::CONTAINER, "start" | "die" | "pause" | "unpause" | "rename") => {
-                Some(Self::Container(id.clone()))
-            }
-            _ => None,
-        }
-    }
-}
 
 /// The repairs during one connection to Docker.
 pub(super) struct Repairs<'a> {
@@ -54,12 +33,13 @@ pub(super) struct Repairs<'a> {
 }
 
 impl Repairs<'_> {
-    /// Checks the objects that are added to `queue`, and repeats a failed repair until it succeeds.
+    /// Checks the queued suspects, and repeats a failed repair until it succeeds.
     /// Every object is checked at intervals too, because Docker emits no event for a failed start.
     ///
     /// # Errors
     /// Docker cannot list its objects.
-    pub(super) async fn run(&self, queue: &watch::Sender<BTreeSet<Suspect>>) -> Result<(), Error> {
+    pub(super) async fn run(&self) -> Result<(), Error> {
+        let queue = &self.agent.docker.suspects;
         let mut failed = BTreeMap::new();
         let mut next_sweep = Instant::now();
         loop {

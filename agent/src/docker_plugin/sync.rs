@@ -33,7 +33,7 @@ use super::image_labels::ImageLabels;
 use super::listening::StartingContainers;
 use super::mirror::{create_request, unsupported};
 use super::names::{self, Container};
-use super::repair::{Repairs, Suspect};
+use super::repair::Repairs;
 use super::stopping::StoppingContainers;
 use super::unpaused::LastHealth;
 use super::{
@@ -41,7 +41,7 @@ use super::{
 };
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Caller;
-use crate::docker_engine::{DockerStatus, connect, is_up, summary};
+use crate::docker_engine::{DockerStatus, Suspect, connect, is_up, summary};
 use crate::networks::create;
 use crate::state::Agent;
 
@@ -142,11 +142,10 @@ impl Synchronizer {
         let joined = self.joined.clone();
         let ending = self.ending.clone();
         let (notify, notified) = watch::channel(());
+        let client = &docker;
         // Events are read beside the sync, which can wait for Docker for seconds. A container
         // refuses connections from its stop signal until it is drained.
-        let client = &docker;
         let reading = async move {
-            let suspects = watch::Sender::new(BTreeSet::new());
             let dispatching = async {
                 let mut compose = ComposeEvents::default();
                 while let Some(event) = events.next().await.transpose()? {
@@ -156,7 +155,7 @@ impl Synchronizer {
                         agent.docker.events.send_replace(());
                     }
                     if let Some(suspect) = Suspect::for_event(&event) {
-                        suspects.send_if_modified(|queued| queued.insert(suspect));
+                        agent.docker.queue_check(suspect);
                     }
                 }
                 Ok(())
@@ -165,7 +164,7 @@ impl Synchronizer {
             tokio::select! {
                 // cancel-safe: the next connection checks every object again
                 ended = dispatching => ended,
-                failed = Box::pin(repairs.run(&suspects)) => failed,
+                failed = Box::pin(repairs.run()) => failed,
             }
         };
         let mut syncing = pin!(self.sync_on_changes(&docker, notified));

@@ -20,8 +20,8 @@ use tracing::{info, warn};
 use super::{listing, recreation};
 use crate::cluster::joined::Joined;
 use crate::diagnostics::status::settle;
-use crate::docker_engine::raw;
 use crate::docker_engine::summary::awaits_start;
+use crate::docker_engine::{Suspect, raw};
 use crate::services::drain_container_for;
 use crate::state::Agent;
 use crate::storage::pending_changes::Change;
@@ -59,13 +59,19 @@ impl Executor {
                 sleep(AFTER_FAILURE).await;
             }
         }
-        (self.container.id, result.is_ok())
+        (self.container.id, result)
     }
 
     async fn start(&self) -> anyhow::Result<()> {
         recreation::restore_networks(&self.agent, &self.docker, &self.container.id).await?;
         self.reconnect().await?;
-        self.docker.start_container(&self.container.id, None).await?;
+        if let Err(error) = self.docker.start_container(&self.container.id, None).await {
+            // Docker may have failed to delete the new endpoints too, and emits no event for that.
+            for network in &self.container.networks {
+                self.agent.docker.queue_check(Suspect::Network(network.clone()));
+            }
+            return Err(error.into());
+        }
         self.forget(Change::Restart);
         Ok(())
     }

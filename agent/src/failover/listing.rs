@@ -13,7 +13,7 @@ use gossip::{ClusterState, EndpointBody, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use super::failed_starts::Processes;
+use super::processes::Processes;
 use crate::docker_engine::{DockerState, summary};
 use crate::storage::pending_changes::{Change, PendingChanges};
 

@@ -26,16 +26,18 @@ struct DetachedEndpoint {
 }
 
 impl Repairs<'_> {
-    /// Returns the first error, after trying every endpoint.
+    /// Tries every endpoint, and then returns all errors.
     pub(super) async fn delete_stale_endpoints(&self, network_id: &str) -> anyhow::Result<()> {
         let Some(network) = self.inspect_network(network_id).await? else { return Ok(()) };
-        let mut result = Ok(());
+        let mut errors = Vec::new();
         for endpoint in detached_endpoints(&network) {
-            let deleted = self.delete_if_stale(network_id, &endpoint).await;
-            let context = || format!("cannot delete the stale endpoint {}", endpoint.name);
-            result = result.and(deleted.with_context(context));
+            if let Err(error) = self.delete_if_stale(network_id, &endpoint).await {
+                errors
+                    .push(format!("cannot delete the stale endpoint {}: {error:#}", endpoint.name));
+            }
         }
-        result
+        ensure!(errors.is_empty(), errors.join(". "));
+        Ok(())
     }
 
     async fn delete_if_stale(
@@ -56,7 +58,10 @@ impl Repairs<'_> {
             return Ok(());
         }
         // Docker may be about to restart it, and emits no event when that fails.
-        ensure!(!owner.as_ref().is_some_and(is_running), "a running container has its name");
+        ensure!(
+            !owner.as_ref().is_some_and(is_running),
+            "a running container has its name; stop that container"
+        );
         if is_overlayd {
             self.remove_from_cluster(endpoint).await?;
         }
@@ -122,7 +127,10 @@ impl Repairs<'_> {
     async fn lock_project(&self, container: &ContainerInspectResponse) -> anyhow::Result<Turn> {
         let turn = Turn::lock(self.joined, label(container, PROJECT).unwrap_or_default())?;
         let current = self.container_named(name(container)).await?;
-        ensure!(current.is_some_and(|current| current.id == container.id), "it was renamed");
+        ensure!(
+            current.is_some_and(|current| current.id == container.id),
+            "a command has renamed or removed its container"
+        );
         Ok(turn)
     }
 
@@ -133,7 +141,8 @@ impl Repairs<'_> {
         Ok(self.look_up(wanted).await?.filter(|container| name(container) == wanted))
     }
 
-    /// A forced disconnect of `db` would apply to a container whose ID begins with `db`.
+    /// A forced disconnect of `db` would apply to a container whose ID begins with `db`, so no rename
+    /// can help.
     async fn is_id_prefix(&self, name: &str) -> anyhow::Result<bool> {
         let all = ListContainersOptions { all: true, ..ListContainersOptions::default() };
         let containers = self.docker.list_containers(Some(all)).await?;

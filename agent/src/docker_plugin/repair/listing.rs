@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use bollard::models::{
     ContainerInspectResponse, ContainerStateStatusEnum as Status, ContainerSummary,
     ContainerUpdateBody, EndpointSettings,
@@ -26,22 +26,32 @@ impl Repairs<'_> {
             return Ok(());
         }
         let id = container.id.as_deref().unwrap_or_default();
-        let filters = Some([("id".to_owned(), vec![id.to_owned()])].into());
-        let options = ListContainersOptions { all: true, filters, ..Default::default() };
-        let listed = self.docker.list_containers(Some(options)).await?;
-        let Some(listed) = listed.first().filter(|listed| is_stale(listed, container)) else {
+        let listed = self.listing_of(id).await?;
+        let Some(listed) = listed.filter(|listed| is_stale(listed, container)) else {
             return Ok(());
         };
-        // The container may have changed between the two requests.
-        let current = self.look_up(id).await?;
-        if current.is_none_or(|current| !is_stale(listed, &current)) {
+        // A healthy container may have changed between the two requests.
+        let Some(current) = self.look_up(id).await? else { return Ok(()) };
+        let relisted = self.listing_of(id).await?;
+        if !is_stale(&listed, &current) || relisted.is_none_or(|again| !is_stale(&again, &current))
+        {
             return Ok(());
         }
-        let name = summary::name(listed);
+        let name = summary::name(&listed);
+        ensure!(
+            !is_running(&current) || !may_use_gpu(&current),
+            "Docker lists an old state of {name}, and an update could detach its GPU; restart it"
+        );
         let saved = self.docker.update_container(id, ContainerUpdateBody::default()).await;
         saved.with_context(|| format!("Docker lists an old state of {name}"))?;
         info!(container = name, "refreshed Docker's listing of a container");
         Ok(())
+    }
+
+    async fn listing_of(&self, id: &str) -> anyhow::Result<Option<ContainerSummary>> {
+        let filters = Some([("id".to_owned(), vec![id.to_owned()])].into());
+        let options = ListContainersOptions { all: true, filters, ..Default::default() };
+        Ok(self.docker.list_containers(Some(options)).await?.pop())
     }
 
     fn is_on_overlayd(&self, container: &ContainerInspectResponse) -> bool {
@@ -59,10 +69,20 @@ fn is_stale(listed: &ContainerSummary, current: &ContainerInspectResponse) -> bo
     }
     let status = status.map(|status| status.to_string());
     let listed_status = listed.state.map(|status| status.to_string());
-    let listed_networks = listed.network_settings.as_ref().and_then(|all| all.networks.as_ref());
+    let listed_networks =
+        listed.network_settings.as_ref().and_then(|settings| settings.networks.as_ref());
     let has_same_endpoints =
         endpoint_ids(listed_networks) == endpoint_ids(inspected_networks(current));
     listed_status != status || is_running(current) && !has_same_endpoints
+}
+
+/// An update resets the device rules that NVIDIA's hook has added outside the runtime.
+fn may_use_gpu(container: &ContainerInspectResponse) -> bool {
+    container.host_config.as_ref().is_some_and(|host| {
+        let requests_devices =
+            host.device_requests.as_ref().is_some_and(|requests| !requests.is_empty());
+        requests_devices || host.runtime.as_ref().is_some_and(|runtime| runtime.contains("nvidia"))
+    })
 }
 
 type Networks = HashMap<String, EndpointSettings>;
@@ -100,6 +120,18 @@ mod tests {
             let summary = from_value(summary).expect("as Docker sends it");
             let details = from_value(details).expect("as Docker sends it");
             assert_eq!(is_stale(&summary, &details), expected, "{listed:?} {current:?}");
+        }
+    }
+
+    #[test]
+    fn a_gpu_comes_from_a_device_request_or_from_the_runtime() {
+        for (host, expected) in [
+            (json!({"Runtime": "runc", "DeviceRequests": []}), false),
+            (json!({"Runtime": "runc", "DeviceRequests": [{"Count": -1}]}), true),
+            (json!({"Runtime": "nvidia"}), true),
+        ] {
+            let details = from_value(json!({"HostConfig": host})).expect("as Docker sends it");
+            assert_eq!(may_use_gpu(&details), expected, "{host}");
         }
     }
 }

@@ -180,6 +180,7 @@ pub(super) fn crash_loop(lab: &Lab) -> Result<()> {
     }
     limit_file_size(db.engine, BELOW_DATABASE)?;
     crash(&db)?;
+    await_stale_endpoints(db.engine, &["shop-db-1"])?;
     limit_file_size(db.engine, "unlimited")?;
     eventually("db runs", TIMEOUT, || db.exec("true")).map(drop)
 }
