@@ -128,8 +128,11 @@ async fn control(
             changed = listing.changed() => changed?,
             // cancel-safe: a finished task stays in the set
             Some(ended) = running.join_next() => {
-                let (container, has_succeeded) = ended?;
-                controller.finish(&container, has_succeeded);
+                let (container, result) = ended?;
+                if result.as_ref().is_err_and(actions::is_due_to_full_disk) {
+                    controller.note_full_disk(&container);
+                }
+                controller.finish(&container, result.is_ok());
                 listing.invalidate();
             }
             // cancel-safe: timers

@@ -69,6 +69,15 @@ impl Controller {
         }
     }
 
+    /// Records that the action on a container has failed because the host's disk is full. Call it
+    /// before [`Self::finish`].
+    pub fn note_full_disk(&mut self, container: &str) {
+        let history = self.histories.get_mut(container);
+        if let Some(timers) = history.and_then(|history| history.standby.as_mut()) {
+            timers.excuse_start();
+        }
+    }
+
     /// Decides what to do now. Call it after each change of the inputs.
     pub fn step<'a>(&mut self, now: Instant, inputs: &Inputs<'a>) -> Decision<'a> {
         let last = self.last_step.replace(now).unwrap_or(now);

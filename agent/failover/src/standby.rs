@@ -36,6 +36,7 @@ pub(crate) struct StandbyTimers {
     /// Runs while this standby is among the first of the queue.
     first: Timer,
     surplus: Timer,
+    /// Runs from a start until the run is stable.
     running: Timer,
     /// Runs from the last failure until the next start is allowed.
     backoff: Timer,
@@ -45,6 +46,13 @@ pub(crate) struct StandbyTimers {
     stopped: Timer,
     /// The number of failed starts and exits since it last kept running.
     failures: u32,
+    /// Whether none of those failures suggests that it cannot run. They then expire once the service
+    /// has all its copies, because no retry would follow.
+    are_failures_excused: bool,
+    /// Whether the last attempt has served during a stable run, or has failed for a lack of space.
+    has_excuse: bool,
+    /// Whether the last attempt has run for [`STABLE`].
+    is_stable: bool,
     /// The number of recent stops.
     flaps: u32,
     /// Whether this agent has begun a start, and has not seen the container run since.
@@ -69,9 +77,10 @@ impl StandbyTimers {
         position: &Position<'_>,
         now: Duration,
     ) -> Option<Action> {
-        self.running.observe(container.runs() && self.has_failed(), now);
+        self.running.observe(container.runs() && !self.is_stable, now);
         if self.running.has_reached(STABLE, now) {
             self.failures = 0;
+            self.is_stable = true;
         }
         if self.stopped.has_reached(FLAP_WINDOW, now) {
             (self.flaps, self.stopped) = Default::default();
@@ -81,6 +90,7 @@ impl StandbyTimers {
             self.is_starting = false;
             self.has_run = !container.is_drained;
             self.has_drained = container.is_drained;
+            self.has_excuse |= self.is_stable && position.is_ready();
             return self.step_running(container, position, now);
         }
         (self.surplus, self.drained) = Default::default();
@@ -89,6 +99,9 @@ impl StandbyTimers {
             self.stopped.observe(true, now);
         } else if self.is_starting || self.has_run && has_exited_by_itself {
             self.has_run = false;
+            self.are_failures_excused =
+                self.has_excuse && (self.are_failures_excused || !self.has_failed());
+            self.forget_attempt();
             self.failures += 1;
             self.backoff.observe(true, now);
         }
@@ -98,7 +111,25 @@ impl StandbyTimers {
         // A standby that has just exited does not wait for the delay again.
         self.is_starting =
             may_retry && self.first.is_running() || is_due && !self.backoff.is_running();
+        if self.is_starting {
+            self.forget_attempt();
+        } else if self.are_failures_excused
+            && !self.short.is_running()
+            && !self.backoff.is_running()
+        {
+            self.failures = 0;
+        }
         self.is_starting.then_some(Action::Start)
+    }
+
+    /// Records that the current start has failed only because the host's disk is full.
+    pub(crate) fn excuse_start(&mut self) {
+        self.has_excuse = true;
+    }
+
+    fn forget_attempt(&mut self) {
+        self.has_excuse = false;
+        self.is_stable = false;
     }
 
     pub(crate) fn has_failed(&self) -> bool {
@@ -174,6 +205,10 @@ impl Position<'_> {
         let own = order((rank, &standbys[rank]))?;
         let ahead = standbys.iter().enumerate().filter_map(order).filter(|other| *other < own);
         ahead.count().try_into().ok()
+    }
+
+    fn is_ready(&self) -> bool {
+        self.census.zip(self.rank).is_some_and(|(census, rank)| census.standbys[rank].is_ready)
     }
 
     /// Whether enough other copies are ready. A ready standby yields only to those of earlier

@@ -35,9 +35,9 @@ pub(super) struct Executor {
 }
 
 impl Executor {
-    /// Returns the container's ID and whether the action has succeeded. The controller repeats a
-    /// failed action if it is still needed.
-    pub(super) async fn perform(self, action: Action) -> (String, bool) {
+    /// Returns the container's ID and the result. The controller repeats a failed action if it is
+    /// still needed.
+    pub(super) async fn perform(self, action: Action) -> (String, anyhow::Result<()>) {
         let (what, result) = match action {
             Action::Start => ("start a standby", self.start().await),
             Action::Drain => ("drain a standby", self.drain().await),
@@ -264,6 +264,12 @@ impl Executor {
         let detail = format!("{reason}, service {}", self.container.service_name());
         self.joined.host.events.announce("container", &self.container.name, action, Some(detail));
     }
+}
+
+/// Docker reports the cause only as text. A stale endpoint remains for a few seconds after a full disk.
+pub(super) fn is_due_to_full_disk(error: &anyhow::Error) -> bool {
+    let text = format!("{error:#}").to_lowercase();
+    text.contains("no space left on device") || text.contains("already exists in network")
 }
 
 /// Whether a sidecar started before its owner, which has just started. A start in the future was

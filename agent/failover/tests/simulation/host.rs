@@ -15,6 +15,8 @@ pub(crate) struct Workload {
     pub(crate) version: u32,
     pub(crate) has_restart_policy: bool,
     pub(crate) cannot_start: bool,
+    /// Whether a start fails for a lack of disk space.
+    pub(crate) lacks_space: bool,
     pub(crate) ignores_stop: bool,
     pub(crate) uptime_s: u32,
     /// Whether its last run has ended with 0, and without a stop.
@@ -186,8 +188,14 @@ impl Host {
     fn complete_actions(&mut self) {
         self.actions.iter_mut().for_each(|(.., seconds)| *seconds -= 1);
         for (id, action, _) in self.actions.extract_if(.., |(.., seconds)| *seconds == 0) {
-            self.agent.as_mut().expect("actions end with their agent").finish(&id, self.has_docker);
+            let agent = self.agent.as_mut().expect("actions end with their agent");
             let own = self.workloads.iter_mut().find(|own| own.container.id == id);
+            if action == Action::Start && own.as_ref().is_some_and(|own| own.lacks_space) {
+                agent.note_full_disk(&id);
+                agent.finish(&id, false);
+                continue;
+            }
+            agent.finish(&id, self.has_docker);
             let Some(own) = own.filter(|_| self.has_docker) else { continue };
             match action {
                 Action::Start | Action::Restart | Action::RetryStart => {

@@ -232,6 +232,44 @@ fn standby_that_exits_does_not_wait_for_the_delay_again() {
 }
 
 #[test]
+fn surplus_standby_that_exits_stays_failed_unless_it_has_served_during_a_stable_run() {
+    for (seconds, is_unhealthy, expected) in [
+        (30, false, StandbyState::Idle),
+        (30, true, StandbyState::Failed),
+        (12, false, StandbyState::Failed),
+    ] {
+        let mut world = World::new(2, &[0], &[1]);
+        first_container(&mut world, 1).is_unhealthy = is_unhealthy;
+        world.hosts[0].set_power(false);
+        assert_eq!(world.run(seconds), [(10, 1, Start)]);
+        world.hosts[0].set_power(true);
+        world.run(5);
+        world.hosts[1].workloads[0].exit(137);
+        assert_eq!(world.run(3), []);
+        assert_eq!(states(&world, 0), [StandbyState::Failed]);
+        assert_eq!(world.run(100), []);
+        assert_eq!(states(&world, 0), [expected], "after {seconds} s");
+    }
+}
+
+#[test]
+fn start_on_a_full_disk_is_excused_once_no_replica_is_missing_but_an_earlier_failure_is_not() {
+    for (is_broken, expected) in [(false, StandbyState::Idle), (true, StandbyState::Failed)] {
+        let mut world = World::new(2, &[0], &[1]);
+        world.hosts[1].workloads[0].cannot_start = true;
+        world.hosts[1].workloads[0].lacks_space = !is_broken;
+        world.hosts[0].set_power(false);
+        assert_eq!(world.run(14), [(10, 1, Start)]);
+        world.hosts[1].workloads[0].lacks_space = true;
+        world.run(25);
+        assert_eq!(states(&world, 1), [StandbyState::Failed]);
+        world.hosts[0].set_power(true);
+        assert_eq!(world.run(100), []);
+        assert_eq!(states(&world, 0), [expected]);
+    }
+}
+
+#[test]
 fn standby_is_usable_again_when_its_service_returns_to_its_networks() {
     let mut world = World::new(2, &[0], &[1]);
     for (network, expected) in [("other", StandbyState::Failed), ("app", StandbyState::Idle)] {

@@ -85,7 +85,17 @@ pub(super) fn killed_standby(lab: &Lab) -> Result<()> {
     fleet.up(&with_anchors(WITH_STANDBY))?.ok()?;
     let web = Service::new(&fleet, "web");
     let standby = web.idle_standbys()?.remove(0);
-    web.runs(1, 0)?[0].docker(&["stop"])?;
+    let replica = web.runs(1, 0)?.remove(0);
+
+    // A start that has failed for a lack of space says nothing about the standby.
+    in_docker_mounts(standby.engine, FILL_DISK)?;
+    replica.docker(&["stop"])?;
+    web.reports(&["failed"])?;
+    replica.docker(&["start"])?;
+    web.reports(&["idle"])?;
+    in_docker_mounts(standby.engine, FREE_DISK)?;
+
+    replica.docker(&["stop"])?;
     web.reports(&["running"])?;
 
     in_docker_mounts(standby.engine, FILL_DISK)?;
