@@ -53,6 +53,8 @@ pub(crate) struct StandbyTimers {
     has_excuse: bool,
     /// Whether the last attempt has run for [`STABLE`].
     is_stable: bool,
+    /// Whether the container ran at the last step.
+    was_running: bool,
     /// The number of recent stops.
     flaps: u32,
     /// Whether this agent has begun a start, and has not seen the container run since.
@@ -77,6 +79,11 @@ impl StandbyTimers {
         position: &Position<'_>,
         now: Duration,
     ) -> Option<Action> {
+        // A command can start a standby too.
+        if container.runs() && !self.was_running {
+            self.forget_attempt();
+        }
+        self.was_running = container.runs();
         self.running.observe(container.runs() && !self.is_stable, now);
         if self.running.has_reached(STABLE, now) {
             self.failures = 0;
@@ -122,9 +129,9 @@ impl StandbyTimers {
         self.is_starting.then_some(Action::Start)
     }
 
-    /// Records that the current start has failed only because the host's disk is full.
+    /// Records that the host's disk is full, which excuses a start that is under way.
     pub(crate) fn excuse_start(&mut self) {
-        self.has_excuse = true;
+        self.has_excuse |= self.is_starting;
     }
 
     fn forget_attempt(&mut self) {

@@ -266,7 +266,7 @@ impl Executor {
     }
 }
 
-/// Docker reports the cause only as text. A stale endpoint remains for a few seconds after a full disk.
+/// Docker reports the cause only as text. A stale endpoint results from a full disk too.
 pub(super) fn is_due_to_full_disk(error: &anyhow::Error) -> bool {
     let text = format!("{error:#}").to_lowercase();
     text.contains("no space left on device") || text.contains("already exists in network")

@@ -253,6 +253,18 @@ fn surplus_standby_that_exits_stays_failed_unless_it_has_served_during_a_stable_
 }
 
 #[test]
+fn earlier_run_does_not_excuse_a_crash_after_a_manual_start() {
+    let mut world = failed_over();
+    world.hosts[0].set_power(true);
+    world.run(100);
+    world.hosts[1].workloads[0].set_running(true);
+    world.run(2);
+    world.hosts[1].workloads[0].exit(1);
+    assert_eq!(world.run(100), []);
+    assert_eq!(states(&world, 0), [StandbyState::Failed, StandbyState::Idle]);
+}
+
+#[test]
 fn start_on_a_full_disk_is_excused_once_no_replica_is_missing_but_an_earlier_failure_is_not() {
     for (is_broken, expected) in [(false, StandbyState::Idle), (true, StandbyState::Failed)] {
         let mut world = World::new(2, &[0], &[1]);

@@ -60,7 +60,7 @@ impl Repairs<'_> {
         // Docker may be about to restart it, and emits no event when that fails.
         ensure!(
             !owner.as_ref().is_some_and(is_running),
-            "a running container has its name; stop that container"
+            "a running container has its name; it is deleted once that has stopped"
         );
         if is_overlayd {
             self.remove_from_cluster(endpoint).await?;
