@@ -4,12 +4,12 @@
 
 mod actions;
 pub(crate) mod addresses;
+mod confirmation;
 mod crashes;
 mod exits;
 mod listing;
 mod processes;
 mod recreation;
-mod turn;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,7 +30,6 @@ use crate::storage::shared_directory;
 use actions::Executor;
 use addresses::HasAddresses;
 use listing::Listing;
-pub(crate) use turn::Turn;
 
 /// Runs for the life of a membership.
 pub(crate) async fn run(

@@ -4,6 +4,7 @@ pub(crate) mod data_dir;
 pub(crate) mod last_addresses;
 pub(crate) mod local;
 pub(crate) mod pending_changes;
+pub(crate) mod project_lock;
 mod reserve;
 pub(crate) mod shared_directory;
 pub(crate) mod space;

@@ -19,8 +19,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
+use super::confirmation::lock_and_confirm;
 use super::listing;
-use super::turn::Turn;
 use crate::cluster::joined::Joined;
 use crate::runtime::watches::publish;
 use crate::state::Agent;
@@ -144,7 +144,7 @@ impl Task<'_> {
     }
 
     async fn remove_leftover(&self, docker: &Docker, leftover: &Container) -> anyhow::Result<()> {
-        let _turn = Turn::take(self.joined, leftover, self.has_met_peer).await?;
+        let _lock = lock_and_confirm(self.joined, leftover, self.has_met_peer).await?;
         let existing = listing::list(docker).await?;
         let state = self.joined.state();
         let inventory = self.inventory(&state, Some(&existing));
@@ -181,7 +181,7 @@ impl Task<'_> {
         ensure!(!space::is_full(&self.agent.config.data_dir), "the disk is full");
         self.saver.archives.provide(docker, &snapshot.image).await?;
 
-        let _turn = Turn::take(self.joined, old, self.has_met_peer).await?;
+        let _lock = lock_and_confirm(self.joined, old, self.has_met_peer).await?;
         let existing = listing::list(docker).await?;
         let Some(listed_id) = self.due_id(old, &existing) else { return Ok(()) };
         // A sidecar can outlast its owner.

@@ -16,7 +16,7 @@ use tracing::info;
 
 use super::{Repairs, is_deployed, is_running, label, unless_missing};
 use crate::docker_plugin::endpoints::{own_id, remove_endpoint};
-use crate::failover::Turn;
+use crate::storage::project_lock::ProjectLock;
 
 /// An endpoint without a sandbox. It may belong to a container that is starting or stopping.
 #[derive(PartialEq, Eq)]
@@ -91,7 +91,7 @@ impl Repairs<'_> {
         container: &ContainerInspectResponse,
         network_id: &str,
     ) -> anyhow::Result<()> {
-        let _turn = self.lock_project(container).await?;
+        let _lock = self.lock_project(container).await?;
         let name = name(container);
         self.rename(container, &Container::repair_name(name)).await?;
         let deleted = self.delete(network_id, name).await;
@@ -115,7 +115,7 @@ impl Repairs<'_> {
     ) -> anyhow::Result<()> {
         let original = Container::name_before_repair(name(container));
         let Some(original) = original.filter(|_| is_deployed(container)) else { return Ok(()) };
-        let _turn = self.lock_project(container).await?;
+        let _lock = self.lock_project(container).await?;
         if self.container_named(original).await?.is_none() {
             return self.rename(container, original).await;
         }
@@ -124,14 +124,18 @@ impl Repairs<'_> {
     }
 
     /// A deployment renames containers too, and may have done so since the inspection.
-    async fn lock_project(&self, container: &ContainerInspectResponse) -> anyhow::Result<Turn> {
-        let turn = Turn::lock(self.joined, label(container, PROJECT).unwrap_or_default())?;
+    async fn lock_project(
+        &self,
+        container: &ContainerInspectResponse,
+    ) -> anyhow::Result<ProjectLock> {
+        let lock =
+            ProjectLock::take(self.joined.id, label(container, PROJECT).unwrap_or_default())?;
         let current = self.container_named(name(container)).await?;
         ensure!(
             current.is_some_and(|current| current.id == container.id),
             "a command has renamed or removed its container"
         );
-        Ok(turn)
+        Ok(lock)
     }
 
     async fn container_named(
