@@ -311,6 +311,8 @@ impl<'a> Containerd<'a> {
     fn start(host: &'a Host) -> Result<Self> {
         let home = host.home().join("containerd");
         install(host, &home, &["app"])?;
+        fs::create_dir(home.join("mounted"))?;
+        fs::write(home.join("mounted/overlayd-cni"), "")?;
         let root = home.join("image");
         make_root(host, &root)?;
         // `ctr` uses the image's resolv.conf.
@@ -343,12 +345,17 @@ impl<'a> Containerd<'a> {
         )
     }
 
-    /// Runs `ctr` with this host's plugins mounted at its fixed plugin path.
+    /// Runs `ctr` with this host's plugin mounted at its fixed plugin path.
     fn ctr(&self, args: &[&str]) -> Result<String> {
         let home = self.home.display();
+        // The binary may be in a directory that a tmpfs hides, so it is mounted elsewhere first.
         let script = format!(
-            "for m in /etc /opt /var/lib; do mount -t tmpfs none $m; mkdir $m/cni; done
-             ln -s {home}/net.d /etc/cni/net.d; ln -s {home}/bin /opt/cni/bin; exec ctr --address {home}/socket \"$@\""
+            "set -e
+             mount --bind {home}/bin/overlayd-cni {home}/mounted/overlayd-cni
+             for m in /etc /opt /var/lib; do mount -t tmpfs none $m; mkdir $m/cni; done
+             ln -s {home}/net.d /etc/cni/net.d
+             ln -s {home}/mounted /opt/cni/bin
+             exec ctr --address {home}/socket \"$@\""
         );
         let mut command = self.host.command("unshare");
         command.args(["--mount", "sh", "-c", &script, "sh"]).args(args);
