@@ -43,6 +43,11 @@ impl Site {
     pub(super) fn one_to_one(lab: &Lab, host: usize) -> Result<Self> {
         let site = Self::new(lab, &[host])?;
         site.router.exec(&["nft", ONE_TO_ONE])?;
+        // Checksums are complete on a real wire. Linux's NAT corrupts the outer checksum of a VXLAN
+        // packet whose inner one is still left to an offload.
+        let host = lab.host(host);
+        lab.fabric().exec(&["ethtool", "-K", host.name(), "tx", "off"])?;
+        host.exec(&["ethtool", "-K", "eth0", "tx", "off"])?;
         Ok(site)
     }
 
