@@ -25,6 +25,7 @@ use crate::coalesce::Coalescer;
 use crate::command::{Command, Drops, Id, LocalConfig, Mac, Status};
 use crate::device::Device;
 use crate::envelope::{self, Envelope};
+use crate::frame::IP;
 use crate::identity::Identity;
 use crate::offload::{self, Offload};
 use crate::outbox::Outbox;
@@ -246,7 +247,11 @@ impl Worker {
             let frames = || Frames::new(Offload::read(header)?, frame);
             let one;
             let to = match frame.first_chunk::<6>() {
-                Some([first, ..]) if first & 1 == 1 => network.all.as_slice(),
+                Some([first, ..]) if first & 1 == 1 => {
+                    // The bridge floods its router's own requests even on a network without
+                    // multicast. Remote sandboxes would learn that router's MAC for their gateway.
+                    if resolves_addresses(frame) { &[] } else { network.all.as_slice() }
+                }
                 to => {
                     one = to.and_then(|to| network.remote_macs.get(to)).copied();
                     self.drops.unknown += u64::from(one.is_none() && !is_tunnel_probe(frame));
@@ -420,6 +425,25 @@ impl Worker {
 /// probes until both sides know the MACs, so dropping one is normal.
 fn is_tunnel_probe(frame: &[u8]) -> bool {
     matches!(frame.get(12..24), Some([0x86, 0xdd, .., 0xfe, 0x80]))
+}
+
+/// Whether a frame is ARP, or an IPv6 neighbour solicitation or advertisement.
+fn resolves_addresses(frame: &[u8]) -> bool {
+    const ARP: &[u8] = &[0x08, 0x06];
+    const IPV6: &[u8] = &[0x86, 0xdd];
+    const ICMPV6: u8 = 58;
+    const SOLICITATION: u8 = 135;
+    const ADVERTISEMENT: u8 = 136;
+    let next_header = frame.get(IP + 6);
+    let icmp_type = frame.get(IP + 40);
+    match frame.get(12..IP) {
+        Some(ARP) => true,
+        Some(IPV6) => {
+            next_header == Some(&ICMPV6)
+                && matches!(icmp_type, Some(&SOLICITATION | &ADVERTISEMENT))
+        }
+        _ => false,
+    }
 }
 
 /// epoll tokens that cannot collide with a VNI.
