@@ -29,6 +29,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         scenario("another_backend_resets_both_ends", lost_entries::other_backend).full_tier(),
         scenario("a_lost_entry_does_not_evade_a_new_rule", lost_entries::banned).full_tier(),
         scenario("a_server_continues_without_an_agent", lost_entries::without_agent).full_tier(),
+        scenario("a_segment_without_an_entry_does_not_loop", lost_entries::no_loop),
         scenario("a_policy_for_the_opposite_direction_keeps_nothing_open", revocation::high_ports),
         scenario("a_syn_that_misses_the_nat_is_not_refused", missed_nat),
         scenario("a_drain_resets_both_ends", drained),

@@ -196,6 +196,29 @@ pub(super) fn banned(lab: &Lab) -> Result<()> {
 }
 
 /// The server sends bare ACKs first, which the client does not answer.
+/// The backend's router must not return a FIN to the router that it came from.
+pub(super) fn no_loop(lab: &Lab) -> Result<()> {
+    const COUNT_FINS: &str = "table ip ovt-fins { counter arrived {}; counter looped {};
+        chain count { type filter hook prerouting priority -400;
+            tcp flags & fin == fin counter name arrived;
+            tcp flags & fin == fin ip ttl < 32 counter name looped;
+    }; }";
+    let database = Database::start(lab, FILE)?;
+    let connection = database.connect(lab.fabric().clone(), &lab.host(1).address(), 8080, "h1")?;
+    let router = routers(&lab.hosts()[1..]).pop().context("h2 has no router")?;
+    settle(&connection)?;
+    lab.hosts().iter().try_for_each(Host::kill_agent)?;
+    flush(&router)?;
+    router.exec(&["nft", COUNT_FINS])?;
+
+    connection.client.shutdown(Shutdown::Write)?;
+    let counter = |name| router.exec(&["nft", "list counter ip ovt-fins", name]);
+    eventually_lacks("the FIN arrives", TIMEOUT, "packets 0 ", || counter("arrived"))?;
+    let looped = counter("looped")?;
+    ensure!(looped.contains("packets 0 "), "{looped}");
+    Ok(())
+}
+
 pub(super) fn without_agent(lab: &Lab) -> Result<()> {
     let database = Database::start(lab, FILE)?;
     let h1 = lab.host(1);
