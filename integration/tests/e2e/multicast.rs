@@ -85,10 +85,13 @@ fn own_gateway(lab: &Lab) -> Result<()> {
         };
         far.ping(gateway)?;
         let before = gateway_mac()?;
-        far_namespace.ip(&["addr", "add", unknown, "dev", "eth0", "nodad"])?;
-        // Linux keeps a neighbour's MAC for a second, so one request is not enough.
-        let ping = ["ping", "-c", "3", "-W", "1", "-I", gateway, unknown];
-        ensure!(router.exec(&ping).is_err(), "{unknown} has replied");
+        // The agent would remove the address.
+        let unanswered = h2.with_agent_paused(|| {
+            far_namespace.ip(&["addr", "add", unknown, "dev", "eth0", "nodad"])?;
+            // Linux keeps a neighbour's MAC for a second, so one request is not enough.
+            router.exec(&["sh", "-c", &format!("! ping -c 3 -W 1 -I {gateway} {unknown}")])
+        })?;
+        ensure!(unanswered.contains("3 packets transmitted"), "{unanswered}");
         let after = gateway_mac()?;
         ensure!(after == before, "the MAC of {gateway} has changed from {before} to {after}");
     }

@@ -195,7 +195,6 @@ pub(super) fn banned(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// The server sends bare ACKs first, which the client does not answer.
 /// The backend's router must not return a FIN to the router that it came from.
 pub(super) fn no_loop(lab: &Lab) -> Result<()> {
     const COUNT_FINS: &str = "table ip ovt-fins { counter arrived {}; counter looped {};
@@ -219,6 +218,7 @@ pub(super) fn no_loop(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
+/// The server sends bare ACKs first, which the client does not answer.
 pub(super) fn without_agent(lab: &Lab) -> Result<()> {
     let database = Database::start(lab, FILE)?;
     let h1 = lab.host(1);
