@@ -78,8 +78,10 @@ pub fn network(network: &Network<'_>) -> Rules {
             r#"iifname "br0" ct direction original meta mark != 0 ct mark set meta mark"#,
             r#"iifname "br0" ct direction original meta mark set 0"#,
             r#"iifname "br0" ct direction reply meta mark set ct mark"#,
-            // A packet without an entry keeps its mark, and would loop between the two routers.
-            &format!(r#"iifname "br0" ct state invalid meta mark & {MESH_MARK:#x} != 0 drop"#),
+            // An invalid or untracked packet keeps its mark, and would loop between the two routers.
+            &format!(
+                r#"iifname "br0" ct state invalid,untracked meta mark & {MESH_MARK:#x} != 0 drop"#
+            ),
         ],
     );
     // Route this router's own ICMP errors about a marked connection like that connection's replies.
