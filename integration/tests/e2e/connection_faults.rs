@@ -216,10 +216,17 @@ impl Database {
     fn connect(&self, origin: Namespace, to: &str, port: u16, host: &str) -> Result<Connection> {
         let address = SocketAddr::new(to.parse()?, port);
         let path = format!("{address} on {host}");
-        let client = eventually(&format!("{path} accepts"), TIMEOUT, || {
-            origin.within(|| Ok(TcpStream::connect_timeout(&address, TIMEOUT)?))
+        let (client, server) = eventually(&format!("{path} accepts"), TIMEOUT, || {
+            let client = origin.within(|| Ok(TcpStream::connect_timeout(&address, TIMEOUT)?))?;
+            let (server, peer) = self.listener.accept()?;
+            // If two clients pick the same port, NAT changes one, and that connection cannot resume.
+            ensure!(
+                peer.port() == client.local_addr()?.port(),
+                "NAT has changed the client's port"
+            );
+            Ok((client, server))
         })?;
-        Connection::new(path, origin, client, self.listener.accept()?.0)
+        Connection::new(path, origin, client, server)
     }
 }
 
