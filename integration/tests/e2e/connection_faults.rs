@@ -1,6 +1,7 @@
 //! Connections through a VIP or a published port survive what a direct connection survives. The
 //! tests hold the sockets of both ends.
 
+mod changed_ports;
 mod lost_entries;
 mod revocation;
 
@@ -27,6 +28,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         scenario("an_expired_entry_leaves_no_end_waiting", lost_entries::expired).full_tier(),
         scenario("only_open_connections_are_reported", lost_entries::reports).full_tier(),
         scenario("another_backend_resets_both_ends", lost_entries::other_backend).full_tier(),
+        scenario("a_changed_port_resets_both_ends", changed_ports::both_ends_are_reset),
         scenario("a_lost_entry_does_not_evade_a_new_rule", lost_entries::banned).full_tier(),
         scenario("a_server_continues_without_an_agent", lost_entries::without_agent).full_tier(),
         scenario("a_segment_without_an_entry_does_not_loop", lost_entries::no_loop),

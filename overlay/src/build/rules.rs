@@ -16,8 +16,8 @@ use crate::names::LINK_GROUP;
 /// host.
 const FREE_PORTS: &str = "32768-65535";
 
-/// Marks the segment with which a router makes the server of an evicted connection respond, and that
-/// segment's conntrack entry.
+/// Marks the segment with which a router or a host makes the server of a dead connection respond, and
+/// that segment's conntrack entry.
 pub(crate) const RESET_MARK: u32 = 0x2f75_0000;
 
 /// The target address of neighbour discovery. It follows the ICMPv6 header and 4 bytes of flags.
@@ -135,6 +135,7 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                     // Drop VXLAN from workloads. After masquerading, it would appear to come from a
                     // member.
                     format!("udp dport {{ {vxlan}, {encrypted} }} counter name forged_tunnel drop"),
+                    reject_marked_response(),
                     format!("oifgroup {g} goto to_other_network"),
                     "ct direction reply accept".into(),
                     "ct status & (confirmed | snat) != confirmed accept".into(),
@@ -167,6 +168,17 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                     // cluster behind this host is still tracked.
                     format!("udp dport {{ {gossip}, {wireguard} }} fib daddr type local notrack"),
                 ]),
+            ),
+            (
+                "reset_out",
+                // The segment must keep its source, which a later chain might translate.
+                Chain::base(
+                    "type nat hook postrouting priority srcnat - 1",
+                    [
+                        format!("meta nfproto ipv4 {} snat ip to ip saddr", save_reset_mark()),
+                        format!("meta nfproto ipv6 {} snat ip6 to ip6 saddr", save_reset_mark()),
+                    ],
+                ),
             ),
             (
                 "postrouting",
@@ -210,11 +222,17 @@ pub(crate) fn sealed(ports: &Ports) -> Ruleset {
 /// conntrack on, so only a router that does NAT has them.
 pub(crate) fn server_resets() -> Rules {
     let mut rules = Rules::default();
-    let mark = format!("meta mark {RESET_MARK:#x} ct mark set {RESET_MARK:#x} meta mark set 0");
-    rules.chain("reset_out", Some("type filter hook output priority filter"), [mark]);
-    let reject = format!("ct mark {RESET_MARK:#x} meta l4proto tcp reject with tcp reset");
-    rules.share(SharedChain::FORWARDED, [reject]);
+    rules.chain("reset_out", Some("type filter hook output priority filter"), [save_reset_mark()]);
+    rules.share(SharedChain::FORWARDED, [reject_marked_response()]);
     rules
+}
+
+fn save_reset_mark() -> String {
+    format!("meta mark {RESET_MARK:#x} ct mark set {RESET_MARK:#x} meta mark set 0")
+}
+
+fn reject_marked_response() -> String {
+    format!("ct mark {RESET_MARK:#x} meta l4proto tcp reject with tcp reset")
 }
 
 /// The rules of a network's router. Only replies may leave an internal network.

@@ -14,7 +14,7 @@ use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 use super::{Connection, Database, FILE, TIMEOUT, VIP, send};
 use crate::fast_path_routed::routers;
 
-const SECONDARY: &str = "192.0.2.77";
+pub(super) const SECONDARY: &str = "192.0.2.77";
 
 pub(super) fn anywhere(lab: &Lab) -> Result<()> {
     lose_entries(lab, FILE)
@@ -293,12 +293,12 @@ fn connect_outbound(lab: &Lab, database: &Database) -> Result<Connection> {
 }
 
 /// Sends the delayed ACKs, so that the connection is idle.
-fn settle(Connection { client, server, .. }: &Connection) -> Result<()> {
+pub(super) fn settle(Connection { client, server, .. }: &Connection) -> Result<()> {
     set_tcp_quickack(client, true)?;
     Ok(set_tcp_quickack(server, true)?)
 }
 
-fn flush(namespace: &Namespace) -> Result<()> {
+pub(super) fn flush(namespace: &Namespace) -> Result<()> {
     namespace.exec(&["conntrack", "-F"]).map(drop)
 }
 

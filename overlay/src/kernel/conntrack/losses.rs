@@ -39,6 +39,11 @@ pub struct LostConnection {
 }
 
 impl LostConnection {
+    /// Whether NAT had changed the client's port. A new entry would not get that port again.
+    pub(super) fn has_changed_port(&self) -> bool {
+        self.before_nat[0].port() != self.after_nat[0].port()
+    }
+
     pub(crate) fn from_event(event: &[u8]) -> Option<Self> {
         let entry = event.get(HEADERS_BYTES..)?;
         let original = connection(attribute(entry, TUPLE_ORIGINAL)?)?;

@@ -13,8 +13,9 @@
 //! Unlike other segments, a SYN-ACK creates no conntrack entry here, and passes the host's NAT with
 //! any sequence number.
 //!
-//! The server is sent an ACK with a wrong sequence number, which it answers in the same way. In a
-//! sandbox no socket has the server's own address, so the kernel resets it. A router has a rule for that.
+//! The server is sent an ACK with a wrong sequence number, which it answers in the same way. If that
+//! answer is addressed to this namespace, no socket matches it, and the kernel resets the server. A router
+//! or a host that would forward the answer has a rule for that.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -49,7 +50,10 @@ impl Kernel {
         let mut segments = Vec::new();
         for NatConnection { before, after } in connections {
             segments.push(Segment::to_client([before.client, before.server], 0));
-            segments.extend(Segment::server_reset(&ns, [after.client, after.server]));
+            // A host forwards to a router, which evicts its own entry for the server.
+            if ns != NetnsKey::Host {
+                segments.push(Segment::server_reset(&ns, [after.client, after.server]));
+            }
         }
         self.send_repeatedly(ns, segments.into()).await;
     }
@@ -90,13 +94,9 @@ impl Segment {
     }
 
     /// Makes the server send an ACK that `ns` answers with a reset.
-    pub(super) fn server_reset(ns: &NetnsKey, ends: [SocketAddr; 2]) -> Option<Self> {
-        match ns {
-            NetnsKey::Sandbox(_) => Some(Self::to_server(ends, 0)),
-            NetnsKey::Network(_) => Some(Self::to_server(ends, RESET_MARK)),
-            // The host forwards to a router, which has its own entry for the server.
-            NetnsKey::Host | NetnsKey::Tunnels => None,
-        }
+    pub(super) fn server_reset(ns: &NetnsKey, ends: [SocketAddr; 2]) -> Self {
+        let mark = if matches!(ns, NetnsKey::Sandbox(_)) { 0 } else { RESET_MARK };
+        Self::to_server(ends, mark)
     }
 }
 

@@ -21,8 +21,8 @@ use crate::kernel::netlink::netfilter::{Message, Netfilter, attribute, be32};
 use crate::state::NetnsKey;
 
 impl Kernel {
-    /// Probes the clients until their entries are back. A sandbox or a router then resets the servers
-    /// of the remaining connections, whose segments could no longer reach a client.
+    /// Probes the clients until their entries are back. It then resets the servers whose segments can
+    /// no longer reach a client.
     ///
     /// # Errors
     ///
@@ -32,14 +32,17 @@ impl Kernel {
         ns: &NetnsKey,
         mut lost: Vec<LostConnection>,
     ) -> Result<(), FlowsError> {
-        // A client whose port the NAT had changed must not take the port of another.
-        lost.sort_by_key(|lost| lost.before_nat[0].port() != lost.after_nat[0].port());
+        // A client whose port the NAT had changed must not take the port of another, which may be
+        // slower to respond. It is probed later, and last in each round.
+        lost.sort_by_key(LostConnection::has_changed_port);
         // A router's mark selects the ingress host.
         let keeps_mark = matches!(ns, NetnsKey::Network(_));
-        for _ in 0..PROBES {
+        for round in 0..PROBES {
             let probe = move |socket: &mut Netfilter| {
                 let lost = still_lost(socket, lost)?;
-                send_all(lost.iter().map(|connection| {
+                let due =
+                    lost.iter().filter(|lost| round >= HEAD_START || !lost.has_changed_port());
+                send_all(due.map(|connection| {
                     let mark = if keeps_mark { connection.mark } else { 0 };
                     Segment::to_client(connection.before_nat, mark)
                 }));
@@ -51,6 +54,10 @@ impl Kernel {
             }
             sleep(PROBE_INTERVAL).await;
         }
+        // On a host, a connection that has kept its port can still continue without a probe.
+        if *ns == NetnsKey::Host {
+            lost.retain(LostConnection::has_changed_port);
+        }
         let lost = self.with_conntrack(ns, |socket| still_lost(socket, lost)).await?;
         self.reset_servers(ns, lost).await
     }
@@ -60,9 +67,8 @@ impl Kernel {
         ns: &NetnsKey,
         lost: Vec<LostConnection>,
     ) -> Result<(), FlowsError> {
-        let with_reset =
-            |lost: LostConnection| Some((lost, Segment::server_reset(ns, lost.after_nat)?));
-        let mut resets: Vec<_> = lost.into_iter().filter_map(with_reset).collect();
+        let with_reset = |lost: LostConnection| (lost, Segment::server_reset(ns, lost.after_nat));
+        let mut resets: Vec<_> = lost.into_iter().map(with_reset).collect();
         for delay in DELAYS_S {
             if resets.is_empty() {
                 break;
@@ -155,5 +161,7 @@ fn established_timeout_s() -> u32 {
 }
 
 const PROBES: usize = 5;
+/// The rounds in which only the clients that have kept their ports are probed.
+const HEAD_START: usize = 2;
 /// Linux sends at most one challenge ACK per connection in 500 ms.
 const PROBE_INTERVAL: Duration = Duration::from_millis(600);
