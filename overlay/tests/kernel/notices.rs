@@ -7,7 +7,10 @@ use crate::common::{self, TIMEOUT};
 use overlay::kernel::{ChangeNotifications, Observation, PreviousPass};
 use overlay::plan::{Plan, Step, diff};
 use overlay::{Engine, Intent, NetnsKey, port_name};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
+
+/// Counts the netfilter sockets that have joined a group. A listener has two.
+const COUNT_SUBSCRIBED: &str = "awk '$2 == 12 && $4 !~ /^0+$/' /proc/net/netlink | wc -l";
 
 const FOREIGN_CHANGES: [&str; 4] = [
     "nft add table inet theirs",
@@ -69,6 +72,21 @@ async fn foreign_rules_trigger_no_pass() {
     assert_wakeup(&mut notices, "our deleted rules").await;
 }
 
+/// A second listener would report each loss again, and keep a removed namespace alive.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn concurrent_subscribers_share_one_listener() {
+    let lab = common::lab();
+    let [host, _] = &lab.hosts;
+    let _notices = tokio::join!(host.kernel.notices(), host.kernel.notices());
+    let closed = async {
+        while host.sh(COUNT_SUBSCRIBED).trim() != "2" {
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    assert!(timeout(TIMEOUT, closed).await.is_ok(), "{} sockets", host.sh(COUNT_SUBSCRIBED));
+}
+
 /// The kernel visits every subscribed netfilter socket when it deletes a conntrack entry.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
@@ -80,8 +98,7 @@ async fn sandboxes_share_a_netfilter_socket_until_one_floods_it() {
     let mut expect_reports = async |own_sockets: &str| {
         while !quiet(&mut notices).await {}
         let ns = host.netns(&victim);
-        let subscribed = "awk '$2 == 12 && $4 !~ /^0+$/' /proc/net/netlink | wc -l";
-        assert_eq!(common::sh(&ns, subscribed).trim(), own_sockets);
+        assert_eq!(common::sh(&ns, COUNT_SUBSCRIBED).trim(), own_sockets);
         common::sh(&ns, "nft add table inet overlayd; nft delete table inet overlayd");
         assert_wakeup(&mut notices, "a sandbox's deleted rules").await;
         common::sh(&ns, &lose_connections(1));

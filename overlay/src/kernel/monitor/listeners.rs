@@ -179,7 +179,10 @@ impl Kernel {
                     // Read the namespace again, because changes from before the listener started
                     // were missed.
                     self.mark_dirty([key.clone()]);
-                    self.tasks(|tasks| drop(tasks.insert(key, task)));
+                    // Another caller may have started a listener meanwhile.
+                    if let Some(other) = self.tasks(|tasks| tasks.insert(key, task)) {
+                        other.abort();
+                    }
                 }
                 Err(error) => warn!(namespace = %key, %error, "cannot listen for kernel events"),
             }
