@@ -26,9 +26,9 @@ pub(super) fn both_ends_are_reset(lab: &Lab) -> Result<()> {
     let database = Database::start(lab, FILE)?;
     let h1 = lab.host(1);
     h1.overlayd(&["network", "create", "other"])?.ok()?;
-    let stranger = h1.run_with("other", "stranger", &[], &["sleep", "600"])?;
-    let [stranger, sandbox] =
-        [&stranger, &database.clients[0]].map(|client| Namespace::of_process(client.pid()));
+    let elsewhere = h1.run_with("other", "elsewhere", &[], &["sleep", "600"])?;
+    let [elsewhere, sandbox] =
+        [&elsewhere, &database.clients[0]].map(|client| Namespace::of_process(client.pid()));
     lab.converged()?;
     database.connect_all(lab)?;
 
@@ -49,7 +49,7 @@ pub(super) fn both_ends_are_reset(lab: &Lab) -> Result<()> {
             (lab.fabric(), 20002, h1.address_v6(), SECONDARY_V6),
             (h1.namespace(), 20003, h1.address(), "127.0.0.1"),
             (&sandbox, 20004, SECONDARY.into(), THIRD),
-            (&stranger, 20005, SECONDARY.into(), THIRD),
+            (&elsewhere, 20005, SECONDARY.into(), THIRD),
         ] {
             unchanged.push(connect(origin, port, &first)?);
             changed.push(connect(origin, port, second)?);
