@@ -394,6 +394,43 @@ fn engine_interface_is_awaited_and_then_attached_to_the_bridge() {
     assert!(sandbox.routes.values().all(|hop| hop.device == "eth0"), "{:?}", sandbox.routes);
 }
 
+/// The steps that add an endpoint, without those for routes, floating addresses and a path limit.
+const MAX_ENDPOINT_STEPS: usize = 34;
+
+/// Random intents rarely combine multicast, a fwmark, and a new sandbox with its own table.
+#[test]
+fn costliest_endpoint_takes_the_maximum_number_of_steps() {
+    let network = NetworkIntent {
+        gateways: inside(1, 1),
+        multicast: true,
+        ..samples::network("n".into(), 1450, mac(200))
+    };
+    let mut rules = Rules::default();
+    rules.ruleset.sets.insert("slots".into(), Set::map("type mark : ipv4_addr"));
+    let tables = Arc::new(BTreeMap::from([(Family::Inet, rules)]));
+    let mut intent = Intent {
+        networks: BTreeMap::from([(0x10_0000, network)]),
+        rules: BTreeMap::from([(NetnsKey::Sandbox("c".into()), tables)]).into(),
+        ..samples::intent(underlay(1))
+    };
+    let without = NodeState::from_intent(&intent);
+
+    let endpoint = LocalEndpoint {
+        sandbox: "c".into(),
+        ifname: "eth0".into(),
+        mac: mac(5),
+        addresses: inside(1, 5),
+        default_route: false,
+        overrides_default: false,
+        fwmark: Some(Fwmark { mark: 0x1000, mask: 0xf000 }),
+        engine: None,
+    };
+    let network = intent.networks.get_mut(&0x10_0000).expect("made above");
+    network.endpoints.insert("5".into(), endpoint);
+    let plan = diff(&NodeState::from_intent(&intent), &without);
+    assert_eq!(plan.steps.len(), MAX_ENDPOINT_STEPS, "{plan}");
+}
+
 proptest! {
     #[test]
     fn equal_states_give_an_empty_plan(intent in intent()) {
@@ -461,7 +498,7 @@ proptest! {
         // A path limit adds two routes per address family, which may replace those of another
         // interface.
         let limited = network.path_limit.map_or(0, |_| 8);
-        let most = 31 + limited + network.routes.len() + 2 * network.floating.len();
+        let most = MAX_ENDPOINT_STEPS + limited + network.routes.len() + 2 * network.floating.len();
         prop_assert!(plan.steps.len() <= most, "{}", plan);
     }
 }
