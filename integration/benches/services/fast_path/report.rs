@@ -14,7 +14,7 @@ const CHART: [(&str, Path); 5] = [
     ("overlayd, isolated", Route::Isolated.on(Hosts::Linux612)),
     ("Docker Swarm", Route::Plain.on(Hosts::Docker)),
     ("overlayd, fast path off", Route::Plain.on(Hosts::Off)),
-    ("overlayd, Linux 7.3", Route::Plain.on(Hosts::Default)),
+    ("overlayd, no 6.12 limit", Route::Plain.on(Hosts::Default)),
 ];
 const CAPTION: &str = "Work per processor-second; bare hosts are 1.00. Blue: Linux 6.12's features. Lines span the quartiles.";
 
