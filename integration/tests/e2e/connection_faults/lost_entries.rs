@@ -124,6 +124,8 @@ pub(super) fn reports(lab: &Lab) -> Result<()> {
         connection.server.shutdown(Shutdown::Write)?;
         expect_wakeup(&connection.client)?;
     }
+    // A delayed ACK of a FIN could arrive between a flush and its probe, and cause a reset.
+    half_closed.iter().try_for_each(settle)?;
     let mut reported = 0;
     for namespace in lab.hosts().iter().flat_map(Host::hidden_namespaces) {
         let with_nat = namespace.exec(&["conntrack", "-L", "-p", "tcp", "--dst-nat"])?;
