@@ -153,13 +153,7 @@ fn drained(lab: &Lab) -> Result<()> {
         Database::start(lab, &FILE.replace("drain", "allow_from: [client], allow_to: [], drain"))?;
     let connections = database.connect_all(lab)?;
     lab.host(1).overlayd(&["service", "drain", "db", "db1"])?.ok()?;
-    for Connection { path, client, server, .. } in connections {
-        for (end, mut stream) in [("client", client), ("server", server)] {
-            let read = stream.read(&mut [0]).map_err(|error| error.kind());
-            ensure!(read == Err(ErrorKind::ConnectionReset), "{path}: the {end} reads {read:?}");
-        }
-    }
-    Ok(())
+    connections.iter().try_for_each(Connection::is_reset_at_both_ends)
 }
 
 /// The backend of the service `db` on host 2, and a client on each host.
@@ -241,6 +235,15 @@ impl Connection {
         }
         send(&client, &server).and_then(|()| send(&server, &client)).context(path.clone())?;
         Ok(Self { path, origin, client, server })
+    }
+
+    fn is_reset_at_both_ends(&self) -> Result<()> {
+        let Self { path, client, server, .. } = self;
+        for (end, mut stream) in [("client", client), ("server", server)] {
+            let read = stream.read(&mut [0]).map_err(|error| error.kind());
+            ensure!(read == Err(ErrorKind::ConnectionReset), "{path}: the {end} reads {read:?}");
+        }
+        Ok(())
     }
 }
 

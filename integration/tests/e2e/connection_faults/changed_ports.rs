@@ -1,6 +1,5 @@
 //! A connection whose port a host's NAT has changed cannot resume, so both of its ends are reset.
 
-use std::io::{ErrorKind, Read};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 
 use anyhow::{Context, Result, ensure};
@@ -66,12 +65,7 @@ pub(super) fn both_ends_are_reset(lab: &Lab) -> Result<()> {
 
     lab.fabric().exec(&["nft", LOSE_PROBES])?;
     flush(h1.namespace())?;
-    for Connection { path, client, server, .. } in changed {
-        for (end, mut stream) in [("client", client), ("server", server)] {
-            let read = stream.read(&mut [0]).map_err(|error| error.kind());
-            ensure!(read == Err(ErrorKind::ConnectionReset), "{path}: the {end} reads {read:?}");
-        }
-    }
+    changed.iter().try_for_each(Connection::is_reset_at_both_ends)?;
     for Connection { path, client, server, .. } in &unchanged {
         send(server, client).and_then(|()| send(client, server)).context(path.clone())?;
     }
