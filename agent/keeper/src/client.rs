@@ -2,6 +2,7 @@
 
 mod discovery;
 mod early_sockets;
+mod failures;
 mod health;
 mod ports;
 mod redirect;

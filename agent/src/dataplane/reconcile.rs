@@ -189,8 +189,9 @@ impl Reconciler {
             self.update_keeper_intent(desired, memory);
         }
         let before = self.handle.status();
-        let current =
+        let mut current =
             before.after(desired, &failed, &memory.backoff.active_failures(Instant::now()));
+        current.persistent = memory.backoff.persistent();
         if current.failed != before.failed {
             match current.failed.first() {
                 Some(first) => {
@@ -202,6 +203,12 @@ impl Reconciler {
         for (sandbox, what) in &current.failing_sandboxes {
             if !before.failing_sandboxes.contains_key(sandbox) {
                 let first = what.first().map(String::as_str).unwrap_or_default();
+                info!(%sandbox, first, "a change to a sandbox has failed; retrying");
+            }
+        }
+        let already_reported = before.reported_sandboxes();
+        for (sandbox, first) in current.reported_sandboxes() {
+            if !already_reported.contains_key(sandbox) {
                 warn!(%sandbox, first, "sandbox is in backoff after repeated failures");
             }
         }

@@ -1,6 +1,7 @@
 //! Real Docker daemons on hosts of the lab, each with the agent as its plugin.
 
 use std::fs;
+use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -17,9 +18,39 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         scenario("docker::containers_of_two_hosts_reach_each_other_by_name", 2, by_name),
         scenario("docker::addresses_and_networks_as_docker_has_them", 1, as_docker_has_them),
         scenario("docker::containers_publish_their_ports_on_their_host", 1, ports),
+        scenario("docker::a_removed_container_is_not_reported_as_failing", 1, removals),
         scenario("docker::agent_dead_and_back", 2, agent_dead_and_back),
         scenario("docker::containers_come_back_whoever_was_dead", 1, daemon_restart).full_tier(),
     ]
+}
+
+fn removals(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
+    let engine = Engine::start(host)?;
+    lab.form_cluster()?;
+    for network in ["app", "other"] {
+        host.overlayd(&["network", "create", network])?.ok()?;
+        engine.has_network(network)?;
+    }
+    let churn = || -> Result<()> {
+        for _ in 0..5 {
+            let create = ["create", "--rm", "--network", "app", "-l", "overlayd.service=web"];
+            let id = engine.docker(&[&create[..], &["image", "sleep", "0.2"]].concat())?;
+            engine.docker(&["network", "connect", "other", &id])?;
+            engine.docker(&["start", "--attach", &id])?;
+            host.overlayd(&["run", "--network", "app", "--", "true"])?.ok()?;
+        }
+        Ok(())
+    };
+    // Another container's change can start a pass at any point of a removal.
+    thread::scope(|scope| {
+        let threads = [(); 4].map(|()| scope.spawn(churn));
+        threads.into_iter().try_for_each(|thread| thread.join().expect("no panic"))
+    })?;
+    no_endpoints(host)?;
+    let log = host.agent_log()?;
+    ensure!(!log.contains("is in backoff") && !log.contains("keeper is out of sync"), "{log}");
+    Ok(())
 }
 
 fn by_name(lab: &Lab) -> Result<()> {

@@ -215,7 +215,7 @@ fn health_and_ways(lab: &Lab) -> Result<()> {
         host.overlayd(&["verify"])?.ok().context("after the network was taken away")
     })?;
     ensure!(
-        !host.agent_log()?.contains("is in backoff"),
+        !host.agent_log()?.contains("a change to a sandbox has failed"),
         "ways by an interface that went are missed"
     );
     Ok(())

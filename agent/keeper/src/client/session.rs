@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::discovery::DiscoverySync;
+use super::failures::FailureSummary;
 use super::ports::Ports;
 use super::replace::{self, Attempts};
 use super::sync::SyncState;
@@ -49,6 +50,7 @@ pub async fn run(
         upgrade: Attempts::default(),
         discovery: DiscoverySync::default(),
         supports_hub: false,
+        failures: FailureSummary::default(),
     };
     tokio::select! {
         () = cancel.cancelled() => {} // drops the connection, which the keeper outlives
@@ -71,6 +73,7 @@ struct Client {
     discovery: DiscoverySync,
     /// Whether that keeper knows the link to the hub.
     supports_hub: bool,
+    failures: FailureSummary,
     intent: watch::Receiver<Option<Arc<KeeperIntent>>>,
     status: watch::Sender<Arc<KeeperStatus>>,
 }
@@ -249,6 +252,7 @@ impl Client {
             };
             let backoff = self.upgrade.backoff.filter(|_| is_other_build);
             let recheck_after = backoff.map_or(recheck_after, |backoff| backoff.min(recheck_after));
+            let error = self.failures.update(&failures, Instant::now());
             self.publish(KeeperStatus {
                 connected: true,
                 zones: held.last_sent.as_ref().map(|intent| intent.zones.clone()),
@@ -261,7 +265,7 @@ impl Client {
                 carried: held.carried(),
                 version_mismatch: None,
                 upgrade_error: self.upgrade.error.clone().filter(|_| is_other_build),
-                error: summary(&failures),
+                error,
                 tunnels_failed: failures.contains_key(ENCRYPTED),
                 failed_sandboxes: failures
                     .into_keys()
@@ -308,21 +312,6 @@ impl Client {
             true
         });
     }
-}
-
-/// Summarizes any number of failures in one line.
-fn summary(failures: &BTreeMap<String, ClientError>) -> Option<String> {
-    let (sandbox, error) = failures.first_key_value()?;
-    let more = match failures.len() - 1 {
-        0 => String::new(),
-        more => format!(" (and {more} more)"),
-    };
-    let what = match sandbox.as_str() {
-        ENCRYPTED => "encrypted networks are down".to_owned(),
-        HUB => "the link to the hub is down".to_owned(),
-        sandbox => format!("cannot serve sandbox {sandbox}"),
-    };
-    Some(format!("{what}: {}{more}", Chain(error)))
 }
 
 /// The delay before a failed attempt is retried.

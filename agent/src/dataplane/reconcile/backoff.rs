@@ -22,6 +22,8 @@ struct BackoffEntry {
     what: Vec<PassFailure>,
     /// The number of passes with a failure.
     times: u32,
+    /// The times of the first and the last of those passes.
+    first: Instant,
     last: Instant,
     /// The end of the backoff.
     until: Instant,
@@ -68,13 +70,14 @@ impl Backoff {
         found.retain(|name, _| !in_backoff.contains(name));
         for (name, what) in found {
             let times = self.0.get(&name).map_or(0, |entry| entry.times) + 1;
+            let first = self.0.get(&name).map_or(now, |entry| entry.first);
             // Allow a few repairs before the backoff starts: a container that flushes its rules
             // once or twice does no harm.
             let free = if what.iter().all(PassFailure::is_undone) { REPAIRS } else { 0 };
             let rest = times.checked_sub(free).filter(|times| *times > 0);
             let until = now + rest.map_or(Duration::ZERO, wait);
             let wanted = wanted(&name).cloned();
-            self.0.insert(name, BackoffEntry { what, times, last: now, until, wanted });
+            self.0.insert(name, BackoffEntry { what, times, first, last: now, until, wanted });
         }
     }
 
@@ -90,6 +93,15 @@ impl Backoff {
         in_backoff.map(|(name, entry)| (name.clone(), entry.what.clone())).collect()
     }
 
+    /// The sandboxes whose failures have lasted long enough to be reported. A normal removal can
+    /// fail a pass too, because an interface or the namespace disappears during it.
+    pub(super) fn persistent(&self) -> BTreeSet<String> {
+        let lasting = self.0.iter().filter(|(_, entry)| {
+            entry.times >= REPORT_AFTER_FAILURES && entry.last >= entry.first + REPORT_AFTER
+        });
+        lasting.map(|(name, _)| name.clone()).collect()
+    }
+
     /// When the next backoff expires.
     pub(super) fn next(&self, now: Instant) -> Option<Instant> {
         self.0.values().map(|entry| entry.until).filter(|until| *until > now).min()
@@ -98,6 +110,10 @@ impl Backoff {
 
 /// The number of repairs before backoff starts.
 const REPAIRS: u32 = 2;
+/// A sandbox is reported once it has failed this often, and for this long. The count allows for
+/// slow passes, and the time for a burst of changes.
+const REPORT_AFTER_FAILURES: u32 = 4;
+const REPORT_AFTER: Duration = Duration::from_secs(5);
 /// An entry is dropped after this long without a failure.
 const MEMORY: Duration = Duration::from_secs(60);
 
@@ -143,6 +159,27 @@ mod tests {
         );
         backoff.learn(BTreeMap::new(), &BTreeSet::new(), &state(1), now + MEMORY);
         assert_eq!(backoff_periods(&mut backoff, &mut now, &undone, 1), [0], "long forgotten");
+    }
+
+    #[test]
+    fn only_lasting_failures_are_reported() {
+        let (mut backoff, mut now) = (Backoff::default(), Instant::now());
+        let failed = PassFailure::in_sandbox("web", "no".into());
+        // Each change of the desired state is tried at once.
+        for mtu in 2..6 {
+            let found = BTreeMap::from([("web".to_owned(), vec![failed.clone()])]);
+            backoff.learn(found, &BTreeSet::new(), &state(mtu), now);
+        }
+        assert_eq!(backoff.persistent(), BTreeSet::new());
+
+        backoff = Backoff::default();
+        for _ in 0..3 {
+            backoff_periods(&mut backoff, &mut now, &failed, 1);
+            now += REPORT_AFTER;
+        }
+        assert_eq!(backoff.persistent(), BTreeSet::new());
+        backoff_periods(&mut backoff, &mut now, &failed, 1);
+        assert_eq!(backoff.persistent(), BTreeSet::from(["web".to_owned()]));
     }
 
     #[test]

@@ -28,6 +28,8 @@ pub(crate) struct ReconcileStatus {
     pub(crate) failed: Vec<String>,
     /// The sandboxes in backoff, and their failures.
     pub(crate) failing_sandboxes: BTreeMap<String, Vec<String>>,
+    /// The sandboxes whose failures have lasted, whether or not they are in backoff now.
+    pub(super) persistent: BTreeSet<String>,
     /// This node's endpoints that are programmed in the kernel.
     pub(crate) ready: ReadyEndpoints,
     /// Endpoints on this node's networks that were not programmed, with the reason.
@@ -44,6 +46,7 @@ impl Default for ReconcileStatus {
             since: Instant::now(),
             failed: Vec::new(),
             failing_sandboxes: BTreeMap::new(),
+            persistent: BTreeSet::new(),
             ready: ReadyEndpoints::default(),
             left_out: OrdMap::new(),
         }
@@ -189,6 +192,13 @@ impl ReconcileStatus {
         (self.begun > self.ended).then(|| self.begun_at.elapsed())
     }
 
+    /// The sandboxes in backoff that the operator is told about, each with its first failure.
+    pub(crate) fn reported_sandboxes(&self) -> BTreeMap<&str, &str> {
+        let lasting =
+            self.failing_sandboxes.iter().filter(|(name, _)| self.persistent.contains(*name));
+        lasting.filter_map(|(name, what)| Some((name.as_str(), what.first()?.as_str()))).collect()
+    }
+
     /// The status after a pass.
     pub(super) fn after(
         &self,
@@ -216,6 +226,7 @@ impl ReconcileStatus {
                 .iter()
                 .map(|(name, what)| (name.clone(), summarize(what)))
                 .collect(),
+            persistent: self.persistent.clone(),
             ready: ReadyEndpoints::new(
                 desired,
                 failed.iter().chain(failing_sandboxes.values().flatten()),

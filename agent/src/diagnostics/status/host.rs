@@ -32,12 +32,11 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
         let hint = "check dmesg for the cause, then systemctl restart overlayd";
         status.problems.push(problem(ProblemCode::PassHangs, message, hint));
     }
-    let failing_sandboxes = &reconcile.failing_sandboxes;
-    for (sandbox, what) in failing_sandboxes.iter().take(SANDBOXES_SHOWN) {
+    let failing_sandboxes = reconcile.reported_sandboxes();
+    for (sandbox, first_failure) in failing_sandboxes.iter().take(SANDBOXES_SHOWN) {
         let message = format!(
-            "the sandbox of {} is in backoff, because changes to it fail or are undone: {}",
-            endpoint_names(agent, sandbox),
-            what.first().map_or("", String::as_str)
+            "the sandbox of {} is in backoff, because changes to it fail or are undone: {first_failure}",
+            endpoint_names(agent, sandbox)
         );
         let hint = "find the process that changes interfaces or nftables rules in the sandbox; it needs CAP_NET_ADMIN";
         status.problems.push(
