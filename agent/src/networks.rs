@@ -264,7 +264,10 @@ pub(crate) async fn remove(caller: Caller<'_>, name: &str) -> Result<(), Failure
             ErrorCode::NetworkInUse,
             format!("network {name} has services: {}", services.join(", ")),
         )
-        .hint(format!("remove them first: overlayd service rm {}", services.join(" "))));
+        .hint(format!(
+            "remove them first, which in a Swarm stack also deletes their containers: overlayd service rm {}",
+            services.join(" ")
+        )));
     }
     joined.write_for(requested_by, vec![NetworkRemoval { network: network.id }.draft()]).await?;
     Ok(())
