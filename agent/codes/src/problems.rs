@@ -79,8 +79,8 @@ catalogue! {
         "A container is missing from a discovery socket, because its proxy labels exceed a limit",
         "Shorten the labels, or move long settings into the proxy's own configuration. Then recreate the container.";
     Disk = "disk", Error,
-        "The agent's disk is full or cannot be written, so changes on this host can fail",
-        "Run `df` on the data directory. Free some space, or repair the file system.";
+        "The agent's or Docker's disk is full or cannot be written, so changes on this host can fail",
+        "Run `df` on the directory that the hint names. Free some space, or repair the file system.";
     DnsUpstreamDegraded = "dns_upstream_degraded", Warning,
         "An upstream DNS server does not respond, and another one answers instead",
         "Restore the named server, or remove it from `dns.upstreams` or the host's `/etc/resolv.conf`.";

@@ -2,6 +2,7 @@
 //! `status`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use allocator::PendingAddresses;
@@ -10,7 +11,8 @@ use bollard::Docker;
 use gossip::{EndpointId, NetworkId, service};
 use ipnet::IpNet;
 use tokio::sync::{Mutex, watch};
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant, sleep};
+use tracing::debug;
 
 use super::requester::Requesters;
 use super::suspect::Suspect;
@@ -24,6 +26,9 @@ pub(crate) struct DockerState {
     pub(crate) new_pools: watch::Sender<BTreeSet<IpNet>>,
     /// The sync task's client, while it is connected.
     pub(crate) client: watch::Sender<Option<Docker>>,
+    /// Docker's data directory, as it was last reported. It is kept while Docker is down, because a
+    /// full disk can be the cause.
+    pub(crate) root_dir: parking_lot::Mutex<Option<PathBuf>>,
     /// The deadline until which plugin requests wait for `client`. It is set by the first request
     /// that needs the client.
     pub(crate) connect_deadline: OnceLock<Instant>,
@@ -69,6 +74,20 @@ impl DockerState {
         self.suspects.send_if_modified(|queued| queued.insert(suspect));
     }
 
+    /// Asks Docker for its data directory, until it responds.
+    pub(crate) async fn learn_root_dir(&self, docker: &Docker) {
+        loop {
+            match docker.info().await {
+                Ok(info) => {
+                    *self.root_dir.lock() = info.docker_root_dir.map(PathBuf::from);
+                    return;
+                }
+                Err(error) => debug!(%error, "Docker has not reported its data directory"),
+            }
+            sleep(INFO_RETRY).await;
+        }
+    }
+
     /// The endpoints of a running container.
     pub(crate) fn endpoints_of(&self, container: &str) -> Vec<EndpointId> {
         let containers = self.containers.borrow();
@@ -104,3 +123,5 @@ pub(crate) struct ContainerInfo {
     /// Whether it has exited while Docker is down.
     pub(crate) has_exited: bool,
 }
+
+const INFO_RETRY: Duration = Duration::from_secs(60);

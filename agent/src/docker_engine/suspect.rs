@@ -2,11 +2,17 @@
 
 use bollard::models::{EventMessage, EventMessageTypeEnum as EventType};
 
-/// An object, by its ID or name. Networks sort first, so that an interrupted repair deletes its
+/// An object, by its ID or name. Containers sort last, so that an interrupted repair deletes its
 /// endpoint before the container gets its name back.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Suspect {
     Network(String),
+    /// An endpoint without a sandbox. It may belong to a container that is starting or stopping.
+    Endpoint {
+        network: String,
+        id: String,
+        name: String,
+    },
     Container(String),
 }
 

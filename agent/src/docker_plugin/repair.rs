@@ -5,8 +5,9 @@
 
 mod endpoints;
 mod listing;
+mod rounds;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,24 +16,28 @@ use bollard::Docker;
 use bollard::errors::Error;
 use bollard::models::ContainerInspectResponse;
 use bollard::query_parameters::{ListContainersOptions, ListNetworksOptions};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout_at};
-use tracing::warn;
 
+use self::rounds::{CheckResult, Rounds};
 use crate::cluster::joined::Joined;
 use crate::docker_engine::Suspect;
 use crate::state::Agent;
 
 /// The repairs during one connection to Docker.
-pub(super) struct Repairs<'a> {
-    pub(super) agent: &'a Arc<Agent>,
-    pub(super) joined: &'a Joined,
-    pub(super) docker: &'a Docker,
+#[derive(Clone)]
+pub(super) struct Repairs {
+    pub(super) agent: Arc<Agent>,
+    pub(super) joined: Arc<Joined>,
+    pub(super) docker: Docker,
     /// Requests a sync. Docker emits no event when it deletes an endpoint by name.
-    pub(super) sync: &'a watch::Sender<()>,
+    pub(super) sync: watch::Sender<()>,
+    /// Held while a check renames a container or deletes an endpoint by name. Otherwise a container
+    /// could get its name back just before such a deletion, which would then disconnect it.
+    pub(super) names: Arc<Mutex<()>>,
 }
 
-impl Repairs<'_> {
+impl Repairs {
     /// Checks the queued suspects, and repeats a failed repair until it succeeds.
     /// Every object is checked at intervals too, because Docker emits no event for a failed start.
     ///
@@ -40,25 +45,16 @@ impl Repairs<'_> {
     /// Docker cannot list its objects.
     pub(super) async fn run(&self) -> Result<(), Error> {
         let queue = &self.agent.docker.suspects;
-        let mut failed = BTreeMap::new();
+        let mut rounds = Rounds::default();
         let mut next_sweep = Instant::now();
         loop {
             let mut suspects = queue.send_replace(BTreeSet::new());
-            suspects.extend(failed.keys().cloned());
             if Instant::now() >= next_sweep {
                 suspects.extend(self.list_all().await?);
                 next_sweep = Instant::now() + SWEEP_INTERVAL;
             }
-            for suspect in suspects {
-                let last_error = failed.remove(&suspect);
-                let Err(error) = self.repair(&suspect).await else { continue };
-                let error = format!("{error:#}");
-                if last_error.as_ref() != Some(&error) {
-                    warn!(object = ?suspect, error, "cannot repair Docker's state yet");
-                }
-                failed.insert(suspect, error);
-            }
-            if failed.is_empty() {
+            rounds.run(suspects, |suspect| self.clone().check(suspect)).await;
+            if rounds.is_done() {
                 let mut queued = queue.subscribe();
                 let _ = timeout_at(next_sweep, queued.wait_for(|queued| !queued.is_empty())).await;
                 sleep(PAUSE).await;
@@ -77,15 +73,20 @@ impl Repairs<'_> {
         Ok(networks.map(Suspect::Network).chain(containers.map(Suspect::Container)).collect())
     }
 
-    async fn repair(&self, suspect: &Suspect) -> anyhow::Result<()> {
-        match suspect {
-            Suspect::Network(id) => self.delete_stale_endpoints(id).await,
+    async fn check(self, suspect: Suspect) -> CheckResult {
+        match &suspect {
+            Suspect::Network(id) => return self.list_detached_endpoints(id).await,
+            Suspect::Endpoint { network, id, name } => {
+                self.delete_if_stale(network, id, name).await?;
+            }
             Suspect::Container(id) => {
-                let Some(container) = self.look_up(id).await? else { return Ok(()) };
-                self.restore_name(&container).await?;
-                self.refresh_listing(&container).await
+                if let Some(container) = self.look_up(id).await? {
+                    self.restore_name(&container).await?;
+                    self.refresh_listing(&container).await?;
+                }
             }
         }
+        Ok(Vec::new())
     }
 
     /// The container that has this ID or name, or else one whose ID begins with it. Docker responds

@@ -5,7 +5,7 @@
 //! a timer caused it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::future::ready;
+use std::future::{pending, ready};
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
@@ -142,7 +142,13 @@ impl Synchronizer {
         let joined = self.joined.clone();
         let ending = self.ending.clone();
         let (notify, notified) = watch::channel(());
-        let client = &docker;
+        let repairs = Repairs {
+            agent: agent.clone(),
+            joined: joined.clone(),
+            docker: docker.clone(),
+            sync: notify.clone(),
+            names: Arc::default(),
+        };
         // Events are read beside the sync, which can wait for Docker for seconds. A container
         // refuses connections from its stop signal until it is drained.
         let reading = async move {
@@ -160,11 +166,16 @@ impl Synchronizer {
                 }
                 Ok(())
             };
-            let repairs = Repairs { agent: &agent, joined: &joined, docker: client, sync: &notify };
+            let learning = async {
+                agent.docker.learn_root_dir(&repairs.docker).await;
+                pending().await
+            };
             tokio::select! {
                 // cancel-safe: the next connection checks every object again
                 ended = dispatching => ended,
                 failed = Box::pin(repairs.run()) => failed,
+                // cancel-safe: it only reads
+                never = Box::pin(learning) => never,
             }
         };
         let mut syncing = pin!(self.sync_on_changes(&docker, notified));

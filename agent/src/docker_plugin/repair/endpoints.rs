@@ -15,41 +15,39 @@ use requests::containers::short_id;
 use tracing::info;
 
 use super::{Repairs, is_deployed, is_running, label, unless_missing};
+use crate::docker_engine::Suspect;
 use crate::docker_plugin::endpoints::{own_id, remove_endpoint};
 use crate::storage::project_lock::ProjectLock;
 
-/// An endpoint without a sandbox. It may belong to a container that is starting or stopping.
-#[derive(PartialEq, Eq)]
-struct DetachedEndpoint {
-    id: String,
-    name: String,
-}
-
-impl Repairs<'_> {
-    /// Tries every endpoint, and then returns all errors.
-    pub(super) async fn delete_stale_endpoints(&self, network_id: &str) -> anyhow::Result<()> {
-        let Some(network) = self.inspect_network(network_id).await? else { return Ok(()) };
-        let mut errors = Vec::new();
-        for endpoint in detached_endpoints(&network) {
-            if let Err(error) = self.delete_if_stale(network_id, &endpoint).await {
-                errors
-                    .push(format!("cannot delete the stale endpoint {}: {error:#}", endpoint.name));
-            }
-        }
-        ensure!(errors.is_empty(), errors.join(". "));
-        Ok(())
-    }
-
-    async fn delete_if_stale(
+impl Repairs {
+    /// Lists the endpoints without a sandbox. A network whose scope is not local is skipped, because
+    /// they can be on other hosts.
+    pub(super) async fn list_detached_endpoints(
         &self,
         network_id: &str,
-        endpoint: &DetachedEndpoint,
+    ) -> anyhow::Result<Vec<Suspect>> {
+        let network = self.inspect_network(network_id).await?;
+        let network = network.filter(|network| network.scope.as_deref() == Some("local"));
+        let listed = network.and_then(|network| network.containers).into_iter().flatten();
+        let detached = listed.filter_map(|(key, endpoint)| {
+            let id = key.strip_prefix(DETACHED)?.to_owned();
+            Some(Suspect::Endpoint { network: network_id.to_owned(), id, name: endpoint.name? })
+        });
+        Ok(detached.collect())
+    }
+
+    pub(super) async fn delete_if_stale(
+        &self,
+        network_id: &str,
+        endpoint_id: &str,
+        name: &str,
     ) -> anyhow::Result<()> {
-        let name = endpoint.name.as_str();
         // This waits for a start or stop, so an endpoint that is still detached afterwards is stale.
         let owner = self.container_named(name).await?;
         let Some(network) = self.inspect_network(network_id).await? else { return Ok(()) };
-        if !detached_endpoints(&network).contains(endpoint) {
+        let key = format!("{DETACHED}{endpoint_id}");
+        let endpoint = network.containers.as_ref().and_then(|listed| listed.get(&key));
+        if endpoint.is_none_or(|endpoint| endpoint.name.as_deref() != Some(name)) {
             return Ok(());
         }
         let is_overlayd = network.driver.as_deref() == Some(DRIVER);
@@ -63,12 +61,13 @@ impl Repairs<'_> {
             "a running container has its name; it is deleted once that has stopped"
         );
         if is_overlayd {
-            self.remove_from_cluster(endpoint).await?;
+            self.remove_from_cluster(endpoint_id).await?;
         }
         ensure!(
             !self.is_id_prefix(name).await?,
             "Docker would take its name for the start of a container's ID; restart Docker"
         );
+        let _names = self.names.lock().await;
         match owner {
             None => self.delete(network_id, name).await,
             Some(owner) if is_deployed(&owner) => self.delete_for(&owner, network_id).await,
@@ -77,9 +76,9 @@ impl Repairs<'_> {
     }
 
     /// The cluster need not wait until Docker can write again.
-    async fn remove_from_cluster(&self, endpoint: &DetachedEndpoint) -> anyhow::Result<()> {
-        let Some(id) = protocol::endpoint(&endpoint.id) else { return Ok(()) };
-        let id = own_id(self.agent, self.joined.id, id);
+    async fn remove_from_cluster(&self, endpoint_id: &str) -> anyhow::Result<()> {
+        let Some(id) = protocol::endpoint(endpoint_id) else { return Ok(()) };
+        let id = own_id(&self.agent, self.joined.id, id);
         let agent = self.agent.clone();
         // Removals are batched, so the end of Docker's connection must not cancel this one.
         Ok(tokio::spawn(async move { remove_endpoint(&agent, id).await }).await??)
@@ -115,6 +114,7 @@ impl Repairs<'_> {
     ) -> anyhow::Result<()> {
         let original = Container::name_before_repair(name(container));
         let Some(original) = original.filter(|_| is_deployed(container)) else { return Ok(()) };
+        let _names = self.names.lock().await;
         let _lock = self.lock_project(container).await?;
         if self.container_named(original).await?.is_none() {
             return self.rename(container, original).await;
@@ -164,22 +164,6 @@ impl Repairs<'_> {
     }
 }
 
-/// Docker lists them as `ep-ID`. On a network of a wider scope, those can be on other hosts.
-fn detached_endpoints(network: &NetworkInspect) -> Vec<DetachedEndpoint> {
-    if network.scope.as_deref() != Some("local") {
-        return Vec::new();
-    }
-    let listed = network.containers.iter().flatten();
-    let mut detached: Vec<_> = listed
-        .filter_map(|(key, endpoint)| {
-            let id = key.strip_prefix("ep-")?.to_owned();
-            Some(DetachedEndpoint { id, name: endpoint.name.clone()? })
-        })
-        .collect();
-    detached.sort_by(|left, right| left.id.cmp(&right.id));
-    detached
-}
-
 fn id(container: &ContainerInspectResponse) -> &str {
     container.id.as_deref().unwrap_or_default()
 }
@@ -187,3 +171,6 @@ fn id(container: &ContainerInspectResponse) -> &str {
 fn name(container: &ContainerInspectResponse) -> &str {
     container.name.as_deref().unwrap_or_default().trim_start_matches('/')
 }
+
+/// Docker lists an endpoint without a sandbox under this prefix and its ID.
+const DETACHED: &str = "ep-";

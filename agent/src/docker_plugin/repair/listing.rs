@@ -16,7 +16,7 @@ use tracing::info;
 use super::{Repairs, is_deployed, is_running};
 use crate::docker_engine::summary;
 
-impl Repairs<'_> {
+impl Repairs {
     /// Acts on deployed containers and on those with an overlayd network.
     pub(super) async fn refresh_listing(
         &self,

@@ -50,6 +50,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         full("a_stale_docker_endpoint_of_a_crash_loop_is_deleted", 1, docker_disk::crash_loop),
         full("a_removed_container_leaves_no_stale_endpoint", 1, docker_disk::removed_stack),
         full("a_repair_spares_other_containers", 1, docker_disk::other_containers),
+        full("a_hung_container_delays_no_repair", 1, docker_disk::hung_container),
+        default("a_full_docker_disk_is_reported", 1, docker_disk::separate_disk),
         full("commands_free_a_full_disk", 2, full_disk::commands),
         full("a_second_host_is_offered_the_standbys", 2, moves::second_host),
         full("a_restart_outlives_its_agent_and_its_service", 1, restarts::interrupted),

@@ -258,3 +258,54 @@ pub(super) fn other_containers(lab: &Lab) -> Result<()> {
     }
     engine.docker(&["inspect", "own-overlayd-repair"]).map(drop)
 }
+
+/// Docker holds a container's lock while it waits for the container's shim.
+pub(super) fn hung_container(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let [db, _] = deploy(&fleet)?;
+    let (engine, host, name) = (db.engine, lab.host(1), db.field("Name")?);
+    engine.docker(&["run", "-d", "--name", "hung", "--network=none", "image", "sleep", "600"])?;
+    let shim = host.exec(&["ps", "-o", "ppid=", "-p", &engine.pid("hung")?.to_string()])?;
+    let socket = engine.at("docker.sock");
+    let hangs = |method: &str, action: &str| {
+        let url = format!("http://docker/containers/hung/{action}");
+        let response = host.exec(&["curl", "-m2", "-X", method, "--unix-socket", &socket, &url]);
+        ensure!(response.is_err(), "Docker responds to {url}");
+        Ok(())
+    };
+    let repair_beside_it = || {
+        hangs("POST", "pause")?;
+        eventually("its inspection hangs", TIMEOUT, || hangs("GET", "json"))?;
+        // A new agent checks every container.
+        host.kill_agent()?;
+        host.start_agent(&[])?;
+        // The first repair may precede the check of `hung`.
+        for _ in 0..2 {
+            engine.docker(&["rename", &db.id, &format!("{name}-overlayd-repair")])?;
+            await_name(&db, &name)?;
+        }
+        let log = host.agent_log()?;
+        ensure!(!log.contains("Timeout error"), "the repairs have waited for a timeout: {log}");
+        Ok(())
+    };
+    host.exec(&["kill", "-STOP", shim.trim()])?;
+    let result = repair_beside_it();
+    host.exec(&["kill", "-CONT", shim.trim()])?;
+    result
+}
+
+pub(super) fn separate_disk(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
+    let engine = Engine::start(host)?;
+    let root = engine.at("data");
+    engine.stop()?;
+    host.exec(&["mount", "-t", "tmpfs", "-o", "size=8m", "ovt-disk", &root])?;
+    engine.daemon()?;
+    lab.form_cluster()?;
+    host.expect_problem("disk", false)?;
+
+    host.exec(&["sh", "-c", "! cat /dev/zero >$0/filler", &root])?;
+    host.expect_problem_text(&format!("Docker's disk at {root} is full"), TIMEOUT)?;
+    host.exec(&["rm", &format!("{root}/filler")])?;
+    host.expect_problem("disk", false)
+}
