@@ -73,8 +73,12 @@ fn refusals(lab: &Lab) -> Result<()> {
 }
 
 /// Wraps a program. It logs the call, and holds it while `/run/gate` has its first two words.
+/// `join` first reads its token, which the client sends only after the remote script has started.
 const GATE: &str = r#"
 echo "${0##*/} $* $(env)" >>/run/calls
+[ "$1" != join ] || exec <<END
+$(cat)
+END
 while [ "$(cat /run/gate 2>/dev/null)" = "${0##*/} $1" ]; do touch /run/held; sleep 0.1; done
 exec "/usr/bin/${0##*/}" "$@""#;
 
