@@ -98,27 +98,36 @@ pub(crate) struct Snapshot {
 }
 
 /// Reads our tables consistently, although that takes many dumps.
-///
-/// A read is consistent if the generation did not change during it. That alone would starve a long
-/// read on a host where other programs commit often, because all tables of a namespace share the
-/// generation. Two consecutive reads with equal results are therefore accepted too.
 pub(crate) fn snapshot(
     socket: &mut Netfilter,
     wanted: Option<&WantedSets>,
 ) -> Result<Snapshot, NetlinkError> {
+    let (tables, generation) = read_consistently(socket, |socket| read(socket, wanted))?;
+    Ok(Snapshot { tables, generation })
+}
+
+/// Repeats `read` until its result is consistent. Also returns the generation, unless it changed.
+///
+/// A read is consistent if the generation did not change during it. That alone would starve a long
+/// read on a host where other programs commit often, because all tables of a namespace share the
+/// generation. Two consecutive reads with equal results are therefore accepted too.
+fn read_consistently<T: PartialEq>(
+    socket: &mut Netfilter,
+    read: impl Fn(&mut Netfilter) -> Result<T, NetlinkError>,
+) -> Result<(T, Option<u32>), NetlinkError> {
     let mut previous = None;
     retry_interrupted(|| {
         let before = generation(socket)?;
-        let tables = match read(socket, wanted) {
+        let result = match read(socket) {
             // A table or set was deleted after it was listed.
             Err(error) if error.errno == errno::ENOENT => return Err(NetlinkError::interrupted()),
-            tables => tables?,
+            result => result?,
         };
         let generation = (generation(socket)? == before).then_some(before);
-        if generation.is_some() || previous.as_ref() == Some(&tables) {
-            return Ok(Snapshot { tables, generation });
+        if generation.is_some() || previous.as_ref() == Some(&result) {
+            return Ok((result, generation));
         }
-        previous = Some(tables);
+        previous = Some(result);
         Err(NetlinkError::interrupted())
     })
 }
@@ -173,9 +182,12 @@ fn name(entry: &[u8], kind: u16) -> String {
 
 /// Reads the `inet` table with this name, if it exists.
 pub(super) fn named(socket: &mut Netfilter, name: &str) -> Result<Option<TableDump>, NetlinkError> {
-    retry_interrupted(|| table(socket, Family::Inet, name, None))
+    let (found, _) = read_consistently(socket, |socket| table(socket, Family::Inet, name, None))?;
+    Ok(found)
 }
 
+/// Ignores the dumps' interruption flag, because transactions in other tables set it too. See
+/// [`read_consistently`].
 fn table(
     socket: &mut Netfilter,
     family: Family,
@@ -190,13 +202,13 @@ fn table(
         found => found?,
     };
     let mut listed = TableDump::default();
-    for chain in socket.dump(&message(GETCHAIN, family))?.iter().filter(|e| ours(e)) {
+    for chain in socket.dump_unchecked(&message(GETCHAIN, family))?.iter().filter(|e| ours(e)) {
         listed.chains.entry(name(chain, CHAIN_NAME)).or_default();
     }
-    for rule in socket.dump(&message(GETRULE, family))?.iter().filter(|e| ours(e)) {
+    for rule in socket.dump_unchecked(&message(GETRULE, family))?.iter().filter(|e| ours(e)) {
         *listed.chains.entry(name(rule, RULE_CHAIN)).or_default() += 1;
     }
-    for set in socket.dump(&message(GETSET, family))?.iter().filter(|e| ours(e)) {
+    for set in socket.dump_unchecked(&message(GETSET, family))?.iter().filter(|e| ours(e)) {
         let flags = attribute(set, SET_FLAGS).and_then(be32).unwrap_or_default();
         if flags & ANONYMOUS != 0 {
             continue;
@@ -209,8 +221,6 @@ fn table(
         let elements = match Layout::read(set) {
             _ if flags & DYNAMIC != 0 => Some(BTreeSet::new()),
             Some(layout) => {
-                // Ignore the interruption flag. Transactions in other tables set it too, although
-                // they cannot change this list.
                 let answers = socket.dump_unchecked(&get_elements(family, table, &name))?;
                 if has_duplicates(&answers) {
                     return Err(NetlinkError::interrupted());
