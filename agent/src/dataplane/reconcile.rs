@@ -189,9 +189,8 @@ impl Reconciler {
             self.update_keeper_intent(desired, memory);
         }
         let before = self.handle.status();
-        let mut current =
-            before.after(desired, &failed, &memory.backoff.active_failures(Instant::now()));
-        current.persistent = memory.backoff.persistent();
+        let failing = memory.backoff.active_failures(Instant::now());
+        let current = before.after(desired, &failed, &failing, memory.backoff.persistent());
         if current.failed != before.failed {
             match current.failed.first() {
                 Some(first) => {

@@ -205,6 +205,7 @@ impl ReconcileStatus {
         desired: &Desired,
         failed: &[PassFailure],
         failing_sandboxes: &BTreeMap<String, Vec<PassFailure>>,
+        persistent: BTreeSet<String>,
     ) -> Self {
         let summarize = |failed: &[PassFailure]| {
             let mut summaries: Vec<_> =
@@ -226,7 +227,7 @@ impl ReconcileStatus {
                 .iter()
                 .map(|(name, what)| (name.clone(), summarize(what)))
                 .collect(),
-            persistent: self.persistent.clone(),
+            persistent,
             ready: ReadyEndpoints::new(
                 desired,
                 failed.iter().chain(failing_sandboxes.values().flatten()),
@@ -317,10 +318,16 @@ mod tests {
     fn an_endpoint_is_ready_unless_a_dependency_failed() {
         let (desired, [a, b], [vni_a, vni_b]) = scene();
         let ready = |failed: PassFailure| {
-            ReconcileStatus::default().after(&desired, &[failed], &BTreeMap::new()).ready.all()
+            ReconcileStatus::default()
+                .after(&desired, &[failed], &BTreeMap::new(), [].into())
+                .ready
+                .all()
         };
         assert_eq!(
-            ReconcileStatus::default().after(&desired, &[], &BTreeMap::new()).ready.all(),
+            ReconcileStatus::default()
+                .after(&desired, &[], &BTreeMap::new(), [].into())
+                .ready
+                .all(),
             BTreeSet::from([a, b])
         );
         assert_eq!(ready(failed(NetnsKey::Network(vni_a), None)), BTreeSet::from([b]));
@@ -344,7 +351,10 @@ mod tests {
         network.endpoints.insert(id.to_string(), other);
         let failed = failed(NetnsKey::Network(vni), Some(&port));
         let failing_sandboxes = BTreeMap::from([("other".to_owned(), vec![failed.clone()])]);
-        let ready = ReconcileStatus::default().after(&desired, &[], &failing_sandboxes).ready.all();
+        let ready = ReconcileStatus::default()
+            .after(&desired, &[], &failing_sandboxes, [].into())
+            .ready
+            .all();
         assert!(ready.contains(&a) && !ready.contains(&id));
         assert_eq!(failed.sandbox(&desired).as_deref(), Some("other"));
     }
@@ -356,14 +366,23 @@ mod tests {
             &desired,
             &[],
             &BTreeMap::new(),
+            [].into(),
         );
         assert!(first.in_sync && first.ended == 1);
-        let second =
-            ReconcileStatus { begun: 2, ..first.clone() }.after(&desired, &[], &BTreeMap::new());
+        let second = ReconcileStatus { begun: 2, ..first.clone() }.after(
+            &desired,
+            &[],
+            &BTreeMap::new(),
+            [].into(),
+        );
         assert_eq!((second.since, second.ended), (first.since, 2));
         let broken = [PassFailure::everything("cannot list".into())];
-        let third =
-            ReconcileStatus { begun: 3, ..second }.after(&desired, &broken, &BTreeMap::new());
+        let third = ReconcileStatus { begun: 3, ..second }.after(
+            &desired,
+            &broken,
+            &BTreeMap::new(),
+            [].into(),
+        );
         assert!(!third.in_sync && third.since > first.since);
         assert_eq!(third.failed, ["cannot list"]);
     }
