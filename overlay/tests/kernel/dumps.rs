@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::process::{Child, Command, Stdio};
 use std::thread;
 
-use overlay::kernel::current_netns;
 use overlay::kernel::netns::Netns;
+use overlay::kernel::{Trace, TracedProbe, current_netns};
 
 use crate::common::{lab, sh};
 
@@ -43,6 +43,14 @@ impl Drop for Churn {
 fn churn_addresses(ns: &Netns) -> Churn {
     let lines = "address add 10.99.0.1/32 dev a1 scope host\naddress del 10.99.0.1/32 dev a1\n";
     Churn::start(ns, "exec ip -batch -", lines)
+}
+
+/// Commits to a foreign table without a pause. Each line is a transaction.
+fn churn_ruleset(ns: &Netns) -> Churn {
+    sh(ns, "nft add table inet theirs");
+    let line = "add chain inet theirs c { type filter hook input priority 0; policy accept; }\n";
+    // Without a home directory, `nft` saves no history.
+    Churn::start(ns, "HOME=/nonexistent exec nft -i", line)
 }
 
 /// Adds 20 veth pairs, with [`ADDRESSES`] addresses of 10.50.0.0/16 spread over the links `a1` to
@@ -127,13 +135,25 @@ async fn large_set_is_read_while_another_table_changes() {
     let member = |n: u32| vec![IpAddr::from(Ipv4Addr::from(0x0a32_0000 + n))];
     host.intent.members = (0..10_000).map(member).collect();
     host.settle().await;
-    host.sh("nft add table inet theirs");
-    // Each line is a transaction. Without a home directory, `nft` saves no history.
-    let line = "add chain inet theirs c { type filter hook input priority 0; policy accept; }\n";
-    let mut churn = Churn::start(&host.ns, "HOME=/nonexistent exec nft -i", line);
+    let mut churn = churn_ruleset(&host.ns);
     for _ in 0..10 {
         let plan = host.plan().await;
         assert!(plan.is_empty(), "{plan}");
+    }
+    churn.assert_running();
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn trace_starts_while_another_table_changes() {
+    let lab = lab();
+    let host = &lab.hosts[0];
+    host.sh("nft add table bridge theirs
+         seq -f 'add chain bridge theirs c%g' 10000 | nft -f -");
+    let mut churn = churn_ruleset(&host.ns);
+    let probe = TracedProbe { transport: None, client_ports: 1..=1, server_ports: Vec::new() };
+    for _ in 0..10 {
+        Trace::start(&host.ns, &probe).await.expect("a trace").finish().await;
     }
     churn.assert_running();
 }

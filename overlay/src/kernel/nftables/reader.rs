@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
 
-use nft::{Element, Elements, Family, Shape, TABLE, Table};
+use nft::{Element, Elements, Family, Ruleset, Shape, TABLE, Table};
 
 use super::constants::{
     ELEMENT_KEY, GETSET, GETSETELEM, IN_TABLE, LIST_ELEMENTS, LIST_SET, LIST_TABLE, SET_FLAGS,
@@ -87,8 +87,25 @@ impl TableDump {
     }
 }
 
-/// Names of the sets that are wanted, by family.
-pub(crate) type WantedSets = BTreeMap<Family, BTreeSet<String>>;
+/// The names that a table should contain.
+pub(crate) struct Names {
+    sets: BTreeSet<String>,
+    /// The chains that no rule names.
+    empty_chains: Vec<String>,
+}
+
+impl Names {
+    pub(crate) fn of(rules: &Ruleset) -> Self {
+        let empty = rules.chains.iter().filter(|(_, chain)| chain.rules.is_empty());
+        Self {
+            sets: rules.sets.keys().cloned().collect(),
+            empty_chains: empty.map(|(name, _)| name.clone()).chain([rules.mark()]).collect(),
+        }
+    }
+}
+
+/// The wanted tables, by family.
+pub(crate) type Wanted = BTreeMap<Family, Names>;
 
 /// Our tables at one point in time.
 pub(crate) struct Snapshot {
@@ -100,7 +117,7 @@ pub(crate) struct Snapshot {
 /// Reads our tables consistently, although that takes many dumps.
 pub(crate) fn snapshot(
     socket: &mut Netfilter,
-    wanted: Option<&WantedSets>,
+    wanted: Option<&Wanted>,
 ) -> Result<Snapshot, NetlinkError> {
     let (tables, generation) = read_consistently(socket, |socket| read(socket, wanted))?;
     Ok(Snapshot { tables, generation })
@@ -111,7 +128,7 @@ pub(crate) fn snapshot(
 /// A read is consistent if the generation did not change during it. That alone would starve a long
 /// read on a host where other programs commit often, because all tables of a namespace share the
 /// generation. Two consecutive reads with equal results are therefore accepted too.
-fn read_consistently<T: PartialEq>(
+pub(super) fn read_consistently<T: PartialEq>(
     socket: &mut Netfilter,
     read: impl Fn(&mut Netfilter) -> Result<T, NetlinkError>,
 ) -> Result<(T, Option<u32>), NetlinkError> {
@@ -137,7 +154,7 @@ fn read_consistently<T: PartialEq>(
 /// see [`snapshot`].
 pub(super) fn read(
     socket: &mut Netfilter,
-    wanted: Option<&WantedSets>,
+    wanted: Option<&Wanted>,
 ) -> Result<BTreeMap<Family, TableDump>, NetlinkError> {
     let mut tables = BTreeMap::new();
     for family in [Family::Inet, Family::Bridge] {
@@ -192,7 +209,7 @@ fn table(
     socket: &mut Netfilter,
     family: Family,
     table: &str,
-    wanted: Option<&WantedSets>,
+    wanted: Option<&Wanted>,
 ) -> Result<Option<TableDump>, NetlinkError> {
     let body = || Attributes::default().text(IN_TABLE, table);
     let message = |kind, family| Message { body: body(), ..message(kind, family) };
@@ -208,13 +225,15 @@ fn table(
     for rule in socket.dump_unchecked(&message(GETRULE, family))?.iter().filter(|e| ours(e)) {
         *listed.chains.entry(name(rule, RULE_CHAIN)).or_default() += 1;
     }
+    let names = wanted.and_then(|all| all.get(&family));
+    add_skipped_chains(socket, family, table, names, &mut listed)?;
     for set in socket.dump_unchecked(&message(GETSET, family))?.iter().filter(|e| ours(e)) {
         let flags = attribute(set, SET_FLAGS).and_then(be32).unwrap_or_default();
         if flags & ANONYMOUS != 0 {
             continue;
         }
         let name = name(set, SET_NAME);
-        if wanted.is_some_and(|all| !all.get(&family).is_some_and(|sets| sets.contains(&name))) {
+        if wanted.is_some() && !names.is_some_and(|names| names.sets.contains(&name)) {
             listed.has_others = true;
             continue;
         }
@@ -233,6 +252,29 @@ fn table(
         listed.elements.extend(elements.map(|elements| (name, elements)));
     }
     Ok(Some(listed))
+}
+
+/// Looks up the wanted chains that are not listed yet. The kernel dumps the chains of all tables as
+/// one list and resumes by position, so a deletion in another table can make it skip ours.
+fn add_skipped_chains(
+    socket: &mut Netfilter,
+    family: Family,
+    table: &str,
+    names: Option<&Names>,
+    listed: &mut TableDump,
+) -> Result<(), NetlinkError> {
+    for chain in names.into_iter().flat_map(|names| &names.empty_chains) {
+        if listed.chains.contains_key(chain) {
+            continue;
+        }
+        let body = Attributes::default().text(IN_TABLE, table).text(CHAIN_NAME, chain);
+        match socket.request(&Message { body, ..message(GETCHAIN, family) }) {
+            Ok(_) => _ = listed.chains.insert(chain.clone(), 0),
+            Err(error) if error.errno == errno::ENOENT => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 /// The elements of a set with their counters. Elements that have no counter or cannot be decoded
@@ -328,7 +370,7 @@ mod tests {
     use super::*;
     use crate::build::rules::{guards, host};
     use crate::intent::{Ports, Underlay};
-    use crate::kernel::netns::Mounts;
+    use crate::kernel::netns::{Mounts, Netns};
     use crate::kernel::nftables::nft_program;
     use crate::state::NetnsKey;
     use nft::{Chain, Rules, Set, Value, element, table_script};
@@ -361,9 +403,7 @@ mod tests {
         assert!(has_duplicates(&[answer(&[1, 2]), answer(&[3, 1])]));
     }
 
-    #[tokio::test]
-    #[ignore = "needs root"]
-    async fn tables_are_read_as_nft_has_written_them() {
+    fn namespace() -> Netns {
         assert!(rustix::process::geteuid().is_root(), "needs root to create network namespaces");
         let dir = tempfile::Builder::new().prefix("ovt-").tempdir().expect("a directory");
         let mounts = Mounts::new(dir.path()).expect("a directory for mounts");
@@ -371,7 +411,32 @@ mod tests {
         let ns = mounts.create(&key).expect("a namespace");
         // The open descriptor keeps the namespace alive.
         mounts.unmount(&key).expect("unmounted");
+        ns
+    }
 
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn empty_chains_that_a_dump_skipped_are_found_by_name() {
+        let ns = namespace();
+        let mut rules = Ruleset::default();
+        for name in ["kept", "deleted"] {
+            rules.chains.insert(name.into(), Chain::jumped_to::<&str>([]));
+        }
+        let table = Table { shape: Shape::Rules(rules.clone()), elements: Elements::new() };
+        let script = table_script(Family::Inet, &table) + "delete chain inet overlayd deleted\n";
+        nft_program::run(&ns, script).await.expect("written");
+
+        let mut socket = Netfilter::open(&ns).await.expect("a socket");
+        let mut listed = TableDump::default();
+        add_skipped_chains(&mut socket, Family::Inet, TABLE, Some(&Names::of(&rules)), &mut listed)
+            .expect("read");
+        assert_eq!(listed.chains, BTreeMap::from([("kept".into(), 0), (rules.mark(), 0)]));
+    }
+
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn tables_are_read_as_nft_has_written_them() {
+        let ns = namespace();
         let underlay = Underlay {
             address: [192, 0, 2, 1].into(),
             vpn_peers: Default::default(),
@@ -397,7 +462,7 @@ mod tests {
             }
         }
         assert!(counters(&mut socket).expect("read").contains(&("source_mac".into(), 0)));
-        let read = read(&mut socket, Some(&WantedSets::new())).expect("read");
+        let read = read(&mut socket, Some(&Wanted::new())).expect("read");
         assert!(read.values().all(|table| table.has_others && table.elements.is_empty()));
     }
 }

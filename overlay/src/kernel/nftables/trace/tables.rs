@@ -12,6 +12,7 @@ use crate::kernel::netlink::netfilter::{
     Attributes, CREATE, Message, Netfilter, attribute, attributes,
 };
 use crate::kernel::nftables::constants::{IN_TABLE, LIST_ELEMENT, SUBSYSTEM, VALUE, number};
+use crate::kernel::nftables::reader::read_consistently;
 
 /// Matches one direction of a probe by two 16-bit fields of the transport header.
 #[derive(Debug)]
@@ -87,11 +88,13 @@ pub(super) fn create(socket: &mut Netfilter, patterns: &[Pattern]) -> Result<(),
     let ip_hooks = [libc::NF_INET_PRE_ROUTING, libc::NF_INET_LOCAL_OUT]
         .map(|hook| Attributes::default().put(HOOK_NUMBER, &hook.to_be_bytes()));
     let bridge = number(Family::Bridge);
-    let tables = [
-        (number(Family::Inet), ip_hooks.to_vec()),
-        (bridge, used_hooks(socket, bridge)?),
-        (NETDEV, used_hooks(socket, NETDEV)?),
-    ];
+    let (tables, _) = read_consistently(socket, |socket| {
+        Ok([
+            (number(Family::Inet), ip_hooks.to_vec()),
+            (bridge, used_hooks(socket, bridge)?),
+            (NETDEV, used_hooks(socket, NETDEV)?),
+        ])
+    })?;
     let mut batch = Vec::new();
     for (family, hooks) in tables.into_iter().filter(|(_, hooks)| !hooks.is_empty()) {
         let mut add = |kind, body| batch.push(Message { kind, flags: CREATE, family, body });
@@ -113,7 +116,9 @@ pub(super) fn create(socket: &mut Netfilter, patterns: &[Pattern]) -> Result<(),
 fn used_hooks(socket: &mut Netfilter, family: u8) -> Result<Vec<Attributes>, NetlinkError> {
     let chains = Message { kind: GETCHAIN, flags: 0, family, body: Attributes::default() };
     let mut hooks = Vec::new();
-    for hook in socket.dump(&chains)?.iter().filter_map(|chain| attribute(chain, CHAIN_HOOK)) {
+    for hook in
+        socket.dump_unchecked(&chains)?.iter().filter_map(|chain| attribute(chain, CHAIN_HOOK))
+    {
         let copy = attributes(hook).fold(Attributes::default(), |all, (kind, value)| match kind {
             HOOK_NUMBER => all.put(kind, value),
             HOOK_DEVICES => all.copy_nested(kind, value),
