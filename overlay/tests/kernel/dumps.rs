@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::process::{Child, Command, Stdio};
 use std::thread;
 
 use overlay::kernel::netns::Netns;
-use overlay::kernel::{Trace, TracedProbe, current_netns};
+use overlay::kernel::{Trace, TracedProbe, Transport, current_netns};
 
 use crate::common::{lab, sh};
 
@@ -145,15 +145,41 @@ async fn large_set_is_read_while_another_table_changes() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn trace_starts_while_another_table_changes() {
+async fn trace_finds_a_drop_while_another_table_changes() {
     let lab = lab();
     let host = &lab.hosts[0];
-    host.sh("nft add table bridge theirs
-         seq -f 'add chain bridge theirs c%g' 10000 | nft -f -");
+    host.sh("nft add table netdev theirs
+         seq -f 'add chain netdev theirs c%g' 10000 | nft -f -
+         nft 'add chain netdev theirs last { type filter hook ingress device lo priority 0; }'
+         nft add rule netdev theirs last udp dport 9 drop");
     let mut churn = churn_ruleset(&host.ns);
-    let probe = TracedProbe { transport: None, client_ports: 1..=1, server_ports: Vec::new() };
-    for _ in 0..10 {
-        Trace::start(&host.ns, &probe).await.expect("a trace").finish().await;
+    let probe = TracedProbe {
+        transport: Some(Transport::Udp),
+        client_ports: 1..=u16::MAX,
+        server_ports: vec![9],
+    };
+    for _ in 0..5 {
+        let trace = Trace::start(&host.ns, &probe).await.expect("a trace");
+        let socket = host.ns.run(|| UdpSocket::bind("127.0.0.1:0")).expect("entered");
+        socket.expect("a socket").send_to(b"x", "127.0.0.1:9").expect("sent");
+        let chains: Vec<_> = trace.finish().await.drops.into_iter().map(|d| d.chain).collect();
+        assert_eq!(chains, ["last"]);
+    }
+    churn.assert_running();
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn drop_counters_are_read_while_another_table_changes() {
+    let lab = lab();
+    let host = &lab.hosts[0];
+    host.settle().await;
+    // A long list is always interrupted, even on a slow processor.
+    host.sh("seq -f 'add counter inet overlayd n%g packets 7 bytes 700' 20000 | nft -f -");
+    let mut churn = churn_ruleset(&host.ns);
+    for _ in 0..5 {
+        let drops = host.kernel.drops().await.expect("the counters");
+        assert_eq!(drops.values().filter(|packets| **packets == 7).count(), 20_000);
     }
     churn.assert_running();
 }

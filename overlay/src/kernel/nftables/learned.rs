@@ -47,8 +47,8 @@ impl LearnedTable {
     /// The kernel rejects a request.
     pub fn read(&mut self) -> io::Result<Option<Elements>> {
         self.generation = reader::generation(&mut self.socket).ok();
-        let dump = reader::named(&mut self.socket, NAME);
         let shape = table().shape;
+        let dump = reader::named(&mut self.socket, NAME, &shape);
         let found = dump.map_err(io::Error::other)?.map(|dump| dump.as_table(Some(&shape)));
         Ok(found.filter(|found| found.shape == shape).map(|found| found.elements))
     }

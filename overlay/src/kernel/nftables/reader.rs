@@ -88,24 +88,23 @@ impl TableDump {
 }
 
 /// The names that a table should contain.
-pub(crate) struct Names {
+pub(crate) struct WantedNames {
     sets: BTreeSet<String>,
-    /// The chains that no rule names.
+    /// Chains without rules, including the ruleset's mark.
     empty_chains: Vec<String>,
 }
 
-impl Names {
-    pub(crate) fn of(rules: &Ruleset) -> Self {
+impl WantedNames {
+    pub(crate) fn for_ruleset(rules: &Ruleset) -> Self {
         let empty = rules.chains.iter().filter(|(_, chain)| chain.rules.is_empty());
-        Self {
-            sets: rules.sets.keys().cloned().collect(),
-            empty_chains: empty.map(|(name, _)| name.clone()).chain([rules.mark()]).collect(),
-        }
+        let mut empty_chains: Vec<_> = empty.map(|(name, _)| name.clone()).collect();
+        empty_chains.push(rules.mark());
+        Self { sets: rules.sets.keys().cloned().collect(), empty_chains }
     }
 }
 
 /// The wanted tables, by family.
-pub(crate) type Wanted = BTreeMap<Family, Names>;
+pub(crate) type WantedTables = BTreeMap<Family, WantedNames>;
 
 /// Our tables at one point in time.
 pub(crate) struct Snapshot {
@@ -117,7 +116,7 @@ pub(crate) struct Snapshot {
 /// Reads our tables consistently, although that takes many dumps.
 pub(crate) fn snapshot(
     socket: &mut Netfilter,
-    wanted: Option<&Wanted>,
+    wanted: Option<&WantedTables>,
 ) -> Result<Snapshot, NetlinkError> {
     let (tables, generation) = read_consistently(socket, |socket| read(socket, wanted))?;
     Ok(Snapshot { tables, generation })
@@ -154,7 +153,7 @@ pub(super) fn read_consistently<T: PartialEq>(
 /// see [`snapshot`].
 pub(super) fn read(
     socket: &mut Netfilter,
-    wanted: Option<&Wanted>,
+    wanted: Option<&WantedTables>,
 ) -> Result<BTreeMap<Family, TableDump>, NetlinkError> {
     let mut tables = BTreeMap::new();
     for family in [Family::Inet, Family::Bridge] {
@@ -173,18 +172,21 @@ pub(crate) fn generation(socket: &mut Netfilter) -> Result<u32, NetlinkError> {
 }
 
 /// Packets by named counter, of all our tables in the socket's namespace.
+///
+/// Transactions in other tables flag the dump as interrupted, and can make it repeat a counter.
 pub(crate) fn counters(socket: &mut Netfilter) -> Result<Vec<(String, u64)>, NetlinkError> {
     let mut counters = Vec::new();
     for family in [Family::Inet, Family::Bridge] {
-        for object in socket.dump(&message(GETOBJ, family))?.iter().filter(|e| ours(e)) {
+        let mut by_name = BTreeMap::new();
+        for object in socket.dump_unchecked(&message(GETOBJ, family))?.iter().filter(|e| ours(e)) {
             if attribute(object, OBJECT_TYPE).and_then(be32) != Some(COUNTER) {
                 continue;
             }
             let data = attribute(object, OBJECT_DATA).unwrap_or_default();
-            let packets = attribute(data, COUNTER_PACKETS).and_then(|n| n.try_into().ok());
-            let packets = packets.map(u64::from_be_bytes).unwrap_or_default();
-            counters.push((name(object, OBJECT_NAME), packets));
+            let packets = be64(data, COUNTER_PACKETS).unwrap_or_default();
+            by_name.insert(name(object, OBJECT_NAME), packets);
         }
+        counters.extend(by_name);
     }
     Ok(counters)
 }
@@ -198,8 +200,17 @@ fn name(entry: &[u8], kind: u16) -> String {
 }
 
 /// Reads the `inet` table with this name, if it exists.
-pub(super) fn named(socket: &mut Netfilter, name: &str) -> Result<Option<TableDump>, NetlinkError> {
-    let (found, _) = read_consistently(socket, |socket| table(socket, Family::Inet, name, None))?;
+pub(super) fn named(
+    socket: &mut Netfilter,
+    name: &str,
+    shape: &Shape,
+) -> Result<Option<TableDump>, NetlinkError> {
+    let mut wanted = WantedTables::new();
+    if let Shape::Rules(rules) = shape {
+        wanted.insert(Family::Inet, WantedNames::for_ruleset(rules));
+    }
+    let (found, _) =
+        read_consistently(socket, |socket| table(socket, Family::Inet, name, Some(&wanted)))?;
     Ok(found)
 }
 
@@ -209,7 +220,7 @@ fn table(
     socket: &mut Netfilter,
     family: Family,
     table: &str,
-    wanted: Option<&Wanted>,
+    wanted: Option<&WantedTables>,
 ) -> Result<Option<TableDump>, NetlinkError> {
     let body = || Attributes::default().text(IN_TABLE, table);
     let message = |kind, family| Message { body: body(), ..message(kind, family) };
@@ -260,7 +271,7 @@ fn add_skipped_chains(
     socket: &mut Netfilter,
     family: Family,
     table: &str,
-    names: Option<&Names>,
+    names: Option<&WantedNames>,
     listed: &mut TableDump,
 ) -> Result<(), NetlinkError> {
     for chain in names.into_iter().flat_map(|names| &names.empty_chains) {
@@ -269,7 +280,9 @@ fn add_skipped_chains(
         }
         let body = Attributes::default().text(IN_TABLE, table).text(CHAIN_NAME, chain);
         match socket.request(&Message { body, ..message(GETCHAIN, family) }) {
-            Ok(_) => _ = listed.chains.insert(chain.clone(), 0),
+            Ok(_) => {
+                listed.chains.insert(chain.clone(), 0);
+            }
             Err(error) if error.errno == errno::ENOENT => {}
             Err(error) => return Err(error),
         }
@@ -428,8 +441,14 @@ mod tests {
 
         let mut socket = Netfilter::open(&ns).await.expect("a socket");
         let mut listed = TableDump::default();
-        add_skipped_chains(&mut socket, Family::Inet, TABLE, Some(&Names::of(&rules)), &mut listed)
-            .expect("read");
+        add_skipped_chains(
+            &mut socket,
+            Family::Inet,
+            TABLE,
+            Some(&WantedNames::for_ruleset(&rules)),
+            &mut listed,
+        )
+        .expect("read");
         assert_eq!(listed.chains, BTreeMap::from([("kept".into(), 0), (rules.mark(), 0)]));
     }
 
@@ -462,7 +481,7 @@ mod tests {
             }
         }
         assert!(counters(&mut socket).expect("read").contains(&("source_mac".into(), 0)));
-        let read = read(&mut socket, Some(&Wanted::new())).expect("read");
+        let read = read(&mut socket, Some(&WantedTables::new())).expect("read");
         assert!(read.values().all(|table| table.has_others && table.elements.is_empty()));
     }
 }

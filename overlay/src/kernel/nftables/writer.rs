@@ -32,7 +32,7 @@ use parking_lot::Mutex;
 use nft::{Element, Family, TABLE};
 
 use super::constants::{DELTABLE, IN_TABLE, SUBSYSTEM, number};
-use super::reader::{self, Count, Snapshot, TableDump, Wanted};
+use super::reader::{self, Count, Snapshot, TableDump, WantedTables};
 use crate::kernel::error::{ElementsError, NetlinkError};
 use crate::kernel::netlink::blocking::ReadBudget;
 use crate::kernel::netlink::client::errno;
@@ -234,7 +234,7 @@ impl Writer {
     /// The current state of our tables.
     pub(crate) fn tables(
         &mut self,
-        wanted: Option<&Wanted>,
+        wanted: Option<&WantedTables>,
         budget: ReadBudget,
     ) -> Result<Tables, NetlinkError> {
         self.socket.allow(budget);

@@ -27,7 +27,7 @@ use crate::kernel::netlink::client::{errno, has_ipv6};
 use crate::kernel::netlink::decode::{self, RawLink};
 use crate::kernel::netlink::encode::ROUTE_PROTOCOL;
 use crate::kernel::netns::Netns;
-use crate::kernel::nftables::reader::{Names, Wanted};
+use crate::kernel::nftables::reader::{WantedNames, WantedTables};
 use crate::kernel::nftables::writer::{Tables, Writers, close};
 use crate::kernel::prefix_routes::drop_unrouted_addresses;
 use crate::kernel::wireguard;
@@ -242,11 +242,11 @@ async fn tables(
     desired: Option<&Namespace>,
     writers: &Writers,
 ) -> Result<Tables, ObserveError> {
-    let mut wanted = Wanted::new();
+    let mut wanted = WantedTables::new();
     let mut elements = 0;
     for (family, table) in desired.into_iter().flat_map(|desired| &desired.tables) {
         if let Shape::Rules(rules) = &table.shape {
-            wanted.insert(*family, Names::of(rules));
+            wanted.insert(*family, WantedNames::for_ruleset(rules));
         }
         elements += table.elements.values().map(BTreeSet::len).sum::<usize>();
     }

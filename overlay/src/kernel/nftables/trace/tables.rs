@@ -113,6 +113,8 @@ pub(super) fn create(socket: &mut Netfilter, patterns: &[Pattern]) -> Result<(),
 }
 
 /// The hooks and devices of a family's base chains. They can drop a packet before the IP hooks.
+///
+/// A hook is missed only if concurrent deletions make two consecutive dumps skip its chains.
 fn used_hooks(socket: &mut Netfilter, family: u8) -> Result<Vec<Attributes>, NetlinkError> {
     let chains = Message { kind: GETCHAIN, flags: 0, family, body: Attributes::default() };
     let mut hooks = Vec::new();
