@@ -386,6 +386,8 @@ fn no_tunnel(lab: &Lab) -> Result<()> {
     let taken = ["UDP port 7949 is taken by python3"];
     h2.overlayd(&["run", "--network", "app", "--", "true"])?.explains(125, &taken)?;
     h2.overlayd(&["run", "--network", "open", "--", "true"])?.ok()?;
+    let tested = h1.overlayd(&["test"])?;
+    ensure!(tested.code == 1 && tested.stdout.contains(taken[0]), "{tested}");
     drop(holder);
     let here = h1.run("app", "here", &["sleep", "600"])?;
     h2.overlayd(&["run", "--network", "app", "--", "ping", "-c", "1", "-W", "5", here.v4()])?

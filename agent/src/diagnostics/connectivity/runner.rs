@@ -127,7 +127,17 @@ async fn from_sandbox(
     if let Some(err) = err {
         drop(timeout(GRACE, err.take(MAX_FOUND).read_to_string(&mut why)).await);
     }
-    Err(failed(why.lines().next().unwrap_or("it printed no result before the timeout")))
+    Err(failed(&summarize_report(&why)))
+}
+
+/// The first line of a command's error report, and its last cause.
+fn summarize_report(report: &str) -> String {
+    let first = report.lines().next().unwrap_or("it printed no result before the timeout");
+    let message = first.strip_prefix("error: ").unwrap_or(first);
+    match report.lines().rev().find_map(|line| line.strip_prefix("  why: ")) {
+        Some(cause) => format!("{message}: {cause}"),
+        None => message.to_owned(),
+    }
 }
 
 /// Stops the sandbox's command by closing its stdin, and kills it if it does not exit.

@@ -191,10 +191,13 @@ fn keeper_problem(keeper: &KeeperStatus, run_dir: &Path) -> Option<Problem> {
             format!("the keeper works, but runs a different build than this agent; {cause}");
         return Some(problem(ProblemCode::KeeperVersion, message, hint));
     }
-    let message = format!(
-        "DNS records and published ports are not being updated: {}",
-        keeper.error.as_ref()?
-    );
+    let error = keeper.error.as_ref()?;
+    // A connected keeper still updates everything that the error does not name.
+    let message = if keeper.connected {
+        error.clone()
+    } else {
+        format!("DNS records and published ports are not being updated: {error}")
+    };
     Some(problem(ProblemCode::Keeper, message, &format!("see {}", keeper_log(run_dir))))
 }
 
@@ -262,6 +265,17 @@ mod tests {
         assert_eq!(hint(), "see journalctl -u overlayd-keeper");
         std::fs::write(dir.path().join("keeper.log"), "").expect("writable");
         assert!(hint().ends_with("/keeper.log"));
+    }
+
+    #[test]
+    fn only_a_disconnected_keeper_stops_the_updates_of_dns() {
+        let message = |connected| {
+            let keeper =
+                KeeperStatus { connected, error: Some("x".into()), ..KeeperStatus::default() };
+            keeper_problem(&keeper, Path::new("/run/overlayd")).expect("a problem").message
+        };
+        assert_eq!(message(true), "x");
+        assert_eq!(message(false), "DNS records and published ports are not being updated: x");
     }
 
     #[test]
