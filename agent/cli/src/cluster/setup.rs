@@ -167,7 +167,7 @@ pub(crate) async fn join(client: &Client, args: JoinArgs, io: &mut Io<'_>) -> an
                     io.answer(&format!("{}\n", node.id))?;
                 } else if !args.json {
                     io.answer(&format!(
-                        "{} ({}) is now a {} in cluster {} ({}).\n",
+                        "{} ({}) is a {} in cluster {} ({}).\n",
                         node.name,
                         short(&node.id),
                         node.role,
@@ -249,7 +249,11 @@ impl Progress {
                 if self.failed.insert(peer.clone(), error.clone()).as_ref() == Some(error) {
                     return String::new();
                 }
-                format!("  {peer}: {error}\n")
+                if error.contains(peer) {
+                    format!("  {error}\n")
+                } else {
+                    format!("  {peer}: {error}\n")
+                }
             }
             JoinProgress::Waiting { code, manager } => format!(
                 "\nThis host's code is {code}. To approve the join, run this on {manager}:\n\
@@ -297,6 +301,9 @@ mod tests {
         assert_eq!(progress.line(&refused), "");
         let late = JoinProgress::PeerFailed { peer: "192.0.2.1".into(), error: "no answer".into() };
         assert_eq!(progress.line(&late), "  192.0.2.1: no answer\n");
+        let error = "cannot join through 192.0.2.1".to_owned();
+        let named = JoinProgress::PeerFailed { peer: "192.0.2.1".into(), error };
+        assert_eq!(progress.line(&named), "  cannot join through 192.0.2.1\n");
     }
 
     #[test]

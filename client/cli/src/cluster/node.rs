@@ -405,9 +405,10 @@ fn role(node: &Node) -> String {
 fn removal(removed: &RemovedNode) -> String {
     let node = &removed.node;
     let mut text = format!("Permanently removed {} ({}).\n", node.name, short(&node.id));
-    text.push_str(
-        "You have confirmed that this machine is off or wiped, as is any machine that only removed nodes knew about.\n",
-    );
+    text.push_str(&format!(
+        "The cluster assumes that {} is off or wiped, as is any machine that only removed nodes knew about.\n",
+        node.name
+    ));
     let contact = match node.last_contact_seconds {
         Some(seconds) => format!("{} ago", span(seconds)),
         None => "never".to_owned(),

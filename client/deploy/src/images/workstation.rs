@@ -205,7 +205,7 @@ async fn without_own(
         let (level, effect) =
             if *has_build { ("warning", "is not built, and ") } else { ("notice", "") };
         (search.report)(&format!(
-            "{level}: {name} {effect}stays {label} from {}, because this machine has {lack}",
+            "{level}: {name} {effect}resolves to {label} from {}, because this machine has {lack}",
             image.source
         ));
     }

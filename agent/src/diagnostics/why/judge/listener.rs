@@ -82,7 +82,11 @@ impl Judge<'_> {
             };
         }
         if !on_port.is_empty() {
-            let hint = format!("Make it listen on {}.", if ipv4 { "0.0.0.0" } else { "[::]" });
+            let hint = if ipv4 {
+                "Make it listen on 0.0.0.0, and on [::] for IPv6 clients."
+            } else {
+                "Make it listen on [::]."
+            };
             return stage.fail(format!("{} only", describe(&on_port)), hint);
         }
         let nothing = format!("nothing in {name} listens on {port}/{protocol}");

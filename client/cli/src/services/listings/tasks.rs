@@ -215,7 +215,7 @@ impl Task<'_> {
             (ContainerState::Restarting, _) => "the container is restarting",
             (ContainerState::Missing, _) => "the container was removed",
             (ContainerState::Unknown, _) if *node_down => "the host is unreachable",
-            (ContainerState::Unknown, _) => "the host is up, but not read",
+            (ContainerState::Unknown, _) => "cannot query the host",
             (_, Some(code)) if *code != 0 && *role == ContainerRole::Replica => {
                 return Some(format!("task: non-zero exit ({code})"));
             }

@@ -118,6 +118,6 @@ pub(super) fn second_host(lab: &Lab) -> Result<()> {
 
     first.add_program("ssh", "echo 'Permission denied (publickey).' >&2; exit 255")?;
     let listed = fleet.overlayd(1, &["stack", "ps", "--no-trunc", "shop"])?.stdout;
-    anyhow::ensure!(listed.contains("the host is up, but not read"), "{listed}");
+    anyhow::ensure!(listed.contains("cannot query the host"), "{listed}");
     Ok(())
 }
