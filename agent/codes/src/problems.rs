@@ -194,7 +194,7 @@ catalogue! {
         "Run `overlayd node approve CODE` or `overlayd node reject CODE` on this manager, with the code that the joining host \
          shows.";
     Keeper = "keeper", Error,
-        "The agent cannot update the keeper, the process that serves DNS and holds published ports",
+        "The agent cannot fully update the keeper, the process that serves DNS, holds published ports and runs userspace WireGuard",
         "Read `keeper.log` in the run directory, or `journalctl -u overlayd-keeper`.";
     KeeperVersion = "keeper_version", Warning,
         "The keeper process is from another build than the agent",

@@ -249,7 +249,7 @@ impl Progress {
                 if self.failed.insert(peer.clone(), error.clone()).as_ref() == Some(error) {
                     return String::new();
                 }
-                if error.contains(peer) {
+                if error.contains(&format!("through {peer}")) {
                     format!("  {error}\n")
                 } else {
                     format!("  {peer}: {error}\n")

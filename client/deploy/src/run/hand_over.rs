@@ -162,8 +162,8 @@ fn report(node: &str, project: &str, result: Result<(), Failure>, output: Output
         return output.explain(&format!("{node}: deleted {subject}"));
     };
     output.warn(&wrap(format!("{node} keeps {subject}"), cause, "").hint(format!(
-        "wipe its disk, or delete state/overlayd/{node}/{project}/releases in its \
-         /var/lib/overlayd-shared and its deploying users' ~/.local; if it is still a member, \
-         `overlayd node demote {node}` on a manager deletes them"
+        "if it is still a member, run `overlayd node demote {node}` on a manager; otherwise delete \
+         state/overlayd/{node}/{project}/releases there, in /var/lib/overlayd-shared and in the \
+         deploying users' ~/.local"
     )));
 }
