@@ -109,7 +109,7 @@ fn older_releases(lab: &Lab) -> Result<()> {
         |line: &str| shell(host, &format!("mkdir -p other; HOME=$PWD/other overlayd {line}"));
 
     host.switch_to(None)?;
-    as_colleague("stack rollback shop")?.explains(1, &["the user who deployed it must run"])?;
+    as_colleague("stack rollback shop")?.explains(1, &["have the user who deployed it run"])?;
     ensure!(fleet.stack_deploy(stack, &[])?.ok()?.contains("shop is up to date"));
     as_colleague("stack rollback shop --dry-run")?.ok()?;
     shell(host, "echo value | overlayd secret create key -")?.explains(1, &["raise-level"])?;
