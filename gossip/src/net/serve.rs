@@ -129,13 +129,11 @@ pub(super) async fn member(peers: Peers, link: Arc<Link>) {
                 }
                 Err(error) => break error,
             },
-            // Cancel-safe: an unaccepted stream stays queued.
-            stream = connection.accept_bi() => match stream {
-                Ok((send, receive)) => {
-                    tokio::spawn(asked(peers.clone(), link.clone(), send, receive));
-                }
-                Err(error) => break error,
-            },
+            // Cancel-safe: an unaccepted stream stays queued. An error here does not end the loop,
+            // because a closed connection can still hold pushes, such as the peer's departure.
+            Ok((send, receive)) = connection.accept_bi() => {
+                tokio::spawn(asked(peers.clone(), link.clone(), send, receive));
+            }
         }
     };
     debug!(node = %link.node.short(), %error, "connection closed");

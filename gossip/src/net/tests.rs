@@ -1,11 +1,13 @@
 //! Tests with peers that are slow or violate the protocol, on real connections over loopback.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{Connection, ConnectionError, ReadExactError, RecvStream, SendStream};
 use tempfile::TempDir;
+use tokio::runtime::Builder;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -21,7 +23,7 @@ use crate::body::{AdmissionMethod, Body, Removal, RingId, Role};
 use crate::genesis::{self, GenesisParams};
 use crate::hlc::Hlc;
 use crate::keys::{NodeKey, SealKey};
-use crate::record::Draft;
+use crate::record::{Draft, Record};
 use crate::sync::{Summary, SyncReply, SyncRequest, encode_push};
 use crate::trust::{AdmissionChain, JoinToken};
 
@@ -269,7 +271,7 @@ async fn a_guest_that_reads_no_reply_loses_its_slot() {
     let mut client = TlsConfig::new(&identity().key).client;
     let mut deaf = quinn::TransportConfig::default();
     deaf.stream_receive_window(0u32.into()).keep_alive_interval(Some(Duration::from_secs(1)));
-    client.transport_config(std::sync::Arc::new(deaf));
+    client.transport_config(Arc::new(deaf));
     let endpoint = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).expect("loopback");
     let connecting = endpoint.connect_with(client, a.at, "overlayd").expect("a good address");
     let connection = connecting.await.expect("a handshake");
@@ -328,7 +330,7 @@ async fn pushed_invalid_records_are_rejected() {
     for name in [node, a.handle.id()] {
         let mut bytes = honest.bytes().to_vec();
         bytes[1..17].copy_from_slice(name.as_bytes());
-        forged.push(crate::record::Record::parse(bytes.into()).expect("well formed"));
+        forged.push(Record::parse(bytes.into()).expect("well formed"));
     }
     let mut push = connection.open_uni().await.expect("open");
     push.write_all(&encode_push(&forged)).await.expect("open");
@@ -343,7 +345,7 @@ async fn pushed_invalid_records_are_rejected() {
 #[tokio::test]
 async fn a_removed_key_gets_the_proof_of_its_removal_and_nothing_more() {
     let a = member().await;
-    let Puppet { node, hello, socket, connection } = admitted(&a).await;
+    let Puppet { node, hello, socket, connection, .. } = admitted(&a).await;
     a.handle.remove(node).await.expect("a good disk");
     let closed = timeout(SOON, connection.closed()).await.expect("cut off");
     assert!(
@@ -384,9 +386,56 @@ async fn a_removal_claimed_by_a_non_member_is_ignored() {
     assert!(a.handle.state().borrow().removed.is_empty());
 }
 
+/// The member's runtime stands still between the push and the close, as on a busy host.
+#[test]
+fn a_departure_is_read_although_its_connection_has_closed() {
+    let busy = Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let prompt =
+        Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
+    let a = Arc::new(busy.block_on(member()));
+    // A choice between the push and the close would be random.
+    for _ in 0..20 {
+        let manager = a.clone();
+        let joining = prompt.spawn(async move { admitted(&manager).await });
+        let worker = busy.block_on(joining).expect("admitted");
+        let node = worker.node;
+        let removal = Removal { node, head: None, previous: None, tips: Some(Vec::new()) }.draft();
+        let stamp = crate::record::Stamp { epoch: 1, version: 1, hlc: Hlc::from_unix_ms(2) };
+        let removal = crate::live::LiveSet::default().sign(&worker.key, stamp, &removal);
+        let leaving = prompt.spawn(push_and_close(worker.connection, removal.expect("short")));
+        prompt.block_on(leaving).expect("sent");
+
+        let mut state = a.handle.state();
+        let left = async { timeout(SOON, state.wait_for(|state| state.is_removed(node))).await };
+        busy.block_on(left).expect("the removal arrives").expect("it runs");
+    }
+}
+
+/// Returns when both have been sent, without waiting for an acknowledgement. It must run on the same
+/// thread as the connection, so that nothing is sent between two of its steps.
+async fn push_and_close(connection: Connection, record: Record) {
+    let mut stream = connection.open_uni().await.expect("open");
+    stream.write_all(&encode_push(&[record])).await.expect("open");
+    stream.finish().expect("open");
+    wait_for_increase(|| connection.stats().frame_tx.stream).await;
+    connection.close(hello::DONE, b"");
+    wait_for_increase(|| connection.stats().udp_tx.datagrams).await;
+}
+
+async fn wait_for_increase(counter: impl Fn() -> u64) {
+    let before = counter();
+    let increase = async {
+        while counter() == before {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    timeout(SOON, increase).await.expect("the counter increases");
+}
+
 /// A member that the test controls, with its connection.
 struct Puppet {
     node: NodeId,
+    key: NodeKey,
     hello: Hello,
     socket: Socket,
     connection: Connection,
@@ -410,7 +459,7 @@ async fn admitted(a: &Member) -> Puppet {
         panic!("expected a peer, not a removal proof")
     };
     assert_eq!(peer.node(), a.handle.id());
-    Puppet { node: own.key.id(), hello, socket, connection }
+    Puppet { node: own.key.id(), key: own.key, hello, socket, connection }
 }
 
 #[tokio::test]
