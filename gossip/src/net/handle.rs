@@ -19,7 +19,7 @@ use super::peers::{self, Peers};
 use super::snapshot::Snapshot;
 use crate::body::{AdmissionMethod, Role};
 use crate::keys::{NodeKey, PublicKey};
-use crate::members::Members;
+use crate::members::{MemberState, Members};
 use crate::node::{AdmitError, JoinBundle, Target, Write, WriteError};
 use crate::record::Draft;
 use crate::replica::{EmptyLog, OwnLog, RecoverError};
@@ -212,12 +212,33 @@ impl Handle {
     /// # Errors
     /// The record was not written, or no other member could be notified.
     pub async fn leave(&self) -> Result<(), LeaveError> {
+        // A member ignores this node once it has the removal, so the other records must arrive
+        // first. Under steady writes, the comparison may never succeed.
+        let _ = tokio::time::timeout(LAST_SYNC_TIMEOUT, self.sync_with_a_member()).await;
         let before = self.state.borrow().clone();
         let members = self.members.borrow().clone();
         let ask = |reply| Command::Leave { reply };
         let written = self.ask(ask).await.unwrap_or(Err(WriteError::Ended));
         let records = written.map_err(LeaveError::Write)?;
         peers::announce_departure(&self.peers, &before, &members, records).await
+    }
+
+    /// Waits until another member has the same records as this node, unless all are down.
+    async fn sync_with_a_member(&self) {
+        let state = self.state.borrow().clone();
+        let members = self.members.borrow().clone();
+        let candidates = members.0.iter().filter(|(_, member)| member.state != MemberState::Down);
+        let is_manager = |id: NodeId| state.managers().any(|manager| manager.id == id);
+        let best = candidates.min_by_key(|(id, member)| (member.state, !is_manager(**id)));
+        let Some((&peer, _)) = best else { return };
+        loop {
+            self.sync_now(peer).await;
+            tokio::time::sleep(LAST_SYNC_INTERVAL).await;
+            let equal = self.comparisons.borrow().0.get(&peer).and_then(|member| member.equal);
+            if equal == Some(true) {
+                return;
+            }
+        }
     }
 
     /// Sends one request to another node's agent, and waits for the response.
@@ -328,3 +349,7 @@ impl std::fmt::Debug for Handle {
 
 /// The interval at which a comparison is requested again.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
+/// How long a node that leaves waits for another member to have its records.
+const LAST_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval of the comparisons during that wait.
+const LAST_SYNC_INTERVAL: Duration = Duration::from_millis(50);

@@ -161,8 +161,8 @@ pub(super) async fn call(
 }
 
 /// Sends this node's own removal to at most `MAX_NOTIFIED` other members, concurrently. Live
-/// members are chosen first, and managers before workers. It succeeds if any of them has the
-/// removal, or if there is no other member.
+/// members are chosen first, and managers before workers. It succeeds if any of them receives
+/// the removal, or if there is no other member.
 pub(super) async fn announce_departure(
     peers: &Peers,
     before: &ClusterState,
@@ -208,8 +208,8 @@ async fn is_any_notified(mut notifications: JoinSet<Option<Role>>) -> bool {
     is_notified
 }
 
-/// Sends the removal to one member, and returns whether the member has it. `None` if the connection
-/// closed before delivery.
+/// Sends the removal to one member, and returns whether QUIC has acknowledged it. `None` if the
+/// connection closed before delivery.
 async fn notify_departure(peers: &Peers, node: NodeId, records: &[Record]) -> Option<bool> {
     // A member that already has the removal disconnects this node, which also counts as notified.
     match peers.link(node).await {

@@ -386,33 +386,34 @@ async fn a_removal_claimed_by_a_non_member_is_ignored() {
     assert!(a.handle.state().borrow().removed.is_empty());
 }
 
-/// The member's runtime stands still between the push and the close, as on a busy host.
+/// The member's runtime is paused during the push and the close, as on a busy host.
 #[test]
 fn a_departure_is_read_although_its_connection_has_closed() {
-    let busy = Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let prompt =
+    let manager_runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let worker_runtime =
         Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
-    let a = Arc::new(busy.block_on(member()));
-    // A choice between the push and the close would be random.
+    let a = Arc::new(manager_runtime.block_on(member()));
+    // Repeat, because `select!` picks a ready branch at random.
     for _ in 0..20 {
         let manager = a.clone();
-        let joining = prompt.spawn(async move { admitted(&manager).await });
-        let worker = busy.block_on(joining).expect("admitted");
+        let joining = worker_runtime.spawn(async move { admitted(&manager).await });
+        let worker = manager_runtime.block_on(joining).expect("admitted");
         let node = worker.node;
         let removal = Removal { node, head: None, previous: None, tips: Some(Vec::new()) }.draft();
         let stamp = crate::record::Stamp { epoch: 1, version: 1, hlc: Hlc::from_unix_ms(2) };
         let removal = crate::live::LiveSet::default().sign(&worker.key, stamp, &removal);
-        let leaving = prompt.spawn(push_and_close(worker.connection, removal.expect("short")));
-        prompt.block_on(leaving).expect("sent");
+        let leaving =
+            worker_runtime.spawn(push_and_close(worker.connection, removal.expect("short")));
+        worker_runtime.block_on(leaving).expect("sent");
 
         let mut state = a.handle.state();
         let left = async { timeout(SOON, state.wait_for(|state| state.is_removed(node))).await };
-        busy.block_on(left).expect("the removal arrives").expect("it runs");
+        manager_runtime.block_on(left).expect("the removal arrives").expect("it runs");
     }
 }
 
-/// Returns when both have been sent, without waiting for an acknowledgement. It must run on the same
-/// thread as the connection, so that nothing is sent between two of its steps.
+/// Returns when the push and the close have been sent, without waiting for an acknowledgement. It
+/// must run on the connection's thread, so that nothing is sent between two of its steps.
 async fn push_and_close(connection: Connection, record: Record) {
     let mut stream = connection.open_uni().await.expect("open");
     stream.write_all(&encode_push(&[record])).await.expect("open");

@@ -243,6 +243,23 @@ async fn a_node_that_left_is_alone_and_told_so() {
     assert_eq!(b.handle.removed().borrow().as_deref(), Some("its own request"));
 }
 
+/// The records fill many packets, so the short removal could overtake them.
+#[tokio::test]
+async fn the_last_records_of_a_node_that_leaves_arrive() {
+    let a = Host::new("a", 27).init().await;
+    let token = a.mint(Role::Manager, None).await;
+    let b = Host::new("b", 28).join(a.advertise, &token).await;
+    until(b.handle.own_log(), "b may write", |own| *own == OwnLog::Current).await;
+    let revoke = |_| {
+        let key = JoinToken::new(a.handle.cluster(), rand::random()).public();
+        TokenRevocation { key }.draft()
+    };
+    b.handle.write((0..500).map(revoke).collect()).await.expect("a good disk");
+    b.handle.leave().await.expect("a is there");
+    a.sees("that b left", |state| state.is_removed(b.id())).await;
+    assert_eq!(a.state().revoked.len(), 500);
+}
+
 #[tokio::test]
 async fn joins_above_the_rate_limit_are_delayed_and_not_refused() {
     let a = Host::new("a", 25).init().await;
