@@ -304,6 +304,9 @@ mod tests {
         let error = "cannot join through 192.0.2.1".to_owned();
         let named = JoinProgress::PeerFailed { peer: "192.0.2.1".into(), error };
         assert_eq!(progress.line(&named), "  cannot join through 192.0.2.1\n");
+        let error = "192.0.2.10 is the only manager".to_owned();
+        let other = JoinProgress::PeerFailed { peer: "192.0.2.1".into(), error };
+        assert_eq!(progress.line(&other), "  192.0.2.1: 192.0.2.10 is the only manager\n");
     }
 
     #[test]

@@ -162,8 +162,8 @@ fn report(node: &str, project: &str, result: Result<(), Failure>, output: Output
         return output.explain(&format!("{node}: deleted {subject}"));
     };
     output.warn(&wrap(format!("{node} keeps {subject}"), cause, "").hint(format!(
-        "if it is still a member, run `overlayd node demote {node}` on a manager; otherwise delete \
-         state/overlayd/{node}/{project}/releases there, in /var/lib/overlayd-shared and in the \
-         deploying users' ~/.local"
+        "if it is still a member, run `overlayd node demote {node}` on a manager; otherwise, once \
+         another manager has a copy, delete state/overlayd/{node}/{project}/releases on {node}, in \
+         /var/lib/overlayd-shared and in the deploying users' ~/.local"
     )));
 }

@@ -174,7 +174,7 @@ pub(crate) fn generation(socket: &mut Netfilter) -> Result<u32, NetlinkError> {
 /// Packets by named counter, of all our tables in the socket's namespace.
 ///
 /// Transactions in other tables flag the dump as interrupted, and can make it repeat a counter.
-/// None is skipped, because a table's few counters fit in one datagram.
+/// No counter is skipped, because a table's few counters fit in one datagram.
 pub(crate) fn counters(socket: &mut Netfilter) -> Result<Vec<(String, u64)>, NetlinkError> {
     let mut counters = Vec::new();
     for family in [Family::Inet, Family::Bridge] {
