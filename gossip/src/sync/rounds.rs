@@ -167,12 +167,11 @@ impl Rounds {
         let Some(session) = self.session.as_mut().filter(|session| session.peer == from) else {
             return Step::default();
         };
-        let digest = compares(&reply).then(|| message::digest(store));
         let is_answer = reply != SyncReply::Unavailable;
         let began = session.began;
         let step = session.handle(now, store, &mut self.resume, reply);
-        if let (Some(equal), Some(digest)) = (step.equal, digest) {
-            self.compared.insert(from, (digest, equal));
+        if let Some(equal) = step.equal {
+            self.compared.insert(from, (session.digest, equal));
         }
         if let Some(fault) = step.faulty {
             self.note_fault(now, from, fault);
@@ -316,9 +315,12 @@ mod tests {
     use rand::SeedableRng;
 
     use super::*;
+    use crate::body::Kind;
     use crate::genesis::{self, GenesisParams};
     use crate::hlc::Hlc;
     use crate::keys::NodeKey;
+    use crate::live::LiveSet;
+    use crate::record::{Draft, Stamp};
     use crate::sync::message::{LogPart, Summary};
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -384,6 +386,20 @@ mod tests {
             answers.is_some_and(|(peer, _)| world.reply(peer, world.ahead()).next.is_some())
         });
         assert!(fetches);
+    }
+
+    #[test]
+    fn a_comparison_does_not_cover_a_record_written_before_its_reply() {
+        let mut world = World::new(1);
+        let (peer, _) = world.tick().expect("the first question");
+        let compared = message::digest(&world.store);
+        let stamp = Stamp { epoch: 1, version: 2, hlc: Hlc(2) };
+        let facts = Draft { kind: Kind::NodeFacts as u16, key: vec![], value: Some(vec![1]) };
+        let record = LiveSet::default().sign(&NodeKey::from_seed([1; 32]), stamp, &facts);
+        let _ = world.store.insert(record.expect("short"));
+        world.reply(peer, SyncReply::Equal);
+        assert_eq!(world.rounds.equal(peer, message::digest(&world.store)), Some(false));
+        assert_eq!(world.rounds.equal(peer, compared), Some(true));
     }
 
     #[test]

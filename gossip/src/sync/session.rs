@@ -23,6 +23,8 @@ pub(crate) struct Session {
     pub(crate) began: Instant,
     /// When the last request was made.
     pub(crate) asked: Instant,
+    /// The digest that was compared. The store may have changed before the reply.
+    pub(crate) digest: [u8; 16],
     stage: Stage,
     queue: VecDeque<Summary>,
     ahead: ReadAhead,
@@ -84,6 +86,7 @@ impl Session {
             peer,
             began,
             asked,
+            digest,
             stage: Stage::Comparing,
             queue,
             ahead: ReadAhead::default(),
