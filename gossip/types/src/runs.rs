@@ -37,7 +37,7 @@ pub enum RunOperation {
     Scale,
     /// `overlayd service update`.
     Update,
-    /// `overlayd stack rebalance` or `node drain --move`.
+    /// `overlayd stack rebalance`, `node drain --move` or `volume move`.
     Move,
 }
 
