@@ -54,24 +54,26 @@ pub(super) fn serve(namespace: &Namespace, jobs: &FilePath) -> Result<[Job; 2]> 
     let file = jobs.join("nginx.conf");
     if !file.exists() {
         fs::create_dir_all(jobs)?;
-        fs::write(&file, nginx_config(&jobs.join("nginx.pid")))?;
+        fs::write(&file, nginx_config())?;
     }
     let mut nginx = pinned(namespace, "nginx");
-    nginx.args(["-e", "stderr", "-c"]).arg(file);
+    nginx.args(["-e", "stderr", "-c"]).arg(file).arg("-p").arg(jobs);
     let mut redis = pinned(namespace, "redis-server");
     redis.args(["--protected-mode", "no", "--save", "", "--hz", "1", "--dir"]).arg(jobs);
     Ok([Job::start(nginx, jobs)?, Job::start(redis, jobs)?])
 }
 
-fn nginx_config(pid_file: &FilePath) -> String {
+/// Paths are relative to nginx's prefix. The defaults are the machine's, and read-only in a guest.
+fn nginx_config() -> String {
     format!(
-        "daemon off; master_process off; pid {};
+        "daemon off; master_process off; pid nginx.pid;
         events {{}}
         http {{
             access_log off; keepalive_requests 1000000;
+            client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi;
+            uwsgi_temp_path uwsgi; scgi_temp_path scgi;
             server {{ listen {HTTP_PORT}; return 200 {}; }}
         }}",
-        pid_file.display(),
         "x".repeat(BODY_BYTES)
     )
 }
