@@ -29,8 +29,10 @@ impl Level {
     /// The history of deployments: their runs, their completed jobs and the age of their data. Also
     /// the hub and `prefer_same`.
     pub const HISTORY: Self = Self(6);
+    /// Trusted ranges: traffic between two hosts is encrypted unless both addresses are trusted.
+    pub const PATHS: Self = Self(7);
     /// The highest level that this build supports.
-    pub const CURRENT: Self = Self::HISTORY;
+    pub const CURRENT: Self = Self::PATHS;
 
     /// Whether a connection that was negotiated at this level is refused in a cluster at level
     /// `cluster`.

@@ -53,7 +53,7 @@ mod tests {
     fn the_identifier_of_every_release_is_offered_with_the_highest_level_first() {
         assert_eq!(
             protocols().join(&b' '),
-            b"overlayd/6 overlayd/5 overlayd/4 overlayd/3 overlayd/1"
+            b"overlayd/7 overlayd/6 overlayd/5 overlayd/4 overlayd/3 overlayd/1"
         );
     }
 }
