@@ -25,9 +25,10 @@ use tokio::net::UnixListener;
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{event_history, levels, nodes, settings, tokens};
+use crate::cluster::{event_history, nodes, tokens};
 use crate::dataplane::tunnel_key;
 use crate::diagnostics::{connectivity, metrics, status, why};
+use crate::encryption;
 use crate::networks::policies::{self, FlowKind};
 use crate::ports::{health_check, held, not_held};
 use crate::services::traffic;
@@ -137,10 +138,12 @@ fn of_this_node(api: &mut Api) {
 }
 
 fn of_members(api: &mut Api) {
-    api.on(routes::set, |agent, (request,)| async move {
-        settings::set(&*agent.joined()?, &request).await
+    api.on(routes::set, |agent, (request,)| {
+        run_to_completion(async move { encryption::set(&agent, &request).await })
     });
-    api.on(routes::raise_level, |agent, ()| async move { levels::raise(&*agent.joined()?).await });
+    api.on(routes::raise_level, |agent, (request,)| {
+        run_to_completion(async move { encryption::raise_level(&agent, &request).await })
+    });
     api.on(routes::nodes, |agent, ()| async move { Ok(nodes::list(&*agent.joined()?)) });
     api.on(routes::reachability, |agent, ()| async move {
         Ok(status::reachability::of_cluster(&*agent.joined()?).await)
@@ -196,8 +199,10 @@ fn of_networks(api: &mut Api) {
         docker_plugin::wait_for_networks(&agent, &joined).await;
         Ok(network)
     });
-    api.on(routes::update_network, |agent, (name, request)| async move {
-        networks::update(agent.joined()?.caller(), &name, request).await
+    api.on(routes::update_network, |agent, (name, request)| {
+        run_to_completion(async move {
+            encryption::update_network_and_wait(&agent, &name, request).await
+        })
     });
     api.on(routes::remove_network, |agent, (name,)| async move {
         networks::remove(agent.joined()?.caller(), &name).await
@@ -332,7 +337,7 @@ fn of_services(api: &mut Api) {
 
 async fn apply(agent: Arc<Agent>, request: ApplyRequest) -> Result<ApplyAnswer, Failure> {
     let joined = agent.joined()?;
-    let answer = services::apply(joined.caller(), request).await?;
+    let answer = encryption::apply_and_wait(&agent, &joined, request).await?;
     if answer.applied && !answer.changes.is_empty() {
         held::settled(&agent, &joined, PUBLISHED).await;
         docker_plugin::wait_for_networks(&agent, &joined).await;

@@ -19,6 +19,7 @@ mod state;
 // Features.
 pub mod backup;
 mod docker_plugin;
+mod encryption;
 mod endpoints;
 mod networks;
 mod ports;

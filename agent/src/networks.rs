@@ -6,11 +6,16 @@ pub(crate) mod overlap;
 pub(crate) mod parents;
 pub(crate) mod policies;
 
+use std::time::Duration;
+
 use allocator::SubnetRequest;
 use api::error::Failure;
 use api::types::{Network, NetworkRequest, NetworkUpdate};
 use codes::ErrorCode;
-use gossip::{Body as _, ClusterState, Level, NetworkBody, NetworkRemoval, NetworkSettings};
+use gossip::{
+    Body as _, ClusterState, Level, NetworkBody, NetworkEncryption, NetworkRemoval,
+    NetworkSettings, NodeId,
+};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use overlay::kernel::current_netns::foreign_routes;
 use requests::allowed;
@@ -20,7 +25,7 @@ use requests::networks::{check, check_free_in, discovery, routes, shown};
 use requests::plan::not_owner_error;
 
 use crate::cluster::levels;
-use crate::cluster::rpc::Caller;
+use crate::cluster::rpc::{Call, Caller};
 use overlap::UnderlayMap;
 
 /// Creates a network, through a manager if this node is a worker. A retry with the same nonce
@@ -177,6 +182,9 @@ pub(crate) async fn update(
         return Ok(());
     }
     match request.ipv4_only_dns {
+        _ if request.encrypted == Some(true) => {
+            requests::networks::require_encryption_level(&joined.state())?
+        }
         Some(_) => require_dns_level(&joined.state())?,
         None => levels::require_discovery(&joined.state())?,
     }
@@ -192,28 +200,68 @@ pub(crate) async fn update(
     };
     if caller.relays() {
         let seen = |state: &ClusterState, _: &_| {
-            state
-                .networks
-                .get(&id)
-                .is_none_or(|network| network.settings == updated(&network.settings))
+            state.networks.get(&id).is_none_or(|network| {
+                network.settings == updated(&network.settings)
+                    && (network.is_encrypted() || request.encrypted != Some(true))
+            })
         };
         let arguments = (id.to_string(), request.clone());
-        return caller.relay(api::routes::update_network, arguments, seen).await.map(drop);
+        let mut call = Call::from(api::routes::update_network);
+        if request.encrypted == Some(true) {
+            call = call.within(WITH_TUNNEL_TEST);
+        }
+        return caller.relay(call, arguments, seen).await.map(drop);
     }
     let _creating = joined.locks.objects.lock().await;
     let state = joined.state();
-    let settings = &find_one_network(&state, name)?.settings;
-    if !state.is_manager(from) && settings.requested_by != from {
-        return Err(not_owner_error("network", &settings.name, settings.requested_by, &state));
+    let network = find_one_network(&state, name)?;
+    let mut drafts = Vec::new();
+    if check_update(&state, from, network, &request)? {
+        drafts.push(NetworkEncryption { network: network.id }.draft());
     }
+    let settings = &network.settings;
     let next = updated(settings);
     discovery::check_change(&state, from, settings, &next)?;
     if next != *settings {
         let next = NetworkSettings { revision: settings.revision + 1, ..next };
-        joined.write_for(from, vec![state.network_update(&next)]).await?;
+        drafts.push(state.network_update(&next));
+    }
+    if !drafts.is_empty() {
+        joined.write_for(from, drafts).await?;
     }
     Ok(())
 }
+
+/// Checks that `from` may update a network, and returns whether the update encrypts it.
+///
+/// # Errors
+/// The network is another node's, or its encryption cannot be changed as requested.
+pub(crate) fn check_update(
+    state: &ClusterState,
+    from: NodeId,
+    network: &gossip::Network,
+    request: &NetworkUpdate,
+) -> Result<bool, Failure> {
+    let NetworkSettings { name, requested_by, .. } = &network.settings;
+    if !state.is_manager(from) && *requested_by != from {
+        return Err(not_owner_error("network", name, *requested_by, state));
+    }
+    let refusal =
+        |why: &str| Failure::conflict(ErrorCode::NetworkDiffers, format!("network {name} {why}"));
+    match (network.is_encrypted(), request.encrypted) {
+        (true, Some(false)) => Err(refusal("is encrypted, which cannot be undone")
+            .hint("create another network without encryption")),
+        (false, Some(true)) if network.body.is_physical() => {
+            Err(refusal("cannot be encrypted, because its frames are not tunnelled")
+                .hint("use an overlay network"))
+        }
+        (false, Some(true)) => requests::networks::require_encryption_level(state).map(|()| true),
+        _ => Ok(false),
+    }
+}
+
+/// The timeout of a relayed update for which the manager tests the tunnels.
+const WITH_TUNNEL_TEST: Duration = Duration::from_secs(120);
 
 /// Checks the cluster's level before a request is relayed, because an older manager would ignore
 /// `ipv4_only_dns`.

@@ -26,7 +26,7 @@ use crate::diagnostics::{connectivity, why};
 use crate::networks::{self, policies};
 use crate::services::traffic;
 use crate::state::Agent;
-use crate::{docker_engine, flow_history, ports, services};
+use crate::{docker_engine, encryption, flow_history, ports, services};
 use rate_limit::RateLimit;
 
 /// Handles incoming RPCs, each on its own task. Only the diagnostic calls need `agent`.
@@ -121,9 +121,9 @@ async fn answer(
     let caller = Caller { joined, from, nonce };
     on! {
         routes::create_network, (request,) => networks::create(caller, request).await?;
-        routes::update_network, (name, request) => networks::update(caller, &name, request).await?;
+        routes::update_network, (name, request) => encryption::update_network(caller, &name, request).await?;
         routes::remove_network, (name,) => networks::remove(caller, &name).await?;
-        routes::apply, (request,) => services::apply(caller, request).await?;
+        routes::apply, (request,) => encryption::apply(caller, request).await?;
         routes::remove, (request,) => services::remove(caller, request).await?;
         routes::remove_service, (name,) => services::remove_one(caller, &name).await?;
         routes::move_service, (name, to) => services::move_to(caller, &name, &to.node).await?;

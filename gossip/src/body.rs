@@ -32,7 +32,9 @@ pub use ipam::{RangeGrantBody, ReclaimPromise, Reclamation, RingId, SignedRangeG
 pub use jobs::{JobStage, JobTask, JobVersion, TaskState};
 pub use kind::Kind;
 pub(crate) use kind::with_body_type;
-pub use networks::{AddressPlan, NetworkBody, NetworkRemoval, NetworkSettings, Parents};
+pub use networks::{
+    AddressPlan, NetworkBody, NetworkEncryption, NetworkRemoval, NetworkSettings, Parents,
+};
 pub use nodes::{HostNetworks, HubLink, Lease, NodeFacts, TunnelKey};
 pub use placement::{
     ClearedFields, Deployment, Failover, NodeLabels, PendingMove, Project, Standby, UnclaimedVolume,

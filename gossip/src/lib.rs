@@ -40,6 +40,7 @@ mod store;
 mod swim;
 pub mod sync;
 pub mod trust;
+mod trusted;
 pub mod view;
 pub mod wire;
 
@@ -48,9 +49,10 @@ pub mod net;
 
 pub use body::{
     AddressPlan, Admission, AdmissionMethod, Body, EndpointBody, Family, Genesis, HostNetworks,
-    HubLink, Kind, Lease, MAX_PARTS, NameHolders, NetworkBody, NetworkRemoval, NetworkSettings,
-    NodeFacts, OnUnsupported, Parents, Participation, PolicyBody, RangeGrantBody, ReclaimPromise,
-    Reclamation, Removal, RingId, Role, SignedRangeGrant, TokenBody, TokenRevocation, TunnelKey,
+    HubLink, Kind, Lease, MAX_PARTS, NameHolders, NetworkBody, NetworkEncryption, NetworkRemoval,
+    NetworkSettings, NodeFacts, OnUnsupported, Parents, Participation, PolicyBody, RangeGrantBody,
+    ReclaimPromise, Reclamation, Removal, RingId, Role, SignedRangeGrant, TokenBody,
+    TokenRevocation, TunnelKey,
 };
 pub use body::{
     ClearedFields, Deployment, Failover, NodeLabels, PendingMove, Project, RunHistory, Standby,
@@ -87,6 +89,7 @@ pub use state::{
 pub use store::{InsertOutcome, Rejection, Store};
 pub use sync::{SyncReply, SyncRequest};
 pub use trust::{AdmissionChain, Applicant, JoinToken, VerifiedChain};
+pub use trusted::{ParseTrustedRangesError, TrustedRanges};
 pub use types::proxy_labels;
 pub use types::spec::{ParsePartyError, Party};
 pub use types::{

@@ -38,6 +38,8 @@ pub struct Member {
     /// An advertised address that it has proved, even if NAT hides this node from it there.
     /// WireGuard can use such an address.
     pub direct: Option<IpAddr>,
+    /// The source address that it saw when this node last dialled `direct`.
+    pub seen_as: Option<IpAddr>,
     /// How far its wall clock was ahead of this node's when it last answered, in milliseconds;
     /// `None` before that.
     pub clock_ahead_ms: Option<i64>,
@@ -54,6 +56,7 @@ impl Member {
         address: None,
         others: Vec::new(),
         direct: None,
+        seen_as: None,
         clock_ahead_ms: None,
         outdated: None,
     };

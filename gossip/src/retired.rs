@@ -145,9 +145,12 @@ impl Retired {
             Some(Kind::Admission | Kind::Removal | Kind::Drain | Kind::NodeLabels) => {
                 id.is_some_and(|id| self.nodes.contains(&NodeId::from_bytes(id)))
             }
-            Some(Kind::Network | Kind::NetworkSettings | Kind::NetworkRemoval) => {
-                id.map(NetworkId::from_bytes).is_some_and(network)
-            }
+            Some(
+                Kind::Network
+                | Kind::NetworkSettings
+                | Kind::NetworkEncryption
+                | Kind::NetworkRemoval,
+            ) => id.map(NetworkId::from_bytes).is_some_and(network),
             Some(Kind::Service | Kind::ServiceRemoval) => {
                 id.is_some_and(|id| self.services.contains(&ServiceId::from_bytes(id)))
             }

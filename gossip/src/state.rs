@@ -10,6 +10,7 @@ mod replicas;
 mod retained;
 mod services;
 mod tags;
+mod trust;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -80,6 +81,9 @@ pub struct ClusterState {
     pub settings: Settings,
     /// The hub that the settings name, while it is a manager.
     pub hub: Shared<Option<Hub>>,
+    /// Whether a pair of hosts may need WireGuard for every network, because the cluster has a hub
+    /// or a member advertises an address that is not [trusted](Self::is_trusted).
+    pub has_untrusted_paths: bool,
     /// The cluster's level, and the records that a newer build wrote.
     pub compatibility: Compatibility,
     /// Members whose endpoints get no new flows.
@@ -206,6 +210,8 @@ pub struct Network {
     /// Whether it was removed but still has endpoints or services. Existing endpoints keep working,
     /// and new ones are refused.
     pub removing: bool,
+    /// Whether it has a [`NetworkEncryption`](crate::NetworkEncryption) record.
+    pub encrypted_later: bool,
 }
 
 impl Network {
@@ -304,6 +310,7 @@ impl ClusterState {
             policies: Default::default(),
             settings: Default::default(),
             hub: Default::default(),
+            has_untrusted_paths: false,
             compatibility: Default::default(),
             drained: Default::default(),
             drain_revisions: Default::default(),

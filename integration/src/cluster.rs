@@ -8,8 +8,11 @@ use crate::eventually::{eventually, with_margin};
 use crate::lab::Lab;
 
 impl Lab {
+    /// The trusted ranges with which the hosts use plain VXLAN. Their addresses count as public.
+    pub const TRUSTED: &str = "private,192.0.2.0/24,2001:db8::/64";
+
     /// Starts all agents and joins them: host 1 is the first manager, host 2 the second, the others
-    /// are workers.
+    /// are workers. Their paths are plain.
     ///
     /// # Errors
     /// A command fails, or the agents do not all see each other alive in time.
@@ -22,11 +25,22 @@ impl Lab {
     /// # Errors
     /// As [`Lab::form_cluster`].
     pub fn form_cluster_of(&self, count: usize) -> Result<()> {
+        // A release trusts every address.
+        let flags =
+            if self.host(1).has_release() { &[][..] } else { &["--trusted", Self::TRUSTED] };
+        self.form_cluster_with(count, flags)
+    }
+
+    /// As [`Lab::form_cluster_of`], with these flags for `init`. Without any, the paths are encrypted.
+    ///
+    /// # Errors
+    /// As [`Lab::form_cluster`].
+    pub fn form_cluster_with(&self, count: usize, flags: &[&str]) -> Result<()> {
         for host in &self.hosts()[..count] {
             host.start_agent(&[])?;
         }
         let first = self.host(1);
-        let init = first.json(&["init"])?;
+        let init = first.json(&[&["init"], flags].concat())?;
         let token = |field: &str| {
             init[field]
                 .as_str()

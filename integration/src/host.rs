@@ -201,6 +201,11 @@ impl Host {
         })
     }
 
+    /// Whether later commands and agents run a release, and not the binary under test.
+    pub(crate) fn has_release(&self) -> bool {
+        self.release.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+    }
+
     fn binary(&self) -> Result<PathBuf> {
         let release = *self.release.lock().unwrap_or_else(PoisonError::into_inner);
         release.map_or_else(binary, Release::binary)

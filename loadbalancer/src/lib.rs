@@ -60,7 +60,8 @@ pub use events::mute_direct_connections;
 pub use host::{Host, HostNetwork, host};
 pub use multihoming::Interface;
 pub use network::{
-    MESH_MARK, Network, PLACEHOLDER_MAC, PLACEHOLDER_NEIGHBOUR, bridge, marks, network,
+    MESH_MARK, Network, PLACEHOLDER_MAC, PLACEHOLDER_NEIGHBOUR, SECOND_PLACEHOLDER, bridge, marks,
+    network,
 };
 pub use nft::{Elements, Rules};
 pub use publish::Node;

@@ -11,6 +11,10 @@
 //! [`PLACEHOLDER_NEIGHBOUR`] with [`PLACEHOLDER_MAC`] on `br0` and an FDB entry of that MAC on
 //! `vx0` (`master static`); a route table with both default routes by that neighbour, and one
 //! policy rule per family, `fwmark MESH_MARK/MESH_MARK`, that selects that table.
+//!
+//! The bridge chooses a reply's port before its MAC is replaced. A network with a plain and an
+//! encrypted port therefore has [`SECOND_PLACEHOLDER`] on the encrypted one, selected by the rule
+//! `fwmark MESH_MARK`. A reply to a router behind that port has this mark only while it is routed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
@@ -36,6 +40,10 @@ pub struct Network<'a> {
     pub router: MacAddr,
     /// The router MACs of the other nodes.
     pub routers: BTreeSet<MacAddr>,
+    /// The interface name that matches the bridge's tunnel ports.
+    pub tunnel: &'a str,
+    /// The routers behind the encrypted port, if the network also has a plain one.
+    pub encrypted_routers: Option<BTreeSet<MacAddr>>,
     /// Ranges that are routed through endpoints. Traffic from other routers to these is not mesh
     /// traffic.
     pub beyond: Vec<IpNet>,
@@ -51,6 +59,11 @@ pub const PLACEHOLDER_NEIGHBOUR: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0,
 /// The placeholder neighbour's MAC, which the bridge replaces with the ingress router's. No
 /// endpoint or router may have this MAC.
 pub const PLACEHOLDER_MAC: MacAddr = MacAddr([0x02, 0, 0, 0, 0, 0xfe]);
+
+/// The address and the MAC of the placeholder neighbour on a second tunnel port. No endpoint or
+/// router may have this MAC.
+pub const SECOND_PLACEHOLDER: (Ipv6Addr, MacAddr) =
+    (Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0xfd), MacAddr([0xc2, 0, 0, 0, 0, 0xfd]));
 
 /// The `inet` table of a network's namespace. The caller adds the elements of its [virtual
 /// addresses](crate::virtual_addresses).
@@ -90,6 +103,9 @@ pub fn network(network: &Network<'_>) -> Rules {
         Some("type route hook output priority mangle"),
         ["ct mark != 0 meta mark set ct mark"],
     );
+    if let Some(encrypted) = &network.encrypted_routers {
+        select_second_placeholder(&mut table, network, encrypted);
+    }
     // Match only traffic that the host has DNATed to the uplink. Traffic routed to the same port of
     // a sandbox is unchanged.
     table.chain(
@@ -138,10 +154,37 @@ pub fn network(network: &Network<'_>) -> Rules {
     table
 }
 
+/// Gives the replies to `encrypted` routers the bare [`MESH_MARK`] until they have been routed.
+fn select_second_placeholder(
+    table: &mut Rules,
+    network: &Network<'_>,
+    encrypted: &BTreeSet<MacAddr>,
+) {
+    table.set("mesh_encrypted", "type mark");
+    for (mac, mark) in marks(&network.routers) {
+        if encrypted.contains(&mac) {
+            table.element("mesh_encrypted", element![mark]);
+        }
+    }
+    let select = format!("meta mark @mesh_encrypted meta mark set {MESH_MARK:#x}");
+    for name in ["mesh_marks", "mesh_own"] {
+        table
+            .ruleset
+            .chains
+            .entry(name.into())
+            .and_modify(|chain| chain.rules.push(select.clone()));
+    }
+    table.chain(
+        "mesh_routed",
+        Some("type filter hook postrouting priority mangle"),
+        [format!("meta mark {MESH_MARK:#x} meta mark set ct mark")],
+    );
+}
+
 /// The `bridge` table of a network's namespace.
 pub fn bridge(network: &Network<'_>) -> Rules {
     let mut table = Rules::default();
-    let own = network.router;
+    let Network { router: own, tunnel, .. } = network;
     table.map("mesh_mark_of", "type ether_addr : mark");
     table.map("mesh_mac_of", "type mark : ether_addr");
     for (mac, mark) in marks(&network.routers) {
@@ -158,13 +201,16 @@ pub fn bridge(network: &Network<'_>) -> Rules {
         "mesh_lift",
         Some("type filter hook prerouting priority -290"),
         beyond.chain([format!(
-            r#"iifname "vx0" ether type {{ ip, ip6 }} ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00 ether daddr != {own} meta mark set ether saddr map @mesh_mark_of ether daddr set {own} meta pkttype set host"#
+            r#"iifname "{tunnel}" ether type {{ ip, ip6 }} ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00 ether daddr != {own} meta mark set ether saddr map @mesh_mark_of ether daddr set {own} meta pkttype set host"#
         )]),
     );
+    let second = network.encrypted_routers.as_ref().map(|_| SECOND_PLACEHOLDER.1);
+    let placeholders = [PLACEHOLDER_MAC].into_iter().chain(second);
     table.chain(
         "mesh_return",
         Some("type filter hook output priority filter"),
-        [format!("ether daddr {PLACEHOLDER_MAC} ether daddr set meta mark map @mesh_mac_of")],
+        placeholders
+            .map(|mac| format!("ether daddr {mac} ether daddr set meta mark map @mesh_mac_of")),
     );
     table
 }
@@ -172,7 +218,8 @@ pub fn bridge(network: &Network<'_>) -> Rules {
 /// Assigns each router a mark by hashing its MAC. Conntrack entries store the marks, so they must
 /// be stable as routers are added and removed. Only a collision changes one.
 pub fn marks(routers: &BTreeSet<MacAddr>) -> BTreeMap<MacAddr, u32> {
-    let mut taken = BTreeSet::new();
+    // The bare mark selects the second placeholder.
+    let mut taken = BTreeSet::from([MESH_MARK]);
     let mut marks = BTreeMap::new();
     for mac in routers {
         let digest = mac

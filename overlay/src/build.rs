@@ -12,6 +12,7 @@ pub(crate) mod physical;
 pub(crate) mod rules;
 mod sandbox_routes;
 mod traffic;
+mod tunnel_ports;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -23,11 +24,9 @@ use types::link_local;
 
 use crate::forwarding::{self, ForwardingMode, IPV4_SYSCTL, IPV6_SYSCTL, OVERLAY_ONLY};
 use crate::intent::{Engine, Intent, LocalEndpoint, NetworkIntent, Tunnels};
-use crate::names::{BRIDGE, TUNNEL, UPLINK, WIREGUARD, alias, port_name, uplink_name};
+use crate::names::{BRIDGE, UPLINK, WIREGUARD, alias, port_name, uplink_name};
 use crate::policies;
-use crate::state::{
-    FdbEntry, Hop, Link, LinkKind, Namespace, NetnsKey, NodeState, Port, RouteKey, Vxlan,
-};
+use crate::state::{FdbEntry, Hop, Link, LinkKind, Namespace, NetnsKey, NodeState, Port, RouteKey};
 
 /// The metric of fallback routes, so that a sandbox's own routes take precedence.
 const LAST: u32 = 1 << 16;
@@ -197,8 +196,7 @@ fn host(intent: &Intent) -> Namespace {
 }
 
 fn host_table(intent: &Intent) -> Table {
-    // Encrypted networks never use plain VXLAN.
-    let mut elements = mac_hosts::elements(intent, false);
+    let mut elements = mac_hosts::plain_elements(intent);
     for member in &intent.members.sources {
         let set = if member.is_ipv4() { "members4" } else { "members6" };
         add_element(&mut elements, set, element![*member]);
@@ -231,7 +229,10 @@ fn sealed(intent: &Intent, tunnels: &Tunnels) -> Namespace {
     ns.links.insert(WIREGUARD.into(), link);
     ns.addresses.insert((WIREGUARD.into(), tunnels.address.into()));
     let rules = rules::sealed(&intent.underlay.ports);
-    let table = Table { shape: Shape::Rules(rules), elements: mac_hosts::elements(intent, true) };
+    let table = Table {
+        shape: Shape::Rules(rules),
+        elements: mac_hosts::encrypted_elements(intent, tunnels),
+    };
     ns.tables.insert(Family::Inet, table);
     ns
 }
@@ -240,32 +241,9 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
     let network = &*floating::with_holders(network);
     let mut ns = Namespace::default();
     ns.links.insert("lo".into(), Link::loopback());
-    let link = |kind| Link {
-        kind,
-        mac: None,
-        mtu: Some(network.mtu),
-        up: true,
-        master: None,
-        port: None,
-        alias: alias(&network.name),
-    };
-    let bridge = Link { mac: Some(network.router_mac), ..link(LinkKind::Bridge) };
+    let bridge = Link { mac: Some(network.router_mac), ..link(network, LinkKind::Bridge) };
     ns.links.insert(BRIDGE.into(), bridge);
-    let vxlan = |local, port, sealed| {
-        LinkKind::Vxlan(Vxlan { vni, local: Some(local), port, learning: false, encrypted: sealed })
-    };
-    let ports = &intent.underlay.ports;
-    let tunnel = match &intent.tunnels {
-        _ if !network.encrypted => vxlan(intent.underlay.address, ports.vxlan, false),
-        Some(tunnels) => vxlan(tunnels.address.addr().into(), ports.encrypted, true),
-        None => LinkKind::Tap,
-    };
-    let is_tap = tunnel == LinkKind::Tap;
-    let port = if network.multicast { Port::MULTICAST_TUNNEL } else { Port::TUNNEL };
-    let tunnel = Link { master: Some(BRIDGE.into()), port: Some(port), ..link(tunnel) };
-    ns.links.insert(TUNNEL.into(), tunnel);
-    // With a TAP, userspace WireGuard maps MACs to hosts, so entries need no VTEP.
-    let behind = |vtep| FdbEntry { vtep: Some(vtep).filter(|_| !is_tap), bridge: true };
+    tunnel_ports::add(&mut ns, intent, vni, network);
     for gateway in &network.gateways {
         ns.addresses.insert((BRIDGE.into(), *gateway));
     }
@@ -302,7 +280,6 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
         }
     }
     for (mac, remote) in &network.remotes {
-        ns.fdb.insert((TUNNEL.into(), *mac), behind(remote.vtep));
         for address in &remote.addresses {
             ns.neighbours.insert((BRIDGE.into(), *address), *mac);
         }
@@ -311,12 +288,7 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
             ns.neighbours.insert((BRIDGE.into(), link_local(*mac).into()), *mac);
         }
     }
-    // With a TAP, userspace WireGuard does the flooding.
-    for router in network.routers.values().filter(|_| network.multicast && !is_tap) {
-        ns.floods.insert((TUNNEL.into(), router.vtep));
-    }
-    for (mac, router) in &network.routers {
-        ns.fdb.insert((TUNNEL.into(), *mac), behind(router.vtep));
+    for mac in network.routers.keys() {
         // The remote kernel responds at this address even while its agent is down.
         ns.neighbours.insert((BRIDGE.into(), link_local(*mac).into()), *mac);
     }
@@ -337,11 +309,12 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
         ns.tables.entry(Family::Inet).or_insert_with(Table::empty).merge(&rules);
     }
     if network.multicast {
-        let rules = Rules { ruleset: rules::multicast(), ..Rules::default() };
+        let rules =
+            Rules { ruleset: rules::multicast(network.tunnel_pattern()), ..Rules::default() };
         ns.tables.entry(Family::Bridge).or_insert_with(Table::empty).merge(&rules);
     }
     if network.records_traffic {
-        let rules = Rules { ruleset: traffic::rules(), ..Rules::default() };
+        let rules = Rules { ruleset: traffic::rules(network.tunnel_pattern()), ..Rules::default() };
         ns.tables.entry(Family::Bridge).or_insert_with(Table::empty).merge(&rules);
     }
     path_limit::router(&mut ns, network, BRIDGE, &network.gateways);
@@ -420,7 +393,7 @@ fn guards_table(network: &NetworkIntent) -> Table {
             }
         }
     }
-    Table { shape: Shape::Rules(rules::guards()), elements }
+    Table { shape: Shape::Rules(rules::guards(network.tunnel_pattern())), elements }
 }
 
 /// Routes a network's routed prefixes through its gateway, in a sandbox whose default routes may
@@ -502,8 +475,12 @@ fn accept_dad(device: &str) -> String {
 }
 
 fn veth(network: &NetworkIntent, peer: (NetnsKey, String)) -> Link {
+    link(network, LinkKind::Veth { peer: Some(peer) })
+}
+
+fn link(network: &NetworkIntent, kind: LinkKind) -> Link {
     Link {
-        kind: LinkKind::Veth { peer: Some(peer) },
+        kind,
         mac: None,
         mtu: Some(network.mtu),
         up: true,

@@ -11,6 +11,7 @@ use types::MacAddr;
 use types::spec::Protocol;
 
 use crate::members::Members;
+use crate::names::{ANY_TUNNEL, SECOND_TUNNEL, TUNNEL};
 use crate::sharing::{Parent, Sharing, Vlan};
 use crate::state::{NetnsKey, Wireguard};
 
@@ -56,6 +57,9 @@ pub struct Underlay {
     pub address: IpAddr,
     /// The peers that get VXLAN only through a VPN, each with that VPN's interface.
     pub vpn_peers: BTreeMap<IpAddr, String>,
+    /// The ranges that plain VXLAN may be sent from and to. `None` allows all addresses, and also
+    /// the link to the hub.
+    pub trusted: Option<Vec<IpNet>>,
     /// The UDP port of this host's agent.
     pub gossip_port: u16,
     /// UDP ports, the same on every host of the cluster.
@@ -82,6 +86,9 @@ pub struct Tunnels {
     pub address: Ipv6Net,
     /// The MTU inside the tunnels, in bytes.
     pub mtu: u32,
+    /// The tunnel address of each peer to which this host sends plain VXLAN, by its VTEP. Such a
+    /// peer may still choose to send through WireGuard.
+    pub plain_peers: BTreeMap<IpAddr, IpAddr>,
 }
 
 /// The WireGuard link between this host and the hub, or on the hub, to all members.
@@ -115,6 +122,9 @@ pub struct NetworkIntent {
     pub path_limit: Option<PathLimit>,
     /// Whether frames may leave this host only inside WireGuard.
     pub encrypted: bool,
+    /// Set if the network's encrypted port is [`SECOND_TUNNEL`]. The prefix contains the VTEPs behind
+    /// that port. [`TUNNEL`] then carries plain VXLAN, or is absent if `encrypted` is set.
+    pub second_tunnel: Option<IpNet>,
     /// The anycast gateway in each family, with the subnet's prefix length.
     pub gateways: Vec<IpNet>,
     /// MAC of this node's bridge.
@@ -154,6 +164,34 @@ pub struct NetworkIntent {
 }
 
 impl NetworkIntent {
+    /// The bridge port for plain VXLAN, if the network has one.
+    pub fn plain_port(&self) -> Option<&'static str> {
+        (!self.encrypted).then_some(TUNNEL)
+    }
+
+    /// The bridge port for WireGuard, if the network has one.
+    pub fn encrypted_port(&self) -> Option<&'static str> {
+        match self.second_tunnel {
+            Some(_) => Some(SECOND_TUNNEL),
+            None => self.encrypted.then_some(TUNNEL),
+        }
+    }
+
+    /// Whether the network has both a plain and an encrypted port.
+    pub fn has_both_ports(&self) -> bool {
+        !self.encrypted && self.second_tunnel.is_some()
+    }
+
+    /// Whether frames to a VTEP travel inside WireGuard.
+    pub fn is_encrypted_to(&self, vtep: IpAddr) -> bool {
+        self.encrypted || self.second_tunnel.is_some_and(|prefix| prefix.contains(&vtep))
+    }
+
+    /// The interface name that matches the network's tunnel ports in a rule.
+    pub fn tunnel_pattern(&self) -> &'static str {
+        if self.second_tunnel.is_some() { ANY_TUNNEL } else { TUNNEL }
+    }
+
     /// The MAC of each remote router and endpoint, with its VTEP.
     pub(crate) fn vteps(&self) -> impl Iterator<Item = (MacAddr, IpAddr)> {
         let routers = self.routers.iter().map(|(mac, router)| (*mac, router.vtep));
@@ -199,6 +237,9 @@ pub struct Mesh {
     pub neighbour: Ipv6Addr,
     /// The placeholder neighbour's MAC, which no interface has.
     pub mac: MacAddr,
+    /// A second placeholder, for the encrypted port of a network that has both ports. The bridge
+    /// chooses the port before the MAC is replaced. It gets the packets whose mark is exactly `mark`.
+    pub second: Option<(Ipv6Addr, MacAddr)>,
 }
 
 /// A veth pair between a network's namespace and the host, with one host-local subnet per family.
@@ -255,7 +296,7 @@ pub struct Fwmark {
 /// An endpoint on another host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemoteEndpoint {
-    /// The VTEP of its host: the underlay address, or the tunnel address if the network is
+    /// The VTEP of its host: the underlay address, or the tunnel address if the path is
     /// encrypted.
     pub vtep: IpAddr,
     /// Its addresses.

@@ -46,8 +46,8 @@ pub use intent::{
 pub use intent::{IPV6_MIN_MTU, PathLimit};
 pub use members::Members;
 pub use names::{
-    BRIDGE as NETWORK_BRIDGE, HANDOFF, HUB_LINK, LINK_GROUP, TUNNEL, UPLINK, engine_link_name,
-    engine_name, handoff_name, is_handoff, port_mac, port_name, uplink_name,
+    BRIDGE as NETWORK_BRIDGE, HANDOFF, HUB_LINK, LINK_GROUP, SECOND_TUNNEL, TUNNEL, UPLINK,
+    engine_link_name, engine_name, handoff_name, is_handoff, port_mac, port_name, uplink_name,
 };
 pub use nft::{
     Chain, Element, Elements, Family, MUTE_EVENTS, Rules, Ruleset, Set, Shape, Table, Tables,

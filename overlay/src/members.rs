@@ -7,9 +7,9 @@ use imbl::ordset::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use types::Diff;
 
-/// The verified underlay addresses of the other members. It is collected from one list per member,
-/// which starts with the address that this host sends to: the member's VTEP. Clones share their
-/// memory, so comparing them is cheap.
+/// The underlay addresses from which the other members may send plain VXLAN. A member is identified
+/// by the address that this host sends to, its VTEP. When lists are collected, that is the first
+/// address of each. Clones share their memory, so comparing them is cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
     /// All addresses. Two members may have one in common.
@@ -25,6 +25,16 @@ pub(crate) struct Host {
 }
 
 impl Members {
+    /// Collects the source addresses of each member, with its VTEP.
+    pub fn from_vteps(members: impl IntoIterator<Item = (IpAddr, Vec<IpAddr>)>) -> Self {
+        let members: BTreeSet<_> = members.into_iter().collect();
+        let sources = members.iter().flat_map(|(_, sources)| sources).copied().collect();
+        let by_vtep: BTreeMap<_, _> = members.into_iter().collect();
+        let ids = host_ids(by_vtep.keys().copied());
+        let host = |(vtep, sources)| (vtep, Host { id: ids[&vtep], sources });
+        Self { sources, hosts: by_vtep.into_iter().map(host).collect() }
+    }
+
     /// The source and VTEP addresses whose entries differ between `self` and `current`.
     pub(crate) fn changed(&self, current: &Self) -> BTreeSet<IpAddr> {
         let sources = self.sources.diff(&current.sources);
@@ -44,13 +54,7 @@ impl Members {
 
 impl FromIterator<Vec<IpAddr>> for Members {
     fn from_iter<I: IntoIterator<Item = Vec<IpAddr>>>(members: I) -> Self {
-        let members: BTreeSet<_> = members.into_iter().collect();
-        let sources = members.iter().flatten().copied().collect();
-        let by_vtep: BTreeMap<_, _> =
-            members.into_iter().filter_map(|all| Some((*all.first()?, all))).collect();
-        let ids = host_ids(by_vtep.keys().copied());
-        let host = |(vtep, sources)| (vtep, Host { id: ids[&vtep], sources });
-        Self { sources, hosts: by_vtep.into_iter().map(host).collect() }
+        Self::from_vteps(members.into_iter().filter_map(|all| Some((*all.first()?, all))))
     }
 }
 

@@ -13,6 +13,10 @@ pub const BRIDGE: &str = "br0";
 /// The link to other hosts in a network's namespace: a VXLAN device, or a TAP with userspace
 /// WireGuard.
 pub const TUNNEL: &str = "vx0";
+/// The encrypted link to other hosts, in a network that was created without encryption.
+pub const SECOND_TUNNEL: &str = "vx1";
+/// Matches both tunnel links in a rule.
+pub(crate) const ANY_TUNNEL: &str = "vx*";
 /// The WireGuard device, in a namespace of its own.
 pub(crate) const WIREGUARD: &str = "wg0";
 /// The host's link to the hub. No uplink has such a name, and the link is not in [`LINK_GROUP`],

@@ -321,6 +321,7 @@ fn allowed(client: &str, port: &str, pass: &str) -> Vec<String> {
 
 fn lifts(network: &NetworkIntent) -> Ruleset {
     let own = network.router_mac;
+    let tunnel = network.tunnel_pattern();
     let mut rules = Ruleset::default();
     rules.counters.insert("forged_source".into());
     let mut set = |name: String, set| rules.sets.insert(name, set);
@@ -341,7 +342,7 @@ fn lifts(network: &NetworkIntent) -> Ruleset {
         // Other hosts may route into the network through this router only with mesh traffic, which
         // has a mark.
         lift.push(format!(
-            r#"iifname "vx0" ether daddr {own} meta mark 0 {ip} daddr {net} {ip} daddr != {gateway} counter name forged_source drop"#
+            r#"iifname "{tunnel}" ether daddr {own} meta mark 0 {ip} daddr {net} {ip} daddr != {gateway} counter name forged_source drop"#
         ));
     }
     if network.egress.is_some() {
@@ -352,7 +353,7 @@ fn lifts(network: &NetworkIntent) -> Ruleset {
             let ip = ip(gateway.addr());
             let net = gateway.trunc();
             format!(
-                r#"iifname "vx0" ether saddr @policy_egress ether type {ip} {ip} saddr != {net} {ip} daddr {net} ether daddr set {own} meta pkttype set host"#
+                r#"iifname "{tunnel}" ether saddr @policy_egress ether type {ip} {ip} saddr != {net} {ip} daddr {net} ether daddr set {own} meta pkttype set host"#
             )
         }));
     }
@@ -368,7 +369,7 @@ fn lifts(network: &NetworkIntent) -> Ruleset {
         // A remote host can forge source addresses. Accept an address only with its endpoint's MAC,
         // which is already tied to that host.
         lifted.push(format!(
-            r#"iifname "vx0" ether type {ip} ether saddr . {ip} saddr != @policy_station{digit} counter name forged_source drop"#
+            r#"iifname "{tunnel}" ether type {ip} ether saddr . {ip} saddr != @policy_station{digit} counter name forged_source drop"#
         ));
     }
     lifted.push(format!("ether daddr set {own} meta pkttype set host"));
@@ -398,7 +399,7 @@ fn lifts(network: &NetworkIntent) -> Ruleset {
 fn watch(network: &NetworkIntent) -> Ruleset {
     let mut rules = Ruleset::default();
     let mut watch = vec![
-        r#"iifname "vx0" accept"#.to_string(),
+        format!(r#"iifname "{}" accept"#, network.tunnel_pattern()),
         format!("ether daddr {} accept", network.router_mac),
         "ether daddr & 01:00:00:00:00:00 != 00:00:00:00:00:00 accept".into(),
         "meta l4proto != { tcp, udp, sctp } accept".into(),

@@ -8,7 +8,13 @@ use crate::{Intent, MacAddr, NetworkIntent, Ports, Underlay};
 pub fn intent(address: IpAddr) -> Intent {
     let ports = Ports { vxlan: 7948, wireguard: 7949, encrypted: 7950 };
     Intent {
-        underlay: Underlay { address, vpn_peers: Default::default(), gossip_port: 7947, ports },
+        underlay: Underlay {
+            address,
+            vpn_peers: Default::default(),
+            trusted: None,
+            gossip_port: 7947,
+            ports,
+        },
         members: Default::default(),
         tunnels: None,
         hub: None,
@@ -30,6 +36,7 @@ pub fn network(name: String, mtu: u32, router_mac: MacAddr) -> NetworkIntent {
         router_mac,
         path_limit: None,
         encrypted: false,
+        second_tunnel: None,
         gateways: Vec::new(),
         internal: false,
         multicast: false,

@@ -251,6 +251,8 @@ pub struct Port {
     pub broadcast_flood: bool,
     /// Whether multicast is flooded to this port.
     pub multicast_flood: bool,
+    /// Whether the bridge drops frames between this port and other isolated ports.
+    pub isolated: bool,
 }
 
 impl Port {
@@ -261,6 +263,7 @@ impl Port {
         unicast_flood: true,
         broadcast_flood: true,
         multicast_flood: true,
+        isolated: false,
     };
     /// For the tunnel port: no flooding and no learning.
     pub const TUNNEL: Self = Self {
@@ -269,6 +272,7 @@ impl Port {
         unicast_flood: false,
         broadcast_flood: false,
         multicast_flood: false,
+        isolated: false,
     };
     /// For the tunnel port of a multicast network. ARP and neighbour discovery are still answered
     /// locally.

@@ -78,6 +78,7 @@ fn scripts_of_a_network_with_policies() {
         mark: 0x8000_0000,
         neighbour: "fe80::fe".parse().expect("an address"),
         mac: MacAddr([2, 0, 0, 0, 0, 0xfe]),
+        second: None,
     });
     network.policies = Some(Policies {
         isolated: vec![(MacAddr([2, 0x42, 0, 0, 1, 5]), 7_u32)].into(),
@@ -202,6 +203,7 @@ fn encrypting(key: u8) -> Intent {
         wireguard: Wireguard { secret: Secret([1; 32]), port: 7949, peers },
         address: "fdff::8:1/65".parse().expect("an address"),
         mtu: 1440,
+        plain_peers: BTreeMap::new(),
     });
     intent
 }
@@ -223,6 +225,7 @@ fn publishing() -> Intent {
         mark: 0x8000_0000,
         neighbour: "fe80::fe".parse().expect("an address"),
         mac: MacAddr([2, 0, 0, 0, 0, 0xfe]),
+        second: None,
     });
     intent
 }

@@ -84,11 +84,11 @@ routes! {
     /// Change cluster settings.
     ///
     /// Managers only.
-    set: POST "/v1/settings" (), request: SettingsRequest => Done;
+    set: POST "/v1/settings" (), request: SettingsRequest => Done, by call_while_responsive;
     /// Raise the cluster's protocol level to the highest that every member supports.
     ///
     /// Managers only. This cannot be undone.
-    raise_level: POST "/v1/cluster/raise-level" () => RaisedLevel;
+    raise_level: POST "/v1/cluster/raise-level" (), request: RaiseLevelRequest => RaisedLevel, by call_while_responsive;
     /// Replace this node's WireGuard key.
     rotate_key: POST "/v1/key/rotate" () => Done;
 
@@ -179,7 +179,7 @@ routes! {
     /// A worker relays this request to a manager.
     ///
     /// - `name`: The network's name or ID.
-    update_network: POST "/v1/networks/{name}/update" (name), request: NetworkUpdate => Done;
+    update_network: POST "/v1/networks/{name}/update" (name), request: NetworkUpdate => Done, by call_while_responsive;
     /// Remove a network.
     ///
     /// A worker relays this request to a manager.

@@ -12,6 +12,7 @@ mod link_quality;
 mod mtu;
 mod networks;
 mod pairs;
+mod paths;
 mod policies;
 mod ports;
 mod problems;
@@ -44,6 +45,7 @@ pub use link_quality::{LinkQuality, PeerQuality};
 pub use mtu::{MtuStatus, NarrowPath};
 pub use networks::{Network, NetworkDetail, NetworkRequest, NetworkUpdate};
 pub use pairs::{Pair, TestRequest, Through, TransportResult};
+pub use paths::{PathKind, PathStatus};
 pub use policies::{
     AllowToRequest, Flow, Flows, Policy, PolicyRequest, PolicyTest, PolicyVerdict, SettingRequest,
     SourcesRequest,
@@ -101,7 +103,11 @@ pub struct Status {
     pub converged: Convergence,
     /// The state of this host's data plane.
     pub data_plane: DataPlane,
-    /// The WireGuard tunnels; absent if this node is on no encrypted network.
+    /// Which members get plain VXLAN and which WireGuard; absent unless this node has joined a
+    /// cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub paths: Option<PathStatus>,
+    /// The WireGuard tunnels; absent if no network of this node can use them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<Encryption>,
     /// The hub; absent if the cluster has none.
@@ -165,13 +171,24 @@ pub struct Cluster {
     pub level: Option<u16>,
 }
 
+/// A request to raise the cluster's protocol level.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaiseLevelRequest {
+    /// The trusted ranges that apply from level 7, in the syntax of `SettingsRequest`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trusted: Option<String>,
+}
+
 /// The result of raising the cluster's protocol level.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaisedLevel {
     /// The current level.
     pub level: u16,
     /// The level before the request. It equals `level` if the level could not be raised further.
     pub previous: u16,
+    /// The members with an untrusted address, whose paths the new level has encrypted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub encrypted: Vec<String>,
 }
 
 /// The number of members in each state.
@@ -235,6 +252,9 @@ pub struct InitRequest {
     /// Whether networks are encrypted by default.
     #[serde(default)]
     pub encrypted: bool,
+    /// The trusted ranges, in the syntax of `SettingsRequest`. The default is `private`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trusted: Option<String>,
 }
 
 /// A request to change cluster settings. An omitted setting keeps its value.
@@ -251,6 +271,10 @@ pub struct SettingsRequest {
     /// needs protocol level 6; an older agent ignores it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hub: Option<String>,
+    /// The underlay ranges within which traffic needs no encryption: a list such as
+    /// `private,203.0.113.0/27`, or `none`. It needs protocol level 7; an older agent ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trusted: Option<String>,
 }
 
 /// The result of creating a cluster.

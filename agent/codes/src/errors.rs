@@ -349,6 +349,9 @@ catalogue! {
     TooManyPorts = "too_many_ports", Caller,
         "The services would exceed the workers' quota of published ports",
         "Publish fewer ports, or run `overlayd apply` on a manager.";
+    TunnelFailed = "tunnel_failed", Operator,
+        "A change would encrypt a path on which WireGuard does not work, so nothing was changed",
+        "Start the agents that the message names, and open UDP port 7949 between the hosts. `overlayd test` repeats the test.";
     UnknownCode = "unknown_code", Caller,
         "No host with that join code is waiting at this manager",
         "Enter the code that the joining host shows, on the manager that it names.";

@@ -45,6 +45,9 @@ catalogue! {
     BackendZeroWeight = "backend_zero_weight", Info,
         "Backends of a service have weight 0, and get no new connections",
         "To use them, raise their weight in `x-overlayd.weight`, and deploy or apply the file again.";
+    Cleartext = "cleartext", Warning,
+        "Container traffic crosses a path that is not private without encryption, because the cluster is below protocol level 7",
+        "Upgrade all hosts, and run `overlayd cluster raise-level` on a manager. Add `--trusted` for public ranges of your own.";
     ClocksDiffer = "clocks_differ", Warning,
         "The clocks of some hosts differ by more than a minute",
         "Check `timedatectl` on the named hosts and enable time synchronisation. Until then, one host may reject the tokens \
@@ -317,9 +320,9 @@ catalogue! {
         "Two networks have the same subnet, so an address can be allocated twice",
         "Remove the endpoints of the newer network, then run `overlayd network rm ID`.";
     Translated = "translated", Error,
-        "A host is behind NAT and shares an unencrypted network with this one",
-        "Without a hub, only encrypted networks work through NAT. Run `overlayd cluster set hub=NODE`, recreate the network \
-         with `--encrypted`, or give the host's public address to `--advertise`.";
+        "A host is behind NAT, and its path to this one is not encrypted",
+        "Plain VXLAN does not work through NAT. Run `overlayd cluster set hub=NODE` or `overlayd network update NETWORK \
+         --encrypted`, or give the host's public address to `--advertise`.";
     TunnelBlocked = "tunnel_blocked", Error,
         "No tunnel traffic passes between two hosts whose agents both respond",
         "Open the UDP port in the message between them, in both directions. The defaults are 7948 for VXLAN and 7949 for \

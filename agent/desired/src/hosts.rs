@@ -9,11 +9,12 @@ use std::net::IpAddr;
 
 use gossip::{MacAddr, Network, NetworkId, Node, NodeId};
 use imbl::OrdMap;
-use loadbalancer::PLACEHOLDER_MAC;
+use loadbalancer::{PLACEHOLDER_MAC, SECOND_PLACEHOLDER};
 use overlay::{Members, PathLimit, RemoteRouter};
 use types::Diff;
 
 use crate::local::LocalNode;
+use crate::peer_paths::has_encrypted_port;
 use crate::site::Site;
 use crate::{Inputs, macs, path_mtu, tunnels};
 
@@ -35,7 +36,7 @@ pub(super) struct Hosts {
 #[derive(Debug, PartialEq)]
 pub(super) struct NetworkHosts {
     pub(super) routers: OrdMap<MacAddr, RemoteRouter>,
-    /// The node of each router, if the network is encrypted.
+    /// The node of each router, if the network has an encrypted port.
     pub(super) nodes: OrdMap<MacAddr, NodeId>,
     pub(super) path_limit: Option<PathLimit>,
 }
@@ -56,6 +57,9 @@ impl HostsCache {
 
 fn has_same_settings(before: &Inputs, current: &Inputs) -> bool {
     before.state.genesis == current.state.genesis
+        && before.state.hub.is_some() == current.state.hub.is_some()
+        && before.state.trusted_ranges() == current.state.trusted_ranges()
+        && before.state.has_untrusted_paths == current.state.has_untrusted_paths
         && current.local
             == LocalNode { persisted: current.local.persisted.clone(), ..before.local.clone() }
 }
@@ -70,6 +74,7 @@ impl Hosts {
     fn update(&mut self, before: &Inputs, current: &Inputs, sites: &[Site<'_>]) {
         let mut moved: BTreeSet<_> =
             before.peers.changed(&current.peers).map(|(id, _)| id).collect();
+        moved.extend(before.plain.changed(&current.plain, &current.state));
         let mut stale: BTreeSet<&NetworkId> = BTreeSet::new();
         for (id, both) in before.state.nodes.changed(&current.state.nodes) {
             match both {
@@ -102,7 +107,11 @@ impl NetworkHosts {
         let participates =
             |node: &&Node| node.id != local.id && node.participations.contains(&network.id);
         let others = macs::by_seniority(state.nodes.values().filter(participates));
-        let mut taken = BTreeSet::from([macs::router(local.id, network.id), PLACEHOLDER_MAC]);
+        let mut taken = BTreeSet::from([
+            macs::router(local.id, network.id),
+            PLACEHOLDER_MAC,
+            SECOND_PLACEHOLDER.1,
+        ]);
         let mut routers = OrdMap::new();
         let mut nodes = OrdMap::new();
         for node in &others {
@@ -110,36 +119,50 @@ impl NetworkHosts {
             let mac = macs::router(node.id, network.id);
             if taken.insert(mac) {
                 routers.insert(mac, RemoteRouter { vtep });
-                if network.body.encrypted {
+                if has_encrypted_port(state, network) {
                     nodes.insert(mac, node.id);
                 }
             }
         }
-        Self { routers, nodes, path_limit: path_mtu::limit(state, network, local) }
+        Self { routers, nodes, path_limit: path_mtu::limit(inputs, network) }
     }
 }
 
 /// The address at which a node receives a network's VXLAN packets, if it is known.
 pub(super) fn vtep(inputs: &Inputs, network: &Network, node: NodeId) -> Option<IpAddr> {
-    match network.body.encrypted {
-        // The tunnel's key authenticates the node, so this address needs no verification.
-        true => Some(tunnels::address(&inputs.state, node).into()),
-        false => {
-            let address = *inputs.peers.get(&node)?.first()?;
-            // The addresses can lag behind the state. Without a hub, frames to a relay address
-            // would follow the default route.
-            let is_unrouted =
-                inputs.state.hub.is_none() && inputs.state.is_former_relay_address(node, address);
-            (!is_unrouted).then_some(address)
-        }
+    if network.is_encrypted() {
+        return Some(tunnels::address(&inputs.state, node).into());
     }
+    unencrypted_network_vtep(inputs, node)
+}
+
+/// As [`vtep`], for any network that allows plain paths.
+fn unencrypted_network_vtep(inputs: &Inputs, node: NodeId) -> Option<IpAddr> {
+    let Inputs { state, peers, plain, .. } = inputs;
+    if !plain.contains(node) {
+        // The tunnel's key authenticates the node, so this address needs no verification.
+        return Some(tunnels::address(state, node).into());
+    }
+    let address = *peers.get(&node)?.first()?;
+    // The addresses can lag behind the state. Without a hub, frames to a relay address would follow
+    // the default route.
+    let is_unrouted = state.hub.is_none() && state.is_former_relay_address(node, address);
+    (state.is_trusted(address) && !is_unrouted).then_some(address)
 }
 
 fn overlays<'a>(sites: &[Site<'a>]) -> impl Iterator<Item = &'a Network> {
     sites.iter().map(|site| site.network).filter(|network| !network.body.is_physical())
 }
 
-fn members(Inputs { state, peers, local, .. }: &Inputs) -> Members {
-    let others = state.nodes.keys().filter(|node| **node != local.id);
-    others.filter_map(|node| peers.get(node)).cloned().collect()
+/// The trusted addresses of each member. One that gets WireGuard from this host may still send plain
+/// VXLAN, because each end of a path chooses by itself.
+fn members(inputs: &Inputs) -> Members {
+    let Inputs { state, peers, local, .. } = inputs;
+    let member = |node: &NodeId| {
+        let mut sources = peers.get(node)?.clone();
+        sources.retain(|address| state.is_trusted(*address));
+        let vtep = unencrypted_network_vtep(inputs, *node)?;
+        (!sources.is_empty()).then_some((vtep, sources))
+    };
+    Members::from_vteps(state.nodes.keys().filter(|node| **node != local.id).filter_map(member))
 }

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use keeper_types::{LocalTunnelConfig, Peer, Tunnels};
 use overlay::{HubLink, IPV6_MIN_MTU, Wireguard, WireguardPeer};
 
-use crate::Inputs;
+use crate::{Inputs, tunnels};
 
 /// The bytes that the link adds to a packet. On IPv4, 20 of them are spare, so that a relayed packet
 /// also fits a line with PPPoE.
@@ -23,7 +23,7 @@ pub(super) fn link(inputs: &Inputs) -> Option<(HubLink, Option<Tunnels>)> {
     let subnet = state.relay_subnet();
     let peers = peers(inputs, hub);
     let is_direct = |(node, relay): &(&NodeId, &IpAddr)| {
-        inputs.peers.get(*node).and_then(|all| all.first()).is_some_and(|used| used != *relay)
+        inputs.peers.contains_key(*node) && tunnels::endpoint(inputs, **node) != Some(**relay)
     };
     let managers = state.managers().filter_map(|manager| hub.addresses.get(&manager.id));
     let mut link = HubLink {
@@ -47,7 +47,16 @@ pub(super) fn link(inputs: &Inputs) -> Option<(HubLink, Option<Tunnels>)> {
         listen: SocketAddr::new(local.source(), hub.port),
         port: state.genesis.encrypted_port,
     };
-    Some((link, Some(Tunnels { own, peers, networks: BTreeMap::new(), hub: Some(hub.node) })))
+    Some((
+        link,
+        Some(Tunnels {
+            own,
+            peers,
+            networks: BTreeMap::new(),
+            second_tunnels: BTreeMap::new(),
+            hub: Some(hub.node),
+        }),
+    ))
 }
 
 /// The peers, the oldest member first. Members initiate, so only the hub has an endpoint.

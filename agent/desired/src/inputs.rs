@@ -1,5 +1,6 @@
 //! The inputs of the computation.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -7,6 +8,7 @@ use gossip::{ClusterState, NodeId};
 use imbl::OrdMap;
 
 use crate::local::LocalNode;
+use crate::peer_paths::PlainPeers;
 use crate::unreachable::Unreachable;
 
 /// The underlay addresses of the other members, verified by an authenticated exchange. The first is
@@ -22,6 +24,10 @@ pub struct Inputs {
     pub peers: Peers,
     /// Each member's [`direct`](gossip::Member::direct) address, which only WireGuard may use.
     pub direct: OrdMap<NodeId, IpAddr>,
+    /// The members that get plain VXLAN.
+    pub plain: PlainPeers,
+    /// See [`through_nat`](crate::peer_paths::through_nat).
+    pub through_nat: BTreeSet<NodeId>,
     /// The nodes and backends that this host cannot reach.
     pub unreachable: Arc<Unreachable>,
     /// The host-local state.
@@ -33,6 +39,8 @@ impl Inputs {
     /// counts as a change.
     pub fn is_same(&self, current: &Self) -> bool {
         Arc::ptr_eq(&self.state, &current.state)
+            && self.plain == current.plain
+            && self.through_nat == current.through_nat
             && (&self.peers, &self.direct, &self.unreachable, &self.local)
                 == (&current.peers, &current.direct, &current.unreachable, &current.local)
     }

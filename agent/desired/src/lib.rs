@@ -19,6 +19,7 @@ mod moves;
 mod nftables;
 pub mod participation;
 pub mod path_mtu;
+pub mod peer_paths;
 mod peer_zones;
 mod physical;
 mod placement;
@@ -148,7 +149,7 @@ impl DesiredCache {
             let placed = placement::network(inputs, site, on_it, hosts, is_valid);
             if let Some((mut intent, elsewhere)) = placed.filter(|_| !networks.contains_key(&vni)) {
                 intent.policies = policies::for_network(state, site.network, &intent);
-                if intent.encrypted {
+                if intent.encrypted_port().is_some() {
                     encrypted_macs.insert(vni, elsewhere);
                 }
                 networks.insert(vni, intent);
@@ -164,10 +165,10 @@ impl DesiredCache {
             self.nftables.render(&services, inputs, &sites, &networks, &roster.attached);
         self.sources.add(&mut rules, inputs, &ports, &published);
         port_links::confine_to_interfaces(&mut rules, inputs, &ports, &published);
-        let tunnels = tunnels::tunnels(inputs, &encrypted_macs);
+        let tunnels = tunnels::tunnels(inputs, &encrypted_macs, &networks);
         let (hub_link, hub) = hub::link(inputs).unzip();
         let in_kernel = tunnels.as_ref().filter(|_| local.wireguard_in_kernel);
-        let in_kernel = in_kernel.map(|tunnels| tunnels::in_kernel(tunnels, local));
+        let in_kernel = in_kernel.map(|tunnels| tunnels::in_kernel(inputs, tunnels));
         let asked = sites.iter().filter(|site| site.need.endpoint).map(|site| site.network.id);
         let mut zones = Zones {
             sandboxes: roster.views.clone(),
@@ -192,6 +193,7 @@ impl DesiredCache {
             underlay: overlay::Underlay {
                 address: local.source(),
                 vpn_peers: local.vpn_peers.clone(),
+                trusted: trusted_ranges(state, local),
                 gossip_port: local.gossip,
                 ports: overlay::Ports {
                     vxlan: state.genesis.vxlan_port,
@@ -257,17 +259,31 @@ impl HostZonesCache {
 /// The MTU of a network's interfaces on this host, in bytes: its own setting, or the underlay MTU
 /// minus the tunnel overhead. The MTU is at least 1,280, and does not depend on the paths to other
 /// hosts.
-pub fn mtu(network: &Network, local: &LocalNode) -> u32 {
+pub fn mtu(state: &ClusterState, network: &Network, local: &LocalNode) -> u32 {
+    // A lower MTU for only the encrypted paths would turn the network's fast path off.
+    let may_encrypt = peer_paths::has_encrypted_port(state, network);
     let ip = if local.underlay.is_ipv4() { 20 } else { 40 };
-    let computed = match network.body.encrypted {
+    let computed = match may_encrypt {
         true => tunnels::mtu(local) - tunnels::VXLAN_INSIDE,
         false => local.underlay_mtu.saturating_sub(ip + VXLAN).max(IPV6_MIN_MTU),
     };
     match network.settings.mtu.map(u32::from) {
         // A frame that exceeds the tunnel's MTU cannot be encrypted and sent.
-        Some(mtu) if network.body.encrypted => mtu.min(computed),
+        Some(mtu) if may_encrypt => mtu.min(computed),
         mtu => mtu.unwrap_or(computed),
     }
+}
+
+/// See [`overlay::Underlay::trusted`].
+fn trusted_ranges(state: &ClusterState, local: &LocalNode) -> Option<Vec<IpNet>> {
+    let mut ranges: Vec<_> = state.trusted_ranges()?.ranges().collect();
+    // Behind 1:1 NAT the advertised address decides, but the host's packets have the local one.
+    let advertised = peer_paths::advertised(state, local.id);
+    let is_behind_nat = !advertised.contains(&local.underlay);
+    if is_behind_nat && advertised.first().is_some_and(|address| state.is_trusted(*address)) {
+        ranges.push(local.underlay.into());
+    }
+    Some(ranges)
 }
 
 /// The addresses of the link between a network and the host, in the network's families: the

@@ -43,6 +43,9 @@ pub(super) struct Renderer {
 struct MeshInputs {
     router: MacAddr,
     routers: OrdMap<MacAddr, RemoteRouter>,
+    tunnel: &'static str,
+    /// The prefix of the VTEPs behind the encrypted port, if the network also has a plain one.
+    encrypted_vteps: Option<IpNet>,
     beyond: Vec<IpNet>,
     services: Option<BTreeMap<ServiceId, Arc<Service>>>,
     endpoints: Option<BTreeMap<EndpointId, Arc<Service>>>,
@@ -284,6 +287,8 @@ fn mesh(
         let inputs = MeshInputs {
             router: intent.router_mac,
             routers: intent.routers.clone(),
+            tunnel: intent.tunnel_pattern(),
+            encrypted_vteps: intent.second_tunnel.filter(|_| intent.has_both_ports()),
             beyond: intent.routes.keys().copied().collect(),
             services: table.services.get(&id).cloned(),
             endpoints: table.endpoints.get(&id).cloned(),
@@ -344,8 +349,18 @@ impl MeshInputs {
         vips: Vec<Arc<Elements>>,
     ) -> overlay::Tables {
         let routers = self.routers.keys().copied().collect();
-        let network =
-            Network { services, router: self.router, routers, beyond: self.beyond.clone() };
+        let encrypted_routers = self.encrypted_vteps.map(|vteps| {
+            let encrypted = self.routers.iter().filter(|(_, router)| vteps.contains(&router.vtep));
+            encrypted.map(|(mac, _)| *mac).collect()
+        });
+        let network = Network {
+            services,
+            router: self.router,
+            routers,
+            tunnel: self.tunnel,
+            encrypted_routers,
+            beyond: self.beyond.clone(),
+        };
         Arc::new(BTreeMap::from([
             (Family::Inet, Rules { shared: vips, ..loadbalancer::network(&network) }),
             (Family::Bridge, loadbalancer::bridge(&network)),

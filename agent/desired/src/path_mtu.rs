@@ -1,10 +1,10 @@
 //! Turns the measured path MTUs into the largest packets that this host sends into each network.
 
-use gossip::{ClusterState, Network};
+use gossip::Network;
 use overlay::{IPV6_MIN_MTU, PathLimit};
 
 use crate::local::{LocalNode, PathMtu};
-use crate::{VXLAN, mtu, tunnels};
+use crate::{Inputs, VXLAN, mtu, tunnels};
 
 /// The lower bound for path MTUs. Gossip itself does not work on a path this narrow.
 pub const MIN_PATH_MTU: u32 = 1200;
@@ -14,34 +14,36 @@ pub const MIN_PATH_MTU: u32 = 1200;
 ///
 /// A path is never wider than the peer's interface, so the limit also fits the MTU of the peer's
 /// endpoints.
-pub(super) fn limit(
-    state: &ClusterState,
-    network: &Network,
-    local: &LocalNode,
-) -> Option<PathLimit> {
+pub(super) fn limit(inputs: &Inputs, network: &Network) -> Option<PathLimit> {
+    let Inputs { state, plain, local, .. } = inputs;
     let unmeasured = PathMtu { mtu: local.underlay_mtu, drops_fragments: false };
     let peers = state.nodes.values().filter(|node| node.id != local.id);
     let sizes = peers.filter(|node| node.participations.contains(&network.id)).map(|node| {
         let path = local.paths.peers.get(&node.id).unwrap_or(&unmeasured);
-        let fits = unfragmented(network, local, path.mtu);
+        let is_encrypted = plain.encrypts(network, node.id);
+        let fits = unfragmented(local, path.mtu, is_encrypted);
         // The kernel does not fragment VXLAN over IPv6.
-        let may_fragment =
-            !path.drops_fragments && (network.body.encrypted || local.underlay.is_ipv4());
-        (fits, if may_fragment { fits.max(IPV6_MIN_MTU) } else { fits })
+        let may_fragment = !path.drops_fragments && (is_encrypted || local.underlay.is_ipv4());
+        let passing = if may_fragment { fits.max(IPV6_MIN_MTU) } else { fits };
+        // Without encryption, IPv4 packets must fit the path unfragmented, because the VXLAN device
+        // returns an ICMP error for a longer packet that has DF set.
+        let ipv4 = if is_encrypted { passing } else { fits };
+        let ipv6 = if local.paths.small_ipv6_routes { passing } else { passing.max(IPV6_MIN_MTU) };
+        PathLimit { unfragmented: fits, ipv4, ipv6 }
     });
-    let (unfragmented, passing) = sizes.reduce(|a, b| (a.0.min(b.0), a.1.min(b.1)))?;
-    // Without encryption, IPv4 packets must fit the path unfragmented, because the VXLAN device
-    // returns an ICMP error for a longer packet that has DF set.
-    let ipv4 = if network.body.encrypted { passing } else { unfragmented };
-    let ipv6 = if local.paths.small_ipv6_routes { passing } else { passing.max(IPV6_MIN_MTU) };
-    (unfragmented < mtu(network, local)).then_some(PathLimit { unfragmented, ipv4, ipv6 })
+    let narrowest = sizes.reduce(|a, b| PathLimit {
+        unfragmented: a.unfragmented.min(b.unfragmented),
+        ipv4: a.ipv4.min(b.ipv4),
+        ipv6: a.ipv6.min(b.ipv6),
+    });
+    narrowest.filter(|limit| limit.unfragmented < mtu(state, network, local))
 }
 
 /// The largest packet of a network whose outer packet fits a path, in bytes.
-pub fn unfragmented(network: &Network, local: &LocalNode, path_mtu: u32) -> u32 {
+pub fn unfragmented(local: &LocalNode, path_mtu: u32, is_encrypted: bool) -> u32 {
     let path_mtu = path_mtu.min(local.underlay_mtu).max(MIN_PATH_MTU);
     let ip = if local.underlay.is_ipv4() { 20 } else { 40 };
-    if !network.body.encrypted {
+    if !is_encrypted {
         return path_mtu - ip - VXLAN;
     }
     let mut tunnel = path_mtu - ip - tunnels::WIREGUARD;

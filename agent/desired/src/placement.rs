@@ -7,7 +7,7 @@ use gossip::{ClusterState, Endpoint, EndpointId, MacAddr, Network, NodeId, Tag};
 use imbl::OrdMap;
 use ipam::subnet::overlap;
 use ipnet::IpNet;
-use loadbalancer::{MESH_MARK, PLACEHOLDER_MAC, PLACEHOLDER_NEIGHBOUR};
+use loadbalancer::{MESH_MARK, PLACEHOLDER_MAC, PLACEHOLDER_NEIGHBOUR, SECOND_PLACEHOLDER};
 use overlay::{Engine, LocalEndpoint, Mesh, NetworkIntent, RemoteEndpoint};
 use types::extend_packed;
 
@@ -16,7 +16,8 @@ use super::{Inputs, Site, mtu, uplink};
 use crate::addresses::{families, gateway, with_prefix};
 use crate::hosts::{NetworkHosts, vtep};
 use crate::local::LocalNode;
-use crate::{PROBE_BUDGET, egress, floating, macs};
+use crate::peer_paths::{has_encrypted_port, has_plain_port};
+use crate::{PROBE_BUDGET, egress, floating, macs, tunnels};
 
 /// The local and remote endpoints of a network.
 #[derive(Debug, Default, PartialEq)]
@@ -24,7 +25,7 @@ pub(super) struct Placements {
     /// The local endpoints, by id.
     pub(super) here: OrdMap<String, LocalEndpoint>,
     pub(super) remotes: OrdMap<MacAddr, RemoteEndpoint>,
-    /// The node of each remote endpoint, if the network is encrypted.
+    /// The node of each remote endpoint, if the network has an encrypted port.
     pub(super) nodes: OrdMap<MacAddr, NodeId>,
 }
 
@@ -76,7 +77,7 @@ pub(super) fn place_endpoints(
         let remote = RemoteEndpoint { vtep, addresses: endpoint.body.addresses().collect() };
         let mac = endpoint.body.mac;
         remotes.push((mac, remote));
-        if network.body.encrypted {
+        if has_encrypted_port(state, network) {
             placements.nodes.insert(mac, endpoint.node);
         }
     }
@@ -109,7 +110,14 @@ pub(super) fn network(
     nodes.extend(hosts.nodes.clone());
     let slot = local.persisted.uplinks.get(&network.body.vni);
     let slot = slot.filter(|_| !network.body.internal || site.need.port);
-    let mesh = Mesh { mark: MESH_MARK, neighbour: PLACEHOLDER_NEIGHBOUR, mac: PLACEHOLDER_MAC };
+    let has_plain_port = has_plain_port(state, network, local.id);
+    let has_second_tunnel = has_encrypted_port(state, network) && !network.body.encrypted;
+    let mesh = Mesh {
+        mark: MESH_MARK,
+        neighbour: PLACEHOLDER_NEIGHBOUR,
+        mac: PLACEHOLDER_MAC,
+        second: (has_plain_port && has_second_tunnel).then_some(SECOND_PLACEHOLDER),
+    };
     // Compare the addresses too, because the MAC in a record may belong to another endpoint.
     let is_programmed = |Endpoint { body, .. }: &Endpoint| {
         let remote = placements.remotes.get(&body.mac).filter(|_| is_valid(&body.id));
@@ -118,9 +126,10 @@ pub(super) fn network(
     };
     let intent = NetworkIntent {
         name: network.settings.name.clone(),
-        mtu: mtu(network, local),
+        mtu: mtu(state, network, local),
         path_limit: hosts.path_limit,
-        encrypted: network.body.encrypted,
+        encrypted: !has_plain_port,
+        second_tunnel: has_second_tunnel.then(|| tunnels::subnet(state).into()),
         gateways: gateways(network),
         router_mac,
         internal: network.body.internal,

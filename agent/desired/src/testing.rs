@@ -37,6 +37,7 @@ pub fn member(state: MemberState) -> Member {
         address: None,
         others: Vec::new(),
         direct: None,
+        seen_as: None,
         clock_ahead_ms: None,
         outdated: None,
     }
@@ -169,6 +170,7 @@ impl Cluster {
             conflict: None,
             created: claimed,
             vni_conflict: None,
+            encrypted_later: false,
             removing: false,
         };
         self.state.networks.insert(id, network);
@@ -195,6 +197,8 @@ impl Cluster {
             state,
             peers: crate::Peers::new(),
             direct: Default::default(),
+            plain: Default::default(),
+            through_nat: Default::default(),
             unreachable: Arc::default(),
             local,
         }

@@ -10,6 +10,7 @@ mod mesh;
 mod moves;
 mod one_offs;
 mod path_mtu;
+mod paths;
 mod policies;
 mod scopes;
 mod services;
@@ -95,7 +96,21 @@ impl Scene {
     }
 
     fn inputs(&self) -> Inputs {
-        Inputs { peers: self.peers.clone(), ..self.cluster.inputs(self.local.clone()) }
+        let mut inputs = self.cluster.inputs(self.local.clone());
+        let state = Arc::make_mut(&mut inputs.state);
+        state.has_untrusted_paths = state.derive_untrusted_paths();
+        let members = self.peers.iter().map(|(id, addresses)| {
+            let alive = testing::member(gossip::MemberState::Alive);
+            (*id, gossip::Member { address: addresses.first().copied(), ..alive })
+        });
+        let plain = peer_paths::PlainPeers::new(state, self.local.id, &members.collect());
+        Inputs { peers: self.peers.clone(), plain, ..inputs }
+    }
+
+    /// Raises the level, and sets the trusted ranges.
+    fn trust(&mut self, ranges: &str) {
+        self.cluster.state.compatibility.level = gossip::Level::PATHS;
+        self.cluster.state.settings.trusted = ranges.parse().expect("a list");
     }
 
     fn compute(&self) -> Desired {
@@ -209,12 +224,13 @@ fn internal_network_has_no_uplink_and_forwards_no_dns() {
 fn the_mtu_is_what_the_underlay_leaves_or_the_networks_own() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
-    let network = scene.cluster.state.networks.get_mut(&app).expect("made before");
-    assert_eq!(mtu(network, &scene.local), 1450);
+    let state = &scene.cluster.state;
+    let network = &mut state.networks[&app].clone();
+    assert_eq!(mtu(state, network, &scene.local), 1450);
     scene.local.underlay = "2001:db8::1".parse().expect("an address");
-    assert_eq!(mtu(network, &scene.local), 1430);
+    assert_eq!(mtu(state, network, &scene.local), 1430);
     network.settings.mtu = Some(1300);
-    assert_eq!(mtu(network, &scene.local), 1300);
+    assert_eq!(mtu(state, network, &scene.local), 1300);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The WireGuard configuration for the nodes that share an encrypted network with this host.
+//! The WireGuard configuration for the nodes that share a network with an encrypted port with this host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -7,19 +7,21 @@ use gossip::{ClusterState, Hash, NodeId, SealKey};
 use imbl::OrdMap;
 use ipnet::Ipv6Net;
 use keeper_types::{LocalTunnelConfig, Peer, Tunnels};
-use overlay::{IPV6_MIN_MTU, MacAddr, Wireguard, WireguardPeer};
+use overlay::{IPV6_MIN_MTU, MacAddr, NetworkIntent, Wireguard, WireguardPeer};
 
 use super::{Inputs, UPLINK_SUBNET, VXLAN};
 use crate::local::LocalNode;
 
-/// The node behind each remote MAC on encrypted networks, by VNI.
+/// The node behind each remote MAC on the networks with an encrypted port, by VNI.
 pub(super) type EncryptedMacs = BTreeMap<u32, OrdMap<MacAddr, NodeId>>;
 
-/// The tunnels for these encrypted networks; `None` if there are none.
+/// The tunnels for these networks; `None` if there are none.
 pub(super) fn tunnels(
-    Inputs { state, peers, direct, local, .. }: &Inputs,
+    inputs: &Inputs,
     encrypted_macs: &EncryptedMacs,
+    networks: &BTreeMap<u32, NetworkIntent>,
 ) -> Option<Tunnels> {
+    let Inputs { state, plain, local, .. } = inputs;
     if encrypted_macs.is_empty() {
         return None;
     }
@@ -27,9 +29,7 @@ pub(super) fn tunnels(
     let port = state.genesis.wireguard_port;
     let peer = |id: &NodeId| {
         let key = state.nodes.get(id)?.tunnel.filter(|key| *key != own)?;
-        // A peer behind NAT has no known address here, and initiates the tunnel itself.
-        let endpoints = peers.get(id).and_then(|underlay| underlay.first()).or(direct.get(id));
-        let endpoints = endpoints.map(|underlay| SocketAddr::new(*underlay, port));
+        let endpoints = endpoint(inputs, *id).map(|underlay| SocketAddr::new(underlay, port));
         let endpoints = endpoints.into_iter().collect();
         Some(Peer { id: *id, key, address: address(state, *id), endpoints })
     };
@@ -39,7 +39,14 @@ pub(super) fn tunnels(
     known.sort_by_key(|peer| state.nodes.get(&peer.id).map(|node| node.admitted));
     let place: BTreeMap<_, _> = known.iter().enumerate().map(|(at, peer)| (peer.id, at)).collect();
     let behind = |(mac, node): (&MacAddr, &NodeId)| Some((*mac, *place.get(node)?));
+    let plain_places = || place.iter().filter(|(id, _)| plain.contains(**id)).map(|(_, at)| *at);
+    let second_tunnel = |(vni, network): (&u32, &NetworkIntent)| {
+        let unflooded =
+            if network.has_both_ports() { plain_places().collect() } else { Vec::new() };
+        network.second_tunnel.map(|_| (*vni, unflooded))
+    };
     Some(Tunnels {
+        second_tunnels: networks.iter().filter_map(second_tunnel).collect(),
         own: LocalTunnelConfig {
             secret: local.tunnel.clone(),
             address: address(state, local.id),
@@ -55,8 +62,16 @@ pub(super) fn tunnels(
     })
 }
 
+/// The underlay address to which WireGuard sends for `node`. A node behind NAT has none unless there
+/// is a hub, and initiates the tunnel itself.
+pub(super) fn endpoint(inputs: &Inputs, node: NodeId) -> Option<IpAddr> {
+    let in_use = inputs.peers.get(&node).and_then(|addresses| addresses.first());
+    let in_use = in_use.filter(|_| !inputs.through_nat.contains(&node));
+    in_use.or(inputs.direct.get(&node)).copied()
+}
+
 /// Converts the configuration for the kernel's WireGuard.
-pub(super) fn in_kernel(tunnels: &Tunnels, local: &LocalNode) -> overlay::Tunnels {
+pub(super) fn in_kernel(inputs: &Inputs, tunnels: &Tunnels) -> overlay::Tunnels {
     let mut peers: BTreeMap<_, WireguardPeer> = BTreeMap::new();
     for Peer { key, address, endpoints, .. } in &tunnels.peers {
         let endpoint = endpoints.first().copied();
@@ -65,10 +80,15 @@ pub(super) fn in_kernel(tunnels: &Tunnels, local: &LocalNode) -> overlay::Tunnel
         peers.entry(key.0).or_insert(peer).addresses.insert(IpAddr::V6(*address).into());
     }
     let LocalTunnelConfig { secret, address, listen, .. } = &tunnels.own;
+    let plain_peer = |peer: &Peer| {
+        let vtep = *inputs.peers.get(&peer.id)?.first()?;
+        inputs.plain.contains(peer.id).then_some((vtep, peer.address.into()))
+    };
     overlay::Tunnels {
+        plain_peers: tunnels.peers.iter().filter_map(plain_peer).collect(),
         wireguard: Wireguard { secret: secret.clamped(), port: listen.port(), peers },
-        address: Ipv6Net::new_assert(*address, 65),
-        mtu: mtu(local),
+        address: Ipv6Net::new_assert(*address, PREFIX_LEN),
+        mtu: mtu(&inputs.local),
     }
 }
 
@@ -79,12 +99,17 @@ pub(super) fn mtu(local: &LocalNode) -> u32 {
     local.underlay_mtu.saturating_sub(ip + WIREGUARD).max(IPV6_MIN_MTU + VXLAN_INSIDE)
 }
 
-/// A node's address inside the tunnels. It is in the upper half of the /64 whose lower half is used
-/// for uplinks.
+/// The subnet inside the tunnels. It is the upper half of the /64 whose lower half is used for
+/// uplinks.
+pub(super) fn subnet(state: &ClusterState) -> Ipv6Net {
+    let first = u128::from(state.genesis.ula.network()) | UPLINK_SUBNET | 1 << 63;
+    Ipv6Net::new_assert(first.into(), PREFIX_LEN)
+}
+
+/// A node's address inside the tunnels.
 pub(super) fn address(state: &ClusterState, node: NodeId) -> Ipv6Addr {
     let hash = u128::from_be_bytes(Hash::of(&[ADDRESS_DOMAIN, node.as_bytes()]).truncated());
-    let subnet = u128::from(state.genesis.ula.network()) | UPLINK_SUBNET;
-    Ipv6Addr::from(subnet | 1 << 63 | hash >> 65)
+    Ipv6Addr::from(u128::from(subnet(state).network()) | hash >> PREFIX_LEN)
 }
 
 /// WireGuard's overhead after the IP header, in bytes: UDP header 8, WireGuard header 16,
@@ -92,4 +117,5 @@ pub(super) fn address(state: &ClusterState, node: NodeId) -> Ipv6Addr {
 pub(super) const WIREGUARD: u32 = 40;
 /// The overhead of VXLAN over IPv6 inside a tunnel, in bytes.
 pub(super) const VXLAN_INSIDE: u32 = 40 + VXLAN;
+const PREFIX_LEN: u8 = 65;
 const ADDRESS_DOMAIN: &[u8] = b"ovl-tunnel1";

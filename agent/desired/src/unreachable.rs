@@ -24,6 +24,9 @@ pub struct Unreachable {
     /// When the tunnel to a peer on a network failed its probes. Peers that are avoided only
     /// because of SWIM or a flap penalty are not listed.
     pub down_since: BTreeMap<(NodeId, NetworkId), Instant>,
+    /// Peers whose WireGuard tunnel has failed recently. A host behind NAT reaches them through the
+    /// hub, until it tries the direct path again.
+    pub detours: BTreeSet<NodeId>,
     /// Peers whose agent is down. Their containers may run, but their standbys cannot start.
     pub agents: BTreeSet<NodeId>,
     /// Endpoints that have exited on hosts whose agent is down and cannot remove their records.

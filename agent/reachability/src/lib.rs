@@ -2,12 +2,14 @@
 #![forbid(unsafe_code)]
 
 mod detector;
+mod detours;
 mod mtu_schedule;
 mod paths;
 mod queues;
 mod tracker;
 pub mod tunnels;
 
+pub use detours::Detours;
 pub use mtu_schedule::MtuSchedule;
 pub use paths::joined_networks;
 pub use tracker::{Tracker, Verdicts};

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 
 use desired::macs;
+use desired::peer_paths::PlainPeers;
 use desired::test_networks::is_test_network;
 use gossip::{ClusterState, Endpoint, Network, NetworkId, NodeId, Tag};
 use overlay::link_local;
@@ -22,12 +23,19 @@ pub(crate) struct SharedNetworks {
 /// The properties of one of this host's networks that determine its tunnels.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct JoinedNetwork {
-    pub(crate) transport: Transport,
+    is_encrypted: bool,
     /// Test networks are not probed: a test reports its own failures.
     is_test: bool,
     /// Whether a service uses it, so that any endpoint may be a backend.
     is_served: bool,
     egress: Vec<NodeId>,
+}
+
+impl JoinedNetwork {
+    /// The transport that carries the network to `peer`.
+    pub(crate) fn transport(&self, plain: &PlainPeers, peer: NodeId) -> Transport {
+        Transport::new(self.is_encrypted || !plain.contains(peer))
+    }
 }
 
 /// The VNIs of this host's overlay networks, by network id.
@@ -47,7 +55,7 @@ pub(crate) fn networks(
     let served = state.services.values().flat_map(|service| service.body.networks.keys());
     let served: BTreeSet<_> = served.filter(|network| here.contains_key(network)).collect();
     let describe = |network: &Network| JoinedNetwork {
-        transport: Transport::of(network),
+        is_encrypted: network.is_encrypted(),
         is_test: is_test_network(network),
         is_served: served.contains(&network.id),
         egress: network.settings.egress.clone(),
@@ -60,12 +68,14 @@ pub(crate) fn networks(
 pub(crate) fn shared_networks(
     state: &ClusterState,
     networks: &BTreeMap<NetworkId, JoinedNetwork>,
+    plain: &PlainPeers,
     Tunnel { peer, transport }: Tunnel,
 ) -> Option<SharedNetworks> {
     let mut shared = SharedNetworks { routers: Vec::new(), interest: Interest::Idle };
     for id in &state.nodes.get(&peer)?.participations {
-        let network =
-            networks.get(id).filter(|network| network.transport == transport && !network.is_test);
+        let network = networks
+            .get(id)
+            .filter(|network| network.transport(plain, peer) == transport && !network.is_test);
         let Some(network) = network else { continue };
         let is_used = |Endpoint { body, .. }: &Endpoint| {
             network.is_served || body.name.is_some() || !body.aliases.is_empty()
@@ -101,7 +111,9 @@ mod tests {
         let networks = networks(&cluster.state, &[(app, 1)].into());
         let interest = |n| {
             let tunnel = Tunnel { peer: cluster.node(n), transport: Transport::Vxlan };
-            shared_networks(&cluster.state, &networks, tunnel).expect("a tunnel").interest
+            shared_networks(&cluster.state, &networks, &PlainPeers::All, tunnel)
+                .expect("a tunnel")
+                .interest
         };
         assert_eq!([1, 2, 3].map(interest), [Interest::InUse, Interest::Idle, Interest::Egress]);
     }

@@ -16,6 +16,7 @@ use std::net::Ipv6Addr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use desired::peer_paths::PlainPeers;
 use desired::{PROBE_BUDGET, Unreachable};
 use gossip::{ClusterState, MacAddr, MemberState, Members, NetworkId, NodeId, Tag};
 use overlay::link_local;
@@ -37,6 +38,10 @@ pub struct Tracker {
     router_owners: BTreeMap<Ipv6Addr, NodeId>,
     /// This host's overlay networks.
     networks: BTreeMap<NetworkId, JoinedNetwork>,
+    /// The peers that get plain VXLAN.
+    plain: PlainPeers,
+    /// The peers whose entry in `plain` has changed since the last call of [`Self::set_paths`].
+    moved: BTreeSet<NodeId>,
     /// The SWIM state of the peers that are not alive.
     not_alive: BTreeMap<NodeId, MemberState>,
     /// The peers that were unreachable on all networks at the last verdict.
@@ -78,6 +83,8 @@ impl Tracker {
             peers: 0,
             router_owners: BTreeMap::new(),
             networks: BTreeMap::new(),
+            plain: PlainPeers::All,
+            moved: BTreeSet::new(),
             not_alive: BTreeMap::new(),
             lost: recalled.nodes.clone(),
             unprogrammed: BTreeSet::new(),
@@ -88,7 +95,7 @@ impl Tracker {
         }
     }
 
-    /// Records the SWIM state of the peers.
+    /// Records the SWIM state and the addresses of the peers.
     pub fn set_members(&mut self, now: Instant, state: &ClusterState, members: &Members) {
         let changed: Vec<_> = match &self.last_members {
             Some((last_state, last)) => {
@@ -108,7 +115,15 @@ impl Tracker {
             self.has_changed |= before != swim;
             self.detector.set_suspected(now, peer, self.is_suspected(peer));
         }
+        let plain = PlainPeers::new(state, self.this, members);
+        self.moved.extend(self.plain.changed(&plain, state));
+        self.plain = plain;
         self.last_members = Some((state.clone(), members.clone()));
+    }
+
+    /// Whether a peer has changed its transport, so that [`Self::set_paths`] must be called.
+    pub fn has_moved_peers(&self) -> bool {
+        !self.moved.is_empty()
     }
 
     /// Updates the tunnels for the networks in `here`. `exists` says whether a network is already
@@ -128,15 +143,19 @@ impl Tracker {
         // waits only for a sample of them, and the others are assumed to work.
         let mut sample = 0..if self.detector.is_limited() { PROBE_BUDGET } else { usize::MAX };
         self.has_changed |= !updates.is_empty() || networks != self.networks;
+        // Removals come first, because a network can move from one tunnel of a peer to the other.
+        for (tunnel, shared) in &updates {
+            let before = self.tunnels.get(tunnel).into_iter().flat_map(|shared| &shared.routers);
+            let routers = shared.as_ref().map_or(&[][..], |shared| &shared.routers);
+            for (network, router) in before.filter(|router| !routers.contains(router)) {
+                self.router_owners.remove(router);
+                self.unprogrammed.remove(&(tunnel.peer, *network));
+            }
+        }
         for (tunnel, shared) in updates {
             let peer = tunnel.peer;
             let before =
                 self.tunnels.remove(&tunnel).map(|shared| shared.routers).unwrap_or_default();
-            let routers = shared.as_ref().map_or(&[][..], |shared| &shared.routers);
-            for (network, router) in before.iter().filter(|router| !routers.contains(router)) {
-                self.router_owners.remove(router);
-                self.unprogrammed.remove(&(peer, *network));
-            }
             let Some(shared) = shared else {
                 self.detector.forget(tunnel);
                 continue;
@@ -177,7 +196,7 @@ impl Tracker {
         state: &ClusterState,
         networks: &BTreeMap<NetworkId, JoinedNetwork>,
     ) -> Vec<(Tunnel, Option<SharedNetworks>)> {
-        let mut peers = BTreeSet::new();
+        let mut peers = mem::take(&mut self.moved);
         match self.last_state.as_ref().filter(|_| *networks == self.networks) {
             Some(last) => {
                 peers.extend(last.nodes.changed(&state.nodes).map(|(id, _)| *id));
@@ -193,8 +212,9 @@ impl Tracker {
         let mut changed = Vec::new();
         // Each host starts after its own id, so that hosts do not all sample the same peers.
         for peer in peers.range(self.this..).chain(peers.range(..self.this)) {
-            let both = Tunnel::all_to(*peer)
-                .map(|tunnel| (tunnel, paths::shared_networks(state, networks, tunnel)));
+            let both = Tunnel::all_to(*peer).map(|tunnel| {
+                (tunnel, paths::shared_networks(state, networks, &self.plain, tunnel))
+            });
             self.peers += usize::from(both.iter().any(|(_, shared)| shared.is_some()));
             self.peers -=
                 usize::from(both.iter().any(|(tunnel, _)| self.tunnels.contains_key(tunnel)));
@@ -236,7 +256,8 @@ impl Tracker {
 
     /// The tunnel to a peer on a network, if both hosts are on that network.
     pub fn tunnel(&self, peer: NodeId, network: NetworkId) -> Option<Tunnel> {
-        let tunnel = Tunnel { peer, transport: self.networks.get(&network)?.transport };
+        let tunnel =
+            Tunnel { peer, transport: self.networks.get(&network)?.transport(&self.plain, peer) };
         self.routers(tunnel).any(|(id, _)| id == network).then_some(tunnel)
     }
 
@@ -313,8 +334,9 @@ impl Tracker {
         for tunnel in avoided.iter().filter(|tunnel| !nodes.contains(&tunnel.peer)) {
             // Networks that the peer has not joined are included, so that the verdict already
             // applies when the peer adds its first endpoint to one of them.
-            let carried =
-                self.networks.iter().filter(|(_, network)| network.transport == tunnel.transport);
+            let carried = self.networks.iter().filter(|(_, network)| {
+                network.transport(&self.plain, tunnel.peer) == tunnel.transport
+            });
             networks.entry(tunnel.peer).or_default().extend(carried.map(|(id, _)| *id));
         }
         for (peer, swim) in self.not_alive.iter().filter(|(peer, _)| !nodes.contains(peer)) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use gossip::{ClusterState, Network, NetworkId, NodeId};
+use gossip::{ClusterState, NetworkId, NodeId};
 use imbl::{OrdMap, OrdSet};
 
 /// The protocol that carries an overlay network between hosts. Each has its own UDP port, so one
@@ -17,9 +17,9 @@ pub enum Transport {
 }
 
 impl Transport {
-    /// The transport of an overlay network.
-    pub fn of(network: &Network) -> Self {
-        if network.body.encrypted { Self::Wireguard } else { Self::Vxlan }
+    /// The transport of a path that is encrypted or not.
+    pub fn new(is_encrypted: bool) -> Self {
+        if is_encrypted { Self::Wireguard } else { Self::Vxlan }
     }
 
     /// Its name in the API and in metrics.

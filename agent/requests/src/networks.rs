@@ -9,7 +9,7 @@ use api::error::Failure;
 use api::types::{Network, NetworkState};
 use codes::ErrorCode;
 use desired::addresses::gateway;
-use gossip::ClusterState;
+use gossip::{ClusterState, Level};
 use ipam::subnet::overlap;
 use ipnet::IpNet;
 
@@ -42,7 +42,7 @@ pub fn shown(network: &gossip::Network, state: &ClusterState) -> Network {
         routes: network.settings.routes.clone(),
         egress: network.settings.egress.iter().map(|node| state.node_name(*node)).collect(),
         subnets,
-        encrypted: body.encrypted,
+        encrypted: network.is_encrypted(),
         internal: body.internal,
         isolated: network.settings.isolated,
         allow_to: network.settings.allow_to.as_ref().map(|list| list.texts()),
@@ -78,6 +78,18 @@ pub fn check_free_in(subnet: IpNet, state: &ClusterState) -> Result<(), Failure>
         }
     }
     Ok(())
+}
+
+/// Checks that the cluster can encrypt an existing network.
+///
+/// # Errors
+/// The cluster's level is too low.
+pub fn require_encryption_level(state: &ClusterState) -> Result<(), Failure> {
+    state.require_level(Level::PATHS).map_err(|error| {
+        Failure::conflict(ErrorCode::UpgradeRequired, error)
+            .within("cannot encrypt an existing network")
+            .hint("upgrade all hosts, and then run `overlayd cluster raise-level`")
+    })
 }
 
 /// Why a network is suspended and what to do, if an older network has its VNI.

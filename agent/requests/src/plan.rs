@@ -56,6 +56,8 @@ pub struct Plan {
     pub create_networks: Vec<NetworkRequest>,
     /// Network settings to update.
     pub settings: Vec<NetworkSettings>,
+    /// Existing networks to encrypt.
+    pub encrypt_networks: Vec<NetworkId>,
     /// Services to create or to update.
     pub services: Vec<PlannedService>,
     /// Records that are not shown as changes: updates of retained restrictions, and of services

@@ -9,8 +9,10 @@ use std::sync::Arc;
 use allocator::Allocator;
 use api::error::{FORKED_HINT, FULL_HINT, Failure, WAITING_HINT};
 use codes::ErrorCode;
+use desired::Unreachable;
 use desired::local::PersistentState;
 use desired::path_mtu::MIN_PATH_MTU;
+use desired::peer_paths::{PlainPeers, through_nat};
 use gossip::net::{Handle, WriteError};
 use gossip::{
     ClusterId, ClusterState, Draft, Kind, LevelError, Members, NodeId, OwnLog, PrepareError,
@@ -99,6 +101,7 @@ pub(crate) struct HostAccess {
     pub(crate) pending: PendingChanges,
     /// The host-local state.
     pub(crate) local: watch::Receiver<Arc<PersistentState>>,
+    pub(crate) unreachable: watch::Receiver<Arc<Unreachable>>,
     /// The configured upstream DNS servers. Empty if the host's resolvers are used.
     pub(crate) dns_upstreams: Vec<SocketAddr>,
     pub(crate) docker_socket: PathBuf,
@@ -119,12 +122,19 @@ impl Joined {
         self.gossip.members().borrow().clone()
     }
 
-    /// The members whose tunnels pass through the hub.
+    /// The members to which this host sends plain VXLAN.
+    pub(crate) fn plain_peers(&self) -> PlainPeers {
+        PlainPeers::new(&self.state(), self.id, &self.members())
+    }
+
+    /// The members to which this host starts its tunnels through the hub. Such a tunnel becomes
+    /// direct if the member is behind NAT and starts it without the hub.
     pub(crate) fn relayed_peers(&self) -> BTreeSet<NodeId> {
         let state = self.state();
         let members = self.members();
         let relayed = members.0.iter().filter(|(id, member)| state.is_relayed(**id, member));
-        relayed.map(|(id, _)| *id).collect()
+        let direct = through_nat(&state, self.id, &members, &self.host.unreachable.borrow());
+        relayed.map(|(id, _)| *id).filter(|id| !direct.contains(id)).collect()
     }
 
     /// Whether this node may write cluster-wide records.

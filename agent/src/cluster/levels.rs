@@ -5,25 +5,37 @@ use api::compose::HOST_BINDING;
 use api::error::Failure;
 use api::types::{NetworkRequest, RaisedLevel};
 use codes::ErrorCode;
-use gossip::{Body as _, ClusterLevel, ClusterState, Level, LevelError, Network};
+use gossip::{
+    Body as _, ClusterLevel, ClusterState, Level, LevelError, Network, Settings, TrustedRanges,
+};
 
 use crate::cluster::joined::{Joined, upgrade_required};
 
-/// Raises the cluster to the highest level that every member supports.
+/// Raises the cluster to `level`, which every member supports. The `trusted` ranges are written first,
+/// so that no host encrypts their paths for a moment.
 ///
 /// # Errors
-/// This node is a worker, a member supports no higher level, or the write fails.
-pub(crate) async fn raise(joined: &Joined) -> Result<RaisedLevel, Failure> {
-    joined.require_manager("raise the cluster's protocol level")?;
+/// A member supports no higher level, or the write fails.
+pub(crate) async fn raise(
+    joined: &Joined,
+    level: Level,
+    trusted: Option<TrustedRanges>,
+) -> Result<RaisedLevel, Failure> {
+    let _writing = joined.locks.objects.lock().await;
     let state = joined.state();
     let previous = state.level();
-    let level = supported_by_all(&state);
     if level > previous {
-        joined.write(vec![ClusterLevel { level }.draft()]).await?;
+        let mut drafts = Vec::new();
+        if let Some(trusted) = trusted.filter(|trusted| *trusted != state.settings.trusted) {
+            let revision = state.settings.revision + 1;
+            drafts.push(Settings { revision, trusted, ..state.settings.clone() }.draft());
+        }
+        drafts.push(ClusterLevel { level }.draft());
+        joined.write(drafts).await?;
     } else if previous < Level::CURRENT {
         require(&state, Level(previous.0 + 1))?;
     }
-    Ok(RaisedLevel { level: level.max(previous).0, previous: previous.0 })
+    Ok(RaisedLevel { level: level.max(previous).0, previous: previous.0, encrypted: Vec::new() })
 }
 
 /// Checks that the cluster is at level `needed` or above.

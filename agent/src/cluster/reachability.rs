@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use desired::Unreachable;
 use desired::test_networks::shared_networks;
 use gossip::{ClusterState, EndpointId, MemberState, Members, NodeFacts, NodeId, Tag};
-use reachability::{Tracker, Verdicts, joined_networks};
+use reachability::{Detours, Tracker, Verdicts, joined_networks};
 use tokio::sync::{mpsc, watch};
 use tracing::{debug, info, warn};
 use types::Diff;
@@ -91,6 +91,7 @@ impl Prober {
         let mut persisted = joined.host.local.clone();
         let mut tracker = Tracker::new(joined.id, self.unreachable.borrow().clone());
         let mut sockets = ProbeSockets::default();
+        let mut detours = Detours::default();
         // Endpoints that a keeper reported as exited. Each stays here until its record is deleted
         // or the keeper reports it as running.
         let mut ended: BTreeMap<EndpointId, NodeId> = BTreeMap::new();
@@ -118,7 +119,7 @@ impl Prober {
                 tracker.set_members(now, &state, &swim);
                 self.publish_dead_agents(&swim);
             }
-            if !is_same_state || was_here != here {
+            if !is_same_state || was_here != here || tracker.has_moved_peers() {
                 tracker.set_paths(now, &state, &here, |network| sockets.is_open(network));
             }
             while let Ok(peers) = fast_path.try_recv() {
@@ -161,8 +162,15 @@ impl Prober {
                     verdicts.nodes.extend(state.nodes.keys().filter(|node| **node != joined.id));
                     verdicts.networks.clear();
                 }
-                self.publish(&joined, &state, verdicts, ended.keys().copied().collect());
+                let failed =
+                    self.publish(&joined, &state, verdicts, ended.keys().copied().collect());
+                let failed =
+                    failed.iter().filter(|tunnel| tunnel.transport == Transport::Wireguard);
+                for tunnel in failed.filter(|_| state.hub.is_some()) {
+                    detours.failed(now, tunnel.peer);
+                }
             }
+            self.publish_detours(detours.current(now));
             let mut next = tracker.next_due(now);
             if tracker.is_limited() {
                 next = next.min(next_traffic_poll);
@@ -210,13 +218,20 @@ impl Prober {
         }
     }
 
+    fn publish_detours(&self, detours: BTreeSet<NodeId>) {
+        if self.unreachable.borrow().detours != detours {
+            self.unreachable.send_modify(|current| Arc::make_mut(current).detours = detours);
+        }
+    }
+
+    /// Publishes the verdicts, and returns the tunnels that have just failed.
     fn publish(
         &self,
         joined: &Joined,
         state: &ClusterState,
         Verdicts { nodes, networks, down_since, report }: Verdicts,
         ended: BTreeSet<EndpointId>,
-    ) {
+    ) -> Vec<Tunnel> {
         let before = self.unreachable.borrow().clone();
         for endpoint in ended.difference(&before.ended) {
             warn!(endpoint = %endpoint.short(), "endpoint exited while its agent is down; it gets no new connections");
@@ -233,9 +248,10 @@ impl Prober {
                 joined.probe_history.send_modify(|history| history.forget(*tunnel));
             }
         }
-        let mut failed = log_tunnels(state, &last_report, &report);
-        failed.extend(nodes.difference(&before.nodes));
-        try_other_addresses(joined, state, failed.iter());
+        let failed = log_tunnels(state, &last_report, &report);
+        let mut lost: BTreeSet<_> = failed.iter().map(|tunnel| tunnel.peer).collect();
+        lost.extend(nodes.difference(&before.nodes));
+        try_other_addresses(joined, state, lost.iter());
 
         let has_changed = before.nodes != nodes || before.networks != networks;
         if has_changed && let Err(error) = saved::save(&self.run_dir, &nodes, &networks) {
@@ -253,23 +269,20 @@ impl Prober {
         // Publish the report after `unreachable`, so that a reconcile pass that starts once the
         // report is visible uses the same results.
         publish(&joined.probes, Arc::new(report));
+        failed
     }
 }
 
-/// Logs the tunnels that have failed or recovered, and returns the peers of the failed ones.
-fn log_tunnels(
-    state: &ClusterState,
-    before: &ProbeReport,
-    current: &ProbeReport,
-) -> BTreeSet<NodeId> {
-    let mut failed = BTreeSet::new();
+/// Logs the tunnels that have failed or recovered, and returns the failed ones.
+fn log_tunnels(state: &ClusterState, before: &ProbeReport, current: &ProbeReport) -> Vec<Tunnel> {
+    let mut failed = Vec::new();
     for (tunnel, [was, is]) in before.tunnels.changed(&current.tunnels) {
         let peer = tunnel.peer;
         let port = tunnel.transport.port(state);
         match (was, is) {
             (_, Some(TunnelStatus::Down)) => {
                 warn!(peer = %state.node_name(peer), port, "peer is unreachable through this tunnel");
-                failed.insert(peer);
+                failed.push(*tunnel);
             }
             (Some(_), Some(TunnelStatus::Up)) => {
                 info!(peer = %state.node_name(peer), port, "peer is reachable again through this tunnel");

@@ -6,7 +6,9 @@ use api::error::Failure;
 use api::types::SettingsRequest;
 use codes::ErrorCode;
 use gossip::service::Protocol;
-use gossip::{Body as _, ClusterState, HubSetting, Level, Settings, WorkerPermissions};
+use gossip::{
+    Body as _, ClusterState, HubSetting, Level, Settings, TrustedRanges, WorkerPermissions,
+};
 use requests::names::find_node;
 use requests::plan::cluster_udp_ports;
 
@@ -19,6 +21,7 @@ use crate::cluster::levels;
 /// The request is invalid, this node is a worker, or the write fails.
 pub(crate) async fn set(joined: &Joined, request: &SettingsRequest) -> Result<(), Failure> {
     let workers_may = request.workers_may.as_deref().map(workers_may).transpose()?;
+    let trusted = request.trusted.as_deref().map(trusted).transpose()?;
     joined.require_manager("change the cluster's settings")?;
     let _creating = joined.locks.objects.lock().await;
     let before = joined.state().settings.clone();
@@ -27,6 +30,7 @@ pub(crate) async fn set(joined: &Joined, request: &SettingsRequest) -> Result<()
         workers_may: workers_may.unwrap_or(before.workers_may),
         encrypted: request.encrypted.unwrap_or(before.encrypted),
         hub: request.hub.as_deref().map_or(Ok(before.hub), |text| hub(&joined.state(), text))?,
+        trusted: trusted.unwrap_or_else(|| before.trusted.clone()),
     };
     if after != before {
         let revision = before.revision + 1;
@@ -71,6 +75,14 @@ fn is_udp_port_used(state: &ClusterState, port: u16) -> bool {
         of_services.chain(of_endpoints).filter(|published| published.protocol == Protocol::Udp);
     cluster_udp_ports(state, &BTreeSet::new()).contains_key(&port)
         || udp.flat_map(|published| published.ports()).any(|published| published == port)
+}
+
+/// Parses the trusted ranges.
+///
+/// # Errors
+/// The text is invalid.
+pub(crate) fn trusted(text: &str) -> Result<TrustedRanges, Failure> {
+    text.parse().map_err(|error| Failure::bad_request(ErrorCode::BadRequest, error))
 }
 
 /// Parses the workers' permissions.

@@ -6,6 +6,7 @@
 //! others. Where nothing returns, it tests each direction separately. Removing the networks stops
 //! the sandboxes.
 
+mod before_encryption;
 mod direction;
 mod networks;
 pub mod probe;
@@ -24,8 +25,10 @@ use desired::test_networks::is_test_network;
 use futures_util::future::join_all;
 use gossip::{ClusterState, NetworkId, NodeId};
 use requests::names;
+use tokio::sync::MutexGuard;
 use tokio::time::timeout;
 
+pub(crate) use before_encryption::require_tunnels;
 pub(crate) use direction::{ONE_WAY, one_way};
 pub(crate) use networks::{TESTING, is_testing};
 pub(crate) use runner::{ECHO, TRY, probe_peers};
@@ -49,19 +52,37 @@ type Path = (NodeId, NodeId);
 pub(crate) async fn test(joined: &Joined, request: &TestRequest) -> Result<Vec<Pair>, Failure> {
     joined.require_manager("run connectivity tests")?;
     let hosts = hosts(&joined.state(), &request.nodes)?;
-    // Wait for any earlier test, which keeps running if its command was interrupted.
-    let _testing =
+    let _testing = begin(joined).await?;
+    let transports = transports(&joined.state());
+    test_paths(joined, paths(&hosts), &transports, request.throughput).await
+}
+
+/// Waits for any earlier test, which keeps running if its command was interrupted.
+async fn begin(joined: &Joined) -> Result<MutexGuard<'_, ()>, Failure> {
+    let testing =
         timeout(QUEUE_TIMEOUT, joined.locks.test.lock()).await.map_err(|_| networks::busy())?;
     networks::remove_stale(joined).await?;
+    Ok(testing)
+}
+
+/// Tests `paths`, which must include the reverse of each. The caller has called [`begin`].
+async fn test_paths(
+    joined: &Joined,
+    paths: Vec<Path>,
+    transports: &[Transport],
+    throughput: bool,
+) -> Result<Vec<Pair>, Failure> {
+    let hosts: Vec<_> = by_source(paths.iter().copied()).into_keys().collect();
     let survey = Survey::take(joined, &hosts).await;
     let state = joined.state();
     let mut pairs = BTreeMap::new();
     let mut open = Vec::new();
-    for path @ (from, to) in paths(&hosts) {
+    for path @ (from, to) in paths {
         let mut pair =
             Pair { from: state.node_name(from), to: state.node_name(to), ..Pair::default() };
         let hub = state.hub.as_ref().filter(|_| survey.is_relayed(path));
         pair.via = hub.map(|hub| state.node_name(hub.node));
+        pair.encrypted = survey.is_encrypted(path);
         match survey.obstacle(&state, path) {
             Some(Obstacle::Failed(why)) => pair.wrong = Some(why),
             Some(Obstacle::ByDesign(why)) => pair.skipped = Some(why),
@@ -69,11 +90,11 @@ pub(crate) async fn test(joined: &Joined, request: &TestRequest) -> Result<Vec<P
         }
         pairs.insert(path, pair);
     }
-    let mut run = Run { joined, survey, open, pairs, throughput: request.throughput };
+    let mut run = Run { joined, survey, open, pairs, throughput };
     // Release 0.1.0 hides only one test network name from Docker. If any node runs that release,
     // the transports are tested one at a time under that name.
     let is_mixed = state.nodes.keys().any(|node| is_old(&state, *node));
-    for round in transports(&state).chunks(if is_mixed { 1 } else { 2 }) {
+    for round in transports.chunks(if is_mixed { 1 } else { 2 }) {
         let tested = run.round(round).await;
         tested.and(networks::remove_own(joined).await)?;
     }
@@ -109,8 +130,13 @@ impl Run<'_> {
         for &transport in transports {
             let is_usable =
                 |path: &Path| transport == Transport::Wireguard || !self.survey.crosses_nat(*path);
+            // Hosts that encrypt in both directions have no VXLAN between them.
+            let exists = |&(from, to): &Path| {
+                let is_plain = |path| !self.survey.is_encrypted(path);
+                transport == Transport::Wireguard || is_plain((from, to)) || is_plain((to, from))
+            };
             let (usable, skipped): (Vec<_>, Vec<_>) =
-                self.open.iter().copied().partition(is_usable);
+                self.open.iter().copied().filter(exists).partition(is_usable);
             for path in skipped {
                 let skipped = Some("a host behind NAT can use only encrypted networks".into());
                 let result = TransportResult { skipped, ..verdict::empty(&state, transport) };
@@ -214,7 +240,7 @@ fn paths(hosts: &[NodeId]) -> Vec<Path> {
 /// the VXLAN port closed.
 fn transports(state: &ClusterState) -> Vec<Transport> {
     let mut networks = state.networks.values().filter(|network| !is_test_network(network));
-    let uses_vxlan = networks.any(|network| !network.body.encrypted && !network.body.is_physical());
+    let uses_vxlan = networks.any(|network| !network.is_encrypted() && !network.body.is_physical());
     match (state.settings.encrypted, uses_vxlan) {
         (false, _) => vec![Transport::Vxlan, Transport::Wireguard],
         (true, true) => vec![Transport::Wireguard, Transport::Vxlan],

@@ -25,6 +25,7 @@ pub(crate) mod maintenance;
 mod members;
 mod mtu;
 mod networks;
+mod paths;
 pub(crate) mod peers;
 mod plan;
 mod pools;
@@ -124,7 +125,6 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
             local_state::report(&mut status, agent, joined.id, &state);
             status.problems.extend(allow_to::problems(agent, &state).await);
             status.problems.extend(connections::problems(agent, joined).await);
-            hub::report(&mut status, agent, joined, !keeper.is_unresponsive).await;
             // Skip userspace WireGuard if the keeper, which runs it, is unresponsive. This query
             // would time out too.
             if (agent.dataplane.wireguard_in_kernel || !keeper.is_unresponsive)
@@ -135,6 +135,8 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
                 status.data_plane.dropped.extend(dropped);
                 status.problems.extend(problems);
             }
+            hub::report(&mut status, agent, joined, !keeper.is_unresponsive).await;
+            paths::report(&mut status, joined);
         }
         Phase::Removed { by } => status.problems.push(problem(
             ProblemCode::Removed,

@@ -305,7 +305,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
             agent.dataplane.kernel.make_engine_link(&there, mac).await
         }
         false => {
-            let mtu = desired::mtu(network, &here);
+            let mtu = desired::mtu(&state, network, &here);
             agent.dataplane.kernel.make_engine_pair(network.body.vni, mac, mtu).await
         }
     };

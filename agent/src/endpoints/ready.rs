@@ -103,8 +103,10 @@ async fn wait_for_keeper(
 /// The VNI of the endpoint's network, if that uses userspace WireGuard.
 fn userspace_tunnel(agent: &Agent, id: EndpointId) -> Option<u32> {
     let state = agent.joined().ok()?.state();
-    let network = &state.networks.get(&state.endpoints.get(&id)?.body.network)?.body;
-    (network.encrypted && !agent.dataplane.wireguard_in_kernel).then_some(network.vni)
+    let network = state.networks.get(&state.endpoints.get(&id)?.body.network)?;
+    let has_tap = desired::peer_paths::has_encrypted_port(&state, network)
+        && !agent.dataplane.wireguard_in_kernel;
+    has_tap.then_some(network.body.vni)
 }
 
 fn not_ready(

@@ -34,6 +34,9 @@ pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<Ini
     if let Some(may) = &request.workers_may {
         settings::workers_may(may)?;
     }
+    if let Some(trusted) = &request.trusted {
+        settings::trusted(trusted)?;
+    }
     let identity = identity(agent)?;
     let wanted = wanted_advertise(agent, request.advertise.as_deref())?;
     let reached = reached_at(agent, wanted, None, advertise::alone)?;
@@ -68,12 +71,13 @@ pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<Ini
     };
     let joined = enter(agent, entry).await?;
     joined.write(vec![ClusterLevel { level: Level::CURRENT }.draft()]).await?;
-    let encrypted = Some(request.encrypted);
-    settings::set(
-        &joined,
-        &SettingsRequest { workers_may: request.workers_may, encrypted, hub: None },
-    )
-    .await?;
+    let first_settings = SettingsRequest {
+        workers_may: request.workers_may,
+        encrypted: Some(request.encrypted),
+        hub: None,
+        trusted: request.trusted,
+    };
+    settings::set(&joined, &first_settings).await?;
     let manager_token = mint(&joined, Role::Manager).await?;
     let worker_token = mint(&joined, Role::Worker).await?;
     let state = joined.state();

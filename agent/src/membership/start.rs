@@ -140,6 +140,7 @@ async fn start(
             events: agent.events.clone(),
             pending: PendingChanges::new(&agent.config.data_dir, agent.run_dir()),
             local: agent.local.watch(),
+            unreachable: agent.backends.unreachable.subscribe(),
             dns_upstreams: agent.config.dns.upstreams.clone(),
             docker_socket: agent.config.docker.socket.clone(),
             shared_directory: crate::shared_directory(&agent.config.data_dir),

@@ -47,7 +47,7 @@ fn without_endpoints(
     let local = agent.local.state().uplinks.contains_key(&network.body.vni);
     NetworkDetail {
         network: shown(network, state),
-        mtu: local.then(|| desired::mtu(network, &agent.local_node(joined, state))),
+        mtu: local.then(|| desired::mtu(state, network, &agent.local_node(joined, state))),
         created_by: state.node_name(network.body.creator),
         requested_by: state.node_name(network.settings.requested_by),
         attached: Vec::new(),

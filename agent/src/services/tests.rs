@@ -122,6 +122,7 @@ impl Member {
                 events: Default::default(),
                 pending: PendingChanges::new(dir.path(), dir.path()),
                 local: watch::Sender::default().subscribe(),
+                unreachable: watch::Sender::default().subscribe(),
                 dns_upstreams: Vec::new(),
                 run_dir: dir.path().to_owned(),
                 docker_socket: dir.path().join("docker.sock"),
@@ -212,7 +213,7 @@ fn refusal<T>(result: Result<T, Failure>) -> Failure {
 async fn a_deployment_is_written_with_its_definitions_or_not_at_all() {
     let manager = Member::first().await;
     manager.sees(|state| state.members_below(Level::STACKS).next().is_none()).await;
-    levels::raise(&manager.joined).await.expect("it runs this build");
+    levels::raise(&manager.joined, Level::CURRENT, None).await.expect("it runs this build");
     let request = |service: &str| {
         let deployment = Deployment {
             project: "shop".into(),
@@ -345,7 +346,7 @@ async fn discovery_needs_level_4_and_a_manager() {
     let permission =
         SettingsRequest { workers_may: Some("discovery".into()), ..Default::default() };
     assert_eq!(refusal(settings::set(&manager.joined, &permission).await).code, "upgrade_required");
-    levels::raise(&manager.joined).await.expect("both run this build");
+    levels::raise(&manager.joined, Level::CURRENT, None).await.expect("both run this build");
     worker.sees(|state| state.level() >= Level::STACKS).await;
     assert_eq!(refusals(&worker).await, ["workers_may_not"; 3]);
 
@@ -371,7 +372,7 @@ async fn lists_need_level_4_and_a_worker_cannot_lift_them() {
     assert_eq!([code(&on_network).await, code(&on_service).await], ["upgrade_required"; 2]);
     assert!(manager.joined.state().networks.is_empty());
     manager.sees(|state| state.members_below(Level::STACKS).next().is_none()).await;
-    levels::raise(&manager.joined).await.expect("both run this build");
+    levels::raise(&manager.joined, Level::CURRENT, None).await.expect("both run this build");
     worker.sees(|state| state.level() >= Level::STACKS).await;
     assert_eq!(code(&on_network).await, "workers_may_not");
 
@@ -390,7 +391,7 @@ async fn applying_a_removed_service_restores_its_count() {
     let request = shop("203.0.113.0/24", &["web"]);
     manager.applied(&request).await;
     manager.sees(|state| state.members_below(Level::HISTORY).next().is_none()).await;
-    levels::raise(&manager.joined).await.expect("it runs this build");
+    levels::raise(&manager.joined, Level::CURRENT, None).await.expect("it runs this build");
     let failover = api::types::Failover { delay_ms: 10_000, ..Default::default() };
     // The last record is a job's.
     for (replicas, failover) in [(2, Some(failover)), (2, None), (0, None)] {
@@ -438,7 +439,7 @@ async fn only_managers_record_deployments_and_node_labels() {
         assert_eq!(refusal(set_project(&member.joined, &project).await).code, code);
     }
     manager.sees(|state| state.members_below(Level::STACKS).next().is_none()).await;
-    levels::raise(&manager.joined).await.expect("both run this build");
+    levels::raise(&manager.joined, Level::CURRENT, None).await.expect("both run this build");
     assert_eq!(label(&manager).await.expect("allowed").labels, labels.add);
     for _ in 0..2 {
         set_deployment(&manager.joined, &web).await.expect("allowed");

@@ -7,7 +7,10 @@ use allocator::Addresses;
 use api::error::Failure;
 use api::types::ApplyAnswer;
 use gossip::service::{ServiceBody, ServiceNetwork, ServiceRemoval};
-use gossip::{Body as _, ClusterState, Draft, Hash, NetworkId, NetworkRemoval, NodeId, ServiceId};
+use gossip::{
+    Body as _, ClusterState, Draft, Hash, NetworkEncryption, NetworkId, NetworkRemoval, NodeId,
+    ServiceId,
+};
 use requests::plan::{NetworkRef, Plan, PlannedService, check_service};
 use requests::{deployments, names};
 use tracing::warn;
@@ -76,6 +79,8 @@ async fn write(
     }
     drafts.extend(plan.end_networks.iter().map(|id| NetworkRemoval { network: *id }.draft()));
     drafts.extend(plan.settings.iter().map(|settings| state.network_update(settings)));
+    let encryptions = plan.encrypt_networks.iter().map(|&network| NetworkEncryption { network });
+    drafts.extend(encryptions.map(|record| record.draft()));
     drafts.extend(plan.refreshed.iter().map(ServiceBody::draft));
     for (n, retained) in plan.retained.iter().enumerate() {
         let id = ServiceId::from_bytes(derived(nonce, "retained", &n.to_string()));

@@ -15,3 +15,14 @@ pub(crate) async fn require_level_4(client: &Client, feature: &str) -> anyhow::R
     }
     Ok(())
 }
+
+/// Refuses an agent that would ignore a request to encrypt.
+pub(crate) async fn require_path_encryption(client: &Client) -> anyhow::Result<()> {
+    let status = client.status().await?;
+    if status.cluster.is_some() && status.paths.is_none() {
+        let message = format!("the agent has version {}, which cannot do this", status.version);
+        let hint = "upgrade all hosts, and then run `overlayd cluster raise-level` on a manager";
+        return Err(Failure::new(message).hint(hint).into());
+    }
+    Ok(())
+}

@@ -9,7 +9,12 @@ use crate::settings::Settings;
 extension!(
     Settings,
     positional: [encrypted as plain],
-    tagged: [2 => workers_may.discovery since Level::STACKS, 4 => hub since Level::HISTORY]
+    // `trusted` needs no level, so that one write can set it and raise the level at which it applies.
+    tagged: [
+        2 => workers_may.discovery since Level::STACKS,
+        4 => hub since Level::HISTORY,
+        6 => trusted since Level::FIRST
+    ]
 );
 
 impl Body for Settings {

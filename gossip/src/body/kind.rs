@@ -90,6 +90,8 @@ pub enum Kind {
     Project = 52,
     /// [`RunHistory`](super::RunHistory).
     RunHistory = 53,
+    /// [`NetworkEncryption`](super::NetworkEncryption).
+    NetworkEncryption = 54,
 }
 
 impl Kind {
@@ -155,6 +157,7 @@ impl Kind {
             51 => Self::Deployment,
             52 => Self::Project,
             53 => Self::RunHistory,
+            54 => Self::NetworkEncryption,
             _ => return None,
         })
     }
@@ -204,6 +207,7 @@ macro_rules! with_body_type {
             Kind::Deployment => $($function)::+::<$crate::body::Deployment>($($argument),*),
             Kind::Project => $($function)::+::<$crate::body::Project>($($argument),*),
             Kind::RunHistory => $($function)::+::<$crate::body::RunHistory>($($argument),*),
+            Kind::NetworkEncryption => $($function)::+::<$crate::body::NetworkEncryption>($($argument),*),
             Kind::Preserved => $preserved,
         }
     };

@@ -1,4 +1,4 @@
-//! The records of networks: the immutable definition, the settings and the removal.
+//! The records of networks: the immutable definition, the settings, the encryption and the removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -258,6 +258,24 @@ impl Body for NetworkSettings {
         OnUnsupported::Suspend(vec![self.network])
     }
 }
+
+/// Encrypts a network that was created without encryption. Key: the network's id.
+///
+/// It is not a field of the settings, because a concurrent edit could then undo it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkEncryption {
+    /// The network.
+    pub network: NetworkId,
+}
+
+body!(
+    NetworkEncryption,
+    NetworkEncryption,
+    |encryption| encryption.network.as_bytes().to_vec(),
+    fn level(&self) -> Level {
+        Level::PATHS
+    }
+);
 
 /// Removes a network permanently. Key: the network's id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -201,6 +201,7 @@ fn network_drafts() -> Vec<Draft> {
         plain.draft(),
         planned.draft(),
         settings.draft(),
+        draft::<NetworkEncryption>(NETWORK),
         draft::<NetworkRemoval>(NETWORK),
         draft::<Participation>(NETWORK),
         draft::<EndpointBody>((

@@ -238,7 +238,8 @@ impl Node {
         let mut unconfirmed = self.source_checks.unconfirmed(node).to_vec();
         unconfirmed.retain(|address| is_usable(address) && !verified.contains(address));
         let direct = verified.iter().chain(&unconfirmed).find(|address| Some(**address) != relay);
-        self.replica.set_direct_address(node, direct.copied());
+        let seen_as = direct.and_then(|direct| self.source_checks.seen_as(node, *direct));
+        self.replica.set_direct_address(node, direct.copied(), seen_as);
         match verified.split_first() {
             Some((address, others)) => {
                 self.replica.verified_address(node, *address, [others, &unconfirmed].concat());

@@ -174,8 +174,11 @@ impl Node {
                 if dial.expected.is_some_and(|expected| expected != found) {
                     // A member must not choose another's path by advertising its address.
                     how = ContactKind::InPassing;
-                } else if !self.is_recognised(env, found, address, handshake.observed) {
-                    how = ContactKind::Unrecognised;
+                } else {
+                    self.note_source(found, address.ip(), handshake.observed);
+                    if !self.is_recognised(env, found, address, handshake.observed) {
+                        how = ContactKind::Unrecognised;
+                    }
                 }
                 self.take_dialled(env, &dial, *handshake, how)
             }

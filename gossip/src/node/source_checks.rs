@@ -5,16 +5,18 @@
 //! node dialled, whose reply names the source address that the member saw. Only confirmed addresses
 //! are stored and sent to. Frames are also accepted from unconfirmed ones.
 //!
-//! A pair without a choice needs no handshake, which large clusters rely on.
+//! A pair without a choice needs no handshake, which large clusters rely on. The exception is a
+//! private address that sends to a public one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use types::NodeId;
+use types::{NodeId, is_private};
 
 use super::interface::{DiskChange, Environment};
 use super::{Node, facts_of};
+use crate::body::NodeFacts;
 use crate::state::ClusterState;
 
 /// What this process has learned about the source addresses that members see.
@@ -26,6 +28,8 @@ pub(super) struct SourceChecks {
     unconfirmed: BTreeMap<NodeId, Vec<IpAddr>>,
     /// When each member's choice of a path last caused a check.
     followed: BTreeMap<NodeId, Instant>,
+    /// The source address that each member last saw, by the advertised address that was dialled.
+    observed: BTreeMap<NodeId, BTreeMap<IpAddr, IpAddr>>,
 }
 
 impl SourceChecks {
@@ -36,6 +40,11 @@ impl SourceChecks {
 
     pub(super) fn unconfirmed(&self, node: NodeId) -> &[IpAddr] {
         self.unconfirmed.get(&node).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// The source address that `node` saw when it was last dialled at `address`.
+    pub(super) fn seen_as(&self, node: NodeId, address: IpAddr) -> Option<IpAddr> {
+        self.observed.get(&node)?.get(&address).copied()
     }
 
     pub(super) fn add_unconfirmed(&mut self, node: NodeId, address: IpAddr) {
@@ -49,6 +58,7 @@ impl SourceChecks {
         self.checked.remove(&node);
         self.unconfirmed.remove(&node);
         self.followed.remove(&node);
+        self.observed.remove(&node);
     }
 }
 
@@ -56,9 +66,25 @@ impl Node {
     /// Whether the addresses of `node` need a confirmation. They still do if the hub is demoted or
     /// removed, because its hosts would otherwise start to send cleartext.
     pub(super) fn checks_source(&self, node: NodeId) -> bool {
+        // NAT usually lies between a private address and a public one, even if both are trusted.
+        let may_cross_nat = |facts: &NodeFacts| {
+            is_private(self.facts.advertise.ip()) && !is_private(facts.advertise.ip())
+        };
         self.state.settings.hub.is_some()
             || !self.facts.others.is_empty()
-            || facts_of(&self.state, node).is_some_and(|facts| !facts.others.is_empty())
+            || facts_of(&self.state, node)
+                .is_some_and(|facts| !facts.others.is_empty() || may_cross_nat(facts))
+    }
+
+    /// Records the source address that `node` saw when this node dialled it at `address`.
+    pub(super) fn note_source(&mut self, node: NodeId, address: IpAddr, observed: Option<IpAddr>) {
+        let facts = facts_of(&self.state, node).filter(|_| self.checks_source(node));
+        let (Some(facts), Some(observed)) = (facts, observed) else { return };
+        let sources = self.source_checks.observed.entry(node).or_default();
+        if sources.insert(address, observed) != Some(observed) {
+            self.reviews.request(node);
+        }
+        sources.retain(|dialled, _| facts.addresses().any(|at| at.ip() == *dialled));
     }
 
     /// Whether `node` must be dialled, even if one of its addresses is in use.

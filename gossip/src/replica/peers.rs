@@ -75,12 +75,21 @@ impl Replica {
         }
     }
 
-    /// Sets [`Member::direct`].
-    pub(crate) fn set_direct_address(&mut self, node: NodeId, direct: Option<IpAddr>) {
-        if self.peers.get(&node).is_some_and(|peer| peer.direct != direct)
+    /// Sets [`Member::direct`] and [`Member::seen_as`].
+    pub(crate) fn set_direct_address(
+        &mut self,
+        node: NodeId,
+        direct: Option<IpAddr>,
+        seen_as: Option<IpAddr>,
+    ) {
+        if self
+            .peers
+            .get(&node)
+            .is_some_and(|peer| peer.direct != direct || peer.seen_as != seen_as)
             && let Some(peer) = self.peers.get_mut(&node)
         {
             peer.direct = direct;
+            peer.seen_as = seen_as;
             self.events.push_back(ReplicaEvent::MemberChanged(node));
         }
     }

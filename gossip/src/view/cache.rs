@@ -117,6 +117,9 @@ impl Derivation {
             let before = self.state.nodes.get(&node.id).map(|old| &old.reports.failover.recreated);
             before != Some(&node.reports.failover.recreated)
         });
+        let has_new_facts = nodes
+            .iter()
+            .any(|node| self.state.nodes.get(&node.id).is_none_or(|old| old.facts != node.facts));
         self.state.nodes.extend(nodes.into_iter().map(|node| (node.id, node)));
 
         let mut derives_cluster_scope =
@@ -153,6 +156,9 @@ impl Derivation {
         if derives_cluster_scope || has_new_members {
             let hub = Hub::derive(&self.state);
             self.state.hub.set(hub);
+        }
+        if derives_cluster_scope || has_new_facts {
+            self.state.has_untrusted_paths = self.state.derive_untrusted_paths();
         }
         if self.fork_reporters.update(store, &changes) || has_new_members || changes.has_new_epoch {
             self.state.forked = self.fork_reporters.derive(validator!(self, store));

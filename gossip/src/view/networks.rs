@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use types::{NetworkId, ServiceId};
 
-use crate::body::{Claim, NetworkBody, NetworkRemoval, NetworkSettings};
+use crate::body::{Claim, NetworkBody, NetworkEncryption, NetworkRemoval, NetworkSettings};
 use crate::record::Record;
 use crate::state::{Endpoints, Network, Service};
 
@@ -32,6 +32,8 @@ pub(super) fn derive(
     for (record, body) in view.cluster_scope::<NetworkSettings>() {
         settings.entry(body.network).or_default().push((record, body));
     }
+    let encryptions = view.cluster_scope::<NetworkEncryption>().into_iter();
+    let encrypted_later: BTreeSet<_> = encryptions.map(|(_, body)| body.network).collect();
     let mut networks = BTreeMap::new();
     for (id, (body, created)) in bodies {
         let stated = settings.remove(&id).unwrap_or_default();
@@ -48,6 +50,7 @@ pub(super) fn derive(
                 conflict: None,
                 vni_conflict: None,
                 removing: false,
+                encrypted_later: encrypted_later.contains(&id),
             };
             networks.insert(id, network);
         }

@@ -1,19 +1,23 @@
 //! Classifies IP addresses.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-/// Whether an address is private (RFC 1918), shared (RFC 6598) or unique local (RFC 4193).
+/// The private ranges (RFC 1918), the shared one of carrier-grade NAT and Tailscale (RFC 6598), and
+/// the unique local one (RFC 4193).
+pub const PRIVATE_RANGES: [IpNet; 5] = [
+    IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 0, 0), 8)),
+    IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(172, 16, 0, 0), 12)),
+    IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(192, 168, 0, 0), 16)),
+    IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10)),
+    IpNet::V6(Ipv6Net::new_assert(Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, 0), 7)),
+];
+
+/// Whether an address is in one of the [`PRIVATE_RANGES`].
 pub fn is_private(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(address) => address.is_private() || SHARED_RANGE.contains(&address),
-        IpAddr::V6(address) => address.is_unique_local(),
-    }
+    PRIVATE_RANGES.iter().any(|range| range.contains(&address))
 }
-
-/// Carrier-grade NAT and Tailscale take their addresses from this range.
-const SHARED_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
 
 #[cfg(test)]
 mod tests {

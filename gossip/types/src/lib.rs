@@ -21,7 +21,7 @@ pub use id::{
     ClusterId, EndpointId, Hash, NetworkId, NodeId, ParseIdError, PolicyId, SealPublicKey,
     ServiceId,
 };
-pub use ip::is_private;
+pub use ip::{PRIVATE_RANGES, is_private};
 pub use mac::{MacAddr, link_local};
 pub use packed::extend_packed;
 pub use size::Size;

@@ -41,7 +41,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
 /// Returns how long the joins took.
 pub(crate) fn join(lab: &Lab, at_once: usize) -> Result<Duration> {
     let first = lab.host(1);
-    first.overlayd(&["init"])?.ok()?;
+    first.overlayd(&["init", "--trusted", Lab::TRUSTED])?.ok()?;
     let token = first.overlayd(&["token", "create", "-q"])?.ok()?;
     let begun = Instant::now();
     let join = ["join", &first.address(), "--token", token.trim(), "--timeout", "120s"];

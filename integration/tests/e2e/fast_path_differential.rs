@@ -87,7 +87,7 @@ fn form_cluster(lab: &Lab, address: fn(&Host) -> String) -> Result<()> {
         host.configure("advertise", Some(&address(host)))?;
         host.start_agent(&[])?;
     }
-    let init = lab.host(1).json(&["init"])?;
+    let init = lab.host(1).json(&["init", "--trusted", Lab::TRUSTED])?;
     let token = init["worker_token"].as_str().context("init prints a worker token")?;
     for host in &lab.hosts()[1..] {
         host.overlayd(&["join", &address(lab.host(1)), "--token", token])?.ok()?;

@@ -50,7 +50,10 @@ fn only_ipv6(lab: &Lab) -> Result<()> {
         host.start_agent(&[])?;
     }
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
-    let token = h1.json(&["init"])?["manager_token"].as_str().context("a token")?.to_owned();
+    let token = h1.json(&["init", "--trusted", Lab::TRUSTED])?["manager_token"]
+        .as_str()
+        .context("a token")?
+        .to_owned();
     h2.overlayd(&["join", &h1.address_v6(), "--token", &token])?.ok()?;
     h3.overlayd(&["join", &format!("[{}]:7947", h2.address_v6()), "--token", &token])?.ok()?;
     lab.all_alive()?;

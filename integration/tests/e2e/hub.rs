@@ -1,7 +1,7 @@
 //! The hub relays between hosts that have no direct path. Host 1 is always the hub.
 
 mod deployment;
-mod sites;
+pub(crate) mod sites;
 mod underlays;
 
 use std::fs;

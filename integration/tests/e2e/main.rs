@@ -94,6 +94,7 @@ mod own_ports;
 mod package;
 mod pairs;
 mod partition;
+mod paths;
 mod physical;
 mod policies;
 mod ports;
@@ -220,6 +221,7 @@ fn main() -> ExitCode {
         encrypted::scenarios(),
         engines::scenarios(),
         partition::scenarios(),
+        paths::scenarios(),
         physical::scenarios(),
         bridges::scenarios(),
         several_links::scenarios(),

@@ -67,7 +67,7 @@ fn narrow_ipv6_underlay(lab: &Lab) -> Result<()> {
         set_link_mtu(lab, n, 1280)?;
         lab.host(n).start_agent(&["--advertise", &lab.host(n).address_v6()])?;
     }
-    let init = lab.host(1).json(&["init"])?;
+    let init = lab.host(1).json(&["init", "--trusted", Lab::TRUSTED])?;
     let token = init["worker_token"].as_str().context("no token")?;
     lab.host(2).overlayd(&["join", &lab.host(1).address_v6(), "--token", token])?.ok()?;
     let endpoints = start_endpoints(lab)?;

@@ -15,11 +15,11 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
 }
 
 /// A second network between the hosts, where each is at 10.99.0.N.
-fn make_private_link(lab: &Lab) -> Result<()> {
+pub(crate) fn make_private_link(lab: &Lab) -> Result<()> {
     let ip = |line: &str| lab.fabric().ip(&line.split(' ').collect::<Vec<_>>());
     ip("link add br1 type bridge")?;
     ip("link set br1 up")?;
-    for number in [1, 2, 3] {
+    for number in 1..=lab.hosts().len() {
         let host = lab.host(number).namespace();
         let name = host.path().file_name().and_then(|name| name.to_str()).context("a name")?;
         ip(&format!("link add private{number} type veth peer name eth1 netns {name}"))?;
@@ -45,7 +45,13 @@ fn best(lab: &Lab) -> Result<()> {
     }
     let both = format!("10.99.0.1,{},2001:db8::9", h1.address());
     h1.overlayd(&["init", "--advertise", &both])?.explains(1, &["mix IPv4 and IPv6"])?;
-    let init = h1.json(&["init", "--advertise", &format!("10.99.0.1,{}", h1.address())])?;
+    let init = h1.json(&[
+        "init",
+        "--trusted",
+        Lab::TRUSTED,
+        "--advertise",
+        &format!("10.99.0.1,{}", h1.address()),
+    ])?;
     let token = init["manager_token"].as_str().context("a token")?;
     h2.overlayd(&["join", "10.99.0.1", "--token", token, "--advertise", "eth1,eth0"])?.ok()?;
     // Host 3 is on the private link too, but does not advertise it.

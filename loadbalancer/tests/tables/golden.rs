@@ -33,6 +33,8 @@ fn mesh(services: &[Service]) -> Network<'_> {
         services: services.iter().collect(),
         router: MacAddr([2, 0xaa, 0, 0, 0, 1]),
         routers: [2, 3].map(|n| MacAddr([2, 0xaa, 0, 0, 0, n])).into(),
+        tunnel: "vx0",
+        encrypted_routers: None,
         beyond: Vec::new(),
     }
 }

@@ -96,7 +96,10 @@ fn received(underlay: &Underlay, hub: &HubLink) -> Rules {
         // WireGuard follows the source of a peer's last packet. A late one would move the tunnel
         // of a direct pair back to the hub.
         format!("udp dport {wireguard} {ip} saddr @hub_direct drop"),
-        format!("udp dport {{ {vxlan}, {wireguard}, {gossip_port} }} return"),
+        match underlay.trusted {
+            Some(_) => format!("udp dport {{ {wireguard}, {gossip_port} }} return"),
+            None => format!("udp dport {{ {vxlan}, {wireguard}, {gossip_port} }} return"),
+        },
         // The hub sends these, because it routes back into the same link.
         format!("{icmp} type {redirect} drop"),
         "ct state established,related return".into(),

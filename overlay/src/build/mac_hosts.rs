@@ -11,12 +11,16 @@
 //!
 //! The second lookup also proves that the sender is a member, so no separate membership check is
 //! needed. The VNI is in the key because a MAC is unique only within its network.
-//! [`Members`](crate::Members) assigns the host IDs.
+//! [`Members`] assigns the host IDs.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use nft::{Elements, Ruleset, Set, Value, add_element, element};
 use types::MacAddr;
 
-use crate::intent::Intent;
+use crate::intent::{Intent, NetworkIntent, Tunnels};
+use crate::members::Members;
 
 /// The map's name must sort after `hosts4` and `hosts6`. A large change is applied in name order,
 /// and must add a host ID before a MAC refers to it.
@@ -45,14 +49,26 @@ pub(super) fn if_valid(version: u8, verdict: &str) -> String {
     )
 }
 
-/// The elements for all encrypted networks, or for all unencrypted ones.
-pub(super) fn elements(intent: &Intent, encrypted: bool) -> Elements {
-    let members = if encrypted {
-        let peers = intent.tunnels.iter().flat_map(|tunnels| tunnels.wireguard.peers.values());
-        peers.flat_map(|peer| &peer.addresses).map(|address| vec![address.addr()]).collect()
-    } else {
-        intent.members.clone()
-    };
+/// The elements for the plain ports of all networks.
+pub(super) fn plain_elements(intent: &Intent) -> Elements {
+    let networks = intent.networks.iter().filter(|(_, network)| network.plain_port().is_some());
+    elements(&intent.members, networks, &BTreeMap::new())
+}
+
+/// The elements for the encrypted ports of all networks.
+pub(super) fn encrypted_elements(intent: &Intent, tunnels: &Tunnels) -> Elements {
+    let addresses = tunnels.wireguard.peers.values().flat_map(|peer| &peer.addresses);
+    let members = addresses.map(|address| vec![address.addr()]).collect();
+    let networks = intent.networks.iter().filter(|(_, network)| network.encrypted_port().is_some());
+    elements(&members, networks, &tunnels.plain_peers)
+}
+
+/// `aliases` maps a VTEP of the networks to that of its member in `members`, where the two differ.
+fn elements<'a>(
+    members: &Members,
+    networks: impl Iterator<Item = (&'a u32, &'a NetworkIntent)>,
+    aliases: &BTreeMap<IpAddr, IpAddr>,
+) -> Elements {
     let mut elements = Elements::new();
     for host in members.hosts.values() {
         for address in &host.sources {
@@ -60,9 +76,9 @@ pub(super) fn elements(intent: &Intent, encrypted: bool) -> Elements {
             add_element(&mut elements, set, element![*address, host.id]);
         }
     }
-    for (vni, network) in intent.networks.iter().filter(|(_, of)| of.encrypted == encrypted) {
+    for (vni, network) in networks {
         for (mac, vtep) in network.vteps() {
-            if let Some(host) = members.hosts.get(&vtep) {
+            if let Some(host) = members.hosts.get(aliases.get(&vtep).unwrap_or(&vtep)) {
                 add_element(&mut elements, MAP, element![key(*vni, mac) => host.id]);
             }
         }

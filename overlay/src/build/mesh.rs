@@ -4,10 +4,11 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv6Net};
+use types::MacAddr;
 
 use super::default_destination;
 use crate::intent::{Fwmark, Mesh, NetworkIntent, Uplink};
-use crate::names::{BRIDGE, TUNNEL, uplink_name};
+use crate::names::{BRIDGE, SECOND_TUNNEL, uplink_name};
 use crate::state::{FdbEntry, Hop, Namespace, PolicyRule, RouteKey};
 
 /// Configures the host so that connections to `127.0.0.1` and `[::1]` can be DNATed through the
@@ -36,15 +37,37 @@ pub(super) fn host(ns: &mut Namespace, vni: u32, uplink: &Uplink, published: boo
 
 /// Routes marked replies through the placeholder neighbour, in the network's namespace.
 pub(super) fn network(ns: &mut Namespace, vni: u32, network: &NetworkIntent, mesh: &Mesh) {
-    let neighbour = IpAddr::V6(mesh.neighbour);
-    ns.neighbours.insert((BRIDGE.into(), neighbour), mesh.mac);
-    ns.fdb.insert((TUNNEL.into(), mesh.mac), FdbEntry { vtep: None, bridge: true });
-    for gateway in &network.gateways {
-        let key = RouteKey::new(table(vni), default_destination(gateway.addr()));
-        ns.routes.insert(key, Hop::via(BRIDGE, neighbour));
-        ns.rules.insert(rule(gateway.addr(), mesh.mark, mesh.mark, vni));
+    let any_router = rule(mesh.neighbour.into(), mesh.mark, mesh.mark, vni);
+    if let Some(port) = network.plain_port().or(network.encrypted_port()) {
+        add_placeholder(ns, network, port, (mesh.neighbour, mesh.mac), any_router);
+    }
+    if let Some(second) = mesh.second {
+        let priority = any_router.priority - 1;
+        let table = SECOND_TABLES | vni;
+        let encrypted_router = PolicyRule { priority, mask: u32::MAX, table, ..any_router };
+        add_placeholder(ns, network, SECOND_TUNNEL, second, encrypted_router);
     }
 }
+
+/// Routes the packets that `selector` matches, in each family, to a placeholder on `port`.
+fn add_placeholder(
+    ns: &mut Namespace,
+    network: &NetworkIntent,
+    port: &str,
+    (neighbour, mac): (Ipv6Addr, MacAddr),
+    selector: PolicyRule,
+) {
+    ns.neighbours.insert((BRIDGE.into(), neighbour.into()), mac);
+    ns.fdb.insert((port.into(), mac), FdbEntry { vtep: None, bridge: true });
+    for gateway in &network.gateways {
+        let key = RouteKey::new(selector.table, default_destination(gateway.addr()));
+        ns.routes.insert(key, Hop::via(BRIDGE, neighbour.into()));
+        ns.rules.insert(PolicyRule { ipv6: gateway.addr().is_ipv6(), ..selector });
+    }
+}
+
+/// The base of the table numbers for second placeholders. The low 24 bits are the VNI.
+const SECOND_TABLES: u32 = 0x6c00_0000;
 
 /// Routes a sandbox's marked packets through `hop`, for the address family of `like`.
 pub(super) fn answers(ns: &mut Namespace, vni: u32, fwmark: Fwmark, like: IpAddr, hop: Hop) {

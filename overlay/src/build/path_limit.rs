@@ -7,7 +7,6 @@ use ipnet::IpNet;
 use nft::{Chain, Rules, Ruleset};
 
 use crate::intent::{IPV6_MIN_MTU, NetworkIntent, PathLimit};
-use crate::names::TUNNEL;
 use crate::state::{Hop, Namespace, RouteKey};
 
 /// Limits what a sandbox sends through its interface `device`, which has `addresses`.
@@ -59,13 +58,14 @@ fn limit_routes(
 /// The rules of the network's bridge, or `None` if the network has no path limit.
 pub(super) fn bridge_rules(network: &NetworkIntent) -> Option<Rules> {
     let unfragmented = network.path_limit?.unfragmented;
+    let tunnel = network.tunnel_pattern();
     // Clamp the MSS, so that TCP needs no fragments on any route. The kernel only ever lowers the
     // MSS option.
     let clamp = |direction: &str| {
         [("ip", 20 + 20), ("ip6", 40 + 20)].map(|(family, headers)| {
             let mss = unfragmented - headers;
             format!(
-                r#"{direction} "{TUNNEL}" ether type {family} tcp flags & (syn|rst) == syn tcp option maxseg size set {mss}"#
+                r#"{direction} "{tunnel}" ether type {family} tcp flags & (syn|rst) == syn tcp option maxseg size set {mss}"#
             )
         })
     };

@@ -10,7 +10,8 @@ use types::{MacAddr, link_local};
 
 use super::mac_hosts;
 use crate::intent::{Ports, Underlay};
-use crate::names::LINK_GROUP;
+use crate::names::{LINK_GROUP, TUNNEL};
+use crate::policies;
 
 /// Masquerading uses only ephemeral source ports, so it cannot take the port of a server on the
 /// host.
@@ -197,7 +198,37 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
         ],
     );
     mac_hosts::declare(&mut rules);
+    if let Some(trusted) = &underlay.trusted {
+        confine_vxlan(&mut rules, trusted);
+    }
     rules
+}
+
+/// Drops plain VXLAN with an untrusted outer address, in both directions. While a private link is
+/// down, the default route would send its frames from a public address.
+fn confine_vxlan(rules: &mut Ruleset, trusted: &[IpNet]) {
+    // Old versions of `nft` reject overlapping ranges.
+    let trusted = IpNet::aggregate(&trusted.to_vec());
+    let mut checks = Vec::new();
+    for (ip, version) in [("ip", 4), ("ip6", 6)] {
+        let ranges = trusted.iter().filter(|range| policies::ip(range.addr()) == ip);
+        let ranges = ranges.map(IpNet::to_string).collect::<Vec<_>>().join(", ");
+        if !ranges.is_empty() {
+            checks.push(format!(
+                "meta nfproto ipv{version} {ip} saddr {{ {ranges} }} {ip} daddr {{ {ranges} }} return"
+            ));
+        }
+    }
+    checks.push("counter name untrusted_address drop".into());
+    rules.counters.insert("untrusted_address".into());
+    rules.chains.insert("check_vxlan_trust".into(), Chain::jumped_to(checks));
+    let jump = "jump check_vxlan_trust".to_owned();
+    // The source chain returns at the first valid match, so the check follows only its first rule.
+    rules
+        .chains
+        .entry("check_vxlan_source".into())
+        .and_modify(|chain| chain.rules.insert(1, jump.clone()));
+    rules.chains.entry("check_vxlan_sender".into()).and_modify(|chain| chain.rules.push(jump));
 }
 
 /// Anti-spoofing rules for encrypted VXLAN, in the WireGuard namespace. WireGuard ties each source
@@ -287,7 +318,9 @@ pub(crate) fn routed_prefixes(routes: &BTreeMap<IpNet, Option<IpAddr>>) -> Rules
 
 /// Anti-spoofing rules: a sandbox may use only its own MAC and IP addresses, also in ARP and
 /// neighbour discovery.
-pub(crate) fn guards() -> Ruleset {
+pub(crate) fn guards(tunnel: &str) -> Ruleset {
+    // Quotes around a plain name would change the table's digest, and replace it in an upgrade.
+    let tunnel = if tunnel == TUNNEL { tunnel.to_owned() } else { format!("{tunnel:?}") };
     let mut rules = ruleset(
         &[
             ("port_mac", "type ifname . ether_addr"),
@@ -393,8 +426,10 @@ pub(crate) fn guards() -> Ruleset {
                 Chain::base(
                     "type filter hook prerouting priority -300",
                     [
-                        "iifname vx0 ether type vmap { ip : jump ip4_roles, ip6 : jump ip6_roles }",
-                        "iifname vx0 accept",
+                        &format!(
+                            "iifname {tunnel} ether type vmap {{ ip : jump ip4_roles, ip6 : jump ip6_roles }}"
+                        ),
+                        &format!("iifname {tunnel} accept"),
                         "iifname . ether saddr != @port_mac counter name source_mac drop",
                         "ether type vmap { arp : goto arp_in, ip : goto ip4_in, ip6 : goto ip6_in }",
                         "counter name ethertype drop",
@@ -409,7 +444,7 @@ pub(crate) fn guards() -> Ruleset {
 
 /// Filters multicast and broadcast to and from other hosts. Each frame is sent once per host, so
 /// each sender is rate-limited.
-pub(crate) fn multicast() -> Ruleset {
+pub(crate) fn multicast(tunnel: &str) -> Ruleset {
     const TO_ONE: &str = "ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00";
     // Drop ARP, neighbour discovery and group membership messages at the tunnel. Every host already
     // has all neighbour entries, and group membership is not tracked.
@@ -420,11 +455,13 @@ pub(crate) fn multicast() -> Ruleset {
     ];
     let measure = "update @multicast_senders { iifname limit rate over 2 mbytes/second burst 2 mbytes } counter name multicast_limit drop";
     let to_one = format!("{TO_ONE} accept");
-    let out = [r#"oifname != "vx0" accept"#, &to_one].into_iter().chain(known).chain([measure]);
-    let back = [r#"iifname != "vx0" accept"#, &to_one].into_iter().chain(known);
+    let to_sandbox = format!(r#"oifname != "{tunnel}" accept"#);
+    let from_sandbox = format!(r#"iifname != "{tunnel}" accept"#);
+    let out = [&*to_sandbox, &to_one].into_iter().chain(known).chain([measure]);
+    let back = [&*from_sandbox, &to_one].into_iter().chain(known);
     // Keep the router's ARP and ND requests local. Their targets do not exist, and remote endpoints
     // would learn this router's MAC for their own gateway.
-    let own = [format!(r#"oifname "vx0" {} drop"#, TO_ONE.replace("==", "!="))];
+    let own = [format!(r#"oifname "{tunnel}" {} drop"#, TO_ONE.replace("==", "!="))];
     // Another size would replace the bridge table in an upgrade: see `WATCH_SET_SIZE`.
     ruleset(
         &[("multicast_senders", "type ifname; size 65535; flags dynamic,timeout; timeout 1m")],

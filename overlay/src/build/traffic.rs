@@ -3,11 +3,11 @@
 
 use nft::{Chain, Ruleset, Set};
 
-use crate::names::{RECENT_MACS, TUNNEL};
+use crate::names::RECENT_MACS;
 
 /// The rules for the bridge table. `add` does not refresh an element, so only one frame per timeout
 /// writes to the set.
-pub(super) fn rules() -> Ruleset {
+pub(super) fn rules(tunnel: &str) -> Ruleset {
     // Ignore link-local traffic, which includes the probes themselves. Ignore multicast too,
     // because it goes to every host.
     let chain = |hook: &str, directions: &[(&str, &str)]| {
@@ -16,7 +16,7 @@ pub(super) fn rules() -> Ruleset {
             "ether daddr & 01:00:00:00:00:00 != 00:00:00:00:00:00 accept",
         ];
         let record = |(port, field): &(&str, &str)| {
-            format!(r#"{port} "{TUNNEL}" add @{RECENT_MACS} {{ ether {field} }}"#)
+            format!(r#"{port} "{tunnel}" add @{RECENT_MACS} {{ ether {field} }}"#)
         };
         let rules = ignored.map(String::from).into_iter().chain(directions.iter().map(record));
         (

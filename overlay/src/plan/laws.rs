@@ -59,6 +59,7 @@ fn network(which: u8) -> impl Strategy<Value = NetworkIntent> {
                     ipv6: 1280,
                 }),
                 encrypted,
+                second_tunnel: (internal != uplink).then(|| underlay(4).into()),
                 gateways: inside(which, 1),
                 router_mac: mac(200 + which),
                 internal,
@@ -82,6 +83,8 @@ fn network(which: u8) -> impl Strategy<Value = NetworkIntent> {
                     mark: 0x8000_0000,
                     neighbour: "fe80::fe".parse().expect("an address"),
                     mac: mac(254),
+                    second: (internal != uplink && !encrypted)
+                        .then(|| ("fe80::fd".parse().expect("an address"), mac(253))),
                 }),
                 policies: uplink.then(|| Policies {
                     isolated: (2..5)
@@ -181,6 +184,7 @@ fn tunnels() -> impl Strategy<Value = Tunnels> {
         wireguard: Wireguard { secret: Secret([secret; 32]), port, peers },
         address: "fd00:0:0:9::1/65".parse().expect("an address"),
         mtu: 1420,
+        plain_peers: [(underlay(2 + secret), [0xfd00, 0, 0, 9, 0, 0, 0, 1].into())].into(),
     })
 }
 
@@ -251,6 +255,7 @@ fn intent() -> impl Strategy<Value = Intent> {
         underlay: Underlay {
             address: underlay(own),
             vpn_peers: Default::default(),
+            trusted: (own == 1).then(|| vec![underlay(own).into()]),
             gossip_port: 7947,
             ports: Ports { vxlan: port, wireguard: 7949, encrypted: 7950 },
         },

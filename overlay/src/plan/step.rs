@@ -333,12 +333,13 @@ impl fmt::Display for Step {
             Self::SetLink { name, change, .. } => write!(f, "set link {name}{change}"),
             Self::SetPort { name, port, .. } => write!(
                 f,
-                "set port {name} neigh_suppress {} learning {} flood {} bcast_flood {} mcast_flood {}",
+                "set port {name} neigh_suppress {} learning {} flood {} bcast_flood {} mcast_flood {}{}",
                 on_off(port.neigh_suppress),
                 on_off(port.learning),
                 on_off(port.unicast_flood),
                 on_off(port.broadcast_flood),
-                on_off(port.multicast_flood)
+                on_off(port.multicast_flood),
+                if port.isolated { " isolated on" } else { "" }
             ),
             Self::DelLink { name, .. } => write!(f, "remove link {name}"),
             Self::AddAddress { device, address, .. } => write!(f, "add {address} on {device}"),

@@ -1,6 +1,6 @@
 //! The engine's configuration and status types, and the commands that its thread receives.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt;
 use std::fs::File;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -86,7 +86,7 @@ pub(crate) enum Command {
     Peers(Vec<Peer>),
     Network { vni: u32, tap: File },
     Device { tun: File, gateway: Id },
-    RemoteMacs { vni: u32, remote_macs: HashMap<Mac, Id> },
+    RemoteMacs { vni: u32, remote_macs: HashMap<Mac, Id>, unflooded: HashSet<Id> },
     Remove { vni: u32 },
     Status(Sender<Status>),
     Stop,

@@ -1,6 +1,6 @@
 //! [`Engine`], the handle to the thread that forwards frames between TAPs and tunnels.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io;
 use std::net::UdpSocket;
@@ -65,8 +65,9 @@ impl Engine {
 
     /// Sets which peer each remote MAC of a network belongs to. Unicast frames to any other MAC are
     /// dropped, and so are a peer's frames from any other MAC. The mapping survives key changes.
-    pub fn set_remote_macs(&self, vni: u32, remote_macs: HashMap<Mac, Id>) {
-        self.command(Command::RemoteMacs { vni, remote_macs });
+    /// The `unflooded` peers get no multicast or broadcast.
+    pub fn set_remote_macs(&self, vni: u32, remote_macs: HashMap<Mac, Id>, unflooded: HashSet<Id>) {
+        self.command(Command::RemoteMacs { vni, remote_macs, unflooded });
     }
 
     /// Closes a network's TAP.

@@ -1,7 +1,7 @@
 //! The engine's event loop. It reads, encrypts or decrypts, and writes on one thread, with no queue
 //! in between.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut, Read as _, Write as _};
 use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
@@ -61,18 +61,21 @@ struct Network {
     tap: File,
     /// For each remote MAC: its tunnel index, and its node's address inside the tunnel.
     remote_macs: HashMap<Mac, (usize, Ipv6Addr)>,
-    /// The distinct tunnels in `remote_macs`. Multicast and broadcast go to all of them.
-    all: Vec<(usize, Ipv6Addr)>,
+    /// The distinct tunnels that get multicast and broadcast.
+    flooded: Vec<(usize, Ipv6Addr)>,
     /// The configured node of each MAC. It is kept because peers may be added later.
     wanted: HashMap<Mac, Id>,
+    /// The nodes that get multicast and broadcast by another path.
+    unflooded: HashSet<Id>,
 }
 
 impl Network {
     fn find(&mut self, places: &HashMap<Id, (usize, Ipv6Addr)>) {
         let found = |(mac, id): (&Mac, &Id)| Some((*mac, *places.get(id)?));
         self.remote_macs = self.wanted.iter().filter_map(found).collect();
-        let all: BTreeSet<_> = self.remote_macs.values().copied().collect();
-        self.all = all.into_iter().collect();
+        let nodes = self.wanted.values().filter(|id| !self.unflooded.contains(*id));
+        let flooded: BTreeSet<_> = nodes.filter_map(|id| places.get(id)).copied().collect();
+        self.flooded = flooded.into_iter().collect();
     }
 }
 
@@ -170,10 +173,14 @@ impl Worker {
                 Command::Network { vni, tap } => {
                     let source = epoll::EventData::new_u64(vni.into());
                     epoll::add(&self.epoll, &tap, source, epoll::EventFlags::IN)?;
-                    let remote_macs = HashMap::new();
-                    let wanted = HashMap::new();
-                    self.networks
-                        .insert(vni, Network { tap, remote_macs, all: Vec::new(), wanted });
+                    let network = Network {
+                        tap,
+                        remote_macs: HashMap::new(),
+                        flooded: Vec::new(),
+                        wanted: HashMap::new(),
+                        unflooded: HashSet::new(),
+                    };
+                    self.networks.insert(vni, network);
                 }
                 Command::Device { tun, gateway } => {
                     self.close_device();
@@ -182,9 +189,10 @@ impl Worker {
                     self.device = Some(Device::new(tun, gateway));
                     self.find();
                 }
-                Command::RemoteMacs { vni, remote_macs } => {
+                Command::RemoteMacs { vni, remote_macs, unflooded } => {
                     if let Some(network) = self.networks.get_mut(&vni) {
                         network.wanted = remote_macs;
+                        network.unflooded = unflooded;
                         network.find(&self.peers.places());
                     }
                 }
@@ -250,7 +258,7 @@ impl Worker {
                 Some([first, ..]) if first & 1 == 1 => {
                     // The bridge floods its router's own requests even on a network without
                     // multicast. Remote sandboxes would learn that router's MAC for their gateway.
-                    if resolves_addresses(frame) { &[] } else { network.all.as_slice() }
+                    if resolves_addresses(frame) { &[] } else { network.flooded.as_slice() }
                 }
                 to => {
                     one = to.and_then(|to| network.remote_macs.get(to)).copied();

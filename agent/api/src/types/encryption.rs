@@ -1,8 +1,8 @@
-//! The status of the WireGuard tunnels that encrypted networks use.
+//! The status of the WireGuard tunnels that encrypted paths and networks use.
 
 use serde::{Deserialize, Serialize};
 
-/// The WireGuard transport of this node's encrypted networks.
+/// The WireGuard transport of this node's encrypted paths and networks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Encryption {
     /// The WireGuard implementation: `kernel`, or `userspace` for the one in overlayd's keeper
@@ -11,7 +11,7 @@ pub struct Encryption {
     /// The UDP port of VXLAN inside the tunnels. Traffic to this port never leaves a host
     /// unencrypted.
     pub inner_port: u16,
-    /// The tunnels to the members that share an encrypted network with this node.
+    /// The tunnels to the members to which this node encrypts a shared network.
     pub tunnels: Vec<Tunnel>,
 }
 

@@ -66,8 +66,8 @@ pub struct NetworkRequest {
     /// `apply` keeps an existing list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub discovery_labels: Option<BTreeSet<String>>,
-    /// Whether traffic between hosts is encrypted with WireGuard. The default is the cluster's
-    /// setting.
+    /// Whether traffic between hosts is encrypted even between trusted addresses. The default is the
+    /// cluster's setting. `apply` can turn it on for an existing network, but not off.
     #[serde(default)]
     pub encrypted: Option<bool>,
     /// Whether to block traffic to destinations outside the network.
@@ -106,6 +106,10 @@ impl NetworkRequest {
 /// The settings to change on a network. An absent one keeps its value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkUpdate {
+    /// `true` encrypts the network on every path, permanently. It needs protocol level 7; an older
+    /// agent ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encrypted: Option<bool>,
     /// Whether names resolve to IPv4 addresses only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv4_only_dns: Option<bool>,
@@ -155,7 +159,7 @@ pub struct Network {
     /// endpoint's own host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub egress: Vec<String>,
-    /// Whether traffic between hosts is encrypted with WireGuard.
+    /// Whether traffic between hosts is encrypted even between trusted addresses.
     pub encrypted: bool,
     /// Whether traffic to destinations outside the network is blocked.
     pub internal: bool,

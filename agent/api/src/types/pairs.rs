@@ -38,6 +38,9 @@ pub struct Pair {
     /// The name of the hub, if the path passes through it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via: Option<String>,
+    /// Whether the path is encrypted on every network, because an address of it is not trusted.
+    #[serde(default)]
+    pub encrypted: bool,
     /// A description of the first failure; `null` if nothing failed.
     pub wrong: Option<String>,
     /// Why the pair was not tested, such as both hosts being behind NAT. This is not a failure.
@@ -52,7 +55,7 @@ pub struct Pair {
 /// The result of a connectivity test from one host to another, over one transport.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct TransportResult {
-    /// `vxlan` for unencrypted networks, or `wireguard` for encrypted ones.
+    /// `vxlan` for plain paths, or `wireguard` for encrypted ones.
     pub transport: String,
     /// The transport's UDP port.
     pub port: u16,

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::LinkQuality;
+use super::{LinkQuality, PathKind};
 
 /// The reachability between members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,10 +38,13 @@ pub struct PeerReachability {
     /// probe.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agent: Option<ProbeState>,
-    /// Whether it responds through VXLAN; absent if the two hosts share no unencrypted network.
+    /// How the member sends to it; absent if the member is too old to report that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path: Option<PathKind>,
+    /// Whether it responds through VXLAN; absent if no shared network uses that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vxlan: Option<ProbeState>,
-    /// Whether it responds through WireGuard; absent if the two hosts share no encrypted network.
+    /// Whether it responds through WireGuard; absent if no shared network uses that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wireguard: Option<ProbeState>,
     /// The recent loss and latency through VXLAN; absent if they are unknown.

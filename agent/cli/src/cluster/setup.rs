@@ -13,7 +13,7 @@ use client::terminal::secret;
 use client::terminal::values::parse_seconds;
 use config::Advertise;
 use config::secret::{read_token_file, token};
-use gossip::WorkerPermissions;
+use gossip::{TrustedRanges, WorkerPermissions};
 use ipam::subnet::Pool;
 
 /// Arguments of `overlayd init`.
@@ -38,7 +38,12 @@ pub struct InitArgs {
     /// discovery; or nothing. See `overlayd cluster set --help`
     #[arg(long, value_name = "LIST", default_value_t)]
     workers_may: WorkerPermissions,
-    /// Encrypt every network that is not created with --encrypted=false
+    /// Underlay ranges within which traffic is not encrypted, comma-separated: private, or a CIDR
+    /// range; or none [default: private]
+    #[arg(long, value_name = "LIST")]
+    trusted: Option<TrustedRanges>,
+    /// Encrypt every network even between trusted addresses, unless it is created with
+    /// --encrypted=false
     #[arg(long)]
     encrypted: bool,
     /// Print the API response as JSON
@@ -109,6 +114,7 @@ pub(crate) async fn init(client: &Client, args: InitArgs, io: &mut Io<'_>) -> an
         pool: args.pool.as_ref().map(ToString::to_string),
         workers_may: Some(args.workers_may.to_string()),
         encrypted: args.encrypted,
+        trusted: args.trusted.as_ref().map(ToString::to_string),
     };
     let (answer, saved) = match client.init(&request).await {
         Ok(answer) => (answer, saved),

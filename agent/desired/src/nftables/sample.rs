@@ -43,6 +43,7 @@ pub fn sample_tables() -> Vec<(String, Family, Table)> {
         underlay: Underlay {
             address: HOSTS[0].into(),
             vpn_peers: [(HOSTS[1].into(), "wg0".into())].into(),
+            trusted: Some(types::PRIVATE_RANGES.into()),
             gossip_port: 7947,
             ports: Ports { vxlan: 7948, wireguard: 7949, encrypted: 7950 },
         },
@@ -51,6 +52,7 @@ pub fn sample_tables() -> Vec<(String, Family, Table)> {
             wireguard: Wireguard { secret: Secret([0; 32]), port: 7949, peers: BTreeMap::new() },
             address: Ipv6Net::new_assert(v6(9, 1), 64),
             mtu: 1440,
+            plain_peers: BTreeMap::new(),
         }),
         hub: Some(overlay::HubLink {
             address: IpNet::new_assert([169, 254, 64, 1].into(), 18),
@@ -120,6 +122,7 @@ fn network() -> NetworkIntent {
         mtu: 1450,
         path_limit: Some(PathLimit { unfragmented: 1400, ipv4: 1400, ipv6: 1400 }),
         encrypted: false,
+        second_tunnel: Some(Ipv6Net::new_assert(v6(9, 0), 64).into()),
         gateways: prefixed(1, GATEWAY),
         router_mac: mac(GATEWAY),
         internal: true,
@@ -135,6 +138,7 @@ fn network() -> NetworkIntent {
             mark: loadbalancer::MESH_MARK,
             neighbour: loadbalancer::PLACEHOLDER_NEIGHBOUR,
             mac: loadbalancer::PLACEHOLDER_MAC,
+            second: Some(loadbalancer::SECOND_PLACEHOLDER),
         }),
         policies: Some(Policies {
             isolated: OrdMap::unit(mac(LOCAL), 1),
@@ -243,6 +247,8 @@ fn service_rules(intent: &NetworkIntent) -> Tables {
         services: vec![&service],
         router: intent.router_mac,
         routers: intent.routers.keys().copied().collect(),
+        tunnel: intent.tunnel_pattern(),
+        encrypted_routers: Some(intent.routers.keys().copied().collect()),
         beyond: intent.routes.keys().copied().collect(),
     };
     let router = Rules { shared: vec![vips.clone()], ..loadbalancer::network(&network) };

@@ -50,6 +50,7 @@ pub(crate) fn has_same_owners(before: &ClusterState, current: &ClusterState) -> 
         retained: _,
         settings: _,
         hub: _,
+        has_untrusted_paths: _,
         compatibility: _,
         drained: _,
         drain_revisions: _,
@@ -124,6 +125,8 @@ impl Transition<'_> {
         has_placements && part != part_now
             || before.state.genesis != current.state.genesis
             || before.state.settings != current.state.settings
+            || before.state.trusted_ranges() != current.state.trusted_ranges()
+            || before.state.has_untrusted_paths != current.state.has_untrusted_paths
             || before.state.deployments != current.state.deployments
             || before.local.persisted.uplinks != persisted.uplinks
             || current.local != LocalNode { persisted, paths, ..before.local.clone() }
@@ -161,7 +164,7 @@ impl Transition<'_> {
         ids
     }
 
-    /// The endpoints of nodes whose address, reachability, role or admission time has changed.
+    /// The endpoints of nodes whose address, path, reachability, role or admission time has changed.
     fn of_changed_nodes(&self) -> Vec<EndpointId> {
         let before = self.before;
         let current = self.current;
@@ -170,6 +173,7 @@ impl Transition<'_> {
         let ranked = ranked.filter(|(_, [a, b])| rank(*a) != rank(*b)).map(|(id, _)| id);
         let mut nodes: BTreeSet<&NodeId> = ranked.collect();
         nodes.extend(before.peers.changed(&current.peers).map(|(id, _)| id));
+        nodes.extend(before.plain.changed(&current.plain, &current.state));
         if before.unreachable != current.unreachable {
             nodes.extend(before.unreachable.changed_nodes(&current.unreachable));
         }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use api::error::Chain;
 use overlay::kernel::netns::{Mounts, Netns};
 use overlay::kernel::{port_owner, tap};
-use overlay::{HUB_LINK, MacAddr, NetnsKey, TUNNEL};
+use overlay::{HUB_LINK, MacAddr, NetnsKey, SECOND_TUNNEL, TUNNEL};
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
@@ -209,7 +209,8 @@ impl ActiveTunnels {
             // Close the old TAP first, because an open TAP keeps its namespace alive.
             self.engine.remove_network(*vni);
             self.opened.remove(vni);
-            match open(&netns) {
+            let is_second = self.wanted.second_tunnels.contains_key(vni);
+            match open(&netns, if is_second { SECOND_TUNNEL } else { TUNNEL }) {
                 Ok((tap, id)) => {
                     self.engine.add_network(*vni, tap);
                     self.opened.insert(*vni, id);
@@ -228,14 +229,16 @@ impl ActiveTunnels {
         };
         let remote_macs = self.wanted.networks.get(&vni).into_iter().flatten();
         let remote_macs: HashMap<_, _> = remote_macs.filter_map(behind).collect();
-        self.engine.set_remote_macs(vni, remote_macs);
+        let plain = self.wanted.second_tunnels.get(&vni).into_iter().flatten();
+        let unflooded = plain.filter_map(|at| Some(*self.wanted.peers.get(*at)?.id.as_bytes()));
+        self.engine.set_remote_macs(vni, remote_macs, unflooded.collect());
     }
 }
 
-fn open(netns: &Path) -> io::Result<(File, FileId)> {
+fn open(netns: &Path, name: &'static str) -> io::Result<(File, FileId)> {
     let netns = Netns::open(netns).map_err(io::Error::other)?;
     let id = FileId::of_open(&netns)?;
-    Ok((netns.run(|| tap::open(TUNNEL, tap::Mode::Tap))??, id))
+    Ok((netns.run(|| tap::open(name, tap::Mode::Tap))??, id))
 }
 
 fn own(own: &LocalTunnelConfig) -> wireguard::LocalConfig {
@@ -278,6 +281,7 @@ mod tests {
                 endpoints: vec![endpoint],
             }],
             networks: BTreeMap::new(),
+            second_tunnels: BTreeMap::new(),
             hub: None,
         };
         let heard = PeerStatus { key, endpoint: Some(at(&nat)), handshake_seconds: Some(1) };

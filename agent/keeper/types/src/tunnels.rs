@@ -17,6 +17,10 @@ pub struct Tunnels {
     /// For the VNI of each encrypted network: every remote MAC address, with the index of its host
     /// in `peers`.
     pub networks: BTreeMap<u32, Vec<(MacAddr, usize)>>,
+    /// The VNIs of the networks whose TAP is [`overlay::SECOND_TUNNEL`]. Each has the indexes of the
+    /// peers that get its multicast through the plain port instead.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub second_tunnels: BTreeMap<u32, Vec<usize>>,
     /// The hub, if these are the tunnels of the link to it. They carry that link instead of networks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hub: Option<NodeId>,

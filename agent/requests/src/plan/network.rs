@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::compose;
 use api::error::Failure;
-use api::types::{ApplyRequest, NetworkRequest};
+use api::types::{ApplyRequest, FieldChange, NetworkRequest};
 use codes::ErrorCode;
 use gossip::{Network, NetworkSettings};
 use ipnet::IpNet;
@@ -194,7 +194,8 @@ impl Planner<'_> {
             ..settings.clone()
         };
         self.notice_kept_discovery(&next, &wanted);
-        if next == *settings {
+        let encrypts = self.encrypts(network, &wanted);
+        if next == *settings && !encrypts {
             return;
         }
         if let Err(refusal) =
@@ -226,13 +227,37 @@ impl Planner<'_> {
         let next = NetworkSettings { requested_by, ..next };
         if self.may_change("network", name, settings.requested_by) {
             let next = NetworkSettings { revision: settings.revision + 1, ..next };
-            let fields = facts::changed(
+            let mut fields = facts::changed(
                 &facts::of_settings(settings, self.state),
                 &facts::of_settings(&next, self.state),
             );
+            if encrypts {
+                let [before, after] = [false, true].map(|value| Some(value.to_string()));
+                fields.push(FieldChange { field: "encrypted".into(), before, after });
+                self.plan.encrypt_networks.push(network.id);
+            }
             self.change("update", "network", (name.clone(), Some(network.id.to_string())), fields);
             self.plan.settings.push(next);
         }
+    }
+
+    /// Whether `wanted` turns a network's encryption on. An earlier release of the project may turn it
+    /// off, which must not prevent a rollback.
+    fn encrypts(&mut self, network: &Network, wanted: &NetworkRequest) -> bool {
+        let name = &network.settings.name;
+        match (network.is_encrypted(), wanted.encrypted) {
+            (false, Some(true)) => {
+                if let Err(refusal) = networks::require_encryption_level(self.state) {
+                    self.problem(refusal.within(format!("network {name}")));
+                }
+                return true;
+            }
+            (true, Some(false)) => self.plan.notices.push(format!(
+                "network {name} stays encrypted, because encryption cannot be undone"
+            )),
+            _ => {}
+        }
+        false
     }
 }
 
@@ -291,10 +316,8 @@ pub(super) fn immutable_differences(network: &Network, wanted: &NetworkRequest) 
     if !wanted.subnets.is_empty() && check::plan(wanted) != body.plan {
         differences.push("its gateways, ranges or reserved addresses differ".into());
     }
-    match (body.encrypted, wanted.encrypted) {
-        (true, Some(false)) => differences.push("it is encrypted".into()),
-        (false, Some(true)) => differences.push("it is not encrypted".into()),
-        _ => {}
+    if body.encrypted && wanted.encrypted == Some(false) {
+        differences.push("it is encrypted".into());
     }
     match (body.internal, wanted.internal) {
         (true, false) => differences.push("it is internal".into()),

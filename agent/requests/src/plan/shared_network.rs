@@ -54,6 +54,9 @@ impl Planner<'_> {
         let ipv4 = wanted.ipv4.or(Some(body.subnet4.is_some()));
         let mut differences =
             immutable_differences(network, &NetworkRequest { ipv4, ..wanted.clone() });
+        if wanted.encrypted == Some(true) && !network.is_encrypted() {
+            differences.push("it is not encrypted".into());
+        }
         let egress = || allowed::egress(self.state, self.requester.node, &wanted.egress).ok();
         let parents = parents::requested(wanted, &has.parents, self.state);
         let settings = [

@@ -248,6 +248,13 @@ impl Transition<'_> {
                 changes.push((entry("updated").detail(detail).unique(&key), cause));
             }
         }
+        if !old.encrypted_later && new.encrypted_later {
+            let cause = self.cause(Kind::NetworkEncryption, id.as_bytes());
+            changes.push((
+                entry("updated").detail("encrypted").unique(format!("{id} encrypted")),
+                cause,
+            ));
+        }
         if !old.removing && new.removing {
             changes.push((entry("removing"), removal()));
         }

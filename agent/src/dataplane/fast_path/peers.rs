@@ -63,7 +63,7 @@ fn vtep(state: &ClusterState, intent: &Intent, peer: NodeId) -> Option<IpAddr> {
     state.nodes.get(&peer)?.participations.iter().find_map(|id| {
         let network = intent.networks.get(&state.networks.get(id)?.body.vni)?;
         let router = network.routers.get(&macs::router(peer, *id))?;
-        (!network.encrypted).then_some(router.vtep)
+        (!network.is_encrypted_to(router.vtep)).then_some(router.vtep)
     })
 }
 

@@ -166,7 +166,8 @@ impl Location {
         narrow.unwrap_or_else(|| match ns {
             NetnsKey::Host => Impact::Everything,
             NetnsKey::Tunnels => {
-                let encrypted = networks.iter().filter(|(_, network)| network.encrypted);
+                let encrypted =
+                    networks.iter().filter(|(_, network)| network.encrypted_port().is_some());
                 Impact::Networks(encrypted.map(|(vni, _)| *vni).collect())
             }
             NetnsKey::Network(vni) => Impact::Networks([*vni].into()),

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use desired::local::LocalNode;
+use desired::peer_paths::{PlainPeers, through_nat};
 use desired::{Desired, DesiredCache, EndpointZones, Inputs, Peers, Unreachable};
 use gossip::{ClusterState, Member, Members, NodeId};
 use imbl::OrdMap;
@@ -43,10 +44,19 @@ impl InputSources {
         last: Option<&Arc<Target>>,
     ) -> Arc<Target> {
         let state = self.states.borrow_and_update().clone();
-        let peers = memory.peers(self.members.borrow_and_update().clone());
+        let members = self.members.borrow_and_update().clone();
+        let peers = memory.peers(members.clone());
         let unreachable = self.unreachable.borrow_and_update().clone();
         let local = (self.local)(&state);
-        let inputs = Inputs { state, peers, direct: memory.direct.clone(), unreachable, local };
+        let inputs = Inputs {
+            peers,
+            direct: memory.direct.clone(),
+            plain: PlainPeers::new(&state, local.id, &members),
+            through_nat: through_nat(&state, local.id, &members, &unreachable),
+            state,
+            unreachable,
+            local,
+        };
         if let Some(last) = last.filter(|last| last.inputs.is_same(&inputs)) {
             return last.clone();
         }

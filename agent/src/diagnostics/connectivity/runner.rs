@@ -11,7 +11,7 @@ use api::types::{Pair, TransportResult};
 use codes::ErrorCode;
 use desired::test_networks::is_test_network;
 use futures_util::future::join_all;
-use gossip::{ClusterState, Endpoint, NetworkId, NodeId, Tag};
+use gossip::{ClusterState, Endpoint, Network, NetworkId, NodeId, Tag};
 use overlay::NetnsKey;
 use overlay::kernel::netns::Netns;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
@@ -45,7 +45,7 @@ pub(crate) async fn probe_peers(
     let (found, answers) = tokio::join!(from_sandbox(joined, network, others), answers);
     let found = found?;
     let state = joined.state();
-    let transport = state.networks.get(&network).map_or(Transport::Vxlan, Transport::of);
+    let transport = Transport::new(state.networks.get(&network).is_some_and(Network::is_encrypted));
     let pair = |(other, gossip_ms): (&NodeId, Option<f64>)| {
         let found = found.iter().find(|found| found.name == name_of(*other));
         let mut pair = Pair {

@@ -25,6 +25,9 @@ pub(crate) struct PeerView {
     /// The peers whose tunnels pass through the hub.
     #[serde(default)]
     relayed: BTreeSet<NodeId>,
+    /// The peers that get WireGuard even on a network that is not encrypted.
+    #[serde(default)]
+    untrusted: BTreeSet<NodeId>,
 }
 
 impl PeerView {
@@ -48,7 +51,13 @@ pub(crate) async fn peer_view(joined: &Joined) -> PeerView {
     let verified =
         members.wait_for(|members| PeerView::from_members(members).behind_nat.is_empty());
     drop(timeout(VERIFICATION, verified).await.map(drop));
-    PeerView { relayed: joined.relayed_peers(), ..PeerView::from_members(&joined.members()) }
+    let members = joined.members();
+    let plain = joined.plain_peers();
+    PeerView {
+        relayed: joined.relayed_peers(),
+        untrusted: members.0.keys().copied().filter(|peer| !plain.contains(*peer)).collect(),
+        ..PeerView::from_members(&members)
+    }
 }
 
 /// The views of the hosts in a test, and of the manager that runs it.
@@ -126,9 +135,15 @@ impl Survey {
         sees(a, b) || sees(b, a) || !has_view && (is_hidden(a, b) || is_hidden(b, a))
     }
 
-    /// Whether the first host sends to the second through the hub.
+    /// Whether two hosts use the hub. A tunnel follows the host that sends directly from behind NAT.
     pub(super) fn is_relayed(&self, (from, to): (NodeId, NodeId)) -> bool {
         self.views.get(&from).is_some_and(|view| view.relayed.contains(&to))
+            && self.views.get(&to).is_none_or(|view| view.relayed.contains(&from))
+    }
+
+    /// Whether the first host encrypts all networks to the second.
+    pub(super) fn is_encrypted(&self, (from, to): (NodeId, NodeId)) -> bool {
+        self.views.get(&from).is_some_and(|view| view.untrusted.contains(&to))
     }
 
     /// Whether two hosts are behind different NAT gateways.
@@ -165,7 +180,11 @@ mod tests {
         let view = |host, direct: &[usize], behind_nat: &[usize]| {
             (
                 cluster.node(host),
-                PeerView { direct: ids(direct), behind_nat: ids(behind_nat), relayed: ids(&[]) },
+                PeerView {
+                    direct: ids(direct),
+                    behind_nat: ids(behind_nat),
+                    ..PeerView::default()
+                },
             )
         };
         let views = [

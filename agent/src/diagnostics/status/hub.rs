@@ -1,6 +1,9 @@
 //! The status of this host's link to the hub.
 
-use api::types::{HubStatus, Problem, Status};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use api::types::{HubStatus, Problem, Status, Tunnel};
 use codes::ProblemCode;
 use gossip::{ClusterState, Hub};
 use keeper::client;
@@ -9,7 +12,8 @@ use super::problem::problem;
 use crate::cluster::joined::Joined;
 use crate::state::Agent;
 
-/// Adds the hub, the members that are reached through it, and the problems of the link.
+/// Adds the hub, the members that are reached through it, and the problems of the link. `status`
+/// must already have its WireGuard tunnels.
 pub(super) async fn report(
     status: &mut Status,
     agent: &Agent,
@@ -27,7 +31,14 @@ pub(super) async fn report(
         return;
     };
     let name = state.node_name(hub.node);
-    let relayed = state.node_names(joined.relayed_peers());
+    let mut relayed = state.node_names(joined.relayed_peers());
+    if state.has_untrusted_paths {
+        // A tunnel follows a peer that sends directly from behind NAT.
+        let tunnels = status.encryption.iter().flat_map(|encryption| &encryption.tunnels);
+        let direct: BTreeSet<_> =
+            tunnels.filter(|tunnel| is_direct(&state, tunnel)).map(|tunnel| &tunnel.node).collect();
+        relayed.retain(|name| !direct.contains(name));
+    }
     status.hub = Some(HubStatus { node: name.clone(), port: hub.port, relayed });
 
     let listen = agent.config.listen_address(joined.advertise.ip()).ip();
@@ -42,6 +53,11 @@ pub(super) async fn report(
         let message = format!("this host has no WireGuard session with the hub {name}");
         status.problems.push(unreachable(&state, hub, message));
     }
+}
+
+fn is_direct(state: &ClusterState, tunnel: &Tunnel) -> bool {
+    let endpoint = tunnel.endpoint.as_ref().and_then(|text| text.parse::<SocketAddr>().ok());
+    endpoint.is_some_and(|endpoint| !state.relay_subnet().contains(&endpoint.ip().to_canonical()))
 }
 
 /// The problem of a path through the hub that does not work.

@@ -13,7 +13,7 @@ use crate::state::Agent;
 /// Adds the MTUs that the reconciler applies, and their problems.
 pub(super) fn report(status: &mut Status, agent: &Agent) {
     let Some(target) = agent.dataplane.reconcile.targets().borrow().clone() else { return };
-    let Inputs { state, local, .. } = &target.inputs;
+    let Inputs { state, plain, local, .. } = &target.inputs;
     let programmed = &target.desired.intent.networks;
     let mut paths = Vec::new();
     for (peer, path) in &local.paths.peers {
@@ -23,7 +23,9 @@ pub(super) fn report(status: &mut Status, agent: &Agent) {
         let shared = user_networks(state, node.id);
         let affected: Vec<_> = shared
             .filter(|network| programmed.contains_key(&network.body.vni))
-            .filter(|network| unfragmented(network, local, mtu) < IPV6_MIN_MTU)
+            .filter(|network| {
+                unfragmented(local, mtu, plain.encrypts(network, *peer)) < IPV6_MIN_MTU
+            })
             .map(|network| network.settings.name.as_str())
             .collect();
         if path.drops_fragments && !affected.is_empty() {

@@ -3,9 +3,11 @@
 //! Only managers may request other members' results. A report has no text, so a member can falsify
 //! only its own row.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use api::types::{LinkQuality, PeerReachability, ProbeState, Reachability, ReachabilityReport};
+use api::types::{
+    LinkQuality, PathKind, PeerReachability, ProbeState, Reachability, ReachabilityReport,
+};
 use gossip::{MemberState, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +23,8 @@ pub(crate) const PROBE_RESULTS: Call<(), Vec<PeerProbes>> = Call::new("probe_res
 pub(crate) struct PeerProbes {
     peer: NodeId,
     agent: Option<ProbeState>,
+    #[serde(default)]
+    path: Option<PathKind>,
     vxlan: Option<ProbeState>,
     wireguard: Option<ProbeState>,
     /// The loss and latency through VXLAN and through WireGuard.
@@ -32,6 +36,8 @@ pub(crate) struct PeerProbes {
 pub(crate) fn local_probe_results(joined: &Joined) -> Vec<PeerProbes> {
     let members = joined.members();
     let probes = joined.probes.borrow().clone();
+    let plain = joined.plain_peers();
+    let relayed = joined.relayed_peers();
     let of_peer = |(&peer, member): (&NodeId, &gossip::Member)| {
         let agent = match member.state {
             MemberState::Alive => Some(ProbeState::Up),
@@ -49,7 +55,12 @@ pub(crate) fn local_probe_results(joined: &Joined) -> Vec<PeerProbes> {
         let quality = Tunnel::all_to(peer).map(|tunnel| {
             joined.probe_history.borrow().quality(tunnel).filter(|_| !probes.is_down(tunnel))
         });
-        PeerProbes { peer, agent, vxlan, wireguard, quality }
+        let path = match (relayed.contains(&peer), plain.contains(peer)) {
+            (true, _) => PathKind::Relayed,
+            (false, true) => PathKind::Plain,
+            (false, false) => PathKind::Encrypted,
+        };
+        PeerProbes { peer, agent, path: Some(path), vxlan, wireguard, quality }
     };
     members.0.iter().map(of_peer).collect()
 }
@@ -74,9 +85,31 @@ pub(crate) async fn of_cluster(joined: &Joined) -> Reachability {
             None => merged.unsupported.push(state.node_name(node)),
         }
     }
+    if state.hub.is_some() {
+        mark_direct_paths(&mut merged.reports);
+    }
     merged.reports.sort_by(|a, b| a.node.cmp(&b.node));
     merged.unsupported.sort();
     merged
+}
+
+/// Corrects the reports of hosts that know a peer only by its relay address, although it sends to them
+/// directly from behind NAT. Their tunnels follow that peer.
+fn mark_direct_paths(reports: &mut [ReachabilityReport]) {
+    let mut direct = BTreeMap::<String, BTreeSet<String>>::new();
+    for report in reports.iter() {
+        for peer in report.peers.iter().filter(|peer| peer.path == Some(PathKind::Encrypted)) {
+            direct.entry(peer.node.clone()).or_default().insert(report.node.clone());
+        }
+    }
+    for report in reports {
+        let Some(senders) = direct.get(&report.node) else { continue };
+        for peer in report.peers.iter_mut().filter(|peer| senders.contains(&peer.node)) {
+            if peer.path == Some(PathKind::Relayed) {
+                peer.path = Some(PathKind::Encrypted);
+            }
+        }
+    }
 }
 
 /// Builds one node's report, with peer names in place of IDs. It keeps at most one entry for each
@@ -88,10 +121,18 @@ fn report(
 ) -> ReachabilityReport {
     let others = peers.iter().filter(|probes| probes.peer != node);
     let unique: BTreeMap<_, _> = others.map(|probes| (probes.peer, *probes)).collect();
-    let named = |PeerProbes { peer, agent, vxlan, wireguard, quality }| {
+    let named = |PeerProbes { peer, agent, path, vxlan, wireguard, quality }| {
         let node = names.get(&peer)?.clone();
         let [vxlan_quality, wireguard_quality] = quality;
-        Some(PeerReachability { node, agent, vxlan, wireguard, vxlan_quality, wireguard_quality })
+        Some(PeerReachability {
+            node,
+            agent,
+            path,
+            vxlan,
+            wireguard,
+            vxlan_quality,
+            wireguard_quality,
+        })
     };
     ReachabilityReport {
         node: names.get(&node).cloned().unwrap_or_default(),
@@ -113,6 +154,7 @@ mod tests {
         let sent = ids.map(|peer| PeerProbes {
             peer,
             agent: None,
+            path: None,
             vxlan: None,
             wireguard: None,
             quality: [None; 2],

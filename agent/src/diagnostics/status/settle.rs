@@ -40,12 +40,21 @@ pub(crate) async fn of_cluster(agent: &Agent) -> Result<Vec<String>, Failure> {
         *id == joined.id || matches!(state, Some(MemberState::Alive | MemberState::Suspect))
     };
     let nodes: Vec<NodeId> = state.nodes.keys().copied().filter(is_up).collect();
-    let joined = &*joined;
+    Ok(lagging(agent, &joined, nodes, Scope::Proxies).await)
+}
+
+/// Returns the names of the `nodes` that have not caught up in time.
+pub(crate) async fn lagging(
+    agent: &Agent,
+    joined: &Joined,
+    nodes: Vec<NodeId>,
+    scope: Scope,
+) -> Vec<String> {
     let ask = |node: NodeId| async move {
-        Ok(ask(agent, joined, node, Scope::Proxies).await.unwrap_or_else(|e| is_unknown_call(&e)))
+        Ok(ask(agent, joined, node, scope).await.unwrap_or_else(|e| is_unknown_call(&e)))
     };
     let (is_current, _) = fan_out(joined, nodes.clone(), TIMEOUT, ask).await;
-    Ok(state.node_names(nodes.into_iter().filter(|node| is_current.get(node) != Some(&true))))
+    joined.state().node_names(nodes.into_iter().filter(|node| is_current.get(node) != Some(&true)))
 }
 
 /// Why an agent waits for the proxies.

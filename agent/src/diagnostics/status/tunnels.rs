@@ -23,6 +23,8 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
         format!("{}{at}", state.node_name(*id))
     };
     let (members, probes) = (joined.members(), joined.probes.borrow().clone());
+    let plain = joined.plain_peers();
+    let relayed = joined.relayed_peers();
     let own = shown(&joined.id);
     let lead = format!(
         "let a manager with a public address relay for them: overlayd cluster set hub={}; see docs/guides/connect-through-nat.md",
@@ -37,8 +39,9 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
             continue;
         }
         let other = shown(id);
-        let all_encrypted = all_encrypted(state, joined.id, *id);
-        let is_relayed = state.is_relayed(*id, member);
+        let all_encrypted =
+            shared_networks(state, joined.id, *id).all(|network| plain.encrypts(network, *id));
+        let is_relayed = relayed.contains(id);
         let is_hidden = member.address.or(member.direct).is_none();
         if let Some(hub) = state.hub.as_ref().filter(|_| is_relayed) {
             let via = state.node_name(hub.node);
@@ -115,12 +118,7 @@ pub(super) fn flapping(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
     waiting.collect()
 }
 
-/// Whether all networks that the two nodes share are encrypted.
-fn all_encrypted(state: &ClusterState, one: NodeId, other: NodeId) -> bool {
-    shared_networks(state, one, other).all(|network| network.body.encrypted)
-}
-
-/// The WireGuard status, dropped frames by reason, and problems. `None` without encrypted networks,
+/// The WireGuard status, dropped frames by reason, and problems. `None` without an encrypted port,
 /// or if the kernel or the keeper cannot be queried.
 pub(super) async fn encryption(
     agent: &Agent,
@@ -140,11 +138,13 @@ pub(super) async fn encryption(
     };
     let state = joined.state();
     let relayed = joined.relayed_peers();
+    let plain = joined.plain_peers();
     let mut tunnels = Vec::new();
     let mut problems = Vec::new();
     for node in state.nodes.values() {
         let Some(peer) = node.tunnel.and_then(|key| peers.get(&key.0)) else { continue };
-        if !shared_networks(&state, joined.id, node.id).any(|network| network.body.encrypted) {
+        let mut shared = shared_networks(&state, joined.id, node.id);
+        if !shared.any(|network| !network.body.is_physical() && plain.encrypts(network, node.id)) {
             continue;
         }
         let name = state.node_name(node.id);
@@ -157,7 +157,7 @@ pub(super) async fn encryption(
         if peer.handshake.is_none() && has_failed && is_heard && !relayed.contains(&node.id) {
             let port = state.genesis.wireguard_port;
             let message = format!(
-                "encrypted networks do not reach {name}, although the host is up: check that UDP port {port} is open in both directions"
+                "encrypted traffic does not reach {name}, although the host is up: check that UDP port {port} is open in both directions"
             );
             problems.push(
                 problem(ProblemCode::EncryptionBlocked, message, &port_hint(port))

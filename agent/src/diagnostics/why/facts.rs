@@ -219,6 +219,9 @@ pub(crate) struct HostFacts {
     /// The peers whose tunnels pass through the hub.
     #[serde(default)]
     pub(super) relayed: BTreeSet<NodeId>,
+    /// The peers that get WireGuard even on a network that is not encrypted.
+    #[serde(default)]
+    pub(super) untrusted: BTreeSet<NodeId>,
     pub(super) forward_drops: Vec<ForwardDrop>,
     /// The chain that drops the tunnel's UDP port. It is looked for only if a peer's probes do not
     /// arrive.

@@ -115,18 +115,16 @@ pub(crate) async fn host_facts(agent: &Agent, joined: &Joined, query: &HostQuery
     let probe_error =
         tunnels.iter().find_map(|result| Some(Chain(result.as_ref().err()?).to_string()));
     let tunnels: Vec<_> = tunnels.into_iter().flatten().flatten().collect();
-    let lost = || tunnels.iter().map(|(_, probe)| probe).filter(|probe| probe.micros.is_none());
-    let has_lost = lost().next().is_some();
-    let misses_probes = lost().any(|probe| !probe.received_small);
+    let lost = || tunnels.iter().filter(|(_, probe)| probe.micros.is_none());
+    let plain = joined.plain_peers();
+    let is_encrypted = |peer: NodeId| network.is_some_and(|network| plain.encrypts(network, peer));
     let wireguard_is_stopped = async {
-        network.is_some_and(|network| network.body.encrypted)
+        lost().any(|(peer, _)| is_encrypted(*peer))
             && !agent.dataplane.wireguard_in_kernel
-            && has_lost
             && !keeper_responds(agent).await
     };
-    let port = network
-        .filter(|_| misses_probes)
-        .map(|network| tunnels::Transport::of(network).port(&state));
+    let unheard = lost().find(|(_, probe)| !probe.received_small);
+    let port = unheard.map(|(peer, _)| tunnels::Transport::new(is_encrypted(*peer)).port(&state));
     let input_drop = async { input_drop(joined, port?).await };
     let (wireguard_is_stopped, input_drop) = tokio::join!(wireguard_is_stopped, input_drop);
     let unreachable = agent.backends.unreachable.borrow().clone();
@@ -145,6 +143,7 @@ pub(crate) async fn host_facts(agent: &Agent, joined: &Joined, query: &HostQuery
         wireguard_is_stopped,
         avoided: peers().filter(is_avoided).collect(),
         relayed: peers().filter(|peer| relayed.contains(peer)).collect(),
+        untrusted: peers().filter(|peer| !plain.contains(*peer)).collect(),
         forward_drops: forward_drops(agent),
         input_drop,
         conntrack,

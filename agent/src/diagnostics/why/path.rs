@@ -124,7 +124,9 @@ impl Path {
         let network = self.network.and_then(|id| state.networks.get(&id));
         let Some(network) = network.filter(|_| self.port.is_some()) else { return Vec::new() };
         match self.forwarder {
-            Some(_) if network.body.encrypted => return Vec::new(),
+            Some(_) if !desired::peer_paths::has_plain_port(state, network, node) => {
+                return Vec::new();
+            }
             Some((exit, Direction::Outbound)) => {
                 let is_eligible = exit == self.origin
                     && !self.is_restricted

@@ -13,6 +13,7 @@ use deploy::{
     AddOptions, HostKeyPolicy, Manager, NewCluster, NewHost, Output, SshOptions, SshUrl, Stream,
     UpgradeOptions,
 };
+use gossip::TrustedRanges;
 
 use super::recovery::pending::KeyFiles;
 use crate::node_lookup::find;
@@ -49,6 +50,10 @@ pub struct AddArgs {
     /// 10.128.0.0/9,24]
     #[arg(long, value_name = "CIDR[,PREFIX]", requires = "init")]
     pool: Option<String>,
+    /// Underlay ranges within which the new cluster does not encrypt traffic, comma-separated: private,
+    /// or a CIDR range; or none [default: private]
+    #[arg(long, value_name = "LIST", requires = "init")]
+    trusted: Option<TrustedRanges>,
     /// Where to write the recovery key on this machine [default: overlayd-recovery-CLUSTER.key in
     /// the home directory]
     #[arg(long, value_name = "FILE", requires = "init")]
@@ -95,10 +100,11 @@ pub(super) async fn add(client: &Client, mut args: AddArgs, io: &mut Io<'_>) -> 
     let has_terminal = stdin().is_terminal() && stderr().is_terminal();
     let name = args.name;
     let pool = args.pool;
+    let trusted = args.trusted.as_ref().map(ToString::to_string);
     let manager = Manager::for_client(client);
     let options = AddOptions {
         hosts: new_hosts(&args.destinations, &args.advertise)?,
-        init: key_files.as_ref().map(|recovery| NewCluster { name, pool, recovery }),
+        init: key_files.as_ref().map(|recovery| NewCluster { name, pool, trusted, recovery }),
         release: args.from,
         role: args.role,
         host_keys: HostKeyPolicy {

@@ -2,9 +2,11 @@
 
 use api::client::Client;
 use api::error::Failure;
-use api::types::{HubStatus, RaisedLevel, SettingsRequest};
-use gossip::{ParseWorkerPermissionsError, WorkerPermissions};
+use api::text::some_of;
+use api::types::{HubStatus, RaiseLevelRequest, RaisedLevel, SettingsRequest};
+use gossip::{ParseWorkerPermissionsError, TrustedRanges, WorkerPermissions};
 
+use crate::agent_level::require_path_encryption;
 use crate::terminal::output::{Io, ShowFormat};
 
 /// Commands on the cluster as a whole.
@@ -12,7 +14,9 @@ use crate::terminal::output::{Io, ShowFormat};
 pub enum ClusterCommand {
     /// Change a cluster setting, on a manager
     Set {
-        /// `encrypted=BOOL` sets whether new networks are encrypted by default. `workers-may=LIST`
+        /// `trusted=LIST` replaces the underlay ranges within which traffic is not encrypted: private
+        /// (the default), or a CIDR range; or none. `encrypted=BOOL` sets whether new networks are
+        /// encrypted even there. `workers-may=LIST`
         /// replaces the worker permissions: networks=NUMBER (own that many networks each), serve
         /// (run backends of other nodes' services that list no nodes), services (create services),
         /// ports (publish ports on all nodes), names (assign DNS names with a dot), discovery
@@ -24,8 +28,16 @@ pub enum ClusterCommand {
     /// Finish an upgrade: raise the cluster's protocol level, on a manager
     ///
     /// Raises it to the highest level that every host supports. This cannot be undone: afterwards
-    /// no host can be rolled back to a version below that level.
-    RaiseLevel(ShowFormat),
+    /// no host can be rolled back to a version below that level. Level 7 encrypts every path
+    /// that is not trusted, after a test of its tunnel.
+    RaiseLevel {
+        /// Underlay ranges within which traffic is not encrypted, comma-separated: private, or a CIDR
+        /// range; or none [default: private]
+        #[arg(long, value_name = "LIST")]
+        trusted: Option<TrustedRanges>,
+        #[command(flatten)]
+        format: ShowFormat,
+    },
 }
 
 pub(crate) async fn run(
@@ -35,20 +47,38 @@ pub(crate) async fn run(
 ) -> anyhow::Result<u8> {
     match command {
         ClusterCommand::Set { setting } => set(client, setting, io).await,
-        ClusterCommand::RaiseLevel(format) => {
-            let text = |&RaisedLevel { level, previous }: &RaisedLevel| match level == previous {
-                true => format!("The cluster is already at protocol level {level}.\n"),
-                false => {
-                    format!("Raised the cluster's protocol level from {previous} to {level}.\n")
-                }
-            };
-            format.print(&client.raise_level().await?, text, io)
+        ClusterCommand::RaiseLevel { trusted, format } => {
+            let trusted = trusted.as_ref().map(ToString::to_string);
+            if trusted.is_some() {
+                require_path_encryption(client).await?;
+            }
+            format.print(&client.raise_level(&RaiseLevelRequest { trusted }).await?, raised, io)
         }
     }
 }
 
+fn raised(RaisedLevel { level, previous, encrypted }: &RaisedLevel) -> String {
+    if level == previous {
+        return format!("The cluster is already at protocol level {level}.\n");
+    }
+    let mut text = format!("Raised the cluster's protocol level from {previous} to {level}.\n");
+    if !encrypted.is_empty() {
+        let hosts = some_of(encrypted);
+        text.push_str(&format!(
+            "Traffic to and from the untrusted addresses of {hosts} is now encrypted.\n"
+        ));
+    }
+    text
+}
+
 async fn set(client: &Client, setting: SettingsRequest, io: &mut Io<'_>) -> anyhow::Result<u8> {
+    if setting.trusted.is_some() {
+        require_path_encryption(client).await?;
+    }
     client.set(&setting).await?;
+    if let Some(trusted) = setting.trusted {
+        io.answer(&format!("trusted={trusted}\n"))?;
+    }
     if let Some(workers_may) = setting.workers_may {
         io.answer(&format!("workers-may={workers_may}\n"))?;
     }
@@ -86,10 +116,15 @@ fn parse_setting(text: &str) -> Result<SettingsRequest, String> {
             let encrypted = value.parse().map_err(|_| "encrypted must be true or false")?;
             Ok(SettingsRequest { encrypted: Some(encrypted), ..SettingsRequest::default() })
         }
+        Some(("trusted", value)) => {
+            let trusted = value.parse::<TrustedRanges>().map_err(|error| error.to_string())?;
+            Ok(SettingsRequest { trusted: Some(trusted.to_string()), ..SettingsRequest::default() })
+        }
         Some(("hub", "")) => Err("name a manager, or use hub=none".into()),
         Some(("hub", value)) => {
             Ok(SettingsRequest { hub: Some(value.into()), ..SettingsRequest::default() })
         }
-        _ => Err("unknown setting; use encrypted=BOOL, hub=NODE or workers-may=LIST".into()),
+        _ => Err("unknown setting; use encrypted=BOOL, hub=NODE, trusted=LIST or workers-may=LIST"
+            .into()),
     }
 }

@@ -62,6 +62,7 @@ fn render(pairs: &[Pair], throughput: bool) -> String {
         let of_transports = pair.transports.iter().filter_map(|result| result.wrong.clone());
         pair.wrong.clone().into_iter().chain(of_transports).collect()
     }));
+    text.push_str(&kinds(pairs));
     let skipped = lines(pairs, |pair| rows(pair).into_iter().filter_map(|r| r.skipped).collect());
     if !skipped.is_empty() {
         text.push_str(&format!("\nSkipped:\n{skipped}"));
@@ -71,6 +72,20 @@ fn render(pairs: &[Pair], throughput: bool) -> String {
         text.push_str(&format!("\nNarrow underlay paths, with their MTU:\n{narrow}"));
     }
     text
+}
+
+/// Counts the tested paths that are plain, encrypted and relayed.
+fn kinds(pairs: &[Pair]) -> String {
+    let tested: Vec<_> = pairs.iter().filter(|pair| !pair.transports.is_empty()).collect();
+    let relayed = tested.iter().filter(|pair| pair.via.is_some()).count();
+    let encrypted = tested.iter().filter(|pair| pair.encrypted && pair.via.is_none()).count();
+    let plain = tested.len() - relayed - encrypted;
+    if tested.is_empty() {
+        return String::new();
+    }
+    format!(
+        "\nPaths: {plain} plain, {encrypted} encrypted, {relayed} relayed. A plain path uses wireguard only for encrypted networks.\n"
+    )
 }
 
 /// One line for each distinct remark about a pair.

@@ -12,6 +12,7 @@ pub(super) fn describe(reason: &str, frames: u64) -> String {
         "unknown_station" => "for a container or host that had just left an encrypted network",
         "not_sealed_for_us" => "that WireGuard could not decrypt, as after a tunnel has closed",
         "not_a_member" => "of VXLAN from a host outside the cluster",
+        "untrusted_address" => "of unencrypted VXLAN from or to an address that is not trusted",
         "forged_tunnel" => "sent to a tunnel port by a container or a local process",
         "encrypted_in_clear" => "sent unencrypted to the port of encrypted networks",
         "refused_by_policy" => "denied by a policy",

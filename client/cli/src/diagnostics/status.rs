@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use api::client::Client;
 use api::types::{
-    Convergence, DataPlane, Encryption, FastPathStatus, HostNames, PeerQuality, Status,
+    Convergence, DataPlane, Encryption, FastPathStatus, HostNames, PathStatus, PeerQuality, Status,
 };
 use codes::ErrorCode;
 
@@ -58,6 +58,18 @@ async fn cluster_status(client: &Client, io: &mut Io<'_>) -> anyhow::Result<Stat
         io.explain(&format!("Only the problems that this host sees are shown; {limit}.\n"))?;
     }
     Ok(status)
+}
+
+/// One line for each kind of path, and one for the trusted ranges.
+fn paths(status: &PathStatus) -> Vec<String> {
+    let kinds = [
+        ("cleartext", &status.cleartext),
+        ("encrypted", &status.encrypted),
+        ("plain", &status.plain),
+    ];
+    let used = kinds.into_iter().filter(|(_, nodes)| !nodes.is_empty());
+    let lines = used.map(|(kind, nodes)| format!("{kind}: {}", api::text::some_of(nodes)));
+    lines.chain(status.trusted.iter().map(|ranges| format!("trusted ranges: {ranges}"))).collect()
 }
 
 fn fast_path(state: &FastPathStatus) -> String {
@@ -122,6 +134,9 @@ fn render(status: &Status) -> String {
             for limit in &state.limits {
                 fields.field("", limit);
             }
+        }
+        for (at, line) in status.paths.iter().flat_map(paths).enumerate() {
+            fields.field(if at == 0 { "paths" } else { "" }, line);
         }
         if let Some(encryption) = &status.encryption {
             fields.field("encryption", tunnels(encryption));

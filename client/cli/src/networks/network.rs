@@ -13,7 +13,7 @@ use clap::{ArgAction, Subcommand};
 use ipnet::IpNet;
 
 use super::endpoint;
-use crate::agent_level::require_level_4;
+use crate::agent_level::{require_level_4, require_path_encryption};
 use crate::services::listings::{self, ListArgs};
 use crate::terminal::output::{
     Fields, Io, ListFormat, ShowFormat, Table, id_cell, labels, list, list_or_none, optional,
@@ -114,7 +114,7 @@ pub struct CreateArgs {
     /// and Homepage, comma-separated
     #[arg(long, value_name = "PREFIXES", value_delimiter = ',', requires = "discovery")]
     discovery_labels: Option<Vec<String>>,
-    /// Encrypt traffic between hosts with WireGuard [default: the cluster's setting, initially
+    /// Encrypt traffic even between trusted addresses [default: the cluster's setting, initially
     /// false]
     #[arg(long, optional_bool())]
     encrypted: Option<bool>,
@@ -162,12 +162,15 @@ impl OptionalBool for clap::Arg {
 /// The settings that `overlayd network update` changes.
 #[derive(Debug, clap::Args)]
 pub struct UpdateArgs {
+    /// Encrypt traffic even between trusted addresses, permanently
+    #[arg(long, optional_bool())]
+    encrypted: Option<bool>,
     /// Resolve names to IPv4 addresses only
     #[arg(long, optional_bool())]
     ipv4_only_dns: Option<bool>,
     /// List the containers of all hosts for proxies, on a read-only Docker API at
     /// /run/overlayd/discovery/NETWORK/docker.sock
-    #[arg(long, optional_bool(), required_unless_present_any = ["ipv4_only_dns", "discovery_labels"])]
+    #[arg(long, optional_bool(), required_unless_present_any = ["encrypted", "ipv4_only_dns", "discovery_labels"])]
     discovery: Option<bool>,
     /// Replace the additional label prefixes that discovery shows, comma-separated; "" for none
     #[arg(long, value_name = "PREFIXES", value_delimiter = ',')]
@@ -204,12 +207,15 @@ pub(crate) async fn run(
             format.print(&detail, details, io)
         }
         NetworkCommand::Update { network, settings } => {
-            let UpdateArgs { ipv4_only_dns, discovery, discovery_labels } = settings;
+            let UpdateArgs { encrypted, ipv4_only_dns, discovery, discovery_labels } = settings;
             let discovery_labels = discovery_labels.map(prefixes);
             if discovery.is_some() || discovery_labels.is_some() {
                 require_level_4(client, "discovery").await?;
             }
-            let update = NetworkUpdate { ipv4_only_dns, discovery, discovery_labels };
+            if encrypted.is_some() {
+                require_path_encryption(client).await?;
+            }
+            let update = NetworkUpdate { encrypted, ipv4_only_dns, discovery, discovery_labels };
             client.update_network(&network, &update).await?;
             io.answer(&format!("{network}\n"))?;
             Ok(0)

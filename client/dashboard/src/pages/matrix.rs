@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::types::{Node, NodeRole, PeerReachability, ProbeState, Reachability};
+use api::types::{Node, NodeRole, PathKind, PeerReachability, ProbeState, Reachability};
 use maud::{Markup, html};
 
 use super::widgets::{Tone, badge, gaps, missing};
@@ -68,6 +68,7 @@ pub(super) fn render(matching: &[&Node], all: &[Node], reachability: &Reachabili
             span { i.cell.warn {} "degraded" }
             span { i.cell.bad {} "down" }
             span { i.cell {} "no report" }
+            span { "P plain, E encrypted, R relayed" }
             span.push { "From each row to each column, by the agents' own probes." }
         }
     }
@@ -88,9 +89,19 @@ fn cell(paths: &Paths<'_>, from: &str, to: &str) -> Markup {
             None => { td {} }
             // In a large matrix, only cells with a problem get a tooltip. With 10,000 cells,
             // tooltips would be most of the page.
-            Some(peer) if tone(peer) > Tone::Warn && paths.len() > MAX_SPACIOUS.pow(2) => { td class=(tone(peer)) {} }
-            Some(peer) => { td class=(tone(peer)) title={ (from) " → " (to) ": " (describe(peer)) } {} }
+            Some(peer) if tone(peer) > Tone::Warn && paths.len() > MAX_SPACIOUS.pow(2) => { td class=(tone(peer)) { (initial(peer)) } }
+            Some(peer) => { td class=(tone(peer)) title={ (from) " → " (to) ": " (describe(peer)) } { (initial(peer)) } }
         }
+    }
+}
+
+/// The letter for a path's kind. A fault's cell has room only for its symbol.
+fn initial(peer: &PeerReachability) -> &'static str {
+    match peer.path.filter(|_| tone(peer) > Tone::Warn) {
+        Some(PathKind::Plain) => "P",
+        Some(PathKind::Encrypted) => "E",
+        Some(PathKind::Relayed) => "R",
+        None => "",
     }
 }
 
@@ -131,7 +142,12 @@ fn describe(peer: &PeerReachability) -> String {
             quality.map(|quality| format!(" ({quality})")).unwrap_or_default()
         )
     });
-    parts.collect::<Vec<_>>().join(", ")
+    let path = peer.path.map(|path| match path {
+        PathKind::Plain => "plain path".to_owned(),
+        PathKind::Encrypted => "encrypted path".to_owned(),
+        PathKind::Relayed => "relayed path".to_owned(),
+    });
+    parts.chain(path).collect::<Vec<_>>().join(", ")
 }
 
 const MAX_HOSTS: usize = 100;
@@ -158,6 +174,7 @@ mod tests {
             let peer = PeerReachability {
                 node: "h".into(),
                 agent: Some(agent),
+                path: None,
                 vxlan,
                 wireguard,
                 vxlan_quality: None,

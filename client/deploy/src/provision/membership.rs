@@ -42,6 +42,8 @@ pub struct NewCluster<'a> {
     pub name: Option<String>,
     /// The address pool, as `CIDR[,PREFIX]`.
     pub pool: Option<String>,
+    /// Its trusted ranges.
+    pub trusted: Option<String>,
     /// Where its recovery key goes.
     pub recovery: &'a dyn RecoveryStore,
 }
@@ -68,6 +70,7 @@ impl NewCluster<'_> {
             pool: self.pool.clone(),
             workers_may: None,
             encrypted: false,
+            trusted: self.trusted.clone(),
         };
         let answer = client.init(&request).await.inspect_err(|error| {
             if !is_resumed && matches!(error, ClientError::Refused(_)) {

@@ -110,6 +110,13 @@ async fn upgrade(
             "the protocol level is unchanged; `overlayd cluster raise-level` enables the new \
              features, and prevents a rollback",
         );
+        let problems = client.status().await?.problems;
+        if problems.iter().any(|problem| problem.code == ProblemCode::Cleartext.as_str()) {
+            output.notice(
+                "container traffic crosses public paths in cleartext until you run `overlayd \
+                 cluster raise-level`",
+            );
+        }
     }
     Ok(())
 }

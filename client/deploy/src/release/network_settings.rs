@@ -25,6 +25,7 @@ pub(crate) fn after(request: &ApplyRequest, existing: &[Network]) -> NetworkSett
         let stated = stated(wanted);
         let kept = find(existing, wanted).map_or_else(|| defaults(wanted), current);
         let settings = NetworkUpdate {
+            encrypted: None,
             ipv4_only_dns: stated.ipv4_only_dns.or(kept.ipv4_only_dns),
             discovery: stated.discovery.or(kept.discovery),
             discovery_labels: stated.discovery_labels.or(kept.discovery_labels),
@@ -122,6 +123,7 @@ fn stated(wanted: &NetworkRequest) -> NetworkUpdate {
         || wanted.ipv4 == Some(false)
         || wanted.subnets.iter().any(|subnet| subnet.addr().is_ipv6());
     NetworkUpdate {
+        encrypted: None,
         ipv4_only_dns: wanted.ipv4_only_dns.or(asks_for_ipv6.then_some(false)),
         discovery: wanted.discovery,
         discovery_labels: wanted.discovery_labels.clone(),
@@ -132,6 +134,7 @@ fn stated(wanted: &NetworkRequest) -> NetworkUpdate {
 fn defaults(wanted: &NetworkRequest) -> NetworkUpdate {
     let is_overlay = wanted.driver.as_deref().is_none_or(|driver| driver == "overlay");
     NetworkUpdate {
+        encrypted: None,
         ipv4_only_dns: Some(is_overlay && wanted.ipv6.is_none()),
         discovery: Some(false),
         discovery_labels: Some(BTreeSet::new()),
@@ -140,6 +143,7 @@ fn defaults(wanted: &NetworkRequest) -> NetworkUpdate {
 
 fn current(network: &Network) -> NetworkUpdate {
     NetworkUpdate {
+        encrypted: None,
         ipv4_only_dns: Some(network.ipv4_only_dns),
         discovery: Some(network.discovery),
         discovery_labels: Some(network.discovery_labels.clone()),

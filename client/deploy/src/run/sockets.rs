@@ -159,7 +159,7 @@ pub(super) async fn enable_discovery(
         let update = NetworkUpdate {
             discovery: Some(true),
             discovery_labels: Some(network.discovery_labels.into_iter().chain(added).collect()),
-            ipv4_only_dns: None,
+            ..NetworkUpdate::default()
         };
         cluster.retry(|| cluster.agent.update_network(&network.id, &update)).await?;
         cluster.output.explain(&format!("network {}: updated its discovery", network.name));

@@ -5,12 +5,12 @@ use integration::{Lab, Namespace};
 
 /// A router with symmetric NAT. It has the public address of its first host, and every site uses
 /// the private range 10.77.0.0/24.
-pub(super) struct Site {
+pub(crate) struct Site {
     router: Namespace,
 }
 
 impl Site {
-    pub(super) fn new(lab: &Lab, hosts: &[usize]) -> Result<Self> {
+    pub(crate) fn new(lab: &Lab, hosts: &[usize]) -> Result<Self> {
         let router = lab.namespace(&format!("nat{}", hosts[0]))?;
         let (first, gateway) = (lab.host(hosts[0]), lab.router());
         first.namespace().ip(&["link", "set", "eth0", "netns", &name_of(&router)?])?;
@@ -61,7 +61,7 @@ impl Site {
     }
 
     /// Whether a host has sent VXLAN to the internet.
-    pub(super) fn has_sent_vxlan(&self) -> Result<bool> {
+    pub(crate) fn has_sent_vxlan(&self) -> Result<bool> {
         let counter = self.router.exec(&["nft", "list counter ip ovt-nat vxlan"])?;
         Ok(!counter.contains("packets 0 "))
     }

@@ -164,6 +164,8 @@ impl Mesh {
             services: services.iter().collect(),
             router: router(host),
             routers: peers.map(router).collect(),
+            tunnel: "vx0",
+            encrypted_routers: None,
             beyond: Vec::new(),
         };
         [network(&network_of), bridge(&network_of)]
@@ -195,6 +197,8 @@ impl Mesh {
                         .filter(|(p, _)| p != host)
                         .map(|(p, _)| router(p))
                         .collect(),
+                    tunnel: "vx0",
+                    encrypted_routers: None,
                     beyond: Vec::new(),
                 };
                 inet = network(&peers);

@@ -7,7 +7,8 @@ use crate::input::Peers;
 use crate::layout;
 
 const LIMIT: PathLimit = PathLimit { unfragmented: 1300, ipv4: 1300, ipv6: 1300 };
-const MESH: Mesh = Mesh { mark: 1, neighbour: std::net::Ipv6Addr::LOCALHOST, mac: MacAddr([2; 6]) };
+const MESH: Mesh =
+    Mesh { mark: 1, neighbour: std::net::Ipv6Addr::LOCALHOST, mac: MacAddr([2; 6]), second: None };
 
 fn peer(device: u8) -> Peer {
     Peer { device: device.into(), source: address(9), is_bridged: false }

@@ -149,6 +149,7 @@ fn port(flags: &[InfoBridgePort]) -> Port {
         match flag {
             InfoBridgePort::Learning(on) => port.learning = *on,
             InfoBridgePort::NeighSupress(on) => port.neigh_suppress = *on,
+            InfoBridgePort::Isolated(on) => port.isolated = *on,
             InfoBridgePort::UnicastFlood(on) => port.unicast_flood = *on,
             InfoBridgePort::MulticastFlood(on) => port.multicast_flood = *on,
             InfoBridgePort::BroadcastFlood(on) => port.broadcast_flood = *on,

@@ -217,6 +217,7 @@ pub(crate) fn set_port(index: u32, port: Port) -> LinkMessage {
             InfoBridgePort::UnicastFlood(port.unicast_flood),
             InfoBridgePort::MulticastFlood(port.multicast_flood),
             InfoBridgePort::BroadcastFlood(port.broadcast_flood),
+            InfoBridgePort::Isolated(port.isolated),
         ])),
     ]));
     message

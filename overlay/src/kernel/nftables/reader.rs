@@ -460,13 +460,16 @@ mod tests {
         let underlay = Underlay {
             address: [192, 0, 2, 1].into(),
             vpn_peers: Default::default(),
+            trusted: None,
             gossip_port: 7947,
             ports: Ports { vxlan: 7948, wireguard: 7949, encrypted: 7950 },
         };
         let run = async |script: &str| nft_program::run(&ns, script.into()).await.expect("written");
         run("table inet theirs { chain a { counter; }; }").await;
         let mut socket = Netfilter::open(&ns).await.expect("a socket");
-        for (family, ours) in [(Family::Inet, host(&underlay)), (Family::Bridge, guards())] {
+        for (family, ours) in
+            [(Family::Inet, host(&underlay)), (Family::Bridge, guards(crate::TUNNEL))]
+        {
             let mut table = Table { shape: Shape::Rules(ours), elements: Elements::new() };
             table.merge(&services());
             let mut seen =

@@ -67,12 +67,18 @@ impl Lab {
 impl Host {
     fn publish(&mut self, services: &[Service]) {
         let network = self.network(APP);
-        network.mesh =
-            Some(Mesh { mark: MESH_MARK, neighbour: PLACEHOLDER_NEIGHBOUR, mac: PLACEHOLDER_MAC });
+        network.mesh = Some(Mesh {
+            mark: MESH_MARK,
+            neighbour: PLACEHOLDER_NEIGHBOUR,
+            mac: PLACEHOLDER_MAC,
+            second: None,
+        });
         let inside = loadbalancer::Network {
             services: services.iter().collect(),
             router: network.router_mac,
             routers: network.routers.keys().copied().collect(),
+            tunnel: "vx0",
+            encrypted_routers: None,
             beyond: Vec::new(),
         };
         let tables = [loadbalancer::network(&inside), loadbalancer::bridge(&inside)];

@@ -110,7 +110,7 @@ impl Hosts {
         let endpoints = vec![peer];
         engine.set_peers(vec![Peer { id: OTHER, key, address: inner(other), endpoints }]);
         engine.add_network(VNI, tap);
-        engine.set_remote_macs(VNI, HashMap::from([(mac_of(other), OTHER)]));
+        engine.set_remote_macs(VNI, HashMap::from([(mac_of(other), OTHER)]), [].into());
         engine
     }
 
@@ -282,7 +282,7 @@ fn unauthenticated_and_spoofed_frames_are_dropped() {
     assert_eq!((drops.unsealed - before.unsealed, drops.foreign), (7 * 6, 0));
 
     // With no MAC assigned to the peer, all of its frames count as spoofed.
-    second.set_remote_macs(VNI, HashMap::new());
+    second.set_remote_macs(VNI, HashMap::new(), [].into());
     assert!(!hosts.ping("-c 1 -W 1 10.0.0.2"));
     assert!(second.status().unwrap().drops.foreign > 0);
 }

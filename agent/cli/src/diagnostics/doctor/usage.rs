@@ -60,19 +60,21 @@ impl Usage {
         let is_known = networks.is_some();
         let mut networks = networks.unwrap_or_default();
         networks.retain(|network| ours.uplinks.contains(&uplink_name(network.vni)));
-        let has_remote_endpoint = |network: &Network| {
-            let mut on_it = endpoints.iter().flatten().filter(|e| e.network == network.name);
-            on_it.any(|endpoint| node.is_some_and(|node| node.name != endpoint.node))
+        let paths = status.and_then(|status| status.paths.as_ref());
+        let has_remote_endpoint = |network: &Network, encrypted: bool| {
+            let is_encrypted = |host: &String| {
+                network.encrypted || paths.is_some_and(|paths| paths.encrypted.contains(host))
+            };
+            let on_it = endpoints.iter().flatten().filter(|e| e.network == network.name);
+            let mut remote = on_it.filter(|e| node.is_some_and(|node| node.name != e.node));
+            remote.any(|endpoint| is_encrypted(&endpoint.node) == encrypted)
         };
         // The cluster's ports may differ from this host's configuration, so a port is treated as
         // used only if it is bound.
         let tunnel = |port, purpose, encrypted| {
-            let mut carried = networks.iter().filter(|network| network.encrypted == encrypted);
-            UnderlayPort {
-                port,
-                purpose,
-                is_used: carried.any(has_remote_endpoint) && is_bound(port),
-            }
+            let has_traffic =
+                networks.iter().any(|network| has_remote_endpoint(network, encrypted));
+            UnderlayPort { port, purpose, is_used: has_traffic && is_bound(port) }
         };
         let advertised = node.and_then(|node| node.address.as_ref()?.parse::<SocketAddr>().ok());
         let gossip = advertised.map_or(config.ports.gossip, |address| address.port());
@@ -84,8 +86,8 @@ impl Usage {
                 purpose: "gossip",
                 is_used: misses_peers && is_bound(gossip),
             },
-            tunnel(config.ports.vxlan, "unencrypted networks", false),
-            tunnel(config.ports.wireguard, "encrypted networks", true),
+            tunnel(config.ports.vxlan, "unencrypted traffic", false),
+            tunnel(config.ports.wireguard, "encrypted traffic", true),
         ];
 
         let mut addresses = current_netns::addresses().unwrap_or_default();

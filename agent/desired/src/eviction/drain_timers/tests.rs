@@ -64,6 +64,8 @@ impl Scene {
             state: Arc::new(self.cluster.state.clone()),
             peers: [(self.cluster.node(1), vec![ip("192.0.2.2")])].into_iter().collect(),
             direct: Default::default(),
+            plain: Default::default(),
+            through_nat: Default::default(),
             unreachable: Arc::new(self.unreachable.clone()),
             local: self.local.clone(),
         };

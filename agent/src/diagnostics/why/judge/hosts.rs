@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use gossip::NodeId;
 
 use super::Judge;
-use crate::cluster::tunnels::Transport;
 use crate::diagnostics::why::facts::{Direction, ForwardDrop, InputDrop};
 use crate::diagnostics::why::finding::{Finding, Stage, untrusted};
 
@@ -53,21 +52,25 @@ impl Judge<'_> {
     pub(super) fn input_chains(&self) -> Vec<Finding> {
         let Some(network) = self.overlay_network() else { return Vec::new() };
         let origin = self.path.origin;
-        let port = Transport::of(network).port(self.state);
-        let drops = |node| {
+        let drops = |node, port: u16| {
             let InputDrop { chain, command } = self.facts.host(node).ok()?.input_drop.as_ref()?;
             Some(self.blocked(node, chain, &format!("UDP port {port}"), command))
         };
-        let judge = |peer| match self.probe(origin, peer).map(|probe| probe.micros) {
-            Some(Some(_)) => {
-                Stage::Firewall.ok(format!("UDP port {port} is open between the hosts"))
-            }
-            Some(None) => drops(peer).or_else(|| drops(origin)).unwrap_or_else(|| {
-                Stage::Firewall.not_checked(format!(
+        let judge = |peer| {
+            let port = self.transport(network, peer).port(self.state);
+            match self.probe(origin, peer).map(|probe| probe.micros) {
+                Some(Some(_)) => {
+                    Stage::Firewall.ok(format!("UDP port {port} is open between the hosts"))
+                }
+                Some(None) => {
+                    drops(peer, port).or_else(|| drops(origin, port)).unwrap_or_else(|| {
+                        Stage::Firewall.not_checked(format!(
                     "no rule was found that closes UDP port {port}, but the tunnel does not work"
                 ))
-            }),
-            None => Stage::Firewall.not_checked("the tunnel was not probed"),
+                    })
+                }
+                None => Stage::Firewall.not_checked("the tunnel was not probed"),
+            }
         };
         self.path.peers().into_iter().filter(|peer| !self.is_bypassed(*peer)).map(judge).collect()
     }

@@ -40,6 +40,13 @@ impl Judge<'_> {
         })
     }
 
+    /// The transport on which the origin sends the network's frames to `peer`.
+    pub(super) fn transport(&self, network: &Network, peer: NodeId) -> Transport {
+        let origin = self.facts.host(self.path.origin);
+        let is_untrusted = origin.is_ok_and(|origin| origin.untrusted.contains(&peer));
+        Transport::new(network.is_encrypted() || is_untrusted)
+    }
+
     fn tunnel(&self, network: &Network, peer: NodeId) -> [Finding; 2] {
         let origin = self.path.origin;
         let here = self.state.node_name(origin);
@@ -62,7 +69,8 @@ impl Judge<'_> {
             (Ok(_), None) => return not_programmed(&here),
             (Ok(_), Some(near)) => (near, self.probe(peer, origin)),
         };
-        let port = Transport::of(network).port(self.state);
+        let transport = self.transport(network, peer);
+        let port = transport.port(self.state);
         let direction = |received: fn(&TunnelFacts) -> bool| match (
             received(&near),
             far.as_ref().map(received),
@@ -73,7 +81,10 @@ impl Judge<'_> {
             _ => format!("between {here} and {there}"),
         };
         let is_relayed = self.facts.host(origin).is_ok_and(|host| host.relayed.contains(&peer));
-        let hub = self.state.hub.as_ref().filter(|_| is_relayed);
+        // The tunnel follows a peer that sends directly from behind NAT.
+        let is_direct = transport == Transport::Wireguard
+            && self.facts.host(peer).is_ok_and(|host| !host.relayed.contains(&origin));
+        let hub = self.state.hub.as_ref().filter(|_| is_relayed && !is_direct);
         let via =
             hub.map_or_else(String::new, |hub| format!(" via {}", self.state.node_name(hub.node)));
         let Some(micros) = near.micros else {
@@ -111,7 +122,8 @@ impl Judge<'_> {
                 Ok(_) => Stage::Tunnel.fail(message, hint),
             });
         };
-        let encryption = if network.body.encrypted { "encrypted" } else { "unencrypted" };
+        let encryption =
+            if transport == Transport::Wireguard { "encrypted" } else { "unencrypted" };
         let measured = near.quality.map_or_else(|| millis(micros), |quality| quality.to_string());
         let works = format!("{here} to {there} and back{via}, {encryption}, {measured}");
         let is_mild = near.quality.is_some_and(|quality| quality.lost < quality.sent / 10);

@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::releases::run;
 use crate::deploy::fleet::{Fleet, RUN};
 use crate::deploy::scenario;
+use crate::paths::wire::expect_wire;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
@@ -14,7 +15,40 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         scenario("stack::networks_are_restored_through_the_previous_agent", 1, previous_agent)
             .needs_release(Release::Previous)
             .full_tier(),
+        scenario("stack::a_deployment_encrypts_a_network_in_use", 2, encryption),
     ]
+}
+
+const UNENCRYPTED: &str = r#"
+services:
+  web: {<<: *idle, deploy: {<<: *quick, placement: {constraints: [node.hostname == h1]}}}
+  db:
+    <<: *server
+    environment: {PAGE: db}
+    deploy: {<<: *quick, placement: {constraints: [node.hostname == h2]}}
+networks: {default: {x-overlayd: {encrypted: false}}}
+"#;
+
+fn encryption(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let expect = |marker: &str, is_readable| {
+        let request = format!("curl -sm 5 db/{marker} && curl -sfm 5 db");
+        eventually("web reaches db", RUN, || fleet.exec(1, "web", &request))?;
+        expect_wire(lab, marker, is_readable)
+    };
+    let containers = || anyhow::Ok([fleet.containers("web")?, fleet.containers("db")?]);
+    fleet.stack_deploy(UNENCRYPTED, &[])?.ok()?;
+    let before = containers()?;
+    expect("first-release", true)?;
+
+    let encrypted = UNENCRYPTED.replace("encrypted: false", "encrypted: true");
+    fleet.stack_deploy(&encrypted, &[])?.ok()?;
+    expect("second-release", false)?;
+    run(&fleet, 1, "stack rollback shop")?;
+    expect("rolled-back", false)?;
+    ensure!(containers()? == before, "a container was replaced");
+    run(&fleet, 1, "service scale shop_db=2")?;
+    expect("scaled-up", false)
 }
 
 /// `web` tries an unlisted address for as long as it runs.

@@ -1,0 +1,146 @@
+//! Chooses how this host sends to each member. A path is plain only if the addresses at both of its
+//! ends are trusted. The choice never depends on whether WireGuard works.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use gossip::{ClusterState, Member, Members, Network, NodeId};
+use types::is_private;
+
+use crate::unreachable::Unreachable;
+
+/// The members to which this host may send plain VXLAN.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum PlainPeers {
+    /// The cluster has no untrusted path.
+    #[default]
+    All,
+    /// All other members get WireGuard.
+    Only(BTreeSet<NodeId>),
+}
+
+impl PlainPeers {
+    /// Chooses the paths of the node `own`.
+    pub fn new(state: &ClusterState, own: NodeId, members: &Members) -> Self {
+        if !state.has_untrusted_paths {
+            return Self::All;
+        }
+        let own = advertised(state, own);
+        let is_plain = |member: &Member| is_trusted_path(member, &own, |at| state.is_trusted(at));
+        let plain = members.0.iter().filter(|(_, member)| is_plain(member));
+        Self::Only(plain.map(|(id, _)| *id).collect())
+    }
+
+    /// Whether `peer` gets plain VXLAN on the networks that allow it.
+    pub fn contains(&self, peer: NodeId) -> bool {
+        match self {
+            Self::All => true,
+            Self::Only(peers) => peers.contains(&peer),
+        }
+    }
+
+    /// Whether the frames of `network` travel to `peer` inside WireGuard.
+    pub fn encrypts(&self, network: &Network, peer: NodeId) -> bool {
+        network.is_encrypted() || !self.contains(peer)
+    }
+
+    /// The members of `state` whose path differs in `current`.
+    pub fn changed<'a>(
+        &'a self,
+        current: &'a Self,
+        state: &'a ClusterState,
+    ) -> impl Iterator<Item = &'a NodeId> {
+        let nodes = (self != current).then(|| state.nodes.keys()).into_iter().flatten();
+        nodes.filter(|node| self.contains(**node) != current.contains(**node))
+    }
+}
+
+/// Whether both ends of the path to a member are trusted, for a host that advertises `own`.
+pub fn is_trusted_path(
+    member: &Member,
+    own: &[IpAddr],
+    is_trusted: impl Fn(IpAddr) -> bool,
+) -> bool {
+    let Some(address) = member.address.filter(|address| is_trusted(*address)) else { return false };
+    let seen_as = member.seen_as.filter(|_| member.direct == Some(address));
+    if let Some(source) = seen_as.filter(|source| own.contains(source)) {
+        return is_trusted(source);
+    }
+    // Until a handshake names the source, each address that could be it must be trusted.
+    let is_similar = |source: &IpAddr| is_private(*source) == is_private(address);
+    let has_similar = own.iter().any(is_similar);
+    let mut candidates = own.iter().filter(|source| !has_similar || is_similar(source));
+    !own.is_empty() && candidates.all(|source| is_trusted(*source))
+}
+
+/// The members that this host reaches directly with WireGuard, although NAT hides it from them and
+/// they know it only by its relay address. They follow the source of its packets.
+pub fn through_nat(
+    state: &ClusterState,
+    own: NodeId,
+    members: &Members,
+    unreachable: &Unreachable,
+) -> BTreeSet<NodeId> {
+    let Some(hub) = state.hub.as_ref().filter(|_| state.has_untrusted_paths) else {
+        return BTreeSet::new();
+    };
+    let own = advertised(state, own);
+    let has_relay = !unreachable.nodes.contains(&hub.node);
+    let is_direct = |(id, member): &(&NodeId, &Member)| {
+        state.is_relayed(**id, member)
+            && member.seen_as.is_some_and(|source| !own.contains(&source))
+            && !(has_relay && unreachable.detours.contains(id))
+    };
+    members.0.iter().filter(is_direct).map(|(id, _)| *id).collect()
+}
+
+/// Whether every host has a WireGuard port on a network.
+pub fn has_encrypted_port(state: &ClusterState, network: &Network) -> bool {
+    network.is_encrypted() || state.has_untrusted_paths && !network.body.is_physical()
+}
+
+/// Whether a host has a port for plain VXLAN on a network.
+pub fn has_plain_port(state: &ClusterState, network: &Network, node: NodeId) -> bool {
+    let has_trusted_address = || advertised(state, node).into_iter().any(|at| state.is_trusted(at));
+    !network.is_encrypted() && (!state.has_untrusted_paths || has_trusted_address())
+}
+
+/// The addresses that a member advertises.
+pub fn advertised(state: &ClusterState, node: NodeId) -> Vec<IpAddr> {
+    let facts = state.nodes.get(&node).and_then(|node| node.facts.as_ref());
+    facts.into_iter().flat_map(|facts| facts.addresses()).map(|at| at.ip()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use gossip::{MemberState, TrustedRanges};
+
+    use super::*;
+    use crate::testing::member;
+
+    #[test]
+    fn a_path_is_plain_only_if_both_of_its_ends_are_trusted() {
+        let trusted: TrustedRanges = "private,203.0.113.0/24".parse().expect("a list");
+        for (own, peer, seen_as, is_plain) in [
+            ("10.0.0.1", "10.0.0.2", "", true),
+            ("10.0.0.1", "", "", false),
+            ("10.0.0.1", "192.0.2.2", "", false),
+            ("192.0.2.1", "203.0.113.2", "", false),
+            ("10.0.0.1 192.0.2.1", "10.0.0.2", "", true),
+            ("10.0.0.1 192.0.2.1", "10.0.0.2", "192.0.2.1", false),
+            ("10.0.0.1 192.0.2.1", "203.0.113.2", "", false),
+            ("203.0.113.1 192.0.2.1", "203.0.113.2", "", false),
+            ("203.0.113.1 192.0.2.1", "203.0.113.2", "203.0.113.1", true),
+            // A member cannot claim a trusted source that this host does not have.
+            ("192.0.2.1", "203.0.113.2", "203.0.113.1", false),
+            ("", "10.0.0.2", "", false),
+        ] {
+            let own: Vec<_> = own.split(' ').filter_map(|at| at.parse().ok()).collect();
+            let address = peer.parse().ok();
+            let seen_as = seen_as.parse().ok();
+            let member = Member { address, direct: address, seen_as, ..member(MemberState::Alive) };
+            let found = is_trusted_path(&member, &own, |at| trusted.contains(at));
+            assert_eq!(found, is_plain, "{own:?} to {peer}, seen as {seen_as:?}");
+        }
+    }
+}

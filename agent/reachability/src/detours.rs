@@ -1,0 +1,61 @@
+//! Decides for how long a host behind NAT uses the hub for a peer whose direct tunnel has failed.
+//!
+//! A WireGuard peer has one endpoint, so trying the direct path again interrupts the relayed one if
+//! it still fails. The attempts therefore become rarer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use gossip::NodeId;
+use types::Backoff;
+
+/// The peers whose tunnels have failed recently.
+#[derive(Debug, Default)]
+pub struct Detours(BTreeMap<NodeId, Detour>);
+
+#[derive(Debug)]
+struct Detour {
+    until: Instant,
+    failures: u32,
+}
+
+impl Detours {
+    /// Records that the WireGuard tunnel to `peer` has failed.
+    pub fn failed(&mut self, now: Instant, peer: NodeId) {
+        let detour = self.0.entry(peer).or_insert(Detour { until: now, failures: 0 });
+        // A failure during a detour is one of the relayed path.
+        if detour.until <= now {
+            detour.until = now + RETRY.delay(detour.failures);
+            detour.failures += 1;
+        }
+    }
+
+    /// The peers to reach through the hub now.
+    pub fn current(&mut self, now: Instant) -> BTreeSet<NodeId> {
+        self.0.retain(|_, detour| now < detour.until + FORGET_AFTER);
+        self.0.iter().filter(|(_, detour)| now < detour.until).map(|(peer, _)| *peer).collect()
+    }
+}
+
+const RETRY: Backoff = Backoff { first: Duration::from_secs(30), max: Duration::from_secs(3600) };
+/// How long the direct path must work before its failures are forgotten.
+const FORGET_AFTER: Duration = Duration::from_secs(600);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_detour_lasts_longer_each_time_until_the_direct_path_holds() {
+        let (peer, start) = (NodeId::from_bytes([1; 16]), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut detours = Detours::default();
+        for (failed, until) in [(0, 30), (33, 93), (96, 216), (1000, 1030)] {
+            assert!(detours.current(at(failed)).is_empty());
+            detours.failed(at(failed), peer);
+            detours.failed(at(failed + 1), peer);
+            assert_eq!(detours.current(at(until - 1)), [peer].into());
+            assert!(detours.current(at(until)).is_empty());
+        }
+    }
+}
