@@ -23,7 +23,8 @@ const HAS_NO_STAGING: &str = "! ls -d /var/lib/overlayd-staging.*";
 
 fn refusals(lab: &Lab) -> Result<()> {
     let (hosts, laptop) = (BareHost::start_all(lab)?, Laptop::new(lab)?);
-    let tarball = "overlayd-0.5.0-linux-$(dpkg --print-architecture).tar.gz";
+    let version = env!("CARGO_PKG_VERSION");
+    let tarball = format!("overlayd-{version}-linux-$(dpkg --print-architecture).tar.gz");
     let corrupt = format!("echo a >{tarball}; sha256sum *.gz >SHA256SUMS; echo b >{tarball}");
     laptop.sh(&format!("mkdir dist; cd dist; {corrupt}"))?.ok()?;
     let refuses = |command: &str, words: &[&str]| {
