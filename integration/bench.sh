@@ -6,7 +6,7 @@
 # Docker's paths run only if they match. For `perf report --comms`, each path and workload has its own thread name, such as 3-Requests.
 # OVERLAYD_BENCH_WIREGUARD_GO is the absolute path of the wireguard-go that encryption compares with (default: that of Debian's testing suite).
 # OVERLAYD_BENCH_STARTS, OVERLAYD_BENCH_HOSTS and OVERLAYD_BENCH_RECORDS list the sizes of burst, hosts (and crowd) and records, such as 10,25.
-# OVERLAYD_PREVIOUS_BIN names the binary of 0.4.0 that programs compares with (default: a debug build).
+# OVERLAYD_PREVIOUS_BIN names the binary of the previous release that programs compares with (default: a debug build).
 # OVERLAYD_BENCH_SECONDS is the duration of each half of churn.
 # remote runs the overlayd-client that is beside OVERLAYD_BIN.
 set -euo pipefail

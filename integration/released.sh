@@ -6,7 +6,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 cache=${OVERLAYD_TEST_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/overlayd-tests}
-if [ $# -eq 0 ]; then set -- d38cd084; fi
+if [ $# -eq 0 ]; then set -- 4d9c86c2; fi
 
 # Usage: copy FROM TO. An interrupted copy leaves no file at TO.
 copy() { install -D "$1" "$2.$$" && mv "$2.$$" "$2"; }

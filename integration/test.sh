@@ -107,8 +107,8 @@ optional() { [ "$(id -u)" -ne 0 ] || "$1" >/dev/null || true; }
 
 programs() { . integration/programs.sh && install_missing && optional integration/docker.sh && optional integration/traefik.sh && optional integration/sshd.sh; }
 
-releases=(d38cd084)
-if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then releases+=(033f7ad9 6f949a0a 109a418 c01ca53); fi
+releases=(4d9c86c2)
+if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then releases+=(d38cd084 033f7ad9 6f949a0a 109a418 c01ca53); fi
 
 stage "packages for the build" install_missing
 if [ -n "$fresh" ]; then resume forget; fi

@@ -163,9 +163,7 @@ pub(crate) fn is_expected(feature: Feature) -> bool {
 
 fn probe() -> BTreeMap<Feature, String> {
     let mut lacking = BTreeMap::new();
-    for release in
-        [Release::First, Release::Second, Release::Third, Release::Fourth, Release::Previous]
-    {
+    for release in Release::ALL {
         if let Err(error) = release.binary() {
             lacking.insert(Feature::Released(release), format!("{error:#}"));
         }

@@ -15,11 +15,17 @@ pub enum Release {
     Third,
     /// The fourth release, 033f7ad9 (0.3.0), with protocol level 4.
     Fourth,
-    /// The previous release, d38cd084 (0.4.0), with protocol level 5.
+    /// The fifth release, d38cd084 (0.4.0), with protocol level 5.
+    Fifth,
+    /// The previous release, 4d9c86c2 (0.5.0), with protocol level 6.
     Previous,
 }
 
 impl Release {
+    /// Every release, oldest first.
+    pub const ALL: [Self; 6] =
+        [Self::First, Self::Second, Self::Third, Self::Fourth, Self::Fifth, Self::Previous];
+
     /// The abbreviated commit.
     pub fn commit(self) -> &'static str {
         match self {
@@ -27,7 +33,8 @@ impl Release {
             Self::Second => "109a418",
             Self::Third => "6f949a0a",
             Self::Fourth => "033f7ad9",
-            Self::Previous => "d38cd084",
+            Self::Fifth => "d38cd084",
+            Self::Previous => "4d9c86c2",
         }
     }
 
@@ -37,7 +44,8 @@ impl Release {
             Self::First | Self::Second => "0.1.0",
             Self::Third => "0.2.0",
             Self::Fourth => "0.3.0",
-            Self::Previous => "0.4.0",
+            Self::Fifth => "0.4.0",
+            Self::Previous => "0.5.0",
         }
     }
 
@@ -48,7 +56,8 @@ impl Release {
             Self::Second => 2,
             Self::Third => 3,
             Self::Fourth => 4,
-            Self::Previous => 5,
+            Self::Fifth => 5,
+            Self::Previous => 6,
         }
     }
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::Release::{First, Previous, Second, Third};
+use integration::Release::{Fifth, First, Previous, Second, Third};
 use integration::{
     Feature, Host, Job, Lab, Namespace, Release, Sandbox, Scenario, binary, eventually,
 };
@@ -27,6 +27,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         from(Previous, "from_the_previous_release_and_back", 2, |lab| up_and_back(lab, Previous))
             .full_tier(),
+        from(Fifth, "from_d38cd084_and_back", 2, |lab| up_and_back(lab, Fifth)).full_tier(),
         from(Third, "from_6f949a0a_and_back", 2, |lab| up_and_back(lab, Third)).full_tier(),
         from(Second, "from_109a418_and_back", 2, |lab| up_and_back(lab, Second)).full_tier(),
         from(First, "from_the_first_release", 1, from_first).full_tier(),

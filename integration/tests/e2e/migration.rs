@@ -38,6 +38,11 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             rollback(lab, Release::Previous)
         })
         .needs_release(Release::Previous),
+        Scenario::new("migration::release_d38cd084_reads_local_state", 1, |lab| {
+            rollback(lab, Release::Fifth)
+        })
+        .full_tier()
+        .needs_release(Release::Fifth),
         Scenario::new("migration::release_6f949a0a_reads_local_state", 1, |lab| {
             rollback(lab, Release::Third)
         })
@@ -115,7 +120,7 @@ fn data_of_level_4(lab: &Lab, release: Release) -> Result<ReleasedCluster> {
 
 /// A deployed stack keeps its records at the next level.
 fn data_of_level_5(lab: &Lab) -> Result<()> {
-    let cluster = data_of_level_4(lab, Release::Previous)?;
+    let cluster = data_of_level_4(lab, Release::Fifth)?;
     lab.converged()?;
     lab.host(1).overlayd(&["cluster", "raise-level"])?.ok()?;
     ensure_contains(&deployed_project(lab.host(1))?, &cluster.listing["project"], "project")

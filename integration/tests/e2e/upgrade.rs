@@ -19,6 +19,12 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         })
         .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
         .needs_release(Release::Previous),
+        Scenario::new("upgrade::rolling_upgrade_from_d38cd084_and_rollback", 3, |lab| {
+            rolling(lab, Release::Fifth)
+        })
+        .full_tier()
+        .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
+        .needs_release(Release::Fifth),
         Scenario::new("upgrade::rolling_upgrade_from_033f7ad9_and_rollback", 3, |lab| {
             rolling(lab, Release::Fourth)
         })
@@ -39,7 +45,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             .full_tier()
             .needs_release(Release::Second),
         Scenario::new("upgrade::a_raised_level_keeps_an_older_release_out", 3, |lab| {
-            raised(lab, Release::Previous, "protocol level above 5")
+            raised(lab, Release::Previous, "protocol level above 6")
         })
         .needs_release(Release::Previous),
         Scenario::new("upgrade::a_raised_level_keeps_6f949a0a_out", 3, |lab| {
@@ -67,7 +73,7 @@ const SOON: Duration = Duration::from_secs(40);
 const IDLE: &[&str] = &["sleep", "600"];
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The protocol level of the build under test.
-const LEVEL: u64 = 6;
+const LEVEL: u64 = 7;
 const STACK: &str = "name: shop
 services:
   web: {networks: [front], ports: ['8080:80']}

@@ -21,7 +21,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         new("a_dry_run_fetches_one_manifest", 1, dry_run).full_tier(),
         full("an_incomplete_copy_is_refused_and_repaired", 2, incomplete_copy),
         full("a_pull_that_skips_layers_is_deployed", 1, skipped_layers)
-            .needs_release(Release::Previous),
+            .needs_release(Release::Fifth),
         full("a_laptop_sends_the_platform_of_the_hosts", 2, |lab| platforms(lab, true)),
         full("a_manager_sends_the_platform_of_a_host", 2, |lab| platforms(lab, false)),
     ]
@@ -232,7 +232,7 @@ fn skipped_layers(lab: &Lab) -> Result<()> {
     registry.publish("v1", &[NATIVE])?;
     unpack_layer(&fleet)?;
     let stack = app(IMAGE, 1, "");
-    lab.host(1).install(Some(Release::Previous));
+    lab.host(1).install(Some(Release::Fifth));
     fleet.up(&stack)?.ok()?;
     lab.host(1).install(None);
     fleet.is_up_to_date(1, &stack)?;

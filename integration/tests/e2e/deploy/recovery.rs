@@ -24,6 +24,10 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             adoption::older_release(lab, Release::Previous)
         })
         .needs_release(Release::Previous),
+        full("a_stack_of_d38cd084_is_up_to_date", |lab| {
+            adoption::older_release(lab, Release::Fifth)
+        })
+        .needs_release(Release::Fifth),
         full("a_stack_of_033f7ad9_is_up_to_date", |lab| {
             adoption::older_release(lab, Release::Fourth)
         })

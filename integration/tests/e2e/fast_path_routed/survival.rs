@@ -8,7 +8,7 @@ use super::sockets::{Connection, End, TCP};
 use super::{SOON, use_older_servers};
 use crate::fast_path_policies::raw::{Packet, RawSocket, SYN};
 
-pub(super) fn scenarios() -> [Scenario; 11] {
+pub(super) fn scenarios() -> [Scenario; 12] {
     let scenario =
         |name: &str, hosts, test| Scenario::new(&format!("fast_path_routed::{name}"), hosts, test);
     [
@@ -22,6 +22,8 @@ pub(super) fn scenarios() -> [Scenario; 11] {
         scenario("survives_a_full_flow_map", 2, full_map),
         scenario("survives_upgrade_and_rollback", 2, |lab| upgrade(lab, Release::Previous, "auto"))
             .needs_release(Release::Previous),
+        scenario("survives_upgrade_from_d38cd084", 2, |lab| upgrade(lab, Release::Fifth, "auto"))
+            .needs_release(Release::Fifth),
         scenario("survives_upgrade_from_6f949a0a_with_auto", 2, |lab| {
             upgrade(lab, Release::Third, "auto")
         })

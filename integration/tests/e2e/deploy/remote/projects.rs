@@ -11,8 +11,14 @@ use crate::services::write;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
-        full("projects::a_checkout_takes_over_from_the_previous_release", 1, takeover)
-            .needs_release(Release::Previous),
+        full("projects::a_checkout_takes_over_from_the_previous_release", 1, |lab| {
+            takeover(lab, Release::Previous)
+        })
+        .needs_release(Release::Previous),
+        full("projects::a_checkout_takes_over_from_d38cd084", 1, |lab| {
+            takeover(lab, Release::Fifth)
+        })
+        .needs_release(Release::Fifth),
         full("projects::swarm_binds_keep_the_directory_of_the_manager", 1, swarm_binds),
         full("projects::local_images_are_sent_once", 2, local_images),
     ]
@@ -31,7 +37,7 @@ services:
     volumes: [./data:/relative, "$PWD/pwd:/pwd", "~/tilde:/tilde", "./conf:/conf:ro"]
 "#;
 
-fn takeover(lab: &Lab) -> Result<()> {
+fn takeover(lab: &Lab, release: Release) -> Result<()> {
     let (fleet, laptop, host) = (Fleet::start(lab)?, Laptop::new(lab)?, lab.host(1));
     let deploy = |stack: &str| {
         laptop.write("shop/compose.yaml", &format!("{HEADER}{stack}"))?;
@@ -42,9 +48,9 @@ fn takeover(lab: &Lab) -> Result<()> {
 
     fleet.write(1, STORE)?;
     write(host, "conf", "one")?;
-    let mut previous = host.command(Release::Previous.binary()?);
-    previous.arg("up").env("PWD", host.home());
-    host.spawn_command(previous)?.wait(RUN)?.ok()?;
+    let mut released = host.command(release.binary()?);
+    released.arg("up").env("PWD", host.home());
+    host.spawn_command(released)?.wait(RUN)?.ok()?;
     fleet.exec(1, "store", "for d in pwd relative tilde; do echo $d >/$d/file; done")?;
     let before = fleet.containers("store")?;
     let output = deploy(STORE)?.ok()?;

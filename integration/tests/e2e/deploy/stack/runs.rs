@@ -13,18 +13,25 @@ use crate::services::write;
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         scenario("stack::runs_that_fail_roll_back_to_the_last_finished_release", 1, failed_runs),
-        scenario("stack::runs_continue_a_stack_of_the_previous_release", 2, previous_release)
-            .full_tier()
-            .needs_release(Release::Previous),
+        scenario("stack::runs_continue_a_stack_of_the_previous_release", 2, |lab| {
+            older_stack(lab, Release::Previous)
+        })
+        .full_tier()
+        .needs_release(Release::Previous),
+        scenario("stack::runs_continue_a_stack_of_d38cd084", 2, |lab| {
+            older_stack(lab, Release::Fifth)
+        })
+        .full_tier()
+        .needs_release(Release::Fifth),
         scenario("stack::runs_that_are_killed_are_undone_from_another_manager", 2, |lab| {
             killed_run(lab, None)
         })
         .full_tier(),
-        scenario("stack::runs_of_the_previous_client_are_undone_too", 2, |lab| {
-            killed_run(lab, Some(Release::Previous))
+        scenario("stack::runs_of_a_client_of_d38cd084_are_undone_too", 2, |lab| {
+            killed_run(lab, Some(Release::Fifth))
         })
         .full_tier()
-        .needs_release(Release::Previous),
+        .needs_release(Release::Fifth),
     ]
 }
 
@@ -82,8 +89,8 @@ fn failed_runs(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-fn previous_release(lab: &Lab) -> Result<()> {
-    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
+fn older_stack(lab: &Lab, release: Release) -> Result<()> {
+    lab.hosts().iter().for_each(|host| host.install(Some(release)));
     let fleet = Fleet::start(lab)?;
     let stack = |page| {
         let job = "command: [sleep, '0'], deploy: {mode: replicated-job}";
@@ -104,7 +111,13 @@ fn previous_release(lab: &Lab) -> Result<()> {
         lab.all_alive()?;
         restarts_nothing()?;
     }
-    fleet.overlayd(1, &["stack", "history", "shop", "--runs"])?.explains(1, &["raise-level"])?;
+    if release.level() < 6 {
+        fleet
+            .overlayd(1, &["stack", "history", "shop", "--runs"])?
+            .explains(1, &["raise-level"])?;
+    } else {
+        ensure!(last_run(&fleet)?["outcome"] == "succeeded");
+    }
     run(&fleet, 1, "cluster raise-level")?;
     restarts_nothing()?;
     ensure!(run(&fleet, 2, "stack rollback shop")?.contains("return to release 1"));

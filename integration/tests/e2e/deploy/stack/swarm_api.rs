@@ -105,7 +105,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         named("the_key_chooses_the_socket", 1, stated_sockets).full_tier(),
         named("an_older_container_keeps_its_mount", 1, upgrade)
             .needs(&needs)
-            .needs_release(Release::Previous)
+            .needs_release(Release::Fifth)
             .full_tier(),
         named("readers_find_the_same_as_in_swarm", 2, comparison::readers_agree)
             .needs(&with_swarm)
@@ -236,7 +236,7 @@ networks: {proxy: {external: true}}
 
 fn upgrade(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
-    host.install(Some(Release::Previous));
+    host.install(Some(Release::Fifth));
     let fleet = start(lab, &["--discovery"])?;
     deploy(&fleet, "shop", SHOP)?.ok()?;
     deploy(&fleet, "edge", EDGE)?.ok()?;

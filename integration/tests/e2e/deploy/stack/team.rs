@@ -16,7 +16,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         full("a_colleague_rolls_back_what_a_deleted_user_deployed", 1, two_users),
         full("releases_leave_the_home_directory_at_level_6", 1, older_releases)
-            .needs_release(Release::Previous),
+            .needs_release(Release::Fifth),
         full("stored_secrets_reach_only_their_containers", 3, secrets),
         full("a_former_manager_keeps_no_secrets", 4, former_managers),
         full("a_later_mount_is_outside_the_first_users_home", 1, later_mount),
@@ -93,7 +93,7 @@ fn two_users(lab: &Lab) -> Result<()> {
 
 fn older_releases(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
-    host.install(Some(Release::Previous));
+    host.install(Some(Release::Fifth));
     let fleet = Fleet::start_with(lab, |host| Engine::start(host))?;
     let stack = "services: {web: {<<: *idle, secrets: [key]}}\nsecrets: {key: {file: key.txt}}";
     for key in ["first", "second"] {
@@ -114,7 +114,7 @@ fn older_releases(lab: &Lab) -> Result<()> {
     as_colleague("stack rollback shop --dry-run")?.ok()?;
     shell(host, "echo value | overlayd secret create key -")?.explains(1, &["raise-level"])?;
     run(&fleet, 1, "service scale shop_web=2")?;
-    host.install(Some(Release::Previous));
+    host.install(Some(Release::Fifth));
     run(&fleet, 1, "service scale shop_web=1")?;
     host.install(None);
     ensure!(at_home("releases")? == 3);
