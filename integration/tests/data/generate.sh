@@ -3,6 +3,7 @@
 # Usage, as root: integration/tests/data/generate.sh COMMIT BINARY
 # Writes COMMIT.tar.xz (the directories) and COMMIT.json (the cluster as that binary listed it) beside this script.
 # From protocol level 5, it also writes COMMIT.release (a saved release), and COMPOSE must be the absolute path of Docker Compose.
+# From level 6, it also writes COMMIT.store (the secrets and configs) and COMMIT.backup (h1's backup, with releases).
 # The keys in the archive belong to this throwaway cluster only. After a release, record it once; never regenerate data to make a test pass.
 set -euo pipefail
 if [ $# -ne 2 ]; then
@@ -13,52 +14,13 @@ commit=$1
 binary=$(realpath "$2")
 output=$(dirname "$(realpath "$0")")/$commit
 
-# Private namespaces: every process, mount and link is removed when the script exits.
-if [ $$ -ne 1 ]; then exec unshare --mount --net --pid --fork --kill-child --mount-proc "$0" "$@"; fi
-mount -t tmpfs ovt-data /run
-mount --make-shared /run
-export PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/run/ovt
-mkdir "$HOME"
-cd "$HOME"
-
-on() { nsenter "--net=/run/netns/ovt-$1" env "OVERLAYD_SOCKET=$HOME/$1/run/api.sock" "${@:2}"; }
-overlayd() { on "$1" "$binary" "${@:2}"; }
-retry() {
-    for _ in $(seq 300); do
-        if "$@" >/dev/null 2>&1; then return; fi
-        sleep 0.2
-    done
-    "$@"
-}
+# shellcheck source=/dev/null
+. "$(dirname "$output")/hosts.sh"
 is_up() { overlayd h1 endpoint ls --json | jq -e --arg name "$1" 'any(.name == $name and .state == "up")'; }
-# The path is relative to the agent's working directory, so a test can provide it anywhere.
-new_netns() {
-    ip netns add "ovt-$1"
-    ln -s "/run/netns/ovt-$1" "$1.netns"
-    echo "/proc/self/cwd/$1.netns"
-}
 
-ip link add br0 up type bridge
-ip address add 192.0.2.254/24 dev br0
-for number in 1 2; do
-    host=h$number
-    ip netns add "ovt-$host"
-    ip link add "$host" up master br0 type veth peer name eth0 netns "ovt-$host"
-    on "$host" ip link set lo up
-    on "$host" ip link set eth0 up
-    on "$host" ip address add "192.0.2.$number/24" dev eth0
-    on "$host" ip route add default via 192.0.2.254
-    echo 'dns: {upstreams: [192.0.2.254]}' >"$host.yaml"
-done
 echo 'docker: {plugin_socket: /run/docker/plugins/overlayd.sock, socket: /run/docker.sock}' >>h1.yaml
 mkdir -p /run/docker/plugins
-agents=()
-for host in h1 h2; do
-    nsenter "--net=/run/netns/ovt-$host" "$binary" agent --name "$host" --config "$host.yaml" \
-        --data-dir "$HOME/$host/data" --run-dir "$HOME/$host/run" --log-level warn &
-    agents+=($!)
-    retry overlayd "$host" status
-done
+start_agents
 
 overlayd h1 init --name released --json >init.json
 overlayd h2 join 192.0.2.1 --token "$(jq -r .worker_token init.json)"
@@ -153,11 +115,20 @@ YAML
     install -m 644 "$(find . -path '*/h1/deployed/releases/[!.]*' -print -quit)" "$output.release"
 fi
 
+if [ "$level" -ge 6 ]; then
+    echo example | overlayd h1 secret create --label tier=db password -
+    echo 'listen 80' | overlayd h1 config create site -
+    install -m 644 "$(find . -path '*/h1/.store/releases/[!.]*' -print -quit)" "$output.store"
+    echo '{name: local, services: {cache: {networks: [app], x-overlayd: {prefer_same: disk}}}, networks: {app: {external: true}}}' >local.yaml
+    overlayd h1 apply -f local.yaml
+    overlayd h1 cluster set hub=h1:7952
+fi
+
 for host in h1 h2; do overlayd "$host" wait --converged; done
 # Fields that depend on the clock or on which hosts are reachable are left out.
 list() { overlayd h1 "$1" ls --json | jq --arg key "$1" "{(\$key): map($2)}"; }
 {
-    overlayd h1 status --json | jq '{status: ({cluster, workers_may} | del(.[] | nulls))}'
+    overlayd h1 status --json | jq '{status: ({cluster, workers_may, hub} | del(.hub.relayed) | del(.[] | nulls))}'
     list node '{id, name, role, labels} | del(.[] | nulls)'
     list token 'del(.expires_seconds)'
     list network .
@@ -166,9 +137,10 @@ list() { overlayd h1 "$1" ls --json | jq --arg key "$1" "{(\$key): map($2)}"; }
     if [ "$commit" != c01ca53 ]; then list policy .; fi
     if [ "$level" -ge 5 ]; then curl -fsS --unix-socket h1/run/api.sock http://localhost/v1/projects/deployed | jq '{project: .}'; fi
 } | jq --slurp --sort-keys add >"$output.json"
+if [ "$level" -ge 6 ]; then
+    overlayd h1 backup --with-releases h1.backup
+    install -m 644 h1.backup "$output.backup"
+fi
 
-# The endpoints keep running, as they do during an upgrade.
-kill "${agents[@]}"
-wait "${agents[@]}"
-tar --create --xz --sparse --sort=name --owner=0 --group=0 --numeric-owner --file "$output.tar.xz" h1/data h2/data
+save "$output.tar.xz"
 docker rm --force container

@@ -3,15 +3,16 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use integration::{
     Engine, Feature, Host, Lab, Namespace, Release, Scenario, eventually, eventually_empty,
+    fetch_compose,
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::discovery::get;
 use crate::names::SERVER;
@@ -19,17 +20,40 @@ use crate::restored::problem;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("migration::data_of_c01ca53_opens_whole", 2, data_of_first_release),
+        Scenario::new("migration::data_of_c01ca53_opens_whole", 2, |lab| {
+            data_of_first_release(lab, Archive::Original)
+        }),
         Scenario::new("migration::data_of_109a418_opens_whole", 2, |lab| {
-            data_of(lab, Release::Second).map(drop)
+            data_of(lab, Release::Second, Archive::Original).map(drop)
         }),
         Scenario::new("migration::data_of_6f949a0a_opens_whole", 2, |lab| {
-            data_of(lab, Release::Third).map(drop)
+            data_of(lab, Release::Third, Archive::Original).map(drop)
         }),
         Scenario::new("migration::data_of_033f7ad9_opens_whole", 2, |lab| {
-            data_of_level_4(lab, Release::Fourth).map(drop)
+            data_of_level_4(lab, Release::Fourth, Archive::Original).map(drop)
         }),
-        Scenario::new("migration::data_of_d38cd084_opens_whole", 2, data_of_level_5),
+        Scenario::new("migration::data_of_d38cd084_opens_whole", 2, |lab| {
+            data_of_level_5(lab, Release::Fifth, Archive::Original)
+        }),
+        Scenario::new("migration::data_of_c01ca53_opens_whole_after_4d9c86c2", 2, |lab| {
+            data_of_first_release(lab, Archive::Upgraded)
+        }),
+        Scenario::new("migration::data_of_109a418_opens_whole_after_4d9c86c2", 2, |lab| {
+            data_of(lab, Release::Second, Archive::Upgraded).map(drop)
+        }),
+        Scenario::new("migration::data_of_6f949a0a_opens_whole_after_4d9c86c2", 2, |lab| {
+            data_of(lab, Release::Third, Archive::Upgraded).map(drop)
+        }),
+        Scenario::new("migration::data_of_033f7ad9_opens_whole_after_4d9c86c2", 2, |lab| {
+            data_of_level_4(lab, Release::Fourth, Archive::Upgraded).map(drop)
+        }),
+        Scenario::new("migration::data_of_d38cd084_opens_whole_after_4d9c86c2", 2, |lab| {
+            data_of_level_5(lab, Release::Fifth, Archive::Upgraded)
+        }),
+        Scenario::new("migration::data_of_4d9c86c2_opens_whole", 2, data_of_level_6)
+            .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat()),
+        Scenario::new("migration::backup_of_4d9c86c2_is_restored_whole", 2, backup_with_releases)
+            .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat()),
         Scenario::new("migration::running_endpoints_of_c01ca53_are_adopted", 2, running_endpoints)
             .full_tier()
             .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
@@ -57,8 +81,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     ]
 }
 
-fn data_of_first_release(lab: &Lab) -> Result<()> {
-    let cluster = ReleasedCluster::open(lab, Release::First)?;
+fn data_of_first_release(lab: &Lab, archive: Archive) -> Result<()> {
+    let cluster = ReleasedCluster::open(lab, Release::First, archive)?;
     let (manager, worker) = (lab.host(1), lab.host(2));
     ensure!(manager.data_dir().join("local.redb.migrated").exists(), "no copy was kept");
 
@@ -94,8 +118,8 @@ fn data_of_first_release(lab: &Lab) -> Result<()> {
 }
 
 /// The stored lists are enforced, and the discovery socket is served.
-fn data_of_level_4(lab: &Lab, release: Release) -> Result<ReleasedCluster> {
-    let cluster = data_of(lab, release)?;
+fn data_of_level_4(lab: &Lab, release: Release, archive: Archive) -> Result<ReleasedCluster> {
+    let cluster = data_of(lab, release, archive)?;
     let (h1, h2, web) = (lab.host(1), lab.host(2), cluster.namespace("web1")?);
     let serve = |mut command: Command| {
         command.args(&SERVER[1..]).current_dir(h1.home());
@@ -118,20 +142,64 @@ fn data_of_level_4(lab: &Lab, release: Release) -> Result<ReleasedCluster> {
     Ok(cluster)
 }
 
-/// A deployed stack keeps its records at the next level.
-fn data_of_level_5(lab: &Lab) -> Result<()> {
-    let cluster = data_of_level_4(lab, Release::Fifth)?;
+/// A deployed stack keeps its records at the current level.
+fn data_of_level_5(lab: &Lab, release: Release, archive: Archive) -> Result<()> {
+    let cluster = data_of_level_4(lab, release, archive)?;
     lab.converged()?;
     lab.host(1).overlayd(&["cluster", "raise-level"])?.ok()?;
     ensure_contains(&deployed_project(lab.host(1))?, &cluster.listing["project"], "project")
+}
+
+fn data_of_level_6(lab: &Lab) -> Result<()> {
+    data_of_level_5(lab, Release::Previous, Archive::Original)?;
+    has_shared_state(lab)
+}
+
+/// Host 1 has lost its disk. The backup has format 2.
+fn backup_with_releases(lab: &Lab) -> Result<()> {
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    let mut cluster = ReleasedCluster::unpack(lab, Release::Previous, Archive::Original)?;
+    h1.exec(&["sh", "-c", "rm -r $OVERLAYD_DATA_DIR $OVERLAYD_DATA_DIR-shared"])?;
+    // A backup omits the running sandboxes.
+    remove_fields(&mut cluster.listing["endpoint"], &LOCAL_ENDPOINT_FIELDS);
+
+    let backup = fixture("4d9c86c2.backup");
+    h1.overlayd(&["restore", &backup.to_string_lossy()])?.ok()?;
+    h1.start_agent(&[])?;
+    cluster.compare(h1)?;
+    h2.start_agent(&[])?;
+    lab.all_alive()?;
+    h1.expect_problem("waiting_for_peer", false)?;
+    has_shared_state(lab)
+}
+
+/// Checks the secret, the config, the saved release and the job key that `generate.sh` stores.
+fn has_shared_state(lab: &Lab) -> Result<()> {
+    let h1 = lab.host(1);
+    // These commands treat a host as unreachable unless its agent has Docker.
+    fetch_compose(lab)?;
+    let engine = Engine::start(h1)?;
+    engine.install_client()?;
+    h1.stop_agent()?;
+    h1.start_agent(&[])?;
+    let secrets =
+        h1.overlayd(&["secret", "ls", "-f", "label=tier=db", "--format", "{{.Name}}"])?.ok()?;
+    ensure!(secrets.trim() == "password", "{secrets}");
+    h1.overlayd(&["config", "inspect", "site"])?.prints(&[r#""Data": "bGlzdGVuIDgwCg==""#])?;
+    let releases = h1.json(&["stack", "history", "deployed"])?;
+    let expected = json!([{"number": 1, "author": "root@h1", "managers": ["h1"]}]);
+    ensure_contains(&releases, &expected, "releases")?;
+    let job_keys = fs::read_to_string(h1.state_directory().join("deployed/jobs/keys"))?;
+    ensure!(job_keys.lines().count() == 1, "{job_keys}");
+    Ok(())
 }
 
 fn deployed_project(host: &Host) -> Result<Value> {
     get(host, &host.run_dir().join("api.sock"), "/v1/projects/deployed")
 }
 
-fn data_of(lab: &Lab, release: Release) -> Result<ReleasedCluster> {
-    let cluster = ReleasedCluster::open(lab, release)?;
+fn data_of(lab: &Lab, release: Release, archive: Archive) -> Result<ReleasedCluster> {
+    let cluster = ReleasedCluster::open(lab, release, archive)?;
     let (h1, vault) = (lab.host(1), cluster.namespace("vault")?);
     let mut server = vault.command(SERVER[0]);
     server.args(&SERVER[1..]).current_dir(h1.home());
@@ -145,6 +213,19 @@ fn data_of(lab: &Lab, release: Release) -> Result<ReleasedCluster> {
     Ok(cluster)
 }
 
+/// A release's data directories in `tests/data`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Archive {
+    /// As the release wrote them.
+    Original,
+    /// After one start of 4d9c86c2, at the same protocol level.
+    Upgraded,
+}
+
+fn fixture(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(name)
+}
+
 /// The cluster of `tests/data`, running the binary under test.
 struct ReleasedCluster {
     /// The release's output for each list command.
@@ -154,18 +235,29 @@ struct ReleasedCluster {
 }
 
 impl ReleasedCluster {
+    fn unpack(lab: &Lab, release: Release, archive: Archive) -> Result<Self> {
+        let commit = release.commit();
+        let file = match archive {
+            Archive::Original => format!("{commit}.tar.xz"),
+            Archive::Upgraded => format!("{commit}-4d9c86c2.tar.xz"),
+        };
+        let mut tar = lab.command("tar");
+        tar.arg("-xf").arg(fixture(&file)).current_dir(lab.directory());
+        ensure!(tar.status()?.success(), "cannot unpack {file}");
+        // The listing has paths below the directory that generate.sh used.
+        let listing = fs::read_to_string(fixture(&format!("{commit}.json")))?
+            .replace("/run/ovt", &lab.directory().to_string_lossy());
+        let mut listing = serde_json::from_str(&listing)?;
+        if archive == Archive::Upgraded {
+            remove_exited_endpoints(&mut listing)?;
+        }
+        Ok(Self { listing, namespaces: Vec::new() })
+    }
+
     /// Compares each host's data with the listing, then starts both hosts and checks the names and
     /// ports that all releases have.
-    fn open(lab: &Lab, release: Release) -> Result<Self> {
-        let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(release.commit());
-        let mut tar = lab.command("tar");
-        tar.arg("-xf").arg(data.with_extension("tar.xz")).current_dir(lab.directory());
-        ensure!(tar.status()?.success(), "cannot unpack {}.tar.xz", data.display());
-        // The listing has paths below the directory that generate.sh used.
-        let listing = fs::read_to_string(data.with_extension("json"))?
-            .replace("/run/ovt", &lab.directory().to_string_lossy());
-        let listing = serde_json::from_str(&listing)?;
-        let mut cluster = Self { listing, namespaces: Vec::new() };
+    fn open(lab: &Lab, release: Release, archive: Archive) -> Result<Self> {
+        let mut cluster = Self::unpack(lab, release, archive)?;
         cluster.mount_sandboxes(lab)?;
 
         // Start the hosts one at a time, so that neither can get records from the other. A host
@@ -239,13 +331,9 @@ impl ReleasedCluster {
                 "project" => deployed_project(host)?,
                 _ => host.json(&[command, "ls"])?,
             };
-            // The listing comes from h1. On other hosts, skip the fields that only an endpoint's
-            // own host knows.
+            // The listing comes from h1.
             if command == "endpoint" && host.name() != "h1" {
-                let endpoints = listed.as_array_mut().into_iter().flatten();
-                for endpoint in endpoints.filter_map(Value::as_object_mut) {
-                    endpoint.retain(|field, _| !["pid", "ifname", "netns"].contains(&&**field));
-                }
+                remove_fields(&mut listed, &LOCAL_ENDPOINT_FIELDS);
             }
             ensure_contains(&found, &listed, &format!("{}: {command}", host.name()))?;
         }
@@ -261,6 +349,28 @@ impl ReleasedCluster {
     fn namespace(&self, name: &str) -> Result<&Namespace> {
         let found = self.namespaces.iter().find(|(known, _)| *known == name);
         found.map(|(_, namespace)| namespace).with_context(|| format!("no endpoint {name}"))
+    }
+}
+
+/// The fields that only an endpoint's own host knows.
+const LOCAL_ENDPOINT_FIELDS: [&str; 3] = ["pid", "ifname", "netns"];
+
+/// Removes the endpoints whose processes did not survive the boot in `upgrade.sh`, and the fields
+/// that count them.
+fn remove_exited_endpoints(listing: &mut Value) -> Result<()> {
+    let endpoints = listing["endpoint"].as_array_mut().context("no endpoints are listed")?;
+    endpoints.retain(|endpoint| {
+        let name = endpoint["name"].as_str().unwrap_or_default();
+        !["job", "container"].contains(&name) && !name.starts_with("deployed-")
+    });
+    remove_fields(&mut listing["network"], &["endpoints"]);
+    remove_fields(&mut listing["service"], &["backends", "missing", "failover"]);
+    Ok(())
+}
+
+fn remove_fields(list: &mut Value, fields: &[&str]) {
+    for item in list.as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut) {
+        item.retain(|field, _| !fields.contains(&field.as_str()));
     }
 }
 

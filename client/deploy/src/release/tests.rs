@@ -6,8 +6,10 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
 
 use api::types::ReleaseId;
+use data_encoding::BASE64;
 use serde_json::{Value, json};
 
+use super::objects::{ObjectKind, StoredObject};
 use super::*;
 use crate::files::saved::SavedFiles;
 use crate::files::{self, Contents};
@@ -139,13 +141,34 @@ fn format_1_opens_and_reproduces_its_versions() {
     assert!(decode(&file.replace(r#""format":1"#, r#""format":2"#)).is_err());
 }
 
-#[test]
-fn release_of_d38cd084_opens_and_reproduces_its_versions() {
-    let file = include_str!("../../../../integration/tests/data/d38cd084.release");
+fn decode_released(number: u32, file: &str) -> Release {
     let digest = digest(&[file.lines().next().expect("a line").as_bytes()]);
-    let saved = Release::decode(&ReleaseId { number: 1, digest }, file.as_bytes()).expect("intact");
-    let (_, project) = replay_as("deployed", &saved, Operation::Rollback(None)).expect("the same");
-    assert_eq!(Vec::from_iter(project.services.keys()), ["front", "migrate", "store"]);
+    Release::decode(&ReleaseId { number, digest }, file.as_bytes()).expect("intact")
+}
+
+#[test]
+fn releases_of_older_versions_open_and_reproduce_their_versions() {
+    for file in [
+        include_str!("../../../../integration/tests/data/d38cd084.release"),
+        include_str!("../../../../integration/tests/data/4d9c86c2.release"),
+    ] {
+        let saved = decode_released(1, file);
+        let (_, project) =
+            replay_as("deployed", &saved, Operation::Rollback(None)).expect("the same");
+        assert_eq!(Vec::from_iter(project.services.keys()), ["front", "migrate", "store"]);
+    }
+}
+
+#[test]
+fn secret_store_of_4d9c86c2_keeps_its_values() {
+    let store =
+        decode_released(2, include_str!("../../../../integration/tests/data/4d9c86c2.store"));
+    for (kind, name, value) in
+        [(ObjectKind::Secret, "password", "example\n"), (ObjectKind::Config, "site", "listen 80\n")]
+    {
+        let object = StoredObject::find(&store.manifest.objects, kind, name).expect("stored");
+        assert_eq!(object.base64, BASE64.encode(value.as_bytes()));
+    }
 }
 
 #[test]
