@@ -25,6 +25,7 @@ mod liveness;
 mod namespaces;
 mod plugin;
 mod ports;
+mod roaming;
 mod rollback;
 mod successor;
 mod tunnels;
@@ -253,8 +254,8 @@ impl Keeper {
         Ok(Arc::new(Self {
             served: NamespaceServers::new(run_dir),
             held: HeldPorts::default(),
-            tunnels: Arc::new(Tunnels::new(mounts.clone())),
-            hub: Arc::new(Tunnels::new(mounts)),
+            tunnels: Arc::new(Tunnels::new(mounts.clone(), run_dir.join("tunnel-endpoints"))),
+            hub: Arc::new(Tunnels::new(mounts, run_dir.join("hub-endpoints"))),
             discovery: Discovery::new(run_dir),
             early_drops: EarlyDrops::default(),
             agent: AtomicU64::new(0),
@@ -501,8 +502,8 @@ const CONNECTION_LIMIT: usize = 16;
 const DESCRIPTORS: u64 = 1 << 19;
 /// How often the sandboxes' mounts are checked.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
-/// How often lost TAPs and discovery sockets are reopened. An encrypted network forwards nothing
-/// without its TAP.
+/// How often lost TAPs and discovery sockets are reopened, and the peers' addresses are saved. An
+/// encrypted network forwards nothing without its TAP.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a client may take for its hello.
 const FIRST_WORDS: Duration = Duration::from_secs(5);

@@ -42,6 +42,7 @@ fn idle(effort: &Effort) -> Result<(f64, f64)> {
         key: PublicKey::from(&secret(n)),
         address: address(n),
         endpoints: vec![at],
+        last_endpoint: None,
     };
     let socket = || UdpSocket::bind("127.0.0.1:0").context("no port is free");
     let hub_socket = socket()?;

@@ -37,7 +37,7 @@ impl PeerTunnel {
         let secret = identity.own.secret.clone();
         let limiter = identity.limiter.clone();
         let tunnel = Tunn::new(secret, peer.key, None, Some(KEEPALIVE), number, Some(limiter));
-        let endpoint = peer.endpoints.first().copied();
+        let endpoint = peer.last_endpoint.or(peer.endpoints.first().copied());
         Self { endpoint, peer, local_key: identity.public, tunnel, has_queued: false }
     }
 
@@ -224,6 +224,7 @@ mod tests {
             key: keys[1],
             address: "fd00::2".parse().expect("an address"),
             endpoints: vec![peer],
+            last_endpoint: None,
         };
         let address = "fd00::1".parse().expect("an address");
         let identity = Identity::new(LocalConfig { secret: own, address, port: 7950 });

@@ -179,9 +179,10 @@ fn remove_files(dir: &Path, names: &[&str]) -> anyhow::Result<()> {
 /// How long a program has to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The files that the agent and the keeper create in the run directory.
-const RUN_FILES: [&str; 16] = [
+const RUN_FILES: [&str; 20] = [
     overlay::forwarding::INHERITED_FILE,
     API_SOCKET,
+    "hub-endpoints",
     "keeper.sock",
     "last-addresses",
     "keeper.lock",
@@ -190,11 +191,14 @@ const RUN_FILES: [&str; 16] = [
     "own-log",
     "path-mtus",
     "provisional",
+    "tunnel-endpoints",
     "unreachable",
-    // These temporary files remain if the agent is killed while it replaces a file.
+    // These temporary files remain if a process is killed while it replaces a file.
+    "hub-endpoints.new",
     "last-addresses.new",
     "path-mtus.new",
     "provisional.new",
+    "tunnel-endpoints.new",
     "unreachable.new",
     "lock",
 ];

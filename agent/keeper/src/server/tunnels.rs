@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use api::error::Chain;
@@ -15,9 +15,10 @@ use overlay::{HUB_LINK, MacAddr, NetnsKey, SECOND_TUNNEL, TUNNEL};
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
-use types::{NodeId, SealPublicKey};
+use types::SealPublicKey;
 use wireguard::{Engine, PublicKey, StaticSecret};
 
+use super::roaming::RoamedEndpoints;
 use crate::file_id::FileId;
 use crate::tunnels::{
     LocalTunnelConfig, Peer, PeerStatus, Tunnels as TunnelsConfig, TunnelsStatus,
@@ -28,6 +29,8 @@ use crate::tunnels::{
 pub(super) struct Tunnels {
     mounts: Mounts,
     running: Mutex<Option<ActiveTunnels>>,
+    /// Locked only while `running` is locked.
+    roamed: Mutex<RoamedEndpoints>,
 }
 
 #[derive(Debug)]
@@ -36,9 +39,6 @@ struct ActiveTunnels {
     engine: Engine,
     /// In which namespace each TAP was opened.
     opened: BTreeMap<u32, FileId>,
-    /// The source address of each peer's last packet to the previous keeper. An entry is valid
-    /// while the peer advertises the same key and endpoints.
-    inherited: BTreeMap<NodeId, (Peer, SocketAddr)>,
 }
 
 /// Runs an operation on a blocking thread, because it may wait for the WireGuard thread or enter
@@ -62,9 +62,11 @@ pub(super) async fn with_running_tunnels<T: Default + Send + 'static>(
 }
 
 impl Tunnels {
-    /// Creates an empty set of tunnels. `mounts` locates the networks' namespaces.
-    pub(super) fn new(mounts: Mounts) -> Self {
-        Self { mounts, running: Mutex::default() }
+    /// Creates an empty set of tunnels. `mounts` locates the networks' namespaces. The peers'
+    /// addresses are saved at `endpoints_file`.
+    pub(super) fn new(mounts: Mounts, endpoints_file: PathBuf) -> Self {
+        let roamed = Mutex::new(RoamedEndpoints::load(endpoints_file));
+        Self { mounts, running: Mutex::default(), roamed }
     }
 
     /// Applies a configuration without interrupting unchanged tunnels. Blocks briefly.
@@ -76,6 +78,7 @@ impl Tunnels {
         let Some(wanted) = wanted else {
             if let Some(stopped) = running.take() {
                 info!(listen = %stopped.wanted.own.listen, "stopped WireGuard, which is no longer needed");
+                self.roamed.lock().update(&[], []);
             }
             return Ok(());
         };
@@ -90,7 +93,7 @@ impl Tunnels {
             }
             None => ActiveTunnels::start(wanted, None)?,
         });
-        running.set_peers();
+        running.set_peers(&self.roamed.lock());
         let gone =
             running.opened.extract_if(.., |vni, _| !running.wanted.networks.contains_key(vni));
         gone.for_each(|(vni, _)| running.engine.remove_network(vni));
@@ -111,21 +114,19 @@ impl Tunnels {
         status: &TunnelsStatus,
     ) -> io::Result<()> {
         let up = status.peers.iter().filter(|peer| peer.handshake_seconds.is_some());
-        let heard: HashMap<_, _> =
-            up.filter_map(|peer| Some((peer.key.0, peer.endpoint?))).collect();
-        let inherit = |peer: &Peer| Some((peer.id, (peer.clone(), *heard.get(&peer.key.0)?)));
-        let inherited = wanted.peers.iter().filter_map(inherit).collect();
-        *self.running.lock() =
-            Some(ActiveTunnels { inherited, ..ActiveTunnels::start(wanted.clone(), socket)? });
+        let mut running = self.running.lock();
+        self.roamed.lock().update(&wanted.peers, up);
+        *running = Some(ActiveTunnels::start(wanted.clone(), socket)?);
+        drop(running);
         self.apply(Some(wanted))
     }
 
-    /// Reopens lost devices, such as a TAP that was deleted and that the agent recreated. Blocks
-    /// briefly.
+    /// Reopens lost devices, such as a TAP that was deleted and that the agent recreated, and
+    /// saves the peers' addresses. Blocks briefly.
     pub(super) fn repair(&self) {
         let mut running = self.running.lock();
         let Some(current) = running.as_mut() else { return };
-        if current.engine.status().is_none() {
+        let Some(status) = current.engine.status() else {
             warn!("WireGuard forwarding stopped; restarting it");
             let wanted = current.wanted.clone();
             *running = None;
@@ -134,7 +135,8 @@ impl Tunnels {
                 warn!(error = %Chain(&error), "cannot restart WireGuard forwarding");
             }
             return;
-        }
+        };
+        self.roamed.lock().update(&current.wanted.peers, &peer_statuses(&status));
         // `apply` reports these errors to the agent.
         let _ = current.open(&self.mounts);
     }
@@ -143,11 +145,6 @@ impl Tunnels {
     pub(super) fn status(&self) -> Option<TunnelsStatus> {
         let running = self.running.lock();
         let status = running.as_ref()?.engine.status()?;
-        let peers = status.tunnels.into_iter().map(|(key, tunnel)| PeerStatus {
-            key: SealPublicKey(key.to_bytes()),
-            endpoint: tunnel.endpoint,
-            handshake_seconds: tunnel.handshake.map(|since| since.as_secs()),
-        });
         let drops = [
             ("unknown_station", status.drops.unknown),
             ("malformed", status.drops.malformed),
@@ -156,7 +153,7 @@ impl Tunnels {
             ("refused_by_kernel", status.drops.refused),
         ];
         Some(TunnelsStatus {
-            peers: peers.collect(),
+            peers: peer_statuses(&status),
             drops: drops.map(|(reason, count)| (reason.to_owned(), count)).into(),
         })
     }
@@ -176,19 +173,11 @@ impl ActiveTunnels {
         })?;
         let engine = Engine::start(own(&wanted.own), socket)?;
         info!(%listen, "started WireGuard");
-        Ok(Self { wanted, engine, opened: BTreeMap::new(), inherited: BTreeMap::new() })
+        Ok(Self { wanted, engine, opened: BTreeMap::new() })
     }
 
-    fn set_peers(&self) {
-        let peers = self.wanted.peers.iter().map(|wanted| {
-            let mut peer = peer(wanted);
-            if let Some((_, heard)) = self.inherited.get(&wanted.id).filter(|(of, _)| of == wanted)
-            {
-                peer.endpoints.retain(|endpoint| endpoint != heard);
-                peer.endpoints.insert(0, *heard);
-            }
-            peer
-        });
+    fn set_peers(&self, roamed: &RoamedEndpoints) {
+        let peers = self.wanted.peers.iter().map(|wanted| peer(wanted, roamed.get(wanted)));
         self.engine.set_peers(peers.collect());
     }
 
@@ -246,12 +235,22 @@ fn own(own: &LocalTunnelConfig) -> wireguard::LocalConfig {
     wireguard::LocalConfig { secret, address: own.address, port: own.port }
 }
 
-fn peer(peer: &Peer) -> wireguard::Peer {
+fn peer_statuses(status: &wireguard::Status) -> Vec<PeerStatus> {
+    let peers = status.tunnels.iter().map(|(key, tunnel)| PeerStatus {
+        key: SealPublicKey(key.to_bytes()),
+        endpoint: tunnel.endpoint,
+        handshake_seconds: tunnel.handshake.map(|since| since.as_secs()),
+    });
+    peers.collect()
+}
+
+fn peer(peer: &Peer, last_endpoint: Option<SocketAddr>) -> wireguard::Peer {
     wireguard::Peer {
         id: *peer.id.as_bytes(),
         key: PublicKey::from(peer.key.0),
         address: peer.address,
         endpoints: peer.endpoints.clone(),
+        last_endpoint,
     }
 }
 
@@ -262,8 +261,13 @@ mod tests {
 
     use futures_util::FutureExt as _;
     use overlay::Secret;
+    use types::NodeId;
 
     use super::*;
+
+    fn stopped(run_dir: &Path) -> Tunnels {
+        Tunnels::new(Mounts::new(run_dir).expect("it is ours"), run_dir.join("endpoints"))
+    }
 
     #[test]
     fn a_successor_contacts_a_peer_where_it_was_last_heard_from() {
@@ -287,7 +291,7 @@ mod tests {
         let heard = PeerStatus { key, endpoint: Some(at(&nat)), handshake_seconds: Some(1) };
         let before = TunnelsStatus { peers: vec![heard], ..TunnelsStatus::default() };
         let directory = tempfile::tempdir().expect("a directory");
-        let tunnels = Tunnels::new(Mounts::new(directory.path()).expect("it is ours"));
+        let tunnels = stopped(directory.path());
 
         tunnels.adopt(wanted(at(&advertised)), Some(inherited), &before).expect("it has a socket");
         // Check only the first handshake, because it is retried at the next address after 5 s.
@@ -304,7 +308,7 @@ mod tests {
     #[test]
     fn stopped_tunnels_need_no_blocking_thread() {
         let directory = tempfile::tempdir().expect("a directory");
-        let tunnels = Arc::new(Tunnels::new(Mounts::new(directory.path()).expect("it is ours")));
+        let tunnels = Arc::new(stopped(directory.path()));
         let status = with_running_tunnels(&tunnels, Tunnels::status).now_or_never();
         assert!(matches!(status, Some(None)));
     }

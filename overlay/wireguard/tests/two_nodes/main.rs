@@ -108,7 +108,13 @@ impl Hosts {
         let other = 1 - n;
         let key = PublicKey::from(&secret(other));
         let endpoints = vec![peer];
-        engine.set_peers(vec![Peer { id: OTHER, key, address: inner(other), endpoints }]);
+        engine.set_peers(vec![Peer {
+            id: OTHER,
+            key,
+            address: inner(other),
+            endpoints,
+            last_endpoint: None,
+        }]);
         engine.add_network(VNI, tap);
         engine.set_remote_macs(VNI, HashMap::from([(mac_of(other), OTHER)]), [].into());
         engine
@@ -338,7 +344,13 @@ fn keys_change_and_no_packet_is_lost() {
         first.set_local_config(LocalConfig { secret, address: inner(0), port: 7950 });
         pause();
         let endpoints = vec![at(1)];
-        second.set_peers(vec![Peer { id: OTHER, key, address: inner(0), endpoints }]);
+        second.set_peers(vec![Peer {
+            id: OTHER,
+            key,
+            address: inner(0),
+            endpoints,
+            last_endpoint: None,
+        }]);
     }
     let output = ping.join().unwrap();
     let said = String::from_utf8_lossy(&output.stdout);
@@ -356,8 +368,10 @@ fn peer_claiming_another_key_cannot_disrupt_its_owner() {
     let [first, _second] = hosts.engines();
     let key = PublicKey::from(&StaticSecret::from([2; 32]));
     // No host has this endpoint address.
-    let liar = Peer { id: [1; 16], key, address: inner(7), endpoints: vec![at(66)] };
-    let other = Peer { id: OTHER, key, address: inner(1), endpoints: vec![at(2)] };
+    let liar =
+        Peer { id: [1; 16], key, address: inner(7), endpoints: vec![at(66)], last_endpoint: None };
+    let other =
+        Peer { id: OTHER, key, address: inner(1), endpoints: vec![at(2)], last_endpoint: None };
     // Remove the existing tunnel first.
     first.set_peers(Vec::new());
     first.set_peers(vec![liar, other]);
