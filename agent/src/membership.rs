@@ -4,6 +4,7 @@
 //! `resume` each prepare one and hand it to `start`. `shutdown` stops it.
 
 pub(crate) mod address_change;
+mod clock_steps;
 mod init;
 mod join;
 pub(crate) mod join_backoff;

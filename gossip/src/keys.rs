@@ -137,8 +137,8 @@ impl SealKey {
         self.public
     }
 
-    /// The WireGuard key of the node's link to the hub. It is never rotated, because a node with a
-    /// new key would be cut off until the hub had learned of it.
+    /// The WireGuard key of the node's link to the hub. It is not rotated on a schedule, because a
+    /// node with a new key is cut off until the hub has learned of it.
     #[must_use]
     pub fn hub_key(&self) -> Self {
         Self::from_bytes(*Hash::of(&[b"ovl-hub1", &*self.secret]).as_bytes())

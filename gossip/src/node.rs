@@ -249,6 +249,14 @@ impl Node {
         self.replica.sync_with(env.now(), node);
     }
 
+    /// Replaces the public key of this node's link to the hub, and announces it if there is a hub.
+    pub fn set_hub_key(&mut self, key: crate::SealPublicKey) {
+        for link in self.hub_link.iter_mut().chain(&mut self.facts.hub_link) {
+            link.key = key;
+        }
+        self.want_own();
+    }
+
     /// See [`Replica::expedite_sweep`].
     pub fn expedite_sweep(&mut self) {
         self.replica.expedite_sweep();

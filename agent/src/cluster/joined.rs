@@ -75,7 +75,7 @@ pub(crate) struct Joined {
     /// This node's WireGuard private key.
     pub(crate) tunnel_key: watch::Sender<SealKey>,
     /// The private key of its link to the hub.
-    pub(crate) hub_key: SealKey,
+    pub(crate) hub_key: watch::Sender<SealKey>,
     /// The probe results for each tunnel.
     pub(crate) probes: watch::Sender<Arc<ProbeReport>>,
     /// The recent loss and latency of each tunnel.

@@ -5,12 +5,12 @@
 //! with session keys that are renewed every two minutes.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::error::{Chain, Failure};
 use codes::ErrorCode;
-use gossip::{Body as _, TunnelKey};
-use tokio::time::sleep;
+use gossip::{Body as _, ClusterState, SealPublicKey, TunnelKey};
+use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
 use crate::cluster::joined::Joined;
@@ -66,6 +66,42 @@ pub(crate) async fn rotate(
     announce_key(joined).await?;
     info!("rotated the WireGuard key");
     Ok(())
+}
+
+/// Rotates the key of the link to the hub. That key is derived from `seal.key`, so the next agent
+/// has it too, in any release.
+///
+/// # Errors
+/// The key file cannot be written.
+pub(crate) async fn rotate_hub_key(
+    data_dir: &DataDir,
+    reconcile: &Handle,
+    joined: &Joined,
+) -> Result<(), Failure> {
+    let seal = data_dir.new_seal_key();
+    let key = seal.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?.hub_key();
+    // Announce the key before applying it, because the record may travel over the link.
+    joined.gossip.set_hub_key(key.public()).await;
+    // After a timeout, the hub learns the key later.
+    let _ = timeout(SETTLE, wait_until_hub_has(key.public(), joined)).await;
+    joined.hub_key.send_replace(key);
+    reconcile.settled(SETTLE).await;
+    info!("rotated the key of the link to the hub");
+    Ok(())
+}
+
+/// Waits until this node's facts have `key`, and the hub has compared its records with them.
+async fn wait_until_hub_has(key: SealPublicKey, joined: &Joined) {
+    let announced =
+        |state: &ClusterState| Some(state.nodes.get(&joined.id)?.facts.as_ref()?.hub_link?.key);
+    let mut states = joined.gossip.state();
+    if states.wait_for(|state| announced(state) == Some(key)).await.is_err() {
+        return;
+    }
+    let hub = joined.state().hub.as_ref().map(|hub| hub.node);
+    if let Some(hub) = hub {
+        joined.gossip.caught_up_with(hub, Some(Instant::now())).await;
+    }
 }
 
 async fn announce_key(joined: &Joined) -> Result<(), Failure> {

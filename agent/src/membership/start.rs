@@ -131,7 +131,7 @@ async fn start(
         vpn_peers: watch::Sender::new(vpn_peers),
         path_mtus: watch::Sender::new(Arc::new(path_mtu::recall(agent.run_dir()))),
         tunnel_key: watch::Sender::new(tunnel),
-        hub_key,
+        hub_key: watch::Sender::new(hub_key),
         probes: watch::Sender::default(),
         probe_history: watch::Sender::default(),
         allocator: Arc::new(Allocator::new(gossip.clone(), key)),

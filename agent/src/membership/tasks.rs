@@ -8,6 +8,7 @@ use gossip::net::RpcCall;
 use gossip::{ClusterState, OwnLog};
 use tokio::sync::{mpsc, watch};
 
+use super::clock_steps::{self, Link};
 use super::{lease, shutdown, vpn_peers};
 use crate::cluster::event_sources::{self, Baseline};
 use crate::cluster::joined::Joined;
@@ -52,6 +53,8 @@ impl Tasks<'_> {
         at_once.follow("rpc", rpc_server::run(Arc::downgrade(agent), joined(), incoming));
         at_once.follow("reconnect", reconnect::run(joined(), config.join.clone()));
         at_once.follow("path-mtu", path_mtu::run(joined(), reconcile(), config.run_dir.clone()));
+        at_once.follow("tunnel-clock", clock_steps::run(agent.clone(), joined(), Link::Tunnels));
+        at_once.follow("hub-clock", clock_steps::run(agent.clone(), joined(), Link::Hub));
         at_once.follow("removal", shutdown::watch_removal(agent.clone(), joined()));
         self.follow("addresses", self.joined.allocator.clone().run().map(Ok));
         ports::held::clear_if_stale(&agent.dataplane.kernel, &agent.local);

@@ -113,7 +113,7 @@ impl Member {
             vpn_peers: watch::Sender::default(),
             path_mtus: watch::Sender::default(),
             tunnel_key: watch::Sender::new(SealKey::from_bytes([7; 32])),
-            hub_key: SealKey::from_bytes([8; 32]),
+            hub_key: watch::Sender::new(SealKey::from_bytes([8; 32])),
             probes: watch::Sender::default(),
             probe_history: watch::Sender::default(),
             allocator: Arc::new(Allocator::new(handle.clone(), key)),

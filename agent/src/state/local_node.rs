@@ -22,7 +22,7 @@ impl Agent {
             vpn_peers: joined.vpn_peers.borrow().clone(),
             gossip: self.config.listen_address(joined.advertise.ip()).port(),
             tunnel: Secret(*joined.tunnel_key.borrow().as_bytes()),
-            hub_key: Secret(*joined.hub_key.as_bytes()),
+            hub_key: Secret(*joined.hub_key.borrow().as_bytes()),
             wireguard_in_kernel: self.dataplane.wireguard_in_kernel,
             underlay_mtu: underlay.mtu,
             paths: joined.path_mtus.borrow().clone(),

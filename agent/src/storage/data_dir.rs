@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | `lock` | 0600 | nothing; locked while an agent runs |
 //! | `node.key`, `seal.key`, `tunnel.key` | 0600 | 32 bytes each: the Ed25519 seed, the X25519 keys |
+//! | `tunnel.time`, `hub.time` | 0600 | nothing; the modification time is the latest that a WireGuard key was used at |
 //! | `passport` | 0600 | the admission chain; exists exactly while this node belongs to a cluster |
 //! | `passport.left` | 0600 | the former admission chain, while that membership's files are being deleted |
 //! | `advertise` | 0600 | the configured or detected address to advertise |
@@ -29,7 +30,7 @@ use std::net::IpAddr;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use api::error::Failure;
 use codes::ErrorCode;
@@ -142,9 +143,38 @@ impl DataDir {
     /// # Errors
     /// It cannot be written; the old one stays.
     pub(crate) fn new_tunnel_key(&self) -> Result<SealKey, DataDirError> {
+        self.new_key("tunnel.key")
+    }
+
+    /// Replaces the key for SWIM datagrams. Gossip uses it from its next start.
+    ///
+    /// # Errors
+    /// It cannot be written; the old one stays.
+    pub(crate) fn new_seal_key(&self) -> Result<SealKey, DataDirError> {
+        self.new_key("seal.key")
+    }
+
+    fn new_key(&self, name: &str) -> Result<SealKey, DataDirError> {
         let key = rand::random::<[u8; 32]>();
-        self.write("tunnel.key", &key)?;
+        self.write(name, &key)?;
         Ok(SealKey::from_bytes(key))
+    }
+
+    /// The time that [`save_time`](Self::save_time) stored under this name.
+    pub(crate) fn saved_time(&self, name: &str) -> Option<SystemTime> {
+        fs::metadata(self.path.join(name)).and_then(|file| file.modified()).ok()
+    }
+
+    /// Stores a time as the modification time of an empty file, which a crash cannot damage and a
+    /// full disk can still update.
+    ///
+    /// # Errors
+    /// The file cannot be created or changed.
+    pub(crate) fn save_time(&self, name: &str, time: SystemTime) -> Result<(), DataDirError> {
+        let path = self.path.join(name);
+        let file = OpenOptions::new().append(true).create(true).mode(0o600).open(&path);
+        let saved = file.and_then(|file| file.set_modified(time));
+        saved.map_err(|source| DataDirError::Io { path, source })
     }
 
     /// The age of the WireGuard key, or zero if it is unknown.
@@ -255,7 +285,7 @@ impl DataDir {
         let path = self.path.join(SAVED_CONTAINERS);
         allow_missing(fs::remove_dir_all(&path))
             .map_err(|source| DataDirError::Io { path, source })?;
-        self.remove(&["underlay", "events"])?;
+        self.remove(&["underlay", "events", "tunnel.time", "hub.time"])?;
         self.remove(&["cluster.redb", "advertise", "node.key", "seal.key", "tunnel.key", LEFT])
     }
 

@@ -268,6 +268,7 @@ impl Actor {
             }
             Command::SyncWith(member) => node.sync_with(host, member),
             Command::ExpediteSweep => node.expedite_sweep(),
+            Command::SetHubKey(key) => node.set_hub_key(key),
             Command::Connect(caller) => self.connect(caller),
             Command::Accept { link, peer, reply } => {
                 let accepted = node.handle_incoming(host, link.handshake(*peer, None));

@@ -13,7 +13,7 @@ use super::hello::DialError;
 use super::link::{Link, MAX_CALL};
 use super::snapshot::Snapshot;
 use crate::body::{AdmissionMethod, Role};
-use crate::keys::{NodeKey, PublicKey};
+use crate::keys::{NodeKey, PublicKey, SealPublicKey};
 use crate::node::{
     Admission, AdmitError, JoinBundle, Refusal, Target, VerifiedPeer, Write, WriteError,
 };
@@ -124,6 +124,7 @@ pub(super) enum Command {
     Offer { token: PublicKey, reply: oneshot::Sender<Option<Box<TokenOffer>>> },
     SyncWith(NodeId),
     ExpediteSweep,
+    SetHubKey(SealPublicKey),
     Connect(ConnectRequest),
     // This is a command and not an event, so that a handshake does not wait behind pushed records.
     Accept { link: Arc<Link>, peer: Box<VerifiedPeer>, reply: oneshot::Sender<Result<(), Refusal>> },

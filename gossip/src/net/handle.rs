@@ -18,7 +18,7 @@ use super::path_probe::{PathProbe, ProbePort};
 use super::peers::{self, Peers};
 use super::snapshot::Snapshot;
 use crate::body::{AdmissionMethod, Role};
-use crate::keys::{NodeKey, PublicKey};
+use crate::keys::{NodeKey, PublicKey, SealPublicKey};
 use crate::members::{MemberState, Members};
 use crate::node::{AdmitError, JoinBundle, Target, Write, WriteError};
 use crate::record::Draft;
@@ -306,6 +306,13 @@ impl Handle {
     pub async fn sync_now(&self, to: NodeId) {
         // Fails only if gossip has stopped.
         let _ = self.commands.send(Command::SyncWith(to)).await;
+    }
+
+    /// Announces another public key for this node's link to the hub, until gossip stops. The
+    /// [`state`](Self::state) has it once the record is written.
+    pub async fn set_hub_key(&self, key: SealPublicKey) {
+        // Fails only if gossip has stopped.
+        let _ = self.commands.send(Command::SetHubKey(key)).await;
     }
 
     /// The join requests that wait for an operator's approval on this manager.

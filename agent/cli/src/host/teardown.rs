@@ -204,7 +204,7 @@ const RUN_FILES: [&str; 20] = [
 ];
 /// The files that the agent creates in the data directory. The recovery key is not listed, because
 /// it belongs to the cluster.
-const DATA_FILES: [&str; 18] = [
+const DATA_FILES: [&str; 20] = [
     "passport",
     "passport.left",
     "advertise",
@@ -220,6 +220,8 @@ const DATA_FILES: [&str; 18] = [
     "node.key",
     "seal.key",
     "tunnel.key",
+    "tunnel.time",
+    "hub.time",
     "reserve",
     "restored",
     "lock",
