@@ -1,6 +1,7 @@
 //! The hub relays between hosts that have no direct path. Host 1 is always the hub.
 
 mod deployment;
+mod recovery;
 pub(crate) mod sites;
 mod underlays;
 
@@ -29,6 +30,25 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         scenario("hub::six_hosts_work_from_anywhere", 6, six_hosts).full_tier(),
         scenario("hub::a_broken_path_moves_to_the_hub_and_back", 3, broken_path).full_tier(),
         scenario("hub::relaying_survives_faults", 3, faults).full_tier(),
+        scenario("hub::a_new_keeper_on_the_hub_initiates", 3, recovery::new_keeper_on_the_hub)
+            .full_tier(),
+        scenario("hub::a_new_keeper_initiates_through_nat", 2, recovery::new_keeper_without_a_hub),
+        scenario("hub::link_survives_an_earlier_clock", 2, recovery::clock_with_a_hub)
+            .needs_fake_clock()
+            .full_tier(),
+        scenario("hub::tunnel_survives_an_earlier_clock", 2, recovery::clock_without_a_hub)
+            .needs_fake_clock()
+            .full_tier(),
+        Scenario::new(recovery::CLOCK_WITH_KERNEL, 2, recovery::clock_with_a_kernel_peer)
+            .needs(&with(&[Feature::Wireguard, Feature::FakeClock]))
+            .full_tier(),
+        Scenario::new(
+            "hub::earlier_clock_and_the_kernel_of_a_guest",
+            0,
+            recovery::clock_with_the_kernel_of_a_guest,
+        )
+        .needs(&[Feature::Root, Feature::Programs, Feature::Guest, Feature::FakeClock])
+        .full_tier(),
         scenario("hub::restrictions_hold_on_relayed_paths", 3, restrictions).full_tier(),
         scenario("hub::relays_on_an_ipv6_underlay", 3, underlays::ipv6).full_tier(),
         scenario("hub::relays_behind_ufw", 3, underlays::ufw).full_tier(),

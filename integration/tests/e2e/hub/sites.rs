@@ -60,6 +60,12 @@ impl Site {
         ))
     }
 
+    /// Drops the WireGuard handshake initiations of this site's hosts: type 1, and 148 bytes.
+    pub(super) fn drop_wireguard_initiations(&self) -> Result<()> {
+        let rule = "add rule ip ovt-nat seen oifname eth0 udp length 156 @th,64,32 0x01000000 drop";
+        self.router.exec(&["nft", rule]).map(drop)
+    }
+
     /// Whether a host has sent VXLAN to the internet.
     pub(crate) fn has_sent_vxlan(&self) -> Result<bool> {
         let counter = self.router.exec(&["nft", "list counter ip ovt-nat vxlan"])?;
