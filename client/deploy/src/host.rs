@@ -282,3 +282,6 @@ impl Host {
         self
     }
 }
+
+#[cfg(test)]
+mod tests;

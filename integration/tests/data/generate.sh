@@ -18,8 +18,7 @@ output=$(dirname "$(realpath "$0")")/$commit
 . "$(dirname "$output")/hosts.sh"
 is_up() { overlayd h1 endpoint ls --json | jq -e --arg name "$1" 'any(.name == $name and .state == "up")'; }
 
-echo 'docker: {plugin_socket: /run/docker/plugins/overlayd.sock, socket: /run/docker.sock}' >>h1.yaml
-mkdir -p /run/docker/plugins
+configure_docker
 start_agents
 
 overlayd h1 init --name released --json >init.json
@@ -71,11 +70,8 @@ echo '{"cniVersion": "1.1.0", "name": "app", "type": "overlayd-cni", "network": 
 overlayd h1 run --network internal --name job "${run_flags[@]}" -- sleep infinity &
 retry is_up job
 
-echo '{}' >daemon.json
-on h1 dockerd --config-file daemon.json --data-root "$HOME/docker" --storage-driver vfs >dockerd.log 2>&1 &
-docker() { command docker --host unix:///run/docker.sock "$@"; }
+start_docker
 retry docker network inspect app
-{ echo /bin/sleep; ldd /bin/sleep | grep -o '/[^ ]*'; } | tar -chP -T - | docker import - image
 docker run --detach --network app --name container --publish 127.0.0.1:5353:53/udp image /bin/sleep infinity
 retry is_up container
 
@@ -142,5 +138,5 @@ if [ "$level" -ge 6 ]; then
     install -m 644 h1.backup "$output.backup"
 fi
 
-save "$output.tar.xz"
+save "$output.tar.xz" h[12]/data*
 docker rm --force container

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Sourced by generate.sh and upgrade.sh. Creates the hosts h1 and h2, which run `$binary`.
+# Sourced by the scripts beside it. Creates the hosts h1 and h2, which run `$binary`.
 : "${binary:?}"
 
 # Private namespaces: every process, mount and link is removed when the script exits.
@@ -28,6 +28,18 @@ new_netns() {
     ln -s "/run/netns/ovt-$1" "$1.netns"
     echo "/proc/self/cwd/$1.netns"
 }
+docker() { command docker --host unix:///run/docker.sock "$@"; }
+configure_docker() {
+    echo 'docker: {plugin_socket: /run/docker/plugins/overlayd.sock, socket: /run/docker.sock}' >>h1.yaml
+    mkdir -p /run/docker/plugins
+}
+# Starts Docker on h1, with an image that can run /bin/sleep.
+start_docker() {
+    echo '{}' >daemon.json
+    on h1 dockerd --config-file daemon.json --data-root "$HOME/docker" --storage-driver vfs >dockerd.log 2>&1 &
+    retry docker version
+    { echo /bin/sleep; ldd /bin/sleep | grep -o '/[^ ]*'; } | tar -chP -T - | docker import - image
+}
 agents=()
 start_agents() {
     for host in h1 h2; do
@@ -37,13 +49,13 @@ start_agents() {
         retry overlayd "$host" status
     done
 }
-# Usage: save ARCHIVE. The endpoints keep running, as they do during an upgrade.
+# Usage: save ARCHIVE PATH... Stops the agents. The endpoints keep running, as they do during an upgrade.
 # It omits the reserved disk space, and the saved images, which consist of this machine's programs.
 save() {
     kill "${agents[@]}"
     wait "${agents[@]}"
     tar --create --xz --sparse --sort=name --owner=0 --group=0 --numeric-owner --file "$1" \
-        --exclude reserve --exclude '.reserve-*' --exclude '*/containers/*.tar' h[12]/data*
+        --exclude reserve --exclude '.reserve-*' --exclude '*/containers/*.tar' "${@:2}"
 }
 
 ip link add br0 up type bridge

@@ -37,4 +37,4 @@ has_removed_job() { overlayd h1 endpoint ls --json | jq -e 'all(.name != "job")'
 for host in h1 h2; do retry may_write "$host"; done
 retry has_removed_job
 for host in h1 h2; do overlayd "$host" wait --converged --in-sync; done
-save "$output.tar.xz"
+save "$output.tar.xz" h[12]/data*

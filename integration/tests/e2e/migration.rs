@@ -54,6 +54,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat()),
         Scenario::new("migration::backup_of_4d9c86c2_is_restored_whole", 2, backup_with_releases)
             .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat()),
+        Scenario::new("migration::home_directory_of_d38cd084_keeps_its_release", 1, home_directory)
+            .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat()),
         Scenario::new("migration::running_endpoints_of_c01ca53_are_adopted", 2, running_endpoints)
             .full_tier()
             .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
@@ -176,11 +178,8 @@ fn backup_with_releases(lab: &Lab) -> Result<()> {
 /// Checks the secret, the config, the saved release and the job key that `generate.sh` stores.
 fn has_shared_state(lab: &Lab) -> Result<()> {
     let h1 = lab.host(1);
-    // These commands treat a host as unreachable unless its agent has Docker.
-    fetch_compose(lab)?;
-    let engine = Engine::start(h1)?;
-    engine.install_client()?;
     h1.stop_agent()?;
+    let _engine = start_docker(lab)?;
     h1.start_agent(&[])?;
     let secrets =
         h1.overlayd(&["secret", "ls", "-f", "label=tier=db", "--format", "{{.Name}}"])?.ok()?;
@@ -192,6 +191,37 @@ fn has_shared_state(lab: &Lab) -> Result<()> {
     let job_keys = fs::read_to_string(h1.state_directory().join("deployed/jobs/keys"))?;
     ensure!(job_keys.lines().count() == 1, "{job_keys}");
     Ok(())
+}
+
+/// The release moves to the shared directory, and the files that containers mount stay.
+fn home_directory(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
+    extract(lab, "d38cd084.home.tar.xz")?;
+    let files_at_home = |part: &str| {
+        host.exec(&["find", ".local", "-type", "f", "-path", &format!("*/shop/{part}/*")])
+    };
+    let mounted = files_at_home("files")?;
+    ensure!(!mounted.is_empty() && !files_at_home("releases")?.is_empty(), "nothing can move");
+    let _engine = start_docker(lab)?;
+    host.start_agent(&[])?;
+    let has_release = || {
+        let releases = host.json(&["stack", "history", "shop"])?;
+        ensure_contains(&releases, &json!([{"number": 1, "managers": ["h1"]}]), "releases")
+    };
+    has_release()?;
+    host.overlayd(&["cluster", "raise-level"])?.ok()?;
+    has_release()?;
+    ensure!(files_at_home("releases")?.is_empty(), "the release has not moved");
+    ensure!(files_at_home("files")? == mounted, "a mounted file has moved");
+    Ok(())
+}
+
+/// Gives host 1 Docker. Without it, the commands that read saved files treat a host as unreachable.
+fn start_docker(lab: &Lab) -> Result<Engine<'_>> {
+    fetch_compose(lab)?;
+    let engine = Engine::start(lab.host(1))?;
+    engine.install_client()?;
+    Ok(engine)
 }
 
 fn deployed_project(host: &Host) -> Result<Value> {
@@ -226,6 +256,13 @@ fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(name)
 }
 
+fn extract(lab: &Lab, archive: &str) -> Result<()> {
+    let mut tar = lab.command("tar");
+    tar.arg("-xf").arg(fixture(archive)).current_dir(lab.directory());
+    ensure!(tar.status()?.success(), "cannot unpack {archive}");
+    Ok(())
+}
+
 /// The cluster of `tests/data`, running the binary under test.
 struct ReleasedCluster {
     /// The release's output for each list command.
@@ -241,9 +278,7 @@ impl ReleasedCluster {
             Archive::Original => format!("{commit}.tar.xz"),
             Archive::Upgraded => format!("{commit}-4d9c86c2.tar.xz"),
         };
-        let mut tar = lab.command("tar");
-        tar.arg("-xf").arg(fixture(&file)).current_dir(lab.directory());
-        ensure!(tar.status()?.success(), "cannot unpack {file}");
+        extract(lab, &file)?;
         // The listing has paths below the directory that generate.sh used.
         let listing = fs::read_to_string(fixture(&format!("{commit}.json")))?
             .replace("/run/ovt", &lab.directory().to_string_lossy());
