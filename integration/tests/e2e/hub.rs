@@ -1,6 +1,7 @@
 //! The hub relays between hosts that have no direct path. Host 1 is always the hub.
 
 mod deployment;
+mod direct;
 mod recovery;
 pub(crate) mod sites;
 mod underlays;
@@ -28,6 +29,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         scenario("hub::one_setting_connects_hosts_behind_nat", 3, one_setting),
         scenario("hub::six_hosts_work_from_anywhere", 6, six_hosts).full_tier(),
+        scenario("hub::only_sites_need_the_hub", 4, direct::only_sites_need_the_hub).full_tier(),
         scenario("hub::a_broken_path_moves_to_the_hub_and_back", 3, broken_path).full_tier(),
         scenario("hub::relaying_survives_faults", 3, faults).full_tier(),
         scenario("hub::a_new_keeper_on_the_hub_initiates", 3, recovery::new_keeper_on_the_hub)
@@ -101,7 +103,7 @@ fn one_setting(lab: &Lab) -> Result<()> {
     endpoints.expect_all_pairs("with a hub")?;
     expect_published(lab)?;
     expect_healthy(lab)?;
-    h2.overlayd(&["status"])?.prints(&["h1, UDP port 7951", "via h1: h1", "h3"])?;
+    h2.overlayd(&["status"])?.prints(&["h1, UDP port 7951", "via h1: h3"])?;
     h2.spawn(&["test"])?.wait(TIMEOUT)?.prints(&["h3 via h1"])?;
     h2.overlayd(&["why", "plain/on-h2", "on-h3:7"])?.prints(&["h2 to h3 and back via h1"])
 }
@@ -122,11 +124,10 @@ fn six_hosts(lab: &Lab) -> Result<()> {
     let endpoints = Endpoints::start(lab)?;
     endpoints.expect_all_pairs("after the joins")?;
     expect_healthy(lab)?;
-    let behind_nat = ["h4", "h5", "h6"];
-    expect_relayed(lab.host(2), &behind_nat)?;
-    expect_relayed(lab.host(3), &behind_nat)?;
-    expect_relayed(lab.host(5), &["h1", "h2", "h3", "h6"])?;
-    expect_relayed(lab.host(6), &["h1", "h2", "h3", "h4", "h5"])?;
+    expect_relayed(lab.host(2), &[])?;
+    expect_relayed(lab.host(3), &[])?;
+    expect_relayed(lab.host(5), &["h6"])?;
+    expect_relayed(lab.host(6), &["h4", "h5"])?;
 
     let plain = &endpoints.0[0];
     for (index, from) in plain.iter().enumerate() {

@@ -40,6 +40,11 @@ pub(super) fn find(state: &ClusterState, intent: &Intent, probes: &ProbeReport) 
             host.routes.retain(|vtep, route| {
                 intent.underlay.vpn_peers.get(vtep).is_none_or(|vpn| *vpn == route.device.name)
             });
+            // The same holds after a failover to an untrusted link.
+            if let Some(trusted) = &intent.underlay.trusted {
+                let is_trusted = |source| trusted.iter().any(|range| range.contains(&source));
+                host.routes.retain(|_, route| is_trusted(route.source));
+            }
             UsablePeers { nodes, ..usable(&vteps, &host) }
         }
         Err(error) => {

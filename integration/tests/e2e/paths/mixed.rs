@@ -50,12 +50,12 @@ pub(super) fn both_ports(lab: &Lab) -> Result<()> {
     egress_and_floating_address_work(lab, &servers)?;
     untrusted_vxlan_is_dropped(lab)?;
 
-    run(h1, "policy allow on-h1 on-h2:7,7/udp --network app")?.ok()?;
+    run(h1, "policy allow shop_one shop_two:7,7/udp --network app")?.ok()?;
     let replies = |from: &Sandbox| {
         Ok(from.exec(&ask(&["each", "7", servers[1].v4()]))?.matches(" two ").count())
     };
     eventually_equals("the policy refuses host 3", TIMEOUT, 0, || replies(&servers[2]))?;
-    run(h1, "policy allow on-h3 on-h2:7,7/udp --network app")?.ok()?;
+    run(h1, "policy allow shop_three shop_two:7,7/udp --network app")?.ok()?;
     for client in [&servers[0], &servers[2]] {
         eventually_equals("the policy admits its clients", TIMEOUT, 2, || replies(client))?;
     }
