@@ -1,6 +1,6 @@
 //! Allocates addresses for endpoints, and VNIs and subnets for networks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use desired::addresses::{
@@ -181,6 +181,7 @@ impl Allocator {
         let mut tries = TRIES;
         let deadline = self.gossip.now() + MAX_WAIT;
         let mut recorded = None;
+        let mut most_owned = BTreeMap::new();
         loop {
             let (state, ring, want, here) = {
                 let mut reservations = self.reservations.lock().await;
@@ -195,6 +196,15 @@ impl Allocator {
                     }
                 }
             };
+            // A batch can need more grants than `TRIES`, so a gain restores the tries. Only a new
+            // maximum is a gain, or two nodes could take ranges from each other indefinitely.
+            let space = Rings::new(&state).space(ring);
+            let owned = space.map_or(0, |space| self.owned(&space, None));
+            let most = most_owned.entry(ring).or_insert(owned);
+            if owned > *most {
+                *most = owned;
+                tries = TRIES;
+            }
             let quarantine = || Quarantine::from_local_error(Some(&here), self.now_ms());
             let error = if tries == 0 {
                 self.full(ring, quarantine())
@@ -455,8 +465,8 @@ fn shortage(
 
 /// How many subnets to ask another manager for.
 const FEW: usize = 16;
-/// How many times one allocation may request a range. Each of many concurrent requesters may lose
-/// several races.
+/// How many times one allocation may request a range while this node's ranges do not grow. Each of
+/// many concurrent requesters may lose several races.
 const TRIES: u32 = 64;
 
 #[cfg(test)]

@@ -72,6 +72,16 @@ pub enum AddressError {
         /// The addresses that become available soon.
         quarantine: Quarantine,
     },
+    /// A batch needs more addresses than all owners have free.
+    #[error("{what} has {free} free addresses, but {needed} services need one")]
+    TooFew {
+        /// The network with its subnet.
+        what: String,
+        /// The free addresses of all owners.
+        free: usize,
+        /// The addresses that the batch needs.
+        needed: usize,
+    },
     /// The owners with free indices are unavailable.
     #[error("{what}: none is free on this node, and {owners}{quarantine}")]
     Unreachable {
@@ -108,7 +118,7 @@ impl AddressError {
             Self::Reserved { .. } | Self::SubnetReserved { .. } => ErrorCode::AddressReserved,
             Self::InUse { .. } => ErrorCode::AddressInUse,
             Self::NoSubnet { .. } => ErrorCode::NoSubnet,
-            Self::Full { .. } => ErrorCode::NoSpace,
+            Self::Full { .. } | Self::TooFew { .. } => ErrorCode::NoSpace,
             Self::Unreachable { .. } => ErrorCode::OwnerUnreachable,
             Self::NoManager => ErrorCode::NoManager,
             Self::WaitingForPeer => ErrorCode::WaitingForPeer,
@@ -144,6 +154,9 @@ impl AddressError {
             }
             Self::Full { .. } => {
                 "overlayd ipam status; remove endpoints, or create a larger network"
+            }
+            Self::TooFew { .. } => {
+                "use a larger subnet, or set `deploy: {endpoint_mode: dnsrr}` on some services"
             }
             Self::Unreachable { .. } => {
                 "overlayd node ls; restart the owner, or run this on a node that owns a free range: overlayd ipam status"

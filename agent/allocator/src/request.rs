@@ -124,7 +124,7 @@ impl Allocator {
     }
 
     /// Waits up to `MAX_STALL` until fewer than `SPARE` of this node's allocations lack a record.
-    /// An owner counts an address without a record as unused, and refuses a node that has many
+    /// An owner counts an address without a record as unused, and refuses a worker that has many
     /// unused addresses. This happens when many containers start at once.
     ///
     /// Returns the number of addresses that this node's records use, or `None` if missing records
@@ -134,8 +134,10 @@ impl Allocator {
         ring: RingId,
         here: &AllocateError,
     ) -> Option<usize> {
-        if !matches!(here, AllocateError::Full { used, .. } if *used as u128 >= SPARE) {
-            return None;
+        match here {
+            AllocateError::Full { used, .. } if *used as u128 >= SPARE => {}
+            AllocateError::Elsewhere { .. } => {}
+            _ => return None,
         }
         let state = self.state();
         let space = Rings::new(&state).space(ring).filter(|space| space.subnet.is_some())?;
@@ -259,7 +261,7 @@ impl Allocator {
     }
 
     /// How much of the ring, or of `want`, this node owns.
-    fn owned(&self, space: &Space, want: Option<Span>) -> u128 {
+    pub(super) fn owned(&self, space: &Space, want: Option<Span>) -> u128 {
         let mine = to_holder(self.id());
         let within = space.ring.within(want.unwrap_or(space.ring.space()));
         let own = within.filter(|segment| segment.holder == mine);
@@ -296,7 +298,7 @@ fn amount(free: u128) -> String {
 }
 
 /// Describes a ring for an error message.
-fn describe_ring(state: &ClusterState, space: &Space) -> String {
+pub(super) fn describe_ring(state: &ClusterState, space: &Space) -> String {
     match (space.id, space.subnet) {
         (RingId::Addresses4(network) | RingId::Addresses6(network), Some(net)) => {
             let name = state.networks.get(&network).map(|n| n.settings.name.as_str());

@@ -73,6 +73,9 @@ impl Allocator {
 
 /// Whether `requester` has so many unused addresses that `owner` should refuse it. A request for
 /// one specific address is refused once `requester` owns [`SPARE`] unused single-address ranges.
+///
+/// Managers have no limit. A manager writes a batch of services at once, so it must own all their
+/// VIPs before any record uses one.
 pub(super) fn has_enough(
     state: &ClusterState,
     space: &Space,
@@ -80,8 +83,7 @@ pub(super) fn has_enough(
     requester: NodeId,
     want: Option<Span>,
 ) -> bool {
-    if space.subnet.is_none() {
-        // Only managers request VNIs and subnets, and they have no limit.
+    if state.is_manager(requester) {
         return false;
     }
     let mut used = space.used(state, requester);
@@ -132,8 +134,8 @@ mod tests {
     use desired::testing::Cluster;
 
     #[test]
-    fn requester_gets_more_than_half_only_if_it_uses_its_addresses() {
-        let mut cluster = Cluster::new(3);
+    fn worker_gets_more_than_half_only_if_it_uses_its_addresses() {
+        let mut cluster = Cluster::new(4);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let (owner, requester) = (cluster.node(0), cluster.node(2));
         let enough = |cluster: &Cluster, want: Option<u128>| {
@@ -156,7 +158,7 @@ mod tests {
         assert!(enough(&cluster, Some(34)));
         let space = Rings::new(&cluster.state).space(RingId::Addresses4(app)).expect("a ring");
         let all = Some(space.ring.space());
-        assert!(has_enough(&cluster.state, &space, owner, cluster.node(1), all), "all at once");
+        assert!(has_enough(&cluster.state, &space, owner, cluster.node(3), all), "all at once");
     }
 
     #[test]
@@ -174,13 +176,13 @@ mod tests {
 
     #[test]
     fn a_node_that_owns_only_static_addresses_gets_another_range() {
-        let mut cluster = Cluster::new(2);
+        let mut cluster = Cluster::new(3);
         let app = cluster.network(0, "app", "10.0.0.0/26");
         let db = cluster.service(0, app, "db", "10.0.0.2");
-        cluster.grant(0, 1, app, (10, 62));
+        cluster.grant(0, 2, app, (10, 62));
         let is_refused = |cluster: &Cluster| {
             let space = Rings::new(&cluster.state).space(RingId::Addresses4(app)).expect("a ring");
-            has_enough(&cluster.state, &space, cluster.node(0), cluster.node(1), None)
+            has_enough(&cluster.state, &space, cluster.node(0), cluster.node(2), None)
         };
         assert!(is_refused(&cluster));
         let spec = &mut cluster.state.services.get_mut(&db).expect("created").body.spec;

@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use desired::addresses::vip_label;
-use gossip::NetworkId;
+use desired::addresses::{Rings, Space, vip_label};
+use gossip::{ClusterState, NetworkId, NodeId};
 
 use super::allocate::choose_all;
+use super::request::describe_ring;
 use super::{AddressError, Addresses, Allocator, Claim};
 
 impl Allocator {
@@ -30,6 +31,12 @@ impl Allocator {
         for (name, (_, wanted)) in names.iter().zip(services) {
             claims.push(Claim { network, name: Some(name), wanted });
         }
+        // A batch that cannot fit would take every free range from the other nodes before it fails.
+        let state = self.state();
+        if check_fit(&state, network, &claims).is_err() {
+            self.sync_with(&self.other_owners(&state, network)).await;
+            check_fit(&self.state(), network, &claims)?;
+        }
         let short = AtomicUsize::new(0);
         let taken = self.take(|state, reservations, now_ms| {
             choose_all(state, reservations, &claims, avoid, |_| true, now_ms).map_err(|failed| {
@@ -39,4 +46,41 @@ impl Allocator {
         });
         taken.await.map_err(|error| (short.load(Ordering::Relaxed), error))
     }
+
+    /// The other members that own addresses of a network.
+    fn other_owners(&self, state: &ClusterState, network: NetworkId) -> Vec<NodeId> {
+        let owners = spaces(state, network).into_iter().flat_map(|space| space.owners(state));
+        let owners: BTreeSet<_> = owners.map(|(owner, _)| owner).collect();
+        let is_other_member =
+            |owner: &NodeId| *owner != self.id() && state.nodes.contains_key(owner);
+        owners.into_iter().filter(is_other_member).collect()
+    }
+}
+
+/// Fails with the position of the first claim for which no owner has an address left. It accepts a
+/// full network, whose allocation takes no range and reports the users of the addresses.
+fn check_fit(
+    state: &ClusterState,
+    network: NetworkId,
+    claims: &[Claim<'_>],
+) -> Result<(), (usize, AddressError)> {
+    for space in spaces(state, network) {
+        let is_automatic = |position: &usize| {
+            claims[*position].wanted.iter().all(|address| space.index(*address).is_none())
+        };
+        let automatic: Vec<_> = (0..claims.len()).filter(is_automatic).collect();
+        let free = space.owners(state).into_iter().map(|(_, free)| free);
+        let free = usize::try_from(free.fold(0, u128::saturating_add)).unwrap_or(usize::MAX);
+        if let Some(position) = automatic.get(free).filter(|_| free > 0) {
+            let what = describe_ring(state, &space);
+            return Err((*position, AddressError::TooFew { what, free, needed: automatic.len() }));
+        }
+    }
+    Ok(())
+}
+
+/// The rings of a network's IP families.
+fn spaces(state: &ClusterState, network: NetworkId) -> Vec<Space> {
+    let network = state.networks.get(&network);
+    network.map(|network| Rings::new(state).of_network(network)).unwrap_or_default()
 }

@@ -3,13 +3,38 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Lab, Scenario, binary, eventually};
+use integration::{Feature, Lab, Scenario, binary, eventually};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("addresses::a_small_network_is_filled_from_three_hosts", 3, small_network),
         Scenario::new("addresses::subnets_that_overlap_a_members_routes_are_refused", 3, site),
+        Scenario::new("addresses::one_apply_uses_the_ranges_of_all_managers", 3, large_batch)
+            .needs(Feature::SERVICES),
     ]
+}
+
+/// Each service needs a VIP in both families of two networks. No manager owns enough of them.
+fn large_batch(lab: &Lab) -> Result<()> {
+    lab.form_cluster()?;
+    lab.host(1).overlayd(&["node", "promote", "h3"])?.ok()?;
+    lab.converged()?;
+    for network in ["front --subnet 10.77.0.0/24", "back --subnet 10.78.0.0/23 --subnet fd77::/120"]
+    {
+        lab.host(1)
+            .overlayd(&Vec::from_iter(format!("network create {network}").split(' ')))?
+            .ok()?;
+    }
+    let mut stack = "name: shop
+networks: {front: {external: true}, back: {external: true}}
+services:
+"
+    .to_owned();
+    stack.extend((0..150).map(|n| format!("  s{n}: {{image: x, networks: [front, back]}}\n")));
+    lab.host(1).apply(&stack)?;
+    let services = serde_json::to_string(&lab.host(1).list(&["service", "ls"])?)?;
+    ensure!(services.matches("fd77::").count() == 150, "{services}");
+    Ok(())
 }
 
 /// Three hosts use up all five IPv4 addresses of a dual-stack /29.

@@ -1,5 +1,6 @@
 //! Tests of allocation and range grants between nodes that gossip over loopback.
 
+mod batches;
 mod node;
 mod owners;
 
