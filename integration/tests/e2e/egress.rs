@@ -13,7 +13,35 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("egress::fails_over_and_back_per_family", 3, failover),
         Scenario::new("egress::external_services_are_probed_on_their_path", 2, external)
             .needs(Feature::SERVICES),
+        Scenario::new("egress::the_last_egress_host_and_the_hub_are_not_retired", 3, retirement)
+            .needs(Feature::SERVICES),
     ]
+}
+
+fn retirement(lab: &Lab) -> Result<()> {
+    lab.form_cluster()?;
+    let overlayd = |line: &str| lab.host(1).overlayd(&Vec::from_iter(line.split(' ')));
+    // The hosts have no Docker, and `--abandon-data` skips the search for volumes.
+    let retire = || overlayd("node retire h2 --abandon-data");
+    overlayd("cluster set hub=h2")?.ok()?;
+    retire()?.explains(1, &["nothing was changed", "it is the hub", "cluster set hub=NODE"])?;
+    overlayd("cluster set hub=none")?.ok()?;
+
+    overlayd("network create manual --egress h2")?.ok()?;
+    retire()?.explains(1, &["only egress host of network manual", "another `--egress`"])?;
+    overlayd("network rm manual")?.ok()?;
+
+    let apply = |egress: &str| {
+        let network = format!("out: {{x-overlayd: {{egress: [{egress}]}}}}");
+        lab.host(1).apply(&format!("name: shop\nnetworks: {{{network}}}\n"))
+    };
+    apply("h2")?;
+    retire()?.explains(1, &["only egress host of network shop_out", "deploy shop again"])?;
+    apply("h2, h3")?;
+    lab.all_alive()?;
+    overlayd("node retire h2 --abandon-data --dry-run")?.ok()?;
+    overlayd("node rm h3 --force")?.ok()?;
+    retire()?.explains(1, &["only egress host of network shop_out that is up"])
 }
 
 fn failover(lab: &Lab) -> Result<()> {

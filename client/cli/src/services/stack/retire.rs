@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::io::sink;
 
 use api::client::Client;
+use api::compose::PROJECT;
 use api::error::Failure;
-use api::types::{Deployment, Node};
+use api::types::{Deployment, Network, Node};
 use deploy::{Operation, Output, UpOptions, VolumeState, VolumeStatus};
 
 use super::drain::{movable_projects, vacate};
@@ -14,7 +15,7 @@ use crate::services::hosts::{list_volumes, printer, require_manager};
 use crate::terminal::output::Io;
 
 /// Moves the replicas off a node, drains it, and removes the stacks' other containers from it. It
-/// changes nothing if data or a replica would stay.
+/// changes nothing if data or a replica would stay, or if other nodes send traffic through the node.
 pub(crate) async fn empty(
     client: &Client,
     node: &Node,
@@ -30,6 +31,7 @@ pub(crate) async fn empty(
         let hint = format!("bring it back, or remove it with `overlayd node rm {name}`");
         return Err(refusal.because_of("it is down or skipped").hint(hint).into());
     }
+    check_forwards_nothing(client, node, &refusal).await?;
     let records = client.deployments().await?;
     if !abandons_data {
         check_no_data(client, name, &records, options, io).await?;
@@ -63,6 +65,50 @@ pub(crate) async fn empty(
         deploy::clear_node(client, project, name, &ssh, Output(&printer(io, || ()))).await?;
     }
     Ok(())
+}
+
+/// Fails with `refusal` if `node` is the hub, or the last egress host of a network.
+async fn check_forwards_nothing(
+    client: &Client,
+    node: &Node,
+    refusal: &Failure,
+) -> anyhow::Result<()> {
+    let mut causes = Vec::new();
+    let mut steps = Vec::new();
+    if client.status().await?.hub.is_some_and(|hub| hub.node == node.name) {
+        causes.push("it is the hub".to_owned());
+        steps.push(
+            "choose another manager with `overlayd cluster set hub=NODE`, or use `hub=none` if no \
+             host needs a relay"
+                .to_owned(),
+        );
+    }
+    let nodes = client.nodes().await?;
+    let successors = nodes.iter().filter(|other| other.id != node.id && !deploy::is_down(other));
+    let successors: BTreeSet<_> = successors.map(|other| &other.name).collect();
+    for network in client.networks().await? {
+        let egress = &network.egress;
+        if egress.contains(&node.name) && !egress.iter().any(|host| successors.contains(host)) {
+            let state = if egress.len() > 1 { " that is up" } else { "" };
+            causes.push(format!("it is the only egress host of network {}{state}", network.name));
+            steps.push(egress_step(&network));
+        }
+    }
+    if causes.is_empty() {
+        return Ok(());
+    }
+    Err(refusal.clone().because_of(causes.join("; ")).hint(steps.join("; ")).into())
+}
+
+/// Says how to give a network another egress host.
+fn egress_step(network: &Network) -> String {
+    let name = &network.name;
+    match network.labels.get(PROJECT) {
+        Some(project) => format!(
+            "name another host in `x-overlayd.egress` of network {name}, and deploy {project} again"
+        ),
+        None => format!("remove network {name}, and create it again with another `--egress`"),
+    }
 }
 
 /// Prints a `volume move` command for the data on `node`, and fails if there is any.
