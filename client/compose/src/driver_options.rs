@@ -47,7 +47,7 @@ impl Options {
                 ("encrypted", None) if is_empty => options.encrypted = Some(true),
                 ("encrypted", None) => options.encrypted = fields::boolean(&what, node, findings),
                 _ if is_empty => {}
-                ("com.docker.network.driver.mtu", _) => options.mtu = mtu(&what, node, findings),
+                (MTU_OPTION, _) => options.mtu = mtu(&what, node, findings),
                 ("parent", Some(_)) => options.parent = fields::word(&what, node, findings),
                 ("macvlan_mode", Some("macvlan")) | ("ipvlan_mode", Some("ipvlan")) => {
                     options.mode = fields::word(&what, node, findings);
@@ -140,5 +140,28 @@ pub(super) fn read_mtu(what: &str, node: &Node, findings: &mut Findings) -> Opti
     fields::integer(what, MIN_MTU..=MAX_MTU, node, findings).and_then(|mtu| u16::try_from(mtu).ok())
 }
 
-const MIN_MTU: u32 = 1_280;
-const MAX_MTU: u32 = 65_000;
+/// The MTU of the interfaces on a Swarm overlay network whose [`MTU_OPTION`] is `underlay_mtu`.
+/// `None` if that selects the default. The result may be below [`MIN_MTU`].
+///
+/// It follows `maxMTU` in moby's `daemon/libnetwork/drivers/overlay/encryption.go`, for IPv4.
+pub fn swarm_mtu(underlay_mtu: u32, is_encrypted: bool) -> Option<u32> {
+    if underlay_mtu == 0 {
+        return None;
+    }
+    let mut mtu = underlay_mtu.saturating_sub(VXLAN_OVERHEAD);
+    if is_encrypted {
+        mtu = mtu.saturating_sub(ESP_OVERHEAD);
+        mtu -= mtu % ESP_ALIGNMENT;
+    }
+    Some(mtu.max(1))
+}
+
+/// Docker's driver option for a network's MTU.
+pub const MTU_OPTION: &str = "com.docker.network.driver.mtu";
+/// The smallest MTU of a network.
+pub const MIN_MTU: u32 = 1_280;
+/// The largest MTU of a network.
+pub const MAX_MTU: u32 = 65_000;
+const VXLAN_OVERHEAD: u32 = 50;
+const ESP_OVERHEAD: u32 = 26;
+const ESP_ALIGNMENT: u32 = 4;

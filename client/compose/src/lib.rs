@@ -68,6 +68,7 @@ pub use containers::Startup;
 pub use deploy::{Attribute, Constraint, Deploy, DockerSocket, OnFailure, Update};
 pub use diagnostic::{Diagnostic, Place, Severity};
 pub use document::Document;
+pub use driver_options::{MAX_MTU, MIN_MTU, MTU_OPTION, swarm_mtu};
 pub use duration::parse as parse_duration;
 pub use env_file::{EnvFile, Environment, check_env_files};
 pub use external_files::MissingExternal;

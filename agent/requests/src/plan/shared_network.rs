@@ -37,6 +37,13 @@ impl Planner<'_> {
                     "names on network {name} resolve to IPv4 only, although the file asks for IPv6; to change that for all projects, run `overlayd network update {name} --ipv4-only-dns=false`"
                 ));
             }
+            // An MTU restricts no access, and the same option gives different ones in Compose and
+            // Swarm files.
+            if let Some(mtu) = wanted.mtu.filter(|mtu| Some(*mtu) != network.settings.mtu) {
+                self.plan.notices.push(format!(
+                    "network {name} keeps its MTU, although the file asks for {mtu}; only project {owner} can change it"
+                ));
+            }
             return true;
         }
         let message = format!("network {name} belongs to project {owner}, and has other settings");
@@ -81,7 +88,6 @@ impl Planner<'_> {
                     .flatten()
                     .any(|prefix| !has.is_discovery_label(prefix)),
             ),
-            ("mtu", wanted.mtu.is_some() && wanted.mtu != has.mtu),
             ("routes", !wanted.routes.is_empty() && wanted.routes != has.routes),
             ("egress", !wanted.egress.is_empty() && egress().as_ref() != Some(&has.egress)),
             ("parent", parents != has.parents),

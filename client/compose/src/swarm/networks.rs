@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::compose::ENGINE_NETWORKS;
 
 use crate::diagnostic::Findings;
+use crate::driver_options::{MTU_OPTION, swarm_mtu};
 use crate::fields;
 use crate::merge::{child, fingerprint, remove_repeats, take, values};
 use crate::node::{Entry, Node};
@@ -103,5 +104,21 @@ fn define(Entry { key, node: network, .. }: &mut Entry, stack: &str, findings: &
                 .hint("to turn it off, set `encrypted: false` under the network's `x-overlayd`");
         }
         *encrypted = Node::text(encrypted.place.clone(), "true".into());
+    }
+    convert_mtu(network);
+}
+
+/// Replaces the underlay's MTU, which Swarm's overlay driver takes, with that of the interfaces. A
+/// saved release holds the result, so it keeps the MTU that it was deployed with.
+fn convert_mtu(network: &mut Node) {
+    if network.word("driver").is_some_and(|driver| driver != "overlay") {
+        return;
+    }
+    let Some(options) = child(network, "driver_opts") else { return };
+    let is_encrypted = options.get("encrypted").is_some();
+    let Some(option) = child(options, MTU_OPTION) else { return };
+    let underlay_mtu = option.scalar().and_then(|text| text.parse().ok());
+    if let Some(mtu) = underlay_mtu.and_then(|mtu| swarm_mtu(mtu, is_encrypted)) {
+        *option = Node::text(option.place.clone(), mtu.to_string());
     }
 }

@@ -151,6 +151,29 @@ fn only_used_networks_are_created_and_any_value_encrypts() {
 }
 
 #[test]
+fn the_mtu_option_of_an_overlay_network_includes_swarms_overhead() {
+    let lan = "driver: macvlan, ipam: {config: [{subnet: 10.2.0.0/24}]},";
+    for (settings, options, expected) in [
+        ("", "1450", Some(1400)),
+        ("driver: overlay,", "'9000'", Some(8950)),
+        ("", "1450, encrypted: ''", Some(1372)),
+        ("", "1300", Some(1280)),
+        ("", "50", Some(1280)),
+        ("", "0", None),
+        ("x-overlayd: {mtu: 1420},", "1450", Some(1420)),
+        (lan, "1450, parent: eth0", Some(1450)),
+    ] {
+        let network = format!("{{{settings} driver_opts: {{{}: {options}}}}}", crate::MTU_OPTION);
+        let text = web("") + &format!("networks: {{default: {network}}}");
+        let stack = stack(&request(&[&text]));
+        let saved = crate::read_document(&stack.startup.document, "shop", Dialect::Swarm);
+        let saved = saved.unwrap_or_else(|problems| panic!("{problems}"));
+        let mtus = [stack, saved].map(|stack| stack.networks["default"].request.mtu);
+        assert_eq!(mtus, [expected; 2], "{network}");
+    }
+}
+
+#[test]
 fn a_name_in_upper_case_keeps_its_volumes_and_networks() {
     let text = web("volumes: ['data:/data']") + "volumes: {data: }";
     let named = |name: &str| Request { project: Some(name.into()), ..request(&[&text]) };

@@ -134,6 +134,17 @@ fn another_projects_network_is_used_but_never_changed() {
 }
 
 #[test]
+fn another_projects_network_is_used_with_its_own_mtu() {
+    let mut owner = shop(&["proxy"], Vec::new());
+    owner.networks[0].mtu = Some(1450);
+    let mut blog = ApplyRequest { project: "blog".into(), ..owner.clone() };
+    blog.networks[0].mtu = Some(1400);
+    let used = plan(&cluster_with(&owner), &blog);
+    assert!(used.changes.is_empty(), "{used:?}");
+    assert!(used.notices.concat().contains("keeps its MTU, although the file asks for 1400"));
+}
+
+#[test]
 fn a_worker_cannot_lift_a_managers_host_binding() {
     let mut request = shop(&["a"], Vec::new());
     let mut cluster = cluster_with(&request);

@@ -1,7 +1,7 @@
-//! Rollbacks of deployments that change networks.
+//! Deployments that change networks, and their rollbacks.
 
 use anyhow::{Result, ensure};
-use integration::{Internet, Lab, Release, Scenario, eventually};
+use integration::{Internet, Lab, Release, Scenario, eventually, eventually_contains};
 use serde_json::Value;
 
 use super::releases::run;
@@ -16,6 +16,9 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             .needs_release(Release::Fifth)
             .full_tier(),
         scenario("stack::a_deployment_encrypts_a_network_in_use", 2, encryption),
+        scenario("stack::networks_get_swarms_mtu_without_a_restart", 1, swarms_mtu)
+            .needs_release(Release::Previous)
+            .full_tier(),
     ]
 }
 
@@ -49,6 +52,40 @@ fn encryption(lab: &Lab) -> Result<()> {
     ensure!(containers()? == before, "a container was replaced");
     run(&fleet, 1, "service scale shop_db=2")?;
     expect("scaled-up", false)
+}
+
+/// The previous release takes the option for the MTU of the interfaces.
+fn swarms_mtu(lab: &Lab) -> Result<()> {
+    let stack = "services: {web: {<<: *idle}}
+networks: {default: {driver_opts: {com.docker.network.driver.mtu: 1450}}}
+";
+    let host = lab.host(1);
+    host.install(Some(Release::Previous));
+    let fleet = Fleet::start(lab)?;
+    fleet.stack_deploy(stack, &[])?.ok()?;
+    host.switch_to(None)?;
+    let has_mtu = |mtu: &str| {
+        eventually_contains("the interface has its MTU", RUN, &format!("mtu {mtu} "), || {
+            fleet.exec(1, "web", "busybox ip link show eth0")
+        })
+    };
+    let starts = || {
+        host.exec(&[
+            "sh",
+            "-c",
+            "docker inspect -f '{{.Id}} {{.State.StartedAt}}' $(docker ps -aq)",
+        ])
+    };
+    has_mtu("1450")?;
+    let before = starts()?;
+    // This is refused if the saved release no longer gives the network's MTU.
+    run(&fleet, 1, "service scale --dry-run shop_web=2")?;
+
+    fleet.stack_deploy(stack, &[])?.ok()?;
+    has_mtu("1400")?;
+    run(&fleet, 1, "service scale --dry-run shop_web=2")?;
+    ensure!(starts()? == before, "a container was restarted");
+    Ok(())
 }
 
 /// `web` tries an unlisted address for as long as it runs.

@@ -4,6 +4,7 @@ use api::compose::{IMPORTED, PROJECT};
 use api::error::Failure;
 use api::types::{Network, NetworkRequest};
 use codes::ErrorCode;
+use compose::{MAX_MTU, MIN_MTU, MTU_OPTION, swarm_mtu};
 use types::swarm_api::STACK_NAMESPACE;
 
 use super::Import;
@@ -63,15 +64,18 @@ fn request(live: &SwarmNetwork) -> NetworkRequest {
         labels.insert(PROJECT.into(), stack.to_lowercase());
     }
     let pools = &live.ipam.config;
+    // Swarm ignores the option's value.
+    let is_encrypted = live.options.contains_key("encrypted");
+    let underlay_mtu = live.options.get(MTU_OPTION).and_then(|mtu| mtu.parse().ok());
+    let mtu = underlay_mtu.and_then(|mtu| swarm_mtu(mtu, is_encrypted));
     NetworkRequest {
         name: live.name.clone(),
         subnets: pools.iter().filter_map(|pool| pool.subnet.parse().ok()).collect(),
         ip_ranges: pools.iter().filter_map(|pool| pool.ip_range.parse().ok()).collect(),
         ipv6: Some(live.ipv6),
         internal: live.internal,
-        // Swarm ignores the option's value.
-        encrypted: live.options.contains_key("encrypted").then_some(true),
-        mtu: live.options.get("com.docker.network.driver.mtu").and_then(|mtu| mtu.parse().ok()),
+        encrypted: is_encrypted.then_some(true),
+        mtu: mtu.and_then(|mtu| u16::try_from(mtu.clamp(MIN_MTU, MAX_MTU)).ok()),
         labels,
         ..NetworkRequest::default()
     }
@@ -109,6 +113,20 @@ mod tests {
         assert_eq!(wanted.encrypted, Some(true));
         assert_eq!(json!(wanted.subnets), json!(["10.0.1.0/24"]));
         assert_eq!(wanted.labels[PROJECT], "edge");
+        Ok(())
+    }
+
+    #[test]
+    fn a_network_gets_the_mtu_of_swarms_interfaces() -> serde_json::Result<()> {
+        for (options, expected) in [
+            (json!({MTU_OPTION: "1450"}), Some(1400)),
+            (json!({MTU_OPTION: "1450", "encrypted": ""}), Some(1372)),
+            (json!({MTU_OPTION: "1300"}), Some(1280)),
+            (json!({MTU_OPTION: "0"}), None),
+        ] {
+            let wanted = request(&from_value(json!({"Options": options}))?);
+            assert_eq!(wanted.mtu, expected, "{options}");
+        }
         Ok(())
     }
 }
