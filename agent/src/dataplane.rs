@@ -10,6 +10,7 @@ pub(crate) mod floating;
 pub(crate) mod forwarding;
 pub(crate) mod host_dns;
 pub(crate) mod lost_connections;
+pub mod neighbour_limits;
 pub(crate) mod participation;
 mod pass_progress;
 pub(crate) mod path_mtu;

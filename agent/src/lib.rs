@@ -35,6 +35,7 @@ mod failover;
 mod membership;
 mod rpc_server;
 
+pub use dataplane::neighbour_limits;
 pub use host::nss;
 pub use storage::shared_directory::path as shared_directory;
 

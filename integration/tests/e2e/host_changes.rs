@@ -1,10 +1,11 @@
 //! Hosts whose interfaces come late, whose names change, and whose routes and sysctls are reset.
 
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Host, Lab, Scenario, binary, eventually, eventually_equals};
+use integration::{Host, Job, Lab, Scenario, binary, eventually, eventually_equals};
 
 use crate::names::SERVER;
 
@@ -18,7 +19,52 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("host_changes::new_host_waits_for_its_interface", 2, late_new_hosts),
         Scenario::new("host_changes::renamed_host_keeps_its_parent_interface", 1, renamed),
         Scenario::new("host_changes::flushed_routes_and_reset_sysctls_are_repaired", 1, flushed),
+        Scenario::new("host_changes::neighbour_limits_are_raised_and_never_lowered", 1, neighbours),
     ]
+}
+
+/// Starts an unjoined agent that sees the first path of each pair in place of the second.
+pub(crate) fn agent_with_mounts(host: &Host, mounts: &[(&Path, &str)]) -> Result<Job> {
+    let mut script = String::new();
+    for (source, target) in mounts {
+        script += &format!("mount --bind '{}' {target}; ", source.display());
+    }
+    script += r#"exec "$0" agent --config "$1" --name "$2""#;
+    let mut agent = host.command("unshare");
+    agent.args(["--mount", "sh", "-ec", &script]);
+    agent.arg(binary()?).arg(host.config_file()).arg(host.name());
+    let agent = host.spawn_command(agent)?;
+    reaches(host, "unjoined", false)?;
+    Ok(agent)
+}
+
+/// The real sysctls belong to the whole machine, and a lab's host lacks them. The agent gets
+/// ordinary files in their place.
+fn neighbours(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
+    let [ipv4, ipv6] = ["ipv4", "ipv6"].map(|family| host.home().join(family));
+    let set = |family: &str, values: &str| {
+        let write = "n=$((n + 1)); echo $value >default/gc_thresh$n";
+        sh(
+            host,
+            &format!(
+                "mkdir -p {family}/default; cd {family}; for value in {values}; do {write}; done"
+            ),
+        )
+    };
+    let expect = |values: &str| {
+        eventually_equals("the limits are raised", SOON, values, || {
+            Ok(sh(host, "echo $(grep -h . ipv[46]/default/gc_thresh?)")?.trim().to_owned())
+        })
+    };
+    set("ipv4", "128 512 1024")?;
+    set("ipv6", "128 100000 200000")?;
+    let mounts = [(&*ipv4, "/proc/sys/net/ipv4/neigh"), (&*ipv6, "/proc/sys/net/ipv6/neigh")];
+    let _agent = agent_with_mounts(host, &mounts)?;
+    host.overlayd(&["init"])?.ok()?;
+    expect("8192 49152 65536 8192 100000 200000")?;
+    set("ipv4", "9000 512 1024")?;
+    expect("9000 49152 65536 8192 100000 200000")
 }
 
 fn sh(host: &Host, script: &str) -> Result<String> {

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use agent::neighbour_limits::{HARD_LIMIT, SOFT_LIMIT};
 use api::types::Endpoint;
 
 use super::check::{Check, Outcome};
@@ -48,11 +49,21 @@ fn check(version: u8, needed: u64, limit: Option<u32>) -> Check {
         return Check::new(Outcome::Good, subject, text);
     }
     let sysctl = format!("net.ipv{version}.neigh.default");
-    let soft = needed.next_power_of_two();
-    let hard = 2 * soft;
-    Check::new(Outcome::Note, subject, format!("{text}; a full table drops packets to new peers")).hint(format!(
+    let (soft, hard) = if needed <= u64::from(HARD_LIMIT) {
+        (SOFT_LIMIT.into(), HARD_LIMIT.into())
+    } else {
+        (needed.next_power_of_two(), 2 * needed.next_power_of_two())
+    };
+    let mut hint = format!(
         "run `sysctl -w {sysctl}.gc_thresh2={soft} {sysctl}.gc_thresh3={hard}`, and save both in /etc/sysctl.d"
-    ))
+    );
+    if limit < HARD_LIMIT {
+        hint = format!(
+            "the agent raises the limit to {HARD_LIMIT}, but cannot do so from a container; on the machine itself, {hint}"
+        );
+    }
+    Check::new(Outcome::Note, subject, format!("{text}; a full table drops packets to new peers"))
+        .hint(hint)
 }
 
 #[cfg(test)]
@@ -75,7 +86,15 @@ mod tests {
         assert_eq!(needed, [1200, 0]);
         let low = checks(needed, [Some(1024); 2]);
         assert_eq!((low.len(), low[0].outcome), (1, Outcome::Note));
-        assert!(low[0].hint.as_ref().is_some_and(|hint| hint.contains("gc_thresh3=4096")));
+        assert!(low[0].hint.as_ref().is_some_and(|hint| hint.contains("gc_thresh3=65536")));
         assert_eq!(checks(needed, [Some(4096); 2])[0].outcome, Outcome::Good);
+    }
+
+    #[test]
+    fn the_hint_mentions_the_agent_only_below_its_limit() {
+        let hint = |limit| check(4, 70_000, Some(limit)).hint.expect("a hint");
+        assert!(hint(1024).starts_with("the agent raises the limit to 65536"));
+        assert!(hint(HARD_LIMIT).starts_with("run "));
+        assert!(hint(HARD_LIMIT).contains("gc_thresh3=262144"));
     }
 }
