@@ -8,6 +8,7 @@ mod clock_steps;
 mod init;
 mod join;
 pub(crate) mod join_backoff;
+mod join_path;
 mod last_known;
 pub(crate) mod late_address;
 mod lease;

@@ -43,7 +43,8 @@ pub(crate) async fn run(joined: Arc<Joined>, configured: Vec<String>) -> anyhow:
 
 /// Dials `name`, and returns its node id if it is a member.
 async fn find(joined: &Joined, name: &str) -> Option<NodeId> {
-    let address = resolve(name).await.ok()?;
+    let family = joined.state().genesis.underlay;
+    let address = resolve(name, Some(family)).await.ok()?;
     let found = joined.gossip.meet(address).await;
     found
         .inspect_err(|error| debug!(%name, %address, %error, "no member responded at this address"))
@@ -73,11 +74,12 @@ pub(crate) async fn at_peers(
 ) -> Result<Arc<Joined>, Failure> {
     let name = joined.state().genesis.name.clone();
     let own = format!("this host already belongs to cluster {name}");
+    let family = joined.state().genesis.underlay;
     let mut last = None;
     for peer in &request.peers {
         // A slow client misses this progress line.
         let _ = progress.try_send(JoinProgress::Contacting { peer: peer.clone() });
-        let refusal = match resolve(peer).await {
+        let refusal = match resolve(peer, Some(family)).await {
             Ok(address) => match joined.gossip.meet(address).await {
                 Ok(_) => return Ok(joined),
                 Err(error @ DialError::OtherCluster { .. }) => {

@@ -56,16 +56,6 @@ fn address_of(
     Ok(SocketAddr::new(address, place.port.unwrap_or(default_port)))
 }
 
-/// The source address of the route to `peer`. It is the default for a joining host.
-///
-/// # Errors
-/// There is no route.
-pub(crate) fn toward(peer: SocketAddr, port: u16) -> Result<SocketAddr, AdvertiseError> {
-    let source = source_toward(peer);
-    let address = source.map_err(|source| AdvertiseError::NoRoute { peer: peer.ip(), source })?;
-    Ok(SocketAddr::new(address, port))
-}
-
 /// The source address of the default route, or else the only global address. It is the default for
 /// the first host.
 ///
@@ -166,14 +156,6 @@ pub(crate) enum AdvertiseError {
     /// The addresses mix IPv4 and IPv6.
     #[error("the addresses mix IPv4 and IPv6, but a cluster's underlay uses one IP family")]
     Families,
-    /// The peer cannot be reached.
-    #[error("no route to {peer}")]
-    NoRoute {
-        /// The address that has no route.
-        peer: IpAddr,
-        /// The error of the route look-up.
-        source: std::io::Error,
-    },
     /// No default route, and none or several global addresses.
     #[error("there is no default route to choose an address by; candidates: {}", List(candidates))]
     Ambiguous {
@@ -206,6 +188,11 @@ fn interface_address(name: &str, family: Option<Family>) -> Result<IpAddr, Adver
         None => first_of(true).or_else(|| first_of(false)),
     };
     found.ok_or_else(|| AdvertiseError::Interface { name: name.to_owned() })
+}
+
+/// Whether this host has no global address in the IP family of `address`.
+pub(crate) fn lacks_family_of(address: IpAddr) -> bool {
+    addresses().is_ok_and(|own| own.iter().all(|(_, own)| own.is_ipv4() != address.is_ipv4()))
 }
 
 /// This host's global addresses and their interfaces, except overlayd's own.
@@ -268,12 +255,5 @@ mod tests {
         assert_eq!(choose(Some(new_vpn), lan, new_vpn), Some(new_vpn));
         assert_eq!(choose(Some(new_vpn), lan, lan), Some(lan), "it is not the path to the peers");
         assert_eq!(choose(None, vpn, ip("2001:db8::1")), None, "the IP family is fixed");
-    }
-
-    #[test]
-    fn the_source_address_toward_loopback_is_loopback() {
-        let peer = "127.0.0.1:9".parse().expect("an address");
-        let source = toward(peer, 5).expect("lo is up");
-        assert_eq!(source.to_string(), "127.0.0.1:5");
     }
 }

@@ -1,5 +1,7 @@
 //! `overlayd join`: asks peers to admit this host, by token or by approval, and reports progress.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,22 +9,22 @@ use api::error::Failure;
 use api::types::{JoinProgress, JoinRequest};
 use codes::ErrorCode;
 use gossip::JoinToken;
-use gossip::net::{self, JoinHello, JoinMethod, JoinStep};
+use gossip::net::{self, DialError, JoinError, JoinHello, JoinMethod, JoinStep};
 use gossip::trust::ParseTokenError;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout};
+use tokio::time::{sleep, timeout};
 use tracing::warn;
 
+use super::join_path::{JoinPath, check_family, route_source};
 use super::lease;
 use super::phase::{Joining, require_unjoined};
 use super::start::{MemberSetup, enter, node_name};
-use super::underlay::{self, identity, reached_at, wanted_advertise};
+use super::underlay::{self, AdvertisedAddresses, identity, reached_at, wanted_advertise};
 use crate::cluster::joined::Joined;
 use crate::cluster::{nodes, reconnect};
 use crate::diagnostics::status;
 use crate::docker_plugin;
-use crate::host::advertise;
-use crate::host::resolve::resolve;
+use crate::host::resolve;
 use crate::state::Agent;
 
 /// Joins a cluster and reports each step, ending with `joined` or `failed`. It gives up if the
@@ -107,13 +109,19 @@ pub(crate) async fn join(
     enter(agent, entry).await
 }
 
-/// Why an attempt at one peer failed.
+/// Why an attempt at one address failed.
 enum JoinFailure {
-    /// Another peer or a later attempt may succeed.
+    /// Another address or a later attempt may succeed.
     Again(Failure),
+    /// Only another address may succeed.
+    Unusable(Failure),
     /// Retrying cannot help.
     Final(Failure),
 }
+
+/// What last kept each peer from admitting this host, by the peer's position in the request and its
+/// address. A name that has not resolved has no address.
+type Obstacles = BTreeMap<(usize, Option<SocketAddr>), Failure>;
 
 /// Tries the peers in turn until one admits this host.
 async fn request_admission(
@@ -127,75 +135,179 @@ async fn request_admission(
         JoinMethod::Approval => APPROVAL_SECONDS,
     };
     let seconds = request.timeout_seconds.unwrap_or(seconds).min(MAX_JOIN_SECONDS);
-    let deadline = Instant::now() + Duration::from_secs(seconds);
-    let mut last = None;
-    loop {
-        for peer in &request.peers {
-            let attempt = ask_through(agent, request, peer, how, progress);
-            let refusal = match tokio::time::timeout_at(deadline, attempt).await {
-                Ok(Ok(entry)) => return Ok(entry),
-                Ok(Err(JoinFailure::Final(refusal))) => return Err(refusal),
-                Ok(Err(JoinFailure::Again(refusal))) => refusal,
-                Err(_elapsed) => return Err(timed_out(request, how, last)),
-            };
-            let error = refusal.to_string();
-            report(progress, JoinProgress::PeerFailed { peer: peer.clone(), error }).await;
-            last = Some(refusal);
+    let mut attempts = Attempts { agent, request, how, progress, obstacles: Obstacles::new() };
+    if let Ok(outcome) = timeout(Duration::from_secs(seconds), attempts.repeat()).await {
+        return outcome;
+    }
+    let message = format!("timed out joining through {}", request.peers.join(", "));
+    Err(caused_by(Failure::unavailable(ErrorCode::Timeout, message), &attempts.obstacles))
+}
+
+/// Adds every obstacle as a cause of `failure`, and gives it their hints.
+fn caused_by(mut failure: Failure, obstacles: &Obstacles) -> Failure {
+    let mut hints = Vec::new();
+    for obstacle in obstacles.values() {
+        failure = failure.because(obstacle);
+        if let Some(hint) = obstacle.hint.as_deref().filter(|hint| !hints.contains(hint)) {
+            hints.push(hint);
         }
-        if Instant::now() + RETRY >= deadline {
-            return Err(timed_out(request, how, last));
+    }
+    if hints.is_empty() { failure } else { failure.hint(hints.join("; ")) }
+}
+
+/// The attempts of one join. The timeout can cancel them at any point, so `obstacles` always holds
+/// what to report.
+struct Attempts<'a> {
+    agent: &'a Arc<Agent>,
+    request: &'a JoinRequest,
+    how: &'a JoinMethod,
+    progress: &'a mpsc::Sender<JoinProgress>,
+    obstacles: Obstacles,
+}
+
+impl Attempts<'_> {
+    async fn repeat(&mut self) -> Result<MemberSetup, Failure> {
+        let peers = &self.request.peers;
+        loop {
+            let mut may_succeed = false;
+            for (position, peer) in peers.iter().enumerate() {
+                report(self.progress, JoinProgress::Contacting { peer: peer.clone() }).await;
+                let addresses = self.resolve(position).await;
+                may_succeed |= addresses.is_empty();
+                for address in addresses {
+                    let obstacle = match self.ask(position, address).await {
+                        Ok(entry) => return Ok(entry),
+                        Err(JoinFailure::Final(failure)) => return Err(failure),
+                        Err(JoinFailure::Unusable(failure)) => failure,
+                        Err(JoinFailure::Again(failure)) => {
+                            may_succeed = true;
+                            failure
+                        }
+                    };
+                    self.obstacles.insert((position, Some(address)), obstacle);
+                }
+                let own = self.obstacles.range((position, None)..(position + 1, None));
+                let error = Vec::from_iter(own.map(|(_, failure)| failure.to_string())).join("; ");
+                report(self.progress, JoinProgress::PeerFailed { peer: peer.clone(), error }).await;
+            }
+            if !may_succeed {
+                let message = format!("cannot join through {}", peers.join(", "));
+                let failure = Failure::bad_request(ErrorCode::NoAddress, message);
+                return Err(caused_by(failure, &self.obstacles));
+            }
+            sleep(RETRY).await;
         }
-        tokio::time::sleep(RETRY).await;
+    }
+
+    /// All addresses of a peer, because only those in the cluster's IP family work. Empty if its
+    /// name does not resolve.
+    async fn resolve(&mut self, position: usize) -> Vec<SocketAddr> {
+        let peer = &self.request.peers[position];
+        let message = format!("cannot resolve {peer} to an address");
+        let unresolved = Failure::unavailable(ErrorCode::UnknownPeer, message)
+            .hint("check the name and this host's DNS servers, or give the peer's IP address");
+        let key = (position, None);
+        self.obstacles.entry(key).or_insert_with(|| unresolved.clone());
+        match resolve::addresses(peer).await {
+            Ok(addresses) => {
+                self.obstacles.remove(&key);
+                addresses
+            }
+            Err(error) => {
+                self.obstacles.insert(key, unresolved.because(&error));
+                Vec::new()
+            }
+        }
+    }
+
+    async fn ask(
+        &mut self,
+        position: usize,
+        address: SocketAddr,
+    ) -> Result<MemberSetup, JoinFailure> {
+        let (socket, reached, path) = self.prepare(address).await?;
+        let progress = self.progress;
+        let reported =
+            self.obstacles.entry((position, Some(address))).or_insert_with(|| path.no_response());
+        let (steps, seen) = mpsc::channel(8);
+        let hello = JoinHello { name: node_name(self.agent) };
+        let joining = net::join(&socket, address, self.how.clone(), hello, steps);
+        let (admitted, found) = tokio::join!(joining, observe(path, seen, reported, progress));
+        let peer = &self.request.peers[position];
+        let admitted = admitted.map_err(|error| refused(peer, path, &error, found))?;
+        Ok(MemberSetup {
+            socket,
+            admission_chain: admitted.admission_chain,
+            records: admitted.records,
+            reached,
+            contacts: vec![address],
+            fresh: true,
+        })
+    }
+
+    /// Checks this host's requirements, so that a host that cannot run is not admitted, and binds
+    /// the socket.
+    async fn prepare(
+        &self,
+        peer: SocketAddr,
+    ) -> Result<(net::Socket, AdvertisedAddresses, JoinPath), JoinFailure> {
+        let agent = self.agent;
+        let identity = identity(agent).map_err(JoinFailure::Final)?;
+        let wanted = wanted_advertise(agent, self.request.advertise.as_deref())
+            .map_err(JoinFailure::Final)?;
+        let listen = agent.config.listen_address(peer.ip());
+        check_family(peer.ip(), "--listen", listen.ip()).map_err(JoinFailure::Unusable)?;
+        let route_source = route_source(peer).map_err(JoinFailure::Again)?;
+        let family = Some(desired::egress::family(peer.ip()));
+        let reached = reached_at(agent, wanted, family, |port| Ok((route_source, port).into()))
+            .map_err(JoinFailure::Again)?;
+        let own = reached.address.ip();
+        check_family(peer.ip(), "--advertise", own).map_err(JoinFailure::Unusable)?;
+        underlay::detect(&agent.dataplane.kernel, &reached.addresses())
+            .await
+            .map_err(JoinFailure::Final)?;
+        underlay::check_vxlan(agent).await.map_err(JoinFailure::Final)?;
+        let socket = underlay::bind(agent, own, &identity).await.map_err(JoinFailure::Final)?;
+        Ok((socket, reached, JoinPath { listen, route_source, peer }))
     }
 }
 
-async fn ask_through(
-    agent: &Arc<Agent>,
-    request: &JoinRequest,
-    peer: &str,
-    how: &JoinMethod,
+/// Follows an attempt until it drops the sender of `steps`, and keeps what delays it in `reported`.
+/// Returns the obstacle that probes have found on the path.
+async fn observe(
+    path: JoinPath,
+    mut steps: mpsc::Receiver<JoinStep>,
+    reported: &mut Failure,
     progress: &mpsc::Sender<JoinProgress>,
-) -> Result<MemberSetup, JoinFailure> {
-    report(progress, JoinProgress::Contacting { peer: peer.to_owned() }).await;
-    let address = resolve(peer).await.map_err(|error| {
-        let message = format!("cannot resolve {peer} to an address");
-        JoinFailure::Again(Failure::unavailable(ErrorCode::UnknownPeer, message).because(&error))
-    })?;
-    let identity = identity(agent).map_err(JoinFailure::Final)?;
-    let wanted =
-        wanted_advertise(agent, request.advertise.as_deref()).map_err(JoinFailure::Final)?;
-    let reached = reached_at(agent, wanted, None, |port| advertise::toward(address, port))
-        .map_err(JoinFailure::Again)?;
-    // Check this host's requirements first, so that a host that cannot run is not admitted.
-    underlay::detect(&agent.dataplane.kernel, &reached.addresses())
-        .await
-        .map_err(JoinFailure::Final)?;
-    underlay::check_vxlan(agent).await.map_err(JoinFailure::Final)?;
-    let socket =
-        underlay::bind(agent, reached.address.ip(), &identity).await.map_err(JoinFailure::Final)?;
-    let (steps, mut seen) = mpsc::channel(8);
-    let hello = JoinHello { name: node_name(agent) };
-    let reporting = async {
-        while let Some(step) = seen.recv().await {
-            if let Some(line) = shown(step) {
-                report(progress, line).await;
-            }
+) -> Option<Failure> {
+    let mut found = None;
+    let mut step = tokio::select! {
+        // cancel-safe: the step stays in the channel
+        step = steps.recv() => step,
+        // cancel-safe: it owns its socket
+        obstacle = path.find_obstacle() => {
+            reported.clone_from(&obstacle);
+            found = Some(obstacle);
+            steps.recv().await
         }
     };
-    let joining = net::join(&socket, address, how.clone(), hello, steps);
-    // `reporting` finishes when `joining` drops the channel's sender.
-    let (admitted, ()) = tokio::join!(joining, reporting);
-    let admitted = admitted.map_err(|error| refused(peer, &error))?;
-    let admission_chain = admitted.admission_chain;
-    let records = admitted.records;
-    Ok(MemberSetup {
-        socket,
-        admission_chain,
-        records,
-        reached,
-        contacts: vec![address],
-        fresh: true,
-    })
+    while let Some(current) = step {
+        match current {
+            JoinStep::Connected { .. } => {
+                let peer = path.peer;
+                *reported = Failure::new(format!("{peer} responds, but no manager has responded to the request"))
+                    .hint("join through a manager, or check the managers with `overlayd node ls` on the peer");
+            }
+            JoinStep::Waiting { code, manager } => {
+                *reported = Failure::new("the join request was not approved in time").hint(
+                    "run overlayd join again, then overlayd node approve CODE on the manager that it names",
+                );
+                report(progress, JoinProgress::Waiting { code, manager }).await;
+            }
+        }
+        step = steps.recv().await;
+    }
+    found
 }
 
 async fn report(progress: &mpsc::Sender<JoinProgress>, line: JoinProgress) {
@@ -203,46 +315,24 @@ async fn report(progress: &mpsc::Sender<JoinProgress>, line: JoinProgress) {
     let _ = progress.send(line).await;
 }
 
-fn shown(step: JoinStep) -> Option<JoinProgress> {
-    match step {
-        JoinStep::Connected { .. } => None,
-        JoinStep::Waiting { code, manager } => Some(JoinProgress::Waiting { code, manager }),
-    }
-}
-
-fn refused(peer: &str, error: &net::JoinError) -> JoinFailure {
-    let refusal =
-        Failure::conflict(error.code(), format!("cannot join through {peer}")).because(error);
-    let refusal = match error.hint() {
-        Some(hint) => refusal.hint(hint),
-        None => refusal,
+/// Explains a failed attempt. `found` is the obstacle that probes have found on its path.
+fn refused(peer: &str, path: JoinPath, error: &JoinError, found: Option<Failure>) -> JoinFailure {
+    let explained = match error {
+        JoinError::Peer(DialError::Unreachable { .. }) => found.or(Some(path.no_response())),
+        JoinError::Peer(DialError::NotInCluster { .. }) => path.loops_back(),
+        _ => None,
     };
-    if error.is_final() { JoinFailure::Final(refusal) } else { JoinFailure::Again(refusal) }
-}
-
-fn timed_out(request: &JoinRequest, how: &JoinMethod, last: Option<Failure>) -> Failure {
-    let peers = request.peers.join(", ");
-    match (how, last) {
-        (_, Some(last)) => {
-            Failure::unavailable(ErrorCode::Timeout, format!("timed out joining through {peers}"))
-                .because(&last)
-                .hint(
-                    "check that overlayd is running there and that its UDP port (7947) is open between the hosts",
-                )
-        }
-        (JoinMethod::Approval, None) => Failure::unavailable(
-            ErrorCode::Timeout,
-            "the join request was not approved in time",
-        )
-        .hint(
-            "run overlayd join again, then overlayd node approve CODE on the manager that it names",
-        ),
-        (JoinMethod::Token(_), None) => {
-            Failure::unavailable(ErrorCode::Timeout, format!("timed out waiting for a response from {peers}")).hint(
-                "check that overlayd is running there and that its UDP port (7947) is open between the hosts",
-            )
-        }
+    if let Some(obstacle) = explained {
+        return JoinFailure::Again(obstacle);
     }
+    let mut refusal =
+        Failure::conflict(error.code(), format!("cannot join through {peer}")).because(error);
+    if let JoinError::Peer(DialError::Refused { .. }) = error {
+        let hint = "use the address and port that `overlayd status` shows on a member";
+        return JoinFailure::Unusable(refusal.hint(hint));
+    }
+    refusal.hint = error.hint().map(str::to_owned);
+    if error.is_final() { JoinFailure::Final(refusal) } else { JoinFailure::Again(refusal) }
 }
 
 fn parse_token(text: &str) -> Result<JoinToken, Failure> {

@@ -34,8 +34,8 @@ pub(crate) async fn resume(
 ) -> Result<Arc<Joined>, Failure> {
     let _exclusive = agent.membership_lock.write().await;
     let identity = identity(agent)?;
-    let contacts = resolve_all(agent).await;
     let family = admission_chain.verify().ok().map(|chain| chain.genesis.underlay);
+    let contacts = resolve_all(agent, family).await;
     let (reached, underlay) =
         current_or_last_known(agent, family, peer.or(contacts.first().copied())).await?;
     let socket = underlay::bind(agent, reached.address.ip(), &identity).await?;
@@ -118,14 +118,15 @@ fn advertise_setting(agent: &Agent) -> Option<Advertise> {
 
 /// The addresses of the configured peers that resolve in time. The `reconnect` task retries the
 /// others.
-async fn resolve_all(agent: &Agent) -> Vec<SocketAddr> {
-    let found = join_all(agent.config.join.iter().map(|peer| resolve_in_time(peer))).await;
+async fn resolve_all(agent: &Agent, family: Option<Family>) -> Vec<SocketAddr> {
+    let found = join_all(agent.config.join.iter().map(|peer| resolve_in_time(peer, family))).await;
     found.into_iter().flatten().collect()
 }
 
-async fn resolve_in_time(peer: &str) -> Option<SocketAddr> {
-    let found =
-        timeout(RESOLVE_TIMEOUT, resolve(peer)).await.unwrap_or_else(|late| Err(late.into()));
+async fn resolve_in_time(peer: &str, family: Option<Family>) -> Option<SocketAddr> {
+    let found = timeout(RESOLVE_TIMEOUT, resolve(peer, family))
+        .await
+        .unwrap_or_else(|late| Err(late.into()));
     found.inspect_err(|error| warn!(%peer, %error, "cannot resolve a configured peer")).ok()
 }
 

@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 use integration::{Host, Lab, Scenario, eventually};
 use rustix::process::Signal;
 
+use crate::host_changes::agent_with_mounts;
 use crate::story::typed_code;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
@@ -13,6 +14,11 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("join_errors::wrong_used_up_expired_and_revoked_tokens", 3, bad_tokens),
         Scenario::new("join_errors::a_token_of_another_cluster", 3, another_clusters_token),
         Scenario::new("join_errors::an_unreachable_peer", 2, unreachable_peer),
+        Scenario::new("join_errors::a_wrong_address_is_named", 3, wrong_address),
+        Scenario::new("join_errors::routes_and_firewalls_are_named", 2, blocked_path),
+        Scenario::new("join_errors::the_wrong_ip_family_is_named", 2, wrong_family),
+        Scenario::new("join_errors::a_peer_without_a_manager_is_named", 3, no_manager),
+        Scenario::new("join_errors::names_and_interfaces_take_the_clusters_family", 3, dual_stack),
         Scenario::new("join_errors::an_approval_rejected_timed_out_or_mistyped", 2, no_approval),
         Scenario::new("join_errors::joining_twice", 3, joining_twice),
     ]
@@ -132,23 +138,124 @@ fn unreachable_peer(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
     h2.start_agent(&[])?;
     let token = h1.overlayd(&["token", "create", "-q"])?.ok()?;
-    // An unused address, a closed port, and a name that does not resolve.
-    for (peer, shown) in [
-        ("192.0.2.99", "192.0.2.99"),
-        ("192.0.2.1:9", "192.0.2.1:9"),
-        ("no.such.host.invalid", "no.such.host.invalid"),
-    ] {
-        let done = h2.overlayd(&["join", peer, "--token", token.trim(), "--timeout", "3s"])?;
-        done.explains(1, &[shown, "7947"])?;
-        is_unjoined(h2)?;
-    }
-    // `join` reports its retries, and succeeds once the peer is reachable.
     lab.cut(&[1], &[2])?;
+    // Without a token, too, the cause is the path and not a missing approval.
+    h2.namespace().sh("ip neigh replace 192.0.2.1 lladdr 02:00:00:00:00:01 dev eth0")?;
+    h2.overlayd(&["join", &h1.address(), "--timeout", "2s"])?
+        .explains(1, &["no response from 192.0.2.1:7947", "UDP port 7947 is open"])?;
+    h2.namespace().sh("ip neigh del 192.0.2.1 dev eth0")?;
+    // `join` reports its retries, and succeeds once the peer is reachable.
     let mut job = h2.spawn(&["join", &h1.address(), "--token", token.trim()])?;
     job.expect_output("192.0.2.1", Duration::from_secs(5))?;
     lab.heal()?;
     job.wait(Duration::from_secs(30))?.ok()?;
     lab.all_alive()
+}
+
+/// Requires that a join with these arguments fails, that its error has all `words`, and that it
+/// gives no advice about a silent peer.
+fn fails(host: &Host, arguments: &str, words: &[&str]) -> Result<()> {
+    let done = host.overlayd(&Vec::from_iter(format!("join -q {arguments}").split(' ')))?;
+    ensure!(!done.stderr.contains("open between the hosts"), "{done}");
+    done.explains(1, words)?;
+    is_unjoined(host)
+}
+
+fn wrong_address(lab: &Lab) -> Result<()> {
+    lab.form_cluster_of(1)?;
+    let h2 = lab.host(2);
+    h2.start_agent(&[])?;
+    lab.host(3).start_agent(&[])?;
+    fails(h2, "192.0.2.1:9 --timeout 2s", &["nothing listens on UDP 192.0.2.1:9"])?;
+    fails(h2, "192.0.2.1:0", &["cannot connect to 192.0.2.1:0", "overlayd status"])?;
+    fails(h2, "192.0.2.2 --timeout 2s", &["192.0.2.2:7947 is this host"])?;
+    fails(h2, "192.0.2.99 --timeout 8s", &["no host on the local network responds"])?;
+    fails(h2, "no.such.host.invalid --timeout 2s", &["cannot resolve no.such.host", "DNS"])?;
+    // Each peer keeps its cause and its hint.
+    let words = ["not in a cluster", "overlayd init", "nothing listens", "agent runs"];
+    fails(h2, "192.0.2.3 192.0.2.1:9 --timeout 3s", &words)
+}
+
+fn blocked_path(lab: &Lab) -> Result<()> {
+    lab.form_cluster_of(1)?;
+    let h2 = lab.host(2);
+    h2.start_agent(&[])?;
+    let filter = |host: usize, hook: &str, verdict: &str| {
+        lab.host(host).namespace().sh(&format!(
+            "nft 'add table inet ovt-join; add chain inet ovt-join filter {{ type filter hook {hook} priority 0; }}; \
+             add rule inet ovt-join filter udp dport 7947 {verdict}'"
+        ))
+    };
+    filter(1, "input", "reject with icmpx admin-prohibited")?;
+    fails(h2, "192.0.2.1 --timeout 2s", &["a firewall on 192.0.2.1 rejects", "port 7947"])?;
+    let v6 = lab.host(1).address_v6();
+    fails(h2, &format!("{v6} --timeout 6s"), &[&format!("a firewall on {v6} rejects")])?;
+
+    lab.fabric().sh("ip route add unreachable 10.9.0.0/16")?;
+    let words = ["10.9.0.1 is unreachable", "private address", "behind NAT"];
+    fails(h2, "10.9.0.1 --timeout 6s", &words)?;
+    filter(2, "output", "drop")?;
+    fails(h2, "192.0.2.1 --timeout 2s", &["this host's firewall blocks", "outgoing UDP"])?;
+    h2.namespace().sh("nft delete table inet ovt-join; ip route del default")?;
+    for flags in ["", " --advertise eth0"] {
+        let words = ["no route to 10.9.0.1", "ip route get"];
+        fails(h2, &format!("10.9.0.1 --timeout 2s{flags}"), &words)?;
+    }
+
+    h2.stop_agent()?;
+    h2.start_agent(&["--listen", "127.0.0.1"])?;
+    fails(h2, "192.0.2.1 --timeout 2s", &["cannot send to 192.0.2.1:7947 from 127.0.0.1"])
+}
+
+fn wrong_family(lab: &Lab) -> Result<()> {
+    lab.form_cluster_of(1)?;
+    let h2 = lab.host(2);
+    let v6 = lab.host(1).address_v6();
+    h2.start_agent(&[])?;
+    // These would wait for 10 minutes, far beyond the deadline of a command.
+    let words = ["192.0.2.1 is an IPv4 address, but --advertise", "one IP family"];
+    fails(h2, &format!("192.0.2.1 --advertise {}", h2.address_v6()), &words)?;
+    fails(h2, &format!("{v6} --advertise 192.0.2.2"), &["is an IPv6 address, but --advertise"])?;
+
+    h2.namespace().sh("ip -4 address flush dev eth0")?;
+    fails(h2, "192.0.2.1 --timeout 2s", &["this host has no IPv4 address", "one IP family"])?;
+    fails(h2, &format!("{v6} --timeout 2s"), &[&format!("nothing listens on UDP [{v6}]:7947")])?;
+    h2.stop_agent()?;
+    h2.start_agent(&["--listen", &h2.address_v6()])?;
+    fails(h2, "192.0.2.1", &["is an IPv4 address, but --listen"])
+}
+
+fn no_manager(lab: &Lab) -> Result<()> {
+    lab.form_cluster_of(1)?;
+    let [h1, h2, h3] = [1, 2, 3].map(|number| lab.host(number));
+    h2.start_agent(&[])?;
+    h2.join(h1)?;
+    h3.start_agent(&[])?;
+    h1.kill_agent()?;
+    fails(h3, "192.0.2.2 --timeout 3s", &["join through a manager"])
+}
+
+fn dual_stack(lab: &Lab) -> Result<()> {
+    let [h1, h2, h3] = [1, 2, 3].map(|number| lab.host(number));
+    let join = |host: &Host, peer: &str, flags: &[&str]| {
+        let token = h1.overlayd(&["token", "create", "-q"])?.ok()?;
+        host.overlayd(&[&["join", peer, "--token", token.trim()], flags].concat())?.ok()
+    };
+    // The resolver prefers the IPv6 address, and the cluster uses IPv4.
+    lab.form_cluster_of(1)?;
+    let hosts = h2.home().join("hosts");
+    std::fs::write(&hosts, format!("{} ovt-seed\n{} ovt-seed\n", h1.address_v6(), h1.address()))?;
+    let _agent = agent_with_mounts(h2, &[(&hosts, "/etc/hosts")])?;
+    join(h2, "ovt-seed", &[])?;
+    // A member reconnects through the same name.
+    join(h2, "ovt-seed", &[])?;
+
+    // An interface prefers its IPv4 address, and the cluster uses IPv6.
+    h1.overlayd(&["node", "rm", "h2", "--force"])?.ok()?;
+    h1.overlayd(&["node", "leave"])?.ok()?;
+    h1.overlayd(&["init", "--advertise", &h1.address_v6()])?.ok()?;
+    h3.start_agent(&[])?;
+    join(h3, &h1.address_v6(), &["--advertise", "eth0"]).map(drop)
 }
 
 fn no_approval(lab: &Lab) -> Result<()> {
