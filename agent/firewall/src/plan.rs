@@ -6,6 +6,7 @@
 //! | Docker | chain `DOCKER-USER` | in that chain, after the operator's rules and before its closing `RETURN` | comment `overlayd` |
 //! | Docker | a `RETURN` or `goto` of the operator in that chain | also at the end of `FORWARD`, if its policy drops | comment `overlayd` |
 //! | firewalld | table `inet firewalld` | uplinks in zone `trusted`, runtime configuration only | a list in the run directory |
+//! | Oracle Cloud | a rule for 169.254.0.0/16 in `OUTPUT` | before that rule, for the link to the hub | comment `overlayd` |
 //! | ufw | chain `ufw-user-forward` | `ufw route allow` | comment `overlayd` |
 //!
 //! firewalld cannot create a zone or policy at runtime, and a reload would discard the operator's
@@ -45,6 +46,7 @@ pub(crate) fn plan(seen: &FirewallState, ours: &Interfaces) -> Vec<Step> {
     let mut steps = Vec::new();
     for table in &seen.tables {
         steps.extend(docker(table, ours));
+        steps.extend(link_local(table, ours));
         if is_firewalld(table) {
             steps.extend(firewalld(table, uplinks, &seen.placed));
         }
@@ -140,9 +142,32 @@ fn docker(table: &Table, ours: &Interfaces) -> Vec<Step> {
     steps
 }
 
+/// Exempts the link to the hub from a rule that guards a cloud's link-local services, because relay
+/// addresses are link-local too.
+fn link_local(table: &Table, ours: &Interfaces) -> Vec<Step> {
+    if table.kind == Kind::Nft {
+        return Vec::new();
+    }
+    let is_guard = |rule: &Rule| rule.text.starts_with("-A OUTPUT -d 169.254.0.0/16 ");
+    let has_guard = table.chains.get(OUTPUT).is_some_and(|chain| chain.rules.iter().any(is_guard));
+    let is_needed = has_guard && ours.uplinks.contains(overlay::HUB_LINK);
+    keep_before(table, OUTPUT, if is_needed { &[TO_THE_HUB] } else { &[] }, is_guard)
+}
+
 /// The commands that make `specs` overlayd's only rules in a chain, behind all other reachable
 /// rules.
 fn keep_last(table: &Table, name: &str, specs: &[&str]) -> Vec<Step> {
+    keep_before(table, name, specs, ends_chain)
+}
+
+/// The commands that make `specs` overlayd's only rules in a chain, just before the first rule that
+/// `is_next` selects, or else at the end.
+fn keep_before(
+    table: &Table,
+    name: &str,
+    specs: &[&str],
+    is_next: impl Fn(&Rule) -> bool,
+) -> Vec<Step> {
     let Some(chain) = table.chains.get(name) else { return Vec::new() };
     let step = |words: &[&str], spec: &[String]| {
         let words = ["-w", "5"].iter().chain(words).map(ToString::to_string);
@@ -151,7 +176,7 @@ fn keep_last(table: &Table, name: &str, specs: &[&str]) -> Vec<Step> {
     let specs: Vec<Vec<String>> =
         specs.iter().map(|spec| spec.split(' ').map(str::to_owned).collect()).collect();
     let (present, others): (Vec<&Rule>, Vec<&Rule>) = chain.rules.iter().partition(|r| is_ours(r));
-    let ahead = others.iter().take_while(|rule| !ends_chain(rule)).count();
+    let ahead = others.iter().take_while(|rule| !is_next(rule)).count();
     let same = |(rule, spec): (&Rule, &Vec<String>)| {
         let read = iptables::rule(spec, "");
         is_ours(rule) && (&read.matches, &read.action) == (&rule.matches, &rule.action)
@@ -264,6 +289,8 @@ const MARK: &str = "overlayd";
 /// Docker's documented chain for third-party rules.
 pub(crate) const DOCKER_USER: &str = "DOCKER-USER";
 const FORWARD: &str = "FORWARD";
+const OUTPUT: &str = "OUTPUT";
+const TO_THE_HUB: &str = "-o ov-hub -m comment --comment overlayd -j ACCEPT";
 /// Accepts outbound traffic from networks, and inbound replies and connections to published ports.
 /// Traffic to Docker's bridges is left to Docker's rules.
 const DOCKER: [&str; 4] = [
@@ -412,6 +439,26 @@ mod tests {
             "ip6tables-nft -I FORWARD -i ov-+ -j ACCEPT; ip6tables-nft -I FORWARD -o ov-+ -j ACCEPT"
         );
         assert_eq!(plan(&seen(vec![table]), &uplinks()), []);
+    }
+
+    #[test]
+    fn the_link_to_the_hub_is_exempt_from_a_link_local_guard() {
+        const GUARD: &str = "-A OUTPUT -d 169.254.0.0/16 -j InstanceServices\n";
+        let output = |rules: &str| {
+            let text =
+                format!("*filter\n:OUTPUT ACCEPT\n-A OUTPUT -p icmp -j DROP\n{rules}COMMIT\n");
+            seen(vec![saved(Kind::IptablesNft, "ip", &text)])
+        };
+        let hub = Interfaces { uplinks: names(&["ov-hub"]), has_ports: false };
+        let added = format!("iptables-nft -w 5 -I OUTPUT 2 {TO_THE_HUB}");
+        assert_eq!(lines(&plan(&output(GUARD), &hub)), [added]);
+        assert_eq!(plan(&output(GUARD), &uplinks()), []);
+        assert_eq!(plan(&output(""), &hub), []);
+
+        let exempt = output(&format!("-A OUTPUT {TO_THE_HUB}\n{GUARD}"));
+        assert_eq!(plan(&exempt, &hub), []);
+        let removed = format!("iptables-nft -w 5 -D OUTPUT {TO_THE_HUB}");
+        assert_eq!(lines(&plan(&exempt, &Interfaces::default())), [removed]);
     }
 
     const UFW_V4: &str = include_str!("testdata/ufw-v4.save");

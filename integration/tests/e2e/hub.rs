@@ -53,6 +53,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         .full_tier(),
         scenario("hub::restrictions_hold_on_relayed_paths", 3, restrictions).full_tier(),
         scenario("hub::relays_on_an_ipv6_underlay", 3, underlays::ipv6).full_tier(),
+        scenario("hub::relays_on_oracle_cloud", 3, underlays::oracle_cloud).full_tier(),
         scenario("hub::relays_behind_ufw", 3, underlays::ufw).full_tier(),
         scenario("hub::relays_behind_firewalld", 3, underlays::firewalld).full_tier(),
         Scenario::new("hub::a_stack_deploys_to_a_host_behind_nat", 2, deployment::behind_nat)

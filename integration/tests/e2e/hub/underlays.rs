@@ -1,10 +1,12 @@
 //! The hub on an IPv6 underlay, and on a host with a firewall.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use integration::Lab;
 
 use super::sites::Site;
-use super::{Endpoints, expect_healthy, expect_published, expect_relayed, set_hub};
+use super::{
+    Endpoints, expect_healthy, expect_published, expect_relayed, form_cluster_behind_nat, set_hub,
+};
 use crate::firewalls::{Firewalld, Machine};
 
 pub(super) fn ipv6(lab: &Lab) -> Result<()> {
@@ -22,6 +24,25 @@ pub(super) fn ipv6(lab: &Lab) -> Result<()> {
     }
     let _endpoints = expect_traffic(lab)?;
     expect_relayed(lab.host(2), &["h3"])
+}
+
+/// Every host has the output rules of Oracle's images.
+pub(super) fn oracle_cloud(lab: &Lab) -> Result<()> {
+    for host in lab.hosts() {
+        host.namespace().sh("iptables -N InstanceServices
+            iptables -A OUTPUT -d 169.254.0.0/16 -j InstanceServices
+            iptables -A InstanceServices -d 169.254.0.0/16 -p tcp -j REJECT --reject-with tcp-reset
+            iptables -A InstanceServices -d 169.254.0.0/16 -p udp -j REJECT")?;
+    }
+    let _sites = form_cluster_behind_nat(lab)?;
+    drop(expect_traffic(lab)?);
+
+    let host = lab.host(2);
+    host.stop_agent()?;
+    host.overlayd(&["teardown"])?.ok()?;
+    let rules = host.exec(&["iptables", "-S", "OUTPUT"])?;
+    ensure!(rules.contains("InstanceServices") && !rules.contains("overlayd"), "{rules}");
+    Ok(())
 }
 
 pub(super) fn ufw(lab: &Lab) -> Result<()> {
