@@ -14,6 +14,7 @@ pub(crate) mod late_address;
 mod lease;
 mod leave;
 mod phase;
+mod pool;
 mod resume;
 mod shutdown;
 mod start;

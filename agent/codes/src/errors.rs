@@ -52,7 +52,7 @@ catalogue! {
         "Use lower-case letters, digits, dots, `-` and `_`. A network name may have capitals, and a project name has no dots. An \
          endpoint name has at most 63 characters between dots, and an interface name at most 15 in all.";
     BadPool = "bad_pool", Caller,
-        "The address pool is invalid",
+        "The address pool is invalid, or the host's routes cover it",
         "Give `overlayd init --pool` an IPv4 range and an optional subnet prefix length, as `CIDR[,PREFIX]`.";
     BadPort = "bad_port", Caller,
         "An endpoint's published ports are invalid",

@@ -8,8 +8,11 @@ use codes::ErrorCode;
 use gossip::genesis::{self, GenesisParams};
 use gossip::{AdmissionChain, Body as _, ClusterLevel, Family, Hlc, Level, PublicKey, Role};
 use ipam::subnet::Pool;
+use overlay::kernel::current_netns::foreign_routes;
+use tokio::task::spawn_blocking;
 
 use super::phase::require_unjoined;
+use super::pool;
 use super::start::{MemberSetup, enter};
 use super::underlay::{self, identity, reached_at, wanted_advertise};
 use crate::cluster::joined::Joined;
@@ -31,6 +34,9 @@ pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<Ini
     let recovery = parse_recovery(&request.recovery)?;
     let pool = request.pool.as_deref().map(str::parse::<Pool>).transpose();
     let pool = pool.map_err(|error| Failure::bad_request(ErrorCode::BadPool, error))?;
+    let routes = || Vec::from_iter(foreign_routes().map(|route| route.destination));
+    let routes = spawn_blocking(routes).await.expect("it does not panic");
+    let pool = pool::choose(pool, &routes)?;
     if let Some(may) = &request.workers_may {
         settings::workers_may(may)?;
     }
@@ -51,8 +57,8 @@ pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<Ini
         vxlan_port: ports.vxlan,
         wireguard_port: ports.wireguard,
         encrypted_port: ports.encrypted,
-        pool4: pool.map_or(defaults.pool4, |pool| pool.net()),
-        pool4_prefix: pool.map_or(defaults.pool4_prefix, |pool| pool.prefix()),
+        pool4: pool.net(),
+        pool4_prefix: pool.prefix(),
         ..defaults
     };
     let now = Hlc::from_unix_ms(unix_ms());

@@ -9,9 +9,22 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("addresses::a_small_network_is_filled_from_three_hosts", 3, small_network),
         Scenario::new("addresses::subnets_that_overlap_a_members_routes_are_refused", 3, site),
+        Scenario::new("addresses::init_avoids_a_route_that_covers_the_pool", 1, covered_pool),
         Scenario::new("addresses::one_apply_uses_the_ranges_of_all_managers", 3, large_batch)
             .needs(Feature::SERVICES),
     ]
+}
+
+fn covered_pool(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
+    host.exec(&["ip", "route", "add", "10.0.0.0/8", "via", lab.router()])?;
+    host.start_agent(&[])?;
+    host.overlayd(&["init", "--pool", "10.64.0.0/16"])?.explains(1, &["10.0.0.0/8", "--pool"])?;
+    host.overlayd(&["init"])?.ok()?;
+    host.overlayd(&["network", "create", "app"])?.ok()?;
+    let sandbox = host.run("app", "a", &["sleep", "600"])?;
+    ensure!(sandbox.v4().starts_with("172.16."), "{}", sandbox.v4());
+    Ok(())
 }
 
 /// Each service needs a VIP in both families of two networks. No manager owns enough of them.

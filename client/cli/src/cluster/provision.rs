@@ -47,7 +47,7 @@ pub struct AddArgs {
     #[arg(long, requires = "init")]
     name: Option<String>,
     /// Address pool of the new cluster, and the prefix length of each subnet [default:
-    /// 10.128.0.0/9,24]
+    /// 10.128.0.0/9,24, or another range if a route covers that one]
     #[arg(long, value_name = "CIDR[,PREFIX]", requires = "init")]
     pool: Option<String>,
     /// Underlay ranges within which the new cluster does not encrypt traffic, comma-separated: private,

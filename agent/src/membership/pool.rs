@@ -1,0 +1,69 @@
+//! Chooses the address pool of a new cluster. Subnets avoid the host's routes, so a route that covers
+//! the whole pool would leave none.
+
+use api::error::Failure;
+use codes::ErrorCode;
+use ipam::subnet::Pool;
+use ipnet::IpNet;
+
+/// The requested pool, or else the first default that `routes` do not cover.
+///
+/// # Errors
+/// The routes cover the requested pool, or all defaults.
+pub(super) fn choose(requested: Option<Pool>, routes: &[IpNet]) -> Result<Pool, Failure> {
+    let routes = IpNet::aggregate(&routes.to_vec());
+    let covering =
+        |pool: &Pool| routes.iter().find(|route| route.contains(&IpNet::from(pool.net())));
+    let refuse = |message: String| {
+        Failure::bad_request(ErrorCode::BadPool, message)
+            .hint("give --pool a private range that is not in `ip route`")
+    };
+    if let Some(pool) = requested {
+        if let Some(route) = covering(&pool) {
+            let net = pool.net();
+            return Err(refuse(format!("this host's routes to {route} cover the pool {net}")));
+        }
+        return Ok(pool);
+    }
+    let mut defaults = DEFAULTS.into_iter().map(|pool| pool.parse().expect("a valid pool"));
+    defaults.find(|pool| covering(pool).is_none()).ok_or_else(|| {
+        refuse(format!("this host's routes cover all default pools: {}", DEFAULTS.join(", ")))
+    })
+}
+
+/// The defaults, in order of preference. Docker gives its bridges none of these ranges.
+const DEFAULTS: [&str; 3] = ["10.128.0.0/9", "172.16.0.0/16", "198.18.0.0/15"];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn chosen(requested: Option<&str>, routes: &[&str]) -> Result<String, String> {
+        let routes: Vec<_> = routes.iter().map(|route| route.parse().expect("a route")).collect();
+        let requested = requested.map(|pool| pool.parse().expect("a pool"));
+        choose(requested, &routes).map(|pool| pool.to_string()).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn the_first_default_with_a_free_part_is_chosen() {
+        for (routes, pool) in [
+            (&[][..], "10.128.0.0/9,24"),
+            (&["10.128.0.0/10"], "10.128.0.0/9,24"),
+            (&["10.0.0.0/8"], "172.16.0.0/16,24"),
+            (&["10.128.0.0/10", "10.192.0.0/10"], "172.16.0.0/16,24"),
+            (&["10.0.0.0/8", "172.16.0.0/12"], "198.18.0.0/15,24"),
+        ] {
+            assert_eq!(chosen(None, routes).as_deref(), Ok(pool), "{routes:?}");
+        }
+        assert!(chosen(None, &DEFAULTS).is_err_and(|error| error.contains("all default pools")));
+    }
+
+    #[test]
+    fn a_requested_pool_is_kept_or_refused() {
+        let requested = Some("10.64.0.0/16,26");
+        assert_eq!(chosen(requested, &["10.64.0.0/17"]).as_deref(), Ok("10.64.0.0/16,26"));
+        assert!(
+            chosen(requested, &["10.0.0.0/8"]).is_err_and(|error| error.contains("10.0.0.0/8"))
+        );
+    }
+}
