@@ -47,7 +47,7 @@ pub enum RunError {
     },
 }
 
-/// Lists the third-party tables that have chains on the forward or input hook.
+/// Lists the third-party tables that can filter overlayd's traffic.
 ///
 /// # Errors
 /// `nft` cannot list them.

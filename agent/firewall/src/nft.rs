@@ -6,11 +6,13 @@ use serde_json::Value;
 
 use super::ruleset::{Action, Chain, Hook, Kind, Links, Match, Rule, Table};
 
-/// The family and name of each table with a forward or input chain, from `nft -j list chains`. It
-/// omits `overlayd`, and `overlayd-user`, where the operator drops traffic on purpose.
+/// The family and name of each table with a forward or input chain, or with iptables' filter chain
+/// `OUTPUT`, from `nft -j list chains`. It omits `overlayd`, and `overlayd-user`, where the operator
+/// drops traffic on purpose.
 pub(crate) fn worth_reading(listing: &Value) -> BTreeSet<(String, String)> {
     let chains = objects(listing, "chain");
-    let hooked = chains.filter(|chain| hook(chain).is_some());
+    let is_output = |chain: &Value| chain["table"] == "filter" && chain["name"] == "OUTPUT";
+    let hooked = chains.filter(|chain| hook(chain).is_some() || is_output(chain));
     let tables = hooked.map(|chain| (word(chain, "family"), word(chain, "table")));
     tables
         .filter(|(family, table)| {
@@ -28,7 +30,7 @@ pub(crate) fn is_iptables(listing: &Value, family: &str, table: &str) -> bool {
         && objects(listing, "chain").any(|chain| {
             word(chain, "family") == family
                 && word(chain, "table") == table
-                && ["INPUT", "FORWARD"].contains(&word(chain, "name").as_str())
+                && ["INPUT", "FORWARD", "OUTPUT"].contains(&word(chain, "name").as_str())
         })
 }
 
