@@ -57,6 +57,7 @@ impl Link {
 pub(super) async fn run(agent: Arc<Agent>, joined: Arc<Joined>, link: Link) -> anyhow::Result<()> {
     let mut saved = agent.data_dir.saved_time(link.file());
     let mut latest = LatestTimestamp::new(saved.unwrap_or_else(SystemTime::now), Instant::now());
+    let mut has_warned = false;
     loop {
         let is_behind = latest.advance(SystemTime::now(), Instant::now());
         if saved.is_none_or(|saved| latest.time >= saved + SAVE_INTERVAL) {
@@ -68,9 +69,18 @@ pub(super) async fn run(agent: Arc<Agent>, joined: Arc<Joined>, link: Link) -> a
         sleep(POLL_INTERVAL).await;
         // Check twice, because a clock that is behind at boot is often corrected within seconds.
         if !is_behind || !latest.advance(SystemTime::now(), Instant::now()) {
+            has_warned = false;
             continue;
         }
-        if !is_safe_to_rotate(&peers(&agent, &joined, link).await) {
+        let peers = peers(&agent, &joined, link, latest.behind_for()).await;
+        if !is_safe_to_rotate(&peers) {
+            if !has_warned && !peers.is_empty() {
+                warn!(
+                    ?link,
+                    "the clock was set back, so peers reject handshakes; the key rotation waits until a peer and every host with a working tunnel can learn the new key; check `overlayd node ls`"
+                );
+                has_warned = true;
+            }
             continue;
         }
         info!(?link, "the clock was set back, so peers reject handshakes; rotating the key");
@@ -101,11 +111,13 @@ async fn rotate(agent: &Agent, joined: &Joined, link: Link) -> Result<(), Failur
 struct LatestTimestamp {
     time: SystemTime,
     at: Instant,
+    /// The first reading since which the wall clock has been behind.
+    behind_since: Option<Instant>,
 }
 
 impl LatestTimestamp {
     fn new(time: SystemTime, at: Instant) -> Self {
-        Self { time, at }
+        Self { time, at, behind_since: None }
     }
 
     /// Takes a reading of both clocks, and returns whether the wall clock is behind. The time keeps
@@ -113,7 +125,14 @@ impl LatestTimestamp {
     fn advance(&mut self, wall: SystemTime, now: Instant) -> bool {
         self.time = wall.max(self.time + now.duration_since(self.at));
         self.at = now;
-        wall + TOLERANCE < self.time
+        let is_behind = wall + TOLERANCE < self.time;
+        self.behind_since = if is_behind { self.behind_since.or(Some(now)) } else { None };
+        is_behind
+    }
+
+    /// How long the wall clock had been behind at the last reading.
+    fn behind_for(&self) -> Duration {
+        self.behind_since.map_or(Duration::ZERO, |since| self.at.duration_since(since))
     }
 }
 
@@ -132,13 +151,13 @@ fn is_safe_to_rotate(peers: &[PeerState]) -> bool {
 }
 
 /// The peers that this host must be able to initiate a handshake with.
-async fn peers(agent: &Agent, joined: &Joined, link: Link) -> Vec<PeerState> {
+async fn peers(agent: &Agent, joined: &Joined, link: Link, behind_for: Duration) -> Vec<PeerState> {
     let state = joined.state();
     let is_hub = state.hub.as_ref().is_some_and(|hub| hub.node == joined.id);
     if matches!(link, Link::Hub) && is_hub {
         return Vec::new();
     }
-    let sessions = sessions(agent, link).await.unwrap_or_default();
+    let sessions = sessions(agent, link, behind_for).await.unwrap_or_default();
     let members = joined.members();
     let peer = |node: &Node| {
         let has_session = *sessions.get(&link.key_of(node)?)?;
@@ -149,14 +168,20 @@ async fn peers(agent: &Agent, joined: &Joined, link: Link) -> Vec<PeerState> {
 }
 
 /// Whether each peer has a session, by its key; `None` if the link is not running.
-async fn sessions(agent: &Agent, link: Link) -> Option<BTreeMap<PublicKey, bool>> {
+async fn sessions(
+    agent: &Agent,
+    link: Link,
+    behind_for: Duration,
+) -> Option<BTreeMap<PublicKey, bool>> {
     if agent.dataplane.wireguard_in_kernel {
         let kernel = &agent.dataplane.kernel;
         let tunnels = match link {
             Link::Tunnels => kernel.tunnels().await.ok()??,
             Link::Hub => kernel.hub_peers().await?,
         };
-        let sessions = tunnels.into_iter().map(|(key, tunnel)| (key, tunnel.handshake.is_some()));
+        let sessions = tunnels
+            .into_iter()
+            .map(|(key, tunnel)| (key, has_kernel_session(tunnel.handshake, behind_for)));
         return Some(sessions.collect());
     }
     let keeper = client::ask(agent.run_dir()).await.ok()??;
@@ -167,6 +192,14 @@ async fn sessions(agent: &Agent, link: Link) -> Option<BTreeMap<PublicKey, bool>
     Some(status.peers.iter().map(|peer| (peer.key.0, peer.handshake_seconds.is_some())).collect())
 }
 
+/// Whether a kernel tunnel has a session. The kernel dates handshakes by the wall clock, so one from
+/// before the step lies in the future and keeps the age zero after its session has expired.
+fn has_kernel_session(handshake_age: Option<Duration>, behind_for: Duration) -> bool {
+    handshake_age.is_some_and(|age| !age.is_zero() || behind_for < SESSION_LIFETIME)
+}
+
+/// REJECT_AFTER_TIME in WireGuard's protocol paper, section 6.1.
+const SESSION_LIFETIME: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A step of this size costs at most one retry of a handshake.
 const TOLERANCE: Duration = Duration::from_secs(5);
@@ -188,7 +221,21 @@ mod tests {
         assert!(!latest.advance(wall(5008), after(20)), "a small step back");
         assert!(latest.advance(wall(4000), after(30)));
         assert!(latest.advance(wall(6000), after(2030)), "a running keeper is still ahead");
+        assert_eq!(latest.behind_for(), Duration::from_secs(2000));
         assert!(!latest.advance(wall(7030), after(2040)), "the step was undone");
+        assert_eq!(latest.behind_for(), Duration::ZERO);
+    }
+
+    #[test]
+    fn kernel_session_from_before_the_step_expires() {
+        let seconds = Duration::from_secs;
+        assert!(has_kernel_session(Some(Duration::ZERO), seconds(179)));
+        assert!(!has_kernel_session(Some(Duration::ZERO), seconds(180)));
+        assert!(
+            has_kernel_session(Some(seconds(20)), seconds(180)),
+            "the peer has initiated since"
+        );
+        assert!(!has_kernel_session(None, seconds(5)));
     }
 
     #[test]
