@@ -8,6 +8,7 @@ use std::time::Duration;
 use api::error::Failure;
 use api::types::{JoinProgress, JoinRequest};
 use codes::ErrorCode;
+use config::AdvertiseHost;
 use gossip::JoinToken;
 use gossip::net::{self, DialError, JoinError, JoinHello, JoinMethod, JoinStep};
 use gossip::trust::ParseTokenError;
@@ -225,10 +226,19 @@ impl Attempts<'_> {
         position: usize,
         address: SocketAddr,
     ) -> Result<MemberSetup, JoinFailure> {
+        let key = (position, Some(address));
+        let is_first_attempt = !self.obstacles.contains_key(&key);
+        if is_first_attempt {
+            let message =
+                format!("this host did not finish its own checks before contacting {address}");
+            self.obstacles.insert(key, Failure::new(message).hint("raise --timeout"));
+        }
         let (socket, reached, path) = self.prepare(address).await?;
+        if is_first_attempt {
+            self.obstacles.remove(&key);
+        }
         let progress = self.progress;
-        let reported =
-            self.obstacles.entry((position, Some(address))).or_insert_with(|| path.no_response());
+        let reported = self.obstacles.entry(key).or_insert_with(|| path.no_response());
         let (steps, seen) = mpsc::channel(8);
         let hello = JoinHello { name: node_name(self.agent) };
         let joining = net::join(&socket, address, self.how.clone(), hello, steps);
@@ -257,6 +267,12 @@ impl Attempts<'_> {
             .map_err(JoinFailure::Final)?;
         let listen = agent.config.listen_address(peer.ip());
         check_family(peer.ip(), "--listen", listen.ip()).map_err(JoinFailure::Unusable)?;
+        // A missing route is retried, but no route can correct the family of a literal address.
+        if let Some(preferred) = wanted.as_ref().and_then(|wanted| wanted.0.first())
+            && let AdvertiseHost::Ip(own) = preferred.host
+        {
+            check_family(peer.ip(), "--advertise", own).map_err(JoinFailure::Unusable)?;
+        }
         let route_source = route_source(peer).map_err(JoinFailure::Again)?;
         let family = Some(desired::egress::family(peer.ip()));
         let reached = reached_at(agent, wanted, family, |port| Ok((route_source, port).into()))

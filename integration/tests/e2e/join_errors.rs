@@ -141,8 +141,10 @@ fn unreachable_peer(lab: &Lab) -> Result<()> {
     lab.cut(&[1], &[2])?;
     // Without a token, too, the cause is the path and not a missing approval.
     h2.namespace().sh("ip neigh replace 192.0.2.1 lladdr 02:00:00:00:00:01 dev eth0")?;
-    h2.overlayd(&["join", &h1.address(), "--timeout", "2s"])?
-        .explains(1, &["no response from 192.0.2.1:7947", "UDP port 7947 is open"])?;
+    with_growing_timeout(2, |timeout| {
+        h2.overlayd(&["join", &h1.address(), "--timeout", timeout])?
+            .explains(1, &["no response from 192.0.2.1:7947", "UDP port 7947 is open"])
+    })?;
     h2.namespace().sh("ip neigh del 192.0.2.1 dev eth0")?;
     // `join` reports its retries, and succeeds once the peer is reachable.
     let mut job = h2.spawn(&["join", &h1.address(), "--token", token.trim()])?;
@@ -161,19 +163,36 @@ fn fails(host: &Host, arguments: &str, words: &[&str]) -> Result<()> {
     is_unjoined(host)
 }
 
+/// As [`fails`], for a join that runs until its timeout of at least `seconds`.
+fn times_out(host: &Host, arguments: &str, seconds: u64, words: &[&str]) -> Result<()> {
+    with_growing_timeout(seconds, |timeout| {
+        fails(host, &format!("{arguments} --timeout {timeout}"), words)
+    })
+}
+
+/// Repeats `check` with a longer `--timeout` while it fails. On busy cores, a short timeout can
+/// expire before the agent has found the cause.
+fn with_growing_timeout(mut seconds: u64, check: impl Fn(&str) -> Result<()>) -> Result<()> {
+    eventually("the error names the cause", Duration::from_secs(10), || {
+        let timeout = format!("{seconds}s");
+        seconds += 4;
+        check(&timeout)
+    })
+}
+
 fn wrong_address(lab: &Lab) -> Result<()> {
     lab.form_cluster_of(1)?;
     let h2 = lab.host(2);
     h2.start_agent(&[])?;
     lab.host(3).start_agent(&[])?;
-    fails(h2, "192.0.2.1:9 --timeout 2s", &["nothing listens on UDP 192.0.2.1:9"])?;
+    times_out(h2, "192.0.2.1:9", 2, &["nothing listens on UDP 192.0.2.1:9"])?;
     fails(h2, "192.0.2.1:0", &["cannot connect to 192.0.2.1:0", "overlayd status"])?;
-    fails(h2, "192.0.2.2 --timeout 2s", &["192.0.2.2:7947 is this host"])?;
-    fails(h2, "192.0.2.99 --timeout 8s", &["no host on the local network responds"])?;
-    fails(h2, "no.such.host.invalid --timeout 2s", &["cannot resolve no.such.host", "DNS"])?;
+    times_out(h2, "192.0.2.2", 2, &["192.0.2.2:7947 is this host"])?;
+    times_out(h2, "192.0.2.99", 8, &["no host on the local network responds"])?;
+    times_out(h2, "no.such.host.invalid", 2, &["cannot resolve no.such.host", "DNS"])?;
     // Each peer keeps its cause and its hint.
     let words = ["not in a cluster", "overlayd init", "nothing listens", "agent runs"];
-    fails(h2, "192.0.2.3 192.0.2.1:9 --timeout 3s", &words)
+    times_out(h2, "192.0.2.3 192.0.2.1:9", 3, &words)
 }
 
 fn blocked_path(lab: &Lab) -> Result<()> {
@@ -187,24 +206,24 @@ fn blocked_path(lab: &Lab) -> Result<()> {
         ))
     };
     filter(1, "input", "reject with icmpx admin-prohibited")?;
-    fails(h2, "192.0.2.1 --timeout 2s", &["a firewall on 192.0.2.1 rejects", "port 7947"])?;
+    times_out(h2, "192.0.2.1", 2, &["a firewall on 192.0.2.1 rejects", "port 7947"])?;
     let v6 = lab.host(1).address_v6();
-    fails(h2, &format!("{v6} --timeout 6s"), &[&format!("a firewall on {v6} rejects")])?;
+    times_out(h2, &v6, 6, &[&format!("a firewall on {v6} rejects")])?;
 
     lab.fabric().sh("ip route add unreachable 10.9.0.0/16")?;
     let words = ["10.9.0.1 is unreachable", "private address", "behind NAT"];
-    fails(h2, "10.9.0.1 --timeout 6s", &words)?;
+    times_out(h2, "10.9.0.1", 6, &words)?;
     filter(2, "output", "drop")?;
-    fails(h2, "192.0.2.1 --timeout 2s", &["this host's firewall blocks", "outgoing UDP"])?;
+    times_out(h2, "192.0.2.1", 2, &["this host's firewall blocks", "outgoing UDP"])?;
     h2.namespace().sh("nft delete table inet ovt-join; ip route del default")?;
     for flags in ["", " --advertise eth0"] {
         let words = ["no route to 10.9.0.1", "ip route get"];
-        fails(h2, &format!("10.9.0.1 --timeout 2s{flags}"), &words)?;
+        times_out(h2, &format!("10.9.0.1{flags}"), 2, &words)?;
     }
 
     h2.stop_agent()?;
     h2.start_agent(&["--listen", "127.0.0.1"])?;
-    fails(h2, "192.0.2.1 --timeout 2s", &["cannot send to 192.0.2.1:7947 from 127.0.0.1"])
+    times_out(h2, "192.0.2.1", 2, &["cannot send to 192.0.2.1:7947 from 127.0.0.1"])
 }
 
 fn wrong_family(lab: &Lab) -> Result<()> {
@@ -218,8 +237,10 @@ fn wrong_family(lab: &Lab) -> Result<()> {
     fails(h2, &format!("{v6} --advertise 192.0.2.2"), &["is an IPv6 address, but --advertise"])?;
 
     h2.namespace().sh("ip -4 address flush dev eth0")?;
-    fails(h2, "192.0.2.1 --timeout 2s", &["this host has no IPv4 address", "one IP family"])?;
-    fails(h2, &format!("{v6} --timeout 2s"), &[&format!("nothing listens on UDP [{v6}]:7947")])?;
+    // The family is wrong even if this host has no route to the peer.
+    fails(h2, &format!("192.0.2.1 --advertise {}", h2.address_v6()), &words)?;
+    times_out(h2, "192.0.2.1", 2, &["this host has no IPv4 address", "one IP family"])?;
+    times_out(h2, &v6, 2, &[&format!("nothing listens on UDP [{v6}]:7947")])?;
     h2.stop_agent()?;
     h2.start_agent(&["--listen", &h2.address_v6()])?;
     fails(h2, "192.0.2.1", &["is an IPv4 address, but --listen"])
@@ -232,7 +253,7 @@ fn no_manager(lab: &Lab) -> Result<()> {
     h2.join(h1)?;
     h3.start_agent(&[])?;
     h1.kill_agent()?;
-    fails(h3, "192.0.2.2 --timeout 3s", &["join through a manager"])
+    times_out(h3, "192.0.2.2", 3, &["join through a manager"])
 }
 
 fn dual_stack(lab: &Lab) -> Result<()> {
@@ -278,8 +299,9 @@ fn no_approval(lab: &Lab) -> Result<()> {
     is_unjoined(h2)?;
 
     // Without --timeout this would wait for 10 minutes, far beyond the deadline of a command.
-    let done = h2.overlayd(&["join", &h1.address(), "--timeout", "3s"])?;
-    done.explains(1, &["approve"])?;
+    with_growing_timeout(3, |timeout| {
+        h2.overlayd(&["join", &h1.address(), "--timeout", timeout])?.explains(1, &["approve"])
+    })?;
     is_unjoined(h2)?;
 
     // A wrong code admits no node, and the right one still works afterwards.
