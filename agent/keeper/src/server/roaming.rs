@@ -26,7 +26,7 @@ pub(super) struct RoamedEndpoints {
     is_saved: bool,
 }
 
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RoamedEndpoint {
     /// The peer's configured endpoints at the time.
     configured: Vec<SocketAddr>,
@@ -49,7 +49,8 @@ impl RoamedEndpoints {
         is_valid.then_some(roamed.current)
     }
 
-    /// Replaces all addresses with those of `tunnels`, and writes the file if it is out of date.
+    /// Takes the addresses of the `tunnels` that have a session, and writes the file if it is out of
+    /// date. Any other wanted peer keeps its entry, because no handshake has confirmed its address.
     pub(super) fn update<'a>(
         &mut self,
         wanted: &[Peer],
@@ -57,13 +58,18 @@ impl RoamedEndpoints {
     ) {
         let endpoints: HashMap<_, _> = tunnels
             .into_iter()
+            .filter(|tunnel| tunnel.handshake_seconds.is_some())
             .filter_map(|tunnel| Some((tunnel.key.0, tunnel.endpoint?)))
             .collect();
         let mut peers = BTreeMap::new();
         for peer in wanted {
-            if let Some(&current) = endpoints.get(&peer.key.0)
-                && peer.endpoints.first() != Some(&current)
-            {
+            let Some(&current) = endpoints.get(&peer.key.0) else {
+                if let Some(previous) = self.peers.get(&peer.id) {
+                    peers.insert(peer.id, previous.clone());
+                }
+                continue;
+            };
+            if peer.endpoints.first() != Some(&current) {
                 let configured = peer.endpoints.clone();
                 peers.insert(peer.id, RoamedEndpoint { configured, current });
             }
@@ -129,6 +135,21 @@ mod tests {
 
         next.update(&[peer(&[1])], &[tunnel(1)]);
         assert!(!path.exists(), "the peer is back at its configured endpoint");
+    }
+
+    #[test]
+    fn peer_without_a_session_keeps_its_entry() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("endpoints");
+        let wanted = [peer(&[1, 2])];
+        let unconfirmed = [PeerStatus { handshake_seconds: None, ..tunnel(2) }];
+        let mut endpoints = RoamedEndpoints::load(path.clone());
+        endpoints.update(&wanted, &unconfirmed);
+        assert!(!path.exists());
+
+        endpoints.update(&wanted, &[tunnel(9)]);
+        endpoints.update(&wanted, &unconfirmed);
+        assert_eq!(RoamedEndpoints::load(path).get(&wanted[0]), Some(at(9)));
     }
 
     #[test]

@@ -113,9 +113,8 @@ impl Tunnels {
         socket: Option<UdpSocket>,
         status: &TunnelsStatus,
     ) -> io::Result<()> {
-        let up = status.peers.iter().filter(|peer| peer.handshake_seconds.is_some());
         let mut running = self.running.lock();
-        self.roamed.lock().update(&wanted.peers, up);
+        self.roamed.lock().update(&wanted.peers, &status.peers);
         *running = Some(ActiveTunnels::start(wanted.clone(), socket)?);
         drop(running);
         self.apply(Some(wanted))
