@@ -73,7 +73,7 @@ pub enum AddressError {
         quarantine: Quarantine,
     },
     /// A batch needs more addresses than all owners have free.
-    #[error("{what} has {free} free addresses, but {needed} services need one")]
+    #[error("{needed} services need an address, but {what} has only {free} free")]
     TooFew {
         /// The network with its subnet.
         what: String,

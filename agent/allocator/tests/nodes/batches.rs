@@ -74,7 +74,7 @@ async fn batch_that_cannot_fit_leaves_the_other_owners_their_ranges() {
     assert_eq!(position, 253);
     assert_eq!(
         error.to_string(),
-        "network app (10.0.0.0/24) has 253 free addresses, but 254 services need one"
+        "254 services need an address, but network app (10.0.0.0/24) has only 253 free"
     );
     assert_eq!(nodes[0].owned(RingId::Addresses4(app)), owned);
 }
