@@ -153,7 +153,7 @@ pub fn swarm_mtu(underlay_mtu: u32, is_encrypted: bool) -> Option<u32> {
         mtu = mtu.saturating_sub(ESP_OVERHEAD);
         mtu -= mtu % ESP_ALIGNMENT;
     }
-    Some(mtu.max(1))
+    Some(mtu)
 }
 
 /// Docker's driver option for a network's MTU.

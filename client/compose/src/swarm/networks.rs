@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::compose::ENGINE_NETWORKS;
 
 use crate::diagnostic::Findings;
-use crate::driver_options::{MTU_OPTION, swarm_mtu};
+use crate::driver_options::{MIN_MTU, MTU_OPTION, swarm_mtu};
 use crate::fields;
 use crate::merge::{child, fingerprint, remove_repeats, take, values};
 use crate::node::{Entry, Node};
@@ -105,12 +105,12 @@ fn define(Entry { key, node: network, .. }: &mut Entry, stack: &str, findings: &
         }
         *encrypted = Node::text(encrypted.place.clone(), "true".into());
     }
-    convert_mtu(network);
+    convert_mtu(network, findings);
 }
 
 /// Replaces the underlay's MTU, which Swarm's overlay driver takes, with that of the interfaces. A
 /// saved release holds the result, so it keeps the MTU that it was deployed with.
-fn convert_mtu(network: &mut Node) {
+fn convert_mtu(network: &mut Node, findings: &mut Findings) {
     if network.word("driver").is_some_and(|driver| driver != "overlay") {
         return;
     }
@@ -118,7 +118,13 @@ fn convert_mtu(network: &mut Node) {
     let is_encrypted = options.get("encrypted").is_some();
     let Some(option) = child(options, MTU_OPTION) else { return };
     let underlay_mtu = option.scalar().and_then(|text| text.parse().ok());
-    if let Some(mtu) = underlay_mtu.and_then(|mtu| swarm_mtu(mtu, is_encrypted)) {
-        *option = Node::text(option.place.clone(), mtu.to_string());
+    let Some(mut mtu) = underlay_mtu.and_then(|mtu| swarm_mtu(mtu, is_encrypted)) else { return };
+    if mtu < MIN_MTU {
+        let message = format!(
+            "the MTU is {mtu} after Swarm's overhead, but must be at least {MIN_MTU}; using {MIN_MTU}"
+        );
+        findings.notice(&option.place, message);
+        mtu = MIN_MTU;
     }
+    *option = Node::text(option.place.clone(), mtu.to_string());
 }

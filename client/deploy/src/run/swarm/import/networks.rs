@@ -40,6 +40,9 @@ impl Import<'_> {
             return Ok(());
         }
         self.output.answer(&format!("+ network {name}"));
+        if let Some(warning) = mtu_warning(live) {
+            self.warn(&warning);
+        }
         if self.dry_run {
             return Ok(());
         }
@@ -64,35 +67,56 @@ fn request(live: &SwarmNetwork) -> NetworkRequest {
         labels.insert(PROJECT.into(), stack.to_lowercase());
     }
     let pools = &live.ipam.config;
-    // Swarm ignores the option's value.
-    let is_encrypted = live.options.contains_key("encrypted");
-    let underlay_mtu = live.options.get(MTU_OPTION).and_then(|mtu| mtu.parse().ok());
-    let mtu = underlay_mtu.and_then(|mtu| swarm_mtu(mtu, is_encrypted));
     NetworkRequest {
         name: live.name.clone(),
         subnets: pools.iter().filter_map(|pool| pool.subnet.parse().ok()).collect(),
         ip_ranges: pools.iter().filter_map(|pool| pool.ip_range.parse().ok()).collect(),
         ipv6: Some(live.ipv6),
         internal: live.internal,
-        encrypted: is_encrypted.then_some(true),
-        mtu: mtu.and_then(|mtu| u16::try_from(mtu.clamp(MIN_MTU, MAX_MTU)).ok()),
+        encrypted: is_encrypted(live).then_some(true),
+        mtu: interface_mtu(live).and_then(|mtu| u16::try_from(mtu.clamp(MIN_MTU, MAX_MTU)).ok()),
         labels,
         ..NetworkRequest::default()
     }
 }
 
+/// Swarm ignores the option's value.
+fn is_encrypted(live: &SwarmNetwork) -> bool {
+    live.options.contains_key("encrypted")
+}
+
+/// The MTU of the network's interfaces in Swarm, unless it is the default.
+fn interface_mtu(live: &SwarmNetwork) -> Option<u32> {
+    let underlay_mtu = live.options.get(MTU_OPTION)?.parse().ok()?;
+    swarm_mtu(underlay_mtu, is_encrypted(live))
+}
+
+/// A warning if overlayd does not support the MTU that the network has in Swarm.
+fn mtu_warning(live: &SwarmNetwork) -> Option<String> {
+    let in_swarm = interface_mtu(live)?;
+    let mtu = in_swarm.clamp(MIN_MTU, MAX_MTU);
+    if mtu == in_swarm {
+        return None;
+    }
+    Some(format!(
+        "network {} has the MTU {in_swarm} after Swarm's overhead, but the MTU must be from \
+         {MIN_MTU} to {MAX_MTU}; using {mtu}",
+        live.name
+    ))
+}
+
 /// Refuses a network that would drop a restriction of Swarm's.
 fn check_existing(own: &Network, wanted: &NetworkRequest) -> Result<(), Failure> {
     let name = &own.name;
-    let lacking = if wanted.internal && !own.internal {
-        "internal"
+    let (lacking, command) = if wanted.internal && !own.internal {
+        ("internal", format!("rm {name}"))
     } else if wanted.encrypted == Some(true) && !own.encrypted {
-        "encrypted"
+        ("encrypted", format!("update {name} --encrypted"))
     } else {
         return Ok(());
     };
     Err(Failure::new(format!("network {name} is {lacking} in Swarm, but not in this cluster"))
-        .hint(format!("run `overlayd network rm {name}`, and import again")))
+        .hint(format!("run `overlayd network {command}`, and import again")))
 }
 
 #[cfg(test)]
@@ -124,8 +148,9 @@ mod tests {
             (json!({MTU_OPTION: "1300"}), Some(1280)),
             (json!({MTU_OPTION: "0"}), None),
         ] {
-            let wanted = request(&from_value(json!({"Options": options}))?);
-            assert_eq!(wanted.mtu, expected, "{options}");
+            let live: SwarmNetwork = from_value(json!({"Options": options}))?;
+            assert_eq!(request(&live).mtu, expected, "{options}");
+            assert_eq!(mtu_warning(&live).is_some(), expected == Some(1280), "{options}");
         }
         Ok(())
     }
