@@ -36,6 +36,9 @@ const DEFAULTS: [&str; 3] = ["10.128.0.0/9", "172.16.0.0/16", "198.18.0.0/15"];
 
 #[cfg(test)]
 mod tests {
+    use gossip::NodeKey;
+    use gossip::genesis::GenesisParams;
+
     use super::*;
 
     fn chosen(requested: Option<&str>, routes: &[&str]) -> Result<String, String> {
@@ -56,6 +59,13 @@ mod tests {
             assert_eq!(chosen(None, routes).as_deref(), Ok(pool), "{routes:?}");
         }
         assert!(chosen(None, &DEFAULTS).is_err_and(|error| error.contains("all default pools")));
+    }
+
+    #[test]
+    fn the_first_default_is_the_pool_of_a_default_genesis() {
+        let params = GenesisParams::new("lab", NodeKey::from_seed([9; 32]).public(), [0; 32]);
+        let pool: Pool = DEFAULTS[0].parse().expect("a pool");
+        assert_eq!((pool.net(), pool.prefix()), (params.pool4, params.pool4_prefix));
     }
 
     #[test]
