@@ -186,6 +186,15 @@ mod tests {
     }
 
     #[test]
+    fn iptables_filter_table_with_only_an_output_chain_is_read() {
+        let chain = json!({"family": "ip", "table": "filter", "name": "OUTPUT", "hook": "output"});
+        let listing = json!({"nftables": [{"chain": chain}]});
+        let expected = BTreeSet::from([("ip".to_owned(), "filter".to_owned())]);
+        assert_eq!(worth_reading(&listing), expected);
+        assert!(is_iptables(&listing, "ip", "filter"));
+    }
+
+    #[test]
     fn firewalld_rejects_unzoned_traffic_and_accepts_dnat() {
         let table = read("inet", "firewalld", &firewalld());
         let leaves = Packet { from: "ov-1", to: "", states: &["new"] };
