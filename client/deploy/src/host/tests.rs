@@ -15,9 +15,10 @@ use crate::{config, files, plan, project};
 
 const DIRECTORY: &str = "/run/ovt";
 const STACK: &str = include_str!("../../../../integration/tests/data/stack.yaml");
-const RECORDINGS: [&str; 2] = [
+const RECORDINGS: [&str; 3] = [
     include_str!("../../../../integration/tests/data/033f7ad9.containers.json"),
     include_str!("../../../../integration/tests/data/d38cd084.containers.json"),
+    include_str!("../../../../integration/tests/data/4d9c86c2.containers.json"),
 ];
 
 /// What Compose and Docker printed after the deployment.
