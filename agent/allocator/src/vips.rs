@@ -33,9 +33,11 @@ impl Allocator {
         }
         // A batch that cannot fit would take every free range from the other nodes before it fails.
         let state = self.state();
-        if check_fit(&state, network, &claims).is_err() {
+        if first_misfit(&state, network, &claims).is_some() {
             self.sync_with(&self.other_owners(&state, network)).await;
-            check_fit(&self.state(), network, &claims)?;
+            if let Some(misfit) = first_misfit(&self.state(), network, &claims) {
+                return Err(misfit);
+            }
         }
         let short = AtomicUsize::new(0);
         let taken = self.take(|state, reservations, now_ms| {
@@ -57,13 +59,13 @@ impl Allocator {
     }
 }
 
-/// Fails with the position of the first claim for which no owner has an address left. It accepts a
+/// The position and error of the first claim for which no owner has an address left. It accepts a
 /// full network, whose allocation takes no range and reports the users of the addresses.
-fn check_fit(
+fn first_misfit(
     state: &ClusterState,
     network: NetworkId,
     claims: &[Claim<'_>],
-) -> Result<(), (usize, AddressError)> {
+) -> Option<(usize, AddressError)> {
     for space in spaces(state, network) {
         let is_automatic = |position: &usize| {
             claims[*position].wanted.iter().all(|address| space.index(*address).is_none())
@@ -73,10 +75,10 @@ fn check_fit(
         let free = usize::try_from(free.fold(0, u128::saturating_add)).unwrap_or(usize::MAX);
         if let Some(position) = automatic.get(free).filter(|_| free > 0) {
             let what = describe_ring(state, &space);
-            return Err((*position, AddressError::TooFew { what, free, needed: automatic.len() }));
+            return Some((*position, AddressError::TooFew { what, free, needed: automatic.len() }));
         }
     }
-    Ok(())
+    None
 }
 
 /// The rings of a network's IP families.
