@@ -33,7 +33,7 @@ pub(super) fn add_routes(
             ipv6: like.is_ipv6(),
             priority,
             mark: MARK,
-            mask: MARK,
+            mask: MARK | MESH_BIT,
             table,
         });
     }
@@ -67,7 +67,9 @@ pub(super) fn add_routes(
 
 /// The source MACs of traffic that other hosts' routers forward here.
 const ROUTERS: &str = "egress_routers";
-/// The mark of packets that leave through another host. The routing mesh uses the highest bit.
+/// The mark of packets that leave through another host.
 const MARK: u32 = 0x4000_0000;
+/// Set in the marks of the routing mesh's replies, whose other bits are a hash.
+const MESH_BIT: u32 = 0x8000_0000;
 /// The base of the egress routing table numbers. The low 24 bits are the VNI.
 const TABLES: u32 = 0x6e00_0000;
