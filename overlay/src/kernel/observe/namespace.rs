@@ -358,12 +358,14 @@ fn complete(
             let tunnels;
             (*current, tunnels) = wireguard::read_here(&raw.name).map_err(failed)?;
             if let Some(LinkKind::Wireguard(wanted)) = wanted {
-                // The device follows roaming peers, so a changed endpoint is not a difference. The hub
-                // does not roam.
+                // The device follows roaming peers, so another endpoint is not a difference while it
+                // has a session. The hub does not roam.
                 for (peer, current) in &mut current.peers {
                     current.endpoint = wanted.peers.get(peer).and_then(|wanted| wanted.endpoint);
-                    if raw.name == HUB_LINK && current.endpoint.is_some() {
-                        current.endpoint = tunnels.get(peer).and_then(|tunnel| tunnel.endpoint);
+                    let tunnel = tunnels.get(peer);
+                    let has_session = tunnel.is_some_and(|tunnel| tunnel.handshake.is_some());
+                    if current.endpoint.is_some() && (raw.name == HUB_LINK || !has_session) {
+                        current.endpoint = tunnel.and_then(|tunnel| tunnel.endpoint);
                     }
                 }
             }
