@@ -1,6 +1,8 @@
 //! The requests that can encrypt paths which are in use. Each tests the tunnels before it changes
 //! anything, and returns once the hosts have stopped sending cleartext.
 
+use std::time::Duration;
+
 use api::error::Failure;
 use api::text::some_of;
 use api::types::{
@@ -19,6 +21,9 @@ use crate::diagnostics::connectivity::require_tunnels;
 use crate::diagnostics::status::{peers, settle};
 use crate::state::Agent;
 use crate::{networks, services};
+
+/// The timeout of a relayed request for which the manager tests the tunnels.
+pub(crate) const WITH_TUNNEL_TEST: Duration = Duration::from_secs(120);
 
 /// Changes the cluster's settings.
 ///
@@ -58,7 +63,7 @@ pub(crate) async fn raise_level(
     if state.level() >= Level::PATHS || level < Level::PATHS {
         return levels::raise(&joined, level, None).await;
     }
-    let trusted = trusted.unwrap_or_else(|| state.settings.trusted.clone());
+    let trusted = trusted.unwrap_or_else(|| state.trust.ranges.clone());
     require_current_keepers(agent).await?;
     let affected = test_untrusted(&joined, &trusted).await.map_err(|failure| {
         let hint = failure.hint.clone().unwrap_or_default();
@@ -67,7 +72,7 @@ pub(crate) async fn raise_level(
         ))
     })?;
     let raised = levels::raise(&joined, level, Some(trusted)).await?;
-    if !affected.is_empty() {
+    if !affected.is_empty() || state.hub.is_some() {
         require_applied(agent, &joined, state.nodes.keys().copied().collect()).await?;
     }
     Ok(RaisedLevel { encrypted: state.node_names(affected), ..raised })
@@ -124,25 +129,27 @@ pub(crate) async fn apply(
     services::apply(caller, request).await
 }
 
-/// As [`apply`], for a request to this node's API. A host that lags is only a notice, because the
-/// project has been applied.
+/// As [`apply`], for a request to this node's API.
 ///
 /// # Errors
-/// As [`apply`].
+/// As [`apply`], or a host has not encrypted a network.
 pub(crate) async fn apply_and_wait(
     agent: &Agent,
     joined: &Joined,
     request: ApplyRequest,
 ) -> Result<ApplyAnswer, Failure> {
     let networks = encrypted_by(&joined.state(), joined.id, &request);
-    let mut answer = apply(joined.caller(), request).await?;
-    let applied = require_applied(agent, joined, participants(&joined.state(), &networks)).await;
-    answer.notices.extend(applied.err().map(|failure| failure.message));
+    let answer = apply(joined.caller(), request).await?;
+    require_applied(agent, joined, participants(&joined.state(), &networks)).await?;
     Ok(answer)
 }
 
 /// The existing networks that `request` would encrypt. An invalid request encrypts none.
-fn encrypted_by(state: &ClusterState, from: NodeId, request: &ApplyRequest) -> Vec<NetworkId> {
+pub(crate) fn encrypted_by(
+    state: &ClusterState,
+    from: NodeId,
+    request: &ApplyRequest,
+) -> Vec<NetworkId> {
     let wanted = request.networks.iter().filter(|network| network.encrypted == Some(true));
     let mut existing = wanted.filter_map(|network| state.network_named(&network.name));
     if request.dry_run || existing.all(|network| network.is_encrypted()) {
@@ -179,7 +186,10 @@ async fn test_untrusted(joined: &Joined, trusted: &TrustedRanges) -> Result<Vec<
         }
     }
     let is_affected = |node| affected.binary_search(&node).is_ok();
-    require_tunnels(joined, &hosts, |a, b| is_affected(a) || is_affected(b)).await?;
+    // Level 7 moves the relayed pairs to WireGuard too, and any pair may be relayed.
+    let gains_level = state.level() < Level::PATHS;
+    let affects_all = gains_level && state.hub.is_some();
+    require_tunnels(joined, &hosts, |a, b| affects_all || is_affected(a) || is_affected(b)).await?;
     Ok(affected)
 }
 
@@ -206,7 +216,7 @@ async fn require_applied(
     joined: &Joined,
     hosts: Vec<NodeId>,
 ) -> Result<(), Failure> {
-    let lagging = settle::lagging(agent, joined, hosts, settle::Scope::Kernel).await;
+    let lagging = settle::lagging(agent, joined, hosts, settle::Scope::InSync).await;
     if lagging.is_empty() {
         return Ok(());
     }

@@ -6,8 +6,6 @@ pub(crate) mod overlap;
 pub(crate) mod parents;
 pub(crate) mod policies;
 
-use std::time::Duration;
-
 use allocator::SubnetRequest;
 use api::error::Failure;
 use api::types::{Network, NetworkRequest, NetworkUpdate};
@@ -26,6 +24,7 @@ use requests::plan::not_owner_error;
 
 use crate::cluster::levels;
 use crate::cluster::rpc::{Call, Caller};
+use crate::encryption::WITH_TUNNEL_TEST;
 use overlap::UnderlayMap;
 
 /// Creates a network, through a manager if this node is a worker. A retry with the same nonce
@@ -259,9 +258,6 @@ pub(crate) fn check_update(
         _ => Ok(false),
     }
 }
-
-/// The timeout of a relayed update for which the manager tests the tunnels.
-const WITH_TUNNEL_TEST: Duration = Duration::from_secs(120);
 
 /// Checks the cluster's level before a request is relayed, because an older manager would ignore
 /// `ipv4_only_dns`.

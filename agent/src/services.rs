@@ -34,6 +34,7 @@ use requests::plan;
 use crate::cluster::joined::Joined;
 use crate::cluster::levels;
 use crate::cluster::rpc::{Call, Caller};
+use crate::encryption::{WITH_TUNNEL_TEST, encrypted_by};
 use crate::networks::overlap::UnderlayMap;
 
 pub(crate) use drain::{
@@ -86,9 +87,10 @@ async fn apply_prepared(caller: Caller<'_>, request: ApplyRequest) -> Result<App
             request.dry_run
                 || left().is_ok_and(|plan| plan.changes.is_empty() && plan.refreshed.is_empty())
         };
-        return caller
-            .relay(Call::from(routes::apply).within(APPLY), (request.clone(),), done)
-            .await;
+        let encrypts = !encrypted_by(&joined.state(), from, &request).is_empty();
+        let call =
+            Call::from(routes::apply).within(if encrypts { WITH_TUNNEL_TEST } else { APPLY });
+        return caller.relay(call, (request.clone(),), done).await;
     }
     allowed::check_apply(&joined.state(), from, &request)?;
     let _creating = joined.locks.objects.lock().await;

@@ -89,7 +89,7 @@ pub use state::{
 pub use store::{InsertOutcome, Rejection, Store};
 pub use sync::{SyncReply, SyncRequest};
 pub use trust::{AdmissionChain, Applicant, JoinToken, VerifiedChain};
-pub use trusted::{ParseTrustedRangesError, TrustedRanges};
+pub use trusted::{ParseTrustedRangesError, TrustSetting, TrustedRanges};
 pub use types::proxy_labels;
 pub use types::spec::{ParsePartyError, Party};
 pub use types::{

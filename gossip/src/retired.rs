@@ -194,6 +194,7 @@ impl Retired {
                 | Kind::Token
                 | Kind::TokenRevocation
                 | Kind::Settings
+                | Kind::TrustSetting
                 | Kind::NameHolders
                 | Kind::ClusterLevel
                 | Kind::Retirement

@@ -6,8 +6,6 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use types::NodeId;
 
-use crate::trusted::TrustedRanges;
-
 /// Settings of the cluster. Key: empty. The highest (revision, HLC, NodeId) wins. Without a record,
 /// the defaults apply.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,9 +20,6 @@ pub struct Settings {
     /// The hub. It has an effect only while it is a manager.
     #[serde(skip)]
     pub hub: Option<HubSetting>,
-    /// The trusted ranges. They have an effect only from [`Level::PATHS`](crate::Level::PATHS).
-    #[serde(skip)]
-    pub trusted: TrustedRanges,
 }
 
 /// The choice of a [`Hub`](crate::Hub).

@@ -33,6 +33,7 @@ use crate::record::{Draft, Record};
 use crate::retired::Retired;
 use crate::settings::Settings;
 use crate::shared::Shared;
+use crate::trusted::TrustSetting;
 
 pub use backends::{Backend, Ineligibility};
 pub use endpoints::Endpoints;
@@ -79,10 +80,13 @@ pub struct ClusterState {
     pub policies: Shared<BTreeMap<PolicyId, PolicyBody>>,
     /// The cluster-wide settings.
     pub settings: Settings,
+    /// The ranges that [`is_trusted`](Self::is_trusted) follows.
+    pub trust: TrustSetting,
     /// The hub that the settings name, while it is a manager.
     pub hub: Shared<Option<Hub>>,
-    /// Whether a pair of hosts may need WireGuard for every network, because the cluster has a hub
-    /// or a member advertises an address that is not [trusted](Self::is_trusted).
+    /// Whether a pair of hosts may need WireGuard for every network, because the cluster has a hub,
+    /// an address that is not [trusted](Self::is_trusted), or both private and public members, which
+    /// NAT may separate.
     pub has_untrusted_paths: bool,
     /// The cluster's level, and the records that a newer build wrote.
     pub compatibility: Compatibility,
@@ -309,6 +313,7 @@ impl ClusterState {
             retained: Default::default(),
             policies: Default::default(),
             settings: Default::default(),
+            trust: Default::default(),
             hub: Default::default(),
             has_untrusted_paths: false,
             compatibility: Default::default(),

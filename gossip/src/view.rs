@@ -57,6 +57,7 @@ use crate::retired::Retired;
 use crate::settings::Settings;
 use crate::state::{ClusterState, Compatibility, Network, RejectedRecord, RemovedNode, Token};
 use crate::store::Store;
+use crate::trusted::TrustSetting;
 
 use authority::Authority;
 pub use cache::ViewCache;
@@ -201,6 +202,12 @@ impl<'a> View<'a> {
         let stated = self.cluster_scope::<Settings>().into_iter();
         let prevailing = stated.max_by_key(|(r, settings)| (settings.revision, r.hlc, r.origin));
         prevailing.map_or_else(Settings::default, |(_, settings)| (**settings).clone())
+    }
+
+    fn trust(&mut self) -> TrustSetting {
+        let stated = self.cluster_scope::<TrustSetting>().into_iter();
+        let prevailing = stated.max_by_key(|(r, trust)| (trust.revision, r.hlc, r.origin));
+        prevailing.map_or_else(TrustSetting::default, |(_, trust)| (**trust).clone())
     }
 
     fn policies(

@@ -248,7 +248,7 @@ routes! {
     /// Create or update the networks and services of a project.
     ///
     /// A worker relays this request to a manager.
-    apply: POST "/v1/apply" (), request: ApplyRequest => ApplyAnswer;
+    apply: POST "/v1/apply" (), request: ApplyRequest => ApplyAnswer, by call_while_responsive;
     /// Remove services and networks of a project.
     ///
     /// A worker relays this request to a manager.

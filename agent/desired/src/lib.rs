@@ -263,9 +263,10 @@ pub fn mtu(state: &ClusterState, network: &Network, local: &LocalNode) -> u32 {
     // A lower MTU for only the encrypted paths would turn the network's fast path off.
     let may_encrypt = peer_paths::has_encrypted_port(state, network);
     let ip = if local.underlay.is_ipv4() { 20 } else { 40 };
-    let computed = match may_encrypt {
-        true => tunnels::mtu(local) - tunnels::VXLAN_INSIDE,
-        false => local.underlay_mtu.saturating_sub(ip + VXLAN).max(IPV6_MIN_MTU),
+    let computed = if may_encrypt {
+        tunnels::mtu(local) - tunnels::VXLAN_INSIDE
+    } else {
+        local.underlay_mtu.saturating_sub(ip + VXLAN).max(IPV6_MIN_MTU)
     };
     match network.settings.mtu.map(u32::from) {
         // A frame that exceeds the tunnel's MTU cannot be encrypted and sent.

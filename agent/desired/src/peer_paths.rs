@@ -26,8 +26,12 @@ impl PlainPeers {
             return Self::All;
         }
         let own = advertised(state, own);
-        let is_plain = |member: &Member| is_trusted_path(member, &own, |at| state.is_trusted(at));
-        let plain = members.0.iter().filter(|(_, member)| is_plain(member));
+        let is_plain = |(id, member): &(&NodeId, &Member)| {
+            // A member keeps its former address until it proves a new one, which NAT can prevent.
+            is_trusted_path(member, &own, |at| state.is_trusted(at))
+                && member.address.is_some_and(|at| advertised(state, **id).contains(&at))
+        };
+        let plain = members.0.iter().filter(is_plain);
         Self::Only(plain.map(|(id, _)| *id).collect())
     }
 

@@ -110,7 +110,7 @@ impl Scene {
     /// Raises the level, and sets the trusted ranges.
     fn trust(&mut self, ranges: &str) {
         self.cluster.state.compatibility.level = gossip::Level::PATHS;
-        self.cluster.state.settings.trusted = ranges.parse().expect("a list");
+        self.cluster.state.trust.ranges = ranges.parse().expect("a list");
     }
 
     fn compute(&self) -> Desired {

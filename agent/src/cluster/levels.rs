@@ -5,9 +5,7 @@ use api::compose::HOST_BINDING;
 use api::error::Failure;
 use api::types::{NetworkRequest, RaisedLevel};
 use codes::ErrorCode;
-use gossip::{
-    Body as _, ClusterLevel, ClusterState, Level, LevelError, Network, Settings, TrustedRanges,
-};
+use gossip::{Body as _, ClusterLevel, ClusterState, Level, LevelError, Network, TrustedRanges};
 
 use crate::cluster::joined::{Joined, upgrade_required};
 
@@ -25,11 +23,11 @@ pub(crate) async fn raise(
     let state = joined.state();
     let previous = state.level();
     if level > previous {
-        let mut drafts = Vec::new();
-        if let Some(trusted) = trusted.filter(|trusted| *trusted != state.settings.trusted) {
-            let revision = state.settings.revision + 1;
-            drafts.push(Settings { revision, trusted, ..state.settings.clone() }.draft());
+        // An older host may have joined during the test of the tunnels.
+        if supported_by_all(&state) < level {
+            require(&state, level)?;
         }
+        let mut drafts = Vec::from_iter(trusted.and_then(|ranges| state.trust.change_to(ranges)));
         drafts.push(ClusterLevel { level }.draft());
         joined.write(drafts).await?;
     } else if previous < Level::CURRENT {

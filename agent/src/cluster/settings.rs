@@ -30,11 +30,14 @@ pub(crate) async fn set(joined: &Joined, request: &SettingsRequest) -> Result<()
         workers_may: workers_may.unwrap_or(before.workers_may),
         encrypted: request.encrypted.unwrap_or(before.encrypted),
         hub: request.hub.as_deref().map_or(Ok(before.hub), |text| hub(&joined.state(), text))?,
-        trusted: trusted.unwrap_or_else(|| before.trusted.clone()),
     };
+    let mut drafts = Vec::new();
+    drafts.extend(trusted.and_then(|ranges| joined.state().trust.change_to(ranges)));
     if after != before {
-        let revision = before.revision + 1;
-        joined.write(vec![Settings { revision, ..after }.draft()]).await?;
+        drafts.push(Settings { revision: before.revision + 1, ..after }.draft());
+    }
+    if !drafts.is_empty() {
+        joined.write(drafts).await?;
     }
     Ok(())
 }

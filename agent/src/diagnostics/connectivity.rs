@@ -138,7 +138,7 @@ impl Run<'_> {
             let (usable, skipped): (Vec<_>, Vec<_>) =
                 self.open.iter().copied().filter(exists).partition(is_usable);
             for path in skipped {
-                let skipped = Some("a host behind NAT can use only encrypted networks".into());
+                let skipped = Some("plain VXLAN cannot cross NAT".into());
                 let result = TransportResult { skipped, ..verdict::empty(&state, transport) };
                 self.pairs.entry(path).or_default().transports.push(result);
             }

@@ -1,20 +1,16 @@
-//! The encoding of the two cluster-wide singletons: the settings and the protocol level.
+//! The encoding of the cluster-wide singletons: the settings, the protocol level and the trusted ranges.
 
 use super::codec::body;
 use super::{Body, Kind};
 use crate::extension::extension;
 use crate::level::{ClusterLevel, Level};
 use crate::settings::Settings;
+use crate::trusted::TrustSetting;
 
 extension!(
     Settings,
     positional: [encrypted as plain],
-    // `trusted` needs no level, so that one write can set it and raise the level at which it applies.
-    tagged: [
-        2 => workers_may.discovery since Level::STACKS,
-        4 => hub since Level::HISTORY,
-        6 => trusted since Level::FIRST
-    ]
+    tagged: [2 => workers_may.discovery since Level::STACKS, 4 => hub since Level::HISTORY]
 );
 
 impl Body for Settings {
@@ -34,3 +30,13 @@ impl Body for Settings {
 }
 
 body!(ClusterLevel, ClusterLevel, |_this| Vec::new());
+
+// It needs no level, so that one write can set it and raise the level at which it applies.
+body!(
+    TrustSetting,
+    TrustSetting,
+    |_this| Vec::new(),
+    fn revision(&self) -> Option<u64> {
+        Some(self.revision)
+    }
+);

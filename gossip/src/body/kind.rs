@@ -92,6 +92,8 @@ pub enum Kind {
     RunHistory = 53,
     /// [`NetworkEncryption`](super::NetworkEncryption).
     NetworkEncryption = 54,
+    /// [`TrustSetting`](crate::TrustSetting).
+    TrustSetting = 55,
 }
 
 impl Kind {
@@ -158,6 +160,7 @@ impl Kind {
             52 => Self::Project,
             53 => Self::RunHistory,
             54 => Self::NetworkEncryption,
+            55 => Self::TrustSetting,
             _ => return None,
         })
     }
@@ -208,6 +211,7 @@ macro_rules! with_body_type {
             Kind::Project => $($function)::+::<$crate::body::Project>($($argument),*),
             Kind::RunHistory => $($function)::+::<$crate::body::RunHistory>($($argument),*),
             Kind::NetworkEncryption => $($function)::+::<$crate::body::NetworkEncryption>($($argument),*),
+            Kind::TrustSetting => $($function)::+::<$crate::TrustSetting>($($argument),*),
             Kind::Preserved => $preserved,
         }
     };

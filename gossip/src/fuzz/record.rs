@@ -157,6 +157,7 @@ pub(super) fn drafts() -> Vec<Draft> {
         draft::<Drain>((NODE, 1u64, true, NODE)),
         settings.draft_with(Fields::one(100, &"optional")),
         draft::<ClusterLevel>(Level::CURRENT),
+        draft::<crate::TrustSetting>((1u64, true, vec![parse::<IpNet>("192.0.2.0/24")])),
         draft::<NameHolders>((vec![hash], vec![hash])),
         Draft {
             kind: Kind::Preserved as u16,

@@ -400,21 +400,19 @@ fn cluster(samples: &mut Samples) {
     samples.body("token", &TokenBody { key, role: Role::Worker, expires_unix_ms, uses: Some(3) });
     samples.body("token-revocation", &TokenRevocation { key });
     let workers_may = "networks=7,serve,ports".parse().unwrap();
-    let settings = samples.body(
-        "settings",
-        &Settings { revision: 2, workers_may, encrypted: true, ..Settings::default() },
-    );
+    let settings = samples
+        .body("settings", &Settings { revision: 2, workers_may, encrypted: true, hub: None });
     let (key, value) = (settings.hash().as_bytes().to_vec(), Some(settings.bytes().to_vec()));
     samples.draft("kept", &Draft { kind: Kind::Preserved as u16, key, value });
     let workers_may = "networks=7,serve,ports,discovery".parse().unwrap();
     samples.body(
         "settings.discovery",
-        &Settings { revision: 2, workers_may, encrypted: true, ..Settings::default() },
+        &Settings { revision: 2, workers_may, encrypted: true, hub: None },
     );
     let hub = Some(HubSetting { node: NodeId::from_bytes([3; 16]), port: 7951 });
     samples.body("settings.hub", &Settings { revision: 2, hub, ..Settings::default() });
-    let trusted = "private,203.0.113.0/27,2001:db8::/48".parse().unwrap();
-    samples.body("settings.trusted", &Settings { revision: 2, trusted, ..Settings::default() });
+    let ranges = "private,203.0.113.0/27,2001:db8::/48".parse().unwrap();
+    samples.body("trust-setting", &TrustSetting { revision: 2, ranges });
     let replaced = [Hash::from_bytes([9; 32])].into();
     samples.body("name-holders", &NameHolders { claims: [HASH].into(), replaced });
     samples.body("cluster-level", &ClusterLevel { level: Level::EXTENSIONS });

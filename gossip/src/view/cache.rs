@@ -248,6 +248,7 @@ impl Derivation {
             state.retired = authority.retired.clone();
         }
         state.settings = view.settings();
+        state.trust = view.trust();
         let (drained, drain_revisions) = services::drained(view);
         state.drained.set(drained);
         state.drain_revisions.set(drain_revisions);

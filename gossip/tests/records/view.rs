@@ -6,7 +6,7 @@ use gossip::view::derive;
 use gossip::{
     AdmissionMethod, Body, ClusterState, Draft, EndpointBody, EndpointId, InsertOutcome, JoinToken,
     Kind, MacAddr, NameHolders, NodeId, Record, Rejection, Role, Settings, Size, Store,
-    TokenRevocation,
+    TokenRevocation, TrustSetting,
 };
 
 /// The reasons why records of `origin` were rejected.
@@ -383,11 +383,25 @@ fn no_claim_of_a_manager_counts_from_before_its_admission() {
 }
 
 #[test]
+fn a_concurrent_setting_does_not_undo_the_trusted_ranges() {
+    let (mut founder, mut manager, mut worker) = three();
+    let trust = |revision, ranges: &str| {
+        TrustSetting { revision, ranges: ranges.parse().expect("a list") }.draft()
+    };
+    founder.write(20, &trust(1, "none"));
+    manager.write(50, &Settings { revision: 2, encrypted: true, ..Settings::default() }.draft());
+    worker.write(60, &trust(9, "0.0.0.0/0"));
+    let state = derive(&store_of(&[&founder, &manager, &worker]));
+    assert_eq!(state.trust.ranges.to_string(), "none");
+    assert!(state.settings.encrypted);
+}
+
+#[test]
 fn managers_set_what_workers_may_and_the_highest_revision_prevails() {
     let (mut founder, mut manager, mut worker) = three();
     let settings = |revision, may: &str| {
         let workers_may = may.parse().expect("words");
-        Settings { revision, workers_may, encrypted: revision == 2, ..Settings::default() }.draft()
+        Settings { revision, workers_may, encrypted: revision == 2, hub: None }.draft()
     };
     founder.write(50, &settings(1, "nothing"));
     manager.write(20, &settings(2, "services"));

@@ -41,6 +41,7 @@ fn stands_answers_and_leaves_nothing(lab: &Lab) -> Result<()> {
         ensure!(flows.iter().all(|flow| page.contains(flow)), "{page}");
         Ok(())
     })?;
+    traffic_is_encrypted(lab)?;
     ensure!(
         overlayd_demo(lab, &["exec", "2", "--", "sh", "-c", "exit 5"])?.code == 5,
         "an exit code is lost"
@@ -50,6 +51,17 @@ fn stands_answers_and_leaves_nothing(lab: &Lab) -> Result<()> {
     let done = demo.stop(Signal::INT, Duration::from_secs(30))?;
     ensure!(done.code == 0 || done.code == 130, "{done}");
     nothing_is_left()
+}
+
+/// Captures the background traffic at the demo's switch.
+fn traffic_is_encrypted(lab: &Lab) -> Result<()> {
+    let mut tcpdump = lab.command("ip");
+    tcpdump.args("netns exec ovd-fabric tcpdump -n -A -i any -c 200".split(' '));
+    tcpdump.arg("udp and not port 7947");
+    let packets = Job::start(tcpdump, &lab.directory())?.wait(Duration::from_secs(60))?.ok()?;
+    ensure!(packets.contains(".7949: UDP"), "{packets}");
+    ensure!(!packets.contains(".7948: ") && !packets.contains("HTTP/"), "{packets}");
+    Ok(())
 }
 
 fn a_killed_one_is_cleared_away(lab: &Lab) -> Result<()> {

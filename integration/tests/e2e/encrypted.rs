@@ -229,25 +229,17 @@ fn from_behind_translators(lab: &Lab) -> Result<()> {
         "{status}"
     );
     let tested = h1.overlayd(&["test"])?.ok()?;
-    let parts = [
-        "All 10 paths work",
-        "h1 to h3: a host behind NAT can use only encrypted networks",
-        "h3 to h4: both hosts are behind NAT",
-    ];
+    let parts =
+        ["All 10 paths work", "2 plain, 8 encrypted", "h3 to h4: both hosts are behind NAT"];
     ensure!(parts.iter().all(|part| tested.contains(part)), "{tested}");
     // Expect two VXLAN paths between the public hosts, and ten WireGuard paths.
     ensure!(tested.matches("found").count() == 2 + 10, "{tested}");
-    // An unencrypted network needs directly reachable hosts.
+    // An unencrypted network uses WireGuard across NAT.
     h1.overlayd(&["network", "create", "open"])?.ok()?;
     h3.expect_network("open")?;
-    let _x = h1.run("open", "x", &["sleep", "600"])?;
-    let _y = h3.run("open", "y", &["sleep", "600"])?;
-    eventually("status says what it takes", Duration::from_secs(20), || {
-        let status = h1.overlayd(&["status"])?.ok()?;
-        let translated = "h3 (10.77.3.2) connects from a different address than it advertises";
-        ensure!(status.contains(translated), "{status}");
-        Ok(())
-    })?;
+    let x = h1.run("open", "x", &["sleep", "600"])?;
+    let y = h3.run("open", "y", &["sleep", "600"])?;
+    all_talk("on an unencrypted network", &[&x, &y])?;
 
     h3.kill_agent()?;
     h3.kill_keeper()?;

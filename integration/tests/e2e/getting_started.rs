@@ -9,6 +9,7 @@ use integration::{
 };
 
 use crate::docker::TIMEOUT;
+use crate::paths::wire::expect_wire;
 use crate::transcript::{IMPORT_IMAGES, steps};
 
 const INSTALL: &str = include_str!("../../../docs/guides/install.md");
@@ -73,6 +74,7 @@ fn script(lab: &Lab) -> Result<()> {
 
 fn first_steps(lab: &Lab) -> Result<()> {
     follow(lab, &[FIRST_CLUSTER, COMPOSE])?;
+    expect_wire(lab, "HTTP/1.", false)?;
     nothing_is_left(lab)
 }
 

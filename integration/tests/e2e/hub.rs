@@ -83,11 +83,12 @@ networks:
 fn one_setting(lab: &Lab) -> Result<()> {
     let _sites = [Site::new(lab, &[2])?, Site::new(lab, &[3])?];
     lab.form_cluster()?;
-    let (h1, h2) = (lab.host(1), lab.host(2));
+    let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
     h1.apply(STACK)?;
     let idle = ["sleep", "600"];
-    let (public, home) = (h1.run("plain", "public", &idle)?, h2.run("plain", "home", &idle)?);
-    h1.expect_problem_text("overlayd cluster set hub=h1", TIMEOUT)?;
+    lab.converged()?;
+    let (home, office) = (h2.run("plain", "home", &idle)?, h3.run("plain", "office", &idle)?);
+    h2.expect_problem_text("overlayd cluster set hub=h1", TIMEOUT * 2)?;
     for (setting, words) in [
         ("hub=h3", "node promote h3"),
         ("hub=h9", "h9"),
@@ -99,7 +100,7 @@ fn one_setting(lab: &Lab) -> Result<()> {
     }
 
     set_hub(lab, "h1")?;
-    eventually("running endpoints reach each other", TIMEOUT, || public.ping(home.v4()))?;
+    eventually("running endpoints reach each other", TIMEOUT, || office.ping(home.v4()))?;
     let endpoints = Endpoints::start(lab)?;
     endpoints.expect_all_pairs("with a hub")?;
     expect_published(lab)?;

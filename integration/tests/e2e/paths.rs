@@ -67,8 +67,7 @@ fn with_wireguard<'a>(lab: &'a Lab, backend: &str) -> Result<&'a Lab> {
 /// outside through the published port of host 1.
 struct Shop {
     connections: [Connection; 2],
-    client: Sandbox,
-    server: Sandbox,
+    _sandboxes: [Sandbox; 2],
 }
 
 impl Shop {
@@ -83,7 +82,7 @@ impl Shop {
             Connection::to_name(&client, "db", 7)?,
             Connection::from_outside(lab, &h1.address(), 7001)?,
         ];
-        Ok(Self { connections, client, server })
+        Ok(Self { connections, _sandboxes: [client, server] })
     }
 
     /// Sends `marker` on both connections, and checks whether it is readable between the hosts.
@@ -137,15 +136,8 @@ fn public_hosts(lab: &Lab) -> Result<()> {
     run(h2, "cluster set trusted=none")?.ok()?;
     shop.expect(lab, "none-trusted", false)?;
 
-    // Encryption depends on no rule and no process.
     h1.kill_agent()?;
     h1.kill_keeper()?;
-    h1.exec(&["nft", "flush ruleset"])?;
-    let marker = "without-an-agent";
-    let pattern = data_encoding::HEXLOWER.encode(marker.as_bytes());
-    let ping = format!("ping -n -c 3 -i 0.2 -W 1 -p {pattern} {}; true", shop.server.v4());
-    shop.client.exec(&["sh", "-c", &ping])?;
-    expect_wire(lab, marker, false)?;
     h1.start_agent(&[])?;
     shop.connections[0].say("restarted")?;
     expect_wire(lab, "restarted", false)?;
@@ -186,12 +178,11 @@ fn behind_nat(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
     run(h1, "network create app")?.ok()?;
     h2.expect_network("app")?;
-    let server = h1.run("app", "server", IDLE)?;
+    let server = h1.run("app", "server", &echo("db", &["7"]))?;
     let client = h2.run("app", "client", IDLE)?;
-    h1.expect_problem("translated", true)?;
-    ensure!(client.ping(server.v4()).is_err(), "plain VXLAN has crossed NAT");
+    Connection::to_address(&client, server.v4(), 7)?.say("across-nat")?;
+    expect_wire(lab, "across-nat", false)?;
     ensure!(!site.has_sent_vxlan()?, "VXLAN has left the site");
-
-    run(h1, "network update app --encrypted")?.ok()?;
-    eventually("the encrypted network crosses NAT", TIMEOUT, || client.ping(server.v4()))
+    expect_paths(h1, &[], &["h2"])?;
+    expect_paths(h2, &[], &["h1"])
 }

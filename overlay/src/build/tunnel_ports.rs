@@ -35,8 +35,9 @@ fn add_links(ns: &mut Namespace, intent: &Intent, vni: u32, network: &NetworkInt
         None => LinkKind::Tap,
     };
     let flags = if network.multicast { Port::MULTICAST_TUNNEL } else { Port::TUNNEL };
-    // Otherwise the bridge would forward one host's frames to another, possibly in cleartext.
-    let flags = Port { isolated: network.has_both_ports(), ..flags };
+    // Otherwise the bridge would forward one host's frames to another, possibly in cleartext. A
+    // lone second port stays isolated, because a plain port is removed only after it has changed.
+    let flags = Port { isolated: network.second_tunnel.is_some(), ..flags };
     for (name, kind) in [(network.plain_port(), plain), (network.encrypted_port(), encrypted)] {
         let Some(name) = name else { continue };
         let port = Link { master: Some(BRIDGE.into()), port: Some(flags), ..link(network, kind) };

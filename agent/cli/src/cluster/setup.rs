@@ -137,6 +137,12 @@ pub(crate) async fn init(client: &Client, args: InitArgs, io: &mut Io<'_>) -> an
         file.display(),
         if args.recovery_key.is_none() { KEY_LOCATION } else { "" }
     ))?;
+    if args.trusted.is_some() && client.status().await?.paths.is_none() {
+        let failure = Failure::new("--trusted had no effect, because the running agent is too old");
+        return Err(failure
+            .hint("restart the agent, and then run `overlayd cluster raise-level --trusted LIST`")
+            .into());
+    }
     Ok(0)
 }
 

@@ -311,7 +311,7 @@ fn encrypted_networks(encryption: Option<&Encryption>) -> Vec<Check> {
             }
             Err(error) => {
                 let text = format!(
-                    "encrypted networks are unavailable: cannot open /dev/net/tun: {error}"
+                    "public paths and encrypted networks cannot work: cannot open /dev/net/tun: {error}"
                 );
                 Check::new(Outcome::Note, subject, text).hint("modprobe tun")
             }

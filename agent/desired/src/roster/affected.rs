@@ -49,6 +49,7 @@ pub(crate) fn has_same_owners(before: &ClusterState, current: &ClusterState) -> 
         policies: _,
         retained: _,
         settings: _,
+        trust: _,
         hub: _,
         has_untrusted_paths: _,
         compatibility: _,

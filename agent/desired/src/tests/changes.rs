@@ -147,16 +147,16 @@ fn act(
             scene.body(id).labels = yes.then_some(label).into_iter().collect();
         }
         60 => scene.cluster.state.settings.workers_may.serve = yes,
-        62 if b % 4 == 0 => {
-            let network = scene.cluster.state.networks.get_mut(&networks[0]).expect("a network");
-            network.encrypted_later = true;
-        }
-        62 => scene.trust(["none", "192.0.2.0/24", "192.0.2.1,192.0.2.2"][usize::from(a % 3)]),
         61 => {
             let node = scene.cluster.node(usize::from(a % 2));
             let labels = [("zone".to_owned(), (b % 2).to_string())].into();
             scene.cluster.state.node_labels.insert(node, NodeLabels { node, revision: 1, labels });
         }
+        62 if b % 4 == 0 => {
+            let network = scene.cluster.state.networks.get_mut(&networks[0]).expect("a network");
+            network.encrypted_later = true;
+        }
+        62 => scene.trust(["none", "192.0.2.0/24", "192.0.2.1,192.0.2.2"][usize::from(a % 3)]),
         63 => {
             let web = scene.cluster.state.services.values_mut().next().expect("the first service");
             web.body.spec.prefer_same = yes.then(|| "zone".into());

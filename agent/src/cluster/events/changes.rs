@@ -125,6 +125,12 @@ impl Transition<'_> {
             let updated = entry("updated").detail(detail).unique(after.settings.revision);
             changes.push((updated, self.cause(Kind::Settings, &[])));
         }
+        if before.trust.ranges != after.trust.ranges {
+            let detail = format!("trusted {} (was {})", after.trust.ranges, before.trust.ranges);
+            let key = format!("trust {}", after.trust.revision);
+            let updated = entry("updated").detail(detail).unique(key);
+            changes.push((updated, self.cause(Kind::TrustSetting, &[])));
+        }
         let level = after.level();
         if before.level() < level {
             let raised = entry("upgraded").detail(format!("protocol level {level}")).unique(level);

@@ -8,6 +8,7 @@ use api::types::Pair;
 use codes::ErrorCode;
 use gossip::NodeId;
 
+use super::survey::APART;
 use super::{MOST, Path, begin, test_paths};
 use crate::cluster::joined::Joined;
 use crate::cluster::tunnels::Transport;
@@ -43,8 +44,10 @@ pub(crate) async fn require_tunnels(
     Ok(())
 }
 
+/// An untested pair counts as failed, unless it has no path to lose.
 fn describe_failure(pair: &Pair) -> Option<String> {
-    Some(format!("{} to {}: {}", pair.from, pair.to, pair.wrong.as_ref()?))
+    let untested = pair.skipped.as_ref().filter(|why| *why != APART);
+    Some(format!("{} to {}: {}", pair.from, pair.to, pair.wrong.as_ref().or(untested)?))
 }
 
 /// The paths to test, in rounds of at most [`MOST`] hosts. A larger cluster gets a sample, in which
@@ -90,6 +93,13 @@ mod tests {
 
     fn hosts(count: u128) -> Vec<NodeId> {
         (0..count).map(|n| NodeId::from_bytes(n.to_be_bytes())).collect()
+    }
+
+    #[test]
+    fn only_a_pair_without_a_path_may_stay_untested() {
+        let skipped = |why: &str| Pair { skipped: Some(why.into()), ..Pair::default() };
+        assert_eq!(describe_failure(&skipped(APART)), None);
+        assert!(describe_failure(&skipped("run the test on another manager")).is_some());
     }
 
     #[test]

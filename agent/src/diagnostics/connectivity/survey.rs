@@ -114,8 +114,7 @@ impl Survey {
         (a, b): (NodeId, NodeId),
     ) -> Option<Obstacle> {
         if self.are_apart(a, b) {
-            let why = "both hosts are behind NAT, so neither can initiate a tunnel";
-            return Some(Obstacle::ByDesign(why.into()));
+            return Some(Obstacle::ByDesign(APART.into()));
         }
         let (host, why) = [a, b].iter().find_map(|host| self.unreachable.get_key_value(host))?;
         Some(match self.are_apart(self.manager, *host) {
@@ -163,6 +162,8 @@ impl Survey {
     }
 }
 
+/// Why a pair that has no path at all is not tested.
+pub(super) const APART: &str = "both hosts are behind NAT, so neither can initiate a tunnel";
 /// Longer than the call's own timeout, whose error says when the host was last seen.
 const TIMEOUT: Duration = Duration::from_secs(6);
 const VERIFICATION: Duration = Duration::from_secs(2);

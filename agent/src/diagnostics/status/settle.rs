@@ -25,6 +25,8 @@ pub(crate) enum Scope {
     Kernel,
     /// The kernel, the discovery sockets, and the proxies that read them.
     Proxies,
+    /// The kernel, with no failed step. Every agent knows it from protocol level 7.
+    InSync,
 }
 
 /// Returns the names of the members that have not caught up in time, except those that are down.
@@ -130,8 +132,13 @@ pub(crate) async fn catch_up(agent: &Agent, joined: &Joined, caller: NodeId, sco
             joined.gossip.caught_up_with(caller, Some(Instant::now())).await;
         }
         agent.dataplane.reconcile.settled(Duration::MAX).await;
-        if scope == Scope::Kernel {
-            return;
+        match scope {
+            Scope::Kernel => return,
+            Scope::InSync => {
+                let mut passes = agent.dataplane.reconcile.statuses();
+                return drop(passes.wait_for(|status| status.in_sync).await);
+            }
+            Scope::Proxies => {}
         }
         let mut cache = SnapshotCache::default();
         while !is_published(agent, &mut cache) {

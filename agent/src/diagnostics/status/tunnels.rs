@@ -60,7 +60,7 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
             down.clear();
         } else if member.last_heard.is_some() && is_hidden && !all_encrypted {
             let message = format!(
-                "{other} connects from a different address than it advertises: without a hub, a host behind NAT can use only encrypted networks"
+                "{other} connects from a different address than it advertises: it is behind NAT, which plain VXLAN cannot cross"
             );
             problems.push(
                 problem(ProblemCode::Translated, message, &lead)

@@ -52,7 +52,12 @@ pub(crate) async fn run(
             if trusted.is_some() {
                 require_path_encryption(client).await?;
             }
-            format.print(&client.raise_level(&RaiseLevelRequest { trusted }).await?, raised, io)
+            let request = RaiseLevelRequest { trusted };
+            let answer = client.raise_level(&request).await?;
+            if let Some(trusted) = request.trusted {
+                io.explain(&format!("The trusted ranges are now {trusted}.\n"))?;
+            }
+            format.print(&answer, raised, io)
         }
     }
 }
@@ -78,6 +83,11 @@ async fn set(client: &Client, setting: SettingsRequest, io: &mut Io<'_>) -> anyh
     client.set(&setting).await?;
     if let Some(trusted) = setting.trusted {
         io.answer(&format!("trusted={trusted}\n"))?;
+        if trusted != "none" {
+            io.explain(
+                "Trusted hosts need the VXLAN port between them. Check it with overlayd test.\n",
+            )?;
+        }
     }
     if let Some(workers_may) = setting.workers_may {
         io.answer(&format!("workers-may={workers_may}\n"))?;

@@ -83,6 +83,19 @@ impl NewCluster<'_> {
         }
         Ok(())
     }
+
+    /// Reads the trusted ranges back, because an older agent and a rerun both ignore them.
+    pub(super) async fn check_trusted(&self, client: &Client) -> Result<(), Failure> {
+        let Some(wanted) = &self.trusted else { return Ok(()) };
+        let trusted = client.status().await?.paths.and_then(|paths| paths.trusted);
+        if trusted.as_ref() == Some(wanted) {
+            return Ok(());
+        }
+        let current = trusted.as_deref().unwrap_or("every address");
+        Err(Failure::new(format!("--trusted had no effect: the cluster trusts {current}")).hint(
+            format!("run `overlayd cluster set trusted={wanted}`, which needs protocol level 7"),
+        ))
+    }
 }
 
 /// Returns the agent's own node and its cluster, and requires a manager.

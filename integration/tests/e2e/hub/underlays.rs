@@ -26,10 +26,16 @@ pub(super) fn ipv6(lab: &Lab) -> Result<()> {
     expect_relayed(lab.host(2), &["h3"])
 }
 
-/// Every host has the output rules of Oracle's images.
+/// Every host has the rules of Oracle's images with overlayd's ports opened, and Docker's chain.
 pub(super) fn oracle_cloud(lab: &Lab) -> Result<()> {
     for host in lab.hosts() {
-        host.namespace().sh("iptables -N InstanceServices
+        host.namespace().sh("iptables -A INPUT -m state --state RELATED,ESTABLISHED -j ACCEPT
+            iptables -A INPUT -p icmp -j ACCEPT; iptables -A INPUT -i lo -j ACCEPT
+            iptables -A INPUT -p udp -m multiport --dports 7947:7949,7951 -j ACCEPT
+            iptables -A INPUT -j REJECT
+            iptables -N DOCKER-USER; iptables -A FORWARD -j DOCKER-USER
+            iptables -A FORWARD -j REJECT
+            iptables -N InstanceServices
             iptables -A OUTPUT -d 169.254.0.0/16 -j InstanceServices
             iptables -A InstanceServices -d 169.254.0.0/16 -p tcp -j REJECT --reject-with tcp-reset
             iptables -A InstanceServices -d 169.254.0.0/16 -p udp -j REJECT")?;

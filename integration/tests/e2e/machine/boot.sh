@@ -11,7 +11,8 @@ mount -t overlay -o "lowerdir=$5,upperdir=$1/up,workdir=$1/work,index=off" overl
 for dir in run tmp dev; do mount -t tmpfs none "$root/$dir"; done
 mount -t sysfs none "$root/sys"
 mount -o remount,bind,ro "$root/sys"
-for device in null zero full random urandom tty; do
+mkdir "$root/dev/net"
+for device in null zero full random urandom tty net/tun; do
     touch "$root/dev/$device"
     mount --bind "/dev/$device" "$root/dev/$device"
 done

@@ -31,7 +31,7 @@ pub(super) fn both_ports(lab: &Lab) -> Result<()> {
     for (host, service) in lab.hosts().iter().zip(SERVICES) {
         let flags = ["--service", &format!("shop_{service}")];
         let name = format!("on-{}", host.name());
-        servers.push(host.run_with("app", &name, &flags, &echo(service, &["7"]))?);
+        servers.push(host.run_with("app", &name, &flags, &echo(service, &["7", "8"]))?);
     }
     expect_paths(h1, &["h2"], &["h3"])?;
     expect_paths(h3, &[], &["h1", "h2"])?;
@@ -49,13 +49,15 @@ pub(super) fn both_ports(lab: &Lab) -> Result<()> {
     each_broadcast_arrives_once(lab, &servers)?;
     egress_and_floating_address_work(lab, &servers)?;
     untrusted_vxlan_is_dropped(lab)?;
+    encryption_needs_no_rule_or_process(lab, &servers)?;
 
-    run(h1, "policy allow shop_one shop_two:7,7/udp --network app")?.ok()?;
+    // A policy does not close a published port.
+    run(h1, "policy allow shop_one shop_two:8,8/udp --network app")?.ok()?;
     let replies = |from: &Sandbox| {
-        Ok(from.exec(&ask(&["each", "7", servers[1].v4()]))?.matches(" two ").count())
+        Ok(from.exec(&ask(&["each", "8", servers[1].v4()]))?.matches(" two ").count())
     };
     eventually_equals("the policy refuses host 3", TIMEOUT, 0, || replies(&servers[2]))?;
-    run(h1, "policy allow shop_three shop_two:7,7/udp --network app")?.ok()?;
+    run(h1, "policy allow shop_three shop_two:8,8/udp --network app")?.ok()?;
     for client in [&servers[0], &servers[2]] {
         eventually_equals("the policy admits its clients", TIMEOUT, 2, || replies(client))?;
     }
@@ -70,6 +72,23 @@ pub(super) fn both_ports(lab: &Lab) -> Result<()> {
     ensure!(h3.json(&["network", "inspect", "app"])?["encrypted"] == true);
     run(h1, "network update app --encrypted=false")?.explains(1, &["cannot be undone"])?;
     lab.hosts().iter().try_for_each(|host| host.expect_no_drift(TIMEOUT))
+}
+
+fn encryption_needs_no_rule_or_process(lab: &Lab, servers: &[Sandbox]) -> Result<()> {
+    let h1 = lab.host(1);
+    h1.kill_agent()?;
+    h1.kill_keeper()?;
+    h1.exec(&["nft", "flush ruleset"])?;
+    for (server, marker) in [(&servers[1], "agentless-to-two"), (&servers[2], "agentless-to-3rd")] {
+        let pattern = data_encoding::HEXLOWER.encode(marker.as_bytes());
+        // Userspace WireGuard carries nothing without the keeper.
+        let ping = format!("ping -n -c 3 -i 0.2 -W 1 -p {pattern} {}; true", server.v4());
+        servers[0].exec(&["sh", "-c", &ping])?;
+    }
+    expect_wire(lab, "agentless-to-two", true)?;
+    expect_wire(lab, "agentless-to-3rd", false)?;
+    h1.start_agent(&[])?;
+    lab.all_alive()
 }
 
 fn trusted_pair_is_fast(lab: &Lab, servers: &[Sandbox]) -> Result<()> {

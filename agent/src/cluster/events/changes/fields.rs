@@ -15,7 +15,6 @@ pub(super) fn settings(old: &Settings, new: &Settings) -> String {
     join([
         transition("workers may", old.workers_may, new.workers_may),
         transition("encrypted by default", old.encrypted, new.encrypted),
-        transition("trusted", &old.trusted, &new.trusted),
         changed(&[("hub", old.hub != new.hub)]),
     ])
 }

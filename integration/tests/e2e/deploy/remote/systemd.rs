@@ -104,7 +104,8 @@ fn upgrade(lab: &Lab) -> Result<()> {
     let inside = machines.iter().map(request_from_container).collect::<Result<Vec<_>>>()?;
     outside.has_lost_nothing()?;
 
-    laptop.overlayd(&["node", "upgrade", "--monitor", "3s", "--from", "dist/"])?.ok()?;
+    let upgraded = laptop.overlayd(&["node", "upgrade", "--monitor", "3s", "--from", "dist/"])?;
+    upgraded.explains(0, &["in cleartext until you run `overlayd cluster raise-level`"])?;
 
     runs_this_build(manager, "/usr/bin/overlayd")?;
     runs_this_build(worker, "/usr/local/bin/overlayd")?;
