@@ -63,15 +63,15 @@ pub(crate) async fn raise_level(
     if state.level() >= Level::PATHS || level < Level::PATHS {
         return levels::raise(&joined, level, None).await;
     }
-    let trusted = trusted.unwrap_or_else(|| state.trust.ranges.clone());
+    let ranges = trusted.as_ref().unwrap_or(&state.trust.ranges);
     require_current_keepers(agent).await?;
-    let affected = test_untrusted(&joined, &trusted).await.map_err(|failure| {
+    let affected = test_untrusted(&joined, ranges).await.map_err(|failure| {
         let hint = failure.hint.clone().unwrap_or_default();
         failure.hint(format!(
             "{hint}; to keep a range of your own unencrypted, add --trusted private,CIDR"
         ))
     })?;
-    let raised = levels::raise(&joined, level, Some(trusted)).await?;
+    let raised = levels::raise(&joined, level, trusted).await?;
     if !affected.is_empty() || state.hub.is_some() {
         require_applied(agent, &joined, state.nodes.keys().copied().collect()).await?;
     }
@@ -224,7 +224,7 @@ async fn require_applied(
         "the change is saved, but is not applied yet on {}, which may still send cleartext",
         some_of(&lagging)
     );
-    Err(Failure::unavailable(ErrorCode::Timeout, message).hint(
-        "a host applies it once its agent is reachable; check with overlayd wait --converged",
-    ))
+    // Clients repeat a request that failed temporarily, and the repetition would find nothing to do.
+    Err(Failure::conflict(ErrorCode::NotApplied, message)
+        .hint("a host applies it once its agent works; run overlayd status there"))
 }

@@ -219,6 +219,9 @@ catalogue! {
     NotAManager = "not_a_manager", Caller,
         "Only a manager may do this",
         "Run the command on a manager; `overlayd node ls` lists them.";
+    NotApplied = "not_applied", Operator,
+        "A change that encrypts paths is saved, but a host has not applied it and may still send cleartext",
+        "Run `overlayd status` on the hosts that the message names. Each applies the change once its agent works.";
     NotDemoted = "not_demoted", Caller,
         "The node is already a worker, is this node, or was promoted with the recovery key",
         "Demote this node from another manager. A node that the recovery key promoted must run `overlayd node leave` and join \

@@ -22,16 +22,19 @@ pub(crate) async fn raise(
     let _writing = joined.locks.objects.lock().await;
     let state = joined.state();
     let previous = state.level();
+    // Another manager may have raised the level during the test of the tunnels.
+    let mut drafts = Vec::from_iter(trusted.and_then(|ranges| state.trust.change_to(ranges)));
     if level > previous {
-        // An older host may have joined during the test of the tunnels.
+        // An older host may have joined meanwhile.
         if supported_by_all(&state) < level {
             require(&state, level)?;
         }
-        let mut drafts = Vec::from_iter(trusted.and_then(|ranges| state.trust.change_to(ranges)));
         drafts.push(ClusterLevel { level }.draft());
-        joined.write(drafts).await?;
     } else if previous < Level::CURRENT {
         require(&state, Level(previous.0 + 1))?;
+    }
+    if !drafts.is_empty() {
+        joined.write(drafts).await?;
     }
     Ok(RaisedLevel { level: level.max(previous).0, previous: previous.0, encrypted: Vec::new() })
 }

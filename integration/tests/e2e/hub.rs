@@ -86,7 +86,7 @@ fn one_setting(lab: &Lab) -> Result<()> {
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
     h1.apply(STACK)?;
     let idle = ["sleep", "600"];
-    lab.converged()?;
+    [h2, h3].into_iter().try_for_each(|host| host.expect_network("plain"))?;
     let (home, office) = (h2.run("plain", "home", &idle)?, h3.run("plain", "office", &idle)?);
     h2.expect_problem_text("overlayd cluster set hub=h1", TIMEOUT * 2)?;
     for (setting, words) in [

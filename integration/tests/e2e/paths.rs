@@ -5,6 +5,7 @@ mod mixed;
 mod upgrade;
 pub(crate) mod wire;
 
+use std::net::UdpSocket;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -32,6 +33,9 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             .needs_release(Release::Previous),
         scenario("paths::raising_the_level_can_keep_a_range_plain", 2, upgrade::keeps_plain)
             .needs_release(Release::Previous),
+        scenario("paths::raising_the_level_connects_a_host_behind_nat", 2, upgrade::crosses_nat)
+            .needs_release(Release::Previous)
+            .full_tier(),
         Scenario::new(IN_KERNEL[0], 2, |lab| public_hosts(with_wireguard(lab, "kernel")?))
             .needs(&in_kernel),
         Scenario::new(IN_KERNEL[1], 3, |lab| mixed::both_ports(with_wireguard(lab, "kernel")?))
@@ -123,6 +127,10 @@ fn public_hosts(lab: &Lab) -> Result<()> {
     run(h1, "why client db:7")?.prints(&["h1 to h2 and back, encrypted", "UDP port 7949"])?;
 
     run(h1, "cluster set trusted=192.0.2.9/24")?.explains(2, &["write 192.0.2.0/24"])?;
+    let squatter = h2.namespace().within(|| Ok(UdpSocket::bind(("0.0.0.0", VXLAN))?))?;
+    run(h1, "cluster set trusted=192.0.2.0/24")?.explains(1, &["not applied yet on h2"])?;
+    drop(squatter);
+    h2.expect_no_drift(TIMEOUT)?;
     run(h1, "cluster set trusted=192.0.2.0/24")?.prints(&["trusted=192.0.2.0/24"])?;
     shop.expect(lab, "trusted", true)?;
     expect_paths(h2, &["h1"], &[])?;

@@ -63,12 +63,22 @@ fn a_withdrawn_untrusted_address_gets_no_frames() {
 }
 
 #[test]
+fn a_withdrawn_trusted_address_gets_no_plain_frames() {
+    let (mut scene, app) = scene();
+    scene.trust("192.0.2.1,192.0.2.2,203.0.113.2");
+    assert_eq!(ports(&scene, app), "[vx0, vx1] [vx0, vx1] 1370");
+    scene.peers.insert(scene.cluster.node(1), vec![[203, 0, 113, 2].into()]);
+    assert_eq!(ports(&scene, app), "[vx0, vx1] [vx1, vx1] 1370");
+}
+
+#[test]
 fn no_reply_of_the_routing_mesh_selects_the_route_to_an_egress_host() {
     let (mut scene, app) = scene();
     let egress = scene.cluster.node(1);
     scene.cluster.state.networks.get_mut(&app).expect("a network").settings.egress = vec![egress];
     let state = NodeState::from_intent(&scene.compute().intent);
     let rules = &state.namespaces[&NetnsKey::Network(scene.vni(app))].rules;
-    // A router's mark has the highest bit, and a hash in all others.
-    assert!(!rules.is_empty() && rules.iter().all(|rule| rule.mask != rule.mark));
+    // A router's mark has the mesh's bit, and a hash in all others.
+    let excludes_mesh = |mark: u32, mask: u32| mask & !mark & loadbalancer::MESH_MARK != 0;
+    assert!(!rules.is_empty() && rules.iter().all(|rule| excludes_mesh(rule.mark, rule.mask)));
 }

@@ -236,8 +236,7 @@ impl<'a> Candidate<'a> {
                 init.recovery.finish(&cluster.id)?.display()
             ));
         }
-        init.check_trusted(client).await?;
         output.explain(&format!("To use the cluster: export OVERLAYD_HOST={destination}"));
-        Ok(())
+        init.check_trusted(client).await
     }
 }

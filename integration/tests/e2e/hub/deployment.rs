@@ -45,7 +45,7 @@ pub(super) fn behind_nat(lab: &Lab) -> Result<()> {
 
     // A running container follows the MTU, which the hub had lowered.
     let mtu = || fleet.exec(2, "web", "busybox cat /sys/class/net/eth0/mtu");
-    eventually_contains("the MTU fits the hub", TIMEOUT, "1370", mtu)?;
+    eventually_contains("the MTU fits the hub", TIMEOUT, "1290", mtu)?;
     set_hub(lab, "none")?;
-    eventually_contains("the MTU rises", TIMEOUT, "1450", mtu)
+    eventually_contains("the MTU rises", TIMEOUT, "1370", mtu)
 }

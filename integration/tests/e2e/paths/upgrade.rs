@@ -4,7 +4,8 @@ use anyhow::{Result, ensure};
 use integration::{Lab, Release, eventually};
 
 use super::wire::{block_port, unblock_ports};
-use super::{Shop, TIMEOUT, VXLAN, WIREGUARD, expect_paths, run};
+use super::{IDLE, Shop, TIMEOUT, VXLAN, WIREGUARD, expect_paths, run};
+use crate::hub::sites::Site;
 
 pub(super) fn encrypts(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
@@ -40,6 +41,23 @@ pub(super) fn keeps_plain(lab: &Lab) -> Result<()> {
     expect_paths(h2, &["h1"], &[])?;
     h1.expect_problem("cleartext", false)?;
     shop.expect(lab, "raised", true)
+}
+
+pub(super) fn crosses_nat(lab: &Lab) -> Result<()> {
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    let _site = Site::new(lab, &[2])?;
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
+    lab.form_cluster()?;
+    lab.hosts().iter().try_for_each(|host| host.switch_to(None))?;
+    run(h1, "network create app")?.ok()?;
+    h2.expect_network("app")?;
+    let server = h1.run("app", "server", IDLE)?;
+    let client = h2.run("app", "client", IDLE)?;
+    h1.expect_problem("translated", true)?;
+
+    eventually("the level rises", TIMEOUT, || run(h1, "cluster raise-level")?.ok())?;
+    eventually("the network crosses NAT", TIMEOUT, || client.ping(server.v4()))?;
+    h1.expect_problem("translated", false)
 }
 
 /// Starts the shop on the previous release, and upgrades both hosts.
