@@ -217,14 +217,26 @@ async fn require_applied(
     hosts: Vec<NodeId>,
 ) -> Result<(), Failure> {
     let lagging = settle::lagging(agent, joined, hosts, settle::Scope::InSync).await;
-    if lagging.is_empty() {
-        return Ok(());
-    }
+    if lagging.is_empty() { Ok(()) } else { Err(not_applied(&lagging)) }
+}
+
+fn not_applied(hosts: &[String]) -> Failure {
     let message = format!(
         "the change is saved, but is not applied yet on {}, which may still send cleartext",
-        some_of(&lagging)
+        some_of(hosts)
     );
-    // Clients repeat a request that failed temporarily, and the repetition would find nothing to do.
-    Err(Failure::conflict(ErrorCode::NotApplied, message)
-        .hint("a host applies it once its agent works; run overlayd status there"))
+    Failure::conflict(ErrorCode::NotApplied, message).hint(
+        "run overlayd status there; the change stays, and a rerun may not check those hosts again",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A retry would find nothing to do, and succeed.
+    #[test]
+    fn clients_do_not_retry_a_change_that_is_not_applied() {
+        assert!(!not_applied(&["h2".into()]).is_temporary());
+    }
 }

@@ -22,7 +22,7 @@ pub(crate) async fn raise(
     let _writing = joined.locks.objects.lock().await;
     let state = joined.state();
     let previous = state.level();
-    // Another manager may have raised the level during the test of the tunnels.
+    // Write the ranges even if another manager raised the level during the test of the tunnels.
     let mut drafts = Vec::from_iter(trusted.and_then(|ranges| state.trust.change_to(ranges)));
     if level > previous {
         // An older host may have joined meanwhile.

@@ -55,7 +55,9 @@ pub(super) fn crosses_nat(lab: &Lab) -> Result<()> {
     let client = h2.run("app", "client", IDLE)?;
     h1.expect_problem("translated", true)?;
 
-    eventually("the level rises", TIMEOUT, || run(h1, "cluster raise-level")?.ok())?;
+    eventually("the level rises", TIMEOUT, || {
+        run(h1, "cluster raise-level")?.prints(&["from 6 to 7"])
+    })?;
     eventually("the network crosses NAT", TIMEOUT, || client.ping(server.v4()))?;
     h1.expect_problem("translated", false)
 }
