@@ -1,8 +1,6 @@
 //! The requests that can encrypt paths which are in use. Each tests the tunnels before it changes
 //! anything, and returns once the hosts have stopped sending cleartext.
 
-use std::time::Duration;
-
 use api::error::Failure;
 use api::text::some_of;
 use api::types::{
@@ -12,18 +10,15 @@ use codes::{ErrorCode, ProblemCode};
 use desired::peer_paths::advertised;
 use gossip::{ClusterState, Level, NetworkId, NodeId, TrustedRanges};
 use requests::names::find_one_network;
-use requests::plan;
 
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Caller;
 use crate::cluster::{levels, settings};
 use crate::diagnostics::connectivity::require_tunnels;
 use crate::diagnostics::status::{peers, settle};
+use crate::services::encrypted_by;
 use crate::state::Agent;
 use crate::{networks, services};
-
-/// The timeout of a relayed request for which the manager tests the tunnels.
-pub(crate) const WITH_TUNNEL_TEST: Duration = Duration::from_secs(120);
 
 /// Changes the cluster's settings.
 ///
@@ -142,21 +137,6 @@ pub(crate) async fn apply_and_wait(
     let answer = apply(joined.caller(), request).await?;
     require_applied(agent, joined, participants(&joined.state(), &networks)).await?;
     Ok(answer)
-}
-
-/// The existing networks that `request` would encrypt. An invalid request encrypts none.
-pub(crate) fn encrypted_by(
-    state: &ClusterState,
-    from: NodeId,
-    request: &ApplyRequest,
-) -> Vec<NetworkId> {
-    let wanted = request.networks.iter().filter(|network| network.encrypted == Some(true));
-    let mut existing = wanted.filter_map(|network| state.network_named(&network.name));
-    if request.dry_run || existing.all(|network| network.is_encrypted()) {
-        return Vec::new();
-    }
-    let plan = plan::of_apply(state, request, plan::requester(state, from));
-    plan.map(|plan| plan.encrypt_networks).unwrap_or_default()
 }
 
 async fn test_networks(joined: &Joined, networks: &[NetworkId]) -> Result<(), Failure> {

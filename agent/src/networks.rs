@@ -6,6 +6,8 @@ pub(crate) mod overlap;
 pub(crate) mod parents;
 pub(crate) mod policies;
 
+use std::time::Duration;
+
 use allocator::SubnetRequest;
 use api::error::Failure;
 use api::types::{Network, NetworkRequest, NetworkUpdate};
@@ -24,7 +26,6 @@ use requests::plan::not_owner_error;
 
 use crate::cluster::levels;
 use crate::cluster::rpc::{Call, Caller};
-use crate::encryption::WITH_TUNNEL_TEST;
 use overlap::UnderlayMap;
 
 /// Creates a network, through a manager if this node is a worker. A retry with the same nonce
@@ -258,6 +259,9 @@ pub(crate) fn check_update(
         _ => Ok(false),
     }
 }
+
+/// The timeout of a relayed request for which the manager tests the tunnels.
+pub(crate) const WITH_TUNNEL_TEST: Duration = Duration::from_secs(120);
 
 /// Checks the cluster's level before a request is relayed, because an older manager would ignore
 /// `ipv4_only_dns`.

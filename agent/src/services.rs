@@ -25,7 +25,7 @@ use api::routes;
 use api::types::{
     ApplyAnswer, ApplyRequest, DataMoves, Deployment, Project, RemoveRequest, RunHistory,
 };
-use gossip::{Body as _, ClusterState, Level};
+use gossip::{Body as _, ClusterState, Level, NetworkId, NodeId};
 use requests::allowed;
 use requests::names::find_one_service;
 use requests::networks::check::is_physical;
@@ -34,7 +34,7 @@ use requests::plan;
 use crate::cluster::joined::Joined;
 use crate::cluster::levels;
 use crate::cluster::rpc::{Call, Caller};
-use crate::encryption::{WITH_TUNNEL_TEST, encrypted_by};
+use crate::networks::WITH_TUNNEL_TEST;
 use crate::networks::overlap::UnderlayMap;
 
 pub(crate) use drain::{
@@ -229,6 +229,21 @@ pub(crate) async fn set_runs(
         joined.write(vec![record.draft()]).await?;
     }
     Ok(requests::runs::describe(&joined.state(), project))
+}
+
+/// The existing networks that `request` would encrypt. An invalid request encrypts none.
+pub(crate) fn encrypted_by(
+    state: &ClusterState,
+    from: NodeId,
+    request: &ApplyRequest,
+) -> Vec<NetworkId> {
+    let wanted = request.networks.iter().filter(|network| network.encrypted == Some(true));
+    let mut existing = wanted.filter_map(|network| state.network_named(&network.name));
+    if request.dry_run || existing.all(|network| network.is_encrypted()) {
+        return Vec::new();
+    }
+    let plan = plan::of_apply(state, request, plan::requester(state, from));
+    plan.map(|plan| plan.encrypt_networks).unwrap_or_default()
 }
 
 /// The timeout for a relayed apply. It is long, because the manager queries many nodes for ports

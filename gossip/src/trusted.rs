@@ -8,9 +8,6 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::body::Body as _;
-use crate::record::Draft;
-
 /// The cluster's trusted ranges. Key: empty. The highest (revision, HLC, NodeId) wins. They have an
 /// effect only from [`Level::PATHS`](crate::Level::PATHS).
 ///
@@ -21,13 +18,6 @@ pub struct TrustSetting {
     pub revision: u64,
     /// The ranges.
     pub ranges: TrustedRanges,
-}
-
-impl TrustSetting {
-    /// The record that replaces the ranges, unless they are the same.
-    pub fn change_to(&self, ranges: TrustedRanges) -> Option<Draft> {
-        (ranges != self.ranges).then(|| Self { revision: self.revision + 1, ranges }.draft())
-    }
 }
 
 /// The trusted ranges. The default is the private ones.

@@ -224,8 +224,7 @@ async fn a_deployment_is_written_with_its_definitions_or_not_at_all() {
         ApplyRequest { deployment: Some(deployment.into()), ..shop("203.0.113.0/24", &["web"]) }
     };
     refusal(apply(manager.joined.caller(), request("no/name")).await);
-    let relayed =
-        Caller { from: gossip::NodeId::from_bytes(rand::random()), ..manager.joined.caller() };
+    let relayed = Caller { from: NodeId::from_bytes(rand::random()), ..manager.joined.caller() };
     assert!(refusal(apply(relayed, request("web")).await).message.contains("only a manager's own"));
     manager.applied(&ApplyRequest { dry_run: true, ..request("web") }).await;
     let state = manager.joined.state();

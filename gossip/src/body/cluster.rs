@@ -4,8 +4,9 @@ use super::codec::body;
 use super::{Body, Kind};
 use crate::extension::extension;
 use crate::level::{ClusterLevel, Level};
+use crate::record::Draft;
 use crate::settings::Settings;
-use crate::trusted::TrustSetting;
+use crate::trusted::{TrustSetting, TrustedRanges};
 
 extension!(
     Settings,
@@ -40,3 +41,10 @@ body!(
         Some(self.revision)
     }
 );
+
+impl TrustSetting {
+    /// The record that replaces the ranges, unless they are the same.
+    pub fn change_to(&self, ranges: TrustedRanges) -> Option<Draft> {
+        (ranges != self.ranges).then(|| Self { revision: self.revision + 1, ranges }.draft())
+    }
+}
