@@ -72,7 +72,7 @@ mount -t devtmpfs dev /dev
 modprobe -a virtio_pci 9pnet_virtio 9p tun virtio_net
 # The first `nft` would load these one by one. Under emulation that takes up to 13 s, and an endpoint must be ready in 10 s.
 modprobe -a nf_tables nf_conntrack_netlink nft_chain_nat nft_ct nft_fib_inet nft_hash nft_limit nft_masq nft_meta_bridge nft_nat \
-    nft_numgen nft_objref nft_redir nft_reject_inet nft_socket bridge veth vxlan wireguard $(cat /modules)
+    nft_numgen nft_objref nft_redir nft_reject_inet nft_socket bridge tcp_diag veth vxlan wireguard $(cat /modules)
 mount -t 9p -o ro,trans=virtio,version=9p2000.L,msize=524288,cache=loose files /host
 for n in 1 2; do [ ! -e /sys/class/net/eth$((n - 1)) ] || ip link set eth$((n - 1)) name ovt-nic$n; done
 cd /host

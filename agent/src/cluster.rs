@@ -9,6 +9,7 @@ pub(crate) mod joined;
 pub(crate) mod levels;
 pub(crate) mod locks;
 pub(crate) mod nodes;
+pub(crate) mod pool;
 pub(crate) mod probe_history;
 pub(crate) mod reachability;
 pub(crate) mod reconnect;

@@ -9,6 +9,7 @@ pub(crate) mod firewalls;
 pub(crate) mod floating;
 pub(crate) mod forwarding;
 pub(crate) mod host_dns;
+pub(crate) mod listeners;
 pub(crate) mod lost_connections;
 pub mod neighbour_limits;
 pub(crate) mod participation;

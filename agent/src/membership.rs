@@ -14,7 +14,6 @@ pub(crate) mod late_address;
 mod lease;
 mod leave;
 mod phase;
-mod pool;
 mod resume;
 mod shutdown;
 mod start;

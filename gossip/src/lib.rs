@@ -80,11 +80,13 @@ pub use replica::{
 };
 pub use retired::Retired;
 pub use sealed::{KeyAgreement, OpenOutcome, SealSession, SealToken, Sealer};
-pub use settings::{HubSetting, ParseWorkerPermissionsError, Settings, WorkerPermissions};
+pub use settings::{
+    HubSetting, ParseWorkerPermissionsError, PoolSetting, Settings, WorkerPermissions,
+};
 pub use shared::Shared;
 pub use state::{
     ClusterState, Compatibility, Endpoint, Endpoints, ForkPoint, Hub, LevelError, Network, Node,
-    RangeGrant, RejectedRecord, RemovedNode, Tag, Token, Unsupported,
+    RangeGrant, RejectedRecord, RemovedNode, SubnetPool, Tag, Token, Unsupported,
 };
 pub use store::{InsertOutcome, Rejection, Store};
 pub use sync::{SyncReply, SyncRequest};

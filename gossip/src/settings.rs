@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 use types::NodeId;
 
@@ -20,6 +21,32 @@ pub struct Settings {
     /// The hub. It has an effect only while it is a manager.
     #[serde(skip)]
     pub hub: Option<HubSetting>,
+    /// The manager that relays, on the same port, while `hub` does not.
+    #[serde(skip)]
+    pub second_hub: Option<NodeId>,
+    /// The pool that replaces the one of the cluster's genesis.
+    #[serde(skip)]
+    pub pool: Option<PoolSetting>,
+}
+
+impl Settings {
+    /// The nodes that are named as hubs, in order of preference.
+    pub fn hubs(&self) -> impl Iterator<Item = NodeId> {
+        self.hub.iter().map(|hub| hub.node).chain(self.second_hub)
+    }
+}
+
+/// The choice of a [`SubnetPool`](crate::SubnetPool).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoolSetting {
+    /// The range.
+    pub net: Ipv4Net,
+    /// The prefix length of its subnets.
+    pub prefix: u8,
+    /// The manager that chose it, which initially owns all of it.
+    pub owner: NodeId,
+    /// The random ID of its ring.
+    pub id: [u8; 8],
 }
 
 /// The choice of a [`Hub`](crate::Hub).

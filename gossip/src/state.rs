@@ -6,6 +6,7 @@ mod endpoints;
 mod hub;
 mod levels;
 mod one_offs;
+mod pool;
 mod replicas;
 mod retained;
 mod services;
@@ -39,6 +40,7 @@ pub use backends::{Backend, Ineligibility};
 pub use endpoints::Endpoints;
 pub use hub::Hub;
 pub use levels::{Compatibility, LevelError, Unsupported};
+pub use pool::SubnetPool;
 pub use services::{ClaimStatus, ClaimSubject, PortOnNode, Service, VipClaim};
 pub use tags::Tag;
 
@@ -82,7 +84,7 @@ pub struct ClusterState {
     pub settings: Settings,
     /// The ranges that [`is_trusted`](Self::is_trusted) follows.
     pub trust: TrustSetting,
-    /// The hub that the settings name, while it is a manager.
+    /// The hubs that the settings name, while at least one is a manager.
     pub hub: Shared<Option<Hub>>,
     /// Whether a pair of hosts may need WireGuard for every network, because the cluster has a hub,
     /// an address that is not [trusted](Self::is_trusted), or both private and public members, which

@@ -49,7 +49,7 @@ pub enum SubnetError {
     },
 }
 
-/// A pool that IPv4 subnets are taken from, as `10.128.0.0/9,24`.
+/// A pool that IPv4 subnets are taken from, as `10.128.0.0/9,20`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pool {
     net: Ipv4Net,
@@ -60,9 +60,7 @@ pub struct Pool {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PoolError {
     /// The syntax is invalid.
-    #[error(
-        "{text:?} is not a valid pool: expected CIDR[,PREFIX], such as 10.64.0.0/16,26; PREFIX defaults to 24"
-    )]
+    #[error("{text:?} is not a valid pool: expected CIDR[,PREFIX], such as 10.64.0.0/16,26")]
     Malformed {
         /// The text.
         text: String,
@@ -102,9 +100,15 @@ impl FromStr for Pool {
     type Err = PoolError;
 
     fn from_str(text: &str) -> Result<Self, PoolError> {
-        let (net, prefix) = text.split_once(',').unwrap_or((text, "24"));
-        let parsed = net.trim().parse::<Ipv4Net>().ok().zip(prefix.trim().parse::<u8>().ok());
-        let (net, prefix) = parsed.ok_or_else(|| PoolError::Malformed { text: text.to_owned() })?;
+        let malformed = || PoolError::Malformed { text: text.to_owned() };
+        let mut parts = text.splitn(2, ',').map(str::trim);
+        let net: Ipv4Net = parts.next().and_then(|net| net.parse().ok()).ok_or_else(malformed)?;
+        let prefix = match parts.next() {
+            Some(prefix) => prefix.parse().map_err(|_| malformed())?,
+            // A network cannot grow, so it gets a large subnet if the pool has at least 256 of them.
+            None if net.prefix_len() <= 12 => 20,
+            None => 24,
+        };
         check(net.into())?;
         let shortest = net.prefix_len();
         let longest = (net.prefix_len() + POOL_BITS).min(30);
@@ -360,9 +364,11 @@ mod tests {
     #[test]
     fn a_pool_is_a_range_and_the_length_of_its_subnets() {
         for (text, shown) in [
-            ("10.64.0.0/12", "10.64.0.0/12,24"),
+            ("10.64.0.0/12", "10.64.0.0/12,20"),
+            ("10.64.0.0/12,24", "10.64.0.0/12,24"),
+            ("10.64.0.0/13", "10.64.0.0/13,24"),
             ("10.64.0.0/16, 26", "10.64.0.0/16,26"),
-            ("10.0.0.0/8", "10.0.0.0/8,24"),
+            ("10.0.0.0/8", "10.0.0.0/8,20"),
             ("10.9.9.0/24", "10.9.9.0/24,24"),
         ] {
             assert_eq!(text.parse::<Pool>().expect(text).to_string(), shown);

@@ -208,6 +208,16 @@ fn host_table(intent: &Intent) -> Table {
             add_element(&mut elements, format!("vpn_peers{digit}"), element![*peer]);
         }
     }
+    if intent.underlay.trusted.is_some() {
+        let routes = &intent.underlay.trusted_routes;
+        for link in routes.untrusted_links.iter().filter(|link| Value::from(&***link).is_plain()) {
+            add_element(&mut elements, "untrusted_links", element![&**link]);
+        }
+        for peer in &routes.peers {
+            let set = format!("trusted_peers{}", policies::digit(*peer));
+            add_element(&mut elements, set, element![*peer]);
+        }
+    }
     let mut ruleset = rules::host(&intent.underlay);
     let has_uplinks = intent.networks.values().any(|network| network.uplink.is_some());
     let is_hub = intent.hub.as_ref().is_some_and(|hub| hub.forwards);

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
@@ -60,10 +61,33 @@ pub struct Underlay {
     /// The ranges that plain VXLAN may be sent from and to. `None` allows all addresses, and also
     /// the link to the hub.
     pub trusted: Option<Vec<IpNet>>,
+    /// The peers that get no VXLAN through untrusted interfaces. It applies only with `trusted`.
+    pub trusted_routes: TrustedRoutes,
+    /// The source ports of outbound TCP connections that a workload opens from a port below 1024.
+    /// With `None`, they get ephemeral ports as all others do.
+    pub privileged_ports: Option<RangeInclusive<u16>>,
     /// The UDP port of this host's agent.
     pub gossip_port: u16,
     /// UDP ports, the same on every host of the cluster.
     pub ports: Ports,
+}
+
+/// Keeps plain VXLAN off a public interface, whose default route matches the private peers while
+/// their own link is down.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TrustedRoutes {
+    /// The addresses that this host has reached through an interface that is not untrusted. Others
+    /// may use any interface, as they do with policy-based IPsec.
+    pub peers: BTreeSet<IpAddr>,
+    /// The interfaces that have only untrusted addresses.
+    pub untrusted_links: BTreeSet<String>,
+}
+
+impl TrustedRoutes {
+    /// Whether plain VXLAN to `peer` may leave through `link`.
+    pub fn allows(&self, peer: IpAddr, link: &str) -> bool {
+        !(self.peers.contains(&peer) && self.untrusted_links.contains(link))
+    }
 }
 
 /// UDP ports of the data plane.

@@ -20,6 +20,7 @@ pub mod packet_socket;
 mod prefix_routes;
 mod preflight;
 pub mod tap;
+mod tunnel_endpoints;
 mod wireguard;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,6 +48,7 @@ pub use host::port_owners::{
 pub use host::routing::{filtered_uplinks, host_routing};
 pub use host::sysctl_files::SysctlFiles;
 pub use host::sysctls::keep_router_advertisements;
+pub use host::tcp_listeners::listening_tcp_ports;
 pub use host::underlay_routes::{
     UnderlayDevice, UnderlayRoute, UnderlayRoutes, peer_routes, underlay_routes,
 };
@@ -78,6 +80,7 @@ use monitor::listeners::Listeners;
 use neighbours::recent_addresses::RecentAddresses;
 use netns::{Mounts, Netns, NetnsError, NetnsId};
 use nftables::writer::Writers;
+use tunnel_endpoints::WrittenEndpoints;
 
 /// A handle to the kernel of a host. The host namespace is that of the thread that created the
 /// handle. Clones share state.
@@ -95,6 +98,7 @@ struct Inner {
     /// The identity of each sandbox's namespace, cached on first use.
     mounted: Mutex<BTreeMap<String, NetnsId>>,
     recent_addresses: Mutex<RecentAddresses>,
+    tunnel_endpoints: Mutex<WrittenEndpoints>,
     /// Sandboxes that are neither read nor changed.
     quarantined: Mutex<BTreeSet<NetnsKey>>,
     /// Whether `br_netfilter` was loaded at the last observation. Loading it adds sysctls to every
@@ -119,6 +123,7 @@ impl Kernel {
             writers: Writers::default(),
             mounted: Mutex::default(),
             recent_addresses: Mutex::default(),
+            tunnel_endpoints: Mutex::default(),
             quarantined: Mutex::default(),
             filters_bridges: AtomicBool::default(),
             last_operation: Mutex::new(Instant::now()),

@@ -41,7 +41,7 @@ mod state;
 
 pub use intent::{
     EgressRouters, Engine, Fwmark, HubLink, Intent, LocalEndpoint, Mesh, NetworkIntent,
-    PhysicalIntent, Ports, RemoteEndpoint, RemoteRouter, Tunnels, Underlay, Uplink,
+    PhysicalIntent, Ports, RemoteEndpoint, RemoteRouter, TrustedRoutes, Tunnels, Underlay, Uplink,
 };
 pub use intent::{IPV6_MIN_MTU, PathLimit};
 pub use members::Members;

@@ -11,6 +11,8 @@ pub fn intent(address: IpAddr) -> Intent {
         underlay: Underlay {
             address,
             vpn_peers: Default::default(),
+            trusted_routes: Default::default(),
+            privileged_ports: None,
             trusted: None,
             gossip_port: 7947,
             ports,

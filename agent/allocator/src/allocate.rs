@@ -385,8 +385,9 @@ fn choose_numbers(
         Ok(index)
     };
     let genesis = &state.genesis;
+    let pool4 = state.pool();
     let pools = [
-        (RingId::Subnets4, IpNet::from(genesis.pool4), genesis.pool4_prefix),
+        (pool4.ring, IpNet::from(pool4.net), pool4.prefix),
         (RingId::Subnets6, IpNet::from(genesis.ula), ULA_PREFIX),
     ];
     let vni = pick(RingId::Vnis, genesis.vni_offset.into(), BTreeSet::new())?;
@@ -456,8 +457,8 @@ fn shortage(
         Span::new(first, run.last().unwrap_or(first))
     });
     match (clear.next(), ring) {
-        (None, RingId::Subnets4) => {
-            AllocationFailure::Failed(AddressError::NoSubnet { pool: state.genesis.pool4.into() })
+        (None, RingId::Subnets4 | RingId::LaterPool(_)) => {
+            AllocationFailure::Failed(AddressError::NoSubnet { pool: state.pool().net.into() })
         }
         (want, _) => AllocationFailure::Short { ring, want, here },
     }
@@ -647,6 +648,24 @@ mod tests {
             Err(AllocationFailure::Short { ring: RingId::Subnets4, want: Some(want), .. })
                 if want.first() == 4 && want.last() == 7
         ));
+    }
+
+    #[test]
+    fn a_later_pool_avoids_existing_networks_and_ignores_earlier_grants() {
+        let mut cluster = Cluster::new(2);
+        cluster.network(0, "app", "10.128.3.0/24");
+        cluster.grant_in_ring(RingId::Subnets4, 0, 1, (0, 32_767), None);
+        let net = cluster.state.genesis.pool4;
+        let pool = gossip::PoolSetting { net, prefix: 20, owner: cluster.node(0), id: [1; 8] };
+        cluster.state.settings.pool = Some(pool);
+        let request = SubnetRequest { subnet4: true, ..SubnetRequest::default() };
+        let taken = numbers(&cluster, &request).expect("free");
+        assert_eq!(taken.subnet4, "10.128.16.0/20".parse().ok());
+
+        cluster.state.settings.pool = Some(gossip::PoolSetting { owner: cluster.node(1), ..pool });
+        let ring = cluster.state.pool().ring;
+        let short = numbers(&cluster, &request);
+        assert!(matches!(short, Err(AllocationFailure::Short { ring: of, .. }) if of == ring));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
-use desired::addresses::{MANAGER_RINGS, Rings, Space, label, to_holder};
+use desired::addresses::{Rings, Space, label, to_holder};
 use gossip::net::rpc::{SpaceRefusal, SpaceRequest};
 use gossip::{ClusterState, NodeId, RingId, SignedRangeGrant};
 use ipam::{Piece, Span};
@@ -176,8 +176,7 @@ impl Allocator {
         if self.require_own_log().is_err() || state.forked.contains_key(&from) {
             return Err(SpaceRefusal::Fenced);
         }
-        if !state.nodes.contains_key(&from)
-            || (MANAGER_RINGS.contains(&ring) && !state.is_manager(from))
+        if !state.nodes.contains_key(&from) || (ring.network().is_none() && !state.is_manager(from))
         {
             return Err(SpaceRefusal::NotAManager);
         }

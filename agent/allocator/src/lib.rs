@@ -21,7 +21,7 @@ mod vips;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use desired::addresses::{MANAGER_RINGS, Rings, to_holder};
+use desired::addresses::{Rings, manager_rings, to_holder};
 use gossip::net::WriteError;
 use gossip::{Body as _, ClusterState, NodeId, NodeKey, OwnLog, Role, SignedRangeGrant};
 use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
@@ -117,7 +117,7 @@ impl Allocator {
         }
         self.write_bases(reclaiming).await?;
         let rings = Rings::new(state);
-        for ring in MANAGER_RINGS {
+        for ring in manager_rings(state) {
             let holder = to_holder(self.id());
             let lacking =
                 rings.space(ring).is_some_and(|s| s.ring.spans_of(holder).next().is_none());

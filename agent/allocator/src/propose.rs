@@ -17,11 +17,11 @@ pub fn proposed(
     avoid: &SubnetExclusions,
     random: u64,
 ) -> Option<IpNet> {
-    let genesis = &state.genesis;
     let (ring, pool, prefix) = if is_v6 {
-        (RingId::Subnets6, IpNet::from(genesis.ula), ULA_PREFIX)
+        (RingId::Subnets6, IpNet::from(state.genesis.ula), ULA_PREFIX)
     } else {
-        (RingId::Subnets4, IpNet::from(genesis.pool4), genesis.pool4_prefix)
+        let pool = state.pool();
+        (pool.ring, IpNet::from(pool.net), pool.prefix)
     };
     let space = Rings::new(state).space(ring)?;
     let used = space.used(state, node);

@@ -304,7 +304,9 @@ pub(super) fn describe_ring(state: &ClusterState, space: &Space) -> String {
             let name = state.networks.get(&network).map(|n| n.settings.name.as_str());
             format!("network {} ({net})", name.unwrap_or("?"))
         }
-        (RingId::Subnets4, _) => format!("subnet pool {}", state.genesis.pool4),
+        (RingId::Subnets4 | RingId::LaterPool(_), _) => {
+            format!("subnet pool {}", state.pool().net)
+        }
         (RingId::Subnets6, _) => format!("subnet pool {}", state.genesis.ula),
         _ => "the VNI space".into(),
     }

@@ -115,10 +115,7 @@ impl Reservations {
         }
         self.endpoints = state.endpoints.clone();
         self.vips = vips;
-        self.rings.retain(|ring, _| match ring {
-            RingId::Addresses4(of) | RingId::Addresses6(of) => state.networks.contains_key(of),
-            RingId::Vnis | RingId::Subnets4 | RingId::Subnets6 => true,
-        });
+        self.rings.retain(|ring, _| state.has_ring(*ring));
         let recorded = |(ring, index): &(RingId, u128)| {
             self.rings.get(ring).is_some_and(|usage| usage.seen.contains_key(index))
         };

@@ -136,12 +136,15 @@ pub struct Status {
     pub notices: Vec<String>,
 }
 
-/// The manager that relays between hosts without a direct path.
+/// The managers that relay between hosts without a direct path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HubStatus {
-    /// Its name.
+    /// The name of the hub that this node uses.
     pub node: String,
-    /// The UDP port of the link to it.
+    /// The names of all hubs, in order of preference; absent if the agent predates a second hub.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<String>,
+    /// The UDP port of the link to them.
     pub port: u16,
     /// The members that this node reaches through that link.
     pub relayed: Vec<String>,
@@ -169,6 +172,10 @@ pub struct Cluster {
     /// The cluster's protocol level; `null` or absent if the agent predates levels.
     #[serde(default)]
     pub level: Option<u16>,
+    /// The pool for the IPv4 subnets of new networks, with their prefix length, such as
+    /// `10.128.0.0/9,20`; absent if the agent is too old to report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
 }
 
 /// A request to raise the cluster's protocol level.
@@ -267,14 +274,18 @@ pub struct SettingsRequest {
     /// Whether new networks are encrypted by default.
     #[serde(default)]
     pub encrypted: Option<bool>,
-    /// The manager that relays between hosts without a direct path: `NODE`, `NODE:PORT` or `none`. It
-    /// needs protocol level 6; an older agent ignores it.
+    /// The managers that relay between hosts without a direct path: `NODE[,NODE][:PORT]` or `none`.
+    /// One needs protocol level 6, and two need level 7. An agent below level 6 ignores it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hub: Option<String>,
     /// The underlay ranges within which traffic needs no encryption: a list such as
     /// `private,203.0.113.0/27`, or `none`. It needs protocol level 7; an older agent ignores it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trusted: Option<String>,
+    /// The pool for the IPv4 subnets of new networks, as `CIDR[,PREFIX]`. It needs protocol level 7;
+    /// an older agent ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
 }
 
 /// The result of creating a cluster.

@@ -22,7 +22,7 @@ impl ProblemCode {
             FailoverAtRisk => {
                 &[MembersDown, DockerUnreachable, NodeDrained, StandbyFailed, StandbyMissing]
             }
-            HubUnreachable => &[MembersDown, FirewallDrops, Keeper],
+            HubDown | HubUnreachable => &[MembersDown, FirewallDrops, Keeper],
             Keeper => &[KeeperVersion, WaitingForPeer],
             MembersDown => &[MemberOutdated, UpgradeRequired, AddressMissing],
             RecordRefused => &[ShareExceeded],

@@ -52,8 +52,8 @@ catalogue! {
         "Use lower-case letters, digits, dots, `-` and `_`. A network name may have capitals, and a project name has no dots. An \
          endpoint name has at most 63 characters between dots, and an interface name at most 15 in all.";
     BadPool = "bad_pool", Caller,
-        "The address pool is invalid, or the host's routes cover it",
-        "Give `overlayd init --pool` an IPv4 range and an optional subnet prefix length, as `CIDR[,PREFIX]`.";
+        "The address pool is invalid, the host's routes cover it, or an unreachable manager may still use part of it",
+        "Give `overlayd init --pool` or `overlayd cluster set pool=` another IPv4 range, as `CIDR[,PREFIX]`.";
     BadPort = "bad_port", Caller,
         "An endpoint's published ports are invalid",
         "Correct the `--publish` value that the message names.";
@@ -208,7 +208,7 @@ catalogue! {
          quarantined for a while before reuse.";
     NoSubnet = "no_subnet", Caller,
         "The cluster's pool has no free subnet",
-        "Choose one with `--subnet`, or remove unused networks.";
+        "Choose one with `--subnet`, remove unused networks, or run `overlayd cluster set pool=CIDR`.";
     NobodyTold = "nobody_told", Operator,
         "The node could not tell any member that it is leaving",
         "Run `overlayd node rm NODE` on a manager. Then run `overlayd node leave` on this host again to discard its cluster \

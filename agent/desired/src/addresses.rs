@@ -15,7 +15,7 @@ pub use plan::{gateway, purpose};
 pub use removed_donors::{ValidGrants, VipsOfRemoved, vips_of_removed};
 pub(crate) use rings::Spaces;
 pub use rings::{
-    MANAGER_RINGS, RECLAIMED, Rings, Space, ULA_PREFIX, address_of, families, label, to_holder,
+    RECLAIMED, Rings, Space, ULA_PREFIX, address_of, families, label, manager_rings, to_holder,
     to_node,
 };
 pub use vip_claims::{stated_vips, vip_label};

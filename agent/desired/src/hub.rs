@@ -1,5 +1,5 @@
-//! This host's WireGuard link to the hub. The hub's peers are all members, each with one address.
-//! A member's only peer is the hub, which has the whole subnet.
+//! This host's WireGuard link to the hubs. A hub's peers are all members, each with one address.
+//! Another member's only peers are the hubs, of which the active one has the whole subnet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -22,6 +22,9 @@ pub(super) fn link(inputs: &Inputs) -> Option<(HubLink, Option<Tunnels>)> {
     let own = *hub.addresses.get(&local.id)?;
     let subnet = state.relay_subnet();
     let peers = peers(inputs, hub);
+    let is_hub = hub.includes(local.id);
+    // A hub is no peer of its own, so it gives the subnet to none.
+    let gateway = if is_hub { local.id } else { hub.active(&inputs.unreachable.hubs) };
     let is_direct = |(node, relay): &(&NodeId, &IpAddr)| {
         inputs.peers.contains_key(*node) && tunnels::endpoint(inputs, **node) != Some(**relay)
     };
@@ -31,13 +34,13 @@ pub(super) fn link(inputs: &Inputs) -> Option<(HubLink, Option<Tunnels>)> {
         mtu: local.underlay_mtu.clamp(IPV6_MIN_MTU, ETHERNET_MTU - OVERHEAD),
         port: hub.port,
         wireguard: None,
-        forwards: hub.node == local.id,
+        forwards: is_hub,
         managers: managers.copied().collect(),
         direct: hub.addresses.iter().filter(is_direct).map(|(_, relay)| *relay).collect(),
     };
     if local.wireguard_in_kernel {
         let secret = local.hub_key.clamped();
-        let peers = in_kernel(state, hub, &peers);
+        let peers = in_kernel(state, gateway, &peers);
         link.wireguard = Some(Wireguard { secret, port: hub.port, peers });
         return Some((link, None));
     }
@@ -54,15 +57,16 @@ pub(super) fn link(inputs: &Inputs) -> Option<(HubLink, Option<Tunnels>)> {
             peers,
             networks: BTreeMap::new(),
             second_tunnels: BTreeMap::new(),
-            hub: Some(hub.node),
+            hub: Some(gateway),
         }),
     ))
 }
 
-/// The peers, the oldest member first. Members initiate, so only the hub has an endpoint.
+/// The peers, the oldest member first. Members initiate, so only hubs have an endpoint.
 fn peers(Inputs { state, direct, local, .. }: &Inputs, hub: &Hub) -> Vec<Peer> {
     let own_key = SealKey::from_bytes(local.hub_key.0).public();
-    let is_peer = |node: &&Node| (node.id == hub.node) != (local.id == hub.node);
+    let is_peer =
+        |node: &&Node| node.id != local.id && (hub.includes(node.id) || hub.includes(local.id));
     let mut nodes: Vec<_> = state.nodes.values().filter(is_peer).collect();
     nodes.sort_by_key(|node| node.admitted);
     let peer = |node: &Node| {
@@ -72,7 +76,7 @@ fn peers(Inputs { state, direct, local, .. }: &Inputs, hub: &Hub) -> Vec<Peer> {
         let advertised = most_reachable(node.facts.as_ref()?.addresses().map(|at| at.ip()))?;
         let underlay = direct.get(&node.id).copied().unwrap_or(advertised);
         let mut endpoints = Vec::new();
-        if node.id == hub.node {
+        if hub.includes(node.id) {
             endpoints.push(SocketAddr::new(underlay, hub.port));
         }
         Some(Peer { id: node.id, key, address, endpoints })
@@ -92,13 +96,13 @@ fn most_reachable(addresses: impl Iterator<Item = IpAddr>) -> Option<IpAddr> {
 
 fn in_kernel(
     state: &ClusterState,
-    hub: &Hub,
+    gateway: NodeId,
     peers: &[Peer],
 ) -> BTreeMap<overlay::PublicKey, WireguardPeer> {
     let mut by_key = BTreeMap::new();
     for Peer { id, key, address, endpoints } in peers {
         let allowed =
-            if *id == hub.node { state.relay_subnet() } else { address.to_canonical().into() };
+            if *id == gateway { state.relay_subnet() } else { address.to_canonical().into() };
         let new =
             WireguardPeer { endpoint: endpoints.first().copied(), addresses: BTreeSet::new() };
         by_key.entry(key.0).or_insert(new).addresses.insert(allowed);

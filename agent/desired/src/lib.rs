@@ -33,6 +33,7 @@ pub mod rules;
 mod scopes;
 pub mod services;
 mod site;
+pub mod source_ports;
 pub mod sources;
 mod srv;
 pub mod test_networks;
@@ -194,6 +195,14 @@ impl DesiredCache {
                 address: local.source(),
                 vpn_peers: local.vpn_peers.clone(),
                 trusted: trusted_ranges(state, local),
+                trusted_routes: overlay::TrustedRoutes {
+                    peers: local.trusted_peers.clone(),
+                    untrusted_links: peer_paths::untrusted_links(state, local),
+                },
+                privileged_ports: source_ports::privileged(
+                    &local.listening,
+                    published.ports.keys(),
+                ),
                 gossip_port: local.gossip,
                 ports: overlay::Ports {
                     vxlan: state.genesis.vxlan_port,

@@ -31,6 +31,10 @@ pub struct LocalNode {
     pub by_route: bool,
     /// See [`overlay::Underlay::vpn_peers`].
     pub vpn_peers: BTreeMap<IpAddr, String>,
+    /// See [`overlay::TrustedRoutes::peers`].
+    pub trusted_peers: BTreeSet<IpAddr>,
+    /// The [privileged ports](crate::source_ports::CANDIDATES) on which the host has a TCP listener.
+    pub listening: BTreeSet<u16>,
     /// The UDP port for gossip.
     pub gossip: u16,
     /// Its WireGuard private key.

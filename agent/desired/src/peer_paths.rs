@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use gossip::{ClusterState, Member, Members, Network, NodeId};
 use types::is_private;
 
+use crate::local::LocalNode;
 use crate::unreachable::Unreachable;
 
 /// The members to which this host may send plain VXLAN.
@@ -88,12 +89,15 @@ pub fn through_nat(
     let Some(hub) = state.hub.as_ref().filter(|_| state.has_untrusted_paths) else {
         return BTreeSet::new();
     };
+    let has_relay = |peer| {
+        let via = hub.between([own, peer], &unreachable.hubs);
+        !unreachable.nodes.contains(&via) && !unreachable.hubs.contains(&via)
+    };
     let own = advertised(state, own);
-    let has_relay = !unreachable.nodes.contains(&hub.node);
     let is_direct = |(id, member): &(&NodeId, &Member)| {
         state.is_relayed(**id, member)
             && member.seen_as.is_some_and(|source| !own.contains(&source))
-            && !(has_relay && unreachable.detours.contains(id))
+            && !(unreachable.detours.contains(id) && has_relay(**id))
     };
     members.0.iter().filter(is_direct).map(|(id, _)| *id).collect()
 }
@@ -107,6 +111,16 @@ pub fn has_encrypted_port(state: &ClusterState, network: &Network) -> bool {
 pub fn has_plain_port(state: &ClusterState, network: &Network, node: NodeId) -> bool {
     let has_trusted_address = || advertised(state, node).into_iter().any(|at| state.is_trusted(at));
     !network.is_encrypted() && (!state.has_untrusted_paths || has_trusted_address())
+}
+
+/// The interfaces whose addresses of the underlay's IP family are all untrusted.
+pub fn untrusted_links(state: &ClusterState, local: &LocalNode) -> BTreeSet<String> {
+    let is_underlay = |at: &&IpAddr| at.is_ipv4() == local.underlay.is_ipv4() && !at.is_loopback();
+    let is_untrusted = |(_, addresses): &(&String, &BTreeSet<IpAddr>)| {
+        let mut addresses = addresses.iter().filter(is_underlay).peekable();
+        addresses.peek().is_some() && addresses.all(|at| !state.is_trusted(*at))
+    };
+    local.interfaces.iter().filter(is_untrusted).map(|(name, _)| name.clone()).collect()
 }
 
 /// The addresses that a member advertises.

@@ -118,6 +118,8 @@ impl Cluster {
             underlay: [192, 0, 2, 1].into(),
             by_route: false,
             vpn_peers: BTreeMap::new(),
+            trusted_peers: Default::default(),
+            listening: Default::default(),
             gossip: 7947,
             tunnel: overlay::Secret([7; 32]),
             hub_key: overlay::Secret([8; 32]),

@@ -27,6 +27,8 @@ pub struct Unreachable {
     /// Peers whose WireGuard tunnel has failed recently. A host behind NAT reaches them through the
     /// hub, until it tries the direct path again.
     pub detours: BTreeSet<NodeId>,
+    /// The hubs whose link does not respond. It is empty unless the cluster has two.
+    pub hubs: BTreeSet<NodeId>,
     /// Peers whose agent is down. Their containers may run, but their standbys cannot start.
     pub agents: BTreeSet<NodeId>,
     /// Endpoints that have exited on hosts whose agent is down and cannot remove their records.

@@ -70,6 +70,8 @@ pub(crate) struct Joined {
     pub(crate) other_addresses: Vec<SocketAddr>,
     pub(crate) underlay: Underlay,
     pub(crate) vpn_peers: watch::Sender<VpnPeers>,
+    /// See [`overlay::TrustedRoutes::peers`].
+    pub(crate) trusted_peers: watch::Sender<BTreeSet<IpAddr>>,
     /// The measured path MTUs.
     pub(crate) path_mtus: watch::Sender<Arc<desired::local::PathMtus>>,
     /// This node's WireGuard private key.
@@ -135,6 +137,12 @@ impl Joined {
         let relayed = members.0.iter().filter(|(id, member)| state.is_relayed(**id, member));
         let direct = through_nat(&state, self.id, &members, &self.host.unreachable.borrow());
         relayed.map(|(id, _)| *id).filter(|id| !direct.contains(id)).collect()
+    }
+
+    /// The hub whose link connects two members, if the cluster has one.
+    pub(crate) fn hub_between(&self, pair: [NodeId; 2]) -> Option<NodeId> {
+        let state = self.state();
+        Some(state.hub.as_ref()?.between(pair, &self.host.unreachable.borrow().hubs))
     }
 
     /// Whether this node may write cluster-wide records.

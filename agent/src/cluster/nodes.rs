@@ -85,7 +85,10 @@ pub(crate) fn describe(
         labels: state.node_labels.get(&id).map(|record| record.labels.clone()).unwrap_or_default(),
         drained: state.drained.contains(&id),
         relay_address: state.relay_address(id).map(|relay| relay.ip().to_string()),
-        via: state.hub.as_ref().filter(|_| is_relayed).map(|hub| state.node_name(hub.node)),
+        via: joined
+            .hub_between([joined.id, id])
+            .filter(|_| is_relayed)
+            .map(|hub| state.node_name(hub)),
     }
 }
 

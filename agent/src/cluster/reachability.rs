@@ -8,6 +8,7 @@
 
 mod echo;
 mod exited;
+mod hubs;
 mod saved;
 mod sockets;
 
@@ -84,6 +85,15 @@ impl Prober {
     pub(crate) async fn run(
         self,
         joined: Arc<Joined>,
+        fast_path: mpsc::Receiver<Vec<NodeId>>,
+    ) -> anyhow::Result<()> {
+        let hubs = hubs::run(&joined, |down| self.publish_hubs(down));
+        tokio::try_join!(self.probe_peers(&joined, fast_path), hubs).map(drop)
+    }
+
+    async fn probe_peers(
+        &self,
+        joined: &Joined,
         mut fast_path: mpsc::Receiver<Vec<NodeId>>,
     ) -> anyhow::Result<()> {
         let mut states = joined.gossip.state();
@@ -163,7 +173,7 @@ impl Prober {
                     verdicts.networks.clear();
                 }
                 let failed =
-                    self.publish(&joined, &state, verdicts, ended.keys().copied().collect());
+                    self.publish(joined, &state, verdicts, ended.keys().copied().collect());
                 let failed =
                     failed.iter().filter(|tunnel| tunnel.transport == Transport::Wireguard);
                 for tunnel in failed.filter(|_| state.hub.is_some()) {
@@ -224,6 +234,20 @@ impl Prober {
         }
     }
 
+    fn publish_hubs(&self, hubs: BTreeSet<NodeId>) {
+        if self.unreachable.borrow().hubs != hubs {
+            self.unreachable.send_modify(|current| Arc::make_mut(current).hubs = hubs);
+            self.save();
+        }
+    }
+
+    fn save(&self) {
+        let unreachable = self.unreachable.borrow().clone();
+        if let Err(error) = saved::save(&self.run_dir, &unreachable) {
+            debug!(%error, "cannot save the list of unreachable peers");
+        }
+    }
+
     /// Publishes the verdicts, and returns the tunnels that have just failed.
     fn publish(
         &self,
@@ -254,9 +278,6 @@ impl Prober {
         try_other_addresses(joined, state, lost.iter());
 
         let has_changed = before.nodes != nodes || before.networks != networks;
-        if has_changed && let Err(error) = saved::save(&self.run_dir, &nodes, &networks) {
-            debug!(%error, "cannot save the list of unreachable peers");
-        }
         if has_changed || before.ended != ended || before.down_since != down_since {
             self.unreachable.send_modify(|current| {
                 let current = Arc::make_mut(current);
@@ -265,6 +286,9 @@ impl Prober {
                 current.ended = ended;
                 current.down_since = down_since;
             });
+        }
+        if has_changed {
+            self.save();
         }
         // Publish the report after `unreachable`, so that a reconcile pass that starts once the
         // report is visible uses the same results.

@@ -3,17 +3,20 @@
 use std::collections::BTreeSet;
 
 use api::error::Failure;
+use api::text::some_of;
 use api::types::SettingsRequest;
 use codes::ErrorCode;
 use gossip::service::Protocol;
 use gossip::{
-    Body as _, ClusterState, HubSetting, Level, Settings, TrustedRanges, WorkerPermissions,
+    Body as _, ClusterState, HubSetting, Level, NodeId, PoolSetting, Settings, TrustedRanges,
+    WorkerPermissions,
 };
+use ipam::subnet::overlap;
 use requests::names::find_node;
 use requests::plan::cluster_udp_ports;
 
 use crate::cluster::joined::Joined;
-use crate::cluster::levels;
+use crate::cluster::{levels, pool};
 
 /// Changes the settings.
 ///
@@ -25,12 +28,17 @@ pub(crate) async fn set(joined: &Joined, request: &SettingsRequest) -> Result<()
     joined.require_manager("change the cluster's settings")?;
     let _creating = joined.locks.objects.lock().await;
     let before = joined.state().settings.clone();
-    let after = Settings {
-        revision: before.revision,
+    let mut after = Settings {
         workers_may: workers_may.unwrap_or(before.workers_may),
         encrypted: request.encrypted.unwrap_or(before.encrypted),
-        hub: request.hub.as_deref().map_or(Ok(before.hub), |text| hub(&joined.state(), text))?,
+        ..before.clone()
     };
+    if let Some(text) = &request.hub {
+        (after.hub, after.second_hub) = hubs(&joined.state(), text)?;
+    }
+    if let Some(text) = &request.pool {
+        after.pool = pool_setting(joined, text).await?;
+    }
     let mut drafts = Vec::new();
     drafts.extend(trusted.and_then(|ranges| joined.state().trust.change_to(ranges)));
     if after != before {
@@ -45,29 +53,79 @@ pub(crate) async fn set(joined: &Joined, request: &SettingsRequest) -> Result<()
 /// Containers' outbound connections use the ports above these.
 const HUB_PORTS: std::ops::Range<u16> = 1..32_768;
 
-/// Parses `NODE`, `NODE:PORT` or `none`.
-fn hub(state: &ClusterState, text: &str) -> Result<Option<HubSetting>, Failure> {
+/// Parses `NODE[,NODE][:PORT]` or `none`, and returns the first hub and the second.
+fn hubs(state: &ClusterState, text: &str) -> Result<(Option<HubSetting>, Option<NodeId>), Failure> {
     if text == "none" {
-        return Ok(None);
+        return Ok((None, None));
     }
     levels::require(state, Level::HISTORY).map_err(|failure| failure.within("cannot set a hub"))?;
-    let refusal = |message: String| Failure::bad_request(ErrorCode::BadRequest, message);
-    let (name, port) = match text.split_once(':') {
-        Some((name, port)) => (name, port.parse().ok().filter(|port| HUB_PORTS.contains(port))),
+    let (names, port) = match text.split_once(':') {
+        Some((names, port)) => (names, port.parse().ok().filter(|port| HUB_PORTS.contains(port))),
         None => (text, Some(HubSetting::PORT)),
     };
-    let other_port = format!("name a free UDP port below 32768, as in hub={name}:7952");
+    let other_port = format!("end it with one free UDP port below 32768, as in hub={names}:7952");
     let port =
         port.ok_or_else(|| refusal(format!("{text:?} has no valid port")).hint(&other_port))?;
+    let nodes = names.split(',').map(|name| hub_node(state, name));
+    let (node, second) = match nodes.collect::<Result<Vec<_>, _>>()?[..] {
+        [node] => (node, None),
+        [node, second] if node != second => (node, Some(second)),
+        _ => {
+            return Err(refusal(format!("{names:?} is not a list of one or two different hubs"))
+                .hint("name one or two managers, as in hub=h1,h2"));
+        }
+    };
+    if second.is_some() {
+        levels::require(state, Level::PATHS)
+            .map_err(|failure| failure.within("cannot set a second hub"))?;
+    }
+    if is_udp_port_used(state, port) {
+        return Err(refusal(format!("the cluster already uses UDP port {port}")).hint(other_port));
+    }
+    Ok((Some(HubSetting { node, port }), second))
+}
+
+fn hub_node(state: &ClusterState, name: &str) -> Result<NodeId, Failure> {
+    if name.is_empty() {
+        return Err(refusal("the name of a hub is empty".into())
+            .hint("name one or two managers, as in hub=h1,h2"));
+    }
     let node = find_node(state, name)?;
     if !state.is_manager(node) {
         return Err(refusal(format!("{name} is a worker, and the hub must be a manager"))
             .hint(format!("choose a manager, or run overlayd node promote {name}")));
     }
-    if is_udp_port_used(state, port) {
-        return Err(refusal(format!("the cluster already uses UDP port {port}")).hint(other_port));
+    Ok(node)
+}
+
+fn refusal(message: String) -> Failure {
+    Failure::bad_request(ErrorCode::BadRequest, message)
+}
+
+/// Parses `CIDR[,PREFIX]`, and returns the new setting.
+async fn pool_setting(joined: &Joined, text: &str) -> Result<Option<PoolSetting>, Failure> {
+    let requested = pool::choose(Some(text)).await?;
+    let (net, prefix) = (requested.net(), requested.prefix());
+    let state = joined.state();
+    let current = state.pool();
+    if (net, prefix) == (current.net, current.prefix) {
+        return Ok(state.settings.pool);
     }
-    Ok(Some(HubSetting { node, port }))
+    levels::require(&state, Level::PATHS)
+        .map_err(|failure| failure.within("cannot change the pool"))?;
+    let members = joined.members();
+    let managers = state.managers().map(|manager| manager.id);
+    let away = state.node_names(managers.filter(|id| *id != joined.id && !members.is_alive(*id)));
+    if !away.is_empty() && overlap(net.into(), current.net.into()) {
+        let message = format!(
+            "{net} overlaps the current pool {}, from which an unreachable manager may still allocate: {}",
+            current.net,
+            some_of(&away)
+        );
+        return Err(Failure::bad_request(ErrorCode::BadPool, message)
+            .hint("wait for those managers, remove them, or choose a range outside that pool"));
+    }
+    Ok(Some(PoolSetting { net, prefix, owner: joined.id, id: rand::random() }))
 }
 
 /// Whether any host uses a UDP port for gossip or tunnels, or publishes it.

@@ -1,6 +1,7 @@
 //! The data plane's shared state. It outlives a membership, so that traffic continues while the
 //! membership restarts.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +32,8 @@ pub(crate) struct DataPlaneState {
     pub(crate) interfaces: InterfaceCache,
     /// The host's IP forwarding settings, at most a second old.
     pub(crate) forwarding: watch::Sender<HostForwarding>,
+    /// The host's privileged TCP ports that have a listener, at most a second old.
+    pub(crate) listening: watch::Sender<BTreeSet<u16>>,
     /// The host's own routes and policy rules.
     pub(crate) routing: RoutingCache,
     /// The desired state, and the result of the last reconcile pass.
@@ -48,6 +51,7 @@ impl DataPlaneState {
             wireguard_in_kernel,
             interfaces: InterfaceCache::default(),
             forwarding: watch::Sender::new(host_forwarding()),
+            listening: watch::Sender::new(super::listeners::read()),
             routing: RoutingCache::default(),
             reconcile: reconcile::Handle::default(),
             fast_path: Arc::new(fast_path),

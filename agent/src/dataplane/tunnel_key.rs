@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use api::error::{Chain, Failure};
 use codes::ErrorCode;
+use futures_util::future::join_all;
 use gossip::{Body as _, ClusterState, SealPublicKey, TunnelKey};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
@@ -90,7 +91,7 @@ pub(crate) async fn rotate_hub_key(
     Ok(())
 }
 
-/// Waits until this node's facts have `key`, and the hub has compared its records with them.
+/// Waits until this node's facts have `key`, and the hubs have compared their records with them.
 async fn wait_until_hub_has(key: SealPublicKey, joined: &Joined) {
     let announced =
         |state: &ClusterState| Some(state.nodes.get(&joined.id)?.facts.as_ref()?.hub_link?.key);
@@ -98,10 +99,9 @@ async fn wait_until_hub_has(key: SealPublicKey, joined: &Joined) {
     if states.wait_for(|state| announced(state) == Some(key)).await.is_err() {
         return;
     }
-    let hub = joined.state().hub.as_ref().map(|hub| hub.node);
-    if let Some(hub) = hub {
-        joined.gossip.caught_up_with(hub, Some(Instant::now())).await;
-    }
+    let state = joined.state();
+    let hubs = state.hub.iter().flat_map(|hub| &hub.nodes).filter(|hub| **hub != joined.id);
+    join_all(hubs.map(|hub| joined.gossip.caught_up_with(*hub, Some(Instant::now())))).await;
 }
 
 async fn announce_key(joined: &Joined) -> Result<(), Failure> {

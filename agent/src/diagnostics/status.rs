@@ -248,6 +248,7 @@ pub(crate) fn cluster(state: &ClusterState) -> Cluster {
         id: state.id.to_string(),
         name: state.genesis.name.clone(),
         level: Some(state.level().0),
+        pool: Some(format!("{},{}", state.pool().net, state.pool().prefix)),
     }
 }
 

@@ -153,7 +153,7 @@ fn is_safe_to_rotate(peers: &[PeerState]) -> bool {
 /// The peers that this host must be able to initiate a handshake with.
 async fn peers(agent: &Agent, joined: &Joined, link: Link, behind_for: Duration) -> Vec<PeerState> {
     let state = joined.state();
-    let is_hub = state.hub.as_ref().is_some_and(|hub| hub.node == joined.id);
+    let is_hub = state.hub.as_ref().is_some_and(|hub| hub.includes(joined.id));
     if matches!(link, Link::Hub) && is_hub {
         return Vec::new();
     }

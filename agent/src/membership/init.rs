@@ -7,16 +7,12 @@ use api::types::{InitAnswer, InitRequest, SettingsRequest, TokenRequest};
 use codes::ErrorCode;
 use gossip::genesis::{self, GenesisParams};
 use gossip::{AdmissionChain, Body as _, ClusterLevel, Family, Hlc, Level, PublicKey, Role};
-use ipam::subnet::Pool;
-use overlay::kernel::current_netns::foreign_routes;
-use tokio::task::spawn_blocking;
 
 use super::phase::require_unjoined;
-use super::pool;
 use super::start::{MemberSetup, enter};
 use super::underlay::{self, identity, reached_at, wanted_advertise};
 use crate::cluster::joined::Joined;
-use crate::cluster::{nodes, settings, tokens};
+use crate::cluster::{nodes, pool, settings, tokens};
 use crate::diagnostics::status;
 use crate::host::advertise;
 use crate::state::Agent;
@@ -32,11 +28,7 @@ pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<Ini
     let _exclusive = agent.membership_lock.write().await;
     require_unjoined(agent)?;
     let recovery = parse_recovery(&request.recovery)?;
-    let pool = request.pool.as_deref().map(str::parse::<Pool>).transpose();
-    let pool = pool.map_err(|error| Failure::bad_request(ErrorCode::BadPool, error))?;
-    let routes = || Vec::from_iter(foreign_routes().map(|route| route.destination));
-    let routes = spawn_blocking(routes).await.expect("it does not panic");
-    let pool = pool::choose(pool, &routes)?;
+    let pool = pool::choose(request.pool.as_deref()).await?;
     if let Some(may) = &request.workers_may {
         settings::workers_may(may)?;
     }
@@ -80,8 +72,8 @@ pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<Ini
     let first_settings = SettingsRequest {
         workers_may: request.workers_may,
         encrypted: Some(request.encrypted),
-        hub: None,
         trusted: request.trusted,
+        ..SettingsRequest::default()
     };
     settings::set(&joined, &first_settings).await?;
     let manager_token = mint(&joined, Role::Manager).await?;

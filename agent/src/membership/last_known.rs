@@ -4,6 +4,7 @@
 //! work. It is then in the same state as a running agent whose interface has gone, and
 //! `address_change` follows the interface when it appears.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use api::error::Chain;
@@ -30,6 +31,8 @@ pub(super) struct LastKnown {
     pub(super) origin: Option<Origin>,
     #[serde(default)]
     pub(super) vpn_peers: VpnPeers,
+    #[serde(default)]
+    pub(super) trusted_peers: BTreeSet<IpAddr>,
 }
 
 impl LastKnown {
@@ -52,6 +55,7 @@ impl LastKnown {
         let unchanged = before.as_ref().filter(|before| before.setting == setting);
         let current = Self {
             vpn_peers: unchanged.map(|before| before.vpn_peers.clone()).unwrap_or_default(),
+            trusted_peers: unchanged.map(|before| before.trusted_peers.clone()).unwrap_or_default(),
             setting,
             advertised: reached.address,
             others: reached.others.clone(),
@@ -68,9 +72,9 @@ impl LastKnown {
         }
     }
 
-    pub(super) fn save_vpn_peers(agent: &Agent, peers: &VpnPeers) {
+    pub(super) fn save_peers(agent: &Agent, vpn_peers: VpnPeers, trusted_peers: BTreeSet<IpAddr>) {
         if let Some(before) = Self::load(agent) {
-            Self { vpn_peers: peers.clone(), ..before }.write(agent);
+            Self { vpn_peers, trusted_peers, ..before }.write(agent);
         }
     }
 

@@ -121,7 +121,8 @@ async fn start(
     let started = net::start(config, gossip_cancel.clone()).await;
     let (gossip, task) = started.map_err(|error| not_started(&error))?;
     let state = gossip.state().borrow().clone();
-    let vpn_peers = LastKnown::load(agent).map(|last| last.vpn_peers).unwrap_or_default();
+    let (vpn_peers, trusted_peers) =
+        LastKnown::load(agent).map(|last| (last.vpn_peers, last.trusted_peers)).unwrap_or_default();
     let joined = Arc::new(Joined {
         id: gossip.id(),
         cluster: state.id,
@@ -129,6 +130,7 @@ async fn start(
         other_addresses: others,
         underlay,
         vpn_peers: watch::Sender::new(vpn_peers),
+        trusted_peers: watch::Sender::new(trusted_peers),
         path_mtus: watch::Sender::new(Arc::new(path_mtu::recall(agent.run_dir()))),
         tunnel_key: watch::Sender::new(tunnel),
         hub_key: watch::Sender::new(hub_key),

@@ -18,8 +18,8 @@ use crate::dataplane::conntrack::ConntrackCleaner;
 use crate::dataplane::host_dns::HostDns;
 use crate::dataplane::reconcile::{InputSources, Reconciler};
 use crate::dataplane::{
-    discovery, engine_mtu, floating, lost_connections, neighbour_limits, participation, path_mtu,
-    time_wait, tunnel_key, uplinks,
+    discovery, engine_mtu, floating, listeners, lost_connections, neighbour_limits, participation,
+    path_mtu, time_wait, tunnel_key, uplinks,
 };
 use crate::diagnostics::status;
 use crate::endpoints::{boot, cleanup, interfaces, name_conflicts};
@@ -87,6 +87,7 @@ impl Tasks<'_> {
         let fast_path = agent.dataplane.fast_path.clone();
         self.follow("lost-connections", lost_connections::run(kernel, fast_path, reconcile()));
         self.follow("time-wait", time_wait::run(reconcile()));
+        at_once.follow("listeners", listeners::run(agent.dataplane.listening.clone(), reconcile()));
         at_once.follow("neighbour-limits", neighbour_limits::run());
         if let Some(collector) = agent.flows.clone() {
             self.follow("flow-history", collector.run(joined(), is_resumed));

@@ -1,8 +1,9 @@
-//! Remembers the members' addresses that this host reaches through an advertised VPN.
+//! Remembers the members' addresses that this host reaches through an advertised VPN, or through
+//! another trusted interface.
 //!
-//! While the VPN is down, the default route matches those addresses. The host's rules therefore let
-//! VXLAN to them leave only through the VPN's interface. They are saved, because an agent may start
-//! before the VPN.
+//! While that interface is down, the default route matches those addresses. The host's rules
+//! therefore let VXLAN to them leave only through the VPN, or through no untrusted interface. They are
+//! saved, because an agent may start before the interface is up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -10,6 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use desired::peer_paths::untrusted_links;
 use ipnet::IpNet;
 use overlay::kernel::{UnderlayDevice, UnderlayRoute, current_netns, peer_routes};
 use tokio::task::spawn_blocking;
@@ -35,7 +37,8 @@ pub(super) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
     let mut checked = None;
     loop {
         let Some(target) = targets.wait_for(Option::is_some).await?.clone() else { continue };
-        let inputs = Some((target.inputs.peers.clone(), kernel.host_changes()));
+        let untrusted = untrusted_links(&target.inputs.state, &target.inputs.local);
+        let inputs = Some((target.inputs.peers.clone(), kernel.host_changes(), untrusted.clone()));
         if inputs != checked {
             // An address that its member has withdrawn stays in use until another is verified.
             let mut peers: BTreeSet<_> = target.inputs.peers.values().flatten().copied().collect();
@@ -50,9 +53,13 @@ pub(super) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
             match spawn_blocking(read).await? {
                 Ok(routing) => {
                     let current = update(&before, &peers, &routing, &advertised);
-                    if current != before {
+                    let was_trusted = joined.trusted_peers.borrow().clone();
+                    peers.retain(|peer| target.inputs.state.is_trusted(*peer));
+                    let trusted = trusted_peers(&was_trusted, peers, &routing, &untrusted);
+                    if current != before || trusted != was_trusted {
                         // A blocking task could outlive this membership, and undo a later save.
-                        LastKnown::save_vpn_peers(&agent, &current);
+                        LastKnown::save_peers(&agent, current.clone(), trusted.clone());
+                        joined.trusted_peers.send_replace(trusted);
                         joined.vpn_peers.send_replace(current);
                         agent.dataplane.reconcile.change();
                     }
@@ -119,6 +126,20 @@ fn update(
         }
     }
     current
+}
+
+/// The `peers` whose route avoids the `untrusted` interfaces, or did before. A host without such an
+/// interface needs no list.
+fn trusted_peers(
+    before: &BTreeSet<IpAddr>,
+    mut peers: BTreeSet<IpAddr>,
+    routing: &Routing,
+    untrusted: &BTreeSet<String>,
+) -> BTreeSet<IpAddr> {
+    let is_trusted =
+        |route: &UnderlayRoute| !untrusted.is_empty() && !untrusted.contains(&route.device.name);
+    peers.retain(|peer| before.contains(peer) || routing.routes.get(peer).is_some_and(is_trusted));
+    peers
 }
 
 fn is_vpn(device: &UnderlayDevice) -> bool {

@@ -90,7 +90,7 @@ fn local_networks(state: &ClusterState, upstreams: &[SocketAddr]) -> HostNetwork
 /// precedence. A route to exactly the subnet does conflict, because it suppresses overlayd's
 /// routes.
 fn is_aggregate(state: &ClusterState, prefix: IpNet) -> bool {
-    let pools = [IpNet::from(state.genesis.pool4), IpNet::from(state.genesis.ula)];
+    let pools = [IpNet::from(state.pool().net), IpNet::from(state.genesis.ula)];
     let overlays = state.networks.values().filter(|network| !network.body.is_physical());
     let mut subnets = overlays.flat_map(|network| families(network).map(|(_, subnet)| subnet));
     pools.iter().any(|pool| prefix.contains(pool))

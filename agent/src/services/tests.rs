@@ -111,6 +111,7 @@ impl Member {
             other_addresses: Vec::new(),
             underlay: Underlay { address: [192, 0, 2, 1].into(), mtu: 1500, by_route: false },
             vpn_peers: watch::Sender::default(),
+            trusted_peers: watch::Sender::default(),
             path_mtus: watch::Sender::default(),
             tunnel_key: watch::Sender::new(SealKey::from_bytes([7; 32])),
             hub_key: watch::Sender::new(SealKey::from_bytes([8; 32])),

@@ -20,6 +20,8 @@ impl Agent {
             underlay: underlay.address,
             by_route: underlay.by_route,
             vpn_peers: joined.vpn_peers.borrow().clone(),
+            trusted_peers: joined.trusted_peers.borrow().clone(),
+            listening: self.dataplane.listening.borrow().clone(),
             gossip: self.config.listen_address(joined.advertise.ip()).port(),
             tunnel: Secret(*joined.tunnel_key.borrow().as_bytes()),
             hub_key: Secret(*joined.hub_key.borrow().as_bytes()),

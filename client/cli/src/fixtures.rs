@@ -60,7 +60,7 @@ pub fn nodes() -> Vec<Node> {
 }
 
 pub fn cluster() -> Cluster {
-    Cluster { id: "k".repeat(52), name: "lab".into(), level: Some(2) }
+    Cluster { id: "k".repeat(52), name: "lab".into(), level: Some(2), pool: None }
 }
 
 pub fn status() -> Status {

@@ -11,7 +11,12 @@ use crate::trusted::{TrustSetting, TrustedRanges};
 extension!(
     Settings,
     positional: [encrypted as plain],
-    tagged: [2 => workers_may.discovery since Level::STACKS, 4 => hub since Level::HISTORY]
+    tagged: [
+        2 => workers_may.discovery since Level::STACKS,
+        4 => hub since Level::HISTORY,
+        6 => second_hub since Level::PATHS,
+        8 => pool since Level::PATHS
+    ]
 );
 
 impl Body for Settings {

@@ -15,7 +15,7 @@ use crate::wire::{self, DecodeError};
 pub enum RingId {
     /// VNIs: the index is the VNI.
     Vnis,
-    /// IPv4 subnets of the default pool: index 0 is the pool's first subnet.
+    /// IPv4 subnets of the cluster's first pool: index 0 is the pool's first subnet.
     Subnets4,
     /// IPv6 /64s of the cluster's /48: the index is the 16-bit subnet number.
     Subnets6,
@@ -23,6 +23,9 @@ pub enum RingId {
     Addresses4(NetworkId),
     /// IPv6 addresses of a network: the index is the offset from the subnet's first address.
     Addresses6(NetworkId),
+    /// IPv4 subnets of the [later pool](crate::PoolSetting) with this ID. Its indices mean other
+    /// subnets than those of the earlier pools, so it shares no grants with them.
+    LaterPool([u8; 8]),
 }
 
 impl RingId {
@@ -30,7 +33,7 @@ impl RingId {
     pub fn network(self) -> Option<NetworkId> {
         match self {
             Self::Addresses4(network) | Self::Addresses6(network) => Some(network),
-            Self::Vnis | Self::Subnets4 | Self::Subnets6 => None,
+            Self::Vnis | Self::Subnets4 | Self::Subnets6 | Self::LaterPool(_) => None,
         }
     }
 }

@@ -60,7 +60,8 @@ fn enums_inside_records_keep_their_bytes() {
     variants("role", &[Role::Manager, Role::Worker]);
     variants("via", &[AdmissionMethod::Token(key().public()), AdmissionMethod::Approval]);
     let (v4, v6) = (RingId::Addresses4(NETWORK), RingId::Addresses6(NETWORK));
-    variants("ring", &[RingId::Vnis, RingId::Subnets4, RingId::Subnets6, v4, v6]);
+    let later = RingId::LaterPool([3; 8]);
+    variants("ring", &[RingId::Vnis, RingId::Subnets4, RingId::Subnets6, v4, v6, later]);
     variants("party", &["*", "db", "tier=web"].map(|text| text.parse::<Party>().unwrap()));
 }
 
@@ -400,17 +401,26 @@ fn cluster(samples: &mut Samples) {
     samples.body("token", &TokenBody { key, role: Role::Worker, expires_unix_ms, uses: Some(3) });
     samples.body("token-revocation", &TokenRevocation { key });
     let workers_may = "networks=7,serve,ports".parse().unwrap();
-    let settings = samples
-        .body("settings", &Settings { revision: 2, workers_may, encrypted: true, hub: None });
+    let settings = samples.body(
+        "settings",
+        &Settings { revision: 2, workers_may, encrypted: true, ..Settings::default() },
+    );
     let (key, value) = (settings.hash().as_bytes().to_vec(), Some(settings.bytes().to_vec()));
     samples.draft("kept", &Draft { kind: Kind::Preserved as u16, key, value });
     let workers_may = "networks=7,serve,ports,discovery".parse().unwrap();
     samples.body(
         "settings.discovery",
-        &Settings { revision: 2, workers_may, encrypted: true, hub: None },
+        &Settings { revision: 2, workers_may, encrypted: true, ..Settings::default() },
     );
     let hub = Some(HubSetting { node: NodeId::from_bytes([3; 16]), port: 7951 });
     samples.body("settings.hub", &Settings { revision: 2, hub, ..Settings::default() });
+    let second_hub = Some(NODE);
+    let net = "10.64.0.0/12".parse().unwrap();
+    let pool = Some(PoolSetting { net, prefix: 20, owner: NODE, id: [3; 8] });
+    samples.body(
+        "settings.second-hub-and-pool",
+        &Settings { revision: 2, hub, second_hub, pool, ..Settings::default() },
+    );
     let ranges = "private,203.0.113.0/27,2001:db8::/48".parse().unwrap();
     samples.body("trust-setting", &TrustSetting { revision: 2, ranges });
     let replaced = [Hash::from_bytes([9; 32])].into();

@@ -200,11 +200,16 @@ impl Node {
     }
 
     /// The advertised addresses of a member that this host can use, the best first, and then its
-    /// relay address. Gossip with the hub never uses the link to it, which it has to set up and remove.
+    /// relay address. Gossip with a hub never uses the link to it, which it has to set up and remove.
     pub(super) fn usable(&mut self, env: &dyn Environment, node: NodeId) -> Vec<SocketAddr> {
         let Some(facts) = facts_of(&self.state, node) else { return Vec::new() };
         let mut usable = self.routes.usable(env, &self.facts, facts);
-        if self.state.hub.as_ref().is_some_and(|hub| hub.node != node && hub.node != self.id()) {
+        if self
+            .state
+            .hub
+            .as_ref()
+            .is_some_and(|hub| !hub.includes(node) && !hub.includes(self.id()))
+        {
             usable.extend(self.state.relay_address(node));
         }
         usable

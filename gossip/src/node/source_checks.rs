@@ -124,10 +124,11 @@ impl Node {
         }
     }
 
-    /// Moves the tunnels between the hub and a member to their link, after `node` has failed to
+    /// Moves the tunnels between a hub and a member to their link, after `node` has failed to
     /// answer at any advertised address. Such a pair has no relay address to dial.
     pub(super) fn fall_back_to_link(&mut self, env: &dyn Environment, node: NodeId) {
-        let includes_hub = self.state.hub.iter().any(|hub| [node, self.id()].contains(&hub.node));
+        let includes_hub =
+            self.state.hub.iter().any(|hub| hub.includes(node) || hub.includes(self.id()));
         if !includes_hub || self.state.relay_address(node).is_none() {
             return;
         }
@@ -179,7 +180,12 @@ impl Node {
         self.facts.hub_link = self.hub_link.filter(|_| state.hub.is_some());
         let relayed_path = |state: &ClusterState, node: NodeId| {
             let hub = state.hub.as_ref()?;
-            Some((hub.node, hub.port, *hub.addresses.get(&own)?, *hub.addresses.get(&node)?))
+            Some((
+                hub.nodes.clone(),
+                hub.port,
+                *hub.addresses.get(&own)?,
+                *hub.addresses.get(&node)?,
+            ))
         };
         for node in state.nodes.keys().copied().filter(|node| *node != own) {
             let former = relayed_path(before, node);

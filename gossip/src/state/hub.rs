@@ -1,4 +1,4 @@
-//! The hub, and each member's address on the WireGuard link to it.
+//! The hubs, and each member's address on the WireGuard link to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -9,27 +9,29 @@ use types::{Hash, NodeId};
 use super::ClusterState;
 use crate::body::Family;
 use crate::members::Member;
-use crate::settings::HubSetting;
 
-/// The manager that relays traffic between the members that have no direct path.
+/// The managers that relay traffic between the members that have no direct path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hub {
-    /// The manager.
-    pub node: NodeId,
+    /// One or two managers, in order of preference.
+    pub nodes: Vec<NodeId>,
     /// The UDP port of the link, on every member.
     pub port: u16,
-    /// The *relay address* of each member, the hub included.
+    /// The *relay address* of each member, the hubs included.
     pub addresses: BTreeMap<NodeId, IpAddr>,
 }
 
 impl Hub {
-    /// The hub that the settings name, if it is a manager.
+    /// The hubs that the settings name; `None` unless one of them is a manager.
     ///
     /// A relay address is a hash of the node's ID, so it needs no record and cannot be claimed.
     /// If two members have the same hash, the one that was admitted later takes the next free address.
     pub fn derive(state: &ClusterState) -> Option<Self> {
-        let HubSetting { node, port } =
-            state.settings.hub.filter(|hub| state.is_manager(hub.node))?;
+        let port = state.settings.hub?.port;
+        let nodes: Vec<_> = state.settings.hubs().filter(|node| state.is_manager(*node)).collect();
+        if nodes.is_empty() {
+            return None;
+        }
         let members: BTreeSet<_> =
             state.nodes.values().map(|member| (member.admitted, member.id)).collect();
         let network = state.relay_subnet().network();
@@ -41,7 +43,23 @@ impl Hub {
             let slot = (first..SLOTS).chain(0..first).find(|slot| taken.insert(*slot))?;
             addresses.insert(id, offset(network, slot + 1));
         }
-        Some(Self { node, port, addresses })
+        Some(Self { nodes, port, addresses })
+    }
+
+    /// Whether `node` is one of the hubs.
+    pub fn includes(&self, node: NodeId) -> bool {
+        self.nodes.contains(&node)
+    }
+
+    /// The hub that relays: the first that is not `down`, or else the first.
+    pub fn active(&self, down: &BTreeSet<NodeId>) -> NodeId {
+        self.nodes.iter().copied().find(|node| !down.contains(node)).unwrap_or(self.nodes[0])
+    }
+
+    /// The hub whose link connects two members. A hub has a link of its own to every member.
+    pub fn between(&self, pair: [NodeId; 2], down: &BTreeSet<NodeId>) -> NodeId {
+        let end = self.nodes.iter().copied().find(|node| pair.contains(node));
+        end.unwrap_or_else(|| self.active(down))
     }
 }
 

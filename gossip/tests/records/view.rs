@@ -401,7 +401,7 @@ fn managers_set_what_workers_may_and_the_highest_revision_prevails() {
     let (mut founder, mut manager, mut worker) = three();
     let settings = |revision, may: &str| {
         let workers_may = may.parse().expect("words");
-        Settings { revision, workers_may, encrypted: revision == 2, hub: None }.draft()
+        Settings { revision, workers_may, encrypted: revision == 2, ..Settings::default() }.draft()
     };
     founder.write(50, &settings(1, "nothing"));
     manager.write(20, &settings(2, "services"));

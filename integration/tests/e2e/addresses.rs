@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Feature, Lab, Scenario, binary, eventually};
+use integration::{Feature, Host, Lab, Scenario, binary, eventually};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("addresses::a_small_network_is_filled_from_three_hosts", 3, small_network),
         Scenario::new("addresses::subnets_that_overlap_a_members_routes_are_refused", 3, site),
         Scenario::new("addresses::init_avoids_a_route_that_covers_the_pool", 1, covered_pool),
+        Scenario::new("addresses::a_manager_changes_the_pool", 2, changed_pool),
         Scenario::new("addresses::one_apply_uses_the_ranges_of_all_managers", 3, large_batch)
             .needs(Feature::SERVICES),
     ]
@@ -25,6 +26,44 @@ fn covered_pool(lab: &Lab) -> Result<()> {
     let sandbox = host.run("app", "a", &["sleep", "600"])?;
     ensure!(sandbox.v4().starts_with("172.16."), "{}", sandbox.v4());
     Ok(())
+}
+
+fn changed_pool(lab: &Lab) -> Result<()> {
+    lab.form_cluster()?;
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    let set = |host: &Host, pool: &str| host.overlayd(&["cluster", "set", &format!("pool={pool}")]);
+    let create = |host: &Host, name: &str, subnet: &str| {
+        host.overlayd(&["network", "create", name])?.prints(&[subnet])
+    };
+    create(h1, "first", "10.128.0.0/20")?;
+    let server = h1.run("first", "server", &["sleep", "600"])?;
+
+    set(h1, "10.128.0.0/9,22")?.prints(&["pool=10.128.0.0/9,22"])?;
+    create(h1, "second", "10.128.16.0/22")?;
+    lab.converged()?;
+    set(h2, "192.0.2.0/24")?.explains(1, &["cover the pool"])?;
+    set(h2, "10.64.0.0/16,12")?.explains(1, &["cannot be split"])?;
+    set(h2, "10.64.0.0/16")?.prints(&["pool=10.64.0.0/16,24"])?;
+    lab.converged()?;
+    eventually("both managers own subnets of the new pool", TIMEOUT, || {
+        let rings = h1.list(&["ipam", "status"])?;
+        let subnets = rings.iter().find(|ring| ring.to_string().contains("subnets4"));
+        let owners = subnets.context("no pool")?.to_string();
+        ensure!(owners.contains("h1") && owners.contains("h2"), "{owners}");
+        Ok(())
+    })?;
+
+    lab.cut(&[1], &[2])?;
+    h1.expect_node("h2", "down", TIMEOUT)?;
+    h1.kill_agent()?;
+    h1.start_agent(&[])?;
+    set(h1, "10.64.0.0/12")?.explains(1, &["unreachable manager", "h2"])?;
+    create(h2, "right", "10.64.0.0/24")?;
+    create(h1, "left", "10.64.128.0/24")?;
+    lab.heal()?;
+    lab.all_alive()?;
+    let client = h2.run("first", "client", &["sleep", "600"])?;
+    eventually("the first network still works", TIMEOUT, || client.ping(server.v4()))
 }
 
 /// Each service needs a VIP in both families of two networks. No manager owns enough of them.

@@ -1,9 +1,10 @@
-//! The hub relays between hosts that have no direct path. Host 1 is always the hub.
+//! The hub relays between hosts that have no direct path. Host 1 is always the first hub.
 
 mod deployment;
 mod direct;
 mod recovery;
 pub(crate) mod sites;
+mod takeover;
 mod underlays;
 
 use std::fs;
@@ -28,6 +29,15 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let with = |features: &[Feature]| [Feature::SERVICES, features].concat();
     vec![
         scenario("hub::one_setting_connects_hosts_behind_nat", 3, one_setting),
+        scenario("hub::a_second_hub_takes_over", 4, takeover::in_userspace),
+        Scenario::new(takeover::WITH_KERNEL, 4, takeover::with_kernel)
+            .needs(&with(&[Feature::Wireguard]))
+            .full_tier(),
+        Scenario::new("hub::takeover_by_the_kernel_of_a_guest", 0, |lab| {
+            lab.in_a_guest(&[(takeover::WITH_KERNEL, Feature::Wireguard)])
+        })
+        .needs(&[Feature::Root, Feature::Programs, Feature::Guest])
+        .full_tier(),
         scenario("hub::six_hosts_work_from_anywhere", 6, six_hosts).full_tier(),
         scenario("hub::only_sites_need_the_hub", 4, direct::only_sites_need_the_hub).full_tier(),
         scenario("hub::a_broken_path_moves_to_the_hub_and_back", 3, broken_path).full_tier(),
@@ -95,6 +105,10 @@ fn one_setting(lab: &Lab) -> Result<()> {
         ("hub=h1:7948", "already uses UDP port 7948"),
         ("hub=h1:7001", "already uses UDP port 7001"),
         ("hub=h1:0", "no valid port"),
+        ("hub=h1:7952,h2", "no valid port"),
+        ("hub=h1,h3", "node promote h3"),
+        ("hub=h1,h1", "two different hubs"),
+        ("hub=h1,", "is empty"),
     ] {
         h1.overlayd(&["cluster", "set", setting])?.explains(1, &[words])?;
     }

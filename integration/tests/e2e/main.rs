@@ -114,6 +114,7 @@ mod services;
 mod several_links;
 mod several_networks;
 mod soak;
+mod source_ports;
 mod sources;
 mod stacks;
 mod starved;
@@ -168,6 +169,7 @@ fn main() -> ExitCode {
         replicas::scenarios(),
         replicated::scenarios(),
         drain::scenarios(),
+        source_ports::scenarios(),
         sources::scenarios(),
         stops::scenarios(),
         concurrent_starts::scenarios(),

@@ -6,10 +6,13 @@ mod upgrade;
 pub(crate) mod wire;
 
 use std::net::UdpSocket;
+use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Feature, Host, Lab, Release, Sandbox, Scenario, echo, eventually};
+use integration::{
+    Feature, Host, Lab, Release, Sandbox, Scenario, echo, eventually, eventually_contains,
+};
 use serde_json::json;
 
 use self::wire::{Connection, block_port, expect_wire, unblock_ports};
@@ -28,6 +31,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             mixed::both_ports(with_wireguard(lab, "userspace")?)
         }),
         scenario("paths::a_failover_to_a_public_link_is_encrypted", 2, failover),
+        scenario("paths::vxlan_stays_off_the_public_link", 2, private_link_only),
+        scenario("paths::the_first_public_member_breaks_no_connection", 3, first_public_member),
         scenario("paths::a_host_behind_nat_sends_no_vxlan_to_a_trusted_range", 2, behind_nat),
         scenario("paths::raising_the_level_encrypts_public_paths", 2, upgrade::encrypts)
             .needs_release(Release::Previous),
@@ -177,6 +182,66 @@ fn failover(lab: &Lab) -> Result<()> {
     }
     expect_paths(h1, &["h2"], &[])?;
     shop.expect(lab, "link-up", false).context("back on the private link")
+}
+
+/// The hosts advertise only their private link, and have a public one with the default route.
+fn private_link_only(lab: &Lab) -> Result<()> {
+    let h1 = lab.host(1);
+    make_private_link(lab)?;
+    lab.hosts().iter().try_for_each(|host| host.configure("advertise", Some("eth1")))?;
+    lab.form_cluster_with(2, &[])?;
+    run(h1, "network create app")?.ok()?;
+    lab.converged()?;
+    let server = lab.host(2).run("app", "server", &echo("db", &["7"]))?;
+    let client = h1.run("app", "client", IDLE)?;
+    let connection = Connection::to_address(&client, server.v4(), 7)?;
+    connection.say("private-link")?;
+    eventually_contains("h1 knows the link of h2", TIMEOUT, "10.99.0.2", || {
+        Ok(std::fs::read_to_string(h1.data_dir().join("underlay"))?)
+    })?;
+    h1.expect_no_drift(TIMEOUT)?;
+
+    h1.namespace().ip(&["link", "set", "eth1", "down"])?;
+    let expect_silence = |marker: &str| {
+        let send =
+            format!("for n in 1 2 3 4 5; do echo {marker} >/dev/udp/{}/7; done", server.v4());
+        client.exec(&["bash", "-c", &send])?;
+        expect_wire(lab, marker, false)
+    };
+    expect_silence("link-down")?;
+    h1.kill_agent()?;
+    h1.start_agent(&[])?;
+    h1.expect_no_drift(TIMEOUT)?;
+    expect_silence("new-agent")?;
+    run(h1, "status")?.prints(&["through an untrusted interface"])?;
+
+    h1.namespace().ip(&["link", "set", "eth1", "up"])?;
+    connection.say("link-up")
+}
+
+/// Its join gives every network a second port, and a lower MTU.
+fn first_public_member(lab: &Lab) -> Result<()> {
+    let [h1, h3] = [1, 3].map(|number| lab.host(number));
+    lab.form_cluster_with(2, &["--trusted", "192.0.2.1,192.0.2.2"])?;
+    let shop = Shop::start(lab)?;
+    shop.expect(lab, "private", true)?;
+    h3.start_agent(&[])?;
+    thread::scope(|scope| {
+        let changes = scope.spawn(|| {
+            h3.join(h1)?;
+            expect_paths(h1, &["h2"], &["h3"])?;
+            h1.expect_no_drift(TIMEOUT)?;
+            run(h1, "node rm h3 --force")?.ok()?;
+            expect_paths(lab.host(2), &["h1"], &[])?;
+            lab.hosts()[..2].iter().try_for_each(|host| host.expect_no_drift(TIMEOUT))
+        });
+        while !changes.is_finished() {
+            shop.connections.iter().try_for_each(|connection| connection.say("meanwhile"))?;
+            thread::sleep(Duration::from_millis(10));
+        }
+        changes.join().expect("it does not panic")
+    })?;
+    shop.expect(lab, "private-again", true)
 }
 
 /// Both advertised addresses are trusted, but NAT hides that of host 2.

@@ -13,8 +13,7 @@ use crate::intent::{Ports, Underlay};
 use crate::names::{LINK_GROUP, TUNNEL};
 use crate::policies;
 
-/// Masquerading uses only ephemeral source ports, so it cannot take the port of a server on the
-/// host.
+/// The ephemeral source ports of outbound connections.
 const FREE_PORTS: &str = "32768-65535";
 
 /// Marks the segment with which a router or a host makes the server of a dead connection respond, and
@@ -183,17 +182,7 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
             ),
             (
                 "postrouting",
-                Chain::base(
-                    "type nat hook postrouting priority srcnat",
-                    [
-                        // Masquerade to ephemeral ports. A workload that kept its source port could
-                        // receive the traffic of a host server on that port.
-                        format!(
-                            "iifgroup {g} oifgroup != {g} meta l4proto {{ tcp, udp }} masquerade to :{FREE_PORTS}"
-                        ),
-                        format!("iifgroup {g} oifgroup != {g} masquerade"),
-                    ],
-                ),
+                Chain::base("type nat hook postrouting priority srcnat", masquerade(underlay)),
             ),
         ],
     );
@@ -204,8 +193,24 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
     rules
 }
 
+/// The source NAT of outbound traffic. It replaces source ports, because a workload that kept one
+/// could receive the traffic of a host server on that port.
+fn masquerade(underlay: &Underlay) -> Vec<String> {
+    let outbound = format!("iifgroup {LINK_GROUP} oifgroup != {LINK_GROUP}");
+    let mut rules = Vec::new();
+    if let Some(ports) = &underlay.privileged_ports {
+        let (first, last) = (ports.start(), ports.end());
+        rules.push(format!(
+            "{outbound} tcp sport < 1024 masquerade to :{first}-{last} fully-random"
+        ));
+    }
+    rules.push(format!("{outbound} meta l4proto {{ tcp, udp }} masquerade to :{FREE_PORTS}"));
+    rules.push(format!("{outbound} masquerade"));
+    rules
+}
+
 /// Drops plain VXLAN with an untrusted outer address, in both directions. While a private link is
-/// down, the default route would send its frames from a public address.
+/// down, the default route would send its frames from a public address, or through a public interface.
 fn confine_vxlan(rules: &mut Ruleset, trusted: &[IpNet]) {
     // Old versions of `nft` reject overlapping ranges.
     let trusted = IpNet::aggregate(&trusted.to_vec());
@@ -228,7 +233,17 @@ fn confine_vxlan(rules: &mut Ruleset, trusted: &[IpNet]) {
         .chains
         .entry("check_vxlan_source".into())
         .and_modify(|chain| chain.rules.insert(1, jump.clone()));
-    rules.chains.entry("check_vxlan_sender".into()).and_modify(|chain| chain.rules.push(jump));
+    let mut sender = vec![jump];
+    rules.counters.insert("untrusted_link".into());
+    rules.sets.insert("untrusted_links".into(), Set::from_spec("type ifname"));
+    for (ip, version) in [("ip", 4), ("ip6", 6)] {
+        let peers = format!("trusted_peers{version}");
+        sender.push(format!(
+            "{ip} daddr @{peers} oifname @untrusted_links counter name untrusted_link drop"
+        ));
+        rules.sets.insert(peers, Set::from_spec(format!("type ipv{version}_addr")));
+    }
+    rules.chains.entry("check_vxlan_sender".into()).and_modify(|chain| chain.rules.extend(sender));
 }
 
 /// Anti-spoofing rules for encrypted VXLAN, in the WireGuard namespace. WireGuard ties each source

@@ -10,6 +10,7 @@ pub(super) mod port_owners;
 pub(super) mod routing;
 pub(super) mod sysctl_files;
 pub(super) mod sysctls;
+pub(super) mod tcp_listeners;
 mod underlay_mtu;
 pub(super) mod underlay_routes;
 mod uplinks;

@@ -255,6 +255,8 @@ fn intent() -> impl Strategy<Value = Intent> {
         underlay: Underlay {
             address: underlay(own),
             vpn_peers: Default::default(),
+            trusted_routes: Default::default(),
+            privileged_ports: None,
             trusted: (own == 1).then(|| vec![underlay(own).into()]),
             gossip_port: 7947,
             ports: Ports { vxlan: port, wireguard: 7949, encrypted: 7950 },

@@ -26,8 +26,8 @@ pub struct InitArgs {
     /// [default: the agent's setting]
     #[arg(long, value_name = "IP|IFACE[:PORT]")]
     advertise: Option<Advertise>,
-    /// Address pool for IPv4 subnets, and the prefix length of each subnet [default:
-    /// 10.128.0.0/9,24, or another range if a route covers that one]
+    /// Address pool for IPv4 subnets, and the prefix length of each subnet: 20 in a pool of /12 or
+    /// larger, and otherwise 24 [default: 10.128.0.0/9, or another range if a route covers that one]
     #[arg(long, value_name = "CIDR[,PREFIX]")]
     pool: Option<Pool>,
     /// Where to write the recovery key [default: overlayd-recovery-CLUSTER.key in the home

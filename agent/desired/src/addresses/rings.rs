@@ -74,10 +74,16 @@ impl<'a> Rings<'a> {
         Self { state, grants }
     }
 
-    /// One ring; `None` if its network is unknown or has no such family.
+    /// One ring; `None` if it is not in use, or its network has no such family.
     pub fn space(&self, id: RingId) -> Option<Space> {
+        if !self.state.has_ring(id) {
+            return None;
+        }
         let genesis = &self.state.genesis;
-        let root = genesis.manager.id();
+        let root = match (id, self.state.settings.pool) {
+            (RingId::LaterPool(_), Some(pool)) => pool.owner,
+            _ => genesis.manager.id(),
+        };
         let grants = self.grants.get(&id).into_iter().flatten().copied();
         let bases = || {
             let of_ring = self.state.retired.bases.iter().filter(|(_, base)| base.ring == id);
@@ -105,10 +111,10 @@ impl<'a> Rings<'a> {
         };
         Some(match id {
             RingId::Vnis => numbers(Span::new(FIRST_VNI, LAST_VNI)?, BTreeSet::new()),
-            RingId::Subnets4 => numbers(
-                subnet::pool_space(genesis.pool4.into(), genesis.pool4_prefix)?,
-                BTreeSet::new(),
-            ),
+            RingId::Subnets4 | RingId::LaterPool(_) => {
+                let pool = self.state.pool();
+                numbers(subnet::pool_space(pool.net.into(), pool.prefix)?, BTreeSet::new())
+            }
             RingId::Subnets6 => numbers(
                 subnet::pool_space(genesis.ula.into(), ULA_PREFIX)?,
                 BTreeSet::from([UPLINK_SUBNET]),
@@ -140,7 +146,7 @@ impl<'a> Rings<'a> {
     pub fn all(&self) -> Vec<Space> {
         let mut networks: Vec<_> = self.state.networks.values().collect();
         networks.sort_by_key(|network| (&network.settings.name, network.id));
-        let numbers = MANAGER_RINGS.into_iter().filter_map(|id| self.space(id));
+        let numbers = manager_rings(self.state).into_iter().filter_map(|id| self.space(id));
         numbers.chain(networks.into_iter().flat_map(|n| self.of_network(n))).collect()
     }
 }
@@ -154,7 +160,9 @@ impl Space {
             RingId::Vnis => {
                 return state.vnis.union(&state.retired.vnis).map(|vni| u128::from(*vni)).collect();
             }
-            RingId::Subnets4 => (IpNet::from(state.genesis.pool4), state.genesis.pool4_prefix),
+            RingId::Subnets4 | RingId::LaterPool(_) => {
+                (IpNet::from(state.pool().net), state.pool().prefix)
+            }
             RingId::Subnets6 => (IpNet::from(state.genesis.ula), ULA_PREFIX),
             RingId::Addresses4(network) | RingId::Addresses6(network) => {
                 let own = state.endpoints.with(Tag::Node(network, node));
@@ -239,6 +247,11 @@ impl Space {
     }
 }
 
+/// The rings that only managers allocate from.
+pub fn manager_rings(state: &ClusterState) -> [RingId; 3] {
+    [RingId::Vnis, state.pool().ring, RingId::Subnets6]
+}
+
 /// The address rings of a network with their subnets, IPv4 first.
 pub fn families(network: &Network) -> impl Iterator<Item = (RingId, IpNet)> {
     let v4 = network.body.subnet4.map(|net| (RingId::Addresses4(network.id), net.into()));
@@ -254,7 +267,7 @@ pub fn label(state: &ClusterState, ring: RingId) -> String {
     };
     match ring {
         RingId::Vnis => "vnis".into(),
-        RingId::Subnets4 => "subnets4".into(),
+        RingId::Subnets4 | RingId::LaterPool(_) => "subnets4".into(),
         RingId::Subnets6 => "subnets6".into(),
         RingId::Addresses4(network) => format!("{}/4", name(network)),
         RingId::Addresses6(network) => format!("{}/6", name(network)),
@@ -266,7 +279,7 @@ pub fn address_of(endpoint: &gossip::Endpoint, ring: RingId) -> Option<IpAddr> {
     match ring {
         RingId::Addresses4(_) => endpoint.body.ipv4.map(IpAddr::from),
         RingId::Addresses6(_) => endpoint.body.ipv6.map(IpAddr::from),
-        RingId::Vnis | RingId::Subnets4 | RingId::Subnets6 => None,
+        RingId::Vnis | RingId::Subnets4 | RingId::Subnets6 | RingId::LaterPool(_) => None,
     }
 }
 
@@ -294,8 +307,6 @@ fn to_ipam(id: &Hash, grant: &RangeGrantBody, epoch: u64) -> Option<Grant> {
 
 /// The epoch of reclaimed grants. No node signs grants in it, and the lowest epoch wins a conflict.
 pub const RECLAIMED: u64 = 0;
-/// The rings that only managers allocate from.
-pub const MANAGER_RINGS: [RingId; 3] = [RingId::Vnis, RingId::Subnets4, RingId::Subnets6];
 /// Prefix length of a network's IPv6 subnet.
 pub const ULA_PREFIX: u8 = 64;
 /// The index of the /64 that uplink addresses are taken from.

@@ -43,6 +43,11 @@ pub fn sample_tables() -> Vec<(String, Family, Table)> {
         underlay: Underlay {
             address: HOSTS[0].into(),
             vpn_peers: [(HOSTS[1].into(), "wg0".into())].into(),
+            trusted_routes: overlay::TrustedRoutes {
+                peers: [HOSTS[1].into()].into(),
+                untrusted_links: ["eth0".into()].into(),
+            },
+            privileged_ports: Some(crate::source_ports::CANDIDATES),
             trusted: Some(types::PRIVATE_RANGES.into()),
             gossip_port: 7947,
             ports: Ports { vxlan: 7948, wireguard: 7949, encrypted: 7950 },

@@ -70,7 +70,7 @@ impl Planner<'_> {
                     let has_ipv4 =
                         request.networks.iter().any(|n| n.name == *name && n.ipv4 != Some(false));
                     // The network, gateway and broadcast addresses are reserved.
-                    let size = 1u128 << 32u8.saturating_sub(state.genesis.pool4_prefix);
+                    let size = 1u128 << 32u8.saturating_sub(state.pool().prefix);
                     (name, has_ipv4.then(|| size.saturating_sub(3)))
                 }
             };

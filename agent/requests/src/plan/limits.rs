@@ -166,7 +166,7 @@ impl Plan {
                 // An overlay network gets the subnets that it does not state from the pools.
                 let overlay = request.filter(|request| !check::is_physical(request));
                 let pooled = overlay.filter(|request| request.ipv4 != Some(false));
-                let pooled = pooled.map(|_| state.genesis.pool4_prefix);
+                let pooled = pooled.map(|_| state.pool().prefix);
                 Families {
                     name,
                     ipv4_prefix: stated.map(|subnet| subnet.prefix_len()).or(pooled),

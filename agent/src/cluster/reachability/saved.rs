@@ -1,9 +1,8 @@
 //! The file in the run directory that passes the unreachable peers on to the next agent.
 //!
-//! A line is `NODE` for a peer that is unreachable on every network, or `NODE NETWORK`. Agents skip
-//! lines that they cannot parse.
+//! A line is `NODE` for a peer that is unreachable on every network, `NODE NETWORK`, or
+//! `hub NODE`. Agents skip lines that they cannot parse.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::{fs, io};
 
@@ -19,6 +18,8 @@ pub(crate) fn recall(run_dir: &Path) -> Unreachable {
     for line in fs::read_to_string(run_dir.join(FILE)).unwrap_or_default().lines() {
         if let Ok(node) = line.parse::<NodeId>() {
             saved.nodes.insert(node);
+        } else if let Some(node) = line.strip_prefix("hub ") {
+            saved.hubs.extend(node.parse::<NodeId>());
         } else if let Some((node, network)) = line.split_once(' ')
             && let (Ok(node), Ok(network)) = (node.parse::<NodeId>(), network.parse::<NetworkId>())
         {
@@ -32,15 +33,13 @@ pub(crate) fn recall(run_dir: &Path) -> Unreachable {
 ///
 /// # Errors
 /// The file cannot be written.
-pub(super) fn save(
-    run_dir: &Path,
-    nodes: &BTreeSet<NodeId>,
-    networks: &BTreeMap<NodeId, BTreeSet<NetworkId>>,
-) -> io::Result<()> {
+pub(super) fn save(run_dir: &Path, unreachable: &Unreachable) -> io::Result<()> {
+    let Unreachable { nodes, networks, hubs, .. } = unreachable;
     let mut text: String = nodes.iter().map(|node| format!("{node}\n")).collect();
     for (node, networks) in networks {
         text.extend(networks.iter().map(|network| format!("{node} {network}\n")));
     }
+    text.extend(hubs.iter().map(|node| format!("hub {node}\n")));
     write_whole(&run_dir.join(FILE), text.as_bytes())
 }
 
@@ -59,10 +58,11 @@ mod tests {
         let unreachable = Unreachable {
             nodes: [cluster.node(1)].into(),
             networks: [(cluster.node(2), [app].into())].into(),
+            hubs: [cluster.node(0)].into(),
             ..Unreachable::default()
         };
         let dir = tempfile::Builder::new().prefix("ovt-").tempdir().expect("a directory");
-        save(dir.path(), &unreachable.nodes, &unreachable.networks).expect("written");
+        save(dir.path(), &unreachable).expect("written");
         assert_eq!(recall(dir.path()), unreachable);
     }
 }

@@ -43,7 +43,10 @@ pub(super) fn find(state: &ClusterState, intent: &Intent, probes: &ProbeReport) 
             // The same holds after a failover to an untrusted link.
             if let Some(trusted) = &intent.underlay.trusted {
                 let is_trusted = |source| trusted.iter().any(|range| range.contains(&source));
-                host.routes.retain(|_, route| is_trusted(route.source));
+                host.routes.retain(|vtep, route| {
+                    is_trusted(route.source)
+                        && intent.underlay.trusted_routes.allows(*vtep, &route.device.name)
+                });
             }
             UsablePeers { nodes, ..usable(&vteps, &host) }
         }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use api::types::{HubStatus, Problem, Status, Tunnel};
 use codes::ProblemCode;
-use gossip::{ClusterState, Hub};
+use gossip::ClusterState;
 use keeper::client;
 
 use super::problem::problem;
@@ -21,16 +21,18 @@ pub(super) async fn report(
     may_ask_keeper: bool,
 ) {
     let state = joined.state();
-    let Some(hub) = state.hub.as_ref() else {
-        if let Some(setting) = state.settings.hub {
-            let name = state.node_name(setting.node);
-            let message = format!("the hub {name} relays nothing, because it is not a manager");
-            let hint = "name a manager with overlayd cluster set hub=NODE, or set hub=none";
-            status.problems.push(problem(ProblemCode::HubUnreachable, message, hint));
-        }
-        return;
-    };
-    let name = state.node_name(hub.node);
+    for node in state.settings.hubs().filter(|node| !state.is_manager(*node)) {
+        let name = state.node_name(node);
+        let message = format!("the hub {name} relays nothing, because it is not a manager");
+        let hint = "name a manager with overlayd cluster set hub=NODE, or set hub=none";
+        let code =
+            if state.hub.is_some() { ProblemCode::HubDown } else { ProblemCode::HubUnreachable };
+        status.problems.push(problem(code, message, hint));
+    }
+    let Some(hub) = state.hub.as_ref() else { return };
+    let down = joined.host.unreachable.borrow().hubs.clone();
+    let active = hub.active(&down);
+    let name = state.node_name(active);
     let mut relayed = state.node_names(joined.relayed_peers());
     if state.has_untrusted_paths {
         // A tunnel follows a peer that sends directly from behind NAT.
@@ -39,7 +41,15 @@ pub(super) async fn report(
             tunnels.filter(|tunnel| is_direct(&state, tunnel)).map(|tunnel| &tunnel.node).collect();
         relayed.retain(|name| !direct.contains(name));
     }
-    status.hub = Some(HubStatus { node: name.clone(), port: hub.port, relayed });
+    let nodes = hub.nodes.iter().map(|node| state.node_name(*node)).collect();
+    status.hub = Some(HubStatus { node: name.clone(), nodes, port: hub.port, relayed });
+
+    let code =
+        if down.contains(&active) { ProblemCode::HubUnreachable } else { ProblemCode::HubDown };
+    for name in state.node_names(down) {
+        let message = format!("the hub {name} does not respond on its link to this host");
+        status.problems.push(problem(code, message, &check_hint(&name, hub.port)));
+    }
 
     let listen = agent.config.listen_address(joined.advertise.ip()).ip();
     if !listen.is_unspecified() {
@@ -49,9 +59,9 @@ pub(super) async fn report(
         let hint = "remove the address from the setting listen, and restart the agent";
         status.problems.push(problem(ProblemCode::HubUnreachable, message, hint));
     }
-    if hub.node != joined.id && has_session(agent, may_ask_keeper).await == Some(false) {
+    if !hub.includes(joined.id) && has_session(agent, may_ask_keeper).await == Some(false) {
         let message = format!("this host has no WireGuard session with the hub {name}");
-        status.problems.push(unreachable(&state, hub, message));
+        status.problems.push(unreachable(&name, hub.port, message));
     }
 }
 
@@ -61,11 +71,12 @@ fn is_direct(state: &ClusterState, tunnel: &Tunnel) -> bool {
 }
 
 /// The problem of a path through the hub that does not work.
-pub(super) fn unreachable(state: &ClusterState, hub: &Hub, message: String) -> Problem {
-    let name = state.node_name(hub.node);
-    let port = hub.port;
-    let hint = format!("check that {name} is up, and that all hosts can reach its UDP port {port}");
-    problem(ProblemCode::HubUnreachable, message, &hint)
+pub(super) fn unreachable(hub: &str, port: u16, message: String) -> Problem {
+    problem(ProblemCode::HubUnreachable, message, &check_hint(hub, port))
+}
+
+fn check_hint(hub: &str, port: u16) -> String {
+    format!("check that {hub} is up, and that all hosts can reach its UDP port {port}")
 }
 
 /// Whether the link has had a recent handshake; `None` if it cannot be read.

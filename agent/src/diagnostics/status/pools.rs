@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use api::types::Problem;
 use codes::ProblemCode;
 use desired::addresses::{Rings, Space, address_of, stated_vips};
-use gossip::{ClusterState, Network, NodeId, RingId};
+use gossip::{ClusterState, Network, NodeId};
 
 use super::problem::problem;
 
@@ -32,16 +32,16 @@ pub(super) fn problems(state: &ClusterState, own: NodeId) -> Vec<Problem> {
         }
     }
     if let Some(usage) =
-        rings.space(RingId::Subnets4).and_then(|space| usage(&space, space.used(state, own)))
+        rings.space(state.pool().ring).and_then(|space| usage(&space, space.used(state, own)))
     {
         let message = format!(
             "networks use {usage} subnets in the pool {}: when none is free, new networks need --subnet",
-            state.genesis.pool4
+            state.pool().net
         );
         problems.push(problem(
             ProblemCode::PoolFull,
             message,
-            "remove unused networks: overlayd network ls",
+            "remove unused networks, or choose another pool with overlayd cluster set pool=CIDR",
         ));
     }
     problems

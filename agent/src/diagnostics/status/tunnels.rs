@@ -44,10 +44,11 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
         let is_relayed = relayed.contains(id);
         let is_hidden = member.address.or(member.direct).is_none();
         if let Some(hub) = state.hub.as_ref().filter(|_| is_relayed) {
-            let via = state.node_name(hub.node);
+            let via = hub.between([joined.id, *id], &joined.host.unreachable.borrow().hubs);
+            let via = state.node_name(via);
             let message = format!("no traffic passes between {own} and {other} via {via}");
             let subject = format!("node/{}", state.node_name(*id));
-            problems.push(super::hub::unreachable(state, hub, message).subject(subject));
+            problems.push(super::hub::unreachable(&via, hub.port, message).subject(subject));
             down.clear();
         } else if !down.is_empty() && member.last_heard.is_none() {
             let message = format!(

@@ -219,6 +219,9 @@ pub(crate) struct HostFacts {
     /// The peers whose tunnels pass through the hub.
     #[serde(default)]
     pub(super) relayed: BTreeSet<NodeId>,
+    /// The hubs that this host does not use, because their link is down.
+    #[serde(default)]
+    pub(super) down_hubs: BTreeSet<NodeId>,
     /// The peers that get WireGuard even on a network that is not encrypted.
     #[serde(default)]
     pub(super) untrusted: BTreeSet<NodeId>,

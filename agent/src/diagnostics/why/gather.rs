@@ -143,6 +143,7 @@ pub(crate) async fn host_facts(agent: &Agent, joined: &Joined, query: &HostQuery
         wireguard_is_stopped,
         avoided: peers().filter(is_avoided).collect(),
         relayed: peers().filter(|peer| relayed.contains(peer)).collect(),
+        down_hubs: unreachable.hubs.clone(),
         untrusted: peers().filter(|peer| !plain.contains(*peer)).collect(),
         forward_drops: forward_drops(agent),
         input_drop,

@@ -46,8 +46,8 @@ pub struct AddArgs {
     /// Name of the new cluster
     #[arg(long, requires = "init")]
     name: Option<String>,
-    /// Address pool of the new cluster, and the prefix length of each subnet [default:
-    /// 10.128.0.0/9,24, or another range if a route covers that one]
+    /// Address pool of the new cluster, and the prefix length of each subnet: 20 in a pool of /12 or
+    /// larger, and otherwise 24 [default: 10.128.0.0/9, or another range if a route covers that one]
     #[arg(long, value_name = "CIDR[,PREFIX]", requires = "init")]
     pool: Option<String>,
     /// Underlay ranges within which the new cluster does not encrypt traffic, comma-separated: private,

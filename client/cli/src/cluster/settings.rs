@@ -20,8 +20,10 @@ pub enum ClusterCommand {
         /// replaces the worker permissions: networks=NUMBER (own that many networks each), serve
         /// (run backends of other nodes' services that list no nodes), services (create services),
         /// ports (publish ports on all nodes), names (assign DNS names with a dot), discovery
-        /// (define proxy routes with their own labels); or nothing. `hub=NODE[:PORT]` makes a manager
-        /// relay between hosts that have no direct path, as behind NAT; `hub=none` ends that
+        /// (define proxy routes with their own labels); or nothing. `hub=NODE[,NODE][:PORT]` makes a
+        /// manager relay between hosts that have no direct path, as behind NAT, and a second one take
+        /// over if it fails; `hub=none` ends that. `pool=CIDR[,PREFIX]` sets the range and the prefix
+        /// length of new networks' IPv4 subnets
         #[arg(value_name = "SETTING=VALUE", value_parser = parse_setting)]
         setting: SettingsRequest,
     },
@@ -98,20 +100,34 @@ async fn set(client: &Client, setting: SettingsRequest, io: &mut Io<'_>) -> anyh
     if let Some(hub) = setting.hub {
         report_hub(client, &hub, io).await?;
     }
+    if setting.pool.is_some() {
+        report_pool(client, io).await?;
+    }
     Ok(0)
 }
+
+/// Reads the pool back, because an older agent ignores the setting.
+async fn report_pool(client: &Client, io: &mut Io<'_>) -> anyhow::Result<()> {
+    let Some(pool) = client.status().await?.cluster.and_then(|cluster| cluster.pool) else {
+        return Err(Failure::new("this agent cannot change the pool").hint(UPGRADE_HINT).into());
+    };
+    io.answer(&format!("pool={pool}\n"))?;
+    io.explain("Existing networks keep their subnets.\n")
+}
+
+const UPGRADE_HINT: &str = "upgrade overlayd on all hosts, and run overlayd cluster raise-level";
 
 /// Reads the hub back, because an older agent ignores the setting.
 async fn report_hub(client: &Client, requested_hub: &str, io: &mut Io<'_>) -> anyhow::Result<()> {
     match client.status().await?.hub {
-        Some(HubStatus { node, port, .. }) => {
-            io.answer(&format!("hub={node}\n"))?;
-            io.explain(&format!("All hosts must be able to reach UDP port {port} of {node}.\n"))
+        Some(HubStatus { node, nodes, port, .. }) => {
+            let nodes = if nodes.is_empty() { vec![node] } else { nodes };
+            io.answer(&format!("hub={}\n", nodes.join(",")))?;
+            let nodes = nodes.join(" and ");
+            io.explain(&format!("All hosts must be able to reach UDP port {port} of {nodes}.\n"))
         }
         None if requested_hub == "none" => io.answer("hub=none\n"),
-        None => Err(Failure::new("this agent does not support a hub")
-            .hint("upgrade overlayd on all hosts, and run overlayd cluster raise-level")
-            .into()),
+        None => Err(Failure::new("this agent does not support a hub").hint(UPGRADE_HINT).into()),
     }
 }
 
@@ -134,7 +150,10 @@ fn parse_setting(text: &str) -> Result<SettingsRequest, String> {
         Some(("hub", value)) => {
             Ok(SettingsRequest { hub: Some(value.into()), ..SettingsRequest::default() })
         }
-        _ => Err("unknown setting; use encrypted=BOOL, hub=NODE, trusted=LIST or workers-may=LIST"
+        Some(("pool", value)) => {
+            Ok(SettingsRequest { pool: Some(value.into()), ..SettingsRequest::default() })
+        }
+        _ => Err("unknown setting; use encrypted=BOOL, hub=NODE, pool=CIDR, trusted=LIST or workers-may=LIST"
             .into()),
     }
 }

@@ -23,6 +23,7 @@ pub(super) fn describe(reason: &str, frames: u64) -> String {
         "leaves_internal" => "from an internal network to the outside",
         "not_a_router" => "that this host was asked to route for other machines",
         "not_for_the_hub" => "that the link to the hub must not carry",
+        "untrusted_link" => "of VXLAN that would have left through an untrusted interface",
         "outside_vpn" => "of VXLAN that would have left outside the VPN of their peer",
         "source_mac" => "from a container with a MAC address that is not its own",
         "ip4_source" | "ip6_source" | "forged_source" => {

@@ -143,6 +143,9 @@ fn render(status: &Status) -> String {
         }
         if let Some(hub) = &status.hub {
             fields.field("hub", format!("{}, UDP port {}", hub.node, hub.port));
+            if hub.nodes.len() > 1 {
+                fields.field("", format!("in order of preference: {}", hub.nodes.join(", ")));
+            }
             if !hub.relayed.is_empty() {
                 fields.field("", format!("via {}: {}", hub.node, api::text::some_of(&hub.relayed)));
             }

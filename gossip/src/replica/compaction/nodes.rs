@@ -120,7 +120,7 @@ fn needed_by_rings(state: &ClusterState) -> BTreeSet<NodeId> {
     let signed = state.range_grants.values().map(|grant| &grant.signed.grant);
     let mut children: BTreeMap<Option<Hash>, Vec<&RangeGrantBody>> = BTreeMap::new();
     for grant in signed.chain(state.reclaimed.values()) {
-        if grant.ring.network().is_none_or(|network| state.networks.contains_key(&network)) {
+        if state.has_ring(grant.ring) {
             children.entry(grant.parent).or_default().push(grant);
         }
     }

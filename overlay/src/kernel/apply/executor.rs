@@ -366,7 +366,7 @@ impl Pass<'_> {
         }
         let LinkKind::Wireguard(wanted) = &link.kind else { return Ok(()) };
         let change = WireguardChange::between(&Wireguard::default(), wanted);
-        change_wireguard(&netns, name, change).await
+        change_wireguard(self.kernel, &netns, name, change).await
     }
 
     async fn add_pair(&mut self, near: &End, far: &End) -> Result<(), ApplyError> {
@@ -397,7 +397,7 @@ impl Pass<'_> {
         }
         if let Some(change) = change.wireguard.clone() {
             let netns = self.open[ns].0.try_clone()?;
-            change_wireguard(&netns, name, change).await?;
+            change_wireguard(self.kernel, &netns, name, change).await?;
         }
         let (_, client) = self.socket(ns).await?;
         let master = match &change.master {
@@ -424,12 +424,18 @@ impl Pass<'_> {
 }
 
 async fn change_wireguard(
+    kernel: &Kernel,
     netns: &Netns,
     name: &str,
     change: WireguardChange,
 ) -> Result<(), ApplyError> {
-    let name = name.to_owned();
-    Ok(netns.spawn(move || wireguard::change_here(&name, &change)).await??)
+    let device = name.to_owned();
+    let apply = move || wireguard::change_here(&device, &change).map(|()| change);
+    let change = netns.spawn(apply).await??;
+    if name == crate::names::WIREGUARD {
+        kernel.inner.tunnel_endpoints.lock().record(&change);
+    }
+    Ok(())
 }
 
 async fn wireguard_port(netns: &Netns, name: &str) -> Result<u16, ApplyError> {

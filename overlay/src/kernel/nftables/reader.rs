@@ -460,6 +460,8 @@ mod tests {
         let underlay = Underlay {
             address: [192, 0, 2, 1].into(),
             vpn_peers: Default::default(),
+            trusted_routes: Default::default(),
+            privileged_ports: None,
             trusted: None,
             gossip_port: 7947,
             ports: Ports { vxlan: 7948, wireguard: 7949, encrypted: 7950 },

@@ -190,7 +190,10 @@ impl Kernel {
                 }
                 Err(source) => return Err(ObserveError::Open { ns: key.to_string(), source }),
             };
-            let wanted = desired.namespaces.get(key).cloned();
+            let mut wanted = desired.namespaces.get(key).cloned();
+            if *key == NetnsKey::Tunnels {
+                wanted = wanted.map(|tunnels| self.inner.tunnel_endpoints.lock().restore(tunnels));
+            }
             match namespace(key, &ns, wanted, &self.inner.writers).await {
                 Ok(NamespaceDump { seen, raw, neighbours, addresses: found }) => {
                     if let (NetnsKey::Sandbox(name), Some(found)) = (key, found) {

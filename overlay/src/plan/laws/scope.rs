@@ -119,6 +119,8 @@ fn sandboxes_with_the_same_table_share_one_change_of_it() {
             underlay: Underlay {
                 address: underlay(1),
                 vpn_peers: Default::default(),
+                trusted_routes: Default::default(),
+                privileged_ports: None,
                 trusted: None,
                 gossip_port: 7947,
                 ports,

@@ -15,7 +15,10 @@ pub(super) fn settings(old: &Settings, new: &Settings) -> String {
     join([
         transition("workers may", old.workers_may, new.workers_may),
         transition("encrypted by default", old.encrypted, new.encrypted),
-        changed(&[("hub", old.hub != new.hub)]),
+        changed(&[
+            ("hub", (old.hub, old.second_hub) != (new.hub, new.second_hub)),
+            ("pool", old.pool != new.pool),
+        ]),
     ])
 }
 

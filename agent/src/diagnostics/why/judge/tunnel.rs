@@ -85,8 +85,10 @@ impl Judge<'_> {
         let is_direct = transport == Transport::Wireguard
             && self.facts.host(peer).is_ok_and(|host| !host.relayed.contains(&origin));
         let hub = self.state.hub.as_ref().filter(|_| is_relayed && !is_direct);
-        let via =
-            hub.map_or_else(String::new, |hub| format!(" via {}", self.state.node_name(hub.node)));
+        let hub = hub.zip(self.facts.host(origin).ok()).map(|(hub, host)| {
+            (self.state.node_name(hub.between([origin, peer], &host.down_hubs)), hub.port)
+        });
+        let via = hub.as_ref().map_or_else(String::new, |(name, _)| format!(" via {name}"));
         let Some(micros) = near.micros else {
             let is_stopped =
                 |node: &NodeId| self.facts.host(*node).is_ok_and(|host| host.wireguard_is_stopped);
@@ -100,10 +102,8 @@ impl Judge<'_> {
             let lost = direction(|facts| facts.received_small);
             let message = format!("packets to UDP port {port} are lost {lost}{via}");
             let hint = match hub {
-                Some(hub) => format!(
-                    "Check that {} is up, and that both hosts can reach its UDP port {}.",
-                    self.state.node_name(hub.node),
-                    hub.port
+                Some((hub, port)) => format!(
+                    "Check that {hub} is up, and that both hosts can reach its UDP port {port}."
                 ),
                 None => format!(
                     "Allow UDP port {port} {lost}, in the hosts' firewalls and any between them."

@@ -67,7 +67,7 @@ pub(crate) async fn empty(
     Ok(())
 }
 
-/// Fails with `refusal` if `node` is the hub, or the last egress host of a network.
+/// Fails with `refusal` if `node` is a hub, or the last egress host of a network.
 async fn check_forwards_nothing(
     client: &Client,
     node: &Node,
@@ -75,7 +75,17 @@ async fn check_forwards_nothing(
 ) -> anyhow::Result<()> {
     let mut causes = Vec::new();
     let mut steps = Vec::new();
-    if client.status().await?.hub.is_some_and(|hub| hub.node == node.name) {
+    let hub = client.status().await?.hub;
+    if let Some(hub) = hub.as_ref().filter(|hub| hub.nodes.len() > 1) {
+        if hub.nodes.contains(&node.name) {
+            causes.push("it is one of the two hubs".to_owned());
+            let others = hub.nodes.iter().filter(|other| **other != node.name);
+            let port = hub.port;
+            steps.extend(
+                others.map(|other| format!("run `overlayd cluster set hub={other}:{port}`")),
+            );
+        }
+    } else if hub.is_some_and(|hub| hub.node == node.name) {
         causes.push("it is the hub".to_owned());
         steps.push(
             "choose another manager with `overlayd cluster set hub=NODE`, or use `hub=none` if no \

@@ -1,22 +1,31 @@
-//! Chooses the address pool of a new cluster. Subnets avoid the host's routes, so a route that covers
-//! the whole pool would leave none.
+//! Chooses the pool that IPv4 subnets are taken from. Subnets avoid the host's routes, so a route
+//! that covers the whole pool would leave none.
 
 use api::error::Failure;
 use codes::ErrorCode;
 use ipam::subnet::Pool;
 use ipnet::IpNet;
+use overlay::kernel::current_netns::foreign_routes;
+use tokio::task::spawn_blocking;
 
-/// The requested pool, or else the first default that `routes` do not cover.
+/// The requested pool, or else the first default that this host's routes do not cover.
 ///
 /// # Errors
-/// The routes cover the requested pool, or all defaults.
-pub(super) fn choose(requested: Option<Pool>, routes: &[IpNet]) -> Result<Pool, Failure> {
+/// The text is invalid, or the routes cover the requested pool or all defaults.
+pub(crate) async fn choose(requested: Option<&str>) -> Result<Pool, Failure> {
+    let requested = requested.map(str::parse::<Pool>).transpose();
+    let requested = requested.map_err(|error| Failure::bad_request(ErrorCode::BadPool, error))?;
+    let routes = || Vec::from_iter(foreign_routes().map(|route| route.destination));
+    choose_among(requested, &spawn_blocking(routes).await.expect("it does not panic"))
+}
+
+fn choose_among(requested: Option<Pool>, routes: &[IpNet]) -> Result<Pool, Failure> {
     let routes = IpNet::aggregate(&routes.to_vec());
     let covering =
         |pool: &Pool| routes.iter().find(|route| route.contains(&IpNet::from(pool.net())));
     let refuse = |message: String| {
         Failure::bad_request(ErrorCode::BadPool, message)
-            .hint("give --pool a private range that is not in `ip route`")
+            .hint("give --pool or pool= a private range that is not in `ip route`")
     };
     if let Some(pool) = requested {
         if let Some(route) = covering(&pool) {
@@ -36,22 +45,21 @@ const DEFAULTS: [&str; 3] = ["10.128.0.0/9", "172.16.0.0/16", "198.18.0.0/15"];
 
 #[cfg(test)]
 mod tests {
-    use gossip::NodeKey;
-    use gossip::genesis::GenesisParams;
-
     use super::*;
 
     fn chosen(requested: Option<&str>, routes: &[&str]) -> Result<String, String> {
         let routes: Vec<_> = routes.iter().map(|route| route.parse().expect("a route")).collect();
         let requested = requested.map(|pool| pool.parse().expect("a pool"));
-        choose(requested, &routes).map(|pool| pool.to_string()).map_err(|error| error.to_string())
+        choose_among(requested, &routes)
+            .map(|pool| pool.to_string())
+            .map_err(|error| error.to_string())
     }
 
     #[test]
     fn the_first_default_with_a_free_part_is_chosen() {
         for (routes, pool) in [
-            (&[][..], "10.128.0.0/9,24"),
-            (&["10.128.0.0/10"], "10.128.0.0/9,24"),
+            (&[][..], "10.128.0.0/9,20"),
+            (&["10.128.0.0/10"], "10.128.0.0/9,20"),
             (&["10.0.0.0/8"], "172.16.0.0/16,24"),
             (&["10.128.0.0/10", "10.192.0.0/10"], "172.16.0.0/16,24"),
             (&["10.0.0.0/8", "172.16.0.0/12"], "198.18.0.0/15,24"),
@@ -59,13 +67,6 @@ mod tests {
             assert_eq!(chosen(None, routes).as_deref(), Ok(pool), "{routes:?}");
         }
         assert!(chosen(None, &DEFAULTS).is_err_and(|error| error.contains("all default pools")));
-    }
-
-    #[test]
-    fn the_first_default_is_the_pool_of_a_default_genesis() {
-        let params = GenesisParams::new("lab", NodeKey::from_seed([9; 32]).public(), [0; 32]);
-        let pool: Pool = DEFAULTS[0].parse().expect("a pool");
-        assert_eq!((pool.net(), pool.prefix()), (params.pool4, params.pool4_prefix));
     }
 
     #[test]
