@@ -79,7 +79,7 @@ pub struct TrustedRoutes {
     /// The addresses that this host has reached through an interface that is not untrusted. Others
     /// may use any interface, as they do with policy-based IPsec.
     pub peers: BTreeSet<IpAddr>,
-    /// The interfaces that have only untrusted addresses.
+    /// The interfaces with an untrusted address, except those of the advertised trusted ones.
     pub untrusted_links: BTreeSet<String>,
 }
 

@@ -663,9 +663,9 @@ mod tests {
         assert_eq!(taken.subnet4, "10.128.16.0/20".parse().ok());
 
         cluster.state.settings.pool = Some(gossip::PoolSetting { owner: cluster.node(1), ..pool });
-        let ring = cluster.state.pool().ring;
+        let later = cluster.state.pool().ring;
         let short = numbers(&cluster, &request);
-        assert!(matches!(short, Err(AllocationFailure::Short { ring: of, .. }) if of == ring));
+        assert!(matches!(short, Err(AllocationFailure::Short { ring, .. }) if ring == later));
     }
 
     #[test]

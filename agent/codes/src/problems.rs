@@ -186,8 +186,8 @@ catalogue! {
         "Find the process that uses the address with `ss -lunp`, or change `dns.listen`. Containers are not affected.";
     HubDown = "hub_down", Warning,
         "One of two hubs does not relay for this host",
-        "The other hub relays meanwhile. Check that this one is up and a manager, and that all hosts can reach its UDP port (7951 by \
-         default).";
+        "The other hub relays meanwhile. Check that this one is up and a manager, that all hosts can reach its UDP port (7951 by \
+         default), and that it responds to pings on `ov-hub`.";
     HubUnreachable = "hub_unreachable", Error,
         "Traffic does not pass through the hub",
         "Check that the hub is up, and that all hosts can reach its UDP port (7951 by default). Another manager can take over: \

@@ -23,7 +23,7 @@ pub(super) fn link(inputs: &Inputs) -> Option<(HubLink, Option<Tunnels>)> {
     let subnet = state.relay_subnet();
     let peers = peers(inputs, hub);
     let is_hub = hub.includes(local.id);
-    // A hub is no peer of its own, so it gives the subnet to none.
+    // A hub names itself, so that none of its peers gets the whole subnet.
     let gateway = if is_hub { local.id } else { hub.active(&inputs.unreachable.hubs) };
     let is_direct = |(node, relay): &(&NodeId, &IpAddr)| {
         inputs.peers.contains_key(*node) && tunnels::endpoint(inputs, **node) != Some(**relay)

@@ -113,12 +113,16 @@ pub fn has_plain_port(state: &ClusterState, network: &Network, node: NodeId) -> 
     !network.is_encrypted() && (!state.has_untrusted_paths || has_trusted_address())
 }
 
-/// The interfaces whose addresses of the underlay's IP family are all untrusted.
+/// The interfaces that have an untrusted address of the underlay's IP family, and no trusted one that
+/// this host advertises. A cloud's public interface often has a private address too.
 pub fn untrusted_links(state: &ClusterState, local: &LocalNode) -> BTreeSet<String> {
+    let mut own = advertised(state, local.id);
+    own.push(local.underlay);
+    own.retain(|at| state.is_trusted(*at));
     let is_underlay = |at: &&IpAddr| at.is_ipv4() == local.underlay.is_ipv4() && !at.is_loopback();
     let is_untrusted = |(_, addresses): &(&String, &BTreeSet<IpAddr>)| {
-        let mut addresses = addresses.iter().filter(is_underlay).peekable();
-        addresses.peek().is_some() && addresses.all(|at| !state.is_trusted(*at))
+        addresses.iter().filter(is_underlay).any(|at| !state.is_trusted(*at))
+            && !own.iter().any(|at| addresses.contains(at))
     };
     local.interfaces.iter().filter(is_untrusted).map(|(name, _)| name.clone()).collect()
 }

@@ -139,10 +139,10 @@ impl Joined {
         relayed.map(|(id, _)| *id).filter(|id| !direct.contains(id)).collect()
     }
 
-    /// The hub whose link connects two members, if the cluster has one.
-    pub(crate) fn hub_between(&self, pair: [NodeId; 2]) -> Option<NodeId> {
+    /// The hub whose link connects this host to `peer`, if the cluster has one.
+    pub(crate) fn hub_to(&self, peer: NodeId) -> Option<NodeId> {
         let state = self.state();
-        Some(state.hub.as_ref()?.between(pair, &self.host.unreachable.borrow().hubs))
+        Some(state.hub.as_ref()?.between([self.id, peer], &self.host.unreachable.borrow().hubs))
     }
 
     /// Whether this node may write cluster-wide records.

@@ -85,10 +85,7 @@ pub(crate) fn describe(
         labels: state.node_labels.get(&id).map(|record| record.labels.clone()).unwrap_or_default(),
         drained: state.drained.contains(&id),
         relay_address: state.relay_address(id).map(|relay| relay.ip().to_string()),
-        via: joined
-            .hub_between([joined.id, id])
-            .filter(|_| is_relayed)
-            .map(|hub| state.node_name(hub)),
+        via: joined.hub_to(id).filter(|_| is_relayed).map(|hub| state.node_name(hub)),
     }
 }
 

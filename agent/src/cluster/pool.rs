@@ -8,14 +8,19 @@ use ipnet::IpNet;
 use overlay::kernel::current_netns::foreign_routes;
 use tokio::task::spawn_blocking;
 
-/// The requested pool, or else the first default that this host's routes do not cover.
+/// The requested pool, or else the first default that this host's routes and `other_routes` do not
+/// cover.
 ///
 /// # Errors
 /// The text is invalid, or the routes cover the requested pool or all defaults.
-pub(crate) async fn choose(requested: Option<&str>) -> Result<Pool, Failure> {
+pub(crate) async fn choose(
+    requested: Option<&str>,
+    other_routes: Vec<IpNet>,
+) -> Result<Pool, Failure> {
     let requested = requested.map(str::parse::<Pool>).transpose();
     let requested = requested.map_err(|error| Failure::bad_request(ErrorCode::BadPool, error))?;
-    let routes = || Vec::from_iter(foreign_routes().map(|route| route.destination));
+    let routes =
+        || Vec::from_iter(foreign_routes().map(|route| route.destination).chain(other_routes));
     choose_among(requested, &spawn_blocking(routes).await.expect("it does not panic"))
 }
 
@@ -30,7 +35,7 @@ fn choose_among(requested: Option<Pool>, routes: &[IpNet]) -> Result<Pool, Failu
     if let Some(pool) = requested {
         if let Some(route) = covering(&pool) {
             let net = pool.net();
-            return Err(refuse(format!("this host's routes to {route} cover the pool {net}")));
+            return Err(refuse(format!("a manager's routes to {route} cover the pool {net}")));
         }
         return Ok(pool);
     }

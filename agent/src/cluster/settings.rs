@@ -11,7 +11,6 @@ use gossip::{
     Body as _, ClusterState, HubSetting, Level, NodeId, PoolSetting, Settings, TrustedRanges,
     WorkerPermissions,
 };
-use ipam::subnet::overlap;
 use requests::names::find_node;
 use requests::plan::cluster_udp_ports;
 
@@ -104,9 +103,10 @@ fn refusal(message: String) -> Failure {
 
 /// Parses `CIDR[,PREFIX]`, and returns the new setting.
 async fn pool_setting(joined: &Joined, text: &str) -> Result<Option<PoolSetting>, Failure> {
-    let requested = pool::choose(Some(text)).await?;
-    let (net, prefix) = (requested.net(), requested.prefix());
     let state = joined.state();
+    let routes = state.managers().flat_map(|manager| &manager.host_networks.routes);
+    let requested = pool::choose(Some(text), routes.copied().collect()).await?;
+    let (net, prefix) = (requested.net(), requested.prefix());
     let current = state.pool();
     if (net, prefix) == (current.net, current.prefix) {
         return Ok(state.settings.pool);
@@ -116,14 +116,13 @@ async fn pool_setting(joined: &Joined, text: &str) -> Result<Option<PoolSetting>
     let members = joined.members();
     let managers = state.managers().map(|manager| manager.id);
     let away = state.node_names(managers.filter(|id| *id != joined.id && !members.is_alive(*id)));
-    if !away.is_empty() && overlap(net.into(), current.net.into()) {
+    if !away.is_empty() {
         let message = format!(
-            "{net} overlaps the current pool {}, from which an unreachable manager may still allocate: {}",
-            current.net,
+            "cannot change the pool, because an unreachable manager could assign the same subnets: {}",
             some_of(&away)
         );
         return Err(Failure::bad_request(ErrorCode::BadPool, message)
-            .hint("wait for those managers, remove them, or choose a range outside that pool"));
+            .hint("wait for those managers, or remove them with overlayd node rm"));
     }
     Ok(Some(PoolSetting { net, prefix, owner: joined.id, id: rand::random() }))
 }

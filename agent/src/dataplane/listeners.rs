@@ -30,11 +30,15 @@ pub(crate) async fn run(
     reconcile: reconcile::Handle,
 ) -> anyhow::Result<()> {
     loop {
-        if publish(&listening, read()).is_some() {
+        let ports = read();
+        // A kernel without `sock_diag` looks for its module at each attempt.
+        let pause = if ports.len() == CANDIDATES.len() { RETRY_INTERVAL } else { INTERVAL };
+        if publish(&listening, ports).is_some() {
             reconcile.change();
         }
-        sleep(INTERVAL).await;
+        sleep(pause).await;
     }
 }
 
 const INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);

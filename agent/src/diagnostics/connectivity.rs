@@ -80,8 +80,7 @@ async fn test_paths(
     for path @ (from, to) in paths {
         let mut pair =
             Pair { from: state.node_name(from), to: state.node_name(to), ..Pair::default() };
-        let hub = joined.hub_between([from, to]).filter(|_| survey.is_relayed(path));
-        pair.via = hub.map(|hub| state.node_name(hub));
+        pair.via = survey.hub(&state, path).map(|hub| state.node_name(hub));
         pair.encrypted = survey.is_encrypted(path);
         match survey.obstacle(&state, path) {
             Some(Obstacle::Failed(why)) => pair.wrong = Some(why),

@@ -28,7 +28,7 @@ pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<Ini
     let _exclusive = agent.membership_lock.write().await;
     require_unjoined(agent)?;
     let recovery = parse_recovery(&request.recovery)?;
-    let pool = pool::choose(request.pool.as_deref()).await?;
+    let pool = pool::choose(request.pool.as_deref(), Vec::new()).await?;
     if let Some(may) = &request.workers_may {
         settings::workers_may(may)?;
     }

@@ -1,9 +1,9 @@
-//! Remembers the members' addresses that this host reaches through an advertised VPN, or through
-//! another trusted interface.
+//! Remembers which members' addresses this host reaches through a VPN or another trusted interface.
 //!
-//! While that interface is down, the default route matches those addresses. The host's rules
-//! therefore let VXLAN to them leave only through the VPN, or through no untrusted interface. They are
-//! saved, because an agent may start before the interface is up.
+//! While that interface is down, the default route matches those addresses. So VXLAN for a peer behind
+//! an advertised VPN may leave only through that VPN. VXLAN for the other remembered peers may not
+//! leave through an untrusted interface. The peers are saved, because an agent may start before the
+//! interface is up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

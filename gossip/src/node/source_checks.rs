@@ -180,12 +180,9 @@ impl Node {
         self.facts.hub_link = self.hub_link.filter(|_| state.hub.is_some());
         let relayed_path = |state: &ClusterState, node: NodeId| {
             let hub = state.hub.as_ref()?;
-            Some((
-                hub.nodes.clone(),
-                hub.port,
-                *hub.addresses.get(&own)?,
-                *hub.addresses.get(&node)?,
-            ))
+            // A second hub changes only its own paths.
+            let hubs = (hub.nodes[0], hub.includes(own), hub.includes(node));
+            Some((hubs, hub.port, *hub.addresses.get(&own)?, *hub.addresses.get(&node)?))
         };
         for node in state.nodes.keys().copied().filter(|node| *node != own) {
             let former = relayed_path(before, node);

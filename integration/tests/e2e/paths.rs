@@ -184,11 +184,13 @@ fn failover(lab: &Lab) -> Result<()> {
     shop.expect(lab, "link-up", false).context("back on the private link")
 }
 
-/// The hosts advertise only their private link, and have a public one with the default route.
+/// The hosts advertise only their private link, and have a public one with the default route. Each
+/// interface of host 1 gets an address of the other kind too.
 fn private_link_only(lab: &Lab) -> Result<()> {
     let h1 = lab.host(1);
     make_private_link(lab)?;
     lab.hosts().iter().try_for_each(|host| host.configure("advertise", Some("eth1")))?;
+    h1.namespace().ip(&["addr", "add", "10.98.0.1/24", "dev", "eth0"])?;
     lab.form_cluster_with(2, &[])?;
     run(h1, "network create app")?.ok()?;
     lab.converged()?;
@@ -199,7 +201,9 @@ fn private_link_only(lab: &Lab) -> Result<()> {
     eventually_contains("h1 knows the link of h2", TIMEOUT, "10.99.0.2", || {
         Ok(std::fs::read_to_string(h1.data_dir().join("underlay"))?)
     })?;
+    h1.namespace().ip(&["addr", "add", "203.0.113.9/32", "dev", "eth1"])?;
     h1.expect_no_drift(TIMEOUT)?;
+    connection.say("second-address")?;
 
     h1.namespace().ip(&["link", "set", "eth1", "down"])?;
     let expect_silence = |marker: &str| {

@@ -200,9 +200,8 @@ fn masquerade(underlay: &Underlay) -> Vec<String> {
     let mut rules = Vec::new();
     if let Some(ports) = &underlay.privileged_ports {
         let (first, last) = (ports.start(), ports.end());
-        rules.push(format!(
-            "{outbound} tcp sport < 1024 masquerade to :{first}-{last} fully-random"
-        ));
+        let ports = if first == last { first.to_string() } else { format!("{first}-{last}") };
+        rules.push(format!("{outbound} tcp sport < 1024 masquerade to :{ports} fully-random"));
     }
     rules.push(format!("{outbound} meta l4proto {{ tcp, udp }} masquerade to :{FREE_PORTS}"));
     rules.push(format!("{outbound} masquerade"));

@@ -27,12 +27,13 @@ impl WrittenEndpoints {
     }
 
     /// Replaces each endpoint in the desired WireGuard namespace with the one that was last written.
-    pub(super) fn restore(&self, mut desired: Arc<Namespace>) -> Arc<Namespace> {
+    /// For a peer that only an earlier process has written, that is the first desired one.
+    pub(super) fn restore(&mut self, mut desired: Arc<Namespace>) -> Arc<Namespace> {
         let link = Arc::make_mut(&mut desired).links.get_mut(WIREGUARD);
         if let Some(LinkKind::Wireguard(device)) = link.map(|link| &mut link.kind) {
             for (key, peer) in &mut device.peers {
-                if let Some((endpoint, written)) = peer.endpoint.as_mut().zip(self.0.get(key)) {
-                    *endpoint = *written;
+                if let Some(endpoint) = &mut peer.endpoint {
+                    *endpoint = *self.0.entry(*key).or_insert(*endpoint);
                 }
             }
         }
@@ -67,5 +68,6 @@ mod tests {
         assert_eq!(written.restore(namespace(2)), namespace(2));
         written.record(&WireguardChange::between(&device(2), &Wireguard::default()));
         assert_eq!(written.restore(namespace(3)), namespace(3));
+        assert_eq!(written.restore(namespace(4)), namespace(3));
     }
 }

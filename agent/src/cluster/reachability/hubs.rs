@@ -29,7 +29,14 @@ pub(super) async fn run(joined: &Joined, publish: impl Fn(BTreeSet<NodeId>)) -> 
         let state = states.borrow_and_update().clone();
         let targets = targets(&state, joined.id);
         hubs.retain(|node, _| targets.contains_key(node));
-        publish(hubs.iter().filter(|(_, health)| health.is_down).map(|(node, _)| *node).collect());
+        let silent = hubs.iter().filter(|(_, health)| health.is_down);
+        let mut down: BTreeSet<_> = silent.map(|(node, _)| *node).collect();
+        // Hubs may ignore pings. If neither replies, the state of their agents decides.
+        if down.len() > 1 {
+            let members = joined.members();
+            down.retain(|node| !members.is_alive(*node));
+        }
+        publish(down);
         if targets.is_empty() {
             states.changed().await?;
             continue;

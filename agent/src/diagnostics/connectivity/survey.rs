@@ -25,6 +25,9 @@ pub(crate) struct PeerView {
     /// The peers whose tunnels pass through the hub.
     #[serde(default)]
     relayed: BTreeSet<NodeId>,
+    /// The hubs that the host does not use, because their link is down.
+    #[serde(default)]
+    down_hubs: BTreeSet<NodeId>,
     /// The peers that get WireGuard even on a network that is not encrypted.
     #[serde(default)]
     untrusted: BTreeSet<NodeId>,
@@ -53,8 +56,10 @@ pub(crate) async fn peer_view(joined: &Joined) -> PeerView {
     drop(timeout(VERIFICATION, verified).await.map(drop));
     let members = joined.members();
     let plain = joined.plain_peers();
+    let down_hubs = joined.host.unreachable.borrow().hubs.clone();
     PeerView {
         relayed: joined.relayed_peers(),
+        down_hubs,
         untrusted: members.0.keys().copied().filter(|peer| !plain.contains(*peer)).collect(),
         ..PeerView::from_members(&members)
     }
@@ -138,6 +143,12 @@ impl Survey {
     pub(super) fn is_relayed(&self, (from, to): (NodeId, NodeId)) -> bool {
         self.views.get(&from).is_some_and(|view| view.relayed.contains(&to))
             && self.views.get(&to).is_none_or(|view| view.relayed.contains(&from))
+    }
+
+    /// The hub through which the first host reaches the second, if it uses one.
+    pub(super) fn hub(&self, state: &ClusterState, path: (NodeId, NodeId)) -> Option<NodeId> {
+        let view = self.views.get(&path.0).filter(|_| self.is_relayed(path))?;
+        Some(state.hub.as_ref()?.between(path.into(), &view.down_hubs))
     }
 
     /// Whether the first host encrypts all networks to the second.

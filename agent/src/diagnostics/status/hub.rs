@@ -24,9 +24,12 @@ pub(super) async fn report(
     for node in state.settings.hubs().filter(|node| !state.is_manager(*node)) {
         let name = state.node_name(node);
         let message = format!("the hub {name} relays nothing, because it is not a manager");
-        let hint = "name a manager with overlayd cluster set hub=NODE, or set hub=none";
-        let code =
-            if state.hub.is_some() { ProblemCode::HubDown } else { ProblemCode::HubUnreachable };
+        let (code, hint) = if state.hub.is_some() {
+            (ProblemCode::HubDown, "name the hubs again with overlayd cluster set hub=NODE[,NODE]")
+        } else {
+            let hint = "name a manager with overlayd cluster set hub=NODE, or set hub=none";
+            (ProblemCode::HubUnreachable, hint)
+        };
         status.problems.push(problem(code, message, hint));
     }
     let Some(hub) = state.hub.as_ref() else { return };
@@ -47,7 +50,7 @@ pub(super) async fn report(
     let code =
         if down.contains(&active) { ProblemCode::HubUnreachable } else { ProblemCode::HubDown };
     for name in state.node_names(down) {
-        let message = format!("the hub {name} does not respond on its link to this host");
+        let message = format!("the hub {name} does not respond to pings on its link to this host");
         status.problems.push(problem(code, message, &check_hint(&name, hub.port)));
     }
 

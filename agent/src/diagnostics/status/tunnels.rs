@@ -43,8 +43,10 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
             shared_networks(state, joined.id, *id).all(|network| plain.encrypts(network, *id));
         let is_relayed = relayed.contains(id);
         let is_hidden = member.address.or(member.direct).is_none();
-        if let Some(hub) = state.hub.as_ref().filter(|_| is_relayed) {
-            let via = hub.between([joined.id, *id], &joined.host.unreachable.borrow().hubs);
+        if is_relayed
+            && let Some(hub) = state.hub.as_ref()
+            && let Some(via) = joined.hub_to(*id)
+        {
             let via = state.node_name(via);
             let message = format!("no traffic passes between {own} and {other} via {via}");
             let subject = format!("node/{}", state.node_name(*id));

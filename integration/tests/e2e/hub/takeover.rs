@@ -25,7 +25,7 @@ fn takeover(lab: &Lab, wireguard: &str) -> Result<()> {
     let sites = [Site::new(lab, &[3])?, Site::new(lab, &[4])?];
     let [h1, h2, h3, h4] = [1, 2, 3, 4].map(|number| lab.host(number));
     lab.form_cluster_of(2)?;
-    set_hub(lab, "h1,h2")?;
+    set_hub(lab, "h1")?;
     h1.overlayd(&["network", "create", "app"])?.ok()?;
     for host in [h3, h4] {
         host.start_agent(&[])?;
@@ -36,6 +36,8 @@ fn takeover(lab: &Lab, wireguard: &str) -> Result<()> {
     let server = h4.run("app", "server", &echo("echo", &["7"]))?;
     let connection = Connection::to_address(&client, server.v4(), 7)?;
     connection.say("at-first")?;
+    set_hub(lab, "h1,h2")?;
+    connection.say("with a second hub")?;
     expect_healthy(lab)?;
     h2.overlayd(&["node", "retire", "h1"])?.explains(1, &["cluster set hub=h2"])?;
 
@@ -70,6 +72,13 @@ fn takeover(lab: &Lab, wireguard: &str) -> Result<()> {
     expect_hub(lab, "h2")?;
     connection.say("with the first hub's port closed")?;
     unblock_ports(h1)?;
+    expect_hub(lab, "h1")?;
+
+    h2.exec(&["sysctl", "-qw", "net.ipv4.icmp_echo_ignore_all=1"])?;
+    h3.expect_problem_text("the hub h2 does not respond to pings", TIMEOUT)?;
+    lab.cut(&[1], &[2, 3, 4])?;
+    expect_hub(lab, "h2")?;
+    connection.say("with a hub that ignores pings")?;
     for site in sites {
         ensure!(!site.has_sent_vxlan()?, "VXLAN has left a site");
     }
