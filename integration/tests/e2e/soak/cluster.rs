@@ -49,15 +49,20 @@ impl<'a> Cluster<'a> {
         Ok(Self { lab, laptop, machines, nics })
     }
 
-    /// Installs overlayd on all hosts, and joins them.
+    /// Installs overlayd on all hosts, and joins them. The paths to the database's host are
+    /// encrypted, and the path between the other two is plain.
     pub(super) fn install(&self) -> Result<()> {
-        for (host, flag) in [
-            (DEPLOYING_HOST, "--init"),
-            (LONG_RUNNING_HOST, "--role=manager"),
-            (DATABASE_HOST, "--role=worker"),
+        let trusted = [DEPLOYING_HOST, LONG_RUNNING_HOST]
+            .map(|host| format!("{}/32", self.lab.host(host).address()))
+            .join(",");
+        for (host, flags) in [
+            (DEPLOYING_HOST, &["--init", "--trusted", &trusted][..]),
+            (LONG_RUNNING_HOST, &["--role=manager"]),
+            (DATABASE_HOST, &["--role=worker"]),
         ] {
             let login = format!("root@{}", self.lab.host(host).address());
-            self.overlayd(&["node", "add", flag, "--from", "dist/", &login])?.ok()?;
+            self.overlayd(&[&["node", "add"], flags, &["--from", "dist/", &login]].concat())?
+                .ok()?;
         }
         Ok(())
     }
