@@ -4,9 +4,11 @@
 # instead of one that is built. docs/reference/benchmarks.md has the results. OVERLAYD_BENCH_CHART names an SVG file for the chart of fast-path.
 # OVERLAYD_BENCH_PATHS limits fast-path to the paths whose names contain one of its substrings, such as isolated/default,outbound, and their baselines.
 # Docker's paths run only if they match. For `perf report --comms`, each path and workload has its own thread name, such as 3-Requests.
-# OVERLAYD_BENCH_WIREGUARD_GO is the absolute path of the wireguard-go that encryption compares with (default: that of Debian's testing suite).
+# It also selects the clusters of programs and hosts, such as plain or encrypted,wireguard-go.
+# OVERLAYD_BENCH_WIREGUARD_GO is the absolute path of the wireguard-go that encryption and programs compare with (default: that of Debian's testing suite).
 # OVERLAYD_BENCH_STARTS, OVERLAYD_BENCH_HOSTS and OVERLAYD_BENCH_RECORDS list the sizes of burst, hosts (and crowd) and records, such as 10,25.
-# OVERLAYD_PREVIOUS_BIN names the binary of the previous release that programs compares with (default: a debug build).
+# OVERLAYD_PREVIOUS_BIN names the binary of the previous release that programs compares with (default: a debug build). If it is set,
+# programs and encryption also compare with that binary's encrypted path.
 # OVERLAYD_BENCH_SECONDS is the duration of each half of churn.
 # remote runs the overlayd-client that is beside OVERLAYD_BIN.
 set -euo pipefail
@@ -17,7 +19,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . integration/programs.sh
 . integration/debian.sh
 stage "packages" install_missing
-if [ -z "${OVERLAYD_BENCH_WIREGUARD_GO:-}" ] && [[ $# -eq 0 || " $* " == *" encryption "* ]]; then
+if [ -z "${OVERLAYD_BENCH_WIREGUARD_GO:-}" ] && [[ $# -eq 0 || " $* " =~ \ (encryption|programs)\  ]]; then
     unpacked=$(realpath -m "${CARGO_TARGET_DIR:-target}")/wireguard-go
     # Not in a condition, where bash would ignore the function's `set -e`.
     set +e

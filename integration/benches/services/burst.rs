@@ -18,7 +18,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     );
     let lab = Lab::quiet(1)?;
     let (agents, host) = (crowd::start(&lab)?, lab.host(1));
-    host.overlayd(&["init"])?.ok()?;
+    host.overlayd(&["init", "--trusted", Lab::TRUSTED])?.ok()?;
     host.overlayd(&["network", "create", "app", "--subnet", "10.9.0.0/18"])?.ok()?;
     let _first = wait_for_all(vec![start(host)?])?;
     for count in sizes("OVERLAYD_BENCH_STARTS", effort.bursts)? {

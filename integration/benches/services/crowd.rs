@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use integration::{Host, Job, Lab, eventually};
 
+use crate::underlay::Underlay;
 use crate::{Effort, sizes, work};
 
 pub(crate) fn run(effort: &Effort) -> Result<()> {
@@ -20,7 +21,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     for count in sizes("OVERLAYD_BENCH_HOSTS", effort.hosts)? {
         let lab = Lab::quiet(count)?;
         let agents = start(&lab)?;
-        watch(effort, "join", &agents, join(&lab, count)?)?;
+        watch(effort, "join", &agents, join(&lab, Underlay::Plain, count)?)?;
 
         drop(agents);
         lab.hosts().iter().try_for_each(Host::forget_boot)?;
@@ -39,9 +40,9 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
 
 /// Creates a cluster on the first host, and joins the others as workers, `at_once` at a time.
 /// Returns how long the joins took.
-pub(crate) fn join(lab: &Lab, at_once: usize) -> Result<Duration> {
+pub(crate) fn join(lab: &Lab, underlay: Underlay, at_once: usize) -> Result<Duration> {
     let first = lab.host(1);
-    first.overlayd(&["init", "--trusted", Lab::TRUSTED])?.ok()?;
+    first.overlayd(&[&["init"], underlay.init_flags()].concat())?.ok()?;
     let token = first.overlayd(&["token", "create", "-q"])?.ok()?;
     let begun = Instant::now();
     let join = ["join", &first.address(), "--token", token.trim(), "--timeout", "120s"];

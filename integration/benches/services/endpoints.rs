@@ -26,7 +26,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     for host in lab.hosts() {
         eventually("the agent answers", LONG, || host.local_status())?;
     }
-    host.overlayd(&["init"])?.ok()?;
+    host.overlayd(&["init", "--trusted", Lab::TRUSTED])?.ok()?;
     host.overlayd(&["network", "create", "app", "--subnet", "10.9.0.0/20"])?.ok()?;
     let services: String =
         (0..SERVICES).map(|n| format!("  v{n}: {{networks: [app]}}\n")).collect();

@@ -1,5 +1,5 @@
-//! Measures how a host's CPU use and traffic grow with the number of hosts. Each host has an
-//! endpoint on the same network.
+//! Measures how a host's CPU use and traffic grow with the number of hosts, on plain and on
+//! encrypted paths. Each host has an endpoint on the same network.
 
 use std::fmt::Write as _;
 use std::thread::sleep;
@@ -10,17 +10,20 @@ use anyhow::{Context, Result, ensure};
 use integration::{Host, Job, Lab, eventually};
 use serde_json::Value;
 
-use crate::stats::print_ratios;
-use crate::{Effort, burst, crowd, sizes, work};
+use crate::stats::print_columns;
+use crate::underlay::Underlay;
+use crate::{Effort, burst, crowd, is_selected, sizes, work};
 
 pub(crate) fn run(effort: &Effort) -> Result<()> {
     println!("\n### Cost per host by the number of hosts\n");
     println!(
-        "All agents share this machine. Every host starts one endpoint on one new network at the same time, and keeps it. CPU is the mean per agent. The CPU of a start and stop excludes the host that runs it, and the idle CPU of the same time. Idle traffic is what a host sends on its underlay interface.\n"
+        "All agents share this machine. Every host starts one endpoint on one new network at the same time, and keeps it. Plain hosts are on a trusted range, and encrypted ones are public. CPU is the mean per agent, unless a row names the keeper. The CPU of a start and stop excludes the host that runs it, and the idle CPU of the same time. Idle traffic is what a host sends on its underlay interface."
     );
     let counts = sizes("OVERLAYD_BENCH_HOSTS", effort.shared_hosts)?;
     ensure!(counts.iter().all(|count| (2..=250).contains(count)), "a lab has 2 to 250 hosts");
-    let columns = counts.iter().map(|count| measure(effort, *count));
+    let mut underlays = vec![Underlay::Plain, Underlay::Encrypted];
+    underlays.retain(|underlay| is_selected(underlay.name()));
+    ensure!(!underlays.is_empty(), "OVERLAYD_BENCH_PATHS matches neither plain nor encrypted");
     let rows = [
         "Starts at once: failures",
         "Starts at once: duration, s",
@@ -29,22 +32,33 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         "Starts at once: CPU per host outside the kernel, ms",
         "Starts at once: the whole machine's CPU per host, ms",
         "A remote start and stop: CPU per host, ms",
-        "Idle: CPU per host, ms/s",
+        "Idle: the agent's CPU, ms/s",
+        "Idle: the keeper's CPU, ms/s",
         "Idle: traffic per host, bytes/s",
+        "Endpoints that the last host cannot reach",
     ];
-    print_ratios("hosts", &counts, rows, &columns.collect::<Result<Vec<_>>>()?);
+    for count in counts {
+        let (mut heads, mut columns) = (Vec::new(), Vec::new());
+        for underlay in &underlays {
+            heads.push(format!("{count} hosts, {}", underlay.name()));
+            columns.push(measure(effort, count, *underlay)?);
+        }
+        println!();
+        print_columns(&heads, rows, &columns);
+    }
     Ok(())
 }
 
-fn measure(effort: &Effort, count: usize) -> Result<[f64; 9]> {
+fn measure(effort: &Effort, count: usize, underlay: Underlay) -> Result<[f64; 11]> {
     let lab = Lab::quiet(count)?;
     add_permanent_neighbours(&lab)?;
     let agents = crowd::start(&lab)?;
-    crowd::join(&lab, JOINS_AT_ONCE)?;
+    crowd::join(&lab, underlay, JOINS_AT_ONCE)?;
     lab.host(1).overlayd(&["network", "create", "app", "--subnet", "10.200.0.0/20"])?.ok()?;
     for host in lab.hosts() {
         eventually("the network is known", LONG, || host.json(&["network", "inspect", "app"]))?;
     }
+    underlay.expect(lab.host(1), &lab.hosts()[1..])?;
     // Each measurement continues for this long after its event, to include the follow-up work.
     let aftermath = effort.calm / 10;
     sleep(aftermath * 3);
@@ -60,7 +74,9 @@ fn measure(effort: &Effort, count: usize) -> Result<[f64; 9]> {
     sleep(aftermath * 3);
 
     let (others, last) = (&agents[..count - 1], lab.host(count));
-    let [idle_cpu, idle_bytes] = idle(others, effort.calm / 2)?;
+    let keepers = lab.hosts()[..count - 1].iter().map(|host| work::keeper(host.namespace()));
+    let keepers = keepers.collect::<Result<Vec<_>>>()?;
+    let [idle_cpu, idle_keeper_cpu, idle_bytes] = idle(others, &keepers, effort.calm)?;
     let (begun, before) = (Instant::now(), work::of_jobs(others)?);
     for _ in 0..effort.containers {
         last.spawn(&["run", "--network", "app", "--", "true"])?.wait(LONG)?.ok()?;
@@ -81,8 +97,28 @@ fn measure(effort: &Effort, count: usize) -> Result<[f64; 9]> {
         machine * 1e3,
         remote * 1e3,
         idle_cpu * 1e3,
+        idle_keeper_cpu * 1e3,
         idle_bytes,
+        unreachable_endpoints(last)? as f64,
     ])
+}
+
+/// The number of endpoints that do not respond to a new one on `host`.
+fn unreachable_endpoints(host: &Host) -> Result<usize> {
+    let client = host.run("app", "client", &["sleep", "3600"])?;
+    let endpoints = host.list(&["endpoint", "ls"])?;
+    let addresses = endpoints.iter().map(|endpoint| endpoint["ips"][0].as_str());
+    let mut pending =
+        addresses.collect::<Option<Vec<_>>>().context("an endpoint has no address")?;
+    let outcome = eventually("all endpoints respond", Duration::from_secs(10), || {
+        pending.retain(|address| client.ping(address).is_err());
+        ensure!(pending.is_empty(), "no response from {pending:?}");
+        Ok(())
+    });
+    if let Err(error) = outcome {
+        eprintln!("{error:#}");
+    }
+    Ok(pending.len())
 }
 
 /// The CPU seconds per host so far: the agent's, their part in user mode, and the machine's.
@@ -97,18 +133,19 @@ fn cpu_per_host(agents: &[Job]) -> Result<[f64; 3]> {
     Ok([total, user, work::of_all()?].map(|seconds| seconds / agents.len() as f64))
 }
 
-/// The CPU seconds and sent bytes per second and host.
-fn idle(agents: &[Job], time: Duration) -> Result<[f64; 2]> {
-    let read = || -> Result<[f64; 2]> {
+/// Per second and host: the agent's CPU seconds, the keeper's, and the sent bytes.
+fn idle(agents: &[Job], keepers: &[u32], time: Duration) -> Result<[f64; 3]> {
+    let read = || -> Result<[f64; 3]> {
         Ok([
             work::of_jobs(agents)?,
+            keepers.iter().map(|pid| Ok(work::of_process(*pid)?[0])).sum::<Result<_>>()?,
             agents.iter().map(Job::pid).map(sent_bytes).sum::<Result<_>>()?,
         ])
     };
     let (begun, before) = (Instant::now(), read()?);
     sleep(time);
     let (host_seconds, after) = (begun.elapsed().as_secs_f64() * agents.len() as f64, read()?);
-    Ok([0, 1].map(|n| (after[n] - before[n]) / host_seconds))
+    Ok([0, 1, 2].map(|n| (after[n] - before[n]) / host_seconds))
 }
 
 /// The bytes that an agent's host has sent on its underlay interface (proc_pid_net(5)).

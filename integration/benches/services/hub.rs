@@ -21,17 +21,17 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         "| Network | Path | Requests per second | Ratio (quartiles) | TCP throughput, Gbit/s | Ratio (quartiles) |"
     );
     println!("|---|---|---|---|---|---|");
-    for network in NETWORKS {
+    for (network, direct) in NETWORKS.into_iter().zip(["plain", "encrypted"]) {
         let paths = [
-            Path::start("direct, no hub", &plain, network, 3)?,
-            Path::start("direct, with a hub", &hub, network, 3)?,
-            Path::start("through the hub", &hub, network, 4)?,
+            Path::start(&format!("{direct}, no hub"), &plain, network, 3)?,
+            Path::start(&format!("{direct}, with a hub"), &hub, network, 3)?,
+            Path::start("encrypted, through the hub", &hub, network, 4)?,
         ];
         compare(effort, network, &paths)?;
     }
     hub.heal()?;
     let times = (0..effort.rounds.min(3)).map(|_| recovery(&hub)).collect::<Result<Vec<_>>>()?;
-    println!("\nA broken direct path works again after {:.1} s.", median(times));
+    println!("\nA broken plain path works again after {:.1} s.", median(times));
     Ok(())
 }
 
@@ -108,14 +108,14 @@ fn expect_relayed(lab: &Lab, peers: &[&str]) -> Result<()> {
 
 /// A client on host 2, and its servers on another host.
 struct Path {
-    name: &'static str,
+    name: String,
     from: Namespace,
     to: SocketAddr,
     _running: (Server, Job, [Sandbox; 2]),
 }
 
 impl Path {
-    fn start(name: &'static str, lab: &Lab, network: &str, peer: usize) -> Result<Self> {
+    fn start(name: &str, lab: &Lab, network: &str, peer: usize) -> Result<Self> {
         let (host, idle) = (lab.host(peer), ["sleep", "3600"]);
         let client = lab.host(2).run(network, &format!("client{peer}"), &idle)?;
         let server = host.run(network, &format!("server{peer}"), &idle)?;
@@ -124,7 +124,7 @@ impl Path {
         let to = SocketAddr::new(server.v4().parse()?, PORT);
         let (requests, streams) =
             (Server::start(&at, &[PORT], b'1')?, iperf_server(&at, &host.jobs())?);
-        Ok(Self { name, from, to, _running: (requests, streams, [client, server]) })
+        Ok(Self { name: name.into(), from, to, _running: (requests, streams, [client, server]) })
     }
 }
 

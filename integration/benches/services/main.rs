@@ -39,8 +39,10 @@ mod spread;
 mod start;
 mod stats;
 mod tunnels;
+mod underlay;
 mod up;
 mod volume_move;
+mod wireguard_go;
 mod work;
 
 use std::num::NonZeroUsize;
@@ -158,38 +160,44 @@ const BRIEF: Effort = Effort {
 
 type Part = fn(&Effort) -> Result<()>;
 
-const PARTS: &[(&str, Part)] = &[
-    ("east-west", east_west::run),
-    ("fast-path", fast_path::run),
-    ("programs", programs::run),
-    ("swarm", programs::beside_swarm),
-    ("churn", churn::run),
-    ("lists", lists::run),
-    ("flows", flows::run),
-    ("retry", retry::run),
-    ("encryption", encryption::run),
-    ("hub", hub::run),
-    ("tunnels", tunnels::run),
-    ("mesh", mesh::run),
-    ("scale", scale::run),
-    ("apply", apply::run),
-    ("spread", spread::run),
-    ("start", start::run),
-    ("names", names::run),
-    ("recover", recover::run),
-    ("floating", floating::run),
-    ("crowd", crowd::run),
-    ("endpoints", endpoints::run),
-    ("burst", burst::run),
-    ("hosts", hosts::run),
-    ("records", records::run),
-    ("discovery", discovery::run),
-    ("up", up::run),
-    ("remote", remote::run),
-    ("failover", failover::recovery),
-    ("standbys", failover::idle_cost),
-    ("prune", prune::run),
-    ("move", volume_move::run),
+const PLAIN: &str = "Traffic between hosts takes the plain path.";
+const ENCRYPTED: &str = "Traffic between hosts takes the encrypted path.";
+const BOTH: &str = "The labels say whether traffic between hosts is plain or encrypted.";
+const ONE_HOST: &str = "No traffic passes between the hosts of a cluster.";
+
+/// Each part's name, its function, and the path that it measures.
+const PARTS: &[(&str, Part, &str)] = &[
+    ("east-west", east_west::run, PLAIN),
+    ("fast-path", fast_path::run, PLAIN),
+    ("programs", programs::run, BOTH),
+    ("swarm", programs::beside_swarm, PLAIN),
+    ("churn", churn::run, PLAIN),
+    ("lists", lists::run, ONE_HOST),
+    ("flows", flows::run, PLAIN),
+    ("retry", retry::run, ONE_HOST),
+    ("encryption", encryption::run, BOTH),
+    ("hub", hub::run, BOTH),
+    ("tunnels", tunnels::run, ENCRYPTED),
+    ("mesh", mesh::run, PLAIN),
+    ("scale", scale::run, ONE_HOST),
+    ("apply", apply::run, ONE_HOST),
+    ("spread", spread::run, ONE_HOST),
+    ("start", start::run, ONE_HOST),
+    ("names", names::run, ONE_HOST),
+    ("recover", recover::run, PLAIN),
+    ("floating", floating::run, PLAIN),
+    ("crowd", crowd::run, PLAIN),
+    ("endpoints", endpoints::run, PLAIN),
+    ("burst", burst::run, ONE_HOST),
+    ("hosts", hosts::run, BOTH),
+    ("records", records::run, PLAIN),
+    ("discovery", discovery::run, PLAIN),
+    ("up", up::run, PLAIN),
+    ("remote", remote::run, PLAIN),
+    ("failover", failover::recovery, PLAIN),
+    ("standbys", failover::idle_cost, PLAIN),
+    ("prune", prune::run, PLAIN),
+    ("move", volume_move::run, PLAIN),
 ];
 
 /// The sizes that an environment variable lists, separated by commas, or else `default`.
@@ -198,6 +206,12 @@ pub(crate) fn sizes(variable: &str, default: &[usize]) -> Result<Vec<usize>> {
     let sizes = text.split(',').map(|size| size.trim().parse().map(NonZeroUsize::get));
     let sizes = sizes.collect::<Result<_, _>>();
     sizes.with_context(|| format!("{variable} must be positive numbers, such as 10,25"))
+}
+
+/// Whether `name` contains one of the substrings in `OVERLAYD_BENCH_PATHS`, or that is not set.
+pub(crate) fn is_selected(name: &str) -> bool {
+    let filter = std::env::var("OVERLAYD_BENCH_PATHS").unwrap_or_default();
+    filter.split(',').any(|part| name.contains(part.trim()))
 }
 
 fn main() -> ExitCode {
@@ -215,8 +229,8 @@ fn run() -> Result<()> {
     let mut named: Vec<String> = std::env::args().skip(1).filter(|arg| arg != "--bench").collect();
     let brief = named.iter().any(|arg| arg == "--brief");
     named.retain(|arg| arg != "--brief");
-    if let Some(unknown) = named.iter().find(|name| !PARTS.iter().any(|(part, _)| part == name)) {
-        let parts: Vec<&str> = PARTS.iter().map(|(name, _)| *name).collect();
+    if let Some(unknown) = named.iter().find(|name| !PARTS.iter().any(|(part, ..)| part == name)) {
+        let parts: Vec<&str> = PARTS.iter().map(|(name, ..)| *name).collect();
         bail!("unknown part {unknown}; the parts are {}", parts.join(", "));
     }
     if let Some((_, why)) = missing(Feature::SERVICES) {
@@ -227,9 +241,10 @@ fn run() -> Result<()> {
         bail!("cannot measure here: {why}");
     }
     let effort = if brief { &BRIEF } else { &WHOLE };
-    for (name, part) in PARTS {
+    for (name, part, path) in PARTS {
         if named.is_empty() || named.iter().any(|wanted| wanted == name) {
             part(effort).with_context(|| format!("{name} failed"))?;
+            println!("\n{path}");
         }
     }
     Ok(())

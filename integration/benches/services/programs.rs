@@ -1,26 +1,41 @@
-//! Runs nginx and Redis through VIPs, published ports and outbound NAT, beside the previous release,
-//! Docker's bridge, Swarm and bare hosts.
+//! Runs nginx and Redis through VIPs, published ports and outbound NAT, on plain and encrypted
+//! paths, beside the previous release, wireguard-go, Docker's bridge, Swarm and bare hosts.
 
 mod setup;
 mod workload;
 
-use std::fs;
+use std::{env, fs};
 
 use anyhow::Result;
 use integration::{Feature, Release};
 
-use self::setup::{Kind, Path, Setup, Variant};
+use self::setup::{Kind, Path, Route, Setup, Variant};
 use self::workload::Workload;
-use crate::Effort;
 use crate::fast_path::lab;
 use crate::stats::{Turns, begin_section, quartiles};
+use crate::{Effort, is_selected, wireguard_go};
 
 pub(crate) fn run(effort: &Effort) -> Result<()> {
     let needs = [Feature::Docker, Feature::Servers, Feature::Released(Release::Previous)];
     if !begin_section("Real programs", &needs) {
         return Ok(());
     }
-    let variants = [Variant::Bare, Variant::Docker, Variant::Current, Variant::Previous];
+    let mut variants = vec![
+        Variant::Docker,
+        Variant::Plain,
+        Variant::Mixed,
+        Variant::Encrypted,
+        Variant::PreviousPlain,
+    ];
+    if wireguard_go::program().is_some() {
+        variants.push(Variant::WireGuardGo);
+    }
+    // The default is a debug build, whose userspace WireGuard is slow.
+    if env::var_os("OVERLAYD_PREVIOUS_BIN").is_some() {
+        variants.push(Variant::PreviousEncrypted);
+    }
+    variants.retain(|variant| is_selected(variant.name()));
+    variants.insert(0, Variant::Bare);
     let kinds = [Kind::Container, Kind::TwoNetworks, Kind::Attached];
     compare(&variants, &kinds, effort.rounds * 2 - 1)
 }
@@ -34,12 +49,13 @@ pub(crate) fn beside_swarm(effort: &Effort) -> Result<()> {
         println!("Not measured: Swarm's load balancer needs the kernel module ip_vs.");
         return Ok(());
     }
-    let variants = [Variant::Bare, Variant::Swarm, Variant::Current];
+    let variants = [Variant::Bare, Variant::Swarm, Variant::Plain];
     compare(&variants, &[Kind::Container], effort.rounds.min(5))
 }
 
 fn compare(variants: &[Variant], kinds: &[Kind], rounds: usize) -> Result<()> {
-    let labs = variants.iter().map(|_| lab(2)).collect::<Result<Vec<_>>>()?;
+    let labs = variants.iter().map(|variant| lab(variant.hosts()));
+    let labs = labs.collect::<Result<Vec<_>>>()?;
     let setups = labs.iter().zip(variants).map(|(lab, variant)| Setup::start(lab, *variant, kinds));
     let setups = setups.collect::<Result<Vec<_>>>()?;
     // The machine's speed drifts, so the variants of a route run one after another.
@@ -78,11 +94,15 @@ fn print_table(paths: &[&Path], columns: &[Turns]) {
 }
 
 fn is_compared(path: &Path, reference: &Path) -> bool {
+    let is_same_route = path.route == reference.route;
     match (path.variant, reference.variant) {
-        (Variant::Current | Variant::Docker | Variant::Swarm, Variant::Bare) => true,
-        (Variant::Current, Variant::Docker | Variant::Swarm) => path.route == reference.route,
-        (Variant::Current, Variant::Previous) => {
-            path.route == reference.route && path.kind == reference.kind
+        (Variant::Bare | Variant::PreviousPlain | Variant::PreviousEncrypted, _) => false,
+        (_, Variant::Bare) => true,
+        (Variant::Plain, Variant::Docker | Variant::Swarm) => is_same_route,
+        (Variant::Encrypted, Variant::WireGuardGo) => path.route == Route::Vip,
+        (Variant::Plain | Variant::Mixed, Variant::PreviousPlain)
+        | (Variant::Encrypted, Variant::Plain | Variant::PreviousEncrypted) => {
+            is_same_route && path.kind == reference.kind
         }
         _ => false,
     }

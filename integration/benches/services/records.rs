@@ -13,6 +13,7 @@ use rustix::process::Signal;
 
 use crate::member::Member;
 use crate::stats::print_ratios;
+use crate::underlay::Underlay;
 use crate::{Effort, crowd, sizes, work};
 
 pub(crate) fn run(effort: &Effort) -> Result<()> {
@@ -25,7 +26,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     ensure!(counts.iter().all(|count| *count <= MAX_RECORDS), "at most {MAX_RECORDS} records fit");
     let lab = Lab::quiet(3)?;
     let mut agents = crowd::start(&lab)?;
-    crowd::join(&lab, 2)?;
+    crowd::join(&lab, Underlay::Plain, 2)?;
     let [first, second, third] = [1, 2, 3].map(|n| lab.host(n));
     first.overlayd(&["network", "create", "large", "--subnet", "10.8.0.0/14"])?.ok()?;
     first.overlayd(&["network", "create", "small"])?.ok()?;

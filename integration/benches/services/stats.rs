@@ -72,7 +72,16 @@ pub(crate) fn print_ratios<const N: usize>(
     columns: &[[f64; N]],
 ) {
     let heads: Vec<_> = sizes.iter().map(|size| format!("{size} {unit}")).collect();
-    println!("| Measure | {} | Ratio |\n|{}", heads.join(" | "), "---|".repeat(sizes.len() + 2));
+    print_columns(&heads, rows, columns);
+}
+
+/// Prints a table with these columns, and the ratio of the last column to the first.
+pub(crate) fn print_columns<const N: usize>(
+    heads: &[String],
+    rows: [&str; N],
+    columns: &[[f64; N]],
+) {
+    println!("| Measure | {} | Ratio |\n|{}", heads.join(" | "), "---|".repeat(heads.len() + 2));
     for (n, row) in rows.iter().enumerate() {
         let cells: Vec<_> = columns.iter().map(|column| format!("{:.1}", column[n])).collect();
         let ratio = columns[columns.len() - 1][n] / columns[0][n];

@@ -64,6 +64,16 @@ pub(crate) fn keep_on(core: usize, host: &Namespace) -> Result<()> {
     Ok(())
 }
 
+/// The pid of a host's keeper.
+pub(crate) fn keeper(host: &Namespace) -> Result<u32> {
+    let is_keeper = |process: &PathBuf| {
+        fs::read_to_string(process.join("cmdline")).is_ok_and(|line| line.contains("\0keeper\0"))
+    };
+    let process = programs(std::slice::from_ref(host))?.into_iter().find(is_keeper);
+    let pid = process.as_deref().and_then(Path::file_name).context("no keeper runs")?;
+    Ok(pid.to_string_lossy().parse()?)
+}
+
 /// The `/proc` directories of the processes in these network namespaces.
 fn programs(namespaces: &[Namespace]) -> Result<Vec<PathBuf>> {
     let inode = |path: &Path| fs::metadata(path).map(|there| there.ino());

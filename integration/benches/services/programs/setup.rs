@@ -8,7 +8,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use integration::{Engine, Job, Lab, Namespace, Release, eventually};
 
-use super::workload::{HTTP_PORT, REDIS_PORT, prepare, serve};
+use super::workload::{CORE, HTTP_PORT, REDIS_PORT, prepare, serve};
+use crate::underlay::Underlay;
+use crate::wireguard_go::{self, Tunnel};
+use crate::work;
 
 /// What connects the client and the server.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -16,8 +19,16 @@ pub(super) enum Variant {
     Bare,
     Docker,
     Swarm,
-    Current,
-    Previous,
+    WireGuardGo,
+    /// All hosts are on a trusted range.
+    Plain,
+    /// The two hosts are on a trusted range. A third is public, and has an endpoint on their network.
+    Mixed,
+    /// All hosts are public.
+    Encrypted,
+    PreviousPlain,
+    /// The previous release, with encrypted networks.
+    PreviousEncrypted,
 }
 
 impl Variant {
@@ -26,9 +37,25 @@ impl Variant {
             Self::Bare => "bare hosts",
             Self::Docker => "Docker's bridge",
             Self::Swarm => "Swarm",
-            Self::Current => "overlayd",
-            Self::Previous => Release::Previous.version(),
+            Self::WireGuardGo => "wireguard-go",
+            Self::Plain => "plain",
+            Self::Mixed => "plain, with a public host",
+            Self::Encrypted => "encrypted",
+            Self::PreviousPlain => "previous release, plain",
+            Self::PreviousEncrypted => "previous release, encrypted",
         }
+    }
+
+    pub(super) fn hosts(self) -> usize {
+        if self == Self::Mixed { 3 } else { 2 }
+    }
+
+    fn release(self) -> Option<Release> {
+        matches!(self, Self::PreviousPlain | Self::PreviousEncrypted).then_some(Release::Previous)
+    }
+
+    fn is_encrypted(self) -> bool {
+        matches!(self, Self::Encrypted | Self::PreviousEncrypted)
     }
 }
 
@@ -58,6 +85,10 @@ impl Kind {
             Self::TwoNetworks => "two-networks",
             Self::Attached => "attached",
         }
+    }
+
+    fn network(self) -> String {
+        format!("{}_default", self.name())
     }
 }
 
@@ -90,12 +121,19 @@ pub(super) struct Setup<'a> {
     variant: Variant,
     servers: Vec<Job>,
     engines: Vec<Engine<'a>>,
+    tunnel: Option<Tunnel>,
 }
 
 impl<'a> Setup<'a> {
     pub(super) fn start(lab: &'a Lab, variant: Variant, kinds: &[Kind]) -> Result<Self> {
-        let mut setup =
-            Self { paths: Vec::new(), lab, variant, servers: Vec::new(), engines: Vec::new() };
+        let mut setup = Self {
+            paths: Vec::new(),
+            lab,
+            variant,
+            servers: Vec::new(),
+            engines: Vec::new(),
+            tunnel: None,
+        };
         setup.serve(lab.fabric())?;
         match variant {
             Variant::Bare => {
@@ -103,24 +141,24 @@ impl<'a> Setup<'a> {
             }
             Variant::Docker => setup.start_bridge()?,
             Variant::Swarm => setup.start_swarm()?,
-            Variant::Current => setup.start_cluster(None, kinds)?,
-            Variant::Previous => setup.start_cluster(Some(Release::Previous), kinds)?,
+            Variant::WireGuardGo => setup.start_wireguard_go()?,
+            Variant::Plain | Variant::PreviousPlain => setup.start_cluster(kinds)?,
+            Variant::Mixed | Variant::Encrypted | Variant::PreviousEncrypted => {
+                setup.start_cluster(&[Kind::Container])?;
+            }
         }
-        if variant != Variant::Current {
+        if !lab.host(1).has_agent() {
             setup.disable_conntrack_events()?;
         }
         setup.paths.iter().try_for_each(prepare)?;
         Ok(setup)
     }
 
-    /// The current agents listen for these events, which turns them on in every namespace of the
-    /// machine. The other variants would not pay for them on their own hosts.
+    /// Agents listen for these events, which turns them on in every namespace of the machine.
+    /// The variants without agents would not pay for them on their own hosts.
     fn disable_conntrack_events(&self) -> Result<()> {
         let mut namespaces: Vec<_> = self.paths.iter().map(|path| path.client.clone()).collect();
-        for host in self.lab.hosts() {
-            namespaces.push(host.namespace().clone());
-            namespaces.extend(host.hidden_namespaces());
-        }
+        namespaces.extend(self.lab.hosts().iter().map(|host| host.namespace().clone()));
         for engine in &self.engines {
             namespaces.extend(engine.namespaces()?);
         }
@@ -166,13 +204,21 @@ impl<'a> Setup<'a> {
         self.serve(&server)
     }
 
-    fn start_cluster(&mut self, release: Option<Release>, kinds: &[Kind]) -> Result<()> {
+    fn start_wireguard_go(&mut self) -> Result<()> {
         let lab = self.lab;
-        for host in lab.hosts() {
-            host.install(release);
+        let program = wireguard_go::program().context("there is no wireguard-go")?;
+        self.tunnel = Some(Tunnel::start(lab, &program, [CORE; 2])?);
+        self.add(Route::Direct, Kind::Container, lab.host(2).namespace(), &Tunnel::address(1));
+        self.serve(lab.host(1).namespace())
+    }
+
+    fn start_cluster(&mut self, kinds: &[Kind]) -> Result<()> {
+        let lab = self.lab;
+        for host in &lab.hosts()[..2] {
+            host.install(self.variant.release());
             self.engines.push(Engine::start(host)?);
         }
-        lab.form_cluster()?;
+        self.form_cluster()?;
         lab.host(1).overlayd(&["network", "create", SECOND_NETWORK])?.ok()?;
         for &kind in kinds {
             let (service, vip) = self.define_service(kind)?;
@@ -180,13 +226,49 @@ impl<'a> Setup<'a> {
             let client = self.endpoint(2, kind, None)?;
             self.serve(&server)?;
             self.add(Route::Vip, kind, &client, &vip);
-            self.add(Route::PublishedLocal, kind, lab.fabric(), &lab.host(1).address());
             if kind == Kind::Container {
                 self.add(Route::PublishedRemote, kind, lab.fabric(), &lab.host(2).address());
+            }
+            // The other routes do not pass between hosts.
+            if self.variant.is_encrypted() {
+                continue;
+            }
+            self.add(Route::PublishedLocal, kind, lab.fabric(), &lab.host(1).address());
+            if kind == Kind::Container {
                 self.add(Route::Outbound, kind, &server, lab.outside());
             }
         }
+        if self.variant == Variant::Mixed {
+            lab.host(3).expect_network(&Kind::Container.network())?;
+            self.attach(3, &Kind::Container.network(), None)?;
+        }
+        lab.converged()?;
+        if self.variant.is_encrypted() {
+            // The keepers encrypt, so they must share the programs' core.
+            lab.hosts().iter().try_for_each(|host| work::keep_on(CORE, host.namespace()))?;
+        }
         Ok(())
+    }
+
+    /// Forms the variant's cluster, and checks the paths that host 1 reports.
+    fn form_cluster(&self) -> Result<()> {
+        let (lab, hosts) = (self.lab, self.lab.hosts());
+        match self.variant {
+            Variant::Mixed => {
+                let pair = format!("{}/32,{}/32", hosts[0].address(), hosts[1].address());
+                lab.form_cluster_with(3, &["--trusted", &pair])?;
+                Underlay::Plain.expect(&hosts[0], &hosts[1..2])?;
+                Underlay::Encrypted.expect(&hosts[0], &hosts[2..])
+            }
+            Variant::PreviousPlain => lab.form_cluster(),
+            Variant::PreviousEncrypted => lab.form_cluster_with(2, &["--encrypted"]),
+            variant => {
+                let underlay =
+                    if variant.is_encrypted() { Underlay::Encrypted } else { Underlay::Plain };
+                lab.form_cluster_with(2, underlay.init_flags())?;
+                underlay.expect(&hosts[0], &hosts[1..])
+            }
+        }
     }
 
     /// Returns the service's name and its IPv4 VIP, once both hosts know it.
@@ -204,26 +286,27 @@ impl<'a> Setup<'a> {
     }
 
     fn endpoint(&self, host: usize, kind: Kind, service: Option<&str>) -> Result<Namespace> {
-        let network = format!("{}_default", kind.name());
+        let network = kind.network();
         let label = service.map(|service| format!("--label=overlayd.service={service}"));
         let flags = Vec::from_iter(label.as_deref());
         let engine = &self.engines[host - 1];
         match kind {
             Kind::Container => container(engine, &[&network], &flags),
             Kind::TwoNetworks => container(engine, &[&network, SECOND_NETWORK], &flags),
-            Kind::Attached => {
-                let name = format!("attached{host}");
-                let namespace = self.lab.namespace(&name)?;
-                let path = namespace.path().display().to_string();
-                let mut args =
-                    vec!["attach", "--network", &network, "--name", &name, "--netns", &path];
-                if let Some(service) = service {
-                    args.extend(["--service", service]);
-                }
-                self.lab.host(host).overlayd(&args)?.ok()?;
-                Ok(namespace)
-            }
+            Kind::Attached => self.attach(host, &network, service),
         }
+    }
+
+    fn attach(&self, host: usize, network: &str, service: Option<&str>) -> Result<Namespace> {
+        let name = format!("attached{host}");
+        let namespace = self.lab.namespace(&name)?;
+        let path = namespace.path().display().to_string();
+        let mut args = vec!["attach", "--network", network, "--name", &name, "--netns", &path];
+        if let Some(service) = service {
+            args.extend(["--service", service]);
+        }
+        self.lab.host(host).overlayd(&args)?.ok()?;
+        Ok(namespace)
     }
 
     fn serve(&mut self, namespace: &Namespace) -> Result<()> {

@@ -13,6 +13,7 @@ use rustix::process::Signal;
 
 use super::setup::Path;
 
+pub(super) const CORE: usize = 0;
 pub(super) const HTTP_PORT: u16 = 8080;
 pub(super) const REDIS_PORT: u16 = 6379;
 const CONNECTIONS: &str = "32";
@@ -126,6 +127,6 @@ fn redis_port(path: &Path) -> String {
 
 fn pinned(namespace: &Namespace, program: &str) -> Command {
     let mut command = namespace.command("taskset");
-    command.args(["--cpu-list", "0", program]);
+    command.args(["--cpu-list", &CORE.to_string(), program]);
     command
 }
