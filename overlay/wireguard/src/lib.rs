@@ -13,6 +13,7 @@ mod offload;
 mod outbox;
 mod peer;
 mod peers;
+mod polling;
 mod segment;
 mod socket;
 mod worker;

@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use boringtun::noise::handshake::parse_handshake_anon;
@@ -31,6 +32,7 @@ use crate::offload::{self, Offload};
 use crate::outbox::Outbox;
 use crate::peer::{Decrypted, is_data};
 use crate::peers::Peers;
+use crate::polling::{POLL_TIME, Polling};
 use crate::segment::Frames;
 use crate::socket::Socket;
 
@@ -127,32 +129,51 @@ impl Worker {
     pub(crate) fn run(&mut self) -> io::Result<()> {
         let mut events: Vec<epoll::Event> = Vec::with_capacity(64);
         let mut next = Instant::now();
+        let mut polling = Polling::new(next);
         loop {
-            let wait = next.saturating_duration_since(Instant::now());
-            let wait = Timespec::try_from(wait).ok();
             events.clear();
-            match epoll::wait(&self.epoll, spare_capacity(&mut events), wait.as_ref()) {
-                Ok(_) | Err(Errno::INTR) => {}
-                Err(error) => return Err(error.into()),
+            let idle_since = Instant::now();
+            if polling.is_due(idle_since) {
+                while events.is_empty() && idle_since.elapsed() < POLL_TIME {
+                    // The program that will reply may be waiting for this core.
+                    thread::yield_now();
+                    self.wait(&mut events, Duration::ZERO)?;
+                }
+                polling.record_poll(idle_since, Instant::now());
             }
+            if events.is_empty() {
+                self.wait(&mut events, next.saturating_duration_since(Instant::now()))?;
+            }
+            let waited = idle_since.elapsed();
+            let (mut sent, mut received) = (0, 0);
             for event in &events {
                 let source = event.data.u64();
                 match source {
-                    SOCKET => self.receive(),
-                    DEVICE => self.send_packets(),
+                    SOCKET => received += self.receive(),
+                    DEVICE => sent += self.send_packets(),
                     WAKE => {
                         if !self.run_commands()? {
                             return Ok(());
                         }
                     }
-                    vni => self.send(u32::try_from(vni).unwrap_or(0)),
+                    vni => sent += self.send(u32::try_from(vni).unwrap_or(0)),
                 }
             }
+            polling.record_pass(waited, sent, received);
             if next <= Instant::now() {
                 self.identity.limiter.reset_count();
                 self.peers.tick(&mut self.out, &self.socket);
                 next = Instant::now() + TICK;
             }
+        }
+    }
+
+    /// Appends the ready events, and waits at most `timeout` for the first.
+    fn wait(&self, events: &mut Vec<epoll::Event>, timeout: Duration) -> io::Result<()> {
+        let timeout = Timespec::try_from(timeout).ok();
+        match epoll::wait(&self.epoll, spare_capacity(events), timeout.as_ref()) {
+            Ok(_) | Err(Errno::INTR) => Ok(()),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -237,8 +258,9 @@ impl Worker {
     }
 
     /// Encrypts and sends frames from a network's TAP. The number per call is limited, for
-    /// fairness.
-    fn send(&mut self, vni: u32) {
+    /// fairness. Returns the number of datagrams.
+    fn send(&mut self, vni: u32) -> usize {
+        let mut sent = 0;
         for _ in 0..FRAMES {
             let Some(network) = self.networks.get_mut(&vni) else { break };
             let len = match network.tap.read(&mut self.frame) {
@@ -281,14 +303,17 @@ impl Worker {
                     self.packet[..envelope::LEN].copy_from_slice(&envelope.write(len));
                     let packet = &self.packet[..envelope::LEN + len];
                     known.seal(packet, &mut self.out, &self.socket);
+                    sent += 1;
                 }
             }
         }
         self.out.flush(&self.socket);
+        sent
     }
 
-    /// Encrypts and sends a limited number of packets from the TUN device.
-    fn send_packets(&mut self) {
+    /// Encrypts and sends a limited number of packets from the TUN device, and returns that number.
+    fn send_packets(&mut self) -> usize {
+        let mut sent = 0;
         for _ in 0..PACKETS {
             let Some(device) = &mut self.device else { break };
             let packet = match device.tun.read(&mut self.packet) {
@@ -305,30 +330,36 @@ impl Worker {
                 Some(known) => known.seal(packet, &mut self.out, &self.socket),
                 None => self.drops.unknown += 1,
             }
+            sent += 1;
         }
         self.out.flush(&self.socket);
+        sent
     }
 
-    /// Receives and decrypts pending datagrams, up to the capacity of the receive buffers.
-    fn receive(&mut self) {
+    /// Receives and decrypts pending datagrams, up to the capacity of the receive buffers. Returns
+    /// their number.
+    fn receive(&mut self) -> usize {
         let mut metas = [RecvMeta::default(); BUFFERS];
         let mut buffers = self.inbox.iter_mut().map(|buffer| IoSliceMut::new(buffer));
         let mut buffers: [IoSliceMut<'_>; BUFFERS] =
             std::array::from_fn(|_| buffers.next().expect("as many"));
         let socket = &self.socket;
         let Ok(count) = socket.state.recv((&socket.udp).into(), &mut buffers, &mut metas) else {
-            return;
+            return 0;
         };
         let inbox = std::mem::take(&mut self.inbox);
         let mut used = 0;
+        let mut received = 0;
         for (buffer, meta) in inbox.iter().zip(&metas[..count]) {
             for datagram in buffer[..meta.len].chunks(meta.stride.max(1)) {
                 used += self.open(meta.addr, datagram, used);
+                received += 1;
             }
         }
         self.inbox = inbox;
         self.write();
         self.out.flush(&self.socket);
+        received
     }
 
     /// Decrypts a datagram into the buffer at offset `at`, and returns the number of bytes used.
