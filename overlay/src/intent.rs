@@ -79,7 +79,8 @@ pub struct TrustedRoutes {
     /// The addresses that this host has reached through an interface that is not untrusted. Others
     /// may use any interface, as they do with policy-based IPsec.
     pub peers: BTreeSet<IpAddr>,
-    /// The interfaces with an untrusted address, except those of the advertised trusted ones.
+    /// The interfaces that have an untrusted address. An interface with an advertised trusted address
+    /// is exempt.
     pub untrusted_links: BTreeSet<String>,
 }
 

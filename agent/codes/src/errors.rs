@@ -52,7 +52,7 @@ catalogue! {
         "Use lower-case letters, digits, dots, `-` and `_`. A network name may have capitals, and a project name has no dots. An \
          endpoint name has at most 63 characters between dots, and an interface name at most 15 in all.";
     BadPool = "bad_pool", Caller,
-        "The address pool is invalid, a manager's routes cover it, or a manager is unreachable for a change of it",
+        "The address pool is invalid, a manager's routes cover it, or a manager is unreachable during a pool change",
         "Give `overlayd init --pool` or `overlayd cluster set pool=` a free IPv4 range, as `CIDR[,PREFIX]`, while all managers are up.";
     BadPort = "bad_port", Caller,
         "An endpoint's published ports are invalid",

@@ -30,12 +30,12 @@ fn choose_among(requested: Option<Pool>, routes: &[IpNet]) -> Result<Pool, Failu
         |pool: &Pool| routes.iter().find(|route| route.contains(&IpNet::from(pool.net())));
     let refuse = |message: String| {
         Failure::bad_request(ErrorCode::BadPool, message)
-            .hint("give --pool or pool= a private range that is not in `ip route`")
+            .hint("give --pool or pool= a private range that is in no manager's `ip route show table all`")
     };
     if let Some(pool) = requested {
         if let Some(route) = covering(&pool) {
             let net = pool.net();
-            return Err(refuse(format!("a manager's routes to {route} cover the pool {net}")));
+            return Err(refuse(format!("the routes to {route} cover the pool {net}")));
         }
         return Ok(pool);
     }

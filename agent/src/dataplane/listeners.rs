@@ -32,7 +32,8 @@ pub(crate) async fn run(
     loop {
         let ports = read();
         // A kernel without `sock_diag` looks for its module at each attempt.
-        let pause = if ports.len() == CANDIDATES.len() { RETRY_INTERVAL } else { INTERVAL };
+        let has_failed_twice = ports.len() == CANDIDATES.len() && ports == *listening.borrow();
+        let pause = if has_failed_twice { RETRY_INTERVAL } else { INTERVAL };
         if publish(&listening, ports).is_some() {
             reconcile.change();
         }

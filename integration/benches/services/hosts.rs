@@ -23,7 +23,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     ensure!(counts.iter().all(|count| (2..=250).contains(count)), "a lab has 2 to 250 hosts");
     let mut underlays = vec![Underlay::Plain, Underlay::Encrypted];
     underlays.retain(|underlay| is_selected(underlay.name()));
-    ensure!(!underlays.is_empty(), "OVERLAYD_BENCH_PATHS matches neither plain nor encrypted");
+    ensure!(!underlays.is_empty(), "OVERLAYD_BENCH_CLUSTERS matches neither plain nor encrypted");
     let rows = [
         "Starts at once: failures",
         "Starts at once: duration, s",

@@ -208,9 +208,9 @@ pub(crate) fn sizes(variable: &str, default: &[usize]) -> Result<Vec<usize>> {
     sizes.with_context(|| format!("{variable} must be positive numbers, such as 10,25"))
 }
 
-/// Whether `name` contains one of the substrings in `OVERLAYD_BENCH_PATHS`, or that is not set.
+/// Whether `name` contains one of the substrings in `OVERLAYD_BENCH_CLUSTERS`, or that is not set.
 pub(crate) fn is_selected(name: &str) -> bool {
-    let filter = std::env::var("OVERLAYD_BENCH_PATHS").unwrap_or_default();
+    let filter = std::env::var("OVERLAYD_BENCH_CLUSTERS").unwrap_or_default();
     filter.split(',').any(|part| name.contains(part.trim()))
 }
 

@@ -35,6 +35,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         variants.push(Variant::PreviousEncrypted);
     }
     variants.retain(|variant| is_selected(variant.name()));
+    anyhow::ensure!(!variants.is_empty(), "OVERLAYD_BENCH_CLUSTERS matches no cluster");
     variants.insert(0, Variant::Bare);
     let kinds = [Kind::Container, Kind::TwoNetworks, Kind::Attached];
     compare(&variants, &kinds, effort.rounds * 2 - 1)

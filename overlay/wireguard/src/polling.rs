@@ -11,9 +11,10 @@ pub(crate) const POLL_TIME: Duration = Duration::from_micros(200);
 
 /// The recent traffic, which predicts the next wait.
 pub(crate) struct Polling {
-    /// Whether the last wait was short, after a send and after a receive. A local reply can be
-    /// quick although the peer is far away.
-    was_short: [bool; 2],
+    /// Whether the last wait after a send was short.
+    is_peer_quick: bool,
+    /// The same after a receive. A local reply can be quick although the peer is far away.
+    is_program_quick: bool,
     has_received: bool,
     /// Consecutive passes of the event loop that handled exactly one packet.
     single_packets: u32,
@@ -22,14 +23,19 @@ pub(crate) struct Polling {
 
 impl Polling {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { was_short: [false; 2], has_received: false, single_packets: 0, paused_until: now }
+        Self {
+            is_peer_quick: false,
+            is_program_quick: false,
+            has_received: false,
+            single_packets: 0,
+            paused_until: now,
+        }
     }
 
     /// Whether to poll before the next sleep.
     pub(crate) fn is_due(&self, now: Instant) -> bool {
-        self.single_packets >= MIN_SINGLE_PACKETS
-            && self.was_short[usize::from(self.has_received)]
-            && now >= self.paused_until
+        let is_quick = if self.has_received { self.is_program_quick } else { self.is_peer_quick };
+        self.single_packets >= MIN_SINGLE_PACKETS && is_quick && now >= self.paused_until
     }
 
     /// Records a poll. A long one has yielded its core to a busy thread, which a sleeping thread
@@ -43,7 +49,11 @@ impl Polling {
 
     /// Records a pass of the event loop: how long it waited, and the packets that it then handled.
     pub(crate) fn record_pass(&mut self, waited: Duration, sent: usize, received: usize) {
-        self.was_short[usize::from(self.has_received)] = waited < POLL_TIME;
+        if self.has_received {
+            self.is_program_quick = waited < POLL_TIME;
+        } else {
+            self.is_peer_quick = waited < POLL_TIME;
+        }
         self.has_received = received > 0;
         self.single_packets =
             if sent + received == 1 { self.single_packets.saturating_add(1) } else { 0 };

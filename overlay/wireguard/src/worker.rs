@@ -337,7 +337,7 @@ impl Worker {
     }
 
     /// Receives and decrypts pending datagrams, up to the capacity of the receive buffers. Returns
-    /// their number.
+    /// the number of authentic packets, so that a non-member cannot make the thread poll.
     fn receive(&mut self) -> usize {
         let mut metas = [RecvMeta::default(); BUFFERS];
         let mut buffers = self.inbox.iter_mut().map(|buffer| IoSliceMut::new(buffer));
@@ -352,8 +352,9 @@ impl Worker {
         let mut received = 0;
         for (buffer, meta) in inbox.iter().zip(&metas[..count]) {
             for datagram in buffer[..meta.len].chunks(meta.stride.max(1)) {
-                used += self.open(meta.addr, datagram, used);
-                received += 1;
+                let opened = self.open(meta.addr, datagram, used);
+                used += opened;
+                received += usize::from(opened > 0);
             }
         }
         self.inbox = inbox;

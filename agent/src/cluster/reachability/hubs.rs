@@ -29,8 +29,8 @@ pub(super) async fn run(joined: &Joined, publish: impl Fn(BTreeSet<NodeId>)) -> 
         let state = states.borrow_and_update().clone();
         let targets = targets(&state, joined.id);
         hubs.retain(|node, _| targets.contains_key(node));
-        let silent = hubs.iter().filter(|(_, health)| health.is_down);
-        let mut down: BTreeSet<_> = silent.map(|(node, _)| *node).collect();
+        let unresponsive = hubs.iter().filter(|(_, health)| health.is_down);
+        let mut down: BTreeSet<_> = unresponsive.map(|(node, _)| *node).collect();
         // Hubs may ignore pings. If neither replies, the state of their agents decides.
         if down.len() > 1 {
             let members = joined.members();
