@@ -109,7 +109,7 @@ fn what_stands_is_shown(lab: &Lab) -> Result<()> {
     let subnets: Vec<&str> =
         detail["subnets"].as_array().into_iter().flatten().filter_map(|net| net.as_str()).collect();
     ensure!(subnets.len() == 2, "dual stack is the default: {detail}");
-    ensure!(subnets.iter().any(|net| net.starts_with("10.") && net.ends_with("/24")), "{detail}");
+    ensure!(subnets.iter().any(|net| net.starts_with("10.") && net.ends_with("/20")), "{detail}");
     ensure!(subnets.iter().any(|net| net.starts_with("fd") && net.ends_with("/64")), "{detail}");
     ensure!(detail["requested_by"] == "h3" && detail["encrypted"] == false, "{detail}");
     let web = detail["attached"]
