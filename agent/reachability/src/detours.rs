@@ -30,6 +30,16 @@ impl Detours {
         }
     }
 
+    /// Starts another detour for each peer whose direct path has had its trial, and `is_down`. A
+    /// tunnel that stays down reports no new failure.
+    pub fn renew(&mut self, now: Instant, is_down: impl Fn(NodeId) -> bool) {
+        let tried = self.0.iter().filter(|(_, detour)| detour.until + TRIAL <= now);
+        let down: Vec<_> = tried.map(|(peer, _)| *peer).filter(|peer| is_down(*peer)).collect();
+        for peer in down {
+            self.failed(now, peer);
+        }
+    }
+
     /// The peers to reach through the hub now.
     pub fn current(&mut self, now: Instant) -> BTreeSet<NodeId> {
         self.0.retain(|_, detour| now < detour.until + FORGET_AFTER);
@@ -38,12 +48,29 @@ impl Detours {
 }
 
 const RETRY: Backoff = Backoff { first: Duration::from_secs(30), max: Duration::from_secs(3600) };
+/// How long the direct path is tried after a detour. It allows for one lost handshake.
+const TRIAL: Duration = Duration::from_secs(10);
 /// How long the direct path must work before its failures are forgotten.
 const FORGET_AFTER: Duration = Duration::from_secs(600);
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_tunnel_that_stays_down_alternates_between_both_paths() {
+        let (peer, start) = (NodeId::from_bytes([1; 16]), Instant::now());
+        let mut detours = Detours::default();
+        detours.failed(start, peer);
+        let is_relayed = [(29, true), (39, true), (40, true), (99, true), (110, false)].map(
+            |(seconds, is_down)| {
+                let now = start + Duration::from_secs(seconds);
+                detours.renew(now, |_| is_down);
+                detours.current(now).contains(&peer)
+            },
+        );
+        assert_eq!(is_relayed, [true, false, true, true, false]);
+    }
 
     #[test]
     fn a_detour_lasts_longer_each_time_until_the_direct_path_holds() {

@@ -180,6 +180,10 @@ impl Prober {
                     detours.failed(now, tunnel.peer);
                 }
             }
+            detours.renew(now, |peer| {
+                let tunnel = Tunnel { peer, transport: Transport::Wireguard };
+                swim.is_alive(peer) && joined.probes.borrow().is_down(tunnel)
+            });
             self.publish_detours(detours.current(now));
             let mut next = tracker.next_due(now);
             if tracker.is_limited() {
