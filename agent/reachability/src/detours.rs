@@ -33,10 +33,11 @@ impl Detours {
     /// Starts another detour for each peer whose direct path has had its trial, and `is_down`. A
     /// tunnel that stays down reports no new failure.
     pub fn renew(&mut self, now: Instant, is_down: impl Fn(NodeId) -> bool) {
-        let tried = self.0.iter().filter(|(_, detour)| detour.until + TRIAL <= now);
-        let down: Vec<_> = tried.map(|(peer, _)| *peer).filter(|peer| is_down(*peer)).collect();
-        for peer in down {
-            self.failed(now, peer);
+        for (peer, detour) in &mut self.0 {
+            // The detour stays short, because the relayed path may be the one that fails.
+            if detour.until + TRIAL <= now && is_down(*peer) {
+                detour.until = now + RETRY.first;
+            }
         }
     }
 
@@ -62,7 +63,7 @@ mod tests {
         let (peer, start) = (NodeId::from_bytes([1; 16]), Instant::now());
         let mut detours = Detours::default();
         detours.failed(start, peer);
-        let is_relayed = [(29, true), (39, true), (40, true), (99, true), (110, false)].map(
+        let is_relayed = [(29, true), (39, true), (40, true), (69, true), (80, false)].map(
             |(seconds, is_down)| {
                 let now = start + Duration::from_secs(seconds);
                 detours.renew(now, |_| is_down);

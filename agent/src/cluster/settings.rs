@@ -104,8 +104,7 @@ fn refusal(message: String) -> Failure {
 /// Parses `CIDR[,PREFIX]`, and returns the new setting.
 async fn pool_setting(joined: &Joined, text: &str) -> Result<Option<PoolSetting>, Failure> {
     let state = joined.state();
-    let others = state.managers().filter(|manager| manager.id != joined.id);
-    let routes = others.flat_map(|manager| &manager.host_networks.routes);
+    let routes = state.managers().flat_map(|manager| &manager.host_networks.routes);
     let requested = pool::choose(Some(text), routes.copied().collect()).await?;
     let (net, prefix) = (requested.net(), requested.prefix());
     let current = state.pool();

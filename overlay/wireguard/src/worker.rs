@@ -337,7 +337,7 @@ impl Worker {
     }
 
     /// Receives and decrypts pending datagrams, up to the capacity of the receive buffers. Returns
-    /// the number of authentic packets, so that a non-member cannot make the thread poll.
+    /// the number of authentic data packets, so that a non-member cannot make the thread poll.
     fn receive(&mut self) -> usize {
         let mut metas = [RecvMeta::default(); BUFFERS];
         let mut buffers = self.inbox.iter_mut().map(|buffer| IoSliceMut::new(buffer));
