@@ -21,6 +21,7 @@ use nix::sys::socket::{
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
+use types::is_private;
 
 use crate::host::advertise;
 
@@ -196,13 +197,6 @@ fn read_error(socket: &UdpSocket) -> io::Result<(sock_extended_err, IpAddr)> {
 
 fn family(address: IpAddr) -> &'static str {
     if address.is_ipv4() { "IPv4" } else { "IPv6" }
-}
-
-fn is_private(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(address) => address.is_private(),
-        IpAddr::V6(address) => address.is_unique_local(),
-    }
 }
 
 /// The ICMP types and codes for "administratively prohibited" (RFC 1812, 5.2.7.1). Linux gives them
