@@ -7,8 +7,9 @@ use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
-use integration::{Finished, Lab, Laptop};
+use anyhow::{Context, Result, bail, ensure};
+use integration::{Finished, Lab, Laptop, eventually};
+use serde_json::{Value, json};
 
 use crate::machine::{self, Machine, Nic, boot_all, disk, package, share_binary, shared};
 
@@ -64,7 +65,17 @@ impl<'a> Cluster<'a> {
             self.overlayd(&[&["node", "add"], flags, &["--from", "dist/", &login]].concat())?
                 .ok()?;
         }
-        Ok(())
+        let [plain, encrypted] =
+            [LONG_RUNNING_HOST, DATABASE_HOST].map(|host| self.node_name(host));
+        eventually("one path is plain, and one encrypted", COMMAND_TIMEOUT, || {
+            let status = self.sh(DEPLOYING_HOST, "overlayd status --local --json")?;
+            let paths = serde_json::from_str::<Value>(&status)?["paths"].take();
+            ensure!(
+                paths["plain"] == json!([plain]) && paths["encrypted"] == json!([encrypted]),
+                "{paths}"
+            );
+            Ok(())
+        })
     }
 
     /// Runs `overlayd` on the laptop.
