@@ -134,6 +134,8 @@ pub struct HubLink {
     pub managers: BTreeSet<IpAddr>,
     /// The relay addresses of the members to which this host has a direct path.
     pub direct: BTreeSet<IpAddr>,
+    /// The underlay addresses of the members whose direct tunnel has failed, and is relayed.
+    pub detours: BTreeSet<IpAddr>,
 }
 
 /// One overlay network on this host.

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use keeper_types::{LocalTunnelConfig, Peer, Tunnels};
 use overlay::{HubLink, IPV6_MIN_MTU, Wireguard, WireguardPeer};
 
+use crate::peer_paths::NatPath;
 use crate::{Inputs, tunnels};
 
 /// The bytes that the link adds to a packet. On IPv4, 20 of them are spare, so that a relayed packet
@@ -37,6 +38,7 @@ pub(super) fn link(inputs: &Inputs) -> Option<(HubLink, Option<Tunnels>)> {
         forwards: is_hub,
         managers: managers.copied().collect(),
         direct: hub.addresses.iter().filter(is_direct).map(|(_, relay)| *relay).collect(),
+        detours: detoured_addresses(inputs),
     };
     if local.wireguard_in_kernel {
         let secret = local.hub_key.clamped();
@@ -60,6 +62,16 @@ pub(super) fn link(inputs: &Inputs) -> Option<(HubLink, Option<Tunnels>)> {
             hub: Some(gateway),
         }),
     ))
+}
+
+/// The underlay addresses of the members that this host reaches by a detour. An address that
+/// another tunnel uses is left out, because several members can share one behind NAT.
+fn detoured_addresses(inputs: &Inputs) -> BTreeSet<IpAddr> {
+    let detours = inputs.through_nat.iter().filter(|(_, path)| **path == NatPath::Detour);
+    let addresses = detours.filter_map(|(node, _)| inputs.direct.get(node).copied());
+    let is_in_use =
+        |address| inputs.peers.keys().any(|node| tunnels::endpoint(inputs, *node) == Some(address));
+    addresses.filter(|address| !is_in_use(*address)).collect()
 }
 
 /// The peers, the oldest member first. Members initiate, so only hubs have an endpoint.
@@ -123,6 +135,25 @@ const ETHERNET_MTU: u32 = 1500;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::Cluster;
+
+    #[test]
+    fn a_detour_blocks_only_an_address_that_no_direct_tunnel_uses() {
+        let cluster = Cluster::new(5);
+        let mut inputs = cluster.inputs(cluster.local_node());
+        for (n, host, path) in [
+            (1, 1, NatPath::Detour),
+            (2, 2, NatPath::Direct),
+            (3, 3, NatPath::Detour),
+            (4, 3, NatPath::Direct),
+        ] {
+            let node = cluster.node(n.into());
+            inputs.peers.insert(node, vec![[169, 254, 64, n].into()]);
+            inputs.direct.insert(node, [203, 0, 113, host].into());
+            inputs.through_nat.insert(node, path);
+        }
+        assert_eq!(detoured_addresses(&inputs), [[203, 0, 113, 1].into()].into());
+    }
 
     #[test]
     fn shared_address_ranks_between_public_and_private() {

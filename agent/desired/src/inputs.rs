@@ -1,6 +1,6 @@
 //! The inputs of the computation.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use gossip::{ClusterState, NodeId};
 use imbl::OrdMap;
 
 use crate::local::LocalNode;
-use crate::peer_paths::PlainPeers;
+use crate::peer_paths::{NatPath, PlainPeers};
 use crate::unreachable::Unreachable;
 
 /// The underlay addresses of the other members, verified by an authenticated exchange. The first is
@@ -27,7 +27,7 @@ pub struct Inputs {
     /// The members that get plain VXLAN.
     pub plain: PlainPeers,
     /// See [`through_nat`](crate::peer_paths::through_nat).
-    pub through_nat: BTreeSet<NodeId>,
+    pub through_nat: BTreeMap<NodeId, NatPath>,
     /// The nodes and backends that this host cannot reach.
     pub unreachable: Arc<Unreachable>,
     /// The host-local state.

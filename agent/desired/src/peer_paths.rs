@@ -1,7 +1,7 @@
 //! Chooses how this host sends to each member. A path is plain only if the addresses at both of its
 //! ends are trusted. The choice never depends on whether WireGuard works.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use gossip::{ClusterState, Member, Members, Network, NodeId};
@@ -78,28 +78,43 @@ pub fn is_trusted_path(
     !own.is_empty() && candidates.all(|source| is_trusted(*source))
 }
 
-/// The members that this host reaches directly with WireGuard, although NAT hides it from them and
-/// they know it only by its relay address. They follow the source of its packets.
+/// How a host behind NAT sends WireGuard packets to a member that it can reach.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NatPath {
+    /// To the member's own address.
+    Direct,
+    /// Through the hub, because the direct tunnel has failed recently.
+    Detour,
+}
+
+/// The members that this host can reach, although NAT hides it from them and they know it only by
+/// its relay address. They follow the source of its WireGuard packets.
 pub fn through_nat(
     state: &ClusterState,
     own: NodeId,
     members: &Members,
     unreachable: &Unreachable,
-) -> BTreeSet<NodeId> {
+) -> BTreeMap<NodeId, NatPath> {
     let Some(hub) = state.hub.as_ref().filter(|_| state.has_untrusted_paths) else {
-        return BTreeSet::new();
+        return BTreeMap::new();
     };
     let has_relay = |peer| {
         let via = hub.between([own, peer], &unreachable.hubs);
         !unreachable.nodes.contains(&via) && !unreachable.hubs.contains(&via)
     };
     let own = advertised(state, own);
-    let is_direct = |(id, member): &(&NodeId, &Member)| {
+    let is_through_nat = |(id, member): &(&NodeId, &Member)| {
         state.is_relayed(**id, member)
             && member.seen_as.is_some_and(|source| !own.contains(&source))
-            && !(unreachable.detours.contains(id) && has_relay(**id))
     };
-    members.0.iter().filter(is_direct).map(|(id, _)| *id).collect()
+    let path = |peer| {
+        if unreachable.detours.contains(&peer) && has_relay(peer) {
+            NatPath::Detour
+        } else {
+            NatPath::Direct
+        }
+    };
+    members.0.iter().filter(is_through_nat).map(|(id, _)| (*id, path(*id))).collect()
 }
 
 /// Whether every host has a WireGuard port on a network.

@@ -11,6 +11,7 @@ use overlay::{IPV6_MIN_MTU, MacAddr, NetworkIntent, Wireguard, WireguardPeer};
 
 use super::{Inputs, UPLINK_SUBNET, VXLAN};
 use crate::local::LocalNode;
+use crate::peer_paths::NatPath;
 
 /// The node behind each remote MAC on the networks with an encrypted port, by VNI.
 pub(super) type EncryptedMacs = BTreeMap<u32, OrdMap<MacAddr, NodeId>>;
@@ -66,7 +67,7 @@ pub(super) fn tunnels(
 /// is a hub, and initiates the tunnel itself.
 pub(super) fn endpoint(inputs: &Inputs, node: NodeId) -> Option<IpAddr> {
     let in_use = inputs.peers.get(&node).and_then(|addresses| addresses.first());
-    let in_use = in_use.filter(|_| !inputs.through_nat.contains(&node));
+    let in_use = in_use.filter(|_| inputs.through_nat.get(&node) != Some(&NatPath::Direct));
     in_use.or(inputs.direct.get(&node)).copied()
 }
 

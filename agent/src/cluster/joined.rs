@@ -12,7 +12,7 @@ use codes::ErrorCode;
 use desired::Unreachable;
 use desired::local::PersistentState;
 use desired::path_mtu::MIN_PATH_MTU;
-use desired::peer_paths::{PlainPeers, through_nat};
+use desired::peer_paths::{NatPath, PlainPeers, through_nat};
 use gossip::net::{Handle, WriteError};
 use gossip::{
     ClusterId, ClusterState, Draft, Kind, LevelError, Members, NodeId, OwnLog, PrepareError,
@@ -135,8 +135,8 @@ impl Joined {
         let state = self.state();
         let members = self.members();
         let relayed = members.0.iter().filter(|(id, member)| state.is_relayed(**id, member));
-        let direct = through_nat(&state, self.id, &members, &self.host.unreachable.borrow());
-        relayed.map(|(id, _)| *id).filter(|id| !direct.contains(id)).collect()
+        let paths = through_nat(&state, self.id, &members, &self.host.unreachable.borrow());
+        relayed.map(|(id, _)| *id).filter(|id| paths.get(id) != Some(&NatPath::Direct)).collect()
     }
 
     /// The hub whose link connects this host to `peer`, if the cluster has one.

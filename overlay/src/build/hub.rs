@@ -44,7 +44,7 @@ pub(super) fn add(ns: &mut Namespace, intent: &Intent, hub: &HubLink) {
 
 /// The rules that precede all others in the host's base chains.
 fn first_rules(ports: Ports, hub: &HubLink) -> [(&'static str, Vec<String>); 3] {
-    let Ports { vxlan, encrypted, .. } = ports;
+    let Ports { vxlan, encrypted, wireguard, .. } = ports;
     let port = hub.port;
     let ip = keyword(hub);
     let subnet = hub.address.trunc();
@@ -52,6 +52,8 @@ fn first_rules(ports: Ports, hub: &HubLink) -> [(&'static str, Vec<String>); 3] 
     let input = vec![
         format!(r#"iifname "{HUB_LINK}" jump hub_in"#),
         format!(r#"{ip} saddr {subnet} iifname != "{HUB_LINK}" udp dport {vxlan} {drop}"#),
+        // The direct path may still work towards this host. WireGuard would follow its packets back.
+        format!("udp dport {wireguard} {ip} saddr @hub_detours drop"),
     ];
     let output = vec![
         // Without the link, these frames would follow the default route in cleartext.
@@ -69,7 +71,7 @@ fn first_rules(ports: Ports, hub: &HubLink) -> [(&'static str, Vec<String>); 3] 
     [("input", input), ("output", output), ("forward", forward)]
 }
 
-/// The filter for packets that the link delivers to this host.
+/// The link's sets, and the filter for packets that it delivers to this host.
 fn received(underlay: &Underlay, hub: &HubLink) -> Rules {
     let Underlay { gossip_port, ports: Ports { vxlan, wireguard, .. }, .. } = underlay;
     let ip = keyword(hub);
@@ -82,7 +84,11 @@ fn received(underlay: &Underlay, hub: &HubLink) -> Rules {
         }
     };
     let mut rules = Rules::default();
-    for (name, addresses) in [("hub_direct", &hub.direct), ("hub_managers", &hub.managers)] {
+    for (name, addresses) in [
+        ("hub_detours", &hub.detours),
+        ("hub_direct", &hub.direct),
+        ("hub_managers", &hub.managers),
+    ] {
         rules.set(name, format!("type {address_type}"));
         for address in addresses {
             rules.element(name, element![*address]);

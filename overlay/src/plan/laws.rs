@@ -199,6 +199,7 @@ fn hub() -> impl Strategy<Value = HubLink> {
         wireguard: tunnels.map(|tunnels| tunnels.wireguard),
         forwards,
         managers,
+        detours: if direct.is_empty() { [underlay(own)].into() } else { [].into() },
         direct,
     })
 }

@@ -67,6 +67,7 @@ pub fn sample_tables() -> Vec<(String, Family, Table)> {
             forwards: true,
             managers: [[169, 254, 64, 2].into()].into(),
             direct: [[169, 254, 64, 3].into()].into(),
+            detours: [[192, 0, 2, 4].into()].into(),
         }),
         rules: with_allow_lists(service_rules(&network), &network),
         networks: [(VNI, network)].into(),
