@@ -172,12 +172,17 @@ impl Prober {
                     verdicts.nodes.extend(state.nodes.keys().filter(|node| **node != joined.id));
                     verdicts.networks.clear();
                 }
+                let before = joined.probes.borrow().clone();
                 let failed =
                     self.publish(joined, &state, verdicts, ended.keys().copied().collect());
                 let failed =
                     failed.iter().filter(|tunnel| tunnel.transport == Transport::Wireguard);
                 for tunnel in failed.filter(|_| state.hub.is_some()) {
-                    detours.failed(now, tunnel.peer);
+                    if before.tunnels.contains_key(tunnel) {
+                        detours.failed(now, tunnel.peer);
+                    } else {
+                        detours.unanswered(now, tunnel.peer);
+                    }
                 }
             }
             detours.renew(now, |peer| {
