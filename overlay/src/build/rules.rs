@@ -216,12 +216,15 @@ fn confine_vxlan(rules: &mut Ruleset, trusted: &[IpNet]) {
     let mut checks = Vec::new();
     for (ip, version) in [("ip", 4), ("ip6", 6)] {
         let ranges = trusted.iter().filter(|range| policies::ip(range.addr()) == ip);
-        let ranges = ranges.map(IpNet::to_string).collect::<Vec<_>>().join(", ");
-        if !ranges.is_empty() {
-            checks.push(format!(
-                "meta nfproto ipv{version} {ip} saddr {{ {ranges} }} {ip} daddr {{ {ranges} }} return"
-            ));
-        }
+        let ranges = match ranges.map(IpNet::to_string).collect::<Vec<_>>().as_slice() {
+            [] => continue,
+            // Versions of `nft` compile a set of one range differently.
+            [only] => only.clone(),
+            several => format!("{{ {} }}", several.join(", ")),
+        };
+        checks.push(format!(
+            "meta nfproto ipv{version} {ip} saddr {ranges} {ip} daddr {ranges} return"
+        ));
     }
     checks.push("counter name untrusted_address drop".into());
     rules.counters.insert("untrusted_address".into());
