@@ -68,10 +68,14 @@ pub(super) fn link(inputs: &Inputs) -> Option<(HubLink, Option<Tunnels>)> {
 /// another tunnel uses is left out, because several members can share one behind NAT.
 fn detoured_addresses(inputs: &Inputs) -> BTreeSet<IpAddr> {
     let detours = inputs.through_nat.iter().filter(|(_, path)| **path == NatPath::Detour);
-    let addresses = detours.filter_map(|(node, _)| inputs.direct.get(node).copied());
-    let is_in_use =
-        |address| inputs.peers.keys().any(|node| tunnels::endpoint(inputs, *node) == Some(address));
-    addresses.filter(|address| !is_in_use(*address)).collect()
+    let mut addresses =
+        BTreeSet::from_iter(detours.filter_map(|(node, _)| inputs.direct.get(node).copied()));
+    if !addresses.is_empty() {
+        for in_use in inputs.peers.keys().filter_map(|node| tunnels::endpoint(inputs, *node)) {
+            addresses.remove(&in_use);
+        }
+    }
+    addresses
 }
 
 /// The peers, the oldest member first. Members initiate, so only hubs have an endpoint.

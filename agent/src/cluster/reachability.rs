@@ -102,6 +102,7 @@ impl Prober {
         let mut tracker = Tracker::new(joined.id, self.unreachable.borrow().clone());
         let mut sockets = ProbeSockets::default();
         let mut detours = Detours::default();
+        let mut down = BTreeSet::new();
         // Endpoints that a keeper reported as exited. Each stays here until its record is deleted
         // or the keeper reports it as running.
         let mut ended: BTreeMap<EndpointId, NodeId> = BTreeMap::new();
@@ -166,6 +167,7 @@ impl Prober {
             let was_alone = mem::replace(&mut is_alone, *provisional.borrow_and_update());
             let is_stale = !has_same_ended || was_alone != is_alone;
             let verdicts = tracker.changed_verdicts();
+            let has_new_verdicts = verdicts.is_some() || is_stale;
             if let Some(mut verdicts) = verdicts.or_else(|| is_stale.then(|| tracker.verdicts())) {
                 // No peer knows the provisional endpoints, even if its kernel answers probes.
                 if is_alone {
@@ -175,21 +177,17 @@ impl Prober {
                 let before = joined.probes.borrow().clone();
                 let failed =
                     self.publish(joined, &state, verdicts, ended.keys().copied().collect());
-                let failed =
-                    failed.iter().filter(|tunnel| tunnel.transport == Transport::Wireguard);
+                let has_worked = |tunnel: &&Tunnel| before.tunnels.contains_key(*tunnel);
+                let failed = failed.iter().filter(has_worked);
+                let failed = failed.filter(|tunnel| tunnel.transport == Transport::Wireguard);
                 for tunnel in failed.filter(|_| state.hub.is_some()) {
-                    if before.tunnels.contains_key(tunnel) {
-                        detours.failed(now, tunnel.peer);
-                    } else {
-                        detours.unanswered(now, tunnel.peer);
-                    }
+                    detours.failed(now, tunnel.peer);
                 }
             }
-            detours.renew(now, |peer| {
-                let tunnel = Tunnel { peer, transport: Transport::Wireguard };
-                swim.is_alive(peer) && joined.probes.borrow().is_down(tunnel)
-            });
-            self.publish_detours(detours.current(now));
+            if has_new_verdicts || !is_same_state || !is_same_swim {
+                down = detour_candidates(&state, &swim, &joined.probes.borrow());
+            }
+            self.publish_detours(detours.update(now, &down));
             let mut next = tracker.next_due(now);
             if tracker.is_limited() {
                 next = next.min(next_traffic_poll);
@@ -304,6 +302,20 @@ impl Prober {
         publish(&joined.probes, Arc::new(report));
         failed
     }
+}
+
+/// The live peers whose WireGuard tunnel is down, if there is a hub that could relay it.
+fn detour_candidates(
+    state: &ClusterState,
+    members: &Members,
+    report: &ProbeReport,
+) -> BTreeSet<NodeId> {
+    if state.hub.is_none() {
+        return BTreeSet::new();
+    }
+    let is_down =
+        |peer: &NodeId| report.is_down(Tunnel { peer: *peer, transport: Transport::Wireguard });
+    members.0.keys().copied().filter(|peer| members.is_alive(*peer) && is_down(peer)).collect()
 }
 
 /// Logs the tunnels that have failed or recovered, and returns the failed ones.

@@ -52,8 +52,9 @@ fn first_rules(ports: Ports, hub: &HubLink) -> [(&'static str, Vec<String>); 3] 
     let input = vec![
         format!(r#"iifname "{HUB_LINK}" jump hub_in"#),
         format!(r#"{ip} saddr {subnet} iifname != "{HUB_LINK}" udp dport {vxlan} {drop}"#),
-        // The direct path may still work towards this host. WireGuard would follow its packets back.
-        format!("udp dport {wireguard} {ip} saddr @hub_detours drop"),
+        // The direct path may still work towards this host, and WireGuard would follow it back.
+        // Other source ports belong to other members behind the same NAT.
+        format!("udp dport {wireguard} udp sport {wireguard} {ip} saddr @hub_detours drop"),
     ];
     let output = vec![
         // Without the link, these frames would follow the default route in cleartext.

@@ -191,16 +191,18 @@ fn tunnels() -> impl Strategy<Value = Tunnels> {
 fn hub() -> impl Strategy<Value = HubLink> {
     let relay = |n: u8| IpAddr::from([169, 254, 64, n]);
     let addresses = || prop::collection::btree_set((2_u8..4).prop_map(relay), 0..2);
-    let parts = (1_u8..3, prop::option::of(tunnels()), any::<bool>(), addresses(), addresses());
-    parts.prop_map(move |(own, tunnels, forwards, managers, direct)| HubLink {
+    let detours = prop::collection::btree_set((2_u8..4).prop_map(underlay), 0..2);
+    let sets = (addresses(), addresses(), detours);
+    let parts = (1_u8..3, prop::option::of(tunnels()), any::<bool>(), sets);
+    parts.prop_map(move |(own, tunnels, forwards, (managers, direct, detours))| HubLink {
         address: IpNet::new_assert(relay(own), 18),
         mtu: 1420,
         port: 7951,
         wireguard: tunnels.map(|tunnels| tunnels.wireguard),
         forwards,
         managers,
-        detours: if direct.is_empty() { [underlay(own)].into() } else { [].into() },
         direct,
+        detours,
     })
 }
 

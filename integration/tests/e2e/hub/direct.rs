@@ -7,7 +7,7 @@ use integration::{Lab, eventually};
 
 use super::sites::Site;
 use super::{Endpoints, TIMEOUT, expect_relayed, set_hub};
-use crate::paths::wire::{Connection, block_port, contains};
+use crate::paths::wire::{Connection, block_port, contains, unblock_ports};
 
 /// Hosts 1 and 2 are public, and hosts 3 and 4 each have a site.
 pub(super) fn only_sites_need_the_hub(lab: &Lab) -> Result<()> {
@@ -37,7 +37,12 @@ pub(super) fn only_sites_need_the_hub(lab: &Lab) -> Result<()> {
 
     block_port(h2, 7949)?;
     to_public.say("through-the-hub")?;
-    expect_relayed(h3, &["h2", "h4"])
+    expect_relayed(h3, &["h2", "h4"])?;
+    to_public.say("still-through-the-hub")?;
+
+    unblock_ports(h2)?;
+    expect_relayed(h3, &["h4"])?;
+    to_public.say("direct-again")
 }
 
 fn hub_reads_nothing(lab: &Lab, relayed: &Connection) -> Result<()> {
