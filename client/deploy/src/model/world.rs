@@ -6,7 +6,7 @@ use std::time::Duration;
 use api::compose::STANDBY;
 use api::types::{DataMoves, Deployment, JobVersion, Standby, StandbyState, UnclaimedVolume};
 
-use super::{Capacity, JobHistory, Resources, SWARM_DRIVER, Snapshot, SwarmTask};
+use super::{Capacity, JobHistory, Kind, Resources, SWARM_DRIVER, Snapshot, SwarmTask};
 
 /// A container of the project, as Docker reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -109,6 +109,15 @@ impl Container {
             (_, Some(Health::Starting)) if self.restarts > 0 => Condition::Failing,
             (_, Some(Health::Starting)) => Condition::Starting,
             (State::Running, _) => Condition::Working,
+        }
+    }
+
+    /// Whether the container runs, or has completed as a service of this `kind` can.
+    pub(crate) fn has_run_as(&self, kind: Kind) -> bool {
+        match self.state {
+            State::Running | State::Restarting => true,
+            State::Exited(0) => kind != Kind::Server,
+            State::Exited(_) | State::Created => false,
         }
     }
 

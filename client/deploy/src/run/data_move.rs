@@ -193,7 +193,7 @@ impl<'a> Mover<'a> {
         let mut existing = self.run.prepared.fleet.host(to)?.all_containers().await?;
         existing.retain(|container| services.contains(&container.service.to_lowercase()));
         let mut created =
-            updates.iter().flat_map(|update| &update.tasks).filter_map(|task| task.new.get());
+            updates.iter().flat_map(|update| &update.tasks).filter_map(|task| task.replica());
         let is_known = created.all(|new| {
             new.container.node != *to
                 || existing.iter().any(|container| container.id == new.container.id)

@@ -43,19 +43,26 @@ pub(super) enum Role<'a> {
     Standby,
 }
 
+/// What a run has done with a container, and seen of it.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Lifecycle {
+    /// The run has neither started it nor taken it over.
+    Pending,
+    Started(Uptime),
+    /// It has exited with 0, after which a prune may remove it.
+    Completed,
+    Failed,
+}
+
 /// A container that should run.
 pub(super) struct Replica<'a> {
     run: &'a Run<'a>,
     kind: Cell<Kind>,
     /// The container as it was before its start.
     pub(super) container: Container,
-    /// The uptime, or `None` before [`Self::start`].
-    uptime: Cell<Option<Uptime>>,
+    lifecycle: Cell<Lifecycle>,
     gate: Cell<Gate>,
     has_announced_wait: Cell<bool>,
-    /// Whether the container has exited with 0, after which a prune may remove it.
-    pub(super) has_completed: Cell<bool>,
-    pub(super) has_failed: Cell<bool>,
     /// How long a task that replaces a working server must run before it can complete. It must also
     /// have been ready.
     pub(super) probation: Cell<Option<Duration>>,
@@ -64,17 +71,14 @@ pub(super) struct Replica<'a> {
 
 impl<'a> Replica<'a> {
     pub(super) fn new(run: &'a Run<'a>, kind: Kind, container: Container) -> Self {
-        let (uptime, gate, has_announced_wait, has_completed, has_failed) = Default::default();
         Self {
             run,
             kind: Cell::new(kind),
             was_ready: Cell::new(container.condition() == Condition::Working),
             container,
-            uptime,
-            gate,
-            has_announced_wait,
-            has_completed,
-            has_failed,
+            lifecycle: Cell::new(Lifecycle::Pending),
+            gate: Cell::default(),
+            has_announced_wait: Cell::new(false),
             probation: Cell::new(None),
         }
     }
@@ -118,18 +122,26 @@ impl<'a> Replica<'a> {
         Ok(Self::new(run, service.awaited_kind(), container))
     }
 
+    pub(super) fn lifecycle(&self) -> Lifecycle {
+        self.lifecycle.get()
+    }
+
+    pub(super) fn has_completed(&self) -> bool {
+        matches!(self.lifecycle(), Lifecycle::Completed)
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        matches!(self.lifecycle(), Lifecycle::Failed)
+    }
+
     /// Whether the container ran or had completed before this run took it over.
     pub(super) fn was_started(&self) -> bool {
-        match self.container.state {
-            State::Running | State::Restarting => true,
-            State::Exited(0) => self.kind.get() != Kind::Server,
-            State::Exited(_) | State::Created => false,
-        }
+        self.container.has_run_as(self.kind.get())
     }
 
     /// Whether the container has yet to start.
     pub(super) fn is_pending(&self) -> bool {
-        self.uptime.get().is_none() && !self.was_started()
+        matches!(self.lifecycle(), Lifecycle::Pending) && !self.was_started()
     }
 
     /// Whether the container is known to have been removed before its start.
@@ -144,7 +156,7 @@ impl<'a> Replica<'a> {
     /// nothing.
     pub(super) async fn start(&self, name: Option<&str>) -> Result<(), Failure> {
         let Self { run, container, .. } = self;
-        if self.uptime.get().is_some() {
+        if !matches!(self.lifecycle(), Lifecycle::Pending) {
             return Ok(());
         }
         if self.was_started() {
@@ -155,7 +167,7 @@ impl<'a> Replica<'a> {
         run.host(container)?.start(container, name).await?;
         run.output.progress("started", container);
         // `docker start` resets the count of restarts.
-        self.uptime.set(Some(Uptime { since: Instant::now(), restarts: 0 }));
+        self.lifecycle.set(Lifecycle::Started(Uptime { since: Instant::now(), restarts: 0 }));
         self.drain_unless_held().await
     }
 
@@ -166,7 +178,8 @@ impl<'a> Replica<'a> {
         if container.state == State::Running {
             run.cluster.set_draining(container, false).await?;
         }
-        self.uptime.set(Some(Uptime { since: Instant::now(), restarts: container.restarts }));
+        let uptime = Uptime { since: Instant::now(), restarts: container.restarts };
+        self.lifecycle.set(Lifecycle::Started(uptime));
         Ok(())
     }
 
@@ -196,8 +209,15 @@ impl<'a> Replica<'a> {
     /// Waits until a started container meets `goal`. If it fails instead, its log is printed.
     pub(super) async fn wait_until(&self, goal: Goal) -> Result<(), Failure> {
         let Self { run, container, kind, .. } = self;
-        let Some(mut uptime) = self.uptime.get().filter(|_| !self.has_completed.get()) else {
-            return Ok(());
+        let mut uptime = match self.lifecycle() {
+            Lifecycle::Started(uptime) => uptime,
+            Lifecycle::Pending | Lifecycle::Completed => return Ok(()),
+            Lifecycle::Failed => {
+                return Err(Failure::new(format!(
+                    "{} on {} has failed",
+                    container.name, container.node
+                )));
+            }
         };
         let mut began = Instant::now();
         loop {
@@ -210,7 +230,7 @@ impl<'a> Replica<'a> {
                 run.timeout.or(default).map(|timeout| timeout.saturating_add(goal.stable));
             self.await_first_check(uptime).await?;
             let mut verdict = self.observe(&mut uptime, goal).await?;
-            self.uptime.set(Some(uptime));
+            self.lifecycle.set(Lifecycle::Started(uptime));
             if verdict == Verdict::Ready && self.gate.get() != Gate::Open {
                 // This wait has its own limit, after which the update continues.
                 if !self.open_gate(uptime.since.elapsed()).await? {
@@ -233,7 +253,7 @@ impl<'a> Replica<'a> {
                     return Ok(());
                 }
                 Verdict::Completed => {
-                    self.has_completed.set(true);
+                    self.lifecycle.set(Lifecycle::Completed);
                     return Ok(());
                 }
                 Verdict::Waiting(reason) => reason,
@@ -336,7 +356,7 @@ impl<'a> Replica<'a> {
 
     async fn fail(&self, reason: &str) -> Failure {
         let Container { id, name, node, service, .. } = &self.container;
-        self.has_failed.set(true);
+        self.lifecycle.set(Lifecycle::Failed);
         if let Ok(host) = self.run.host(&self.container) {
             let log = host.log_tail(id).await;
             let output = self.run.output;

@@ -212,7 +212,7 @@ impl<'a> Restart<'a> {
         let stable = if replica.has_check().await? { Duration::ZERO } else { UNCHECKED_UPTIME };
         let ready = replica.wait_until(goal(stable)).await;
         // A container that has failed may recover by itself, and must then get traffic.
-        if ready.is_ok() || replica.has_failed.get() {
+        if ready.is_ok() || replica.has_failed() {
             self.release(container).await?;
         }
         ready?;

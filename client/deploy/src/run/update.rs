@@ -6,25 +6,29 @@ mod records;
 mod restart_limits;
 mod running_standbys;
 mod standbys;
+mod task;
 
-use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::BTreeSet;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 use std::time::Duration;
 
 use api::error::Failure;
-use api::types::Failover;
 use compose::OnFailure;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use tokio::sync::OnceCell;
 
+use self::listing::Listing;
 pub(super) use self::records::Ending;
 use self::records::LatestRecord;
+pub(super) use self::task::{StepState, Task, TaskProgress};
 use super::context::{Run, tolerate_no_backend};
 use super::definitions::Transition;
 use super::expected_ports::ExpectedPorts;
 use super::replica::{Goal, Replica, Role, UNCHECKED_UPTIME};
+use super::rollback::ServiceRollback;
 use crate::concurrent::join_all;
-use crate::model::{Container, Kind, New, Service, ServicePlan, State, Step};
+use crate::model::{Container, Kind, New, Service, ServicePlan};
 use crate::output::all;
 
 /// The update of one service, with the progress that a rollback needs.
@@ -33,19 +37,13 @@ pub(super) struct Update<'a> {
     pub(super) service: &'a Service,
     pub(super) plan: &'a ServicePlan,
     pub(super) tasks: Vec<Task<'a>>,
-    pub(super) phase: Cell<Phase>,
-    /// The IDs of the plan's garbage that serves again, in place of a failed replica.
-    pub(super) revived: RefCell<BTreeSet<String>>,
+    phase: Cell<Phase>,
+    hand_over: Cell<HandOver>,
     /// Set once the ports of the running containers have been read.
-    has_read_ports: tokio::sync::OnceCell<()>,
-    /// Whether the old containers serve on their networks until all services are complete.
-    is_hand_over_deferred: Cell<bool>,
+    has_read_ports: OnceCell<()>,
     latest: LatestRecord,
     standbys: standbys::Progress,
-    /// The failover settings of the interim record, once the old standbys were taken off the list.
-    listing: RefCell<Option<Failover>>,
-    /// The settings of a switch whose request has failed, and may still have taken effect.
-    unconfirmed_listing: RefCell<Option<Failover>>,
+    listing: RefCell<Listing>,
 }
 
 /// How far an update has come.
@@ -57,84 +55,52 @@ pub(super) enum Phase {
     Switched,
 }
 
-/// A step and its progress.
-pub(super) struct Task<'a> {
-    pub(super) step: &'a Step,
-    pub(super) new: NewContainer<'a>,
-    /// The running standbys that must stop before the new container starts.
-    standbys: Vec<&'a Container>,
-    /// Whether the old container may be drained or stopped.
-    pub(super) has_touched_old: Cell<bool>,
-    /// Whether the step has failed and was undone alone.
-    pub(super) is_abandoned: Cell<bool>,
-}
-
-/// The new container of a step, once it exists.
-pub(super) struct NewContainer<'a> {
-    first: OnceCell<Replica<'a>>,
-    /// The copy that replaces a container which was pruned before its start.
-    copy: OnceCell<Replica<'a>>,
-}
-
-impl<'a> NewContainer<'a> {
-    pub(super) fn get(&self) -> Option<&Replica<'a>> {
-        self.copy.get().or(self.first.get())
-    }
+/// When the old containers stop, in an update that starts the new ones first.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HandOver {
+    /// As soon as their replacements are ready.
+    Immediate,
+    /// Once all services are complete. Until then, they serve on their networks.
+    Deferred,
 }
 
 impl<'a> Update<'a> {
     pub(super) fn new(run: &'a Run<'a>, plan: &'a ServicePlan) -> Self {
         let service = &run.prepared.project.services[&plan.key];
-        let task = |step: &'a Step| {
-            let first = match &step.new {
-                Some(New::Existing(container)) => {
-                    Replica::new(run, service.awaited_kind(), (**container).clone()).into()
-                }
-                _ => OnceCell::new(),
-            };
-            let new = NewContainer { first, copy: OnceCell::new() };
-            // An interrupted run may have drained or parked the old container.
-            let is_resumed = new.get().is_some() || step.old.as_ref().is_some_and(|old| old.parked);
-            Task {
-                step,
-                new,
-                standbys: Vec::new(),
-                has_touched_old: is_resumed.into(),
-                is_abandoned: false.into(),
-            }
-        };
+        let task = |step| Task::for_step(run, service, step);
         let mut tasks: Vec<_> = plan.steps.iter().map(task).collect();
         running_standbys::assign(&mut tasks, service, plan);
-        let (revived, has_read_ports, is_hand_over_deferred) = Default::default();
-        let (latest, standbys, listing) = Default::default();
-        let phase = Cell::new(Phase::Pending);
         Self {
             run,
             service,
             plan,
             tasks,
-            phase,
-            revived,
-            has_read_ports,
-            is_hand_over_deferred,
-            latest,
-            standbys,
-            listing,
-            unconfirmed_listing: RefCell::default(),
+            phase: Cell::new(Phase::Pending),
+            hand_over: Cell::new(HandOver::Immediate),
+            has_read_ports: OnceCell::new(),
+            latest: LatestRecord::default(),
+            standbys: standbys::Progress::default(),
+            listing: RefCell::new(Listing::Original),
         }
+    }
+
+    pub(super) fn phase(&self) -> Phase {
+        self.phase.get()
+    }
+
+    /// The steps that are not abandoned.
+    pub(super) fn active_tasks(&self) -> impl Iterator<Item = &Task<'a>> {
+        self.tasks.iter().filter(|task| !task.is_abandoned())
     }
 
     /// The containers that the update replaces or removes.
     pub(super) fn old(&self) -> impl Iterator<Item = &Container> {
-        self.tasks
-            .iter()
-            .filter(|task| !task.is_abandoned.get())
-            .filter_map(|task| task.step.old.as_ref())
+        self.active_tasks().filter_map(|task| task.step.old.as_ref())
     }
 
     /// The stopped containers that no step has needed.
     pub(super) fn garbage(&self) -> impl Iterator<Item = &Container> {
-        self.plan.garbage.iter().filter(|old| !self.revived.borrow().contains(&old.id))
+        self.plan.garbage.iter().filter(|old| !self.tasks.iter().any(|task| task.has_revived(old)))
     }
 
     /// Whether the update only adds containers, and none takes over from a running standby.
@@ -143,8 +109,12 @@ impl<'a> Update<'a> {
             && !self.plan.standbys.removes_running()
     }
 
+    fn is_hand_over_deferred(&self) -> bool {
+        self.hand_over.get() == HandOver::Deferred
+    }
+
     fn has_abandoned_tasks(&self) -> bool {
-        self.tasks.iter().any(|task| task.is_abandoned.get())
+        self.tasks.iter().any(Task::is_abandoned)
     }
 
     /// The old and the new definition, if the service has both and its containers change.
@@ -186,13 +156,15 @@ impl<'a> Update<'a> {
     /// need its old ones. [`Self::finish`] then does the rest.
     pub(super) async fn complete(&self) -> Result<(), Failure> {
         self.begin().await?;
-        self.is_hand_over_deferred.set(self.serves_on_standby());
+        if self.serves_on_standby() {
+            self.hand_over.set(HandOver::Deferred);
+        }
         self.withdraw_old_standbys().await?;
         match self.switch() {
             Some(transition) => self.replace_at_once(transition).await?,
             None => self.replace_in_batches().await?,
         }
-        if self.is_hand_over_deferred.get() { Ok(()) } else { self.end().await }
+        if self.is_hand_over_deferred() { Ok(()) } else { self.end().await }
     }
 
     async fn end(&self) -> Result<(), Failure> {
@@ -205,12 +177,12 @@ impl<'a> Update<'a> {
     /// Carries out a deferred hand-over, and watches the new containers until
     /// `update_config.monitor` has passed since their start. It runs once all services are complete.
     pub(super) async fn finish(&self) -> Result<(), Failure> {
-        if self.is_hand_over_deferred.get() {
+        if self.is_hand_over_deferred() {
             self.each(&self.tasks, |task| self.hand_over(task)).await?;
             self.end().await?;
         }
         self.each(&self.tasks, |task| async move {
-            let Some(new) = task.new.get() else { return Ok(()) };
+            let Some(new) = task.replica() else { return Ok(()) };
             // A container that Docker has restarted may be between two crashes.
             let has_crashed = new.container.restarts > 0
                 && (self.service.kind != Kind::Server || self.was_unfinished());
@@ -260,8 +232,7 @@ impl<'a> Update<'a> {
         let (removals, rest): (Vec<_>, Vec<_>) =
             tasks.iter().partition(|task| task.step.new.is_none());
         let (first, replacements): (Vec<_>, Vec<_>) = rest.into_iter().partition(|task| {
-            task.step.old.is_none() && task.standbys.is_empty()
-                || task.new.get().is_some_and(Replica::was_started)
+            task.step.old.is_none() && task.standbys.is_empty() || task.was_started()
         });
         let config = &self.service.deploy.update;
         let size = if config.parallelism == 0 { usize::MAX } else { config.parallelism };
@@ -292,7 +263,7 @@ impl<'a> Update<'a> {
             if started.is_err() {
                 break;
             }
-            if self.plan.stop_first.is_none() && !self.is_hand_over_deferred.get() {
+            if self.plan.stop_first.is_none() && !self.is_hand_over_deferred() {
                 retiring.push(self.each(batch.iter().copied(), |task| self.hand_over(task)));
             }
         }
@@ -300,7 +271,7 @@ impl<'a> Update<'a> {
         while retiring.next().await.is_some() {}
         self.run.proceed()?;
         self.move_pin().await?;
-        if self.is_hand_over_deferred.get() {
+        if self.is_hand_over_deferred() {
             return Ok(());
         }
         self.each(removals, |task| self.retire(task)).await
@@ -334,9 +305,9 @@ impl<'a> Update<'a> {
             run.cluster.await_proxies(drain.max(transition.dns_delay())).await?;
             match &run.definitions {
                 Some(all) if all.moves_with_others(&self.plan.key).await => {
-                    self.is_hand_over_deferred.set(true);
+                    self.hand_over.set(HandOver::Deferred);
                 }
-                _ if self.is_hand_over_deferred.get() => {}
+                _ if self.is_hand_over_deferred() => {}
                 _ => self.each(tasks, |task| self.hand_over(task)).await?,
             }
         }
@@ -351,7 +322,7 @@ impl<'a> Update<'a> {
     ) -> Result<(), Failure> {
         self.run.proceed()?;
         let action = &action;
-        let active = tasks.into_iter().filter(|task| !task.is_abandoned.get());
+        let active = tasks.into_iter().filter(|task| !task.is_abandoned());
         join_all(active.map(|task| async move {
             if let Err(failure) = Box::pin(action(task)).await {
                 Box::pin(self.handle(task, failure)).await;
@@ -364,7 +335,7 @@ impl<'a> Update<'a> {
     async fn handle(&self, task: &Task<'a>, failure: Failure) {
         let run = self.run;
         let config = &self.service.deploy.update;
-        let failed = 1 + self.tasks.iter().filter(|task| task.is_abandoned.get()).count();
+        let failed = 1 + self.tasks.iter().filter(|task| task.is_abandoned()).count();
         let is_tolerated = config.on_failure == OnFailure::Continue
             || failed * 1000 <= config.max_failure_permille as usize * self.tasks.len();
         // Other services rely on a job's success, and a switch cannot keep single old containers.
@@ -372,26 +343,24 @@ impl<'a> Update<'a> {
         if !is_tolerated || !is_separable || run.proceed().is_err() {
             return run.abort(failure, config.on_failure);
         }
-        task.is_abandoned.set(true);
-        match self.undo(&[task]).await {
-            Ok(()) => run.tolerated.borrow_mut().push(failure),
-            Err(_) => {
-                task.is_abandoned.set(false);
-                run.abort(failure, config.on_failure);
-            }
+        if ServiceRollback::new(self).abandon(task).await {
+            run.tolerated.borrow_mut().push(failure);
+        } else {
+            run.abort(failure, config.on_failure);
         }
     }
 
     async fn create(&self, task: &Task<'a>) -> Result<(), Failure> {
-        if let (Some(New::Create { node, slot, inherit }), None) = (&task.step.new, task.new.get())
+        if let (Some(New::Create { node, slot, inherit }), None) = (&task.step.new, task.replica())
         {
             let base = &self.plan.bases[node];
             let role = Role::Replica { inherit, slot: *slot };
             let created = Replica::create(self.run, self.service, node, base, role).await?;
-            task.new.first.get_or_init(|| created);
+            task.set_replica(Rc::new(created));
         }
         // Only a created container shows whether its image has a health check.
-        let mut both = task.new.get().map(|new| &new.container).into_iter().chain(&task.step.old);
+        let new = task.replica();
+        let mut both = new.iter().map(|new| &new.container).chain(&task.step.old);
         if both.any(|container| container.check_time.is_zero()) {
             let read = || ExpectedPorts::record(self.run, self.service, self.plan);
             self.has_read_ports.get_or_init(read).await;
@@ -402,7 +371,7 @@ impl<'a> Update<'a> {
     /// Fails if a restricted container could start under outdated lists, or none.
     async fn confirm_restrictions(&self, task: &Task<'a>) -> Result<(), Failure> {
         let Service { key, overlay_networks, .. } = self.service;
-        match (&self.run.definitions, task.new.get()) {
+        match (&self.run.definitions, task.replica()) {
             (Some(all), Some(new)) if new.is_pending() && all.restricts(key, overlay_networks) => {
                 self.run.cluster.confirm_restrictions(&new.container).await
             }
@@ -413,15 +382,15 @@ impl<'a> Update<'a> {
     async fn start(&self, task: &Task<'a>) -> Result<(), Failure> {
         self.create(task).await?;
         self.confirm_restrictions(task).await?;
-        let Some(new) = task.new.get() else { return Ok(()) };
+        let Some(new) = task.replica() else { return Ok(()) };
         let name = self.service.container_name.as_deref();
-        self.record_task(new).await?;
+        self.record_task(&new).await?;
         match new.start(name).await {
-            Err(_) if task.new.copy.get().is_none() && new.was_pruned().await => {
+            Err(_) if new.was_pruned().await => {
                 let copy = self.run.host(&new.container)?.unpark(&new.container, false).await?;
-                let copy = Replica::new(self.run, self.service.awaited_kind(), copy);
-                let copy = task.new.copy.get_or_init(|| copy);
-                self.record_task(copy).await?;
+                let copy = Rc::new(Replica::new(self.run, self.service.awaited_kind(), copy));
+                task.set_replica(copy.clone());
+                self.record_task(&copy).await?;
                 copy.start(name).await
             }
             result => result,
@@ -430,10 +399,10 @@ impl<'a> Update<'a> {
 
     async fn start_until_ready(&self, task: &Task<'a>) -> Result<(), Failure> {
         self.start(task).await?;
-        let Some(new) = task.new.get() else { return Ok(()) };
+        let Some(new) = task.replica() else { return Ok(()) };
         let stable = if new.has_check().await? { Duration::ZERO } else { UNCHECKED_UPTIME };
         new.wait_until(self.goal(stable)).await?;
-        let event = if new.has_completed.get() { "completed" } else { "ready" };
+        let event = if new.has_completed() { "completed" } else { "ready" };
         self.run.output.progress(event, &new.container);
         Ok(())
     }
@@ -441,7 +410,7 @@ impl<'a> Update<'a> {
     /// Starts a container that the live definition does not suit, so only Docker can check it.
     async fn start_without_traffic(&self, task: &Task<'a>) -> Result<(), Failure> {
         self.start(task).await?;
-        let Some(new) = task.new.get() else { return Ok(()) };
+        let Some(new) = task.replica() else { return Ok(()) };
         let stable = if new.container.check_time.is_zero() {
             self.service.monitor_time()
         } else {
@@ -468,20 +437,20 @@ impl<'a> Update<'a> {
         let Some(old) = task.unparked_old() else { return Ok(()) };
         // The old container keeps running if its replacement would be refused.
         self.confirm_restrictions(task).await?;
-        task.has_touched_old.set(true);
+        task.displace_old();
         self.run.drain(old).await?;
         self.run.park(old).await
     }
 
     /// Moves the traffic to a ready replacement, and parks the old container if the new one lasts.
     async fn hand_over(&self, task: &Task<'a>) -> Result<(), Failure> {
-        let (Some(old), Some(new)) = (task.unparked_old(), task.new.get()) else {
+        let (Some(old), Some(new)) = (task.unparked_old(), task.replica()) else {
             return self.retire(task).await;
         };
         if !new.has_check().await? {
             new.wait_until(self.goal(self.service.monitor_time())).await?;
         }
-        task.has_touched_old.set(true);
+        task.displace_old();
         self.move_pin().await?;
         self.run.drain(old).await?;
         new.wait_until(self.goal(Duration::ZERO)).await?;
@@ -505,12 +474,5 @@ impl<'a> Update<'a> {
     fn goal(&self, stable: Duration) -> Goal {
         let may_recover = self.service.must_complete() || self.is_additive();
         Goal { stable, is_backend: true, may_recover }
-    }
-}
-
-impl Task<'_> {
-    /// The old container, unless it is parked already and has not been started manually since.
-    fn unparked_old(&self) -> Option<&Container> {
-        self.step.old.as_ref().filter(|old| !old.parked || old.state == State::Running)
     }
 }

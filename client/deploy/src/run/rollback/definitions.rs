@@ -90,7 +90,7 @@ async fn restore_networks(
 
 /// Whether a step's new container may run. A start that has failed may still have taken effect.
 fn has_started(task: &Task<'_>) -> bool {
-    task.new.get().is_some()
+    task.replica().is_some()
 }
 
 fn services_with(updates: &[&Update<'_>], is_match: impl Fn(&Task<'_>) -> bool) -> Names {

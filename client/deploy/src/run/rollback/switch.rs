@@ -4,118 +4,119 @@
 use api::error::Failure;
 
 use super::containers::restore;
-use super::steps::{Outcome, WAS_FAILING, did_not_return};
+use super::service::{Outcome, ServiceRollback};
+use super::steps::{Reversal, Survivor, WAS_FAILING, did_not_return};
 use crate::concurrent::join_all;
 use crate::model::Container;
 use crate::output::{all, combine};
 use crate::run::definitions::Transition;
-use crate::run::update::{Task, Update};
 
-impl<'a> Update<'a> {
-    /// `fixes` has the working new container of each task whose old one was failing.
-    pub(super) async fn switch_back(
-        &self,
-        transition: Transition<'_>,
-        tasks: &[&Task<'a>],
-        fixes: Vec<Option<Container>>,
-        outcome: &mut Outcome,
-    ) -> Result<(), Failure> {
-        let run = self.run;
-        if fixes.iter().any(Option::is_some) && self.old().all(Container::is_failing) {
-            self.keep_all(tasks, fixes, WAS_FAILING, outcome).await;
-            return Ok(());
-        }
-        if self.plan.stop_first.is_some() {
-            return self.switch_back_stop_first(transition, tasks, outcome).await;
-        }
-        self.admit_old_containers(transition).await?;
-        self.undrain_standbys().await?;
-        let started = join_all(tasks.iter().map(|task| self.restore_old(task, false))).await;
-        if let Some(failure) = total_failure(&started) {
-            let working = all(tasks.iter().map(|task| self.proven_new(task))).await?;
-            if working.iter().any(Option::is_some) {
-                self.keep_all(tasks, working, &did_not_return(failure), outcome).await;
-                return Ok(());
-            }
-        }
-        run.cluster.settle().await?;
-        self.switch_to_old(transition).await?;
-        let back = tasks.iter().zip(&started).filter(|(_, result)| result.is_ok());
-        all(back.map(|(task, _)| self.restore_old(task, true))).await?;
-        outcome.failures.extend(started.into_iter().filter_map(Result::err));
-        let drain = self.service.deploy.drain.unwrap_or_default();
-        run.cluster.await_proxies(drain.max(transition.dns_delay())).await?;
-        match &run.definitions {
-            Some(all) if all.moves_with_others(&self.plan.key).await => {
-                outcome.has_deferred_removal = true;
-                Ok(())
-            }
-            _ => self.discard_all_new().await,
-        }
-    }
-
-    pub(super) async fn discard_all_new(&self) -> Result<(), Failure> {
-        all(self.tasks.iter().map(|task| self.discard_new(task))).await.map(drop)
-    }
-
-    /// Starts the standbys that this run has stopped, without traffic. The switch would make them
-    /// idle, and the run after a killed one would not know that they had served.
-    async fn restart_standbys(
-        &self,
-        transition: Transition<'_>,
-        tasks: &[&Task<'a>],
-    ) -> Result<(), Failure> {
-        if tasks.iter().all(|task| self.parked_standbys(task).is_empty()) {
-            return Ok(());
-        }
-        self.admit_old_containers(transition).await?;
-        // The restoration after the switch tries again, and reports a failure.
-        join_all(tasks.iter().map(|task| self.restore_standbys(task, false))).await;
+pub(super) async fn switch_back(
+    of: &ServiceRollback<'_, '_>,
+    transition: Transition<'_>,
+    steps: &[Reversal<'_, '_>],
+    outcome: &mut Outcome,
+) -> Result<(), Failure> {
+    let fixes = Vec::from_iter(steps.iter().map(|step| step.fix.clone()));
+    if fixes.iter().any(Option::is_some) && of.update.old().all(Container::is_failing) {
+        keep_all(steps, fixes, WAS_FAILING, outcome).await;
         Ok(())
+    } else if of.plan.stop_first.is_some() {
+        stop_first(of, transition, steps, outcome).await
+    } else {
+        start_first(of, transition, steps, outcome).await
     }
+}
 
-    async fn switch_back_stop_first(
-        &self,
-        transition: Transition<'_>,
-        tasks: &[&Task<'a>],
-        outcome: &mut Outcome,
-    ) -> Result<(), Failure> {
-        let run = self.run;
-        let fallbacks = all(tasks.iter().map(|task| self.stand_down_new(task))).await?;
-        self.restart_standbys(transition, tasks).await?;
-        self.switch_to_old(transition).await?;
-        self.undrain_standbys().await?;
-        let restored = join_all(tasks.iter().map(|task| self.restore_old(task, true))).await;
-        let parked = || fallbacks.iter().flatten();
-        if let Some(failure) = total_failure(&restored).filter(|_| parked().next().is_some()) {
-            all(tasks.iter().map(|task| self.set_aside_old(task))).await?;
-            let forward = self.transition().unwrap_or(transition);
-            self.switch_to_new(forward).await?;
-            let restarted = all(parked().map(|new| restore(run, new, self.service.kind, false)));
-            outcome.failures.extend(restarted.await.err());
-            self.keep_all(tasks, fallbacks, &did_not_return(failure), outcome).await;
+async fn start_first(
+    of: &ServiceRollback<'_, '_>,
+    transition: Transition<'_>,
+    steps: &[Reversal<'_, '_>],
+    outcome: &mut Outcome,
+) -> Result<(), Failure> {
+    let ServiceRollback { run, service, plan, update } = of;
+    update.admit_old_containers(transition).await?;
+    update.undrain_standbys().await?;
+    let started = join_all(steps.iter().map(|step| step.restore_old(false))).await;
+    if let Some(failure) = total_failure(&started) {
+        let working = all(steps.iter().map(Reversal::proven_new)).await?;
+        if working.iter().any(Option::is_some) {
+            keep_all(steps, working, &did_not_return(failure), outcome).await;
             return Ok(());
         }
-        let removed = all(parked().map(|new| run.remove(new))).await;
-        combine(restored.into_iter().filter_map(Result::err).chain(removed.err()).collect())
     }
+    run.cluster.settle().await?;
+    update.switch_to_old(transition).await?;
+    let back = steps.iter().zip(&started).filter(|(_, result)| result.is_ok());
+    all(back.map(|(step, _)| step.restore_old(true))).await?;
+    outcome.failures.extend(started.into_iter().filter_map(Result::err));
+    let drain = service.deploy.drain.unwrap_or_default();
+    run.cluster.await_proxies(drain.max(transition.dns_delay())).await?;
+    match &run.definitions {
+        Some(all) if all.moves_with_others(&plan.key).await => {
+            outcome.has_deferred_removal = true;
+            Ok(())
+        }
+        _ => of.discard_all_new().await,
+    }
+}
 
-    /// Keeps the `working` new container of each task, and removes the other new ones.
-    async fn keep_all(
-        &self,
-        tasks: &[&Task<'a>],
-        working: Vec<Option<Container>>,
-        reason: &str,
-        outcome: &mut Outcome,
-    ) {
-        let results = tasks.iter().zip(working).map(|(task, new)| async move {
-            match new {
-                Some(new) => self.keep(task, new, reason.to_owned()).await,
-                None => self.discard_new(task).await.map(|()| None),
-            }
-        });
-        join_all(results).await.into_iter().for_each(|result| outcome.add(result));
+async fn stop_first(
+    of: &ServiceRollback<'_, '_>,
+    transition: Transition<'_>,
+    steps: &[Reversal<'_, '_>],
+    outcome: &mut Outcome,
+) -> Result<(), Failure> {
+    let ServiceRollback { run, service, update, .. } = of;
+    let fallbacks = all(steps.iter().map(Reversal::stand_down_new)).await?;
+    restart_standbys(of, transition, steps).await?;
+    update.switch_to_old(transition).await?;
+    update.undrain_standbys().await?;
+    let restored = join_all(steps.iter().map(|step| step.restore_old(true))).await;
+    let parked = || fallbacks.iter().flatten();
+    if let Some(failure) = total_failure(&restored).filter(|_| parked().next().is_some()) {
+        all(steps.iter().map(Reversal::set_aside_old)).await?;
+        let forward = update.transition().unwrap_or(transition);
+        update.switch_to_new(forward).await?;
+        let restarted = all(parked().map(|new| restore(run, new, service.kind, false)));
+        outcome.failures.extend(restarted.await.err());
+        keep_all(steps, fallbacks, &did_not_return(failure), outcome).await;
+        return Ok(());
     }
+    let removed = all(parked().map(|new| run.remove(new))).await;
+    combine(restored.into_iter().filter_map(Result::err).chain(removed.err()).collect())
+}
+
+/// Starts the standbys that this run has stopped, without traffic. The switch would make them idle,
+/// and the run after a killed one would not know that they had served.
+async fn restart_standbys(
+    of: &ServiceRollback<'_, '_>,
+    transition: Transition<'_>,
+    steps: &[Reversal<'_, '_>],
+) -> Result<(), Failure> {
+    if steps.iter().all(|step| step.parked_standbys().is_empty()) {
+        return Ok(());
+    }
+    of.update.admit_old_containers(transition).await?;
+    // The restoration after the switch tries again, and reports a failure.
+    join_all(steps.iter().map(|step| step.restore_standbys(false))).await;
+    Ok(())
+}
+
+/// Keeps the `working` new container of each step, and removes the other new ones.
+async fn keep_all(
+    steps: &[Reversal<'_, '_>],
+    working: Vec<Option<Container>>,
+    reason: &str,
+    outcome: &mut Outcome,
+) {
+    let results = steps.iter().zip(working).map(|(step, new)| async move {
+        match new {
+            Some(new) => Ok(step.keep(new, reason).await),
+            None => step.discard_new().await.map(|()| Survivor::Old),
+        }
+    });
+    outcome.add(join_all(results).await);
 }
 
 /// Returns an error of the restorations, if none of them has brought a working container back.

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use api::error::Failure;
 use api::types::{Deployment, JobVersion, TaskState};
 
-use super::{Ending, Update};
+use super::{Ending, Task, Update};
 use crate::model::{Container, JobHistory, Kind, State};
 use crate::run::replica::Replica;
 
@@ -53,12 +53,12 @@ impl Update<'_> {
     /// Prepares the tasks for the run's last `record`.
     pub(super) fn conclude_tasks(&self, ending: Ending, record: &Deployment) {
         let world = &self.run.prepared.world;
-        let started = self.tasks.iter().filter_map(|task| task.new.get());
+        let started = self.tasks.iter().filter_map(Task::replica);
         for new in started {
             let is_unproven = self.job_history().is_on_probation(&new.container)
                 && !new.was_ready.get()
-                && !new.has_completed.get();
-            if is_unproven || new.has_failed.get() && new.probation.get().is_some() {
+                && !new.has_completed();
+            if is_unproven || new.has_failed() && new.probation.get().is_some() {
                 self.job_history().unlist(&new.container);
             }
         }
@@ -74,8 +74,8 @@ impl Update<'_> {
     }
 
     fn commit_tasks(&self, record: &Deployment) {
-        let finished = self.tasks.iter().filter(|task| !task.is_abandoned.get());
-        let new = finished.filter_map(|task| Some(&task.new.get()?.container));
+        let finished = Vec::from_iter(self.active_tasks().filter_map(Task::replica));
+        let new = finished.iter().map(|new| &new.container);
         for container in new.chain(&self.plan.settled).chain(&self.plan.standbys.kept) {
             self.list_task(container);
         }

@@ -8,7 +8,43 @@ use super::Update;
 use crate::run::definitions::{Extra, Transition};
 use crate::run::replica::targets;
 
+/// Which standbys the service's record lists while containers change.
+pub(super) enum Listing {
+    /// Those of the plan's interim record.
+    Original,
+    Replaced(Failover),
+    /// A request to list these together with a definition has not succeeded, and may still have
+    /// taken effect. Either definition may be live, so other writes list no standby.
+    Unconfirmed(Failover),
+}
+
+impl Listing {
+    fn replaced_by(listing: Option<Failover>) -> Self {
+        listing.map_or(Self::Original, Self::Replaced)
+    }
+}
+
 impl Update<'_> {
+    /// The failover settings of the interim record, once the old standbys were taken off the list.
+    pub(super) fn replaced_listing(&self) -> Option<Failover> {
+        match &*self.listing.borrow() {
+            Listing::Original => None,
+            Listing::Replaced(listing) => Some(listing.clone()),
+            Listing::Unconfirmed(_) => self.empty_listing(),
+        }
+    }
+
+    pub(super) fn has_replaced_listing(&self) -> bool {
+        !matches!(*self.listing.borrow(), Listing::Original)
+    }
+
+    fn unconfirmed_listing(&self) -> Option<Failover> {
+        match &*self.listing.borrow() {
+            Listing::Unconfirmed(listing) => Some(listing.clone()),
+            Listing::Original | Listing::Replaced(_) => None,
+        }
+    }
+
     pub(in crate::run) async fn switch_to_new(
         &self,
         transition: Transition<'_>,
@@ -25,7 +61,7 @@ impl Update<'_> {
         if let Some(listing) = &mut listing {
             self.unpark_standbys(listing).await;
         }
-        let before = self.listing.borrow().clone();
+        let before = self.replaced_listing();
         let switched = self.define_and_list(&transition.only_old(), listing).await;
         if switched.is_err() {
             // If this fails too, the end of the run lists the standbys.
@@ -46,7 +82,6 @@ impl Update<'_> {
         self.expect_other_write();
         let record = self.record_with(listing.clone());
         definitions.define_all([&live], Extra::Record(&record)).await?;
-        self.unconfirmed_listing.take();
         self.list(listing).await
     }
 
@@ -62,25 +97,23 @@ impl Update<'_> {
         definition: &ServiceRequest,
         listing: Option<Failover>,
     ) -> Result<(), Failure> {
-        let Some(definitions) = self.run.definitions.as_ref().filter(|_| listing.is_some()) else {
+        let (Some(definitions), Some(listing)) = (&self.run.definitions, listing) else {
             return self.run.define(definition).await;
         };
         // Below level 6, the agent may ignore the record in the request.
         if self.run.prepared.history.is_none() {
             self.list(self.empty_listing()).await?;
         }
-        // After a failure, either definition may be live.
-        self.listing.replace(self.empty_listing());
+        self.listing.replace(Listing::Unconfirmed(listing.clone()));
         self.expect_other_write();
-        let record = self.record_with(listing.clone());
-        self.unconfirmed_listing.replace(listing);
+        let record = self.record_with(Some(listing.clone()));
         definitions.define_with(definition, Extra::Record(&record)).await?;
-        self.list(self.unconfirmed_listing.take()).await
+        self.list(Some(listing)).await
     }
 
     /// Lists other standbys, and waits until no agent starts one of those before.
     pub(super) async fn list(&self, listing: Option<Failover>) -> Result<(), Failure> {
-        self.listing.replace(listing);
+        self.listing.replace(Listing::replaced_by(listing));
         self.announce_update().await
     }
 
@@ -89,21 +122,18 @@ impl Update<'_> {
         // After a failed switch, the live record suits the live definition, until another request
         // sends the old definition again.
         let last = self.run.definitions.as_ref().and_then(|all| all.last_recorded.borrow().clone());
-        if self.unconfirmed_listing.borrow().is_some()
-            && last.as_ref() == Some(&self.plan.after.service)
-        {
+        if self.unconfirmed_listing().is_some() && last.as_ref() == Some(&self.plan.after.service) {
             return Ok(());
         }
-        if !self.has_switched_standbys() && self.listing.borrow().is_some() {
-            self.listing.replace(self.old_listing());
+        if !self.has_switched_standbys() && self.has_replaced_listing() {
+            self.listing.replace(Listing::replaced_by(self.old_listing()));
         }
         self.announce_update().await
     }
 
     /// Whether the listed standbys may have another contract than the old ones.
     pub(in crate::run) fn has_switched_standbys(&self) -> bool {
-        self.listing.borrow().is_some()
-            && self.transition().is_some_and(Transition::changes_contract)
+        self.has_replaced_listing() && self.transition().is_some_and(Transition::changes_contract)
     }
 
     /// Applies a definition under which old containers can start, while the new ones serve.
@@ -112,7 +142,7 @@ impl Update<'_> {
         transition: Transition<'_>,
     ) -> Result<(), Failure> {
         let definition = transition.on_both_networks(transition.only_new());
-        self.define_and_list(&definition, self.unconfirmed_listing.take()).await?;
+        self.define_and_list(&definition, self.unconfirmed_listing()).await?;
         self.run.cluster.settle().await
     }
 

@@ -9,7 +9,7 @@
 //!
 //! `unfinished` is set before the first step too, but only a commit or a full rollback clears it.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 
 use api::error::Failure;
 use api::types::{Deployment, Failover};
@@ -24,11 +24,28 @@ use crate::plan::replaced::{give_up, give_up_slots, return_slots};
 /// The latest record of a run.
 #[derive(Default)]
 pub(super) struct LatestRecord {
-    record: RefCell<Option<Deployment>>,
-    /// Whether the agent has confirmed it.
-    is_written: Cell<bool>,
+    state: RefCell<RecordState>,
     /// Keeps the writes of concurrent steps in order.
     turn: tokio::sync::Mutex<()>,
+}
+
+#[derive(Default)]
+enum RecordState {
+    /// The run has sent none.
+    #[default]
+    Unchanged,
+    /// The agent may have this record or another one.
+    Unconfirmed(Deployment),
+    Written(Deployment),
+}
+
+impl LatestRecord {
+    fn get(&self) -> Option<Deployment> {
+        match &*self.state.borrow() {
+            RecordState::Unchanged => None,
+            RecordState::Unconfirmed(record) | RecordState::Written(record) => Some(record.clone()),
+        }
+    }
 }
 
 /// How a run ends.
@@ -42,21 +59,21 @@ pub(in crate::run) enum Ending {
 impl Update<'_> {
     /// Writes the service's record with its current tasks, unless this run has just written the same.
     pub(in crate::run) async fn record(&self, mut record: Deployment) -> Result<(), Failure> {
-        let LatestRecord { record: latest, is_written, turn } = &self.latest;
+        let LatestRecord { state, turn } = &self.latest;
         let _turn = turn.lock().await;
         record.job_versions = self.job_history().versions();
-        if latest.replace(Some(record.clone())).as_ref() != Some(&record) || !is_written.get() {
-            is_written.set(false);
-            self.run.cluster.record(&record).await?;
-            is_written.set(true);
+        if matches!(&*state.borrow(), RecordState::Written(latest) if *latest == record) {
+            return Ok(());
         }
+        state.replace(RecordState::Unconfirmed(record.clone()));
+        self.run.cluster.record(&record).await?;
+        state.replace(RecordState::Written(record));
         Ok(())
     }
 
     /// Writes the latest record again, if its tasks have changed.
     pub(super) async fn repeat_record(&self) -> Result<(), Failure> {
-        let latest = self.latest.record.borrow().clone();
-        self.record(latest.unwrap_or_else(|| self.interim_record())).await
+        self.record(self.latest.get().unwrap_or_else(|| self.interim_record())).await
     }
 
     /// Whether an earlier run has left the service unfinished.
@@ -69,7 +86,7 @@ impl Update<'_> {
     pub(in crate::run) fn interim_record(&self) -> Deployment {
         let mut record = self.plan.during.clone();
         give_up_slots(&mut record, self.plan);
-        record.failover = self.listing.borrow().clone().or(record.failover);
+        record.failover = self.replaced_listing().or(record.failover);
         record
     }
 
@@ -83,8 +100,7 @@ impl Update<'_> {
 
     /// Notes that another request may write the record. A later write then repairs it.
     pub(super) fn expect_other_write(&self) {
-        self.latest.record.replace(Some(self.interim_record()));
-        self.latest.is_written.set(false);
+        self.latest.state.replace(RecordState::Unconfirmed(self.interim_record()));
     }
 
     /// Writes the definition and the record of the files' version.
@@ -122,8 +138,7 @@ impl Update<'_> {
     pub(in crate::run) async fn conclude(&self, ending: Ending) -> Result<(), Failure> {
         let saved = self.run.prepared.world.deployments.get(&self.plan.after.service);
         let interrupted = saved.filter(|saved| is_updating(saved)).cloned();
-        let latest = self.latest.record.borrow().clone();
-        let Some(mut record) = latest.or(interrupted) else { return Ok(()) };
+        let Some(mut record) = self.latest.get().or(interrupted) else { return Ok(()) };
         let mut failures = Vec::new();
         let failover = if ending == Ending::Commit && !self.has_abandoned_tasks() {
             if let Some(definitions) =
@@ -182,11 +197,14 @@ impl Update<'_> {
 
     /// The container that each step has left in service.
     pub(super) fn replicas(&self) -> Vec<Container> {
-        let remaining = self.tasks.iter().filter_map(|task| match task.is_abandoned.get() {
-            true => task.step.old.as_ref(),
-            false => task.new.get().map(|new| &new.container),
+        let remaining = self.tasks.iter().filter_map(|task| {
+            if task.is_abandoned() {
+                task.step.old.clone()
+            } else {
+                task.replica().map(|new| new.container.clone())
+            }
         });
-        self.plan.settled.iter().chain(remaining).cloned().collect()
+        self.plan.settled.iter().cloned().chain(remaining).collect()
     }
 
     /// Reads which replicas a failure has left, and records them. A host that does not respond

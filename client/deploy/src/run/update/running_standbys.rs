@@ -6,7 +6,6 @@ use api::types::Failover;
 use super::{Task, Update};
 use crate::model::{Container, Service, ServicePlan, State};
 use crate::output::all;
-use crate::run::replica::Replica;
 
 /// Spreads the standbys that must stop first over the tasks that replace no running container. A
 /// repair that keeps the version causes no downtime, unless the service states its order.
@@ -17,9 +16,7 @@ pub(super) fn assign<'a>(tasks: &mut [Task<'a>], service: &Service, plan: &'a Se
             && standby.state == State::Running
             && (is_outdated || service.deploy.update.start_first == Some(false))
     });
-    let starts_one = |task: &&mut Task<'_>| {
-        task.step.new.is_some() && !task.new.get().is_some_and(Replica::was_started)
-    };
+    let starts_one = |task: &&mut Task<'_>| task.step.new.is_some() && !task.was_started();
     for task in tasks.iter_mut().filter(starts_one) {
         if task.step.old.as_ref().is_none_or(|old| old.state != State::Running) {
             task.standbys.extend(standbys.next());
@@ -63,7 +60,7 @@ impl<'a> Update<'a> {
     /// Hands the old standbys that `failover` lists back to their agents, which have deleted the
     /// saved copies of unlisted ones. A pruned one gets a new ID.
     pub(super) async fn unpark_standbys(&self, failover: &mut Failover) {
-        for old in self.plan.standbys.old().filter(|_| self.listing.borrow().is_some()) {
+        for old in self.plan.standbys.old().filter(|_| self.has_replaced_listing()) {
             if let Some(listed) = failover.standbys.iter_mut().find(|entry| old.is_listed_as(entry))
                 && let Ok(host) = self.run.host(old)
             {

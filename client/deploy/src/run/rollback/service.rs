@@ -1,0 +1,229 @@
+//! Undoes the update of one service: its steps, its definition and its record.
+
+use api::error::Failure;
+use api::types::{Deployment, ServiceRequest};
+
+use super::steps::{Reversal, Survivor, revert_all};
+use super::switch::switch_back;
+use super::undo::{Situation, stays};
+use crate::model::{Container, New, Service, ServicePlan, State};
+use crate::output::all;
+use crate::run::context::Run;
+use crate::run::definitions::{Transition, without_switch};
+use crate::run::update::{Phase, StepState, Task, TaskProgress, Update};
+
+/// The rollback of one update.
+pub(in crate::run) struct ServiceRollback<'u, 'a> {
+    pub(super) update: &'u Update<'a>,
+    pub(super) run: &'a Run<'a>,
+    pub(super) service: &'a Service,
+    pub(super) plan: &'a ServicePlan,
+}
+
+/// What the rollback of one service has left undone.
+#[derive(Default)]
+pub(super) struct Outcome {
+    /// The number of new containers that stay in place of their predecessors.
+    kept_count: usize,
+    /// The errors, and the reason for each kept container.
+    pub(super) failures: Vec<Failure>,
+    /// Whether the new containers still run, because those of other services may need them.
+    pub(super) has_deferred_removal: bool,
+}
+
+impl Outcome {
+    pub(super) fn add(&mut self, results: Vec<Result<Survivor, Failure>>) {
+        for result in results {
+            match result {
+                Ok(Survivor::Old | Survivor::Earlier(_)) => {}
+                Ok(Survivor::New { container, reason }) => {
+                    let Container { name, node, .. } = *container;
+                    let message = format!("the new container {name} stays on {node}");
+                    self.failures.push(Failure::new(message).because_of(reason));
+                    self.kept_count += 1;
+                }
+                Err(failure) => self.failures.push(failure),
+            }
+        }
+    }
+}
+
+impl<'u, 'a> ServiceRollback<'u, 'a> {
+    pub(in crate::run) fn new(update: &'u Update<'a>) -> Self {
+        Self { update, run: update.run, service: update.service, plan: update.plan }
+    }
+
+    pub(super) fn situation(&self) -> Situation<'a> {
+        Situation {
+            service: self.service,
+            plan: self.plan,
+            is_switch: self.update.switch().is_some(),
+            serves_on_standby: self.update.serves_on_standby(),
+            has_early_orphans: self.run.prepared.plan.orphans.iter().any(|orphan| orphan.early),
+        }
+    }
+
+    /// Undoes one failed step, and returns whether it is abandoned. If its new container stays, or
+    /// the undo fails, the step remains a part of the update.
+    pub(in crate::run) async fn abandon(&self, task: &Task<'a>) -> bool {
+        let mut state = task.state();
+        let abandoned = |revived| StepState::Abandoned { new: task.replica(), revived };
+        // The steps that fail meanwhile must count this one.
+        task.set_state(abandoned(None));
+        match self.revert_one(task, &mut state).await {
+            Ok(Survivor::Old) => {}
+            Ok(Survivor::Earlier(id)) => task.set_state(abandoned(Some(id))),
+            Ok(Survivor::New { .. }) | Err(_) => task.set_state(state),
+        }
+        task.is_abandoned()
+    }
+
+    async fn revert_one(
+        &self,
+        task: &Task<'a>,
+        state: &mut TaskProgress<'a>,
+    ) -> Result<Survivor, Failure> {
+        self.update.undrain_standbys().await?;
+        Reversal::survey(self, task, state).await?.revert().await
+    }
+
+    /// Undoes all steps, and leaves a definition that suits the remaining containers.
+    pub(super) async fn revert(&self, outcome: &mut Outcome) -> Result<(), Failure> {
+        let Self { update, run, plan, .. } = self;
+        let has_begun = update.phase() != Phase::Pending;
+        if has_begun && plan.changes_failover() {
+            update.announce_rollback().await?;
+        }
+        let mut tasks = Vec::new();
+        for task in update.active_tasks() {
+            if self.stop_stranded_sidecar(task).await? || has_begun {
+                tasks.push(task);
+            }
+        }
+        let survey =
+            async |task: &&'u Task<'a>| Reversal::survey(self, task, &mut task.state()).await;
+        let steps = all(tasks.iter().map(survey)).await?;
+        let Some(forward) = update.transition().filter(|_| has_begun) else {
+            outcome.add(revert_all(&steps).await);
+            return Ok(());
+        };
+        let new = if steps.iter().all(|step| step.fix.is_none()) {
+            with_old_lists(forward, &tasks)
+        } else {
+            forward.new.clone()
+        };
+        let transition = Transition { old: forward.old, new: &new };
+        if update.phase() == Phase::Switched {
+            switch_back(self, transition, &steps, outcome).await?;
+        } else {
+            if !transition.changes_contract() {
+                run.define(&transition.both()).await?;
+            }
+            update.undrain_standbys().await?;
+            outcome.add(revert_all(&steps).await);
+            if update.has_switched_standbys() && self.definition_after(outcome).await.is_none() {
+                update.switch_to_old(transition).await?;
+            }
+        }
+        let was_unpinned = transition.old.one_replica && !transition.new.one_replica;
+        if was_unpinned && outcome.failures.is_empty() {
+            run.define_on(&without_switch(transition.old), self.old_pin()).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn discard_all_new(&self) -> Result<(), Failure> {
+        let discard = async |task| Reversal::new(self, task, &task.state()).discard_new().await;
+        all(self.update.tasks.iter().map(discard)).await.map(drop)
+    }
+
+    /// The definition that the remaining containers need, if it is not the saved one. Each step of
+    /// the rollback leaves one that suits them, so an unfinished rollback keeps the live one.
+    pub(super) async fn definition_after(&self, outcome: &Outcome) -> Option<ServiceRequest> {
+        let Self { update, run, plan, .. } = self;
+        let definitions = run.definitions.as_ref()?;
+        let key = &plan.key;
+        let has_started_one = |task: &Task<'a>| {
+            stays(task.step)
+                && task.replica().is_some_and(|new| !new.was_started() && !new.is_pending())
+        };
+        let kept = outcome.kept_count;
+        if kept > 0 && kept == outcome.failures.len() && kept >= update.old().count() {
+            return definitions.wanted.get(&key.to_lowercase()).cloned();
+        }
+        // One definition cannot serve both contracts, so it goes to the version that works.
+        if let Some(switch) =
+            update.switch().filter(|_| kept > 0 && update.old().all(Container::is_failing))
+        {
+            return Some(switch.only_new());
+        }
+        // The weights of an interrupted switch keep traffic from a standby of the old contract.
+        let is_left_behind = |standby: &Container| {
+            standby.state == State::Running && update.has_left_behind(standby)
+        };
+        if plan.standbys.old().any(is_left_behind) {
+            return definitions.live(key).await;
+        }
+        let is_undone = outcome.failures.is_empty() && !update.tasks.iter().any(has_started_one);
+        if is_undone || kept == 0 && update.transition().is_none() {
+            return None;
+        }
+        definitions.live(key).await
+    }
+
+    /// Stops an old container that runs in the namespaces of a stopped one, so that the rollback
+    /// starts it again. Returns whether it did.
+    async fn stop_stranded_sidecar(&self, task: &Task<'a>) -> Result<bool, Failure> {
+        let Some(old) = &task.step.old else { return Ok(false) };
+        // An earlier stop of the sidecar itself may have failed.
+        if self.run.stopped.borrow().is_disjoint(&old.shares) {
+            return Ok(false);
+        }
+        task.displace_old();
+        self.run.park(old).await.map(|()| true)
+    }
+
+    pub(super) fn old_pin(&self) -> Option<&'a str> {
+        self.run.prepared.world.pins.get(&self.plan.key.to_lowercase()).map(String::as_str)
+    }
+
+    /// Restores the counts, unless new containers are kept. The record keeps the nodes on which
+    /// the run may have written data.
+    pub(super) async fn restore_deployment(&self, outcome: &Outcome) -> Result<(), Failure> {
+        let Self { update, run, .. } = self;
+        if run.definitions.is_none() || update.phase() == Phase::Pending {
+            return Ok(());
+        }
+        let during = update.interim_record();
+        if outcome.kept_count > 0 {
+            return update.record(during).await;
+        }
+        let saved = run.prepared.world.deployments.get(&during.service);
+        let Deployment { replicas, nodes, .. } = saved.cloned().unwrap_or_default();
+        let mut record = Deployment { replicas, nodes, ..during };
+        if outcome.failures.is_empty() {
+            record.unfinished = update.was_unfinished();
+            // The record of a service that the run has added must be empty to be compacted.
+            if record.nodes.is_empty() && record.data.is_empty() && record.replaced.is_empty() {
+                record.slots.clear();
+                record.disposable.clear();
+            }
+        }
+        update.record(record).await
+    }
+}
+
+/// The new definition with the old allow lists. The old containers need their own destinations to
+/// become healthy, and their own clients.
+fn with_old_lists(forward: Transition<'_>, tasks: &[&Task<'_>]) -> ServiceRequest {
+    let mut new = forward.new.clone();
+    // A lifted list is retained only for the containers that this run has created.
+    let may_lift = !tasks.iter().any(|task| matches!(task.step.new, Some(New::Existing(_))));
+    if may_lift || forward.old.allow_to.is_some() {
+        new.allow_to.clone_from(&forward.old.allow_to);
+    }
+    if may_lift || forward.old.allow_from.is_some() {
+        new.allow_from.clone_from(&forward.old.allow_from);
+    }
+    new
+}

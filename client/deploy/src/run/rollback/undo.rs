@@ -1,0 +1,210 @@
+//! Decides what undoes a step, from the step's state. This is pure, as [`crate::plan`] is for the
+//! forward direction. The executor only adds whether a container works once it is tried.
+
+use super::containers::used_to_run;
+use crate::model::{Condition, Container, Kind, New, Service, ServicePlan, Step};
+use crate::run::replica::Lifecycle;
+use crate::run::update::StepState;
+
+/// What the undo of a step depends on, besides the step.
+#[derive(Clone, Copy)]
+pub(super) struct Situation<'a> {
+    pub(super) service: &'a Service,
+    pub(super) plan: &'a ServicePlan,
+    /// Whether all replicas change at one moment, together with the definition.
+    pub(super) is_switch: bool,
+    /// Whether other services need the containers that an interrupted move has left running.
+    pub(super) serves_on_standby: bool,
+    /// Whether the run has stopped orphans, which the rollback starts again.
+    pub(super) has_early_orphans: bool,
+}
+
+/// The actions that undo one step.
+pub(super) struct Undo<'a> {
+    pub(super) order: Order,
+    pub(super) old: OldAction<'a>,
+    /// The container that an interrupted run had replaced with the old one. It is restored if the
+    /// old one does not work.
+    pub(super) earlier: Option<&'a Container>,
+    /// Whether the standbys that the step has parked start again.
+    pub(super) restores_standbys: bool,
+    pub(super) new: NewAction,
+    /// Whether the new container, if it works, stays in place of a predecessor that does not.
+    pub(super) may_keep_new: bool,
+}
+
+/// When the new container stops, relative to the start of the old one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Order {
+    /// Before, because both may use the same data or ports.
+    StopFirst,
+    /// After the old one is ready.
+    StartFirst,
+    /// At the same time, because the new one has failed and serves nothing.
+    Concurrent,
+}
+
+/// What happens to the old container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum OldAction<'a> {
+    /// The step has none.
+    None,
+    Leave(&'a Container),
+    Restore(&'a Container),
+}
+
+/// What happens to the new container, unless it is kept as a replacement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum NewAction {
+    Leave,
+    Park,
+    Remove,
+}
+
+impl<'a> Situation<'a> {
+    pub(super) fn undo(self, step: &'a Step, state: &StepState<Lifecycle>) -> Undo<'a> {
+        let new = state.new_container();
+        let has_failed = matches!(new, Some(Lifecycle::Failed));
+        let order = if self.plan.stop_first.is_some() {
+            Order::StopFirst
+        } else if has_failed {
+            Order::Concurrent
+        } else {
+            Order::StartFirst
+        };
+        let old = match &step.old {
+            None => OldAction::None,
+            Some(old) if state.has_displaced_old() => OldAction::Restore(old),
+            Some(old) => OldAction::Leave(old),
+        };
+        let may_run = new.is_some() && !has_failed && self.service.kind != Kind::Job;
+        Undo {
+            order,
+            old,
+            earlier: self.earlier(step),
+            restores_standbys: !stays(step) || self.is_switch,
+            new: if new.is_some() { self.new_action(step, has_failed) } else { NewAction::Leave },
+            may_keep_new: may_run && !stays(step),
+        }
+    }
+
+    fn new_action(self, step: &Step, has_failed: bool) -> NewAction {
+        let was_started = matches!(&step.new, Some(New::Existing(new)) if new.has_run_as(self.service.awaited_kind()));
+        if was_started && !has_failed && self.serves_on_standby {
+            return NewAction::Leave;
+        }
+        // A standby that serves the old contract is a predecessor too.
+        let yields_to_standby = self.is_switch && self.plan.standbys.removes_running();
+        if !stays(step) || yields_to_standby {
+            return NewAction::Remove;
+        }
+        // An orphan that is about to start again may use the same data.
+        let yields_to_orphan =
+            !was_started && !self.service.mounts.is_empty() && self.has_early_orphans;
+        if yields_to_orphan { NewAction::Park } else { NewAction::Leave }
+    }
+
+    /// The parked container that had the place and the data of a step's old one.
+    fn earlier(self, step: &Step) -> Option<&'a Container> {
+        let old =
+            step.old.as_ref().filter(|_| self.service.kind == Kind::Server && !stays(step))?;
+        let has_same_data =
+            |other: &&Container| other.node == old.node && other.volumes == old.volumes;
+        let mut peers =
+            self.plan.steps.iter().filter_map(|step| step.old.as_ref()).filter(has_same_data);
+        let position = peers.position(|peer| peer.id == old.id)?;
+        let parked = self.plan.garbage.iter().filter(has_same_data);
+        parked.filter(|earlier| earlier.condition() == Condition::Parked).nth(position)
+    }
+}
+
+/// Whether a step's new container existed before the run, and no predecessor can take its place.
+pub(super) fn stays(step: &Step) -> bool {
+    let Some(New::Existing(new)) = &step.new else { return false };
+    step.old.as_ref().is_none_or(|old| used_to_run(new) && !used_to_run(old))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::State;
+
+    fn container(id: &str, state: State) -> Container {
+        Container { id: id.into(), state, ..Container::default() }
+    }
+
+    fn replacement(old: Container) -> Step {
+        let new = New::Create { node: "h1".into(), slot: None, inherit: Default::default() };
+        Step { new: Some(new), old: Some(old) }
+    }
+
+    fn situation<'a>(service: &'a Service, plan: &'a ServicePlan) -> Situation<'a> {
+        Situation {
+            service,
+            plan,
+            is_switch: false,
+            serves_on_standby: false,
+            has_early_orphans: false,
+        }
+    }
+
+    #[test]
+    fn an_undo_reverses_only_what_the_step_has_done() {
+        use NewAction::{Leave, Remove};
+        use StepState::{Created, OldDisplaced, Pending};
+        let (service, plan) = (Service::default(), ServicePlan::default());
+        let old = container("old", State::Running);
+        let step = replacement(old.clone());
+        let (leave, restore) = (OldAction::Leave(&old), OldAction::Restore(&old));
+        for (state, expected) in [
+            (Pending, (Order::StartFirst, leave, Leave, false)),
+            (Created(Lifecycle::Pending), (Order::StartFirst, leave, Remove, true)),
+            (Created(Lifecycle::Failed), (Order::Concurrent, leave, Remove, false)),
+            (OldDisplaced(None), (Order::StartFirst, restore, Leave, false)),
+            (OldDisplaced(Some(Lifecycle::Completed)), (Order::StartFirst, restore, Remove, true)),
+            (OldDisplaced(Some(Lifecycle::Failed)), (Order::Concurrent, restore, Remove, false)),
+        ] {
+            let undo = situation(&service, &plan).undo(&step, &state);
+            assert_eq!((undo.order, undo.old, undo.new, undo.may_keep_new), expected, "{state:?}");
+        }
+    }
+
+    #[test]
+    fn a_failed_container_stops_first_if_it_may_share_data() {
+        let service = Service::default();
+        let plan = ServicePlan { stop_first: Some("it has data".into()), ..ServicePlan::default() };
+        let step = replacement(container("old", State::Running));
+        let state = StepState::OldDisplaced(Some(Lifecycle::Failed));
+        assert_eq!(situation(&service, &plan).undo(&step, &state).order, Order::StopFirst);
+    }
+
+    #[test]
+    fn each_parked_container_backs_up_one_step() {
+        let service = Service::default();
+        let plan = ServicePlan {
+            steps: ["a", "b"].map(|id| replacement(container(id, State::Restarting))).into(),
+            garbage: vec![Container { parked: true, ..container("earlier", State::Exited(0)) }],
+            ..ServicePlan::default()
+        };
+        let earlier = |step| situation(&service, &plan).undo(step, &StepState::Pending).earlier;
+        assert_eq!(Vec::from_iter(plan.steps.iter().map(earlier)), [Some(&plan.garbage[0]), None]);
+    }
+
+    #[test]
+    fn a_running_container_is_given_up_only_for_one_that_used_to_run() {
+        let (service, plan) = (Service::default(), ServicePlan::default());
+        for (state, parked, expected) in [
+            (State::Created, false, NewAction::Leave),
+            (State::Created, true, NewAction::Leave),
+            (State::Exited(0), false, NewAction::Leave),
+            (State::Exited(0), true, NewAction::Remove),
+            (State::Running, false, NewAction::Remove),
+        ] {
+            let new = New::Existing(Box::new(container("new", State::Running)));
+            let old = Container { parked, ..container("old", state) };
+            let step = Step { new: Some(new), old: Some(old) };
+            let resumed = StepState::OldDisplaced(Some(Lifecycle::Pending));
+            assert_eq!(situation(&service, &plan).undo(&step, &resumed).new, expected, "{step:?}");
+        }
+    }
+}
