@@ -10,7 +10,7 @@ use api::error::Failure;
 use super::Host;
 use super::logs::{LogQuery, LogStream};
 use super::operation::HostOperation;
-use crate::model::Container;
+use crate::model::{Container, ServiceName};
 
 impl Host {
     /// Saves the log of a container that the run `run_id` is about to remove.
@@ -19,7 +19,7 @@ impl Host {
         container: &Container,
         run_id: &str,
     ) -> Result<(), Failure> {
-        let service = container.service.to_lowercase().replace(['/', '@'], "_");
+        let service = ServiceName::new(&container.service).replace(['/', '@'], "_");
         let save = HostOperation::SaveLog {
             id: container.id.clone(),
             directory: self.log_directory(),

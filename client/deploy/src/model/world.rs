@@ -6,7 +6,10 @@ use std::time::Duration;
 use api::compose::STANDBY;
 use api::types::{DataMoves, Deployment, JobVersion, Standby, StandbyState, UnclaimedVolume};
 
-use super::{Capacity, JobHistory, Kind, Resources, SWARM_DRIVER, Snapshot, SwarmTask};
+use super::{
+    ByService, Capacity, JobHistory, Kind, Resources, SWARM_DRIVER, ServiceName, Snapshot,
+    SwarmTask,
+};
 
 /// A container of the project, as Docker reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -213,24 +216,24 @@ impl Node {
     }
 }
 
-/// The observed state of a project. Services are identified by their keys in lower case.
+/// The observed state of a project.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct World {
     /// The node where the command runs.
     pub(crate) local: String,
     pub(crate) nodes: BTreeMap<String, Node>,
-    pub(crate) deployments: BTreeMap<String, Deployment>,
+    pub(crate) deployments: ByService<Deployment>,
     /// What has completed of each selected service.
-    pub(crate) jobs: BTreeMap<String, JobHistory>,
+    pub(crate) jobs: ByService<JobHistory>,
     /// The containers in gossip by service, without standbys. Every service record has an entry.
-    pub(crate) backends: BTreeMap<String, ContainerIds>,
+    pub(crate) backends: ByService<ContainerIds>,
     /// Pinned nodes by service.
-    pub(crate) pins: BTreeMap<String, String>,
+    pub(crate) pins: ByService<String>,
     /// The services whose records publish ports.
-    pub(crate) publishing: BTreeSet<String>,
+    pub(crate) publishing: BTreeSet<ServiceName>,
     pub(crate) moves: DataMoves,
     /// The last tasks of each service that comes from Docker Swarm with data.
-    pub(crate) swarm_tasks: BTreeMap<String, Vec<SwarmTask>>,
+    pub(crate) swarm_tasks: ByService<Vec<SwarmTask>>,
 }
 
 impl World {
@@ -239,7 +242,7 @@ impl World {
     }
 
     pub(crate) fn swarm_tasks(&self, key: &str) -> &[SwarmTask] {
-        self.swarm_tasks.get(&key.to_lowercase()).map_or(&[], Vec::as_slice)
+        self.swarm_tasks.get(key).map_or(&[], Vec::as_slice)
     }
 
     /// Whether the container mounts an old or incomplete copy of moved data.
@@ -269,7 +272,7 @@ impl World {
 
     /// Whether its service's record lists the container. One that `rollout` created is not listed.
     pub(crate) fn records_replica(&self, container: &Container) -> bool {
-        let record = self.deployments.get(&container.service.to_lowercase());
+        let record = self.deployments.get(&container.service);
         let ids = record.and_then(|record| record.containers.get(&container.node));
         ids.is_some_and(|ids| ids.contains(&container.short_id()))
     }
@@ -291,7 +294,7 @@ impl World {
 
     /// The versions that the record of the service `key` lists.
     pub(crate) fn job_versions(&self, key: &str) -> &[JobVersion] {
-        self.deployments.get(&key.to_lowercase()).map_or(&[], |record| &record.job_versions)
+        self.deployments.get(key).map_or(&[], |record| &record.job_versions)
     }
 
     /// The standbys that a service's record lists.

@@ -13,7 +13,9 @@ use super::observed::{Observed, anonymous_volumes};
 use super::replica_slots::runs;
 use super::stale_data::{avoid, possible_slots, source};
 use super::{data, eligibility, seniority, slots};
-use crate::model::{Container, DataMove, Kind, MoveOptions, Project, Scope, Source, World};
+use crate::model::{
+    Container, DataMove, Kind, MoveOptions, Project, Scope, ServiceName, Source, World,
+};
 use crate::render::mount_label::MountLabel;
 
 /// The services that move together.
@@ -156,7 +158,7 @@ pub(crate) fn plan(
     if group.from.as_ref() == Some(to) {
         return Ok(None);
     }
-    let services = group.keys.iter().map(|key| key.to_lowercase()).collect();
+    let services = group.keys.iter().map(|key| ServiceName::new(key).into()).collect();
     let route = PendingMove { from: from.clone(), to: to.clone(), services };
     let mut planned = DataMove { route, before: world.moves.clone(), ..DataMove::default() };
     let scope = Scope::default();
@@ -314,7 +316,7 @@ fn add_containers(planned: &mut DataMove, of: &Observed<'_>) -> Result<(), Failu
         planned.originals.insert(name.clone());
         planned.anonymous.push(UnclaimedVolume {
             node: to.clone(),
-            service: key.to_lowercase(),
+            service: ServiceName::new(key).into(),
             target: target.clone(),
             name: name.clone(),
         });

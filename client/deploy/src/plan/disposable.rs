@@ -70,7 +70,7 @@ impl<'a> Disposal<'a> {
         // have cleared that entry already.
         let is_stateless = container.label(STATELESS).is_some() && !container.parked;
         // A rollout writes no record.
-        let record = self.world.deployments.get(&container.service.to_lowercase());
+        let record = self.world.deployments.get(&container.service);
         record.filter(|_| container.by_up).is_some_and(|record| {
             record.disposable.contains(target)
                 || is_stateless && !record.data.contains_key(&container.node)

@@ -88,7 +88,7 @@ pub(super) fn placed<'t>(
 }
 
 fn wanted<'a>(of: &Observed<'a>) -> Option<&'a JobVersion> {
-    of.world.jobs.get(&of.key.to_lowercase())?.wanted.as_ref()
+    of.world.jobs.get(of.key)?.wanted.as_ref()
 }
 
 /// Drops the replica slots of the `tasks`, or others in place of those that are gone.

@@ -19,7 +19,9 @@ use super::simulation::{
 };
 use super::tests::{nodes, up};
 use super::text;
-use crate::model::{Container, Health, Kind, New, Plan, Service, ServicePlan, Source, State};
+use crate::model::{
+    Container, Health, Kind, New, Plan, Service, ServiceName, ServicePlan, Source, State,
+};
 
 #[derive(Clone, Copy, Debug)]
 enum Shape {
@@ -173,7 +175,9 @@ fn prepare(cluster: &mut Cluster, round: &Round) {
             running.for_each(|container| container.health = Some(Health::Unhealthy))
         }
         Damage::Stopped => running.for_each(|container| container.state = State::Exited(1)),
-        Damage::JobsPruned => containers.retain(|container| !jobs.contains(&container.service)),
+        Damage::JobsPruned => {
+            containers.retain(|container| !jobs.contains(&ServiceName::new(&container.service)))
+        }
     }
 }
 

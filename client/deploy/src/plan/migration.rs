@@ -150,7 +150,7 @@ mod tests {
             for host in ["h1", "h2", "h3"] {
                 cluster.host(host).volumes.insert("v1".into());
             }
-            cluster.world.swarm_tasks.insert("db".into(), vec![task("h3", 1)]);
+            cluster.world.swarm_tasks.insert("db", vec![task("h3", 1)]);
             assert_eq!(up(&mut cluster).warnings.concat(), "");
             assert_eq!(nodes(&cluster, "db"), "h3");
         }
@@ -161,7 +161,7 @@ mod tests {
         let mut cluster = cluster(1, Source::Volume("v".into()));
         cluster.host("h1").volumes.insert("v".into());
         cluster.service("db").deploy.nodes = ["h1".to_owned()].into();
-        cluster.world.swarm_tasks.insert("db".into(), vec![task("h3", 1)]);
+        cluster.world.swarm_tasks.insert("db", vec![task("h3", 1)]);
         let refusal = cluster.plan().expect_err("h1 has a stale copy");
         assert!(refusal.message.ends_with("away from its data on h3"), "{refusal}");
     }
@@ -175,7 +175,7 @@ mod tests {
             cluster.host(node).volumes.insert(name.clone());
             SwarmTask { volumes: [(target.clone(), name)].into(), ..task(node, slot) }
         });
-        cluster.world.swarm_tasks.insert("db".into(), tasks.to_vec());
+        cluster.world.swarm_tasks.insert("db", tasks.to_vec());
         up(&mut cluster);
         let mut running = cluster.running("db");
         running.sort_by_key(|container| container.slot);

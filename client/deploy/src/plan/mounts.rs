@@ -266,7 +266,7 @@ fn recorded_data<'a>(
     planned: &ServicePlan,
     world: &'a World,
 ) -> impl Iterator<Item = &'a String> + use<'a> {
-    let deployment = world.deployments.get(&planned.key.to_lowercase());
+    let deployment = world.deployments.get(&planned.key);
     deployment.into_iter().flat_map(|deployment| deployment.data.keys())
 }
 

@@ -35,10 +35,10 @@ impl<'a> Observed<'a> {
         scope: &'a Scope,
         selected: &BTreeSet<String>,
     ) -> Self {
-        let name = service.key.to_lowercase();
-        let deployment = world.deployments.get(&name);
+        let name = &service.key;
+        let deployment = world.deployments.get(name);
         let (mut fenced, containers): (Vec<_>, Vec<_>) = containers(world)
-            .filter(|container| container.service.eq_ignore_ascii_case(&name))
+            .filter(|container| container.service.eq_ignore_ascii_case(name))
             .filter(|container| !scope.local_only || container.node == world.local)
             .partition(|container| {
                 let is_left_behind = container.parked && world.has_stale_data(container);
@@ -47,7 +47,7 @@ impl<'a> Observed<'a> {
         let inventories = world.nodes.values().flat_map(|node| &node.inventory);
         let (former, standbys): (Vec<_>, Vec<_>) = inventories
             .flat_map(|inventory| &inventory.standbys)
-            .filter(|standby| !scope.local_only && standby.service.eq_ignore_ascii_case(&name))
+            .filter(|standby| !scope.local_only && standby.service.eq_ignore_ascii_case(name))
             .partition(|standby| runs_without_traffic(standby, deployment));
         fenced.extend(former);
         Self {
@@ -59,7 +59,7 @@ impl<'a> Observed<'a> {
             eligible: eligibility::nodes(&service.deploy, world),
             stale: BTreeMap::new(),
             deployment,
-            pin: world.pins.get(&name).map(String::as_str).filter(|_| !scope.local_only),
+            pin: world.pins.get(name).map(String::as_str).filter(|_| !scope.local_only),
             containers,
             fenced,
             standbys,
@@ -137,7 +137,7 @@ impl<'a> Observed<'a> {
 
     /// The standbys that the service's record lists.
     pub(super) fn listed(&self) -> &'a [Standby] {
-        self.world.listed_standbys(&self.key.to_lowercase())
+        self.world.listed_standbys(self.key)
     }
 
     /// Whether a reachable node has a usable volume. A pruned container does not protect its volumes.
@@ -171,7 +171,7 @@ impl<'a> Observed<'a> {
                 record.nodes.get(node).map_or(0, |count| *count as usize)
             }
             _ if self.is_down(node) => {
-                let backends = self.world.backends.get(&self.key.to_lowercase());
+                let backends = self.world.backends.get(self.key);
                 backends.and_then(|backends| backends.get(node)).map_or(0, BTreeSet::len)
             }
             _ => 0,

@@ -74,7 +74,7 @@ pub(crate) fn plan<'a>(
     let observed = Observed::new(original, world, &scope, &BTreeSet::new());
     let is_named = |mount: &Mount| mount.writable && mount.source != Source::Anonymous;
     let has_data = service.data_mounts().any(is_named);
-    let slots = world.deployments.get(&key.to_lowercase()).into_iter().flat_map(|own| &own.slots);
+    let slots = world.deployments.get(key).into_iter().flat_map(|own| &own.slots);
     let recorded = slots.filter(|(_, holder)| has_data && **holder == node.name).min();
     // A server's slot may be its identity in a cluster of its own, and no replica has slot 0. The
     // name of a volume may contain the slot.
@@ -176,8 +176,7 @@ fn holders<'a>(
     let users = project.services.values().filter(|user| {
         user.key == service.key || user.mounts.iter().any(|other| other.overlaps(mount))
     });
-    let records =
-        Vec::from_iter(users.filter_map(|user| world.deployments.get(&user.key.to_lowercase())));
+    let records = Vec::from_iter(users.filter_map(|user| world.deployments.get(&user.key)));
     let has_volume = |node: &&Node| {
         let found = node.inventory.as_ref().zip(mount.source.name());
         found.is_some_and(|(inventory, name)| inventory.volumes.contains(name))

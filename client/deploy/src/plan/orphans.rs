@@ -10,7 +10,9 @@ use super::data;
 use super::observed::Observed;
 use super::replica_slots::{is_spare, runs};
 use crate::advice::Advice;
-use crate::model::{Container, Kind, Orphan, Plan, Project, Scope, Service, Source, World};
+use crate::model::{
+    Container, Kind, Orphan, Plan, Project, Scope, Service, ServiceName, Source, World,
+};
 
 /// Adds the orphans to the plan if it prunes, and otherwise a notice.
 pub(super) fn plan(
@@ -25,7 +27,7 @@ pub(super) fn plan(
     let command = Advice::for_dialect(project.dialect).deploy;
     let mut kept = Vec::new();
     for (name, containers) in find(project, world) {
-        let key = containers.first().map_or(&name, |container| &container.service).clone();
+        let key = containers.first().map_or(&*name, |container| &container.service).to_owned();
         check_data_is_reachable(world, &name, services)?;
         let successor = services.iter().find(|of| takes_over(of, &containers));
         if is_whole && scope.prune {
@@ -59,16 +61,16 @@ pub(super) fn plan(
     Ok(())
 }
 
-/// The containers of each orphan, by its key in lower case.
-fn find(project: &Project, world: &World) -> BTreeMap<String, Vec<Container>> {
+/// The containers of each orphan.
+fn find(project: &Project, world: &World) -> BTreeMap<ServiceName, Vec<Container>> {
     let deployed = world.deployments.iter().filter(|(_, deployment)| !deployment.nodes.is_empty());
     let recorded = deployed.map(|(name, _)| name).chain(world.backends.keys());
     let mut found: BTreeMap<_, _> = recorded.map(|name| (name.clone(), Vec::new())).collect();
     for container in world.all_containers() {
-        found.entry(container.service.to_lowercase()).or_default().push(container.clone());
+        found.entry(ServiceName::new(&container.service)).or_default().push(container.clone());
     }
     for key in &project.defined {
-        found.remove(&key.to_lowercase());
+        found.remove(&ServiceName::new(key));
     }
     found
 }

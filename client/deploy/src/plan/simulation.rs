@@ -96,7 +96,7 @@ impl Cluster {
             service.fenced.iter().try_for_each(|container| self.remove(container))?;
             let mut interim = service.during.clone();
             replaced::give_up_slots(&mut interim, service);
-            self.world.deployments.insert(service.key.clone(), interim);
+            self.world.deployments.insert(&service.key, interim);
             service.steps.iter().try_for_each(|step| self.step(service, step))?;
             self.command()?;
             let mut record = service.after.clone();
@@ -104,7 +104,7 @@ impl Cluster {
             if let Some(failover) = &mut record.failover {
                 failover.standbys.extend(created.iter().map(Container::as_standby));
             }
-            self.world.deployments.insert(service.key.clone(), record);
+            self.world.deployments.insert(&service.key, record);
         }
         let parked = services().flat_map(|service| &service.steps).flat_map(|step| &step.old);
         parked

@@ -10,7 +10,8 @@ use super::observed::Observed;
 use super::replica_slots::{ReplicaSlot, is_spare, runs};
 use super::{data, disposable, eligibility, jobs, order, replaced, seniority, slots};
 use crate::model::{
-    Container, Health, Kind, New, Project, Service, ServicePlan, StandbyPlan, State, Step, Tasks,
+    Container, Health, Kind, New, Project, Service, ServiceName, ServicePlan, StandbyPlan, State,
+    Step, Tasks,
 };
 
 /// Plans a current container for each of the replica slots on reachable nodes, and removes the
@@ -260,7 +261,7 @@ fn record_after(
         hosts_for_failover: u32::try_from(of.world.nodes.len() + 1).ok().filter(|_| lacks_hosts),
         mounts_swarm_socket: of.service.socket.as_ref().is_some_and(|socket| socket.is_swarm()),
         project: project.name.clone(),
-        service: of.key.to_lowercase(),
+        service: ServiceName::new(of.key).into(),
         replicas: match of.service.kind {
             Kind::Server if of.service.deploy.global => nodes.values().sum(),
             Kind::Server => of.service.deploy.replicas,

@@ -172,7 +172,7 @@ fn adoption_keeps_the_pinned_container_and_its_directory() {
     let container = started_by_compose(&mut cluster, "db", "h2");
     (container.directory, container.compose_hash) = ("/srv/shop".into(), "hash".into());
     assert!(refusal(&cluster).contains("both h2 and h1 have a copy"));
-    cluster.world.pins.insert("db".into(), "h2".into());
+    cluster.world.pins.insert("db", "h2".into());
     assert_eq!(text(&up(&mut cluster)), "db: remove db-1 on h1\n");
     cluster.host("h2").containers.clear();
     up(&mut cluster);
@@ -182,7 +182,7 @@ fn adoption_keeps_the_pinned_container_and_its_directory() {
 #[test]
 fn the_pin_follows_a_stateless_replica() {
     let mut cluster = deployed([stateless("web", 1)]);
-    cluster.world.pins.insert("web".into(), "h1".into());
+    cluster.world.pins.insert("web", "h1".into());
     cluster.service("web").deploy.nodes.insert("id-h3".into());
     let expected = "web: replace web-1 on h1 with a container on h3\nweb: move the pin to h3\n";
     assert_eq!(text(&up(&mut cluster)), expected);

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::format::Manifest;
 use crate::files;
+use crate::model::ServiceName;
 use crate::project::values::members;
 use crate::project::{clean, relative};
 use crate::view::{self, Mount};
@@ -43,15 +44,15 @@ pub(crate) fn complete(
     }
 }
 
-/// The release without the services whose keys in lower case are `names`.
+/// The release without the services `names`.
 pub(crate) fn without_services(
     old: &Manifest,
-    names: &BTreeSet<String>,
+    names: &BTreeSet<ServiceName>,
     project: &str,
 ) -> Manifest {
     let mut new = old.clone();
     let mut disabled = old.document.clone();
-    for key in old.document.keys("services").filter(|key| names.contains(&key.to_lowercase())) {
+    for key in old.document.keys("services").filter(|key| names.contains(&ServiceName::new(key))) {
         disabled.disable(key);
         new.document.remove_service(key);
         new.services.remove(key);

@@ -292,10 +292,9 @@ impl Replay {
 /// Whether a service that may exit has lost a container, and its record lists no tasks that would
 /// say why. That is so below protocol level 6.
 fn may_have_completed(service: &Service, world: &World) -> bool {
-    let name = service.key.to_lowercase();
-    let Some(record) = world.deployments.get(&name) else { return false };
+    let Some(record) = world.deployments.get(&service.key) else { return false };
     let present = world.all_containers().filter(|container| container.service == service.key);
-    let backends = world.backends.get(&name).into_iter().flatten();
+    let backends = world.backends.get(&service.key).into_iter().flatten();
     let cut_off = backends.filter(|(node, _)| world.is_down(node)).flat_map(|(_, ids)| ids);
     let wanted = match service.deploy.global {
         true => record.nodes.len(),
@@ -319,7 +318,7 @@ pub(crate) fn deviations<'a>(
             Some(saved) => saved.version != *version,
             None => !release.document.keys("services").any(|key| key.eq_ignore_ascii_case(service)),
         };
-        let record = world.deployments.get(&service.to_lowercase());
+        let record = world.deployments.get(service);
         let is_placed = record.is_some_and(|record| record.nodes.contains_key(node));
         differs && is_placed && !container.is_standby()
     })

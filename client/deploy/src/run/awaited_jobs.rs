@@ -66,7 +66,7 @@ fn is_job(service: &Service, world: &World) -> bool {
         return service.kind == Kind::Job;
     }
     let own = || world.all_containers().filter(|own| own.service == service.key);
-    let history = world.jobs.get(&service.key.to_lowercase()).into_iter();
+    let history = world.jobs.get(&service.key).into_iter();
     let mut versions = history.flat_map(|history| history.wanted.iter().chain(&history.others));
     match versions.find(|version| version.stage == JobStage::Deployed) {
         Some(deployed) => {

@@ -59,7 +59,7 @@ async fn read(host: &Host, project: &Project, world: &World) -> io::Result<Capac
         }
         let path = slot_sources(service).find(|source| matches!(source, Source::Absolute(_)));
         let Some(path) = path.and_then(Source::name) else { continue };
-        let record = world.deployments.get(&key.to_lowercase());
+        let record = world.deployments.get(key);
         let is_new = |slot: &u32| record.is_none_or(|record| !record.slots.contains_key(slot));
         for slot in (1..=service.deploy.replicas).filter(is_new) {
             if !host.lacks(&task(Some(slot)).expand(service, path)).await? {

@@ -78,7 +78,7 @@ pub(super) async fn check_level(
 /// Refuses the rollout of a service that has or should have standbys.
 pub(super) fn check_no_failover(services: &[&Service], world: &World) -> Result<(), Failure> {
     for service @ Service { key, deploy, .. } in services {
-        let record = world.deployments.get(&key.to_lowercase());
+        let record = world.deployments.get(key);
         if deploy.failover.is_some() || record.is_some_and(|record| record.failover.is_some()) {
             let command = service.command();
             return Err(Failure::new(format!("cannot roll out {key}, which has `failover`"))
@@ -185,7 +185,7 @@ mod tests {
         let (mut web, mut world) =
             (Service { key: "Web".into(), ..Service::default() }, World::default());
         assert!(check_no_failover(&[&web], &world).is_ok());
-        world.deployments.entry("web".into()).or_default().failover = Some(Default::default());
+        world.deployments.entry("web").or_default().failover = Some(Default::default());
         assert!(check_no_failover(&[&web], &world).is_err());
         web.deploy.failover = Some(Default::default());
         assert!(check_no_failover(&[&web], &World::default()).is_err());

@@ -20,7 +20,7 @@ use types::swarm_api::TRAEFIK_POLL_INTERVAL;
 use crate::agent::Agent;
 use crate::host::System;
 use crate::host::transport::Dialer;
-use crate::model::Container;
+use crate::model::{Container, ServiceName};
 use crate::output::Output;
 use crate::supervisor::waiting_for;
 
@@ -278,7 +278,7 @@ impl<'a> Cluster<'a> {
     }
 
     fn full_name(&self, key: &str) -> String {
-        format!("{}_{}", self.project, key.to_lowercase())
+        format!("{}_{}", self.project, ServiceName::new(key))
     }
 }
 

@@ -18,7 +18,7 @@ impl Run<'_> {
     /// Whether the record lists a container of the wanted version, so that it may complete.
     pub(super) fn is_task(&self, container: &Container) -> bool {
         let jobs = self.jobs.borrow();
-        let history = jobs.get(&container.service.to_lowercase());
+        let history = jobs.get(&container.service);
         history.is_some_and(|history| history.state(container).is_some())
     }
 
@@ -33,7 +33,7 @@ impl Run<'_> {
         let is_final = |state| state == TaskState::Completed;
         let reported = await_report(self.cluster, container, is_final).await?;
         let state = kind.map_or(reported, |kind| after_exit(reported, kind));
-        if let Some(history) = self.jobs.borrow_mut().get_mut(&container.service.to_lowercase()) {
+        if let Some(history) = self.jobs.borrow_mut().get_mut(&container.service) {
             history.list(container, state);
         }
         Ok(state == TaskState::Completed)

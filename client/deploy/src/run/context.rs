@@ -16,7 +16,7 @@ use super::definitions::Definitions;
 use super::expected_ports::ExpectedPorts;
 use super::prepared::{Prepared, Uploads};
 use crate::host::Host;
-use crate::model::{Container, JobHistory, State};
+use crate::model::{ByService, Container, JobHistory, State};
 use crate::output::Output;
 use crate::plan::disposable::Disposal;
 
@@ -37,8 +37,8 @@ pub(super) struct Run<'a> {
     pub(super) stopped: RefCell<BTreeSet<String>>,
     /// What the containers without a health check must listen on, by service.
     pub(super) expected_ports: RefCell<BTreeMap<String, Rc<ExpectedPorts>>>,
-    /// The tasks to record, by service in lower case.
-    pub(super) jobs: RefCell<BTreeMap<String, JobHistory>>,
+    /// The tasks to record.
+    pub(super) jobs: RefCell<ByService<JobHistory>>,
 }
 
 impl<'a> Run<'a> {

@@ -20,7 +20,7 @@ use super::context::Run;
 use super::fleet::Fleet;
 use super::rollback::restore;
 use super::update::{Ending, Update};
-use crate::model::{DataMove, State, add_ids};
+use crate::model::{DataMove, ServiceName, State, add_ids};
 use crate::output::{all, combine, wrap};
 use crate::plan::data_move::ADOPT_HINT;
 
@@ -191,7 +191,7 @@ impl<'a> Mover<'a> {
     async fn discard_if_never_started(&self, updates: &[&Update<'_>]) -> Result<bool, Failure> {
         let PendingMove { to, services, .. } = &self.planned.route;
         let mut existing = self.run.prepared.fleet.host(to)?.all_containers().await?;
-        existing.retain(|container| services.contains(&container.service.to_lowercase()));
+        existing.retain(|container| services.contains(&*ServiceName::new(&container.service)));
         let mut created =
             updates.iter().flat_map(|update| &update.tasks).filter_map(|task| task.replica());
         let is_known = created.all(|new| {

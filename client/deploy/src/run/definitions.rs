@@ -8,7 +8,7 @@ mod sizes;
 mod switchover;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::SystemTime;
 
 use api::error::Failure;
@@ -24,12 +24,12 @@ use self::moves::InterruptedMoves;
 pub(super) use self::switchover::Names;
 use self::switchover::Switchover;
 use super::cluster::{Cluster, STILL_IN_USE};
-use crate::model::{CONTRACT_LABEL, Container, RUN_LABEL, digest};
+use crate::model::{ByService, CONTRACT_LABEL, Container, RUN_LABEL, ServiceName, digest};
 use crate::output::combine;
 use crate::project::contract;
 
-/// Definitions by their names in lower case.
-type ByName = BTreeMap<String, ServiceRequest>;
+/// Definitions by service.
+type ByName = ByService<ServiceRequest>;
 
 /// Leaves Compose's `healthcheck` to Docker. Each container then keeps the check of its own
 /// version, and a password in the command stays out of gossip.
@@ -81,7 +81,7 @@ impl<'a> Definitions<'a> {
         saved: &[ServiceRequest],
     ) -> Self {
         let by_name = |all: &[ServiceRequest]| -> ByName {
-            all.iter().map(|service| (service.name.to_lowercase(), service.clone())).collect()
+            all.iter().map(|service| (ServiceName::new(&service.name), service.clone())).collect()
         };
         let mut saved = by_name(saved);
         let wanted = by_name(&request.services);
@@ -115,19 +115,19 @@ impl<'a> Definitions<'a> {
         let mut networks =
             self.request.networks.iter().filter(|network| networks.contains(&network.name));
         networks.any(|network| network.allow_to.is_some() || network.isolated)
-            || self.wanted.get(&key.to_lowercase()).is_some_and(is_restricted)
+            || self.wanted.get(key).is_some_and(is_restricted)
     }
 
     /// The definition of a service that the cluster has now.
     pub(super) async fn live(&self, key: &str) -> Option<ServiceRequest> {
-        self.live.lock().await.get(&key.to_lowercase()).cloned()
+        self.live.lock().await.get(key).cloned()
     }
 
     /// Whether the live definition of a service has the contract of the files.
     pub(super) async fn has_wanted_contract(&self, key: &str) -> bool {
         let Some(mut live) = self.live(key).await else { return false };
         moves::remove_standby(&mut live);
-        self.wanted.get(&key.to_lowercase()).map(contract) == Some(contract(&live))
+        self.wanted.get(key).map(contract) == Some(contract(&live))
     }
 
     /// Applies one definition, unless it is live already. Containers that are held stay so, and a
@@ -143,7 +143,7 @@ impl<'a> Definitions<'a> {
         extra: Extra<'_>,
     ) -> Result<(), Failure> {
         let mut definition = self.with_standby(definition).await?;
-        if let Some(live) = self.live.lock().await.get(&definition.name.to_lowercase()) {
+        if let Some(live) = self.live.lock().await.get(&definition.name) {
             holds::copy(live, &mut definition);
             if *live == definition {
                 return Ok(());
@@ -162,21 +162,21 @@ impl<'a> Definitions<'a> {
         let mut next = live.clone();
         for definition in definitions {
             self.release_ports(&mut next, definition);
-            next.insert(definition.name.to_lowercase(), definition.clone());
+            next.insert(&definition.name, definition.clone());
         }
         self.apply(&mut live, next, extra).await
     }
 
     /// Removes the definition of a service, if it has one.
     pub(super) async fn remove(&self, key: &str) -> Result<(), Failure> {
-        let (mut live, name) = (self.live.lock().await, key.to_lowercase());
-        let Some(definition) = live.get(&name) else { return Ok(()) };
+        let mut live = self.live.lock().await;
+        let Some(definition) = live.get(key) else { return Ok(()) };
         let project = self.request.project.clone();
         let services = [definition.name.clone()].into();
         let request = RemoveRequest { project, services, ..RemoveRequest::default() };
         self.has_written.set(true);
         self.cluster.remove(&request).await?;
-        live.remove(&name);
+        live.remove(key);
         self.has_changed.set(true);
         Ok(())
     }
@@ -194,7 +194,7 @@ impl<'a> Definitions<'a> {
             return Ok(());
         }
         let mut failures = Vec::new();
-        let is_undone = |name: &&String| !kept.contains_key(*name);
+        let is_undone = |name: &&ServiceName| !kept.contains_key(name);
         for name in self.wanted.keys().filter(is_undone) {
             if !self.saved.contains_key(name) {
                 failures.extend(self.remove(name).await.err());
@@ -207,21 +207,21 @@ impl<'a> Definitions<'a> {
         let mut next = live.clone();
         for name in undone {
             let saved = without_switch(&self.saved[&name]);
-            next.insert(name, saved);
+            next.insert(&name, saved);
         }
-        for (name, definition) in kept {
-            self.release_ports(&mut next, &definition);
-            next.insert(name, definition);
+        for (name, definition) in &kept {
+            self.release_ports(&mut next, definition);
+            next.insert(name, definition.clone());
         }
         failures.extend(self.apply(&mut live, next, Extra::None).await.err());
         combine(failures)
     }
 
     /// The services whose live definition is not the saved one.
-    pub(super) async fn unrestored(&self) -> Vec<String> {
+    pub(super) async fn unrestored(&self) -> Vec<ServiceName> {
         let live = self.live.lock().await;
         let mut names = BTreeSet::from_iter(live.keys().chain(self.saved.keys()));
-        names.retain(|name| live.get(*name) != self.saved.get(*name));
+        names.retain(|name| live.get(name) != self.saved.get(name));
         names.into_iter().cloned().collect()
     }
 
@@ -233,7 +233,7 @@ impl<'a> Definitions<'a> {
                 .iter()
                 .any(|other| other.published == port.published && other.protocol == port.protocol)
         };
-        for (name, other) in all {
+        for (name, other) in all.iter_mut() {
             if let Some(wanted) = self.wanted.get(name) {
                 other.ports.retain(|port| has(wanted, port) || !has(taker, port));
             }

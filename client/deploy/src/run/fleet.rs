@@ -16,7 +16,7 @@ use crate::concurrent::join_all;
 use crate::host::lease::{Leases, leases};
 use crate::host::link::Connector;
 use crate::host::{Host, SshOptions};
-use crate::model::{Container, Inventory, Node, World};
+use crate::model::{Container, Inventory, Node, ServiceName, World};
 use crate::output::{Output, all, combine, wrap};
 use crate::plan::data_move::follow_pending;
 use crate::plan::disposable::Disposal;
@@ -267,7 +267,7 @@ impl Fleet {
         world.deployments = state
             .deployments
             .iter()
-            .map(|deployment| (deployment.service.clone(), deployment.clone()))
+            .map(|deployment| (ServiceName::new(&deployment.service), deployment.clone()))
             .collect();
         world.moves = state.moves.clone();
         follow_pending(&mut world);
@@ -275,7 +275,7 @@ impl Fleet {
             let details = definitions.iter().map(|definition| cluster.service(&definition.name));
             for (definition, detail) in definitions.iter().zip(join_all(details).await) {
                 if let Some(detail) = detail? {
-                    add_service(&mut world, definition.name.to_lowercase(), detail);
+                    add_service(&mut world, ServiceName::new(&definition.name), detail);
                 }
             }
         }
@@ -328,7 +328,7 @@ pub fn is_down(node: &api::types::Node) -> bool {
 
 fn add_service(
     world: &mut World,
-    name: String,
+    name: ServiceName,
     ServiceDetail { service, serving, .. }: ServiceDetail,
 ) {
     let inventories = world.nodes.values_mut().filter_map(|node| node.inventory.as_mut());
@@ -355,7 +355,7 @@ fn add_service(
     standbys.extend(listed.into_iter().map(|status| (status.node, status.container)));
     let backends =
         serving.into_iter().filter_map(|backend| Some((backend.node, backend.container?)));
-    let replicas = world.backends.entry(name.clone()).or_default();
+    let replicas = world.backends.entry(&name).or_default();
     for (node, id) in backends.filter(|backend| !standbys.contains(backend)) {
         replicas.entry(node).or_default().insert(id);
     }

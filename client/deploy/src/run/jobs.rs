@@ -48,7 +48,7 @@ impl JobSurvey<'_> {
             services.partition(|service| may_complete(service, project));
         for server in servers {
             let others = world.job_versions(&server.key).to_vec();
-            world.jobs.insert(server.key.to_lowercase(), JobHistory { wanted: None, others });
+            world.jobs.insert(&server.key, JobHistory { wanted: None, others });
         }
         if jobs.is_empty() {
             self.share_keys(world).await;
@@ -77,7 +77,7 @@ impl JobSurvey<'_> {
                 self.forget_doubtful_exits(wanted, service, world).await?;
             }
             self.check_keys(service, &history, &keys)?;
-            world.jobs.insert(service.key.to_lowercase(), history);
+            world.jobs.insert(&service.key, history);
         }
         if self.is_dry_run { Ok(()) } else { keys.replicate().await }
     }
@@ -119,7 +119,7 @@ impl JobSurvey<'_> {
     }
 
     async fn recorded(&self, service: &Service, world: &World, keys: &Keys<'_>) -> Vec<JobVersion> {
-        let Some(record) = world.deployments.get(&service.key.to_lowercase()) else {
+        let Some(record) = world.deployments.get(&service.key) else {
             return Vec::new();
         };
         // The counts are 0 once `down` has begun.
@@ -163,7 +163,7 @@ impl JobSurvey<'_> {
         service: &Service,
         world: &World,
     ) -> Result<(), Failure> {
-        let Some(record) = world.deployments.get(&service.key.to_lowercase()) else {
+        let Some(record) = world.deployments.get(&service.key) else {
             return Ok(());
         };
         let mut own = world.all_containers().filter(|old| old.service == service.key);

@@ -7,7 +7,7 @@ use api::names::check_service_name;
 use api::types::{ApplyRequest, Deployment, MAX_REQUEST_BYTES, ServiceRequest};
 use gossip::{Body as _, NodeId, Record};
 
-use crate::model::ServicePlan;
+use crate::model::{ServiceName, ServicePlan};
 
 /// Room for a record's revision, counts and failover settings. The agent drops its optional lists
 /// if they do not fit.
@@ -45,7 +45,7 @@ pub(super) fn check_requests(
 ) -> Result<(), Failure> {
     let mut largest = BTreeMap::new();
     for service in saved.iter().chain(&request.services) {
-        let bytes = largest.entry(service.name.to_lowercase()).or_default();
+        let bytes = largest.entry(ServiceName::new(&service.name)).or_default();
         *bytes = json_bytes(service).max(*bytes);
     }
     if largest.values().sum::<usize>() + json_bytes(&request.networks) < MAX_REQUEST_BYTES {

@@ -8,7 +8,7 @@ use api::text::some_of;
 
 use crate::files::{self, Bundle, Widening};
 use crate::host::Host;
-use crate::model::{Container, Plan, Project, Source, World};
+use crate::model::{Container, Plan, Project, ServiceName, Source, World};
 
 /// Notices about nodes that are down, drained containers, and files in the project's `directory`
 /// that other nodes do not get. With `is_remote`, that directory is on no node.
@@ -35,7 +35,7 @@ pub(super) fn notices(
                 "{service}: {name} on {node} is drained and gets no traffic; to end that, run \
                  `overlayd service drain {}_{} {id:.12} --undo`",
                 project.name,
-                service.to_lowercase()
+                ServiceName::new(service)
             )
         }));
         let nodes = planned.after.nodes.keys();

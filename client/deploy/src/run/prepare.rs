@@ -29,7 +29,7 @@ use crate::files::{self, Bundle, Contents};
 use crate::host::Host;
 use crate::host::shell::Shell;
 use crate::images::SavedImage;
-use crate::model::{Content, Plan, Project, Scope, Service, World};
+use crate::model::{Content, Plan, Project, Scope, Service, ServiceName, World};
 use crate::output::all;
 use crate::plan::mounts::{self, MountQueries, Storage};
 use crate::plan::{self, data_move};
@@ -210,7 +210,7 @@ impl Prepared {
             may_have_helpers: data_move.is_none() && (follows_unfinished_move || group.is_some()),
             data_move,
             saves: !local_only && (options.save || !record.releases.is_empty()),
-            existing: service_names(&state),
+            existing: service_names(&state).iter().map(|name| ServiceName::new(name)).collect(),
             saved: state.services,
             history: state.history,
             images,

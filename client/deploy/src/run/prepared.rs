@@ -13,7 +13,7 @@ use super::images::Images;
 use super::input::Input;
 use crate::files::{self, Bundle};
 use crate::host::Host;
-use crate::model::{DataMove, Plan, Project, Scope, World};
+use crate::model::{DataMove, Plan, Project, Scope, ServiceName, World};
 use crate::output::Output;
 use crate::release::runs;
 
@@ -33,8 +33,8 @@ pub(super) struct Prepared {
     pub(super) may_have_helpers: bool,
     /// The project's definitions before the run.
     pub(super) saved: Vec<ServiceRequest>,
-    /// The names of the services before the run, in lower case.
-    pub(super) existing: BTreeSet<String>,
+    /// The services before the run.
+    pub(super) existing: BTreeSet<ServiceName>,
     pub(super) images: Images,
     /// Whether the run maintains saved releases. A rollout never does.
     pub(super) saves: bool,

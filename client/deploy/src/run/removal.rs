@@ -24,34 +24,36 @@ use super::store::ReleaseStore;
 use crate::agent::Fenced;
 use crate::host::lease::with_leases;
 use crate::host::{SshOptions, System};
-use crate::model::{Container, Project, World, commit_versions, keep_completions, random_hex};
+use crate::model::{
+    Container, Project, ServiceName, World, commit_versions, keep_completions, random_hex,
+};
 use crate::output::{Output, all, wrap};
 use crate::plan::disposable::Disposal;
 use crate::plan::replaced::vacated;
 use crate::release::{self, Manifest, runs};
 use crate::render::mount_label::MountLabel;
 
-/// Removes services of a project from all hosts, and keeps their volumes and networks. `names` are
-/// their keys in lower case.
+/// Removes services of a project from all hosts, and keeps their volumes and networks.
 ///
 /// # Errors
 /// The current release cannot be read, or a host with containers of the services is down.
 pub async fn remove_services(
     client: &Client,
     project: &str,
-    names: &BTreeSet<String>,
+    keys: &BTreeSet<String>,
     ssh: &SshOptions,
     output: Output<'_>,
 ) -> Result<(), Failure> {
     let agent = Fenced(client);
     let cluster = Cluster::through(&agent, Rc::new(System), project, output);
-    with_leases(output, remove(&cluster, names, ssh)).await
+    let names = keys.iter().map(|key| ServiceName::new(key)).collect();
+    with_leases(output, remove(&cluster, &names, ssh)).await
 }
 
 /// Runs [`remove_services`] on a cluster.
 pub(crate) async fn remove(
     cluster: &Cluster<'_>,
-    names: &BTreeSet<String>,
+    names: &BTreeSet<ServiceName>,
     ssh: &SshOptions,
 ) -> Result<(), Failure> {
     let journal = Journal::begin(cluster, RunOperation::Update).await;
@@ -62,7 +64,7 @@ pub(crate) async fn remove(
 
 async fn execute(
     cluster: &Cluster<'_>,
-    names: &BTreeSet<String>,
+    names: &BTreeSet<ServiceName>,
     ssh: &SshOptions,
     journal: &Journal,
 ) -> Result<(), Failure> {
@@ -116,7 +118,7 @@ async fn prepare(cluster: &Cluster<'_>, ssh: &SshOptions) -> Result<Prepared, Fa
 /// Writes the current release without the services. Returns the project's releases with that one.
 async fn stage_release(
     prepared: &Prepared,
-    names: &BTreeSet<String>,
+    names: &BTreeSet<ServiceName>,
 ) -> Result<Vec<ReleaseId>, Failure> {
     let ProjectRecord { name: project, releases: known, .. } = &prepared.record;
     let Some(current) = known.last() else { return Ok(Vec::new()) };
@@ -152,9 +154,9 @@ async fn stage_release(
 async fn remove_from_hosts(
     cluster: &Cluster<'_>,
     Prepared { fleet, world, saved, .. }: &Prepared,
-    names: &BTreeSet<String>,
+    names: &BTreeSet<ServiceName>,
 ) -> Result<(), Failure> {
-    let is_removed = |key: &str| names.contains(&key.to_lowercase());
+    let is_removed = |key: &str| names.contains(&ServiceName::new(key));
     let records = names.iter().filter_map(|name| world.deployments.get(name));
     let mut records = Vec::from_iter(records.cloned());
     for record in &mut records {

@@ -29,7 +29,7 @@ use crate::advice::Advice;
 use crate::agent::Fenced;
 use crate::host::lease::with_leases;
 use crate::host::{SshOptions, System};
-use crate::model::{Container, ServicePlan, State};
+use crate::model::{ByService, Container, ServicePlan, State};
 use crate::output::{Output, all, wrap};
 
 /// The options of [`restart`].
@@ -37,7 +37,7 @@ use crate::output::{Output, all, wrap};
 pub struct RestartOptions {
     /// How to reach the other hosts.
     pub ssh: SshOptions,
-    /// The services' keys in lower case, in the order of their restarts.
+    /// The services' keys, in the order of their restarts.
     pub services: Vec<String>,
     /// How long a container may take to become ready.
     pub timeout: Option<Duration>,
@@ -101,7 +101,7 @@ pub(crate) async fn restart_services(
 struct Restart<'a> {
     run: &'a Run<'a>,
     /// The deployment records, as they were last written.
-    records: RefCell<BTreeMap<String, Deployment>>,
+    records: RefCell<ByService<Deployment>>,
 }
 
 impl<'a> Restart<'a> {
@@ -241,10 +241,9 @@ impl<'a> Restart<'a> {
         key: &str,
         edit: impl FnOnce(&mut Deployment),
     ) -> Result<(), Failure> {
-        let name = key.to_lowercase();
-        let Some(mut record) = self.records.borrow().get(&name).cloned() else { return Ok(()) };
+        let Some(mut record) = self.records.borrow().get(key).cloned() else { return Ok(()) };
         edit(&mut record);
-        let before = self.records.borrow_mut().insert(name, record.clone());
+        let before = self.records.borrow_mut().insert(key, record.clone());
         if before.as_ref() == Some(&record) {
             Ok(())
         } else {

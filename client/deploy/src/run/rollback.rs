@@ -11,8 +11,6 @@ mod steps;
 mod switch;
 mod undo;
 
-use std::collections::BTreeMap;
-
 use api::error::Failure;
 
 pub(super) use self::containers::restore;
@@ -21,6 +19,7 @@ use self::service::Outcome;
 pub(super) use self::service::ServiceRollback;
 use super::context::Run;
 use super::update::{Ending, Update};
+use crate::model::{ByService, ServiceName};
 use crate::output::{all, combine};
 
 /// Undoes the updates, and continues after an error. They are in dependency order, because an old
@@ -31,7 +30,7 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
         definitions::begin(run, definitions, updates).await;
     }
     let mut failures = Vec::new();
-    let mut kept = BTreeMap::new();
+    let mut kept = ByService::default();
     let mut deferred = Vec::new();
     failures.extend(run.prepared.copies.restore(&run.prepared.fleet).await.err());
     // A new container that is still there may have the data, the name or the ports of an orphan.
@@ -47,9 +46,9 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
             && !outcome.has_deferred_removal
         {
             // The old containers of its clients are next. The last step repeats a failed request.
-            let _ = definitions.finish_lists(&[update.plan.key.to_lowercase()].into()).await;
+            let _ = definitions.finish_lists(&[ServiceName::new(&update.plan.key)].into()).await;
         }
-        kept.extend(definition.map(|definition| (update.plan.key.to_lowercase(), definition)));
+        kept.extend(definition.map(|definition| (ServiceName::new(&update.plan.key), definition)));
         let is_exclusive = !update.service.mounts.is_empty() || update.service.exclusive.is_some();
         may_restore_orphans &= outcome.failures.is_empty() || !is_exclusive;
         let restored = rollback.restore_deployment(&outcome).await;
@@ -65,7 +64,7 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
             failures.extend(rollback.discard_all_new().await.err());
         }
         if let Some(definitions) = run.definitions.as_ref().filter(|_| !failures.is_empty()) {
-            let key = rollback.plan.key.to_lowercase();
+            let key = ServiceName::new(&rollback.plan.key);
             kept.extend(definitions.live(&key).await.map(|live| (key, live)));
         }
     }

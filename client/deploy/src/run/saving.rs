@@ -18,7 +18,7 @@ use super::prepared::Prepared;
 use super::store::ReleaseStore;
 use crate::concurrent::join_all;
 use crate::files::saved::{Blobs, SavedFiles};
-use crate::model::{Service, Source, random_hex};
+use crate::model::{Service, ServiceName, Source, random_hex};
 use crate::release::{self, Manifest, Operation, Release, Replay, SavedService, runs};
 
 /// Says where a deployment from files stores its secrets.
@@ -189,9 +189,9 @@ async fn encode(
 /// remedy for a lost one.
 fn tolerate_loss(prepared: &Prepared, input: &Input, failure: Failure) -> Result<(), Failure> {
     let Prepared { world, scope, existing, .. } = prepared;
-    let names = untouched(prepared, input, None).into_iter().map(|key| key.to_lowercase());
+    let names = untouched(prepared, input, None).into_iter().map(|key| ServiceName::new(&key));
     let is_deployed =
-        |name: &String| existing.contains(name) && world.deployments.contains_key(name);
+        |name: &ServiceName| existing.contains(name) && world.deployments.contains_key(name);
     match &Vec::from_iter(names.filter(is_deployed))[..] {
         _ if !scope.services.is_empty() => Err(failure),
         [] => Ok(()),
@@ -271,7 +271,7 @@ fn report_omitted(
     manifest: &Manifest,
 ) {
     for key in untouched.iter().filter(|key| !manifest.services.contains_key(*key)) {
-        let record = prepared.world.deployments.get(&key.to_lowercase());
+        let record = prepared.world.deployments.get(key);
         if record.is_some_and(|record| record.replicas > 0) {
             cluster.output.notice(&format!(
                 "{key} is not in the saved release, so it cannot be scaled, moved or rolled back \

@@ -24,6 +24,7 @@ use crate::concurrent::join_all;
 use crate::host::SshOptions;
 use crate::host::lease::with_leases;
 use crate::host::manager::Manager;
+use crate::model::ServiceName;
 use crate::output::{Output, wrap};
 use crate::view::{self, Config};
 
@@ -75,7 +76,7 @@ pub async fn released_services(client: &Client, project: &Project) -> BTreeSet<S
         ReleaseStore(&fleet).manifest(id).await
     };
     let manifest = Box::pin(with_leases(cluster.output, read)).await.unwrap_or_default();
-    manifest.services.keys().map(|key| key.to_lowercase()).collect()
+    manifest.services.keys().map(|key| ServiceName::new(key).into()).collect()
 }
 
 async fn describe_all(

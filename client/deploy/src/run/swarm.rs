@@ -37,7 +37,7 @@ fn is_named(service: &Service, name: &str) -> bool {
 
 /// Whether no deployment of the service has finished, so that Swarm may have had it last.
 fn is_arriving(service: &Service, world: &World) -> bool {
-    let record = world.deployments.get(&service.key.to_lowercase());
+    let record = world.deployments.get(&service.key);
     record.is_none_or(|record| !has_arrived(record))
 }
 

@@ -30,7 +30,7 @@ use crate::agent::Fenced;
 use crate::concurrent::join_all;
 use crate::host::System;
 use crate::host::lease::with_leases;
-use crate::model::{DataMove, Orphan};
+use crate::model::{DataMove, Orphan, ServiceName};
 use crate::output::{Output, Stream, all, combine, wrap};
 use crate::plan;
 use crate::plan::replaced::vacated;
@@ -327,7 +327,7 @@ async fn apply_initial(run: &Run<'_>) -> Result<(), Failure> {
     }
     definitions.apply_networks(&run.prepared.project, scope, plan).await?;
     enable_discovery(run.cluster, &run.prepared.project).await?;
-    let is_due = |name: &String, wanted: &ServiceRequest| {
+    let is_due = |name: &str, wanted: &ServiceRequest| {
         let planned =
             plan.waves.iter().flatten().find(|planned| planned.key.eq_ignore_ascii_case(name));
         match (planned, definitions.saved.get(name)) {
@@ -403,7 +403,7 @@ fn has_changed(run: &Run<'_>) -> bool {
 /// Whether a service has new proxy labels. Its route should work when the command returns.
 fn changes_routes(run: &Run<'_>) -> bool {
     let Some(Definitions { saved, wanted, .. }) = &run.definitions else { return false };
-    let mut names = run.prepared.proxied.iter().map(|key| key.to_lowercase());
+    let mut names = run.prepared.proxied.iter().map(|key| ServiceName::new(key));
     names.any(|name| {
         saved.get(&name).map(|service| &service.labels)
             != wanted.get(&name).map(|service| &service.labels)

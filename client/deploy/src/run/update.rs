@@ -120,8 +120,8 @@ impl<'a> Update<'a> {
     /// The old and the new definition, if the service has both and its containers change.
     pub(super) fn transition(&self) -> Option<Transition<'a>> {
         let definitions = self.run.definitions.as_ref().filter(|_| !self.tasks.is_empty())?;
-        let name = self.plan.key.to_lowercase();
-        Some(Transition { old: definitions.saved.get(&name)?, new: definitions.wanted.get(&name)? })
+        let key = &self.plan.key;
+        Some(Transition { old: definitions.saved.get(key)?, new: definitions.wanted.get(key)? })
     }
 
     /// Whether an interrupted run has switched the definition away from a container's contract.

@@ -22,6 +22,7 @@ use super::transport::Network;
 use super::world::World;
 use crate::agent::Fenced;
 use crate::host::lease::with_leases;
+use crate::model::ServiceName;
 use crate::run::cluster::Cluster;
 use crate::run::down::remove_project;
 use crate::run::history::load;
@@ -190,7 +191,7 @@ async fn execute(
         }
         Command::Rerun(key) => Operation::Redeploy(key.into()),
         Command::RemoveService(key) => {
-            return removal::remove(cluster, &[key.into()].into(), &ssh).await;
+            return removal::remove(cluster, &[ServiceName::new(key)].into(), &ssh).await;
         }
         Command::Rebalance => Operation::Rebalance,
         Command::Vacate => Operation::Vacate("h2".into()),

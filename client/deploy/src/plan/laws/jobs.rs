@@ -25,7 +25,7 @@ pub(super) fn record(cluster: &mut Cluster, has_finished: bool) {
             commit_versions(&mut versions);
             history = JobHistory::open(versions, wanted, false);
         }
-        cluster.world.jobs.insert(job.key.clone(), history);
+        cluster.world.jobs.insert(&job.key, history);
     }
 }
 

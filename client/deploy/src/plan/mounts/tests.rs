@@ -4,7 +4,7 @@ use api::types::Deployment;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::model::{Content, File, Inventory, Mount, Node, Source, Step};
+use crate::model::{Content, File, Inventory, Mount, Node, ServiceName, Source, Step};
 use crate::render::mount_label::MountLabel;
 
 const COPIES: &str = "/copies";
@@ -75,7 +75,8 @@ impl Case {
         let nodes = [(node.clone(), Node { inventory, ..Node::default() })].into();
         let record =
             Deployment { data: [(node.clone(), String::new())].into(), ..Deployment::default() };
-        let deployments = self.has_record.then(|| ("db".into(), record)).into_iter().collect();
+        let deployments =
+            self.has_record.then(|| (ServiceName::new("db"), record)).into_iter().collect();
         let world = World { nodes, deployments, ..World::default() };
         let new = Some(New::Create { node: node.clone(), slot: None, inherit: BTreeMap::new() });
         let (steps, bases) = (vec![Step { new, old }], [(node.clone(), "/base".into())].into());

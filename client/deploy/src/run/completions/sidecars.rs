@@ -27,7 +27,7 @@ impl Run<'_> {
 
     /// A service's record from before the run, without its outdated tasks.
     pub(in crate::run) fn saved_record(&self, key: &str) -> Option<Deployment> {
-        let mut record = self.prepared.world.deployments.get(&key.to_lowercase())?.clone();
+        let mut record = self.prepared.world.deployments.get(key)?.clone();
         self.drop_outdated_tasks(key, &mut record.job_versions);
         Some(record)
     }

@@ -44,7 +44,7 @@ impl Definitions<'_> {
     /// Whether this run or an interrupted one holds any container of a service.
     pub(in crate::run) async fn has_holds(&self, key: &str) -> bool {
         let live = self.live.lock().await;
-        live.get(&key.to_lowercase()).is_some_and(|service| service.weights.iter().any(is_hold))
+        live.get(key).is_some_and(|service| service.weights.iter().any(is_hold))
     }
 
     /// Undoes the drains that an interrupted restart has left, while their holds still mark them.
@@ -66,7 +66,7 @@ impl Definitions<'_> {
     ) -> Result<(), Failure> {
         let mut live = self.live.lock().await;
         let mut next = live.clone();
-        if let Some(definition) = next.get_mut(&key.to_lowercase()) {
+        if let Some(definition) = next.get_mut(key) {
             change(definition);
         }
         if next == *live { Ok(()) } else { self.apply(&mut live, next, Extra::None).await }

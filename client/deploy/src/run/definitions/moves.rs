@@ -12,6 +12,7 @@ use api::types::ServiceRequest;
 use gossip::Level;
 
 use super::{ByName, Definitions, Names, Transition, switch_rule, without_switch};
+use crate::model::ServiceName;
 use crate::project::contract;
 
 /// The label that lists the networks of the version that gets traffic, separated by commas.
@@ -31,14 +32,14 @@ pub(super) struct InterruptedMoves {
 
 impl InterruptedMoves {
     pub(super) fn new(live: &ByName) -> Self {
-        let mut standby_sides = ByName::new();
+        let mut standby_sides = ByName::default();
         for (name, staged) in live.iter().filter(|(_, own)| own.labels.contains_key(ACTIVE_LABEL)) {
             let mut active = staged.clone();
             remove_standby(&mut active);
             let mut standby = staged.clone();
             standby.networks.retain(|network, _| !active.networks.contains_key(network));
             if !standby.networks.is_empty() {
-                standby_sides.insert(name.clone(), standby);
+                standby_sides.insert(name, standby);
             }
         }
         Self { standby_sides, ended: RefCell::default() }
@@ -53,21 +54,20 @@ impl Definitions<'_> {
     /// Whether an interrupted move has left another service that reaches this one only on a standby
     /// network. The containers there stay until all services have moved, and outlast a rollback.
     pub(in crate::run) fn serves_on_standby(&self, key: &str) -> bool {
-        let name = key.to_lowercase();
-        let Some(standby) = self.moves.standby_side(&name) else { return false };
+        let Some(standby) = self.moves.standby_side(key) else { return false };
         self.saved.values().any(|other| {
-            share_a_network(other, standby) && !share_a_network(other, &self.saved[&name])
+            share_a_network(other, standby) && !share_a_network(other, &self.saved[key])
         })
     }
 
     /// Lets the next definition of a service drop the standby networks of an interrupted move.
     pub(in crate::run) fn end_move(&self, key: &str) {
-        self.moves.ended.borrow_mut().insert(key.to_lowercase());
+        self.moves.ended.borrow_mut().insert(ServiceName::new(key));
     }
 
     /// Adds the standby networks on which a service [still serves](Self::serves_on_standby).
     pub(super) fn keep_standby(&self, definition: &mut ServiceRequest) {
-        let name = definition.name.to_lowercase();
+        let name = ServiceName::new(&definition.name);
         let has_ended = self.moves.ended.borrow().contains(&name) && !self.is_rolling_back.get();
         if has_ended || !self.serves_on_standby(&name) {
             return;
@@ -91,8 +91,7 @@ impl Definitions<'_> {
         &self,
         definition: &ServiceRequest,
     ) -> Result<ServiceRequest, Failure> {
-        let name = definition.name.to_lowercase();
-        let versions = self.saved.get(&name).zip(self.wanted.get(&name));
+        let versions = self.saved.get(&definition.name).zip(self.wanted.get(&definition.name));
         let staged = versions.and_then(|(old, new)| Transition { old, new }.stage(definition));
         match staged {
             Some(staged) if self.all_agents_support_standby().await? => Ok(staged),
@@ -102,7 +101,7 @@ impl Definitions<'_> {
 
     /// Whether a service is moving away from a network that another service also leaves.
     pub(in crate::run) async fn moves_with_others(&self, key: &str) -> bool {
-        let name = key.to_lowercase();
+        let name = ServiceName::new(key);
         let leaves = |service: &str, network: &str| {
             let is_on =
                 |all: &ByName| all.get(service).map(|own| own.networks.contains_key(network));

@@ -7,7 +7,7 @@ use codes::ErrorCode;
 
 use super::holds::hold_rule;
 use super::{Definitions, Transition};
-use crate::model::ServicePlan;
+use crate::model::{ServiceName, ServicePlan};
 use crate::output::wrap;
 use crate::run::limits::json_bytes;
 
@@ -21,7 +21,7 @@ impl Definitions<'_> {
         &self,
         plan: &ServicePlan,
     ) -> Result<(), Failure> {
-        let name = plan.key.to_lowercase();
+        let name = ServiceName::new(&plan.key);
         let Some((old, new)) = self.saved.get(&name).zip(self.wanted.get(&name)) else {
             return Ok(());
         };

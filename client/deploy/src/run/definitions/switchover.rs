@@ -16,11 +16,10 @@ use api::types::{NetworkRequest, RemoveRequest, ServiceRequest};
 use super::access::{Access, add_lists};
 use super::networks::{NetworkChanges, Networks};
 use super::{ByName, Definitions, Extra};
-use crate::model::{Plan, Project, Scope};
+use crate::model::{Plan, Project, Scope, ServiceName};
 use crate::output::wrap;
 
-/// Service names in lower case.
-pub(in crate::run) type Names = BTreeSet<String>;
+pub(in crate::run) type Names = BTreeSet<ServiceName>;
 
 /// The progress of a run's networks.
 #[derive(Default)]
@@ -69,7 +68,7 @@ impl Definitions<'_> {
         if scope.services.is_empty() {
             return self.wanted.keys().cloned().collect();
         }
-        plan.waves.iter().flatten().map(|planned| planned.key.to_lowercase()).collect()
+        plan.waves.iter().flatten().map(|planned| ServiceName::new(&planned.key)).collect()
     }
 
     /// Applies the networks of the files.
@@ -87,7 +86,7 @@ impl Definitions<'_> {
         self.has_changed.set(true);
         // Pruned services and those of inactive profiles get no list in place of their network's.
         let pruned = plan.orphans.iter().map(|orphan| &orphan.key);
-        let known = pruned.chain(&project.defined).map(|key| key.to_lowercase());
+        let known = pruned.chain(&project.defined).map(|key| ServiceName::new(key));
         let absent = known.filter(|name| !self.wanted.contains_key(name)).collect();
         self.switch(changes, &self.selected(scope, plan), &absent, &self.request.networks).await?;
         self.switchover.settings.set(Settings::Wanted);
@@ -163,7 +162,7 @@ impl Definitions<'_> {
     pub(super) fn keep_restrictions(&self, live: &ByName, next: &mut ByName) {
         let Switchover { changes, settings, finished, confined } = &self.switchover;
         let Some(changes) = changes.get() else { return };
-        for (name, definition) in next {
+        for (name, definition) in next.iter_mut() {
             if settings.get() == Settings::Unknown
                 && is_affected(definition, changes)
                 && let Some(live) = live.get(name)
@@ -188,7 +187,7 @@ impl Definitions<'_> {
         self.switchover.settings.set(Settings::Unknown);
         let mut live = self.live.lock().await;
         let mut next = live.clone();
-        for (name, definition) in &mut next {
+        for (name, definition) in next.iter_mut() {
             if let Some(access) = target.access(name).filter(|_| is_affected(definition, changes)) {
                 if selected.contains(name) {
                     access.prepare(definition, source.networks);
@@ -209,12 +208,11 @@ impl Definitions<'_> {
     /// Keeps the restrictions that both versions have or, if `is_confined`, the outgoing one has.
     fn cover(&self, changes: &NetworkChanges, definition: &mut ServiceRequest, is_confined: bool) {
         let [source, target] = self.sides(changes);
-        let name = definition.name.to_lowercase();
-        let Some(outgoing) = source.access(&name) else { return };
-        let incoming = target.access(&name);
+        let Some(outgoing) = source.access(&definition.name) else { return };
+        let incoming = target.access(&definition.name);
         if let Some(incoming) = incoming {
             outgoing.keep_shared(definition, incoming);
-            if let Some(service) = self.moves.standby_side(&name) {
+            if let Some(service) = self.moves.standby_side(&definition.name) {
                 Access { service, networks: &changes.before }.keep_shared(definition, incoming);
             }
         }

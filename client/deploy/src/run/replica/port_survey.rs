@@ -19,9 +19,9 @@ impl ExpectedPorts {
         if service.kind != Kind::Server || running.is_empty() {
             return;
         }
-        let name = service.key.to_lowercase();
+        let key = &service.key;
         let (old, new) = match &run.definitions {
-            Some(all) => (targets(all.saved.get(&name)), targets(all.wanted.get(&name))),
+            Some(all) => (targets(all.saved.get(key)), targets(all.wanted.get(key))),
             None => Default::default(),
         };
         let is_on_host = service.is_on_host_network();

@@ -1,6 +1,7 @@
 //! Decides from containers and records alone what a restart touches, and in which order.
 
 use std::cmp::Reverse;
+use std::slice;
 use std::time::Duration;
 
 use api::compose::DRAIN_MS;
@@ -9,7 +10,7 @@ use api::types::ServiceRequest;
 use serde_json::json;
 
 use crate::advice::Advice;
-use crate::model::{Container, Kind, Project, Service, State, World};
+use crate::model::{Container, Kind, Project, Service, ServiceName, State, World};
 use crate::run::definitions::is_held;
 
 /// The longest drain that a worker's label can ask for.
@@ -67,7 +68,7 @@ pub(super) fn groups<'a>(
     let mut touched =
         groups.iter().flat_map(|group| group.members.iter().chain(&group.network_owner));
     touched.try_for_each(|container| {
-        check_no_update(world, &container.service.to_lowercase(), advice)
+        check_no_update(world, &ServiceName::new(&container.service), advice)
     })?;
     Ok(groups)
 }
@@ -91,7 +92,7 @@ pub(super) fn project(name: &str, world: &World) -> Project {
         let exposed = Vec::from_iter(container.snapshot.config.exposed_ports.keys());
         let drain_ms = container.label(DRAIN_MS).and_then(|millis| millis.parse().ok());
         let drain = drain_ms.map(|millis| Duration::from_millis(millis).min(MAX_DRAIN));
-        let record = world.deployments.get(&container.service.to_lowercase());
+        let record = world.deployments.get(&container.service);
         let may_exit = record.is_some_and(|record| record.replicas == 0);
         Service {
             key: container.service.clone(),
@@ -106,7 +107,7 @@ pub(super) fn project(name: &str, world: &World) -> Project {
     containers.sort_by_key(|container| {
         (
             is_eligible(world, container),
-            has_replicas(world, &[container.service.to_lowercase()], &container.node),
+            has_replicas(world, slice::from_ref(&container.service), &container.node),
         )
     });
     let services =
@@ -116,7 +117,7 @@ pub(super) fn project(name: &str, world: &World) -> Project {
 
 /// Whether a container runs in its service, or is a replica that should.
 fn is_eligible(world: &World, container: &Container) -> bool {
-    let record = world.deployments.get(&container.service.to_lowercase());
+    let record = world.deployments.get(&container.service);
     if container.parked || record.is_some_and(|record| record.replaced.contains(&container.node)) {
         return false;
     }

@@ -1,12 +1,10 @@
 //! The start and the end of a rollback: the networks, and the definitions of all services.
 
-use std::collections::BTreeMap;
-
 use api::error::Failure;
 use api::text::some_of;
 use api::types::{Deployment, ServiceRequest};
 
-use crate::model::New;
+use crate::model::{ByService, New, ServiceName};
 use crate::output::combine;
 use crate::run::context::Run;
 use crate::run::definitions::{Definitions, Names};
@@ -26,7 +24,7 @@ pub(super) async fn finish(
     run: &Run<'_>,
     definitions: &Definitions<'_>,
     updates: &[&Update<'_>],
-    kept: BTreeMap<String, ServiceRequest>,
+    kept: ByService<ServiceRequest>,
 ) -> Result<(), Failure> {
     let networks = restore_networks(run, definitions, updates).await;
     let services = definitions.restore(kept).await;
@@ -81,7 +79,9 @@ async fn restore_networks(
 ) -> Result<(), Failure> {
     let mut started = services_with(updates, has_started);
     // If the run has added such a service again, only the networks may restrict its containers.
-    started.extend(removed_with_containers(run, definitions).map(|record| record.service.clone()));
+    started.extend(
+        removed_with_containers(run, definitions).map(|record| ServiceName::new(&record.service)),
+    );
     let resumed = services_with(updates, |task| {
         task.step.old.is_some() && matches!(task.step.new, Some(New::Existing(_)))
     });
@@ -95,5 +95,5 @@ fn has_started(task: &Task<'_>) -> bool {
 
 fn services_with(updates: &[&Update<'_>], is_match: impl Fn(&Task<'_>) -> bool) -> Names {
     let matching = updates.iter().filter(|update| update.tasks.iter().any(&is_match));
-    matching.map(|update| update.plan.key.to_lowercase()).collect()
+    matching.map(|update| ServiceName::new(&update.plan.key)).collect()
 }

@@ -149,7 +149,7 @@ impl<'u, 'a> ServiceRollback<'u, 'a> {
         };
         let kept = outcome.kept_count;
         if kept > 0 && kept == outcome.failures.len() && kept >= update.old().count() {
-            return definitions.wanted.get(&key.to_lowercase()).cloned();
+            return definitions.wanted.get(key).cloned();
         }
         // One definition cannot serve both contracts, so it goes to the version that works.
         if let Some(switch) =
@@ -184,7 +184,7 @@ impl<'u, 'a> ServiceRollback<'u, 'a> {
     }
 
     pub(super) fn old_pin(&self) -> Option<&'a str> {
-        self.run.prepared.world.pins.get(&self.plan.key.to_lowercase()).map(String::as_str)
+        self.run.prepared.world.pins.get(&self.plan.key).map(String::as_str)
     }
 
     /// Restores the counts, unless new containers are kept. The record keeps the nodes on which

@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::error::Failure;
 use api::types::{Backend, Crash, Deployment, ProjectState, ReleaseId, ServiceDetail, Standby};
 
+use crate::model::ServiceName;
 use crate::run::cluster::Cluster;
 
 /// The services that are defined or have containers, in lower case. The record of a removed service
 /// stays, to say where its data is.
 pub fn service_names(state: &ProjectState) -> BTreeSet<String> {
     let placed = state.deployments.iter().filter(|record| !record.nodes.is_empty());
-    let defined = state.services.iter().map(|service| service.name.to_lowercase());
+    let defined = state.services.iter().map(|service| ServiceName::new(&service.name).into());
     defined.chain(placed.map(|record| record.service.clone())).collect()
 }
 

@@ -9,7 +9,7 @@ use crate::concurrent::join_all;
 use crate::host::lease::with_leases;
 use crate::host::operation::HostOperation;
 use crate::host::{Host, SshOptions};
-use crate::model::{Container, State};
+use crate::model::{Container, ServiceName, State};
 use crate::output::Output;
 use crate::run::cluster::Cluster;
 
@@ -89,7 +89,7 @@ async fn read_host(
 }
 
 fn describe(project: &str, container: &Container, sample: Option<&Sample>) -> ContainerUsage {
-    let service = format!("{project}_{}", container.service.to_lowercase());
+    let service = format!("{project}_{}", ServiceName::new(&container.service));
     let limits = &container.snapshot.host_config;
     ContainerUsage {
         id: container.id.clone(),

@@ -184,7 +184,7 @@ pub(in crate::run) async fn observe(
             output.explain(&format!("warning: {}: {warning}", service.key));
         }
         own.retain(|task| world.nodes.contains_key(&task.node));
-        world.swarm_tasks.insert(service.key.to_lowercase(), own);
+        world.swarm_tasks.insert(&service.key, own);
     }
     Ok(())
 }

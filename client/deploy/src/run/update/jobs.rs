@@ -12,8 +12,7 @@ use crate::run::replica::Replica;
 
 impl Update<'_> {
     pub(super) fn job_history(&self) -> RefMut<'_, JobHistory> {
-        let name = self.plan.key.to_lowercase();
-        RefMut::map(self.run.jobs.borrow_mut(), |jobs| jobs.entry(name).or_default())
+        RefMut::map(self.run.jobs.borrow_mut(), |jobs| jobs.entry(&self.plan.key).or_default())
     }
 
     /// Records a replica as a task before it starts, so that its completion outlasts this run.

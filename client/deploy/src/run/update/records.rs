@@ -123,7 +123,7 @@ impl Update<'_> {
             // The final definition has no weights that keep traffic from an older contract.
             self.drain_standbys(&Vec::from_iter(self.plan.standbys.old())).await?;
         }
-        if let Some(wanted) = definitions.wanted.get(&self.plan.key.to_lowercase()) {
+        if let Some(wanted) = definitions.wanted.get(&self.plan.key) {
             if wanted.one_replica && self.only_node().is_none() {
                 // An agent would otherwise pin the service to a replica that this run gives up.
                 self.record(record.clone()).await?;

@@ -89,7 +89,7 @@ impl Update<'_> {
         let Some(sample) = replicas.first() else { return Ok(()) };
         let known = self.plan.during.failover.clone().filter(|_| self.tasks.is_empty());
         let known = known.unwrap_or_default();
-        let wanted = run.definitions.as_ref().and_then(|all| all.wanted.get(&key.to_lowercase()));
+        let wanted = run.definitions.as_ref().and_then(|all| all.wanted.get(key));
         // A worker often has a server's image, so its TCP listeners say more than its `EXPOSE`.
         let exposed = &sample.snapshot.config.exposed_ports;
         failover.receives_connections = known.receives_connections
