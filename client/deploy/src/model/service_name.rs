@@ -134,6 +134,10 @@ mod tests {
         pins.insert("mydb", "h1");
         assert_eq!(pins.get("MyDB"), Some(&"h1"));
         pins.insert("MyDB", "h2");
-        assert_eq!(Vec::from_iter(pins.values()), [&"h2"]);
+        assert_eq!(*pins.entry("MYDB").or_default(), "h2");
+        assert_eq!(pins.get_mut("MyDB"), Some(&mut "h2"));
+        assert_eq!(pins["MyDB"], "h2");
+        assert_eq!(pins.remove("MyDB"), Some("h2"));
+        assert!(pins.is_empty());
     }
 }

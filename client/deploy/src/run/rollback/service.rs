@@ -5,12 +5,12 @@ use api::types::{Deployment, ServiceRequest};
 
 use super::steps::{Reversal, Survivor, revert_all};
 use super::switch::switch_back;
-use super::undo::{Situation, stays};
+use super::undo::{UndoContext, stays};
 use crate::model::{Container, New, Service, ServicePlan, State};
 use crate::output::all;
 use crate::run::context::Run;
 use crate::run::definitions::{Transition, without_switch};
-use crate::run::update::{Phase, StepState, Task, TaskProgress, Update};
+use crate::run::update::{Phase, StepState, Task, Update};
 
 /// The rollback of one update.
 pub(in crate::run) struct ServiceRollback<'u, 'a> {
@@ -53,8 +53,8 @@ impl<'u, 'a> ServiceRollback<'u, 'a> {
         Self { update, run: update.run, service: update.service, plan: update.plan }
     }
 
-    pub(super) fn situation(&self) -> Situation<'a> {
-        Situation {
+    pub(super) fn undo_context(&self) -> UndoContext<'a> {
+        UndoContext {
             service: self.service,
             plan: self.plan,
             is_switch: self.update.switch().is_some(),
@@ -66,25 +66,24 @@ impl<'u, 'a> ServiceRollback<'u, 'a> {
     /// Undoes one failed step, and returns whether it is abandoned. If its new container stays, or
     /// the undo fails, the step remains a part of the update.
     pub(in crate::run) async fn abandon(&self, task: &Task<'a>) -> bool {
-        let mut state = task.state();
+        let before = task.state();
         let abandoned = |revived| StepState::Abandoned { new: task.replica(), revived };
         // The steps that fail meanwhile must count this one.
         task.set_state(abandoned(None));
-        match self.revert_one(task, &mut state).await {
-            Ok(Survivor::Old) => {}
-            Ok(Survivor::Earlier(id)) => task.set_state(abandoned(Some(id))),
-            Ok(Survivor::New { .. }) | Err(_) => task.set_state(state),
-        }
+        let survey = async {
+            self.update.undrain_standbys().await?;
+            Reversal::survey(self, task, before.clone()).await
+        };
+        let after = match survey.await {
+            Ok(reversal) => match reversal.revert().await {
+                Ok(Survivor::Old) => abandoned(None),
+                Ok(Survivor::Earlier(id)) => abandoned(Some(id)),
+                Ok(Survivor::New { .. }) | Err(_) => reversal.state,
+            },
+            Err(_) => before,
+        };
+        task.set_state(after);
         task.is_abandoned()
-    }
-
-    async fn revert_one(
-        &self,
-        task: &Task<'a>,
-        state: &mut TaskProgress<'a>,
-    ) -> Result<Survivor, Failure> {
-        self.update.undrain_standbys().await?;
-        Reversal::survey(self, task, state).await?.revert().await
     }
 
     /// Undoes all steps, and leaves a definition that suits the remaining containers.
@@ -100,9 +99,8 @@ impl<'u, 'a> ServiceRollback<'u, 'a> {
                 tasks.push(task);
             }
         }
-        let survey =
-            async |task: &&'u Task<'a>| Reversal::survey(self, task, &mut task.state()).await;
-        let steps = all(tasks.iter().map(survey)).await?;
+        let steps =
+            all(tasks.iter().map(|task| Reversal::survey(self, task, task.state()))).await?;
         let Some(forward) = update.transition().filter(|_| has_begun) else {
             outcome.add(revert_all(&steps).await);
             return Ok(());
@@ -133,7 +131,7 @@ impl<'u, 'a> ServiceRollback<'u, 'a> {
     }
 
     pub(super) async fn discard_all_new(&self) -> Result<(), Failure> {
-        let discard = async |task| Reversal::new(self, task, &task.state()).discard_new().await;
+        let discard = async |task| Reversal::new(self, task, task.state()).discard_new().await;
         all(self.update.tasks.iter().map(discard)).await.map(drop)
     }
 

@@ -15,16 +15,18 @@ use crate::run::update::{Task, TaskProgress};
 
 /// The rollback of one step.
 pub(super) struct Reversal<'r, 'a> {
-    of: &'r ServiceRollback<'r, 'a>,
+    rollback: &'r ServiceRollback<'r, 'a>,
     task: &'r Task<'a>,
+    /// The state that `undo` reverses. The task itself may count as abandoned meanwhile.
+    pub(super) state: TaskProgress<'a>,
     undo: Undo<'a>,
     /// The new container, if it works and the old one was failing.
     pub(super) fix: Option<Container>,
 }
 
-/// What serves after the rollback of a step.
+/// Which of its containers the rollback of a step has chosen.
 pub(super) enum Survivor {
-    /// What served before the run, if anything.
+    /// The old one, or none.
     Old,
     /// The container with this ID, which an interrupted run had replaced with the old one.
     Earlier(String),
@@ -52,33 +54,33 @@ pub(super) async fn revert_all(reversals: &[Reversal<'_, '_>]) -> Vec<Result<Sur
 impl<'r, 'a> Reversal<'r, 'a> {
     /// The reversal of a step in `state`, without a look at its containers.
     pub(super) fn new(
-        of: &'r ServiceRollback<'r, 'a>,
+        rollback: &'r ServiceRollback<'r, 'a>,
         task: &'r Task<'a>,
-        state: &TaskProgress<'a>,
+        state: TaskProgress<'a>,
     ) -> Self {
-        let undo = of.situation().undo(task.step, &state.map(|new| new.lifecycle()));
-        Self { of, task, undo, fix: None }
+        let undo = rollback.undo_context().undo(task.step, &state.map(|new| new.lifecycle()));
+        Self { rollback, task, state, undo, fix: None }
     }
 
-    /// As [`Self::new`], and finds the [fix](Self::fix). If another program has removed the old
-    /// container, `state` changes so that it is restored.
+    /// As [`Self::new`], and finds the [fix](Self::fix). An old container that another program
+    /// has removed counts as displaced, so that it is restored.
     pub(super) async fn survey(
-        of: &'r ServiceRollback<'r, 'a>,
+        rollback: &'r ServiceRollback<'r, 'a>,
         task: &'r Task<'a>,
-        state: &mut TaskProgress<'a>,
+        mut state: TaskProgress<'a>,
     ) -> Result<Self, Failure> {
-        let Some(old) = &task.step.old else { return Ok(Self::new(of, task, state)) };
-        let mut is_failing = old.is_failing() || of.update.has_left_behind(old);
+        let Some(old) = &task.step.old else { return Ok(Self::new(rollback, task, state)) };
+        let mut is_failing = old.is_failing() || rollback.update.has_left_behind(old);
         if !state.has_displaced_old()
-            && let Ok(existing) = of.run.host(old)?.containers(&old.service).await
+            && let Ok(existing) = rollback.run.host(old)?.containers(&old.service).await
         {
             match find(&existing, &old.id) {
                 Some(current) => is_failing |= current.is_failing(),
                 None => state.displace_old(),
             }
         }
-        let mut reversal = Self::new(of, task, state);
-        if is_failing && !of.run.has_completed(old).await {
+        let mut reversal = Self::new(rollback, task, state);
+        if is_failing && !rollback.run.has_completed(old).await {
             reversal.fix = reversal.proven_new().await?;
         }
         Ok(reversal)
@@ -91,16 +93,17 @@ impl<'r, 'a> Reversal<'r, 'a> {
         match self.undo.order {
             Order::StopFirst => self.revert_stop_first().await,
             Order::StartFirst => self.revert_start_first().await,
-            Order::Concurrent => match tokio::join!(self.restore_best(), self.discard_new()) {
-                (Err(first), Err(second)) => combine(vec![first, second]).map(|()| Survivor::Old),
-                (restored, discarded) => discarded.and(restored),
-            },
+            Order::Concurrent => {
+                let (restored, discarded) = tokio::join!(self.restore_best(), self.discard_new());
+                let failures = restored.as_ref().err().cloned().into_iter().chain(discarded.err());
+                combine(failures.collect()).and(restored)
+            }
         }
     }
 
     /// The old container stays stopped while the new one may still use its data.
     async fn revert_stop_first(&self) -> Result<Survivor, Failure> {
-        let ServiceRollback { run, service, .. } = self.of;
+        let ServiceRollback { run, service, .. } = self.rollback;
         let fallback = self.stand_down_new().await?;
         match (self.restore_best().await, fallback) {
             (Err(failure), Some(new)) => {
@@ -127,7 +130,7 @@ impl<'r, 'a> Reversal<'r, 'a> {
     /// Leaves a working new container in service. Its predecessor is parked, unless other services
     /// need it on its network.
     pub(super) async fn keep(&self, new: Container, reason: &str) -> Survivor {
-        let ServiceRollback { run, plan, update, .. } = self.of;
+        let ServiceRollback { run, plan, update, .. } = self.rollback;
         let pinned = run.move_pin(&plan.key, plan.pin.as_deref()).await;
         let is_needed = |old: &Container| update.serves_on_standby() && !old.is_failing();
         let old = if self.task.step.old.as_ref().is_some_and(is_needed) {
@@ -144,7 +147,7 @@ impl<'r, 'a> Reversal<'r, 'a> {
 
     pub(super) async fn set_aside_old(&self) -> Result<(), Failure> {
         let predecessors = self.task.step.old.iter().chain(self.parked_standbys());
-        all(predecessors.map(|old| set_aside(self.of.run, old))).await.map(drop)
+        all(predecessors.map(|old| set_aside(self.rollback.run, old))).await.map(drop)
     }
 
     /// Stops the new container. One that works is only parked, and is returned.
@@ -154,13 +157,13 @@ impl<'r, 'a> Reversal<'r, 'a> {
         let Some(new) = running.filter(|new| new.condition() == Condition::Working) else {
             return self.discard_new().await.map(|()| None);
         };
-        self.of.run.drain(&new).await?;
-        self.of.run.park(&new).await.map(|()| Some(new))
+        self.rollback.run.drain(&new).await?;
+        self.rollback.run.park(&new).await.map(|()| Some(new))
     }
 
-    /// Carries out [`Undo::new`].
+    /// Carries out the [`NewAction`].
     pub(super) async fn discard_new(&self) -> Result<(), Failure> {
-        let run = self.of.run;
+        let run = self.rollback.run;
         let Some(new) = self.task.replica() else { return Ok(()) };
         match self.undo.new {
             NewAction::Leave => Ok(()),
@@ -175,7 +178,7 @@ impl<'r, 'a> Reversal<'r, 'a> {
     /// Returns the new container if it works, after waiting for its health check.
     pub(super) async fn proven_new(&self) -> Result<Option<Container>, Failure> {
         let Some(new) = self.running_new().await? else { return Ok(None) };
-        let replica = Replica::new(self.of.run, self.of.service.kind, new);
+        let replica = Replica::new(self.rollback.run, self.rollback.service.kind, new);
         replica.probation.set(self.task.replica().and_then(|new| new.probation.get()));
         replica.start(None).await?;
         let stable = proof_time(&replica.container);
@@ -190,12 +193,12 @@ impl<'r, 'a> Reversal<'r, 'a> {
         let Some(new) = self.task.replica().filter(|_| self.undo.may_keep_new) else {
             return Ok(None);
         };
-        let mut running = self.of.run.host(&new.container)?.all_containers().await?;
+        let mut running = self.rollback.run.host(&new.container)?.all_containers().await?;
         running.retain(|container| container.state == State::Running);
         // A sidecar is useless once the rollback has removed its owner.
         let has_owners = |sidecar: &Container| {
             let owners = running.iter().filter(|owner| sidecar.shares.contains(&owner.id));
-            owners.count() >= self.of.service.shares.len()
+            owners.count() >= self.rollback.service.shares.len()
         };
         let current = find(&running, &new.container.id);
         Ok(current.filter(|current| !current.is_failing() && has_owners(current)).cloned())
@@ -203,7 +206,7 @@ impl<'r, 'a> Reversal<'r, 'a> {
 
     /// Restores the old container, or else [`Undo::earlier`].
     async fn restore_best(&self) -> Result<Survivor, Failure> {
-        let ServiceRollback { run, service, plan, .. } = self.of;
+        let ServiceRollback { run, service, plan, .. } = self.rollback;
         let (Some(old), Some(earlier)) = (&self.task.step.old, self.undo.earlier) else {
             return self.restore_old(true).await.map(|_| Survivor::Old);
         };
@@ -219,10 +222,10 @@ impl<'r, 'a> Reversal<'r, 'a> {
         Ok(Survivor::Earlier(earlier.id.clone()))
     }
 
-    /// Carries out [`Undo::old`], and restores the pin if the container `is_backend`. Returns whether
+    /// Carries out the [`OldAction`], and restores the pin if the container `is_backend`. Returns whether
     /// the step has an old container that works.
     pub(super) async fn restore_old(&self, is_backend: bool) -> Result<bool, Failure> {
-        let ServiceRollback { run, service, plan, .. } = self.of;
+        let ServiceRollback { run, service, plan, .. } = self.rollback;
         let has_standby = self.restore_standbys(is_backend).await?;
         let old = match self.undo.old {
             OldAction::None => return Ok(has_standby),
@@ -231,14 +234,14 @@ impl<'r, 'a> Reversal<'r, 'a> {
         };
         let runs = restore(run, old, service.kind, is_backend).await?;
         let node = Some(old.node.as_str())
-            .filter(|node| self.of.old_pin() == Some(*node) || old.parked || old.draining);
+            .filter(|node| self.rollback.old_pin() == Some(*node) || old.parked || old.draining);
         run.move_pin(&plan.key, node.filter(|_| runs && is_backend)).await?;
         Ok(runs || has_standby)
     }
 
     /// Carries out [`Undo::restores_standbys`]. Returns whether one of them works.
     pub(super) async fn restore_standbys(&self, is_backend: bool) -> Result<bool, Failure> {
-        let ServiceRollback { run, service, .. } = self.of;
+        let ServiceRollback { run, service, .. } = self.rollback;
         if !self.undo.restores_standbys {
             return Ok(false);
         }
@@ -248,7 +251,7 @@ impl<'r, 'a> Reversal<'r, 'a> {
     }
 
     pub(super) fn parked_standbys(&self) -> Vec<&'a Container> {
-        self.of.update.parked_standbys(self.task)
+        self.rollback.update.parked_standbys(self.task)
     }
 }
 

@@ -12,29 +12,29 @@ use crate::output::{all, combine};
 use crate::run::definitions::Transition;
 
 pub(super) async fn switch_back(
-    of: &ServiceRollback<'_, '_>,
+    rollback: &ServiceRollback<'_, '_>,
     transition: Transition<'_>,
     steps: &[Reversal<'_, '_>],
     outcome: &mut Outcome,
 ) -> Result<(), Failure> {
     let fixes = Vec::from_iter(steps.iter().map(|step| step.fix.clone()));
-    if fixes.iter().any(Option::is_some) && of.update.old().all(Container::is_failing) {
+    if fixes.iter().any(Option::is_some) && rollback.update.old().all(Container::is_failing) {
         keep_all(steps, fixes, WAS_FAILING, outcome).await;
         Ok(())
-    } else if of.plan.stop_first.is_some() {
-        stop_first(of, transition, steps, outcome).await
+    } else if rollback.plan.stop_first.is_some() {
+        stop_first(rollback, transition, steps, outcome).await
     } else {
-        start_first(of, transition, steps, outcome).await
+        start_first(rollback, transition, steps, outcome).await
     }
 }
 
 async fn start_first(
-    of: &ServiceRollback<'_, '_>,
+    rollback: &ServiceRollback<'_, '_>,
     transition: Transition<'_>,
     steps: &[Reversal<'_, '_>],
     outcome: &mut Outcome,
 ) -> Result<(), Failure> {
-    let ServiceRollback { run, service, plan, update } = of;
+    let ServiceRollback { run, service, plan, update } = rollback;
     update.admit_old_containers(transition).await?;
     update.undrain_standbys().await?;
     let started = join_all(steps.iter().map(|step| step.restore_old(false))).await;
@@ -57,19 +57,19 @@ async fn start_first(
             outcome.has_deferred_removal = true;
             Ok(())
         }
-        _ => of.discard_all_new().await,
+        _ => rollback.discard_all_new().await,
     }
 }
 
 async fn stop_first(
-    of: &ServiceRollback<'_, '_>,
+    rollback: &ServiceRollback<'_, '_>,
     transition: Transition<'_>,
     steps: &[Reversal<'_, '_>],
     outcome: &mut Outcome,
 ) -> Result<(), Failure> {
-    let ServiceRollback { run, service, update, .. } = of;
+    let ServiceRollback { run, service, update, .. } = rollback;
     let fallbacks = all(steps.iter().map(Reversal::stand_down_new)).await?;
-    restart_standbys(of, transition, steps).await?;
+    restart_standbys(rollback, transition, steps).await?;
     update.switch_to_old(transition).await?;
     update.undrain_standbys().await?;
     let restored = join_all(steps.iter().map(|step| step.restore_old(true))).await;
@@ -90,14 +90,14 @@ async fn stop_first(
 /// Starts the standbys that this run has stopped, without traffic. The switch would make them idle,
 /// and the run after a killed one would not know that they had served.
 async fn restart_standbys(
-    of: &ServiceRollback<'_, '_>,
+    rollback: &ServiceRollback<'_, '_>,
     transition: Transition<'_>,
     steps: &[Reversal<'_, '_>],
 ) -> Result<(), Failure> {
     if steps.iter().all(|step| step.parked_standbys().is_empty()) {
         return Ok(());
     }
-    of.update.admit_old_containers(transition).await?;
+    rollback.update.admit_old_containers(transition).await?;
     // The restoration after the switch tries again, and reports a failure.
     join_all(steps.iter().map(|step| step.restore_standbys(false))).await;
     Ok(())

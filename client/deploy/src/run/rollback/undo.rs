@@ -8,14 +8,14 @@ use crate::run::update::StepState;
 
 /// What the undo of a step depends on, besides the step.
 #[derive(Clone, Copy)]
-pub(super) struct Situation<'a> {
+pub(super) struct UndoContext<'a> {
     pub(super) service: &'a Service,
     pub(super) plan: &'a ServicePlan,
     /// Whether all replicas change at one moment, together with the definition.
     pub(super) is_switch: bool,
     /// Whether other services need the containers that an interrupted move has left running.
     pub(super) serves_on_standby: bool,
-    /// Whether the run has stopped orphans, which the rollback starts again.
+    /// Whether the plan stops orphans first. The rollback starts them again.
     pub(super) has_early_orphans: bool,
 }
 
@@ -61,7 +61,7 @@ pub(super) enum NewAction {
     Remove,
 }
 
-impl<'a> Situation<'a> {
+impl<'a> UndoContext<'a> {
     pub(super) fn undo(self, step: &'a Step, state: &StepState<Lifecycle>) -> Undo<'a> {
         let new = state.new_container();
         let has_failed = matches!(new, Some(Lifecycle::Failed));
@@ -89,7 +89,10 @@ impl<'a> Situation<'a> {
     }
 
     fn new_action(self, step: &Step, has_failed: bool) -> NewAction {
-        let was_started = matches!(&step.new, Some(New::Existing(new)) if new.has_run_as(self.service.awaited_kind()));
+        let was_started = match &step.new {
+            Some(New::Existing(new)) => new.has_run_as(self.service.awaited_kind()),
+            Some(New::Create { .. }) | None => false,
+        };
         if was_started && !has_failed && self.serves_on_standby {
             return NewAction::Leave;
         }
@@ -126,6 +129,7 @@ pub(super) fn stays(step: &Step) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use super::NewAction::{Leave, Park, Remove};
     use super::*;
     use crate::model::State;
 
@@ -138,8 +142,8 @@ mod tests {
         Step { new: Some(new), old: Some(old) }
     }
 
-    fn situation<'a>(service: &'a Service, plan: &'a ServicePlan) -> Situation<'a> {
-        Situation {
+    fn context<'a>(service: &'a Service, plan: &'a ServicePlan) -> UndoContext<'a> {
+        UndoContext {
             service,
             plan,
             is_switch: false,
@@ -150,12 +154,13 @@ mod tests {
 
     #[test]
     fn an_undo_reverses_only_what_the_step_has_done() {
-        use NewAction::{Leave, Remove};
         use StepState::{Created, OldDisplaced, Pending};
-        let (service, plan) = (Service::default(), ServicePlan::default());
+        let service = Service::default();
+        let plan = ServicePlan::default();
         let old = container("old", State::Running);
         let step = replacement(old.clone());
-        let (leave, restore) = (OldAction::Leave(&old), OldAction::Restore(&old));
+        let leave = OldAction::Leave(&old);
+        let restore = OldAction::Restore(&old);
         for (state, expected) in [
             (Pending, (Order::StartFirst, leave, Leave, false)),
             (Created(Lifecycle::Pending), (Order::StartFirst, leave, Remove, true)),
@@ -164,7 +169,7 @@ mod tests {
             (OldDisplaced(Some(Lifecycle::Completed)), (Order::StartFirst, restore, Remove, true)),
             (OldDisplaced(Some(Lifecycle::Failed)), (Order::Concurrent, restore, Remove, false)),
         ] {
-            let undo = situation(&service, &plan).undo(&step, &state);
+            let undo = context(&service, &plan).undo(&step, &state);
             assert_eq!((undo.order, undo.old, undo.new, undo.may_keep_new), expected, "{state:?}");
         }
     }
@@ -175,7 +180,34 @@ mod tests {
         let plan = ServicePlan { stop_first: Some("it has data".into()), ..ServicePlan::default() };
         let step = replacement(container("old", State::Running));
         let state = StepState::OldDisplaced(Some(Lifecycle::Failed));
-        assert_eq!(situation(&service, &plan).undo(&step, &state).order, Order::StopFirst);
+        assert_eq!(context(&service, &plan).undo(&step, &state).order, Order::StopFirst);
+    }
+
+    #[test]
+    fn a_resumed_container_stays_unless_another_one_needs_its_place() {
+        let service = Service { mounts: vec![Default::default()], ..Service::default() };
+        let mut plan = ServicePlan::default();
+        plan.standbys.removed.push((container("standby", State::Running), "is outdated"));
+        let plain = context(&service, &plan);
+        let with_orphans = UndoContext { has_early_orphans: true, ..plain };
+        let switch = UndoContext { is_switch: true, ..plain };
+        let needed = UndoContext { serves_on_standby: true, ..switch };
+        let cases = [
+            (plain, State::Running),
+            (with_orphans, State::Running),
+            (with_orphans, State::Created),
+            (switch, State::Running),
+            (needed, State::Running),
+            (needed, State::Created),
+        ];
+        let actions = cases.map(|(context, state)| {
+            let new = New::Existing(Box::new(container("new", state)));
+            let step = Step { new: Some(new), old: None };
+            let undo = context.undo(&step, &StepState::OldDisplaced(Some(Lifecycle::Pending)));
+            assert_eq!(undo.restores_standbys, context.is_switch);
+            undo.new
+        });
+        assert_eq!(actions, [Leave, Leave, Park, Remove, Leave, Remove]);
     }
 
     #[test]
@@ -186,25 +218,26 @@ mod tests {
             garbage: vec![Container { parked: true, ..container("earlier", State::Exited(0)) }],
             ..ServicePlan::default()
         };
-        let earlier = |step| situation(&service, &plan).undo(step, &StepState::Pending).earlier;
+        let earlier = |step| context(&service, &plan).undo(step, &StepState::Pending).earlier;
         assert_eq!(Vec::from_iter(plan.steps.iter().map(earlier)), [Some(&plan.garbage[0]), None]);
     }
 
     #[test]
     fn a_running_container_is_given_up_only_for_one_that_used_to_run() {
-        let (service, plan) = (Service::default(), ServicePlan::default());
+        let service = Service::default();
+        let plan = ServicePlan::default();
         for (state, parked, expected) in [
-            (State::Created, false, NewAction::Leave),
-            (State::Created, true, NewAction::Leave),
-            (State::Exited(0), false, NewAction::Leave),
-            (State::Exited(0), true, NewAction::Remove),
-            (State::Running, false, NewAction::Remove),
+            (State::Created, false, Leave),
+            (State::Created, true, Leave),
+            (State::Exited(0), false, Leave),
+            (State::Exited(0), true, Remove),
+            (State::Running, false, Remove),
         ] {
             let new = New::Existing(Box::new(container("new", State::Running)));
             let old = Container { parked, ..container("old", state) };
             let step = Step { new: Some(new), old: Some(old) };
             let resumed = StepState::OldDisplaced(Some(Lifecycle::Pending));
-            assert_eq!(situation(&service, &plan).undo(&step, &resumed).new, expected, "{step:?}");
+            assert_eq!(context(&service, &plan).undo(&step, &resumed).new, expected, "{step:?}");
         }
     }
 }

@@ -10,14 +10,14 @@ use crate::run::replica::Replica;
 /// How far a step has come. `N` describes its new container.
 ///
 /// Stop-first and start-first steps pass through the same states. They differ in whether the new
-/// container starts before or after [`Self::OldDisplaced`], which its own lifecycle shows.
+/// container starts before or after the old one is displaced.
 #[derive(Clone, Debug)]
 pub(in crate::run) enum StepState<N> {
     /// Nothing has changed.
     Pending,
     /// The new container exists, and the old one is as the plan found it.
     Created(N),
-    /// The old container may be drained, stopped or gone.
+    /// The old container, if there is one, may be drained, stopped or gone.
     OldDisplaced(Option<N>),
     /// The step has failed, and is undone alone while the update continues.
     Abandoned {
