@@ -66,21 +66,19 @@ impl<'u, 'a> ServiceRollback<'u, 'a> {
     /// Undoes one failed step, and returns whether it is abandoned. If its new container stays, or
     /// the undo fails, the step remains a part of the update.
     pub(in crate::run) async fn abandon(&self, task: &Task<'a>) -> bool {
-        let before = task.state();
+        let mut reversal = Reversal::new(self, task, task.state());
         let abandoned = |revived| StepState::Abandoned { new: task.replica(), revived };
         // The steps that fail meanwhile must count this one.
         task.set_state(abandoned(None));
-        let survey = async {
+        let reverted = async {
             self.update.undrain_standbys().await?;
-            Reversal::survey(self, task, before.clone()).await
+            reversal.survey().await?;
+            reversal.revert().await
         };
-        let after = match survey.await {
-            Ok(reversal) => match reversal.revert().await {
-                Ok(Survivor::Old) => abandoned(None),
-                Ok(Survivor::Earlier(id)) => abandoned(Some(id)),
-                Ok(Survivor::New { .. }) | Err(_) => reversal.state,
-            },
-            Err(_) => before,
+        let after = match reverted.await {
+            Ok(Survivor::Old) => abandoned(None),
+            Ok(Survivor::Earlier(id)) => abandoned(Some(id)),
+            Ok(Survivor::New { .. }) | Err(_) => reversal.state,
         };
         task.set_state(after);
         task.is_abandoned()
@@ -99,8 +97,9 @@ impl<'u, 'a> ServiceRollback<'u, 'a> {
                 tasks.push(task);
             }
         }
-        let steps =
-            all(tasks.iter().map(|task| Reversal::survey(self, task, task.state()))).await?;
+        let mut steps =
+            Vec::from_iter(tasks.iter().map(|task| Reversal::new(self, task, task.state())));
+        all(steps.iter_mut().map(Reversal::survey)).await?;
         let Some(forward) = update.transition().filter(|_| has_begun) else {
             outcome.add(revert_all(&steps).await);
             return Ok(());

@@ -26,7 +26,7 @@ pub(super) struct Reversal<'r, 'a> {
 
 /// Which of its containers the rollback of a step has chosen.
 pub(super) enum Survivor {
-    /// The old one, or none.
+    /// The step's old container, if it has one.
     Old,
     /// The container with this ID, which an interrupted run had replaced with the old one.
     Earlier(String),
@@ -52,7 +52,7 @@ pub(super) async fn revert_all(reversals: &[Reversal<'_, '_>]) -> Vec<Result<Sur
 }
 
 impl<'r, 'a> Reversal<'r, 'a> {
-    /// The reversal of a step in `state`, without a look at its containers.
+    /// The reversal of a step in `state`, before a [survey](Self::survey) of its containers.
     pub(super) fn new(
         rollback: &'r ServiceRollback<'r, 'a>,
         task: &'r Task<'a>,
@@ -62,28 +62,26 @@ impl<'r, 'a> Reversal<'r, 'a> {
         Self { rollback, task, state, undo, fix: None }
     }
 
-    /// As [`Self::new`], and finds the [fix](Self::fix). An old container that another program
-    /// has removed counts as displaced, so that it is restored.
-    pub(super) async fn survey(
-        rollback: &'r ServiceRollback<'r, 'a>,
-        task: &'r Task<'a>,
-        mut state: TaskProgress<'a>,
-    ) -> Result<Self, Failure> {
-        let Some(old) = &task.step.old else { return Ok(Self::new(rollback, task, state)) };
-        let mut is_failing = old.is_failing() || rollback.update.has_left_behind(old);
-        if !state.has_displaced_old()
-            && let Ok(existing) = rollback.run.host(old)?.containers(&old.service).await
+    /// Finds the [fix](Self::fix). An old container that another program has removed then counts
+    /// as displaced, so that it is restored.
+    pub(super) async fn survey(&mut self) -> Result<(), Failure> {
+        let ServiceRollback { run, update, .. } = self.rollback;
+        let Some(old) = &self.task.step.old else { return Ok(()) };
+        let mut is_failing = old.is_failing() || update.has_left_behind(old);
+        if !self.state.has_displaced_old()
+            && let Ok(existing) = run.host(old)?.containers(&old.service).await
         {
-            match find(&existing, &old.id) {
-                Some(current) => is_failing |= current.is_failing(),
-                None => state.displace_old(),
+            if let Some(current) = find(&existing, &old.id) {
+                is_failing |= current.is_failing();
+            } else {
+                self.state.displace_old();
+                *self = Self::new(self.rollback, self.task, self.state.clone());
             }
         }
-        let mut reversal = Self::new(rollback, task, state);
-        if is_failing && !rollback.run.has_completed(old).await {
-            reversal.fix = reversal.proven_new().await?;
+        if is_failing && !run.has_completed(old).await {
+            self.fix = self.proven_new().await?;
         }
-        Ok(reversal)
+        Ok(())
     }
 
     pub(super) async fn revert(&self) -> Result<Survivor, Failure> {
@@ -95,8 +93,9 @@ impl<'r, 'a> Reversal<'r, 'a> {
             Order::StartFirst => self.revert_start_first().await,
             Order::Concurrent => {
                 let (restored, discarded) = tokio::join!(self.restore_best(), self.discard_new());
-                let failures = restored.as_ref().err().cloned().into_iter().chain(discarded.err());
-                combine(failures.collect()).and(restored)
+                let failures = [restored.as_ref().err().cloned(), discarded.err()];
+                combine(failures.into_iter().flatten().collect())?;
+                restored
             }
         }
     }
@@ -222,8 +221,8 @@ impl<'r, 'a> Reversal<'r, 'a> {
         Ok(Survivor::Earlier(earlier.id.clone()))
     }
 
-    /// Carries out the [`OldAction`], and restores the pin if the container `is_backend`. Returns whether
-    /// the step has an old container that works.
+    /// Carries out the [`OldAction`], and restores the pin if the container `is_backend`. Returns
+    /// whether the step has an old container that works.
     pub(super) async fn restore_old(&self, is_backend: bool) -> Result<bool, Failure> {
         let ServiceRollback { run, service, plan, .. } = self.rollback;
         let has_standby = self.restore_standbys(is_backend).await?;

@@ -12,7 +12,7 @@ use crate::run::replica::targets;
 pub(super) enum Listing {
     /// Those of the plan's interim record.
     Original,
-    /// These, which the run has listed in their place.
+    /// Other standbys, which the run has listed in place of the original ones.
     Replaced(Failover),
     /// A request to list these together with a definition has not succeeded, and may still have
     /// taken effect. Either definition may be live, so other writes list no standby.
