@@ -11,7 +11,7 @@ use desired::PROBE_BUDGET;
 use gossip::NodeId;
 use types::Backoff;
 
-/// The peers whose tunnels have failed recently.
+/// The peers whose tunnels are down, or were recently.
 #[derive(Debug, Default)]
 pub struct Detours(BTreeMap<NodeId, Detour>);
 
@@ -19,7 +19,7 @@ pub struct Detours(BTreeMap<NodeId, Detour>);
 struct Detour {
     until: Instant,
     failures: u32,
-    /// Since when the tunnel has been down, or since the last change of path for that reason.
+    /// When the tunnel went down. An early end of the detour, or a new detour, resets it.
     down_since: Option<Instant>,
 }
 
@@ -38,16 +38,22 @@ impl Detours {
     }
 
     /// Changes the path of each tunnel that has stayed down on it, and returns the peers to reach
-    /// through the hub now. `down` has the live peers whose WireGuard tunnel is down.
-    pub fn update(&mut self, now: Instant, down: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    /// through the hub now. `down` has the peers whose WireGuard tunnel is down. Only one that
+    /// `is_alive` gets a new detour, because no path reaches a host that is off.
+    pub fn update(
+        &mut self,
+        now: Instant,
+        down: &BTreeSet<NodeId>,
+        is_alive: impl Fn(NodeId) -> bool,
+    ) -> BTreeSet<NodeId> {
         self.0.retain(|_, detour| now < detour.until + FORGET_AFTER);
         for peer in down {
             self.entry(now, *peer).down_since.get_or_insert(now);
         }
-        // Each tunnel must get a probe, and only the budget's number are sent in a second.
+        // Each tunnel must get a probe, and those that are down share about one budget a second.
         let trial = TRIAL + Duration::from_secs((down.len() / PROBE_BUDGET) as u64);
         for (peer, detour) in &mut self.0 {
-            if down.contains(peer) {
+            if down.contains(peer) && (now < detour.until || is_alive(*peer)) {
                 detour.change_path_after(trial, now);
             } else {
                 detour.down_since = None;
@@ -75,7 +81,8 @@ impl Detour {
 }
 
 const RETRY: Backoff = Backoff { first: Duration::from_secs(30), max: Duration::from_secs(3600) };
-/// How long a path is tried while the tunnel is down. WireGuard repeats a lost handshake after 5 s.
+/// How long a path is tried while the tunnel is down. It includes a handshake, which WireGuard
+/// repeats every 5 s.
 const TRIAL: Duration = Duration::from_secs(7);
 /// How long the direct path must work before its failures are forgotten.
 const FORGET_AFTER: Duration = Duration::from_secs(600);
@@ -98,7 +105,7 @@ mod tests {
         let mut changes = Vec::new();
         for second in 0..40 {
             let down = BTreeSet::from_iter(is_down(second, is_relayed).then_some(PEER));
-            let relayed = detours.update(start + Duration::from_secs(second), &down);
+            let relayed = detours.update(start + Duration::from_secs(second), &down, |_| true);
             if relayed.contains(&PEER) != is_relayed {
                 is_relayed = !is_relayed;
                 changes.push(second);
@@ -124,8 +131,22 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_returns_gets_a_whole_trial() {
-        assert_eq!(changes(true, |second, _| (36..40).contains(&second)), [0, 30]);
+    fn a_recovery_or_the_end_of_a_detour_restarts_the_trial() {
+        assert_eq!(changes(true, |second, _| !(3..20).contains(&second)), [0, 27, 34]);
+        assert_eq!(changes(true, |second, _| second >= 27), [0, 30, 37]);
+    }
+
+    #[test]
+    fn a_peer_without_an_agent_leaves_a_broken_detour_and_gets_no_new_one() {
+        let start = Instant::now();
+        let mut detours = Detours::default();
+        detours.failed(start, PEER);
+        let steps = [(0, false), (7, false), (60, false), (61, true), (68, true)];
+        let is_relayed = steps.map(|(second, is_alive)| {
+            let now = start + Duration::from_secs(second);
+            detours.update(now, &[PEER].into(), |_| is_alive).contains(&PEER)
+        });
+        assert_eq!(is_relayed, [true, false, false, false, true]);
     }
 
     #[test]
@@ -133,8 +154,9 @@ mod tests {
         let start = Instant::now();
         let down = BTreeSet::from_iter((0..160).map(|n| NodeId::from_bytes([n; 16])));
         let mut detours = Detours::default();
-        let relayed = [0, 16, 17]
-            .map(|second| detours.update(start + Duration::from_secs(second), &down).len());
+        let relayed = [0, 16, 17].map(|second| {
+            detours.update(start + Duration::from_secs(second), &down, |_| true).len()
+        });
         assert_eq!(relayed, [0, 0, 160]);
     }
 
@@ -145,11 +167,11 @@ mod tests {
         let none = BTreeSet::new();
         let mut detours = Detours::default();
         for (failed, until) in [(0, 30), (33, 93), (96, 216), (1000, 1030)] {
-            assert!(detours.update(at(failed), &none).is_empty());
+            assert!(detours.update(at(failed), &none, |_| true).is_empty());
             detours.failed(at(failed), PEER);
             detours.failed(at(failed + 1), PEER);
-            assert_eq!(detours.update(at(until - 1), &none), [PEER].into());
-            assert!(detours.update(at(until), &none).is_empty());
+            assert_eq!(detours.update(at(until - 1), &none, |_| true), [PEER].into());
+            assert!(detours.update(at(until), &none, |_| true).is_empty());
         }
     }
 }

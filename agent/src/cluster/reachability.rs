@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use desired::Unreachable;
+use desired::peer_paths::through_nat;
 use desired::test_networks::shared_networks;
 use gossip::{ClusterState, EndpointId, MemberState, Members, NodeFacts, NodeId, Tag};
 use reachability::{Detours, Tracker, Verdicts, joined_networks};
@@ -102,7 +103,10 @@ impl Prober {
         let mut tracker = Tracker::new(joined.id, self.unreachable.borrow().clone());
         let mut sockets = ProbeSockets::default();
         let mut detours = Detours::default();
-        let mut down = BTreeSet::new();
+        for peer in &self.unreachable.borrow().detours {
+            detours.failed(Instant::now(), *peer);
+        }
+        let mut down_peers = BTreeSet::new();
         // Endpoints that a keeper reported as exited. Each stays here until its record is deleted
         // or the keeper reports it as running.
         let mut ended: BTreeMap<EndpointId, NodeId> = BTreeMap::new();
@@ -167,27 +171,26 @@ impl Prober {
             let was_alone = mem::replace(&mut is_alone, *provisional.borrow_and_update());
             let is_stale = !has_same_ended || was_alone != is_alone;
             let verdicts = tracker.changed_verdicts();
-            let has_new_verdicts = verdicts.is_some() || is_stale;
+            let last_report = joined.probes.borrow().clone();
             if let Some(mut verdicts) = verdicts.or_else(|| is_stale.then(|| tracker.verdicts())) {
                 // No peer knows the provisional endpoints, even if its kernel answers probes.
                 if is_alone {
                     verdicts.nodes.extend(state.nodes.keys().filter(|node| **node != joined.id));
                     verdicts.networks.clear();
                 }
-                let before = joined.probes.borrow().clone();
-                let failed =
-                    self.publish(joined, &state, verdicts, ended.keys().copied().collect());
-                let has_worked = |tunnel: &&Tunnel| before.tunnels.contains_key(*tunnel);
-                let failed = failed.iter().filter(has_worked);
-                let failed = failed.filter(|tunnel| tunnel.transport == Transport::Wireguard);
-                for tunnel in failed.filter(|_| state.hub.is_some()) {
-                    detours.failed(now, tunnel.peer);
+                self.publish(joined, &state, verdicts, ended.keys().copied().collect());
+            }
+            let report = joined.probes.borrow().clone();
+            if !Arc::ptr_eq(&last_report, &report) || !is_same_state || !is_same_swim {
+                down_peers = detour_candidates(&state, joined.id, &swim, &report);
+                for peer in &down_peers {
+                    let status = last_report.tunnels.get(&wireguard_tunnel(*peer));
+                    if status.is_some_and(|status| *status != TunnelStatus::Down) {
+                        detours.failed(now, *peer);
+                    }
                 }
             }
-            if has_new_verdicts || !is_same_state || !is_same_swim {
-                down = detour_candidates(&state, &swim, &joined.probes.borrow());
-            }
-            self.publish_detours(detours.update(now, &down));
+            self.publish_detours(detours.update(now, &down_peers, |peer| swim.is_alive(peer)));
             let mut next = tracker.next_due(now);
             if tracker.is_limited() {
                 next = next.min(next_traffic_poll);
@@ -238,6 +241,7 @@ impl Prober {
     fn publish_detours(&self, detours: BTreeSet<NodeId>) {
         if self.unreachable.borrow().detours != detours {
             self.unreachable.send_modify(|current| Arc::make_mut(current).detours = detours);
+            self.save();
         }
     }
 
@@ -255,14 +259,13 @@ impl Prober {
         }
     }
 
-    /// Publishes the verdicts, and returns the tunnels that have just failed.
     fn publish(
         &self,
         joined: &Joined,
         state: &ClusterState,
         Verdicts { nodes, networks, down_since, report }: Verdicts,
         ended: BTreeSet<EndpointId>,
-    ) -> Vec<Tunnel> {
+    ) {
         let before = self.unreachable.borrow().clone();
         for endpoint in ended.difference(&before.ended) {
             warn!(endpoint = %endpoint.short(), "endpoint exited while its agent is down; it gets no new connections");
@@ -300,22 +303,22 @@ impl Prober {
         // Publish the report after `unreachable`, so that a reconcile pass that starts once the
         // report is visible uses the same results.
         publish(&joined.probes, Arc::new(report));
-        failed
     }
 }
 
-/// The live peers whose WireGuard tunnel is down, if there is a hub that could relay it.
+/// The peers that this host reaches through NAT, and whose WireGuard tunnel is down.
 fn detour_candidates(
     state: &ClusterState,
+    own: NodeId,
     members: &Members,
     report: &ProbeReport,
 ) -> BTreeSet<NodeId> {
-    if state.hub.is_none() {
-        return BTreeSet::new();
-    }
-    let is_down =
-        |peer: &NodeId| report.is_down(Tunnel { peer: *peer, transport: Transport::Wireguard });
-    members.0.keys().copied().filter(|peer| members.is_alive(*peer) && is_down(peer)).collect()
+    let peers = through_nat(state, own, members, &Unreachable::default()).into_keys();
+    peers.filter(|peer| report.is_down(wireguard_tunnel(*peer))).collect()
+}
+
+fn wireguard_tunnel(peer: NodeId) -> Tunnel {
+    Tunnel { peer, transport: Transport::Wireguard }
 }
 
 /// Logs the tunnels that have failed or recovered, and returns the failed ones.

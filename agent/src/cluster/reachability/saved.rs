@@ -1,7 +1,7 @@
 //! The file in the run directory that passes the unreachable peers on to the next agent.
 //!
-//! A line is `NODE` for a peer that is unreachable on every network, `NODE NETWORK`, or
-//! `hub NODE`. Agents skip lines that they cannot parse.
+//! A line is `NODE` for a peer that is unreachable on every network, `NODE NETWORK`, `hub NODE`
+//! or `detour NODE`. Agents skip lines that they cannot parse.
 
 use std::path::Path;
 use std::{fs, io};
@@ -20,6 +20,8 @@ pub(crate) fn recall(run_dir: &Path) -> Unreachable {
             saved.nodes.insert(node);
         } else if let Some(node) = line.strip_prefix("hub ") {
             saved.hubs.extend(node.parse::<NodeId>());
+        } else if let Some(node) = line.strip_prefix("detour ") {
+            saved.detours.extend(node.parse::<NodeId>());
         } else if let Some((node, network)) = line.split_once(' ')
             && let (Ok(node), Ok(network)) = (node.parse::<NodeId>(), network.parse::<NetworkId>())
         {
@@ -34,12 +36,13 @@ pub(crate) fn recall(run_dir: &Path) -> Unreachable {
 /// # Errors
 /// The file cannot be written.
 pub(super) fn save(run_dir: &Path, unreachable: &Unreachable) -> io::Result<()> {
-    let Unreachable { nodes, networks, hubs, .. } = unreachable;
+    let Unreachable { nodes, networks, hubs, detours, .. } = unreachable;
     let mut text: String = nodes.iter().map(|node| format!("{node}\n")).collect();
     for (node, networks) in networks {
         text.extend(networks.iter().map(|network| format!("{node} {network}\n")));
     }
     text.extend(hubs.iter().map(|node| format!("hub {node}\n")));
+    text.extend(detours.iter().map(|node| format!("detour {node}\n")));
     write_whole(&run_dir.join(FILE), text.as_bytes())
 }
 
@@ -59,6 +62,7 @@ mod tests {
             nodes: [cluster.node(1)].into(),
             networks: [(cluster.node(2), [app].into())].into(),
             hubs: [cluster.node(0)].into(),
+            detours: [cluster.node(2)].into(),
             ..Unreachable::default()
         };
         let dir = tempfile::Builder::new().prefix("ovt-").tempdir().expect("a directory");

@@ -3,7 +3,8 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use integration::{Lab, eventually};
+use integration::{Lab, eventually, eventually_equals};
+use serde_json::json;
 
 use super::sites::Site;
 use super::{Endpoints, TIMEOUT, expect_relayed, set_hub};
@@ -38,10 +39,14 @@ pub(super) fn only_sites_need_the_hub(lab: &Lab) -> Result<()> {
     block_port(h2, 7949)?;
     to_public.say("through-the-hub")?;
     expect_relayed(h3, &["h2", "h4"])?;
+    h3.kill_agent()?;
+    h3.start_agent(&[])?;
     to_public.say("still-through-the-hub")?;
 
     unblock_ports(h2)?;
-    expect_relayed(h3, &["h4"])?;
+    eventually_equals("the detour has ended", TIMEOUT * 2, json!(["h4"]), || {
+        Ok(h3.local_status()?["hub"]["relayed"].take())
+    })?;
     to_public.say("direct-again")
 }
 
