@@ -38,14 +38,8 @@ impl Detours {
     }
 
     /// Changes the path of each tunnel that has stayed down on it, and returns the peers to reach
-    /// through the hub now. `down` has the peers whose WireGuard tunnel is down. Only one that
-    /// `is_alive` gets a new detour, because no path reaches a host that is off.
-    pub fn update(
-        &mut self,
-        now: Instant,
-        down: &BTreeSet<NodeId>,
-        is_alive: impl Fn(NodeId) -> bool,
-    ) -> BTreeSet<NodeId> {
+    /// through the hub now. `down` has the peers whose WireGuard tunnel is down.
+    pub fn update(&mut self, now: Instant, down: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         self.0.retain(|_, detour| now < detour.until + FORGET_AFTER);
         for peer in down {
             self.entry(now, *peer).down_since.get_or_insert(now);
@@ -53,7 +47,7 @@ impl Detours {
         // Each tunnel must get a probe, and those that are down share about one budget a second.
         let trial = TRIAL + Duration::from_secs((down.len() / PROBE_BUDGET) as u64);
         for (peer, detour) in &mut self.0 {
-            if down.contains(peer) && (now < detour.until || is_alive(*peer)) {
+            if down.contains(peer) {
                 detour.change_path_after(trial, now);
             } else {
                 detour.down_since = None;
@@ -105,7 +99,7 @@ mod tests {
         let mut changes = Vec::new();
         for second in 0..40 {
             let down = BTreeSet::from_iter(is_down(second, is_relayed).then_some(PEER));
-            let relayed = detours.update(start + Duration::from_secs(second), &down, |_| true);
+            let relayed = detours.update(start + Duration::from_secs(second), &down);
             if relayed.contains(&PEER) != is_relayed {
                 is_relayed = !is_relayed;
                 changes.push(second);
@@ -137,26 +131,12 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_without_an_agent_leaves_a_broken_detour_and_gets_no_new_one() {
-        let start = Instant::now();
-        let mut detours = Detours::default();
-        detours.failed(start, PEER);
-        let steps = [(0, false), (7, false), (60, false), (61, true), (68, true)];
-        let is_relayed = steps.map(|(second, is_alive)| {
-            let now = start + Duration::from_secs(second);
-            detours.update(now, &[PEER].into(), |_| is_alive).contains(&PEER)
-        });
-        assert_eq!(is_relayed, [true, false, false, false, true]);
-    }
-
-    #[test]
     fn a_trial_lasts_until_each_tunnel_has_had_a_probe() {
         let start = Instant::now();
         let down = BTreeSet::from_iter((0..160).map(|n| NodeId::from_bytes([n; 16])));
         let mut detours = Detours::default();
-        let relayed = [0, 16, 17].map(|second| {
-            detours.update(start + Duration::from_secs(second), &down, |_| true).len()
-        });
+        let relayed = [0, 16, 17]
+            .map(|second| detours.update(start + Duration::from_secs(second), &down).len());
         assert_eq!(relayed, [0, 0, 160]);
     }
 
@@ -167,11 +147,11 @@ mod tests {
         let none = BTreeSet::new();
         let mut detours = Detours::default();
         for (failed, until) in [(0, 30), (33, 93), (96, 216), (1000, 1030)] {
-            assert!(detours.update(at(failed), &none, |_| true).is_empty());
+            assert!(detours.update(at(failed), &none).is_empty());
             detours.failed(at(failed), PEER);
             detours.failed(at(failed + 1), PEER);
-            assert_eq!(detours.update(at(until - 1), &none, |_| true), [PEER].into());
-            assert!(detours.update(at(until), &none, |_| true).is_empty());
+            assert_eq!(detours.update(at(until - 1), &none), [PEER].into());
+            assert!(detours.update(at(until), &none).is_empty());
         }
     }
 }

@@ -103,6 +103,7 @@ impl Prober {
         let mut tracker = Tracker::new(joined.id, self.unreachable.borrow().clone());
         let mut sockets = ProbeSockets::default();
         let mut detours = Detours::default();
+        // The detours of the previous agent continue, each as after a first failure.
         for peer in &self.unreachable.borrow().detours {
             detours.failed(Instant::now(), *peer);
         }
@@ -190,7 +191,7 @@ impl Prober {
                     }
                 }
             }
-            self.publish_detours(detours.update(now, &down_peers, |peer| swim.is_alive(peer)));
+            self.publish_detours(detours.update(now, &down_peers));
             let mut next = tracker.next_due(now);
             if tracker.is_limited() {
                 next = next.min(next_traffic_poll);
@@ -313,6 +314,7 @@ fn detour_candidates(
     members: &Members,
     report: &ProbeReport,
 ) -> BTreeSet<NodeId> {
+    // The verdicts affect only the path to each of these peers.
     let peers = through_nat(state, own, members, &Unreachable::default()).into_keys();
     peers.filter(|peer| report.is_down(wireguard_tunnel(*peer))).collect()
 }

@@ -1,4 +1,4 @@
-//! The file in the run directory that passes the unreachable peers on to the next agent.
+//! The file in the run directory that passes unreachable peers and detours on to the next agent.
 //!
 //! A line is `NODE` for a peer that is unreachable on every network, `NODE NETWORK`, `hub NODE`
 //! or `detour NODE`. Agents skip lines that they cannot parse.
