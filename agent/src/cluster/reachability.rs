@@ -103,7 +103,7 @@ impl Prober {
         let mut tracker = Tracker::new(joined.id, self.unreachable.borrow().clone());
         let mut sockets = ProbeSockets::default();
         let mut detours = Detours::default();
-        // The detours of the previous agent continue, each as after a first failure.
+        // Restored detours last 30 s, because the failure count is not saved.
         for peer in &self.unreachable.borrow().detours {
             detours.failed(Instant::now(), *peer);
         }
@@ -308,13 +308,15 @@ impl Prober {
 }
 
 /// The peers that this host reaches through NAT, and whose WireGuard tunnel is down.
+///
+/// The peer's SWIM state is ignored, because its containers run without its agent.
 fn detour_candidates(
     state: &ClusterState,
     own: NodeId,
     members: &Members,
     report: &ProbeReport,
 ) -> BTreeSet<NodeId> {
-    // The verdicts affect only the path to each of these peers.
+    // `Unreachable` selects only each peer's path, not the set of peers.
     let peers = through_nat(state, own, members, &Unreachable::default()).into_keys();
     peers.filter(|peer| report.is_down(wireguard_tunnel(*peer))).collect()
 }
