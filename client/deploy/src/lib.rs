@@ -34,6 +34,7 @@ pub use host::manager::{Manager, SshUrl};
 pub use host::relay::relay;
 pub use model::data_move::MoveOptions;
 pub use output::{Output, Stream};
+pub use plan::one_off::BusyMounts;
 pub use provision::add::{AddOptions, NewHost, add_nodes};
 pub use provision::host_key::HostKeyPolicy;
 pub use provision::membership::{NewCluster, RecoveryStore};

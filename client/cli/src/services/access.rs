@@ -5,7 +5,7 @@ use std::num::NonZeroU16;
 
 use api::client::Client;
 use api::error::Failure;
-use deploy::{ExecOptions, OneOffOptions, Output, Target};
+use deploy::{BusyMounts, ExecOptions, OneOffOptions, Output, Target};
 
 use super::hosts::{SshArgs, printer, require_manager};
 use super::lookup::{StackService, resolve_service};
@@ -51,9 +51,12 @@ pub struct OneOffArgs {
     /// Image to run [default: that of the current release]
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     image: Option<String>,
-    /// Also mount the volumes and host paths that a replica writes to
+    /// Mount a server's writable volumes and host paths, although a replica writes to them
     #[arg(long)]
     volumes: bool,
+    /// Leave out the writable volumes and host paths that a replica writes to
+    #[arg(long, conflicts_with = "volumes")]
+    no_volumes: bool,
     /// User in the container, as NAME or UID[:GID] [default: the service's]
     #[arg(short, long)]
     user: Option<String>,
@@ -103,7 +106,11 @@ pub(crate) async fn run(client: &Client, args: OneOffArgs, io: &mut Io<'_>) -> a
         command: args.command,
         image: args.image,
         user: args.user,
-        with_volumes: args.volumes,
+        busy_mounts: match (args.volumes, args.no_volumes) {
+            (true, _) => BusyMounts::Mount,
+            (_, true) => BusyMounts::Omit,
+            _ => BusyMounts::Unstated,
+        },
         registry_auth: args.with_registry_auth,
         terminal: !args.no_tty && stdin().is_terminal() && stdout().is_terminal(),
     };

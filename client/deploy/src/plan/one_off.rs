@@ -11,6 +11,19 @@ use super::observed::{Observed, anonymous_volumes};
 use super::{data, stale_data};
 use crate::model::{Kind, Mount, Node, Project, Scope, Service, Source, State, World};
 use crate::project::clean;
+use crate::templates::swarm::slot_sources;
+
+/// What a one-off container does with a writable mount that a replica writes to as well.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum BusyMounts {
+    /// A job, or a service without replicas, gets it. For a server, the command refuses.
+    #[default]
+    Unstated,
+    /// The container gets it, and the anonymous volumes of a replica.
+    Mount,
+    /// The container runs without it.
+    Omit,
+}
 
 /// Where and how a one-off container runs.
 pub(crate) struct OneOffPlan<'a> {
@@ -21,20 +34,17 @@ pub(crate) struct OneOffPlan<'a> {
     pub(crate) base: String,
     /// The anonymous volumes of a replica that it mounts, by target.
     pub(crate) inherit: BTreeMap<String, String>,
-    /// The mounts that it does not get.
-    pub(crate) omitted: Vec<Mount>,
     /// Whether it gets data on the condition that no replica starts.
     pub(crate) is_sole_writer: bool,
 }
 
-/// Plans a container of a sealed service on one of the `allowed` nodes. Only `with_volumes` does it
-/// get the mounts that a replica writes to.
+/// Plans a container of a sealed service on one of the `allowed` nodes.
 pub(crate) fn plan<'a>(
     original: &'a Service,
     project: &Project,
     world: &'a World,
     allowed: &BTreeSet<&str>,
-    with_volumes: bool,
+    busy_mounts: BusyMounts,
 ) -> Result<OneOffPlan<'a>, Failure> {
     let key = &original.key;
     if !original.shares.is_empty() {
@@ -44,20 +54,19 @@ pub(crate) fn plan<'a>(
     }
     let mut service = original.clone();
     remove_traffic(&mut service.body);
-    let is_omitted = |mount: &mut Mount| !with_volumes && has_writer(mount, project, world);
-    let omitted = Vec::from_iter(service.mounts.extract_if(.., is_omitted));
-    if let Some(Value::Array(mounts)) = service.body.get_mut("volumes") {
-        mounts.retain(|mount| {
-            let target = clean(mount["target"].as_str().unwrap_or_default());
-            omitted.iter().all(|other| other.target != target)
-        });
-    }
-    let used =
-        BTreeSet::from_iter(service.settings().volumes.iter().map(|mount| mount.source.to_owned()));
-    if let Value::Object(volumes) = &mut service.volumes {
-        volumes.retain(|key, _| used.contains(key));
+    let is_busy = |mount: &&Mount| mount.writable && has_writer(mount, project, world);
+    let busy = Vec::from_iter(original.mounts.iter().filter(is_busy));
+    let is_server = original.kind != Kind::Job && is_active(original, world);
+    if busy_mounts == BusyMounts::Omit {
+        remove_mounts(&mut service, &busy);
+    } else if busy_mounts == BusyMounts::Unstated && is_server && !busy.is_empty() {
+        let names = Vec::from_iter(busy.iter().map(ToString::to_string));
+        return Err(Failure::new(format!("the command would be a second writer to {key}'s data"))
+            .because_of(format!("a replica writes to {}", some_of(&names)))
+            .hint("add --volumes to mount that anyway, or --no-volumes to run without it"));
     }
 
+    let with_volumes = busy_mounts == BusyMounts::Mount;
     let replica_on = |node: &str| {
         let own = world.all_containers().filter(|own| own.service == *key && own.node == node);
         own.filter(|own| !own.parked && !own.is_standby()).min_by_key(|own| own.slot)
@@ -73,14 +82,16 @@ pub(crate) fn plan<'a>(
     let scope = Scope::default();
     let observed = Observed::new(original, world, &scope, &BTreeSet::new());
     let is_named = |mount: &Mount| mount.writable && mount.source != Source::Anonymous;
-    let has_data = service.data_mounts().any(is_named);
+    let written = Vec::from_iter(service.data_mounts().filter(|mount| is_named(mount)));
+    let is_sole_writer = !with_volumes && written.iter().any(|mount| !busy.contains(mount));
+    let has_data = !written.is_empty() || slot_sources(&service).next().is_some();
     let slots = world.deployments.get(key).into_iter().flat_map(|own| &own.slots);
     let recorded = slots.filter(|(_, holder)| has_data && **holder == node.name).min();
     // A server's slot may be its identity in a cluster of its own, and no replica has slot 0. The
     // name of a volume may contain the slot.
     let slot = replica.and_then(|replica| replica.slot).or(recorded.map(|(slot, _)| *slot));
     Ok(OneOffPlan {
-        is_sole_writer: has_data && !with_volumes,
+        is_sole_writer,
         service,
         node,
         slot: original.has_slots().then(|| slot.unwrap_or(has_data.into())),
@@ -89,8 +100,22 @@ pub(crate) fn plan<'a>(
             .filter(|_| with_volumes)
             .map(|(target, name)| (target.clone(), name.clone()))
             .collect(),
-        omitted,
     })
+}
+
+fn remove_mounts(service: &mut Service, omitted: &[&Mount]) {
+    service.mounts.retain(|mount| !omitted.contains(&mount));
+    if let Some(Value::Array(mounts)) = service.body.get_mut("volumes") {
+        mounts.retain(|mount| {
+            let target = clean(mount["target"].as_str().unwrap_or_default());
+            omitted.iter().all(|other| other.target != target)
+        });
+    }
+    let used =
+        BTreeSet::from_iter(service.settings().volumes.iter().map(|mount| mount.source.to_owned()));
+    if let Value::Object(volumes) = &mut service.volumes {
+        volumes.retain(|key, _| used.contains(key));
+    }
 }
 
 /// Removes the settings by which a container gets connections, or is restarted.
@@ -116,15 +141,17 @@ fn remove_traffic(body: &mut Value) {
     }
 }
 
+/// Whether a replica of the service runs, or may start to.
+fn is_active(service: &Service, world: &World) -> bool {
+    let mut own = world.all_containers().filter(|own| own.service == service.key);
+    service.kind == Kind::Server && (service.deploy.global || service.deploy.replicas > 0)
+        || own.any(|own| matches!(own.state, State::Running | State::Restarting))
+}
+
 /// Whether a replica writes to the source of `mount`, or may start to.
 fn has_writer(mount: &Mount, project: &Project, world: &World) -> bool {
-    let is_active = |service: &&Service| {
-        let mut own = world.all_containers().filter(|own| own.service == service.key);
-        service.kind == Kind::Server && (service.deploy.global || service.deploy.replicas > 0)
-            || own.any(|own| matches!(own.state, State::Running | State::Restarting))
-    };
-    let mut mounts =
-        project.services.values().filter(is_active).flat_map(|service| &service.mounts);
+    let active = project.services.values().filter(|service| is_active(service, world));
+    let mut mounts = active.flat_map(|service| &service.mounts);
     let orphans = world
         .all_containers()
         .filter(|container| !project.services.contains_key(&container.service));

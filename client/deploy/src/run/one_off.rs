@@ -21,7 +21,7 @@ use crate::host::one_off::{OneOff, OneOffSpec};
 use crate::host::shell::failed;
 use crate::model::{Container, Plan, Project, Scope, Service, random_hex};
 use crate::output::Output;
-use crate::plan::one_off::{OneOffPlan, plan};
+use crate::plan::one_off::{BusyMounts, OneOffPlan, plan};
 use crate::project;
 use crate::release::{Manifest, Operation, Replay};
 use crate::render::{Site, compose_file};
@@ -36,8 +36,8 @@ pub struct OneOffOptions {
     pub image: Option<String>,
     /// The user in the container, instead of the service's.
     pub user: Option<String>,
-    /// Whether the container also gets the volumes that a replica writes to.
-    pub with_volumes: bool,
+    /// What happens to the writable mounts that a replica writes to.
+    pub busy_mounts: BusyMounts,
     /// Whether the host pulls with this user's registry credentials.
     pub registry_auth: bool,
     /// Whether the command gets a terminal.
@@ -115,20 +115,15 @@ async fn prepare(
     let mut nodes = target.select(fleet.nodes.clone())?;
     nodes.retain(|node| restricted.is_empty() || restricted.contains(&node.id));
     let allowed = nodes.iter().map(|node| node.name.as_str()).collect();
-    let OneOffPlan { mut service, node, slot, base, inherit, omitted, is_sole_writer } =
-        plan(&service, &project, &world, &allowed, options.with_volumes)?;
-    for mount in omitted {
-        output.notice(&format!(
-            "{mount} is not mounted, because a replica writes to it; --volumes mounts it"
-        ));
-    }
+    let OneOffPlan { mut service, node, slot, base, inherit, is_sole_writer } =
+        plan(&service, &project, &world, &allowed, options.busy_mounts)?;
     if let Some(user) = &options.user {
         service.body["user"] = user.as_str().into();
     }
 
     let host = fleet.host(&node.name)?;
     host.check_mounts(&service).await?;
-    if !options.with_volumes {
+    if options.busy_mounts != BusyMounts::Mount {
         check_other_stacks(host, &instance(&service, Task::planned(node, slot))).await?;
     }
     images.upload(cluster, fleet, &project, &Plan::default()).await?;

@@ -37,6 +37,8 @@ services:
     <<: *idle
     command: [curl, -s, "http://web/"]
     deploy: {replicas: 0}
+  backup: {<<: *idle, volumes: ['data:/data:ro'], deploy: {replicas: 0}}
+  restore: {<<: *idle, volumes: ['data:/data'], deploy: {replicas: 0}}
 volumes: {data: {}}
 secrets: {key: {external: true}}
 networks:
@@ -66,10 +68,15 @@ fn settings(lab: &Lab) -> Result<()> {
         format!("busybox cat - /run/secrets/key; echo $PAGE; {probe}; test -d /data || exit 7");
     let finished = shell(
         lab.host(1),
-        &format!("echo input | overlayd service run shop_web -- sh -c '{script}'"),
+        &format!("echo input | overlayd service run --no-volumes shop_web -- sh -c '{script}'"),
     )?;
     ensure!(finished.stdout == "input\ns3cret\nreplica\ndenied\n", "{finished}");
-    finished.explains(7, &["volume shop_data at /data is not mounted"])?;
+    finished.fails(7)?;
+    shell(lab.host(1), "overlayd service run shop_web -- sh -c true")?
+        .explains(125, &["a replica writes to volume shop_data at /data", "--no-volumes"])?;
+    shell(lab.host(1), "overlayd service run shop_restore -- sh -c 'echo rows >/data/table'")?
+        .ok()?;
+    ensure!(run(&fleet, 1, "service run shop_backup -- busybox cat /data/table")?.trim() == "rows");
     has_only_the_replica(&fleet, 1)?;
     ensure!(!run(&fleet, 1, "events --since 1h")?.contains("crashed"));
     Ok(())
@@ -79,10 +86,10 @@ fn interruptions(lab: &Lab) -> Result<()> {
     let fleet = deploy(lab, "h2")?;
     let h1 = lab.host(1);
     ensure!(run(&fleet, 1, "service run report")?.trim() == "replica");
-    shell(h1, "overlayd service run web --node h1 true")?.explains(125, &["no reachable host"])?;
+    shell(h1, "overlayd service run web --no-volumes --node h1 true")?
+        .explains(125, &["no reachable host"])?;
     shell(h1, "tar -C docker/root -c . | docker import -c 'ENV IMAGE=next' - image:2")?.ok()?;
-    let command =
-        r#"overlayd service run web --image image:2 sh -c 'test -t 0 -a \$IMAGE = next && exit 9'"#;
+    let command = r#"overlayd service run web --no-volumes --image image:2 sh -c 'test -t 0 -a \$IMAGE = next && exit 9'"#;
     shell(h1, &format!(r#"script -qec "{command}" /dev/null"#))?.fails(9)?;
 
     let start = || {
