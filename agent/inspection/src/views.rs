@@ -124,6 +124,7 @@ views! {
         image: String,
         hostname: String,
         entrypoint: Option<Vec<String>>,
+        cmd: Vec<String>,
         labels: BTreeMap<String, String>,
         /// The keys have the form `80/tcp`.
         exposed_ports: BTreeMap<String, Value>,

@@ -5,7 +5,7 @@
 //! container. Standbys hold no replica slots, and are placed afterwards. Nothing is remembered
 //! between runs, so the plan after an interruption is the rest of the work.
 
-mod data;
+pub(crate) mod data;
 pub(crate) mod data_move;
 mod data_warnings;
 pub(crate) mod disposable;

@@ -1,5 +1,6 @@
 //! `overlayd node add` and `node upgrade`.
 
+use std::collections::BTreeSet;
 use std::io::{IsTerminal as _, stderr, stdin};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;

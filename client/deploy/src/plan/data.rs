@@ -115,7 +115,7 @@ pub(super) fn has_mount(container: &Container, mount: &Mount) -> bool {
 }
 
 /// Whether the container has the source of `mount` at any target.
-pub(super) fn uses(container: &Container, mount: &Mount) -> bool {
+pub(crate) fn uses(container: &Container, mount: &Mount) -> bool {
     let Some(stated) = mount.source.name() else { return false };
     [stated, &with_place(stated, &container.node, container.slot)].iter().any(|name| {
         if matches!(mount.source, Source::Volume(_)) {

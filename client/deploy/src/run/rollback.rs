@@ -1,7 +1,7 @@
 //! Returns a project to its state before a failed run, as far as that state worked.
 //!
-//! A working new container stays if its predecessor was failing or does not come back. The rollback
-//! then counts as partial.
+//! A working new container stays if its predecessor was failing or does not come back. So does one
+//! that may have converted its data. The rollback then counts as partial.
 
 mod containers;
 mod definitions;

@@ -104,7 +104,7 @@ impl<'u, 'a> ServiceRollback<'u, 'a> {
             outcome.add(revert_all(&steps).await);
             return Ok(());
         };
-        let new = if steps.iter().all(|step| step.fix.is_none()) {
+        let new = if steps.iter().all(|step| step.kept.is_none()) {
             with_old_lists(forward, &tasks)
         } else {
             forward.new.clone()

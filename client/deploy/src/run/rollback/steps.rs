@@ -5,7 +5,7 @@ use api::error::Failure;
 
 use super::containers::{proof_time, restore, set_aside};
 use super::service::ServiceRollback;
-use super::undo::{NewAction, OldAction, Order, Undo};
+use super::undo::{NewAction, OldAction, Order, Undo, has_same_program};
 use crate::concurrent::join_all;
 use crate::host::parking::find;
 use crate::model::{Condition, Container, State};
@@ -20,8 +20,35 @@ pub(super) struct Reversal<'r, 'a> {
     /// The state that `undo` reverses. The task itself may count as abandoned meanwhile.
     pub(super) state: TaskProgress<'a>,
     undo: Undo<'a>,
-    /// The new container, if it works and the old one was failing.
-    pub(super) fix: Option<Container>,
+    /// The new container, if it stays without a try of the old one.
+    pub(super) kept: Option<KeptContainer>,
+}
+
+/// A new container whose predecessor is not tried.
+pub(super) struct KeptContainer {
+    pub(super) container: Container,
+    pub(super) reason: KeepReason,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum KeepReason {
+    /// It works, and the old one was failing.
+    OldWasFailing,
+    /// It runs another program, and has been healthy on the old one's data. Many servers convert
+    /// their files at the first start, and an older version would then fail or damage them.
+    HasOpenedData,
+}
+
+impl KeepReason {
+    pub(super) fn text(self) -> &'static str {
+        match self {
+            Self::OldWasFailing => "it works, and its predecessor cannot serve",
+            Self::HasOpenedData => {
+                "it was healthy, and may have converted its data; deploy the older version only if \
+                 that can read the data"
+            }
+        }
+    }
 }
 
 /// Which of its containers the rollback of a step has chosen.
@@ -35,9 +62,6 @@ pub(super) enum Survivor {
         reason: String,
     },
 }
-
-/// The reason for keeping a container whose predecessor is not tried.
-pub(super) const WAS_FAILING: &str = "it works, and its predecessor cannot serve";
 
 /// Undoes the steps of one service. Those that stop first are undone one at a time, the last first.
 pub(super) async fn revert_all(reversals: &[Reversal<'_, '_>]) -> Vec<Result<Survivor, Failure>> {
@@ -59,11 +83,11 @@ impl<'r, 'a> Reversal<'r, 'a> {
         state: TaskProgress<'a>,
     ) -> Self {
         let undo = rollback.undo_context().undo(task.step, &state.map(|new| new.lifecycle()));
-        Self { rollback, task, state, undo, fix: None }
+        Self { rollback, task, state, undo, kept: None }
     }
 
-    /// Finds the [fix](Self::fix). An old container that another program has removed then counts
-    /// as displaced, so that it is restored.
+    /// Finds the [kept](Self::kept) container. An old one that another program has removed then
+    /// counts as displaced, so that it is restored.
     pub(super) async fn survey(&mut self) -> Result<(), Failure> {
         let ServiceRollback { run, update, .. } = self.rollback;
         let Some(old) = &self.task.step.old else { return Ok(()) };
@@ -78,15 +102,29 @@ impl<'r, 'a> Reversal<'r, 'a> {
                 *self = Self::new(self.rollback, self.task, self.state.clone());
             }
         }
-        if is_failing && !run.has_completed(old).await {
-            self.fix = self.proven_new().await?;
+        let kept = |reason| move |container| KeptContainer { container, reason };
+        let new = self.task.replica();
+        let changes_program = new.is_some_and(|new| !has_same_program(old, &new.container));
+        if self.undo.reopens_data && changes_program {
+            self.kept = self.once_healthy_new().await?.map(kept(KeepReason::HasOpenedData));
+        } else if is_failing && !run.has_completed(old).await {
+            self.kept = self.proven_new().await?.map(kept(KeepReason::OldWasFailing));
         }
         Ok(())
     }
 
+    /// Returns the new container if it works, or has passed its health check earlier.
+    async fn once_healthy_new(&self) -> Result<Option<Container>, Failure> {
+        let new = self.task.replica();
+        match new.filter(|new| new.was_ready.get() && !new.container.check_time.is_zero()) {
+            Some(new) => Ok(Some(new.container.clone())),
+            None => self.proven_new().await,
+        }
+    }
+
     pub(super) async fn revert(&self) -> Result<Survivor, Failure> {
-        if let Some(new) = &self.fix {
-            return Ok(self.keep(new.clone(), WAS_FAILING).await);
+        if let Some(KeptContainer { container, reason }) = &self.kept {
+            return Ok(self.keep(container.clone(), reason.text()).await);
         }
         match self.undo.order {
             Order::StopFirst => self.revert_stop_first().await,
@@ -126,7 +164,7 @@ impl<'r, 'a> Reversal<'r, 'a> {
         restored.and_then(|survivor| discarded.map(|()| survivor))
     }
 
-    /// Leaves a working new container in service. Its predecessor is parked, unless other services
+    /// Leaves a new container in service. Its predecessor is parked, unless other services
     /// need it on its network.
     pub(super) async fn keep(&self, new: Container, reason: &str) -> Survivor {
         let ServiceRollback { run, plan, update, .. } = self.rollback;

@@ -1,11 +1,11 @@
 //! Undoes an update that has changed the contract. No definition suits both versions, so the service
-//! returns to the old one as a whole, unless none of its old containers works.
+//! returns to the old one as a whole, unless none of its old containers works or its data forbids it.
 
 use api::error::Failure;
 
 use super::containers::restore;
 use super::service::{Outcome, ServiceRollback};
-use super::steps::{Reversal, Survivor, WAS_FAILING, did_not_return};
+use super::steps::{KeepReason, Reversal, Survivor, did_not_return};
 use crate::concurrent::join_all;
 use crate::model::Container;
 use crate::output::{all, combine};
@@ -17,9 +17,12 @@ pub(super) async fn switch_back(
     steps: &[Reversal<'_, '_>],
     outcome: &mut Outcome,
 ) -> Result<(), Failure> {
-    let fixes = Vec::from_iter(steps.iter().map(|step| step.fix.clone()));
-    if fixes.iter().any(Option::is_some) && rollback.update.old().all(Container::is_failing) {
-        keep_all(steps, fixes, WAS_FAILING, outcome).await;
+    let has_no_working_old = rollback.update.old().all(Container::is_failing);
+    let mut reasons = steps.iter().flat_map(|step| &step.kept).map(|kept| kept.reason);
+    let reason = reasons.find(|reason| *reason == KeepReason::HasOpenedData || has_no_working_old);
+    if let Some(reason) = reason {
+        let kept = steps.iter().map(|step| step.kept.as_ref().map(|kept| kept.container.clone()));
+        keep_all(steps, kept.collect(), reason.text(), outcome).await;
         Ok(())
     } else if rollback.plan.stop_first.is_some() {
         stop_first(rollback, transition, steps, outcome).await

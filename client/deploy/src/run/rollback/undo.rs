@@ -2,7 +2,8 @@
 //! forward direction. The executor only adds whether a container works once it is tried.
 
 use super::containers::used_to_run;
-use crate::model::{Condition, Container, Kind, New, Service, ServicePlan, Step};
+use crate::model::{Condition, Container, Kind, Mount, New, Service, ServicePlan, Source, Step};
+use crate::plan::data;
 use crate::run::replica::Lifecycle;
 use crate::run::update::StepState;
 
@@ -31,6 +32,8 @@ pub(super) struct Undo<'a> {
     pub(super) new: NewAction,
     /// Whether the new container, if it works, stays in place of a predecessor that does not.
     pub(super) may_keep_new: bool,
+    /// Whether restoring the old container would start it on data that the new one can write.
+    pub(super) reopens_data: bool,
 }
 
 /// When the new container stops, relative to the start of the old one.
@@ -78,6 +81,8 @@ impl<'a> UndoContext<'a> {
             Some(old) => OldAction::Leave(old),
         };
         let may_run = new.is_some() && !has_failed && self.service.kind != Kind::Job;
+        let reopens_data = matches!(old, OldAction::Restore(old)
+            if used_to_run(old) && !stays(step) && self.writes_data_of(old));
         Undo {
             order,
             old,
@@ -85,7 +90,18 @@ impl<'a> UndoContext<'a> {
             restores_standbys: !stays(step) || self.is_switch,
             new: if new.is_some() { self.new_action(step, has_failed) } else { NewAction::Leave },
             may_keep_new: may_run && !stays(step),
+            reopens_data,
         }
+    }
+
+    /// Whether the new version is a server that can write to data of `old`.
+    fn writes_data_of(self, old: &Container) -> bool {
+        let is_common = |mount: &Mount| match mount.source {
+            Source::Anonymous => old.volumes.contains_key(&mount.target),
+            _ => data::uses(old, mount),
+        };
+        let mut mounts = self.service.data_mounts().chain(self.service.shared_mounts());
+        self.service.kind != Kind::Job && mounts.any(|mount| mount.writable && is_common(mount))
     }
 
     fn new_action(self, step: &Step, has_failed: bool) -> NewAction {
@@ -125,6 +141,14 @@ impl<'a> UndoContext<'a> {
 pub(super) fn stays(step: &Step) -> bool {
     let Some(New::Existing(new)) = &step.new else { return false };
     step.old.as_ref().is_none_or(|old| used_to_run(new) && !used_to_run(old))
+}
+
+/// Whether two containers of one host have the same image, entrypoint and command.
+pub(super) fn has_same_program(old: &Container, new: &Container) -> bool {
+    let [old, new] = [&old.snapshot, &new.snapshot];
+    old.image == new.image
+        && old.config.entrypoint == new.config.entrypoint
+        && old.config.cmd == new.config.cmd
 }
 
 #[cfg(test)]
@@ -172,6 +196,23 @@ mod tests {
             let undo = context(&service, &plan).undo(&step, &state);
             assert_eq!((undo.order, undo.old, undo.new, undo.may_keep_new), expected, "{state:?}");
         }
+    }
+
+    #[test]
+    fn only_the_restart_of_a_server_with_writable_data_reopens_it() {
+        let plan = ServicePlan::default();
+        let volumes = [("/data".to_owned(), "data".to_owned())].into();
+        let step = replacement(Container { volumes, ..container("old", State::Running) });
+        let reopens = |writable, kind, state| {
+            let mounts = vec![Mount { target: "/data".into(), writable, ..Mount::default() }];
+            let service = Service { mounts, kind, ..Service::default() };
+            context(&service, &plan).undo(&step, &state).reopens_data
+        };
+        let replaced = || StepState::OldDisplaced(Some(Lifecycle::Pending));
+        assert!(reopens(true, Kind::Server, replaced()));
+        assert!(!reopens(false, Kind::Server, replaced()));
+        assert!(!reopens(true, Kind::Job, replaced()));
+        assert!(!reopens(true, Kind::Server, StepState::Created(Lifecycle::Pending)));
     }
 
     #[test]
