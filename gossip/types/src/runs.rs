@@ -35,7 +35,7 @@ pub enum RunOperation {
     Rollback,
     /// `overlayd service scale`.
     Scale,
-    /// `overlayd service update`.
+    /// `overlayd service update`, or `service restart`, which has no target.
     Update,
     /// `overlayd stack rebalance`, `node drain --move` or `volume move`.
     Move,

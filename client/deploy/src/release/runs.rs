@@ -115,10 +115,17 @@ pub(crate) fn record(
 /// The index of the last run that a rollback would undo or resume.
 fn deciding_run(runs: &[Run]) -> Option<usize> {
     let mut retried = Vec::new();
+    let mut has_restarted = false;
     runs.iter().rposition(|run| match (run.operation, run.outcome) {
         // These include the rollback that is choosing its target.
         (RunOperation::Rollback, RunOutcome::Preparing | RunOutcome::Aborted) => false,
         (RunOperation::Deploy | RunOperation::Rollback, _) => true,
+        // An update without a target is a restart, or has changed nothing.
+        (RunOperation::Update, RunOutcome::Succeeded) if run.target.is_none() => {
+            has_restarted = true;
+            false
+        }
+        (RunOperation::Update, _) if run.target.is_none() && has_restarted => false,
         // A move, or a scaling to the same count, does not finish a deployment that failed.
         (operation, RunOutcome::Succeeded) if run.source == run.target => {
             retried.push(operation);
@@ -135,12 +142,12 @@ fn left_unfinished(run: &Run, release: &ReleaseId) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use RunOperation::{Deploy, Move, Rollback, Scale};
+    use RunOperation::{Deploy, Move, Rollback, Scale, Update};
     use RunOutcome::{Aborted, Failed, Preparing, RolledBack, Running, Succeeded};
 
     use super::*;
 
-    /// A run's operation, source, target and outcome.
+    /// A run's operation, source, target and outcome. A target of 0 is none.
     type Entry = (RunOperation, u32, u32, RunOutcome);
 
     /// The number that a rollback chooses among the releases 1 to 3.
@@ -152,7 +159,7 @@ mod tests {
                 id,
                 operation,
                 source: Some(source),
-                target: Some(target),
+                target: Some(target).filter(|number| *number > 0),
                 unfinished_release: (target > source).then(|| target.to_string()),
                 outcome,
                 ..Run::default()
@@ -198,6 +205,15 @@ mod tests {
         assert_eq!(target_after(&[DEPLOYED, failed_move]), Some(3));
         assert_eq!(target_after(&[DEPLOYED, failed_move, (Move, 3, 3, Succeeded)]), Some(2));
         assert_eq!(target_after(&[DEPLOYED, KILLED, (Scale, 3, 3, Succeeded)]), Some(3));
+    }
+
+    #[test]
+    fn only_a_failed_restart_changes_the_target() {
+        let failed = (Update, 3, 0, Failed);
+        let succeeded = (Update, 3, 0, Succeeded);
+        assert_eq!(target_after(&[DEPLOYED, failed]), Some(3));
+        assert_eq!(target_after(&[DEPLOYED, failed, succeeded]), Some(2));
+        assert_eq!(target_after(&[DEPLOYED, (Update, 3, 4, RolledBack), succeeded]), Some(3));
     }
 
     #[test]

@@ -29,6 +29,24 @@ pub(super) struct Intent {
     pub(super) releases: Vec<ReleaseId>,
 }
 
+impl Intent {
+    /// A restart is an update without a target, and finishes no release.
+    pub(super) fn for_restart(
+        author: String,
+        history: Option<RunHistory>,
+        releases: Vec<ReleaseId>,
+    ) -> Self {
+        Self {
+            author,
+            target: None,
+            unfinished_release: None,
+            stays_unfinished: true,
+            history,
+            releases,
+        }
+    }
+}
+
 /// The entry of the current run.
 #[derive(Clone, Debug)]
 pub struct Journal(Rc<RefCell<Entry>>);

@@ -15,7 +15,7 @@ use std::time::Duration;
 use api::client::Client;
 use api::error::Failure;
 use api::text::some_of;
-use api::types::{ApplyRequest, Deployment};
+use api::types::{ApplyRequest, Deployment, RunOperation};
 
 use self::selection::{Group, has_replicas};
 use super::cluster::Cluster;
@@ -23,6 +23,7 @@ use super::context::Run;
 use super::definitions::Definitions;
 use super::expected_ports::ExpectedPorts;
 use super::fleet::Fleet;
+use super::journal::{Intent, Journal};
 use super::prepared::Prepared;
 use super::replica::{Goal, Replica, UNCHECKED_UPTIME};
 use crate::advice::Advice;
@@ -61,7 +62,18 @@ pub async fn restart(
 /// Runs [`restart`] on a cluster.
 pub(crate) async fn restart_services(
     cluster: &Cluster<'_>,
+    options: &RestartOptions,
+) -> Result<(), Failure> {
+    let journal = Journal::begin(cluster, RunOperation::Update).await;
+    let result = Box::pin(restart_recorded(cluster, options, &journal)).await;
+    journal.close(cluster).await;
+    result
+}
+
+async fn restart_recorded(
+    cluster: &Cluster<'_>,
     RestartOptions { ssh, services, timeout }: &RestartOptions,
+    journal: &Journal,
 ) -> Result<(), Failure> {
     let project = cluster.project;
     let output = cluster.output;
@@ -74,6 +86,9 @@ pub(crate) async fn restart_services(
     let is_needed = |node: &str| !ssh.skipped.contains(node) && has_replicas(world, services, node);
     fleet.require(is_needed, output)?;
     let groups = selection::groups(world, saved, services, Advice::for_dialect(state.dialect))?;
+
+    let intent = Intent::for_restart(fleet.login(), state.history, state.releases.clone());
+    journal.start(cluster, intent).await?;
 
     // A hold changes no port, so one that is in use on some node must not refuse it.
     let request = ApplyRequest { project: project.into(), ports_later: true, ..Default::default() };
@@ -94,6 +109,7 @@ pub(crate) async fn restart_services(
         return Err(Failure::new(message)
             .hint("run the command again when they are back; --skip-host NODE leaves a host out"));
     }
+    journal.succeed(cluster, &state.releases).await?;
     output.answer(&format!("Restarted {names}."));
     Ok(())
 }

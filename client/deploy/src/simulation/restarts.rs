@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::docker::Behaviour;
-use super::execution::{run, up};
+use super::execution::{run, run_unwatched, succeeds, up};
 use super::exploration::Case;
 use super::faults::Fault;
 use super::outcome::{Command, Outcome};
@@ -53,6 +53,21 @@ fn a_replica_that_stays_unhealthy_spares_the_others() {
         let Outcome { output, state: after, .. } = restart(&state, web("one")).await;
         assert!(output.contains("on h2 is unhealthy") && !output.contains("on h1"), "{output}");
         assert_eq!(after.records(), state.records());
+    });
+}
+
+#[test]
+fn a_rollback_after_a_failed_restart_keeps_the_current_release() {
+    with_paused_clock(async {
+        let current = File::new(web("two"));
+        let state = succeeds(&State::new(), Command::Save, &File::new(web("one"))).await.state;
+        let state = succeeds(&state, Command::Save, &current).await.state;
+        let steps = succeeds(&state, Command::Restart, &current).await.steps;
+        let step = steps.iter().position(|(name, _)| name.contains("Restart")).expect("that step");
+        let failed =
+            run_unwatched(&state, Command::Restart, &current, Some((step, Fault::Error))).await;
+        let output = succeeds(&failed.state, Command::Rollback(None), &current).await.output;
+        assert!(output.contains("return to release 2"), "{output}");
     });
 }
 
