@@ -36,6 +36,8 @@ pub(crate) struct Bundle {
     /// The link to a discovery socket, with its directories. No version or release has them.
     socket_link: Vec<Entry>,
     entries: Vec<Entry>,
+    /// The targets of the secrets and configs that state an owner or a private mode.
+    restricted: BTreeSet<String>,
     bytes: u64,
 }
 
@@ -73,7 +75,7 @@ pub(crate) struct Widening {
 /// Reads the files and directories of a service into memory, and sets its
 /// [`Service::file_digests`].
 pub(crate) fn read(service: &mut Service, contents: &mut Contents) -> Result<Bundle, Failure> {
-    let mut bundle = Bundle::default();
+    let mut bundle = Bundle { restricted: restricted_targets(service), ..Bundle::default() };
     for (index, file) in service.files.iter().enumerate() {
         let path = PathBuf::from(index.to_string());
         let first = bundle.entries.len();
@@ -106,6 +108,17 @@ pub(crate) fn read(service: &mut Service, contents: &mut Contents) -> Result<Bun
         bundle.add_tree(&file, profile, SECCOMP_PROFILE.into(), contents)?;
     }
     Ok(bundle)
+}
+
+fn restricted_targets(service: &Service) -> BTreeSet<String> {
+    let is_restricted =
+        |file: &&File| file.owner.is_some() || file.mode.is_some_and(|mode| widened(mode) != mode);
+    service.files.iter().filter(is_restricted).map(|file| file.target.clone()).collect()
+}
+
+/// The mode with which everyone can read a file, and execute it if its owner can.
+fn widened(mode: u32) -> u32 {
+    mode | if mode & 0o100 == 0 { 0o444 } else { 0o555 }
 }
 
 /// The owner of copies from a machine whose user IDs mean nothing on the hosts: the service's `user`
@@ -195,7 +208,7 @@ impl Bundle {
         // The builder gets only the headers, so that no content is copied.
         let mut headers = Builder::new(Vec::new());
         for entry in self.entries.iter().chain(&self.socket_link) {
-            let content = entry.append_header(for_root, &mut headers)?;
+            let content = entry.append_header(self.copied_mode(entry, for_root), &mut headers)?;
             let padding = content.len().next_multiple_of(BLOCK.len()) - content.len();
             for part in [&std::mem::take(headers.get_mut()), content, &BLOCK[..padding]] {
                 output.write_all(part).await?;
@@ -210,7 +223,7 @@ impl Bundle {
         let mut found = BTreeMap::new();
         for entry in self.mounted() {
             let source_mode = entry.source_mode;
-            let mode = entry.copied_mode(for_root);
+            let mode = self.copied_mode(entry, for_root);
             if mode & !source_mode != 0 {
                 found.entry(entry.target.as_str()).or_insert(Widening { source_mode, mode });
             }
@@ -220,8 +233,20 @@ impl Bundle {
 
     /// The targets with permissions that only a copy by root can have.
     pub(crate) fn private_targets(&self) -> BTreeSet<&str> {
-        let private = self.mounted().filter(|entry| entry.is_private());
+        let private = self.mounted().filter(|entry| self.copied_mode(entry, false) != entry.mode);
         private.map(|entry| entry.target.as_str()).collect()
+    }
+
+    /// A copy by another user than root belongs to that user, unless it [is
+    /// restricted](Self::is_restricted). It therefore becomes readable by everyone, because a
+    /// container with a different user ID could not read it otherwise.
+    fn copied_mode(&self, entry: &Entry, for_root: bool) -> u32 {
+        if for_root || self.is_restricted(entry) { entry.mode } else { widened(entry.mode) }
+    }
+
+    /// Whether the entry gets its owner and mode, whichever user copies it.
+    fn is_restricted(&self, entry: &Entry) -> bool {
+        matches!(entry.data, Data::File(_)) && self.restricted.contains(&entry.target)
     }
 
     /// The entries that containers mount.
@@ -304,18 +329,11 @@ impl Entry {
 
     /// Whether only some users may read or execute it.
     fn is_private(&self) -> bool {
-        self.copied_mode(false) != self.mode
-    }
-
-    /// Only root can set owners. For another user, the files become readable by everyone, because a
-    /// container with a different user ID could not read them otherwise.
-    fn copied_mode(&self, for_root: bool) -> u32 {
-        let public = if self.is_executable() { 0o555 } else { 0o444 };
-        if for_root { self.mode } else { self.mode | public }
+        widened(self.mode) != self.mode
     }
 
     /// Appends the entry's header, and returns the content that must follow it.
-    fn append_header(&self, for_root: bool, archive: &mut Builder<Vec<u8>>) -> io::Result<&[u8]> {
+    fn append_header(&self, mode: u32, archive: &mut Builder<Vec<u8>>) -> io::Result<&[u8]> {
         let (kind, content) = match &self.data {
             Data::File(content) => (EntryType::Regular, content.as_slice()),
             Data::Directory => (EntryType::Directory, &[][..]),
@@ -323,7 +341,7 @@ impl Entry {
         };
         let mut header = Header::new_gnu();
         header.set_entry_type(kind);
-        header.set_mode(self.copied_mode(for_root));
+        header.set_mode(mode);
         header.set_uid(self.owner.0.into());
         header.set_gid(self.owner.1.into());
         header.set_mtime(self.modified_seconds);

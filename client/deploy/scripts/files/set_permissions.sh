@@ -5,4 +5,8 @@
 cd -- "$directory" && paths=$(mktemp -p /dev/shm 2>/dev/null || mktemp) || exit
 trap 'rm -f "$paths"' EXIT
 cat >"$paths" && [ "$(wc -c <"$paths")" -eq "$size" ] || exit
-xargs -0 chown -h -- "$owner" <"$paths" && xargs -0 chmod -- "$mode" <"$paths"
+# shellcheck disable=SC2016 # the inner shell expands them
+set -- xargs -0 sh -c 'owner=$1 mode=$2; shift 2
+    chown -h -- "$owner" "$@" && chmod -- "$mode" "$@"' sh "$owner" "$mode"
+[ "$(id -u)" = 0 ] || set -- as_container_root "$directory" "$@"
+"$@" <"$paths"

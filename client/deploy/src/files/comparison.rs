@@ -42,7 +42,7 @@ pub(crate) struct Change {
 /// The state of a copy.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Comparison {
-    /// Every entry exists. Only a copy that root has made has the owners of its sources.
+    /// Every entry exists. Only a copy that root has made has the owners of all its sources.
     Complete {
         changes: Vec<Change>,
         is_by_root: bool,
@@ -61,6 +61,16 @@ impl Bundle {
     pub(crate) fn paths(&self) -> Vec<u8> {
         let mut paths = b".\0".to_vec();
         self.compared().for_each(|entry| entry.append_path(&mut paths));
+        paths
+    }
+
+    /// The paths of the restricted entries, by their permissions, as in [`Change::paths`].
+    pub(crate) fn restricted_paths(&self) -> BTreeMap<Permissions, Vec<u8>> {
+        let mut paths = BTreeMap::new();
+        for entry in self.mounted().filter(|entry| self.is_restricted(entry)) {
+            let permissions = Permissions { mode: entry.mode, owner: entry.owner };
+            entry.append_path(paths.entry(permissions).or_default());
+        }
         paths
     }
 
@@ -88,8 +98,9 @@ impl Bundle {
             if file_type != entry.file_type() {
                 return Comparison::Incomplete;
             }
-            let owner = if is_by_root { entry.owner } else { old.owner };
-            let new = Permissions { mode: entry.copied_mode(is_by_root), owner };
+            let owner =
+                if is_by_root || self.is_restricted(entry) { entry.owner } else { old.owner };
+            let new = Permissions { mode: self.copied_mode(entry, is_by_root), owner };
             // `chmod` would follow a link out of the copy.
             if file_type == LINK {
                 continue;
@@ -153,17 +164,14 @@ mod tests {
     }
 
     #[test]
-    fn copy_by_an_unprivileged_user_stays_readable() {
-        let unchanged = Comparison::Complete {
-            changes: Vec::new(),
-            is_by_root: false,
-            kept_owners: Vec::new(),
-        };
-        assert_eq!(compare("41c0 1000 1000\n8124 1000 1000\n"), unchanged);
-        let Comparison::Complete { changes, .. } = compare("41c0 0 0\n8124 1000 1000\n") else {
-            panic!("the copy is complete");
-        };
-        assert_eq!(changes[0].new.to_string(), "0400 70:70");
+    fn stated_permissions_are_restored_in_the_copy_of_any_user() {
+        for directory in ["41c0 0 0", "41c0 1000 1000"] {
+            let listing = format!("{directory}\n8124 1000 1000\n");
+            let Comparison::Complete { changes, .. } = compare(&listing) else {
+                panic!("the copy is complete");
+            };
+            assert_eq!(changes[0].new.to_string(), "0400 70:70");
+        }
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 
-use super::{Bundle, Data, Entry, SECCOMP_PROFILE};
+use super::{Bundle, Data, Entry, SECCOMP_PROFILE, restricted_targets};
 use crate::model::{Bytes, Service, digest};
 
 /// The contents of files, by their digests.
@@ -112,6 +112,7 @@ impl SavedFiles {
             socket_link: Vec::new(),
             digest: self.digest.clone(),
             entries,
+            restricted: restricted_targets(service),
             bytes: self.bytes,
         })
     }

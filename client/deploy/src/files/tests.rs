@@ -38,15 +38,15 @@ fn only_a_link_at_the_top_is_followed() -> Result<(), Box<dyn Error>> {
 }
 
 #[tokio::test]
-async fn stated_mode_applies_only_where_the_owner_can_be_set() -> Result<(), Box<dyn Error>> {
+async fn stated_mode_applies_for_any_user() -> Result<(), Box<dyn Error>> {
     let (target, content) = ("/key".to_owned(), Content::Text(b"secret".to_vec().into()));
     let bundle = bundle(File { target, content, owner: Some((70, 70)), mode: Some(0o400) })?;
-    for (for_root, mode) in [(true, 0o400), (false, 0o444)] {
+    for for_root in [true, false] {
         let mut archive = Vec::new();
         bundle.write_archive(for_root, &mut archive).await?;
         let header = Header::from_byte_slice(&archive[..512]);
-        assert_eq!((header.uid()?, header.mode()?), (70, mode));
-        assert_eq!(bundle.widenings(for_root).is_empty(), for_root);
+        assert_eq!((header.uid()?, header.mode()?), (70, 0o400));
+        assert!(bundle.widenings(for_root).is_empty());
     }
     Ok(())
 }

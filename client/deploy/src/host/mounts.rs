@@ -35,7 +35,13 @@ impl Host {
         let limit = UPLOAD_TIMEOUT + Duration::from_secs(bundle.bytes() / MIN_BYTES_PER_SECOND);
         let upload = self.shell.repeat(async || within(limit, self.unpack(bundle)).await);
         let result = waiting_for(|| format!("the upload of files to {}", self.name), upload).await;
-        result.map_err(self.cannot("store the service's files"))
+        let directory = result.map_err(self.cannot("store the service's files"))?;
+        if !self.sets_owners() {
+            for (permissions, paths) in bundle.restricted_paths() {
+                self.set_permissions(&directory, &paths, permissions).await?;
+            }
+        }
+        Ok(directory)
     }
 
     /// Compares an earlier upload with the files of the same version.
@@ -71,7 +77,7 @@ impl Host {
         &self.facts.home
     }
 
-    /// Whether copied files get their owners on this host.
+    /// Whether all copied files get their owners on this host.
     pub(crate) fn sets_owners(&self) -> bool {
         self.facts.is_root
     }

@@ -338,7 +338,7 @@ operations! {
 
     /// Changes uploaded files. The input of `size` bytes is as for `InspectCopy`. `mode` is octal.
     SetPermissions { directory: String, size: usize, mode: String, owner: String }
-        => "changing the permissions of files", [sh!("files/set_permissions")];
+        => "changing the permissions of files", [sh!("lib/as_container_root"), sh!("files/set_permissions")];
 
     /// Writes the input of `size` bytes to `path`, unless a file is there. `mode` is octal.
     Seed { path: String, size: usize, mode: String, owner: String }

@@ -98,7 +98,7 @@ impl Copies {
                     notices.extend(bundles[key].private_targets().into_iter().map(|target| {
                         format!(
                             "{key}: {target} stays readable by every user of its containers on \
-                             {node}; only a copy by root as the SSH user can be restricted"
+                             {node}; to restrict it, use a secret or config with `mode` and `uid`"
                         )
                     }));
                 }

@@ -89,22 +89,17 @@ pub(super) fn wider_permissions(
     let mut nodes: BTreeMap<_, Vec<&str>> = BTreeMap::new();
     for planned in plan.waves.iter().flatten() {
         for host in hosts.iter().filter(|host| planned.creates_on(&host.name)) {
-            let is_root = host.sets_owners();
-            for (target, Widening { source_mode, mode }) in bundles[&planned.key].widenings(is_root)
-            {
-                let case = (&planned.key, target, source_mode, mode, is_root);
+            let widenings = bundles[&planned.key].widenings(host.sets_owners());
+            for (target, Widening { source_mode, mode }) in widenings {
+                let case = (&planned.key, target, source_mode, mode);
                 nodes.entry(case).or_default().push(&host.name);
             }
         }
     }
-    let notices = nodes.into_iter().map(|((key, target, source_mode, mode, is_root), nodes)| {
-        let remedy = match is_root {
-            true => "set `mode`, `uid` and `gid` to restrict it",
-            false => "only root as the SSH user can restrict it",
-        };
+    let notices = nodes.into_iter().map(|((key, target, source_mode, mode), nodes)| {
         format!(
             "{key}: {target} gets wider permissions than its source on {}: {mode:04o} instead of \
-             {source_mode:04o}; {remedy}",
+             {source_mode:04o}; to restrict it, use a secret or config with `mode` and `uid`",
             some_of(&nodes)
         )
     });

@@ -69,7 +69,7 @@ fn two_users(lab: &Lab) -> Result<()> {
     };
     let as_user = |user, script: &str| login(user, 60910, script)?.ok();
     let page = || fleet.exec(1, "web", "busybox cat /site/pages/index /run/secrets/key");
-    fleet.write(1, "services: {web: {<<: *idle, volumes: ['./site:/site:ro'], secrets: [key]}}\nsecrets: {key: {external: true}}")?;
+    fleet.write(1, "services: {web: {<<: *idle, volumes: ['./site:/site:ro'], secrets: [{source: key, uid: '999', mode: 0400}]}}\nsecrets: {key: {external: true}}")?;
 
     as_user(60902, "printf s3cret | overlayd secret create key -")?;
     for version in ["v1", "v2"] {
@@ -79,6 +79,7 @@ fn two_users(lab: &Lab) -> Result<()> {
     }
     shell(host, "rm -r ovt-60901; docker restart $(docker ps -q)")?.ok()?;
     ensure!(page()? == "v2\ns3cret");
+    ensure!(fleet.exec(1, "web", "busybox stat -c %a,%u /run/secrets/key")? == "400,999");
     as_user(60902, "overlayd service scale shop_web=2; overlayd stack rollback shop --to 1")?;
     ensure!(page()? == "v1\ns3cret");
     run(&fleet, 1, "service scale shop_web=2")?;
