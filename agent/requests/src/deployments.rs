@@ -72,7 +72,11 @@ pub fn update(
         mounts_swarm_socket: request.mounts_swarm_socket && state.level() >= Level::HISTORY,
         hosts_for_failover: request.hosts_for_failover.filter(|_| state.level() >= Level::HISTORY),
         before_removal: None,
+        stored_values: request.stored_values.clone(),
     };
+    if state.level() < Level::PATHS {
+        record.stored_values.clear();
+    }
     shed_lists(&mut record);
     let revision = record.revision + 1;
     Ok((known != Some(&record)).then_some(DeploymentRecord { revision, ..record }))
@@ -88,8 +92,9 @@ pub(crate) fn node_resolver(state: &ClusterState) -> impl Fn(&String) -> Result<
 /// Drops the optional lists, the least important first, until the record fits. That takes about
 /// 2,000 replicas.
 fn shed_lists(record: &mut DeploymentRecord) {
-    let lists: [fn(&mut DeploymentRecord); 5] = [
+    let lists: [fn(&mut DeploymentRecord); 6] = [
         |record| record.disposable.clear(),
+        |record| record.stored_values.clear(),
         |record| record.containers.clear(),
         |record| record.job_versions.clear(),
         |record| record.data_ranks.clear(),
@@ -242,6 +247,7 @@ pub(crate) fn describe(state: &ClusterState, record: &DeploymentRecord) -> Deplo
         unfinished: record.is_unfinished,
         hosts_for_failover: record.hosts_for_failover,
         mounts_swarm_socket: record.mounts_swarm_socket,
+        stored_values: record.stored_values.clone(),
         lost_data: state.node_names(lost_data(state, record)).into_iter().collect(),
         replaced: record.replaced.iter().filter_map(name).collect(),
         failover: record.failover.as_ref().map(|failover| Failover {

@@ -78,12 +78,11 @@ pub(crate) fn read(service: &mut Service, contents: &mut Contents) -> Result<Bun
     let mut bundle = Bundle { restricted: restricted_targets(service), ..Bundle::default() };
     for (index, file) in service.files.iter().enumerate() {
         let path = PathBuf::from(index.to_string());
-        let first = bundle.entries.len();
         let mode = file.mode.unwrap_or(0o444);
         match &file.content {
-            Content::Path(source) => bundle.add_tree(file, source, path.clone(), contents)?,
+            Content::Path(source) => bundle.add_tree(file, source, path, contents)?,
             Content::Text(text) => bundle.entries.push(Entry {
-                path: path.clone(),
+                path,
                 target: file.target.clone(),
                 data: Data::File(text.clone()),
                 owner: file.owner.unwrap_or_default(),
@@ -92,13 +91,8 @@ pub(crate) fn read(service: &mut Service, contents: &mut Contents) -> Result<Bun
                 modified_seconds: UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
             }),
         }
-        let settings = serde_json::json!([file.owner, file.mode]).to_string();
-        let digest = digest_entries(&settings, &bundle.entries[first..], &path);
-        service.file_digests.insert(file.target.clone(), digest);
     }
-    let settings = service.files.iter().map(|file| (&file.target, file.owner, file.mode));
-    let settings = serde_json::json!(Vec::from_iter(settings)).to_string();
-    bundle.digest = digest_entries(&settings, &bundle.entries, Path::new(""));
+    bundle.update_digests(service);
     // As in Compose, the content of a profile is no reason to replace a container. A profile that
     // this host lacks is expected on the service's hosts.
     service.seccomp_profile.take_if(|profile| !profile.exists());
@@ -150,15 +144,39 @@ fn link_entries(name: &str) -> [Entry; 3] {
 }
 
 /// A digest of `settings` and the entries, whose paths count from `root`.
-fn digest_entries(settings: &str, entries: &[Entry], root: &Path) -> String {
+fn digest_entries<'a>(
+    settings: &'a str,
+    entries: impl Iterator<Item = &'a Entry>,
+    root: &Path,
+) -> String {
     let mut parts = vec![settings.as_bytes()];
-    parts.extend(entries.iter().flat_map(|entry| entry.digest_parts(root)));
+    parts.extend(entries.flat_map(|entry| entry.digest_parts(root)));
     digest(&parts)
 }
 
 impl Bundle {
     pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty() && self.socket_link.is_empty()
+    }
+
+    /// Gives the file at `target` another content. [`Self::update_digests`] must follow.
+    pub(crate) fn set_content(&mut self, target: &str, content: &Bytes) {
+        for entry in self.entries.iter_mut().filter(|entry| entry.target == target) {
+            entry.data = Data::File(content.clone());
+        }
+    }
+
+    /// Sets [`Self::digest`] and the [`Service::file_digests`].
+    pub(crate) fn update_digests(&mut self, service: &mut Service) {
+        let trees = self.entries.chunk_by(|a, b| a.path.iter().next() == b.path.iter().next());
+        for (file, tree) in service.files.iter().zip(trees) {
+            let settings = serde_json::json!([file.owner, file.mode]).to_string();
+            let digest = digest_entries(&settings, tree.iter(), &tree[0].path);
+            service.file_digests.insert(file.target.clone(), digest);
+        }
+        let settings = service.files.iter().map(|file| (&file.target, file.owner, file.mode));
+        let settings = serde_json::json!(Vec::from_iter(settings)).to_string();
+        self.digest = digest_entries(&settings, self.mounted(), Path::new(""));
     }
 
     pub(crate) fn add_socket_link(&mut self, name: &str) {

@@ -142,6 +142,9 @@ impl Host {
         if awaits_lease {
             claim.release_timeout += lock::LEASE;
         }
+        if project == api::types::Project::STORE {
+            claim.release_timeout += lock::STORE_TIMEOUT;
+        }
         let lease = Lease::take(claim, self.is_manager).await.map_err(|refusal| match refusal {
             Refusal::Failed(error) => cannot(error),
             Refusal::Taken(holder) => Failure::new(format!(

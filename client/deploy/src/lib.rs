@@ -57,7 +57,7 @@ pub use run::recording::record_run;
 pub use run::removal::remove_services;
 pub use run::restart::{RestartOptions, restart};
 pub use run::retire::clear_node;
-pub use run::secrets::SecretStore;
+pub use run::secrets::{CreateOptions, SecretStore};
 pub use run::status::report::{ContainerRole, ContainerState, ContainerStatus, ServiceStatus};
 pub use run::status::usage::{ContainerUsage, usage};
 pub use run::status::{released_services, service_names, status, status_of};

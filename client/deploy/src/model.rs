@@ -10,6 +10,7 @@ mod project;
 mod resources;
 mod service_name;
 pub(crate) mod socket;
+mod stored_value;
 mod swarm;
 mod world;
 
@@ -27,6 +28,7 @@ pub(crate) use self::plan::*;
 pub(crate) use self::project::*;
 pub(crate) use self::resources::*;
 pub(crate) use self::service_name::*;
+pub(crate) use self::stored_value::*;
 pub(crate) use self::swarm::*;
 pub(crate) use self::world::*;
 pub(crate) use inspection::Snapshot;

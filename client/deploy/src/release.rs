@@ -16,5 +16,5 @@ pub(crate) use self::changes::describe_changes;
 pub(crate) use self::eviction::retained_with;
 pub(crate) use self::format::{MAX_BYTES, Manifest, Release, SavedService};
 pub(crate) use self::partial::{complete, without_services};
-pub(crate) use self::replay::deviations;
 pub use self::replay::{Operation, Replay};
+pub(crate) use self::replay::{build, deviations};

@@ -125,6 +125,9 @@ pub struct Deployment {
     /// What to restore if its removed service is applied again.
     #[serde(skip)]
     pub before_removal: Option<ClearedFields>,
+    /// The stored secrets and configs that its containers mount, as `secret/NAME` or `config/NAME`.
+    #[serde(skip)]
+    pub stored_values: BTreeSet<String>,
 }
 
 /// The values that the removal of a service has cleared in its [`Deployment`].
@@ -251,7 +254,8 @@ extension!(Deployment, tagged: [
     18 => is_unfinished since Level::HISTORY,
     20 => hosts_for_failover since Level::HISTORY,
     22 => mounts_swarm_socket since Level::HISTORY,
-    24 => before_removal since Level::HISTORY
+    24 => before_removal since Level::HISTORY,
+    26 => stored_values since Level::PATHS
 ]);
 
 impl Body for Deployment {

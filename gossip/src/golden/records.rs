@@ -359,6 +359,9 @@ fn placement(samples: &mut Samples) {
         ClearedFields { replicas: 2, hosts_for_failover: Some(3), mounts_swarm_socket: true };
     let removed = Deployment { before_removal: Some(cleared), ..deployment.clone() };
     samples.body("deployment-removed", &removed);
+    let with_secret =
+        Deployment { stored_values: ["secret/key".into()].into(), ..deployment.clone() };
+    samples.body("deployment-with-stored-values", &with_secret);
     samples.body("deployment-unfinished", &Deployment { is_unfinished: true, ..with_ranks });
     samples.body("deployment-with-slots", &Deployment { slots: [(1, NODE)].into(), ..deployment });
     let (name, releases) = ("shop".into(), [(7, "ab".repeat(32))].into());

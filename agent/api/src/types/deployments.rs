@@ -69,6 +69,10 @@ pub struct Deployment {
     /// Whether the containers mount the Swarm socket. It is stored from protocol level 6.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub mounts_swarm_socket: bool,
+    /// The stored secrets and configs that the containers mount, as `secret/NAME` or `config/NAME`.
+    /// They are stored from protocol level 7.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub stored_values: BTreeSet<String>,
 }
 
 /// The stopped containers that agents start in place of a service's missing replicas.

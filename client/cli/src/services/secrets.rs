@@ -9,7 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use api::client::Client;
 use api::error::Failure;
 use clap::Subcommand;
-use deploy::{ObjectKind, Output, SecretStore, StoredObject};
+use deploy::{CreateOptions, ObjectKind, Output, SecretStore, StoredObject};
 use serde_json::{Value, json};
 
 use super::hosts::{SshArgs, printer, require_manager};
@@ -27,7 +27,7 @@ pub enum StoreCommand {
     Ls(ListArgs),
     /// Print the details as JSON; a secret's value is never printed
     Inspect(NamesArgs),
-    /// Remove values from the store; containers and saved releases keep their copies
+    /// Remove values that no service uses from the store
     #[command(alias = "remove")]
     Rm(NamesArgs),
 }
@@ -42,6 +42,9 @@ pub struct CreateArgs {
     /// Add a label (repeatable)
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label)]
     label: Vec<(String, String)>,
+    /// Replace the value and the labels if the name exists; each stack's next deployment uses it
+    #[arg(long)]
+    replace: bool,
     /// If no reachable manager has the store, give up all its secrets and configs
     #[arg(long)]
     discard_lost: bool,
@@ -94,12 +97,12 @@ pub(crate) async fn run(
 ) -> anyhow::Result<u8> {
     require_manager(client, &kind.to_string()).await?;
     match command {
-        StoreCommand::Create(CreateArgs { name, file, label, discard_lost, ssh }) => {
+        StoreCommand::Create(CreateArgs { name, file, label, replace, discard_lost, ssh }) => {
             let object =
                 StoredObject::new(kind, &name, label.into_iter().collect(), &read(kind, &file)?)?;
             let line = format!("{}\n", object.id);
-            with_store(client, ssh, io, async |store| store.create(object, discard_lost).await)
-                .await?;
+            let options = CreateOptions { replaces: replace, discards_lost: discard_lost };
+            with_store(client, ssh, io, async |store| store.create(object, options).await).await?;
             io.answer(&line)?;
         }
         StoreCommand::Ls(ListArgs { filter, format, quiet, json, ssh }) => {
@@ -131,8 +134,19 @@ pub(crate) async fn run(
             io.json(&found.collect::<Result<Value, _>>()?)?;
         }
         StoreCommand::Rm(NamesArgs { names, ssh }) => {
-            with_store(client, ssh, io, async |store| store.remove(kind, &names).await).await?;
-            io.answer(&(names.join("\n") + "\n"))?;
+            let results =
+                with_store(client, ssh, io, async |store| store.remove(kind, &names).await).await?;
+            let mut refusals = Vec::new();
+            for (name, result) in names.iter().zip(results) {
+                match result {
+                    Ok(()) => io.answer(&format!("{name}\n"))?,
+                    Err(refusal) => refusals.push(refusal),
+                }
+            }
+            if let Some(first) = refusals.first().cloned() {
+                let others = refusals[1..].iter().map(|other| &other.message);
+                return Err(others.fold(first, Failure::because_of).into());
+            }
         }
     }
     Ok(0)

@@ -35,6 +35,8 @@ pub(crate) const NOT_HELD: &str = "the lock is not held";
 
 /// How long a lock outlasts its last renewal.
 pub(super) const LEASE: Duration = Duration::from_secs(40);
+/// How long a command waits for the store of secrets. Its changes are short, and all stacks share it.
+pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a holder may take to exit after its command.
 const RELEASE_DELAY: Duration = Duration::from_secs(2);
 /// How long a new holder waits for the scripts of another command.

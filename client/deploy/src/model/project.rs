@@ -66,6 +66,8 @@ pub(crate) struct Service {
     /// What takes the place of Docker's socket, once that is decided for the sealed service.
     pub(crate) socket: Option<SocketMount>,
     pub(crate) files: Vec<File>,
+    /// The [`StoreKey`](super::StoreKey) of each file that comes from the cluster's store.
+    pub(crate) stored_values: BTreeSet<String>,
     /// The digest of each of the files by target, once they have been read.
     pub(crate) file_digests: BTreeMap<String, String>,
     /// The seccomp profile on this host, if `security_opt` names it by a relative path.

@@ -69,6 +69,7 @@ pub(crate) fn vacated(before: &Deployment, world: &World) -> Deployment {
         unfinished: false,
         ..before.clone()
     };
+    record.stored_values.clear();
     let nodes = std::mem::take(&mut record.nodes).into_keys();
     record.replaced.extend(nodes.filter(|node| !before.data.contains_key(node)));
     record.replaced.retain(|node| world.is_down(node));

@@ -260,6 +260,7 @@ fn record_after(
     Deployment {
         hosts_for_failover: u32::try_from(of.world.nodes.len() + 1).ok().filter(|_| lacks_hosts),
         mounts_swarm_socket: of.service.socket.as_ref().is_some_and(|socket| socket.is_swarm()),
+        stored_values: of.service.stored_values.clone(),
         project: project.name.clone(),
         service: ServiceName::new(of.key).into(),
         replicas: match of.service.kind {
@@ -306,5 +307,6 @@ fn record_during(
     during.failover = of.deployment.and_then(|before| before.failover.clone());
     during.hosts_for_failover = of.deployment.and_then(|before| before.hosts_for_failover);
     during.mounts_swarm_socket |= after.mounts_swarm_socket;
+    during.stored_values.extend(after.stored_values.iter().cloned());
     during
 }

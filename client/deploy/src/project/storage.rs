@@ -10,7 +10,7 @@ use compose::{Document, clean_path, is_system_path};
 use serde_json::{Value, json};
 
 use super::values::{items, list};
-use crate::model::{Bytes, Content, File, Image, Mount, Service, Source, paths_overlap};
+use crate::model::{Bytes, Content, File, Image, Mount, Service, Source, StoreKey, paths_overlap};
 use crate::view::{self, Config, FileReference, FileSource, Map, MountKind, Settings, Volume};
 
 /// The system directories below which applications keep data of their own.
@@ -81,6 +81,8 @@ impl<'a> Storage<'a> {
                     let place = format!("{}.{}", section.key, entry.source);
                     failure.within(format!("service {}: {place}", service.key))
                 })?;
+                let key = StoreKey::for_file(&file);
+                service.stored_values.extend(key.map(|key| key.as_str().to_owned()));
                 service.files.push(file);
             }
         }

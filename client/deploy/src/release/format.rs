@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use api::error::Failure;
 use api::types::ReleaseId;
@@ -20,8 +20,8 @@ use super::network_settings::NetworkSettings;
 use super::objects::StoredObject;
 use crate::files::saved::{Blobs, SavedFiles};
 use crate::images::SavedImage;
-use crate::model::digest;
-use crate::view::{self, Config};
+use crate::model::{StoreKey, digest};
+use crate::view::{self, Config, Settings};
 
 /// The limit of a release's file.
 pub(crate) const MAX_BYTES: u64 = 1 << 30;
@@ -148,6 +148,23 @@ impl Manifest {
             && self.document.without_paths() == other.document.without_paths()
             && self.versions().eq(other.versions())
             && self.file_modes().eq(other.file_modes())
+            && self.stored_values() == other.stored_values()
+    }
+
+    /// The values from the cluster's store, each with the keys of the services that mount it.
+    pub(crate) fn stored_values(&self) -> BTreeMap<StoreKey, BTreeSet<&str>> {
+        let mut users: BTreeMap<_, BTreeSet<&str>> = BTreeMap::new();
+        for service in self.services.keys() {
+            let Settings { secrets, configs, .. } = view::read(&self.config["services"][service]);
+            for (section, entries) in [("secrets", secrets), ("configs", configs)] {
+                let files =
+                    entries.iter().filter_map(|entry| self.document.file(section, entry.source));
+                for key in files.filter_map(|file| StoreKey::for_placeholder(Path::new(file))) {
+                    users.entry(key).or_default().insert(service);
+                }
+            }
+        }
+        users
     }
 
     pub(crate) fn versions(&self) -> impl Iterator<Item = &String> {

@@ -8,7 +8,7 @@ use api::error::{Failure, escape_untrusted};
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 
-use crate::model::random_hex;
+use crate::model::{Bytes, StoreKey, random_hex};
 
 const MAX_NAME_BYTES: usize = 64;
 
@@ -97,6 +97,16 @@ impl StoredObject {
             created_unix_seconds: UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
             base64: BASE64.encode(value),
         })
+    }
+
+    pub(crate) fn key(&self) -> StoreKey {
+        StoreKey::new(self.kind, &self.name)
+    }
+
+    /// The value that `key` has among `all`.
+    pub(crate) fn value(all: &[Self], key: &StoreKey) -> Option<Bytes> {
+        let found = all.iter().find(|object| object.key() == *key)?;
+        Some(BASE64.decode(found.base64.as_bytes()).ok()?.into())
     }
 
     /// Finds an object by its name or its whole ID. A prefix could be a mistyped name.

@@ -8,9 +8,11 @@ use api::types::{ProjectState, RunOperation};
 use serde_json::json;
 
 use super::format::{Manifest, Release};
+use super::objects::StoredObject;
 use crate::files::Bundle;
+use crate::files::saved::SavedFiles;
 use crate::images::SavedImage;
-use crate::model::{Container, Kind, MoveOptions, Project, Scope, Service, State, World};
+use crate::model::{Container, Kind, MoveOptions, Project, Scope, Service, State, StoreKey, World};
 use crate::project;
 
 /// What to do with a project's saved releases. Services are named in any letter case.
@@ -143,6 +145,40 @@ impl Replay {
             | Operation::MoveData(_) => {}
         }
         Ok(Self { release, operation, based_on, edited, reproduced })
+    }
+
+    /// Gives the services the current values of the stored secrets and configs, and the versions
+    /// that follow from them. A replaced password may have been revoked or leaked.
+    pub(crate) fn take_stored_values(
+        &mut self,
+        project: &str,
+        objects: &[StoredObject],
+    ) -> Result<(), Failure> {
+        let number = self.number();
+        let manifest = &self.release.manifest;
+        let built = build(manifest, &manifest.stack(project)?)?;
+        for (key, mut service) in built.services {
+            if service.stored_values.is_empty() || !self.reproduced.contains(&key) {
+                continue;
+            }
+            let mut bundle = self.files(&mut service)?;
+            for file in &service.files {
+                let Some(stored) = StoreKey::for_file(file) else { continue };
+                let value = StoredObject::value(objects, &stored).ok_or_else(|| {
+                    Failure::new(format!("{key} in release {number} needs the {stored}"))
+                        .because_of("it was removed from the store")
+                        .hint("create it again, or deploy files that do not use it")
+                })?;
+                bundle.set_content(&file.target, &value);
+            }
+            bundle.update_digests(&mut service);
+            let Release { manifest, blobs } = &mut self.release;
+            let saved = manifest.services.get_mut(&key).expect("it is reproduced");
+            project::seal(&mut service, &saved.image.image(), &bundle.digest);
+            saved.files = SavedFiles::new(&service, &bundle, blobs);
+            saved.version = service.version;
+        }
+        Ok(())
     }
 
     /// The number of the release.
@@ -324,11 +360,14 @@ pub(crate) fn deviations<'a>(
     })
 }
 
-fn reproduced(release: &Manifest, stack: &compose::Stack) -> Result<BTreeSet<String>, Failure> {
+/// The unsealed services of a release, whose document gives `stack`.
+pub(crate) fn build(release: &Manifest, stack: &compose::Stack) -> Result<Project, Failure> {
     let Manifest { config, directory, .. } = release;
-    let hashes = BTreeMap::new();
-    let built = project::build(stack, config, &hashes, directory, &release.variables())?;
-    let equal = built.services.into_iter().filter_map(|(key, mut service)| {
+    project::build(stack, config, &BTreeMap::new(), directory, &release.variables())
+}
+
+fn reproduced(release: &Manifest, stack: &compose::Stack) -> Result<BTreeSet<String>, Failure> {
+    let equal = build(release, stack)?.services.into_iter().filter_map(|(key, mut service)| {
         let saved = release.services.get(&key)?;
         project::seal(&mut service, &saved.image.image(), &saved.files.digest);
         (service.version == saved.version).then_some(key)

@@ -14,11 +14,15 @@ use super::*;
 use crate::files::saved::SavedFiles;
 use crate::files::{self, Contents};
 use crate::images::SavedImage;
-use crate::model::{Project, World, digest};
+use crate::model::{Content, Project, StoreKey, World, digest};
 use crate::project::{self, tests::resolve_in};
 
 /// The release of a run that deploys all of `file` except the services in `skipped`.
 fn release(directory: &str, file: Value, skipped: &[&str]) -> Release {
+    release_with(directory, file, skipped, &[])
+}
+
+fn release_with(directory: &str, file: Value, skipped: &[&str], store: &[StoredObject]) -> Release {
     let (stack, mut project, config) = resolve_in(directory, file);
     let (directory, document) = (directory.into(), stack.startup.document);
     let manifest = Manifest { number: 4, directory, document, config, ..Manifest::default() };
@@ -26,6 +30,11 @@ fn release(directory: &str, file: Value, skipped: &[&str]) -> Release {
     for (key, service) in
         project.services.iter_mut().filter(|(key, _)| !skipped.contains(&key.as_str()))
     {
+        for file in &mut service.files {
+            if let Some(key) = StoreKey::for_file(file) {
+                file.content = Content::Text(StoredObject::value(store, &key).expect("stored"));
+            }
+        }
         let bundle = files::read(service, &mut Contents::default()).expect("readable");
         let files = SavedFiles::new(service, &bundle, &mut release.blobs);
         let mut image = SavedImage::default();
@@ -112,6 +121,32 @@ async fn saved_files_give_the_same_archive_after_the_sources_are_gone() {
         .await
         .expect("an archive");
     assert!(original.len() > 2048 && restored == original);
+}
+
+#[test]
+fn a_rollback_takes_the_current_stored_value_or_fails() {
+    let key = StoreKey::new(ObjectKind::Secret, "key");
+    let stored = |value: &str| {
+        let object =
+            StoredObject::new(ObjectKind::Secret, "key", BTreeMap::new(), value.as_bytes());
+        vec![object.expect("valid")]
+    };
+    let deployed_with = |value: &str| {
+        let file = json!({
+            "services": {"db": {"image": "db", "secrets": [{"source": "key"}]}},
+            "secrets": {"key": {"file": key.placeholder()}},
+        });
+        release_with("/srv/shop", file, &[], &stored(value))
+    };
+    let old = deployed_with("leaked");
+    assert_eq!(old.manifest.stored_values(), [(key.clone(), ["db"].into())].into());
+    let (mut rollback, _) = replay(&old, Operation::Rollback(None)).expect("valid");
+    let removed = rollback.take_stored_values("shop", &[]).expect_err("it is removed");
+    assert!(removed.to_string().contains("needs the secret key"), "{removed}");
+
+    rollback.take_stored_values("shop", &stored("current")).expect("it is stored");
+    assert!(rollback.release.manifest.deploys_same_as(&deployed_with("current").manifest));
+    assert!(rollback.release.encode().expect("encodes").1.ends_with(b"\ncurrent"));
 }
 
 #[test]

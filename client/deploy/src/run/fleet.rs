@@ -229,13 +229,18 @@ impl Fleet {
 
     /// Reads the project's records.
     pub(super) async fn records(&self, cluster: &Cluster<'_>) -> Result<ProjectState, Failure> {
-        // The previous run may have been on another manager. A busy cluster may never converge.
+        self.await_records(cluster).await;
+        cluster.retry(|| cluster.agent.project(cluster.project)).await
+    }
+
+    /// Waits for the records of a previous run on another manager.
+    pub(super) async fn await_records(&self, cluster: &Cluster<'_>) {
+        // A busy cluster may never converge.
         let timeout_seconds = Some(10);
         let wait =
             WaitRequest { converged: true, reachable: true, in_sync: false, timeout_seconds };
         let waited = tokio::time::timeout(Duration::from_secs(20), cluster.agent.wait(&wait)).await;
         self.has_converged.set(matches!(waited, Ok(Ok(_))));
-        cluster.retry(|| cluster.agent.project(cluster.project)).await
     }
 
     /// Reads the project's containers and records. `directory` is the project directory.

@@ -14,6 +14,7 @@ use super::cluster::Cluster;
 use super::fleet::Fleet;
 use super::input::{Input, Sources};
 use super::later_files::restore_network_settings;
+use super::secrets;
 use super::status::service_names;
 use super::store::ReleaseStore;
 use crate::advice::Advice;
@@ -114,10 +115,19 @@ pub(crate) async fn load(
         id = rollback_target(project, number, &state.releases, &manifests)?;
         *wanted = Some(id.number);
     }
-    let replay = Replay::new(project, store.release(id).await?, operation, state.clone())?;
+    let mut replay = Replay::new(project, store.release(id).await?, operation, state.clone())?;
+    let stored = Vec::from_iter(replay.release.manifest.stored_values().into_keys());
+    if is_rollback && !stored.is_empty() {
+        let current = Box::pin(secrets::current(cluster, &fleet)).await?;
+        let objects = current.map(|(_, manifest)| manifest.objects).unwrap_or_default();
+        replay.take_stored_values(project, &objects)?;
+    }
     let manifest = &replay.release.manifest;
     if is_rollback {
         output.answer(&format!("{project}: return to release {}", id.number));
+        for key in stored {
+            output.answer(&format!("{project}: take {key} from the store"));
+        }
         // The settings of an unfinished deployment are unknown, so all restored ones are shown.
         let mut running = latest.cloned().unwrap_or_default();
         running.services.retain(|key, _| unfinished.iter().all(|pending| pending.service != *key));

@@ -19,11 +19,10 @@ use crate::host::Host;
 use crate::host::lease::with_leases;
 use crate::host::one_off::{OneOff, OneOffSpec};
 use crate::host::shell::failed;
-use crate::model::{Container, Plan, Project, Scope, Service, random_hex};
+use crate::model::{Container, Plan, Scope, Service, random_hex};
 use crate::output::Output;
 use crate::plan::one_off::{BusyMounts, OneOffPlan, plan};
-use crate::project;
-use crate::release::{Manifest, Operation, Replay};
+use crate::release::{Operation, Replay, build};
 use crate::render::{Site, compose_file};
 use crate::templates::swarm::{Task, instance};
 
@@ -94,7 +93,7 @@ async fn prepare(
     let manifest = &replay.release.manifest;
     let (mut world, state) = fleet.observe(cluster, &manifest.directory).await?;
     let input = Input::new(manifest.stack(cluster.project)?, Sources::default());
-    let project = build(&input, manifest)?;
+    let project = build(manifest, &input.stack)?;
     capacity::observe(&fleet.hosts, &project, &Scope::default(), &mut world).await?;
     let found =
         project.services.values().find(|service| service.key.eq_ignore_ascii_case(&target.service));
@@ -184,11 +183,6 @@ async fn load(
         None => Operation::Scale(BTreeMap::new()),
     };
     Replay::new(cluster.project, release, operation, state)
-}
-
-fn build(input: &Input, manifest: &Manifest) -> Result<Project, Failure> {
-    let Manifest { config, directory, .. } = manifest;
-    project::build(&input.stack, config, &BTreeMap::new(), directory, &manifest.variables())
 }
 
 /// The IDs of the nodes on which the service's live definition applies, or none for all. Fails if it

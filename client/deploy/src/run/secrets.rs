@@ -1,9 +1,10 @@
 //! The cluster's secrets and configs. Together, they are the only release of the reserved project
 //! [`Project::STORE`], so the managers have the file, and gossip has only its salted digest.
 
+mod usage;
+
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::rc::Rc;
 
 use api::client::Client;
@@ -11,8 +12,8 @@ use api::error::{Failure, escape_untrusted};
 use api::text::some_of;
 use api::types::{Project, ProjectState, ReleaseId};
 use codes::ErrorCode;
-use data_encoding::BASE64;
 
+use self::usage::Usage;
 use super::cluster::Cluster;
 use super::fleet::Fleet;
 use super::input::Input;
@@ -21,7 +22,7 @@ use crate::agent::Fenced;
 use crate::host::lease::with_leases;
 use crate::host::shell::failed;
 use crate::host::{SshOptions, System};
-use crate::model::random_hex;
+use crate::model::{StoreKey, random_hex};
 use crate::output::Output;
 use crate::release::objects::{ObjectKind, StoredObject};
 use crate::release::{Manifest, Release};
@@ -29,6 +30,17 @@ use crate::release::{Manifest, Release};
 /// The limit of the file, which each command reads as a whole.
 const MAX_BYTES: usize = 32 << 20;
 const MAX_ANCESTORS: usize = 1000;
+/// How many changes of other commands a read follows.
+const MAX_REREADS: usize = 20;
+
+/// The options of [`SecretStore::create`].
+#[derive(Clone, Copy, Debug)]
+pub struct CreateOptions {
+    /// Whether the object replaces one of the same name.
+    pub replaces: bool,
+    /// Whether a store that cannot be read starts empty.
+    pub discards_lost: bool,
+}
 
 /// The store of a cluster, as one manager reaches it.
 #[derive(Clone, Copy)]
@@ -55,10 +67,10 @@ impl SecretStore<'_> {
         let read = async {
             let fleet = connect(&cluster, self.ssh).await?;
             let store = ReleaseStore(&fleet);
-            let Some(id) = fleet.records(&cluster).await?.releases.pop() else {
+            let Some((id, Manifest { objects, ancestors, .. })) = current(&cluster, &fleet).await?
+            else {
                 return Ok(Vec::new());
             };
-            let Manifest { objects, ancestors, .. } = load(store, &id).await?;
             if repairs && !store.holders(&id).await.1.is_empty() && fleet.lock().await.is_ok() {
                 let state = fleet.records(&cluster).await?;
                 if state.releases.contains(&id) {
@@ -71,17 +83,18 @@ impl SecretStore<'_> {
         with_leases(self.output, Box::pin(read)).await
     }
 
-    /// Adds an object. With `discards_lost`, a store that cannot be read starts empty.
+    /// Adds an object.
     ///
     /// # Errors
     /// The name is taken, or the store cannot be read or written.
-    pub async fn create(self, new: StoredObject, discards_lost: bool) -> Result<(), Failure> {
-        self.change(discards_lost, |objects| {
-            let StoredObject { kind, name, .. } = &new;
-            if objects.iter().any(|other| other.kind == *kind && other.name == *name) {
-                return Err(Failure::new(format!("{kind} {name} exists already")).hint(format!(
-                    "choose another name, or first run `overlayd {kind} rm {name}`"
-                )));
+    pub async fn create(self, new: StoredObject, options: CreateOptions) -> Result<(), Failure> {
+        self.change(options.discards_lost, |objects| {
+            let key = new.key();
+            if options.replaces {
+                objects.retain(|other| other.key() != key);
+            } else if objects.iter().any(|other| other.key() == key) {
+                return Err(Failure::new(format!("{key} exists already"))
+                    .hint("choose another name, or add --replace"));
             }
             objects.push(new);
             Ok(())
@@ -99,19 +112,33 @@ impl SecretStore<'_> {
         .await
     }
 
-    /// Removes all of the named objects, or none.
+    /// Removes those of the named objects that no service uses, as Docker does. Returns the result
+    /// for each name.
     ///
     /// # Errors
-    /// One does not exist, or the store cannot be read or written.
-    pub async fn remove(self, kind: ObjectKind, names: &[String]) -> Result<(), Failure> {
+    /// One does not exist, or the store or a current release cannot be read. Nothing is removed then.
+    pub async fn remove(
+        self,
+        kind: ObjectKind,
+        names: &[String],
+    ) -> Result<Vec<Result<(), Failure>>, Failure> {
+        let usage = with_leases(self.output, Box::pin(Usage::read(self))).await?;
+        let mut results = Vec::new();
         self.change(false, |objects| {
-            let ids =
-                names.iter().map(|name| Ok(StoredObject::find(objects, kind, name)?.id.clone()));
-            let ids = ids.collect::<Result<Vec<_>, Failure>>()?;
-            objects.retain(|object| !ids.contains(&object.id));
+            let mut unused = Vec::new();
+            for name in names {
+                let key = StoredObject::find(objects, kind, name)?.key();
+                let result = usage.require_unused(&key);
+                if result.is_ok() {
+                    unused.push(key);
+                }
+                results.push(result);
+            }
+            objects.retain(|object| !unused.contains(&object.key()));
             Ok(())
         })
-        .await
+        .await?;
+        Ok(results)
     }
 
     /// Gives `input` the external secrets and configs that have no file, and names each one.
@@ -122,15 +149,10 @@ impl SecretStore<'_> {
         let objects = self.read(!is_dry_run).await?;
         let Input { stack, sources, .. } = input;
         stack.startup.supply_externals(|kind, name| {
-            let found = objects
-                .iter()
-                .find(|object| object.kind.to_string() == kind && object.name == name)?;
-            let path = PathBuf::from(format!("/nonexistent/overlayd/{kind}/{name}"));
-            sources
-                .stored
-                .insert(path.clone(), BASE64.decode(found.base64.as_bytes()).ok()?.into());
-            self.output.answer(&format!("{}: take {kind} {name} from the store", stack.project));
-            Some(path)
+            let key = StoreKey::new(kind, name);
+            sources.stored.insert(key.placeholder(), StoredObject::value(&objects, &key)?);
+            self.output.answer(&format!("{}: take {key} from the store", stack.project));
+            Some(key.placeholder())
         });
         Ok(())
     }
@@ -144,6 +166,30 @@ impl SecretStore<'_> {
         let cluster = Cluster::through(&agent, Rc::new(System), Project::STORE, self.output);
         with_leases(self.output, Box::pin(change(&cluster, self.ssh, discards_lost, edit))).await
     }
+}
+
+/// Reads the store through the fleet of any project. It takes no lock, so another command may
+/// replace the file meanwhile.
+pub(super) async fn current(
+    cluster: &Cluster<'_>,
+    fleet: &Fleet,
+) -> Result<Option<(ReleaseId, Manifest)>, Failure> {
+    fleet.await_records(cluster).await;
+    let current_id = async || {
+        let state = cluster.retry(|| cluster.agent.project(Project::STORE)).await;
+        state.map(|mut state| state.releases.pop())
+    };
+    let mut rereads = 0;
+    while let Some(id) = current_id().await? {
+        match load(ReleaseStore(fleet), &id).await {
+            Ok(manifest) => return Ok(Some((id, manifest))),
+            Err(_) if rereads < MAX_REREADS && current_id().await?.as_ref() != Some(&id) => {
+                rereads += 1
+            }
+            Err(failure) => return Err(failure),
+        }
+    }
+    Ok(None)
 }
 
 /// Writes the new file, then the record, and then deletes the old file.
@@ -240,7 +286,7 @@ async fn connect(cluster: &Cluster<'_>, ssh: &SshOptions) -> Result<Fleet, Failu
 }
 
 async fn load(store: ReleaseStore<'_>, id: &ReleaseId) -> Result<Manifest, Failure> {
-    store.manifest(id).await.map_err(|cause| {
+    store.manifest_of(Project::STORE, id).await.map_err(|cause| {
         let message = "no reachable manager has the current secrets and configs".into();
         Failure { message, ..cause }.hint(
             "bring back a manager that has them, or deploy with --secrets-dir; if they are lost, \

@@ -18,6 +18,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         full("releases_leave_the_home_directory_at_level_6", 1, older_releases)
             .needs_release(Release::Fifth),
         full("stored_secrets_reach_only_their_containers", 3, secrets),
+        full("a_secret_of_an_unsaved_project_is_in_use", 1, unsaved_project),
         full("a_former_manager_keeps_no_secrets", 4, former_managers),
         full("a_later_mount_is_outside_the_first_users_home", 1, later_mount),
         full("a_backup_from_a_laptop_restores_releases_and_secrets", 1, backup),
@@ -205,8 +206,17 @@ fn secrets(lab: &Lab) -> Result<()> {
     ensure!(same.contains("shop is up to date") && !same.contains("take secret"), "{same}");
     fleet.stack_deploy(STACK, &["--secrets-dir", "mistyped"])?.explains(1, &["mistyped/key"])?;
 
+    fleet.stack_deploy(STACK, &[])?.ok()?;
+
+    // Concurrent commands wait for the store, and `rm` takes only the unused values.
+    let spares = "for n in 1 2 3 4 5 6; do echo $n | overlayd secret create spare$n - & done; wait";
+    ensure!(shell(h1, spares)?.ok()?.lines().count() == 6);
+    shell(h1, "overlayd secret rm $(overlayd secret ls -q)")?
+        .explains(1, &["secret key is in use by shop_web"])?;
+    ensure!(run(&fleet, 1, "secret ls --format {{.Name}}")?.trim() == "key");
+
     // A manager that has missed a change never supplies the old value.
-    shell(h2, "overlayd secret rm --skip-host h1 key; printf new | overlayd secret create --skip-host h1 key -")?
+    shell(h2, "printf new | overlayd secret create --replace --skip-host h1 key -")?
         .explains(0, &["stay on h1"])?;
     fleet
         .stack_deploy(STACK, &["--skip-host", "h2"])?
@@ -216,18 +226,33 @@ fn secrets(lab: &Lab) -> Result<()> {
     ensure!(state_files(h1, "*/.store/*")?.lines().count() == 1);
     run(&fleet, 1, "secret inspect --skip-host h2 key")?;
 
+    let earlier = run(&fleet, 1, "stack rollback shop")?;
+    ensure!(mounted()? == "newsite", "{earlier}");
+
     let unrelated = h2.state_directory().join(".store/releases").join("0".repeat(64));
     std::fs::write(&unrelated, "from the other side of a partition")?;
-    shell(h1, "overlayd config rm key")?.explains(0, &["not in effect"])?;
+    shell(h1, "echo spare | overlayd config create spare -")?.explains(0, &["not in effect"])?;
     ensure!(unrelated.exists());
 
     for host in [h1, h2] {
         std::fs::remove_dir_all(host.state_directory().join(".store"))?;
     }
-    run(&fleet, 1, "stack rollback shop")?;
-    ensure!(mounted()?.starts_with("hunter2"));
+    shell(h1, "overlayd stack rollback shop")?.explains(1, &["no reachable manager has the"])?;
+    run(&fleet, 1, "service scale shop_web=2")?;
     shell(h1, "echo again | overlayd secret create key -")?.explains(1, &["--discard-lost"])?;
-    shell(h1, "echo again | overlayd secret create --discard-lost key -")?.ok().map(drop)
+    shell(h1, "echo again | overlayd secret create --discard-lost key -")?.ok()?;
+    shell(h1, "overlayd stack rollback shop")?.explains(1, &["needs the config key"]).map(drop)
+}
+
+fn unsaved_project(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let host = lab.host(1);
+    store_both(host)?;
+    fleet
+        .up("services: {web: {<<: *idle, secrets: [key]}}\nsecrets: {key: {external: true}}")?
+        .ok()?;
+    shell(host, "overlayd secret rm key")?.explains(1, &["in use by shop_web"])?;
+    shell(host, "overlayd config rm key; overlayd down; overlayd secret rm key")?.ok().map(drop)
 }
 
 fn former_managers(lab: &Lab) -> Result<()> {

@@ -1,0 +1,57 @@
+//! Which services mount the stored secrets and configs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::error::{Failure, escape_untrusted};
+use api::text::some_of;
+use api::types::Project;
+
+use super::{SecretStore, connect};
+use crate::model::{ServiceName, StoreKey};
+use crate::output::wrap;
+use crate::run::cluster::Cluster;
+use crate::run::store::ReleaseStore;
+
+/// The full names of the services that use each [`StoreKey`].
+#[derive(Default)]
+pub(super) struct Usage(BTreeMap<String, BTreeSet<String>>);
+
+impl Usage {
+    /// The records cover unsaved and unfinished deployments, from protocol level 7. The current
+    /// releases cover the other ones.
+    pub(super) async fn read(store: SecretStore<'_>) -> Result<Self, Failure> {
+        let SecretStore { client, ssh, output } = store;
+        let cluster = Cluster::new(client, Project::STORE, output);
+        let fleet = connect(&cluster, ssh).await?;
+        fleet.await_records(&cluster).await;
+        let mut usage = Self::default();
+        for record in client.deployments().await? {
+            for key in &record.stored_values {
+                usage.add(key, &record.project, &record.service);
+            }
+        }
+        for Project { name, releases, .. } in client.projects().await? {
+            let Some(id) = releases.last() else { continue };
+            let manifest = ReleaseStore(&fleet).manifest_of(&name, id).await.map_err(|cause| {
+                let message = format!("cannot check which secrets and configs {name} uses");
+                wrap(message, cause, "deploy that stack again, or remove it")
+            })?;
+            for (key, services) in manifest.stored_values() {
+                services.iter().for_each(|service| usage.add(key.as_str(), &name, service));
+            }
+        }
+        Ok(usage)
+    }
+
+    pub(super) fn require_unused(&self, key: &StoreKey) -> Result<(), Failure> {
+        let Some(users) = self.0.get(key.as_str()) else { return Ok(()) };
+        let users = some_of(&Vec::from_iter(users));
+        Err(Failure::new(format!("{key} is in use by {users}"))
+            .hint("deploy without it first; or change its value with `create --replace`"))
+    }
+
+    fn add(&mut self, key: &str, project: &str, service: &str) {
+        let name = format!("{project}_{}", &*ServiceName::new(service));
+        self.0.entry(key.to_owned()).or_default().insert(escape_untrusted(&name));
+    }
+}
