@@ -275,6 +275,9 @@ catalogue! {
         "A sandbox is in backoff, because changes to it keep failing or being undone",
         "Find the process in the container that changes interfaces or firewall rules, which needs `CAP_NET_ADMIN`. `overlayd \
          plan` shows the pending changes.";
+    SecretsMissing = "secrets_missing", Warning,
+        "This manager has no copy of the stored secrets and configs",
+        "Run `overlayd secret ls` on a manager that can log in to the others. It copies them to each manager that lacks them.";
     ServiceConflicted = "service_conflicted", Warning,
         "Another service holds a name, address or port that this service requests",
         "Run `overlayd service inspect ID`, change one of the two services, and deploy or apply its file again.";

@@ -36,6 +36,7 @@ mod replicas;
 mod resolver;
 mod restrictions;
 mod routing;
+mod secrets;
 mod services;
 pub(crate) mod settle;
 mod tunnels;
@@ -196,6 +197,7 @@ async fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
     problems.extend(maintenance::pending_joins(joined));
     records::rejected_problems(problems, &state);
     host::recovery_key_problem(problems, &agent.data_dir);
+    problems.extend(secrets::missing(joined, &state));
 }
 
 /// The state of the DNS server for the host's own programs.

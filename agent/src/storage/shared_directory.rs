@@ -50,11 +50,21 @@ pub(crate) fn prepare(directory: &Path, docker_socket: &Path) -> io::Result<()> 
     Ok(())
 }
 
+/// Whether `node` has the file of a release.
+pub(crate) fn has_release(directory: &Path, node: &str, project: &str, digest: &str) -> bool {
+    let project = directory.join("state/overlayd").join(node_directory(node)).join(project);
+    project.join("releases").join(digest).is_file()
+}
+
+/// A node has a suffix only while another one has its name.
+fn node_directory(node: &str) -> String {
+    node.split('~').next().unwrap_or_default().replace('/', "_")
+}
+
 /// Adds a project's files from a backup of `node`, with the paths and modes that a deployment uses.
 pub(crate) fn restore(directory: &Path, node: &str, project: &SavedProject) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-    // A node has a suffix only while another one has its name.
-    let node = node.split('~').next().unwrap_or_default().replace('/', "_");
+    let node = node_directory(node);
     let create = |kind: &str| {
         let mut path = directory.to_owned();
         for part in ["state", "overlayd", &node, &project.name, kind] {

@@ -29,6 +29,7 @@ mod limits;
 mod logins;
 pub(crate) mod logs;
 mod move_marks;
+pub(crate) mod new_managers;
 mod omissions;
 pub(crate) mod one_off;
 mod preflight;

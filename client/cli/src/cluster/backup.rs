@@ -1,10 +1,11 @@
-//! `overlayd backup`: saves a node's identity and records, and optionally the releases.
+//! `overlayd backup`: saves a node's identity and records, a manager's secrets, and optionally the
+//! releases.
 
 use std::path::PathBuf;
 
 use api::client::Client;
 use backup_file::Backup;
-use deploy::Output;
+use deploy::{BackupScope, Output};
 
 use crate::services::hosts::{SshArgs, printer, require_manager};
 use crate::terminal::output::Io;
@@ -12,11 +13,15 @@ use crate::terminal::output::Io;
 /// Arguments of `overlayd backup`.
 #[derive(Debug, clap::Args)]
 pub struct BackupArgs {
-    /// The file to write, with mode 0600: it holds the node's private keys
+    /// The file to write, with mode 0600: it holds the node's private keys, and on a manager the
+    /// stored secrets and configs
     file: PathBuf,
-    /// Include the stacks' saved releases, and the stored secrets and configs; needs a manager
+    /// Include the stacks' saved releases; needs a manager
     #[arg(long)]
     with_releases: bool,
+    /// Leave out the stored secrets and configs
+    #[arg(long, conflicts_with = "with_releases")]
+    no_secrets: bool,
     #[command(flatten)]
     ssh: SshArgs,
 }
@@ -26,10 +31,17 @@ pub(crate) async fn backup(
     args: BackupArgs,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    let backup = if args.with_releases {
+    let scope = if args.with_releases {
         require_manager(client, "backup --with-releases").await?;
+        Some(BackupScope::Releases)
+    } else {
+        let is_manager = client.status().await?.node.is_some_and(|node| node.is_manager());
+        Some(BackupScope::Secrets).filter(|_| is_manager && !args.no_secrets)
+    };
+    let backup = if let Some(scope) = scope {
         let ssh = args.ssh.into_options(client);
-        Box::pin(deploy::backup_with_releases(client, &ssh, Output(&printer(io, || ())))).await?
+        let print = printer(io, || ());
+        Box::pin(deploy::backup_with_files(client, scope, &ssh, Output(&print))).await?
     } else {
         Backup::from_answer(&client.backup().await?)?
     };

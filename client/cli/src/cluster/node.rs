@@ -1,5 +1,6 @@
 //! `overlayd node`: lists members, approves joins, changes roles and labels, and removes nodes.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use api::client::{Client, ClientError};
@@ -114,12 +115,16 @@ pub enum NodeCommand {
     /// first fails the health check and waits 15 s for load balancers.
     PreShutdown,
     /// Promote a worker to manager
+    ///
+    /// It gets the stored secrets and the saved releases over SSH. If that fails, the command warns.
     Promote {
         /// Node name or ID prefix [default: this node]
         node: Option<String>,
         /// Recovery key file from `overlayd init`, for when no manager is left
         #[arg(long, value_name = "FILE")]
         recovery_key: Option<PathBuf>,
+        #[command(flatten)]
+        ssh: SshArgs,
         #[command(flatten)]
         format: ShowFormat,
     },
@@ -196,7 +201,7 @@ pub(crate) async fn run(
             Ok(0)
         }
         NodeCommand::PreShutdown => super::shutdown::prepare(client, io).await,
-        NodeCommand::Promote { node, recovery_key, format } => {
+        NodeCommand::Promote { node, recovery_key, ssh, format } => {
             let recovery_key = recovery_key.as_deref().map(read_key).transpose()?;
             let node = match node {
                 Some(node) => node,
@@ -208,6 +213,7 @@ pub(crate) async fn run(
             };
             let request = PromoteRequest { recovery_key };
             let node = client.promote(&node, &request).await?;
+            supply_managers(client, [node.id.clone()].into(), ssh.into_options(client), io).await;
             format.print(&node, role, io)
         }
         NodeCommand::Demote { node, ssh, format } => {
@@ -307,6 +313,17 @@ async fn hand_over<T>(
 ) -> Result<T, ClientError> {
     let print = printer(io, || ());
     Box::pin(deploy::hand_over(client, node, &ssh, deploy::Output(&print), change)).await
+}
+
+/// Gives the managers with the IDs `new` the stored secrets and the saved releases.
+async fn supply_managers(
+    client: &Client,
+    new: BTreeSet<String>,
+    ssh: deploy::SshOptions,
+    io: &mut Io<'_>,
+) {
+    let print = printer(io, || ());
+    Box::pin(deploy::supply_managers(client, &new, &ssh, deploy::Output(&print))).await;
 }
 
 /// Reads the recovery key from a file.

@@ -114,8 +114,25 @@ pub(super) async fn add(client: &Client, mut args: AddArgs, io: &mut Io<'_>) -> 
         },
         ssh: SshOptions { config: args.ssh_config, manager, ..SshOptions::default() },
     };
-    Box::pin(deploy::add_nodes(client, &options, Output(&print))).await?;
+    let output = Output(&print);
+    if args.init || options.role != "manager" {
+        Box::pin(deploy::add_nodes(client, &options, output)).await?;
+        return Ok(0);
+    }
+    let known = manager_ids(client).await?;
+    let added = Box::pin(deploy::add_nodes(client, &options, output)).await;
+    // The hosts before one that fails have joined, and a rerun may find all of them joined.
+    let new = &manager_ids(client).await.unwrap_or_default() - &known;
+    if added.is_ok() || !new.is_empty() {
+        Box::pin(deploy::supply_managers(client, &new, &options.ssh, output)).await;
+    }
+    added?;
     Ok(0)
+}
+
+async fn manager_ids(client: &Client) -> anyhow::Result<BTreeSet<String>> {
+    let managers = client.nodes().await?.into_iter().filter(Node::is_manager);
+    Ok(managers.map(|node| node.id).collect())
 }
 
 pub(super) async fn upgrade(

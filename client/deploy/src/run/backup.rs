@@ -1,4 +1,4 @@
-//! `overlayd backup --with-releases`: adds the managers' files to the backup of a node.
+//! `overlayd backup`: adds the managers' files to the backup of a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,37 +9,60 @@ use backup_file::{Backup, MAX_LEN, SavedProject, TOO_LARGE_HINT};
 
 use super::cluster::Cluster;
 use super::fleet::Fleet;
-use super::hand_over::with_releases;
+use super::hand_over::{describe_files, with_releases};
 use super::store::ReleaseStore;
 use crate::host::lease::with_leases;
 use crate::host::{Host, SshOptions, job_keys};
 use crate::output::{Output, all, wrap};
 
-/// Returns a backup with a verified copy of each release that its records name.
+/// Which of the managers' files a backup has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackupScope {
+    /// The stored secrets and configs.
+    Secrets,
+    /// Those, and the saved releases.
+    Releases,
+}
+
+/// Returns a backup with a verified copy of each file in `scope` that its records name.
 ///
 /// # Errors
 /// A current release cannot be read or has just changed, or the files are too large.
-pub async fn backup_with_releases(
+pub async fn backup_with_files(
     client: &Client,
+    scope: BackupScope,
     ssh: &SshOptions,
     output: Output<'_>,
 ) -> Result<Backup, Failure> {
     let cluster = Cluster::new(client, Project::STORE, output);
+    let selected = async || {
+        let mut projects = with_releases(client).await?;
+        projects.retain(|project| scope == BackupScope::Releases || project.name == Project::STORE);
+        Ok::<_, Failure>(projects)
+    };
     let command = async {
-        let fleet = Fleet::connect_managers(&cluster, ssh).await?;
-        fleet.require(|_| false, output)?;
-        let projects = with_releases(client).await?;
+        let projects = selected().await?;
         let mut backup = Backup::from_answer(&client.backup().await?)?;
-        if with_releases(client).await? != projects {
-            return Err(Failure::new("another command has just changed the releases")
+        if selected().await? != projects {
+            return Err(Failure::new("another command has just changed the secrets or releases")
                 .hint("run this one again"));
+        }
+        if projects.is_empty() {
+            return Ok(backup);
+        }
+        let fleet = Fleet::connect_managers(&cluster, ssh).await?;
+        // Any one copy of the store is enough, but only all managers together have all job keys.
+        if scope == BackupScope::Releases {
+            fleet.require(|_| false, output)?;
         }
         for project in &projects {
             let saved = read(&fleet.for_project(&project.name), project, output).await;
-            let message = format!("cannot back up {}", project.name);
-            backup
-                .projects
-                .push(saved.map_err(|cause| wrap(message, cause, "omit --with-releases"))?);
+            let hint = match &*project.name {
+                Project::STORE => "bring back a manager that has them, or pass --no-secrets",
+                _ => "deploy the stack again, or omit --with-releases",
+            };
+            let message = format!("cannot back up {}", describe_files(&project.name));
+            backup.projects.push(saved.map_err(|cause| wrap(message, cause, "").hint(hint))?);
             let files = backup.projects.iter().flat_map(|project| project.releases.values());
             if files.map(Vec::len).sum::<usize>() > MAX_LEN {
                 let message =

@@ -141,9 +141,9 @@ async fn read_intact(host: &Host, id: &ReleaseId) -> Result<Vec<u8>, Failure> {
     intact.map_err(host.cannot(&format!("read release {}", id.number)))
 }
 
-/// A manager has no keys if it was promoted after the last deployment.
-async fn copy_job_keys(leaving: &Host, managers: &[&Host]) -> Result<(), Failure> {
-    let keys = leaving.job_keys().await?;
+/// Gives the `managers` the keys of `source`.
+pub(super) async fn copy_job_keys(source: &Host, managers: &[&Host]) -> Result<(), Failure> {
+    let keys = source.job_keys().await?;
     for manager in managers.iter().filter(|_| !keys.is_empty()) {
         let own = manager.job_keys().await?;
         if !keys.is_subset(&own) {
@@ -153,11 +153,16 @@ async fn copy_job_keys(leaving: &Host, managers: &[&Host]) -> Result<(), Failure
     Ok(())
 }
 
-fn report(node: &str, project: &str, result: Result<(), Failure>, output: Output<'_>) {
-    let subject = match project {
+/// What the managers keep for a project.
+pub(super) fn describe_files(project: &str) -> String {
+    match project {
         Project::STORE => "the cluster's secrets and configs".to_owned(),
         _ => format!("the saved releases of {}, with their secrets", escape_untrusted(project)),
-    };
+    }
+}
+
+fn report(node: &str, project: &str, result: Result<(), Failure>, output: Output<'_>) {
+    let subject = describe_files(project);
     let Err(cause) = result else {
         return output.explain(&format!("{node}: deleted {subject}"));
     };

@@ -1,7 +1,9 @@
 //! State that belongs to the cluster: releases, secrets and configs.
 
 use anyhow::{Result, ensure};
-use integration::{Engine, Finished, Host, Lab, Laptop, Release, Scenario, eventually_empty};
+use integration::{
+    Engine, Finished, Host, Lab, Laptop, Release, Scenario, eventually, eventually_empty,
+};
 
 use super::releases::run;
 use super::{DEPLOY, HEADER};
@@ -261,8 +263,14 @@ fn former_managers(lab: &Lab) -> Result<()> {
     let releases = |host| anyhow::Ok(state_files(host, "*/releases/[!.]*")?.lines().count());
     store_both(h1)?;
     fleet.stack_deploy(STACK, &[])?.ok()?;
-    run(&fleet, 1, "node promote h3")?;
+    shell(h1, "overlayd node promote h3 --skip-host h3")?
+        .explains(0, &["cannot copy the cluster's secrets", "cannot copy the saved releases"])?;
     lab.converged()?;
+    eventually("status reports h3", RUN, || {
+        let status = shell(h1, "overlayd status")?;
+        ensure!(status.stdout.contains("the manager h3 has no copy"), "{status}");
+        Ok(())
+    })?;
 
     shell(h1, "overlayd node rm h2 --skip-host h3")?.fails(1)?;
     ensure!(releases(h2)? == 2, "a refused removal has deleted releases");
@@ -286,6 +294,8 @@ fn former_managers(lab: &Lab) -> Result<()> {
     ensure!(fleet.exec(3, "web", "busybox cat /key")? == "site");
 
     run(&fleet, 3, "node promote h4")?;
+    ensure!(releases(lab.host(4))? == releases(h3)?);
+    ensure!(!shell(lab.host(4), "overlayd status")?.stdout.contains("has no copy"));
     run(&fleet, 3, "stack rm shop")?;
     shell(h3, "overlayd node leave")?.explains(0, &["h3: deleted the cluster's secrets"])?;
     run(&fleet, 4, "secret inspect key").map(drop)
@@ -300,7 +310,8 @@ fn backup(lab: &Lab) -> Result<()> {
     let stack = STACK.replace("services:", job);
     fleet.stack_deploy(&stack, &[])?.ok()?;
     run(&fleet, 1, "service scale shop_web=2")?;
-    laptop.sh("overlayd backup plain; ! grep -q aHVudGVy plain")?.ok()?;
+    laptop.sh("overlayd backup default && grep -q aHVudGVy default")?.ok()?;
+    laptop.sh("overlayd backup --no-secrets plain && ! grep -q aHVudGVy plain")?.ok()?;
     let saved = laptop.sh("overlayd backup --with-releases full; stat -c %a full")?.ok()?;
     ensure!(
         saved.contains("2 releases, secrets and configs") && saved.ends_with("600\n"),
