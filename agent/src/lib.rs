@@ -37,7 +37,7 @@ mod rpc_server;
 
 pub use dataplane::neighbour_limits;
 pub use host::nss;
-pub use storage::shared_directory::path as shared_directory;
+pub use storage::shared_directory::{path as shared_directory, secret_directories};
 
 /// What `overlayd teardown` needs of the Docker Engine client.
 pub mod dockerd {

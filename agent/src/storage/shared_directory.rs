@@ -56,6 +56,34 @@ pub(crate) fn has_release(directory: &Path, node: &str, project: &str, digest: &
     project.join("releases").join(digest).is_file()
 }
 
+/// The directories with files that may hold secrets: releases, the containers' copies and settings,
+/// and the values from a Swarm.
+///
+/// # Errors
+/// A directory cannot be read.
+pub fn secret_directories(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for node in children(&directory.join("state/overlayd"))? {
+        for project in children(&node)? {
+            for path in ["releases", "files", "parked", "swarm"].map(|kind| project.join(kind)) {
+                if children(&path)?.iter().any(|file| !file.ends_with("swarm/tasks.json")) {
+                    found.push(path);
+                }
+            }
+        }
+    }
+    found.sort();
+    Ok(found)
+}
+
+/// The entries of `path`, if it is a directory.
+fn children(path: &Path) -> io::Result<Vec<PathBuf>> {
+    if !path.is_dir() {
+        return Ok(Vec::new());
+    }
+    fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect()
+}
+
 /// A node has a suffix only while another one has its name.
 fn node_directory(node: &str) -> String {
     node.split('~').next().unwrap_or_default().replace('/', "_")
@@ -126,6 +154,22 @@ fn empty_trash(directory: &Path) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn data_and_empty_directories_hold_no_secrets() -> io::Result<()> {
+        let shared = tempfile::Builder::new().prefix("ovt-").tempdir()?;
+        let project = shared.path().join("state/overlayd/h1/shop");
+        for directory in ["releases", "swarm", "data/project"] {
+            fs::create_dir_all(project.join(directory))?;
+        }
+        fs::write(project.join("swarm/tasks.json"), "")?;
+        assert_eq!(secret_directories(shared.path())?, [""; 0].map(PathBuf::from));
+        fs::write(project.join("swarm/secret-key"), "")?;
+        fs::create_dir_all(project.join("files/copy"))?;
+        let expected = ["files", "swarm"].map(|kind| project.join(kind));
+        assert_eq!(secret_directories(shared.path())?, expected);
+        Ok(())
+    }
 
     #[test]
     fn only_a_group_that_can_use_docker_gets_access_and_links_are_refused() -> io::Result<()> {

@@ -116,6 +116,8 @@ pub(crate) async fn uninstall(
     if args.purge {
         client::hand_over_before_purge(client, io).await;
     }
+    let teardown_args = TeardownArgs::of_installed_agent(args.purge);
+    teardown_args.check()?;
     if has_systemd() {
         for unit in [DRAIN_UNIT, AGENT_UNIT, KEEPER_UNIT] {
             // Ignore errors, because systemctl fails for a unit that does not exist. If a running
@@ -125,7 +127,7 @@ pub(crate) async fn uninstall(
         }
     }
     // Tear down before removing the files, so that the binary is still there if teardown fails.
-    teardown::teardown(TeardownArgs::of_installed_agent(args.purge), io).await?;
+    teardown::teardown(teardown_args, io).await?;
     layout.remove(args.purge)?;
     if has_systemd() {
         systemctl(&["daemon-reload"])?;

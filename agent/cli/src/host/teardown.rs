@@ -11,7 +11,8 @@ use std::time::Duration;
 use agent::dockerd;
 use anyhow::Context;
 use api::client::API_SOCKET;
-use api::error::{Chain, Failure};
+use api::error::{Chain, Failure, escape_untrusted};
+use api::text::some_of;
 use client::terminal::output::{Io, count};
 use config::{Config, Flags};
 use keeper::FileId;
@@ -35,7 +36,8 @@ pub struct TeardownArgs {
     /// The agent's run directory [default: /run/overlayd]
     #[arg(long, value_name = "DIR")]
     run_dir: Option<PathBuf>,
-    /// Also delete this node's identity and records; the host can then only join as a new node
+    /// Also delete this node's identity and records; the host can then only join as a new node. It
+    /// refuses while the host has secrets
     #[arg(long)]
     purge: bool,
 }
@@ -44,6 +46,36 @@ impl TeardownArgs {
     /// The arguments for tearing down the agent that the default configuration file describes.
     pub(crate) fn of_installed_agent(purge: bool) -> Self {
         Self { purge, ..Self::default() }
+    }
+
+    /// Loads the configuration. Refuses a purge while the host has secrets, because no command
+    /// could reach them once it has left the cluster.
+    pub(crate) fn check(&self) -> anyhow::Result<Config> {
+        let config = Config::load(Flags {
+            config: self.config.clone(),
+            data_dir: self.data_dir.clone(),
+            run_dir: self.run_dir.clone(),
+            ..Flags::default()
+        })?;
+        if !self.purge {
+            return Ok(config);
+        }
+        let shared = agent::shared_directory(&config.data_dir);
+        let found = agent::secret_directories(&shared)
+            .with_context(|| format!("cannot look for secrets in {}", shared.display()))?;
+        if found.is_empty() {
+            return Ok(config);
+        }
+        let paths = found.iter().map(|path| escape_untrusted(&path.to_string_lossy()));
+        Err(Failure::new("this host still has secrets, so nothing was removed")
+            .because_of(format!("they are in {}", some_of(&Vec::from_iter(paths))))
+            .hint(format!(
+                "with this agent running, run `overlayd node retire NODE` on another manager, which \
+                 moves them; or, if you need none of them, delete them with `find {}/state/overlayd \
+                 -mindepth 3 -maxdepth 3 ! -name data -exec rm -r {{}} +`",
+                shared.display()
+            ))
+            .into())
     }
 }
 
@@ -54,10 +86,7 @@ pub(crate) async fn teardown(args: TeardownArgs, io: &mut Io<'_>) -> anyhow::Res
             .hint("use sudo")
             .into());
     }
-    let config = args.config;
-    let data_dir = args.data_dir;
-    let run_dir = args.run_dir;
-    let config = Config::load(Flags { config, data_dir, run_dir, ..Flags::default() })?;
+    let config = args.check()?;
     let (removed, kept) = host(&config).await?;
     io.explain(&format!("Removed {}.\n", count(removed, "kernel object")))?;
     for kept in kept {
@@ -71,8 +100,7 @@ pub(crate) async fn teardown(args: TeardownArgs, io: &mut Io<'_>) -> anyhow::Res
         let shared = agent::shared_directory(&config.data_dir);
         if shared.exists() {
             io.explain(&format!(
-                "{} stays. It may have saved releases and secrets, and the files and data that \
-                 containers mount. Delete it once you need none of them.\n",
+                "{} stays. It may have the data of relative mounts. Delete it once you need none.\n",
                 shared.display()
             ))?;
         }

@@ -294,7 +294,7 @@ async fn retire_node(
 pub async fn hand_over_before_purge(client: &Client, io: &mut Io<'_>) {
     let nodes = client.nodes().await.unwrap_or_default();
     let manager = nodes.iter().find(|node| node.this && node.is_manager());
-    // The purge itself says what stays.
+    // The purge itself refuses if something stays.
     let _ = hand_over(client, manager, deploy::SshOptions::default(), async { Ok(()) }, io).await;
 }
 

@@ -147,6 +147,20 @@ impl Host {
         self.change(&write, data).await.map_err(cannot)
     }
 
+    /// Whether `--prepare` has saved a secret or a config here.
+    pub(crate) async fn has_swarm_values(&self) -> Result<bool, Failure> {
+        let list = HostOperation::ListDirectory { directory: self.swarm_file("") };
+        let names = self.shell.query(&list).await.map_err(self.cannot("list saved secrets"))?;
+        Ok(names.lines().any(|name| name != TASK_RECORD))
+    }
+
+    /// Deletes the secrets and configs that `--prepare` has saved.
+    pub(crate) async fn delete_swarm_values(&self) -> Result<(), Failure> {
+        let kept = vec![TASK_RECORD.to_owned()];
+        let clean = HostOperation::CleanDirectory { directory: self.swarm_file(""), kept };
+        self.change(&clean, &[]).await.map_err(self.cannot("delete the secrets of --prepare"))
+    }
+
     /// The contents of [`TASK_RECORD`], if it exists.
     pub(crate) async fn swarm_record<T: DeserializeOwned>(&self) -> Result<Option<T>, Failure> {
         let record = self.swarm_file(TASK_RECORD);

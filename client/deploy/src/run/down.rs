@@ -16,6 +16,7 @@ use super::fleet::Fleet;
 use super::images::release_others;
 use super::journal;
 use super::store::ReleaseStore;
+use super::swarm::preserve::discard_values;
 use crate::agent::Fenced;
 use crate::host::lease::with_leases;
 use crate::host::{Host, SshOptions, System};
@@ -83,6 +84,7 @@ pub(crate) async fn remove_project(
     let is_empty = waves.is_empty() && request.services.is_empty() && request.networks.is_empty();
     print_plan(&waves, &request, output);
     if !request.dry_run {
+        let had_release = !record.releases.is_empty();
         // The releases go first, so that no command deploys a project that is half removed.
         if let Some(current) = std::mem::take(&mut record.releases).last() {
             cluster.record_project(&record).await?;
@@ -112,6 +114,7 @@ pub(crate) async fn remove_project(
         }
         fleet.clean().await?;
         ReleaseStore(&fleet).retain(|_| false).await?;
+        Box::pin(discard_values(&fleet, had_release, output)).await?;
         if let Err(failure) = release_others(&fleet, &[]).await {
             output.explain(&format!("warning: {failure}; `overlayd image prune` removes them"));
         }

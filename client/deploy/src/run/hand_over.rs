@@ -99,6 +99,7 @@ async fn vacate(
     let leaving = fleet.host(&node.name)?;
     leaving.retain_releases(|_| false).await.map_err(leaving.cannot("delete them"))?;
     leaving.delete_job_keys().await?;
+    leaving.delete_swarm_values().await?;
     // The shared directory of an unconfirmed host is unknown.
     match fleet.unconfirmed.first().filter(|_| !leaving.shares_state()) {
         Some(reason) => Err(Failure::new(reason)),

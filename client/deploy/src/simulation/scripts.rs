@@ -197,6 +197,9 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         ListDirectory { directory } if holds_releases(directory) => {
             vec![read("ListReleases", |docker| Ok(lines(docker.releases.keys())))]
         }
+        ListDirectory { directory } if directory.ends_with("/swarm/") => {
+            vec![read("ListSwarmValues", |_| Ok(String::new()))]
+        }
         CleanDirectory { directory, kept } => vec![write("CleanFiles", |docker| {
             if holds_releases(directory) {
                 docker.releases.retain(|name, _| kept.contains(name));

@@ -85,6 +85,36 @@ async fn preserve(cluster: &Cluster<'_>, options: &UpOptions) -> Result<SwarmSta
     Ok(SwarmStack { services, tasks: record.tasks, jobs: swarm.jobs, file_digests })
 }
 
+/// Deletes the saved secrets and configs of a stack that is being removed. They stay if they may be
+/// the only copies: Swarm's tasks are gone, and the stack has never `had_release`.
+pub(in crate::run) async fn discard_values(
+    fleet: &Fleet,
+    had_release: bool,
+    output: Output<'_>,
+) -> Result<(), Failure> {
+    let found = all(fleet.hosts.iter().map(Host::has_swarm_values)).await?;
+    let holders = fleet.hosts.iter().zip(found).filter(|(_, has_values)| *has_values);
+    for (host, _) in holders {
+        let place = format!("{} on {}", host.swarm_file(""), host.name);
+        if !had_release && is_between_platforms(fleet).await? {
+            let failure = Failure::new(format!("the secrets and configs in {place} stay"))
+                .because_of("the move from Swarm is unfinished, so they may be the only copies");
+            output.warn(&failure.hint("deploy the stack, or delete them"));
+        } else {
+            host.delete_swarm_values().await?;
+            output.explain(&format!("deleted the secrets and configs in {place}"));
+        }
+    }
+    Ok(())
+}
+
+/// Whether a move is unfinished, and Swarm has none of its services' tasks.
+async fn is_between_platforms(fleet: &Fleet) -> Result<bool, Failure> {
+    let Some(record) = TaskRecord::read(fleet).await? else { return Ok(false) };
+    let existing = all(fleet.hosts.iter().map(Host::swarm_tasks)).await?.concat();
+    Ok(existing.iter().all(|task| record.tasks.iter().all(|own| own.service != task.service)))
+}
+
 fn belongs_to(project: &str, labels: &Labels) -> bool {
     labels.get(STACK_NAMESPACE).is_some_and(|stack| stack.eq_ignore_ascii_case(project))
 }

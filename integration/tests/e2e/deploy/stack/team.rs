@@ -296,7 +296,10 @@ fn former_managers(lab: &Lab) -> Result<()> {
     run(&fleet, 3, "node promote h4")?;
     ensure!(releases(lab.host(4))? == releases(h3)?);
     ensure!(!shell(lab.host(4), "overlayd status")?.stdout.contains("has no copy"));
+    let prepared = h3.state_directory().join("shop/swarm/secret-key");
+    shell(h3, &format!("install -D /dev/null {}", prepared.display()))?.ok()?;
     run(&fleet, 3, "stack rm shop")?;
+    ensure!(!prepared.exists());
     shell(h3, "overlayd node leave")?.explains(0, &["h3: deleted the cluster's secrets"])?;
     run(&fleet, 4, "secret inspect key").map(drop)
 }
@@ -330,6 +333,7 @@ fn backup(lab: &Lab) -> Result<()> {
         ),
     )?
     .ok()?;
+    host.overlayd(&["teardown", "--purge"])?.explains(1, &["still has secrets", "node retire"])?;
     host.start_agent(&[])?;
     run(&fleet, 1, "stack rollback shop")?;
     fleet.has("web", &[1])?;
