@@ -4,7 +4,7 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 triple=aarch64-apple-darwin
-rust_version=1.96.0
+rust_version=1.100
 root=$(realpath -m "${CARGO_TARGET_DIR:-target}")/macos
 toolchain=$root/rust-$rust_version
 

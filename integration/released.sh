@@ -5,6 +5,7 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+build=$target/released/build
 cache=${OVERLAYD_TEST_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/overlayd-tests}
 if [ $# -eq 0 ]; then set -- 4d9c86c2; fi
 
@@ -18,18 +19,18 @@ build() {
     mkdir -p "$source"
     # -m: cargo compares modification times, and some releases share a version number.
     git archive "$1" | tar -xm -C "$source"
-    # The release shares compiled dependencies with this checkout. That needs the same target directory, the same profiles, and the
-    # features that the tests use, which naming a test selects.
+    # This checkout's profiles are tuned for the tests.
     sed -i '/^\[profile\./,$d' "$source/Cargo.toml"
     sed -n '/^\[profile\./,$p' Cargo.toml >>"$source/Cargo.toml"
     (
         cd "$source"
-        export RUSTC_WORKSPACE_WRAPPER="" CARGO_INCREMENTAL=0 CARGO_TARGET_DIR=$target
+        # A newer compiler has lints that the release could not know.
+        export RUSTFLAGS=--cap-lints=allow RUSTC_WORKSPACE_WRAPPER="" CARGO_INCREMENTAL=0 CARGO_TARGET_DIR=$build
         export CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=false
-        cargo build --locked --workspace --bin overlayd --test lab
+        cargo build --locked --bin overlayd
     )
-    copy "$target/debug/overlayd" "$2"
-    rm -rf "$source" "$target/debug/overlayd"
+    copy "$build/debug/overlayd" "$2"
+    rm -rf "$source" "$build/debug/overlayd"
 }
 
 for commit in "$@"; do
@@ -45,3 +46,4 @@ for commit in "$@"; do
         if [ "${CI:-}" = true ]; then exit 1; fi
     fi
 done
+rm -rf "$build"

@@ -102,7 +102,7 @@ pub(crate) fn bridge_port_name(vni: u32, mac: MacAddr) -> String {
 #[cfg(feature = "kernel")]
 pub(crate) fn bridge_port_of(name: &str) -> Option<MacAddr> {
     let bytes = BASE64URL_NOPAD.decode(name.strip_prefix(BRIDGE_PORT)?.as_bytes()).ok()?;
-    Some(MacAddr(*bytes.get(3..)?.first_chunk()?)).filter(|_| bytes.len() == 9)
+    bytes.get(3..)?.try_into().ok().map(MacAddr)
 }
 
 /// Whether a host link was created for a container engine. Such a link is not in our link group,

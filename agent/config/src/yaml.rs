@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use serde_saphyr::granit_parser::{Event, Options, Parser, ScalarStyle, ScanError, Span, StrInput};
+use serde_saphyr::granit_parser::{Event, Options, Parser, ScalarStyle, ScanError, StrInput};
 
 use crate::{Firewall, LogFormat, Wireguard};
 
@@ -54,8 +54,11 @@ pub(crate) fn parse(text: &str) -> Result<Option<Rc<Node>>, Problem> {
     let mut document = None;
     loop {
         let node = match reader.next()? {
-            (Event::StreamEnd, _) => return Ok(document),
-            (Event::StreamStart | Event::DocumentStart(..) | Event::DocumentEnd, _) => continue,
+            (Event::StreamEnd { .. }, _) => return Ok(document),
+            (
+                Event::StreamStart { .. } | Event::DocumentStart { .. } | Event::DocumentEnd { .. },
+                _,
+            ) => continue,
             (event, at) => reader.node(event, at, 0)?,
         };
         let at = node.at;
@@ -90,7 +93,7 @@ struct Reader<'text> {
 
 impl<'text> Reader<'text> {
     fn next(&mut self) -> Result<(Event<'text>, Location), Problem> {
-        let next = self.parser.next_event().unwrap_or(Ok((Event::StreamEnd, Span::default())));
+        let next = self.parser.next_event().expect("reading stops at the stream's end or an error");
         let (event, span) = next.map_err(|error| syntax(self.text, &error))?;
         Ok((event, Location { line: span.start.line(), column: span.start.col() + 1 }))
     }
@@ -102,10 +105,10 @@ impl<'text> Reader<'text> {
             return Err(Problem(at, format!("the file has more than {limits}")));
         }
         let (value, anchor) = match event {
-            Event::Scalar(text, style, anchor, tag) => {
+            Event::Scalar { value: text, style, anchor_id: anchor, tag, .. } => {
                 let is_tagged =
                     |name| tag.as_ref().is_some_and(|t| t.is_yaml_core_schema_tag(name));
-                let is_plain = style == ScalarStyle::Plain && !is_tagged("str");
+                let is_plain = matches!(style, ScalarStyle::Plain { .. }) && !is_tagged("str");
                 let is_null = is_plain && matches!(&*text, "~" | "null" | "Null" | "NULL");
                 match is_null || is_tagged("null") || text.trim().is_empty() {
                     true => {
@@ -117,12 +120,12 @@ impl<'text> Reader<'text> {
                     false => (Value::Text(text.into_owned()), anchor),
                 }
             }
-            Event::SequenceStart(_, anchor, _) => (self.list(depth + 1)?, anchor),
-            Event::MappingStart(_, anchor, _) => (self.map(depth + 1)?, anchor),
-            Event::Alias(anchor) => {
+            Event::SequenceStart { anchor_id, .. } => (self.list(depth + 1)?, anchor_id),
+            Event::MappingStart { anchor_id, .. } => (self.map(depth + 1)?, anchor_id),
+            Event::Alias { anchor_id, .. } => {
                 let cycle =
                     || Problem(at, "an alias cannot refer to a value that contains it".into());
-                return self.anchors.get(&anchor).cloned().ok_or_else(cycle);
+                return self.anchors.get(&anchor_id).cloned().ok_or_else(cycle);
             }
             _ => (Value::Null, 0),
         };
@@ -137,7 +140,7 @@ impl<'text> Reader<'text> {
         let mut items = Vec::new();
         loop {
             match self.next()? {
-                (Event::SequenceEnd, _) => return Ok(Value::List(items)),
+                (Event::SequenceEnd { .. }, _) => return Ok(Value::List(items)),
                 (event, at) => items.push(self.node(event, at, depth)?),
             }
         }
@@ -149,7 +152,7 @@ impl<'text> Reader<'text> {
         let mut seen = BTreeMap::new();
         loop {
             let (key, at) = match self.next()? {
-                (Event::MappingEnd, _) => break,
+                (Event::MappingEnd { .. }, _) => break,
                 (event, at) => (self.node(event, at, depth)?, at),
             };
             let (event, value_at) = self.next()?;

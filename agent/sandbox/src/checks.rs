@@ -18,7 +18,6 @@
 use gossip::service::EndpointHealth;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::ffi::OsString;
 use std::fs;
 use std::io;
@@ -120,7 +119,7 @@ impl Checks {
     }
 
     /// Runs the checks that the agent requests, until dropped.
-    pub(super) async fn serve(&self, endpoint: &str) -> Infallible {
+    pub(super) async fn serve(&self, endpoint: &str) -> ! {
         let mut running = FuturesUnordered::new();
         loop {
             tokio::select! {
@@ -312,7 +311,7 @@ pub fn check(args: &CheckArgs) -> u8 {
     if error.kind() == io::ErrorKind::NotFound { super::NOT_FOUND } else { super::NOT_EXECUTABLE }
 }
 
-fn become_check(args: &CheckArgs) -> io::Result<Infallible> {
+fn become_check(args: &CheckArgs) -> io::Result<!> {
     super::privileges::join(args.beside)?;
     super::signals::release()?;
     // Set the parent-death signal last, because changing credentials clears it.

@@ -79,10 +79,7 @@ impl From<Report> for ExecError {
     }
 }
 
-fn become_command(
-    args: &ExecArgs,
-    pipes: &mut Pipes,
-) -> Result<std::convert::Infallible, ExecError> {
+fn become_command(args: &ExecArgs, pipes: &mut Pipes) -> Result<!, ExecError> {
     set_parent_process_death_signal(Some(Signal::KILL))
         .map_err(|errno| failed("cannot set the sandbox's parent-death signal", errno))?;
     if getppid().map(Pid::as_raw_pid) != args.parent {

@@ -165,8 +165,8 @@ async fn measure(
     let drops_fragments = mtu < LONGEST_FRAGMENTED
         && search.transport.send_from(socket).is_ok()
         && search.is_dropped(LONGEST_FRAGMENTED).await;
-    let narrow =
-        Some(PathMtu { mtu, drops_fragments }).filter(|_| mtu < underlay.mtu || drops_fragments);
+    let is_narrow = mtu < underlay.mtu || drops_fragments;
+    let narrow = is_narrow.then_some(PathMtu { mtu, drops_fragments });
     Some(Measurement { probed, narrow, flushed_cache })
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use api::compose::{CONFIG_HASH, PREFIX, SERVICE};
 use bollard::Docker;
+use bollard::query_parameters::InspectImageOptions;
 use tokio::time::timeout;
 
 type Labels = BTreeMap<String, String>;
@@ -33,7 +34,9 @@ impl ImageLabels {
             return false;
         }
         if !self.0.contains_key(image) {
-            let Ok(Ok(inspected)) = timeout(TIMEOUT, docker.inspect_image(image)).await else {
+            let Ok(Ok(inspected)) =
+                timeout(TIMEOUT, docker.inspect_image(image, None::<InspectImageOptions>)).await
+            else {
                 // The next sync asks again.
                 return labels.contains_key(VERSION);
             };

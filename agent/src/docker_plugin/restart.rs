@@ -55,7 +55,7 @@ pub(super) async fn revive(
     }
     for id in start_order(&containers) {
         match docker.start_container(id, None::<StartContainerOptions>).await {
-            Ok(()) => info!(
+            Ok(_) => info!(
                 container = id,
                 "started a container that Docker could not start while the agent was down"
             ),

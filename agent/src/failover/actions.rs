@@ -129,7 +129,8 @@ impl Executor {
 
     async fn stop(&self) -> anyhow::Result<()> {
         let docker = self.docker.clone().with_timeout(STOP_TIMEOUT);
-        Ok(docker.stop_container(&self.container.id, None).await?)
+        docker.stop_container(&self.container.id, None).await?;
+        Ok(())
     }
 
     /// The update follows the stop, because it fails while a container crashes in a loop.

@@ -90,8 +90,13 @@ impl<'text> Reader<'_, 'text> {
         let mut documents = Vec::new();
         loop {
             match self.next()? {
-                (Event::StreamEnd, _) => return Ok(documents),
-                (Event::StreamStart | Event::DocumentStart(..) | Event::DocumentEnd, _) => {}
+                (Event::StreamEnd { .. }, _) => return Ok(documents),
+                (
+                    Event::StreamStart { .. }
+                    | Event::DocumentStart { .. }
+                    | Event::DocumentEnd { .. },
+                    _,
+                ) => {}
                 (event, span) => {
                     let mut root = self.node(event, span)?;
                     if documents.len() == MAX_DOCUMENTS {
@@ -106,9 +111,12 @@ impl<'text> Reader<'_, 'text> {
 
     fn next(&mut self) -> Result<(Event<'text>, Span), Stop> {
         loop {
-            let next = self.parser.next_event().unwrap_or(Ok((Event::StreamEnd, Span::default())));
+            let next =
+                self.parser.next_event().expect("reading stops at the stream's end or an error");
             match next.map_err(Stop::Syntax)? {
-                (Event::Anchor(id, name), _) => _ = self.anchor_ids.insert(name, id),
+                (Event::Anchor { anchor_id, name, .. }, _) => {
+                    self.anchor_ids.insert(name, anchor_id);
+                }
                 next => return Ok(next),
             }
         }
@@ -119,14 +127,18 @@ impl<'text> Reader<'_, 'text> {
         let bytes = event.scalar().map_or(0, |(text, _)| text.len());
         self.charge(Extent { size: Size { values: 1, bytes }, depth: 0 }, &place)?;
         let (value, anchor, tag) = match event {
-            Event::Scalar(text, style, anchor, tag) => {
+            Event::Scalar { value: text, style, anchor_id, tag, .. } => {
                 let plain = may_be_typed(&text, style, tag.as_deref());
-                (Value::Scalar(Scalar { text: lenient::restored(text), plain }), anchor, tag)
+                (Value::Scalar(Scalar { text: lenient::restored(text), plain }), anchor_id, tag)
             }
-            Event::SequenceStart(_, anchor, tag) => (self.nested(Self::list)?, anchor, tag),
-            Event::MappingStart(_, anchor, tag) => (self.nested(Self::mapping)?, anchor, tag),
-            Event::Alias(anchor) => return self.alias(anchor, &place),
-            Event::UnresolvedAlias(name) => {
+            Event::SequenceStart { anchor_id, tag, .. } => {
+                (self.nested(Self::list)?, anchor_id, tag)
+            }
+            Event::MappingStart { anchor_id, tag, .. } => {
+                (self.nested(Self::mapping)?, anchor_id, tag)
+            }
+            Event::Alias { anchor_id, .. } => return self.alias(anchor_id, &place),
+            Event::UnresolvedAlias { name, .. } => {
                 if let Some(anchor) = self.anchor_ids.get(&name) {
                     return self.alias(*anchor, &place);
                 }
@@ -167,7 +179,7 @@ impl<'text> Reader<'_, 'text> {
         let mut items = Vec::new();
         loop {
             match self.next()? {
-                (Event::SequenceEnd, _) => return Ok(Value::List(items)),
+                (Event::SequenceEnd { .. }, _) => return Ok(Value::List(items)),
                 (event, span) => items.push(self.node(event, span)?),
             }
         }
@@ -179,7 +191,7 @@ impl<'text> Reader<'_, 'text> {
         let mut known = BTreeMap::new();
         loop {
             let key = match self.next()? {
-                (Event::MappingEnd, _) => break,
+                (Event::MappingEnd { .. }, _) => break,
                 (event, span) => self.node(event, span)?,
             };
             let (event, span) = self.next()?;
@@ -265,12 +277,13 @@ impl<'text> Reader<'_, 'text> {
 
 /// Whether a scalar may be a number, a boolean or null. A tag overrides the quoting.
 fn may_be_typed(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> bool {
-    let Some(tag) = tag else { return style == ScalarStyle::Plain };
+    let is_plain = matches!(style, ScalarStyle::Plain { .. });
+    let Some(tag) = tag else { return is_plain };
     let is_typed = ["int", "float", "bool", "null"].iter().any(|t| tag.is_yaml_core_schema_tag(t));
     let is_special = matches!(tag.original().as_str(), "!!merge" | "!!timestamp");
     // Both `!override null` and a bare `!override` must read as null, because they clear a list or
     // a mapping.
-    let is_null = style == ScalarStyle::Plain && matches!(text, "" | "~" | "null");
+    let is_null = is_plain && matches!(text, "" | "~" | "null");
     is_typed || is_special || is_null && !tag.is_yaml_core_schema()
 }
 

@@ -1,7 +1,6 @@
 //! The HTTP server. Each handler reads from the agent, and passes the result to a function in
 //! `pages`.
 
-use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -90,7 +89,7 @@ impl Dashboard {
     }
 
     /// Serves until the future is dropped, which also closes all connections.
-    pub async fn serve(self) -> Infallible {
+    pub async fn serve(self) -> ! {
         let at = |path: &str| format!("{}{path}", self.access.prefix);
         let mut router = Router::new().route(&at("why"), post(diagnose));
         for page in Page::ALL {

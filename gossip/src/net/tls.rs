@@ -30,6 +30,14 @@ pub(super) struct TlsConfig {
     pub(super) client: quinn::ClientConfig,
 }
 
+#[expect(
+    deprecated,
+    reason = "for lacking post-quantum key exchange; boringtun links ring already"
+)]
+fn crypto_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 impl TlsConfig {
     pub(super) fn new(key: &NodeKey) -> Self {
         Self::with_protocols(key, levels::protocols())
@@ -37,7 +45,7 @@ impl TlsConfig {
 
     /// Builds the configurations with these ALPN identifiers, the preferred one first.
     pub(super) fn with_protocols(key: &NodeKey, alpn: Vec<Vec<u8>>) -> Self {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(crypto_provider());
         let verifier = Arc::new(RawKeyVerifier { provider: provider.clone() });
         let certified = Arc::new(certified_key(key, &provider));
 
@@ -257,7 +265,7 @@ mod tests {
     #[test]
     fn a_key_survives_its_spki_and_other_bytes_are_no_key() {
         let key = NodeKey::from_seed([3; 32]);
-        let provider = rustls::crypto::ring::default_provider();
+        let provider = crypto_provider();
         let certified = certified_key(&key, &provider);
         assert_eq!(spki_key(&certified.cert[0]), Some(key.public()));
         assert_eq!(spki_key(&certified.cert[0][1..]), None);

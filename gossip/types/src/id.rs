@@ -100,31 +100,45 @@ macro_rules! id {
 
 id!(
     /// A node: the first 16 bytes of the SHA-256 of its public key.
-    NodeId, 16, "a node id"
+    NodeId,
+    16,
+    "a node id"
 );
 id!(
     /// A cluster: the SHA-256 of its genesis value.
-    ClusterId, 32, "a cluster id"
+    ClusterId,
+    32,
+    "a cluster id"
 );
 id!(
     /// A network: the first 16 bytes of the SHA-256 of its immutable record's value.
-    NetworkId, 16, "a network id"
+    NetworkId,
+    16,
+    "a network id"
 );
 id!(
     /// An endpoint: 8 random bytes, and 8 that bind them to its node; see [`EndpointId::bound_to`].
-    EndpointId, 16, "an endpoint id"
+    EndpointId,
+    16,
+    "an endpoint id"
 );
 id!(
     /// A service: 16 random bytes.
-    ServiceId, 16, "a service id"
+    ServiceId,
+    16,
+    "a service id"
 );
 id!(
     /// A policy: the first 16 bytes of the SHA-256 of its network, parties and ports.
-    PolicyId, 16, "a policy id"
+    PolicyId,
+    16,
+    "a policy id"
 );
 id!(
     /// A SHA-256.
-    Hash, 32, "a hash"
+    Hash,
+    32,
+    "a hash"
 );
 
 impl EndpointId {

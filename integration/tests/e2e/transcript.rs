@@ -88,11 +88,11 @@ pub(crate) fn check_output(block: &str, finished: &Finished) -> Result<()> {
 pub(crate) fn steps(page: &str) -> Result<Vec<Step>> {
     let mut steps: Vec<Step> = Vec::new();
     let parts: Vec<&str> = page.split("```").collect();
-    for part in parts.chunks_exact(2) {
-        let paragraph = part[0].trim_end().rsplit("\n\n").next().unwrap_or_default();
+    for [prose, code] in parts.as_chunks().0 {
+        let paragraph = prose.trim_end().rsplit("\n\n").next().unwrap_or_default();
         let paragraph = paragraph.replace('\n', " ");
         let host = if paragraph.contains("On host 2") { 2 } else { 1 };
-        let (language, block) = part[1].split_once('\n').context("an empty block")?;
+        let (language, block) = code.split_once('\n').context("an empty block")?;
         if let Some((_, rest)) = paragraph.split_once("Save this file as `") {
             let (name, _) = rest.split_once('`').context("no file name")?;
             let command = format!("cat >{name} <<'END'\n{block}END\n");

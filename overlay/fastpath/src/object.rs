@@ -117,7 +117,7 @@ impl Object {
         let features = Features::detect(probe(&mut ebpf) == Some(true));
         let written = take_map::<Array<MapData, u32>>(&mut ebpf, "kernel_features")?.set(
             0,
-            features.bits(),
+            &features.bits(),
             0,
         );
         written.map_err(|e| Error::new("cannot write the eBPF map of kernel features", &e))?;
@@ -147,7 +147,7 @@ impl Object {
     }
 
     pub(crate) fn set_network(&mut self, slot: u16, value: NetworkBytes) -> Result<(), Error> {
-        let written = self.networks.set(slot.into(), value, 0);
+        let written = self.networks.set(slot.into(), &value, 0);
         written.map_err(|e| Error::new("cannot write the eBPF map of networks", &e))
     }
 
@@ -171,7 +171,7 @@ impl Object {
     /// Returns `false` if the map is full.
     pub(crate) fn set_endpoint(&mut self, key: Key, value: EndpointBytes) -> Result<bool, Error> {
         self.serial = self.serial.wrapping_add(1);
-        match self.endpoints.insert(layout::key(key), layout::numbered(value, self.serial), 0) {
+        match self.endpoints.insert(&layout::key(key), &layout::numbered(value, self.serial), 0) {
             Ok(()) => Ok(true),
             Err(e) if errno(&e) == Some(libc::E2BIG) => Ok(false),
             Err(e) => Err(Error::new(format!("cannot add the fast path entry of {}", key.1), &e)),
@@ -194,7 +194,7 @@ impl Object {
 
     pub(crate) fn add_rule(&mut self, rule: RuleBytes) -> Result<(), Error> {
         self.rules
-            .insert(rule, 0, 0)
+            .insert(&rule, &0, 0)
             .map_err(|e| Error::new("cannot add a fast path allow rule", &e))
     }
 
@@ -223,7 +223,7 @@ impl Object {
 
     /// Sets the uptime until which provisional connections may open.
     pub(crate) fn set_lease(&mut self, expiry_ns: u64) -> Result<(), Error> {
-        let written = self.lease.set(0, expiry_ns, 0);
+        let written = self.lease.set(0, &expiry_ns, 0);
         written.map_err(|e| Error::new("cannot write the fast path's lease", &e))
     }
 
@@ -244,13 +244,13 @@ impl Object {
     /// Returns connections to the map of provisional ones, as far as it has room.
     pub(crate) fn restore_provisional(&mut self, connections: &[Connection]) {
         for connection in connections {
-            let _ = self.provisional.insert(connection.key, 0, 0);
+            let _ = self.provisional.insert(&connection.key, &0, 0);
         }
     }
 
     #[cfg(test)]
     pub(crate) fn add_flow(&mut self, key: FlowKeyBytes, flow: FlowBytes) {
-        self.flows.insert(key, flow, 0).expect("a writable map");
+        self.flows.insert(&key, &flow, 0).expect("a writable map");
     }
 
     /// Makes a connection a tracked flow. Returns `false` if it has closed or left the cache.
@@ -258,7 +258,7 @@ impl Object {
         const BPF_EXIST: u64 = 2;
         let Ok(flow) = self.flows.get(&connection.key, 0) else { return false };
         Connection::parse(connection.key, flow) == Some(*connection)
-            && self.flows.insert(connection.key, layout::tracked(flow), BPF_EXIST).is_ok()
+            && self.flows.insert(&connection.key, &layout::tracked(flow), BPF_EXIST).is_ok()
     }
 
     /// Removes the flow between two ends from the cache, if it is there.
@@ -301,7 +301,7 @@ impl Object {
         })?;
         let map = Map::from_map_data(MapData::from_id(map_id).ok()?).ok()?;
         for (key, bytes) in read_counters(&BackendBytes::try_from(map).ok()?) {
-            self.backend_bytes.insert(key, bytes, 0).ok()?;
+            self.backend_bytes.insert(&key, &bytes, 0).ok()?;
         }
         Some(())
     }

@@ -61,7 +61,7 @@ pub(crate) fn endpoint(
     let host = namespaces.entry(NetnsKey::Host).or_default();
     let inside = (NetnsKey::Sandbox(endpoint.sandbox.clone()), endpoint.ifname.clone());
     if network.sharing == Sharing::Bridged {
-        let peer = Some(inside).filter(|_| endpoint.engine.is_none());
+        let peer = endpoint.engine.is_none().then_some(inside);
         let port = bridge_port(network, endpoint.mac, peer);
         host.links.insert(bridge_port_name(network.vni, endpoint.mac), port);
     } else if endpoint.engine.is_some() {

@@ -1,7 +1,6 @@
 //! The demo's tour: a network, a service, a published port and a policy. Each part runs real
 //! commands and checks their output.
 
-use std::convert::Infallible;
 use std::fs;
 use std::path::Path;
 
@@ -37,7 +36,7 @@ pub(super) fn check_programs() -> anyhow::Result<()> {
 
 /// Builds the cluster, runs the tour, and then serves the dashboard. The caller holds the demo's
 /// lock and cleans up.
-pub(super) async fn show(count: u8, io: &mut Io<'_>) -> anyhow::Result<Infallible> {
+pub(super) async fn show(count: u8, io: &mut Io<'_>) -> anyhow::Result<!> {
     for (name, text) in FILES {
         let path = Path::new(DIRECTORY).join(name);
         fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
@@ -60,7 +59,7 @@ pub(super) async fn show(count: u8, io: &mut Io<'_>) -> anyhow::Result<Infallibl
     shell.0.answer(&format!("    {}\n", dashboard.url()))?;
     shell.heading("All checks passed. Try these in another terminal")?;
     io.answer(&suggestions())?;
-    Ok(dashboard.serve().await)
+    dashboard.serve().await
 }
 
 async fn network(shell: &mut Shell<'_, '_>, hosts: &[Host]) -> anyhow::Result<()> {

@@ -72,10 +72,8 @@ fn document(routes: &[Route], crates: &[&Crate]) -> Value {
         "info": {
             "title": "overlayd agent API",
             "version": "1",
-            "description": format!(
-                "The HTTP API of the overlayd agent, on the Unix socket `/run/overlayd/api.sock`. Access to the socket is \
-                 equivalent to root. See `docs/reference/api.md` for a guide.\n\nThis file is generated: `OVERLAYD_DOCS=write cargo test --workspace --test interface`."
-            ),
+            "description": "The HTTP API of the overlayd agent, on the Unix socket `/run/overlayd/api.sock`. Access to the socket is \
+                 equivalent to root. See `docs/reference/api.md` for a guide.\n\nThis file is generated: `OVERLAYD_DOCS=write cargo test --workspace --test interface`.",
         },
         "servers": [{"url": "http://localhost", "description": "Connect to the Unix socket. The host name is ignored."}],
         "paths": paths,

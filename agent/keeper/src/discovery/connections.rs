@@ -1,6 +1,5 @@
 //! Accepts one socket's connections, and bounds what they can hold.
 
-use std::convert::Infallible;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,7 +67,7 @@ async fn serve_connection(stream: UnixStream, session: Session) {
     let service = service_fn(move |request: Request<Incoming>| {
         let session = session.clone();
         let (head, _) = request.into_parts();
-        async move { Ok::<_, Infallible>(session.lock().await.respond(&head, Instant::now()).await) }
+        async move { Ok::<_, !>(session.lock().await.respond(&head, Instant::now()).await) }
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(TIMEOUT).max_buf_size(BUFFER_BYTES);

@@ -1,7 +1,6 @@
 //! The event stream. A subscriber is only a position in the catalog's history, so a slow reader
 //! queues nothing. Its stream ends if events expire before it has read them.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -36,7 +35,7 @@ impl Subscription {
     pub(super) fn into_body(self) -> Body {
         Body::from_stream(stream::unfold(self, |mut subscription| async move {
             let line = documents::encode(&documents::event(&subscription.next().await?));
-            Some((Ok::<_, Infallible>(line), subscription))
+            Some((Ok::<_, !>(line), subscription))
         }))
     }
 

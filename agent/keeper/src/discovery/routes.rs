@@ -1,7 +1,6 @@
 //! Answers the requests of one connection. Every request that is not listed here gets 403.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -194,7 +193,7 @@ impl Session {
                 if let Some(peer) = peer {
                     peer.turn().await;
                 }
-                Ok::<_, Infallible>(part)
+                Ok::<_, !>(part)
             }
         });
         ([(CONTENT_LENGTH, length)], ok(Body::from_stream(body))).into_response()

@@ -102,7 +102,7 @@ mod tests {
         let facts = node.facts.as_mut().expect("facts");
         facts.version = version.into();
         facts.level = Some(level).filter(|level| *level >= Level::EXTENSIONS);
-        node.tunnel = Some(facts.seal).filter(|_| level > Level::FIRST);
+        node.tunnel = (level > Level::FIRST).then_some(facts.seal);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use bollard::Docker;
-use bollard::query_parameters::ImportImageOptions;
+use bollard::query_parameters::{ExportImageOptions, ImportImageOptions, InspectImageOptions};
 use bytes::BytesMut;
 use futures_util::{TryStreamExt as _, stream};
 use tokio::fs::{self, DirBuilder, File, OpenOptions};
@@ -31,7 +31,12 @@ impl Archives {
 
     pub(super) async fn save(&self, docker: &Docker, image: &str) -> anyhow::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.0).await?;
-        let size = docker.inspect_image(image).await?.size.unwrap_or(0).unsigned_abs();
+        let size = docker
+            .inspect_image(image, None::<InspectImageOptions>)
+            .await?
+            .size
+            .unwrap_or(0)
+            .unsigned_abs();
         // Docker's classic image store first writes a copy of its own, often to the same disk.
         ensure!(space::has_room(&self.0, size.saturating_mul(2)), NO_ROOM);
         let partial = self.path(image).with_extension("partial");
@@ -46,7 +51,7 @@ impl Archives {
     /// Loads the image into Docker, unless it is there. It gets no name, because its old name may
     /// have moved to a newer image.
     pub(super) async fn provide(&self, docker: &Docker, image: &str) -> anyhow::Result<()> {
-        if docker.inspect_image(image).await.is_ok() {
+        if docker.inspect_image(image, None::<InspectImageOptions>).await.is_ok() {
             return Ok(());
         }
         let file = File::open(self.path(image)).await;
@@ -60,7 +65,10 @@ impl Archives {
         let patient = docker.clone().with_timeout(TIMEOUT);
         let loading = patient.import_image_stream(options, chunks, None).try_collect::<Vec<_>>();
         timeout(TIMEOUT, loading).await?.context("cannot load its image")?;
-        docker.inspect_image(image).await.context("its image is missing after it was loaded")?;
+        docker
+            .inspect_image(image, None::<InspectImageOptions>)
+            .await
+            .context("its image is missing after it was loaded")?;
         info!(image, "loaded a deleted image from its archive");
         Ok(())
     }
@@ -86,7 +94,7 @@ async fn export(docker: &Docker, image: &str, path: &Path) -> anyhow::Result<()>
     let file = options.write(true).create(true).truncate(true).mode(0o600).open(path).await?;
     let mut file = BufWriter::with_capacity(CHUNK_BYTES, file);
     let patient = docker.clone().with_timeout(TIMEOUT);
-    let mut chunks = pin!(patient.export_image(image));
+    let mut chunks = pin!(patient.export_image(image, None::<ExportImageOptions>));
     let mut last_byte = None;
     while let Some(chunk) = chunks.try_next().await? {
         ensure!(space::has_room(path, 0), NO_ROOM);

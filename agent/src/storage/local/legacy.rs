@@ -29,7 +29,8 @@ fn read(bytes: &[u8]) -> anyhow::Result<PersistentState> {
     let database =
         Database::builder().set_check_integrity_on_open(true).create_with_backend(copy)?;
     let tables = database.begin_read()?;
-    let format = tables.open_table(META)?.get("format")?;
+    let meta = tables.open_table(META)?;
+    let format = meta.get("format")?;
     anyhow::ensure!(format.is_some_and(|format| format.value() == [1]), "its format is not 1");
 
     let id = |bytes: &[u8]| bytes.try_into().map(EndpointId::from_bytes);

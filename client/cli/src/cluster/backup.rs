@@ -36,7 +36,7 @@ pub(crate) async fn backup(
         Some(BackupScope::Releases)
     } else {
         let is_manager = client.status().await?.node.is_some_and(|node| node.is_manager());
-        Some(BackupScope::Secrets).filter(|_| is_manager && !args.no_secrets)
+        (is_manager && !args.no_secrets).then_some(BackupScope::Secrets)
     };
     let backup = if let Some(scope) = scope {
         let ssh = args.ssh.into_options(client);

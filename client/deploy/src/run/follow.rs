@@ -2,7 +2,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
@@ -69,7 +68,7 @@ pub(super) async fn follow(
     query: &LogQuery,
     printer: &Printer<'_>,
     mut positions: BTreeMap<String, LogPosition>,
-) -> Infallible {
+) -> ! {
     let Fleet { nodes, hosts, connector, .. } = fleet;
     let mut hosts: BTreeMap<_, _> =
         hosts.into_iter().map(|host| (host.name.clone(), host)).collect();
@@ -91,7 +90,7 @@ pub(super) async fn follow(
         };
         // cancel-safe: the streams live outside of the loop, and listing changes nothing
         tokio::select! {
-            Some(never) = streams.next() => return never,
+            Some(never) = streams.next() => never,
             // The logs do not depend on the local agent, which may be restarting.
             listed = list => if let Ok(Ok(nodes)) = listed {
                 follower.nodes.replace(nodes);
@@ -106,7 +105,7 @@ impl Follower<'_> {
         name: String,
         mut connected: Option<Host>,
         mut position: LogPosition,
-    ) -> Infallible {
+    ) -> ! {
         let output = self.cluster.output;
         let is_missing = Cell::new(connected.is_none());
         loop {

@@ -5,7 +5,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::rc::Rc;
 
@@ -53,7 +52,7 @@ pub async fn forward(
     local_port: u16,
     port: u16,
     output: Output<'_>,
-) -> Result<Infallible, Failure> {
+) -> Result<!, Failure> {
     check_names(&target.ssh, &client.nodes().await?)?;
     let cluster = Cluster::new(client, &target.project, output);
     let connector = Connector::new(cluster.dialer.clone());
@@ -63,7 +62,7 @@ pub async fn forward(
 }
 
 impl<'a> Forwarder<'a> {
-    async fn serve(&self, local_port: u16) -> Result<Infallible, Failure> {
+    async fn serve(&self, local_port: u16) -> Result<!, Failure> {
         let output = self.cluster.output;
         let hint = format!("name another local port, or use 0:{} for a free one", self.port);
         let cannot = failed(format!("cannot listen on 127.0.0.1:{local_port}"), &hint);

@@ -3,7 +3,6 @@
 //! skips the IP stack, and would bypass those policies and rules.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io;
 use std::net::IpAddr;
 use std::path::Path;
@@ -240,9 +239,9 @@ impl NetlinkSerializable for XfrmMessage {
 }
 
 impl NetlinkDeserializable for XfrmMessage {
-    type Error = Infallible;
+    type Error = !;
 
-    fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> Result<Self, Infallible> {
+    fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> Result<Self, !> {
         Ok(Self { kind: header.message_type, payload: payload.to_vec() })
     }
 }
