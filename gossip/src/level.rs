@@ -30,7 +30,7 @@ impl Level {
     /// the hub and `prefer_same`.
     pub const HISTORY: Self = Self(6);
     /// Trusted ranges: traffic between two hosts is encrypted unless both addresses are trusted.
-    /// Also a second hub, and another subnet pool.
+    /// Also a second hub, another subnet pool, and the stored secrets that a deployment uses.
     pub const PATHS: Self = Self(7);
     /// The highest level that this build supports.
     pub const CURRENT: Self = Self::PATHS;

@@ -81,9 +81,15 @@ pub(crate) fn combine(failures: Vec<Failure>) -> Result<(), Failure> {
 }
 
 /// Makes `cause` the reason of a new message. Its own hint is preferred to `hint`.
-pub(crate) fn wrap(message: String, mut cause: Failure, hint: &str) -> Failure {
+pub(crate) fn wrap(message: String, cause: Failure, hint: &str) -> Failure {
+    let mut failure = caused(message, cause);
+    failure.hint.get_or_insert_with(|| hint.to_owned());
+    failure
+}
+
+/// A failure with `message`, whose first cause is the message of `cause`.
+pub(crate) fn caused(message: String, mut cause: Failure) -> Failure {
     let inner = std::mem::replace(&mut cause.message, message);
     cause.causes.insert(0, inner);
-    cause.hint.get_or_insert_with(|| hint.to_owned());
     cause
 }

@@ -113,11 +113,14 @@ pub(crate) async fn uninstall(
             .into());
     }
     pre_remove::warn(client, io).await?;
-    if args.purge {
-        client::hand_over_before_purge(client, io).await;
-    }
     let teardown_args = TeardownArgs::of_installed_agent(args.purge);
-    teardown_args.check()?;
+    if args.purge {
+        let config = teardown_args.load_config()?;
+        // The releases are handed over only if nothing else prevents the purge.
+        teardown::refuse_secrets(&config, |path| !path.ends_with("releases"))?;
+        client::hand_over_before_purge(client, io).await;
+        teardown::refuse_secrets(&config, |_| true)?;
+    }
     if has_systemd() {
         for unit in [DRAIN_UNIT, AGENT_UNIT, KEEPER_UNIT] {
             // Ignore errors, because systemctl fails for a unit that does not exist. If a running

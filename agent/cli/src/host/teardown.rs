@@ -48,35 +48,36 @@ impl TeardownArgs {
         Self { purge, ..Self::default() }
     }
 
-    /// Loads the configuration. Refuses a purge while the host has secrets, because no command
-    /// could reach them once it has left the cluster.
-    pub(crate) fn check(&self) -> anyhow::Result<Config> {
-        let config = Config::load(Flags {
+    pub(crate) fn load_config(&self) -> anyhow::Result<Config> {
+        Ok(Config::load(Flags {
             config: self.config.clone(),
             data_dir: self.data_dir.clone(),
             run_dir: self.run_dir.clone(),
             ..Flags::default()
-        })?;
-        if !self.purge {
-            return Ok(config);
-        }
-        let shared = agent::shared_directory(&config.data_dir);
-        let found = agent::secret_directories(&shared)
-            .with_context(|| format!("cannot look for secrets in {}", shared.display()))?;
-        if found.is_empty() {
-            return Ok(config);
-        }
-        let paths = found.iter().map(|path| escape_untrusted(&path.to_string_lossy()));
-        Err(Failure::new("this host still has secrets, so nothing was removed")
-            .because_of(format!("they are in {}", some_of(&Vec::from_iter(paths))))
-            .hint(format!(
-                "with this agent running, run `overlayd node retire NODE` on another manager, which \
-                 moves them; or, if you need none of them, delete them with `find {}/state/overlayd \
-                 -mindepth 3 -maxdepth 3 ! -name data -exec rm -r {{}} +`",
-                shared.display()
-            ))
-            .into())
+        })?)
     }
+}
+
+/// Fails if a directory that `is_checked` has secrets. No command could reach them after a purge.
+pub(crate) fn refuse_secrets(config: &Config, is_checked: fn(&Path) -> bool) -> anyhow::Result<()> {
+    let shared = agent::shared_directory(&config.data_dir);
+    let mut found = agent::secret_directories(&shared)
+        .with_context(|| format!("cannot look for secrets in {}", shared.display()))?;
+    found.retain(|path| is_checked(path));
+    if found.is_empty() {
+        return Ok(());
+    }
+    let paths = found.iter().map(|path| escape_untrusted(&path.to_string_lossy()));
+    Err(Failure::new("this host still has secrets, so nothing was removed")
+        .because_of(format!("they are in {}", some_of(&Vec::from_iter(paths))))
+        .hint(format!(
+            "with this agent running, run `overlayd node retire NODE` on another manager, which \
+             moves them; to keep them here, rename {shared} until the purge is done; if you need \
+             none of them, delete them with `find {shared}/state/overlayd -mindepth 3 -maxdepth 3 \
+             ! -name data -exec rm -r {{}} +`",
+            shared = shared.display()
+        ))
+        .into())
 }
 
 pub(crate) async fn teardown(args: TeardownArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
@@ -86,7 +87,10 @@ pub(crate) async fn teardown(args: TeardownArgs, io: &mut Io<'_>) -> anyhow::Res
             .hint("use sudo")
             .into());
     }
-    let config = args.check()?;
+    let config = args.load_config()?;
+    if args.purge {
+        refuse_secrets(&config, |_| true)?;
+    }
     let (removed, kept) = host(&config).await?;
     io.explain(&format!("Removed {}.\n", count(removed, "kernel object")))?;
     for kept in kept {

@@ -9,8 +9,11 @@ use crate::cluster::joined::Joined;
 use crate::storage::shared_directory;
 
 pub(super) fn missing(joined: &Joined, state: &ClusterState) -> Option<Problem> {
+    if !joined.is_manager() {
+        return None;
+    }
     let store = state.projects.values().find(|record| record.name == Project::STORE)?;
-    let (_, digest) = store.releases.last_key_value().filter(|_| joined.is_manager())?;
+    let (_, digest) = store.releases.last_key_value()?;
     let node = state.node_name(joined.id);
     let directory = &joined.host.shared_directory;
     if shared_directory::has_release(directory, &node, Project::STORE, digest) {

@@ -119,20 +119,25 @@ pub(super) async fn add(client: &Client, mut args: AddArgs, io: &mut Io<'_>) -> 
         Box::pin(deploy::add_nodes(client, &options, output)).await?;
         return Ok(0);
     }
-    let known = manager_ids(client).await?;
+    let known = manager_ids(client).await;
     let added = Box::pin(deploy::add_nodes(client, &options, output)).await;
     // The hosts before one that fails have joined, and a rerun may find all of them joined.
-    let new = &manager_ids(client).await.unwrap_or_default() - &known;
-    if added.is_ok() || !new.is_empty() {
+    let managers = manager_ids(client).await;
+    let mut new = &managers - &known;
+    if added.is_ok() && new.is_empty() {
+        new = managers;
+    }
+    if !new.is_empty() {
         Box::pin(deploy::supply_managers(client, &new, &options.ssh, output)).await;
     }
     added?;
     Ok(0)
 }
 
-async fn manager_ids(client: &Client) -> anyhow::Result<BTreeSet<String>> {
-    let managers = client.nodes().await?.into_iter().filter(Node::is_manager);
-    Ok(managers.map(|node| node.id).collect())
+/// `add_nodes` reports an agent that cannot list them.
+async fn manager_ids(client: &Client) -> BTreeSet<String> {
+    let nodes = client.nodes().await.unwrap_or_default();
+    nodes.into_iter().filter(Node::is_manager).map(|node| node.id).collect()
 }
 
 pub(super) async fn upgrade(

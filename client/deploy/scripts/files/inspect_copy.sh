@@ -10,6 +10,6 @@ command -v stat >/dev/null && command -v xargs >/dev/null && cd -- "$directory" 
 listing=$(LC_ALL=C xargs -0 stat -c '%f %u %g' -- 2>&1)
 case $listing in
     *'No such file'* | *'Not a directory'*) echo missing ;;
-    # Only root and the user who copied the files could correct them.
+    # Only root corrects the files that another user has copied.
     *) [ "$(id -u)" != 0 ] && [ "$(id -u)" != "$(stat -c %u .)" ] || printf '%s\n' "$listing" ;;
 esac

@@ -36,6 +36,10 @@ impl StoreKey {
         }
     }
 
+    pub(crate) fn is_secret(&self) -> bool {
+        self.0.starts_with("secret/")
+    }
+
     pub(crate) fn as_str(&self) -> &str {
         &self.0
     }

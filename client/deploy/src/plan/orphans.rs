@@ -63,7 +63,10 @@ pub(super) fn plan(
 
 /// The containers of each orphan.
 fn find(project: &Project, world: &World) -> BTreeMap<ServiceName, Vec<Container>> {
-    let deployed = world.deployments.iter().filter(|(_, deployment)| !deployment.nodes.is_empty());
+    // A service without replicas still keeps its stored secrets from being removed.
+    let deployed = world.deployments.iter().filter(|(_, deployment)| {
+        !deployment.nodes.is_empty() || !deployment.stored_values.is_empty()
+    });
     let recorded = deployed.map(|(name, _)| name).chain(world.backends.keys());
     let mut found: BTreeMap<_, _> = recorded.map(|name| (name.clone(), Vec::new())).collect();
     for container in world.all_containers() {

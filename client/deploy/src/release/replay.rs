@@ -147,9 +147,9 @@ impl Replay {
         Ok(Self { release, operation, based_on, edited, reproduced })
     }
 
-    /// Gives the services the current values of the stored secrets and configs, and the versions
-    /// that follow from them. A replaced password may have been revoked or leaked.
-    pub(crate) fn take_stored_values(
+    /// Gives the services the current values of the stored secrets, and the versions that follow
+    /// from them. A replaced password may have been revoked or leaked.
+    pub(crate) fn take_stored_secrets(
         &mut self,
         project: &str,
         objects: &[StoredObject],
@@ -163,7 +163,9 @@ impl Replay {
             }
             let mut bundle = self.files(&mut service)?;
             for file in &service.files {
-                let Some(stored) = StoreKey::for_file(file) else { continue };
+                let Some(stored) = StoreKey::for_file(file).filter(StoreKey::is_secret) else {
+                    continue;
+                };
                 let value = StoredObject::value(objects, &stored).ok_or_else(|| {
                     Failure::new(format!("{key} in release {number} needs the {stored}"))
                         .because_of("it was removed from the store")
@@ -304,11 +306,14 @@ impl Replay {
         let (Some(Container { node, .. }), number) = (other, manifest.number) else {
             return Ok(());
         };
-        let hint = format!(
+        let mut hint = format!(
             "run `{}` again, or `overlayd stack rollback {} --to {number}`",
             service.command(),
             service.project
         );
+        if service.data_mounts().any(|mount| mount.writable) {
+            hint += " if that release can still read the data";
+        }
         Err(Failure::new(format!("{key} on {node} runs another version than release {number}"))
             .because_of("a deployment did not finish or missed that host, or `rollout` has run")
             .hint(hint))

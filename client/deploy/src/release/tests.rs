@@ -141,10 +141,10 @@ fn a_rollback_takes_the_current_stored_value_or_fails() {
     let old = deployed_with("leaked");
     assert_eq!(old.manifest.stored_values(), [(key.clone(), ["db"].into())].into());
     let (mut rollback, _) = replay(&old, Operation::Rollback(None)).expect("valid");
-    let removed = rollback.take_stored_values("shop", &[]).expect_err("it is removed");
+    let removed = rollback.take_stored_secrets("shop", &[]).expect_err("it is removed");
     assert!(removed.to_string().contains("needs the secret key"), "{removed}");
 
-    rollback.take_stored_values("shop", &stored("current")).expect("it is stored");
+    rollback.take_stored_secrets("shop", &stored("current")).expect("it is stored");
     assert!(rollback.release.manifest.deploys_same_as(&deployed_with("current").manifest));
     assert!(rollback.release.encode().expect("encodes").1.ends_with(b"\ncurrent"));
 }

@@ -13,7 +13,7 @@ use super::hand_over::{describe_files, with_releases};
 use super::store::ReleaseStore;
 use crate::host::lease::with_leases;
 use crate::host::{Host, SshOptions, job_keys};
-use crate::output::{Output, all, wrap};
+use crate::output::{Output, all, caused};
 
 /// Which of the managers' files a backup has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub async fn backup_with_files(
                 _ => "deploy the stack again, or omit --with-releases",
             };
             let message = format!("cannot back up {}", describe_files(&project.name));
-            backup.projects.push(saved.map_err(|cause| wrap(message, cause, "").hint(hint))?);
+            backup.projects.push(saved.map_err(|cause| caused(message, cause).hint(hint))?);
             let files = backup.projects.iter().flat_map(|project| project.releases.values());
             if files.map(Vec::len).sum::<usize>() > MAX_LEN {
                 let message =

@@ -21,7 +21,7 @@ use super::fleet::Fleet;
 use super::rollback::restore;
 use super::update::{Ending, Update};
 use crate::model::{DataMove, ServiceName, State, add_ids};
-use crate::output::{all, combine, wrap};
+use crate::output::{all, caused, combine, wrap};
 use crate::plan::data_move::ADOPT_HINT;
 
 const RERUN: &str = "correct the cause, and run the command again";
@@ -178,7 +178,7 @@ impl<'a> Mover<'a> {
         }
         let concluded = all(updates.iter().map(|update| update.conclude(Ending::Pause))).await;
         let mut failure =
-            wrap(format!("the data is on {to} now, but its services are not ready"), cause, "");
+            caused(format!("the data is on {to} now, but its services are not ready"), cause);
         if let Err(left) = concluded.and(self.finish().await) {
             failure = failure.because_of(format!("while cleaning up: {left}"));
         }

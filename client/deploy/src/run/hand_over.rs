@@ -14,7 +14,7 @@ use super::store::ReleaseStore;
 use crate::host::lease::with_leases;
 use crate::host::operation::ReleasePart;
 use crate::host::{Host, SshOptions};
-use crate::output::{Output, wrap};
+use crate::output::{Output, caused};
 use crate::release::{MAX_BYTES, Release};
 
 /// Bounds the time by which logins and copies delay the removal of a node that must not be trusted.
@@ -167,7 +167,7 @@ fn report(node: &str, project: &str, result: Result<(), Failure>, output: Output
     let Err(cause) = result else {
         return output.explain(&format!("{node}: deleted {subject}"));
     };
-    output.warn(&wrap(format!("{node} keeps {subject}"), cause, "").hint(format!(
+    output.warn(&caused(format!("{node} keeps {subject}"), cause).hint(format!(
         "if it is still a member, run `overlayd node demote {node}` on a manager; otherwise, once \
          another manager has a copy, delete state/overlayd/{node}/{project}/releases on {node}, in \
          /var/lib/overlayd-shared and in the deploying users' ~/.local"

@@ -116,11 +116,12 @@ pub(crate) async fn load(
         *wanted = Some(id.number);
     }
     let mut replay = Replay::new(project, store.release(id).await?, operation, state.clone())?;
-    let stored = Vec::from_iter(replay.release.manifest.stored_values().into_keys());
+    let mut stored = Vec::from_iter(replay.release.manifest.stored_values().into_keys());
+    stored.retain(|key| key.is_secret());
     if is_rollback && !stored.is_empty() {
         let current = Box::pin(secrets::current(cluster, &fleet)).await?;
         let objects = current.map(|(_, manifest)| manifest.objects).unwrap_or_default();
-        replay.take_stored_values(project, &objects)?;
+        replay.take_stored_secrets(project, &objects)?;
     }
     let manifest = &replay.release.manifest;
     if is_rollback {

@@ -1,7 +1,7 @@
 //! Reads the files that a `stack rollback` undoes, and restores the network settings that they set.
 
 use api::error::Failure;
-use api::types::{ApplyRequest, ReleaseId, RunOutcome};
+use api::types::{ApplyRequest, ReleaseId, Run, RunOperation, RunOutcome};
 
 use super::cluster::Cluster;
 use super::store::ReleaseStore;
@@ -20,7 +20,9 @@ pub(super) async fn restore_network_settings(
 ) -> Result<(), Failure> {
     let state = &replay.based_on;
     let runs = state.history.iter().flat_map(|history| history.runs.iter().rev());
+    let is_restart = |run: &&Run| run.operation == RunOperation::Update && run.target.is_none();
     let unfinished = runs
+        .filter(|run| !is_restart(run))
         .take_while(|run| run.outcome != RunOutcome::Succeeded)
         .filter(|run| run.outcome != RunOutcome::RolledBack)
         .filter_map(|run| {

@@ -13,7 +13,7 @@ use super::hand_over::{copy_job_keys, describe_files, with_releases};
 use super::store::ReleaseStore;
 use crate::host::SshOptions;
 use crate::host::lease::with_leases;
-use crate::output::{Output, combine, wrap};
+use crate::output::{Output, caused, combine, wrap};
 
 /// Copies the files to the managers that lack them. The nodes with the IDs `new` are managers
 /// already, so a failure causes only a warning.
@@ -41,7 +41,7 @@ pub async fn supply_managers(
             match supply(&cluster, &fleet.for_project(name), new).await {
                 Ok(()) => output.explain(&format!("Copied {files}.")),
                 Err(cause) => {
-                    let failure = wrap(format!("cannot copy {files}"), cause, "");
+                    let failure = caused(format!("cannot copy {files}"), cause);
                     output.warn(&failure.hint(format!("correct the cause; then {retry}")));
                 }
             }

@@ -40,6 +40,10 @@ pub(super) enum KeepReason {
 }
 
 impl KeepReason {
+    fn keep(self, new: Option<Container>) -> Option<KeptContainer> {
+        new.map(|container| KeptContainer { container, reason: self })
+    }
+
     pub(super) fn text(self) -> &'static str {
         match self {
             Self::OldWasFailing => "it works, and its predecessor cannot serve",
@@ -102,20 +106,20 @@ impl<'r, 'a> Reversal<'r, 'a> {
                 *self = Self::new(self.rollback, self.task, self.state.clone());
             }
         }
-        let kept = |reason| move |container| KeptContainer { container, reason };
         let new = self.task.replica();
         let changes_program = new.is_some_and(|new| !has_same_program(old, &new.container));
         if self.undo.reopens_data && changes_program {
-            self.kept = self.once_healthy_new().await?.map(kept(KeepReason::HasOpenedData));
+            self.kept = KeepReason::HasOpenedData.keep(self.once_healthy_new().await?);
         } else if is_failing && !run.has_completed(old).await {
-            self.kept = self.proven_new().await?.map(kept(KeepReason::OldWasFailing));
+            self.kept = KeepReason::OldWasFailing.keep(self.proven_new().await?);
         }
         Ok(())
     }
 
     /// Returns the new container if it works, or has passed its health check earlier.
     async fn once_healthy_new(&self) -> Result<Option<Container>, Failure> {
-        let new = self.task.replica();
+        // A sidecar works only while its owners run.
+        let new = self.task.replica().filter(|_| self.rollback.service.shares.is_empty());
         match new.filter(|new| new.was_ready.get() && !new.container.check_time.is_zero()) {
             Some(new) => Ok(Some(new.container.clone())),
             None => self.proven_new().await,
@@ -196,6 +200,19 @@ impl<'r, 'a> Reversal<'r, 'a> {
         };
         self.rollback.run.drain(&new).await?;
         self.rollback.run.park(&new).await.map(|()| Some(new))
+    }
+
+    /// Removes the new container of a service that stays on its new version. Fails if that leaves
+    /// the step without a replica.
+    pub(super) async fn give_up(&self) -> Result<Survivor, Failure> {
+        self.discard_new().await?;
+        match self.undo.old {
+            OldAction::Restore(old) if !old.is_failing() => {
+                Err(Failure::new(format!("{} stays stopped on {}", old.name, old.node))
+                    .because_of("its successor failed, and other replicas keep the new version"))
+            }
+            _ => Ok(Survivor::Old),
+        }
     }
 
     /// Carries out the [`NewAction`].

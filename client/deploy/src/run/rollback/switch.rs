@@ -5,7 +5,7 @@ use api::error::Failure;
 
 use super::containers::restore;
 use super::service::{Outcome, ServiceRollback};
-use super::steps::{KeepReason, Reversal, Survivor, did_not_return};
+use super::steps::{KeepReason, Reversal, did_not_return};
 use crate::concurrent::join_all;
 use crate::model::Container;
 use crate::output::{all, combine};
@@ -116,7 +116,7 @@ async fn keep_all(
     let results = steps.iter().zip(working).map(|(step, new)| async move {
         match new {
             Some(new) => Ok(step.keep(new, reason).await),
-            None => step.discard_new().await.map(|()| Survivor::Old),
+            None => step.give_up().await,
         }
     });
     outcome.add(join_all(results).await);

@@ -133,7 +133,11 @@ impl<'a> UndoContext<'a> {
             self.plan.steps.iter().filter_map(|step| step.old.as_ref()).filter(has_same_data);
         let position = peers.position(|peer| peer.id == old.id)?;
         let parked = self.plan.garbage.iter().filter(has_same_data);
-        parked.filter(|earlier| earlier.condition() == Condition::Parked).nth(position)
+        let earlier =
+            parked.filter(|earlier| earlier.condition() == Condition::Parked).nth(position)?;
+        // The old container may have converted the data, however it does now.
+        let is_downgrade = self.writes_data_of(earlier) && !has_same_program(earlier, old);
+        (!is_downgrade).then_some(earlier)
     }
 }
 

@@ -8,7 +8,7 @@ use api::types::Project;
 
 use super::{SecretStore, connect};
 use crate::model::{ServiceName, StoreKey};
-use crate::output::wrap;
+use crate::output::caused;
 use crate::run::cluster::Cluster;
 use crate::run::store::ReleaseStore;
 
@@ -34,7 +34,7 @@ impl Usage {
             let Some(id) = releases.last() else { continue };
             let manifest = ReleaseStore(&fleet).manifest_of(&name, id).await.map_err(|cause| {
                 let message = format!("cannot check which secrets and configs {name} uses");
-                wrap(message, cause, "deploy that stack again, or remove it")
+                caused(message, cause).hint("deploy that stack again, or run `overlayd stack rm`")
             })?;
             for (key, services) in manifest.stored_values() {
                 services.iter().for_each(|service| usage.add(key.as_str(), &name, service));
