@@ -10,6 +10,7 @@ use crate::host::Host;
 use crate::lab::Lab;
 use crate::laptop;
 use crate::namespace::Namespace;
+use crate::release::target_directory;
 
 impl Lab {
     /// Saves diagnostics for a failed test, and returns their directory.
@@ -17,12 +18,7 @@ impl Lab {
     /// # Errors
     /// The files cannot be written.
     pub fn capture(&self, test: &str) -> Result<PathBuf> {
-        let target = std::env::current_exe()?
-            .ancestors()
-            .nth(3)
-            .context("the test is not in a target directory")?
-            .to_path_buf();
-        let place = target
+        let place = target_directory()?
             .join("lab-failures")
             .join(test.replace(|c: char| !c.is_ascii_alphanumeric(), "-"));
         if place.exists() {

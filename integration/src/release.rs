@@ -75,18 +75,14 @@ impl Release {
     }
 }
 
-/// The binary under test: `OVERLAYD_BIN`, else the one beside this test's directory.
+/// The binary under test: `OVERLAYD_BIN`, else the one of this test's profile.
 ///
 /// # Errors
 /// The binary is not found.
 pub fn binary() -> Result<PathBuf> {
     let path = match std::env::var_os("OVERLAYD_BIN") {
         Some(path) => PathBuf::from(path),
-        None => std::env::current_exe()?
-            .ancestors()
-            .nth(2)
-            .context("the test is not in a target directory")?
-            .join("overlayd"),
+        None => profile_directory()?.join("overlayd"),
     };
     ensure!(
         path.is_file(),
@@ -108,6 +104,11 @@ pub fn client_binary() -> Result<PathBuf> {
 
 /// Cargo's target directory, where the scripts put releases and downloaded programs.
 pub(crate) fn target_directory() -> Result<PathBuf> {
+    Ok(profile_directory()?.parent().context("the profile has no target directory")?.to_owned())
+}
+
+/// Cargo puts a test into `PROFILE/build/PACKAGE/HASH/out`.
+fn profile_directory() -> Result<PathBuf> {
     let test = std::env::current_exe()?;
-    Ok(test.ancestors().nth(3).context("the test is not in a target directory")?.to_owned())
+    Ok(test.ancestors().nth(5).context("the test is not in a target directory")?.to_owned())
 }
