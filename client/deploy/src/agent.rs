@@ -68,6 +68,7 @@ agent! {
     networks() -> Vec<Network>;
     update_network(name: str, request: NetworkUpdate) -> Done;
     policies() -> Vec<Policy>;
+    deployments() -> Vec<Deployment>;
     project(name: str) -> ProjectState;
     service(name: str) -> ServiceDetail;
     apply(request: ApplyRequest) -> ApplyAnswer;

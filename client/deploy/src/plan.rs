@@ -81,22 +81,23 @@ pub(crate) fn plan(project: &Project, world: &World, scope: &Scope) -> Result<Pl
             let mut planned = steps::plan(project, observed, replicas, &completed, standbys);
             migration::inherit_volumes(observed, &mut planned);
             if completed.is_empty() {
-                plan.warnings.extend(data_warnings::warnings(observed, replicas, &planned));
+                data_warnings::report(observed, replicas, &planned, &mut plan);
             } else {
                 plan.warnings
                     .extend(data_warnings::dropped_job_volumes(observed, replicas, &completed));
             }
-            plan.warnings.extend(migration::warnings(observed, &planned));
+            migration::report(observed, &planned, &mut plan);
+            placement::report_lost_volumes(observed, &planned, &mut plan);
             planned
         });
-        plan.waves.push(planned.collect());
+        let planned = planned.collect();
+        plan.waves.push(planned);
     }
     for of in services.iter().filter(|observed| observed.is_selected) {
         let mut nodes = assignments[of.key].iter().map(|replica| replica.node);
         if nodes.any(|node| !of.is_down(node) && !of.is_drained(node)) {
             plan.available.extend(of.service.record.clone());
         }
-        placement::report_lost_volumes(of, &mut plan);
         plan.notices.extend(data::sharing_notice(of, &assignments[of.key]));
     }
     plan.waves.retain(|wave| !wave.is_empty());

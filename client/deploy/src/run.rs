@@ -10,6 +10,7 @@ mod completions;
 mod context;
 mod copies;
 pub(crate) mod daemons;
+mod data_losses;
 mod data_move;
 pub(crate) mod definitions;
 pub(crate) mod down;

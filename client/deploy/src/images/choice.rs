@@ -143,13 +143,19 @@ impl<'a> Search<'a> {
         join_all(unmarked.map(|(host, _)| history::record(host, &image))).await;
     }
 
+    /// Whether the service is to run what its tag refers to now, even if a host has a copy.
+    fn wants_latest(&self) -> bool {
+        let accepts_copy =
+            matches!(self.service.pull_policy.as_deref(), Some("missing" | "if_not_present"));
+        self.follows_tag && !self.name().contains('@') && !accepts_copy
+    }
+
     async fn verdict(&self, survey: &Survey<'_>) -> Verdict {
         let name = self.name();
         let stored = match (&survey.stored, self.service.pull_policy.as_deref()) {
             _ if !uses_registry(self.service) => return Verdict::Keep,
             (None, _) | (_, Some("always")) => return Verdict::Follow,
-            (_, Some("missing" | "if_not_present")) => return Verdict::Keep,
-            _ if name.contains('@') || !self.follows_tag => return Verdict::Keep,
+            _ if !self.wants_latest() => return Verdict::Keep,
             _ if survey.digest.is_some() => return Verdict::Follow,
             (Some(stored), _) => stored,
         };
@@ -229,7 +235,13 @@ impl<'a> Search<'a> {
             Err(error) => return self.fall_back(survey, &error).await,
         };
         let stored = survey.stored.iter().map(|stored| (local, stored, survey.digest.as_deref()));
-        let latest = survey.deployed.first().map(|latest| (latest.host, &latest.stored, None));
+        // A prune leaves a running image without its name and its digest.
+        let latest = survey.deployed.first();
+        let origin = match latest {
+            Some(latest) => history::known_digest(local, name, &latest.stored).await?,
+            None => None,
+        };
+        let latest = latest.map(|latest| (latest.host, &latest.stored, origin.as_deref()));
         let on_managers = survey.on_managers.iter().map(|(host, copy)| (*host, copy, None));
         let mut compared = BTreeSet::new();
         for (host, copy, digest) in stored.chain(latest).chain(on_managers) {
@@ -255,35 +267,33 @@ impl<'a> Search<'a> {
         let local = &self.local().name;
         let name = self.name();
         let failed = format!("cannot pull {name} on {local}");
-        if !self.dry_run && self.service.pull_policy.as_deref() == Some("always") {
-            return Err(Failure::new(format!("{failed}, so nothing was changed")).because(error).hint(
-                "check the registry and `docker login`, or remove `pull_policy: always` to use an \
-                 image that a host has",
-            ));
-        }
-        let mut choice = None;
-        if let Some((host, copy, runs_on)) = survey.successor() {
-            // A worker's report cannot select an image that a pull would not have deployed.
-            let other = self.describe_other(host, copy).await?;
-            choice = (runs_on.is_manager || other.origin == Origin::Registry).then_some(other);
-        }
-        if choice.is_none() {
-            choice = self.keep(survey).await?;
+        let choice = self.keep(survey).await?;
+        let is_from_registry = choice.as_ref().is_some_and(|kept| kept.origin != Origin::Unknown);
+        let alternative = if self.service.pull_policy.as_deref() == Some("always") {
+            Some("remove `pull_policy: always`")
+        } else if is_from_registry && self.wants_latest() {
+            Some(self.service.advice().keep_image)
+        } else {
+            None
+        };
+        if let Some(alternative) = alternative.filter(|_| !self.dry_run) {
+            return Err(Failure::new(format!("{failed}, so nothing was changed"))
+                .because(error)
+                .hint(format!(
+                    "check the registry and `docker login`; to deploy a host's copy, which may be \
+                     outdated, {alternative}"
+                )));
         }
         (self.report)(&match (&choice, self.dry_run) {
             (_, true) => format!(
                 "notice: {name} was not checked in its registry, so the run may pull an image \
                  that this plan does not show: {error}"
             ),
-            (Some(Choice { label, image: Image { source, .. }, origin, .. }), _) => {
-                let remedy = match origin {
-                    Origin::Unknown => {
-                        format!("; if no registry has it, {}", self.service.advice().keep_image)
-                    }
-                    Origin::Registry | Origin::Pulled => String::new(),
-                };
-                format!("warning: {failed}, so {label} from {source} runs instead: {error}{remedy}")
-            }
+            (Some(Choice { label, image: Image { source, .. }, .. }), _) => format!(
+                "warning: {failed}, so {label} from {source} runs instead: {error}; if no registry \
+                 has it, {}",
+                self.service.advice().keep_image
+            ),
             (None, _) => format!("notice: {failed}: {error}"),
         });
         Ok(choice.map(|choice| Choice { may_be_outdated: true, ..choice }))
@@ -295,7 +305,7 @@ impl<'a> Search<'a> {
         let name = self.name();
         let Some(stored) = &survey.stored else { return self.find_elsewhere(survey).await };
         let choice = self.describe(local, stored, survey.digest.clone());
-        if let Some(latest) = survey.superseding(|_| true) {
+        if let Some(latest) = survey.superseding() {
             (self.report)(&format!(
                 "warning: {name} on {} is {}, which replaces {} on {} and may be older; if that is \
                  not intended, pull or build the image, and run this command again",

@@ -23,27 +23,12 @@ pub(super) struct Survey<'a> {
 }
 
 impl Survey<'_> {
-    /// Returns the latest deployment on the `included` hosts, if the local copy seems to predate it.
-    pub(super) fn superseding(&self, included: fn(&Host) -> bool) -> Option<&Deployed<'_>> {
+    /// Returns the latest deployment, if the local copy seems to predate it.
+    pub(super) fn superseding(&self) -> Option<&Deployed<'_>> {
         let stored = self.stored.as_ref()?;
         let reference = self.digest.as_deref().or(own_digest(self.name, stored));
-        let latest = self.deployed.iter().find(|image| included(image.host))?;
+        let latest = self.deployed.first()?;
         (!latest.is(stored, reference) && latest.supersedes(stored, self.tagged)).then_some(latest)
-    }
-
-    /// If the local copy is a leftover from the registry, returns a manager, its copy of the image
-    /// that has superseded it, and the host that runs that image. Any other local copy is the
-    /// operator's own.
-    pub(super) fn successor(&self) -> Option<(&Host, &StoredImage, &Host)> {
-        let stored = self.stored.as_ref().filter(|_| self.digest.is_some())?;
-        let latest = [self.superseding(|host| host.is_manager), self.superseding(|_| true)];
-        latest.into_iter().flatten().find_map(|latest| {
-            let (host, copy) = self.on_managers.iter().find(|(_, copy)| {
-                copy.identity == latest.stored.identity
-                    && (latest.host.is_manager || build_time(copy) > build_time(stored))
-            })?;
-            Some((*host, copy, latest.host))
-        })
     }
 
     /// Returns the newest of `copies`, or that of the latest deployment if it is as new. Workers'
@@ -98,26 +83,6 @@ pub(super) mod tests {
     pub(crate) fn survey(deployed: Vec<Deployed<'_>>) -> Survey<'_> {
         let on_managers = Vec::new();
         Survey { name: NAME, stored: None, digest: None, tagged: None, deployed, on_managers }
-    }
-
-    #[test]
-    fn leftover_yields_only_to_a_copy_that_the_managers_favour() {
-        let manager = Host::stub("h2", true);
-        let worker = Host::stub("h3", false);
-        let old = image("old", 2020);
-        let local = image("local", 2021);
-        let new = image("new", 2022);
-        let yields = |deployed, copy: &StoredImage| {
-            let stored = Some(duplicate(&local));
-            let digest = Some(format!("{NAME}@sha256:1"));
-            let on_managers = vec![(&manager, duplicate(copy))];
-            Survey { stored, digest, on_managers, ..survey(deployed) }.successor().is_some()
-        };
-        assert!(yields(vec![running(&manager, &new, 1)], &new));
-        assert!(yields(vec![running(&worker, &new, 1)], &new));
-        assert!(yields(vec![running(&worker, &local, 2), running(&manager, &new, 1)], &new));
-        assert!(!yields(vec![running(&worker, &image("old", 2999), 1)], &old));
-        assert!(!yields(vec![running(&worker, &image("forged", 2999), 1)], &new));
     }
 
     #[test]

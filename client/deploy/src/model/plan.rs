@@ -21,6 +21,8 @@ pub(crate) struct Scope {
     pub(crate) rebalance: bool,
     /// The node that the stateless replicas and the standbys leave. It counts as drained.
     pub(crate) vacate: Option<String>,
+    /// Whether the services come from a saved release instead of from files.
+    pub(crate) is_replay: bool,
 }
 
 impl Scope {
@@ -53,6 +55,18 @@ pub(crate) struct Plan {
     pub(crate) permission_changes: BTreeMap<String, BTreeSet<String>>,
     /// What leaves data behind, cannot be applied or lacks standbys, each with its remedy.
     pub(crate) warnings: Vec<String>,
+    /// How each service would start without data that it is known to have. The run is refused.
+    pub(crate) data_losses: BTreeMap<String, Vec<String>>,
+    /// Settings of the files that existing volumes cannot get. The run is refused.
+    pub(crate) volume_conflicts: Vec<String>,
+}
+
+impl Plan {
+    pub(crate) fn add_data_losses(&mut self, key: &str, losses: impl IntoIterator<Item = String>) {
+        for loss in losses {
+            self.data_losses.entry(key.to_owned()).or_default().push(loss);
+        }
+    }
 }
 
 /// The changes to one service.

@@ -232,8 +232,12 @@ pub(crate) struct World {
     /// The services whose records publish ports.
     pub(crate) publishing: BTreeSet<ServiceName>,
     pub(crate) moves: DataMoves,
+    /// The old and incomplete copies that other projects' moves have left.
+    pub(crate) foreign_moves: DataMoves,
     /// The last tasks of each service that comes from Docker Swarm with data.
     pub(crate) swarm_tasks: ByService<Vec<SwarmTask>>,
+    /// The data that those tasks have lost since `--prepare`.
+    pub(crate) swarm_losses: ByService<Vec<String>>,
 }
 
 impl World {
@@ -248,7 +252,17 @@ impl World {
     /// Whether the container mounts an old or incomplete copy of moved data.
     pub(crate) fn has_stale_data(&self, container: &Container) -> bool {
         let mut sources = container.volumes.values().chain(container.binds.values());
-        sources.any(|name| self.moves.is_stale(&container.node, name))
+        sources.any(|name| self.is_stale(&container.node, name))
+    }
+
+    /// Whether a move of any project has left this volume or path old or incomplete.
+    pub(crate) fn is_stale(&self, node: &str, name: &str) -> bool {
+        self.moves.is_stale(node, name) || self.foreign_moves.is_stale(node, name)
+    }
+
+    /// Whether any project has moved this volume or path away from `node`.
+    pub(crate) fn is_old(&self, node: &str, name: &str) -> bool {
+        self.moves.is_old(node, name) || self.foreign_moves.is_old(node, name)
     }
 
     /// The anonymous volumes that a move has brought to `node` for the service `key`.

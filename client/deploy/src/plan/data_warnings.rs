@@ -1,4 +1,4 @@
-//! Warns if a plan leaves data without a replica, or starts a replica without its data.
+//! Reports where a plan leaves data without a replica, or starts a replica without its data.
 
 use std::collections::BTreeSet;
 
@@ -8,33 +8,44 @@ use api::text::some_of;
 use super::observed::Observed;
 use super::replica_slots::{ReplicaSlot, is_spare};
 use super::{data, seniority};
-use crate::model::{Container, Mount, New, ServicePlan, Source, Tasks};
+use crate::model::{Container, Kind, Mount, New, Plan, ServicePlan, Source, Tasks};
 use crate::templates::swarm::{Task, names_task};
 
-/// The warnings about a service that gets these `replicas`.
-pub(super) fn warnings(
+/// Adds the warnings and the data losses of a service that gets these `replicas`.
+pub(super) fn report(
     of: &Observed<'_>,
     replicas: &[ReplicaSlot<'_>],
     planned: &ServicePlan,
-) -> Vec<String> {
+    plan: &mut Plan,
+) {
     if of.scope.local_only || of.service.data_mounts().next().is_none() {
-        return Vec::new();
+        return;
     }
     let known = data::known_nodes(of);
     let mut warnings = BTreeSet::new();
     for node in &known {
         warnings.extend(left_behind(of, node, replicas));
     }
-    warnings.extend(of.nodes().filter_map(|node| detached_volumes(of, node)));
-    let mut losses = Vec::new();
-    for step in planned.steps.iter().filter(|step| step.old.is_none()) {
-        losses.extend(step.new.as_ref().and_then(|new| removed_node(of, new, &known)));
+    let additions = planned.steps.iter().filter(|step| step.old.is_none());
+    let added = Vec::from_iter(additions.filter_map(|step| step.new.as_ref()));
+    let mut losses = BTreeSet::new();
+    // The replica of a global service stands in for no other node's.
+    if !of.service.deploy.global {
+        losses.extend(added.iter().filter_map(|new| removed_node(of, new, &known)));
     }
     if losses.is_empty() {
-        losses.extend(remaining_copies(of, replicas));
+        warnings.extend(remaining_copies(of, replicas));
     }
-    warnings.extend(losses);
-    warnings.into_iter().map(|warning| format!("{}: {warning}", of.key)).collect()
+    for node in of.nodes() {
+        let starts_here = added.iter().any(|new| new.place().0 == node);
+        if starts_here && of.service.kind != Kind::Job {
+            losses.extend(detached_volumes(of, node));
+        } else {
+            warnings.extend(detached_volumes(of, node));
+        }
+    }
+    plan.warnings.extend(warnings.iter().map(|warning| format!("{}: {warning}", of.key)));
+    plan.add_data_losses(of.key, losses);
 }
 
 /// The anonymous volumes that no container takes over, because a `completed` task needs none.

@@ -1,11 +1,11 @@
-//! Gives the first deployment of a Swarm file the data that Swarm has left, or warns that it may
+//! Gives the first deployment of a Swarm file the data that Swarm has left, or reports that it may
 //! not find it.
 
 use api::text::some_of;
 
 use super::observed::Observed;
 use super::replica_slots::SlotNodes;
-use crate::model::{New, ServicePlan, Source, SwarmTask};
+use crate::model::{New, Plan, ServicePlan, Source, SwarmTask};
 use crate::templates::swarm::{Task, slot_sources};
 
 /// The nodes of Swarm's slots, for as many replicas as the service has.
@@ -34,16 +34,23 @@ pub(super) fn inherit_volumes(of: &Observed<'_>, planned: &mut ServicePlan) {
     }
 }
 
-/// The warnings about a service whose data no record describes yet.
-pub(super) fn warnings(of: &Observed<'_>, planned: &ServicePlan) -> Vec<String> {
+/// Adds the warnings and the data losses of a service whose data no record describes yet.
+pub(super) fn report(of: &Observed<'_>, planned: &ServicePlan, plan: &mut Plan) {
+    plan.add_data_losses(of.key, of.world.swarm_losses.get(of.key).cloned().unwrap_or_default());
     if !of.service.is_swarm() || of.deployment.is_some_and(|record| !record.data.is_empty()) {
-        return Vec::new();
+        return;
     }
     let places = planned.steps.iter().filter_map(|step| Some(step.new.as_ref()?.place()));
     let tasks =
         Vec::from_iter(places.map(|(node, slot)| Task::planned(&of.world.nodes[node], slot)));
-    let found = [new_volume(of, &tasks), guessed_slots(of, &tasks)].into_iter().flatten();
-    found.map(|warning| format!("{}: {warning}", of.key)).collect()
+    let mut warnings = Vec::new();
+    if of.world.swarm_tasks(of.key).is_empty() {
+        warnings.extend(new_volume(of, &tasks));
+    } else {
+        plan.add_data_losses(of.key, new_volume(of, &tasks));
+    }
+    warnings.extend(guessed_slots(of, &tasks));
+    plan.warnings.extend(warnings.iter().map(|warning| format!("{}: {warning}", of.key)));
 }
 
 /// A volume that is created, although it may exist elsewhere or under another name.

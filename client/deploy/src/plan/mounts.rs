@@ -1,7 +1,7 @@
-//! Describes what a plan does to mounts, and warns about its effects on data.
+//! Describes what a plan does to mounts, and reports its effects on data.
 //!
 //! The comparison runs after planning and changes no step. [`MountQueries`] says what to read from
-//! a host, [`Storage`] holds the answers, and [`describe`] adds the lines and warnings to the plan.
+//! a host, [`Storage`] holds the answers, and [`describe`] adds the findings to the plan.
 
 mod compare;
 mod mounted;
@@ -10,6 +10,7 @@ mod tests;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 
 use api::text::some_of;
 
@@ -17,7 +18,7 @@ use self::compare::Replacement;
 pub(crate) use self::mounted::{Mounted, Mounts, Origin};
 use super::disposable::Disposal;
 use super::observed;
-use crate::model::{Container, New, Plan, Project, Service, ServicePlan, World};
+use crate::model::{Container, Kind, New, Plan, Project, Scope, Service, ServicePlan, World};
 use crate::templates::swarm::{Task, instance};
 use crate::view::{self, texts};
 
@@ -65,10 +66,14 @@ impl<'a> MountQueries<'a> {
             for service in instances(service, planned, world, node) {
                 let names = defined_volumes(&service).map(|(name, _)| name.to_owned());
                 questions.volumes.extend(names.filter(|name| has_volume(world, node, name)));
-                if is_fresh(planned, world, node) && !former_nodes(planned, world, node).is_empty()
-                {
-                    let wanted = mounted::wanted(&service, base).into_values();
-                    questions.paths.extend(wanted.filter_map(|mount| mount.data_path(base)));
+                let is_returning = is_fresh(planned, world, node)
+                    && !former_nodes(planned, world, node).is_empty();
+                for (target, mount) in mounted::wanted(&service, base) {
+                    let Some(path) = mount.data_path(base) else { continue };
+                    let mut replaced = replacements(planned).map(|(old, _)| old);
+                    if is_returning || replaced.any(|old| old.binds.get(&target) != Some(&path)) {
+                        questions.paths.insert(path);
+                    }
                 }
             }
         }
@@ -78,15 +83,17 @@ impl<'a> MountQueries<'a> {
     }
 }
 
-/// Sets the plan's `mount_changes`, and adds `warnings`. `storage` has the answers by node.
+/// Sets the plan's `mount_changes`, and adds warnings and refusals. `storage` has the answers by
+/// node.
 pub(crate) fn describe(
     project: &Project,
     world: &World,
+    scope: &Scope,
     storage: &BTreeMap<String, Storage>,
     plan: &mut Plan,
 ) {
     let mounts = |old: &Container| storage.get(&old.node)?.containers.get(&old.id);
-    let mut warnings = Vec::new();
+    let mut reports = Vec::new();
     for planned in plan.waves.iter().flatten() {
         let service = &project.services[&planned.key];
         let mut report = Report::default();
@@ -94,8 +101,18 @@ pub(crate) fn describe(
             let (node, slot) = new.place();
             if let Some((old, base)) = mounts(container).zip(planned.bases.get(node)) {
                 let service = &*instance(service, Task::planned(&world.nodes[node], slot));
-                let replacement =
-                    Replacement { project, world, service, container, old, node, base };
+                let storage = storage.get(node);
+                let replacement = Replacement {
+                    project,
+                    world,
+                    scope,
+                    service,
+                    container,
+                    old,
+                    node,
+                    base,
+                    storage,
+                };
                 replacement.compare(&mut report);
             }
         }
@@ -104,7 +121,7 @@ pub(crate) fn describe(
             for service in instances(service, planned, world, node) {
                 check_settings(&service, node, storage, &mut report);
                 if is_fresh(planned, world, node) {
-                    check_data(&service, planned, world, node, storage, &mut report);
+                    check_data(&service, planned, world, scope, node, storage, &mut report);
                 }
             }
         }
@@ -113,8 +130,8 @@ pub(crate) fn describe(
         {
             report.line(socket.describe());
         }
-        warnings.extend(report.warnings.iter().map(|text| format!("{}: {text}", planned.key)));
-        plan.mount_changes.insert(planned.key.clone(), report.lines);
+        plan.mount_changes.insert(planned.key.clone(), mem::take(&mut report.lines));
+        reports.push((planned.key.clone(), report));
     }
     for orphan in &plan.orphans {
         let mut report = Report::default();
@@ -131,9 +148,13 @@ pub(crate) fn describe(
                 ));
             }
         }
-        warnings.extend(report.warnings.iter().map(|text| format!("{}: {text}", orphan.key)));
+        reports.push((orphan.key.clone(), report));
     }
-    plan.warnings.extend(warnings);
+    for (key, report) in reports {
+        plan.warnings.extend(report.warnings.iter().map(|text| format!("{key}: {text}")));
+        plan.volume_conflicts.extend(report.conflicts.iter().map(|text| format!("{key}: {text}")));
+        plan.add_data_losses(&key, report.losses);
+    }
 }
 
 /// The forms that templates give a service in its containers on `node`.
@@ -150,11 +171,13 @@ pub(crate) fn instances<'a>(
         .collect()
 }
 
-/// The lines and warnings of one service. Replicas often give the same text, which appears once.
+/// The findings about one service. Replicas often give the same text, which appears once.
 #[derive(Default)]
 struct Report {
     lines: Vec<String>,
     warnings: Vec<String>,
+    losses: BTreeSet<String>,
+    conflicts: BTreeSet<String>,
 }
 
 impl Report {
@@ -169,36 +192,42 @@ impl Report {
             self.warnings.push(text);
         }
     }
+
+    fn add_loss_or_warning(&mut self, is_loss: bool, text: String) {
+        if is_loss {
+            self.losses.insert(text);
+        } else {
+            self.warn(text);
+        }
+    }
 }
 
-/// Warns about existing volumes that differ from their definitions. Values are never shown.
+/// Reports existing volumes that differ from their definitions. Values are never shown.
 fn check_settings(service: &Service, node: &str, storage: &Storage, report: &mut Report) {
     for (name, defined) in defined_volumes(service) {
         let Some(volume) = storage.volumes.get(name) else { continue };
         let driver = defined.driver.unwrap_or("local");
-        let differences = [
-            (
-                "`driver`",
-                driver.trim_end_matches(":latest") != volume.driver.trim_end_matches(":latest"),
-            ),
-            ("`driver_opts`", texts(&defined.driver_opts) != volume.options),
-            (
-                "`labels`",
-                // No file states the stack's own label, and a volume that the user has made lacks it.
-                texts(&defined.labels)
-                    .iter()
-                    .filter(|(key, _)| *key != "com.docker.stack.namespace")
-                    .any(|(key, value)| volume.labels.get(key) != Some(value)),
-            ),
-        ];
-        let keys = differences.iter().filter(|(_, differs)| *differs).map(|(key, _)| *key);
-        let keys = Vec::from_iter(keys).join(" and ");
+        let mut keys = Vec::new();
+        if driver.trim_end_matches(":latest") != volume.driver.trim_end_matches(":latest") {
+            keys.push("`driver`");
+        }
+        if texts(&defined.driver_opts) != volume.options {
+            keys.push("`driver_opts`");
+        }
         if !keys.is_empty() {
-            report.line(format!("keep the old {keys} of volume {name} on {node}"));
+            let keys = keys.join(" and ");
+            report
+                .conflicts
+                .insert(format!("volume {name} on {node} was created with other {keys}"));
+        }
+        // No file states the stack's own label, and a volume that the user has made lacks it.
+        let mut labels = texts(&defined.labels);
+        labels.remove("com.docker.stack.namespace");
+        if labels.iter().any(|(key, value)| volume.labels.get(key) != Some(value)) {
+            report.line(format!("keep the old `labels` of volume {name} on {node}"));
             report.warn(format!(
-                "volume {name} on {node} was created with other {keys}, and Docker cannot change a \
-                 volume, so the file's settings are not applied; give the volume a new name and \
-                 copy the data, or restore the settings that `docker volume inspect {name}` shows"
+                "volume {name} on {node} was created with other `labels`, and Docker cannot change \
+                 a volume, so the file's are not applied"
             ));
         }
     }
@@ -209,12 +238,22 @@ fn check_data(
     service: &Service,
     planned: &ServicePlan,
     world: &World,
+    scope: &Scope,
     node: &str,
     storage: &Storage,
     report: &mut Report,
 ) {
     let is_known = recorded_data(planned, world).next().is_some();
     let former = former_nodes(planned, world, node);
+    let record = world.deployments.get(&planned.key);
+    // A run records a node before it creates the first container there.
+    let has_run = record.is_some_and(|record| {
+        !record.unfinished || former.iter().any(|node| record.containers.contains_key(*node))
+    });
+    // As in Docker, anonymous volumes end with their service, and those of a job with each run.
+    let still_exists = world.backends.contains_key(&planned.key)
+        || record.is_some_and(|record| !record.nodes.is_empty());
+    let keeps_anonymous = service.kind != Kind::Job && (still_exists || scope.is_replay);
     let base = &planned.bases[node];
     let wanted = mounted::wanted(service, base).into_iter();
     for (target, mount) in wanted.filter(|(target, _)| !service.deploy.is_portable(target)) {
@@ -244,7 +283,8 @@ fn check_data(
         if is_empty && !former.is_empty() {
             let origin = &mount.origin;
             let former = some_of(&former);
-            report.warn(format!(
+            let is_loss = has_run && (keeps_anonymous || !matches!(origin, Origin::Anonymous(_)));
+            report.add_loss_or_warning(is_loss, format!(
                 "{target} starts empty on {node}, in {origin}, although the service is recorded \
                  as having data on {former}; {remedy}"
             ));

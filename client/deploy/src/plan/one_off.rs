@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::compose::RESTART_UNHEALTHY;
 use api::error::Failure;
 use api::text::some_of;
+use api::types::Deployment;
 use serde_json::{Value, json};
 
 use super::observed::{Observed, anonymous_volumes};
@@ -36,6 +37,8 @@ pub(crate) struct OneOffPlan<'a> {
     pub(crate) inherit: BTreeMap<String, String>,
     /// Whether it gets data on the condition that no replica starts.
     pub(crate) is_sole_writer: bool,
+    /// The service's record with this node, if the container is the first to write data there.
+    pub(crate) record: Option<Deployment>,
 }
 
 /// Plans a container of a sealed service on one of the `allowed` nodes.
@@ -90,12 +93,27 @@ pub(crate) fn plan<'a>(
     // A server's slot may be its identity in a cluster of its own, and no replica has slot 0. The
     // name of a volume may contain the slot.
     let slot = replica.and_then(|replica| replica.slot).or(recorded.map(|(slot, _)| *slot));
+    let base = data::base(&observed, &node.name).unwrap_or_default();
+    let is_recorded = |mount: &&Mount| {
+        users_records(&service, mount, project, world)
+            .iter()
+            .any(|record| record.data.contains_key(&node.name))
+    };
+    let is_first_writer = !written.iter().all(is_recorded);
+    let mut record = world.deployments.get(key).filter(|_| is_first_writer).cloned();
+    if let Some(record) = &mut record {
+        let needs_base = written.iter().any(|mount| matches!(mount.source, Source::Relative(_)));
+        record
+            .data
+            .insert(node.name.clone(), if needs_base { base.clone() } else { String::new() });
+    }
     Ok(OneOffPlan {
         is_sole_writer,
+        record,
         service,
         node,
         slot: original.has_slots().then(|| slot.unwrap_or(has_data.into())),
-        base: data::base(&observed, &node.name).unwrap_or_default(),
+        base,
         inherit: anonymous
             .filter(|_| with_volumes)
             .map(|(target, name)| (target.clone(), name.clone()))
@@ -193,6 +211,19 @@ fn candidates<'a>(
     if nodes.is_empty() { Err(failure) } else { Ok(nodes) }
 }
 
+/// The records of `service`, and of the services that have the source of `mount` too.
+fn users_records<'a>(
+    service: &Service,
+    mount: &Mount,
+    project: &Project,
+    world: &'a World,
+) -> Vec<&'a Deployment> {
+    let users = project.services.values().filter(|user| {
+        user.key == service.key || user.mounts.iter().any(|other| other.overlaps(mount))
+    });
+    users.filter_map(|user| world.deployments.get(&user.key)).collect()
+}
+
 /// The nodes with the current data of a mount: those where its users are placed, or else were.
 fn holders<'a>(
     service: &Service,
@@ -200,10 +231,7 @@ fn holders<'a>(
     project: &Project,
     world: &'a World,
 ) -> BTreeSet<&'a str> {
-    let users = project.services.values().filter(|user| {
-        user.key == service.key || user.mounts.iter().any(|other| other.overlaps(mount))
-    });
-    let records = Vec::from_iter(users.filter_map(|user| world.deployments.get(&user.key)));
+    let records = users_records(service, mount, project, world);
     let has_volume = |node: &&Node| {
         let found = node.inventory.as_ref().zip(mount.source.name());
         found.is_some_and(|(inventory, name)| inventory.volumes.contains(name))

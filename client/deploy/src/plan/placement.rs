@@ -27,7 +27,7 @@ use super::observed::Observed;
 use super::occupancy::{Crowding, Occupancy};
 use super::replica_slots::{self, Assignments, ReplicaSlot, SlotNodes};
 use super::{data, jobs, retention, seniority, slots};
-use crate::model::{Container, FIXED_ADDRESS, Kind, Plan, State};
+use crate::model::{Container, FIXED_ADDRESS, Kind, Plan, ServicePlan, State};
 
 type Nodes<'a> = BTreeSet<&'a str>;
 
@@ -560,20 +560,23 @@ fn check_data_stays(
         )))
 }
 
-/// Names the volumes that were removed together with a parked container.
-pub(super) fn report_lost_volumes(observed: &Observed<'_>, plan: &mut Plan) {
-    for container in observed.containers.iter().filter(|container| container.parked) {
-        let key = observed.key;
+/// Reports the volumes that were removed together with a parked container, if a replica starts in
+/// its place.
+pub(super) fn report_lost_volumes(observed: &Observed<'_>, planned: &ServicePlan, plan: &mut Plan) {
+    let deploy = &observed.service.deploy;
+    let parked = observed.containers.iter().filter(|container| container.parked);
+    for container in parked.filter(|container| planned.creates_on(&container.node)) {
         let name = &container.name;
         let node = &container.node;
-        let deploy = &observed.service.deploy;
         let volumes = container.volumes.iter().filter(|(target, _)| !deploy.is_portable(target));
-        for (target, _) in volumes.filter(|(_, volume)| !observed.has_volume(node, volume)) {
-            plan.notices.push(format!(
-                "{key}: the volume at {} of {name} on {node} was removed, so a replacement starts \
-                 with an empty one; restore its data from a backup",
+        let lost = volumes.filter(|(_, volume)| !observed.has_volume(node, volume));
+        let losses = lost.map(|(target, _)| {
+            format!(
+                "the volume at {} of {name} on {node} was removed, so a replacement starts with an \
+                 empty one; restore its data from a backup",
                 escape_untrusted(target)
-            ));
-        }
+            )
+        });
+        plan.add_data_losses(observed.key, losses);
     }
 }

@@ -20,14 +20,17 @@ pub(super) fn avoid(mut of: Observed<'_>) -> Observed<'_> {
 
 /// A stale volume or path for each node on which the service would mount one.
 fn copies<'a>(of: &Observed<'a>) -> BTreeMap<&'a str, String> {
-    let moves = &of.world.moves;
-    let is_marked =
-        |node: &&str| moves.old.contains_key(*node) || moves.incomplete.contains_key(*node);
+    let all_moves = [&of.world.moves, &of.world.foreign_moves];
+    let is_marked = |node: &&str| {
+        all_moves
+            .iter()
+            .any(|moves| moves.old.contains_key(*node) || moves.incomplete.contains_key(*node))
+    };
     let found = of.nodes().filter(is_marked).filter_map(|node| {
         let mut names = possible_slots(of).into_iter().flat_map(|slot| {
             of.service.data_mounts().filter_map(move |mount| source(of, mount, node, slot))
         });
-        Some((node, names.find(|name| moves.is_stale(node, name))?))
+        Some((node, names.find(|name| of.world.is_stale(node, name))?))
     });
     found.collect()
 }
@@ -66,7 +69,7 @@ pub(super) fn check<'a>(of: &Observed<'a>, all: &[&Observed<'a>]) -> Result<(), 
             .because_of(describe(of, &world.local, name))
             .hint("`overlayd volume ls` on a manager shows the current copy"));
     }
-    let old = of.stale.iter().find(|(node, name)| world.moves.is_old(node, name));
+    let old = of.stale.iter().find(|(node, name)| world.is_old(node, name));
     let Some((node, name)) = old.filter(|_| of.replicas() > 0) else { return Ok(()) };
     let mut users = all.iter().filter(|other| of.service.common_mount(other.service).is_some());
     if !data::nodes(of, all).is_empty() || users.any(|user| !data::nodes(user, all).is_empty()) {
@@ -90,6 +93,6 @@ pub(super) fn explain(mut failure: Failure, services: &[&Observed<'_>]) -> Failu
 }
 
 fn describe(of: &Observed<'_>, node: &str, name: &str) -> String {
-    let state = if of.world.moves.is_old(node, name) { "old" } else { "incomplete" };
+    let state = if of.world.is_old(node, name) { "old" } else { "incomplete" };
     format!("{} cannot run on {node} while the {state} copy of {name} is there", of.key)
 }

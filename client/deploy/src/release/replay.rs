@@ -196,7 +196,8 @@ impl Replay {
     /// The part of the project that the operation changes. If that is nothing, the project loses
     /// its services, because an empty scope selects all.
     pub(crate) fn scope(&self, project: &mut Project, world: &World) -> Scope {
-        let mut scope = Scope { services: self.edited.clone(), ..Scope::default() };
+        let mut scope =
+            Scope { services: self.edited.clone(), is_replay: true, ..Scope::default() };
         match &self.operation {
             Operation::Rollback(_) => return Scope { prune: true, ..scope },
             Operation::Rebalance => scope.rebalance = true,

@@ -65,6 +65,8 @@ pub struct UpOptions {
     pub ssh: Option<SshOptions>,
     /// The services to deploy. An empty set selects all.
     pub services: BTreeSet<String>,
+    /// The services that may start without the data that they are known to have.
+    pub start_empty: BTreeSet<String>,
     /// Whether to stop after the plan.
     pub dry_run: bool,
     /// The live stack to compare with, if the run stops after it has delivered the images.

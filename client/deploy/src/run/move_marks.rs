@@ -1,10 +1,13 @@
-//! Brings the record of a project's moves up to date, before any deployment plans.
+//! Brings the marks of moved data up to date, before a command places a container.
+
+use std::collections::BTreeSet;
 
 use api::error::Failure;
+use api::types::DataMoves;
 
 use super::cluster::Cluster;
 use super::fleet::Fleet;
-use crate::model::World;
+use crate::model::{Project, World};
 
 /// Completes the records of a pending move, and forgets the copies that the user has deleted. A new
 /// volume of the same name must not count as old. Without `writes`, only `world` changes.
@@ -15,29 +18,14 @@ pub(super) async fn update(
     writes: bool,
 ) -> Result<(), Failure> {
     let mut moves = world.moves.clone();
-    let lacks_volume = |node: &str, name: &str| {
-        let inventory = world.nodes.get(node).and_then(|node| node.inventory.as_ref());
-        inventory.is_some_and(|inventory| !inventory.volumes.contains(name))
-    };
-    for (node, names) in world.moves.old.iter().chain(&world.moves.incomplete) {
-        let Ok(host) = fleet.host(node) else { continue };
-        for name in names {
-            let is_deleted = match name.starts_with('/') {
-                true => host.lacks(name).await.map_err(host.cannot(&format!("look for {name}")))?,
-                false => lacks_volume(node, name),
-            };
-            if is_deleted {
-                moves.unmark(node, name);
-            }
-        }
-    }
+    unmark_deleted(&mut moves, fleet, world).await?;
     moves.unclaimed.retain(|volume| {
         let mut users = world.all_containers().filter(|user| {
             user.node == volume.node && user.volumes.values().any(|name| *name == volume.name)
         });
         let is_claimed = !world.moves.is_stale(&volume.node, &volume.name)
             && users.any(|user| world.records_replica(user));
-        !lacks_volume(&volume.node, &volume.name) && !is_claimed
+        !lacks_volume(world, &volume.node, &volume.name) && !is_claimed
     });
     let pending = moves.pending.take();
     if writes && moves != world.moves {
@@ -51,4 +39,58 @@ pub(super) async fn update(
     }
     world.moves = moves;
     Ok(())
+}
+
+/// Sets [`World::foreign_moves`], because `project` may mount another project's data.
+pub(super) async fn observe_foreign(
+    cluster: &Cluster<'_>,
+    fleet: &Fleet,
+    project: &Project,
+    world: &mut World,
+) -> Result<(), Failure> {
+    if project.services.values().all(|service| service.data_mounts().next().is_none()) {
+        return Ok(());
+    }
+    let mut records = cluster.retry(|| cluster.agent.deployments()).await?;
+    records.retain(|record| record.project != cluster.project);
+    let mut foreign = DataMoves::default();
+    for name in BTreeSet::from_iter(records.iter().map(|record| &record.project)) {
+        let moves = cluster.retry(|| cluster.agent.project(name)).await?.moves;
+        for (node, names) in moves.old {
+            foreign.old.entry(node).or_default().extend(names);
+        }
+        for (node, names) in moves.incomplete {
+            foreign.incomplete.entry(node).or_default().extend(names);
+        }
+    }
+    unmark_deleted(&mut foreign, fleet, world).await?;
+    world.foreign_moves = foreign;
+    Ok(())
+}
+
+async fn unmark_deleted(
+    moves: &mut DataMoves,
+    fleet: &Fleet,
+    world: &World,
+) -> Result<(), Failure> {
+    let marked = moves.clone();
+    for (node, names) in marked.old.iter().chain(&marked.incomplete) {
+        let Ok(host) = fleet.host(node) else { continue };
+        for name in names {
+            let is_deleted = if name.starts_with('/') {
+                host.lacks(name).await.map_err(host.cannot(&format!("look for {name}")))?
+            } else {
+                lacks_volume(world, node, name)
+            };
+            if is_deleted {
+                moves.unmark(node, name);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn lacks_volume(world: &World, node: &str, name: &str) -> bool {
+    let inventory = world.nodes.get(node).and_then(|node| node.inventory.as_ref());
+    inventory.is_some_and(|inventory| !inventory.volumes.contains(name))
 }

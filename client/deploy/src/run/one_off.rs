@@ -6,7 +6,6 @@ use api::client::Client;
 use api::error::Failure;
 use api::types::ProjectState;
 
-use super::capacity;
 use super::cluster::Cluster;
 use super::fleet::Fleet;
 use super::history::current;
@@ -15,6 +14,7 @@ use super::input::{Input, Sources, UpOptions};
 use super::sockets::Sockets;
 use super::store::ReleaseStore;
 use super::target::Target;
+use super::{capacity, move_marks};
 use crate::host::Host;
 use crate::host::lease::with_leases;
 use crate::host::one_off::{OneOff, OneOffSpec};
@@ -95,6 +95,7 @@ async fn prepare(
     let input = Input::new(manifest.stack(cluster.project)?, Sources::default());
     let project = build(manifest, &input.stack)?;
     capacity::observe(&fleet.hosts, &project, &Scope::default(), &mut world).await?;
+    Box::pin(move_marks::observe_foreign(cluster, fleet, &project, &mut world)).await?;
     let found =
         project.services.values().find(|service| service.key.eq_ignore_ascii_case(&target.service));
     let mut service = found.cloned().ok_or_else(|| {
@@ -114,7 +115,7 @@ async fn prepare(
     let mut nodes = target.select(fleet.nodes.clone())?;
     nodes.retain(|node| restricted.is_empty() || restricted.contains(&node.id));
     let allowed = nodes.iter().map(|node| node.name.as_str()).collect();
-    let OneOffPlan { mut service, node, slot, base, inherit, is_sole_writer } =
+    let OneOffPlan { mut service, node, slot, base, inherit, is_sole_writer, record } =
         plan(&service, &project, &world, &allowed, options.busy_mounts)?;
     if let Some(user) = &options.user {
         service.body["user"] = user.as_str().into();
@@ -142,6 +143,9 @@ async fn prepare(
         tag: &random_hex::<6>().map_err(&cannot)?,
         is_standby: false,
     };
+    if let Some(record) = record {
+        cluster.record(&record).await?;
+    }
     let file = compose_file(&service, &site);
     let spec = OneOffSpec { file, files: site.files, base: site.base, tag: site.tag };
     let prepared = host.prepare_one_off(&service, spec, &options.command, options.terminal).await;

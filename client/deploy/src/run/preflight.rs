@@ -6,18 +6,19 @@ use super::cluster::Cluster;
 use super::definitions::Definitions;
 use super::input::Input;
 use super::prepared::Prepared;
-use super::{data_move, limits};
+use super::{data_losses, data_move, limits};
 use crate::host::Host;
 use crate::output::{all, wrap};
 use crate::plan::mounts;
 
-/// Refuses a plan that exceeds a limit, or needs something that a host lacks.
+/// Refuses a plan that loses data, exceeds a limit, or needs something that a host lacks.
 pub(super) async fn check(
     cluster: &Cluster<'_>,
     prepared: &Prepared,
     input: &Input,
 ) -> Result<(), Failure> {
     let Prepared { fleet, plan, scope, saved, .. } = prepared;
+    data_losses::check(plan)?;
     if !scope.local_only {
         limits::check_requests(&input.request, saved)?;
         let definitions = Definitions::new(cluster, &input.request, saved);

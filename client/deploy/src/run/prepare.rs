@@ -23,7 +23,7 @@ use super::prepared::Prepared;
 use super::sockets::Sockets;
 use super::status::service_names;
 use super::store::ReleaseStore;
-use super::{awaited_jobs, capacity, move_marks, omissions, swarm};
+use super::{awaited_jobs, capacity, data_losses, move_marks, omissions, swarm};
 use crate::config::{self, EnvFiles};
 use crate::files::{self, Bundle, Contents};
 use crate::host::Host;
@@ -98,6 +98,7 @@ impl Prepared {
         if !local_only {
             Box::pin(move_marks::update(cluster, &fleet, &mut world, deploys)).await?;
         }
+        Box::pin(move_marks::observe_foreign(cluster, &fleet, &project, &mut world)).await?;
         let move_options = input.replay.as_ref().and_then(Replay::data_move);
         let group =
             move_options.map(|options| data_move::group(&project, &world, options)).transpose()?;
@@ -142,8 +143,7 @@ impl Prepared {
         decide_availability(cluster, &mut project, &input.stack, &keys).await?;
         if swarm::may_take_over(input, options) && move_options.is_none() {
             let writes = !options.dry_run;
-            let tasks =
-                swarm::record::observe(&fleet, &project, &keys, &mut world, writes, cluster.output);
+            let tasks = swarm::record::observe(&fleet, &project, &keys, &mut world, writes);
             Box::pin(tasks).await?;
         }
         capacity::observe(&fleet.hosts, &project, &scope, &mut world).await?;
@@ -196,7 +196,8 @@ impl Prepared {
             all(fleet.hosts.iter().map(|host| read_storage(host, &project, &world, &plan)));
         let storage = storage.await?.into_iter().collect();
         copies.describe(&bundles, &mut plan);
-        mounts::describe(&project, &world, &storage, &mut plan);
+        mounts::describe(&project, &world, &scope, &storage, &mut plan);
+        data_losses::accept(&project.name, &options.start_empty, &mut plan);
         for warning in &plan.warnings {
             cluster.output.explain(&format!("warning: {warning}"));
         }

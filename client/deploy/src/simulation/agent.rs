@@ -113,6 +113,13 @@ impl Agent for World {
         .await
     }
 
+    async fn deployments(&self) -> Answer<Vec<Deployment>> {
+        self.request("list the deployments".into(), |state| {
+            Ok(state.records().deployments.values().cloned().collect())
+        })
+        .await
+    }
+
     async fn project(&self, _: &str) -> Answer<ProjectState> {
         self.request("read the project".into(), |state| {
             let Records { services, deployments, project, .. } = state.records();

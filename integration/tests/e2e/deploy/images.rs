@@ -117,7 +117,8 @@ fn tag(lab: &Lab, store: Store) -> Result<()> {
     let preview = app.preview(1)?;
     ensure!(preview.stdout == "app: unchanged\n" && !preview.stderr.contains(IMAGE), "{preview}");
 
-    let (second, before) = (app.publish("v2")?, images()?);
+    app.publish("v2")?;
+    let before = images()?;
     app.registry.delete(&first)?;
     let plan = app.preview(1)?.ok()?;
     ensure!(plan.contains("replace") && images()? == before, "{plan}");
@@ -126,11 +127,12 @@ fn tag(lab: &Lab, store: Store) -> Result<()> {
 
     drop(server);
     app.preview(1)?.explains(0, &[IMAGE, "not checked"])?;
-    let run = app.deploys(1, 1, "v2")?;
-    ensure!(!is_up_to_date(&run) && run.stdout.contains("was not pulled"), "{run}");
-    run.explains(0, &["warning", &second])?;
-    app.place(1, "pull_policy: always")?;
-    app.fleet.overlayd(1, &["up"])?.explains(1, &[IMAGE, "nothing was changed"])?;
+    for keys in ["", "pull_policy: always"] {
+        app.place(1, keys)?;
+        app.fleet.overlayd(1, &["up"])?.explains(1, &[IMAGE, "nothing was changed"])?;
+    }
+    app.place(1, "pull_policy: missing")?;
+    app.deploys(1, 1, "v2")?;
 
     let _server = app.registry.serve(lab.host(1))?;
     app.place(1, "")?;
@@ -156,9 +158,8 @@ fn managers(lab: &Lab, store: Store) -> Result<()> {
     app.place(1, "")?;
     app.deploys(1, 1, "v3")?;
     let containers = app.fleet.containers("app")?;
-    let run = app.deploys(2, 1, "v3")?;
-    ensure!(!is_up_to_date(&run) && app.fleet.containers("app")? == containers, "{run}");
-    run.explains(0, &["warning", &newest])?;
+    app.fleet.overlayd(2, &["up"])?.explains(1, &[IMAGE, "nothing was changed"])?;
+    ensure!(app.fleet.containers("app")? == containers);
 
     app.place(1, "pull_policy: never")?;
     app.deploys(2, 1, "v2")?.explains(0, &["warning", "may be older", &newest])

@@ -9,6 +9,7 @@ mod from_swarm;
 mod hints;
 mod images;
 mod jobs;
+mod known_data;
 mod listings;
 mod logs;
 mod networks;
@@ -69,6 +70,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         files::scenarios,
         oracle::scenarios,
         jobs::scenarios,
+        known_data::scenarios,
         listings::scenarios,
         logs::scenarios,
         networks::scenarios,

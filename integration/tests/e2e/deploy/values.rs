@@ -129,18 +129,20 @@ fn changes_to_data(lab: &Lab) -> Result<()> {
     fleet.exec(1, "store", "echo kept >/disk/file; echo kept >/data/file")?;
 
     let changes = [
-        ("old-disk", "new-disk"),
         ("first:/data", "second:/data"),
         ("/cache, ", ""),
         (":/logs", ":/logs:ro"),
         ("content: one", "content: two"),
     ];
     let changed = changes.iter().fold(stack.clone(), |stack, (old, new)| stack.replace(old, new));
-    fleet.write(1, &changed)?;
-    let (preview, run) = (fleet.overlayd(1, &["up", "--dry-run"])?, fleet.up(&changed)?);
+    let conflict = "store: volume shop_disk on h1 was created with other `driver_opts`";
+    fleet.up(&stack.replace("old-disk", "new-disk"))?.explains(1, &[conflict])?;
+    fleet.up(&changed)?.explains(1, &["nothing was changed", "--start-empty store"])?;
+    ensure!(fleet.exec(1, "store", "busybox cat /data/file")? == "kept", "it started empty");
+    let preview = fleet.overlayd(1, &["up", "--start-empty", "store", "--dry-run"])?;
+    let run = fleet.overlayd(1, &["up", "--start-empty", "store"])?;
     for output in [preview, run] {
         for line in [
-            "store: keep the old `driver_opts` of volume shop_disk on h1",
             "store: mount volume shop_second at /data instead of volume shop_first",
             "store: unmount anonymous volume ",
             "store: make /logs read-only",
@@ -150,7 +152,6 @@ fn changes_to_data(lab: &Lab) -> Result<()> {
         }
         ensure!(!output.stdout.contains("/conf"), "an unchanged file is in the plan: {output}");
         let warnings = [
-            "warning: store: volume shop_disk on h1 was created with other `driver_opts`",
             "warning: store: /data starts empty in volume shop_second on h1",
             "warning: store: /cache is no longer mounted",
             "warning: store: /logs switches to a copied file",
@@ -161,7 +162,7 @@ fn changes_to_data(lab: &Lab) -> Result<()> {
 
     fleet.overlayd(1, &["down"])?.ok()?;
     fleet.engines[0].docker(&["volume", "rm", "shop_second"])?;
-    fleet.overlayd(1, &["up", "--dry-run"])?.explains(0, &["/data starts empty on h1", "backup"])
+    fleet.overlayd(1, &["up", "--dry-run"])?.explains(1, &["/data starts empty on h1", "backup"])
 }
 
 fn previous_release(lab: &Lab) -> Result<()> {

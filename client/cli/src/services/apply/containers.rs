@@ -15,6 +15,7 @@ use gossip::Level;
 use super::files::{FileArgs, lines};
 use super::{difference, discovery, escaped, limit, notices, plan, request, stack, warnings};
 use crate::services::hosts::{SshArgs, printer, require_manager};
+use crate::services::stack::flags::StartEmptyArg;
 use crate::terminal::output::Io;
 use crate::terminal::values::parse_duration;
 
@@ -88,6 +89,8 @@ struct UpdateArgs {
     /// needs; no limit for a job]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
+    #[command(flatten)]
+    start_empty: StartEmptyArg,
 }
 
 /// Arguments of `overlayd down`.
@@ -104,9 +107,13 @@ pub struct DownArgs {
 
 impl UpdateArgs {
     fn into_parts(self) -> (FileArgs, UpOptions) {
-        let Self { services, files, dry_run, build, timeout } = self;
+        let Self { services, files, dry_run, build, timeout, start_empty } = self;
+        let start_empty = start_empty.into_services();
         let services = BTreeSet::from_iter(services);
-        (files, UpOptions { services, dry_run, build, timeout, ..UpOptions::default() })
+        (
+            files,
+            UpOptions { services, start_empty, dry_run, build, timeout, ..UpOptions::default() },
+        )
     }
 }
 

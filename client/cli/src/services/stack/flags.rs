@@ -1,5 +1,6 @@
 //! The flags that the commands which deploy have in common, with Docker's syntax.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::client::Client;
@@ -28,9 +29,25 @@ pub struct RunArgs {
     #[arg(short, long, docker_switch())]
     quiet: bool,
     #[command(flatten)]
+    start_empty: StartEmptyArg,
+    #[command(flatten)]
     detach: DetachArg,
     #[command(flatten)]
     ssh: SshArgs,
+}
+
+/// The services whose data a deployment may give up.
+#[derive(Debug, clap::Args)]
+pub(crate) struct StartEmptyArg {
+    /// Let this service start empty or on an older copy, although it is known to have other data
+    #[arg(long, value_name = "SERVICE")]
+    start_empty: Vec<String>,
+}
+
+impl StartEmptyArg {
+    pub(crate) fn into_services(self) -> BTreeSet<String> {
+        self.start_empty.into_iter().collect()
+    }
 }
 
 /// Docker's `--detach`.
@@ -61,11 +78,20 @@ impl RunArgs {
         client: &Client,
         io: &mut Io<'_>,
     ) -> anyhow::Result<UpOptions> {
-        let Self { dry_run, timeout, with_registry_auth, quiet, detach, ssh } = self;
+        let Self { dry_run, timeout, with_registry_auth, quiet, start_empty, detach, ssh } = self;
         detach.report(io)?;
         let ssh = Some(ssh.into_options(client));
         let registry_auth = with_registry_auth;
-        Ok(UpOptions { ssh, dry_run, timeout, registry_auth, quiet, ..UpOptions::default() })
+        let start_empty = start_empty.into_services();
+        Ok(UpOptions {
+            ssh,
+            start_empty,
+            dry_run,
+            timeout,
+            registry_auth,
+            quiet,
+            ..UpOptions::default()
+        })
     }
 }
 

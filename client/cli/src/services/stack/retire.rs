@@ -142,20 +142,19 @@ async fn check_no_data(
     }
     let mut volumes = list_volumes(client, &options.ssh.clone().unwrap_or_default(), io).await?;
     volumes.retain(|volume| volume.node == node);
-    for VolumeStatus { stack, name, .. } in
-        volumes.iter().filter(|volume| volume.state == VolumeState::Unused)
-    {
-        io.explain(&format!(
-            "warning: {node} has the unused volume {name} of {stack}, which may be the only copy\n"
-        ))?;
-    }
-    if holders.is_empty() {
+    let unused =
+        Vec::from_iter(volumes.iter().filter(|volume| volume.state == VolumeState::Unused));
+    if holders.is_empty() && unused.is_empty() {
         return Ok(());
     }
     let mut failure = Failure::new(format!("{node} has data, so nothing was changed")).hint(
         "move the data first; --abandon-data leaves behind the data of global services, and data that \
          no replica uses",
     );
+    for VolumeStatus { stack, name, .. } in unused {
+        failure =
+            failure.because_of(format!("the unused volume {name} of {stack} may be the only copy"));
+    }
     let mut commands = BTreeSet::new();
     for record @ Deployment { project, service, nodes, .. } in holders {
         let state = client.project(project).await?;

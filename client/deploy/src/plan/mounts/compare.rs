@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::mounted::{self, Mounted, Mounts, Origin};
-use super::{Report, has_volume, is_backed_elsewhere};
+use super::{Report, Storage, has_volume, is_backed_elsewhere};
 use crate::model::socket::DISCOVERY_TARGET;
-use crate::model::{Container, Project, Service, World, includes_digest};
+use crate::model::{Container, Kind, Project, Scope, Service, World, includes_digest};
 use crate::plan::disposable::Disposal;
 use crate::render::mount_label::MountLabel;
 
@@ -13,12 +13,14 @@ use crate::render::mount_label::MountLabel;
 pub(super) struct Replacement<'a> {
     pub(super) project: &'a Project,
     pub(super) world: &'a World,
+    pub(super) scope: &'a Scope,
     pub(super) service: &'a Service,
     pub(super) container: &'a Container,
     pub(super) old: &'a Mounts,
     /// The node of the new container, and its base directory for relative mounts.
     pub(super) node: &'a str,
     pub(super) base: &'a str,
+    pub(super) storage: Option<&'a Storage>,
 }
 
 impl Replacement<'_> {
@@ -53,7 +55,7 @@ impl Replacement<'_> {
             let is_disposable = deploy.disposable.contains(target)
                 || before.is_disposable(self.container, disposal);
             if before.holds_data(self.container) && !is_kept && !is_disposable {
-                self.warn_about_data(target, before, successor, report);
+                self.report_data(target, before, successor, report);
             }
         }
     }
@@ -83,8 +85,8 @@ impl Replacement<'_> {
             (Origin::Volume(name), Origin::Anonymous(Some(_))) if !old.is_borrowed => {
                 report.line(format!("keep volume {name} at {target} as an anonymous volume"));
                 report.warn(format!(
-                    "{target} keeps volume {name} for now, but as an anonymous volume it starts \
-                     empty after `down` or scaling to 0; name the volume again to keep its data"
+                    "{target} keeps volume {name} for now, but as an anonymous volume it is \
+                     detached by `down` or scaling to 0; name the volume again to keep its data"
                 ));
             }
             (Origin::Anonymous(_), Origin::Anonymous(None))
@@ -139,19 +141,15 @@ impl Replacement<'_> {
             || is_image_unknown && matches!(old.origin, Origin::Anonymous(_))
     }
 
-    /// Warns about data at `target` that the new container does not mount anywhere.
-    fn warn_about_data(
-        &self,
-        target: &str,
-        old: &Mounted,
-        new: Option<&Mounted>,
-        report: &mut Report,
-    ) {
+    /// Reports data at `target` that the new container does not mount anywhere.
+    fn report_data(&self, target: &str, old: &Mounted, new: Option<&Mounted>, report: &mut Report) {
         let from = &self.container.node;
         let to = self.node;
+        let is_anonymous = matches!(old.origin, Origin::Anonymous(_));
+        let is_data = old.is_writable && !(is_anonymous && self.service.kind == Kind::Job);
         let Some(new) = new else {
             if old.is_abandoned(self.container, self.project) {
-                report.warn(format!(
+                report.add_loss_or_warning(is_data, format!(
                     "{target} is no longer mounted, and its data stays behind in {old} on {from}; \
                      to keep using the data, add it to `volumes`"
                 ));
@@ -164,7 +162,10 @@ impl Replacement<'_> {
             }
             Origin::Anonymous(name) => name.is_none(),
             Origin::Tmpfs => true,
-            Origin::Path(_) | Origin::Copy(_) => false,
+            Origin::Path(path) => {
+                self.storage.is_some_and(|host| host.missing_paths.contains(path))
+            }
+            Origin::Copy(_) => false,
         };
         let effect = if is_empty { "starts empty in" } else { "switches to" };
         let names = old.origin.name().zip(new.origin.name());
@@ -175,7 +176,9 @@ impl Replacement<'_> {
             ),
             _ => "restore the mount, or stop the service and copy the data first".to_owned(),
         };
-        report.warn(format!(
+        // A file that names other existing data is the user's choice, but a release's may be old.
+        let is_loss = is_data && (is_empty || self.scope.is_replay);
+        report.add_loss_or_warning(is_loss, format!(
             "{target} {effect} {new} on {to}, and its data stays behind in {old} on {from}; {remedy}"
         ));
     }

@@ -60,8 +60,16 @@ impl Case {
         Self { old: Some(Mounts { by_target, label }), has_record: true, ..self }
     }
 
-    /// Returns the lines and the warnings.
+    /// Returns the lines, and the warnings and refusals.
     fn describe(self) -> (String, String) {
+        let Plan { mount_changes, mut warnings, data_losses, volume_conflicts, .. } = self.plan();
+        let losses = data_losses.into_values().flatten();
+        warnings.extend(losses.map(|loss| format!("refused: {loss}")));
+        warnings.extend(volume_conflicts.iter().map(|conflict| format!("refused: {conflict}")));
+        (mount_changes["db"].join("; "), warnings.join("\n"))
+    }
+
+    fn plan(self) -> Plan {
         let (node, service) = ("h1".to_owned(), "db".to_owned());
         let container = Container {
             node: node.clone(),
@@ -89,8 +97,8 @@ impl Case {
             volumes: [("old".into(), self.volume)].into(),
             missing_paths: ["/base/gone".into()].into(),
         };
-        describe(&project, &world, &[(node, storage)].into(), &mut plan);
-        (plan.mount_changes["db"].join("; "), plan.warnings.join("\n"))
+        describe(&project, &world, &Scope::default(), &[(node, storage)].into(), &mut plan);
+        plan
     }
 }
 
@@ -120,25 +128,26 @@ fn changes_that_keep_the_data_are_only_lines() {
 }
 
 #[test]
-fn data_that_stays_behind_gets_a_warning() {
-    let cases: [(&[&str], &[&str], &str); 9] = [
+fn data_that_stays_behind_is_reported() {
+    let cases: [(&[&str], &[&str], &str); 10] = [
         (
             &["old:/a"],
             &["new:/a"],
-            "/a starts empty in volume new on h1, and its data stays behind in volume old",
+            "refused: /a starts empty in volume new on h1, and its data stays behind in volume old",
         ),
         (
             &["old:/a"],
             &[],
-            "/a is no longer mounted, and its data stays behind in volume old on h1",
+            "refused: /a is no longer mounted, and its data stays behind in volume old on h1",
         ),
         (&["old:/a"], &[":/a"], "/a keeps volume old for now"),
         (&[":/a"], &["new:/a"], "-v abc:/from:ro -v new:/to"),
         (&[":/a"], &[], "stays behind in anonymous volume abc"),
         (&[":/a"], &[":/b"], "stays behind in anonymous volume abc"),
-        (&["./x:/a"], &["./y:/a"], "/a switches to host path /base/y on h1"),
+        (&["./x:/a"], &["./y:/a"], "db: /a switches to host path /base/y on h1"),
+        (&["./x:/a"], &["./gone:/a"], "refused: /a starts empty in host path /base/gone"),
         (&["./$(x):/a"], &["./y:/a"], "copy the data first"),
-        (&["./x:/a"], &[":/a"], "/a starts empty in a new anonymous volume"),
+        (&["./x:/a"], &[":/a"], "refused: /a starts empty in a new anonymous volume"),
     ];
     for (before, after, warning) in cases {
         let (lines, warnings) = change(before, after);
@@ -166,11 +175,12 @@ fn changed_files_and_options_are_named() {
 }
 
 #[test]
-fn recorded_data_that_is_gone_gets_a_warning() {
+fn recorded_data_that_is_gone_is_refused() {
     let after_down = |volume| Case { has_record: true, ..Case::new(&[volume]) }.describe().1;
-    for volume in ["new:/a", ":/a", "./gone:/a"] {
-        assert!(after_down(volume).starts_with("db: /a starts empty on h1"), "{volume}");
+    for volume in ["new:/a", "./gone:/a"] {
+        assert!(after_down(volume).starts_with("refused: /a starts empty on h1"), "{volume}");
     }
+    assert!(after_down(":/a").starts_with("db: /a starts empty on h1"));
     assert_eq!([after_down("old:/a"), after_down("./there:/a")], ["", ""]);
 }
 
@@ -184,10 +194,13 @@ fn settings_of_an_existing_volume_are_compared_but_not_shown() {
         case.describe().1
     };
     assert_eq!(warning("driver", json!("local")), "");
-    assert!(warning("driver", json!("other")).contains("with other `driver`,"));
-    assert!(warning("driver_opts", Value::Null).contains("with other `driver_opts`,"));
+    assert!(warning("driver", json!("other")).ends_with("with other `driver`"));
+    assert!(warning("driver_opts", Value::Null).ends_with("with other `driver_opts`"));
     let changed = warning("driver_opts", json!({"o": "password=two"}));
-    assert!(changed.contains("volume old on h1") && !changed.contains("password"), "{changed}");
+    assert!(
+        changed.starts_with("refused: db: volume old on h1") && !changed.contains("password"),
+        "{changed}"
+    );
 }
 
 #[test]

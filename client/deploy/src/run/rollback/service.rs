@@ -196,11 +196,16 @@ impl<'u, 'a> ServiceRollback<'u, 'a> {
             return update.record(during).await;
         }
         let saved = run.prepared.world.deployments.get(&during.service);
-        let Deployment { replicas, nodes, stored_values, .. } = saved.cloned().unwrap_or_default();
+        let Deployment { replicas, nodes, data, stored_values, .. } =
+            saved.cloned().unwrap_or_default();
         let mut record = Deployment { replicas, nodes, ..during };
         if outcome.failures.is_empty() {
             record.unfinished = update.was_unfinished();
             record.stored_values = stored_values;
+            let created = Vec::from_iter(update.tasks.iter().filter_map(Task::replica));
+            record.data.retain(|node, _| {
+                data.contains_key(node) || created.iter().any(|new| new.container.node == *node)
+            });
             // The record of a service that the run has added must be empty to be compacted.
             if record.nodes.is_empty() && record.data.is_empty() && record.replaced.is_empty() {
                 record.slots.clear();

@@ -14,7 +14,7 @@ use super::{has_arrived, is_arriving, is_named, swarm_hosts};
 use crate::host::Host;
 use crate::host::swarm::{TASK_RECORD, holder_name};
 use crate::model::{Project, Service, SwarmTask, World};
-use crate::output::{Output, all};
+use crate::output::all;
 use crate::plan::eligibility;
 use crate::run::cluster::Cluster;
 use crate::run::fleet::Fleet;
@@ -133,14 +133,13 @@ fn current(mut tasks: Vec<SwarmTask>) -> Vec<SwarmTask> {
     kept
 }
 
-/// Sets [`World::swarm_tasks`]. The services in `keys` must be sealed.
+/// Sets [`World::swarm_tasks`] and [`World::swarm_losses`]. The services in `keys` must be sealed.
 pub(in crate::run) async fn observe(
     fleet: &Fleet,
     project: &Project,
     keys: &BTreeSet<String>,
     world: &mut World,
     writes: bool,
-    output: Output<'_>,
 ) -> Result<(), Failure> {
     let mut services = Vec::from_iter(keys.iter().map(|key| &project.services[key]));
     services.retain(|own| !own.mounts.is_empty() && is_arriving(own, world));
@@ -180,9 +179,8 @@ pub(in crate::run) async fn observe(
             check_copies(service, task, is_doubtful, world)?;
         }
         let recorded = record.as_ref().map_or(&[][..], |record| &record.tasks);
-        for warning in own.iter().flat_map(|task| changes(task, recorded, world)) {
-            output.explain(&format!("warning: {}: {warning}", service.key));
-        }
+        let losses = own.iter().flat_map(|task| changes(task, recorded, world)).collect();
+        world.swarm_losses.insert(&service.key, losses);
         own.retain(|task| world.nodes.contains_key(&task.node));
         world.swarm_tasks.insert(&service.key, own);
     }

@@ -72,7 +72,8 @@ fn swarm_database(lab: &Lab) -> Result<()> {
 
     run(&fleet, "node rm h2 --force")?.explains(0, &["gave up the data of shop_db on h2"])?;
     let warning = "db: starts empty on h1, because its data was on h2";
-    fleet.stack_deploy(&stack(1), &["--dry-run"])?.explains(0, &[warning]).map(drop)
+    fleet.stack_deploy(&stack(1), &[])?.explains(1, &[warning, "--start-empty db"])?;
+    fleet.stack_deploy(&stack(1), &["--start-empty", "db"])?.explains(0, &[warning]).map(drop)
 }
 
 fn compose_database(lab: &Lab) -> Result<()> {
@@ -85,5 +86,5 @@ fn compose_database(lab: &Lab) -> Result<()> {
 
     run(&fleet, "down")?.ok()?;
     fleet.overlayd(2, &["node", "leave"])?.explains(0, &["gave up the data of shop_db on h2"])?;
-    fleet.up(&stack(1))?.explains(0, &["db: starts empty on h1"]).map(drop)
+    fleet.up(&stack(1))?.explains(1, &["db: starts empty on h1"]).map(drop)
 }

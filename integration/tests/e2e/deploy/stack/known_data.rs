@@ -1,0 +1,104 @@
+//! A service never starts without its data, or with an older program on newer data.
+
+use anyhow::{Result, ensure};
+use integration::{Finished, Lab, Scenario};
+
+use crate::deploy::fleet::Fleet;
+use crate::deploy::scenario;
+use crate::services::write;
+
+pub(super) fn scenarios() -> Vec<Scenario> {
+    let scenarios = [
+        scenario("stack::a_service_does_not_start_without_its_data", 1, missing_data),
+        scenario("stack::another_stack_avoids_an_old_copy", 2, other_stack),
+        scenario("stack::a_node_with_a_tasks_data_is_not_retired", 2, task_data),
+        scenario("stack::a_rollback_does_not_downgrade_a_database", 1, downgrade),
+    ];
+    scenarios.into_iter().map(Scenario::full_tier).collect()
+}
+
+fn run(fleet: &Fleet<'_>, line: &str) -> Result<Finished> {
+    fleet.overlayd(1, &Vec::from_iter(line.split(' ')))
+}
+
+fn database(volume: &str, keys: &str) -> String {
+    format!(
+        "services: {{db: {{<<: *idle, volumes: ['{volume}'], {keys}}}}}\n\
+         volumes: {{rows: {{}}, renamed: {{}}}}\n"
+    )
+}
+
+fn missing_data(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let refusal = ["nothing was changed", "--start-empty db"];
+    // A first deployment that has failed leaves no data to protect.
+    let failed = fleet.stack_deploy(&database("/rows", "command: [sh, -c, 'exit 1']"), &[])?;
+    failed.explains(1, &["rolled back"])?;
+    fleet.stack_deploy(&database("/rows", ""), &[])?.ok()?;
+    run(&fleet, "service scale shop_db=0")?.ok()?;
+    run(&fleet, "service scale shop_db=1")?.explains(1, &refusal)?;
+    fleet.has("db", &[0])?;
+
+    fleet.stack_deploy(&database("rows:/rows", ""), &["--start-empty", "shop_db"])?.ok()?;
+    fleet.exec(1, "db", "printf orders >/rows/table")?;
+    fleet.stack_deploy(&database("renamed:/rows", ""), &[])?.explains(1, &refusal)?;
+    fleet.stack_deploy(&database("./missing:/rows", ""), &[])?.explains(1, &refusal)?;
+    ensure!(fleet.exec(1, "db", "busybox cat /rows/table")? == "orders");
+
+    fleet.engines[0].docker(&["volume", "create", "shop_renamed"])?;
+    fleet.stack_deploy(&database("renamed:/rows", ""), &[])?.ok()?;
+    run(&fleet, "stack rollback shop")?.explains(1, &refusal).map(drop)
+}
+
+fn other_stack(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let on_first = "deploy: {placement: {constraints: [node.hostname == h1]}}";
+    fleet.stack_deploy(&database("rows:/rows", on_first), &[])?.ok()?;
+    fleet.stack_deploy(&database("rows:/rows", ""), &[])?.ok()?;
+    fleet.exec(1, "db", "printf monday >/rows/table")?;
+    let tools = "services: {backup: {image: image, volumes: ['rows:/rows:ro'], \
+                 command: [busybox, cat, /rows/table], deploy: {replicas: 0}}}\n\
+                 volumes: {rows: {external: true, name: shop_rows}}\n";
+    write(lab.host(1), "tools.yml", tools)?;
+    run(&fleet, "stack deploy --resolve-image never -c tools.yml tools")?.ok()?;
+    run(&fleet, "volume move shop_rows --to h2")?.ok()?;
+    fleet.exec(2, "db", "printf tuesday >/rows/table")?;
+    let read = run(&fleet, "service run tools_backup")?.ok()?;
+    ensure!(read.trim() == "tuesday", "the backup reads {read}");
+    Ok(())
+}
+
+fn task_data(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    fleet.stack_deploy(&database("rows:/rows", "deploy: {replicas: 0}"), &[])?.ok()?;
+    run(&fleet, "service run --node h2 shop_db -- busybox touch /rows/monday")?.ok()?;
+    let refused = run(&fleet, "node retire h2")?;
+    ensure!(refused.code == 1 && refused.stdout.contains("volume move"), "{refused}");
+    run(&fleet, "volume move shop_rows --to h1")?.ok()?;
+    run(&fleet, "node retire h2")?.ok()?;
+    let listing = run(&fleet, "service run shop_db -- busybox ls /rows")?.ok()?;
+    ensure!(listing.trim() == "monday", "the volume has {listing}");
+    Ok(())
+}
+
+fn downgrade(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let stack = |version: u32, web: &str| {
+        format!(
+            "
+services:
+  db:
+    <<: *idle
+    command: [sh, -c, 'printf {version}, >>/rows/opened; exec sleep 3600']
+    volumes: ['rows:/rows']
+  web: {{<<: *idle, command: [sh, -c, '{web}'], depends_on: [db]}}
+volumes: {{rows: {{}}}}
+"
+        )
+    };
+    fleet.up(&stack(10, "exec sleep 3600"))?.ok()?;
+    fleet.up(&stack(11, "exit 1"))?.explains(1, &["may have converted its data"])?;
+    let opened = fleet.exec(1, "db", "busybox cat /rows/opened")?;
+    ensure!(opened == "10,11,", "the data was opened by {opened}");
+    fleet.has("web", &[1])
+}
