@@ -15,7 +15,7 @@ pub enum Action {
     StopReplaced,
     /// Drains, stops and starts an unhealthy container, or a sidecar whose owner has restarted.
     Restart,
-    /// Starts a replica that Docker has failed to restart.
+    /// Starts a replica that Docker has failed to restart, or has left stopped after a shutdown.
     RetryStart,
     /// Schedules a restart of the sidecars that run in a container's old namespaces.
     RestartSidecars,

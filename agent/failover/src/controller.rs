@@ -153,7 +153,7 @@ impl Controller {
             return Some(Action::Undrain);
         }
         let all = inputs.containers.unwrap_or_default();
-        let needs_start = container.has_failed_start
+        let needs_start = container.awaits_start(inputs.state)
             && !container.is_restart_pending
             && !inputs.is_alone
             && !container.is_being_replaced(all)

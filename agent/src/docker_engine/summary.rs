@@ -1,10 +1,13 @@
 //! Reads Docker's descriptions of containers.
 
+use std::time::SystemTime;
+
 use api::compose::RECREATED_FROM;
 use bollard::models::{
     ContainerInspectResponse, ContainerStateStatusEnum, ContainerSummary, RestartPolicyNameEnum,
 };
 use gossip::service::Health;
+use humantime::parse_rfc3339;
 
 /// A container's own name. Its other names are legacy links, such as `/web/db`.
 pub(crate) fn name(container: &ContainerSummary) -> &str {
@@ -40,15 +43,51 @@ pub(crate) fn awaits_start(details: &ContainerInspectResponse) -> bool {
     labels.is_some_and(|labels| labels.contains_key(RECREATED_FROM)) && has_restart_policy(details)
 }
 
+/// Whether an `on-failure` container has not run since [`super::DockerState::up_since`]. Docker
+/// leaves one stopped that has shut down with 0, or has used up its attempts.
+pub(crate) fn is_down_since_shutdown(
+    details: &ContainerInspectResponse,
+    up_since: Option<SystemTime>,
+) -> bool {
+    let Some((state, up_since)) = details.state.as_ref().zip(up_since) else { return false };
+    let started = state.started_at.as_deref().and_then(|time| parse_rfc3339(time).ok());
+    state.status == Some(ContainerStateStatusEnum::EXITED)
+        && restart_policy(details) == Some(RestartPolicyNameEnum::ON_FAILURE)
+        && started.is_some_and(|started| started < up_since)
+}
+
 fn has_restart_policy(details: &ContainerInspectResponse) -> bool {
     use RestartPolicyNameEnum::{ALWAYS, ON_FAILURE, UNLESS_STOPPED};
-    let policy = details.host_config.as_ref().and_then(|host| host.restart_policy.as_ref()?.name);
-    matches!(policy, Some(ALWAYS | UNLESS_STOPPED | ON_FAILURE))
+    matches!(restart_policy(details), Some(ALWAYS | UNLESS_STOPPED | ON_FAILURE))
+}
+
+fn restart_policy(details: &ContainerInspectResponse) -> Option<RestartPolicyNameEnum> {
+    details.host_config.as_ref()?.restart_policy.as_ref()?.name
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_on_failure_container_from_before_dockers_start_is_down_since_the_shutdown() {
+        let up_since = parse_rfc3339("2027-01-01T12:00:00Z").ok();
+        for (policy, status, started, expected) in [
+            ("on-failure", "exited", "2027-01-01T11:00:00.123456789Z", true),
+            ("on-failure", "exited", "2027-01-01T12:00:01Z", false),
+            ("on-failure", "running", "2027-01-01T11:00:00Z", false),
+            ("on-failure", "created", "0001-01-01T00:00:00Z", false),
+            ("unless-stopped", "exited", "2027-01-01T11:00:00Z", false),
+            ("no", "exited", "2027-01-01T11:00:00Z", false),
+        ] {
+            let json = serde_json::json!({
+                "HostConfig": {"RestartPolicy": {"Name": policy}},
+                "State": {"Status": status, "StartedAt": started},
+            });
+            let details = serde_json::from_value(json.clone()).expect("as Docker sends it");
+            assert_eq!(is_down_since_shutdown(&details, up_since), expected, "{json}");
+        }
+    }
 
     #[test]
     fn what_docker_ps_shows_is_read() {

@@ -167,7 +167,7 @@ impl Synchronizer {
                 Ok(())
             };
             let learning = async {
-                agent.docker.learn_root_dir(&repairs.docker).await;
+                agent.docker.learn_about_daemon(&repairs.docker, &agent.config.docker.socket).await;
                 pending().await
             };
             tokio::select! {

@@ -20,7 +20,7 @@ use tracing::{info, warn};
 use super::{listing, recreation};
 use crate::cluster::joined::Joined;
 use crate::diagnostics::status::settle;
-use crate::docker_engine::summary::awaits_start;
+use crate::docker_engine::summary::{awaits_start, is_down_since_shutdown};
 use crate::docker_engine::{Suspect, raw};
 use crate::services::drain_container_for;
 use crate::state::Agent;
@@ -183,10 +183,14 @@ impl Executor {
     async fn retry_start(&self) -> anyhow::Result<()> {
         // A user may have turned the restart policy off since the listing.
         let details = self.docker.inspect_container(&self.container.id, None).await?;
-        if !awaits_start(&details) {
-            return Ok(());
+        let up_since = *self.agent.docker.up_since.lock();
+        if awaits_start(&details) {
+            self.start_unless_replaced("its last start had failed").await
+        } else if is_down_since_shutdown(&details, up_since) {
+            self.start_unless_replaced("it had not run since a shutdown").await
+        } else {
+            Ok(())
         }
-        self.start_unless_replaced("its last start had failed").await
     }
 
     async fn start_unless_replaced(&self, reason: &str) -> anyhow::Result<()> {

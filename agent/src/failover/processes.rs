@@ -1,4 +1,4 @@
-//! Finds the replicas that Docker has failed to restart, and the standbys whose exit it does not list.
+//! Finds the replicas that Docker has not restarted, and the standbys whose exit it does not list.
 //!
 //! No event tells of such a failure. Docker's listing may not either: a container that exits while
 //! Docker's disk is full stays listed as running. Each one is therefore inspected, unless its
@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::mem;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bollard::Docker;
 use failover::{Container, Status};
@@ -14,19 +14,20 @@ use futures_util::future::join_all;
 use keeper::process::{Process, ProcessExt as _};
 use tokio::time::timeout;
 
-use crate::docker_engine::summary::awaits_start;
+use crate::docker_engine::summary::{awaits_start, is_down_since_shutdown};
 
 /// The first process of each running container, by container ID.
 #[derive(Default)]
 pub(super) struct Processes(BTreeMap<String, Process>);
 
 impl Processes {
-    /// Corrects [`Container::status`], and sets [`Container::has_failed_start`]. Returns whether the
-    /// result holds until the next event.
+    /// Corrects [`Container::status`], and sets [`Container::has_failed_start`] and
+    /// [`Container::is_down_since_shutdown`]. Returns whether the result holds until the next event.
     pub(super) async fn mark_stopped(
         &mut self,
         docker: &Docker,
         containers: Vec<&mut Container>,
+        up_since: Option<SystemTime>,
     ) -> bool {
         let mut before = mem::take(&mut self.0);
         let mut inspections = Vec::new();
@@ -46,6 +47,7 @@ impl Processes {
                 is_final = false;
                 continue;
             };
+            container.is_down_since_shutdown = is_down_since_shutdown(&details, up_since);
             let awaits_start = awaits_start(&details);
             let state = details.state.unwrap_or_default();
             if state.restarting == Some(true) {

@@ -1,4 +1,4 @@
-//! Replicas that Docker has failed to restart.
+//! Replicas that Docker has failed to restart, or has left stopped after a shutdown.
 
 use api::compose::{STANDBY, STARTED_BY_UP, parking_mark};
 use failover::{Action, Container};
@@ -6,13 +6,18 @@ use gossip::{Level, TaskState};
 
 use crate::world::{REPLICA_LABELS, World};
 
-/// One recorded replica, which has crashed and whose restart has failed.
-pub(crate) fn after_a_failed_start() -> World {
+fn one_recorded_replica() -> World {
     let mut world = World::new(1, &[0], &[]);
     world.hosts[0].state.compatibility.level = Level::HISTORY;
     let id = replica(&mut world).short_id().to_owned();
     world.deployment.containers = [(world.hosts[0].id, [id].into())].into();
     world.publish(0);
+    world
+}
+
+/// One recorded replica, which has crashed and whose restart has failed.
+pub(crate) fn after_a_failed_start() -> World {
+    let mut world = one_recorded_replica();
     world.hosts[0].workloads[0].exit(1);
     replica(&mut world).has_failed_start = true;
     world
@@ -98,4 +103,44 @@ fn only_a_wanted_replica_is_retried() {
         world.hosts[0].set_docker(false);
         world.hosts[0].set_docker(true);
     });
+}
+
+/// Restarts Docker, which leaves an `on-failure` replica stopped after its exit with 0.
+fn restart_docker(world: &mut World) {
+    world.hosts[0].workloads[0].has_restart_policy = false;
+    world.hosts[0].set_docker(false);
+    world.run(5);
+    world.hosts[0].set_docker(true);
+    replica(world).is_down_since_shutdown = true;
+}
+
+#[test]
+fn server_or_unfinished_task_starts_after_a_shutdown() {
+    for (replicas, is_task) in [(1, false), (1, true), (0, true)] {
+        let mut world = one_recorded_replica();
+        world.deployment.replicas = replicas;
+        if is_task {
+            world.list_tasks();
+        }
+        world.publish(0);
+        restart_docker(&mut world);
+        assert_eq!(world.run(60), [(2, 0, Action::RetryStart)]);
+        assert_eq!(world.serving(), 1);
+    }
+}
+
+#[test]
+fn shutdown_repeats_no_finished_job() {
+    for is_recorded in [true, false] {
+        let mut world = one_recorded_replica();
+        world.deployment.replicas = 0;
+        if is_recorded {
+            world.list_tasks();
+        }
+        world.publish(0);
+        world.hosts[0].workloads[0].exit(0);
+        world.run(5);
+        restart_docker(&mut world);
+        assert_eq!(world.run(60), []);
+    }
 }

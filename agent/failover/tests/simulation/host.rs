@@ -48,6 +48,7 @@ impl Workload {
         if runs {
             self.has_finished = false;
             self.container.has_failed_start = false;
+            self.container.is_down_since_shutdown = false;
             self.events.push(Event::Start);
         } else if self.runs() {
             self.events.extend([Event::Kill(15), Event::Die(0)]);

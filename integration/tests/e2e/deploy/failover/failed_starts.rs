@@ -1,4 +1,4 @@
-//! Replicas that Docker has failed to restart.
+//! Replicas that Docker has failed to restart, or has left stopped after a shutdown.
 
 use std::fs;
 
@@ -106,5 +106,39 @@ pub(super) fn full_disk(lab: &Lab) -> Result<()> {
     Service::new(&fleet, "db").runs(1, 0)?;
     Service::new(&fleet, "db").has_ready(1)?;
     ensure!(other.field("State.Status")? == "exited", "it has started without a restart policy");
+    Ok(())
+}
+
+/// Each service exits with 0 when it is stopped. `migrate` completes at once.
+const ON_FAILURE: &str = r#"
+services:
+  worker: &worker
+    image: image
+    command: [sh, -c, "trap 'exit 0' TERM; while :; do sleep 1; done"]
+    deploy: {<<: *quick, restart_policy: {condition: on-failure}}
+  db: {<<: *worker, volumes: ['data:/data']}
+  migrate: {<<: *worker, command: [sh, -c, "exit 0"]}
+volumes: {data: {}}
+"#;
+
+pub(super) fn shutdown(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let engine = &fleet.engines[0];
+    fleet.up(&with_anchors(ON_FAILURE))?.ok()?;
+    let [worker, db, migrate] = ["worker", "db", "migrate"].map(|name| Service::new(&fleet, name));
+    migrate.runs(0, 0)?;
+    let job = migrate.containers()?.remove(0);
+    let job_start = job.field("State.StartedAt")?;
+
+    engine.stop()?;
+    engine.daemon()?;
+    worker.runs(1, 0)?;
+    db.has_ready(1)?;
+
+    lab.shut_down(engine)?;
+    lab.boot(engine)?;
+    worker.runs(1, 0)?;
+    db.runs(1, 0)?;
+    ensure!(job.field("State.StartedAt")? == job_start, "a completed job ran again");
     Ok(())
 }
