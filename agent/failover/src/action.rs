@@ -9,7 +9,7 @@ pub enum Action {
     Drain,
     /// Undoes this agent's drain of a container.
     Undrain,
-    /// Stops a drained standby.
+    /// Stops a standby that is drained, or receives no connections.
     Stop,
     /// Stops a replaced container, and turns its restart policy off.
     StopReplaced,

@@ -4,6 +4,9 @@
 //! the delay, the first N start. Each later one waits a little longer, like a VRRP backup (RFC 5798),
 //! so a standby that silently fails to start costs only that wait. A running standby stops once
 //! enough copies before it have been ready for a while.
+//!
+//! If the service [avoids extra copies](Census::avoids_extra_copies), an isolated host starts no
+//! standby, and a running one stops as soon as enough copies before it run.
 
 use std::time::Duration;
 
@@ -176,6 +179,9 @@ impl StandbyTimers {
         position: &Position<'_>,
         now: Duration,
     ) -> Option<Action> {
+        if position.is_extra_copy() {
+            return Some(Action::Stop);
+        }
         let wait = match position.census {
             Some(census) if census.settings.updating => UPDATE,
             Some(_) if position.rank.is_some() => SURPLUS.delay(self.flaps),
@@ -207,7 +213,11 @@ impl Position<'_> {
             StandbyState::Failed => Some((2, rank)),
             _ => None,
         };
-        let standbys = &self.census?.standbys;
+        let census = self.census?;
+        if self.is_isolated && census.avoids_extra_copies {
+            return None;
+        }
+        let standbys = &census.standbys;
         let rank = self.rank?;
         let own = order((rank, &standbys[rank]))?;
         let ahead = standbys.iter().enumerate().filter_map(order).filter(|other| *other < own);
@@ -216,6 +226,20 @@ impl Position<'_> {
 
     fn is_ready(&self) -> bool {
         self.census.zip(self.rank).is_some_and(|(census, rank)| census.standbys[rank].is_ready)
+    }
+
+    /// Whether a running standby must stop at once. It has no connections to drain. Unless it has
+    /// failed, it yields only to the standbys of earlier ranks. An update stops it by itself.
+    fn is_extra_copy(&self) -> bool {
+        let Some(census) = self.census else { return false };
+        if !census.avoids_extra_copies || census.settings.updating {
+            return false;
+        }
+        let Some(rank) = self.rank else { return true };
+        let has_failed = census.standbys[rank].state == StandbyState::Failed;
+        let others = if has_failed { &census.standbys } else { &census.standbys[..rank] };
+        let running = others.iter().filter(|other| other.state == StandbyState::Running).count();
+        running >= census.replicas.saturating_sub(census.running_replicas()) as usize
     }
 
     /// Whether enough other copies are ready. A ready standby yields only to those of earlier

@@ -73,6 +73,7 @@ pub fn update(
         hosts_for_failover: request.hosts_for_failover.filter(|_| state.level() >= Level::HISTORY),
         before_removal: None,
         stored_values: request.stored_values.clone(),
+        is_failover_stated: request.failover_stated && state.level() >= Level::PATHS,
     };
     if state.level() < Level::PATHS {
         record.stored_values.clear();
@@ -248,6 +249,7 @@ pub(crate) fn describe(state: &ClusterState, record: &DeploymentRecord) -> Deplo
         hosts_for_failover: record.hosts_for_failover,
         mounts_swarm_socket: record.mounts_swarm_socket,
         stored_values: record.stored_values.clone(),
+        failover_stated: record.is_failover_stated,
         lost_data: state.node_names(lost_data(state, record)).into_iter().collect(),
         replaced: record.replaced.iter().filter_map(name).collect(),
         failover: record.failover.as_ref().map(|failover| Failover {

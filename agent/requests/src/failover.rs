@@ -8,6 +8,7 @@ use desired::Unreachable;
 use gossip::service::{Backend, Ineligibility, Service};
 use gossip::{ClusterState, Deployment, Failover, NodeId, Standby, StandbyState as Reported};
 
+use crate::advice::Advice;
 use crate::{containers, jobs};
 
 /// The replicas and standbys of one service, as this host sees them.
@@ -17,6 +18,9 @@ pub struct Census<'a> {
     pub replicas: u32,
     /// The service's settings.
     pub settings: &'a Failover,
+    /// Whether an extra copy is worse than a missing one. A service that receives no connections
+    /// may be a scheduler, and only a stated `failover` accepts that it runs twice.
+    pub avoids_extra_copies: bool,
     /// The standbys, in the order in which they start.
     pub standbys: Vec<CountedStandby<'a>>,
     /// The number of ready replicas, without standbys.
@@ -56,9 +60,13 @@ impl<'a> Census<'a> {
                 && !unreachable.ended.contains(&endpoint.body.id)
         });
         let counter = Counter { state, unreachable, deployment, settings, backends };
+        // Only the Swarm dialect has a default. A record from below level 7 may hide a stated key.
+        let is_default =
+            Advice::new(state, &deployment.project).is_swarm() && !deployment.is_failover_stated;
         let mut census = Self {
             replicas: jobs::count_unfinished(state, deployment),
             settings,
+            avoids_extra_copies: is_default && !settings.receives_connections,
             standbys: settings.standbys.iter().map(|standby| counter.standby(standby)).collect(),
             ready_replicas: 0,
             running: BTreeMap::new(),
@@ -86,12 +94,17 @@ impl<'a> Census<'a> {
         self.drained.saturating_sub(self.running_standbys()).min(self.missing())
     }
 
+    /// The number of replicas that run, without standbys.
+    pub fn running_replicas(&self) -> u32 {
+        self.running.values().sum()
+    }
+
     fn running_standbys(&self) -> u32 {
         count(self.standbys.iter().filter(|counted| counted.state == StandbyState::Running))
     }
 
     fn running_copies(&self) -> u32 {
-        self.running.values().sum::<u32>() + self.running_standbys()
+        self.running_replicas() + self.running_standbys()
     }
 
     /// The nodes that run a copy, and without which too few copies would run or be able to start.

@@ -128,6 +128,9 @@ pub struct Deployment {
     /// The stored secrets and configs that its containers mount, as `secret/NAME` or `config/NAME`.
     #[serde(skip)]
     pub stored_values: BTreeSet<String>,
+    /// Whether its files state `failover`, and so accept extra copies.
+    #[serde(skip)]
+    pub is_failover_stated: bool,
 }
 
 /// The values that the removal of a service has cleared in its [`Deployment`].
@@ -255,7 +258,8 @@ extension!(Deployment, tagged: [
     20 => hosts_for_failover since Level::HISTORY,
     22 => mounts_swarm_socket since Level::HISTORY,
     24 => before_removal since Level::HISTORY,
-    26 => stored_values since Level::PATHS
+    26 => stored_values since Level::PATHS,
+    28 => is_failover_stated since Level::PATHS
 ]);
 
 impl Body for Deployment {

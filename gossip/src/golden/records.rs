@@ -362,6 +362,8 @@ fn placement(samples: &mut Samples) {
     let with_secret =
         Deployment { stored_values: ["secret/key".into()].into(), ..deployment.clone() };
     samples.body("deployment-with-stored-values", &with_secret);
+    let stated = Deployment { is_failover_stated: true, ..deployment.clone() };
+    samples.body("deployment-with-stated-failover", &stated);
     samples.body("deployment-unfinished", &Deployment { is_unfinished: true, ..with_ranks });
     samples.body("deployment-with-slots", &Deployment { slots: [(1, NODE)].into(), ..deployment });
     let (name, releases) = ("shop".into(), [(7, "ab".repeat(32))].into());

@@ -73,6 +73,10 @@ pub struct Deployment {
     /// They are stored from protocol level 7.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stored_values: BTreeSet<String>,
+    /// Whether the files state `failover`, and so accept extra copies. It is stored from protocol
+    /// level 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub failover_stated: bool,
 }
 
 /// The stopped containers that agents start in place of a service's missing replicas.

@@ -1,5 +1,5 @@
 //! Random crashes, partitions, flapping, dead agents, exits and updates, with gossip that lags.
-//! Each seed runs with a server, or with a service that may complete.
+//! Each seed runs with a server, with a service that may complete, or with a single scheduler.
 
 use api::compose::STANDBY;
 use failover::Action;
@@ -24,6 +24,14 @@ fn exactly_the_unfinished_replicas_of_a_batch_run_after_faults() {
 #[test]
 fn exactly_the_replicas_run_after_faults_on_100_hosts() {
     assert!(seeds(1, 10).map(|seed| simulate(seed, 100, seed % 2 == 1)).sum::<usize>() > 0);
+}
+
+/// Only a copy that the others cannot reach, or a partition between groups of hosts, excuses a
+/// second copy.
+#[test]
+fn single_copy_never_runs_twice_without_an_excuse() {
+    let starts = seeds(12, 200).map(|seed| simulate_scheduler(seed, 2 + (seed % 4) as u8));
+    assert!(starts.sum::<usize>() > 0, "no fault caused a failover");
 }
 
 fn seeds(default_count: u64, full_count: u64) -> std::ops::Range<u64> {
@@ -78,6 +86,51 @@ fn simulate(seed: u64, size: u8, may_complete: bool) -> usize {
     begun.iter().filter(|(.., action)| *action == Action::Start).count()
 }
 
+/// Checks the upper bound in every second. Returns the number of standbys that have started.
+fn simulate_scheduler(seed: u64, size: u8) -> usize {
+    println!("OVERLAYD_SIM_SEED={seed}");
+    let hosts = usize::from(size);
+    let mut world = World::new(size, &[0], &Vec::from_iter(1..hosts));
+    world.make_background_worker();
+    world.rng = StdRng::seed_from_u64(seed);
+    let mut starts = 0;
+    for _ in 0..30 {
+        inject(&mut world);
+        let mut overlap_s = 0;
+        for _ in 0..world.rng.random_range(1..90) {
+            for (_, host, action) in world.run(1) {
+                if action == Action::Start {
+                    starts += 1;
+                    let is_isolated = hosts >= 3 && reachable(&world, host).count() == 1;
+                    assert!(!is_isolated, "the isolated host {host} has started a standby");
+                }
+            }
+            let copies = (0..hosts).map(|host| copies_known_to(&world, host)).max();
+            overlap_s = if copies > Some(1) { overlap_s + 1 } else { 0 };
+            assert!(overlap_s <= MAX_OVERLAP_S, "{copies:?} copies have run for {overlap_s} s");
+        }
+    }
+    starts
+}
+
+/// The hosts on one side of a partition, including `host`.
+fn reachable(world: &World, host: usize) -> impl Iterator<Item = &Host> {
+    let side = world.hosts[host].side;
+    world.hosts.iter().filter(move |other| other.is_on && other.side == side)
+}
+
+/// The running copies that `host` reaches, and whose agents can report and stop them.
+fn copies_known_to(world: &World, host: usize) -> usize {
+    let informed = reachable(world, host).filter(|other| is_informed(world, other));
+    informed.flat_map(|other| &other.workloads).filter(|own| own.runs()).count()
+}
+
+fn is_informed(world: &World, host: &Host) -> bool {
+    host.agent.is_some()
+        && !host.is_alone
+        && host.state.deployment("shop", "web") == Some(&world.deployment)
+}
+
 /// The number of copies that have work left.
 fn unfinished(world: &World) -> usize {
     let all = world.hosts.iter().flat_map(|host| &host.workloads);
@@ -108,12 +161,8 @@ fn check_during_faults(world: &mut World) {
     world.run(TAKEOVER_S);
     for side in [0, 1] {
         let hosts = || world.hosts.iter().filter(|host| host.side == side && host.is_on);
-        let is_informed = |host: &&Host| {
-            host.agent.is_some()
-                && !host.is_alone
-                && host.state.deployment("shop", "web") == Some(&world.deployment)
-        };
-        let (informed, silent): (Vec<_>, Vec<_>) = hosts().partition(is_informed);
+        let (informed, silent): (Vec<_>, Vec<_>) =
+            hosts().partition(|host| is_informed(world, host));
         let working = informed.iter().filter(|host| host.has_docker);
         let workloads = working.flat_map(|host| &host.workloads);
         let usable = Vec::from_iter(workloads.filter(|own| is_usable(world, own)));
@@ -222,3 +271,5 @@ fn update(world: &mut World, manager: usize) {
 
 /// Covers the delay of an isolated host, and the turns of all standbys.
 const TAKEOVER_S: u32 = 120;
+/// How long two copies of a scheduler may run once their hosts reach each other.
+const MAX_OVERLAP_S: u32 = 3;

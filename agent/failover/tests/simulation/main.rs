@@ -7,4 +7,5 @@ mod host;
 mod loss;
 mod recreation;
 mod scenarios;
+mod single_copy;
 mod world;

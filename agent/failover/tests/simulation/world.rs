@@ -8,7 +8,7 @@ use api::types::FailoverStatus;
 use desired::testing::Cluster;
 use failover::{Action, Container};
 use gossip::service::Health;
-use gossip::{Deployment, Endpoint, Failover, JobTask, JobVersion, Standby};
+use gossip::{Deployment, Endpoint, Failover, JobTask, JobVersion, Project, Standby};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -120,6 +120,17 @@ impl World {
             }
         }
         self.deployment.job_versions = vec![job];
+    }
+
+    /// Makes the service one of a Swarm stack that receives no connections.
+    pub(crate) fn make_background_worker(&mut self) {
+        for host in &mut self.hosts {
+            let project = Project { is_swarm: true, ..Project::default() };
+            host.state.projects.insert("shop".into(), project);
+        }
+        self.failover().receives_connections = false;
+        self.publish(0);
+        assert_eq!(self.run(20), []);
     }
 
     pub(crate) fn may_complete(&self) -> bool {

@@ -64,6 +64,7 @@ pub(crate) fn vacated(before: &Deployment, world: &World) -> Deployment {
     let mut record = Deployment {
         replicas: 0,
         failover: None,
+        failover_stated: false,
         hosts_for_failover: None,
         mounts_swarm_socket: false,
         unfinished: false,

@@ -260,6 +260,7 @@ fn record_after(
     Deployment {
         hosts_for_failover: u32::try_from(of.world.nodes.len() + 1).ok().filter(|_| lacks_hosts),
         mounts_swarm_socket: of.service.socket.as_ref().is_some_and(|socket| socket.is_swarm()),
+        failover_stated: deploy.failover.is_some() && !deploy.failover_by_default,
         stored_values: of.service.stored_values.clone(),
         project: project.name.clone(),
         service: ServiceName::new(of.key).into(),

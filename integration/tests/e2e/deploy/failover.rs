@@ -61,6 +61,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         full("a_pruned_or_broken_standby_is_skipped", 3, causes::unusable_standbys),
         full("a_restricted_standby_covers_a_dead_daemon", 3, causes::dead_daemon),
         full("a_partition_starts_a_standby_but_lesser_faults_do_not", 3, false_starts::faults),
+        full("a_scheduler_does_not_run_twice", 3, false_starts::scheduler),
         full("standbys_have_the_version_that_serves", 3, versions::from_up_to_down),
         full("the_keys_need_upgraded_hosts", 2, versions::older_host)
             .needs_release(Release::Fourth),

@@ -9,6 +9,7 @@ use integration::{Job, Lab, eventually};
 use super::service::{Service, load_on, sees_node, with_anchors};
 use crate::deploy::fleet::{Fleet, RUN};
 use crate::deploy::under_load::gets_only;
+use crate::services::write;
 
 const STACK: &str = r#"
 services:
@@ -85,6 +86,51 @@ pub(super) fn faults(lab: &Lab) -> Result<()> {
         ensure!(starts().lines().count() == 1, "{}", starts());
         Ok(())
     })
+}
+
+/// The standbys of both services are on h2. Only `stated` accepts an extra copy.
+const SCHEDULERS: &str = "
+services:
+  scheduler: &scheduler
+    image: image
+    command: [sleep, '3600']
+    stop_signal: SIGKILL
+    deploy: {<<: *quick, placement: {constraints: [node.hostname != h3]}}
+  stated: {<<: *scheduler, x-overlayd: {failover: {delay: 15s}}}
+";
+
+pub(super) fn scheduler(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let stack = with_anchors(SCHEDULERS);
+    let deploy = ["stack", "deploy", "--resolve-image", "never", "-c", "stack.yml", "shop"];
+    for file in [stack.replace("!= h3", "== h1"), stack] {
+        write(lab.host(1), "stack.yml", &file)?;
+        fleet.overlayd(1, &deploy)?.ok()?;
+    }
+    let [scheduler, stated] = ["scheduler", "stated"].map(|name| Service::new(&fleet, name));
+    let standby = scheduler.idle_standbys()?.remove(0);
+    let control = stated.idle_standbys()?.remove(0);
+    ensure!(standby.node() == "h2" && control.node() == "h2");
+
+    // `stated` has the longer delay, so its start shows that the other's turn has passed.
+    lab.cut(&[2], &[1, 3])?;
+    eventually("the standby of stated runs", RUN, || {
+        ensure!(control.field("State.Status")? == "running");
+        Ok(())
+    })?;
+    ensure!(standby.field("State.Status")? == "created", "the scheduler ran twice");
+    lab.heal()?;
+    lab.all_alive()?;
+
+    let replica = scheduler.runs(1, 0)?.remove(0);
+    replica.docker(&["stop"])?;
+    scheduler.runs(0, 1)?;
+    replica.docker(&["start"])?;
+    scheduler.runs(1, 0)?;
+    let log = standby.engine.host.agent_log()?;
+    let is_drain = |line: &str| line.contains("drain a standby") && line.contains("scheduler");
+    ensure!(!log.lines().any(is_drain), "the scheduler's standby has waited for a drain");
+    Ok(())
 }
 
 /// Starts a job on each host that prints a line whenever a standby starts.
