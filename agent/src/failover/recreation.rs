@@ -1,6 +1,7 @@
 //! The task that saves this host's deployed containers, and creates them again after a prune. It
 //! never starts one. [`Inventory`] decides.
 
+mod completeness;
 mod creation;
 mod images;
 mod retries;

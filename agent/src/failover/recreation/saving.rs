@@ -32,9 +32,11 @@ pub(super) struct Saver<'a> {
 impl<'a> Saver<'a> {
     pub(super) fn new(agent: &'a Agent) -> Self {
         let directory = agent.config.data_dir.join(SAVED_CONTAINERS);
+        let archives = Archives(directory.join("images"));
+        archives.discard_incomplete();
         Self {
             agent,
-            archives: Archives(directory.join("images")),
+            archives,
             store: Store::open(directory),
             settings_retries: Retries::new(Duration::from_secs(10)),
             image_retries: Retries::new(Duration::from_secs(60)),
@@ -142,9 +144,10 @@ impl<'a> Saver<'a> {
         }
         let archives = self.archives.clone();
         let docker = docker.clone();
+        let socket = self.agent.config.docker.socket.clone();
         let image = image.to_owned();
         self.export.spawn(async move {
-            let result = archives.save(&docker, &image).await;
+            let result = archives.save(&docker, &socket, &image).await;
             (image, result.context("cannot save its image"))
         });
     }

@@ -33,6 +33,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             prunes::manager_dies(lab, containerd)
         })
         .needs(&[&needs()[..], &[Feature::CurrentDocker]].concat()),
+        full("a_standby_returns_although_its_image_lacks_blobs", 2, prunes::incomplete_image)
+            .needs(&[&needs()[..], &[Feature::CurrentDocker]].concat()),
         full("a_removed_container_never_returns", 2, prunes::removals_last),
         full("a_pruned_replica_returns_only_with_its_data", 1, prunes::failed_replicas),
         full("a_sidecar_follows_its_retried_owner", 1, prunes::sidecars),

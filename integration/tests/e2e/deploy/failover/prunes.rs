@@ -4,12 +4,13 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
 use anyhow::{Result, ensure};
-use integration::{Engine, Host, Lab, eventually, eventually_empty};
+use integration::{Engine, Host, Lab, Registry, eventually, eventually_empty};
 use serde_json::{Value, json};
 
 use super::authority::write_record;
 use super::service::{Container, Service, fleet_with_one_manager, load_on, with_anchors};
 use crate::deploy::fleet::Fleet;
+use crate::deploy::images::{NATIVE, containerd};
 use crate::docker::TIMEOUT;
 
 /// The standby of `app` is the only container on its host, so a prune deletes its image too.
@@ -104,6 +105,33 @@ pub(super) fn same_settings(lab: &Lab) -> Result<()> {
     fleet.has("app", &[0, 1])?;
     fleet.overlayd(1, &["down"])?.ok()?;
     eventually_empty("the saved secret is deleted", TIMEOUT, || saved_files(worker.host, "*.json"))
+}
+
+/// Each host has the registry's layer with another compression, so its pull skips the blob.
+pub(super) fn incomplete_image(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start_with(lab, containerd)?;
+    let registry = Registry::new(lab)?;
+    let _servers = [registry.serve(lab.host(1))?, registry.serve(lab.host(2))?];
+    registry.publish("v1", &[NATIVE])?;
+    let layer = lab.directory().join("registry/layer.tar");
+    for engine in &fleet.engines {
+        engine.docker(&["import", &layer.to_string_lossy(), "ovt-base"])?;
+    }
+    let stack = format!(
+        "services:\n  app: {{<<: *idle, image: '{}', pull_policy: missing, deploy: *quick, \
+         x-overlayd: {{failover: true}}}}",
+        Registry::IMAGE
+    );
+    fleet.up(&with_anchors(&stack))?.ok()?;
+    let app = Service::new(&fleet, "app");
+    let original = app.idle_standbys()?.remove(0);
+    let host = original.engine.host;
+    host.expect_problem_text("lacks layers", TIMEOUT)?;
+    ensure!(saved_files(host, "*.tar")?.is_empty(), "an archive without layers was kept");
+
+    original.engine.docker(&["container", "prune", "--force"])?;
+    ensure!(app.idle_standbys()?[0].id != original.id, "the standby was not pruned");
+    Ok(())
 }
 
 /// Neither an outdated record nor a forged one brings a removed container back.
