@@ -9,7 +9,6 @@ pub(super) struct Advice {
     pub(super) repeated_port: &'static str,
     pub(super) ports_on_bridge: &'static str,
     pub(super) small_subnet: &'static str,
-    pub(super) hidden_list: &'static str,
     pub(super) unknown_tag: &'static str,
 }
 
@@ -27,7 +26,6 @@ const COMPOSE: Advice = Advice {
     repeated_port: "remove that entry or give it `sources`; to lift the list, use `ports: !override`",
     ports_on_bridge: "remove `network_mode` to use the routing mesh",
     small_subnet: "use a larger `subnet` or `ip_range`",
-    hidden_list: "repeat the list, or use `extends`",
     unknown_tag: "Compose supports `!reset` and `!override`",
 };
 
@@ -36,7 +34,6 @@ const SWARM: Advice = Advice {
     repeated_port: "remove that entry or give it `sources`",
     ports_on_bridge: "leave the network `bridge` to use the routing mesh",
     small_subnet: "use a larger `subnet`",
-    hidden_list: "repeat the list",
     unknown_tag: "remove the tag",
 };
 

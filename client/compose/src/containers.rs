@@ -42,6 +42,10 @@ pub struct Startup {
     pub deploy_errors: Vec<Diagnostic>,
     /// The external secrets and configs that the secrets directory lacks. Each has such an error.
     pub missing_externals: Vec<super::MissingExternal>,
+    /// The restrictions that the files state on external networks. A saved release has none.
+    pub requirements: Vec<super::Requirement>,
+    /// For each service, the keys of the labels that its record omits because they hold credentials.
+    pub credential_labels: BTreeMap<String, BTreeSet<String>>,
     /// The rules by which the files were read.
     pub dialect: Dialect,
     /// The merged and interpolated files.

@@ -4,8 +4,8 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::diagnostic::Findings;
-use super::fields;
 use super::node::{Entry, Map, Node};
+use super::{fields, keys};
 
 /// The options of Docker's drivers that overlayd has too.
 #[derive(Default)]
@@ -36,8 +36,8 @@ impl Options {
             return options;
         };
         let driver = network.get("driver").and_then(Node::scalar);
-        // Docker's other drivers ignore the bridge options, so a working stack does not rely on
-        // them.
+        // Docker's other drivers ignore the bridge options, so applying one could break a working
+        // stack.
         let is_bridge = !matches!(driver, Some("overlay" | "macvlan" | "ipvlan"));
         for entry in &map.entries {
             let what = format!("`{}`", entry.key);
@@ -46,6 +46,12 @@ impl Options {
             match (entry.key.as_str(), physical) {
                 ("encrypted", None) if is_empty => options.encrypted = Some(true),
                 ("encrypted", None) => options.encrypted = fields::boolean(&what, node, findings),
+                (key, _) if asks_for_encryption(key, node) => {
+                    let hint = "only `encrypted` on an overlay network encrypts traffic";
+                    findings
+                        .refuse(&entry.place, format!("driver option {what} has no effect"))
+                        .hint(hint);
+                }
                 _ if is_empty => {}
                 (MTU_OPTION, _) => options.mtu = mtu(&what, node, findings),
                 ("parent", Some(_)) => options.parent = fields::word(&what, node, findings),
@@ -70,6 +76,12 @@ impl Options {
                 (key, _) => match key.strip_prefix("com.docker.network.bridge.") {
                     Some(option) if is_bridge => {
                         options.bridge(option, entry, is_internal, findings)
+                    }
+                    _ if restricts(entry, is_internal) => {
+                        let hint = "remove it, and set `internal: true`, or `isolated: true` under `x-overlayd`";
+                        findings
+                            .refuse(&entry.place, format!("driver option {what} has no effect"))
+                            .hint(hint);
                     }
                     _ => ignore(entry, findings),
                 },
@@ -107,10 +119,25 @@ impl Options {
             _ => return ignore(entry, findings),
         };
         if blocks_egress && !is_internal {
-            let way_out = "set `internal: true`, which still lets overlayd publish ports, or remove the option";
+            let way_out = "set `internal: true`, or remove the option";
             refuse(entry, "containers would reach the outside through NAT", way_out, findings);
         }
     }
+}
+
+fn asks_for_encryption(key: &str, value: &Node) -> bool {
+    let option = key.rsplit('.').next().unwrap_or_default();
+    let is_meant = option.starts_with("encrypt") || keys::misspelt(option, ["encrypted"]).is_some();
+    is_meant && fields::flag(value) != Some(false)
+}
+
+/// Whether an option would restrict traffic with the bridge driver and its prefix.
+pub(super) fn restricts(entry: &Entry, is_internal: bool) -> bool {
+    let option = entry.key.rsplit('.').next().unwrap_or_default();
+    let mut options = Options::default();
+    let mut findings = Findings::default();
+    options.bridge(option, entry, is_internal, &mut findings);
+    options.isolated || findings.has_errors() || option == "host_binding_ipv4"
 }
 
 fn refuse(entry: &Entry, effect: &str, way_out: &str, findings: &mut Findings) {

@@ -4,14 +4,23 @@ use std::cmp::Reverse;
 use std::net::IpAddr;
 
 use api::compose::{gateway_order, host_binding};
-use api::types::PortRequest;
+use api::types::{Dialect, PortRequest};
 
-use super::diagnostic::Place;
+use super::diagnostic::{Findings, Place};
 use super::node::{Entry, Map, Node};
 use super::service::Reader;
-use super::{extra_hosts, lists};
+use super::{extra_hosts, keys, lists, ports, restrictions};
 
 impl Reader<'_> {
+    /// Whether Compose would start the service without publishing its ports. Swarm publishes them.
+    pub(super) fn has_only_internal_networks(&self, service: &Map, networks: &[&str]) -> bool {
+        let requests = networks.iter().map(|key| &self.networks[*key].request);
+        let mut overlays = requests.filter(|network| network.driver.is_none());
+        self.dialect == Dialect::Compose
+            && service.get("image").or(service.get("build")).is_some()
+            && overlays.all(|network| network.internal)
+    }
+
     /// Applies the default host address of the service's gateway network to ports without an
     /// address.
     ///
@@ -41,30 +50,30 @@ impl Reader<'_> {
         let dockers = overlays().min_by_key(|key| by_docker(key)).and_then(binding);
         let address = dockers.or(agents);
         let is_any_bound = overlays().any(|key| binding(key).is_some());
-        let is_internal = networks.iter().all(|key| request(key).internal);
         for (port, place) in ports {
             if address != agents {
                 port.host_ip = port.host_ip.or(address);
             }
-            let host_ip = port.host_ip.or(address);
-            if is_internal && !host_ip.is_some_and(|ip| ip.is_loopback()) {
-                self.findings
-                    .notice(place, "this port is published although its service is only on internal networks")
-                    .hint("Docker alone would not publish it; remove it, or give it the address 127.0.0.1");
-            }
             if port.host_ip.is_none() && is_any_bound && dockers.is_none() {
-                let scope =
-                    if address.is_some() { "only on that address" } else { "on all addresses" };
-                let message = format!(
-                    "only some networks of this service set `host_binding_ipv4`; the port is published {scope}"
-                );
-                self.findings.notice(place, message).hint("give the port a host address");
+                let cause = "only some networks of this service set `host_binding_ipv4`";
+                let diagnostic = if address.is_some() {
+                    self.findings.notice(
+                        place,
+                        format!("{cause}; the port is published only on that address"),
+                    )
+                } else {
+                    self.findings.refuse(
+                        place,
+                        format!("{cause}; the port would be published on all addresses"),
+                    )
+                };
+                diagnostic.hint("give the port a host address");
             }
         }
         address
     }
 
-    /// Reports the networks on which a service's traffic would bypass `allow_to` or `sources`.
+    /// Refuses the networks on which a service's traffic would bypass its restrictions.
     /// `networks` are its overlayd networks.
     pub(super) fn check_bypasses(&mut self, entry: &Entry, service: &Map, networks: &[&str]) {
         let request = |key: &str| &self.networks[key].request;
@@ -90,7 +99,22 @@ impl Reader<'_> {
                 }
             };
             let what = format!("service `{}`, {why}", entry.key);
-            lists::refuse(list, &what, "put the service only on overlay networks", self.findings);
+            restrictions::refuse(list, &what, ONLY_OVERLAYS, self.findings);
+        }
+        let unfiltered = foreign.or(physical.first().copied());
+        if let Some((list, key)) = allow_from(service).zip(unfiltered) {
+            let what =
+                format!("service `{}`, which any client can reach on network `{key}`", entry.key);
+            restrictions::refuse(list, &what, ONLY_OVERLAYS, self.findings);
+        }
+        if let Some(key) = foreign {
+            let what = format!(
+                "service `{}`, whose ports the container engine may publish through network `{key}`",
+                entry.key
+            );
+            for restriction in restrictions::of_ports(service) {
+                restrictions::refuse(restriction, &what, ONLY_OVERLAYS, self.findings);
+            }
         }
         if is_restricted && let Some(dns) = service.entry("dns") {
             self.findings
@@ -102,28 +126,47 @@ impl Reader<'_> {
                 networks.iter().filter_map(|key| self.networks[*key].request.allow_to.as_ref());
             extra_hosts::report_conflicts(hosts, &lists::applying(service, shared), self.findings);
         }
-        if is_restricted && let Some(key) = foreign.or(physical.first().copied()) {
+        if is_restricted && let Some(key) = unfiltered {
             let message =
                 format!("service `{}` can bypass `allow_to` through network `{key}`", entry.key);
-            self.findings.notice(&entry.place, message).hint("put it only on overlay networks");
+            self.findings.refuse(&entry.place, message).hint(ONLY_OVERLAYS);
         }
     }
 
     /// Refuses the restrictions of a service that overlayd does not manage, because they would have
     /// no effect.
     pub(super) fn refuse_restrictions(&mut self, service: &Map, what: &str) {
-        let x = service.get("x-overlayd").and_then(Node::map);
-        let has_ports = service.get("ports").is_some();
-        let others = x.into_iter().flat_map(|x| &x.entries).filter(|entry| {
-            entry.key == "allow_from"
-                || has_ports && matches!(entry.key.as_str(), "ingress" | "interface")
-        });
+        keys::X_SERVICE.check_unread(service, self.findings);
+        let others = allow_from(service).into_iter().chain(restrictions::of_ports(service));
         let what = format!("{what}, which is left to the container engine");
         let hint = "remove the key, or put the service on an overlayd network";
         for entry in others.chain(lists::entries(service)) {
-            lists::refuse(entry, &what, hint, self.findings);
+            restrictions::refuse(entry, &what, hint, self.findings);
         }
     }
+
+    /// Refuses the host addresses of a service's ports. On the host's network, the program chooses
+    /// where it listens.
+    pub(super) fn refuse_host_addresses(&mut self, service: &Map) {
+        for port in service.get("ports").into_iter().flat_map(Node::items) {
+            let address = match port.scalar() {
+                Some(text) => ports::checked_short(text, &port.place, &mut Findings::default())
+                    .and_then(|port| port.host_ip),
+                None => port.word("host_ip").and_then(|text| text.parse::<IpAddr>().ok()),
+            };
+            if address.is_some_and(|address| !address.is_unspecified()) {
+                self.findings
+                    .refuse(&port.place, "a port's address has no effect on the host's network")
+                    .hint("remove the port, and make the program listen on that address");
+            }
+        }
+    }
+}
+
+const ONLY_OVERLAYS: &str = "put the service only on overlay networks";
+
+fn allow_from(service: &Map) -> Option<&Entry> {
+    service.get("x-overlayd")?.map()?.entry("allow_from")
 }
 
 fn gw_priority(service: &Map, network: &str) -> i64 {

@@ -75,6 +75,11 @@ pub(super) fn boolean(what: &str, node: &Node, findings: &mut Findings) -> Optio
     }
 }
 
+/// As [`boolean`], without a report.
+pub(super) fn flag(node: &Node) -> Option<bool> {
+    boolean("", node, &mut Findings::default())
+}
+
 /// An integer within `range`. It may be quoted, because it may come from a variable.
 pub(super) fn integer(
     what: &str,

@@ -1,8 +1,8 @@
 //! The keys of the Compose specification and of `x-overlayd`, and which of them overlayd uses.
 
 use super::diagnostic::{Findings, nearest, suggest};
-use super::lists;
 use super::node::{Entry, Map, Node};
+use super::restrictions::TRAFFIC_KEYS;
 
 /// The keys of one kind of mapping.
 #[derive(Debug)]
@@ -46,6 +46,14 @@ impl Keys {
         Some(map)
     }
 
+    /// Checks the `x-overlayd` of something that is left to the container engine, so that a
+    /// misspelt restriction is refused too.
+    pub(super) fn check_unread(&self, owner: &Map, findings: &mut Findings) {
+        if let Some(node) = owner.get("x-overlayd").filter(|_| !findings.is_saved_release) {
+            self.check("`x-overlayd`", node, findings);
+        }
+    }
+
     /// An unknown key may come from a newer Compose. It is an error only if it was probably meant
     /// for overlayd.
     fn report_unknown(&self, what: &str, entry: &Entry, findings: &mut Findings) {
@@ -58,10 +66,12 @@ impl Keys {
                 "`x-overlayd` is only allowed in a service, a network or a long-syntax port".into(),
             )
         } else if key.starts_with("x-") {
-            if self.used.contains(&"x-overlayd") && misspelt(key, ["x-overlayd"]).is_some() {
-                let has_list = |x: &Map| lists::KEYS.iter().any(|key| x.get(key).is_some());
-                let is_error = entry.node.map().is_some_and(has_list);
-                let report = if is_error { Findings::error } else { Findings::notice };
+            // At the top level, it may hold an anchor.
+            if self.used != FILE.used && misspelt(key, ["x-overlayd"]).is_some() {
+                let ours = || X_SERVICE.used.iter().chain(X_NETWORK.used).copied();
+                let mut inner = entry.node.entries().iter();
+                let is_ours = inner.any(|inner| misspelt(&inner.key, ours()).is_some());
+                let report = if is_ours { Findings::refuse } else { Findings::notice };
                 report(findings, place, format!("`{key}` is ignored by overlayd"))
                     .hint("did you mean `x-overlayd`?");
             }
@@ -74,6 +84,16 @@ impl Keys {
             Some("set `allow_to` under `x-overlayd` of a service or a network".into())
         } else if let Some(meant) = misspelt(key, all()).filter(|key| self.used.contains(key)) {
             Some(format!("did you mean `{meant}`?"))
+        } else if let Some(meant) = misspelt(key, TRAFFIC_KEYS) {
+            findings
+                .refuse(place, format!("unknown key `{key}` in {what}"))
+                .hint(format!("`{meant}` belongs under `x-overlayd`"));
+            return;
+        } else if key == "internal" {
+            findings
+                .refuse(place, format!("unknown key `{key}` in {what}"))
+                .hint("set it on a network in the top-level `networks`");
+            return;
         } else {
             findings
                 .notice(place, format!("unknown key `{key}` is ignored by overlayd"))
@@ -100,7 +120,7 @@ impl Keys {
 
 /// The known key that `key` is a likely misspelling of. A short key must match more closely,
 /// because two edits can give an unrelated word, as from `ports` to `hosts`.
-fn misspelt<'a>(key: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub(super) fn misspelt<'a>(key: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let (distance, meant) = nearest(key, known)?;
     (distance <= if meant.len() < 7 { 1 } else { 2 }).then_some(meant)
 }

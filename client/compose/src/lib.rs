@@ -6,7 +6,9 @@ mod advice;
 mod attachments;
 mod availability;
 mod checks;
+mod cluster_checks;
 mod containers;
+mod credentials;
 mod deploy;
 mod diagnostic;
 mod disclosure;
@@ -18,6 +20,7 @@ mod env_file;
 mod exposure;
 mod extends;
 mod external_files;
+mod external_networks;
 mod extra_hosts;
 mod fields;
 mod files;
@@ -48,6 +51,7 @@ mod published;
 #[cfg(test)]
 mod reference;
 mod replicas;
+mod restrictions;
 mod scalars;
 #[cfg(test)]
 mod schema;
@@ -72,6 +76,7 @@ pub use driver_options::{MAX_MTU, MIN_MTU, MTU_OPTION, swarm_mtu};
 pub use duration::parse as parse_duration;
 pub use env_file::{EnvFile, Environment, check_env_files};
 pub use external_files::MissingExternal;
+pub use external_networks::Requirement;
 pub use files::{FileKind, Loader, clean_path};
 pub use interpolate::Interpolation;
 pub use lifecycle::Lifecycle;
@@ -240,6 +245,7 @@ pub fn read_document(
 ) -> Result<Stack, Problems> {
     let root = document.to_map();
     let mut findings = Findings::default();
+    findings.is_saved_release = true;
     let request = Request { dialect, ..Request::default() };
     match model(project.to_owned(), &root, &Variables::new(), &request, &mut findings) {
         Some(mut stack) if !findings.has_errors() => {
@@ -258,12 +264,18 @@ fn read_stack(request: &Request, files: &mut Files<'_>) -> Option<Stack> {
             (project, root, request.environment.clone())
         }
     };
+    let requirements = external_networks::requirements(&root, files.findings);
+    if request.dialect == Dialect::Swarm {
+        swarm::convert(&mut root, request, files.findings);
+    }
+    credentials::mark_secret_variables(&mut root, files.findings);
     let profiles = profiles::active(&request.profiles, &variables);
     let (errors, missing) =
         external_files::resolve(&mut root, &profiles, request.secrets_dir.as_deref(), files);
     let mut stack = model(project, root.map()?, &variables, request, files.findings)?;
     stack.startup.deploy_errors.extend(errors);
     stack.startup.missing_externals = missing;
+    stack.startup.requirements = requirements;
     stack.startup.proxies.readers = proxies::readers(root.map()?, &profiles, &variables, files);
     stack.startup.environments = env_file::list(root.map()?, &profiles, &variables, files);
     stack.startup.document = Document::new(root, &profiles);
@@ -390,6 +402,7 @@ fn model(
     let startup = Startup { unused_networks, dialect: request.dialect, ..Startup::default() };
     let mut stack = Stack { project, networks, services, containers, startup };
     containers::complete(&mut stack, root, &profiles, findings);
+    credentials::withhold(&mut stack, root, findings);
     Some(stack)
 }
 

@@ -1,4 +1,4 @@
-//! Parses `allow_to` and `sources`, and refuses them where they would restrict nothing.
+//! Parses `allow_to` and `sources`.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -10,7 +10,7 @@ use super::fields;
 use super::node::{Entry, Map, Node, Value};
 
 /// The keys of the lists.
-pub(super) const KEYS: [&str; 2] = ["allow_to", "sources"];
+const KEYS: [&str; 2] = ["allow_to", "sources"];
 
 /// The `allow_to` of a service or network.
 pub(super) fn allow_to(owner: &Map, findings: &mut Findings) -> Option<BTreeSet<String>> {
@@ -68,31 +68,6 @@ pub(super) fn entries(owner: &Map) -> impl Iterator<Item = &Entry> {
     };
     let owners = [owner].into_iter().chain(ports.iter().filter_map(Node::map));
     owners.flat_map(|owner| KEYS.map(|key| entry(owner, key))).flatten()
-}
-
-/// Refuses a list, because it cannot restrict `what`.
-pub(super) fn refuse(list: &Entry, what: &str, hint: &str, findings: &mut Findings) {
-    findings.error(&list.place, format!("`{}` cannot restrict {what}", list.key)).hint(hint);
-}
-
-/// Reports the lists that `owner` does not inherit, because YAML's `<<` merges only one level.
-/// `hidden` are the `x-overlayd` values that its own replaces.
-pub(super) fn report_hidden(owner: &Map, hidden: &[Node], findings: &mut Findings) {
-    for key in KEYS {
-        if let Some(list) = hidden.iter().find_map(|x| x.map()?.entry(key))
-            && entry(owner, key).is_none()
-            && let Some(own) = owner.entry("x-overlayd")
-        {
-            let message = format!(
-                "`{key}` does not apply, because this `x-overlayd` replaces the one from `<<`"
-            );
-            let hint = findings.advice().hidden_list;
-            findings
-                .notice(&own.place, message)
-                .related(&list.place, "the list is set here")
-                .hint(hint);
-        }
-    }
 }
 
 fn entry<'a>(owner: &'a Map, key: &str) -> Option<&'a Entry> {

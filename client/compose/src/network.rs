@@ -15,6 +15,7 @@ use super::keys;
 use super::lists;
 use super::model::Network;
 use super::node::{Entry, Map, Node};
+use super::restrictions;
 
 /// A network that the Compose files declare.
 pub(super) enum NetworkDeclaration {
@@ -42,7 +43,7 @@ pub(super) fn read(
             }
             _ => ("not an overlay network", "remove the key, or set `driver: overlayd`"),
         };
-        lists::refuse(list, &format!("{what}, which is {kind}"), hint, findings);
+        restrictions::refuse(list, &format!("{what}, which is {kind}"), hint, findings);
     }
     let driver = match driver {
         Driver::Overlay => None,
@@ -55,6 +56,17 @@ pub(super) fn read(
     let name = name(project, entry, map, external.as_ref(), findings);
     if external.is_some() {
         return Some(existing(name?, entry, map, findings));
+    }
+    if let Some(attachable) = map.entry("attachable")
+        && fields::flag(&attachable.node) == Some(false)
+        && matches!(map.get("driver").and_then(Node::scalar), Some("overlay" | "overlayd"))
+    {
+        findings
+            .refuse(
+                &attachable.place,
+                "`attachable: false` is not supported: any container can join",
+            )
+            .hint("remove it; to deny other containers, set `isolated: true` under `x-overlayd`");
     }
     let plan = map.get("ipam").map(|node| addresses::read(node, findings));
     let Plan { subnets, gateways, ip_ranges, aux_addresses } = plan.unwrap_or_default();
@@ -174,8 +186,8 @@ pub(super) fn read(
     Some(NetworkDeclaration::Ours(Box::new(Network { external: false, request }), subnets))
 }
 
-/// Declares an external network. As in Compose, the network keeps its existing settings, whatever
-/// the file says. Docker's built-in networks are left to the container engine.
+/// Declares an external network. It keeps its settings, and `external_networks` reads those that it
+/// must have. Docker's built-in networks are left to the container engine.
 fn existing(name: String, entry: &Entry, map: &Map, findings: &mut Findings) -> NetworkDeclaration {
     if compose::ENGINE_NETWORKS.contains(&name.as_str()) {
         let message = format!(
@@ -187,18 +199,9 @@ fn existing(name: String, entry: &Entry, map: &Map, findings: &mut Findings) -> 
             .hint("a service that is on no other network gets no VIP and no routing mesh ports");
         return NetworkDeclaration::Foreign;
     }
-    for setting in
-        ["internal", "driver_opts", "x-overlayd"].map(|key| map.entry(key)).into_iter().flatten()
-    {
-        findings
-            .notice(
-                &setting.place,
-                format!("`{}` has no effect on an external network", setting.key),
-            )
-            .hint("set it where the network is created");
-    }
     let labels = [(compose::NETWORK.into(), entry.key.clone())].into();
-    let request = NetworkRequest { name, labels, ..NetworkRequest::default() };
+    let internal = map.get("internal").and_then(fields::flag).unwrap_or(false);
+    let request = NetworkRequest { name, labels, internal, ..NetworkRequest::default() };
     NetworkDeclaration::Ours(Box::new(Network { external: true, request }), Vec::new())
 }
 
@@ -285,6 +288,11 @@ fn names_parent(map: &Map) -> bool {
 /// effect.
 fn refuse_restrictions(map: &Map, what: &str, findings: &mut Findings) {
     let Some(x) = map.get("x-overlayd").and_then(Node::map) else { return };
+    keys::X_NETWORK.check_unread(map, findings);
+    if let Some(egress) = x.entry("egress") {
+        let what = format!("{what}, which is left to the container engine");
+        restrictions::refuse(egress, &what, "remove the key, or set `driver: overlayd`", findings);
+    }
     for entry in ["encrypted", "isolated"].map(|key| x.entry(key)).into_iter().flatten() {
         let key = format!("`{}`", entry.key);
         if fields::boolean(&key, &entry.node, findings) == Some(true) {

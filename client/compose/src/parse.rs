@@ -14,9 +14,8 @@ use serde_saphyr::granit_parser::{
 use super::diagnostic::{Findings, Place};
 use super::lenient;
 use super::limits::{Limit, MAX_DEPTH, MAX_DOCUMENTS, MAX_FILE_BYTES, MAX_KEY_BYTES, Size};
-use super::lists;
 use super::node::{Entry, Map, Mark, Node, Scalar, Value};
-use super::scalars;
+use super::{keys, restrictions, scalars};
 
 /// The documents of a file; none if it has a syntax error or exceeds a limit.
 pub(super) fn parse(file: &Arc<str>, text: &str, findings: &mut Findings) -> Vec<Node> {
@@ -228,7 +227,7 @@ impl<'text> Reader<'_, 'text> {
                 hidden.push(entry.node);
             }
         }
-        lists::report_hidden(&map, &hidden, self.findings);
+        restrictions::refuse_hidden(&map, &hidden, self.findings);
         Ok(Value::Map(map))
     }
 
@@ -259,7 +258,10 @@ impl<'text> Reader<'_, 'text> {
             }
             other => {
                 let hint = self.findings.advice().unknown_tag;
-                self.findings.notice(place, format!("tag `{other}` has no effect")).hint(hint);
+                // Without such a tag, a port or a privilege of an earlier file would stay.
+                let is_misspelt = keys::misspelt(other, ["!override", "!reset"]).is_some();
+                let report = if is_misspelt { Findings::error } else { Findings::notice };
+                report(self.findings, place, format!("tag `{other}` has no effect")).hint(hint);
                 Mark::None
             }
         }

@@ -267,6 +267,9 @@ impl Reader<'_> {
                 )
                 .related(&networks.place, "`networks` is set here");
         }
+        if mode == "host" {
+            self.refuse_host_addresses(map);
+        }
         // The other modes use the ports of the host or of another container.
         if matches!(mode.as_str(), "bridge" | "default") && map.get("ports").is_some() {
             let hint = self.findings.advice().ports_on_bridge;

@@ -22,13 +22,16 @@ use super::node::{Mark, Node, Value};
 use super::{Request, Source, interpolate};
 use syntax::Expander;
 
-/// Returns the project's name and its Compose document.
+/// Returns the project's name and its merged Swarm file.
 pub(super) fn load(request: &Request, files: &mut Files<'_>) -> Option<(String, Node)> {
     let stack = request.project.as_deref().unwrap_or_default();
     let project = project_name(stack, files.findings);
-    let mut root = merged(request, Interpolation::Apply, files)?;
-    convert::document(&mut root, stack, files.findings);
-    Some((project, root))
+    Some((project, merged(request, Interpolation::Apply, files)?))
+}
+
+/// Rewrites the merged Swarm file into a Compose document.
+pub(super) fn convert(root: &mut Node, request: &Request, findings: &mut Findings) {
+    convert::document(root, request.project.as_deref().unwrap_or_default(), findings);
 }
 
 /// Returns the merged Swarm file, unless there are errors.
@@ -65,9 +68,10 @@ fn first_document(source: &Source, findings: &mut Findings) -> Option<Node> {
     if first.is_none() && !findings.has_errors() {
         findings.error_anywhere(format!("the stack file `{}` is empty", source.name));
     }
-    if let Some(second) = documents.next() {
+    // Swarm would skip it, with any restriction that it states.
+    if let Some(later) = documents.find(|document| !document.entries().is_empty()) {
         findings
-            .notice(&second.place, "only the first YAML document is read, as in Swarm")
+            .error(&later.place, "Swarm reads only the first YAML document of a file")
             .hint("save this one in a file of its own, and add it with -c");
     }
     first

@@ -73,6 +73,7 @@ pub(crate) async fn apply(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(1) };
+    plan::check_restrictions(client, &stack).await?;
     let prune = args.prune;
     let ports_later = args.ports_later;
     let request = ApplyRequest { prune, ports_later, ..stack.to_request() };
@@ -124,6 +125,7 @@ pub(crate) async fn diff(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(2) };
+    plan::check_restrictions(client, &stack).await?;
     let request = ApplyRequest { prune: args.prune, dry_run: true, ..stack.to_request() };
     let mut request = request::for_agent(client, request).await?;
     limit::check(&request)?;

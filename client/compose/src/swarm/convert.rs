@@ -13,7 +13,7 @@ const USE_NAMES: &str = "remove it; services on one network reach each other by 
 const USE_TMPFS: &str = "add a mount with `type: tmpfs` to `volumes`";
 
 /// The keys of a service that Swarm accepts and does not apply, each with its remedy.
-const IGNORED: [(&str, &str); 21] = [
+const IGNORED: [(&str, &str); 20] = [
     ("build", "build the image first with `docker build`, and tag it as in `image`"),
     ("cgroup_parent", USE_UP),
     ("cgroupns_mode", "remove it; the daemon's `default-cgroupns-mode` applies"),
@@ -31,7 +31,6 @@ const IGNORED: [(&str, &str); 21] = [
     ("oom_score_adj", USE_UP),
     ("pid", USE_UP),
     ("privileged", "grant capabilities with `cap_add`"),
-    ("security_opt", USE_UP),
     ("shm_size", USE_TMPFS),
     ("tmpfs", USE_TMPFS),
     ("userns_mode", USE_UP),
@@ -84,9 +83,15 @@ fn service(Entry { key, place, node: service }: &mut Entry, findings: &mut Findi
             .error(place, format!("service `{key}` has no image"))
             .hint("set `image`, and check that its variables are set; Swarm builds nothing");
     }
+    security_options(service, findings);
     service.retain(|Entry { key, place, node }| {
         if let Some((_, remedy)) = IGNORED.iter().find(|(ignored, _)| ignored == key) {
-            findings.notice(place, format!("`{key}` is ignored, as in Swarm")).hint(*remedy);
+            match confinement_remedy(key, node.scalar().unwrap_or_default()) {
+                Some(remedy) => findings.error(place, unapplied(key)).hint(remedy),
+                None => {
+                    findings.notice(place, format!("`{key}` is ignored, as in Swarm")).hint(*remedy)
+                }
+            };
             return false;
         }
         // In Compose, an empty `command` or `entrypoint` would clear the image's.
@@ -117,6 +122,52 @@ fn service(Entry { key, place, node: service }: &mut Entry, findings: &mut Findi
         findings
             .error(&replicas.place, "a global service cannot have `replicas`")
             .hint("remove `replicas` or `mode`");
+    }
+}
+
+/// The remedy for an ignored key, if its value would confine the containers more than the default.
+fn confinement_remedy(key: &str, value: &str) -> Option<&'static str> {
+    match (key, value) {
+        ("network_mode", "none") => Some("remove it, and join an external network named `none`"),
+        // The other container is usually a VPN or a firewall.
+        ("network_mode", mode) if mode.contains(':') => Some(USE_UP),
+        ("userns_mode", "host") => None,
+        ("cgroupns_mode", "private") => {
+            Some("remove it, and set the daemon's `default-cgroupns-mode`")
+        }
+        ("cgroup_parent" | "userns_mode", _) | ("ipc", "none") => Some(USE_UP),
+        _ => None,
+    }
+}
+
+fn unapplied(key: &str) -> String {
+    format!("`{key}` would not restrict the containers, because Swarm ignores it")
+}
+
+/// Swarm ignores `security_opt`. `no-new-privileges` is kept, and other restrictions are refused.
+fn security_options(service: &mut Node, findings: &mut Findings) {
+    let Some(options) = take(service, "security_opt") else { return };
+    let mut no_new_privileges = None;
+    for option in options.items() {
+        let text = option.scalar().unwrap_or_default();
+        match text.split_once(['=', ':']).unwrap_or((text, "true")) {
+            ("no-new-privileges", "true" | "1") => no_new_privileges = Some(option),
+            ("no-new-privileges", "false" | "0") => no_new_privileges = None,
+            (_, "unconfined" | "disable") => {
+                findings
+                    .notice(&option.place, "`security_opt` is ignored, as in Swarm")
+                    .hint(USE_UP);
+            }
+            _ => {
+                findings.error(&option.place, unapplied("security_opt")).hint(USE_UP);
+            }
+        }
+    }
+    if let Some(option) = no_new_privileges {
+        service.set(
+            "security_opt",
+            Node::new(options.place.clone(), Value::List(vec![option.clone()])),
+        );
     }
 }
 

@@ -1,4 +1,5 @@
 //! Merges Swarm files by docker/cli's rules, with a notice where they lose a setting unexpectedly.
+//! Losing a restriction is an error.
 //!
 //! Docker merges Go structs, in which `false`, 0 and an empty string mean "not set". `x-overlayd`
 //! is merged as in Compose, so that a later file can narrow a restriction and never drops one.
@@ -6,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::diagnostic::Findings;
-use crate::duration;
 use crate::merge::{group, inherit, take};
 use crate::node::{Entry, Kind, Map, Node, Value};
+use crate::{driver_options, duration, fields};
 
 /// Merges two expanded files.
 pub(super) fn files(base: Node, over: Node, findings: &mut Findings) -> Node {
@@ -113,10 +114,21 @@ fn definition(mut base: Node, mut over: Node, path: &[&str], findings: &mut Find
         over.set("x-overlayd", inherit(earlier, later, &[path, &["x-overlayd"]].concat()));
     }
     let kept: BTreeSet<_> = settings(&over).map(|entry| &entry.key).collect();
-    for Entry { key, place, .. } in settings(&base).filter(|entry| !kept.contains(&entry.key)) {
-        findings
-            .notice(place, format!("`{key}` no longer applies, as in Swarm"))
-            .related(&over.place, "this replaces the whole definition");
+    for lost in settings(&base).filter(|entry| !kept.contains(&entry.key)) {
+        let Entry { key, place, node } = lost;
+        let restricts = match key.as_str() {
+            "internal" => fields::flag(node) == Some(true),
+            "encrypted" => over.get("x-overlayd").and_then(|own| own.get(key)).is_none(),
+            _ => path[0] == "networks" && driver_options::restricts(lost, over.is_true("internal")),
+        };
+        let diagnostic = if restricts {
+            findings
+                .error(place, format!("a later file would drop the restriction `{key}`"))
+                .hint("repeat it in that file, or remove it here")
+        } else {
+            findings.notice(place, format!("`{key}` no longer applies, as in Swarm"))
+        };
+        diagnostic.related(&over.place, "this replaces the whole definition");
     }
     over
 }

@@ -67,12 +67,7 @@ fn attach(service: &mut Node, built_in: &BTreeMap<String, String>, findings: &mu
 
 fn define(Entry { key, node: network, .. }: &mut Entry, stack: &str, findings: &mut Findings) {
     if network.is_true("external") {
-        network.retain(|Entry { key, place, .. }| {
-            if matches!(key.as_str(), "internal" | "driver_opts") {
-                findings
-                    .notice(place, format!("`{key}` has no effect on an external network"))
-                    .hint("set it where the network is created");
-            }
+        network.retain(|Entry { key, .. }| {
             matches!(key.as_str(), "name" | "external") || key.starts_with("x-")
         });
         return;
@@ -95,7 +90,7 @@ fn define(Entry { key, node: network, .. }: &mut Entry, stack: &str, findings: &
     }
     let option = child(network, "driver_opts").and_then(|options| child(options, "encrypted"));
     if let Some(encrypted) = option {
-        if fields::boolean("", encrypted, &mut Findings::default()) == Some(false) {
+        if fields::flag(encrypted) == Some(false) {
             findings
                 .notice(
                     &encrypted.place,

@@ -36,7 +36,7 @@ enum Shape {
     Fields(Table),
     /// A mapping that may also have keys that start with `x-`.
     Extensible(Table),
-    /// A mapping whose other keys are ignored.
+    /// A mapping whose other keys Swarm ignores. Those that may restrict something are refused.
     Open(Table),
     /// The first shape for a value of this kind, and otherwise the second.
     Either(Kind, &'static Shape, &'static Shape),
@@ -115,9 +115,12 @@ impl Checker<'_> {
         }
         let diagnostic = match owner {
             Extensible(_) if key.starts_with("x-") => return true,
-            Open(_) => {
+            Open(_) if restricts_nothing(entry) => {
                 self.findings.notice(&entry.place, format!("`{key}` is ignored, as in Swarm"))
             }
+            Open(_) => self
+                .findings
+                .error(&entry.place, format!("`{key}` would have no effect in {parent}")),
             _ => self
                 .findings
                 .error(&entry.place, format!("Swarm does not allow `{key}` in {parent}")),
@@ -170,6 +173,16 @@ impl Checker<'_> {
         let found = node.kind().name();
         self.findings.error(&node.place, format!("{what} must be {expected}, not {found}"));
         false
+    }
+}
+
+/// Whether a mount, a secret or a config is as restricted without this option.
+fn restricts_nothing(option: &Entry) -> bool {
+    match option.key.as_str() {
+        "create_host_path" | "labels" | "selinux" => true,
+        // The default of a tmpfs, in octal and in decimal.
+        "mode" => matches!(option.node.scalar(), Some("1777" | "01777" | "0o1777" | "1023")),
+        key => key.starts_with("x-"),
     }
 }
 

@@ -181,9 +181,15 @@ impl Expander<'_, '_> {
                 "private" | "rprivate" | "shared" | "rshared" | "slave" | "rslave" => {
                     mount.section("bind").set_text("propagation", option);
                 }
+                "z" | "Z" | "cached" | "consistent" | "delegated" | "dev" | "exec" | "suid" => {
+                    findings
+                        .notice(place, format!("mount option `{option}` is ignored, as in Swarm"));
+                }
+                // It may be a restriction, such as `noexec` or a misspelt `ro`.
                 _ => {
-                    _ = findings
-                        .notice(place, format!("mount option `{option}` is ignored, as in Swarm"))
+                    findings
+                        .error(place, format!("mount option `{option}` would have no effect"))
+                        .hint("remove it; a read-only mount has `ro`");
                 }
             }
         }

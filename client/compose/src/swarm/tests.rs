@@ -82,7 +82,8 @@ fn each_problem_has_its_position_and_quotes_no_variable() {
         ("volumes: ['/a:/a', '/b:/a/']", "error: the service already mounts"),
         ("volumes: ['/a:/a:nocopy']", "error: the mount has options of another type"),
         ("volumes: [':/a']", "error: the mount has an empty part"),
-        ("volumes: ['/a:/a:$SECRET']", "notice: mount option"),
+        ("volumes: ['/a:/a:$SECRET']", "error: mount option"),
+        ("volumes: ['/a:/a:z']", "notice: mount option"),
         ("volumes: ['./a:/a']", "notice: a relative bind mount"),
         ("tty: $SECRET", "error: `tty` must be true or false"),
         ("restart: 'no'", "notice: `restart` is ignored"),
@@ -126,9 +127,9 @@ fn a_merge_reports_what_it_loses() {
         let text = messages(&[&web(first), &web(second)]);
         assert!(text.contains(expected), "{first}: {text}");
     }
-    let first = web("") + "networks: {default: {internal: true, driver_opts: {encrypted: ''}}}";
+    let first = web("") + "networks: {default: {attachable: true, driver_opts: {a: b}}}";
     let text = messages(&[&first, "networks: {default: {driver_opts: {}}}"]);
-    assert!(text.contains("`internal` no longer") && text.contains("`encrypted` no longer"));
+    assert!(text.contains("`attachable` no longer") && text.contains("`a` no longer"));
 }
 
 #[test]

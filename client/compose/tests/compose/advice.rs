@@ -43,7 +43,7 @@ fn swarm_files_get_no_keys_of_compose() {
 
     let hidden = ["<<: *base, x-overlayd: {drain: 1s}", ""];
     let repeated = ["<<: *base, x-overlayd: {drain: 1s, allow_to: []}", ""];
-    follow(Dialect::Swarm, hidden, "repeat the list", repeated);
+    follow(Dialect::Swarm, hidden, "repeat the key", repeated);
 
     follow(Dialect::Swarm, ["user: !name app", ""], "remove the tag", ["user: app", ""]);
 }

@@ -77,15 +77,10 @@ fn a_list_that_would_have_no_effect_is_refused() {
 }
 
 #[test]
-fn a_bypassed_or_hidden_list_gets_a_notice() {
-    for (keys, expected) in [
-        ("networks: [default, engine], x-overlayd: {allow_to: []}", "can bypass"),
-        ("dns: 192.0.2.53, x-overlayd: {allow_to: []}", "`dns` resolve no names"),
-        ("<<: {x-overlayd: {allow_to: []}}, x-overlayd: {drain: 1s}", "does not apply"),
-    ] {
-        let notices = try_read(&[&service(keys)]).expect("valid").notices;
-        assert!(notices.iter().any(|notice| notice.to_string().contains(expected)), "{notices:?}");
-    }
+fn dns_servers_beside_a_list_get_a_notice() {
+    let text = service("dns: 192.0.2.53, x-overlayd: {allow_to: []}");
+    let notices = try_read(&[&text]).expect("valid").notices;
+    assert!(notices.iter().any(|notice| notice.message.contains("`dns` resolve no names")));
 }
 
 #[test]

@@ -128,10 +128,7 @@ fn network_settings_may_be_empty_split_or_repeated() {
         network("driver_opts: {com.docker.network.driver.mtu: 1200}").request.mtu,
         Some(1_280)
     );
-    assert_eq!(
-        network("external: true, driver: macvlan, internal: true"),
-        network("external: true")
-    );
+    assert_eq!(network("external: true, driver: macvlan"), network("external: true"));
 
     let twins =
         parsed("networks: {a: {name: s}, b: {name: s}, c: {name: s, external: true}}").stack;
@@ -202,21 +199,15 @@ fn the_host_binding_follows_dockers_gateway_network() {
 services:
   one: {ports: ['80:80'], networks: [b]}
   two: {ports: ['80:80'], networks: {a: , c: {gw_priority: 1}}}
-  open: {ports: ['81:80'], networks: [a, b]}
-  inner: {ports: ['82:80'], networks: [i]}
+  open: {ports: ['0.0.0.0:81:80'], networks: [a, b]}
 networks:
   a:
   b: {driver_opts: {com.docker.network.bridge.host_binding_ipv4: 127.0.0.2}}
-  c: {driver_opts: {com.docker.network.bridge.host_binding_ipv4: 127.0.0.3}}
-  i: {internal: true}";
+  c: {driver_opts: {com.docker.network.bridge.host_binding_ipv4: 127.0.0.3}}";
     assert_eq!(parsed(text).stack.services["two"].ports[0].host_ip, "127.0.0.3".parse().ok());
-    let notices = notices(text);
-    assert_eq!(notices.len(), 2, "{notices:?}");
-    assert!(
-        notices[0].starts_with("f:5:") && notices[0].contains("on all addresses"),
-        "{notices:?}"
-    );
-    assert!(notices[1].starts_with("f:6:") && notices[1].contains("internal"), "{notices:?}");
+    assert_eq!(notices(text), [""; 0]);
+    let unbound = refusal(&text.replace("0.0.0.0:", ""));
+    assert!(unbound.starts_with("f:5:") && unbound.contains("on all addresses"), "{unbound}");
 }
 
 #[test]

@@ -13,7 +13,7 @@ use deploy::{Deployed, Input, Output, SecretStore, UpOptions};
 use gossip::Level;
 
 use super::files::{FileArgs, lines};
-use super::{difference, discovery, escaped, limit, notices, plan, request, stack, warnings};
+use super::{difference, discovery, escaped, limit, notices, plan, request, stack};
 use crate::services::hosts::{SshArgs, printer, require_manager};
 use crate::services::stack::flags::StartEmptyArg;
 use crate::terminal::output::Io;
@@ -162,6 +162,7 @@ async fn read_and_deploy(
     input.request.ports_later = ports_later || options.prepare.is_some();
     let project = input.stack.project.clone();
     deploy::record_run(client, &project, RunOperation::Deploy, &options, async |mut options| {
+        plan::check_restrictions(client, &input.stack).await?;
         let mut planned =
             plan_beside_swarm(client, &mut input, &mut options, &files.for_compose()).await?;
         // The deployment refuses this, once it has the locks and current records.
@@ -170,7 +171,6 @@ async fn read_and_deploy(
         {
             planned = ApplyAnswer::default();
         }
-        io.explain(&warnings::credentials(&input.stack))?;
         io.explain(&discovery::notices(client, &input.stack).await?)?;
         execute(client, &input, &planned, &UpOptions { switch_dialect, ..options }, io)
             .await

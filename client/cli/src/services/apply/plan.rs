@@ -4,11 +4,30 @@ use std::collections::BTreeSet;
 
 use api::client::{Client, ClientError};
 use api::compose::PROJECT;
+use api::error::Failure;
 use api::types::{ApplyAnswer, ApplyRequest};
 use codes::ErrorCode;
 use compose::Stack;
 
 use super::older_agents;
+
+/// Refuses a stack whose restrictions would not apply with the cluster's networks.
+pub(super) async fn check_restrictions(client: &Client, stack: &Stack) -> anyhow::Result<()> {
+    if !stack.depends_on_cluster() {
+        return Ok(());
+    }
+    let errors = stack.check_against(&client.networks().await?);
+    let Some(first) = errors.first() else { return Ok(()) };
+    let mut failure = Failure::new("a restriction in the files would not apply");
+    failure.hint.clone_from(&first.hint);
+    for error in &errors {
+        failure = failure.because_of(match &error.place {
+            Some(place) => format!("{place}: {}", error.message),
+            None => error.message.clone(),
+        });
+    }
+    Err(failure.into())
+}
 
 /// Plans `request`, and removes the skipped networks from it.
 pub(super) async fn dry_run(

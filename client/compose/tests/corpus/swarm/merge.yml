@@ -25,5 +25,5 @@ services:
       resources: {limits: {memory: 10M}}
   same-driver: {image: a, ports: [], logging: {options: {a: a, b: b}}}
   other-driver: {image: a, ports: ["82:80"], logging: {driver: local, options: {a: a}}}
-networks: {a: {internal: true}, b: {internal: true}, c: }
+networks: {a: {labels: [a=a]}, b: {attachable: true}, c: }
 secrets: {key: {external: true}}

@@ -1,0 +1,172 @@
+//! Keeps the credentials in labels out of records, which every cluster member can read.
+//!
+//! Such a label is left out of its service's record, and stays on the containers. A proxy reads its
+//! labels from records, and a route may be unsafe without one, so those are refused instead.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use types::proxy_labels;
+
+use super::diagnostic::Findings;
+use super::merge::{child, values};
+use super::model::Stack;
+use super::node::{Entry, Map, Node};
+
+/// The key of a service or network that lists the labels with the value of a secret variable. A
+/// saved release no longer has the variables.
+const SECRET_LABELS: &str = "x-secret-labels";
+
+pub(super) const HINT: &str = "keep it in a file on the hosts that need it, as with Traefik's \
+    `basicauth.usersfile`, or use a placeholder such as Caddy's `{env.NAME}` or `{{HOMEPAGE_VAR_NAME}}`";
+
+pub(super) fn message(label: &str) -> String {
+    format!("label `{label}` looks like a credential, and every cluster member could read it")
+}
+
+/// Sets [`SECRET_LABELS`] in the interpolated files.
+pub(super) fn mark_secret_variables(root: &mut Node, findings: &Findings) {
+    let substitutions = findings.secrets.substitutions.iter().filter(|substitution| {
+        let mut variables = substitution.values.iter();
+        substitution.is_free_text
+            && variables.any(|(name, range)| is_secret_variable(name) && !range.is_empty())
+    });
+    let texts = BTreeSet::from_iter(substitutions.map(|substitution| substitution.text.as_str()));
+    if texts.is_empty() {
+        return;
+    }
+    let is_secret = |label: &&Entry| {
+        let value = label.node.scalar().unwrap_or_default();
+        let is_substituted =
+            texts.contains(value) || texts.contains(format!("{}={value}", label.key).as_str());
+        is_substituted && !is_placeholder(value)
+    };
+    for section in ["services", "networks"] {
+        for owner in values(child(root, section)) {
+            let labels = owner.map().into_iter().flat_map(labels).filter(is_secret);
+            let keys = Vec::from_iter(labels.map(|label| label.key.clone()));
+            for key in keys {
+                owner.section(SECRET_LABELS).set_plain(&key, true);
+            }
+        }
+    }
+}
+
+/// Removes the credentials from the services of `stack`, and refuses those that records need.
+pub(super) fn withhold(stack: &mut Stack, root: &Map, findings: &mut Findings) {
+    let definitions = |section| root.get(section).into_iter().flat_map(Node::entries);
+    let mut prefixes = BTreeMap::new();
+    for Entry { key, node, .. } in definitions("networks") {
+        let Some(network) = stack.networks.get(key).filter(|network| !network.external) else {
+            continue;
+        };
+        prefixes.insert(&network.request.name, &network.request.discovery_labels);
+        for label in credentials(node) {
+            findings.refuse(&label.place, message(&label.key)).hint("remove it from the network");
+        }
+    }
+    for Entry { key, node, .. } in definitions("services") {
+        let Some(service) = stack.services.get_mut(key) else { continue };
+        let shown = service.networks.keys().filter_map(|name| prefixes.get(name)?.as_ref());
+        let mut recorded = BTreeSet::from_iter(shown.flatten().cloned());
+        // Endpoints record these labels of their containers.
+        recorded.insert("overlayd.".into());
+        for label in credentials(node) {
+            if proxy_labels::matches(&label.key, &recorded) {
+                findings.refuse(&label.place, message(&label.key)).hint(HINT);
+                continue;
+            }
+            service.labels.remove(&label.key);
+            if let Some(swarm) = &mut service.swarm {
+                swarm.container_only.remove(&label.key);
+                swarm.container_values.remove(&label.key);
+            }
+            let withheld = stack.startup.credential_labels.entry(key.clone()).or_default();
+            withheld.insert(label.key.clone());
+            let of_service = node.get("deploy").and_then(|deploy| deploy.get("labels"));
+            if of_service.is_some_and(|labels| labels.get(&label.key).is_some()) {
+                let message = format!(
+                    "label `{}` looks like a credential, so no listing and no discovery socket shows it",
+                    label.key
+                );
+                findings.notice(&label.place, message).hint("give it to its reader as a secret");
+            }
+        }
+    }
+}
+
+/// The entries of `labels` and `deploy.labels`.
+fn labels(owner: &Map) -> impl Iterator<Item = &Entry> {
+    let of_service = owner.get("deploy").and_then(|deploy| deploy.get("labels"));
+    owner.get("labels").into_iter().chain(of_service).flat_map(Node::entries)
+}
+
+/// The labels of a service or network that seem to hold a secret.
+fn credentials(owner: &Node) -> impl Iterator<Item = &Entry> {
+    let marks = owner.get(SECRET_LABELS).into_iter().flat_map(Node::entries);
+    let marked = BTreeSet::from_iter(marks.map(|mark| mark.key.as_str()));
+    owner.map().into_iter().flat_map(labels).filter(move |label| {
+        let value = label.node.scalar().filter(|_| !label.node.is_null()).unwrap_or_default();
+        marked.contains(label.key.as_str()) || is_credential(&label.key, value)
+    })
+}
+
+/// Only the end of the key is compared, because the rest often contains names that the user chose,
+/// as in `routers.token.rule`.
+fn is_credential(key: &str, value: &str) -> bool {
+    let key = key.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphabetic(), "");
+    // Caddy's directive takes a request matcher, and has the users in labels below it.
+    let is_matcher = key.ends_with("basicauth") && value.starts_with(['/', '@', '*']);
+    let has_secret_key = !is_matcher && SECRET_KEYS.iter().any(|ending| key.ends_with(ending));
+    let has_url_password = value.split("://").skip(1).any(|rest| {
+        let authority = rest.split(['/', ' ', ',']).next().unwrap_or_default();
+        let password = authority.split_once('@').and_then(|(user, _)| user.split_once(':'));
+        password.is_some_and(|(_, password)| !is_placeholder(password))
+    });
+    has_secret_key && !is_placeholder(value)
+        || has_url_password
+        || SECRET_VALUES.iter().any(|marker| value.contains(marker))
+}
+
+/// Whether a value is a switch, or only says where the secret is. A header's value starts with a
+/// scheme, as in `Bearer {env.TOKEN}`.
+fn is_placeholder(value: &str) -> bool {
+    let last_word = value.rsplit(' ').next().unwrap_or_default();
+    let references = ["{{HOMEPAGE_", "{env.", "{file.", "{$", "/run/secrets/"];
+    ["", "true", "false"].iter().any(|word| value.eq_ignore_ascii_case(word))
+        || references.iter().any(|prefix| last_word.starts_with(prefix))
+}
+
+/// Only the last word is compared, because names such as `SECRET_DOMAIN` hold no credential.
+fn is_secret_variable(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    let last_word = name.rsplit('_').next().unwrap_or_default();
+    let joined = name.replace('_', "");
+    ["pass", "pw"].contains(&last_word) && !joined.ends_with("proxypass")
+        || SECRET_KEYS.iter().any(|ending| joined.ends_with(ending))
+}
+
+/// The endings of keys and variables, in lower case and without separators.
+const SECRET_KEYS: &[&str] = &[
+    "accesskey",
+    "apikey",
+    "authbasic",
+    "authkey",
+    "authorization",
+    "authusers",
+    "basicauth",
+    "basicusers",
+    "credential",
+    "credentials",
+    "passphrase",
+    "passwd",
+    "password",
+    "privatekey",
+    "secret",
+    "secretkey",
+    "token",
+    "widgetkey",
+    "widgetskey",
+];
+/// The markers of password hashes and private keys.
+const SECRET_VALUES: &[&str] =
+    &["$apr1$", "$argon2", "$2a$", "$2b$", "$2y$", "{SHA}", "PRIVATE KEY-----"];

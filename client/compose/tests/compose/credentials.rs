@@ -1,0 +1,79 @@
+//! No record has a credential from a label.
+
+use api::types::Dialect;
+use compose::{Stack, read_document};
+use serde_json::json;
+
+use super::restrictions::{cluster_errors, file, try_read};
+
+fn records(stack: &Stack) -> String {
+    serde_json::to_string(&stack.to_request()).expect("serializable")
+}
+
+#[test]
+fn a_credential_stays_on_the_containers_and_out_of_records() {
+    for label in [
+        "db.password=s3",
+        "app.API_KEY=s3",
+        "backup.url=postgres://me:s3@db/app",
+        "backup.command=dump -p${DB_PASSWORD}",
+    ] {
+        let key = label.split('=').next().expect("a key");
+        for keys in [
+            format!("labels: ['{label}']"),
+            format!("deploy: {{labels: ['{label}']}}"),
+            format!("labels: ['{label}'], deploy: {{labels: ['{key}=true']}}"),
+        ] {
+            for dialect in [Dialect::Compose, Dialect::Swarm] {
+                let stack = try_read(dialect, &[&file(&keys, "")]).expect(label);
+                let document = &stack.startup.document;
+                assert!(document.to_yaml().contains("s3"), "{keys}");
+                let saved = read_document(document, "p", dialect).expect(label);
+                for records in [records(&stack), records(&saved)] {
+                    assert!(!records.contains("s3"), "{keys}: {records}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_credential_that_records_would_need_is_refused_without_its_value() {
+    let label = |label: &str| format!("labels: ['{label}']");
+    for text in [
+        file(&label("traefik.http.middlewares.a.basicauth.users=me:s3"), ""),
+        file(&label("caddy.basic_auth.me=$$2a$$14$$s3"), ""),
+        file(&label("caddy.tls.dns=provider ${DB_PASSWORD}"), ""),
+        file(&label("homepage.widgets[0].key=s3"), ""),
+        file(&label("overlayd.token=s3"), ""),
+        file(&label("gatus.token=s3"), "x-overlayd: {discovery_labels: [gatus.]}"),
+        file("", &label("db.password=s3")),
+    ] {
+        for dialect in [Dialect::Compose, Dialect::Swarm] {
+            let error = try_read(dialect, &[&text]).expect_err(&text);
+            assert!(error.contains("looks like a credential") && !error.contains("s3"), "{error}");
+        }
+    }
+    let text = file(&label("gatus.token=s3"), "external: true");
+    let stack = try_read(Dialect::Compose, &[&text]).expect("valid");
+    assert_eq!(cluster_errors(&stack, &json!({})), "");
+    let errors = cluster_errors(&stack, &json!({"discovery_labels": ["gatus."]}));
+    assert!(errors.contains("looks like a credential"), "{errors}");
+}
+
+#[test]
+fn other_labels_are_recorded() {
+    for label in [
+        "backup.url=https://host:8080/@me",
+        "needs.password=true",
+        "traefik.http.middlewares.a.basicauth.usersfile=/users",
+        "traefik.http.middlewares.a.plugin.jwt.secret=/run/secrets/jwt",
+        "traefik.http.routers.token.rule=Host(`${SECRET_DOMAIN}`)",
+        "homepage.widget.key={{HOMEPAGE_VAR_KEY}}",
+        "caddy.basicauth=/admin/*",
+        "caddy.header_up.Authorization=Bearer {env.TOKEN}",
+    ] {
+        let stack = try_read(Dialect::Compose, &[&file(&format!("labels: ['{label}']"), "")]);
+        assert_eq!(stack.expect(label).services["web"].labels.len(), 1, "{label}");
+    }
+}
