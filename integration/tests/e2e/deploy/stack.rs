@@ -18,6 +18,7 @@ mod oracle;
 mod placement;
 mod releases;
 mod restart;
+mod restrictions;
 mod runs;
 mod scripts;
 mod swarm_api;
@@ -77,6 +78,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         placement::scenarios,
         releases::scenarios,
         restart::scenarios,
+        restrictions::scenarios,
         runs::scenarios,
         one_offs::scenarios,
         scripts::scenarios,

@@ -25,7 +25,10 @@ pub(super) fn of_compose(config: &Value) -> BTreeSet<String> {
                 aliases.filter(|one| !one.is_empty() && *one != name).collect();
             add(format!("on {} as {aliases:?}", text(&networks[key]["name"])));
         }
-        for port in items(&service["ports"]) {
+        // Docker publishes no port of a container that has only internal networks.
+        let is_internal =
+            entries(&service["networks"]).all(|(key, _)| networks[key]["internal"] == true);
+        for port in items(&service["ports"]).filter(|_| !is_internal) {
             let published = Some(text(&port["published"])).filter(|published| published != "0");
             add(port_fact(port, &published.unwrap_or_default(), number(&port["target"])));
         }

@@ -286,7 +286,7 @@ impl Generator {
                 }
                 1 if !is_list => return format!("{key}: {serial}"),
                 1..=3 => {
-                    self.pick(&["$$HOME", "$SET/x", "^/api$", "$2y$10", "$(id)", "é ü"]).to_owned()
+                    self.pick(&["$$HOME", "$SET/x", "^/api$", "$3y$10", "$(id)", "é ü"]).to_owned()
                 }
                 _ => {
                     let value = self.pick(&["web", "Two Words", "a=b", "Host(`a.example`)"]);

@@ -18,7 +18,7 @@ services:
   web:
     <<: *idle
     env_file: web.env
-    network_mode: none
+    network_mode: bridge
     labels: ['who=${WHO:-swarm}']
     secrets: [key]
     configs: [page]

@@ -7,7 +7,6 @@ services:
     image: ovt-idle:1
     deploy: {endpoint_mode: dnsrr}
     build: ./missing
-    cgroup_parent: ovt-parent
     container_name: ovt-named
     depends_on: [missing]
     devices: ["/dev/null:/dev/extra"]
@@ -17,7 +16,7 @@ services:
     ipc: shareable
     links: [missing]
     mac_address: "02:00:00:00:00:01"
-    network_mode: none
+    network_mode: host
     pid: "service:missing"
     privileged: true
     shm_size: 1m

@@ -1,5 +1,7 @@
-# `security_opt` has no effect.
-# both: app NoNewPrivs: 0
+# Swarm ignores `security_opt`, but overlayd applies `no-new-privileges`.
+# swarm: app NoNewPrivs: 0
+# overlayd: app NoNewPrivs: 1
+# overlayd: app HostConfig.SecurityOpt=["no-new-privileges:true"]
 version: "3.9"
 services:
   app:
