@@ -10,7 +10,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd as _;
 
 use nix::errno::Errno;
-use nix::sys::socket::sockopt::Ipv6DontFrag;
+use nix::sys::socket::sockopt::{Ipv6DontFrag, ReceiveTimestampns};
 use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrStorage, sendmsg, setsockopt};
 use quinn_udp::UdpSocketState;
 use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
@@ -37,6 +37,8 @@ impl Socket {
             sockopt::set_ipv6_mtu_discover(&udp, Ipv6PathMtuDiscovery::WANT)?;
             setsockopt(&udp, Ipv6DontFrag, &false)?;
         }
+        // While one socket asks for timestamps, the kernel stamps every packet of the host.
+        setsockopt(&udp, ReceiveTimestampns, &false)?;
         let max_batch_len = Cell::new(state.max_gso_segments());
         Ok(Self { udp, state, max_batch_len })
     }

@@ -53,9 +53,9 @@ fn warning(record: &Deployment, node: &str) -> Option<String> {
     let effect = if !nodes.is_empty() && !nodes.contains_key(node) {
         "no replica was using that copy"
     } else if data.len() == 1 {
-        "the next deployment starts it empty, unless you restore the data first"
+        "restore the data on another node if you can, and deploy with --start-empty"
     } else {
-        "a replacement starts empty, or with another node's copy"
+        "a replacement needs --start-empty"
     };
     Some(format!("warning: gave up the data of {project}_{service} on {node}; {effect}\n"))
 }

@@ -134,7 +134,7 @@ pub(super) async fn add(client: &Client, mut args: AddArgs, io: &mut Io<'_>) -> 
     Ok(0)
 }
 
-/// `add_nodes` reports an agent that cannot list them.
+/// Returns no IDs if the agent fails. `add_nodes` then reports that failure.
 async fn manager_ids(client: &Client) -> BTreeSet<String> {
     let nodes = client.nodes().await.unwrap_or_default();
     nodes.into_iter().filter(Node::is_manager).map(|node| node.id).collect()

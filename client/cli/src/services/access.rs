@@ -57,6 +57,9 @@ pub struct OneOffArgs {
     /// Leave out the writable volumes and host paths that a replica writes to
     #[arg(long, conflicts_with = "volumes")]
     no_volumes: bool,
+    /// Run although a volume that is known to have data is missing, as for a restore
+    #[arg(long)]
+    start_empty: bool,
     /// User in the container, as NAME or UID[:GID] [default: the service's]
     #[arg(short, long)]
     user: Option<String>,
@@ -106,6 +109,7 @@ pub(crate) async fn run(client: &Client, args: OneOffArgs, io: &mut Io<'_>) -> a
         command: args.command,
         image: args.image,
         user: args.user,
+        start_empty: args.start_empty,
         busy_mounts: match (args.volumes, args.no_volumes) {
             (true, _) => BusyMounts::Mount,
             (_, true) => BusyMounts::Omit,

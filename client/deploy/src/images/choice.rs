@@ -270,7 +270,7 @@ impl<'a> Search<'a> {
         let choice = self.keep(survey).await?;
         let is_from_registry = choice.as_ref().is_some_and(|kept| kept.origin != Origin::Unknown);
         let alternative = if self.service.pull_policy.as_deref() == Some("always") {
-            Some("remove `pull_policy: always`")
+            Some("replace `pull_policy: always` with `never`")
         } else if is_from_registry && self.wants_latest() {
             Some(self.service.advice().keep_image)
         } else {

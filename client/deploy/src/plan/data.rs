@@ -74,6 +74,10 @@ pub(super) fn record(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> BTreeMa
     if mounts.is_empty() {
         return BTreeMap::new();
     }
+    // Only a replica that starts can replace data that is gone.
+    if of.replicas() == 0 {
+        return bases;
+    }
     let known = known_nodes(of);
     bases.retain(|node, _| known.contains(node.as_str()));
     let needs_base = mounts.iter().any(|mount| matches!(mount.source, Source::Relative(_)));

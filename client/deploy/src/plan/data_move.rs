@@ -377,6 +377,7 @@ fn apply(planned: &DataMove, world: &mut World) {
     for record in world.deployments.values_mut() {
         if from == to && services.contains(&record.service) {
             record.data.entry(to.clone()).or_default();
+            record.lost_data.clear();
         }
     }
 }

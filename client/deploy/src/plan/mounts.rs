@@ -119,7 +119,7 @@ pub(crate) fn describe(
         for (node, storage) in storage.iter().filter(|(node, _)| planned.bases.contains_key(*node))
         {
             for service in instances(service, planned, world, node) {
-                check_settings(&service, node, storage, &mut report);
+                check_settings(&service, scope, node, storage, &mut report);
                 if is_fresh(planned, world, node) {
                     check_data(&service, planned, world, scope, node, storage, &mut report);
                 }
@@ -203,7 +203,13 @@ impl Report {
 }
 
 /// Reports existing volumes that differ from their definitions. Values are never shown.
-fn check_settings(service: &Service, node: &str, storage: &Storage, report: &mut Report) {
+fn check_settings(
+    service: &Service,
+    scope: &Scope,
+    node: &str,
+    storage: &Storage,
+    report: &mut Report,
+) {
     for (name, defined) in defined_volumes(service) {
         let Some(volume) = storage.volumes.get(name) else { continue };
         let driver = defined.driver.unwrap_or("local");
@@ -216,9 +222,14 @@ fn check_settings(service: &Service, node: &str, storage: &Storage, report: &mut
         }
         if !keys.is_empty() {
             let keys = keys.join(" and ");
-            report
-                .conflicts
-                .insert(format!("volume {name} on {node} was created with other {keys}"));
+            let difference = format!("volume {name} on {node} was created with other {keys}");
+            let is_stated = defined.driver.is_some() || !texts(&defined.driver_opts).is_empty();
+            // A saved release cannot be corrected.
+            if is_stated && !scope.is_replay {
+                report.conflicts.insert(difference);
+            } else {
+                report.warn(format!("{difference}, and keeps them; state them in the file"));
+            }
         }
         // No file states the stack's own label, and a volume that the user has made lacks it.
         let mut labels = texts(&defined.labels);
@@ -245,15 +256,6 @@ fn check_data(
 ) {
     let is_known = recorded_data(planned, world).next().is_some();
     let former = former_nodes(planned, world, node);
-    let record = world.deployments.get(&planned.key);
-    // A run records a node before it creates the first container there.
-    let has_run = record.is_some_and(|record| {
-        !record.unfinished || former.iter().any(|node| record.containers.contains_key(*node))
-    });
-    // As in Docker, anonymous volumes end with their service, and those of a job with each run.
-    let still_exists = world.backends.contains_key(&planned.key)
-        || record.is_some_and(|record| !record.nodes.is_empty());
-    let keeps_anonymous = service.kind != Kind::Job && (still_exists || scope.is_replay);
     let base = &planned.bases[node];
     let wanted = mounted::wanted(service, base).into_iter();
     for (target, mount) in wanted.filter(|(target, _)| !service.deploy.is_portable(target)) {
@@ -282,14 +284,37 @@ fn check_data(
         }
         if is_empty && !former.is_empty() {
             let origin = &mount.origin;
+            let is_loss = is_loss(service, origin, &former, world, scope);
             let former = some_of(&former);
-            let is_loss = has_run && (keeps_anonymous || !matches!(origin, Origin::Anonymous(_)));
             report.add_loss_or_warning(is_loss, format!(
                 "{target} starts empty on {node}, in {origin}, although the service is recorded \
                  as having data on {former}; {remedy}"
             ));
         }
     }
+}
+
+/// Whether an empty mount loses what the service had on the `former` nodes.
+fn is_loss(
+    service: &Service,
+    origin: &Origin,
+    former: &[&String],
+    world: &World,
+    scope: &Scope,
+) -> bool {
+    let Some(record) = world.deployments.get(&service.key) else { return false };
+    // A run records a node before it creates the first container there.
+    if record.unfinished && former.iter().all(|node| !record.containers.contains_key(*node)) {
+        return false;
+    }
+    if !matches!(origin, Origin::Anonymous(_)) {
+        return true;
+    }
+    // As in Docker, an additional replica, a job's run and a service that was removed get new
+    // anonymous volumes.
+    let is_replaced = former.iter().any(|node| record.nodes.contains_key(*node));
+    let is_defined = world.backends.contains_key(&service.key) || scope.is_replay;
+    service.kind != Kind::Job && (is_replaced || record.nodes.is_empty() && is_defined)
 }
 
 /// The recorded nodes whose data a new container on `node` stands in for: `node` itself, or else

@@ -144,7 +144,7 @@ impl<'a> Observed<'a> {
     pub(super) fn has_volume(&self, node: &str, volume: &str) -> bool {
         let inventory = self.world.nodes.get(node).and_then(|node| node.inventory.as_ref());
         inventory.is_some_and(|inventory| inventory.volumes.contains(volume))
-            && !self.world.moves.is_stale(node, volume)
+            && !self.world.is_stale(node, volume)
     }
 
     /// Whether `source` is a named volume that exists for `task`.

@@ -12,7 +12,7 @@ use super::observed::{Observed, anonymous_volumes};
 use super::{data, stale_data};
 use crate::model::{Kind, Mount, Node, Project, Scope, Service, Source, State, World};
 use crate::project::clean;
-use crate::templates::swarm::slot_sources;
+use crate::templates::swarm::{Task, slot_sources};
 
 /// What a one-off container does with a writable mount that a replica writes to as well.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,6 +39,8 @@ pub(crate) struct OneOffPlan<'a> {
     pub(crate) is_sole_writer: bool,
     /// The service's record with this node, if the container is the first to write data there.
     pub(crate) record: Option<Deployment>,
+    /// The data of its mounts that the node lacks.
+    pub(crate) losses: Vec<String>,
 }
 
 /// Plans a container of a sealed service on one of the `allowed` nodes.
@@ -102,23 +104,42 @@ pub(crate) fn plan<'a>(
     let is_first_writer = !written.iter().all(is_recorded);
     let mut record = world.deployments.get(key).filter(|_| is_first_writer).cloned();
     if let Some(record) = &mut record {
+        record.lost_data.clear();
         let needs_base = written.iter().any(|mount| matches!(mount.source, Source::Relative(_)));
         record
             .data
             .insert(node.name.clone(), if needs_base { base.clone() } else { String::new() });
     }
+    let slot = original.has_slots().then(|| slot.unwrap_or(has_data.into()));
+    let named = service.data_mounts().filter(|mount| mount.source != Source::Anonymous);
+    let losses =
+        named.filter_map(|mount| loss(&observed, mount, project, Task::planned(node, slot)));
     Ok(OneOffPlan {
         is_sole_writer,
         record,
+        losses: losses.collect(),
         service,
         node,
-        slot: original.has_slots().then(|| slot.unwrap_or(has_data.into())),
+        slot,
         base,
         inherit: anonymous
             .filter(|_| with_volumes)
             .map(|(target, name)| (target.clone(), name.clone()))
             .collect(),
     })
+}
+
+/// Says why `task` would not find the data of `mount`, if a record shows that there is some.
+fn loss(of: &Observed<'_>, mount: &Mount, project: &Project, task: Task<'_>) -> Option<String> {
+    let node = &task.node.name;
+    let records = users_records(of.service, mount, project, of.world);
+    let is_volume = matches!(mount.source, Source::Volume(_));
+    if records.iter().any(|record| record.data.contains_key(node)) {
+        let is_deleted = is_volume && !of.has_source(task, &mount.source);
+        return is_deleted.then(|| format!("the {mount} does not exist on {node}"));
+    }
+    let lost = Vec::from_iter(records.iter().flat_map(|record| &record.lost_data));
+    (!lost.is_empty()).then(|| format!("the {mount} was on a removed node: {}", some_of(&lost)))
 }
 
 fn remove_mounts(service: &mut Service, omitted: &[&Mount]) {
@@ -244,6 +265,9 @@ fn holders<'a>(
         records.iter().flat_map(|record| record.data.keys()).collect(),
         world.nodes.values().filter(has_volume).map(|node| &node.name).collect(),
     ];
-    let best = by_evidence.into_iter().find(|nodes| !nodes.is_empty());
-    best.into_iter().flatten().map(String::as_str).collect()
+    let is_stale = |node: &str| mount.source.name().is_some_and(|name| world.is_stale(node, name));
+    let mut current = by_evidence.into_iter().map(|nodes| {
+        BTreeSet::from_iter(nodes.into_iter().map(String::as_str).filter(|node| !is_stale(node)))
+    });
+    current.find(|nodes| !nodes.is_empty()).unwrap_or_default()
 }

@@ -322,13 +322,13 @@ fn of_two_parked_containers_the_one_that_worked_is_kept_for_the_rollback() {
 }
 
 #[test]
-fn a_volume_that_was_pruned_with_its_container_gets_a_notice() {
+fn a_volume_that_was_pruned_with_its_container_is_a_data_loss() {
     let mut cluster = deployed([stateful("db", 1, Source::Anonymous)]);
     let db = container(&mut cluster, "db-1");
     (db.state, db.parked) = (State::Exited(0), true);
     cluster.host("h1").volumes.clear();
     let plan = up(&mut cluster);
-    assert!(plan.notices[0].starts_with("db: the volume at /data of db-1 on h1 was removed"));
+    assert!(plan.data_losses["db"][0].starts_with("the volume at /data of db-1 on h1 was removed"));
     assert_eq!(cluster.running("db")[0].volumes["/data"], "anonymous2");
 }
 

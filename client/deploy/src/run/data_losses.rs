@@ -6,7 +6,8 @@ use api::error::Failure;
 
 use crate::model::Plan;
 
-/// Turns the data losses of the `accepted` services into warnings. A name may be a full one.
+/// Turns the data losses of the `accepted` services into warnings. They are named by key, or as
+/// `PROJECT_KEY`.
 pub(super) fn accept(project: &str, accepted: &BTreeSet<String>, plan: &mut Plan) {
     let is_accepted = |key: &str| {
         let full_name = format!("{project}_{key}");
@@ -19,11 +20,12 @@ pub(super) fn accept(project: &str, accepted: &BTreeSet<String>, plan: &mut Plan
     }
 }
 
+/// Fails if the plan loses data, or needs a volume to change.
 pub(super) fn check(plan: &Plan) -> Result<(), Failure> {
     if !plan.volume_conflicts.is_empty() {
         let failure = Failure::new("Docker cannot change a volume, so nothing was changed").hint(
-            "restore the settings that `docker volume inspect` shows; or give the volume a new \
-             name, and copy the data",
+            "restore the settings that `docker volume inspect` shows, or declare the volume \
+             `external`; or give it a new name, and copy the data",
         );
         return Err(plan.volume_conflicts.iter().fold(failure, Failure::because_of));
     }
@@ -38,7 +40,7 @@ pub(super) fn check(plan: &Plan) -> Result<(), Failure> {
         flags.push(format!("--start-empty {key}"));
     }
     Err(failure.hint(format!(
-        "to go on without that data, or once you have restored it, add `{}`",
+        "if the mount is new, or you have restored the data or give it up, add `{}`",
         flags.join(" ")
     )))
 }

@@ -37,6 +37,8 @@ pub struct OneOffOptions {
     pub user: Option<String>,
     /// What happens to the writable mounts that a replica writes to.
     pub busy_mounts: BusyMounts,
+    /// Whether the container may run without data that its mounts are known to have.
+    pub start_empty: bool,
     /// Whether the host pulls with this user's registry credentials.
     pub registry_auth: bool,
     /// Whether the command gets a terminal.
@@ -95,7 +97,7 @@ async fn prepare(
     let input = Input::new(manifest.stack(cluster.project)?, Sources::default());
     let project = build(manifest, &input.stack)?;
     capacity::observe(&fleet.hosts, &project, &Scope::default(), &mut world).await?;
-    Box::pin(move_marks::observe_foreign(cluster, fleet, &project, &mut world)).await?;
+    Box::pin(move_marks::observe_foreign(cluster, fleet, &project, &mut world, true)).await?;
     let found =
         project.services.values().find(|service| service.key.eq_ignore_ascii_case(&target.service));
     let mut service = found.cloned().ok_or_else(|| {
@@ -115,8 +117,13 @@ async fn prepare(
     let mut nodes = target.select(fleet.nodes.clone())?;
     nodes.retain(|node| restricted.is_empty() || restricted.contains(&node.id));
     let allowed = nodes.iter().map(|node| node.name.as_str()).collect();
-    let OneOffPlan { mut service, node, slot, base, inherit, is_sole_writer, record } =
+    let OneOffPlan { mut service, node, slot, base, inherit, is_sole_writer, record, losses } =
         plan(&service, &project, &world, &allowed, options.busy_mounts)?;
+    if !losses.is_empty() && !options.start_empty {
+        let refusal = Failure::new(format!("the command of {target} would run without its data"))
+            .hint("to run it anyway, as for a restore, add --start-empty");
+        return Err(losses.into_iter().fold(refusal, Failure::because_of));
+    }
     if let Some(user) = &options.user {
         service.body["user"] = user.as_str().into();
     }
@@ -143,14 +150,14 @@ async fn prepare(
         tag: &random_hex::<6>().map_err(&cannot)?,
         is_standby: false,
     };
-    if let Some(record) = record {
-        cluster.record(&record).await?;
-    }
     let file = compose_file(&service, &site);
     let spec = OneOffSpec { file, files: site.files, base: site.base, tag: site.tag };
     let prepared = host.prepare_one_off(&service, spec, &options.command, options.terminal).await;
     let mut one_off = prepared.map_err(cannot)?;
     one_off.keeps_locks = is_sole_writer;
+    if let Some(record) = record {
+        cluster.record(&record).await?;
+    }
     Ok(one_off)
 }
 

@@ -98,7 +98,8 @@ impl Prepared {
         if !local_only {
             Box::pin(move_marks::update(cluster, &fleet, &mut world, deploys)).await?;
         }
-        Box::pin(move_marks::observe_foreign(cluster, &fleet, &project, &mut world)).await?;
+        Box::pin(move_marks::observe_foreign(cluster, &fleet, &project, &mut world, deploys))
+            .await?;
         let move_options = input.replay.as_ref().and_then(Replay::data_move);
         let group =
             move_options.map(|options| data_move::group(&project, &world, options)).transpose()?;
@@ -142,8 +143,14 @@ impl Prepared {
         }
         decide_availability(cluster, &mut project, &input.stack, &keys).await?;
         if swarm::may_take_over(input, options) && move_options.is_none() {
-            let writes = !options.dry_run;
-            let tasks = swarm::record::observe(&fleet, &project, &keys, &mut world, writes);
+            let tasks = swarm::record::observe(
+                &fleet,
+                &project,
+                &keys,
+                &mut world,
+                options,
+                cluster.output,
+            );
             Box::pin(tasks).await?;
         }
         capacity::observe(&fleet.hosts, &project, &scope, &mut world).await?;

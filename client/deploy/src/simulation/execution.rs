@@ -23,6 +23,7 @@ use super::world::World;
 use crate::agent::Fenced;
 use crate::host::lease::with_leases;
 use crate::model::ServiceName;
+use crate::plan::one_off::BusyMounts;
 use crate::run::cluster::Cluster;
 use crate::run::down::remove_project;
 use crate::run::history::load;
@@ -117,8 +118,8 @@ pub(super) async fn run_with(
         let dialer = Rc::new(Network::new(&world));
         let cluster = Cluster::through(&agent, dialer, "shop", Output(&print));
         let skipped = state.skipped.into_iter().map(str::to_owned).collect();
-        Box::pin(execute(&cluster, command, file, SshOptions { skipped, ..SshOptions::default() }))
-            .await
+        let ssh = SshOptions { skipped, ..SshOptions::default() };
+        Box::pin(execute(&cluster, command, file, ssh, &state.start_empty)).await
     };
     let tasks = LocalSet::new();
     tasks.spawn_local(world.clone().follow_arrivals(arrivals));
@@ -156,12 +157,14 @@ async fn execute(
     command: Command,
     file: &File,
     ssh: SshOptions,
+    start_empty: &BTreeSet<String>,
 ) -> Result<(), Failure> {
     let input = &file.input;
     let web = "web".to_owned();
     let mut removal = RemoveRequest { project: "shop".into(), ..RemoveRequest::default() };
     let options = UpOptions {
         ssh: Some(ssh.clone()),
+        start_empty: start_empty.clone(),
         save: matches!(command, Command::Save | Command::Switch),
         rerun: matches!(command, Command::Rerun(_)),
         switch_dialect: command == Command::Switch,
@@ -206,7 +209,9 @@ async fn execute(
         }
         Command::RunOneOff(key) => {
             let target = Target { project: "shop".into(), service: key.into(), node: None, ssh };
-            let code = one_off::run(cluster, &target, &OneOffOptions::default()).await?;
+            let options =
+                OneOffOptions { busy_mounts: BusyMounts::Mount, ..OneOffOptions::default() };
+            let code = one_off::run(cluster, &target, &options).await?;
             return if code == 0 { Ok(()) } else { Err(Failure::new(format!("exit {code}"))) };
         }
         Command::CreateSecret(name) => {

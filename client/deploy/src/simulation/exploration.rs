@@ -173,7 +173,13 @@ impl Case {
                 .extend(number.map(|number| ("rollback", Command::Rollback(number), previous)));
         }
         for (name, command, file) in recoveries {
-            let rerun = run(state, command, file, None).await;
+            // A service that the command has removed returns without its anonymous volumes.
+            let mut state = state.clone();
+            let [kept, returning] = [&self.file, file].map(|file| &file.input.stack.startup.deploy);
+            state
+                .start_empty
+                .extend(returning.keys().filter(|key| !kept.contains_key(*key)).cloned());
+            let rerun = run(&state, command, file, None).await;
             let history = format!("{history}-- {name}\n{}", rerun.output);
             let violations = self.judge(state, &rerun, command, file, Demand::Recovery);
             findings.note(violations.iter().map(|text| format!("{name}: {text}")), &history);

@@ -96,6 +96,8 @@ pub(super) struct State {
     pub(super) has_shared_directory: bool,
     /// The node that commands name in `--skip-host`.
     pub(super) skipped: Option<&'static str>,
+    /// The services that commands name in `--start-empty`.
+    pub(super) start_empty: BTreeSet<String>,
     /// The nodes whose hosts are down. Their backends are not listed.
     pub(super) down: BTreeSet<&'static str>,
     /// The drained nodes. Their backends get no traffic.
@@ -124,6 +126,7 @@ impl State {
             level: 6,
             has_shared_directory: false,
             skipped: None,
+            start_empty: BTreeSet::new(),
             down: BTreeSet::new(),
             drained: BTreeSet::new(),
             runs: RunHistory::default(),

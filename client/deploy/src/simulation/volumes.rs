@@ -136,7 +136,8 @@ fn volume_that_is_no_longer_listed_is_data() {
 fn unlisted_volume_survives_a_killed_run_that_removes_its_mount() {
     with_paused_clock(async {
         let first = after(&State::new(), Command::Up, &web("one", &["/cache", "/data"])).await;
-        let unlisted = after(&first, Command::Up, &web("one", &["/cache"])).await;
+        let mut unlisted = after(&first, Command::Up, &web("one", &["/cache"])).await;
+        unlisted.start_empty.insert("web".into());
         let data = mounted(&unlisted, "/data");
         let only_cache = json!([{"type": "volume", "target": "/cache"}]);
         let next = with(web("two", &["/cache"]), "volumes", only_cache);

@@ -39,7 +39,8 @@ pub struct RunArgs {
 /// The services whose data a deployment may give up.
 #[derive(Debug, clap::Args)]
 pub(crate) struct StartEmptyArg {
-    /// Let this service start empty or on an older copy, although it is known to have other data
+    /// Let this service start empty or on an older copy, although it is known to have other data;
+    /// repeatable
     #[arg(long, value_name = "SERVICE")]
     start_empty: Vec<String>,
 }

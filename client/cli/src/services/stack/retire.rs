@@ -148,8 +148,8 @@ async fn check_no_data(
         return Ok(());
     }
     let mut failure = Failure::new(format!("{node} has data, so nothing was changed")).hint(
-        "move the data first; --abandon-data leaves behind the data of global services, and data that \
-         no replica uses",
+        "move the data first, and delete unused volumes with `docker volume rm`; --abandon-data leaves \
+         behind the data of global services, and data that no replica uses",
     );
     for VolumeStatus { stack, name, .. } in unused {
         failure =

@@ -47,7 +47,10 @@ impl Copies {
             let stays = format!("stays on {} without", copy.node);
             let is_warning =
                 |line: &String| line.starts_with(&service.key) && line.contains(&stays);
-            assert!(plan.warnings.iter().any(is_warning), "{copy:?} in {:?}", plan.warnings);
+            let mut losses = plan.data_losses.get(&service.key).into_iter().flatten();
+            let is_reported =
+                plan.warnings.iter().any(is_warning) || losses.any(|loss| loss.contains(&stays));
+            assert!(is_reported, "{copy:?} in {:?}", plan.warnings);
             if !may_stay(service, plan, planned, copy) {
                 continue;
             }

@@ -195,7 +195,7 @@ fn settings_of_an_existing_volume_are_compared_but_not_shown() {
     };
     assert_eq!(warning("driver", json!("local")), "");
     assert!(warning("driver", json!("other")).ends_with("with other `driver`"));
-    assert!(warning("driver_opts", Value::Null).ends_with("with other `driver_opts`"));
+    assert!(warning("driver_opts", Value::Null).contains("`driver_opts`, and keeps them"));
     let changed = warning("driver_opts", json!({"o": "password=two"}));
     assert!(
         changed.starts_with("refused: db: volume old on h1") && !changed.contains("password"),

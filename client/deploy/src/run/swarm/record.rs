@@ -14,10 +14,11 @@ use super::{has_arrived, is_arriving, is_named, swarm_hosts};
 use crate::host::Host;
 use crate::host::swarm::{TASK_RECORD, holder_name};
 use crate::model::{Project, Service, SwarmTask, World};
-use crate::output::all;
+use crate::output::{Output, all};
 use crate::plan::eligibility;
 use crate::run::cluster::Cluster;
 use crate::run::fleet::Fleet;
+use crate::run::input::UpOptions;
 use crate::run::prepared::Prepared;
 
 /// How long the record or an event shows where a task ran last.
@@ -28,6 +29,9 @@ const EVIDENCE_SECONDS: u64 = 15 * 60;
 pub(super) struct TaskRecord {
     /// The current task of each replica.
     pub(super) tasks: Vec<SwarmTask>,
+    /// The tasks that Swarm has replaced since. Until the move is done, their data counts as lost.
+    #[serde(default)]
+    superseded: Vec<SwarmTask>,
     /// The containers of all tasks until then. Any other one has started later.
     known: BTreeSet<String>,
     unix_seconds: u64,
@@ -139,8 +143,10 @@ pub(in crate::run) async fn observe(
     project: &Project,
     keys: &BTreeSet<String>,
     world: &mut World,
-    writes: bool,
+    options: &UpOptions,
+    output: Output<'_>,
 ) -> Result<(), Failure> {
+    let is_preparing = options.prepare.is_some();
     let mut services = Vec::from_iter(keys.iter().map(|key| &project.services[key]));
     services.retain(|own| !own.mounts.is_empty() && is_arriving(own, world));
     let hosts = swarm_hosts(fleet, world);
@@ -160,8 +166,12 @@ pub(in crate::run) async fn observe(
     }
     let tasks = record.clone().unwrap_or_default().updated(seen.clone());
     // The events may be gone when a failed deployment is repeated.
-    if let Some(old) = record.as_ref().filter(|old| writes && old.tasks != tasks) {
-        TaskRecord { tasks: tasks.clone(), ..old.clone() }.write(fleet).await?;
+    if let Some(old) = record.as_ref().filter(|old| !options.dry_run && old.tasks != tasks) {
+        let mut new = TaskRecord { tasks: tasks.clone(), ..old.clone() };
+        if !is_preparing {
+            new.superseded.extend(old.tasks.iter().filter(|task| !tasks.contains(task)).cloned());
+        }
+        new.write(fleet).await?;
     }
     for service in services {
         let mut own = tasks.clone();
@@ -178,9 +188,16 @@ pub(in crate::run) async fn observe(
                 .is_some_and(|record| record.is_doubtful(task, &seen, now_unix_seconds()));
             check_copies(service, task, is_doubtful, world)?;
         }
-        let recorded = record.as_ref().map_or(&[][..], |record| &record.tasks);
-        let losses = own.iter().flat_map(|task| changes(task, recorded, world)).collect();
-        world.swarm_losses.insert(&service.key, losses);
+        let recorded = record.iter().flat_map(|record| [&record.superseded, &record.tasks]);
+        let recorded = Vec::from_iter(recorded.flatten().cloned());
+        let losses = Vec::from_iter(own.iter().flat_map(|task| changes(task, &recorded, world)));
+        if is_preparing {
+            for loss in losses {
+                output.explain(&format!("warning: {}: {loss}", service.key));
+            }
+        } else {
+            world.swarm_losses.insert(&service.key, losses);
+        }
         own.retain(|task| world.nodes.contains_key(&task.node));
         world.swarm_tasks.insert(&service.key, own);
     }
@@ -198,7 +215,7 @@ fn check_copies(
     let refusal = Failure::new(format!("cannot tell which data of {} to use", service.key));
     for mount in service.data_mounts() {
         let Some(name) = task.volumes.get(&mount.target) else { continue };
-        if world.moves.is_stale(node, name) {
+        if world.is_stale(node, name) {
             return Err(refusal
                 .because_of(format!("Swarm ran it on {node}, but volume {name} was moved from there"))
                 .hint(format!("to use the moved copy, delete {}/swarm/{TASK_RECORD} in the managers' shared directory", service.project)));
@@ -243,27 +260,27 @@ fn changes(task: &SwarmTask, recorded: &[SwarmTask], world: &World) -> Vec<Strin
             "its data was on {node}, which was removed; restore it from a backup"
         )];
     };
-    let mut warnings = Vec::new();
+    let mut losses = Vec::new();
     for name in task.volumes.values().filter(|name| !inventory.volumes.contains(*name)) {
-        warnings.push(format!("volume {name} was deleted on {node}; restore it from a backup"));
+        losses.push(format!("volume {name} was deleted on {node}; restore it from a backup"));
     }
     for old in recorded.iter().filter(|old| old.is_same_replica(task) && *old != task) {
         let former = &old.node;
         if former != node {
-            warnings.push(format!(
+            losses.push(format!(
                 "Swarm moved its task from {former} to {node} after --prepare, so it starts with \
                  the data on {node}; the earlier data stays on {former}"
             ));
         }
         for (target, name) in old.anonymous_volumes() {
-            warnings.push(format!(
+            losses.push(format!(
                 "Swarm replaced its task after --prepare, so {target} starts empty; container {} \
                  on {former} keeps the earlier volume",
                 holder_name(name)
             ));
         }
     }
-    warnings
+    losses
 }
 
 /// Forgets the tasks of the services that are deployed now, and removes the holders of the volumes

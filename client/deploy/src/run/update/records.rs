@@ -146,7 +146,7 @@ impl Update<'_> {
             {
                 definitions.replace_retained(&self.plan.key).await?;
             }
-            // Until a replica has replaced it, each plan warns of the data on removed nodes.
+            // Until a replica has replaced it, each plan reports the data on removed nodes.
             if !record.nodes.is_empty() && self.run.prepared.plan.blocked.is_empty() {
                 record.lost_data.clear();
             }

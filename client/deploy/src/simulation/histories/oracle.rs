@@ -9,6 +9,8 @@ mod jobs;
 mod releases;
 mod servers;
 
+use std::collections::BTreeSet;
+
 use self::data::Data;
 use self::jobs::Jobs;
 use self::releases::Releases;
@@ -34,6 +36,8 @@ pub(super) struct Run<'a> {
     /// Whether it has reached the point at which its release is the current one.
     pub(super) has_saved: bool,
     pub(super) output: &'a str,
+    /// The services that it has named with `--start-empty`.
+    pub(super) start_empty: BTreeSet<String>,
 }
 
 #[derive(Default)]
@@ -145,6 +149,7 @@ impl Oracle {
             Exit::Refused | Exit::RolledBack | Exit::Unfinished if has_error => true,
             Exit::PartlyDeployed => self.data.is_unreachable(target, &self.before),
             Exit::Refused if self.data.is_barred_by_copies(run, &self.before) => true,
+            Exit::Refused if self.data.is_barred_by_loss(run) => true,
             Exit::Refused if self.data.is_ambiguous(run, target, &self.before) => true,
             Exit::Refused => is_unsettled && !run.event.deploys_all(),
             Exit::RolledBack => target.broken_service().is_some(),

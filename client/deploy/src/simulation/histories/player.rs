@@ -1,6 +1,7 @@
 //! Plays a history on the model, and shows each result to the oracle.
 
 use std::fmt;
+use std::mem::replace;
 use std::time::Duration;
 
 use api::types::ServiceRequest;
@@ -11,7 +12,7 @@ use super::event::Event;
 use super::hosts;
 use super::observation::{Exit, Observation};
 use super::oracle::{Oracle, Run, Verdict, Violation};
-use super::stack::Stack;
+use super::stack::{DATABASES, Stack};
 use crate::simulation::docker::{Behaviour, Docker};
 use crate::simulation::execution::run_with;
 use crate::simulation::faults::{Fault, Steps};
@@ -136,7 +137,11 @@ impl Player {
         }
         let output = &outcome.output;
         let observation = self.observe(event, &format!("{output}{exit:?}\n")).await;
-        let run = Run { event, disturbance, exit, has_saved, output };
+        // The user follows a refusal's hint in the next command.
+        let named =
+            DATABASES.into_iter().filter(|key| output.contains(&format!("--start-empty {key}")));
+        let start_empty = replace(&mut self.state.start_empty, named.map(str::to_owned).collect());
+        let run = Run { event, disturbance, exit, has_saved, output, start_empty };
         Some(self.oracle.judge_command(&run, observation))
     }
 

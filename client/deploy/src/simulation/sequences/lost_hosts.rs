@@ -73,6 +73,10 @@ fn lost_data_is_reported_until_a_run_succeeds() {
             records.pins.clear();
         });
         let file = |page| with(database(page), "x-overlayd", json!({}));
+        let refused = up(&state, file("one")).await;
+        assert!(refused.output.contains("`--start-empty db`"), "{}", refused.output);
+        assert!(!refused.has_changed);
+        state.start_empty.insert("db".into());
         let failed = up(&state, with_failure(file("one"))).await;
         let warning = "db: starts empty on h1, because its data was on h2, which was removed";
         assert!(failed.output.contains(warning), "{}", failed.output);

@@ -35,7 +35,9 @@ fn missing_data(lab: &Lab) -> Result<()> {
     let failed = fleet.stack_deploy(&database("/rows", "command: [sh, -c, 'exit 1']"), &[])?;
     failed.explains(1, &["rolled back"])?;
     fleet.stack_deploy(&database("/rows", ""), &[])?.ok()?;
-    run(&fleet, "service scale shop_db=0")?.ok()?;
+    for _ in 0..2 {
+        run(&fleet, "service scale shop_db=0")?.ok()?;
+    }
     run(&fleet, "service scale shop_db=1")?.explains(1, &refusal)?;
     fleet.has("db", &[0])?;
 
@@ -65,7 +67,12 @@ fn other_stack(lab: &Lab) -> Result<()> {
     fleet.exec(2, "db", "printf tuesday >/rows/table")?;
     let read = run(&fleet, "service run tools_backup")?.ok()?;
     ensure!(read.trim() == "tuesday", "the backup reads {read}");
-    Ok(())
+
+    // A new volume in the place of the old copy is not old.
+    fleet.engines[0].docker(&["volume", "rm", "shop_rows"])?;
+    run(&fleet, "service run tools_backup")?.ok()?;
+    fleet.engines[0].docker(&["volume", "create", "shop_rows"])?;
+    run(&fleet, "service run --node h1 tools_backup -- busybox true")?.ok().map(drop)
 }
 
 fn task_data(lab: &Lab) -> Result<()> {
@@ -78,7 +85,9 @@ fn task_data(lab: &Lab) -> Result<()> {
     run(&fleet, "node retire h2")?.ok()?;
     let listing = run(&fleet, "service run shop_db -- busybox ls /rows")?.ok()?;
     ensure!(listing.trim() == "monday", "the volume has {listing}");
-    Ok(())
+    fleet.engines[0].docker(&["volume", "rm", "shop_rows"])?;
+    run(&fleet, "service run shop_db -- busybox true")?.explains(1, &["--start-empty"])?;
+    run(&fleet, "service run --start-empty shop_db -- busybox true")?.ok().map(drop)
 }
 
 fn downgrade(lab: &Lab) -> Result<()> {

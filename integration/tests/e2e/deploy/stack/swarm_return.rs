@@ -94,7 +94,7 @@ fn missed_move(lab: &Lab) -> Result<()> {
     // The record of host 2 still names these volumes.
     shell(lab.host(1), "overlayd stack rm shop; docker volume rm $(docker volume ls -q)")?.ok()?;
     write(lab.host(2), "shop.yml", &format!("{HEADER}{SHOP}"))?;
-    let deployed = shell(lab.host(2), &format!("overlayd {DEPLOY} shop"))?;
+    let deployed = shell(lab.host(2), &format!("overlayd {DEPLOY} --start-empty db shop"))?;
     ensure!(!deployed.stderr.contains("was deleted on h1"), "{deployed}");
     deployed.ok()?;
     has_starts(lab, 1, 1)?;

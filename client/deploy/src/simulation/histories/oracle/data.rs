@@ -18,9 +18,11 @@ struct Database {
     nodes: BTreeSet<&'static str>,
     /// The nodes on which a plan has placed one. Even a failed command may have written there.
     planned: BTreeSet<String>,
-    /// The removed node that had the last of the oldest copies, until a plan reports the loss or a
-    /// deployment succeeds.
-    lost_on: Option<&'static str>,
+    /// Whether the last of the oldest copies was on a removed node, until the user accepts the loss
+    /// or a deployment succeeds.
+    is_lost: bool,
+    /// Whether a removed node may have had any copy.
+    has_lost_copy: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,20 +52,13 @@ impl Data {
             let prefix = format!("{key}: add a container on ");
             let planned = run.output.lines().filter_map(|line| line.strip_prefix(&prefix));
             database.planned.extend(planned.map(str::to_owned));
-            if let Some(node) = database.lost_on {
-                let is_reported = run.output.lines().any(|line| {
-                    let is_removal = line.contains("was removed") || line.contains("were removed");
-                    line.contains(key) && line.contains(node) && is_removal
-                });
-                require(is_reported || !is_first_use, "a plan reports lost data", &used)?;
-                if is_reported {
-                    database.lost_on = None;
-                }
-            }
+            database.is_lost &= !run.start_empty.contains(key);
+            let starts_empty = database.is_lost && is_first_use;
+            require(!starts_empty, "only a named service starts without its data", &used)?;
             if run.exit != Exit::Succeeded || !run.event.deploys(key) || target.replicas(key) == 0 {
                 continue;
             }
-            database.lost_on = None;
+            database.is_lost = false;
             if database.oldest.is_empty() {
                 database.oldest = used;
                 continue;
@@ -118,12 +113,20 @@ impl Data {
     }
 
     pub(super) fn give_up(&mut self, node: &'static str) {
-        for database in self.0.values_mut().filter(|database| !database.oldest.is_empty()) {
+        for database in self.0.values_mut() {
+            database.has_lost_copy |=
+                database.nodes.contains(node) || database.planned.contains(node);
+            let had_data = !database.oldest.is_empty();
             database.oldest.retain(|volume| volume.node != node);
-            if database.oldest.is_empty() {
-                database.lost_on = Some(node);
-            }
+            database.is_lost |= had_data && database.oldest.is_empty();
         }
+    }
+
+    /// Whether `run` has rightly refused to replace a copy that was on a removed node.
+    pub(super) fn is_barred_by_loss(&self, run: &Run<'_>) -> bool {
+        self.0.iter().any(|(key, database)| {
+            database.has_lost_copy && run.output.contains(&format!("--start-empty {key}"))
+        })
     }
 
     /// Whether a service of `target` may have data on a host that is down.
