@@ -109,7 +109,7 @@ impl Container {
 
     /// Whether Docker has left a listed replica stopped although it should run. A job may have
     /// finished before a shutdown, unless its deployment would have recorded that.
-    pub(crate) fn awaits_start(&self, state: &ClusterState) -> bool {
+    pub(crate) fn is_left_stopped(&self, state: &ClusterState) -> bool {
         let Some(record) = self.deployment(state) else { return false };
         let is_server = record.replicas > 0;
         let mut current = record.job_versions.iter().filter(|version| version.is_current);

@@ -153,12 +153,8 @@ impl Controller {
             return Some(Action::Undrain);
         }
         let all = inputs.containers.unwrap_or_default();
-        let needs_start = container.awaits_start(inputs.state)
-            && !container.is_restart_pending
-            && !inputs.is_alone
-            && !container.is_being_replaced(all)
-            && container.is_listed_replica(inputs.state, self.node)
-            && container.has_current_definition(inputs.state);
+        let needs_start =
+            self.may_start(container, inputs) && self.has_work_left(container, inputs);
         if history.retries.step(needs_start, self.clock) {
             return Some(Action::RetryStart);
         }
@@ -171,6 +167,38 @@ impl Controller {
             return None;
         }
         history.restarts.step(container, self.clock).then_some(Action::Restart)
+    }
+
+    /// Whether the container is a replica that Docker has left stopped, and the records want it.
+    fn may_start(&self, container: &Container, inputs: &Inputs<'_>) -> bool {
+        container.is_left_stopped(inputs.state)
+            && !container.is_restart_pending
+            && !inputs.is_alone
+            && !container.is_being_replaced(inputs.containers.unwrap_or_default())
+            && container.is_listed_replica(inputs.state, self.node)
+            && container.has_current_definition(inputs.state)
+    }
+
+    /// Whether a stopped replica has work that no standby has completed in its place. This host's
+    /// replicas take the remaining work in the order of their IDs.
+    fn has_work_left(&self, replica: &Container, inputs: &Inputs<'_>) -> bool {
+        let Inputs { state, unreachable, containers, .. } = *inputs;
+        let Some(deployment) = replica.deployment(state) else { return false };
+        if requests::jobs::count_completed(state, deployment) == 0 {
+            return true;
+        }
+        let mut services = state.services.values();
+        let service = services.find(|service| is_same(state.deployment_of(service), deployment));
+        let Some(census) = service.and_then(|service| Census::take(state, unreachable, service))
+        else {
+            return true;
+        };
+        let ahead = containers.unwrap_or_default().iter().filter(|other| {
+            other.id < replica.id
+                && is_same(other.deployment(state), deployment)
+                && self.may_start(other, inputs)
+        });
+        ahead.count() < census.replicas.saturating_sub(census.running_replicas()) as usize
     }
 
     fn decide_standby(

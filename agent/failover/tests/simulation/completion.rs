@@ -1,7 +1,8 @@
 //! Services whose containers may complete.
 
-use failover::Action::Start;
+use failover::Action::{RetryStart, Start};
 use failover::Event;
+use gossip::Level;
 use gossip::TaskState::{self, Completed, Pending, Stopped};
 use requests::deployments::shortfall;
 use requests::jobs::task_state;
@@ -90,6 +91,32 @@ fn standby_completes_for_one_replica_and_the_other_still_fails_over() {
     assert_eq!(world.run(1_000), []);
     world.hosts[0].set_power(false);
     assert_eq!(world.run(100), [(10, 2, Start)]);
+}
+
+#[test]
+fn replica_does_not_repeat_the_work_that_a_standby_has_completed() {
+    for replicas in [&[0][..], &[0, 0]] {
+        let mut world = batch(replicas, &[1]);
+        let host = &mut world.hosts[0];
+        host.state.compatibility.level = Level::HISTORY;
+        let ids = host.workloads.iter().map(|own| own.container.short_id().to_owned());
+        world.deployment.containers = [(host.id, ids.collect())].into();
+        world.publish(0);
+        world.run(5);
+
+        world.hosts[0].workloads.iter_mut().for_each(|own| own.has_restart_policy = false);
+        world.hosts[0].set_power(false);
+        assert_eq!(world.run(100), [(10, 1, Start)]);
+        world.hosts[1].workloads[0].exit(0);
+        world.run(5);
+
+        world.hosts[0].set_power(true);
+        for replica in &mut world.hosts[0].workloads {
+            replica.container.is_down_since_shutdown = true;
+        }
+        let actions = Vec::from_iter(world.run(100).into_iter().map(|(.., action)| action));
+        assert_eq!(actions, vec![RetryStart; replicas.len() - 1]);
+    }
 }
 
 #[test]
