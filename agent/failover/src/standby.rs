@@ -229,7 +229,8 @@ impl Position<'_> {
     }
 
     /// Whether a running standby must stop at once. It has no connections to drain. Unless it has
-    /// failed, it yields only to the standbys of earlier ranks. An update stops it by itself.
+    /// failed, it yields only to replicas and to the standbys of earlier ranks. During an update,
+    /// the deployer decides when it stops.
     fn is_extra_copy(&self) -> bool {
         let Some(census) = self.census else { return false };
         if !census.avoids_extra_copies || census.settings.updating {

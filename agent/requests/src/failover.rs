@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use api::types::{FailoverStatus, StandbyState, StandbyStatus};
 use desired::Unreachable;
-use gossip::service::{Backend, Ineligibility, Service};
+use gossip::service::{Backend, Health, Ineligibility, Service};
 use gossip::{ClusterState, Deployment, Failover, NodeId, Standby, StandbyState as Reported};
 
 use crate::advice::Advice;
@@ -19,7 +19,8 @@ pub struct Census<'a> {
     /// The service's settings.
     pub settings: &'a Failover,
     /// Whether an extra copy is worse than a missing one. A service that receives no connections
-    /// may be a scheduler, and only a stated `failover` accepts that it runs twice.
+    /// may be a scheduler, and only a stated `failover` accepts that it runs twice. Its unhealthy
+    /// replicas do not count as running.
     pub avoids_extra_copies: bool,
     /// The standbys, in the order in which they start.
     pub standbys: Vec<CountedStandby<'a>>,
@@ -60,9 +61,11 @@ impl<'a> Census<'a> {
                 && !unreachable.ended.contains(&endpoint.body.id)
         });
         let counter = Counter { state, unreachable, deployment, settings, backends };
-        // Only the Swarm dialect has a default. A record from below level 7 may hide a stated key.
-        let is_default =
-            Advice::new(state, &deployment.project).is_swarm() && !deployment.is_failover_stated;
+        // Below level 7, only the delay can show a stated key. An update may record its own delay.
+        let has_stated_delay = settings.delay_ms != DEFAULT_DELAY_MS && !settings.updating;
+        let is_stated = deployment.is_failover_stated || has_stated_delay;
+        // Only the Swarm dialect has a default.
+        let is_default = Advice::new(state, &deployment.project).is_swarm() && !is_stated;
         let mut census = Self {
             replicas: jobs::count_unfinished(state, deployment),
             settings,
@@ -167,6 +170,10 @@ impl<'a> Counter<'a> {
     fn add_replicas(&self, census: &mut Census<'_>) {
         let mut readiness = BTreeMap::<NodeId, BTreeMap<String, bool>>::new();
         for backend in self.backends.iter().filter(|backend| !backend.endpoint.is_standby()) {
+            // A standby stops for a replica that is only starting, so it must be able to return.
+            if census.avoids_extra_copies && self.fails_health_check(backend) {
+                continue;
+            }
             let (node, name) = containers::key(backend.endpoint);
             *readiness.entry(node).or_default().entry(name).or_insert(true) &=
                 self.is_ready(backend);
@@ -230,12 +237,21 @@ impl<'a> Counter<'a> {
         self.settings.receives_connections && self.state.drained.contains(&node)
     }
 
+    /// Reads the health record, because [`Backend::ineligible`] names a drain first.
+    fn fails_health_check(&self, backend: &Backend<'_>) -> bool {
+        let record = self.state.health.get(&backend.endpoint.body.id);
+        record.is_some_and(|record| record.health == Health::Unhealthy)
+    }
+
     /// Whether a backend on a node that is not [vacated](Self::is_vacated) does its work.
     fn is_ready(&self, backend: &Backend<'_>) -> bool {
         matches!(backend.ineligible, None | Some(Ineligibility::NodeDraining))
             && !self.unreachable.has(backend.endpoint)
     }
 }
+
+/// The delay of a service that states none.
+const DEFAULT_DELAY_MS: u64 = 10_000;
 
 fn count(items: impl Iterator) -> u32 {
     u32::try_from(items.count()).unwrap_or(u32::MAX)

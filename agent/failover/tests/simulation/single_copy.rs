@@ -53,6 +53,27 @@ fn standby_stops_as_soon_as_the_replica_runs_again() {
 }
 
 #[test]
+fn standby_returns_if_the_replica_comes_back_unhealthy() {
+    let mut world = scheduler(3, &[1]);
+    world.hosts[0].set_docker(false);
+    assert_eq!(world.run(100), [(11, 1, Start)]);
+    world.hosts[0].workloads[0].container.is_unhealthy = true;
+    world.hosts[0].set_docker(true);
+    assert_eq!(world.run(1_000), [(1, 1, Stop), (13, 1, Start)]);
+    world.hosts[0].workloads[0].container.is_unhealthy = false;
+    assert_eq!(world.run(100), [(1, 1, Stop)]);
+}
+
+#[test]
+fn other_delay_than_the_default_shows_a_stated_failover() {
+    let mut world = scheduler(3, &[1]);
+    world.failover().delay_ms = 15_000;
+    world.publish(1);
+    world.hosts[1].side = 1;
+    assert_eq!(world.run(100), [(60, 1, Start)]);
+}
+
+#[test]
 fn one_of_two_hosts_takes_over_from_the_other() {
     let mut world = scheduler(2, &[1]);
     world.hosts[0].set_power(false);
