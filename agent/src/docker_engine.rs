@@ -6,6 +6,7 @@ mod exec;
 mod identity;
 pub(crate) mod raw;
 mod requester;
+mod startup;
 mod state;
 pub(crate) mod summary;
 mod suspect;
@@ -13,11 +14,9 @@ mod withdraw;
 
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
 
 use bollard::Docker;
 use keeper::process::{Process, ProcessExt};
-use rustix::time::{ClockId, clock_gettime};
 
 pub(crate) use containers::{
     HAS_CONTAINERS, has_containers, name_projects, networks_with_restarts, nowhere_else,
@@ -25,6 +24,7 @@ pub(crate) use containers::{
 pub(crate) use exec::Container;
 pub(crate) use identity::{IDENTIFY, identify, identify_on};
 pub(crate) use requester::Requesters;
+pub(crate) use startup::Startup;
 pub(crate) use state::{ContainerInfo, Containers, DockerState, DockerStatus};
 pub(crate) use suspect::Suspect;
 pub use withdraw::withdraw;
@@ -52,14 +52,6 @@ pub(crate) async fn daemon(socket: &Path) -> Option<Process> {
     Process::from_pid(pid).ok()
 }
 
-/// When `process` started, or without one, when the host booted.
-fn start_time(process: Option<Process>) -> Option<SystemTime> {
-    let uptime = Duration::try_from(clock_gettime(ClockId::Boottime)).ok()?;
-    let ticks = process.map_or(0, |process| process.start_ticks);
-    let since_boot = Duration::from_millis(ticks.saturating_mul(TICK_MS));
-    SystemTime::now().checked_sub(uptime.saturating_sub(since_boot))
-}
-
 /// A process of this name (`/proc/PID/comm`, 15 characters), if one runs.
 fn pid_by_name(name: &str) -> Option<u32> {
     std::fs::read_dir("/proc").into_iter().flatten().flatten().find_map(|entry| {
@@ -81,20 +73,10 @@ pub(crate) async fn connect(socket: &Path) -> Result<Docker, bollard::errors::Er
 
 /// The timeout of a Docker API request.
 const TIMEOUT_SECONDS: u64 = 60;
-/// The unit of the times in `/proc`: `USER_HZ` is 100.
-const TICK_MS: u64 = 10;
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_process_starts_between_the_boot_and_now() {
-        let own = Process::from_pid(std::process::id()).expect("Linux");
-        let started = start_time(Some(own)).expect("the clocks work");
-        assert!(start_time(None).expect("the clocks work") < started);
-        assert!(started <= SystemTime::now());
-    }
 
     #[test]
     fn a_process_is_found_by_its_name() {

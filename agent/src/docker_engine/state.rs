@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
-use std::time::SystemTime;
 
 use allocator::PendingAddresses;
 use api::types::Problem;
@@ -16,6 +15,7 @@ use tokio::time::{Duration, Instant, sleep};
 use tracing::debug;
 
 use super::requester::Requesters;
+use super::startup::Startup;
 use super::suspect::Suspect;
 
 /// The state of the Docker integration. It is held in memory only.
@@ -30,9 +30,8 @@ pub(crate) struct DockerState {
     /// Docker's data directory, as it was last reported. It is kept while Docker is down, because a
     /// full disk can be the cause.
     pub(crate) root_dir: parking_lot::Mutex<Option<PathBuf>>,
-    /// The end of the last shutdown that stopped all containers: Docker's start, or with
-    /// `live-restore`, the host's boot.
-    pub(crate) up_since: parking_lot::Mutex<Option<SystemTime>>,
+    /// When the host and Docker started.
+    pub(crate) startup: parking_lot::Mutex<Option<Startup>>,
     /// The deadline until which plugin requests wait for `client`. It is set by the first request
     /// that needs the client.
     pub(crate) connect_deadline: OnceLock<Instant>,
@@ -57,7 +56,7 @@ pub(crate) struct DockerState {
     /// The running containers. `None` until Docker has been asked.
     pub(crate) containers: watch::Sender<Option<Containers>>,
     /// Notified after each of Docker's events that can concern a Compose container, except `exec`,
-    /// and after a change of `up_since`.
+    /// and after a change of `startup`.
     pub(crate) events: watch::Sender<()>,
     /// The objects that wait for a check of Docker's saved state.
     pub(crate) suspects: watch::Sender<BTreeSet<Suspect>>,
@@ -79,15 +78,15 @@ impl DockerState {
         self.suspects.send_if_modified(|queued| queued.insert(suspect));
     }
 
-    /// Sets [`Self::root_dir`] and [`Self::up_since`], once Docker responds.
+    /// Sets [`Self::root_dir`] and [`Self::startup`], once Docker responds.
     pub(crate) async fn learn_about_daemon(&self, docker: &Docker, socket: &Path) {
         loop {
             match docker.info().await {
                 Ok(info) => {
                     *self.root_dir.lock() = info.docker_root_dir.map(PathBuf::from);
-                    let stops_containers = info.live_restore_enabled != Some(true);
-                    let daemon = super::daemon(socket).await.filter(|_| stops_containers);
-                    *self.up_since.lock() = super::start_time(daemon);
+                    let has_live_restore = info.live_restore_enabled == Some(true);
+                    let daemon = super::daemon(socket).await;
+                    *self.startup.lock() = Startup::read(daemon, has_live_restore);
                     self.events.send_replace(());
                     return;
                 }

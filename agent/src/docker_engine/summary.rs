@@ -1,13 +1,13 @@
 //! Reads Docker's descriptions of containers.
 
-use std::time::SystemTime;
-
 use api::compose::RECREATED_FROM;
 use bollard::models::{
     ContainerInspectResponse, ContainerStateStatusEnum, ContainerSummary, RestartPolicyNameEnum,
 };
 use gossip::service::Health;
 use humantime::parse_rfc3339;
+
+use super::Startup;
 
 /// A container's own name. Its other names are legacy links, such as `/web/db`.
 pub(crate) fn name(container: &ContainerSummary) -> &str {
@@ -43,17 +43,19 @@ pub(crate) fn awaits_start(details: &ContainerInspectResponse) -> bool {
     labels.is_some_and(|labels| labels.contains_key(RECREATED_FROM)) && has_restart_policy(details)
 }
 
-/// Whether an `on-failure` container has not run since [`super::DockerState::up_since`]. Docker
-/// leaves one stopped that has shut down with 0, or has used up its attempts.
+/// Whether an `on-failure` container has not run since a shutdown. Docker leaves one stopped that
+/// has shut down with 0, or has used up its attempts.
 pub(crate) fn is_down_since_shutdown(
     details: &ContainerInspectResponse,
-    up_since: Option<SystemTime>,
+    startup: Option<Startup>,
 ) -> bool {
-    let Some((state, up_since)) = details.state.as_ref().zip(up_since) else { return false };
+    let Some((state, startup)) = details.state.as_ref().zip(startup) else { return false };
     let started = state.started_at.as_deref().and_then(|time| parse_rfc3339(time).ok());
+    let finished = state.finished_at.as_deref().and_then(|time| parse_rfc3339(time).ok());
+    let Some((started, finished)) = started.zip(finished) else { return false };
     state.status == Some(ContainerStateStatusEnum::EXITED)
         && restart_policy(details) == Some(RestartPolicyNameEnum::ON_FAILURE)
-        && started.is_some_and(|started| started < up_since)
+        && startup.follows_run(started, finished)
 }
 
 fn has_restart_policy(details: &ContainerInspectResponse) -> bool {
@@ -71,8 +73,9 @@ mod tests {
 
     #[test]
     fn only_an_on_failure_container_from_before_dockers_start_is_down_since_the_shutdown() {
-        let up_since = parse_rfc3339("2027-01-01T12:00:00Z").ok();
-        for (policy, status, started, expected) in [
+        let noon = parse_rfc3339("2027-01-01T12:00:00Z").expect("a time");
+        let startup = Some(Startup { up_since: noon, daemon_start: noon });
+        for (policy, status, time, expected) in [
             ("on-failure", "exited", "2027-01-01T11:00:00.123456789Z", true),
             ("on-failure", "exited", "2027-01-01T12:00:01Z", false),
             ("on-failure", "running", "2027-01-01T11:00:00Z", false),
@@ -82,10 +85,10 @@ mod tests {
         ] {
             let json = serde_json::json!({
                 "HostConfig": {"RestartPolicy": {"Name": policy}},
-                "State": {"Status": status, "StartedAt": started},
+                "State": {"Status": status, "StartedAt": time, "FinishedAt": time},
             });
             let details = serde_json::from_value(json.clone()).expect("as Docker sends it");
-            assert_eq!(is_down_since_shutdown(&details, up_since), expected, "{json}");
+            assert_eq!(is_down_since_shutdown(&details, startup), expected, "{json}");
         }
     }
 

@@ -183,10 +183,10 @@ impl Executor {
     async fn retry_start(&self) -> anyhow::Result<()> {
         // A user may have turned the restart policy off since the listing.
         let details = self.docker.inspect_container(&self.container.id, None).await?;
-        let up_since = *self.agent.docker.up_since.lock();
+        let startup = *self.agent.docker.startup.lock();
         if awaits_start(&details) {
             self.start_unless_replaced("its last start had failed").await
-        } else if is_down_since_shutdown(&details, up_since) {
+        } else if is_down_since_shutdown(&details, startup) {
             self.start_unless_replaced("it had not run since a shutdown").await
         } else {
             Ok(())

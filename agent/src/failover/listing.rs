@@ -72,8 +72,8 @@ impl Listing {
                     || container.is_standby() && container.runs()
             };
             let expected = listed.iter_mut().filter(should_run).collect();
-            let up_since = *docker.up_since.lock();
-            if !self.processes.mark_stopped(client, expected, up_since).await {
+            let startup = *docker.startup.lock();
+            if !self.processes.mark_stopped(client, expected, startup).await {
                 self.settled_at.get_or_insert(Instant::now() + WHILE_RESTARTING);
             }
             self.cached = Some(listed);

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::mem;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bollard::Docker;
 use failover::{Container, Status};
@@ -14,6 +14,7 @@ use futures_util::future::join_all;
 use keeper::process::{Process, ProcessExt as _};
 use tokio::time::timeout;
 
+use crate::docker_engine::Startup;
 use crate::docker_engine::summary::{awaits_start, is_down_since_shutdown};
 
 /// The first process of each running container, by container ID.
@@ -27,7 +28,7 @@ impl Processes {
         &mut self,
         docker: &Docker,
         containers: Vec<&mut Container>,
-        up_since: Option<SystemTime>,
+        startup: Option<Startup>,
     ) -> bool {
         let mut before = mem::take(&mut self.0);
         let mut inspections = Vec::new();
@@ -47,7 +48,7 @@ impl Processes {
                 is_final = false;
                 continue;
             };
-            container.is_down_since_shutdown = is_down_since_shutdown(&details, up_since);
+            container.is_down_since_shutdown = is_down_since_shutdown(&details, startup);
             let awaits_start = awaits_start(&details);
             let state = details.state.unwrap_or_default();
             if state.restarting == Some(true) {
