@@ -62,8 +62,8 @@ catalogue! {
          When the table is full, new connections that need an entry fail: outbound, to isolated endpoints or to published ports.";
     ContainerNotSaved = "container_not_saved", Info,
         "The agent cannot save a deployed container's settings or image, so it could not undo a prune",
-        "Correct the cause in the message, usually by freeing space in the data directory. Until then, prune with \
-         `--filter 'label!=overlayd.up'`.";
+        "Correct the cause in the message: free space in the data directory, or load an image's missing layers with `docker load`. \
+         Until then, prune with `--filter 'label!=overlayd.up'`.";
     CrashLoop = "crash_loop", Warning,
         "A deployed container has crashed three times within 15 minutes, and has not recovered",
         "Read `overlayd service logs SERVICE`. If it ran out of memory, compare its use and its limit in `overlayd stack stats`.";

@@ -130,6 +130,27 @@ async fn export(docker: &Docker, image: &str, path: &Path) -> anyhow::Result<()>
 }
 
 const NO_ROOM: &str = "the data directory has too little free space";
-const LACKS_LAYERS: &str = "Docker can run it, but lacks layers that it needs to export it";
+const LACKS_LAYERS: &str = "Docker's image store lacks the blobs of some layers; load a complete \
+    archive of the image with `docker load`";
 const CHUNK_BYTES: usize = 256 << 10;
 const TIMEOUT: Duration = Duration::from_secs(30 * 60);
+
+#[cfg(test)]
+mod tests {
+    use super::super::completeness::tests::archive;
+    use super::*;
+
+    #[test]
+    fn only_an_archive_that_is_known_to_lack_layers_is_discarded() -> io::Result<()> {
+        let directory = tempfile::Builder::new().prefix("ovt-").tempdir()?;
+        let archives = Archives(directory.path().to_owned());
+        let files = [("blobs/c", "{}"), ("blobs/1", "a"), ("blobs/2", "b")];
+        std::fs::write(archives.path("complete"), archive(&files)?)?;
+        std::fs::write(archives.path("incomplete"), archive(&files[..2])?)?;
+        std::fs::write(archives.path("unreadable"), "no tar file")?;
+        archives.discard_incomplete();
+        assert!(archives.has("complete") && archives.has("unreadable"));
+        assert!(!archives.has("incomplete"));
+        Ok(())
+    }
+}
