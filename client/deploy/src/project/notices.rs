@@ -11,7 +11,7 @@ use crate::view::{Config, Reservations, Settings};
 /// Whether a notice applies to a service, whose settings in Compose's output are the second value.
 type Applies = fn(&Service, &Settings<'_>) -> bool;
 
-const CHECKS: [(&str, Applies); 14] = [
+const CHECKS: [(&str, Applies); 13] = [
     (
         "swarm-cronjob cannot start it; run `overlayd service run` from a systemd timer or from cron",
         |_, stated| {
@@ -21,14 +21,6 @@ const CHECKS: [(&str, Applies); 14] = [
     (
         "without `restart:`, containers stay down after a reboot; add `restart: unless-stopped`",
         |service, _| service.kind == Kind::Server && service.settings().restart.is_none(),
-    ),
-    (
-        "with `on-failure`, a container that shuts down cleanly stays down after a reboot or a \
-         restart of Docker; set `deploy.restart_policy.condition: any`",
-        |service, _| {
-            let policy = service.settings().restart.unwrap_or_default();
-            service.kind == Kind::Server && policy.starts_with("on-failure")
-        },
     ),
     ("`restart_policy.delay` is ignored; Docker restarts with its own backoff", |_, stated| {
         let delay = stated.deploy.restart_policy.as_ref().and_then(|policy| policy.delay);

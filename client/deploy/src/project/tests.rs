@@ -195,7 +195,6 @@ fn settings_that_do_less_than_in_swarm_get_a_notice() {
         project_in("/srv", json!({"services": {"web": web}})).notices
     };
     for (deploy, text) in [
-        (json!({"restart_policy": {"condition": "on-failure", "max_attempts": 3}}), "reboot"),
         (json!({"restart_policy": {"condition": "any", "max_attempts": 3}}), "max_attempts"),
         (json!({"restart_policy": {"max_attempts": 3}}), "max_attempts"),
         (json!({"restart_policy": {"delay": "5s"}}), "delay"),
@@ -205,6 +204,8 @@ fn settings_that_do_less_than_in_swarm_get_a_notice() {
         let found = notices(deploy);
         assert!(matches!(&found[..], [notice] if notice.contains(text)), "{text}: {found:?}");
     }
+    let on_failure = json!({"restart_policy": {"condition": "on-failure", "max_attempts": 3}});
+    assert!(notices(on_failure).is_empty());
     let resources = json!({"limits": {"memory": "1024"}, "reservations": {"devices": []}});
     assert!(notices(json!({"restart_policy": {"delay": "0s"}, "resources": resources})).is_empty());
 }

@@ -59,20 +59,6 @@ fn failover_is_advised_for_a_possible_job_only_if_it_is_accepted() {
 }
 
 #[test]
-fn advised_restart_policy_ends_its_notice() {
-    with_paused_clock(async {
-        for file in [web("one"), swarm(web("one"))] {
-            let file = with(file, "restart", json!("on-failure"));
-            let notice = up(&State::new(), file.clone()).await.output;
-            assert!(notice.contains("set `deploy.restart_policy.condition: any`"), "{notice}");
-            let policy = json!({"restart_policy": {"condition": "any"}});
-            let followed = up(&State::new(), with(file, "deploy", policy)).await;
-            assert!(succeeded(&followed) && !followed.output.contains("stays down"));
-        }
-    });
-}
-
-#[test]
 fn refusals_after_a_paused_update_name_commands_that_end_it() {
     with_paused_clock(async {
         let pauses = json!({"replicas": 2, "update_config": {"failure_action": "pause"}});
