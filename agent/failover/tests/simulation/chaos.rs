@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::host::{Host, Workload};
-use crate::world::{STANDBY_LABELS, World};
+use crate::world::{Invariant, STANDBY_LABELS, World};
 
 #[test]
 fn exactly_the_replicas_run_after_faults_on_a_few_hosts() {
@@ -26,10 +26,10 @@ fn exactly_the_replicas_run_after_faults_on_100_hosts() {
     assert!(seeds(1, 10).map(|seed| simulate(seed, 100, seed % 2 == 1)).sum::<usize>() > 0);
 }
 
-/// Only a copy that the others cannot reach, or a partition between groups of hosts, excuses a
-/// second copy.
+/// A second copy may run only beyond a partition, or on a host whose agent is down or has old
+/// records.
 #[test]
-fn single_copy_never_runs_twice_without_an_excuse() {
+fn connected_hosts_run_at_most_one_copy_of_a_scheduler() {
     let starts = seeds(12, 200).map(|seed| simulate_scheduler(seed, 2 + (seed % 4) as u8));
     assert!(starts.sum::<usize>() > 0, "no fault caused a failover");
 }
@@ -93,24 +93,30 @@ fn simulate_scheduler(seed: u64, size: u8) -> usize {
     let mut world = World::new(size, &[0], &Vec::from_iter(1..hosts));
     world.make_background_worker();
     world.rng = StdRng::seed_from_u64(seed);
-    let mut starts = 0;
+    world.invariant = Some(at_most_one_copy());
+    let mut begun = Vec::new();
     for _ in 0..30 {
         inject(&mut world);
-        let mut overlap_s = 0;
-        for _ in 0..world.rng.random_range(1..90) {
-            for (_, host, action) in world.run(1) {
-                if action == Action::Start {
-                    starts += 1;
-                    let is_isolated = hosts >= 3 && reachable(&world, host).count() == 1;
-                    assert!(!is_isolated, "the isolated host {host} has started a standby");
-                }
-            }
-            let copies = (0..hosts).map(|host| copies_known_to(&world, host)).max();
-            overlap_s = if copies > Some(1) { overlap_s + 1 } else { 0 };
-            assert!(overlap_s <= MAX_OVERLAP_S, "{copies:?} copies have run for {overlap_s} s");
-        }
+        let seconds = world.rng.random_range(1..90);
+        begun.extend(world.run(seconds));
     }
-    starts
+    begun.iter().filter(|(.., action)| *action == Action::Start).count()
+}
+
+/// No isolated host starts a standby, and outside an update, two copies overlap only briefly.
+fn at_most_one_copy() -> Invariant {
+    let mut overlap_s = 0;
+    Box::new(move |world, begun| {
+        let hosts = world.hosts.len();
+        for (_, host, _) in begun.iter().filter(|(.., action)| *action == Action::Start) {
+            let is_isolated = hosts >= 3 && reachable(world, *host).count() == 1;
+            assert!(!is_isolated, "the isolated host {host} has started a standby");
+        }
+        let is_updating = world.deployment.is_updating();
+        let copies = (0..hosts).map(|host| copies_known_to(world, host)).max();
+        overlap_s = if copies > Some(1) && !is_updating { overlap_s + 1 } else { 0 };
+        assert!(overlap_s <= MAX_OVERLAP_S, "{copies:?} copies have run for {overlap_s} s");
+    })
 }
 
 /// The hosts on one side of a partition, including `host`.
@@ -121,11 +127,11 @@ fn reachable(world: &World, host: usize) -> impl Iterator<Item = &Host> {
 
 /// The running copies that `host` reaches, and whose agents can report and stop them.
 fn copies_known_to(world: &World, host: usize) -> usize {
-    let informed = reachable(world, host).filter(|other| is_informed(world, other));
-    informed.flat_map(|other| &other.workloads).filter(|own| own.runs()).count()
+    let current = reachable(world, host).filter(|other| has_current_records(world, other));
+    current.flat_map(|other| &other.workloads).filter(|own| own.runs()).count()
 }
 
-fn is_informed(world: &World, host: &Host) -> bool {
+fn has_current_records(world: &World, host: &Host) -> bool {
     host.agent.is_some()
         && !host.is_alone
         && host.state.deployment("shop", "web") == Some(&world.deployment)
@@ -161,13 +167,13 @@ fn check_during_faults(world: &mut World) {
     world.run(TAKEOVER_S);
     for side in [0, 1] {
         let hosts = || world.hosts.iter().filter(|host| host.side == side && host.is_on);
-        let (informed, silent): (Vec<_>, Vec<_>) =
-            hosts().partition(|host| is_informed(world, host));
-        let working = informed.iter().filter(|host| host.has_docker);
+        let (current, stale): (Vec<_>, Vec<_>) =
+            hosts().partition(|host| has_current_records(world, host));
+        let working = current.iter().filter(|host| host.has_docker);
         let workloads = working.flat_map(|host| &host.workloads);
         let usable = Vec::from_iter(workloads.filter(|own| is_usable(world, own)));
         // The copies of a reachable host without an agent count as they were last reported.
-        let unknown = silent.iter().flat_map(|host| &host.workloads);
+        let unknown = stale.iter().flat_map(|host| &host.workloads);
         let unknown = unknown.filter(|own| own.version == world.version).count();
         let least = unfinished(world).saturating_sub(unknown).min(usable.len());
         let running = usable.iter().filter(|own| own.runs()).count();

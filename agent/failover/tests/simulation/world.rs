@@ -32,6 +32,8 @@ pub(crate) struct World {
     /// Whether the world sets each host's verdicts about its peers.
     pub(crate) detects_failures: bool,
     pub(crate) now: Instant,
+    /// A check that follows each second.
+    pub(crate) invariant: Option<Invariant>,
     /// The version that serves under each revision of the record.
     versions: BTreeMap<u64, u32>,
     /// How many writes of each node each host has received.
@@ -42,6 +44,9 @@ pub(crate) struct World {
 
 /// An action that has begun: the seconds since the call of [`World::run`], and the host.
 pub(crate) type Begun = (u32, usize, Action);
+
+/// Takes the world after a second, and the actions that have begun in it.
+pub(crate) type Invariant = Box<dyn FnMut(&World, &[Begun])>;
 
 impl World {
     /// A settled cluster with a replica and a standby on each of the given hosts.
@@ -66,6 +71,7 @@ impl World {
             lag: 0.0,
             detects_failures: true,
             now: Instant::now(),
+            invariant: None,
             versions: BTreeMap::new(),
             received: vec![vec![0; size.into()]; size.into()],
             template,
@@ -154,6 +160,7 @@ impl World {
         let mut begun = Vec::new();
         let may_complete = self.may_complete();
         for second in 0..seconds {
+            let earlier = begun.len();
             self.now += Duration::from_secs(1);
             for index in 0..self.hosts.len() {
                 if self.hosts[index].agent.is_some() && !self.rng.random_bool(self.lag) {
@@ -169,6 +176,10 @@ impl World {
                     }
                     begun.push((second, index, action));
                 }
+            }
+            if let Some(mut invariant) = self.invariant.take() {
+                invariant(self, &begun[earlier..]);
+                self.invariant = Some(invariant);
             }
         }
         begun

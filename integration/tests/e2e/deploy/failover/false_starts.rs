@@ -88,7 +88,7 @@ pub(super) fn faults(lab: &Lab) -> Result<()> {
     })
 }
 
-/// The standbys of both services are on h2. Only `stated` accepts an extra copy.
+/// All standbys are on h2. `stated` and `slow` accept an extra copy.
 const SCHEDULERS: &str = "
 services:
   scheduler: &scheduler
@@ -96,7 +96,8 @@ services:
     command: [sleep, '3600']
     stop_signal: SIGKILL
     deploy: {<<: *quick, placement: {constraints: [node.hostname != h3]}}
-  stated: {<<: *scheduler, x-overlayd: {failover: {delay: 15s}}}
+  stated: {<<: *scheduler, x-overlayd: {failover: true}}
+  slow: {<<: *scheduler, x-overlayd: {failover: {delay: 15s}}}
 ";
 
 pub(super) fn scheduler(lab: &Lab) -> Result<()> {
@@ -107,15 +108,18 @@ pub(super) fn scheduler(lab: &Lab) -> Result<()> {
         write(lab.host(1), "stack.yml", &file)?;
         fleet.overlayd(1, &deploy)?.ok()?;
     }
-    let [scheduler, stated] = ["scheduler", "stated"].map(|name| Service::new(&fleet, name));
+    let [scheduler, stated, slow] =
+        ["scheduler", "stated", "slow"].map(|name| Service::new(&fleet, name));
     let standby = scheduler.idle_standbys()?.remove(0);
-    let control = stated.idle_standbys()?.remove(0);
-    ensure!(standby.node() == "h2" && control.node() == "h2");
+    let controls = [stated.idle_standbys()?.remove(0), slow.idle_standbys()?.remove(0)];
+    ensure!(standby.node() == "h2" && controls.iter().all(|control| control.node() == "h2"));
 
-    // `stated` has the longer delay, so its start shows that the other's turn has passed.
+    // `slow` has the longest delay, so its start shows that the scheduler's turn has passed.
     lab.cut(&[2], &[1, 3])?;
-    eventually("the standby of stated runs", RUN, || {
-        ensure!(control.field("State.Status")? == "running");
+    eventually("the standbys of stated and slow run", RUN, || {
+        for control in &controls {
+            ensure!(control.field("State.Status")? == "running");
+        }
         Ok(())
     })?;
     ensure!(standby.field("State.Status")? == "created", "the scheduler ran twice");
@@ -126,6 +130,11 @@ pub(super) fn scheduler(lab: &Lab) -> Result<()> {
     replica.docker(&["stop"])?;
     scheduler.runs(0, 1)?;
     replica.docker(&["start"])?;
+    // The bound is 3 s. The rest is for Docker's stop and for this check, on a busy host.
+    eventually("the standby has stopped", Duration::from_secs(8), || {
+        ensure!(standby.field("State.Status")? == "exited");
+        Ok(())
+    })?;
     scheduler.runs(1, 0)?;
     let log = standby.engine.host.agent_log()?;
     let is_drain = |line: &str| line.contains("drain a standby") && line.contains("scheduler");
