@@ -46,6 +46,8 @@ pub struct Startup {
     pub requirements: Vec<super::Requirement>,
     /// For each service, the keys of the labels that its record omits because they hold credentials.
     pub credential_labels: BTreeMap<String, BTreeSet<String>>,
+    /// For each service that has only internal networks, the ports that are not published.
+    pub closed_ports: BTreeMap<String, Vec<api::types::PortRequest>>,
     /// The rules by which the files were read.
     pub dialect: Dialect,
     /// The merged and interpolated files.

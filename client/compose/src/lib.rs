@@ -6,6 +6,7 @@ mod advice;
 mod attachments;
 mod availability;
 mod checks;
+mod closed_ports;
 mod cluster_checks;
 mod containers;
 mod credentials;
@@ -68,6 +69,7 @@ use std::path::{Path, PathBuf};
 
 pub use api::types::Dialect;
 pub use availability::Failover;
+pub use closed_ports::closed_targets;
 pub use containers::Startup;
 pub use deploy::{Attribute, Constraint, Deploy, DockerSocket, OnFailure, Update};
 pub use diagnostic::{Diagnostic, Place, Severity};
@@ -363,6 +365,7 @@ fn model(
     }
     let mut services = BTreeMap::new();
     let mut containers = BTreeSet::new();
+    let mut closed_ports = BTreeMap::new();
     let mut reader = service::Reader {
         project: &project,
         dialect: request.dialect,
@@ -370,10 +373,14 @@ fn model(
         foreign: &foreign,
         profiles: &profiles,
         claims: &mut claims,
+        closed_ports: &mut closed_ports,
         findings,
     };
     for entry in section(root, "services", reader.findings) {
-        if let Some(service) = reader.read(entry) {
+        if let Some(mut service) = reader.read(entry) {
+            if let Some(ports) = reader.closed_ports.get(&entry.key) {
+                closed_ports::record(&mut service, ports);
+            }
             let has = |key: &str| entry.node.map().is_some_and(|map| map.get(key).is_some());
             if has("image") || has("build") {
                 containers.insert(entry.key.clone());
@@ -399,7 +406,8 @@ fn model(
     if is_empty && !findings.has_errors() {
         findings.error_anywhere("the Compose files define no services and no networks");
     }
-    let startup = Startup { unused_networks, dialect: request.dialect, ..Startup::default() };
+    let startup =
+        Startup { unused_networks, closed_ports, dialect: request.dialect, ..Startup::default() };
     let mut stack = Stack { project, networks, services, containers, startup };
     containers::complete(&mut stack, root, &profiles, findings);
     credentials::withhold(&mut stack, root, findings);

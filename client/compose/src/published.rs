@@ -67,6 +67,8 @@ impl Reader<'_> {
                 self.findings
                     .notice(&node.place, "these ports are not published, as in Compose: their service is only on internal networks")
                     .hint("add a network that is not internal, or use `overlayd service forward`");
+                let closed = ports.into_iter().map(|(port, _)| port).collect();
+                self.closed_ports.insert(key.to_owned(), closed);
                 return Vec::new();
             }
             let binding = self.bind(map, networks, &mut ports);

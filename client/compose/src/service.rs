@@ -36,6 +36,8 @@ pub(super) struct Reader<'a> {
     /// Active profiles.
     pub(super) profiles: &'a [String],
     pub(super) claims: &'a mut Claims,
+    /// Collects [`crate::Startup::closed_ports`].
+    pub(super) closed_ports: &'a mut BTreeMap<String, Vec<PortRequest>>,
     pub(super) findings: &'a mut Findings,
 }
 

@@ -138,7 +138,8 @@ pub(crate) fn seal(service: &mut Service, image: &Image, files_digest: &str) {
 pub(crate) fn contract(request: &ServiceRequest) -> String {
     // The agent drops SCTP ports from the definition.
     let ports = request.ports.iter().filter(|port| port.protocol != Protocol::Sctp);
-    let targets: BTreeSet<_> = ports.flat_map(network::targets).collect();
+    let targets: BTreeSet<_> =
+        ports.flat_map(network::targets).chain(compose::closed_targets(request)).collect();
     let probe = match &request.health {
         HealthGate::Check(HealthCheck { probe: Probe::Tcp { port }, .. }) => json!([port]),
         HealthGate::Check(HealthCheck { probe: Probe::Http { port, path, .. }, .. }) => {

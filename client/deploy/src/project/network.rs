@@ -74,10 +74,19 @@ fn strip_mesh_ports(body: &mut Value, stated: &Settings<'_>, contested: &BTreeSe
 
 /// The targets of the ports that another service also publishes. The agent gives them host mode.
 fn contested(stack: &Stack, key: &str) -> BTreeSet<String> {
-    let others =
-        || stack.services.iter().filter(|entry| entry.0 != key).flat_map(|entry| &entry.1.ports);
-    let ports = stack.services[key].ports.iter();
-    ports.filter(|port| others().any(|other| collide(port, other))).flat_map(targets).collect()
+    let mut lists =
+        Vec::from_iter(stack.services.iter().map(|(key, service)| (key, &service.ports)));
+    let mut ports = &stack.services[key].ports;
+    // Closed ports are compared as if they were published, so that closing them keeps the version.
+    if let Some(closed) = stack.startup.closed_ports.get(key) {
+        ports = closed;
+        lists.extend(&stack.startup.closed_ports);
+    }
+    lists.retain(|(other, _)| *other != key);
+    let is_contested = |port: &&PortRequest| {
+        lists.iter().flat_map(|(_, others)| *others).any(|other| collide(port, other))
+    };
+    ports.iter().filter(is_contested).flat_map(targets).collect()
 }
 
 fn collide(a: &PortRequest, b: &PortRequest) -> bool {

@@ -31,6 +31,8 @@ fn resembles_job(stack: &Stack, key: &str, stated: &Settings<'_>) -> bool {
             || !request.ports.is_empty()
             || !request.expose.is_empty()
             || !request.labels.is_empty()
+            || stack.startup.closed_ports.contains_key(key)
+            || stack.startup.credential_labels.contains_key(key)
     });
     let writes = stated.volumes.iter().any(|volume| !volume.read_only);
     let may_finish = of_compose(stated).is_some_and(|policy| !is_permanent(&policy));

@@ -219,3 +219,23 @@ fn the_version_covers_a_limit_of_zero() {
     };
     assert_ne!(version(json!({"nofile": 9})), version(json!({"nofile": 9, "core": {}})));
 }
+
+#[test]
+fn closed_ports_and_withheld_labels_change_no_container() {
+    let database = json!({"image": "x", "ports": [{"target": 80, "published": "8080"}]});
+    let body = |internal: bool| {
+        let networks = json!({"default": {"internal": internal}});
+        let config = json!({"services": {"a": database, "b": database}, "networks": networks});
+        project_in("/srv", config).services["a"].body.clone()
+    };
+    assert_eq!(body(true), body(false));
+
+    let labelled = |key: &str| web(json!({"restart": "on-failure", "labels": {key: "s3"}}));
+    let (withheld, recorded) = (labelled("db.password"), labelled("tier"));
+    assert_eq!(withheld.kind, Kind::Server);
+    assert_eq!(withheld.body["labels"][CONTRACT_LABEL], recorded.body["labels"][CONTRACT_LABEL]);
+
+    let server = json!({"image": "x", "restart": "on-failure", "ports": [{"target": 80}]});
+    let config = json!({"services": {"web": server}, "networks": {"default": {"internal": true}}});
+    assert_eq!(project_in("/srv", config).services["web"].kind, Kind::Server);
+}

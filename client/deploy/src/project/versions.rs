@@ -24,10 +24,11 @@ const OUTPUTS: [(&str, Dialect, &str); 4] = [
     ("swarm-5.5", Dialect::Swarm, include_str!("versions/swarm-5.5.json")),
 ];
 
-fn stack(dialect: Dialect) -> Stack {
-    let text = include_str!("versions/stack.yaml").into();
+const FILE: &str = include_str!("versions/stack.yaml");
+
+fn stack(text: &str, dialect: Dialect) -> Stack {
     let request = Request {
-        files: vec![Source { name: "stack.yaml".into(), text }],
+        files: vec![Source { name: "stack.yaml".into(), text: text.into() }],
         project: Some("shop".into()),
         dialect,
         base: DIRECTORY.into(),
@@ -47,6 +48,22 @@ fn write_files(checkout: &Path) -> std::io::Result<()> {
 
 #[test]
 fn versions_and_contracts_are_those_of_0_4_0() -> Result<(), Box<dyn Error>> {
+    assert_pinned_digests(|dialect| stack(FILE, dialect))
+}
+
+/// Up to 0.5.0, `internal` had no effect on ports or on digests.
+#[test]
+fn closed_ports_keep_the_versions_of_files_and_saved_releases() -> Result<(), Box<dyn Error>> {
+    let text = FILE.replace("front: {}", "front: {internal: true}");
+    assert!(stack(&text, Dialect::Compose).services["web"].ports.is_empty());
+    assert_pinned_digests(|dialect| stack(&text, dialect))?;
+    assert_pinned_digests(|dialect| {
+        let document = stack(&text, dialect).startup.document;
+        compose::read_document(&document, "shop", dialect).expect("a valid document")
+    })
+}
+
+fn assert_pinned_digests(read: impl Fn(Dialect) -> Stack) -> Result<(), Box<dyn Error>> {
     let checkout = tempfile::tempdir()?;
     write_files(checkout.path())?;
     let volumes = ["/cache".into()].into();
@@ -54,7 +71,7 @@ fn versions_and_contracts_are_those_of_0_4_0() -> Result<(), Box<dyn Error>> {
     let none = BTreeMap::new();
     let mut found = String::new();
     for (name, dialect, output) in OUTPUTS {
-        let stack = stack(dialect);
+        let stack = read(dialect);
         let project = build(&stack, &config::parse(output)?, &none, DIRECTORY.as_ref(), &none)?;
         for (key, mut service) in project.services {
             for file in &mut service.files {
