@@ -48,6 +48,9 @@ pub struct Startup {
     pub credential_labels: BTreeMap<String, BTreeSet<String>>,
     /// For each service that has only internal networks, the ports that are not published.
     pub closed_ports: BTreeMap<String, Vec<api::types::PortRequest>>,
+    /// The services on a network that is left to the container engine, and through which it
+    /// publishes ports.
+    pub engine_published: BTreeSet<String>,
     /// The rules by which the files were read.
     pub dialect: Dialect,
     /// The merged and interpolated files.

@@ -1,6 +1,7 @@
 //! Keeps a service from being more widely reachable than it is under Docker alone.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use api::compose::{gateway_order, host_binding};
@@ -9,15 +10,21 @@ use api::types::{Dialect, PortRequest};
 use super::diagnostic::{Findings, Place};
 use super::node::{Entry, Map, Node};
 use super::service::Reader;
-use super::{extra_hosts, keys, lists, ports, restrictions};
+use super::{extra_hosts, fields, keys, lists, ports, restrictions};
 
 impl Reader<'_> {
     /// Whether Compose would start the service without publishing its ports. Swarm publishes them.
-    pub(super) fn has_only_internal_networks(&self, service: &Map, networks: &[&str]) -> bool {
+    pub(super) fn has_only_internal_networks(
+        &self,
+        key: &str,
+        service: &Map,
+        networks: &[&str],
+    ) -> bool {
         let requests = networks.iter().map(|key| &self.networks[*key].request);
         let mut overlays = requests.filter(|network| network.driver.is_none());
         self.dialect == Dialect::Compose
             && service.get("image").or(service.get("build")).is_some()
+            && !self.engine_published.contains(key)
             && overlays.all(|network| network.internal)
     }
 
@@ -161,6 +168,25 @@ impl Reader<'_> {
             }
         }
     }
+}
+
+/// The services on one of the `foreign` networks through which Docker publishes ports.
+pub(super) fn engine_published(root: &Map, foreign: &BTreeSet<String>) -> BTreeSet<String> {
+    let section = |name| root.get(name).into_iter().flat_map(Node::entries);
+    let open =
+        section("networks").filter(|network| foreign.contains(&network.key) && publishes(network));
+    let open = BTreeSet::from_iter(open.map(|network| &network.key));
+    let services = section("services").filter(|service| {
+        let mut attached = service.node.get("networks").into_iter().flat_map(Node::entries);
+        attached.any(|network| open.contains(&network.key))
+    });
+    services.map(|service| service.key.clone()).collect()
+}
+
+fn publishes(Entry { key, node, .. }: &Entry) -> bool {
+    node.get("internal").and_then(fields::flag) != Some(true)
+        && !matches!(node.word("driver"), Some("macvlan" | "ipvlan" | "null"))
+        && node.word("name").unwrap_or(key) != "none"
 }
 
 const ONLY_OVERLAYS: &str = "put the service only on overlay networks";

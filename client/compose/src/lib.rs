@@ -365,12 +365,14 @@ fn model(
     }
     let mut services = BTreeMap::new();
     let mut containers = BTreeSet::new();
+    let engine_published = exposure::engine_published(root, &foreign);
     let mut closed_ports = BTreeMap::new();
     let mut reader = service::Reader {
         project: &project,
         dialect: request.dialect,
         networks: &networks,
         foreign: &foreign,
+        engine_published: &engine_published,
         profiles: &profiles,
         claims: &mut claims,
         closed_ports: &mut closed_ports,
@@ -406,8 +408,13 @@ fn model(
     if is_empty && !findings.has_errors() {
         findings.error_anywhere("the Compose files define no services and no networks");
     }
-    let startup =
-        Startup { unused_networks, closed_ports, dialect: request.dialect, ..Startup::default() };
+    let startup = Startup {
+        unused_networks,
+        closed_ports,
+        engine_published,
+        dialect: request.dialect,
+        ..Startup::default()
+    };
     let mut stack = Stack { project, networks, services, containers, startup };
     containers::complete(&mut stack, root, &profiles, findings);
     credentials::withhold(&mut stack, root, findings);

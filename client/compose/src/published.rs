@@ -63,7 +63,7 @@ impl Reader<'_> {
         // Claim ports only if the service is on an overlay network, which has no `driver`. For any
         // other service, the agent publishes no port and reports that.
         if networks.iter().any(|key| self.networks[*key].request.driver.is_none()) {
-            if !ports.is_empty() && self.has_only_internal_networks(map, networks) {
+            if !ports.is_empty() && self.has_only_internal_networks(key, map, networks) {
                 self.findings
                     .notice(&node.place, "these ports are not published, as in Compose: their service is only on internal networks")
                     .hint("add a network that is not internal, or use `overlayd service forward`");

@@ -33,6 +33,8 @@ pub(super) struct Reader<'a> {
     pub(super) networks: &'a BTreeMap<String, Network>,
     /// Keys of networks that are left to the container engine.
     pub(super) foreign: &'a BTreeSet<String>,
+    /// See [`crate::Startup::engine_published`].
+    pub(super) engine_published: &'a BTreeSet<String>,
     /// Active profiles.
     pub(super) profiles: &'a [String],
     pub(super) claims: &'a mut Claims,

@@ -77,3 +77,14 @@ fn other_labels_are_recorded() {
         assert_eq!(stack.expect(label).services["web"].labels.len(), 1, "{label}");
     }
 }
+
+#[test]
+fn a_file_can_stop_showing_a_credential_in_one_deployment() {
+    let errors = |network: &str| {
+        let text = file("labels: [gatus.token=s3]", &format!("name: default, {network}"));
+        let stack = try_read(Dialect::Compose, &[&text]).expect("valid");
+        cluster_errors(&stack, &json!({"discovery": true, "discovery_labels": ["gatus."]}))
+    };
+    assert!(errors("").contains("looks like a credential"));
+    assert_eq!(errors("x-overlayd: {discovery_labels: []}"), "");
+}

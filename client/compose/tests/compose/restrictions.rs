@@ -136,6 +136,43 @@ fn allow_from_is_refused_on_an_external_physical_network() {
     assert!(cluster_errors(&stack, &json!({"driver": "macvlan"})).contains("physical"));
 }
 
+/// A Compose stack whose service is on the external network `default` and on its own, `app`.
+fn beside_external(service: &str, external: &str, own: &str) -> Stack {
+    let text = file(
+        &format!("networks: [default, app], {service}"),
+        &format!("external: true, {external}"),
+    );
+    try_read(Dialect::Compose, &[&format!("{text}\n  app: {{name: app, {own}}}")]).expect("valid")
+}
+
+#[test]
+fn allow_to_is_refused_beside_an_external_physical_network() {
+    let list = "x-overlayd: {allow_to: []}";
+    for stack in [beside_external("", "", list), beside_external(list, "", "")] {
+        assert_eq!(cluster_errors(&stack, &json!({})), "");
+        assert!(
+            cluster_errors(&stack, &json!({"driver": "macvlan"})).contains("`allow_to` cannot")
+        );
+    }
+}
+
+#[test]
+fn an_external_host_binding_must_apply_to_each_port() {
+    let binding = "driver_opts: {com.docker.network.bridge.host_binding_ipv4: 127.0.0.1}";
+    let bound = json!({"labels": {"overlayd.host_binding": "127.0.0.1"}});
+    let errors = |ports, own| cluster_errors(&beside_external(ports, binding, own), &bound);
+    assert!(errors("ports: ['80:80']", "").contains("all addresses"));
+    assert_eq!(errors("ports: ['0.0.0.0:80:80']", ""), "");
+    assert_eq!(errors("ports: ['80:80']", "internal: true"), "");
+}
+
+#[test]
+fn an_external_physical_network_opens_no_port_of_an_internal_one() {
+    let stack = beside_external("ports: ['80:80']", "", "internal: true");
+    assert_eq!(cluster_errors(&stack, &json!({})), "");
+    assert!(cluster_errors(&stack, &json!({"driver": "macvlan"})).contains("has `ports`"));
+}
+
 #[test]
 fn a_merge_key_cannot_hide_a_restriction() {
     let hiding = |base: &str, own: &str| {
@@ -164,6 +201,7 @@ fn compose_files_publish_no_port_from_internal_networks() {
     assert_eq!(published(Dialect::Compose, "", "internal: true, external: true"), 0);
     assert_eq!(published(Dialect::Compose, "networks: [default, lan]", "internal: true"), 0);
     assert_eq!(published(Dialect::Compose, "networks: [default, open]", "internal: true"), 2);
+    assert_eq!(published(Dialect::Compose, "networks: [default, engine]", "internal: true"), 2);
     assert_eq!(published(Dialect::Swarm, "", "internal: true"), 2);
 
     let stack =

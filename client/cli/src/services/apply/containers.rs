@@ -264,6 +264,7 @@ pub async fn rollout(client: &Client, args: RolloutArgs, io: &mut Io<'_>) -> any
             .hint("upgrade and restart it")
             .into());
     }
+    plan::check_restrictions(client, &input.stack).await?;
     execute(client, &input, &ApplyAnswer::default(), &options, io).await.map(|_| 0)
 }
 
