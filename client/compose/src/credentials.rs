@@ -61,7 +61,9 @@ pub(super) fn withhold(stack: &mut Stack, root: &Map, findings: &mut Findings) {
         };
         prefixes.insert(&network.request.name, &network.request.discovery_labels);
         for label in credentials(node) {
-            findings.refuse(&label.place, message(&label.key)).hint("remove it from the network");
+            findings
+                .strict_error(&label.place, message(&label.key))
+                .hint("remove it from the network");
         }
     }
     for Entry { key, node, .. } in definitions("services") {
@@ -72,7 +74,7 @@ pub(super) fn withhold(stack: &mut Stack, root: &Map, findings: &mut Findings) {
         recorded.insert("overlayd.".into());
         for label in credentials(node) {
             if proxy_labels::matches(&label.key, &recorded) {
-                findings.refuse(&label.place, message(&label.key)).hint(HINT);
+                findings.strict_error(&label.place, message(&label.key)).hint(HINT);
                 continue;
             }
             service.labels.remove(&label.key);

@@ -114,8 +114,8 @@ pub(super) struct UnsetVariables {
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     pub(super) dialect: Dialect,
-    /// Whether the input is a saved release, which an older version may have accepted.
-    pub(super) is_saved_release: bool,
+    /// Whether [`Self::strict_error`] adds only a notice.
+    pub(super) is_lenient: bool,
     pub(super) budget: Budget,
     pub(super) secrets: secrets::Secrets,
     pub(super) unset: UnsetVariables,
@@ -137,10 +137,14 @@ impl Findings {
         self.add(Severity::Error, Some(place), message.into())
     }
 
-    /// Refuses a restriction that would not apply. In a saved release it is only a notice, so that
-    /// a deployed stack can still be scaled and rolled back.
-    pub(super) fn refuse(&mut self, place: &Place, message: impl Into<String>) -> &mut Diagnostic {
-        let severity = if self.is_saved_release { Severity::Notice } else { Severity::Error };
+    /// Adds an error that older versions did not report. Lenient reading makes it a notice, so that
+    /// a stack that they deployed can still be scaled, rolled back and removed.
+    pub(super) fn strict_error(
+        &mut self,
+        place: &Place,
+        message: impl Into<String>,
+    ) -> &mut Diagnostic {
+        let severity = if self.is_lenient { Severity::Notice } else { Severity::Error };
         self.add(severity, Some(place), message.into())
     }
 

@@ -49,7 +49,7 @@ impl Options {
                 (key, _) if asks_for_encryption(key, node) => {
                     let hint = "only `encrypted` on an overlay network encrypts traffic";
                     findings
-                        .refuse(&entry.place, format!("driver option {what} has no effect"))
+                        .strict_error(&entry.place, format!("driver option {what} has no effect"))
                         .hint(hint);
                 }
                 _ if is_empty => {}
@@ -80,7 +80,10 @@ impl Options {
                     _ if restricts(entry, is_internal) => {
                         let hint = "remove it, and set `internal: true`, or `isolated: true` under `x-overlayd`";
                         findings
-                            .refuse(&entry.place, format!("driver option {what} has no effect"))
+                            .strict_error(
+                                &entry.place,
+                                format!("driver option {what} has no effect"),
+                            )
                             .hint(hint);
                     }
                     _ => ignore(entry, findings),

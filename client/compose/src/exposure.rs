@@ -69,7 +69,7 @@ impl Reader<'_> {
                         format!("{cause}; the port is published only on that address"),
                     )
                 } else {
-                    self.findings.refuse(
+                    self.findings.strict_error(
                         place,
                         format!("{cause}; the port would be published on all addresses"),
                     )
@@ -136,7 +136,7 @@ impl Reader<'_> {
         if is_restricted && let Some(key) = unfiltered {
             let message =
                 format!("service `{}` can bypass `allow_to` through network `{key}`", entry.key);
-            self.findings.refuse(&entry.place, message).hint(ONLY_OVERLAYS);
+            self.findings.strict_error(&entry.place, message).hint(ONLY_OVERLAYS);
         }
     }
 
@@ -163,7 +163,10 @@ impl Reader<'_> {
             };
             if address.is_some_and(|address| !address.is_unspecified()) {
                 self.findings
-                    .refuse(&port.place, "a port's address has no effect on the host's network")
+                    .strict_error(
+                        &port.place,
+                        "a port's address has no effect on the host's network",
+                    )
                     .hint("remove the port, and make the program listen on that address");
             }
         }

@@ -49,7 +49,7 @@ impl Keys {
     /// Checks the `x-overlayd` of something that is left to the container engine, so that a
     /// misspelt restriction is refused too.
     pub(super) fn check_unread(&self, owner: &Map, findings: &mut Findings) {
-        if let Some(node) = owner.get("x-overlayd").filter(|_| !findings.is_saved_release) {
+        if let Some(node) = owner.get("x-overlayd").filter(|_| !findings.is_lenient) {
             self.check("`x-overlayd`", node, findings);
         }
     }
@@ -71,7 +71,7 @@ impl Keys {
                 let ours = || X_SERVICE.used.iter().chain(X_NETWORK.used).copied();
                 let mut inner = entry.node.entries().iter();
                 let is_ours = inner.any(|inner| misspelt(&inner.key, ours()).is_some());
-                let report = if is_ours { Findings::refuse } else { Findings::notice };
+                let report = if is_ours { Findings::strict_error } else { Findings::notice };
                 report(findings, place, format!("`{key}` is ignored by overlayd"))
                     .hint("did you mean `x-overlayd`?");
             }
@@ -86,12 +86,12 @@ impl Keys {
             Some(format!("did you mean `{meant}`?"))
         } else if let Some(meant) = misspelt(key, TRAFFIC_KEYS) {
             findings
-                .refuse(place, format!("unknown key `{key}` in {what}"))
+                .strict_error(place, format!("unknown key `{key}` in {what}"))
                 .hint(format!("`{meant}` belongs under `x-overlayd`"));
             return;
         } else if key == "internal" {
             findings
-                .refuse(place, format!("unknown key `{key}` in {what}"))
+                .strict_error(place, format!("unknown key `{key}` in {what}"))
                 .hint("set it on a network in the top-level `networks`");
             return;
         } else {

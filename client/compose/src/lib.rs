@@ -120,6 +120,9 @@ pub struct Request {
     pub base: PathBuf,
     /// The absolute directory that has a file for each external secret and config.
     pub secrets_dir: Option<PathBuf>,
+    /// Whether unenforced restrictions and credentials in labels are only notices. It is for the
+    /// commands that deploy nothing.
+    pub lenient: bool,
 }
 
 impl Request {
@@ -223,6 +226,7 @@ fn diagnosed<T>(
 ) -> Result<(T, Vec<Diagnostic>), Problems> {
     let mut findings = Findings::default();
     findings.dialect = request.dialect;
+    findings.is_lenient = request.lenient;
     let mut files = Files::new(loader, &mut findings);
     let result = read(&mut files);
     let loaded = files.names;
@@ -247,7 +251,7 @@ pub fn read_document(
 ) -> Result<Stack, Problems> {
     let root = document.to_map();
     let mut findings = Findings::default();
-    findings.is_saved_release = true;
+    findings.is_lenient = true;
     let request = Request { dialect, ..Request::default() };
     match model(project.to_owned(), &root, &Variables::new(), &request, &mut findings) {
         Some(mut stack) if !findings.has_errors() => {
@@ -266,7 +270,11 @@ fn read_stack(request: &Request, files: &mut Files<'_>) -> Option<Stack> {
             (project, root, request.environment.clone())
         }
     };
-    let requirements = external_networks::requirements(&root, files.findings);
+    let requirements = if request.lenient {
+        Vec::new()
+    } else {
+        external_networks::requirements(&root, files.findings)
+    };
     if request.dialect == Dialect::Swarm {
         swarm::convert(&mut root, request, files.findings);
     }

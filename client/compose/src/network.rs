@@ -62,7 +62,7 @@ pub(super) fn read(
         && matches!(map.get("driver").and_then(Node::scalar), Some("overlay" | "overlayd"))
     {
         findings
-            .refuse(
+            .strict_error(
                 &attachable.place,
                 "`attachable: false` is not supported: any container can join",
             )

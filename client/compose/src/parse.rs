@@ -260,7 +260,7 @@ impl<'text> Reader<'_, 'text> {
                 let hint = self.findings.advice().unknown_tag;
                 // Without such a tag, a port or a privilege of an earlier file would stay.
                 let is_misspelt = keys::misspelt(other, ["!override", "!reset"]).is_some();
-                let report = if is_misspelt { Findings::error } else { Findings::notice };
+                let report = if is_misspelt { Findings::strict_error } else { Findings::notice };
                 report(self.findings, place, format!("tag `{other}` has no effect")).hint(hint);
                 Mark::None
             }

@@ -40,7 +40,7 @@ pub(super) fn refuse_hidden(owner: &Map, hidden: &[Node], findings: &mut Finding
         let message =
             format!("`{key}` does not apply, because this `x-overlayd` replaces the one from `<<`");
         findings
-            .error(&own.place, message)
+            .strict_error(&own.place, message)
             .related(&lost.place, "it is set here")
             .hint("YAML merges only one level, so repeat the key");
     }
@@ -61,5 +61,7 @@ pub(super) fn of_ports(service: &Map) -> Vec<&Entry> {
 
 /// Refuses an entry, because it cannot restrict `what`.
 pub(super) fn refuse(entry: &Entry, what: &str, hint: &str, findings: &mut Findings) {
-    findings.refuse(&entry.place, format!("`{}` cannot restrict {what}", entry.key)).hint(hint);
+    findings
+        .strict_error(&entry.place, format!("`{}` cannot restrict {what}", entry.key))
+        .hint(hint);
 }

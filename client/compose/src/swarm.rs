@@ -71,7 +71,7 @@ fn first_document(source: &Source, findings: &mut Findings) -> Option<Node> {
     // Swarm would skip it, with any restriction that it states.
     if let Some(later) = documents.find(|document| !document.entries().is_empty()) {
         findings
-            .error(&later.place, "Swarm reads only the first YAML document of a file")
+            .strict_error(&later.place, "Swarm reads only the first YAML document of a file")
             .hint("save this one in a file of its own, and add it with -c");
     }
     first

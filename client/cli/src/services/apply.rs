@@ -135,7 +135,7 @@ pub(crate) async fn diff(
 }
 
 pub(crate) async fn rm(client: &Client, mut args: RmArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
-    let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(1) };
+    let Some(stack) = args.files.read_leniently(client).await?.report(io)? else { return Ok(1) };
     let mut request = request::removal(&stack);
     older_agents::add_lower_case(&mut request);
     request.dry_run = true;

@@ -87,7 +87,7 @@ fn service(Entry { key, place, node: service }: &mut Entry, findings: &mut Findi
     service.retain(|Entry { key, place, node }| {
         if let Some((_, remedy)) = IGNORED.iter().find(|(ignored, _)| ignored == key) {
             match confinement_remedy(key, node.scalar().unwrap_or_default()) {
-                Some(remedy) => findings.error(place, unapplied(key)).hint(remedy),
+                Some(remedy) => findings.strict_error(place, unapplied(key)).hint(remedy),
                 None => {
                     findings.notice(place, format!("`{key}` is ignored, as in Swarm")).hint(*remedy)
                 }
@@ -159,7 +159,7 @@ fn security_options(service: &mut Node, findings: &mut Findings) {
                     .hint(USE_UP);
             }
             _ => {
-                findings.error(&option.place, unapplied("security_opt")).hint(USE_UP);
+                findings.strict_error(&option.place, unapplied("security_opt")).hint(USE_UP);
             }
         }
     }

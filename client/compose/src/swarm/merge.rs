@@ -123,7 +123,7 @@ fn definition(mut base: Node, mut over: Node, path: &[&str], findings: &mut Find
         };
         let diagnostic = if restricts {
             findings
-                .error(place, format!("a later file would drop the restriction `{key}`"))
+                .strict_error(place, format!("a later file would drop the restriction `{key}`"))
                 .hint("repeat it in that file, or remove it here")
         } else {
             findings.notice(place, format!("`{key}` no longer applies, as in Swarm"))

@@ -120,7 +120,7 @@ impl Checker<'_> {
             }
             Open(_) => self
                 .findings
-                .error(&entry.place, format!("`{key}` would have no effect in {parent}")),
+                .strict_error(&entry.place, format!("`{key}` would have no effect in {parent}")),
             _ => self
                 .findings
                 .error(&entry.place, format!("Swarm does not allow `{key}` in {parent}")),

@@ -188,7 +188,10 @@ impl Expander<'_, '_> {
                 // It may be a restriction, such as `noexec` or a misspelt `ro`.
                 _ => {
                     findings
-                        .error(place, format!("mount option `{option}` would have no effect"))
+                        .strict_error(
+                            place,
+                            format!("mount option `{option}` would have no effect"),
+                        )
                         .hint("remove it; a read-only mount has `ro`");
                 }
             }

@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 
 const DIALECTS: [Dialect; 2] = [Dialect::Compose, Dialect::Swarm];
 
-pub(super) fn try_read(dialect: Dialect, texts: &[&str]) -> Result<Stack, String> {
+fn request(dialect: Dialect, texts: &[&str]) -> Request {
     let files = texts.iter().map(|text| Source { name: "f".into(), text: (*text).into() });
-    let request = Request {
+    Request {
         files: files.collect(),
         project: Some("p".into()),
         environment: [("DB_PASSWORD", "s3"), ("SECRET_DOMAIN", "a.test")]
@@ -16,8 +16,13 @@ pub(super) fn try_read(dialect: Dialect, texts: &[&str]) -> Result<Stack, String
             .into(),
         dialect,
         ..Request::default()
-    };
-    read(&request).map(|parsed| parsed.stack).map_err(|problems| problems.to_string())
+    }
+}
+
+pub(super) fn try_read(dialect: Dialect, texts: &[&str]) -> Result<Stack, String> {
+    read(&request(dialect, texts))
+        .map(|parsed| parsed.stack)
+        .map_err(|problems| problems.to_string())
 }
 
 /// A file with these settings of service `web` and of its default network.
@@ -47,10 +52,19 @@ pub(super) fn cluster_errors(stack: &Stack, settings: &Value) -> String {
 }
 
 #[track_caller]
-fn assert_refused(dialect: Dialect, texts: &[&str], expected: &str) {
+fn assert_invalid(dialect: Dialect, texts: &[&str], expected: &str) {
     let Err(text) = try_read(dialect, texts) else { panic!("{dialect:?} accepts {texts:?}") };
     let mut errors = text.lines().filter(|line| line.contains("error: "));
     assert!(errors.any(|line| line.contains(expected)), "{texts:?}: {text}");
+}
+
+/// Asserts that the files cannot be deployed, but can be read to remove their stack.
+#[track_caller]
+fn assert_refused(dialect: Dialect, texts: &[&str], expected: &str) {
+    assert_invalid(dialect, texts, expected);
+    if let Err(problems) = read(&Request { lenient: true, ..request(dialect, texts) }) {
+        panic!("{dialect:?} {texts:?}: {problems}");
+    }
 }
 
 #[test]
@@ -112,7 +126,8 @@ fn a_restriction_without_effect_is_refused_in_both_dialects() {
     ];
     for dialect in DIALECTS {
         for (keys, expected) in services {
-            assert_refused(dialect, &[&file(keys, "")], expected);
+            // Older versions refuse some of these too, so lenient reading need not accept them.
+            assert_invalid(dialect, &[&file(keys, "")], expected);
         }
         for (keys, expected) in networks {
             assert_refused(dialect, &[&file("", keys)], expected);

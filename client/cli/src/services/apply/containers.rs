@@ -13,7 +13,7 @@ use deploy::{Deployed, Input, Output, SecretStore, UpOptions};
 use gossip::Level;
 
 use super::files::{FileArgs, lines};
-use super::{difference, discovery, escaped, limit, notices, plan, request, stack};
+use super::{difference, discovery, escaped, limit, notices, plan, request};
 use crate::services::hosts::{SshArgs, printer, require_manager};
 use crate::services::stack::flags::StartEmptyArg;
 use crate::terminal::output::Io;
@@ -273,7 +273,7 @@ pub(crate) async fn down(
     mut args: DownArgs,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(1) };
+    let Some(stack) = args.files.read_leniently(client).await?.report(io)? else { return Ok(1) };
     require_manager(client, "down").await?;
     let request = RemoveRequest { dry_run: args.dry_run, ..request::removal(&stack) };
     let ssh = args.ssh.into_options(client);

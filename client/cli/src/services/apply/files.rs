@@ -49,6 +49,9 @@ pub(crate) struct FileArgs {
     /// The directory with the files of external secrets and configs.
     #[arg(skip)]
     pub(crate) secrets_dir: Option<PathBuf>,
+    /// See [`compose::Request::lenient`].
+    #[arg(skip)]
+    lenient: bool,
 }
 
 /// The result of parsing the files.
@@ -96,6 +99,13 @@ impl FileArgs {
     /// A file cannot be found or read, or the agent does not respond.
     pub(super) async fn read(&mut self, client: &Client) -> anyhow::Result<ParsedFiles> {
         Ok(parse(self.load(client).await?))
+    }
+
+    /// As [`Self::read`], for a command that deploys nothing. It accepts the files that an older
+    /// version may have deployed.
+    pub(super) async fn read_leniently(&mut self, client: &Client) -> anyhow::Result<ParsedFiles> {
+        self.lenient = true;
+        self.read(client).await
     }
 
     /// As [`Self::read`], for a command that passes the project on to Docker Compose.
@@ -170,6 +180,7 @@ impl FileArgs {
         }
         let secrets_dir = self.secrets_dir.as_ref().filter(|path| !path.as_os_str().is_empty());
         selection.request.secrets_dir = secrets_dir.map(|path| selection.disk.absolute(path));
+        selection.request.lenient = self.lenient;
         Ok(selection)
     }
 }

@@ -10,7 +10,6 @@ use deploy::{LogOptions, Output};
 use tokio::sync::Notify;
 
 use super::files::FileArgs;
-use super::stack;
 use crate::services::hosts::{SshArgs, printer};
 use crate::services::lookup::{StackService, resolve_service};
 use crate::terminal::output::Io;
@@ -102,7 +101,7 @@ pub(crate) async fn for_project(
     check_log_files(&files.files)?;
     let project = match files.project.clone() {
         Some(project) => project.to_lowercase(),
-        None => match stack(client, &mut files, io).await? {
+        None => match files.read_leniently(client).await?.report(io)? {
             Some(stack) => stack.project,
             None => return Ok(1),
         },
