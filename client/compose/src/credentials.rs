@@ -30,15 +30,14 @@ pub(super) fn mark_secret_variables(root: &mut Node, findings: &Findings) {
         substitution.is_free_text
             && variables.any(|(name, range)| is_secret_variable(name) && !range.is_empty())
     });
-    let texts = BTreeSet::from_iter(substitutions.map(|substitution| substitution.text.as_str()));
-    if texts.is_empty() {
-        return;
-    }
+    let places =
+        BTreeSet::from_iter(substitutions.filter_map(|substitution| substitution.place.as_ref()));
     let is_secret = |label: &&Entry| {
         let value = label.node.scalar().unwrap_or_default();
-        let is_substituted =
-            texts.contains(value) || texts.contains(format!("{}={value}", label.key).as_str());
-        is_substituted && !is_placeholder(value)
+        let key = label.key.to_ascii_lowercase();
+        let is_reference =
+            key.ends_with("file") || key.ends_with(".middlewares") || is_placeholder(value);
+        places.contains(&label.node.place) && !is_reference
     };
     for section in ["services", "networks"] {
         for owner in values(child(root, section)) {
@@ -133,7 +132,7 @@ fn is_credential(key: &str, value: &str) -> bool {
 /// scheme, as in `Bearer {env.TOKEN}`.
 fn is_placeholder(value: &str) -> bool {
     let last_word = value.rsplit(' ').next().unwrap_or_default();
-    let references = ["{{HOMEPAGE_", "{env.", "{file.", "{$", "/run/secrets/"];
+    let references = ["{{HOMEPAGE_", "{env.", "{file.", "{http.", "{$", "${", "/run/secrets/"];
     ["", "true", "false"].iter().any(|word| value.eq_ignore_ascii_case(word))
         || references.iter().any(|prefix| last_word.starts_with(prefix))
 }

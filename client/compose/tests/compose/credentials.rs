@@ -71,6 +71,10 @@ fn other_labels_are_recorded() {
         "traefik.http.routers.token.rule=Host(`${SECRET_DOMAIN}`)",
         "homepage.widget.key={{HOMEPAGE_VAR_KEY}}",
         "caddy.basicauth=/admin/*",
+        "traefik.http.middlewares.a.basicauth.usersfile=${HTPASSWD}",
+        "traefik.http.routers.a.middlewares=${BASIC_AUTH}",
+        "caddy.header_up.Authorization={http.request.header.Authorization}",
+        "traefik.http.middlewares.a.plugin.oidc.clientsecret=$${CLIENT_SECRET}",
         "caddy.header_up.Authorization=Bearer {env.TOKEN}",
     ] {
         let stack = try_read(Dialect::Compose, &[&file(&format!("labels: ['{label}']"), "")]);
@@ -87,4 +91,13 @@ fn a_file_can_stop_showing_a_credential_in_one_deployment() {
     };
     assert!(errors("").contains("looks like a credential"));
     assert_eq!(errors("x-overlayd: {discovery_labels: []}"), "");
+}
+
+#[test]
+fn a_label_that_only_equals_a_password_is_recorded() {
+    let text = file("labels: {homepage.name: s3, backup: '${DB_PASSWORD}'}", "");
+    for dialect in [Dialect::Compose, Dialect::Swarm] {
+        let stack = try_read(dialect, &[&text]).expect("valid");
+        assert_eq!(Vec::from_iter(stack.services["web"].labels.keys()), ["homepage.name"]);
+    }
 }

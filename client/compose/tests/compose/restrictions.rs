@@ -11,9 +11,14 @@ fn request(dialect: Dialect, texts: &[&str]) -> Request {
     Request {
         files: files.collect(),
         project: Some("p".into()),
-        environment: [("DB_PASSWORD", "s3"), ("SECRET_DOMAIN", "a.test")]
-            .map(|(name, value)| (name.into(), value.into()))
-            .into(),
+        environment: [
+            ("DB_PASSWORD", "s3"),
+            ("HTPASSWD", "/users"),
+            ("BASIC_AUTH", "login"),
+            ("SECRET_DOMAIN", "a.test"),
+        ]
+        .map(|(name, value)| (name.into(), value.into()))
+        .into(),
         dialect,
         ..Request::default()
     }
