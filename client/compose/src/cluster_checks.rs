@@ -73,8 +73,10 @@ impl Stack {
         self.check_ports(key, &attached, findings);
         // Agents record the labels that a network's discovery shows from the containers themselves.
         for label in self.startup.credential_labels.get(key).into_iter().flatten() {
-            let shows =
-                |network: &Attachment<'_>| proxy_labels::matches(label, &network.discovery_labels);
+            let shows = |network: &Attachment<'_>| {
+                proxy_labels::matches(label, &network.discovery_labels)
+                    && (network.discovery || !credentials::is_user_list(label))
+            };
             if attached.iter().any(shows) {
                 findings.error_anywhere(credentials::message(label)).hint(credentials::HINT);
             }
@@ -134,6 +136,7 @@ impl Stack {
                 internal: live.internal,
                 states_allow_to: false,
                 host_binding: host_binding(&live.labels),
+                discovery: live.discovery,
                 discovery_labels: live.discovery_labels.clone(),
             });
         }
@@ -147,6 +150,7 @@ impl Stack {
             internal: stated.internal,
             states_allow_to: stated.allow_to.is_some(),
             host_binding: host_binding(&stated.labels),
+            discovery: stated.discovery.unwrap_or(live.is_some_and(|live| live.discovery)),
             discovery_labels: stated
                 .discovery_labels
                 .clone()
@@ -165,6 +169,7 @@ struct Attachment<'a> {
     internal: bool,
     states_allow_to: bool,
     host_binding: Option<IpAddr>,
+    discovery: bool,
     discovery_labels: BTreeSet<String>,
 }
 

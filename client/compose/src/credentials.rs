@@ -1,10 +1,12 @@
 //! Keeps the credentials in labels out of records, which every cluster member can read.
 //!
 //! Such a label is left out of its service's record, and stays on the containers. A proxy reads its
-//! labels from records, and a route may be unsafe without one, so those are refused instead.
+//! labels from records, and a route may be unsafe without one, so those are refused instead. The
+//! exception is Traefik's list of users in a Compose file without discovery.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::types::Dialect;
 use types::proxy_labels;
 
 use super::diagnostic::Findings;
@@ -12,19 +14,20 @@ use super::merge::{child, values};
 use super::model::Stack;
 use super::node::{Entry, Map, Node};
 
-/// The key of a service or network that lists the labels with the value of a secret variable. A
-/// saved release no longer has the variables.
+/// The key of a service or network that lists the labels with the value of a secret variable, and
+/// the lists of users that records may omit. A saved release no longer has the variables, and one
+/// of 0.5.0 needs its lists recorded, because no command has checked its networks for discovery.
 const SECRET_LABELS: &str = "x-secret-labels";
 
 pub(super) const HINT: &str = "keep it in a file on the hosts that need it, as with Traefik's \
-    `basicauth.usersfile`, or use a placeholder such as Caddy's `{env.NAME}` or `{{HOMEPAGE_VAR_NAME}}`";
+    `basicauth.usersfile` or its file provider, or use a placeholder such as Caddy's `{env.NAME}` or `{{HOMEPAGE_VAR_NAME}}`";
 
 pub(super) fn message(label: &str) -> String {
     format!("label `{label}` looks like a credential, and every cluster member could read it")
 }
 
 /// Sets [`SECRET_LABELS`] in the interpolated files.
-pub(super) fn mark_secret_variables(root: &mut Node, findings: &Findings) {
+pub(super) fn mark(root: &mut Node, findings: &Findings) {
     let substitutions = findings.secrets.substitutions.iter().filter(|substitution| {
         let mut variables = substitution.values.iter();
         substitution.is_free_text
@@ -37,7 +40,10 @@ pub(super) fn mark_secret_variables(root: &mut Node, findings: &Findings) {
         let key = label.key.to_ascii_lowercase();
         let is_reference =
             key.ends_with("file") || key.ends_with(".middlewares") || is_placeholder(value);
-        places.contains(&label.node.place) && !is_reference
+        let is_optional = findings.dialect == Dialect::Compose
+            && is_user_list(&key)
+            && is_credential(&key, value);
+        is_optional || places.contains(&label.node.place) && !is_reference
     };
     for section in ["services", "networks"] {
         for owner in values(child(root, section)) {
@@ -53,12 +59,12 @@ pub(super) fn mark_secret_variables(root: &mut Node, findings: &Findings) {
 /// Removes the credentials from the services of `stack`, and refuses those that records need.
 pub(super) fn withhold(stack: &mut Stack, root: &Map, findings: &mut Findings) {
     let definitions = |section| root.get(section).into_iter().flat_map(Node::entries);
-    let mut prefixes = BTreeMap::new();
+    let mut requests = BTreeMap::new();
     for Entry { key, node, .. } in definitions("networks") {
         let Some(network) = stack.networks.get(key).filter(|network| !network.external) else {
             continue;
         };
-        prefixes.insert(&network.request.name, &network.request.discovery_labels);
+        requests.insert(&network.request.name, &network.request);
         for label in credentials(node) {
             findings
                 .strict_error(&label.place, message(&label.key))
@@ -67,12 +73,17 @@ pub(super) fn withhold(stack: &mut Stack, root: &Map, findings: &mut Findings) {
     }
     for Entry { key, node, .. } in definitions("services") {
         let Some(service) = stack.services.get_mut(key) else { continue };
-        let shown = service.networks.keys().filter_map(|name| prefixes.get(name)?.as_ref());
+        let attached =
+            Vec::from_iter(service.networks.keys().filter_map(|name| requests.get(name)));
+        let needs_users = stack.startup.dialect == Dialect::Swarm
+            || attached.iter().any(|network| network.discovery == Some(true));
+        let shown = attached.iter().filter_map(|network| network.discovery_labels.as_ref());
         let mut recorded = BTreeSet::from_iter(shown.flatten().cloned());
         // Endpoints record these labels of their containers.
         recorded.insert("overlayd.".into());
         for label in credentials(node) {
-            if proxy_labels::matches(&label.key, &recorded) {
+            let is_optional = !needs_users && is_user_list(&label.key) && is_marked(node, label);
+            if !is_optional && proxy_labels::matches(&label.key, &recorded) {
                 findings.strict_error(&label.place, message(&label.key)).hint(HINT);
                 continue;
             }
@@ -103,12 +114,22 @@ fn labels(owner: &Map) -> impl Iterator<Item = &Entry> {
 
 /// The labels of a service or network that seem to hold a secret.
 fn credentials(owner: &Node) -> impl Iterator<Item = &Entry> {
-    let marks = owner.get(SECRET_LABELS).into_iter().flat_map(Node::entries);
-    let marked = BTreeSet::from_iter(marks.map(|mark| mark.key.as_str()));
     owner.map().into_iter().flat_map(labels).filter(move |label| {
         let value = label.node.scalar().filter(|_| !label.node.is_null()).unwrap_or_default();
-        marked.contains(label.key.as_str()) || is_credential(&label.key, value)
+        is_marked(owner, label) || is_credential(&label.key, value)
     })
+}
+
+fn is_marked(owner: &Node, label: &Entry) -> bool {
+    owner.get(SECRET_LABELS).is_some_and(|marks| marks.get(&label.key).is_some())
+}
+
+/// Whether a label has the users of a Traefik middleware. A route fails closed without it: the
+/// middleware is undefined, or admits no user. Other credentials give no such guarantee.
+pub(super) fn is_user_list(key: &str) -> bool {
+    let key = key.to_ascii_lowercase();
+    key.starts_with("traefik.http.middlewares.")
+        && (key.ends_with(".basicauth.users") || key.ends_with(".digestauth.users"))
 }
 
 /// Only the end of the key is compared, because the rest often contains names that the user chose,

@@ -278,7 +278,7 @@ fn read_stack(request: &Request, files: &mut Files<'_>) -> Option<Stack> {
     if request.dialect == Dialect::Swarm {
         swarm::convert(&mut root, request, files.findings);
     }
-    credentials::mark_secret_variables(&mut root, files.findings);
+    credentials::mark(&mut root, files.findings);
     let profiles = profiles::active(&request.profiles, &variables);
     let (errors, missing) =
         external_files::resolve(&mut root, &profiles, request.secrets_dir.as_deref(), files);

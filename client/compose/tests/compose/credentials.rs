@@ -1,10 +1,12 @@
 //! No record has a credential from a label.
 
 use api::types::Dialect;
-use compose::{Stack, read_document};
+use compose::{Document, Stack, read_document};
 use serde_json::json;
 
 use super::restrictions::{cluster_errors, file, try_read};
+
+const USERS: &str = "traefik.http.middlewares.a.basicauth.users=me:s3";
 
 fn records(stack: &Stack) -> String {
     serde_json::to_string(&stack.to_request()).expect("serializable")
@@ -41,7 +43,8 @@ fn a_credential_stays_on_the_containers_and_out_of_records() {
 fn a_credential_that_records_would_need_is_refused_without_its_value() {
     let label = |label: &str| format!("labels: ['{label}']");
     for text in [
-        file(&label("traefik.http.middlewares.a.basicauth.users=me:s3"), ""),
+        file(&label(USERS), "x-overlayd: {discovery: true}"),
+        file(&label("traefik.http.middlewares.a.plugin.jwt.secret=s3"), ""),
         file(&label("caddy.basic_auth.me=$$2a$$14$$s3"), ""),
         file(&label("caddy.tls.dns=provider ${DB_PASSWORD}"), ""),
         file(&label("homepage.widgets[0].key=s3"), ""),
@@ -100,4 +103,27 @@ fn a_label_that_only_equals_a_password_is_recorded() {
         let stack = try_read(dialect, &[&text]).expect("valid");
         assert_eq!(Vec::from_iter(stack.services["web"].labels.keys()), ["homepage.name"]);
     }
+}
+
+#[test]
+fn compose_files_may_have_traefiks_users_without_discovery() {
+    for network in ["name: default", "external: true"] {
+        let text = file(&format!("labels: ['{USERS}']"), network);
+        assert!(try_read(Dialect::Swarm, &[&text]).is_err());
+        let stack = try_read(Dialect::Compose, &[&text]).expect("valid");
+        let saved = read_document(&stack.startup.document, "p", Dialect::Compose).expect("valid");
+        assert!(!records(&stack).contains("s3") && !records(&saved).contains("s3"));
+        assert_eq!(cluster_errors(&stack, &json!({})), "");
+        assert!(cluster_errors(&stack, &json!({"discovery": true})).contains("file provider"));
+    }
+}
+
+#[test]
+fn a_release_of_0_5_0_keeps_the_users_that_its_proxy_may_need() {
+    let text = file(&format!("labels: ['{USERS}']"), "external: true");
+    let document = try_read(Dialect::Compose, &[&text]).expect("valid").startup.document;
+    let unmarked = json!(document).to_string().replace("x-secret-labels", "x-other");
+    let document: Document = serde_json::from_str(&unmarked).expect("a document");
+    let saved = read_document(&document, "p", Dialect::Compose).expect("valid");
+    assert!(records(&saved).contains("s3"));
 }
