@@ -9,6 +9,7 @@ pub(super) struct Advice {
     pub(super) repeated_port: &'static str,
     pub(super) ports_on_bridge: &'static str,
     pub(super) small_subnet: &'static str,
+    pub(super) hidden_restriction: &'static str,
     pub(super) unknown_tag: &'static str,
 }
 
@@ -26,6 +27,7 @@ const COMPOSE: Advice = Advice {
     repeated_port: "remove that entry or give it `sources`; to lift the list, use `ports: !override`",
     ports_on_bridge: "remove `network_mode` to use the routing mesh",
     small_subnet: "use a larger `subnet` or `ip_range`",
+    hidden_restriction: "YAML merges only one level, so repeat the key; to drop it, use `x-overlayd: !override`",
     unknown_tag: "Compose supports `!reset` and `!override`",
 };
 
@@ -34,6 +36,7 @@ const SWARM: Advice = Advice {
     repeated_port: "remove that entry or give it `sources`",
     ports_on_bridge: "leave the network `bridge` to use the routing mesh",
     small_subnet: "use a larger `subnet`",
+    hidden_restriction: "YAML merges only one level, so repeat the key",
     unknown_tag: "remove the tag",
 };
 

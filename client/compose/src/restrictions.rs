@@ -37,12 +37,13 @@ pub(super) fn refuse_hidden(owner: &Map, hidden: &[Node], findings: &mut Finding
     let inherited = hidden.iter().flat_map(Node::entries);
     for lost in inherited.filter(|entry| restricts(entry) && own.node.get(&entry.key).is_none()) {
         let key = &lost.key;
+        let hint = findings.advice().hidden_restriction;
         let message =
             format!("`{key}` does not apply, because this `x-overlayd` replaces the one from `<<`");
         findings
             .strict_error(&own.place, message)
             .related(&lost.place, "it is set here")
-            .hint("YAML merges only one level, so repeat the key");
+            .hint(hint);
     }
 }
 

@@ -153,7 +153,9 @@ fn security_options(service: &mut Node, findings: &mut Findings) {
         match text.split_once(['=', ':']).unwrap_or((text, "true")) {
             ("no-new-privileges", "true" | "1") => no_new_privileges = Some(option),
             ("no-new-privileges", "false" | "0") => no_new_privileges = None,
-            (_, "unconfined" | "disable") => {
+            (_, "unconfined" | "disable")
+            | ("apparmor", "docker-default")
+            | ("seccomp", "builtin") => {
                 findings
                     .notice(&option.place, "`security_opt` is ignored, as in Swarm")
                     .hint(USE_UP);

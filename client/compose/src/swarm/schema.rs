@@ -180,8 +180,11 @@ impl Checker<'_> {
 fn restricts_nothing(option: &Entry) -> bool {
     match option.key.as_str() {
         "create_host_path" | "labels" | "selinux" => true,
-        // The default of a tmpfs, in octal and in decimal.
-        "mode" => matches!(option.node.scalar(), Some("1777" | "01777" | "0o1777" | "1023")),
+        // A tmpfs that all users can write to, in octal and in decimal.
+        "mode" => matches!(
+            option.node.scalar(),
+            Some("1777" | "01777" | "0o1777" | "1023" | "777" | "0777" | "0o777" | "511")
+        ),
         key => key.starts_with("x-"),
     }
 }

@@ -205,6 +205,8 @@ fn a_merge_key_cannot_hide_a_restriction() {
         }
         try_read(Dialect::Compose, &[&hiding(base, "!override {}")]).expect("explicit");
     }
+    let error = try_read(Dialect::Compose, &[&hiding("nodes: a", "{}")]).expect_err("hidden");
+    assert!(error.contains("`x-overlayd: !override`"), "{error}");
     try_read(Dialect::Compose, &[&hiding("weight: 2, failover: true", "{}")]).expect("harmless");
     let network = file("", "<<: {x-overlayd: {encrypted: true}}, x-overlayd: {mtu: 1400}");
     assert_refused(Dialect::Compose, &[&network], "`encrypted` does not apply");
@@ -251,6 +253,8 @@ fn restrictions_that_swarm_ignores_are_refused() {
         "volumes: ['/a:/a:ro,z']",
         &tmpfs("mode: 1777"),
         &tmpfs("mode: 01777"),
+        &tmpfs("mode: 0777"),
+        "security_opt: [apparmor=docker-default, seccomp=builtin]",
     ] {
         try_read(Dialect::Swarm, &[&(file(keys, "") + "\n---\n")]).expect(keys);
     }

@@ -1,4 +1,4 @@
-//! A restriction that a file states is enforced or refused, and no record has a label's credential.
+//! A restriction that a file states is enforced or refused, and service records omit credentials.
 
 use anyhow::{Result, ensure};
 use integration::{Lab, Scenario, eventually};
@@ -11,7 +11,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         new("an_external_network_must_comply", external_network).full_tier(),
         new("up_publishes_no_internal_service", internal).full_tier(),
-        new("no_record_has_a_credential", credentials).full_tier(),
+        new("a_service_record_omits_a_credential", credentials).full_tier(),
     ]
 }
 
