@@ -6,8 +6,8 @@
 
 use api::types::{PortRequest, Protocol, ServiceRequest};
 
-/// Its value is a list such as `80-80/tcp,5000-5009/udp`.
-const LABEL: &str = "io.overlayd.closed-ports";
+/// The label with the closed ports. Its value is a list such as `80-80/tcp,5000-5009/udp`.
+pub const CLOSED_PORTS_LABEL: &str = "io.overlayd.closed-ports";
 
 /// Lists the targets of `ports` in the definition.
 pub(super) fn record(service: &mut ServiceRequest, ports: &[PortRequest]) {
@@ -17,12 +17,13 @@ pub(super) fn record(service: &mut ServiceRequest, ports: &[PortRequest]) {
         let last = port.target.saturating_add(port.count.saturating_sub(1));
         format!("{}-{last}/{}", port.target, port.protocol)
     }));
-    service.labels.insert(LABEL.into(), ranges.join(","));
+    service.labels.insert(CLOSED_PORTS_LABEL.into(), ranges.join(","));
 }
 
 /// The container ports of a definition's closed ports, each as `PORT/PROTOCOL`.
 pub fn closed_targets(service: &ServiceRequest) -> impl Iterator<Item = String> {
-    let ranges = service.labels.get(LABEL).into_iter().flat_map(|list| list.split(','));
+    let ranges =
+        service.labels.get(CLOSED_PORTS_LABEL).into_iter().flat_map(|list| list.split(','));
     ranges.filter_map(expand).flatten()
 }
 

@@ -69,7 +69,7 @@ use std::path::{Path, PathBuf};
 
 pub use api::types::Dialect;
 pub use availability::Failover;
-pub use closed_ports::closed_targets;
+pub use closed_ports::{CLOSED_PORTS_LABEL, closed_targets};
 pub use containers::Startup;
 pub use deploy::{Attribute, Constraint, Deploy, DockerSocket, OnFailure, Update};
 pub use diagnostic::{Diagnostic, Place, Severity};

@@ -415,5 +415,5 @@ pub(crate) fn follow_pending(world: &mut World) {
 
 /// The remedy for data that a move does not copy.
 pub(crate) const ADOPT_HINT: &str = "if all hosts see the same storage, list the mount under \
-    `x-overlayd.shared` instead; otherwise stop the containers with `docker stop`, copy the data \
-    yourself, and run this command with --adopt";
+    `x-overlayd.shared` instead; otherwise stop the containers with `docker update --restart no` \
+    and `docker stop`, copy the data yourself, and run this command with --adopt";

@@ -16,6 +16,7 @@ use api::types::{
     ApplyRequest, Deployment, HealthCheck, HealthGate, NetworkRequest, PortRequest, Probe,
     RemoveRequest, Selector, ServiceRequest, Weight,
 };
+use compose::CLOSED_PORTS_LABEL;
 use tokio::sync::{Mutex, OnceCell};
 use types::spec::AllowList;
 
@@ -344,6 +345,10 @@ impl Transition<'_> {
             swarm: self.old.swarm.clone(),
             ..self.new.clone()
         };
+        // This label stands for ports, and those are the new ones.
+        both.labels.remove(CLOSED_PORTS_LABEL);
+        let closed = self.new.labels.get_key_value(CLOSED_PORTS_LABEL);
+        both.labels.extend(closed.map(|(key, value)| (key.clone(), value.clone())));
         // An interrupted switch to a third version has left containers that must get no traffic.
         let third = switch_rule(self.old).filter(|rule| rule.weight == 0);
         both.weights.splice(..0, third.filter(|rule| **rule != self.weight_of_new(0)).cloned());

@@ -181,7 +181,7 @@ impl Case {
                 .extend(returning.keys().filter(|key| !kept.contains_key(*key)).cloned());
             let rerun = run(&state, command, file, None).await;
             let history = format!("{history}-- {name}\n{}", rerun.output);
-            let violations = self.judge(state, &rerun, command, file, Demand::Recovery);
+            let violations = self.judge(&state, &rerun, command, file, Demand::Recovery);
             findings.note(violations.iter().map(|text| format!("{name}: {text}")), &history);
             let is_idempotent = !matches!(command, Command::Restart | Command::Rollback(None));
             if is_idempotent && !is_broken(file) && findings.stable.insert(summary(&rerun.state)) {

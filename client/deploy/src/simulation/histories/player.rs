@@ -102,6 +102,11 @@ impl Player {
                 return Some(self.oracle.judge_incident(event, observation));
             }
         };
+        let verdict = self.run(event, command).await?;
+        if verdict.is_err() || self.state.start_empty.is_empty() {
+            return Some(verdict);
+        }
+        // The user follows the refusal's hint.
         self.run(event, command).await
     }
 
@@ -137,7 +142,6 @@ impl Player {
         }
         let output = &outcome.output;
         let observation = self.observe(event, &format!("{output}{exit:?}\n")).await;
-        // The user follows a refusal's hint in the next command.
         let named =
             DATABASES.into_iter().filter(|key| output.contains(&format!("--start-empty {key}")));
         let start_empty = replace(&mut self.state.start_empty, named.map(str::to_owned).collect());

@@ -106,7 +106,7 @@ fn changed_job_does_not_make_a_rollback_partial() {
 }
 
 #[test]
-fn partial_deployment_keeps_the_warning_about_lost_data() {
+fn partial_deployment_keeps_the_record_of_lost_data() {
     check(&[
         Deploy(vec![Swarm, Service("db", 0), Service("queue", 0)]),
         HostJoins("h4"),
