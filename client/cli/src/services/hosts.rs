@@ -1,6 +1,7 @@
 //! What the commands that reach the hosts over SSH have in common.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use api::client::Client;
@@ -27,6 +28,21 @@ pub struct SshArgs {
     /// Treat a node as down, and do not contact it; its containers may keep running; repeatable
     #[arg(long, value_name = "NODE")]
     skip_host: Vec<String>,
+}
+
+/// The services whose data a deployment may give up.
+#[derive(Debug, clap::Args)]
+pub(crate) struct StartEmptyArg {
+    /// Let this service start empty or on an older copy, although it is known to have other data;
+    /// repeatable
+    #[arg(long, value_name = "SERVICE")]
+    start_empty: Vec<String>,
+}
+
+impl StartEmptyArg {
+    pub(crate) fn into_services(self) -> BTreeSet<String> {
+        self.start_empty.into_iter().collect()
+    }
 }
 
 impl SshArgs {

@@ -228,7 +228,7 @@ fn check_settings(
             if is_stated && !scope.is_replay {
                 report.conflicts.insert(difference);
             } else {
-                report.warn(format!("{difference}, and keeps them; state them in the file"));
+                report.warn(format!("{difference}, and keeps them"));
             }
         }
         // No file states the stack's own label, and a volume that the user has made lacks it.

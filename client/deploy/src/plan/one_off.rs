@@ -134,11 +134,13 @@ fn loss(of: &Observed<'_>, mount: &Mount, project: &Project, task: Task<'_>) -> 
     let node = &task.node.name;
     let records = users_records(of.service, mount, project, of.world);
     let is_volume = matches!(mount.source, Source::Volume(_));
-    if records.iter().any(|record| record.data.contains_key(node)) {
-        let is_deleted = is_volume && !of.has_source(task, &mount.source);
-        return is_deleted.then(|| format!("the {mount} does not exist on {node}"));
+    let is_recorded = records.iter().any(|record| record.data.contains_key(node));
+    if is_recorded && is_volume && !of.has_source(task, &mount.source) {
+        return Some(format!("the {mount} does not exist on {node}"));
     }
-    let lost = Vec::from_iter(records.iter().flat_map(|record| &record.lost_data));
+    // Without a replica, a copy on this node may be older than the lost one.
+    let idle = records.iter().filter(|record| !record.nodes.contains_key(node));
+    let lost = Vec::from_iter(idle.flat_map(|record| &record.lost_data));
     (!lost.is_empty()).then(|| format!("the {mount} was on a removed node: {}", some_of(&lost)))
 }
 

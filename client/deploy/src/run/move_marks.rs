@@ -41,14 +41,12 @@ pub(super) async fn update(
     Ok(())
 }
 
-/// Sets [`World::foreign_moves`], because `project` may mount another project's data. With
-/// `writes`, that project forgets its deleted copies, because this run may create them again.
+/// Sets [`World::foreign_moves`], because `project` may mount another project's data.
 pub(super) async fn observe_foreign(
     cluster: &Cluster<'_>,
     fleet: &Fleet,
     project: &Project,
     world: &mut World,
-    writes: bool,
 ) -> Result<(), Failure> {
     if project.services.values().all(|service| service.data_mounts().next().is_none()) {
         return Ok(());
@@ -57,24 +55,19 @@ pub(super) async fn observe_foreign(
     records.retain(|record| record.project != cluster.project);
     let mut foreign = DataMoves::default();
     for name in BTreeSet::from_iter(records.iter().map(|record| &record.project)) {
-        let read = async || {
-            let recorded = cluster.retry(|| cluster.agent.project(name)).await?.moves;
-            let mut moves = recorded.clone();
-            unmark_deleted(&mut moves, fleet, world).await?;
-            Ok::<_, Failure>((moves != recorded, moves))
-        };
-        let (is_outdated, mut moves) = read().await?;
-        if is_outdated && writes {
-            let owner = fleet.for_project(name);
-            owner.lock().await?;
-            moves = read().await?.1;
-            cluster.retry(|| cluster.agent.set_moves(name, &moves)).await?;
-        }
+        let moves = cluster.retry(|| cluster.agent.project(name)).await?.moves;
         for (node, names) in moves.old {
             foreign.old.entry(node).or_default().extend(names);
         }
         for (node, names) in moves.incomplete {
             foreign.incomplete.entry(node).or_default().extend(names);
+        }
+    }
+    unmark_deleted(&mut foreign, fleet, world).await?;
+    // Only its owner forgets a deleted copy. A replica of this project may have created it again.
+    for replica in world.all_containers().filter(|container| world.records_replica(container)) {
+        for name in replica.volumes.values().chain(replica.binds.values()) {
+            foreign.unmark(&replica.node, name);
         }
     }
     world.foreign_moves = foreign;

@@ -97,7 +97,7 @@ async fn prepare(
     let input = Input::new(manifest.stack(cluster.project)?, Sources::default());
     let project = build(manifest, &input.stack)?;
     capacity::observe(&fleet.hosts, &project, &Scope::default(), &mut world).await?;
-    Box::pin(move_marks::observe_foreign(cluster, fleet, &project, &mut world, true)).await?;
+    Box::pin(move_marks::observe_foreign(cluster, fleet, &project, &mut world)).await?;
     let found =
         project.services.values().find(|service| service.key.eq_ignore_ascii_case(&target.service));
     let mut service = found.cloned().ok_or_else(|| {

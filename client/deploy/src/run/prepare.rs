@@ -98,8 +98,7 @@ impl Prepared {
         if !local_only {
             Box::pin(move_marks::update(cluster, &fleet, &mut world, deploys)).await?;
         }
-        Box::pin(move_marks::observe_foreign(cluster, &fleet, &project, &mut world, deploys))
-            .await?;
+        Box::pin(move_marks::observe_foreign(cluster, &fleet, &project, &mut world)).await?;
         let move_options = input.replay.as_ref().and_then(Replay::data_move);
         let group =
             move_options.map(|options| data_move::group(&project, &world, options)).transpose()?;

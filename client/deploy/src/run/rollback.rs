@@ -4,23 +4,35 @@
 //! that may have converted its data. The rollback then counts as partial.
 
 mod containers;
+mod context;
 mod definitions;
 mod orphans;
+mod outcome;
 mod service;
 mod steps;
 mod switch;
 mod undo;
 
 use api::error::Failure;
+use futures_util::future::LocalBoxFuture;
 
 pub(super) use self::containers::restore;
+use self::context::ServiceRollback;
 use self::orphans::restore_orphans;
-use self::service::Outcome;
-pub(super) use self::service::ServiceRollback;
+use self::outcome::Outcome;
+use self::steps::discard_all_new;
 use super::context::Run;
-use super::update::{Ending, Update};
+use super::update::{Ending, Task, Update};
 use crate::model::{ByService, ServiceName};
 use crate::output::{all, combine};
+
+/// Implements [`Abandon`](super::update::Abandon).
+pub(super) fn abandon<'u, 'a>(
+    update: &'u Update<'a>,
+    task: &'u Task<'a>,
+) -> LocalBoxFuture<'u, bool> {
+    Box::pin(async move { ServiceRollback::new(update).abandon(task).await })
+}
 
 /// Undoes the updates, and continues after an error. They are in dependency order, because an old
 /// container needs its old dependencies.
@@ -61,7 +73,7 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
     // A service that has not returned may still need the new containers of the others.
     for rollback in deferred {
         if failures.is_empty() {
-            failures.extend(rollback.discard_all_new().await.err());
+            failures.extend(discard_all_new(&rollback).await.err());
         }
         if let Some(definitions) = run.definitions.as_ref().filter(|_| !failures.is_empty()) {
             let key = ServiceName::new(&rollback.plan.key);

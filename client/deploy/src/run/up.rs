@@ -19,7 +19,7 @@ use super::input::{Input, UpOptions};
 use super::journal::Journal;
 use super::prepared::{Prepared, Uploads};
 use super::recording::{intent, recorded};
-use super::rollback::roll_back;
+use super::rollback::{abandon, roll_back};
 use super::sockets::enable_discovery;
 use super::survey::report_containers;
 use super::swarm::{self, rehearsal, removal};
@@ -222,8 +222,9 @@ fn summary(project: &str, has_changed: bool, outdated: &[&str], drained: &[&str]
 async fn execute<'a>(run: &'a Run<'a>, journal: Option<&Journal>) -> Result<(), Failure> {
     let name = run.cluster.project;
     let plans = run.prepared.plan.waves.iter();
-    let waves: Vec<Vec<_>> =
-        plans.map(|wave| wave.iter().map(|plan| Update::new(run, plan)).collect()).collect();
+    let waves: Vec<Vec<_>> = plans
+        .map(|wave| wave.iter().map(|plan| Update::new(run, plan, abandon)).collect())
+        .collect();
     let updates: Vec<_> = waves.iter().flatten().collect();
     let mover = match &run.prepared.data_move {
         Some(planned) => Some(Box::pin(Mover::switch(run, planned)).await?),

@@ -15,6 +15,7 @@ use std::time::Duration;
 use api::error::Failure;
 use compose::OnFailure;
 use futures_util::StreamExt as _;
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::OnceCell;
 
@@ -26,7 +27,6 @@ use super::context::{Run, tolerate_no_backend};
 use super::definitions::Transition;
 use super::expected_ports::ExpectedPorts;
 use super::replica::{Goal, Replica, Role, UNCHECKED_UPTIME};
-use super::rollback::ServiceRollback;
 use crate::concurrent::join_all;
 use crate::model::{Container, Kind, New, Service, ServicePlan};
 use crate::output::all;
@@ -44,7 +44,11 @@ pub(super) struct Update<'a> {
     latest: LatestRecord,
     standbys: standbys::Progress,
     listing: RefCell<Listing>,
+    abandon: Abandon,
 }
+
+/// Undoes one failed step of an update that goes on, and returns whether the step is abandoned.
+pub(super) type Abandon = for<'u, 'a> fn(&'u Update<'a>, &'u Task<'a>) -> LocalBoxFuture<'u, bool>;
 
 /// How far an update has come.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -65,7 +69,7 @@ enum HandOver {
 }
 
 impl<'a> Update<'a> {
-    pub(super) fn new(run: &'a Run<'a>, plan: &'a ServicePlan) -> Self {
+    pub(super) fn new(run: &'a Run<'a>, plan: &'a ServicePlan, abandon: Abandon) -> Self {
         let service = &run.prepared.project.services[&plan.key];
         let task = |step| Task::for_step(run, service, step);
         let mut tasks: Vec<_> = plan.steps.iter().map(task).collect();
@@ -81,6 +85,7 @@ impl<'a> Update<'a> {
             latest: LatestRecord::default(),
             standbys: standbys::Progress::default(),
             listing: RefCell::new(Listing::Original),
+            abandon,
         }
     }
 
@@ -343,7 +348,7 @@ impl<'a> Update<'a> {
         if !is_tolerated || !is_separable || run.proceed().is_err() {
             return run.abort(failure, config.on_failure);
         }
-        if ServiceRollback::new(self).abandon(task).await {
+        if (self.abandon)(self, task).await {
             run.tolerated.borrow_mut().push(failure);
         } else {
             run.abort(failure, config.on_failure);

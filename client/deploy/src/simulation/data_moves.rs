@@ -157,7 +157,8 @@ fn no_later_command_serves_the_old_copy() {
         removed.docker("h3").volumes.clear();
         refuses(&removed, Command::Save, &free, "only an old copy").await;
         removed.docker("h2").volumes.clear();
-        refuses(&removed, Command::Save, &pinned, "would start without its data").await;
+        let refused = run_unwatched(&removed, Command::Save, &pinned, None).await;
+        assert_eq!(refused.services_without_data(), ["db".to_owned()].into());
         removed.start_empty.insert("db".into());
         let fresh = succeeds(&removed, Command::Save, &pinned).await.state;
         assert!(succeeds(&fresh, Command::Save, &pinned).await.output.contains("up to date"));

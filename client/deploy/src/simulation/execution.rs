@@ -209,8 +209,8 @@ async fn execute(
         }
         Command::RunOneOff(key) => {
             let target = Target { project: "shop".into(), service: key.into(), node: None, ssh };
-            let options =
-                OneOffOptions { busy_mounts: BusyMounts::Mount, ..OneOffOptions::default() };
+            let busy_mounts = if key == "db" { BusyMounts::Mount } else { BusyMounts::Unstated };
+            let options = OneOffOptions { busy_mounts, ..OneOffOptions::default() };
             let code = one_off::run(cluster, &target, &options).await?;
             return if code == 0 { Ok(()) } else { Err(Failure::new(format!("exit {code}"))) };
         }

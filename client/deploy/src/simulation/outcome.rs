@@ -64,3 +64,14 @@ pub(super) struct Outcome {
     pub(super) has_changed: bool,
     pub(super) violations: BTreeSet<String>,
 }
+
+impl Outcome {
+    /// The services for which a refusal asks for `--start-empty`.
+    pub(super) fn services_without_data(&self) -> BTreeSet<String> {
+        let Some(Err(Failure { hint: Some(hint), .. })) = &self.result else {
+            return BTreeSet::new();
+        };
+        let values = hint.split("--start-empty ").skip(1);
+        values.map(|value| value.trim_end_matches([' ', '`']).to_owned()).collect()
+    }
+}

@@ -121,6 +121,9 @@ fn deploy_store(fleet: &Fleet<'_>) -> Result<()> {
 
 fn pruned(fleet: &Fleet<'_>) -> Result<()> {
     let (before, old) = (settings(fleet)?, ids(fleet, "web")?);
+    // With another image, the healthy new container would stay on its data.
+    let image = docker(fleet, &["inspect", "--format", "{{.Image}}", &old[0]])?;
+    docker(fleet, &["tag", &image, "app"])?;
     let update = update_until_gate(fleet, &store("two"), &[])?;
     let deleted = docker(fleet, &["system", "prune", "--force"])?;
     ensure!(deleted.contains(&old[0]), "{deleted}");

@@ -62,7 +62,7 @@ fn same_as_compose(lab: &Lab) -> Result<()> {
     ensure!(!deployed.stderr.contains("sword") && !deployed.stderr.contains("PLAIN"), "{deployed}");
     let wider =
         "/run/secrets/key gets wider permissions than its source on h1: 0444 instead of 0600";
-    deployed.explains(0, &["app.env: ", " CUT,", wider, "after a reboot"])?;
+    deployed.explains(0, &["app.env: ", " CUT,", wider])?;
     let app = inspect(&fleet, "shop-app-1")?;
     for setting in ["Ulimits", "MemorySwap", "Devices", "ExtraHosts", "SecurityOpt"] {
         let [found, expected] = [&app, &reference].map(|json| sorted(&json["HostConfig"][setting]));

@@ -14,8 +14,7 @@ use gossip::Level;
 
 use super::files::{FileArgs, lines};
 use super::{difference, discovery, escaped, limit, notices, plan, request};
-use crate::services::hosts::{SshArgs, printer, require_manager};
-use crate::services::stack::flags::StartEmptyArg;
+use crate::services::hosts::{SshArgs, StartEmptyArg, printer, require_manager};
 use crate::terminal::output::Io;
 use crate::terminal::values::parse_duration;
 
@@ -264,7 +263,13 @@ pub async fn rollout(client: &Client, args: RolloutArgs, io: &mut Io<'_>) -> any
             .hint("upgrade and restart it")
             .into());
     }
-    plan::check_restrictions(client, &input.stack).await?;
+    // A rollout changes no network, so each keeps its discovery settings.
+    let mut unapplied = input.stack.clone();
+    for network in unapplied.networks.values_mut() {
+        network.request.discovery = None;
+        network.request.discovery_labels = None;
+    }
+    plan::check_restrictions(client, &unapplied).await?;
     execute(client, &input, &ApplyAnswer::default(), &options, io).await.map(|_| 0)
 }
 

@@ -1,6 +1,5 @@
 //! The flags that the commands which deploy have in common, with Docker's syntax.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::client::Client;
@@ -8,7 +7,7 @@ use clap::ArgAction;
 use clap::builder::BoolishValueParser;
 use deploy::UpOptions;
 
-use crate::services::hosts::SshArgs;
+use crate::services::hosts::{SshArgs, StartEmptyArg};
 use crate::terminal::output::Io;
 use crate::terminal::values::parse_duration;
 
@@ -34,21 +33,6 @@ pub struct RunArgs {
     detach: DetachArg,
     #[command(flatten)]
     ssh: SshArgs,
-}
-
-/// The services whose data a deployment may give up.
-#[derive(Debug, clap::Args)]
-pub(crate) struct StartEmptyArg {
-    /// Let this service start empty or on an older copy, although it is known to have other data;
-    /// repeatable
-    #[arg(long, value_name = "SERVICE")]
-    start_empty: Vec<String>,
-}
-
-impl StartEmptyArg {
-    pub(crate) fn into_services(self) -> BTreeSet<String> {
-        self.start_empty.into_iter().collect()
-    }
 }
 
 /// Docker's `--detach`.

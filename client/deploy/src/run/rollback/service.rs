@@ -3,69 +3,20 @@
 use api::error::Failure;
 use api::types::{Deployment, ServiceRequest};
 
+use super::context::ServiceRollback;
+use super::outcome::Outcome;
 use super::steps::{Reversal, Survivor, revert_all};
 use super::switch::switch_back;
-use super::undo::{UndoContext, stays};
-use crate::model::{Container, New, Service, ServicePlan, State};
+use super::undo::stays;
+use crate::model::{Container, New, State};
 use crate::output::all;
-use crate::run::context::Run;
 use crate::run::definitions::{Transition, without_switch};
-use crate::run::update::{Phase, StepState, Task, Update};
+use crate::run::update::{Phase, StepState, Task};
 
-/// The rollback of one update.
-pub(in crate::run) struct ServiceRollback<'u, 'a> {
-    pub(super) update: &'u Update<'a>,
-    pub(super) run: &'a Run<'a>,
-    pub(super) service: &'a Service,
-    pub(super) plan: &'a ServicePlan,
-}
-
-/// What the rollback of one service has left undone.
-#[derive(Default)]
-pub(super) struct Outcome {
-    /// The number of new containers that stay in place of their predecessors.
-    kept_count: usize,
-    /// The errors, and the reason for each kept container.
-    pub(super) failures: Vec<Failure>,
-    /// Whether the new containers still run, because those of other services may need them.
-    pub(super) has_deferred_removal: bool,
-}
-
-impl Outcome {
-    pub(super) fn add(&mut self, results: Vec<Result<Survivor, Failure>>) {
-        for result in results {
-            match result {
-                Ok(Survivor::Old | Survivor::Earlier(_)) => {}
-                Ok(Survivor::New { container, reason }) => {
-                    let Container { name, node, .. } = *container;
-                    let message = format!("the new container {name} stays on {node}");
-                    self.failures.push(Failure::new(message).because_of(reason));
-                    self.kept_count += 1;
-                }
-                Err(failure) => self.failures.push(failure),
-            }
-        }
-    }
-}
-
-impl<'u, 'a> ServiceRollback<'u, 'a> {
-    pub(in crate::run) fn new(update: &'u Update<'a>) -> Self {
-        Self { update, run: update.run, service: update.service, plan: update.plan }
-    }
-
-    pub(super) fn undo_context(&self) -> UndoContext<'a> {
-        UndoContext {
-            service: self.service,
-            plan: self.plan,
-            is_switch: self.update.switch().is_some(),
-            serves_on_standby: self.update.serves_on_standby(),
-            has_early_orphans: self.run.prepared.plan.orphans.iter().any(|orphan| orphan.early),
-        }
-    }
-
+impl<'a> ServiceRollback<'_, 'a> {
     /// Undoes one failed step, and returns whether it is abandoned. If its new container stays, or
     /// the undo fails, the step remains a part of the update.
-    pub(in crate::run) async fn abandon(&self, task: &Task<'a>) -> bool {
+    pub(super) async fn abandon(&self, task: &Task<'a>) -> bool {
         let mut reversal = Reversal::new(self, task, task.state());
         let abandoned = |revived| StepState::Abandoned { new: task.replica(), revived };
         // The steps that fail meanwhile must count this one.
@@ -129,11 +80,6 @@ impl<'u, 'a> ServiceRollback<'u, 'a> {
         Ok(())
     }
 
-    pub(super) async fn discard_all_new(&self) -> Result<(), Failure> {
-        let discard = async |task| Reversal::new(self, task, task.state()).discard_new().await;
-        all(self.update.tasks.iter().map(discard)).await.map(drop)
-    }
-
     /// The definition that the remaining containers need, if it is not the saved one. Each step of
     /// the rollback leaves one that suits them, so an unfinished rollback keeps the live one.
     pub(super) async fn definition_after(&self, outcome: &Outcome) -> Option<ServiceRequest> {
@@ -178,10 +124,6 @@ impl<'u, 'a> ServiceRollback<'u, 'a> {
         }
         task.displace_old();
         self.run.park(old).await.map(|()| true)
-    }
-
-    pub(super) fn old_pin(&self) -> Option<&'a str> {
-        self.run.prepared.world.pins.get(&self.plan.key).map(String::as_str)
     }
 
     /// Restores the counts, unless new containers are kept. The record keeps the nodes on which

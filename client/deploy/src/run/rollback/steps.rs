@@ -4,7 +4,7 @@
 use api::error::Failure;
 
 use super::containers::{proof_time, restore, set_aside};
-use super::service::ServiceRollback;
+use super::context::ServiceRollback;
 use super::undo::{NewAction, OldAction, Order, Undo, has_same_program};
 use crate::concurrent::join_all;
 use crate::host::parking::find;
@@ -77,6 +77,11 @@ pub(super) async fn revert_all(reversals: &[Reversal<'_, '_>]) -> Vec<Result<Sur
         results.push(reversal.revert().await);
     }
     results
+}
+
+pub(super) async fn discard_all_new(rollback: &ServiceRollback<'_, '_>) -> Result<(), Failure> {
+    let discard = async |task| Reversal::new(rollback, task, task.state()).discard_new().await;
+    all(rollback.update.tasks.iter().map(discard)).await.map(drop)
 }
 
 impl<'r, 'a> Reversal<'r, 'a> {

@@ -4,8 +4,9 @@
 use api::error::Failure;
 
 use super::containers::restore;
-use super::service::{Outcome, ServiceRollback};
-use super::steps::{KeepReason, Reversal, did_not_return};
+use super::context::ServiceRollback;
+use super::outcome::Outcome;
+use super::steps::{KeepReason, Reversal, did_not_return, discard_all_new};
 use crate::concurrent::join_all;
 use crate::model::Container;
 use crate::output::{all, combine};
@@ -60,7 +61,7 @@ async fn start_first(
             outcome.has_deferred_removal = true;
             Ok(())
         }
-        _ => rollback.discard_all_new().await,
+        _ => discard_all_new(rollback).await,
     }
 }
 

@@ -135,8 +135,11 @@ impl<'a> UndoContext<'a> {
         let parked = self.plan.garbage.iter().filter(has_same_data);
         let earlier =
             parked.filter(|earlier| earlier.condition() == Condition::Parked).nth(position)?;
-        // The old container may have converted the data, however it does now.
-        let is_downgrade = self.writes_data_of(earlier) && !has_same_program(earlier, old);
+        // A run lists the containers that it leaves in service. Those may have converted the data.
+        let listed = self.plan.during.containers.get(&old.node);
+        let has_served = listed.is_some_and(|ids| ids.contains(&old.short_id()));
+        let is_downgrade =
+            has_served && self.writes_data_of(earlier) && !has_same_program(earlier, old);
         (!is_downgrade).then_some(earlier)
     }
 }

@@ -38,6 +38,8 @@ pub(super) struct Run<'a> {
     pub(super) output: &'a str,
     /// The services that it has named with `--start-empty`.
     pub(super) start_empty: BTreeSet<String>,
+    /// Those for which its refusal asks for that flag.
+    pub(super) without_data: BTreeSet<String>,
 }
 
 #[derive(Default)]

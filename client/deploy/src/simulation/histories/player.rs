@@ -12,7 +12,7 @@ use super::event::Event;
 use super::hosts;
 use super::observation::{Exit, Observation};
 use super::oracle::{Oracle, Run, Verdict, Violation};
-use super::stack::{DATABASES, Stack};
+use super::stack::Stack;
 use crate::simulation::docker::{Behaviour, Docker};
 use crate::simulation::execution::run_with;
 use crate::simulation::faults::{Fault, Steps};
@@ -125,6 +125,7 @@ impl Player {
             disturbance = None;
         }
         let exit = Exit::new(&outcome);
+        let without_data = outcome.services_without_data();
         self.playback.exits.push(exit);
         let has_saved = matches!(exit, Exit::Succeeded | Exit::PartlyDeployed)
             || matches!(exit, Exit::Killed | Exit::Unfinished)
@@ -142,10 +143,8 @@ impl Player {
         }
         let output = &outcome.output;
         let observation = self.observe(event, &format!("{output}{exit:?}\n")).await;
-        let named =
-            DATABASES.into_iter().filter(|key| output.contains(&format!("--start-empty {key}")));
-        let start_empty = replace(&mut self.state.start_empty, named.map(str::to_owned).collect());
-        let run = Run { event, disturbance, exit, has_saved, output, start_empty };
+        let start_empty = replace(&mut self.state.start_empty, without_data.clone());
+        let run = Run { event, disturbance, exit, has_saved, output, start_empty, without_data };
         Some(self.oracle.judge_command(&run, observation))
     }
 

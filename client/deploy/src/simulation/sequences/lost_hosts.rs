@@ -74,7 +74,7 @@ fn lost_data_is_reported_until_a_run_succeeds() {
         });
         let file = |page| with(database(page), "x-overlayd", json!({}));
         let refused = up(&state, file("one")).await;
-        assert!(refused.output.contains("`--start-empty db`"), "{}", refused.output);
+        assert_eq!(refused.services_without_data(), ["db".to_owned()].into());
         assert!(!refused.has_changed);
         state.start_empty.insert("db".into());
         let failed = up(&state, with_failure(file("one"))).await;

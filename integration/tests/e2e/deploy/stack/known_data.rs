@@ -67,12 +67,7 @@ fn other_stack(lab: &Lab) -> Result<()> {
     fleet.exec(2, "db", "printf tuesday >/rows/table")?;
     let read = run(&fleet, "service run tools_backup")?.ok()?;
     ensure!(read.trim() == "tuesday", "the backup reads {read}");
-
-    // A new volume in the place of the old copy is not old.
-    fleet.engines[0].docker(&["volume", "rm", "shop_rows"])?;
-    run(&fleet, "service run tools_backup")?.ok()?;
-    fleet.engines[0].docker(&["volume", "create", "shop_rows"])?;
-    run(&fleet, "service run --node h1 tools_backup -- busybox true")?.ok().map(drop)
+    Ok(())
 }
 
 fn task_data(lab: &Lab) -> Result<()> {

@@ -21,7 +21,7 @@ struct Database {
     /// Whether the last of the oldest copies was on a removed node, until the user accepts the loss
     /// or a deployment succeeds.
     is_lost: bool,
-    /// Whether a removed node may have had any copy.
+    /// Whether a removed node may have had any copy, until a deployment succeeds.
     has_lost_copy: bool,
 }
 
@@ -59,6 +59,7 @@ impl Data {
                 continue;
             }
             database.is_lost = false;
+            database.has_lost_copy = false;
             if database.oldest.is_empty() {
                 database.oldest = used;
                 continue;
@@ -124,9 +125,9 @@ impl Data {
 
     /// Whether `run` has rightly refused to replace a copy that was on a removed node.
     pub(super) fn is_barred_by_loss(&self, run: &Run<'_>) -> bool {
-        self.0.iter().any(|(key, database)| {
-            database.has_lost_copy && run.output.contains(&format!("--start-empty {key}"))
-        })
+        let has_lost_copy =
+            |key: &String| self.0.get(key.as_str()).is_some_and(|database| database.has_lost_copy);
+        !run.without_data.is_empty() && run.without_data.iter().all(has_lost_copy)
     }
 
     /// Whether a service of `target` may have data on a host that is down.
