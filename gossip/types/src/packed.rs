@@ -1,7 +1,8 @@
 //! Fills a persistent map from sorted entries without wasting half of its memory.
 //!
 //! A B-tree splits a full leaf in the middle, so insertion in key order leaves every leaf half
-//! empty. Here every second entry is held back, and then fills the other half.
+//! empty. Here every second entry is held back, and then fills the other half. `OrdMap::extend`
+//! builds full leaves by itself in an empty map, but not before existing keys.
 
 use imbl::OrdMap;
 
@@ -32,7 +33,9 @@ mod tests {
     #[test]
     fn a_packed_map_has_the_same_entries_in_half_of_the_leaves() {
         let entries = || (0..1_001_u64).map(|key| (key, key * 2));
-        let (plain, mut packed) = (entries().collect::<OrdMap<u64, u64>>(), OrdMap::new());
+        let mut plain = OrdMap::unit(u64::MAX, 0_u64);
+        let mut packed = plain.clone();
+        plain.extend(entries());
         extend_packed(&mut packed, entries());
         assert_eq!(packed, plain);
         assert!(count_leaves(&packed) <= count_leaves(&plain) / 2 + 3);

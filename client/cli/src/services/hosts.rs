@@ -30,6 +30,15 @@ pub struct SshArgs {
     skip_host: Vec<String>,
 }
 
+impl SshArgs {
+    pub(crate) fn into_options(self, client: &Client) -> SshOptions {
+        let addresses = self.ssh_host.into_iter().collect();
+        let skipped = self.skip_host.into_iter().collect();
+        let manager = Manager::for_client(client);
+        SshOptions { user: self.ssh_user, config: self.ssh_config, addresses, skipped, manager }
+    }
+}
+
 /// The services whose data a deployment may give up.
 #[derive(Debug, clap::Args)]
 pub(crate) struct StartEmptyArg {
@@ -42,15 +51,6 @@ pub(crate) struct StartEmptyArg {
 impl StartEmptyArg {
     pub(crate) fn into_services(self) -> BTreeSet<String> {
         self.start_empty.into_iter().collect()
-    }
-}
-
-impl SshArgs {
-    pub(crate) fn into_options(self, client: &Client) -> SshOptions {
-        let addresses = self.ssh_host.into_iter().collect();
-        let skipped = self.skip_host.into_iter().collect();
-        let manager = Manager::for_client(client);
-        SshOptions { user: self.ssh_user, config: self.ssh_config, addresses, skipped, manager }
     }
 }
 

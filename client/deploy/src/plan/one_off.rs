@@ -138,6 +138,9 @@ fn loss(of: &Observed<'_>, mount: &Mount, project: &Project, task: Task<'_>) -> 
     if is_recorded && is_volume && !of.has_source(task, &mount.source) {
         return Some(format!("the {mount} does not exist on {node}"));
     }
+    if records.iter().any(|record| record.nodes.contains_key(node) && record.lost_data.is_empty()) {
+        return None;
+    }
     // Without a replica, a copy on this node may be older than the lost one.
     let idle = records.iter().filter(|record| !record.nodes.contains_key(node));
     let lost = Vec::from_iter(idle.flat_map(|record| &record.lost_data));

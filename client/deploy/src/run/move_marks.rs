@@ -64,9 +64,9 @@ pub(super) async fn observe_foreign(
         }
     }
     unmark_deleted(&mut foreign, fleet, world).await?;
-    // Only its owner forgets a deleted copy. A replica of this project may have created it again.
+    // Only its owner forgets a deleted volume. A replica of this project may have created it again.
     for replica in world.all_containers().filter(|container| world.records_replica(container)) {
-        for name in replica.volumes.values().chain(replica.binds.values()) {
+        for name in replica.volumes.values() {
             foreign.unmark(&replica.node, name);
         }
     }

@@ -209,7 +209,8 @@ async fn execute(
         }
         Command::RunOneOff(key) => {
             let target = Target { project: "shop".into(), service: key.into(), node: None, ssh };
-            let busy_mounts = if key == "db" { BusyMounts::Mount } else { BusyMounts::Unstated };
+            let is_database = matches!(key, "db" | "queue");
+            let busy_mounts = if is_database { BusyMounts::Mount } else { BusyMounts::Unstated };
             let options = OneOffOptions { busy_mounts, ..OneOffOptions::default() };
             let code = one_off::run(cluster, &target, &options).await?;
             return if code == 0 { Ok(()) } else { Err(Failure::new(format!("exit {code}"))) };

@@ -137,7 +137,8 @@ impl<'a> UndoContext<'a> {
             parked.filter(|earlier| earlier.condition() == Condition::Parked).nth(position)?;
         // A run lists the containers that it leaves in service. Those may have converted the data.
         let listed = self.plan.during.containers.get(&old.node);
-        let has_served = listed.is_some_and(|ids| ids.contains(&old.short_id()));
+        let has_served = old.condition() == Condition::Working
+            || listed.is_some_and(|ids| ids.contains(&old.short_id()));
         let is_downgrade =
             has_served && self.writes_data_of(earlier) && !has_same_program(earlier, old);
         (!is_downgrade).then_some(earlier)
@@ -162,10 +163,28 @@ pub(super) fn has_same_program(old: &Container, new: &Container) -> bool {
 mod tests {
     use super::NewAction::{Leave, Park, Remove};
     use super::*;
-    use crate::model::State;
+    use crate::model::{Snapshot, State};
 
     fn container(id: &str, state: State) -> Container {
         Container { id: id.into(), state, ..Container::default() }
+    }
+
+    #[test]
+    fn an_earlier_program_returns_only_if_its_successor_has_not_served() {
+        let mount = Mount { target: "/data".into(), source: Source::Anonymous, writable: true };
+        let service = Service { mounts: vec![mount], ..Service::default() };
+        let version = |image: &str, state| {
+            let snapshot = Snapshot::new(serde_json::json!({"Image": image}));
+            let volumes = [("/data".to_owned(), "volume".to_owned())].into();
+            Container { snapshot, volumes, ..container(image, state) }
+        };
+        let parked = Container { parked: true, ..version("v1", State::Exited(0)) };
+        let step = replacement(version("v2", State::Restarting));
+        let mut plan =
+            ServicePlan { steps: vec![step.clone()], garbage: vec![parked], ..Default::default() };
+        assert!(context(&service, &plan).earlier(&step).is_some());
+        plan.during.containers.insert(String::new(), ["v2".to_owned()].into());
+        assert!(context(&service, &plan).earlier(&step).is_none());
     }
 
     fn replacement(old: Container) -> Step {
