@@ -95,14 +95,14 @@ services:
     image: image
     command: [sleep, '3600']
     stop_signal: SIGKILL
-    deploy: {<<: *quick, placement: {constraints: [node.hostname != h3]}}
+    deploy: {update_config: {monitor: 100ms}, placement: {constraints: [node.hostname != h3]}}
   stated: {<<: *scheduler, x-overlayd: {failover: true}}
   slow: {<<: *scheduler, x-overlayd: {failover: {delay: 15s}}}
 ";
 
 pub(super) fn scheduler(lab: &Lab) -> Result<()> {
     let fleet = Fleet::start(lab)?;
-    let stack = with_anchors(SCHEDULERS);
+    let stack = SCHEDULERS.to_owned();
     let deploy = ["stack", "deploy", "--resolve-image", "never", "-c", "stack.yml", "shop"];
     for file in [stack.replace("!= h3", "== h1"), stack] {
         write(lab.host(1), "stack.yml", &file)?;

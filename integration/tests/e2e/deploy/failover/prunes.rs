@@ -126,7 +126,7 @@ pub(super) fn incomplete_image(lab: &Lab) -> Result<()> {
     let app = Service::new(&fleet, "app");
     let original = app.idle_standbys()?.remove(0);
     let host = original.engine.host;
-    host.expect_problem_text("lacks layers", TIMEOUT)?;
+    host.expect_problem_text("lacks the blobs", TIMEOUT)?;
     ensure!(saved_files(host, "*.tar")?.is_empty(), "an archive without layers was kept");
 
     original.engine.docker(&["container", "prune", "--force"])?;

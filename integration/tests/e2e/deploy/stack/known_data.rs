@@ -81,7 +81,7 @@ fn task_data(lab: &Lab) -> Result<()> {
     let listing = run(&fleet, "service run shop_db -- busybox ls /rows")?.ok()?;
     ensure!(listing.trim() == "monday", "the volume has {listing}");
     fleet.engines[0].docker(&["volume", "rm", "shop_rows"])?;
-    run(&fleet, "service run shop_db -- busybox true")?.explains(1, &["--start-empty"])?;
+    run(&fleet, "service run shop_db -- busybox true")?.explains(125, &["--start-empty"])?;
     run(&fleet, "service run --start-empty shop_db -- busybox true")?.ok().map(drop)
 }
 

@@ -243,7 +243,10 @@ fn secrets(lab: &Lab) -> Result<()> {
     run(&fleet, 1, "service scale shop_web=2")?;
     shell(h1, "echo again | overlayd secret create key -")?.explains(1, &["--discard-lost"])?;
     shell(h1, "echo again | overlayd secret create --discard-lost key -")?.ok()?;
-    shell(h1, "overlayd stack rollback shop")?.explains(1, &["needs the config key"]).map(drop)
+    // The config comes from the release.
+    run(&fleet, 1, "stack rollback shop")?;
+    ensure!(mounted()? == "again\nsite");
+    Ok(())
 }
 
 fn unsaved_project(lab: &Lab) -> Result<()> {
