@@ -336,7 +336,8 @@ fn dropped_connection(lab: &Lab) -> Result<()> {
 
 fn stalls(lab: &Lab) -> Result<()> {
     let app = App::start(lab, classic)?;
-    let (_server, digest) = (app.registry.serve(lab.host(1))?, app.publish("v1")?);
+    let _server = app.registry.serve(lab.host(1))?;
+    app.publish("v1")?;
     app.place(1, "")?;
     app.deploys(1, 1, "v1")?;
 
@@ -358,7 +359,7 @@ fn stalls(lab: &Lab) -> Result<()> {
     };
     ends_with_the_command("pulling", Signal::KILL, 1)?;
     let run = lab.host(1).spawn(&["up"])?.wait(RUN)?;
-    run.explains(0, &["no progress in 40 s", &digest])?;
+    run.explains(1, &["no progress in 40 s", "nothing was changed"])?;
 
     app.place(2, "pull_policy: never")?;
     for (host, command) in [(1, "save"), (2, "load")] {
