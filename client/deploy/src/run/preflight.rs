@@ -18,7 +18,6 @@ pub(super) async fn check(
     input: &Input,
 ) -> Result<(), Failure> {
     let Prepared { fleet, plan, scope, saved, .. } = prepared;
-    data_losses::check(plan)?;
     if !scope.local_only {
         limits::check_requests(&input.request, saved)?;
         let definitions = Definitions::new(cluster, &input.request, saved);
@@ -30,6 +29,7 @@ pub(super) async fn check(
     if let Some(planned) = &prepared.data_move {
         data_move::check(fleet, planned).await?;
     }
+    data_losses::check(plan)?;
     // The Compose that has read the files has had its notice.
     for host in
         fleet.hosts.iter().filter(|host| fleet.is_remote || host.name != prepared.world.local)

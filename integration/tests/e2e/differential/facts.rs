@@ -70,7 +70,10 @@ pub(super) fn of_request(request: &Value) -> BTreeSet<String> {
                 add(port_fact(port, &published, number(&port["target"]) + offset));
             }
         }
-        for (key, value) in entries(&service["labels"]) {
+        // overlayd adds this label by itself.
+        let labels =
+            entries(&service["labels"]).filter(|(key, _)| *key != "io.overlayd.closed-ports");
+        for (key, value) in labels {
             add(format!("label {key}={:?}", text(value)));
         }
         let check = &service["health"]["check"];
