@@ -24,7 +24,7 @@ use types::{ClusterId, Hash, NodeId, Size};
 
 use self::logs::Logs;
 use self::waiting::UnadmittedRecords;
-use crate::body::{Admission, Body, Genesis, Kind, Role, SignedRangeGrant};
+use crate::body::{Admission, Body, Genesis, Kind, RingId, Role, SignedRangeGrant};
 use crate::chain::Chain;
 use crate::fork::Fork;
 use crate::genesis::{self, GenesisError};
@@ -585,9 +585,14 @@ fn outlives(admitted: &OrdMap<NodeId, AdmittedNode>, retired: &Retired, record: 
             record.bytes().len() <= MAX_STRAY
         }
         Some(Kind::RangeGrant) => {
-            let is_its_key = |grant: &Arc<SignedRangeGrant>| grant.key() == record.key();
+            // Only managers own subnets. A build at level 6 drops a worker's grant of a later
+            // pool as malformed, and the digests of both must match.
+            let may_hold = |signed: &SignedRangeGrant| {
+                manager || !matches!(signed.grant.ring, RingId::LaterPool(_))
+            };
             record.bytes().len() <= MAX_STRAY
-                && SignedRangeGrant::read(record).is_some_and(is_its_key)
+                && SignedRangeGrant::read(record)
+                    .is_some_and(|signed| signed.key() == record.key() && may_hold(signed))
         }
         Some(Kind::NodeFacts) => record.key().is_empty(),
         // Unknown kinds stay too. A newer build keeps them, and the digests of both must match.

@@ -127,7 +127,7 @@ pub(super) fn to_copy(state: &ClusterState, node: NodeId) -> Vec<SignedRangeGran
 
 /// The received grants to copy: correctly signed, not yet in the log of `node`, and addressed to
 /// `node` or an ancestor of such a grant. A grant of a removed donor is skipped unless a member
-/// already has it.
+/// already has it. So is one of an unused ring, which older members may be unable to read.
 pub(super) fn provable(
     state: &ClusterState,
     node: NodeId,
@@ -153,7 +153,8 @@ pub(super) fn provable(
             && known.is_none_or(|known| !relied_on.is_valid(id, known));
         let signed = || key_of(grant.grant.from).is_some_and(|key| grant.verify(&key));
         let is_copied = known.is_some_and(|known| known.logs.contains(&node));
-        wanted.contains(id) && !is_copied && !is_late && signed()
+        let is_needed = wanted.contains(id) && state.has_ring(grant.grant.ring);
+        is_needed && !is_copied && !is_late && signed()
     };
     sent.iter().filter(|(id, grant)| good(id, grant)).map(|(_, grant)| (*grant).clone()).collect()
 }
@@ -292,6 +293,17 @@ mod tests {
 
         let ids: BTreeSet<_> = taken.iter().map(SignedRangeGrant::id).collect();
         assert_eq!(ids, BTreeSet::from([parent, mine]));
+    }
+
+    /// Members at level 6 could not read the copy.
+    #[test]
+    fn grant_of_a_pool_that_the_cluster_lacks_is_not_copied() {
+        let mut cluster = Cluster::new(2);
+        let id = cluster.sign_grant(RingId::LaterPool([1; 8]), 1, 0, (2, 9), None);
+        let sent = [cluster.state.range_grants[&id].signed.clone()];
+
+        assert_eq!(provable(&cluster.state, cluster.node(0), &sent), []);
+        assert_eq!(to_copy(&cluster.state, cluster.node(0)), []);
     }
 
     #[test]

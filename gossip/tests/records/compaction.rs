@@ -152,6 +152,22 @@ fn the_log_of_a_removed_manager_keeps_the_grants_of_retired_networks() {
     assert_eq!(state.range_grants.len(), 1);
 }
 
+/// A build at level 6 cannot read such a grant, and drops it. The digests of both must match.
+#[test]
+fn only_the_log_of_a_removed_manager_keeps_grants_of_a_later_pool() {
+    for (role, kept) in [(Manager, 1), (Worker, 0)] {
+        let mut cluster = Cluster::new(Level::HISTORY, &[role]);
+        let writer = cluster.id(1);
+        let grant = cluster.grant(1, cluster.id(0), RingId::LaterPool([1; 8]), (2, 9), None);
+        cluster.write(1, vec![grant.draft()]);
+        cluster.settle_all();
+        cluster.remove(0, writer);
+        cluster.settle(&[0]);
+        let log = cluster.store(0).log(writer).expect("its facts stay");
+        assert_eq!(log.of_kind(Kind::RangeGrant).count(), kept, "{role:?}");
+    }
+}
+
 #[test]
 fn a_retired_worker_accepts_the_proof_of_its_removal() {
     let mut cluster = Cluster::new(Level::EXTENSIONS, &[Worker]);
