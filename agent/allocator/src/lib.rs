@@ -39,6 +39,7 @@ pub use propose::proposed;
 use answer::WaitingRequest;
 use reclaim::ReclaimProgress;
 use reservations::Reservations;
+use transfer::Sharing;
 
 /// This node's allocator for all rings.
 #[derive(Debug)]
@@ -63,12 +64,13 @@ impl Allocator {
 
     /// Runs the background work while the node is a member. It tracks freed indices, copies grants
     /// to this node into its log, and takes part in reclaiming. On a manager it also requests
-    /// ranges of VNIs and subnets.
+    /// ranges of VNIs and subnets, and shares addresses with another manager.
     pub async fn run(self: Arc<Self>) {
         let mut states = self.gossip.state();
         let mut own_log = self.gossip.own_log();
         let mut failing = false;
         let mut reclaiming = ReclaimProgress::default();
+        let mut sharing = Sharing::NotStarted;
         loop {
             let state = {
                 let mut reservations = self.reservations.lock().await;
@@ -78,7 +80,7 @@ impl Allocator {
                 reservations.observe(&state, self.now_ms());
                 state
             };
-            let kept = self.keep_up(&state, &mut reclaiming).await;
+            let kept = self.keep_up(&state, &mut reclaiming, &mut sharing).await;
             match &kept {
                 Err(error) if !failing => {
                     warn!(error = %api::error::Chain(error), "cannot update this node's address ranges; retrying");
@@ -95,7 +97,7 @@ impl Allocator {
                 // cancel-safe: a watch
                 changed = own_log.changed() => if changed.is_err() { return },
                 // cancel-safe: a new timer in each iteration
-                () = self.gossip.sleep(RETRY), if failing => {}
+                () = self.gossip.sleep(RETRY), if failing || sharing == Sharing::Postponed => {}
             }
         }
     }
@@ -104,6 +106,7 @@ impl Allocator {
         &self,
         state: &ClusterState,
         reclaiming: &mut ReclaimProgress,
+        sharing: &mut Sharing,
     ) -> Result<(), AddressError> {
         if self.require_own_log().is_err() {
             // `run` calls this again when the status of the log changes.
@@ -116,6 +119,7 @@ impl Allocator {
             return Ok(());
         }
         self.write_bases(reclaiming).await?;
+        self.share_networks(sharing).await?;
         let rings = Rings::new(state);
         for ring in manager_rings(state) {
             let holder = to_holder(self.id());

@@ -1,4 +1,4 @@
-//! Grants ranges without a request: half of a new network to a second manager, and all of this
+//! Grants ranges without a request: half of each network to a second manager, and all of this
 //! node's ranges when it leaves. It also decides whether a requester already has enough addresses.
 
 use std::collections::BTreeSet;
@@ -7,9 +7,24 @@ use std::time::Duration;
 use desired::addresses::{Rings, Space, to_holder};
 use gossip::{ClusterState, MemberState, NetworkId, NodeId, RingId};
 use ipam::{Piece, Span};
+use tokio::sync::OwnedMutexGuard;
 use tracing::{debug, info};
 
+use super::reservations::Reservations;
 use super::{AddressError, Allocator, grants};
+
+/// How far this node is with sharing its networks with another manager.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Sharing {
+    NotStarted,
+    /// No other manager is up. One that never returns would keep the addresses until `node rm`.
+    Postponed,
+    /// Done for these managers, and this number of reclaimed ranges.
+    Done {
+        managers: BTreeSet<NodeId>,
+        reclaimed: usize,
+    },
+}
 
 impl Allocator {
     /// Grants half of a newly created network to another manager, so that both can allocate from
@@ -23,12 +38,60 @@ impl Allocator {
         let known = state.networks.get(&network).ok_or(AddressError::UnknownNetwork)?;
         let Some(manager) = self.other_manager(&state) else { return Ok(()) };
         let spaces = Rings::new(&state).of_network(known);
+        self.share(reservations, &state, &spaces, manager).await
+    }
+
+    /// Shares the existing networks in the same way, after a manager was added or removed.
+    ///
+    /// # Errors
+    /// The grants cannot be written.
+    pub(super) async fn share_networks(&self, sharing: &mut Sharing) -> Result<(), AddressError> {
+        let mut reservations = self.reservations.clone().lock_owned().await;
+        let state = self.state();
+        let managers = state.managers().map(|node| node.id).collect();
+        let done = Sharing::Done { managers, reclaimed: state.reclaimed.len() };
+        if *sharing == done {
+            return Ok(());
+        }
+        let Some(manager) = self.other_manager(&state) else {
+            *sharing = done;
+            return Ok(());
+        };
+        if !self.gossip.members().borrow().is_alive(manager) {
+            *sharing = Sharing::Postponed;
+            return Ok(());
+        }
+        reservations.observe(&state, self.now_ms());
+        let rings = Rings::usable(&state, self.id());
+        let spaces: Vec<_> =
+            state.networks.values().flat_map(|network| rings.of_network(network)).collect();
+        self.share(reservations, &state, &spaces, manager).await?;
+        *sharing = done;
+        Ok(())
+    }
+
+    /// Grants `manager` a part of each ring in which no other manager has a free address.
+    async fn share(
+        &self,
+        reservations: OwnedMutexGuard<Reservations>,
+        state: &ClusterState,
+        spaces: &[Space],
+        manager: NodeId,
+    ) -> Result<(), AddressError> {
+        let is_shared = |space: &Space| {
+            let mut owners = space.owners(state).into_iter();
+            owners.any(|(owner, free)| owner != self.id() && state.is_manager(owner) && free > 0)
+        };
         let pieces: Vec<_> = spaces
             .iter()
-            .flat_map(|space| reservations.give(&state, space, None, self.now_ms()))
+            .filter(|space| !is_shared(space))
+            .flat_map(|space| reservations.give(state, space, None, self.now_ms()))
             .collect();
-        self.give(reservations, &grants::cut(&state, &self.key, &pieces, manager)).await?;
-        debug!(network = %known.settings.name, to = %state.node_name(manager), "granted half of a new network's addresses");
+        if pieces.is_empty() {
+            return Ok(());
+        }
+        self.give(reservations, &grants::cut(state, &self.key, &pieces, manager)).await?;
+        debug!(grants = pieces.len(), to = %state.node_name(manager), "shared addresses with another manager");
         Ok(())
     }
 

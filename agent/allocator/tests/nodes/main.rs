@@ -35,6 +35,19 @@ async fn unsolicited_grant_is_used_immediately() {
 }
 
 #[tokio::test]
+async fn later_manager_allocates_on_an_existing_network_without_its_creator() {
+    let first = Node::first().await;
+    let app = first.network("app", "10.0.0.0/24").await;
+    let second = first.admit(1, Role::Manager).await;
+    second.sees("its share", |_| second.owned(RingId::Addresses4(app)) > 0).await;
+
+    first.stop().await;
+
+    second.attach(app, &[]).await.expect("it has half of all");
+    second.stop().await;
+}
+
+#[tokio::test]
 async fn a_slash_29_is_filled_to_the_last_address_by_nodes_that_ask_each_other() {
     let nodes = cluster().await;
     let app = nodes[0].network("app", "10.0.0.0/29").await;
