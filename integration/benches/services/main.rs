@@ -210,7 +210,12 @@ pub(crate) fn sizes(variable: &str, default: &[usize]) -> Result<Vec<usize>> {
 
 /// Whether `name` contains one of the substrings in `OVERLAYD_BENCH_CLUSTERS`, or that is not set.
 pub(crate) fn is_selected(name: &str) -> bool {
-    let filter = std::env::var("OVERLAYD_BENCH_CLUSTERS").unwrap_or_default();
+    matches_filter("OVERLAYD_BENCH_CLUSTERS", name)
+}
+
+/// Whether `name` contains one of the substrings in an environment variable, or that is not set.
+pub(crate) fn matches_filter(variable: &str, name: &str) -> bool {
+    let filter = std::env::var(variable).unwrap_or_default();
     filter.split(',').any(|part| name.contains(part.trim()))
 }
 

@@ -4,16 +4,17 @@
 mod setup;
 mod workload;
 
+use std::num::NonZeroUsize;
 use std::{env, fs};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use integration::{Feature, Release};
 
 use self::setup::{Kind, Path, Route, Setup, Variant};
 use self::workload::Workload;
 use crate::fast_path::lab;
 use crate::stats::{Turns, begin_section, quartiles};
-use crate::{Effort, is_selected, wireguard_go};
+use crate::{Effort, is_selected, matches_filter, wireguard_go};
 
 pub(crate) fn run(effort: &Effort) -> Result<()> {
     let needs = [Feature::Docker, Feature::Servers, Feature::Released(Release::Previous)];
@@ -38,7 +39,14 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     anyhow::ensure!(!variants.is_empty(), "OVERLAYD_BENCH_CLUSTERS matches no cluster");
     variants.insert(0, Variant::Bare);
     let kinds = [Kind::Container, Kind::TwoNetworks, Kind::Attached];
-    compare(&variants, &kinds, effort.rounds * 2 - 1)
+    let rounds = match env::var("OVERLAYD_BENCH_ROUNDS") {
+        Ok(text) => {
+            let rounds = text.parse().map(NonZeroUsize::get);
+            rounds.context("OVERLAYD_BENCH_ROUNDS must be a positive number")?
+        }
+        Err(_) => effort.rounds * 2 - 1,
+    };
+    compare(&variants, &kinds, rounds)
 }
 
 /// Runs few rounds, because they are slow under `guest.sh --icount`.
@@ -59,8 +67,11 @@ fn compare(variants: &[Variant], kinds: &[Kind], rounds: usize) -> Result<()> {
     let labs = labs.collect::<Result<Vec<_>>>()?;
     let setups = labs.iter().zip(variants).map(|(lab, variant)| Setup::start(lab, *variant, kinds));
     let setups = setups.collect::<Result<Vec<_>>>()?;
-    // The machine's speed drifts, so the variants of a route run one after another.
     let mut paths: Vec<_> = setups.iter().flat_map(|setup| &setup.paths).collect();
+    paths.retain(|path| {
+        path.variant == Variant::Bare || matches_filter("OVERLAYD_BENCH_PATHS", &path.to_string())
+    });
+    // The machine's speed drifts, so the variants of a route run one after another.
     paths.sort_by_key(|path| (path.route, path.kind, path.variant));
 
     let jobs = labs[0].host(1).jobs();
