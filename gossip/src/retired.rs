@@ -136,9 +136,11 @@ impl Retired {
         }
         let network = |id: NetworkId| self.networks.contains(&id) && !in_use(&id);
         let grant = |grant: &RangeGrantBody| {
-            grant.ring.network().is_some_and(network)
-                || self.nodes.contains(&grant.from)
-                || self.nodes.contains(&grant.to)
+            // Only workers retire, and they own no subnets. A build at level 6 cannot read a forged
+            // grant of a later pool and keeps it, and the digests of both must match.
+            let has_retired_node = !matches!(grant.ring, RingId::LaterPool(_))
+                && (self.nodes.contains(&grant.from) || self.nodes.contains(&grant.to));
+            has_retired_node || grant.ring.network().is_some_and(network)
         };
         let id = <[u8; 16]>::try_from(record.key()).ok();
         match Kind::from_u16(record.kind) {

@@ -153,10 +153,11 @@ fn the_log_of_a_removed_manager_keeps_the_grants_of_retired_networks() {
 }
 
 /// A build at level 6 cannot read such a grant, and drops it. The digests of both must match.
+/// Managers are trusted to write one only from level 7.
 #[test]
 fn only_the_log_of_a_removed_manager_keeps_grants_of_a_later_pool() {
-    for (role, kept) in [(Manager, 1), (Worker, 0)] {
-        let mut cluster = Cluster::new(Level::HISTORY, &[role]);
+    for (role, level, kept) in [(Manager, Level::PATHS, 1), (Worker, Level::HISTORY, 0)] {
+        let mut cluster = Cluster::new(level, &[role]);
         let writer = cluster.id(1);
         let grant = cluster.grant(1, cluster.id(0), RingId::LaterPool([1; 8]), (2, 9), None);
         cluster.write(1, vec![grant.draft()]);
@@ -166,6 +167,18 @@ fn only_the_log_of_a_removed_manager_keeps_grants_of_a_later_pool() {
         let log = cluster.store(0).log(writer).expect("its facts stay");
         assert_eq!(log.of_kind(Kind::RangeGrant).count(), kept, "{role:?}");
     }
+}
+
+#[test]
+fn a_grant_of_a_later_pool_to_a_retired_worker_is_not_compacted() {
+    let mut cluster = Cluster::new(Level::HISTORY, &[Worker]);
+    let retired = cluster.churn_workers(0, 200)[0];
+    let grant = cluster.grant(1, retired, RingId::LaterPool([1; 8]), (2, 9), None);
+    cluster.write(1, vec![grant.draft()]);
+    cluster.settle_all();
+    let state = cluster.state(0);
+    assert!(state.retired.nodes.contains(&retired));
+    assert_eq!(state.range_grants.len(), 1);
 }
 
 #[test]
