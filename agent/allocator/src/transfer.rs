@@ -19,7 +19,7 @@ pub(super) enum Sharing {
     NotStarted,
     /// No other manager is up. One that never returns would keep the addresses until `node rm`.
     Postponed,
-    /// Done for these managers, and this number of reclaimed ranges.
+    /// Done for these other managers, and this number of reclaimed ranges.
     Done {
         managers: BTreeSet<NodeId>,
         reclaimed: usize,
@@ -37,18 +37,21 @@ impl Allocator {
         let state = self.state();
         let known = state.networks.get(&network).ok_or(AddressError::UnknownNetwork)?;
         let Some(manager) = self.other_manager(&state) else { return Ok(()) };
-        let spaces = Rings::new(&state).of_network(known);
+        let mut spaces = Rings::new(&state).of_network(known);
+        spaces.retain(|space| !self.is_shared(&state, space));
         self.share(reservations, &state, &spaces, manager).await
     }
 
-    /// Shares the existing networks in the same way, after a manager was added or removed.
+    /// Shares the existing networks in the same way: at the start, and after a change of managers
+    /// or a reclamation. This node keeps at least [`SPARE`] free addresses, as for its standbys.
     ///
     /// # Errors
     /// The grants cannot be written.
     pub(super) async fn share_networks(&self, sharing: &mut Sharing) -> Result<(), AddressError> {
         let mut reservations = self.reservations.clone().lock_owned().await;
         let state = self.state();
-        let managers = state.managers().map(|node| node.id).collect();
+        self.require_own_log()?;
+        let managers = self.other_managers(&state).collect();
         let done = Sharing::Done { managers, reclaimed: state.reclaimed.len() };
         if *sharing == done {
             return Ok(());
@@ -57,20 +60,32 @@ impl Allocator {
             *sharing = done;
             return Ok(());
         };
-        if !self.gossip.members().borrow().is_alive(manager) {
+        if self.member_state(manager) != MemberState::Alive {
             *sharing = Sharing::Postponed;
             return Ok(());
         }
         reservations.observe(&state, self.now_ms());
         let rings = Rings::usable(&state, self.id());
-        let spaces: Vec<_> =
-            state.networks.values().flat_map(|network| rings.of_network(network)).collect();
+        let spaces: Vec<_> = state
+            .networks
+            .values()
+            .flat_map(|network| rings.of_network(network))
+            .filter(|space| !self.is_shared(&state, space))
+            .filter(|space| space.free(&state, self.id()) >= 2 * SPARE)
+            .collect();
         self.share(reservations, &state, &spaces, manager).await?;
         *sharing = done;
         Ok(())
     }
 
-    /// Grants `manager` a part of each ring in which no other manager has a free address.
+    /// Whether another manager that is not down owns a range of the ring.
+    fn is_shared(&self, state: &ClusterState, space: &Space) -> bool {
+        self.other_managers(state)
+            .filter(|manager| self.member_state(*manager) != MemberState::Down)
+            .any(|manager| space.ring.spans_of(to_holder(manager)).next().is_some())
+    }
+
+    /// Grants `manager` half of this node's largest free range in each ring.
     async fn share(
         &self,
         reservations: OwnedMutexGuard<Reservations>,
@@ -78,13 +93,8 @@ impl Allocator {
         spaces: &[Space],
         manager: NodeId,
     ) -> Result<(), AddressError> {
-        let is_shared = |space: &Space| {
-            let mut owners = space.owners(state).into_iter();
-            owners.any(|(owner, free)| owner != self.id() && state.is_manager(owner) && free > 0)
-        };
         let pieces: Vec<_> = spaces
             .iter()
-            .filter(|space| !is_shared(space))
             .flat_map(|space| reservations.give(state, space, None, self.now_ms()))
             .collect();
         if pieces.is_empty() {
@@ -125,12 +135,18 @@ impl Allocator {
 
     /// Another manager, preferably a reachable one.
     fn other_manager(&self, state: &ClusterState) -> Option<NodeId> {
-        let members = self.gossip.members().borrow().clone();
-        let member_state =
-            |id: &NodeId| members.0.get(id).map_or(MemberState::Unknown, |m| m.state);
-        let trusted = |id: &NodeId| *id != self.id() && !state.forked.contains_key(id);
-        let others = state.managers().map(|node| node.id).filter(trusted);
-        others.min_by_key(|id| (member_state(id), *id))
+        self.other_managers(state).min_by_key(|id| (self.member_state(*id), *id))
+    }
+
+    /// The other managers that are not fenced.
+    fn other_managers(&self, state: &ClusterState) -> impl Iterator<Item = NodeId> {
+        let managers = state.managers().map(|node| node.id);
+        managers.filter(|id| *id != self.id() && !state.forked.contains_key(id))
+    }
+
+    fn member_state(&self, node: NodeId) -> MemberState {
+        let members = self.gossip.members();
+        members.borrow().0.get(&node).map_or(MemberState::Unknown, |member| member.state)
     }
 }
 

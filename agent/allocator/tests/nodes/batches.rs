@@ -55,6 +55,8 @@ async fn batch_gets_many_specific_addresses_of_another_manager() {
 async fn batch_collects_a_fragmented_range() {
     let first = Node::first().await;
     let app = first.network("app", "10.0.0.0/25").await;
+    // It would share the network with the second manager in one piece.
+    first.keeps_up.abort();
     let second = first.admit(1, Role::Manager).await;
     for index in 2..80 {
         let ring = RingId::Addresses4(app);

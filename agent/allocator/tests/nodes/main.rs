@@ -38,8 +38,11 @@ async fn unsolicited_grant_is_used_immediately() {
 async fn later_manager_allocates_on_an_existing_network_without_its_creator() {
     let first = Node::first().await;
     let app = first.network("app", "10.0.0.0/24").await;
+    let small = first.network("small", "10.0.1.0/27").await;
     let second = first.admit(1, Role::Manager).await;
     second.sees("its share", |_| second.owned(RingId::Addresses4(app)) > 0).await;
+    first.sees("its grant", |_| first.free(app) < 200).await;
+    assert_eq!(first.free(small), 29, "it keeps its last addresses");
 
     first.stop().await;
 

@@ -221,15 +221,22 @@ impl Space {
     pub fn owners(&self, state: &ClusterState) -> Vec<(NodeId, u128)> {
         let holders: BTreeSet<_> = self.ring.segments().map(|segment| segment.holder).collect();
         let static_addresses = self.static_addresses(state);
-        let free = |holder| {
-            let mut used = self.used(state, to_node(holder));
-            used.extend(&static_addresses);
-            let history = History::new(0);
-            self.free_list(holder, &used, &history, 0).free()
-        };
-        let mut owners: Vec<_> = holders.into_iter().map(|h| (to_node(h), free(h))).collect();
+        let nodes = holders.into_iter().map(to_node);
+        let mut owners: Vec<_> =
+            nodes.map(|node| (node, self.count_free(state, node, &static_addresses))).collect();
         owners.sort_by_key(|(node, free)| (std::cmp::Reverse(*free), *node));
         owners
+    }
+
+    /// The number of free indices that `node` owns in `state`.
+    pub fn free(&self, state: &ClusterState, node: NodeId) -> u128 {
+        self.count_free(state, node, &self.static_addresses(state))
+    }
+
+    fn count_free(&self, state: &ClusterState, node: NodeId, static_addresses: &[u128]) -> u128 {
+        let mut used = self.used(state, node);
+        used.extend(static_addresses);
+        self.free_list(to_holder(node), &used, &History::new(0), 0).free()
     }
 
     /// The free list of `holder`.
