@@ -71,6 +71,7 @@ fn compare(variants: &[Variant], kinds: &[Kind], rounds: usize) -> Result<()> {
     paths.retain(|path| {
         path.variant == Variant::Bare || matches_filter("OVERLAYD_BENCH_PATHS", &path.to_string())
     });
+    anyhow::ensure!(paths.len() > 1, "OVERLAYD_BENCH_PATHS matches no path");
     // The machine's speed drifts, so the variants of a route run one after another.
     paths.sort_by_key(|path| (path.route, path.kind, path.variant));
 
