@@ -138,13 +138,30 @@ fn loss(of: &Observed<'_>, mount: &Mount, project: &Project, task: Task<'_>) -> 
     if is_recorded && is_volume && !of.has_source(task, &mount.source) {
         return Some(format!("the {mount} does not exist on {node}"));
     }
-    if records.iter().any(|record| record.nodes.contains_key(node) && record.lost_data.is_empty()) {
-        return None;
+    let mut lost = BTreeSet::new();
+    for user in users(of.service, mount, project) {
+        let Some(record) = of.world.deployments.get(&user.key) else { continue };
+        if !serves_on(user, record, node, of.world) {
+            // Without a replica, a copy on this node may be older than the lost one.
+            lost.extend(&record.lost_data);
+        } else if record.lost_data.is_empty()
+            && user.mounts.iter().any(|other| other.source == mount.source)
+        {
+            return None;
+        }
     }
-    // Without a replica, a copy on this node may be older than the lost one.
-    let idle = records.iter().filter(|record| !record.nodes.contains_key(node));
-    let lost = Vec::from_iter(idle.flat_map(|record| &record.lost_data));
+    let lost = Vec::from_iter(lost);
     (!lost.is_empty()).then(|| format!("the {mount} was on a removed node: {}", some_of(&lost)))
+}
+
+/// Whether `service` has a server on `node`. A completed job stays placed, wherever its data is.
+fn serves_on(service: &Service, record: &Deployment, node: &str, world: &World) -> bool {
+    let mut own = world.all_containers().filter(|own| own.service == service.key);
+    match service.kind {
+        Kind::Server => record.nodes.get(node).is_some_and(|count| *count > 0),
+        Kind::MayExit => own.any(|own| own.node == node && own.state == State::Running),
+        Kind::Job => false,
+    }
 }
 
 fn remove_mounts(service: &mut Service, omitted: &[&Mount]) {
@@ -237,17 +254,25 @@ fn candidates<'a>(
     if nodes.is_empty() { Err(failure) } else { Ok(nodes) }
 }
 
-/// The records of `service`, and of the services that have the source of `mount` too.
+/// `service`, and the services whose mounts overlap `mount`.
+fn users<'a>(
+    service: &Service,
+    mount: &Mount,
+    project: &'a Project,
+) -> impl Iterator<Item = &'a Service> {
+    project.services.values().filter(move |user| {
+        user.key == service.key || user.mounts.iter().any(|other| other.overlaps(mount))
+    })
+}
+
+/// The records of the [`users`].
 fn users_records<'a>(
     service: &Service,
     mount: &Mount,
     project: &Project,
     world: &'a World,
 ) -> Vec<&'a Deployment> {
-    let users = project.services.values().filter(|user| {
-        user.key == service.key || user.mounts.iter().any(|other| other.overlaps(mount))
-    });
-    users.filter_map(|user| world.deployments.get(&user.key)).collect()
+    users(service, mount, project).filter_map(|user| world.deployments.get(&user.key)).collect()
 }
 
 /// The nodes with the current data of a mount: those where its users are placed, or else were.
@@ -275,4 +300,29 @@ fn holders<'a>(
         BTreeSet::from_iter(nodes.into_iter().map(String::as_str).filter(|node| !is_stale(node)))
     });
     current.find(|nodes| !nodes.is_empty()).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::simulation::{NODES, stateful};
+    use crate::plan::tests::deployed;
+
+    #[test]
+    fn only_a_server_with_the_same_source_replaces_lost_data() {
+        for (kind, path, is_lost) in [
+            (Kind::Server, "/srv/db", false),
+            (Kind::Server, "/srv", true),
+            (Kind::Job, "/srv/db", true),
+            (Kind::MayExit, "/srv/db", true),
+        ] {
+            let backup = stateful("backup", 0, Source::Absolute("/srv/db".into()));
+            let other = Service { kind, ..stateful("other", 1, Source::Absolute(path.into())) };
+            let mut cluster = deployed([backup.clone(), other]);
+            cluster.record("backup").lost_data.insert("h9".into());
+            let (project, world) = (&cluster.project, &cluster.world);
+            let planned = plan(&backup, project, world, &NODES.into(), BusyMounts::Mount);
+            assert_eq!(!planned.expect("a plan").losses.is_empty(), is_lost, "{kind:?} {path}");
+        }
+    }
 }
