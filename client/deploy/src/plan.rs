@@ -35,6 +35,7 @@ mod steps;
 #[cfg(test)]
 mod tests;
 mod text;
+pub(crate) mod unclaimed;
 mod writers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -87,6 +88,7 @@ pub(crate) fn plan(project: &Project, world: &World, scope: &Scope) -> Result<Pl
                     .extend(data_warnings::dropped_job_volumes(observed, replicas, &completed));
             }
             migration::report(observed, &planned, &mut plan);
+            unclaimed::report(observed, &planned, &mut plan);
             placement::report_lost_volumes(observed, &planned, &mut plan);
             planned
         });

@@ -54,6 +54,7 @@ mod survey;
 pub(crate) mod swarm;
 pub(crate) mod swarm_objects;
 pub(crate) mod target;
+mod unclaimed;
 pub(crate) mod up;
 mod update;
 pub(crate) mod volumes;

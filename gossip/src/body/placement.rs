@@ -42,7 +42,7 @@ pub struct Project {
     /// The move whose copy is verified, while the deployments may still name its source.
     #[serde(skip)]
     pub pending_move: Option<PendingMove>,
-    /// The anonymous volumes that have moved, and that no replica mounts yet.
+    /// The anonymous volumes that have moved or lost their replicas, and that none mounts yet.
     #[serde(skip)]
     pub unclaimed_volumes: Vec<UnclaimedVolume>,
 }

@@ -17,7 +17,8 @@ pub struct DataMoves {
     /// The move whose copy is verified, while the deployments may still name its source.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending: Option<PendingMove>,
-    /// The copies of moved anonymous volumes that no replica mounts, including the old ones.
+    /// The anonymous volumes that no replica mounts, after a move or the removal of their replicas.
+    /// They include the old copies.
     #[serde(default)]
     pub unclaimed: Vec<UnclaimedVolume>,
 }

@@ -130,6 +130,12 @@ impl Container {
     }
 }
 
+/// The form of a node ID or a volume name in a record's `data_ranks`. A worker chooses the names of
+/// its volumes, and must not make the record invalid.
+pub(crate) fn rank_key(name: &str) -> String {
+    name.chars().filter(char::is_ascii).take(12).collect()
+}
+
 /// Short container IDs by node.
 pub(crate) type ContainerIds = BTreeMap<String, BTreeSet<String>>;
 
@@ -265,7 +271,7 @@ impl World {
         self.moves.is_old(node, name) || self.foreign_moves.is_old(node, name)
     }
 
-    /// The anonymous volumes that a move has brought to `node` for the service `key`.
+    /// The anonymous volumes that wait on `node` for the next replicas of the service `key`.
     pub(crate) fn unclaimed(
         &self,
         key: &str,

@@ -8,6 +8,7 @@ use compose::clean_path;
 
 use super::observed::{self, Observed};
 use super::replica_slots::ReplicaSlot;
+use super::unclaimed;
 use crate::model::{Container, Mount, Service, Source};
 use crate::templates::swarm::{Task, names_task, slot_sources, with_place};
 
@@ -156,9 +157,9 @@ pub(super) fn is_anonymous(service: &Service) -> bool {
     mounts.peek().is_some() && mounts.all(|mount| mount.source == Source::Anonymous)
 }
 
-/// Whether `node` has one of the service's named volumes, or one that has just moved there.
+/// Whether `node` has one of the service's named volumes, or an unclaimed anonymous one.
 pub(super) fn has_volume(of: &Observed<'_>, node: &str) -> bool {
-    if of.world.unclaimed(of.key, node).next().is_some() {
+    if unclaimed::replica_count(of, node) > 0 {
         return true;
     }
     let count = slot_sources(of.service).next().map_or(0, |_| of.service.deploy.replicas);

@@ -12,9 +12,10 @@ use api::types::{PendingMove, UnclaimedVolume};
 use super::observed::{Observed, anonymous_volumes};
 use super::replica_slots::runs;
 use super::stale_data::{avoid, possible_slots, source};
-use super::{data, eligibility, seniority, slots};
+use super::unclaimed::is_generated;
+use super::{data, eligibility, slots};
 use crate::model::{
-    Container, DataMove, Kind, MoveOptions, Project, Scope, ServiceName, Source, World,
+    Container, DataMove, Kind, MoveOptions, Project, Scope, ServiceName, Source, World, rank_key,
 };
 use crate::render::mount_label::MountLabel;
 
@@ -110,11 +111,6 @@ fn mounts_volume(of: &Observed<'_>, name: &str, node: &str, slots: BTreeSet<Opti
     named.any(|own| own == name)
         || is_unclaimed
         || is_generated(name) && anonymous.any(|own| own == name)
-}
-
-/// Whether Docker has chosen a volume's name.
-fn is_generated(name: &str) -> bool {
-    name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 fn slots_on(of: &Observed<'_>, node: &str) -> BTreeSet<Option<u32>> {
@@ -401,8 +397,8 @@ pub(crate) fn follow_pending(world: &mut World) {
         if record.data.remove(from).is_some() {
             record.data.insert(to.clone(), String::new());
         }
-        if let Some(rank) = record.data_ranks.remove(&seniority::key(&old.id)) {
-            record.data_ranks.insert(seniority::key(&new.id), rank);
+        if let Some(rank) = record.data_ranks.remove(&rank_key(&old.id)) {
+            record.data_ranks.insert(rank_key(&new.id), rank);
         }
         for node in record.slots.values_mut().filter(|node| *node == from) {
             node.clone_from(to);

@@ -274,8 +274,8 @@ fn check_data(
                         .swarm_tasks(&service.key)
                         .iter()
                         .any(|task| task.node == node && task.volumes.contains_key(&target)),
-                "anonymous volumes are not reattached, so find the old one with `docker volume ls`, \
-                 and mount it by name",
+                "if the old volume still exists, find it with `docker volume ls`, and mount it by \
+                 name",
             ),
             Origin::Copy(_) | Origin::Tmpfs => continue,
         };
@@ -310,8 +310,8 @@ fn is_loss(
     if !matches!(origin, Origin::Anonymous(_)) {
         return true;
     }
-    // As in Docker, an additional replica, a job's run and a service that was removed get new
-    // anonymous volumes.
+    // An additional replica and a job's run get new anonymous volumes. So does a removed service
+    // whose volumes the user has deleted.
     let is_replaced = former.iter().any(|node| record.nodes.contains_key(*node));
     let is_defined = world.backends.contains_key(&service.key) || scope.is_replay;
     service.kind != Kind::Job && (is_replaced || record.nodes.is_empty() && is_defined)

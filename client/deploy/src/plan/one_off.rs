@@ -83,7 +83,14 @@ pub(crate) fn plan<'a>(
     });
     let node = best.expect("there is a candidate");
     let replica = replica_on(&node.name).filter(|_| with_volumes || original.kind != Kind::Server);
-    let anonymous = replica.into_iter().flat_map(|replica| anonymous_volumes(original, replica));
+    let mut inherit = BTreeMap::new();
+    if with_volumes {
+        let own = replica.into_iter().flat_map(|replica| anonymous_volumes(original, replica));
+        let waiting = world.unclaimed(key, &node.name).map(|volume| (&volume.target, &volume.name));
+        for (target, name) in own.chain(waiting) {
+            inherit.entry(target.clone()).or_insert_with(|| name.clone());
+        }
+    }
     let scope = Scope::default();
     let observed = Observed::new(original, world, &scope, &BTreeSet::new());
     let is_named = |mount: &Mount| mount.writable && mount.source != Source::Anonymous;
@@ -122,10 +129,7 @@ pub(crate) fn plan<'a>(
         node,
         slot,
         base,
-        inherit: anonymous
-            .filter(|_| with_volumes)
-            .map(|(target, name)| (target.clone(), name.clone()))
-            .collect(),
+        inherit,
     })
 }
 

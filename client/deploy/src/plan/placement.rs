@@ -26,7 +26,7 @@ use super::groups::Groups;
 use super::observed::Observed;
 use super::occupancy::{Crowding, Occupancy};
 use super::replica_slots::{self, Assignments, ReplicaSlot, SlotNodes};
-use super::{data, jobs, retention, seniority, slots};
+use super::{data, jobs, retention, seniority, slots, unclaimed};
 use crate::model::{Container, FIXED_ADDRESS, Kind, Plan, ServicePlan, State};
 
 type Nodes<'a> = BTreeSet<&'a str>;
@@ -225,7 +225,7 @@ impl<'a, 's> Placer<'a, 's> {
         seniority::sort(of, &mut replicas);
         slots::claim(&mut replicas, node, &self.slot_nodes[of.key]);
         let least = if self.data[of.key].contains(node) {
-            of.recorded(node).max(1)
+            of.recorded(node).max(unclaimed::replica_count(of, node)).max(1)
         } else if of.is_down(node) && (of.service.deploy.global || self.tie(of, node).is_some()) {
             of.recorded(node)
         } else {

@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::observed::Observed;
 use super::replica_slots::{ReplicaSlot, is_spare};
-use super::{data, slots};
-use crate::model::Source;
+use super::{data, slots, unclaimed};
+use crate::model::{Source, rank_key};
 
 /// How long a replica slot's data has been in use. The lowest value is the longest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,7 +62,10 @@ pub(super) fn of_replicas<'a>(of: &Observed<'a>, replicas: &[ReplicaSlot<'a>]) -
             return volume.max(recorded(of, &node_key(of, node)));
         }
         let has_data = known.contains(node) || data::has_volume(of, node);
-        let has_nodes_rank = !is_anonymous || of.is_down(node) || own == Seniority::Unranked;
+        let has_nodes_rank = !is_anonymous
+            || of.is_down(node)
+            || own == Seniority::Unranked
+            || unclaimed::replica_count(of, node) > 0;
         if is_first && has_data && has_nodes_rank { recorded(of, &node_key(of, node)) } else { own }
     });
     seniorities.collect()
@@ -131,7 +134,7 @@ pub(super) fn ranked_volumes<'a>(
     node: &str,
 ) -> impl Iterator<Item = &'a String> {
     let volumes = of.world.nodes[node].inventory.iter().flat_map(|host| &host.volumes);
-    volumes.filter(|name| recorded(of, &key(name)) != Seniority::Unranked)
+    volumes.filter(|name| recorded(of, &rank_key(name)) != Seniority::Unranked)
 }
 
 /// The ranks of the volumes that no reachable node has. They may be in use on one that is down.
@@ -141,7 +144,7 @@ fn unseen_volumes(of: &Observed<'_>) -> BTreeMap<String, u32> {
     for node in of.nodes() {
         ranks.remove(&node_key(of, node));
         for name in ranked_volumes(of, node) {
-            ranks.remove(&key(name));
+            ranks.remove(&rank_key(name));
         }
         if !of.is_down(node) {
             for key in placeholders(of, node, &ranks) {
@@ -178,14 +181,14 @@ fn rank_in_use<'a>(
                 let index = placeholders(of, replica.node, &ranks).len();
                 ranks.insert(placeholder(of, replica.node, index), rank);
             }
-            ranks.extend(volumes(of, replica).into_iter().map(|name| (key(name), rank)));
+            ranks.extend(volumes(of, replica).into_iter().map(|name| (rank_key(name), rank)));
         }
     }
     ranks
 }
 
 fn of_volumes<'a>(of: &Observed<'a>, replica: ReplicaSlot<'a>) -> Seniority {
-    let seniorities = volumes(of, replica).into_iter().map(|name| recorded(of, &key(name)));
+    let seniorities = volumes(of, replica).into_iter().map(|name| recorded(of, &rank_key(name)));
     match seniorities.min() {
         Some(Seniority::Unranked) => recorded(of, &placeholder(of, replica.node, 0)),
         Some(ranked) => ranked,
@@ -213,7 +216,7 @@ fn next_rank(ranks: &BTreeMap<String, u32>) -> u32 {
 
 /// The key for the anonymous volumes of one of the replicas that a run adds on `node`.
 fn placeholder(of: &Observed<'_>, node: &str, index: usize) -> String {
-    key(&format!("{index}+{}", of.world.nodes[node].id))
+    rank_key(&format!("{index}+{}", of.world.nodes[node].id))
 }
 
 fn placeholders(of: &Observed<'_>, node: &str, ranks: &BTreeMap<String, u32>) -> Vec<String> {
@@ -222,11 +225,5 @@ fn placeholders(of: &Observed<'_>, node: &str, ranks: &BTreeMap<String, u32>) ->
 }
 
 fn node_key(of: &Observed<'_>, node: &str) -> String {
-    key(&of.world.nodes[node].id)
-}
-
-/// The record's form of a node ID or a volume name. A worker chooses the names of its volumes, and
-/// must not make the record invalid.
-pub(super) fn key(name: &str) -> String {
-    name.chars().filter(char::is_ascii).take(12).collect()
+    rank_key(&of.world.nodes[node].id)
 }

@@ -8,7 +8,7 @@ use api::types::{Deployment, Failover};
 
 use super::observed::Observed;
 use super::replica_slots::{ReplicaSlot, is_spare, runs};
-use super::{data, disposable, eligibility, jobs, order, replaced, seniority, slots};
+use super::{data, disposable, eligibility, jobs, order, replaced, seniority, slots, unclaimed};
 use crate::model::{
     Container, Health, Kind, New, Project, Service, ServiceName, ServicePlan, StandbyPlan, State,
     Step, Tasks,
@@ -161,27 +161,13 @@ fn steps(
     let steps = reachable
         .map(|(replica, old)| Step { new: Some(occupant(of, replica)), old: old.cloned() });
     let mut steps = Vec::from_iter(steps);
-    claim_moved_volumes(of, &mut steps);
+    unclaimed::claim(of, &mut steps);
     // Additions come first, and the containers that work are replaced last.
     steps.sort_by_key(|step| {
         let condition = step.old.as_ref().map(|old| Reverse(old.condition()));
         (condition, matches!(step.new, Some(New::Create { .. })))
     });
     steps
-}
-
-/// Gives each anonymous volume that has moved to the first new container on its node.
-fn claim_moved_volumes(of: &Observed<'_>, steps: &mut [Step]) {
-    let mut used = BTreeSet::from_iter(of.containers.iter().flat_map(|own| own.volumes.values()));
-    for step in steps {
-        let Some(New::Create { node, inherit, .. }) = &mut step.new else { continue };
-        for volume in of.world.unclaimed(of.key, node) {
-            let is_mounted = of.service.anonymous_targets().any(|target| *target == volume.target);
-            if is_mounted && used.insert(&volume.name) {
-                inherit.insert(volume.target.clone(), volume.name.clone());
-            }
-        }
-    }
 }
 
 fn occupant(observed: &Observed<'_>, replica: &ReplicaSlot<'_>) -> New {

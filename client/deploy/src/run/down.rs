@@ -14,9 +14,9 @@ use compose::{Stack, Startup};
 use super::cluster::Cluster;
 use super::fleet::Fleet;
 use super::images::release_others;
-use super::journal;
 use super::store::ReleaseStore;
 use super::swarm::preserve::discard_values;
+use super::{journal, unclaimed};
 use crate::agent::Fenced;
 use crate::host::lease::with_leases;
 use crate::host::{Host, SshOptions, System};
@@ -99,6 +99,7 @@ pub(crate) async fn remove_project(
         cluster.settle().await?;
         all(fleet.hosts.iter().map(Host::stop_one_offs)).await?;
         let disposal = Disposal { project: None, world: &world };
+        unclaimed::record(cluster, &waves.concat(), disposal).await?;
         for wave in waves {
             let removed =
                 all(wave.into_iter().map(|container| fleet.remove(container, disposal, output)));

@@ -19,19 +19,16 @@ use super::down::stopping;
 use super::fleet::Fleet;
 use super::journal::{Intent, Journal};
 use super::prepared::Prepared;
-use super::saving;
 use super::store::ReleaseStore;
+use super::{saving, unclaimed};
 use crate::agent::Fenced;
 use crate::host::lease::with_leases;
 use crate::host::{SshOptions, System};
-use crate::model::{
-    Container, Project, ServiceName, World, commit_versions, keep_completions, random_hex,
-};
+use crate::model::{Project, ServiceName, World, commit_versions, keep_completions, random_hex};
 use crate::output::{Output, all, wrap};
 use crate::plan::disposable::Disposal;
 use crate::plan::replaced::vacated;
 use crate::release::{self, Manifest, runs};
-use crate::render::mount_label::MountLabel;
 
 /// Removes services of a project from all hosts, and keeps their volumes and networks.
 ///
@@ -170,9 +167,7 @@ async fn remove_from_hosts(
     let disposal = Disposal { project: None, world };
     let containers = world.all_containers().filter(|container| is_removed(&container.service));
     let containers = Vec::from_iter(containers);
-    for container in &containers {
-        report_anonymous_volumes(container, disposal, cluster.output);
-    }
+    unclaimed::record(cluster, &containers, disposal).await?;
     let removed =
         all(containers.into_iter().map(|old| fleet.remove(old, disposal, cluster.output))).await;
     fleet.check_locks().and(removed)?;
@@ -192,20 +187,6 @@ async fn remove_from_hosts(
         cluster.record(&final_record(record, world)).await?;
     }
     cluster.settle().await
-}
-
-/// Nothing else says whose data these volumes hold once the container is gone.
-fn report_anonymous_volumes(container: &Container, disposal: Disposal<'_>, output: Output<'_>) {
-    let Container { service, node, volumes, .. } = container;
-    let label = MountLabel::for_container(container);
-    for (target, volume) in volumes {
-        if label.anonymous.contains(target.as_str()) && !disposal.includes(container, volume) {
-            output.explain(&format!(
-                "warning: {service}: the data of {target} stays in the anonymous volume {volume} \
-                 on {node}; a new container does not get it, and `docker volume prune` deletes it"
-            ));
-        }
-    }
 }
 
 /// A service stays listed while a host that is down has its containers, so that the command can be

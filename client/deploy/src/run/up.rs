@@ -24,7 +24,7 @@ use super::sockets::enable_discovery;
 use super::survey::report_containers;
 use super::swarm::{self, rehearsal, removal};
 use super::update::{Ending, Update};
-use super::{preflight, saving};
+use super::{preflight, saving, unclaimed};
 use crate::advice::Advice;
 use crate::agent::Fenced;
 use crate::concurrent::join_all;
@@ -371,6 +371,7 @@ async fn commit(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<(), Failure> {
         all(orphaned.clone().map(|container| run.cluster.set_draining(container, true))).await?;
         run.cluster.await_proxies(Duration::ZERO).await?;
     }
+    Box::pin(unclaimed::commit(run)).await?;
     all(old.chain(orphaned).map(|container| run.remove(container))).await?;
     fleet.clean().await?;
     let Some(definitions) = &run.definitions else { return Ok(()) };

@@ -99,6 +99,7 @@ fn describe(
     let mut marked = moves.old.values().chain(moves.incomplete.values());
     let is_own = volume.project == stack
         || volume.users.iter().any(|user| user.project == stack)
+        || moves.unclaimed.iter().any(|own| own.node == node && own.name == name)
         || marked.any(|names| names.contains(name));
     let state = if moves.is_old(node, name) {
         VolumeState::Old

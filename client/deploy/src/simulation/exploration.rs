@@ -173,15 +173,9 @@ impl Case {
                 .extend(number.map(|number| ("rollback", Command::Rollback(number), previous)));
         }
         for (name, command, file) in recoveries {
-            // A service that the command has removed returns without its anonymous volumes.
-            let mut state = state.clone();
-            let [kept, returning] = [&self.file, file].map(|file| &file.input.stack.startup.deploy);
-            state
-                .start_empty
-                .extend(returning.keys().filter(|key| !kept.contains_key(*key)).cloned());
-            let rerun = run(&state, command, file, None).await;
+            let rerun = run(state, command, file, None).await;
             let history = format!("{history}-- {name}\n{}", rerun.output);
-            let violations = self.judge(&state, &rerun, command, file, Demand::Recovery);
+            let violations = self.judge(state, &rerun, command, file, Demand::Recovery);
             findings.note(violations.iter().map(|text| format!("{name}: {text}")), &history);
             let is_idempotent = !matches!(command, Command::Restart | Command::Rollback(None));
             if is_idempotent && !is_broken(file) && findings.stable.insert(summary(&rerun.state)) {

@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::execution::run;
+use super::docker::Docker;
+use super::execution::{run, succeeds};
 use super::faults::Fault;
 use super::outcome::Command;
 use super::project::File;
 use super::stacks::{replicas, service, swarm, with};
 use super::state::State;
 use super::with_paused_clock;
+use crate::model::SLOT_LABEL;
 
 /// A file whose `web` has anonymous volumes at `/cache` and `/data`.
 fn web(page: &str, disposable: &[&str]) -> Value {
@@ -178,5 +180,83 @@ fn previous_files_get_their_data_back_from_a_killed_run_that_listed_it() {
                 assert_eq!(mounted(&restored, "/data"), mounted(&first, "/data"), "{step}");
             }
         }
+    });
+}
+
+/// The volume at `/data` of each replica, with its node and slot.
+fn placed_data(state: &State) -> BTreeSet<(&str, Option<&String>, &String)> {
+    let replicas = state.replicas().filter(|(_, replica)| replica.service() == "web");
+    let placed = replicas.map(|(node, replica)| {
+        (node, replica.spec.labels.get(SLOT_LABEL), &replica.spec.volumes["/data"])
+    });
+    placed.collect()
+}
+
+#[test]
+fn data_returns_with_a_service_that_had_no_replicas() {
+    with_paused_clock(async {
+        let file = swarm(with(web("one", &["/cache"]), "deploy", replicas(3)));
+        let first = after(&State::new(), Command::Save, &file).await;
+        for (command, next) in [
+            (Command::Down, file.clone()),
+            (Command::RemoveService("web"), file.clone()),
+            (Command::ScaleTo("web", 0), file.clone()),
+            (Command::Save, swarm(without_web())),
+        ] {
+            let mut removed = after(&first, command, &next).await;
+            // The new host has no data, and would otherwise get a replica.
+            removed.hosts.insert("h3", Docker::default());
+            let returned = after(&removed, Command::Save, &file).await;
+            assert_eq!(placed_data(&returned), placed_data(&first), "{command:?}");
+        }
+    });
+}
+
+#[test]
+fn data_returns_after_a_killed_removal_and_a_failed_deployment() {
+    with_paused_clock(async {
+        let file = web("one", &[]);
+        let first = after(&State::new(), Command::Up, &file).await;
+        for (command, next) in [(Command::Down, file.clone()), (Command::Up, without_web())] {
+            for (step, killed) in after_kills(&first, command, &next).await {
+                let returned = after(&killed, Command::Up, &file).await;
+                assert_eq!(placed_data(&returned), placed_data(&first), "{step}");
+            }
+        }
+        let removed = after(&first, Command::Down, &file).await;
+        let failed = after(&removed, Command::Up, &web("broken", &[])).await;
+        assert_eq!(placed_data(&after(&failed, Command::Up, &file).await), placed_data(&first));
+    });
+}
+
+#[test]
+fn oldest_data_returns_and_a_surplus_volume_is_forgotten() {
+    with_paused_clock(async {
+        let file = |count| with(web("one", &[]), "deploy", replicas(count));
+        let mut start = State::new();
+        start.drained.insert("h1");
+        let mut first = after(&start, Command::Up, &file(1)).await;
+        first.drained.clear();
+        let scaled = after(&first, Command::Up, &file(2)).await;
+        let removed = after(&scaled, Command::Down, &file(2)).await;
+        let returned = succeeds(&removed, Command::Up, &File::new(file(1))).await;
+        assert_eq!(placed_data(&returned.state), placed_data(&first));
+        assert!(returned.output.contains("on h1 without a replica"), "{}", returned.output);
+        assert_eq!(returned.state.records().moves.unclaimed, []);
+    });
+}
+
+#[test]
+fn removed_service_needs_its_paths_unless_its_volumes_were_deleted() {
+    with_paused_clock(async {
+        let file = web("one", &["/cache"]);
+        let first = after(&State::new(), Command::Up, &file).await;
+        let mut removed = after(&first, Command::Down, &file).await;
+        let unmounted = File::new(with(web("one", &[]), "volumes", json!([])));
+        let refused = run(&removed, Command::Up, &unmounted, None).await;
+        assert_eq!(refused.services_without_data(), ["web".to_owned()].into());
+        removed.docker("h1").volumes.clear();
+        succeeds(&removed, Command::Up, &unmounted).await;
+        succeeds(&removed, Command::Up, &File::new(file)).await;
     });
 }

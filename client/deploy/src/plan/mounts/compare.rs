@@ -86,7 +86,8 @@ impl Replacement<'_> {
                 report.line(format!("keep volume {name} at {target} as an anonymous volume"));
                 report.warn(format!(
                     "{target} keeps volume {name} for now, but as an anonymous volume it is \
-                     detached by `down` or scaling to 0; name the volume again to keep its data"
+                     detached if a prune removes its container; name the volume again to keep its \
+                     data"
                 ));
             }
             (Origin::Anonymous(_), Origin::Anonymous(None))

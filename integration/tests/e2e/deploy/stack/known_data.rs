@@ -35,11 +35,12 @@ fn missing_data(lab: &Lab) -> Result<()> {
     let failed = fleet.stack_deploy(&database("/rows", "command: [sh, -c, 'exit 1']"), &[])?;
     failed.explains(1, &["rolled back"])?;
     fleet.stack_deploy(&database("/rows", ""), &[])?.ok()?;
-    for _ in 0..2 {
-        run(&fleet, "service scale shop_db=0")?.ok()?;
+    fleet.exec(1, "db", "printf drafts >/rows/table")?;
+    for removal in ["service scale shop_db=0", "service rm shop_db", "stack rm shop"] {
+        run(&fleet, removal)?.ok()?;
+        fleet.stack_deploy(&database("/rows", ""), &[])?.ok()?;
+        ensure!(fleet.exec(1, "db", "busybox cat /rows/table")? == "drafts", "{removal}");
     }
-    run(&fleet, "service scale shop_db=1")?.explains(1, &refusal)?;
-    fleet.has("db", &[0])?;
 
     fleet.stack_deploy(&database("rows:/rows", ""), &["--start-empty", "shop_db"])?.ok()?;
     fleet.exec(1, "db", "printf orders >/rows/table")?;

@@ -1,0 +1,83 @@
+//! Records the anonymous volumes of a service's last replicas, so that its next ones mount them.
+
+use api::error::{Failure, escape_untrusted};
+use api::types::{DataMoves, UnclaimedVolume};
+use codes::ErrorCode;
+
+use super::cluster::Cluster;
+use super::context::Run;
+use crate::model::Container;
+use crate::plan::disposable::Disposal;
+use crate::plan::unclaimed::left_by;
+
+/// Records the volumes of `containers`. Call it before they are removed.
+pub(super) async fn record(
+    cluster: &Cluster<'_>,
+    containers: &[&Container],
+    disposal: Disposal<'_>,
+) -> Result<(), Failure> {
+    let stored = &disposal.world.moves;
+    write(cluster, stored.clone(), &left_by(containers, disposal), stored).await
+}
+
+/// Records the volumes of the services that a successful run leaves without replicas, and forgets
+/// those of the services that have replicas again.
+pub(super) async fn commit(run: &Run<'_>) -> Result<(), Failure> {
+    let (plan, world) = (&run.prepared.plan, &run.prepared.world);
+    // A move writes the same record, and a rollout writes none.
+    if run.prepared.data_move.is_some() || run.definitions.is_none() {
+        return Ok(());
+    }
+    let mut moves = world.moves.clone();
+    let mut leaving = Vec::from_iter(plan.orphans.iter().flat_map(|orphan| &orphan.containers));
+    for planned in plan.waves.iter().flatten() {
+        if planned.after.nodes.is_empty() {
+            leaving.extend(planned.steps.iter().flat_map(|step| &step.old).chain(&planned.garbage));
+        } else if planned.completed == 0 && run.tolerated.borrow().is_empty() {
+            moves.unclaimed.retain(|UnclaimedVolume { node, service, name, .. }| {
+                *service != planned.after.service
+                    || world.is_down(node)
+                    || world.moves.is_stale(node, name)
+            });
+        }
+    }
+    let disposal = Disposal { project: Some(&run.prepared.project), world };
+    write(run.cluster, moves, &left_by(&leaving, disposal), &world.moves).await
+}
+
+/// Writes `moves` with the `added` volumes, unless that is the `stored` record.
+async fn write(
+    cluster: &Cluster<'_>,
+    mut moves: DataMoves,
+    added: &[UnclaimedVolume],
+    stored: &DataMoves,
+) -> Result<(), Failure> {
+    for volume in added {
+        if !moves.unclaimed.contains(volume) {
+            moves.unclaimed.push(volume.clone());
+        }
+    }
+    if moves == *stored {
+        return Ok(());
+    }
+    match cluster.record_moves(&moves).await {
+        // A full record or a low protocol level must not keep a stack from being removed.
+        Err(failure)
+            if failure.code == ErrorCode::BadRequest
+                || failure.code == ErrorCode::UpgradeRequired =>
+        {
+            for UnclaimedVolume { node, service, target, name } in added {
+                let target = escape_untrusted(target);
+                let name = escape_untrusted(name);
+                cluster.output.explain(&format!(
+                    "warning: {service}: the data of {target} stays in the anonymous volume \
+                     {name} on {node}; mount it by name to use it again, because the cluster \
+                     cannot record it: {}",
+                    failure.message
+                ));
+            }
+            Ok(())
+        }
+        result => result,
+    }
+}
