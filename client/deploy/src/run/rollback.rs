@@ -6,6 +6,7 @@
 mod containers;
 mod context;
 mod definitions;
+mod downgrade;
 mod orphans;
 mod outcome;
 mod service;
@@ -45,8 +46,7 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
     let mut kept = ByService::default();
     let mut deferred = Vec::new();
     failures.extend(run.prepared.copies.restore(&run.prepared.fleet).await.err());
-    // A new container that is still there may have the data, the name or the ports of an orphan.
-    let mut may_restore_orphans = true;
+    let mut unfinished = Vec::new();
     for update in updates {
         let rollback = ServiceRollback::new(update);
         let mut outcome = Outcome::default();
@@ -61,8 +61,9 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
             let _ = definitions.finish_lists(&[ServiceName::new(&update.plan.key)].into()).await;
         }
         kept.extend(definition.map(|definition| (ServiceName::new(&update.plan.key), definition)));
-        let is_exclusive = !update.service.mounts.is_empty() || update.service.exclusive.is_some();
-        may_restore_orphans &= outcome.failures.is_empty() || !is_exclusive;
+        if !outcome.failures.is_empty() {
+            unfinished.push(update.service);
+        }
         let restored = rollback.restore_deployment(&outcome).await;
         failures.extend(outcome.failures);
         failures.extend(restored.err());
@@ -85,9 +86,7 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
     }
     failures
         .extend(all(updates.iter().map(|update| update.conclude(Ending::Rollback))).await.err());
-    if may_restore_orphans {
-        failures.extend(restore_orphans(run).await.err());
-    }
+    failures.extend(restore_orphans(run, &unfinished).await.err());
     failures.extend(run.prepared.fleet.clean().await.err());
     if let Some(definitions) = &run.definitions {
         if failures.is_empty() {

@@ -87,3 +87,9 @@ pub(super) fn used_to_run(container: &Container) -> bool {
         State::Created => false,
     }
 }
+
+/// Whether an orphan's container returns. One that an earlier run has parked would start beside its
+/// replacement.
+pub(super) fn is_restorable(old: &Container) -> bool {
+    !old.parked || old.state == State::Running
+}

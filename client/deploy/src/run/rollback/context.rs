@@ -24,7 +24,7 @@ impl<'u, 'a> ServiceRollback<'u, 'a> {
             plan: self.plan,
             is_switch: self.update.switch().is_some(),
             serves_on_standby: self.update.serves_on_standby(),
-            has_early_orphans: self.run.prepared.plan.orphans.iter().any(|orphan| orphan.early),
+            orphans: &self.run.prepared.plan.orphans,
         }
     }
 

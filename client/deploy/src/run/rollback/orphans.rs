@@ -3,17 +3,20 @@
 use api::error::Failure;
 use api::types::Deployment;
 
-use super::containers::restore;
+use super::containers::{is_restorable, restore};
 use crate::host::parking::find;
-use crate::model::{Kind, Orphan, State};
+use crate::model::{Kind, Orphan, Service};
 use crate::output::{all, combine};
+use crate::plan::data;
 use crate::run::context::Run;
 
-pub(super) async fn restore_orphans(run: &Run<'_>) -> Result<(), Failure> {
-    let orphans = run.prepared.plan.orphans.iter().filter(|orphan| orphan.early);
+/// The `unfinished` services may still have new containers.
+pub(super) async fn restore_orphans(run: &Run<'_>, unfinished: &[&Service]) -> Result<(), Failure> {
+    let orphans = run.prepared.plan.orphans.iter().filter(|orphan| {
+        orphan.early && !unfinished.iter().any(|service| may_displace(service, orphan))
+    });
     let containers = orphans.clone().flat_map(|orphan| &orphan.containers);
-    // A container that an earlier run parked would start beside its replacement.
-    let containers = containers.filter(|old| !old.parked || old.state == State::Running);
+    let containers = containers.filter(|old| is_restorable(old));
     let (owners, sidecars): (Vec<_>, Vec<_>) = containers.partition(|old| old.shares.is_empty());
     let mut failures = Vec::new();
     for wave in [owners, sidecars] {
@@ -22,6 +25,12 @@ pub(super) async fn restore_orphans(run: &Run<'_>) -> Result<(), Failure> {
     }
     failures.extend(all(orphans.map(|orphan| restore_record(run, orphan))).await.err());
     combine(failures)
+}
+
+/// Whether a container of `service` may have the data, the name or the ports of an orphan.
+fn may_displace(service: &Service, orphan: &Orphan) -> bool {
+    let has_data = |mount| orphan.containers.iter().any(|old| data::uses(old, mount));
+    service.exclusive.is_some() || service.mounts.iter().any(has_data)
 }
 
 /// Writes an orphan's saved record, with the copies of its pruned containers in their place.

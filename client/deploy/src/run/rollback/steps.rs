@@ -5,7 +5,8 @@ use api::error::Failure;
 
 use super::containers::{proof_time, restore, set_aside};
 use super::context::ServiceRollback;
-use super::undo::{NewAction, OldAction, Order, Undo, has_same_program};
+use super::downgrade::has_same_program;
+use super::undo::{NewAction, OldAction, Order, Undo};
 use crate::concurrent::join_all;
 use crate::host::parking::find;
 use crate::model::{Condition, Container, State};
@@ -34,8 +35,7 @@ pub(super) struct KeptContainer {
 pub(super) enum KeepReason {
     /// It works, and the old one was failing.
     OldWasFailing,
-    /// It runs another program, and has been healthy on the old one's data. Many servers convert
-    /// their files at the first start, and an older version would then fail or damage them.
+    /// It runs another program, and may have been healthy on its predecessor's data.
     HasOpenedData,
 }
 
@@ -48,8 +48,8 @@ impl KeepReason {
         match self {
             Self::OldWasFailing => "it works, and its predecessor cannot serve",
             Self::HasOpenedData => {
-                "it was healthy, and may have converted its data; deploy the older version only if \
-                 that can read the data"
+                "it may have converted its data; deploy the older version only if that can read \
+                 the data"
             }
         }
     }
@@ -99,9 +99,10 @@ impl<'r, 'a> Reversal<'r, 'a> {
     /// counts as displaced, so that it is restored.
     pub(super) async fn survey(&mut self) -> Result<(), Failure> {
         let ServiceRollback { run, update, .. } = self.rollback;
-        let Some(old) = &self.task.step.old else { return Ok(()) };
-        let mut is_failing = old.is_failing() || update.has_left_behind(old);
-        if !self.state.has_displaced_old()
+        let old = self.task.step.old.as_ref();
+        let mut is_failing = old.is_some_and(|old| old.is_failing() || update.has_left_behind(old));
+        if let Some(old) = old
+            && !self.state.has_displaced_old()
             && let Ok(existing) = run.host(old)?.containers(&old.service).await
         {
             if let Some(current) = find(&existing, &old.id) {
@@ -111,21 +112,29 @@ impl<'r, 'a> Reversal<'r, 'a> {
                 *self = Self::new(self.rollback, self.task, self.state.clone());
             }
         }
-        let new = self.task.replica();
-        let changes_program = new.is_some_and(|new| !has_same_program(old, &new.container));
-        if self.undo.reopens_data && changes_program {
+        let Some(new) = self.task.replica() else { return Ok(()) };
+        let Undo { reopening, converters, .. } = &self.undo;
+        let changes_program = reopening.iter().any(|old| !has_same_program(old, &new.container));
+        if changes_program || !converters.is_empty() {
             self.kept = KeepReason::HasOpenedData.keep(self.once_healthy_new().await?);
-        } else if is_failing && !run.has_completed(old).await {
+        } else if let Some(old) = old
+            && is_failing
+            && !run.has_completed(old).await
+        {
             self.kept = KeepReason::OldWasFailing.keep(self.proven_new().await?);
         }
         Ok(())
     }
 
-    /// Returns the new container if it works, or has passed its health check earlier.
+    /// Returns the new container if it works, or may have served earlier.
     async fn once_healthy_new(&self) -> Result<Option<Container>, Failure> {
         // A sidecar works only while its owners run.
         let new = self.task.replica().filter(|_| self.rollback.service.shares.is_empty());
-        match new.filter(|new| new.was_ready.get() && !new.container.check_time.is_zero()) {
+        let may_have_served = |new: &Replica<'_>| {
+            new.was_ready.get() && !new.container.check_time.is_zero()
+                || self.undo.converters.iter().any(|converter| converter.id == new.container.id)
+        };
+        match new.filter(|new| may_have_served(new)) {
             Some(new) => Ok(Some(new.container.clone())),
             None => self.proven_new().await,
         }

@@ -1,9 +1,12 @@
 //! Decides what undoes a step, from the step's state. This is pure, as [`crate::plan`] is for the
 //! forward direction. The executor only adds whether a container works once it is tried.
 
-use super::containers::used_to_run;
-use crate::model::{Condition, Container, Kind, Mount, New, Service, ServicePlan, Source, Step};
-use crate::plan::data;
+#[cfg(test)]
+mod tests;
+
+use super::containers::{is_restorable, used_to_run};
+use super::downgrade::{is_outdated_by, writes_data_of, writes_named_data_of};
+use crate::model::{Condition, Container, Kind, New, Orphan, Service, ServicePlan, Step};
 use crate::run::replica::Lifecycle;
 use crate::run::update::StepState;
 
@@ -16,8 +19,8 @@ pub(super) struct UndoContext<'a> {
     pub(super) is_switch: bool,
     /// Whether other services need the containers that an interrupted move has left running.
     pub(super) serves_on_standby: bool,
-    /// Whether the plan stops orphans first. The rollback starts them again.
-    pub(super) has_early_orphans: bool,
+    /// The plan's orphans. The rollback starts the early ones again.
+    pub(super) orphans: &'a [Orphan],
 }
 
 /// The actions that undo one step.
@@ -32,8 +35,12 @@ pub(super) struct Undo<'a> {
     pub(super) new: NewAction,
     /// Whether the new container, if it works, stays in place of a predecessor that does not.
     pub(super) may_keep_new: bool,
-    /// Whether restoring the old container would start it on data that the new one can write.
-    pub(super) reopens_data: bool,
+    /// The containers that the rollback would start on data that the new one can write: the old
+    /// one, or those of the service's former name.
+    pub(super) reopening: Vec<&'a Container>,
+    /// The containers of an earlier run that may have converted the data of the old one. It then
+    /// stays parked.
+    pub(super) converters: Vec<&'a Container>,
 }
 
 /// When the new container stops, relative to the start of the old one.
@@ -75,14 +82,15 @@ impl<'a> UndoContext<'a> {
         } else {
             Order::StartFirst
         };
+        let converters = step.old.as_ref().map(|old| self.converters(old)).unwrap_or_default();
         let old = match &step.old {
             None => OldAction::None,
-            Some(old) if state.has_displaced_old() => OldAction::Restore(old),
+            Some(old) if state.has_displaced_old() && converters.is_empty() => {
+                OldAction::Restore(old)
+            }
             Some(old) => OldAction::Leave(old),
         };
         let may_run = new.is_some() && !has_failed && self.service.kind != Kind::Job;
-        let reopens_data = matches!(old, OldAction::Restore(old)
-            if used_to_run(old) && !stays(step) && self.writes_data_of(old));
         Undo {
             order,
             old,
@@ -90,18 +98,35 @@ impl<'a> UndoContext<'a> {
             restores_standbys: !stays(step) || self.is_switch,
             new: if new.is_some() { self.new_action(step, has_failed) } else { NewAction::Leave },
             may_keep_new: may_run && !stays(step),
-            reopens_data,
+            reopening: self.reopening(step, state.has_displaced_old()),
+            converters,
         }
     }
 
-    /// Whether the new version is a server that can write to data of `old`.
-    fn writes_data_of(self, old: &Container) -> bool {
-        let is_common = |mount: &Mount| match mount.source {
-            Source::Anonymous => old.volumes.contains_key(&mount.target),
-            _ => data::uses(old, mount),
-        };
-        let mut mounts = self.service.data_mounts().chain(self.service.shared_mounts());
-        self.service.kind != Kind::Job && mounts.any(|mount| mount.writable && is_common(mount))
+    /// See [`Undo::reopening`].
+    fn reopening(self, step: &'a Step, has_displaced_old: bool) -> Vec<&'a Container> {
+        let Some(new) = step.new.as_ref().filter(|_| !stays(step)) else { return Vec::new() };
+        if let Some(old) = step.old.as_ref().filter(|old| writes_data_of(self.service, old)) {
+            return if has_displaced_old && used_to_run(old) { vec![old] } else { Vec::new() };
+        }
+        let (node, _) = new.place();
+        let early = self.orphans.iter().filter(|orphan| orphan.early);
+        let mut stopped = Vec::from_iter(early.flat_map(|orphan| &orphan.containers));
+        stopped.retain(|old| {
+            is_restorable(old) && used_to_run(old) && writes_named_data_of(self.service, node, old)
+        });
+        stopped
+    }
+
+    /// The containers of the service that keep a `parked` one from returning.
+    fn converters(self, parked: &Container) -> Vec<&'a Container> {
+        let ServicePlan { steps, garbage, during, .. } = self.plan;
+        let resumed = steps.iter().filter_map(|step| match &step.new {
+            Some(New::Existing(container)) => Some(&**container),
+            Some(New::Create { .. }) | None => None,
+        });
+        let all = steps.iter().flat_map(|step| &step.old).chain(resumed).chain(garbage);
+        all.filter(|later| is_outdated_by(self.service, during, parked, later)).collect()
     }
 
     fn new_action(self, step: &Step, has_failed: bool) -> NewAction {
@@ -118,8 +143,9 @@ impl<'a> UndoContext<'a> {
             return NewAction::Remove;
         }
         // An orphan that is about to start again may use the same data.
-        let yields_to_orphan =
-            !was_started && !self.service.mounts.is_empty() && self.has_early_orphans;
+        let yields_to_orphan = !was_started
+            && !self.service.mounts.is_empty()
+            && self.orphans.iter().any(|orphan| orphan.early);
         if yields_to_orphan { NewAction::Park } else { NewAction::Leave }
     }
 
@@ -135,13 +161,7 @@ impl<'a> UndoContext<'a> {
         let parked = self.plan.garbage.iter().filter(has_same_data);
         let earlier =
             parked.filter(|earlier| earlier.condition() == Condition::Parked).nth(position)?;
-        // A run lists the containers that it leaves in service. Those may have converted the data.
-        let listed = self.plan.during.containers.get(&old.node);
-        let has_served = old.condition() == Condition::Working
-            || listed.is_some_and(|ids| ids.contains(&old.short_id()));
-        let is_downgrade =
-            has_served && self.writes_data_of(earlier) && !has_same_program(earlier, old);
-        (!is_downgrade).then_some(earlier)
+        self.converters(earlier).is_empty().then_some(earlier)
     }
 }
 
@@ -149,162 +169,4 @@ impl<'a> UndoContext<'a> {
 pub(super) fn stays(step: &Step) -> bool {
     let Some(New::Existing(new)) = &step.new else { return false };
     step.old.as_ref().is_none_or(|old| used_to_run(new) && !used_to_run(old))
-}
-
-/// Whether two containers of one host have the same image, entrypoint and command.
-pub(super) fn has_same_program(old: &Container, new: &Container) -> bool {
-    let [old, new] = [&old.snapshot, &new.snapshot];
-    old.image == new.image
-        && old.config.entrypoint == new.config.entrypoint
-        && old.config.cmd == new.config.cmd
-}
-
-#[cfg(test)]
-mod tests {
-    use super::NewAction::{Leave, Park, Remove};
-    use super::*;
-    use crate::model::{Snapshot, State};
-
-    fn container(id: &str, state: State) -> Container {
-        Container { id: id.into(), state, ..Container::default() }
-    }
-
-    #[test]
-    fn an_earlier_program_returns_only_if_its_successor_has_not_served() {
-        let mount = Mount { target: "/data".into(), source: Source::Anonymous, writable: true };
-        let service = Service { mounts: vec![mount], ..Service::default() };
-        let version = |image: &str, state| {
-            let snapshot = Snapshot::new(serde_json::json!({"Image": image}));
-            let volumes = [("/data".to_owned(), "volume".to_owned())].into();
-            Container { snapshot, volumes, ..container(image, state) }
-        };
-        let parked = Container { parked: true, ..version("v1", State::Exited(0)) };
-        let step = replacement(version("v2", State::Restarting));
-        let mut plan =
-            ServicePlan { steps: vec![step.clone()], garbage: vec![parked], ..Default::default() };
-        assert!(context(&service, &plan).earlier(&step).is_some());
-        plan.during.containers.insert(String::new(), ["v2".to_owned()].into());
-        assert!(context(&service, &plan).earlier(&step).is_none());
-    }
-
-    fn replacement(old: Container) -> Step {
-        let new = New::Create { node: "h1".into(), slot: None, inherit: Default::default() };
-        Step { new: Some(new), old: Some(old) }
-    }
-
-    fn context<'a>(service: &'a Service, plan: &'a ServicePlan) -> UndoContext<'a> {
-        UndoContext {
-            service,
-            plan,
-            is_switch: false,
-            serves_on_standby: false,
-            has_early_orphans: false,
-        }
-    }
-
-    #[test]
-    fn an_undo_reverses_only_what_the_step_has_done() {
-        use StepState::{Created, OldDisplaced, Pending};
-        let service = Service::default();
-        let plan = ServicePlan::default();
-        let old = container("old", State::Running);
-        let step = replacement(old.clone());
-        let leave = OldAction::Leave(&old);
-        let restore = OldAction::Restore(&old);
-        for (state, expected) in [
-            (Pending, (Order::StartFirst, leave, Leave, false)),
-            (Created(Lifecycle::Pending), (Order::StartFirst, leave, Remove, true)),
-            (Created(Lifecycle::Failed), (Order::Concurrent, leave, Remove, false)),
-            (OldDisplaced(None), (Order::StartFirst, restore, Leave, false)),
-            (OldDisplaced(Some(Lifecycle::Completed)), (Order::StartFirst, restore, Remove, true)),
-            (OldDisplaced(Some(Lifecycle::Failed)), (Order::Concurrent, restore, Remove, false)),
-        ] {
-            let undo = context(&service, &plan).undo(&step, &state);
-            assert_eq!((undo.order, undo.old, undo.new, undo.may_keep_new), expected, "{state:?}");
-        }
-    }
-
-    #[test]
-    fn only_the_restart_of_a_server_with_writable_data_reopens_it() {
-        let plan = ServicePlan::default();
-        let volumes = [("/data".to_owned(), "data".to_owned())].into();
-        let step = replacement(Container { volumes, ..container("old", State::Running) });
-        let reopens = |writable, kind, state| {
-            let mounts = vec![Mount { target: "/data".into(), writable, ..Mount::default() }];
-            let service = Service { mounts, kind, ..Service::default() };
-            context(&service, &plan).undo(&step, &state).reopens_data
-        };
-        let replaced = || StepState::OldDisplaced(Some(Lifecycle::Pending));
-        assert!(reopens(true, Kind::Server, replaced()));
-        assert!(!reopens(false, Kind::Server, replaced()));
-        assert!(!reopens(true, Kind::Job, replaced()));
-        assert!(!reopens(true, Kind::Server, StepState::Created(Lifecycle::Pending)));
-    }
-
-    #[test]
-    fn a_failed_container_stops_first_if_it_may_share_data() {
-        let service = Service::default();
-        let plan = ServicePlan { stop_first: Some("it has data".into()), ..ServicePlan::default() };
-        let step = replacement(container("old", State::Running));
-        let state = StepState::OldDisplaced(Some(Lifecycle::Failed));
-        assert_eq!(context(&service, &plan).undo(&step, &state).order, Order::StopFirst);
-    }
-
-    #[test]
-    fn a_resumed_container_stays_unless_another_one_needs_its_place() {
-        let service = Service { mounts: vec![Default::default()], ..Service::default() };
-        let mut plan = ServicePlan::default();
-        plan.standbys.removed.push((container("standby", State::Running), "is outdated"));
-        let plain = context(&service, &plan);
-        let with_orphans = UndoContext { has_early_orphans: true, ..plain };
-        let switch = UndoContext { is_switch: true, ..plain };
-        let needed = UndoContext { serves_on_standby: true, ..switch };
-        let cases = [
-            (plain, State::Running),
-            (with_orphans, State::Running),
-            (with_orphans, State::Created),
-            (switch, State::Running),
-            (needed, State::Running),
-            (needed, State::Created),
-        ];
-        let actions = cases.map(|(context, state)| {
-            let new = New::Existing(Box::new(container("new", state)));
-            let step = Step { new: Some(new), old: None };
-            let undo = context.undo(&step, &StepState::OldDisplaced(Some(Lifecycle::Pending)));
-            assert_eq!(undo.restores_standbys, context.is_switch);
-            undo.new
-        });
-        assert_eq!(actions, [Leave, Leave, Park, Remove, Leave, Remove]);
-    }
-
-    #[test]
-    fn each_parked_container_backs_up_one_step() {
-        let service = Service::default();
-        let plan = ServicePlan {
-            steps: ["a", "b"].map(|id| replacement(container(id, State::Restarting))).into(),
-            garbage: vec![Container { parked: true, ..container("earlier", State::Exited(0)) }],
-            ..ServicePlan::default()
-        };
-        let earlier = |step| context(&service, &plan).undo(step, &StepState::Pending).earlier;
-        assert_eq!(Vec::from_iter(plan.steps.iter().map(earlier)), [Some(&plan.garbage[0]), None]);
-    }
-
-    #[test]
-    fn a_running_container_is_given_up_only_for_one_that_used_to_run() {
-        let service = Service::default();
-        let plan = ServicePlan::default();
-        for (state, parked, expected) in [
-            (State::Created, false, Leave),
-            (State::Created, true, Leave),
-            (State::Exited(0), false, Leave),
-            (State::Exited(0), true, Remove),
-            (State::Running, false, Remove),
-        ] {
-            let new = New::Existing(Box::new(container("new", State::Running)));
-            let old = Container { parked, ..container("old", state) };
-            let step = Step { new: Some(new), old: Some(old) };
-            let resumed = StepState::OldDisplaced(Some(Lifecycle::Pending));
-            assert_eq!(context(&service, &plan).undo(&step, &resumed).new, expected, "{step:?}");
-        }
-    }
 }

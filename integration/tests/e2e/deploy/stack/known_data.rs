@@ -1,9 +1,10 @@
 //! A service never starts without its data, or with an older program on newer data.
 
 use anyhow::{Result, ensure};
-use integration::{Finished, Lab, Scenario};
+use integration::{Finished, Lab, Scenario, eventually};
+use rustix::process::Signal;
 
-use crate::deploy::fleet::Fleet;
+use crate::deploy::fleet::{Fleet, RUN};
 use crate::deploy::scenario;
 use crate::services::write;
 
@@ -13,6 +14,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         scenario("stack::another_stack_avoids_an_old_copy", 2, other_stack),
         scenario("stack::a_node_with_a_tasks_data_is_not_retired", 2, task_data),
         scenario("stack::a_rollback_does_not_downgrade_a_database", 1, downgrade),
+        scenario("stack::a_rollback_does_not_downgrade_a_renamed_database", 1, renamed_downgrade),
+        scenario("stack::a_rollback_does_not_downgrade_after_a_killed_run", 1, later_downgrade),
     ];
     scenarios.into_iter().map(Scenario::full_tier).collect()
 }
@@ -86,24 +89,68 @@ fn task_data(lab: &Lab) -> Result<()> {
     run(&fleet, "service run --start-empty shop_db -- busybox true")?.ok().map(drop)
 }
 
-fn downgrade(lab: &Lab) -> Result<()> {
-    let fleet = Fleet::start(lab)?;
-    let stack = |version: u32, web: &str| {
-        format!(
-            "
+/// A stack whose database logs each start, and is healthy until its volume has a file `sick`.
+fn versioned(database: &str, version: u32, web: &str) -> String {
+    format!(
+        "
 services:
-  db:
+  {database}:
     <<: *idle
     command: [sh, -c, 'printf {version}, >>/rows/opened; exec sleep 3600']
+    healthcheck: {{test: test ! -e /rows/sick, interval: 300ms, retries: 2}}
     volumes: ['rows:/rows']
-  web: {{<<: *idle, command: [sh, -c, '{web}'], depends_on: [db]}}
+  {web}
 volumes: {{rows: {{}}}}
 "
-        )
-    };
-    fleet.up(&stack(10, "exec sleep 3600"))?.ok()?;
-    fleet.up(&stack(11, "exit 1"))?.explains(1, &["may have converted its data"])?;
-    let opened = fleet.exec(1, "db", "busybox cat /rows/opened")?;
-    ensure!(opened == "10,11,", "the data was opened by {opened}");
+    )
+}
+
+fn was_opened_by(fleet: &Fleet<'_>, database: &str, versions: &str) -> Result<()> {
+    let opened = fleet.exec(1, database, "busybox cat /rows/opened")?;
+    ensure!(opened == versions, "the data was opened by {opened}");
+    Ok(())
+}
+
+const WEB: &str = "web: {<<: *idle, ports: ['80:80']}";
+const CONVERTED: &str = "may have converted its data";
+
+fn downgrade(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let broken = "web: {<<: *idle, command: [sh, -c, 'exit 1'], depends_on: [db]}";
+    fleet.up(&versioned("db", 10, "web: {<<: *idle}"))?.ok()?;
+    fleet.up(&versioned("db", 11, broken))?.explains(1, &[CONVERTED])?;
+    was_opened_by(&fleet, "db", "10,11,")?;
     fleet.has("web", &[1])
+}
+
+fn renamed_downgrade(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let broken = "site: {<<: *idle, command: [sh, -c, 'exit 1'], restart: always, \
+                  depends_on: {postgres: {condition: service_healthy}}}";
+    fleet.up(&versioned("db", 10, WEB))?.ok()?;
+    fleet.write(1, &versioned("postgres", 11, broken))?;
+    run(&fleet, "up --prune --timeout 5s")?.explains(1, &[CONVERTED])?;
+    was_opened_by(&fleet, "postgres", "10,11,")?;
+    // The orphan that has only published a port returns.
+    fleet.has("web", &[1])
+}
+
+fn later_downgrade(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let alone = |version| {
+        let monitor = "  deploy: {update_config: {monitor: 1h}}";
+        versioned("db", version, if version == 10 { "" } else { monitor })
+    };
+    fleet.up(&alone(10))?.ok()?;
+    let mut update = fleet.spawn_up(&alone(11))?;
+    update.until("the new database", RUN, |output| output.find("db on h1: ready"))?;
+    update.stop(Signal::KILL, RUN)?;
+    fleet.exec(1, "db", "printf x >/rows/sick")?;
+    eventually("an unhealthy database", RUN, || {
+        let sick = fleet.engines[0].docker(&["ps", "--quiet", "--filter", "health=unhealthy"])?;
+        ensure!(!sick.trim().is_empty(), "no container is unhealthy");
+        Ok(())
+    })?;
+    run(&fleet, "up --timeout 5s")?.explains(1, &[CONVERTED])?;
+    was_opened_by(&fleet, "db", "10,11,")
 }
