@@ -37,7 +37,8 @@ pub use networks::{
 };
 pub use nodes::{HostNetworks, HubLink, Lease, NodeFacts, TunnelKey};
 pub use placement::{
-    ClearedFields, Deployment, Failover, NodeLabels, PendingMove, Project, Standby, UnclaimedVolume,
+    ClearedFields, Deployment, Failover, LiftedMark, NodeLabels, PendingMove, Project, Standby,
+    UnclaimedVolume,
 };
 pub use policies::PolicyBody;
 pub use reports::{

@@ -55,8 +55,8 @@ pub use body::{
     TokenRevocation, TunnelKey,
 };
 pub use body::{
-    ClearedFields, Deployment, Failover, NodeLabels, PendingMove, Project, RunHistory, Standby,
-    UnclaimedVolume,
+    ClearedFields, Deployment, Failover, LiftedMark, NodeLabels, PendingMove, Project, RunHistory,
+    Standby, UnclaimedVolume,
 };
 pub use body::{ContainerDetails, DetailsLimit};
 pub use body::{

@@ -6,13 +6,57 @@ use api::error::Failure;
 use api::names::check_project_name;
 use api::types::{DataMoves, PendingMove, UnclaimedVolume};
 use codes::ErrorCode;
-use gossip::{Body as _, ClusterState, Kind, NodeId, Project, Record};
+use gossip::{Body as _, ClusterState, Kind, Level, LiftedMark, NodeId, Project, Record};
 
 use crate::deployments::node_resolver;
 
+/// The record of `project`, without the marks that other projects have lifted. Each new revision
+/// must start from it.
+pub(crate) fn current(state: &ClusterState, project: &str) -> Project {
+    let mut record = state.projects.get(project).cloned().unwrap_or_else(|| Project {
+        name: project.to_owned(),
+        revision: state.retired.revision(Kind::Project, project.as_bytes()),
+        ..Project::default()
+    });
+    let applies = |mark: &LiftedMark| {
+        state.projects.get(&mark.project).is_some_and(|owner| owner.revision == mark.revision)
+    };
+    record.lifted_marks.retain(applies);
+    let lifted = state.projects.values().flat_map(|other| &other.lifted_marks);
+    for mark in lifted.filter(|mark| mark.project == project && applies(mark)) {
+        for marks in [&mut record.old_data, &mut record.incomplete_data] {
+            marks.entry(mark.node).or_default().remove(&mark.name);
+            marks.retain(|_, names| !names.is_empty());
+        }
+        record.unclaimed_volumes.retain(|own| own.node != mark.node || own.name != mark.name);
+    }
+    record
+}
+
+/// The marks of other projects than `project` on the volumes and paths in `names`.
+fn foreign_marks(
+    state: &ClusterState,
+    project: &str,
+    names: &BTreeMap<NodeId, BTreeSet<String>>,
+) -> Vec<LiftedMark> {
+    let mut found = Vec::new();
+    for owner in state.projects.values().filter(|owner| owner.name != project) {
+        for (node, marked) in owner.old_data.iter().chain(&owner.incomplete_data) {
+            let Some(names) = names.get(node) else { continue };
+            found.extend(marked.intersection(names).map(|name| LiftedMark {
+                project: owner.name.clone(),
+                revision: owner.revision,
+                node: *node,
+                name: name.clone(),
+            }));
+        }
+    }
+    found
+}
+
 /// The moves of `project`, without the copies on removed nodes.
 pub(crate) fn describe(state: &ClusterState, project: &str) -> DataMoves {
-    let record = state.projects.get(project).cloned().unwrap_or_default();
+    let record = current(state, project);
     let node_name = |id: NodeId| state.nodes.contains_key(&id).then(|| state.node_name(id));
     let by_name = |marks: BTreeMap<NodeId, BTreeSet<String>>| {
         marks.into_iter().filter_map(|(id, names)| Some((node_name(id)?, names))).collect()
@@ -28,6 +72,7 @@ pub(crate) fn describe(state: &ClusterState, project: &str) -> DataMoves {
             Some(PendingMove { from: state.node_name(from), to: node_name(to)?, services })
         }),
         unclaimed: unclaimed.collect(),
+        recreated: BTreeMap::new(),
     }
 }
 
@@ -45,11 +90,7 @@ pub fn update(
     let by_id = |marks: &BTreeMap<String, BTreeSet<String>>| -> Result<_, Failure> {
         marks.iter().map(|(node, names)| Ok((id(node)?, names.clone()))).collect()
     };
-    let known = state.projects.get(project).cloned().unwrap_or_else(|| Project {
-        name: project.to_owned(),
-        revision: state.retired.revision(Kind::Project, project.as_bytes()),
-        ..Project::default()
-    });
+    let known = current(state, project);
     let unclaimed = request.unclaimed.iter().cloned().map(|volume| {
         let UnclaimedVolume { node, service, target, name } = volume;
         Ok(gossip::UnclaimedVolume { node: id(&node)?, service, target, name })
@@ -57,13 +98,16 @@ pub fn update(
     let pending = request.pending.clone().map(|PendingMove { from, to, services }| {
         Ok::<_, Failure>(gossip::PendingMove { from: id(&from)?, to: id(&to)?, services })
     });
-    let record = Project {
+    let mut record = Project {
         old_data: by_id(&request.old)?,
         incomplete_data: by_id(&request.incomplete)?,
         pending_move: pending.transpose()?,
         unclaimed_volumes: unclaimed.collect::<Result<_, Failure>>()?,
         ..known.clone()
     };
+    if state.level() >= Level::PATHS {
+        record.lifted_marks.extend(foreign_marks(state, project, &by_id(&request.recreated)?));
+    }
     // The rest stays free for the releases.
     if record.draft().value.is_some_and(|value| value.len() > Record::MAX_VALUE / 2) {
         let message = format!("{project} has too many old copies of its data");
@@ -98,5 +142,36 @@ mod tests {
             crate::projects::update(&state, &request).expect("it is valid").expect("it is new");
         state.projects.insert("shop".into(), record);
         assert_eq!(describe(&state, "shop"), moves);
+    }
+
+    #[test]
+    fn a_recreated_volume_loses_another_projects_mark_until_it_is_marked_again() {
+        let mut state = Cluster::new(2).state;
+        state.compatibility.level = Level::PATHS;
+        let write = |state: &mut ClusterState, project: &str, moves: &DataMoves| {
+            let record = update(state, project, moves).expect("it is valid").expect("it is new");
+            state.projects.insert(project.into(), record);
+        };
+        let rows = BTreeMap::from([("host1".to_owned(), ["rows".to_owned()].into())]);
+        let marked = DataMoves { old: rows.clone(), ..DataMoves::default() };
+        let recreated = DataMoves { recreated: rows, ..DataMoves::default() };
+        write(&mut state, "shop", &marked);
+        let mut older = state.clone();
+        older.compatibility.level = Level::HISTORY;
+        assert_eq!(update(&older, "tools", &recreated).expect("it is valid"), None);
+
+        write(&mut state, "tools", &recreated);
+        assert_eq!(describe(&state, "shop"), DataMoves::default());
+        assert_eq!(update(&state, "tools", &DataMoves::default()).expect("it is valid"), None);
+
+        let mut released = state.clone();
+        let dialect = api::types::Dialect::Swarm;
+        let request = api::types::Project { name: "shop".into(), dialect, releases: Vec::new() };
+        let record = crate::projects::update(&state, &request).expect("it is valid");
+        released.projects.insert("shop".into(), record.expect("it is new"));
+        assert_eq!(describe(&released, "shop"), DataMoves::default());
+
+        write(&mut state, "shop", &marked);
+        assert_eq!(describe(&state, "shop"), marked);
     }
 }

@@ -13,7 +13,7 @@ use api::types::{
 use codes::ErrorCode;
 use desired::addresses::{Rings, vips_on};
 use gossip::service::{PublishedPort, Service, SourceList};
-use gossip::{ClusterState, Kind, Level, NetworkId, NodeId, ServiceId};
+use gossip::{ClusterState, Level, NetworkId, NodeId, ServiceId};
 
 use crate::deployments;
 use crate::runs::{self, is_digest};
@@ -71,13 +71,12 @@ pub fn update(state: &ClusterState, request: &Project) -> Result<Option<gossip::
                 Project::MAX_RELEASES
             )));
     }
-    let retired = state.retired.revision(Kind::Project, name.as_bytes());
+    let known = crate::data_moves::current(state, &name);
     Ok((summary(state, &name) != *request).then(|| gossip::Project {
-        revision: state.projects.get(&name).map_or(retired, |known| known.revision) + 1,
+        revision: known.revision + 1,
         is_swarm: dialect == Dialect::Swarm,
         releases: releases.into_iter().map(|release| (release.number, release.digest)).collect(),
-        name,
-        ..state.projects.get(&request.name).cloned().unwrap_or_default()
+        ..known
     }))
 }
 

@@ -45,6 +45,24 @@ pub struct Project {
     /// The anonymous volumes that have moved or lost their replicas, and that none mounts yet.
     #[serde(skip)]
     pub unclaimed_volumes: Vec<UnclaimedVolume>,
+    /// The marks of other projects that no longer apply, because this one has created the deleted
+    /// volume or path again.
+    #[serde(skip)]
+    pub lifted_marks: BTreeSet<LiftedMark>,
+}
+
+/// An entry of another project's [`Project::old_data`] or [`Project::incomplete_data`]. Only the
+/// holder of a project's lock may write its record, so the next revision drops the entry.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct LiftedMark {
+    /// The project that has the mark.
+    pub project: String,
+    /// The revision of its record. A mark in a later revision is valid.
+    pub revision: u64,
+    /// The node that had the copy.
+    pub node: NodeId,
+    /// The volume's name or the host path.
+    pub name: String,
 }
 
 /// A move of services together with their data.
@@ -229,7 +247,8 @@ extension!(Project, tagged: [
     2 => old_data since Level::HISTORY,
     4 => incomplete_data since Level::HISTORY,
     6 => pending_move since Level::HISTORY,
-    8 => unclaimed_volumes since Level::HISTORY
+    8 => unclaimed_volumes since Level::HISTORY,
+    30 => lifted_marks since Level::PATHS
 ]);
 
 impl Body for Project {

@@ -378,6 +378,8 @@ fn placement(samples: &mut Samples) {
         ..project
     };
     samples.body("project-with-moves", &moved);
+    let mark = LiftedMark { project: "blog".into(), revision: 2, node: NODE, name: "rows".into() };
+    samples.body("project-with-lifted-marks", &Project { lifted_marks: [mark].into(), ..moved });
     let runs = [
         (RunOperation::Deploy, RunOutcome::Preparing),
         (RunOperation::Rollback, RunOutcome::Running),

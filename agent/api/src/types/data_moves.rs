@@ -21,6 +21,10 @@ pub struct DataMoves {
     /// They include the old copies.
     #[serde(default)]
     pub unclaimed: Vec<UnclaimedVolume>,
+    /// In a request, the deleted volumes and host paths that the project creates again, by node.
+    /// From protocol level 7, other projects' marks on them are lifted.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub recreated: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// A move of services together with their data.

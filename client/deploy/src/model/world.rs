@@ -240,6 +240,8 @@ pub(crate) struct World {
     pub(crate) moves: DataMoves,
     /// The old and incomplete copies that other projects' moves have left.
     pub(crate) foreign_moves: DataMoves,
+    /// The copies that other projects still mark, although they were deleted, by node.
+    pub(crate) deleted_foreign_copies: BTreeMap<String, BTreeSet<String>>,
     /// The last tasks of each service that comes from Docker Swarm with data.
     pub(crate) swarm_tasks: ByService<Vec<SwarmTask>>,
     /// The data that those tasks have lost since `--prepare`.

@@ -171,6 +171,12 @@ pub(crate) fn instances<'a>(
         .collect()
 }
 
+/// The named volumes and the host paths of a new container. Relative paths start at `base`.
+pub(crate) fn sources(service: &Service, base: &str) -> Vec<String> {
+    let wanted = mounted::wanted(service, base);
+    wanted.values().filter_map(|mount| mount.origin.name().map(str::to_owned)).collect()
+}
+
 /// The findings about one service. Replicas often give the same text, which appears once.
 #[derive(Default)]
 struct Report {

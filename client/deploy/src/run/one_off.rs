@@ -21,6 +21,7 @@ use crate::host::one_off::{OneOff, OneOffSpec};
 use crate::host::shell::failed;
 use crate::model::{Container, Plan, Scope, Service, random_hex};
 use crate::output::Output;
+use crate::plan::mounts;
 use crate::plan::one_off::{BusyMounts, OneOffPlan, plan};
 use crate::release::{Operation, Replay, build};
 use crate::render::{Site, compose_file};
@@ -97,7 +98,7 @@ async fn prepare(
     let input = Input::new(manifest.stack(cluster.project)?, Sources::default());
     let project = build(manifest, &input.stack)?;
     capacity::observe(&fleet.hosts, &project, &Scope::default(), &mut world).await?;
-    Box::pin(move_marks::observe_foreign(cluster, fleet, &project, &mut world)).await?;
+    Box::pin(move_marks::observe_foreign(cluster, fleet, &project, &mut world, true)).await?;
     let found =
         project.services.values().find(|service| service.key.eq_ignore_ascii_case(&target.service));
     let mut service = found.cloned().ok_or_else(|| {
@@ -130,14 +131,17 @@ async fn prepare(
 
     let host = fleet.host(&node.name)?;
     host.check_mounts(&service).await?;
+    let placed = instance(&service, Task::planned(node, slot));
     if options.busy_mounts != BusyMounts::Mount {
-        check_other_stacks(host, &instance(&service, Task::planned(node, slot))).await?;
+        check_other_stacks(host, &placed).await?;
     }
     images.upload(cluster, fleet, &project, &Plan::default()).await?;
     images.deliver(&service, fleet, host, output).await?;
     let planned =
         Container { name: target.to_string(), node: node.name.clone(), ..Container::default() };
     cluster.confirm_restrictions(&planned).await?;
+    let sources = mounts::sources(&placed, &base).into_iter().map(|name| (&node.name, name));
+    move_marks::lift_foreign(cluster, &world, &world.moves, sources).await?;
     let cannot = host.cannot(&format!("prepare a container of {target}"));
     let site = Site {
         node,

@@ -98,7 +98,9 @@ impl Prepared {
         if !local_only {
             Box::pin(move_marks::update(cluster, &fleet, &mut world, deploys)).await?;
         }
-        Box::pin(move_marks::observe_foreign(cluster, &fleet, &project, &mut world)).await?;
+        let foreign =
+            move_marks::observe_foreign(cluster, &fleet, &project, &mut world, !local_only);
+        Box::pin(foreign).await?;
         let move_options = input.replay.as_ref().and_then(Replay::data_move);
         let group =
             move_options.map(|options| data_move::group(&project, &world, options)).transpose()?;

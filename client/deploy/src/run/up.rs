@@ -24,7 +24,7 @@ use super::sockets::enable_discovery;
 use super::survey::report_containers;
 use super::swarm::{self, rehearsal, removal};
 use super::update::{Ending, Update};
-use super::{preflight, saving, unclaimed};
+use super::{move_marks, preflight, saving, unclaimed};
 use crate::advice::Advice;
 use crate::agent::Fenced;
 use crate::concurrent::join_all;
@@ -116,6 +116,7 @@ async fn plan_and_execute(
     }
     checked?;
     Box::pin(images.upload(cluster, fleet, project, plan)).await?;
+    Box::pin(lift_foreign_marks(cluster, &prepared)).await?;
     let (uploads, record) = supply(cluster, &prepared, input, options).await?;
     let definitions = (!scope.local_only).then(|| Definitions::new(cluster, &input.request, saved));
     let run = Run::new(cluster, &prepared, definitions, uploads, options.timeout);
@@ -170,6 +171,18 @@ async fn plan_and_execute(
     let drained = Vec::from_iter(plan.drained.keys().map(String::as_str));
     output.answer(&summary(name, has_changed, &images.possibly_outdated(), &drained));
     Ok(deployed)
+}
+
+/// Keeps the volumes and paths that the run creates from counting as another project's old copies.
+async fn lift_foreign_marks(cluster: &Cluster<'_>, prepared: &Prepared) -> Result<(), Failure> {
+    let Prepared { project, world, plan, data_move, .. } = prepared;
+    let mut sources = move_marks::planned_sources(project, world, plan);
+    let mut stored = &world.moves;
+    if let Some(planned) = data_move {
+        sources.extend(planned.copied.iter().map(|name| (&planned.route.to, name.clone())));
+        stored = &planned.before;
+    }
+    move_marks::lift_foreign(cluster, world, stored, sources).await
 }
 
 /// Gives the hosts their images and files, and waits for Swarm. Then saves the release, and records

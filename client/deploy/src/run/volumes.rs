@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::cluster::Cluster;
 use super::fleet::Fleet;
+use super::move_marks;
 use crate::concurrent::join_all;
 use crate::host::SshOptions;
 use crate::host::lease::with_leases;
@@ -53,13 +54,8 @@ pub async fn list_volumes(
     ssh: &SshOptions,
     output: Output<'_>,
 ) -> Result<Vec<VolumeStatus>, Failure> {
-    let mut stacks = BTreeMap::new();
-    let deployed = client.deployments().await?.into_iter().map(|record| record.project);
-    for name in BTreeSet::from_iter(deployed) {
-        let moves = client.project(&name).await?.moves;
-        stacks.insert(name, moves);
-    }
     let cluster = Cluster::new(client, Project::STORE, output);
+    let stacks = move_marks::of_all_projects(&cluster).await?;
     let list = async {
         let fleet = Fleet::connect(&cluster, Some(ssh)).await?;
         let listings =

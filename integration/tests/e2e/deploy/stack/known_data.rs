@@ -71,6 +71,18 @@ fn other_stack(lab: &Lab) -> Result<()> {
     fleet.exec(2, "db", "printf tuesday >/rows/table")?;
     let read = run(&fleet, "service run tools_backup")?.ok()?;
     ensure!(read.trim() == "tuesday", "the backup reads {read}");
+
+    // A new volume in the place of the old copy is not old, and no move replaces it.
+    fleet.engines[0].docker(&["volume", "rm", "shop_rows"])?;
+    let notes = format!(
+        "services: {{notes: {{image: image, command: [sleep, '3600'], stop_signal: SIGKILL, \
+         volumes: ['rows:/rows'], {on_first}}}}}\nvolumes: {{rows: {{name: shop_rows}}}}\n"
+    );
+    write(lab.host(1), "notes.yml", &notes)?;
+    run(&fleet, "stack deploy --resolve-image never -c notes.yml notes")?.ok()?;
+    run(&fleet, "stack rm notes")?.ok()?;
+    run(&fleet, "volume move shop_rows --to h1")?
+        .explains(1, &["has a volume shop_rows already"])?;
     Ok(())
 }
 
