@@ -74,9 +74,13 @@ pub fn update(
         before_removal: None,
         stored_values: request.stored_values.clone(),
         is_failover_stated: request.failover_stated && state.level() >= Level::PATHS,
+        data_paths: request.data_paths.clone(),
     };
     if state.level() < Level::PATHS {
         record.stored_values.clear();
+    }
+    if state.level() < Level::PATHS || record.data.is_empty() {
+        record.data_paths = None;
     }
     shed_lists(&mut record);
     let revision = record.revision + 1;
@@ -93,7 +97,8 @@ pub(crate) fn node_resolver(state: &ClusterState) -> impl Fn(&String) -> Result<
 /// Drops the optional lists, the least important first, until the record fits. That takes about
 /// 2,000 replicas.
 fn shed_lists(record: &mut DeploymentRecord) {
-    let lists: [fn(&mut DeploymentRecord); 6] = [
+    let lists: [fn(&mut DeploymentRecord); 7] = [
+        |record| record.data_paths = None,
         |record| record.disposable.clear(),
         |record| record.stored_values.clear(),
         |record| record.containers.clear(),
@@ -250,6 +255,7 @@ pub(crate) fn describe(state: &ClusterState, record: &DeploymentRecord) -> Deplo
         mounts_swarm_socket: record.mounts_swarm_socket,
         stored_values: record.stored_values.clone(),
         failover_stated: record.is_failover_stated,
+        data_paths: record.data_paths.clone(),
         lost_data: state.node_names(lost_data(state, record)).into_iter().collect(),
         replaced: record.replaced.iter().filter_map(name).collect(),
         failover: record.failover.as_ref().map(|failover| Failover {
@@ -376,6 +382,24 @@ mod tests {
         for wrong in [request("../web", 1, 5_000), request(id, 2, 5_000), request(id, 1, 4_999)] {
             let refusal = update(&cluster.state, &wrong).expect_err("it is invalid");
             assert_eq!(refusal.code, ErrorCode::BadRequest);
+        }
+    }
+
+    #[test]
+    fn data_paths_are_stored_only_with_data_and_from_level_7() {
+        let mut cluster = Cluster::new(2);
+        let mut request = request("0123456789ab", 1, 5_000);
+        request.data_paths = Some(BTreeSet::new());
+        let with_data = BTreeMap::from([("host0".to_owned(), String::new())]);
+        for (level, data, is_stored) in [
+            (Level::PATHS, with_data.clone(), true),
+            (Level::PATHS, BTreeMap::new(), false),
+            (Level::HISTORY, with_data, false),
+        ] {
+            cluster.state.compatibility.level = level;
+            request.data = data;
+            let record = update(&cluster.state, &request).expect("it is valid").expect("it is new");
+            assert_eq!(describe(&cluster.state, &record).data_paths.is_some(), is_stored);
         }
     }
 

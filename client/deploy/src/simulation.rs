@@ -26,6 +26,7 @@ mod histories;
 mod images;
 mod invariants;
 mod jobs;
+mod known_data;
 mod networks;
 mod operations;
 mod outcome;

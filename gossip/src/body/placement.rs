@@ -149,6 +149,9 @@ pub struct Deployment {
     /// Whether its files state `failover`, and so accept extra copies.
     #[serde(skip)]
     pub is_failover_stated: bool,
+    /// The container paths whose mounts may hold data, if they are known.
+    #[serde(skip)]
+    pub data_paths: Option<BTreeSet<String>>,
 }
 
 /// The values that the removal of a service has cleared in its [`Deployment`].
@@ -278,7 +281,8 @@ extension!(Deployment, tagged: [
     22 => mounts_swarm_socket since Level::HISTORY,
     24 => before_removal since Level::HISTORY,
     26 => stored_values since Level::PATHS,
-    28 => is_failover_stated since Level::PATHS
+    28 => is_failover_stated since Level::PATHS,
+    30 => data_paths since Level::PATHS
 ]);
 
 impl Body for Deployment {

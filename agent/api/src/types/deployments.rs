@@ -77,6 +77,10 @@ pub struct Deployment {
     /// level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failover_stated: bool,
+    /// The container paths whose mounts may hold data on the nodes in `data`. Without the list, any
+    /// mount may. It is stored from protocol level 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data_paths: Option<BTreeSet<String>>,
 }
 
 /// The stopped containers that agents start in place of a service's missing replicas.

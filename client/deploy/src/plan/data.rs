@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use api::text::some_of;
+use api::types::Deployment;
 use compose::clean_path;
 
 use super::observed::{self, Observed};
@@ -91,6 +92,38 @@ pub(super) fn record(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> BTreeMa
         }
     }
     bases
+}
+
+/// The container paths at which a service may have data, or `None` if its record does not say.
+pub(crate) fn known_paths(record: Option<&Deployment>) -> Option<BTreeSet<String>> {
+    match record {
+        Some(record) if !record.data.is_empty() || !record.lost_data.is_empty() => {
+            record.data_paths.clone()
+        }
+        _ => Some(BTreeSet::new()),
+    }
+}
+
+/// The paths to record together with the nodes in `data`. A path has data only once a container has
+/// mounted it.
+pub(super) fn record_paths(
+    of: &Observed<'_>,
+    replicas: &[ReplicaSlot<'_>],
+    data: &BTreeMap<String, String>,
+) -> Option<BTreeSet<String>> {
+    if data.is_empty() {
+        return None;
+    }
+    if replicas.iter().all(|replica| of.is_down(replica.node)) || of.service.mounts.is_empty() {
+        return known_paths(of.deployment);
+    }
+    Some(of.service.data_mounts().map(|mount| mount.target.clone()).collect())
+}
+
+/// Whether the mount at `target` is known to be additional, and so cannot be a renamed one.
+pub(super) fn is_new_path(service: &Service, record: Option<&Deployment>, target: &str) -> bool {
+    let is_mounted = |path: &String| service.mounts.iter().any(|mount| mount.target == *path);
+    known_paths(record).is_some_and(|paths| !paths.contains(target) && paths.iter().all(is_mounted))
 }
 
 /// A notice if several replicas on one node write to the same named volume.

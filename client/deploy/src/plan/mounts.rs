@@ -17,7 +17,7 @@ use api::text::some_of;
 use self::compare::Replacement;
 pub(crate) use self::mounted::{Mounted, Mounts, Origin};
 use super::disposable::Disposal;
-use super::observed;
+use super::{data, observed};
 use crate::model::{Container, Kind, New, Plan, Project, Scope, Service, ServicePlan, World};
 use crate::templates::swarm::{Task, instance};
 use crate::view::{self, texts};
@@ -288,7 +288,8 @@ fn check_data(
         if is_empty && is_known {
             report.line(format!("start with an empty {target} on {node}"));
         }
-        if is_empty && !former.is_empty() {
+        let record = world.deployments.get(&service.key);
+        if is_empty && !former.is_empty() && !data::is_new_path(service, record, &target) {
             let origin = &mount.origin;
             let is_loss = is_loss(service, origin, &former, world, scope);
             let former = some_of(&former);

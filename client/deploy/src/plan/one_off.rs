@@ -37,7 +37,7 @@ pub(crate) struct OneOffPlan<'a> {
     pub(crate) inherit: BTreeMap<String, String>,
     /// Whether it gets data on the condition that no replica starts.
     pub(crate) is_sole_writer: bool,
-    /// The service's record with this node, if the container is the first to write data there.
+    /// The service's new record, if the container is the first to write to this node or to a path.
     pub(crate) record: Option<Deployment>,
     /// The data of its mounts that the node lacks.
     pub(crate) losses: Vec<String>,
@@ -109,13 +109,20 @@ pub(crate) fn plan<'a>(
             .any(|record| record.data.contains_key(&node.name))
     };
     let is_first_writer = !written.iter().all(is_recorded);
-    let mut record = world.deployments.get(key).filter(|_| is_first_writer).cloned();
-    if let Some(record) = &mut record {
+    let saved = world.deployments.get(key);
+    let mut record = saved.cloned();
+    if let Some(record) = record.as_mut().filter(|_| is_first_writer) {
         record.lost_data.clear();
         let needs_base = written.iter().any(|mount| matches!(mount.source, Source::Relative(_)));
         record
             .data
             .insert(node.name.clone(), if needs_base { base.clone() } else { String::new() });
+    }
+    if let Some(record) = record.as_mut().filter(|record| !record.data.is_empty()) {
+        record.data_paths = data::known_paths(saved);
+        if let Some(paths) = &mut record.data_paths {
+            paths.extend(written.iter().map(|mount| mount.target.clone()));
+        }
     }
     let slot = original.has_slots().then(|| slot.unwrap_or(has_data.into()));
     let named = service.data_mounts().filter(|mount| mount.source != Source::Anonymous);
@@ -123,7 +130,7 @@ pub(crate) fn plan<'a>(
         named.filter_map(|mount| loss(&observed, mount, project, Task::planned(node, slot)));
     Ok(OneOffPlan {
         is_sole_writer,
-        record,
+        record: record.filter(|record| Some(record) != saved),
         losses: losses.collect(),
         service,
         node,
@@ -139,7 +146,13 @@ fn loss(of: &Observed<'_>, mount: &Mount, project: &Project, task: Task<'_>) -> 
     let records = users_records(of.service, mount, project, of.world);
     let is_volume = matches!(mount.source, Source::Volume(_));
     let is_recorded = records.iter().any(|record| record.data.contains_key(node));
-    if is_recorded && is_volume && !of.has_source(task, &mount.source) {
+    let is_new = |user: &Service| {
+        let record = of.world.deployments.get(&user.key);
+        let mut same = user.mounts.iter().filter(|other| other.source == mount.source);
+        same.all(|other| data::is_new_path(user, record, &other.target))
+    };
+    let is_missing = is_volume && !of.has_source(task, &mount.source);
+    if is_recorded && is_missing && !users(of.service, mount, project).all(is_new) {
         return Some(format!("the {mount} does not exist on {node}"));
     }
     let mut lost = BTreeSet::new();

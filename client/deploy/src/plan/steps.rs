@@ -243,6 +243,7 @@ fn record_after(
         && !nodes.is_empty()
         && deploy.constraints.iter().all(eligibility::admits_new_nodes)
         && deploy.nodes.is_empty();
+    let data = data::record(of, replicas);
     Deployment {
         hosts_for_failover: u32::try_from(of.world.nodes.len() + 1).ok().filter(|_| lacks_hosts),
         mounts_swarm_socket: of.service.socket.as_ref().is_some_and(|socket| socket.is_swarm()),
@@ -256,7 +257,8 @@ fn record_after(
             Kind::Job | Kind::MayExit => 0,
         },
         replaced: replaced.map(str::to_owned).collect(),
-        data: data::record(of, replicas),
+        data_paths: data::record_paths(of, replicas, &data),
+        data,
         data_ranks: seniority::record(of, replicas),
         disposable: disposable::paths_after(of),
         lost_data: of.deployment.map(|before| before.lost_data.clone()).unwrap_or_default(),
@@ -281,6 +283,9 @@ fn record_during(
     during.data = of.deployment.map(|before| before.data.clone()).unwrap_or_default();
     during.data.retain(|_, _| of.service.data_mounts().next().is_none());
     during.data.extend(after.data.clone());
+    let paths = data::known_paths(of.deployment).filter(|_| !during.data.is_empty());
+    during.data_paths = paths
+        .map(|paths| paths.into_iter().chain(after.data_paths.iter().flatten().cloned()).collect());
     during.data_ranks = seniority::record_during(of, &after.data_ranks, replicas);
     for (node, count) in &after.nodes {
         during.nodes.entry(node.clone()).or_insert(*count);

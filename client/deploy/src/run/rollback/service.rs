@@ -10,6 +10,7 @@ use super::switch::switch_back;
 use super::undo::stays;
 use crate::model::{Container, New, State};
 use crate::output::all;
+use crate::plan::data::known_paths;
 use crate::run::definitions::{Transition, without_switch};
 use crate::run::update::{Phase, StepState, Task};
 
@@ -148,6 +149,8 @@ impl<'a> ServiceRollback<'_, 'a> {
             record.data.retain(|node, _| {
                 data.contains_key(node) || created.iter().any(|new| new.container.node == *node)
             });
+            // The user may delete or rename what only the failed containers have mounted.
+            record.data_paths = known_paths(saved).filter(|_| !record.data.is_empty());
             // The record of a service that the run has added must be empty to be compacted.
             if record.nodes.is_empty() && record.data.is_empty() && record.replaced.is_empty() {
                 record.slots.clear();

@@ -35,8 +35,13 @@ fn missing_data(lab: &Lab) -> Result<()> {
     let fleet = Fleet::start(lab)?;
     let refusal = ["nothing was changed", "--start-empty db"];
     // A first deployment that has failed leaves no data to protect.
-    let failed = fleet.stack_deploy(&database("/rows", "command: [sh, -c, 'exit 1']"), &[])?;
+    let failed = fleet.stack_deploy(&database("rows:/rows", "command: [sh, -c, 'exit 1']"), &[])?;
     failed.explains(1, &["rolled back"])?;
+    fleet.engines[0].docker(&["volume", "rm", "shop_rows"])?;
+    fleet
+        .stack_deploy(&database("rows:/rows", "command: [sh, -c, 'exit 2']"), &[])?
+        .explains(1, &["rolled back"])?;
+    fleet.engines[0].docker(&["volume", "rm", "shop_rows"])?;
     fleet.stack_deploy(&database("/rows", ""), &[])?.ok()?;
     fleet.exec(1, "db", "printf drafts >/rows/table")?;
     for removal in ["service scale shop_db=0", "service rm shop_db", "stack rm shop"] {

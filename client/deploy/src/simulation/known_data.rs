@@ -1,0 +1,80 @@
+//! Which empty volumes need `--start-empty`.
+
+use std::rc::Rc;
+
+use serde_json::{Value, json};
+
+use super::execution::{run_unwatched, succeeds};
+use super::outcome::Command;
+use super::project::File;
+use super::stacks::{replicas, service};
+use super::state::State;
+use super::with_paused_clock;
+
+/// A file whose `db` has these named volumes, each with its target.
+fn database(page: &str, count: u32, mounts: &[(&str, &str)]) -> Rc<File> {
+    let entry = |(name, target): &_| json!({"type": "volume", "source": name, "target": target});
+    let settings =
+        json!({"volumes": Value::from_iter(mounts.iter().map(entry)), "deploy": replicas(count)});
+    let volumes = Value::from_iter(mounts.iter().map(|(name, _)| (*name, json!({}))));
+    File::new(json!({"services": {"db": service(page, settings)}, "volumes": volumes}))
+}
+
+async fn is_refused(state: &State, file: &Rc<File>) -> bool {
+    let outcome = run_unwatched(state, Command::Save, file, None).await;
+    let is_refused = !outcome.services_without_data().is_empty();
+    assert!(is_refused || matches!(outcome.result, Some(Ok(()))), "{}", outcome.output);
+    is_refused
+}
+
+const ROWS: (&str, &str) = ("rows", "/rows");
+const LOGS: (&str, &str) = ("logs", "/logs");
+
+#[test]
+fn an_added_mount_starts_empty_but_a_renamed_one_does_not() {
+    with_paused_clock(async {
+        let file = database("one", 1, &[ROWS]);
+        let deployed = succeeds(&State::new(), Command::Save, &file).await.state;
+        let mut removed = succeeds(&deployed, Command::Down, &file).await.state;
+        let added = database("one", 1, &[ROWS, LOGS]);
+        assert!(!is_refused(&removed, &added).await);
+        assert!(is_refused(&removed, &database("one", 1, &[("logs", "/rows")])).await);
+        assert!(is_refused(&removed, &database("one", 1, &[LOGS])).await);
+
+        // 0.5.0 records no paths.
+        removed.write(|records| {
+            records.deployments.values_mut().for_each(|record| record.data_paths = None);
+        });
+        assert!(is_refused(&removed, &added).await);
+    });
+}
+
+#[test]
+fn a_mount_that_is_added_without_replicas_has_data_once_a_task_has_run() {
+    with_paused_clock(async {
+        let [idle, active] = [0, 1].map(|count| database("one", count, &[ROWS, LOGS]));
+        let first = succeeds(&State::new(), Command::Save, &database("one", 1, &[ROWS])).await;
+        let stopped = succeeds(&first.state, Command::Save, &database("one", 0, &[ROWS])).await;
+        let added = succeeds(&stopped.state, Command::Save, &idle).await.state;
+        assert!(!is_refused(&added, &active).await);
+
+        let mut written = succeeds(&added, Command::RunOneOff("db"), &idle).await.state;
+        written.docker("h1").volumes.remove("shop_logs");
+        assert!(is_refused(&written, &active).await);
+    });
+}
+
+#[test]
+fn a_failed_deployment_neither_adds_nor_forgets_known_data() {
+    with_paused_clock(async {
+        let [broken, working] = ["broken", "one"].map(|page| database(page, 1, &[ROWS]));
+        let deployed = succeeds(&State::new(), Command::Save, &working).await.state;
+        let removed = succeeds(&deployed, Command::Down, &working).await.state;
+        for (before, has_data) in [(State::new(), false), (removed, true)] {
+            let mut failed = run_unwatched(&before, Command::Save, &broken, None).await;
+            assert!(failed.output.contains("was rolled back"), "{}", failed.output);
+            failed.state.docker("h1").volumes.clear();
+            assert_eq!(is_refused(&failed.state, &working).await, has_data);
+        }
+    });
+}
