@@ -69,6 +69,7 @@ agent! {
     update_network(name: str, request: NetworkUpdate) -> Done;
     policies() -> Vec<Policy>;
     deployments() -> Vec<Deployment>;
+    projects() -> Vec<Project>;
     project(name: str) -> ProjectState;
     service(name: str) -> ServiceDetail;
     apply(request: ApplyRequest) -> ApplyAnswer;

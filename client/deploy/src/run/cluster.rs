@@ -52,6 +52,11 @@ impl<'a> Cluster<'a> {
         Self { agent, dialer, project, output, agent_lost, lagging }
     }
 
+    /// The same cluster, as another project uses it.
+    pub(crate) fn for_project(&self, project: &'a str) -> Self {
+        Self::through(self.agent, self.dialer.clone(), project, self.output)
+    }
+
     /// Waits until every reachable host and its proxies have seen what this node knows now. The
     /// wait is bounded, so that one broken worker cannot block all updates.
     pub(super) async fn settle(&self) -> Result<(), Failure> {

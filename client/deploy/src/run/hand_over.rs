@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout_at};
 use super::cluster::Cluster;
 use super::fleet::{Fleet, is_down};
 use super::store::ReleaseStore;
+use crate::agent::Agent;
 use crate::host::lease::with_leases;
 use crate::host::operation::ReleasePart;
 use crate::host::{Host, SshOptions};
@@ -70,9 +71,9 @@ pub async fn hand_over<T>(
 }
 
 /// The projects that have saved releases, starting with the store of secrets.
-pub(super) async fn with_releases(client: &Client) -> Result<Vec<Project>, ClientError> {
-    let mut projects = client.projects().await?;
-    let releases = client.project(Project::STORE).await?.releases;
+pub(super) async fn with_releases(agent: &dyn Agent) -> Result<Vec<Project>, ClientError> {
+    let mut projects = agent.projects().await?;
+    let releases = agent.project(Project::STORE).await?.releases;
     projects.insert(0, Project { name: Project::STORE.into(), releases, ..Project::default() });
     projects.retain(|project| !project.releases.is_empty());
     Ok(projects)

@@ -23,35 +23,41 @@ pub async fn supply_managers(
     ssh: &SshOptions,
     output: Output<'_>,
 ) {
-    let command = async {
-        let projects = with_releases(client).await?;
-        if projects.is_empty() {
-            return Ok(());
-        }
-        let cluster = Cluster::new(client, Project::STORE, output);
-        let fleet = Fleet::connect_managers(&cluster, ssh).await?;
-        for Project { name, .. } in &projects {
-            let cluster = Cluster::new(client, name, output);
-            let files = describe_files(name);
-            let retry = if name == Project::STORE {
-                "run `overlayd secret ls` on a manager, which copies them"
-            } else {
-                "the stack's next deployment copies them"
-            };
-            match supply(&cluster, &fleet.for_project(name), new).await {
-                Ok(()) => output.explain(&format!("Copied {files}.")),
-                Err(cause) => {
-                    let failure = caused(format!("cannot copy {files}"), cause);
-                    output.warn(&failure.hint(format!("correct the cause; then {retry}")));
-                }
-            }
-        }
-        Ok::<_, Failure>(())
-    };
-    if let Err(cause) = with_leases(output, Box::pin(command)).await {
+    let cluster = Cluster::new(client, Project::STORE, output);
+    if let Err(cause) = with_leases(output, Box::pin(supply_all(&cluster, new, ssh))).await {
         let message = "cannot copy the secrets and releases to the new manager".to_owned();
         output.warn(&wrap(message, cause, "run `overlayd secret ls`, and deploy each stack"));
     }
+}
+
+/// Runs [`supply_managers`] on the cluster of the store.
+pub(crate) async fn supply_all(
+    cluster: &Cluster<'_>,
+    new: &BTreeSet<String>,
+    ssh: &SshOptions,
+) -> Result<(), Failure> {
+    let output = cluster.output;
+    let projects = with_releases(cluster.agent).await?;
+    if projects.is_empty() {
+        return Ok(());
+    }
+    let fleet = Fleet::connect_managers(cluster, ssh).await?;
+    for Project { name, .. } in &projects {
+        let files = describe_files(name);
+        let retry = if name == Project::STORE {
+            "run `overlayd secret ls` on a manager, which copies them"
+        } else {
+            "the stack's next deployment copies them"
+        };
+        match supply(&cluster.for_project(name), &fleet.for_project(name), new).await {
+            Ok(()) => output.explain(&format!("Copied {files}.")),
+            Err(cause) => {
+                let failure = caused(format!("cannot copy {files}"), cause);
+                output.warn(&failure.hint(format!("correct the cause; then {retry}")));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Copies one project's files, and checks that the `new` managers have its current release.

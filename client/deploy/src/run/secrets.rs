@@ -59,28 +59,7 @@ impl SecretStore<'_> {
     /// # Errors
     /// No reachable manager has the current file.
     pub async fn read(self, repairs: bool) -> Result<Vec<StoredObject>, Failure> {
-        let cluster = Cluster::new(self.client, Project::STORE, self.output);
-        let record = async || cluster.retry(|| cluster.agent.project(Project::STORE)).await;
-        if record().await?.releases.is_empty() {
-            return Ok(Vec::new());
-        }
-        let read = async {
-            let fleet = connect(&cluster, self.ssh).await?;
-            let store = ReleaseStore(&fleet);
-            let Some((id, Manifest { objects, ancestors, .. })) = current(&cluster, &fleet).await?
-            else {
-                return Ok(Vec::new());
-            };
-            if repairs && !store.holders(&id).await.1.is_empty() && fleet.lock().await.is_ok() {
-                let state = fleet.records(&cluster).await?;
-                if state.releases.contains(&id) {
-                    store.replicate(&id, self.output).await;
-                    delete_ancestors(self.output, &fleet, &id, &ancestors).await;
-                }
-            }
-            Ok(objects)
-        };
-        with_leases(self.output, Box::pin(read)).await
+        self.run(async |cluster| read(cluster, self.ssh, repairs).await).await
     }
 
     /// Adds an object.
@@ -88,28 +67,17 @@ impl SecretStore<'_> {
     /// # Errors
     /// The name is taken, or the store cannot be read or written.
     pub async fn create(self, new: StoredObject, options: CreateOptions) -> Result<(), Failure> {
-        self.change(options.discards_lost, |objects| {
-            let key = new.key();
-            if options.replaces {
-                objects.retain(|other| other.key() != key);
-            } else if objects.iter().any(|other| other.key() == key) {
-                return Err(Failure::new(format!("{key} exists already"))
-                    .hint("choose another name, or add --replace"));
-            }
-            objects.push(new);
-            Ok(())
-        })
-        .await
+        self.run(async |cluster| create(cluster, self.ssh, new, options).await).await
     }
 
     /// Adds those of the objects whose names are free.
     pub(super) async fn add_missing(self, mut new: Vec<StoredObject>) -> Result<(), Failure> {
-        self.change(false, |objects| {
+        let add = |objects: &mut Vec<StoredObject>| {
             new.retain(|own| StoredObject::find(objects, own.kind, &own.name).is_err());
             objects.extend(new);
             Ok(())
-        })
-        .await
+        };
+        self.run(async |cluster| change(cluster, self.ssh, false, add).await).await
     }
 
     /// Removes those of the named objects that no service uses, as Docker does. Returns the result
@@ -122,23 +90,7 @@ impl SecretStore<'_> {
         kind: ObjectKind,
         names: &[String],
     ) -> Result<Vec<Result<(), Failure>>, Failure> {
-        let usage = with_leases(self.output, Box::pin(Usage::read(self))).await?;
-        let mut results = Vec::new();
-        self.change(false, |objects| {
-            let mut unused = Vec::new();
-            for name in names {
-                let key = StoredObject::find(objects, kind, name)?.key();
-                let result = usage.require_unused(&key);
-                if result.is_ok() {
-                    unused.push(key);
-                }
-                results.push(result);
-            }
-            objects.retain(|object| !unused.contains(&object.key()));
-            Ok(())
-        })
-        .await?;
-        Ok(results)
+        self.run(async |cluster| remove(cluster, self.ssh, kind, names).await).await
     }
 
     /// Gives `input` the external secrets and configs that have no file, and names each one.
@@ -146,26 +98,103 @@ impl SecretStore<'_> {
     /// # Errors
     /// As [`Self::read`].
     pub async fn supply(self, input: &mut Input, is_dry_run: bool) -> Result<(), Failure> {
-        let objects = self.read(!is_dry_run).await?;
-        let Input { stack, sources, .. } = input;
-        stack.startup.supply_externals(|kind, name| {
-            let key = StoreKey::new(kind, name);
-            sources.stored.insert(key.placeholder(), StoredObject::value(&objects, &key)?);
-            self.output.answer(&format!("{}: take {key} from the store", stack.project));
-            Some(key.placeholder())
-        });
-        Ok(())
+        self.run(async |cluster| supply(cluster, self.ssh, input, is_dry_run).await).await
     }
 
-    async fn change(
-        self,
-        discards_lost: bool,
-        edit: impl FnOnce(&mut Vec<StoredObject>) -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
+    /// Runs `command` on the cluster of the store.
+    async fn run<T>(self, command: impl AsyncFnOnce(&Cluster<'_>) -> T) -> T {
         let agent = Fenced(self.client);
         let cluster = Cluster::through(&agent, Rc::new(System), Project::STORE, self.output);
-        with_leases(self.output, Box::pin(change(&cluster, self.ssh, discards_lost, edit))).await
+        with_leases(self.output, Box::pin(command(&cluster))).await
     }
+}
+
+async fn read(
+    cluster: &Cluster<'_>,
+    ssh: &SshOptions,
+    repairs: bool,
+) -> Result<Vec<StoredObject>, Failure> {
+    if cluster.retry(|| cluster.agent.project(Project::STORE)).await?.releases.is_empty() {
+        return Ok(Vec::new());
+    }
+    let fleet = connect(cluster, ssh).await?;
+    let store = ReleaseStore(&fleet);
+    let Some((id, Manifest { objects, ancestors, .. })) = current(cluster, &fleet).await? else {
+        return Ok(Vec::new());
+    };
+    if repairs && !store.holders(&id).await.1.is_empty() && fleet.lock().await.is_ok() {
+        let state = fleet.records(cluster).await?;
+        if state.releases.contains(&id) {
+            store.replicate(&id, cluster.output).await;
+            delete_ancestors(cluster.output, &fleet, &id, &ancestors).await;
+        }
+    }
+    Ok(objects)
+}
+
+/// Runs [`SecretStore::create`] on the cluster of the store.
+pub(crate) async fn create(
+    cluster: &Cluster<'_>,
+    ssh: &SshOptions,
+    new: StoredObject,
+    options: CreateOptions,
+) -> Result<(), Failure> {
+    change(cluster, ssh, options.discards_lost, |objects| {
+        let key = new.key();
+        if options.replaces {
+            objects.retain(|other| other.key() != key);
+        } else if objects.iter().any(|other| other.key() == key) {
+            return Err(Failure::new(format!("{key} exists already"))
+                .hint("choose another name, or add --replace"));
+        }
+        objects.push(new);
+        Ok(())
+    })
+    .await
+}
+
+/// Runs [`SecretStore::remove`] on the cluster of the store.
+pub(crate) async fn remove(
+    cluster: &Cluster<'_>,
+    ssh: &SshOptions,
+    kind: ObjectKind,
+    names: &[String],
+) -> Result<Vec<Result<(), Failure>>, Failure> {
+    let usage = Usage::read(cluster, ssh).await?;
+    let mut results = Vec::new();
+    change(cluster, ssh, false, |objects| {
+        let mut unused = Vec::new();
+        for name in names {
+            let key = StoredObject::find(objects, kind, name)?.key();
+            let result = usage.require_unused(&key);
+            if result.is_ok() {
+                unused.push(key);
+            }
+            results.push(result);
+        }
+        objects.retain(|object| !unused.contains(&object.key()));
+        Ok(())
+    })
+    .await?;
+    Ok(results)
+}
+
+/// Runs [`SecretStore::supply`] on the cluster of the store.
+pub(crate) async fn supply(
+    cluster: &Cluster<'_>,
+    ssh: &SshOptions,
+    input: &mut Input,
+    is_dry_run: bool,
+) -> Result<(), Failure> {
+    let objects = read(cluster, ssh, !is_dry_run).await?;
+    let Input { stack, sources, .. } = input;
+    stack.startup.supply_externals(|kind, name| {
+        let key = StoreKey::new(kind, name);
+        sources.stored.insert(key.placeholder(), StoredObject::value(&objects, &key)?);
+        cluster.output.answer(&format!("{}: take {key} from the store", stack.project));
+        Some(key.placeholder())
+    });
+    Ok(())
 }
 
 /// Reads the store through the fleet of any project. It takes no lock, so another command may
@@ -193,7 +222,7 @@ pub(super) async fn current(
 }
 
 /// Writes the new file, then the record, and then deletes the old file.
-pub(crate) async fn change(
+async fn change(
     cluster: &Cluster<'_>,
     ssh: &SshOptions,
     discards_lost: bool,

@@ -6,7 +6,8 @@ use api::error::{Failure, escape_untrusted};
 use api::text::some_of;
 use api::types::Project;
 
-use super::{SecretStore, connect};
+use super::connect;
+use crate::host::SshOptions;
 use crate::model::{ServiceName, StoreKey};
 use crate::output::caused;
 use crate::run::cluster::Cluster;
@@ -19,18 +20,16 @@ pub(super) struct Usage(BTreeMap<String, BTreeSet<String>>);
 impl Usage {
     /// The records cover unsaved and unfinished deployments, from protocol level 7. The current
     /// releases cover the other ones.
-    pub(super) async fn read(store: SecretStore<'_>) -> Result<Self, Failure> {
-        let SecretStore { client, ssh, output } = store;
-        let cluster = Cluster::new(client, Project::STORE, output);
-        let fleet = connect(&cluster, ssh).await?;
-        fleet.await_records(&cluster).await;
+    pub(super) async fn read(cluster: &Cluster<'_>, ssh: &SshOptions) -> Result<Self, Failure> {
+        let fleet = connect(cluster, ssh).await?;
+        fleet.await_records(cluster).await;
         let mut usage = Self::default();
-        for record in client.deployments().await? {
+        for record in cluster.agent.deployments().await? {
             for key in &record.stored_values {
                 usage.add(key, &record.project, &record.service);
             }
         }
-        for Project { name, releases, .. } in client.projects().await? {
+        for Project { name, releases, .. } in cluster.agent.projects().await? {
             let Some(id) = releases.last() else { continue };
             let manifest = ReleaseStore(&fleet).manifest_of(&name, id).await.map_err(|cause| {
                 let message = format!("cannot check which secrets and configs {name} uses");
