@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep};
 
 use super::faults::{Fault, Step};
 use super::networks;
+use super::project::SHOP;
 use super::state::{LAG, Records, Retained, Seen, State, pin, restrictions, stored};
 use super::world::World;
 use crate::agent::Agent;
@@ -120,20 +121,35 @@ impl Agent for World {
         .await
     }
 
-    async fn project(&self, _: &str) -> Answer<ProjectState> {
+    async fn projects(&self) -> Answer<Vec<Project>> {
+        self.request("list the projects".into(), |state| {
+            let records = state.records();
+            let all = records.other_projects.values().chain([&records.project]);
+            let saved = all.filter(|project| !project.releases.is_empty());
+            Ok(saved.filter(|project| project.name != Project::STORE).cloned().collect())
+        })
+        .await
+    }
+
+    async fn project(&self, name: &str) -> Answer<ProjectState> {
         self.request("read the project".into(), |state| {
-            let Records { services, deployments, project, .. } = state.records();
+            let history = (state.level >= 6).then(|| state.runs_of(name).clone());
+            let records = state.records();
+            let project = records.project_named(name).cloned().unwrap_or_default();
+            let services = records.services.values().filter(|_| name == SHOP);
+            let deployments = records.deployments.values().filter(|record| record.project == name);
+            let moves =
+                if name == SHOP { Some(&records.moves) } else { records.other_moves.get(name) };
             Ok(ProjectState {
                 crashes: Default::default(),
-                services: services.values().map(|service| (**service).clone()).collect(),
+                services: services.map(|service| (**service).clone()).collect(),
                 deployments: deployments
-                    .values()
                     .map(|record| state.with_task_reports(record.clone()))
                     .collect(),
-                moves: state.records().moves.clone(),
+                moves: moves.cloned().unwrap_or_default(),
                 dialect: project.dialect,
-                releases: project.releases.clone(),
-                history: (state.level >= 6).then(|| state.runs.clone()),
+                releases: project.releases,
+                history,
             })
         })
         .await
@@ -188,7 +204,7 @@ impl Agent for World {
                     }
                 }
             });
-            if request.prune {
+            if request.prune && request.project == SHOP {
                 let Records { networks, services, .. } = state.records();
                 let is_used = |name: &String| {
                     request.networks.iter().any(|network| network.name == *name)
@@ -220,32 +236,39 @@ impl Agent for World {
 
     async fn set_project(&self, project: &Project) -> Answer<Done> {
         self.request("record the project".into(), |state| {
-            state.write(|records| records.project = project.clone());
+            state.write(|records| match &*project.name {
+                SHOP => records.project = project.clone(),
+                other => _ = records.other_projects.insert(other.into(), project.clone()),
+            });
             Ok(Done {})
         })
         .await
     }
 
-    async fn set_moves(&self, _: &str, moves: &DataMoves) -> Answer<Done> {
+    async fn set_moves(&self, name: &str, moves: &DataMoves) -> Answer<Done> {
         let step = if moves.pending.is_some() { "commit a move" } else { "mark volumes" };
         self.request(step.into(), |state| {
-            state.write(|records| records.moves = moves.clone());
+            state.write(|records| match name {
+                SHOP => records.moves = moves.clone(),
+                other => _ = records.other_moves.insert(other.into(), moves.clone()),
+            });
             Ok(Done {})
         })
         .await
     }
 
-    async fn set_runs(&self, _: &str, history: &RunHistory) -> Answer<RunHistory> {
+    async fn set_runs(&self, name: &str, history: &RunHistory) -> Answer<RunHistory> {
         let step = match history.runs.last() {
             Some(run) => format!("record the run as {:?}", run.outcome),
             None => "delete the runs".into(),
         };
         self.request(step, |state| {
             assert!(state.level >= 6 && history.runs.len() <= RunHistory::MAX_RUNS);
-            if history.revision == state.runs.revision && history.runs != state.runs.runs {
-                state.runs = RunHistory { revision: history.revision + 1, ..history.clone() };
+            let known = state.runs_of(name);
+            if history.revision == known.revision && history.runs != known.runs {
+                *known = RunHistory { revision: history.revision + 1, ..history.clone() };
             }
-            Ok(state.runs.clone())
+            Ok(known.clone())
         })
         .await
     }

@@ -1,20 +1,26 @@
-//! Models the entries of copied files, with their types and permissions.
+//! Models the entries of copied files, with their types, permissions and contents.
 
 use std::collections::BTreeMap;
 use std::io;
 
 use crate::files::comparison::{DIRECTORY, LINK, Permissions, REGULAR};
 
-/// One upload: the type and the permissions of each path.
+/// One upload, by path.
 #[derive(Clone, Debug)]
-pub(super) struct CopiedFiles(BTreeMap<String, (u32, Permissions)>);
+pub(super) struct CopiedFiles {
+    /// Types and permissions.
+    entries: BTreeMap<String, (u32, Permissions)>,
+    contents: BTreeMap<String, String>,
+}
 
 impl CopiedFiles {
     pub(super) fn unpack(archive: &str) -> io::Result<Self> {
         let private = Permissions { mode: 0o700, owner: (0, 0) };
         let mut entries = BTreeMap::from([(".".into(), (DIRECTORY, private))]);
+        let mut contents = BTreeMap::new();
         for entry in tar::Archive::new(archive.as_bytes()).entries()? {
-            let header = entry?.header().clone();
+            let entry = entry?;
+            let header = entry.header().clone();
             let file_type = match header.entry_type() {
                 tar::EntryType::Directory => DIRECTORY,
                 tar::EntryType::Symlink => LINK,
@@ -22,15 +28,21 @@ impl CopiedFiles {
             };
             let owner = (header.uid()? as u32, header.gid()? as u32);
             let permissions = Permissions { mode: header.mode()?, owner };
-            entries.insert(header.path()?.display().to_string(), (file_type, permissions));
+            let path = header.path()?.display().to_string();
+            entries.insert(path.clone(), (file_type, permissions));
+            contents.insert(path, io::read_to_string(entry)?);
         }
-        Ok(Self(entries))
+        Ok(Self { entries, contents })
+    }
+
+    pub(super) fn content(&self, path: &str) -> Option<&str> {
+        self.contents.get(path).map(String::as_str)
     }
 
     /// The listing of `paths`, unless one is missing.
     pub(super) fn inspect(&self, paths: &str) -> Option<String> {
         let found = paths.split_terminator('\0').map(|path| {
-            let (file_type, Permissions { mode, owner: (user, group) }) = self.0.get(path)?;
+            let (file_type, Permissions { mode, owner: (user, group) }) = self.entries.get(path)?;
             Some(format!("{:x} {user} {group}\n", file_type | mode))
         });
         found.collect()
@@ -41,7 +53,7 @@ impl CopiedFiles {
         let (user, group) = owner.split_once(':')?;
         let owner = (user.parse().ok()?, group.parse().ok()?);
         for path in paths.split_terminator('\0') {
-            self.0.get_mut(path)?.1 = Permissions { mode, owner };
+            self.entries.get_mut(path)?.1 = Permissions { mode, owner };
         }
         Some(())
     }

@@ -67,6 +67,25 @@ pub(super) fn create(
     docker.create(id, format!("{project}-{key}-{number}"), policy, spec)
 }
 
+/// Runs the container of the one-off's Compose file, whose new anonymous volumes go with it.
+pub(super) fn run_one_off(docker: &mut Docker) -> Result<(), String> {
+    let file = docker.one_off_file.as_deref().ok_or("No such file")?;
+    let file: Value = serde_json::from_str(file).map_err(|error| error.to_string())?;
+    let (_, body) = members(&file["services"]).next().ok_or("no service")?;
+    let mut spec = Spec::default();
+    for mount in items(&body["volumes"]).filter(|mount| mount["type"] == "volume") {
+        let Some(key) = mount["source"].as_str() else { continue };
+        let name = scalar(&file["volumes"][key]["name"]);
+        if file["volumes"][key]["external"] == true && !docker.volumes.contains(&name) {
+            return Err(format!("external volume {name} not found"));
+        }
+        spec.volumes.insert(scalar(&mount["target"]), name);
+    }
+    docker.volumes.extend(spec.volumes.values().cloned());
+    docker.one_off_runs.push(spec.into());
+    Ok(())
+}
+
 /// The name of one of up to four anonymous volumes that are created with a container.
 fn anonymous_volume(id: &str, index: usize) -> String {
     id.replace('c', ["f", "e", "d", "b"][index])

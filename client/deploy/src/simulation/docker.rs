@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::copies::CopiedFiles;
+use super::project::SHOP;
 
 /// How long a working server takes to listen and to pass its health check, and a job to finish.
 const START_TIME: Duration = Duration::from_millis(600);
@@ -22,6 +23,9 @@ const CRASH_PERIOD: Duration = Duration::from_millis(700);
 
 /// The writes in each volume.
 pub(super) type Contents = BTreeMap<String, BTreeSet<String>>;
+
+/// The files of a project's releases, by digest.
+pub(super) type Releases = BTreeMap<String, Rc<str>>;
 
 /// What a container does once it is started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -237,10 +241,10 @@ pub(super) struct Docker {
     /// The container that copies volumes, with those that it mounts.
     pub(super) helper: Option<(String, Vec<String>)>,
     pub(super) has_rsync: bool,
-    /// How often a one-off container has started.
-    pub(super) one_off_runs: u32,
-    /// Whether the Compose file of one exists.
-    pub(super) has_one_off: bool,
+    /// The mounts of each one-off container that has started.
+    pub(super) one_off_runs: Vec<Rc<Spec>>,
+    /// The Compose file of one, while it exists.
+    pub(super) one_off_file: Option<String>,
     /// The project's unused bridge networks.
     pub(super) bridges: BTreeSet<String>,
     /// Whether the host has the image under its name.
@@ -254,8 +258,10 @@ pub(super) struct Docker {
     pub(super) files: BTreeMap<String, String>,
     /// Whether it has saved logs of removed containers.
     pub(super) has_logs: bool,
-    /// The saved releases, by digest.
-    pub(super) releases: BTreeMap<String, Rc<str>>,
+    /// The saved releases of [`SHOP`].
+    pub(super) releases: Releases,
+    /// The same for the store of secrets and the other projects, by name.
+    pub(super) other_releases: BTreeMap<String, Releases>,
     /// The file with the keys of jobs.
     pub(super) job_keys: String,
     /// The directories with copied files.
@@ -265,6 +271,29 @@ pub(super) struct Docker {
 }
 
 impl Docker {
+    pub(super) fn releases_of(&self, project: &str) -> &Releases {
+        const NONE: &Releases = &BTreeMap::new();
+        if project == SHOP {
+            &self.releases
+        } else {
+            self.other_releases.get(project).unwrap_or(NONE)
+        }
+    }
+
+    pub(super) fn releases_mut(&mut self, project: &str) -> &mut Releases {
+        if project == SHOP {
+            &mut self.releases
+        } else {
+            self.other_releases.entry(project.into()).or_default()
+        }
+    }
+
+    /// The content of a copied file.
+    pub(super) fn copied_file(&self, path: &str) -> Option<&str> {
+        let (directory, name) = path.rsplit_once('/')?;
+        self.copies.get(directory)?.content(name)
+    }
+
     pub(super) fn get(&self, id: &str) -> Result<&Container, String> {
         let found = self.containers.iter().find(|container| container.id == id);
         found.ok_or_else(|| format!("No such container: {id}"))

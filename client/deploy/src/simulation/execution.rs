@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use api::error::Failure;
-use api::types::RemoveRequest;
+use api::types::{Project, RemoveRequest, RunOperation};
 use serde_json::Value;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::LocalSet;
@@ -27,13 +27,14 @@ use crate::plan::one_off::BusyMounts;
 use crate::run::cluster::Cluster;
 use crate::run::down::remove_project;
 use crate::run::history::load;
+use crate::run::new_managers::supply_all;
 use crate::run::recording::recorded;
 use crate::run::restart::restart_services;
 use crate::run::up::deploy;
 use crate::run::{one_off, removal, retire, secrets};
 use crate::{
-    MoveOptions, ObjectKind, OneOffOptions, Operation, Output, ResolveImage, RestartOptions,
-    SshOptions, StoredObject, Target, UpOptions,
+    CreateOptions, MoveOptions, ObjectKind, OneOffOptions, Operation, Output, ResolveImage,
+    RestartOptions, SshOptions, StoredObject, Target, UpOptions,
 };
 
 /// The longest that a command may take, whatever its fault.
@@ -116,7 +117,7 @@ pub(super) async fn run_with(
     let execute = async {
         let agent = Fenced(&*world);
         let dialer = Rc::new(Network::new(&world));
-        let cluster = Cluster::through(&agent, dialer, "shop", Output(&print));
+        let cluster = Cluster::through(&agent, dialer, &file.input.stack.project, Output(&print));
         let skipped = state.skipped.into_iter().map(str::to_owned).collect();
         let ssh = SshOptions { skipped, ..SshOptions::default() };
         Box::pin(execute(&cluster, command, file, ssh, &state.start_empty)).await
@@ -160,6 +161,7 @@ async fn execute(
     start_empty: &BTreeSet<String>,
 ) -> Result<(), Failure> {
     let input = &file.input;
+    let store = cluster.for_project(Project::STORE);
     let web = "web".to_owned();
     let mut removal = RemoveRequest { project: "shop".into(), ..RemoveRequest::default() };
     let options = UpOptions {
@@ -174,7 +176,7 @@ async fn execute(
     };
     let operation = match command {
         Command::Up | Command::Save | Command::Switch => {
-            return deploy(cluster, input, &options).await.map(drop);
+            return deploy_files(cluster, file, &ssh, &options).await;
         }
         Command::Down => {
             removal.networks.extend(input.request.networks.iter().map(|own| own.name.clone()));
@@ -208,24 +210,58 @@ async fn execute(
             })
         }
         Command::RunOneOff(key) => {
-            let target = Target { project: "shop".into(), service: key.into(), node: None, ssh };
-            let is_database = matches!(key, "db" | "queue");
+            let target = Target {
+                project: input.stack.project.clone(),
+                service: key.into(),
+                node: None,
+                ssh,
+            };
+            let is_database = matches!(key, "db" | "queue" | "uploads");
             let busy_mounts = if is_database { BusyMounts::Mount } else { BusyMounts::Unstated };
             let options = OneOffOptions { busy_mounts, ..OneOffOptions::default() };
             let code = one_off::run(cluster, &target, &options).await?;
             return if code == 0 { Ok(()) } else { Err(Failure::new(format!("exit {code}"))) };
         }
-        Command::CreateSecret(name) => {
-            let add = |objects: &mut Vec<StoredObject>| {
-                objects.push(StoredObject::new(ObjectKind::Secret, name, [].into(), b"value")?);
-                Ok(())
-            };
-            return secrets::change(cluster, &ssh, false, add).await;
+        Command::SetSecret(name, value) => {
+            let value = value.to_string();
+            let new = StoredObject::new(ObjectKind::Secret, name, [].into(), value.as_bytes())?;
+            let options = CreateOptions { replaces: true, discards_lost: false };
+            return secrets::create(&store, &ssh, new, options).await;
+        }
+        Command::RemoveSecret(name) => {
+            let results = secrets::remove(&store, &ssh, ObjectKind::Secret, &[name.into()]).await?;
+            return results.into_iter().collect();
+        }
+        Command::SupplyManager(node) => {
+            return supply_all(&store, &[node.into()].into(), &ssh).await;
         }
         Command::ClearNode(node) => return retire::clear(cluster, node, &ssh).await,
     };
     recorded(cluster, (&operation).into(), &options, async |options| {
         deploy(cluster, &load(cluster, operation, &ssh).await?, &options).await.map(drop)
+    })
+    .await
+}
+
+/// Deploys a file with its stored secrets, as the CLI does.
+async fn deploy_files(
+    cluster: &Cluster<'_>,
+    file: &File,
+    ssh: &SshOptions,
+    options: &UpOptions,
+) -> Result<(), Failure> {
+    if file.input.stack.startup.missing_externals.is_empty() {
+        return deploy(cluster, &file.input, options).await.map(drop);
+    }
+    recorded(cluster, RunOperation::Deploy, options, async |options| {
+        let mut input = file.new_input();
+        let store = cluster.for_project(Project::STORE);
+        let supply = Box::pin(secrets::supply(&store, ssh, &mut input, false));
+        with_leases(Output(&|_, _| ()), supply).await?;
+        if !input.stack.startup.missing_externals.is_empty() {
+            return Err(Failure::new("a secret is missing"));
+        }
+        deploy(cluster, &input, &options).await.map(drop)
     })
     .await
 }

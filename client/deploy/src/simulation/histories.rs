@@ -1,10 +1,11 @@
 //! Runs random histories of commands and host events through the real executor.
 //!
-//! After each event, `oracle` compares what a user can observe with what the manual promises. A
+//! After each event, `oracle` compares what a user can observe with what that user needs. A
 //! failing history is shrunk, and printed in the form that `regressions` uses.
 //!
 //! `OVERLAYD_HISTORY_SEED` is the first seed, and `OVERLAYD_HISTORIES` the number of histories.
 
+mod clients;
 mod event;
 mod generator;
 pub(super) mod hosts;
@@ -14,6 +15,7 @@ mod player;
 mod regressions;
 mod shrinking;
 mod stack;
+mod tools;
 
 use std::collections::{BTreeMap, HashSet};
 use std::mem::discriminant;
@@ -25,7 +27,7 @@ use self::shrinking::shrink;
 const DEFAULT_HISTORIES: u64 = 40;
 
 #[test]
-fn random_histories_agree_with_the_manual() {
+fn random_histories_break_no_rule() {
     let first = setting("OVERLAYD_HISTORY_SEED", 1);
     let count = setting("OVERLAYD_HISTORIES", DEFAULT_HISTORIES);
     let mut totals: BTreeMap<String, usize> = BTreeMap::new();

@@ -44,8 +44,12 @@ pub(super) enum Command {
     ClearNode(&'static str),
     /// `service run` of this service.
     RunOneOff(&'static str),
-    /// `secret create` with this name. The store takes the place of the project.
-    CreateSecret(&'static str),
+    /// `secret create --replace` with this name, and this number as the value.
+    SetSecret(&'static str, u32),
+    /// `secret rm` of this name.
+    RemoveSecret(&'static str),
+    /// The part of `node add --role manager` that follows the join of this node.
+    SupplyManager(&'static str),
 }
 
 impl Command {

@@ -8,6 +8,9 @@ use serde_json::{Value, json};
 use super::state::stored;
 use crate::{Input, Sources};
 
+/// The only project that has containers, services and networks.
+pub(super) const SHOP: &str = "shop";
+
 /// A Compose file in the long syntax. One with a `version` is a Swarm file.
 pub(super) struct File {
     pub(super) input: Input,
@@ -16,17 +19,26 @@ pub(super) struct File {
 }
 
 impl File {
-    pub(super) fn new(mut config: Value) -> Rc<Self> {
+    pub(super) fn new(config: Value) -> Rc<Self> {
+        Self::for_project(SHOP, config)
+    }
+
+    pub(super) fn for_project(project: &str, mut config: Value) -> Rc<Self> {
         let name = "compose.yaml".into();
         let text = format!("{config:#}");
-        let (files, project) = (vec![compose::Source { name, text }], Some("shop".into()));
+        let files = vec![compose::Source { name, text }];
         let dialect = if config["version"].is_null() { Dialect::Compose } else { Dialect::Swarm };
-        let read =
-            compose::read(&compose::Request { files, project, dialect, ..Default::default() });
+        let request = compose::Request {
+            files,
+            project: Some(project.into()),
+            dialect,
+            ..Default::default()
+        };
+        let read = compose::read(&request);
         let stack = read.unwrap_or_else(|problems| panic!("{problems}")).stack;
         for (key, volume) in config["volumes"].as_object_mut().into_iter().flatten() {
             if volume["name"].is_null() {
-                volume["name"] = json!(format!("shop_{key}"));
+                volume["name"] = json!(format!("{project}_{key}"));
             }
         }
         for (key, service) in config["services"].as_object_mut().expect("services") {
@@ -42,11 +54,19 @@ impl File {
                 service["environment"]["PORT"] = json!(port.unwrap_or_else(|| "80".into()));
             }
         }
-        let sources = Sources { directory: "/nonexistent/shop".into(), ..Sources::default() };
+        let sources =
+            Sources { directory: format!("/nonexistent/{project}").into(), ..Sources::default() };
         let mut input = Input::new(stack, sources);
         input.request.prune = true;
         input.request.services = stored(&input.request.services);
         Rc::new(Self { input, config })
+    }
+
+    /// A copy of the input, which can take values from the store.
+    pub(super) fn new_input(&self) -> Input {
+        let Input { stack, request, sources, .. } = &self.input;
+        let sources = Sources { directory: sources.directory.clone(), ..Sources::default() };
+        Input { stack: stack.clone(), request: request.clone(), sources, replay: None }
     }
 
     /// The services with their settings.

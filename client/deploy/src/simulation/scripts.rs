@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use super::call::{Action, Call, Reply, lines, read, receive, try_write, write};
 use super::copies::CopiedFiles;
 use super::docker::{Container, Docker, Status};
+use super::project::SHOP;
 use super::{creation, images, volume_copies};
 use crate::host::operation::{ComposeTask, HostOperation, ReleasePart};
 
@@ -64,6 +65,9 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
                 Ok(json!([docker.get(id)?.inspect(Instant::now())]).to_string())
             });
             vec![inspect.for_container(id)]
+        }
+        InspectContainers { project, .. } if project != SHOP => {
+            vec![read("InspectAll", |_| Ok("[]".into()))]
         }
         InspectContainers { service, .. } => {
             let inspect = read("InspectAll", |docker| {
@@ -130,6 +134,11 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
             });
             vec![remove, forget.for_container(id)]
         }
+        ReadSnapshots { directory } | ReadJobKeys { directory }
+            if project_of(directory) != SHOP =>
+        {
+            vec![read("Check", nothing)]
+        }
         ReadSnapshots { .. } => {
             vec![read("ReadSnapshots", |docker| Ok(lines(docker.snapshots.values())))]
         }
@@ -150,14 +159,8 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
             creation::recreate(name, stale.as_deref(), networks, call, state)
         })],
 
-        RunOneOff { .. } => vec![try_write("RunOneOff", |docker| {
-            if !docker.has_one_off {
-                return Err("No such file".into());
-            }
-            docker.one_off_runs += 1;
-            Ok(())
-        })],
-        StopOneOffs { .. } => vec![write("StopOneOffs", |docker| docker.has_one_off = false)],
+        RunOneOff { .. } => vec![try_write("RunOneOff", creation::run_one_off)],
+        StopOneOffs { .. } => vec![write("StopOneOffs", |docker| docker.one_off_file = None)],
 
         SaveLog { id, .. } => {
             vec![write("SaveLog", |docker| docker.has_logs = true).for_container(id)]
@@ -195,28 +198,33 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
             Ok(())
         })],
         ListDirectory { directory } if holds_releases(directory) => {
-            vec![read("ListReleases", |docker| Ok(lines(docker.releases.keys())))]
+            let project = project_of(directory);
+            vec![read("ListReleases", move |docker| Ok(lines(docker.releases_of(project).keys())))]
         }
         ListDirectory { directory } if directory.ends_with("/swarm/") => {
             vec![read("ListSwarmValues", |_| Ok(String::new()))]
         }
         CleanDirectory { directory, kept } => vec![write("CleanFiles", |docker| {
+            let project = project_of(directory);
             if holds_releases(directory) {
-                docker.releases.retain(|name, _| kept.contains(name));
+                docker.releases_mut(project).retain(|name, _| kept.contains(name));
             } else {
-                docker.copies.retain(|copy, _| kept.iter().any(|name| copy.ends_with(name)));
+                docker.copies.retain(|copy, _| {
+                    project_of(copy) != project || kept.iter().any(|name| copy.ends_with(name))
+                });
             }
         })],
-        ReadRelease { digest, part, .. } => vec![read_release(digest, *part)],
+        ReadRelease { directory, digest, part } => vec![read_release(directory, digest, *part)],
         ReadJobKeys { .. } => vec![read("ReadJobKeys", |docker| Ok(docker.job_keys.clone()))],
         WriteJobKeys { size, .. } => vec![receive("WriteJobKeys", |call, state| {
             state.docker(call.node).job_keys = complete_input(call, *size)?.into();
             Ok(())
         })],
         DeleteJobKeys { .. } => vec![write("DeleteJobKeys", |docker| docker.job_keys.clear())],
-        WriteRelease { digest, size, .. } => vec![receive("WriteRelease", |call, state| {
+        WriteRelease { directory, digest, size } => vec![receive("WriteRelease", |call, state| {
             let release = complete_input(call, *size)?;
-            state.docker(call.node).releases.insert(digest.clone(), release.into());
+            let releases = state.docker(call.node).releases_mut(project_of(directory));
+            releases.insert(digest.clone(), release.into());
             Ok(())
         })],
 
@@ -408,14 +416,20 @@ fn holds_releases(directory: &str) -> bool {
     directory.ends_with("/releases")
 }
 
-fn read_release(file: &str, part: ReleasePart) -> Action<'_> {
+/// The project that has this path in a host's state.
+fn project_of(path: &str) -> &str {
+    let below_state = path.split_once("/state/overlayd/");
+    below_state.and_then(|(_, rest)| rest.split('/').nth(1)).unwrap_or(SHOP)
+}
+
+fn read_release<'a>(directory: &'a str, file: &'a str, part: ReleasePart) -> Action<'a> {
     let name = match part {
         ReleasePart::Manifest => "ReadManifest",
         ReleasePart::Summary => "CheckRelease",
         ReleasePart::Whole => "ReadRelease",
     };
     read(name, move |docker| {
-        let release = docker.releases.get(file).ok_or("No such file")?;
+        let release = docker.releases_of(project_of(directory)).get(file).ok_or("No such file")?;
         Ok(match part {
             ReleasePart::Manifest => release.split_inclusive('\n').take(1).collect(),
             ReleasePart::Summary => {

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::applied::FilesInEffect;
 use super::docker::{Container, Docker, Status};
+use super::project::SHOP;
 
 /// How long gossip takes. It exceeds the time of a script, so a missing wait shows.
 pub(super) const LAG: Duration = Duration::from_millis(400);
@@ -25,6 +26,9 @@ const RETENTION: Duration = Duration::from_secs(3);
 pub(super) struct Records {
     pub(super) project: api::types::Project,
     pub(super) moves: DataMoves,
+    /// The same for the store of secrets and the other projects, by name.
+    pub(super) other_projects: BTreeMap<String, api::types::Project>,
+    pub(super) other_moves: BTreeMap<String, DataMoves>,
     pub(super) networks: BTreeMap<String, Rc<NetworkRequest>>,
     pub(super) services: BTreeMap<String, Rc<ServiceRequest>>,
     pub(super) deployments: BTreeMap<String, Deployment>,
@@ -33,6 +37,10 @@ pub(super) struct Records {
 }
 
 impl Records {
+    pub(super) fn project_named(&self, name: &str) -> Option<&api::types::Project> {
+        if name == SHOP { Some(&self.project) } else { self.other_projects.get(name) }
+    }
+
     pub(super) fn failover(&self, key: &str) -> Option<&Failover> {
         self.deployments.get(key)?.failover.as_ref()
     }
@@ -104,6 +112,7 @@ pub(super) struct State {
     pub(super) drained: BTreeSet<&'static str>,
     /// The recorded runs. A run that changes nothing else writes them too.
     pub(super) runs: RunHistory,
+    pub(super) other_runs: BTreeMap<String, RunHistory>,
     /// What the agents have reported about tasks, by short container ID.
     pub(super) task_reports: BTreeMap<String, TaskState>,
     /// What the invariants compare the restrictions with.
@@ -130,6 +139,7 @@ impl State {
             down: BTreeSet::new(),
             drained: BTreeSet::new(),
             runs: RunHistory::default(),
+            other_runs: BTreeMap::new(),
             files: FilesInEffect::default(),
             history: vec![(Instant::now(), Rc::default())],
             task_reports: BTreeMap::new(),
@@ -150,6 +160,14 @@ impl State {
     pub(super) fn containers(&self) -> impl Iterator<Item = (&'static str, &Container)> {
         let hosts = self.hosts.iter();
         hosts.flat_map(|(node, host)| host.containers.iter().map(|container| (*node, container)))
+    }
+
+    pub(super) fn runs_of(&mut self, project: &str) -> &mut RunHistory {
+        if project == SHOP {
+            &mut self.runs
+        } else {
+            self.other_runs.entry(project.into()).or_default()
+        }
     }
 
     /// The containers other than standbys.

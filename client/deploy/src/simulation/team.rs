@@ -1,5 +1,7 @@
 //! `service run` and `secret create`, with a fault at each step.
 
+use api::types::Project;
+
 use super::execution::{fault_points, run_unwatched, succeeds};
 use super::outcome::Command;
 use super::project::File;
@@ -23,9 +25,9 @@ fn a_one_off_runs_at_most_once_and_leaves_nothing() {
         for point in fault_points(&succeeds(&start, command, &file).await) {
             let outcome = run_unwatched(&start, command, &file, Some(point)).await;
             let host = &outcome.state.hosts["h2"];
-            let least = u32::from(matches!(outcome.result, Some(Ok(()))));
+            let least = usize::from(matches!(outcome.result, Some(Ok(()))));
             assert!(
-                (least..=1).contains(&host.one_off_runs) && !host.has_one_off,
+                (least..=1).contains(&host.one_off_runs.len()) && host.one_off_file.is_none(),
                 "{point:?}: {}",
                 outcome.output
             );
@@ -40,15 +42,16 @@ fn a_one_off_runs_at_most_once_and_leaves_nothing() {
 fn no_fault_loses_a_stored_secret() {
     with_paused_clock(async {
         let file = File::new(database("one"));
-        let start = succeeds(&sharing_state(), Command::CreateSecret("first"), &file).await.state;
-        let command = Command::CreateSecret("second");
+        let start = succeeds(&sharing_state(), Command::SetSecret("first", 1), &file).await.state;
+        let command = Command::SetSecret("second", 2);
         for point in fault_points(&succeeds(&start, command, &file).await) {
             let outcome = run_unwatched(&start, command, &file, Some(point)).await;
-            let state = succeeds(&outcome.state, Command::CreateSecret("third"), &file).await.state;
-            let id = &state.records().project.releases[0];
+            let state = succeeds(&outcome.state, Command::SetSecret("third", 3), &file).await.state;
+            let id = &state.records().other_projects[Project::STORE].releases[0];
             for host in state.hosts.values() {
-                let store = Release::decode(id, host.releases[&id.digest].as_bytes())
-                    .expect("it is intact");
+                let store =
+                    Release::decode(id, host.releases_of(Project::STORE)[&id.digest].as_bytes())
+                        .expect("it is intact");
                 let has = |name| store.manifest.objects.iter().any(|object| object.name == name);
                 let is_acknowledged = matches!(outcome.result, Some(Ok(())));
                 assert!(

@@ -11,7 +11,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
+use tokio::io::{
+    AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, DuplexStream, duplex,
+};
 use tokio::sync::watch;
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
@@ -215,13 +217,18 @@ impl Connection {
     /// Keeps the files of a one-off container until the input closes.
     async fn guard(&self, directory: &str, pipes: &mut Pipes) -> Reply {
         let Machine { world, node, .. } = &*self.machine;
+        let mut file = String::new();
+        BufReader::new(&mut pipes.0)
+            .read_line(&mut file)
+            .await
+            .map_err(|error| error.to_string())?;
         self.step("GuardOneOff", true).await?;
-        world.act(|state| state.docker(node).has_one_off = true);
+        world.act(|state| state.docker(node).one_off_file = Some(file));
         if pipes.1.write_all(b"ready\n").await.is_ok() {
             while !*self.has_dropped.borrow() && pipes.0.read_u8().await.is_ok() {}
         }
         world.act(|state| {
-            state.docker(node).has_one_off = false;
+            state.docker(node).one_off_file = None;
             state.docker(node).copies.remove(directory);
         });
         Ok(String::new())

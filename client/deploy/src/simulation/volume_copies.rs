@@ -4,11 +4,14 @@ use serde_json::json;
 
 use super::call::{Action, lines, read, receive, try_write};
 use super::docker::{Contents, Docker};
+use super::project::SHOP;
 use crate::host::operation::HostOperation;
 
 pub(super) fn list(docker: &Docker) -> String {
-    let volumes =
-        docker.volumes.iter().map(|name| json!({"Volume": {"name": name, "project": "shop"}}));
+    let volumes = docker.volumes.iter().map(|name| {
+        let project = name.split_once('_').map_or(SHOP, |(project, _)| project);
+        json!({"Volume": {"name": name, "project": project}})
+    });
     let containers = docker.containers.iter().map(|container| {
         let mounts = Vec::from_iter(container.spec.volumes.values().cloned()).join(",");
         json!({"Container": {

@@ -21,8 +21,14 @@ pub(super) enum Event {
     Vacate(&'static str),
     /// `volume move` of this service to this node.
     MoveData(&'static str, &'static str),
-    /// `service run`.
+    /// `service run`, of either project.
     RunOneOff(&'static str),
+    /// `up --save` of the [second project](super::tools).
+    DeployTools,
+    /// `secret create --replace`, with this value.
+    SetSecret(u32),
+    /// `secret rm`.
+    RemoveSecret,
     /// `stack rm`, without a fault and with all hosts up.
     Remove,
     /// The next command is killed at a step whose name has this text, after this many such steps.
@@ -37,7 +43,10 @@ pub(super) enum Event {
     Prune,
     HostFails(&'static str),
     HostReturns(&'static str),
+    /// A manager joins by itself.
     HostJoins(&'static str),
+    /// `node add --role manager`, without a fault.
+    AddManager(&'static str),
     /// The host is switched off, and removed with `node rm`.
     HostRemoved(&'static str),
     /// `node drain`.

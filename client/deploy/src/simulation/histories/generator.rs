@@ -5,6 +5,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::event::Event;
 use super::stack::{ADDRESSES, DATABASES, JOBS, SERVERS, Setting, Stack};
+use super::tools;
 
 /// The number of operations in a history. A command and its fault count as one.
 const OPERATIONS: usize = 30;
@@ -37,6 +38,8 @@ struct Generator {
     /// The working files so far, oldest first.
     files: Vec<Vec<Setting>>,
     last_version: u32,
+    /// Whether the history has the second project.
+    has_tools: bool,
     members: Vec<&'static str>,
     new_hosts: Vec<&'static str>,
     /// The events that undo the failures and drains so far.
@@ -44,8 +47,10 @@ struct Generator {
 }
 
 pub(super) fn generate(seed: u64) -> Vec<Event> {
+    let mut random = StdRng::seed_from_u64(seed);
     let mut generator = Generator {
-        random: StdRng::seed_from_u64(seed),
+        has_tools: random.random_bool(0.4),
+        random,
         events: Vec::new(),
         files: Vec::new(),
         last_version: 0,
@@ -54,6 +59,12 @@ pub(super) fn generate(seed: u64) -> Vec<Event> {
         repairs: Vec::new(),
     };
     let first = generator.first_file();
+    if Stack::new(&first).needs_secret() {
+        generator.events.push(Event::SetSecret(0));
+    }
+    if generator.has_tools {
+        generator.events.push(Event::DeployTools);
+    }
     generator.files.push(first.clone());
     generator.add_command(Event::Deploy(first));
     for _ in 1..OPERATIONS {
@@ -87,14 +98,15 @@ impl Generator {
     }
 
     /// What an operator or a pipeline often does next: it rolls back or repeats a failed command,
-    /// and deploys the last file again after a rollback.
+    /// deploys the last file again after a rollback, and starts a stopped service again.
     fn reaction(&mut self) -> Option<Event> {
         let chance = self.random.random_range(0..100);
         match (&self.events[..], chance) {
             ([.., Event::KillAt(..) | Event::ErrorAt(..), _], 0..35) => Some(Event::Rollback),
             ([.., Event::KillAt(..) | Event::ErrorAt(..), failed], 35..45) => Some(failed.clone()),
             ([_, .., Event::Deploy(_)], 80..) => Some(Event::Rollback),
-            ([.., Event::Rollback], 70..) | ([.., Event::Remove], _) => {
+            ([.., Event::Scale(key, 0)], 60..) => Some(Event::Scale(key, 1)),
+            ([.., Event::Rollback | Event::SetSecret(_)], 70..) | ([.., Event::Remove], _) => {
                 self.files.last().cloned().map(Event::Deploy)
             }
             _ => None,
@@ -102,7 +114,7 @@ impl Generator {
     }
 
     fn command(&mut self) -> Event {
-        match self.random.random_range(0..115) {
+        match self.random.random_range(0..140) {
             0..45 => Event::Deploy(self.next_file()),
             45..53 => Event::Rollback,
             53..58 => Event::RollbackBy(self.pick(&[0, 1, 2])),
@@ -110,7 +122,16 @@ impl Generator {
             83..92 => Event::Rebalance,
             92..94 => Event::Remove,
             100..103 => Event::RunOneOff(self.server()),
-            103.. => Event::MoveData(self.pick(&["db", "db", "queue"]), self.member()),
+            103..117 => {
+                Event::MoveData(self.pick(&["db", "db", "queue", "uploads"]), self.member())
+            }
+            117..125 => {
+                self.last_version += 1;
+                Event::SetSecret(self.last_version)
+            }
+            125..128 => Event::RemoveSecret,
+            128.. if self.has_tools => Event::RunOneOff(self.pick(&tools::SERVICES)),
+            128.. => Event::RunOneOff(self.server()),
             _ => {
                 let node = self.member();
                 self.repairs.push(Event::Undrain(node));
@@ -140,7 +161,11 @@ impl Generator {
             35..50 if !self.new_hosts.is_empty() => {
                 let new = self.new_hosts.pop().expect("a new host");
                 self.members.push(new);
-                Event::HostJoins(new)
+                if self.random.random_bool(0.5) {
+                    Event::AddManager(new)
+                } else {
+                    Event::HostJoins(new)
+                }
             }
             50..60 => Event::UseManager(node),
             60..80 => Event::Crash(self.server()),
@@ -155,6 +180,8 @@ impl Generator {
             (Setting::Replicas("web", 2), 0.5),
             (Setting::Service("db", 0), 0.6),
             (Setting::Service("queue", 0), 0.3),
+            (Setting::Service("uploads", 0), 0.3),
+            (self.secret(), 0.6),
             (Setting::Service(self.pick(&JOBS), 0), 0.7),
             (self.restriction(), 0.5),
             (self.restriction(), 0.5),
@@ -203,9 +230,14 @@ impl Generator {
             55..65 => Setting::Replicas(self.server(), self.pick(&[2, 2, 3])),
             65..70 => Setting::Standbys,
             70..73 => Setting::Swarm,
+            73..78 => self.secret(),
             _ => self.restriction(),
         };
         toggle(file, setting);
+    }
+
+    fn secret(&mut self) -> Setting {
+        Setting::Secret(self.pick(&["web", "db"]))
     }
 
     fn restriction(&mut self) -> Setting {

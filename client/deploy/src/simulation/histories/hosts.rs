@@ -24,7 +24,9 @@ pub(super) fn apply(state: &mut State, event: &Event) -> Option<()> {
         }
         Event::HostFails(node) if up(state).contains(node) => switch_off(state, node)?,
         Event::HostReturns(node) if state.down.contains(node) => boot(state, node),
-        Event::HostJoins(node) => _ = state.hosts.insert(node, Docker::default()),
+        Event::HostJoins(node) | Event::AddManager(node) => {
+            state.hosts.insert(node, Docker::default());
+        }
         Event::HostRemoved(node) if state.hosts.contains_key(node) => {
             switch_off(state, node)?;
             remove(state, node);
@@ -84,12 +86,17 @@ fn up(state: &State) -> BTreeSet<&'static str> {
     state.hosts.keys().copied().filter(|node| !state.down.contains(node)).collect()
 }
 
-/// Returns `None` if no usable host would remain, or no copy of a release.
+/// Returns `None` if no usable host would remain, or no copy of a release or of the secrets.
 fn switch_off(state: &mut State, node: &'static str) -> Option<()> {
     let successor = usable(state).into_iter().find(|other| *other != node)?;
-    for id in &state.records().project.releases {
-        let mut others = up(state).into_iter().filter(|other| *other != node);
-        others.find(|other| state.hosts[other].releases.contains_key(&id.digest))?;
+    let records = state.records();
+    for project in records.other_projects.values().chain([&records.project]) {
+        for id in &project.releases {
+            let mut others = up(state).into_iter().filter(|other| *other != node);
+            others.find(|other| {
+                state.hosts[other].releases_of(&project.name).contains_key(&id.digest)
+            })?;
+        }
     }
     if state.local == node {
         use_manager(state, successor);

@@ -1,4 +1,5 @@
-//! What the manual promises. The oracle uses none of the deployer's code and reads no record.
+//! What a user needs. The oracle uses none of the deployer's code and reads no record. A line of
+//! output can explain a refusal, but never excuses a wrong result.
 //!
 //! It does not predict placement, nor how far an interrupted command got. It keeps the files whose
 //! parts may be in force, and is exact whenever that is one file.
@@ -7,6 +8,7 @@ mod access;
 mod data;
 mod jobs;
 mod releases;
+mod secrets;
 mod servers;
 
 use std::collections::BTreeSet;
@@ -14,11 +16,14 @@ use std::collections::BTreeSet;
 use self::data::Data;
 use self::jobs::Jobs;
 use self::releases::Releases;
+use self::secrets::Secrets;
 use super::event::Event;
 use super::observation::{Exit, Observation, Server};
 use super::stack::Stack;
 
-/// A broken promise.
+const FAILS_FOR_A_REASON: &str = "a command fails only for a good reason";
+
+/// A broken rule.
 #[derive(Debug)]
 pub(super) struct Violation {
     pub(super) rule: &'static str,
@@ -54,15 +59,17 @@ pub(super) struct Oracle {
     releases: Releases,
     jobs: Jobs,
     data: Data,
+    secrets: Secrets,
 }
 
 impl Oracle {
     /// The stack that a command must deploy, or `None` if it must refuse.
     pub(super) fn target(&self, event: &Event) -> Option<Stack> {
         match event {
-            Event::Deploy(settings) => Some(Stack::new(settings)),
-            Event::Rollback => self.releases.rollback_target().cloned(),
-            Event::RollbackBy(age) => self.releases.get(*age).cloned(),
+            Event::Deploy(settings) => Some(Stack::new(settings).with_secret(self.secrets.value())),
+            Event::Rollback | Event::RollbackBy(_) => {
+                Some(self.releases.restored_by(event)?.with_secret(self.secrets.value()))
+            }
             Event::Scale(key, count) => {
                 let mut stack = self.releases.get(0)?.clone();
                 stack.services.get_mut(key)?.replicas = *count;
@@ -89,12 +96,13 @@ impl Oracle {
         let target = target.unwrap_or_default();
         if run.exit == Exit::Succeeded {
             servers::check_deployed(run, &target, &after)?;
+            secrets::check_mounted(run, &target, &after)?;
         } else if matches!(run.exit, Exit::Refused | Exit::RolledBack) && self.files.len() == 1 {
             servers::check_restored(&self.before, &after)?;
         }
         self.releases.follow(run, &target, &after)?;
         self.jobs.follow(run, &target, &after)?;
-        self.data.follow(run, &target, &after)?;
+        self.data.follow(run, &target, &self.before, &after)?;
         self.follow_files(run, target);
         self.stranded.retain(|old| !self.is_fresh || after.down.contains(old.node));
         self.check_state(after)
@@ -105,39 +113,57 @@ impl Oracle {
             servers::check_failover(&self.files[0], &self.before, &after)?;
         }
         if let Event::HostRemoved(node) = event {
-            self.data.give_up(node);
+            self.data.note_removal(node);
         }
+        self.secrets.follow_incident(event, &after)?;
         let is_stranded = |old: &mut Server| old.volume.is_some() && after.down.contains(old.node);
         self.stranded.extend(self.before.servers.extract_if(.., is_stranded));
         jobs::check_idle(&after)?;
         self.check_state(after)
     }
 
-    pub(super) fn judge_one_off(&mut self, after: Observation) -> Verdict {
+    /// Judges a task, a change of the secret, or a deployment of the second project.
+    pub(super) fn judge_aside(&mut self, run: &Run<'_>, after: Observation) -> Verdict {
+        let is_calm = run.disturbance.is_none() && after.down.is_empty() && self.files.len() <= 1;
+        let is_possible = match *run.event {
+            Event::RunOneOff(key) => self.data.is_complete(key, &self.before),
+            Event::RemoveSecret => {
+                self.secrets.value().is_some() && !self.files.iter().any(Stack::needs_secret)
+            }
+            _ => true,
+        };
+        let may_fail = !is_calm || !is_possible;
+        require(run.exit == Exit::Succeeded || may_fail, FAILS_FOR_A_REASON, &run.exit)?;
+        self.secrets.follow(run, self.releases.get(0), &after)?;
         servers::check_restored(&self.before, &after)?;
         jobs::check_idle(&after)?;
         require(
             after.releases == self.before.releases,
-            "`service run` saves no release",
+            "only a deployment saves a release",
             &after.releases,
         )?;
         self.check_state(after)
     }
 
-    /// `stack rm` leaves only the data.
+    /// `stack rm` leaves only the data and the stored secrets.
     fn judge_removal(&mut self, run: &Run<'_>, after: Observation) -> Verdict {
         let is_gone = after.servers.is_empty() && after.releases.is_empty();
         require(run.exit == Exit::Succeeded && is_gone, "a removed stack is gone", &after.servers)?;
-        *self = Self { data: std::mem::take(&mut self.data), ..Self::default() };
+        let Self { data, secrets, before, .. } = std::mem::take(self);
+        *self = Self { data, secrets, before, ..Self::default() };
         self.check_state(after)
     }
 
-    /// A command may fail only for a reason that the manual gives.
+    /// Otherwise a deployer that refuses everything would lose no data.
     fn check_exit(&self, run: &Run<'_>, target: Option<&Stack>) -> Verdict {
         let exit = run.exit;
         let Some(target) = target else {
             return require(exit == Exit::Refused, "a command needs its release", &exit);
         };
+        if target.needs_secret() && target.secret.is_none() {
+            let has_failed = matches!(exit, Exit::Refused | Exit::Killed);
+            return require(has_failed, "a removed secret is not deployed", &exit);
+        }
         let is_unsettled = self.files.len() > 1;
         let has_error = matches!(run.disturbance, Some(Event::ErrorAt(..)));
         // A rollback keeps the replacement of a container that does not work.
@@ -151,13 +177,13 @@ impl Oracle {
             Exit::Refused | Exit::RolledBack | Exit::Unfinished if has_error => true,
             Exit::PartlyDeployed => self.data.is_unreachable(target, &self.before),
             Exit::Refused if self.data.is_barred_by_copies(run, &self.before) => true,
-            Exit::Refused if self.data.is_barred_by_loss(run) => true,
+            Exit::Refused if self.data.is_barred_by_loss(run, &self.before) => true,
             Exit::Refused if self.data.is_ambiguous(run, target, &self.before) => true,
             Exit::Refused => is_unsettled && !run.event.deploys_all(),
             Exit::RolledBack => target.broken_service().is_some(),
             Exit::Unfinished => target.broken_service().is_some() && may_keep_new,
         };
-        require(is_excused, "a command fails only for a documented reason", &exit)
+        require(is_excused, FAILS_FOR_A_REASON, &exit)
     }
 
     fn follow_files(&mut self, run: &Run<'_>, target: Stack) {
@@ -175,7 +201,9 @@ impl Oracle {
     fn check_state(&mut self, observation: Observation) -> Verdict {
         servers::check_versions(&self.files, &self.stranded, &observation)?;
         access::check(&self.files, &observation)?;
-        self.data.check_traffic(&self.files, &observation)?;
+        servers::check_bound(&self.files, &observation)?;
+        self.data.observe(&self.files, &self.before, &observation)?;
+        self.secrets.check(&observation)?;
         self.before = observation;
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! Plays a history on the model, and shows each result to the oracle.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::mem::replace;
 use std::time::Duration;
@@ -8,13 +9,14 @@ use api::types::ServiceRequest;
 use gossip::Level;
 use tokio::time::{Instant, sleep};
 
+use super::clients::{self, Clients};
 use super::event::Event;
-use super::hosts;
-use super::observation::{Exit, Observation};
+use super::observation::{Exit, Observation, Task};
 use super::oracle::{Oracle, Run, Verdict, Violation};
-use super::stack::Stack;
+use super::stack::{SECRET, Stack};
+use super::{hosts, tools};
 use crate::simulation::docker::{Behaviour, Docker};
-use crate::simulation::execution::run_with;
+use crate::simulation::execution::{run_unwatched, run_with};
 use crate::simulation::faults::{Fault, Steps};
 use crate::simulation::outcome::Command;
 use crate::simulation::project::File;
@@ -38,6 +40,7 @@ pub(super) struct Playback {
 struct Player {
     state: State,
     oracle: Oracle,
+    clients: Clients,
     /// What goes wrong in the next command.
     disturbance: Option<Event>,
     observed_at: Instant,
@@ -47,12 +50,13 @@ struct Player {
 pub(super) fn play(events: &[Event]) -> Playback {
     with_paused_clock(async {
         let mut state = State::new();
-        state.level = Level::HISTORY.0;
+        state.level = Level::CURRENT.0;
         state.has_shared_directory = true;
         state.hosts.insert("h3", Docker::default());
         let mut player = Player {
             state,
             oracle: Oracle::default(),
+            clients: Clients::default(),
             disturbance: None,
             observed_at: Instant::now(),
             playback: Playback::default(),
@@ -81,7 +85,14 @@ impl Player {
             }
             Event::Scale(key, count) => Command::ScaleTo(key, count),
             Event::Rebalance => Command::Rebalance,
-            Event::RunOneOff(key) => return Some(self.run_one_off(event, key).await),
+            Event::RunOneOff(key) => return self.run_aside(event, Command::RunOneOff(key)).await,
+            Event::DeployTools => return self.run_aside(event, Command::Save).await,
+            Event::SetSecret(value) => {
+                return self.run_aside(event, Command::SetSecret(SECRET, value)).await;
+            }
+            Event::RemoveSecret => {
+                return self.run_aside(event, Command::RemoveSecret(SECRET)).await;
+            }
             Event::Remove if self.state.down.is_empty() && self.disturbance.is_none() => {
                 Command::Remove
             }
@@ -98,7 +109,11 @@ impl Player {
             _ => {
                 hosts::apply(&mut self.state, event)?;
                 hosts::fail_over(&mut self.state);
-                let observation = self.observe(event, "").await;
+                let output = match *event {
+                    Event::AddManager(node) => self.supply_manager(node).await,
+                    _ => String::new(),
+                };
+                let observation = self.observe(event, &output).await;
                 return Some(self.oracle.judge_incident(event, observation));
             }
         };
@@ -148,17 +163,61 @@ impl Player {
         Some(self.oracle.judge_command(&run, observation))
     }
 
-    /// Whatever happens to the command, it counts as an incident that changes nothing.
-    async fn run_one_off(&mut self, event: &Event, key: &'static str) -> Verdict {
+    /// Runs a command that must leave the first project's replicas and releases as they are.
+    async fn run_aside(&mut self, event: &Event, command: Command) -> Option<Verdict> {
+        let file = match *event {
+            Event::DeployTools => tools::file(),
+            Event::RunOneOff(key) if tools::SERVICES.contains(&key) => {
+                self.state.records().project_named(tools::PROJECT)?;
+                tools::file()
+            }
+            _ => Stack::new(&[]).file(),
+        };
         let disturbance = self.disturbance.take();
         let steps = self.disturb(disturbance.as_ref());
-        let outcome =
-            run_with(&self.state, Command::RunOneOff(key), &Stack::new(&[]).file(), steps, None)
-                .await;
+        let outcome = run_with(&self.state, command, &file, steps, None).await;
+        let exit = Exit::new(&outcome);
+        self.playback.exits.push(exit);
         self.state = outcome.state;
         self.heal();
-        let observation = self.observe(event, &outcome.output).await;
-        self.oracle.judge_one_off(observation)
+        let task = match *event {
+            Event::RunOneOff(key) => self.finish_task(key, exit),
+            _ => None,
+        };
+        let output = &outcome.output;
+        let observation = self.observe(event, &format!("{output}{exit:?}\n")).await;
+        let run = Run {
+            event,
+            disturbance,
+            exit,
+            has_saved: false,
+            output,
+            start_empty: BTreeSet::new(),
+            without_data: BTreeSet::new(),
+        };
+        Some(self.oracle.judge_aside(&run, Observation { task, ..observation }))
+    }
+
+    /// Does the work of the one-off container, if one has started.
+    fn finish_task(&mut self, service: &'static str, exit: Exit) -> Option<Task> {
+        let mut hosts = self.state.hosts.iter_mut();
+        let (&node, host) = hosts.find(|(_, host)| !host.one_off_runs.is_empty())?;
+        let mounts = host.one_off_runs.pop()?;
+        let volume = mounts.volumes.get("/data");
+        let written = volume.filter(|_| exit == Exit::Succeeded && service != tools::BACKUP);
+        if let Some(volume) = written {
+            self.clients.write(host, volume);
+        }
+        let rows = volume.map(|name| clients::read(host, name)).unwrap_or_default();
+        Some(Task { service, node, rows, has_written: written.is_some() })
+    }
+
+    /// Returns the command's output.
+    async fn supply_manager(&mut self, node: &'static str) -> String {
+        let file = Stack::new(&[]).file();
+        let outcome = run_unwatched(&self.state, Command::SupplyManager(node), &file, None).await;
+        self.state = outcome.state;
+        outcome.output
     }
 
     fn disturb(&mut self, disturbance: Option<&Event>) -> Steps {
@@ -197,12 +256,15 @@ impl Player {
         sleep(QUIET_TIME).await;
         self.state.maintain();
         sleep(QUIET_TIME).await;
+        self.clients.write_to_replicas(&mut self.state);
         let observation = Observation::new(&self.state, self.observed_at);
         self.observed_at = Instant::now();
         self.state.forget_past();
         let servers = observation.servers.iter().map(|server| {
             let remark = if server.gets_traffic { "" } else { " without traffic" };
-            format!("{} ({}) on {}{remark}", server.service, server.page, server.node)
+            let rows = server.volume.as_ref().map(|_| format!(" with {:?}", server.rows));
+            let rows = rows.unwrap_or_default();
+            format!("{} ({}) on {}{rows}{remark}", server.service, server.page, server.node)
         });
         let servers = Vec::from_iter(servers).join(", ");
         self.playback.transcript += &format!("-- {event:?}\n{output}running: {servers}\n");

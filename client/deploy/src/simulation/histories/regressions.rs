@@ -1,6 +1,7 @@
 //! Shrunk histories that have broken a rule.
 
 use super::event::Event::{self, *};
+use super::observation::Exit;
 use super::player::play;
 use super::stack::Setting::*;
 
@@ -272,5 +273,36 @@ fn failed_addition_leaves_a_stranded_container_restricted() {
         Rollback,
         Deploy(vec![Swarm, NetworkAllowTo("192.0.2.64/26"), Service("queue", 0), Broken("web")]),
         HostReturns("h1"),
+    ]);
+}
+
+#[test]
+fn tasks_of_a_second_project_follow_a_move() {
+    let playback = play(&[
+        Deploy(vec![Service("db", 0)]),
+        DeployTools,
+        RunOneOff("backup"),
+        RunOneOff("archive"),
+        MoveData("db", "h2"),
+        RunOneOff("backup"),
+        UseManager("h3"),
+        RunOneOff("archive"),
+    ]);
+    assert!(playback.violation.is_none() && playback.exits == [Exit::Succeeded; 7], "{playback}");
+}
+
+#[test]
+fn added_manager_rolls_back_with_the_current_secret_by_itself() {
+    check(&[
+        SetSecret(0),
+        Deploy(vec![Secret("web")]),
+        SetSecret(1),
+        Deploy(vec![Secret("web"), Service("web", 1)]),
+        HostRemoved("h2"),
+        HostRemoved("h3"),
+        AddManager("h4"),
+        HostRemoved("h1"),
+        RemoveSecret,
+        Rollback,
     ]);
 }

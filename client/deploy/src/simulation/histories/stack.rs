@@ -8,9 +8,12 @@ use serde_json::{Value, json};
 use crate::simulation::project::File;
 use crate::simulation::stacks::{replicas, service, swarm};
 
-/// `web` is stateless. `db` has a named volume, and `queue` has a volume for each slot.
-pub(super) const SERVERS: [&str; 3] = ["web", "db", "queue"];
-pub(super) const DATABASES: [&str; 2] = ["db", "queue"];
+/// `web` is stateless. `db` has a named volume, `queue` one for each slot, and `uploads` an
+/// anonymous one.
+pub(super) const SERVERS: [&str; 4] = ["web", "db", "queue", "uploads"];
+pub(super) const DATABASES: [&str; 3] = ["db", "queue", "uploads"];
+/// The name of the secret in the cluster's store. Its values are numbers.
+pub(super) const SECRET: &str = "password";
 /// `migrate` is declared as a job. `seed` is never restarted, and `import` only after a failure.
 pub(super) const JOBS: [&str; 3] = ["migrate", "seed", "import"];
 /// The addresses that lists can name.
@@ -36,9 +39,11 @@ pub(super) enum Setting {
     AllowFromWeb(&'static str),
     /// Only this address may connect to the published port of `web`.
     Sources(&'static str),
+    /// The service mounts the [`SECRET`].
+    Secret(&'static str),
 }
 
-/// What a file says. Equal stacks have equal files.
+/// What a file says. Equal stacks have equal releases.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Stack {
     pub(super) is_swarm: bool,
@@ -46,6 +51,8 @@ pub(super) struct Stack {
     pub(super) is_isolated: bool,
     pub(super) allow_to: Option<&'static str>,
     pub(super) sources: Option<&'static str>,
+    /// The value of the [`SECRET`] that it is deployed with.
+    pub(super) secret: Option<u32>,
     pub(super) services: BTreeMap<&'static str, Service>,
 }
 
@@ -56,6 +63,7 @@ pub(super) struct Service {
     pub(super) replicas: u32,
     pub(super) allow_to: Option<&'static str>,
     pub(super) allows_only_web: bool,
+    pub(super) has_secret: bool,
 }
 
 impl Stack {
@@ -82,9 +90,19 @@ impl Stack {
                     stack.edit(key, |service| service.allows_only_web = true);
                 }
                 Setting::Sources(address) => stack.sources = Some(address),
+                Setting::Secret(key) => stack.edit(key, |service| service.has_secret = true),
             }
         }
         stack
+    }
+
+    /// The stack as it is deployed while the store has this value.
+    pub(super) fn with_secret(&self, value: Option<u32>) -> Self {
+        Self { secret: value.filter(|_| self.needs_secret()), ..self.clone() }
+    }
+
+    pub(super) fn needs_secret(&self) -> bool {
+        self.services.values().any(|service| service.has_secret)
     }
 
     pub(super) fn replicas(&self, key: &str) -> usize {
@@ -128,6 +146,9 @@ impl Stack {
                 _ => {}
             }
         }
+        if self.needs_secret() {
+            file["secrets"][SECRET] = json!({"name": SECRET, "external": true});
+        }
         File::new(if self.is_swarm { swarm(file) } else { file })
     }
 
@@ -140,7 +161,11 @@ impl Stack {
             "db" | "queue" => {
                 body["volumes"] = json!([{"type": "volume", "source": key, "target": "/data"}]);
             }
+            "uploads" => body["volumes"] = json!([{"type": "volume", "target": "/data"}]),
             _ => self.complete_job(key, &mut body),
+        }
+        if stated.has_secret {
+            body["secrets"] = json!([{"source": SECRET}]);
         }
         if let Some(address) = stated.allow_to {
             body["x-overlayd"]["allow_to"] = json!([address]);

@@ -44,28 +44,33 @@ impl Releases {
         self.kept.iter().nth_back(age).map(|release| &release.stack)
     }
 
-    pub(super) fn rollback_target(&self) -> Option<&Stack> {
-        match self.failures.last() {
-            Some(failure) => failure.resumed.as_ref().or(self.last_finished()),
-            None => self.get(1),
+    /// The release that a rollback restores, with the secret that it was saved with.
+    pub(super) fn restored_by(&self, event: &Event) -> Option<&Stack> {
+        match (event, self.failures.last()) {
+            (Event::RollbackBy(age), _) => self.get(*age),
+            (Event::Rollback, Some(failure)) => failure.resumed.as_ref().or(self.last_finished()),
+            (Event::Rollback, None) => self.get(1),
+            _ => None,
         }
     }
 
     pub(super) fn follow(&mut self, run: &Run<'_>, target: &Stack, seen: &Observation) -> Verdict {
         let finished_before = self.last_finished().cloned();
+        // A release stays finished if a command returns to it, however that command ends.
+        let repeated = finished_before.as_ref().filter(|finished| *finished == target);
+        let original = self.restored_by(run.event).or(repeated);
+        let is_finished =
+            self.kept.iter().any(|release| release.is_finished && Some(&release.stack) == original);
         let has_finished = self.follow_outcome(run, target);
         let current = self.kept.last().map_or(0, |release| release.number);
         if run.has_saved && self.get(0) != Some(target) {
             self.failures.iter_mut().for_each(|failure| failure.resumed = None);
-            // A release stays finished if a command returns to it, however that command ends.
-            let returns = Operation::new(run.event) == Operation::Rollback
-                || finished_before.as_ref() == Some(target);
-            let equal = self.kept.extract_if(.., |release| release.stack == *target).next();
+            self.kept.retain(|release| release.stack != *target);
             self.kept.push(Release {
                 number: current + 1,
                 stack: target.clone(),
                 saved_by: Operation::new(run.event),
-                is_finished: returns && equal.is_some_and(|equal| equal.is_finished),
+                is_finished,
             });
         }
         if let Some(current) = self.kept.last_mut() {
@@ -89,8 +94,9 @@ impl Releases {
     fn follow_outcome(&mut self, run: &Run<'_>, target: &Stack) -> bool {
         let operation = Operation::new(run.event);
         let is_rollback = operation == Operation::Rollback;
-        let has_begun = run.exit != Exit::Refused
-            && !matches!(run.disturbance, Some(Event::KillAt(": WriteRelease ", _)));
+        let is_killed_early =
+            matches!(run.disturbance, Some(Event::KillAt(": WriteRelease ", _))) && !run.has_saved;
+        let has_begun = run.exit != Exit::Refused && !is_killed_early;
         let mut is_finished = false;
         match run.exit {
             // Without a new release, a command makes up only for its own failed attempts.
@@ -104,7 +110,7 @@ impl Releases {
             }
             _ if is_rollback && !has_begun => {}
             _ => {
-                let resumed = self.get(1).filter(|previous| is_rollback && *previous == target);
+                let resumed = self.restored_by(run.event).filter(|old| Some(*old) == self.get(1));
                 self.failures.push(FailedRun { operation, resumed: resumed.cloned() });
             }
         }

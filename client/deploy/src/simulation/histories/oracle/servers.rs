@@ -3,7 +3,7 @@
 use super::{Run, Verdict, require};
 use crate::simulation::histories::event::Event;
 use crate::simulation::histories::observation::{Observation, Server};
-use crate::simulation::histories::stack::{SERVERS, Stack};
+use crate::simulation::histories::stack::{DATABASES, SERVERS, Stack};
 
 /// A `stranded` database keeps its version until a deployment finishes with its host up.
 pub(super) fn check_versions(files: &[Stack], stranded: &[Server], seen: &Observation) -> Verdict {
@@ -18,6 +18,25 @@ pub(super) fn check_versions(files: &[Stack], stranded: &[Server], seen: &Observ
             "only a deployed version gets traffic",
             server,
         )?;
+    }
+    Ok(())
+}
+
+/// No more copies work than the deployed file asks for. An unfinished update may leave an extra
+/// copy of a stateless service, but never a second one of a single database.
+pub(super) fn check_bound(files: &[Stack], seen: &Observation) -> Verdict {
+    for key in SERVERS {
+        let most = files.iter().map(|file| file.replicas(key)).max().unwrap_or_default();
+        let is_database = DATABASES.contains(&key);
+        if files.len() > 1 && !(is_database && most == 1) {
+            continue;
+        }
+        // A stateless copy may be a scheduler, which works without traffic.
+        let works = |server: &&Server| {
+            if is_database { server.gets_traffic } else { !seen.drained.contains(server.node) }
+        };
+        let copies = Vec::from_iter(seen.running(key).filter(works));
+        require(copies.len() <= most, "no more copies work than the files ask for", &copies)?;
     }
     Ok(())
 }
