@@ -251,7 +251,15 @@ async fn change(
             Err(failure) => return Err(failure),
         }
     }
+    let ids_before = Vec::from_iter(manifest.objects.iter().map(|object| object.id.clone()));
     edit(&mut manifest.objects)?;
+    // A new file would outdate the copy of a manager that is down.
+    if manifest.objects.iter().map(|object| &object.id).eq(&ids_before) {
+        if let Some(id) = state.releases.last() {
+            store.replicate(id, output).await;
+        }
+        return Ok(());
+    }
     let ancestors = manifest.ancestors.clone();
     let cannot = failed("cannot save the secrets and configs".into(), "remove unused ones");
     let (new, file) = encode_next(manifest).map_err(cannot)?;

@@ -306,3 +306,8 @@ fn added_manager_rolls_back_with_the_current_secret_by_itself() {
         Rollback,
     ]);
 }
+
+#[test]
+fn refused_removal_of_a_secret_outdates_no_managers_copy() {
+    check(&[SetSecret(0), Deploy(vec![Secret("web")]), HostFails("h2"), RemoveSecret]);
+}
