@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::observed::{Observed, anonymous_volumes};
 use super::{data, stale_data};
-use crate::model::{Kind, Mount, Node, Project, Scope, Service, Source, State, World};
+use crate::model::{Kind, Mount, Node, Project, Scope, Service, Source, State, World, rank_key};
 use crate::project::clean;
 use crate::templates::swarm::{Task, slot_sources};
 
@@ -126,12 +126,22 @@ pub(crate) fn plan<'a>(
     }
     let slot = original.has_slots().then(|| slot.unwrap_or(has_data.into()));
     let named = service.data_mounts().filter(|mount| mount.source != Source::Anonymous);
-    let losses =
-        named.filter_map(|mount| loss(&observed, mount, project, Task::planned(node, slot)));
+    let mut losses = Vec::from_iter(
+        named.filter_map(|mount| loss(&observed, mount, project, Task::planned(node, slot))),
+    );
+    let has_had_data = saved.is_some_and(|own| !own.data.is_empty() || !own.lost_data.is_empty());
+    if with_volumes && has_had_data && original.kind == Kind::Server {
+        let anonymous = service.data_mounts().filter(|mount| mount.source == Source::Anonymous);
+        let missing = anonymous.filter(|mount| {
+            !inherit.contains_key(&mount.target)
+                && !data::is_new_path(original, saved, &mount.target)
+        });
+        losses.extend(missing.map(|mount| format!("no replica on {} has the {mount}", node.name)));
+    }
     Ok(OneOffPlan {
         is_sole_writer,
         record: record.filter(|record| Some(record) != saved),
-        losses: losses.collect(),
+        losses,
         service,
         node,
         slot,
@@ -263,12 +273,30 @@ fn candidates<'a>(
             nodes.retain(|node| holders.contains(node));
             failure =
                 failure.because_of(format!("{mount} is on {}", some_of(&Vec::from_iter(holders))));
+            let records = users_records(service, mount, project, world);
+            let is_unplaced = |own: &&Deployment| own.data.is_empty() && own.nodes.is_empty();
+            if nodes.len() > 1 && records.iter().all(is_unplaced) {
+                let message = format!("cannot tell which data {} needs", service.key);
+                return Err(Failure { message, ..failure }.hint("choose a host with --node"));
+            }
+            keep_oldest(&mut nodes, &records, world);
         } else if let Some(down) = nodes.iter().find(|node| world.is_down(node)) {
             return Err(failure.because_of(format!("{mount} may be on {down}, which is down")));
         }
     }
     nodes.retain(|node| !world.is_down(node));
     if nodes.is_empty() { Err(failure) } else { Ok(nodes) }
+}
+
+/// Keeps the nodes whose copy has been in use the longest. Another one may be idle or still empty.
+fn keep_oldest(nodes: &mut BTreeSet<&str>, records: &[&Deployment], world: &World) {
+    let rank = |node: &&str| {
+        let key = rank_key(&world.nodes[*node].id);
+        let ranks = records.iter().filter_map(|record| record.data_ranks.get(&key));
+        ranks.min().copied().unwrap_or(u32::MAX)
+    };
+    let oldest = nodes.iter().map(rank).min();
+    nodes.retain(|node| Some(rank(node)) == oldest);
 }
 
 /// `service`, and the services whose mounts overlap `mount`.

@@ -118,20 +118,21 @@ async fn prepare(
     let mut nodes = target.select(fleet.nodes.clone())?;
     nodes.retain(|node| restricted.is_empty() || restricted.contains(&node.id));
     let allowed = nodes.iter().map(|node| node.name.as_str()).collect();
-    let OneOffPlan { mut service, node, slot, base, inherit, is_sole_writer, record, losses } =
+    let OneOffPlan { mut service, node, slot, base, inherit, is_sole_writer, record, mut losses } =
         plan(&service, &project, &world, &allowed, options.busy_mounts)?;
-    if !losses.is_empty() && !options.start_empty {
-        let refusal = Failure::new(format!("the command of {target} would run without its data"))
-            .hint("to run it anyway, as for a restore, add --start-empty");
-        return Err(losses.into_iter().fold(refusal, Failure::because_of));
-    }
     if let Some(user) = &options.user {
         service.body["user"] = user.as_str().into();
     }
 
     let host = fleet.host(&node.name)?;
-    host.check_mounts(&service).await?;
     let placed = instance(&service, Task::planned(node, slot));
+    losses.extend(foreign_idle_copies(cluster, host, &placed).await?);
+    if !losses.is_empty() && !options.start_empty {
+        let refusal = Failure::new(format!("the command of {target} would run without its data"))
+            .hint("to run it anyway, as for a restore, add --start-empty");
+        return Err(losses.into_iter().fold(refusal, Failure::because_of));
+    }
+    host.check_mounts(&service).await?;
     if options.busy_mounts != BusyMounts::Mount {
         check_other_stacks(host, &placed).await?;
     }
@@ -163,6 +164,37 @@ async fn prepare(
         cluster.record(&record).await?;
     }
     Ok(one_off)
+}
+
+/// Describes the unused volumes of other projects whose services have had data on further nodes.
+/// Only that project's files say which of its services has which volume.
+async fn foreign_idle_copies(
+    cluster: &Cluster<'_>,
+    host: &Host,
+    service: &Service,
+) -> Result<Vec<String>, Failure> {
+    if service.data_mounts().next().is_none() {
+        return Ok(Vec::new());
+    }
+    let mut records = cluster.retry(|| cluster.agent.deployments()).await?;
+    records.retain(|record| {
+        record.project != host.project
+            && record.data.contains_key(&host.name)
+            && record.data.len() + record.lost_data.len() > 1
+    });
+    if records.is_empty() {
+        return Ok(Vec::new());
+    }
+    let volumes = host.volumes().await?;
+    let idle = service.data_mounts().filter_map(|mount| {
+        let volume = volumes.get(mount.source.name()?).filter(|volume| volume.users.is_empty())?;
+        let owner = records.iter().find(|record| record.project == volume.project)?;
+        Some(format!(
+            "the {mount} on {} may be an idle copy, because {}_{} has had data on other nodes too",
+            host.name, owner.project, owner.service
+        ))
+    });
+    Ok(idle.collect())
 }
 
 /// Refuses to write to a volume that a container of another project may write to.

@@ -311,3 +311,24 @@ fn added_manager_rolls_back_with_the_current_secret_by_itself() {
 fn refused_removal_of_a_secret_outdates_no_managers_copy() {
     check(&[SetSecret(0), Deploy(vec![Secret("web")]), HostFails("h2"), RemoveSecret]);
 }
+
+#[test]
+fn task_refuses_to_run_without_a_lost_anonymous_volume() {
+    check(&[Deploy(vec![Service("uploads", 0)]), HostRemoved("h1"), RunOneOff("uploads")]);
+}
+
+#[test]
+fn task_gets_the_oldest_copy_or_refuses() {
+    let scaled = [Deploy(vec![Service("db", 0)]), Scale("db", 3), Scale("db", 1), Scale("db", 0)];
+    for incident in [UseManager("h2"), HostFails("h1")] {
+        check(&[&scaled[..], &[incident, RunOneOff("db")]].concat());
+    }
+}
+
+#[test]
+fn task_of_a_second_project_reads_no_idle_copy() {
+    let scaled = [Deploy(vec![Service("db", 0)]), DeployTools, Scale("db", 2), Scale("db", 1)];
+    for incident in [UseManager("h2"), UseManager("h3"), HostFails("h1"), HostRemoved("h1")] {
+        check(&[&scaled[..], &[incident, RunOneOff("backup")]].concat());
+    }
+}
