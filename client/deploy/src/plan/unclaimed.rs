@@ -10,9 +10,9 @@ use api::error::escape_untrusted;
 use api::types::UnclaimedVolume;
 
 use super::disposable::Disposal;
-use super::observed::Observed;
+use super::observed::{Observed, is_fenced};
 use crate::model::{
-    Container, Kind, MODE_LABEL, New, Plan, ServiceName, ServicePlan, Step, rank_key,
+    Container, Kind, MODE_LABEL, New, Plan, ServiceName, ServicePlan, Step, World, rank_key,
 };
 use crate::render::mount_label::MountLabel;
 
@@ -58,6 +58,17 @@ pub(crate) fn left_by(containers: &[&Container], disposal: Disposal<'_>) -> Vec<
         }
     }
     left
+}
+
+/// The anonymous volumes of the replicas that were given up while their node was down, unless the
+/// service runs only elsewhere. The next run removes those containers.
+pub(crate) fn of_given_up_replicas(world: &World) -> Vec<UnclaimedVolume> {
+    let given_up = world.all_containers().filter(|old| {
+        let Some(record) = world.deployments.get(&old.service) else { return false };
+        let may_return = record.nodes.is_empty() || record.nodes.contains_key(&old.node);
+        is_fenced(old, Some(record)) && record.data.contains_key(&old.node) && may_return
+    });
+    left_by(&Vec::from_iter(given_up), Disposal { project: None, world })
 }
 
 /// Whether Docker has chosen a volume's name.

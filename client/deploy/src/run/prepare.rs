@@ -23,7 +23,7 @@ use super::prepared::Prepared;
 use super::sockets::Sockets;
 use super::status::service_names;
 use super::store::ReleaseStore;
-use super::{awaited_jobs, capacity, data_losses, move_marks, omissions, swarm};
+use super::{awaited_jobs, capacity, data_losses, move_marks, omissions, swarm, unclaimed};
 use crate::config::{self, EnvFiles};
 use crate::files::{self, Bundle, Contents};
 use crate::host::Host;
@@ -97,6 +97,7 @@ impl Prepared {
         // A rollout cannot record that a deleted copy is no longer old, so it avoids that one too.
         if !local_only {
             Box::pin(move_marks::update(cluster, &fleet, &mut world, deploys)).await?;
+            Box::pin(unclaimed::add_returned(cluster, &mut world, deploys)).await?;
         }
         let foreign =
             move_marks::observe_foreign(cluster, &fleet, &project, &mut world, !local_only);

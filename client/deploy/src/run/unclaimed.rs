@@ -6,9 +6,9 @@ use codes::ErrorCode;
 
 use super::cluster::Cluster;
 use super::context::Run;
-use crate::model::Container;
+use crate::model::{Container, World};
 use crate::plan::disposable::Disposal;
-use crate::plan::unclaimed::left_by;
+use crate::plan::unclaimed::{left_by, of_given_up_replicas};
 
 /// Records the volumes of `containers`. Call it before they are removed.
 pub(super) async fn record(
@@ -18,6 +18,22 @@ pub(super) async fn record(
 ) -> Result<(), Failure> {
     let stored = &disposal.world.moves;
     write(cluster, stored.clone(), &left_by(containers, disposal), stored).await
+}
+
+/// Adds the volumes that a run could not see when it gave up their replicas. Without `writes`, only
+/// `world` changes.
+pub(super) async fn add_returned(
+    cluster: &Cluster<'_>,
+    world: &mut World,
+    writes: bool,
+) -> Result<(), Failure> {
+    let mut added = of_given_up_replicas(world);
+    added.retain(|volume| !world.moves.unclaimed.contains(volume));
+    if writes {
+        write(cluster, world.moves.clone(), &added, &world.moves).await?;
+    }
+    world.moves.unclaimed.extend(added);
+    Ok(())
 }
 
 /// Records the volumes of the services that a successful run leaves without replicas, and forgets

@@ -332,3 +332,16 @@ fn task_of_a_second_project_reads_no_idle_copy() {
         check(&[&scaled[..], &[incident, RunOneOff("backup")]].concat());
     }
 }
+
+#[test]
+fn anonymous_volume_returns_with_the_host_on_which_it_was_given_up() {
+    let given_up = [Deploy(vec![Service("uploads", 0)]), HostFails("h1"), Scale("uploads", 0)];
+    let scale = Scale("uploads", 1);
+    for rest in [
+        vec![HostReturns("h1"), scale.clone()],
+        vec![HostReturns("h1"), Scale("uploads", 0), scale.clone()],
+        vec![scale.clone(), HostReturns("h1"), Rebalance],
+    ] {
+        check(&[&given_up[..], &rest].concat());
+    }
+}
