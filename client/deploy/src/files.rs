@@ -4,6 +4,7 @@
 
 pub(crate) mod comparison;
 pub(crate) mod saved;
+pub(crate) mod seeds;
 
 use std::collections::hash_map::Entry::{Occupied, Vacant};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -380,11 +381,6 @@ impl Entry {
             Data::Link(target) => [path, b"link", target.as_os_str().as_bytes()],
         }
     }
-}
-
-/// Fails as [`read_file`] would with all of [`MAX_BYTES`], without reading the content.
-pub(crate) fn check_file(path: &Path) -> io::Result<()> {
-    if fs::File::open(path)?.metadata()?.len() > MAX_BYTES { Err(too_large()) } else { Ok(()) }
 }
 
 /// Reads a file that must fit into what remains of [`MAX_BYTES`].

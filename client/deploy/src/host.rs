@@ -31,6 +31,7 @@ pub(crate) mod releases;
 pub(crate) mod restart;
 pub(crate) mod route;
 pub(crate) mod script;
+mod seeds;
 pub(crate) mod shell;
 pub(crate) mod ssh_config;
 mod state;
@@ -39,6 +40,7 @@ pub(crate) mod swarm;
 mod system;
 pub(crate) mod transport;
 pub(crate) mod tunnel;
+mod volume_files;
 pub(crate) mod volumes;
 
 use std::cell::OnceCell;

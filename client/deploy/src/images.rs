@@ -72,6 +72,15 @@ enum Origin {
     Pulled,
 }
 
+/// Returns a host's copy of the chosen image.
+pub(crate) async fn find_chosen(
+    choice: &Choice,
+    host: &Host,
+) -> Result<Option<StoredImage>, Failure> {
+    let stored = find(host, &choice.image.name).await?;
+    Ok(stored.filter(|stored| delivery::is_chosen(choice, stored, host)))
+}
+
 /// Returns a host's copy of an image. One from which no container can be created counts as absent.
 async fn find(host: &Host, name: &str) -> Result<Option<StoredImage>, Failure> {
     let Some(stored) = host.images(&[name]).await?.pop() else { return Ok(None) };

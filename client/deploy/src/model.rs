@@ -8,10 +8,12 @@ mod jobs;
 mod plan;
 mod project;
 mod resources;
+mod seed;
 mod service_name;
 pub(crate) mod socket;
 mod stored_value;
 mod swarm;
+mod volume_files;
 mod world;
 
 use std::io;
@@ -27,9 +29,11 @@ pub(crate) use self::jobs::*;
 pub(crate) use self::plan::*;
 pub(crate) use self::project::*;
 pub(crate) use self::resources::*;
+pub(crate) use self::seed::*;
 pub(crate) use self::service_name::*;
 pub(crate) use self::stored_value::*;
 pub(crate) use self::swarm::*;
+pub(crate) use self::volume_files::*;
 pub(crate) use self::world::*;
 pub(crate) use inspection::Snapshot;
 
@@ -55,6 +59,11 @@ pub(crate) fn digest(parts: &[&[u8]]) -> String {
         context.update(part);
     }
     HEXLOWER.encode(context.finish().as_ref())
+}
+
+/// Returns what `sha256sum` prints for `content`.
+pub(crate) fn sha256(content: &[u8]) -> String {
+    HEXLOWER.encode(ring::digest::digest(&SHA256, content).as_ref())
 }
 
 /// Returns `BYTES` random bytes in hex.

@@ -29,7 +29,9 @@ use crate::model::{CONTRACT_LABEL, Image, Project, Service, digest};
 use crate::view::{self, Config, Settings};
 pub(crate) use availability::{apply_default_failover, check, needs_networks};
 use storage::Storage;
-pub(crate) use storage::{clean, may_hold_data, relative, relative_seccomp_profile};
+pub(crate) use storage::{
+    clean, may_hold_data, relative, relative_seccomp_profile, targets as mount_targets,
+};
 use values::{members, remove_members};
 
 /// The keys of a service that Compose has already resolved, or that overlayd implements itself.

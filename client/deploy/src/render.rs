@@ -28,7 +28,7 @@ pub(crate) struct Site<'a> {
     pub(crate) base: &'a str,
     /// The host's directory with the copies of the service's files.
     pub(crate) files: &'a str,
-    /// The replaced container's volumes, by target. Those that are not disposable are taken over.
+    /// The replaced container's volumes, by target. [`Service::takes_over`] selects among them.
     pub(crate) inherit: &'a BTreeMap<String, String>,
     /// The IDs of the containers whose namespaces or volumes are shared, by service.
     pub(crate) owners: &'a BTreeMap<String, String>,
@@ -115,6 +115,8 @@ fn add_labels(labels: &mut Value, service: &Service, site: &Site<'_>) {
     let mut mounts = MountLabel::for_service(service, site.files);
     mounts.superseded.clone_from(site.inherit);
     mounts.superseded.retain(|target, _| service.starts_fresh(target));
+    mounts.renewed.clone_from(site.inherit);
+    mounts.renewed.retain(|_, volume| service.renewed_volumes.contains(volume));
     if !mounts.digests.is_empty() {
         labels[MOUNTS_LABEL] = json!(json!(mounts).to_string());
     }
@@ -163,7 +165,7 @@ fn use_copied_profile(body: &mut Value, directory: &str) {
 
 /// The volumes that the container takes over, with their targets.
 fn inherited<'a>(service: &Service, site: &Site<'a>) -> Vec<(&'a String, &'a String)> {
-    site.inherit.iter().filter(|(target, _)| !service.starts_fresh(target)).collect()
+    site.inherit.iter().filter(|(target, volume)| service.takes_over(target, volume)).collect()
 }
 
 fn inherited_key(volume: &str) -> String {

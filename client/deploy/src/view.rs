@@ -135,6 +135,7 @@ views! {
 
     struct VolumeOptions<'a> {
         subpath: &'a str,
+        nocopy: bool,
     }
 
     /// An entry of a service's `secrets` or `configs`. The numbers may be strings, in which a mode

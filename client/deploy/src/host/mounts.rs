@@ -1,9 +1,7 @@
 //! Provides and checks what containers mount on a host, and removes copies that none mounts.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -15,7 +13,7 @@ use super::shell::{failed, within};
 use super::{Host, MIN_BYTES_PER_SECOND};
 use crate::files::comparison::{Comparison, Permissions};
 use crate::files::{self, Bundle};
-use crate::model::{Service, Source, random_hex};
+use crate::model::{Service, random_hex};
 use crate::supervisor::waiting_for;
 
 /// The time limit of an upload, besides the time that its size needs.
@@ -123,49 +121,7 @@ impl Host {
         result.map(drop).map_err(failed(what, hint))
     }
 
-    /// Copies each writable single-file mount from `directory`, if the host has nothing at that
-    /// path under `base`. Docker would otherwise mount a new directory in place of the file.
-    /// Without `owner`, a copy gets that of its source.
-    pub(crate) async fn seed(
-        &self,
-        service: &Service,
-        directory: &Path,
-        base: &str,
-        owner: Option<(u32, u32)>,
-    ) -> Result<(), Failure> {
-        for mount in service.mounts.iter().filter(|mount| mount.writable) {
-            if let Source::Relative(path) = &mount.source {
-                let source = directory.join(path);
-                let target = files::join(base, path);
-                let result = self.seed_file(&source, &target, owner).await;
-                result.map_err(self.cannot(&format!("create {path} for {}", service.key)))?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Fails if [`Self::seed`] would have to copy a file that is unreadable or too large.
-    pub(crate) async fn check_seeds(
-        &self,
-        service: &Service,
-        directory: &Path,
-        base: &str,
-    ) -> Result<(), Failure> {
-        for mount in service.mounts.iter().filter(|mount| mount.writable) {
-            let Source::Relative(path) = &mount.source else { continue };
-            let source = directory.join(path);
-            let cannot = self.cannot(&format!("create {path} for {}", service.key));
-            if source.is_file()
-                && let Err(error) = files::check_file(&source)
-                && self.lacks(&files::join(base, path)).await.map_err(&cannot)?
-            {
-                return Err(cannot(error));
-            }
-        }
-        Ok(())
-    }
-
-    /// Requires the files at `paths` under `base`, which [`Self::seed`] would copy.
+    /// Requires the files and directories at `paths` under `base`.
     pub(crate) async fn check_seeded(
         &self,
         paths: &BTreeSet<String>,
@@ -173,7 +129,7 @@ impl Host {
     ) -> Result<(), Failure> {
         for path in paths.iter().map(|path| files::join(base, path)) {
             if self.lacks(&path).await.map_err(self.cannot(&format!("look for {path}")))? {
-                return Err(Failure::new(format!("{} lacks the file {path}", self.name))
+                return Err(Failure::new(format!("{} lacks {path}", self.name))
                     .because_of("it is a writable mount, so the saved release does not have it")
                     .hint("copy it there, or deploy from the files"));
             }
@@ -209,29 +165,6 @@ impl Host {
     pub(crate) async fn has_directory(&self, path: &str) -> Result<bool, Failure> {
         let output = self.shell.query(&HostOperation::HasDirectory { path: path.to_owned() }).await;
         Ok(!output.map_err(self.cannot(&format!("look for {path}")))?.is_empty())
-    }
-
-    async fn seed_file(
-        &self,
-        source: &Path,
-        target: &str,
-        owner: Option<(u32, u32)>,
-    ) -> io::Result<()> {
-        let Some(metadata) = fs::metadata(source).ok().filter(fs::Metadata::is_file) else {
-            return Ok(());
-        };
-        if !self.lacks(target).await? {
-            return Ok(());
-        }
-        let content = files::read_file(source, files::MAX_BYTES)?;
-        let (user, group) = owner.unwrap_or((metadata.uid(), metadata.gid()));
-        let seed = HostOperation::Seed {
-            path: target.to_owned(),
-            size: content.len(),
-            mode: format!("{:o}", metadata.mode() & 0o777),
-            owner: format!("{user}:{group}"),
-        };
-        self.change(&seed, &content).await
     }
 }
 
@@ -270,6 +203,8 @@ fn prerequisites(service: &Service) -> Vec<[String; 2]> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::host::shell::Shell;
 
@@ -288,21 +223,6 @@ mod tests {
         shell.run(&seed, b"two").await?;
         assert_eq!(fs::read_to_string(&path)?, "one");
         assert_eq!(fs::read_dir(directory.path())?.count(), 1);
-        Ok(())
-    }
-
-    #[tokio::test]
-    async fn large_writable_file_is_refused_only_where_it_must_be_copied() -> io::Result<()> {
-        let checkout = tempfile::tempdir()?;
-        fs::File::create(checkout.path().join("large"))?.set_len(files::MAX_BYTES + 1)?;
-        let source = Source::Relative("./large".into());
-        let mount = crate::model::Mount { target: "/large".into(), source, writable: true };
-        let service = Service { mounts: vec![mount], ..Service::default() };
-        let host = Host::stub("h1", true);
-        let base = checkout.path().display().to_string();
-        assert!(host.check_seeds(&service, checkout.path(), &base).await.is_ok());
-        let empty = format!("{base}/empty");
-        assert!(host.check_seeds(&service, checkout.path(), &empty).await.is_err());
         Ok(())
     }
 }

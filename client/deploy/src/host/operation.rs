@@ -244,6 +244,12 @@ operations! {
     /// Prints the volumes and the containers of all projects.
     ListVolumes => "listing volumes", [sh!("volumes/list")];
 
+    /// Prints the archive of a volume, or of the new one that `image` fills.
+    ReadVolumeFiles {
+        image: Option<String>, platform: Option<String>, mount: String, path: String,
+        limit_bytes: u64,
+    } => "comparing a volume with its image", [sh!("volumes/read_files")];
+
     /// Creates a volume, unless it exists.
     CreateVolume { name: String, flags: Vec<String> }
         => "creating volume {name}", [r#"docker volume create "$@" -- "$name""#];
@@ -343,6 +349,24 @@ operations! {
     /// Writes the input of `size` bytes to `path`, unless a file is there. `mode` is octal.
     Seed { path: String, size: usize, mode: String, owner: String }
         => "creating {path}", [sh!("lib/private"), sh!("files/seed")];
+
+    /// Describes the host's copy of a relative mount, and prints its record.
+    InspectSeed { path: String, record: String }
+        => "inspecting {path}", [sh!("lib/missing"), sh!("files/inspect_seed")];
+
+    /// Prints the digests of files. The input has their paths, each followed by a null byte.
+    DigestFiles => "comparing files", [sh!("files/digest_files")];
+
+    /// Prints a file.
+    ReadFile { path: String } => "reading {path}", [r#"exec cat -- "$path""#];
+
+    /// Writes the input of `size` bytes, whose digest is `new`, over a file whose digest is `old`.
+    ReplaceFile { path: String, size: usize, old: String, new: String }
+        => "updating {path}", [sh!("files/replace")];
+
+    /// Writes the input of `size` bytes, as privately and atomically as a release.
+    WriteSeedRecord { directory: String, name: String, size: usize }
+        => "recording a copied file", ["digest=$name", sh!("lib/private"), sh!("files/write_release")];
 
     /// Removes the entries of a directory, except for the `kept` ones.
     CleanDirectory { directory: String, kept: Vec<String> }

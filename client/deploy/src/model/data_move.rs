@@ -83,7 +83,7 @@ impl DataMove {
             .rev()
             .map(|old| format!("{}: stop {} on {from}", old.service, old.name));
         let copies = self.copied.iter().map(|name| match self.before.is_old(to, name) {
-            true => format!("{name}: copy from {from} to {to}, in place of the old copy there"),
+            true => format!("{name}: delete the old copy on {to}, and copy from {from} to {to}"),
             false => format!("{name}: copy from {from} to {to}"),
         });
         let adoptions = self.adopted.iter().map(|name| match self.before.is_stale(to, name) {

@@ -51,8 +51,8 @@ pub(crate) struct Plan {
     pub(crate) ties: BTreeMap<String, String>,
     /// What changes in the mounts of each service, as lines of the plan.
     pub(crate) mount_changes: BTreeMap<String, Vec<String>>,
-    /// The permissions of copied files that change in place, as lines of the plan by service.
-    pub(crate) permission_changes: BTreeMap<String, BTreeSet<String>>,
+    /// The copied files and permissions that change in place, as lines of the plan by service.
+    pub(crate) file_changes: BTreeMap<String, BTreeSet<String>>,
     /// What leaves data behind, cannot be applied or lacks standbys, each with its remedy.
     pub(crate) warnings: Vec<String>,
     /// How each service would start without data that it is known to have. The run is refused.
@@ -109,6 +109,12 @@ impl ServicePlan {
             _ => None,
         });
         replicas.chain(&self.standbys.added)
+    }
+
+    /// The containers that a successful run removes.
+    pub(crate) fn removals(&self) -> impl Iterator<Item = &Container> {
+        let replaced = self.steps.iter().flat_map(|step| &step.old);
+        replaced.chain(&self.fenced).chain(&self.garbage).chain(self.standbys.old())
     }
 
     /// The slots of the containers that `host` has after the run. `None` stands for all that have

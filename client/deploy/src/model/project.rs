@@ -63,6 +63,8 @@ pub(crate) struct Service {
     /// The Docker names of the networks that overlayd provides.
     pub(crate) overlay_networks: BTreeSet<String>,
     pub(crate) mounts: Vec<Mount>,
+    /// The anonymous volumes that would hide the image's new files, once they have been compared.
+    pub(crate) renewed_volumes: BTreeSet<String>,
     /// What takes the place of Docker's socket, once that is decided for the sealed service.
     pub(crate) socket: Option<SocketMount>,
     pub(crate) files: Vec<File>,
@@ -170,6 +172,11 @@ impl Service {
     /// Whether `target` is a disposable anonymous volume, of which each container gets a new one.
     pub(crate) fn starts_fresh(&self, target: &str) -> bool {
         self.deploy.disposable.contains(target) && self.anonymous_targets().any(|own| own == target)
+    }
+
+    /// Whether a replacement mounts its predecessor's `volume` at the anonymous `target`.
+    pub(crate) fn takes_over(&self, target: &str, volume: &str) -> bool {
+        !self.starts_fresh(target) && !self.renewed_volumes.contains(volume)
     }
 
     /// The mounts with the same data on every host.

@@ -42,6 +42,8 @@ pub(crate) struct Container {
     pub(crate) is_stuck: bool,
     /// Whether a copied file that the container mounts is missing on its host.
     pub(crate) lacks_files: bool,
+    /// Whether the container has started with an older version of a writable file.
+    pub(crate) has_outdated_file: bool,
     /// The ID of the removed container from which a rollback created this one.
     pub(crate) original: Option<String>,
     pub(crate) snapshot: Snapshot,

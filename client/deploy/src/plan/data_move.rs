@@ -9,10 +9,10 @@ use api::error::{Failure, escape_untrusted};
 use api::text::some_of;
 use api::types::{PendingMove, UnclaimedVolume};
 
+use super::disposable::is_generated;
 use super::observed::{Observed, anonymous_volumes};
 use super::replica_slots::runs;
 use super::stale_data::{avoid, possible_slots, source};
-use super::unclaimed::is_generated;
 use super::{data, eligibility, slots};
 use crate::model::{
     Container, DataMove, Kind, MoveOptions, Project, Scope, ServiceName, Source, World, rank_key,

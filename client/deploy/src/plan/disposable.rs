@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use api::compose::STATELESS;
+use api::error::escape_untrusted;
 
 use super::observed::Observed;
 use crate::model::{Container, Project, Service, World};
@@ -28,12 +29,22 @@ impl<'a> Disposal<'a> {
         names.filter(|name| self.includes(container, name)).collect()
     }
 
+    /// The plan's lines about the volumes that are deleted with `container`.
+    pub(crate) fn describe(self, container: &Container) -> Vec<String> {
+        let anonymous = MountLabel::for_container(container).anonymous;
+        let deleted = container.volumes.iter().filter(|(target, name)| {
+            self.includes(container, name) || container.is_standby() && anonymous.contains(*target)
+        });
+        let lines = deleted.map(|(target, name)| {
+            escape_untrusted(&format!("delete volume {name} of {target} on {}", container.node))
+        });
+        lines.collect()
+    }
+
     /// Whether `volume` of `container` is disposable for every container that has it.
     pub(crate) fn includes(self, container: &Container, volume: &str) -> bool {
-        let is_generated =
-            volume.len() == 64 && volume.bytes().all(|byte| byte.is_ascii_hexdigit());
         let mut mounts = self.services().flat_map(|service| &service.mounts);
-        if !is_generated || mounts.any(|mount| mount.source.name() == Some(volume)) {
+        if !is_generated(volume) || mounts.any(|mount| mount.source.name() == Some(volume)) {
             return false;
         }
         let neighbours = self.world.all_containers().filter(|other| other.node == container.node);
@@ -84,6 +95,11 @@ impl<'a> Disposal<'a> {
     fn service(self, key: &str) -> Option<&'a Service> {
         self.services().find(|service| service.key.eq_ignore_ascii_case(key))
     }
+}
+
+/// Whether Docker has chosen a volume's name.
+pub(crate) fn is_generated(volume: &str) -> bool {
+    volume.len() == 64 && volume.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// The disposable paths to record after a run. A path that is no longer mounted stays, because old

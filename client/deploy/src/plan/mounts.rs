@@ -93,6 +93,7 @@ pub(crate) fn describe(
     plan: &mut Plan,
 ) {
     let mounts = |old: &Container| storage.get(&old.node)?.containers.get(&old.id);
+    let disposal = Disposal { project: Some(project), world };
     let mut reports = Vec::new();
     for planned in plan.waves.iter().flatten() {
         let service = &project.services[&planned.key];
@@ -130,6 +131,9 @@ pub(crate) fn describe(
         {
             report.line(socket.describe());
         }
+        for line in planned.removals().flat_map(|old| disposal.describe(old)) {
+            report.line(line);
+        }
         plan.mount_changes.insert(planned.key.clone(), mem::take(&mut report.lines));
         reports.push((planned.key.clone(), report));
     }
@@ -137,7 +141,6 @@ pub(crate) fn describe(
         let mut report = Report::default();
         for container in &orphan.containers {
             let old = mounts(container).into_iter().flat_map(|old| old.by_target.values());
-            let disposal = Disposal { project: Some(project), world };
             let old = old.filter(|mount| !mount.is_disposable(container, disposal));
             for mount in old.filter(|mount| mount.is_abandoned(container, project)) {
                 let origin = &mount.origin;
@@ -148,6 +151,8 @@ pub(crate) fn describe(
                 ));
             }
         }
+        let deletions = orphan.containers.iter().flat_map(|old| disposal.describe(old));
+        plan.mount_changes.entry(orphan.key.clone()).or_default().extend(deletions);
         reports.push((orphan.key.clone(), report));
     }
     for (key, report) in reports {

@@ -2,7 +2,9 @@
 
 use super::observed::Observed;
 use super::replica_slots::runs;
-use crate::model::{CONTRACT_LABEL, Container, FIXED_ADDRESS, Kind, New, Project, Source, Step};
+use crate::model::{
+    CONTRACT_LABEL, Container, FIXED_ADDRESS, Kind, New, Project, Service, Source, Step,
+};
 
 /// Why the old containers of these steps must stop first.
 pub(super) fn stop_first(project: &Project, of: &Observed<'_>, steps: &[Step]) -> Option<String> {
@@ -18,6 +20,13 @@ pub(super) fn stop_first(project: &Project, of: &Observed<'_>, steps: &[Step]) -
     if let Some(other) = companion {
         return Some(format!("it shares a namespace or volumes with {other}"));
     }
+    if let Some(target) = steps.iter().find_map(|step| handed_over(service, step))
+        && service.deploy.update.start_first == Some(true)
+    {
+        return Some(format!(
+            "its replacement takes over the volume at {target}, which is not `disposable`"
+        ));
+    }
     let written = service.mounts.iter().find(|mount| mount.writable).map(|mount| &mount.source);
     let reason = match (service.deploy.update.start_first, written) {
         _ if service.kind == Kind::Job => "it is a job",
@@ -31,6 +40,23 @@ pub(super) fn stop_first(project: &Project, of: &Observed<'_>, steps: &[Step]) -
         (None, None) => "that is Swarm's default `order`",
     };
     Some(reason.to_owned())
+}
+
+/// The target of a writable anonymous volume that both containers of a step have.
+fn handed_over<'a>(service: &'a Service, step: &Step) -> Option<&'a String> {
+    let old = step.old.as_ref()?;
+    let volumes = match step.new.as_ref()? {
+        New::Create { inherit, .. } => inherit,
+        New::Existing(new) => &new.volumes,
+    };
+    let is_common = |target: &&String| {
+        volumes.get(*target).is_some_and(|volume| {
+            old.volumes.get(*target) == Some(volume) && service.takes_over(target, volume)
+        })
+    };
+    let written = service.mounts.iter().filter(|mount| mount.writable);
+    let anonymous = written.filter(|mount| mount.source == Source::Anonymous);
+    anonymous.map(|mount| &mount.target).find(is_common)
 }
 
 /// Whether a replica and its replacement may run at the same time on different hosts.
@@ -62,4 +88,25 @@ fn switches_several(of: &Observed<'_>) -> bool {
     let differs = |old: &&Container| runs(old) && old.label(CONTRACT_LABEL) != wanted;
     (of.service.deploy.global || of.replicas() > 1)
         && of.containers.iter().chain(&of.standbys).any(differs)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::model::Source;
+    use crate::plan::simulation::stateful;
+    use crate::plan::tests::deployed;
+
+    #[test]
+    fn start_first_gives_no_anonymous_volume_two_writers() {
+        let mut cluster = deployed([stateful("web", 1, Source::Anonymous)]);
+        cluster.service("web").version = "next".into();
+        cluster.service("web").deploy.update.start_first = Some(true);
+        let planned = cluster.plan().expect("a plan").waves.concat().remove(0);
+        assert!(planned.stop_first.is_some_and(|reason| reason.contains("/data")));
+
+        let old = planned.steps[0].old.as_ref().expect("a replacement");
+        cluster.service("web").renewed_volumes.extend(old.volumes.values().cloned());
+        let planned = cluster.plan().expect("a plan").waves.concat().remove(0);
+        assert_eq!(planned.stop_first, None);
+    }
 }

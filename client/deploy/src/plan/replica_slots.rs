@@ -144,7 +144,8 @@ fn own_volumes(service: &Service, container: &Container) -> Vec<String> {
         return Vec::new();
     }
     let volumes = anonymous_volumes(service, container).map(|(_, volume)| volume.clone());
-    volumes.chain(MountLabel::for_container(container).superseded.into_values()).collect()
+    let MountLabel { superseded, renewed, .. } = MountLabel::for_container(container);
+    volumes.chain(superseded.into_values()).chain(renewed.into_values()).collect()
 }
 
 /// Whether the container can stay.
@@ -183,5 +184,9 @@ fn is_broken(service: &Service, container: &Container) -> bool {
         State::Exited(code) => service.kind == Kind::Job && code != 0,
         State::Created | State::Restarting => false,
     };
-    lost_policy || has_failed || container.is_stuck || container.lacks_files
+    lost_policy
+        || has_failed
+        || container.is_stuck
+        || container.lacks_files
+        || container.has_outdated_file
 }

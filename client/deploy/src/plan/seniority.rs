@@ -91,7 +91,10 @@ pub(super) fn estimate<'a>(
 
 /// The ranks to record for a service that gets these `replicas`.
 pub(super) fn record<'a>(of: &Observed<'a>, replicas: &[ReplicaSlot<'a>]) -> BTreeMap<String, u32> {
-    let before = of.deployment.map(|record| record.data_ranks.clone()).unwrap_or_default();
+    let mut before = of.deployment.map(|record| record.data_ranks.clone()).unwrap_or_default();
+    for renewed in &of.service.renewed_volumes {
+        before.remove(&rank_key(renewed));
+    }
     let count = |node: &str| replicas.iter().filter(|replica| replica.node == node).count();
     let is_unchanged = of.nodes().all(|node| count(node) == of.recorded(node))
         && replicas.iter().all(|replica| replica.current.is_some() || of.is_down(replica.node));
@@ -177,11 +180,13 @@ fn rank_in_use<'a>(
         };
         for replica in group {
             ranks.entry(node_key(of, replica.node)).or_insert(rank);
-            if has_anonymous_data && volumes(of, replica).is_empty() && !of.is_down(replica.node) {
+            let mut kept = volumes(of, replica);
+            kept.retain(|name| !of.service.renewed_volumes.contains(*name));
+            if has_anonymous_data && kept.is_empty() && !of.is_down(replica.node) {
                 let index = placeholders(of, replica.node, &ranks).len();
                 ranks.insert(placeholder(of, replica.node, index), rank);
             }
-            ranks.extend(volumes(of, replica).into_iter().map(|name| (rank_key(name), rank)));
+            ranks.extend(kept.into_iter().map(|name| (rank_key(name), rank)));
         }
     }
     ranks

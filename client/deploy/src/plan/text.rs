@@ -17,8 +17,8 @@ pub(crate) fn text(plan: &Plan) -> String {
         let mounts = plan.mount_changes.get(&service.key).into_iter().flatten();
         let drained = plan.drained.get(&service.key).map_or(&[][..], Vec::as_slice);
         let details = mounts.chain(plan.ties.get(&service.key));
-        let permissions = plan.permission_changes.get(&service.key).into_iter().flatten();
-        lines(service, drained, permissions.cloned().collect())
+        let files = plan.file_changes.get(&service.key).into_iter().flatten();
+        lines(service, drained, files.cloned().collect())
             .iter()
             .chain(details)
             .for_each(|line| add(&service.key, line));
@@ -28,13 +28,16 @@ pub(crate) fn text(plan: &Plan) -> String {
             .containers
             .iter()
             .for_each(|container| add(&orphan.key, &format!("remove {}", named(container))));
+        for line in plan.mount_changes.get(&orphan.key).into_iter().flatten() {
+            add(&orphan.key, line);
+        }
         add(&orphan.key, "remove the service, which is no longer in the Compose files");
     }
     text
 }
 
-fn lines(plan: &ServicePlan, drained: &[String], permission_changes: Vec<String>) -> Vec<String> {
-    let mut lines = permission_changes;
+fn lines(plan: &ServicePlan, drained: &[String], file_changes: Vec<String>) -> Vec<String> {
+    let mut lines = file_changes;
     for container in &plan.fenced {
         lines.push(format!("remove {}, replaced while its node was down", named(container)));
     }
@@ -97,6 +100,9 @@ fn step(step: &Step) -> Option<String> {
         }
         (Some(New::Create { .. }), Some(old)) if old.lacks_files => {
             format!("replace {}, which lacks its copied files", named(old))
+        }
+        (Some(New::Create { .. }), Some(old)) if old.has_outdated_file => {
+            format!("replace {}, because a file that it mounts has changed", named(old))
         }
         (Some(New::Create { .. }), Some(old)) => format!("replace {}", named(old)),
         (Some(New::Existing(_)), Some(old)) => format!("finish replacing {}", named(old)),

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::error::escape_untrusted;
 use api::types::UnclaimedVolume;
 
-use super::disposable::Disposal;
+use super::disposable::{Disposal, is_generated};
 use super::observed::{Observed, is_fenced};
 use crate::model::{
     Container, Kind, MODE_LABEL, New, Plan, ServiceName, ServicePlan, Step, World, rank_key,
@@ -69,11 +69,6 @@ pub(crate) fn of_given_up_replicas(world: &World) -> Vec<UnclaimedVolume> {
         is_fenced(old, Some(record)) && record.data.contains_key(&old.node) && may_return
     });
     left_by(&Vec::from_iter(given_up), Disposal { project: None, world })
-}
-
-/// Whether Docker has chosen a volume's name.
-pub(super) fn is_generated(name: &str) -> bool {
-    name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// The unclaimed volumes on `node` that a new replica would mount.

@@ -179,7 +179,7 @@ pub(crate) fn relative_seccomp_profile(option: &str) -> Option<&str> {
 }
 
 /// The container paths at which the service mounts anything.
-pub(super) fn targets(service: &Service) -> BTreeSet<String> {
+pub(crate) fn targets(service: &Service) -> BTreeSet<String> {
     let settings = service.settings();
     let volumes = settings.volumes.iter().map(|mount| mount.target);
     let tmpfs = settings.tmpfs_targets();

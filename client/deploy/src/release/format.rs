@@ -72,7 +72,7 @@ pub(crate) struct SavedService {
     pub(crate) version: String,
     pub(crate) image: SavedImage,
     pub(crate) files: SavedFiles,
-    /// The sources of the writable mounts that were single files. Their content is not saved.
+    /// The sources of the writable mounts that were files, or had any. Their content is not saved.
     pub(crate) writable_files: BTreeSet<String>,
 }
 

@@ -21,9 +21,12 @@ pub(crate) struct MountLabel {
     pub(crate) digests: BTreeMap<String, String>,
     /// The targets of anonymous volumes. One that was taken over may have any name.
     pub(crate) anonymous: BTreeSet<String>,
-    /// The volumes of the replaced container for which this one got fresh ones, by target.
+    /// The volumes of the replaced container for which this one got disposable ones, by target.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) superseded: BTreeMap<String, String>,
+    /// As `superseded`, for the volumes that would have hidden the image's files.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) renewed: BTreeMap<String, String>,
 }
 
 impl MountLabel {
@@ -47,7 +50,7 @@ impl MountLabel {
         Self {
             digests: declared.chain(stated).chain(files).collect(),
             anonymous,
-            superseded: BTreeMap::new(),
+            ..Self::default()
         }
     }
 }

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::cluster::{Cluster, POLL};
 use super::definitions::Definitions;
 use super::expected_ports::ExpectedPorts;
+use super::image_volumes::Leftovers;
 use super::prepared::{Prepared, Uploads};
 use crate::host::Host;
 use crate::model::{ByService, Container, JobHistory, State};
@@ -145,9 +146,21 @@ impl<'a> Run<'a> {
         {
             self.output.notice(&failure.to_string());
         }
-        let disposal =
-            Disposal { project: Some(&self.prepared.project), world: &self.prepared.world };
-        self.prepared.fleet.remove(container, disposal, self.output).await
+        let Prepared { project, world, image_volumes, .. } = self.prepared;
+        let host = self.host(container)?;
+        let mut leftovers = Leftovers::default();
+        if let Some(service) = project.services.get(&container.service) {
+            let is_undone = world.all_containers().all(|known| known.tag() != container.tag());
+            leftovers =
+                Box::pin(image_volumes.leftovers(host, service, container, is_undone)).await;
+        }
+        let mut volumes = Disposal { project: Some(project), world }.volumes(container);
+        volumes.extend(leftovers.unwritten.iter().map(String::as_str));
+        host.remove(container, &volumes).await?;
+        self.output.progress("removed", container);
+        leftovers.warnings.iter().for_each(|warning| self.output.warn(warning));
+        self.tolerated.borrow_mut().extend(leftovers.failures);
+        Ok(())
     }
 
     pub(super) async fn define(&self, definition: &ServiceRequest) -> Result<(), Failure> {

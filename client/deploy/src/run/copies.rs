@@ -116,7 +116,7 @@ impl Copies {
         for (Location { key, node, .. }, Change { old, new, targets, .. }) in self.changes() {
             let line =
                 format!("change the permissions of {} on {node}: {old} -> {new}", some_of(targets));
-            plan.permission_changes.entry(key.clone()).or_default().insert(line);
+            plan.file_changes.entry(key.clone()).or_default().insert(line);
         }
     }
 

@@ -6,15 +6,15 @@ use api::error::Failure;
 
 use crate::model::Plan;
 
-/// Turns the data losses of the `accepted` services into warnings. They are named by key, or as
-/// `PROJECT_KEY`.
+/// Whether `names` has a service's key, or `PROJECT_KEY`.
+pub(super) fn is_named(project: &str, key: &str, names: &BTreeSet<String>) -> bool {
+    let full_name = format!("{project}_{key}");
+    names.iter().any(|name| name.eq_ignore_ascii_case(key) || name.eq_ignore_ascii_case(&full_name))
+}
+
+/// Turns the data losses of the `accepted` services into warnings.
 pub(super) fn accept(project: &str, accepted: &BTreeSet<String>, plan: &mut Plan) {
-    let is_accepted = |key: &str| {
-        let full_name = format!("{project}_{key}");
-        accepted
-            .iter()
-            .any(|name| name.eq_ignore_ascii_case(key) || name.eq_ignore_ascii_case(&full_name))
-    };
+    let is_accepted = |key: &str| is_named(project, key, accepted);
     for (key, losses) in plan.data_losses.extract_if(.., |key, _| is_accepted(key)) {
         plan.warnings.extend(losses.iter().map(|loss| format!("{key}: {loss}")));
     }

@@ -82,7 +82,8 @@ pub(crate) async fn remove_project(
         }
     };
     let is_empty = waves.is_empty() && request.services.is_empty() && request.networks.is_empty();
-    print_plan(&waves, &request, output);
+    let disposal = Disposal { project: None, world: &world };
+    print_plan(&waves, &request, disposal, output);
     if !request.dry_run {
         let had_release = !record.releases.is_empty();
         // The releases go first, so that no command deploys a project that is half removed.
@@ -98,7 +99,6 @@ pub(crate) async fn remove_project(
         }
         cluster.settle().await?;
         all(fleet.hosts.iter().map(Host::stop_one_offs)).await?;
-        let disposal = Disposal { project: None, world: &world };
         unclaimed::record(cluster, &waves.concat(), disposal).await?;
         for wave in waves {
             let removed =
@@ -140,7 +140,9 @@ pub(crate) async fn remove_project(
     if is_empty && stack.is_none() {
         output.explain(&format!("Nothing found in stack: {}", cluster.project));
     } else if !request.dry_run {
-        output.answer(&format!("{} is removed. Its volumes remain.", cluster.project));
+        let has_deleted = world.all_containers().any(|old| !disposal.describe(old).is_empty());
+        let volumes = if has_deleted { "other volumes" } else { "volumes" };
+        output.answer(&format!("{} is removed. Its {volumes} remain.", cluster.project));
     }
     Ok(())
 }
@@ -179,9 +181,17 @@ pub(super) fn stopping(deployment: &Deployment) -> Deployment {
     Deployment { replicas: 0, nodes, failover, ..deployment.clone() }
 }
 
-fn print_plan(waves: &[Vec<&Container>], request: &RemoveRequest, output: Output<'_>) {
-    for Container { service, name, node, .. } in waves.iter().flatten() {
+fn print_plan(
+    waves: &[Vec<&Container>],
+    request: &RemoveRequest,
+    disposal: Disposal<'_>,
+    output: Output<'_>,
+) {
+    for container @ Container { service, name, node, .. } in waves.iter().flatten() {
         output.answer(&format!("{service}: remove {name} on {node}"));
+        for line in disposal.describe(container) {
+            output.answer(&format!("{service}: {line}"));
+        }
     }
     for name in &request.services {
         output.answer(&format!("- service {}_{name}", request.project));

@@ -289,6 +289,20 @@ impl Images {
         Ok(())
     }
 
+    /// The ID of a service's image on `host`, if that has it.
+    pub(super) async fn id_on(
+        &self,
+        service: &Service,
+        host: &Host,
+    ) -> Result<Option<String>, Failure> {
+        let stored = match self.saved.get(&service.key) {
+            Some(saved) => saved.find_on(host).await?.map(|(stored, _)| stored),
+            None if service.image_identity.is_empty() => None,
+            None => images::find_chosen(&self.by_name[&service.image], host).await?,
+        };
+        Ok(stored.map(|stored| stored.id))
+    }
+
     /// Gives `host` the image of a service.
     pub(super) async fn deliver(
         &self,

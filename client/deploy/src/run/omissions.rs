@@ -10,15 +10,8 @@ use crate::files::{self, Bundle, Widening};
 use crate::host::Host;
 use crate::model::{Container, Plan, Project, ServiceName, Source, World};
 
-/// Notices about nodes that are down, drained containers, and files in the project's `directory`
-/// that other nodes do not get. With `is_remote`, that directory is on no node.
-pub(super) fn notices(
-    project: &Project,
-    world: &World,
-    plan: &Plan,
-    directory: &Path,
-    is_remote: bool,
-) -> Vec<String> {
+/// Notices about nodes that are down, and drained containers.
+pub(super) fn notices(project: &Project, world: &World, plan: &Plan) -> Vec<String> {
     let down = world.nodes.values().filter(|node| node.inventory.is_none());
     let mut notices: Vec<_> = down
         .filter(|node| crate::plan::concerns(project, world, &node.name))
@@ -38,43 +31,34 @@ pub(super) fn notices(
                 ServiceName::new(service)
             )
         }));
-        let nodes = planned.after.nodes.keys();
-        let others = Vec::from_iter(nodes.filter(|node| is_remote || **node != world.local));
-        for mount in &project.services[&planned.key].mounts {
-            if let Source::Relative(path) = &mount.source
-                && (mount.writable || is_remote)
-                && !others.is_empty()
-                && has_content(&directory.join(path))
-            {
-                let key = &planned.key;
-                let others = some_of(&others);
-                let (why, remedy) = match mount.writable {
-                    true => ("is writable", "add `:ro`"),
-                    false => ("overlaps a writable mount", "separate them"),
-                };
-                notices.push(format!(
-                    "{key}: {path} {why}, so it counts as data and is not kept in sync on \
-                     {others}; {remedy} to deploy this host's version"
-                ));
-            }
-        }
     }
     notices
 }
 
-/// Notices about the mounts that have content in `directory`, but would be empty on `host`.
-/// With `is_remote`, every relative mount that is new there is named.
-pub(super) async fn empty_mounts(
+/// Notices that say where the relative mounts that `host` lacks will be. The project's `directory`
+/// is on no host.
+pub(super) async fn new_mounts(
     host: &Host,
     project: &Project,
     plan: &Plan,
     directory: &Path,
-    is_remote: bool,
 ) -> Result<Vec<String>, Failure> {
+    let node = &host.name;
     let mut notices = Vec::new();
-    for (path, notice) in uncopied(&host.name, project, plan, directory, is_remote) {
-        if host.lacks(&path).await.map_err(host.cannot(&format!("look for {path}")))? {
-            notices.push(notice);
+    for planned in plan.waves.iter().flatten() {
+        let Some(base) = planned.bases.get(node) else { continue };
+        for mount in &project.services[&planned.key].mounts {
+            let Source::Relative(path) = &mount.source else { continue };
+            let there = files::join(base, path);
+            if !host.lacks(&there).await.map_err(host.cannot(&format!("look for {there}")))? {
+                continue;
+            }
+            let content = match directory.join(path).is_file() {
+                true => "a copy; if the container cannot write to it, change its owner there",
+                false => "an empty directory",
+            };
+            let key = &planned.key;
+            notices.push(format!("{key}: {path} is {there} on {node}, and starts as {content}"));
         }
     }
     Ok(notices)
@@ -106,100 +90,18 @@ pub(super) fn wider_permissions(
     notices.collect()
 }
 
-/// The paths on `node` that do not get their content, each with the notice for its absence.
-fn uncopied(
-    node: &str,
-    project: &Project,
-    plan: &Plan,
-    directory: &Path,
-    is_remote: bool,
-) -> Vec<(String, String)> {
-    let mut found = Vec::new();
-    for planned in plan.waves.iter().flatten() {
-        let Some(base) = planned.bases.get(node) else { continue };
-        for mount in &project.services[&planned.key].mounts {
-            let Source::Relative(path) = &mount.source else { continue };
-            let key = &planned.key;
-            let here = directory.join(path);
-            let there = files::join(base, path);
-            let is_seeded = mount.writable && here.is_file();
-            if has_content(&here) && !is_seeded {
-                let why = if mount.writable { "is writable" } else { "overlaps a writable mount" };
-                let notice = format!(
-                    "{key}: {path} {why} and is not copied, so {node} gets an empty directory; \
-                     copy it to {there} there, or use a `:ro` mount that overlaps no writable one"
-                );
-                found.push((there, notice));
-            } else if is_remote {
-                let content = match is_seeded {
-                    true => "a copy; if the container cannot write to it, change its owner there",
-                    false => "an empty directory",
-                };
-                let notice = format!("{key}: {path} is {there} on {node}, and starts as {content}");
-                found.push((there, notice));
-            }
-        }
-    }
-    found
-}
-
-fn has_content(path: &Path) -> bool {
-    path.is_file() || path.read_dir().is_ok_and(|mut entries| entries.next().is_some())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{Mount, Node, Service, ServicePlan};
+    use crate::model::{Node, Service};
 
     #[test]
-    fn uncopied_content_is_looked_for_on_the_hosts_of_its_service() {
-        let directory = tempfile::tempdir().expect("a directory");
-        std::fs::create_dir_all(directory.path().join("html/empty")).expect("directories");
-        std::fs::write(directory.path().join("seeded"), "x").expect("a file");
-        let mounts = [".", "./html", "./html/empty", "./seeded", "./absent"].map(|path| Mount {
-            target: "/data".into(),
-            source: Source::Relative(path.into()),
-            writable: path != ".",
-        });
-        let web = Service { mounts: mounts.into(), ..Service::default() };
-        let project = Project { services: [("web".into(), web)].into(), ..Project::default() };
-        let bases = [("h2".into(), "/base".into())].into();
-        let web = ServicePlan { key: "web".into(), bases, ..ServicePlan::default() };
-        let plan = Plan { waves: vec![vec![web]], ..Plan::default() };
-        let on = |node: &str| uncopied(node, &project, &plan, directory.path(), false);
-        let (paths, notices): (Vec<_>, Vec<_>) = on("h2").into_iter().unzip();
-        assert_eq!(paths, ["/base", "/base/html"]);
-        assert!(
-            notices[0].starts_with("web: . overlaps a writable mount and is not copied, so h2")
-        );
-        assert!(on("h3").is_empty());
-        let remote = uncopied("h2", &project, &plan, directory.path(), true);
-        assert!(remote[3].1.contains("/base/seeded on h2, and starts as a copy"), "{remote:?}");
-    }
-
-    #[test]
-    fn down_nodes_and_uncopied_files_are_named() {
-        let directory = tempfile::tempdir().expect("a directory");
-        std::fs::create_dir_all(directory.path().join("html/empty")).expect("directories");
-        let mounts = ["./html", "./html/empty", "./absent"].map(|path| Mount {
-            target: "/data".into(),
-            source: Source::Relative(path.into()),
-            writable: true,
-        });
-        let web = Service { mounts: mounts.into(), ..Service::default() };
-        let project = Project { services: [("web".into(), web)].into(), ..Project::default() };
+    fn down_nodes_are_named() {
+        let services = [("web".into(), Service::default())].into();
+        let project = Project { services, ..Project::default() };
         let nodes = [("h3".into(), Node { name: "h3".into(), ..Node::default() })].into();
         let world = World { local: "h1".into(), nodes, ..World::default() };
-        let on = |node: &str, is_remote| {
-            let mut web = ServicePlan { key: "web".into(), ..ServicePlan::default() };
-            web.after.nodes.insert(node.into(), 1);
-            let plan = Plan { waves: vec![vec![web]], ..Plan::default() };
-            notices(&project, &world, &plan, directory.path(), is_remote)
-        };
-        assert!(on("h1", true)[1].contains("not kept in sync on h1"));
-        assert_eq!(on("h1", false), ["h3 is down, so the plan leaves it out"]);
-        assert!(matches!(&on("h2", false)[..], [_, notice]
-                if notice.starts_with("web: ./html is writable")));
+        let notices = notices(&project, &world, &Plan::default());
+        assert_eq!(notices, ["h3 is down, so the plan leaves it out"]);
     }
 }

@@ -30,6 +30,8 @@ pub(super) async fn check(
         data_move::check(fleet, planned).await?;
     }
     data_losses::check(plan)?;
+    prepared.image_volumes.check()?;
+    prepared.seeds.check()?;
     // The Compose that has read the files has had its notice.
     for host in
         fleet.hosts.iter().filter(|host| fleet.is_remote || host.name != prepared.world.local)
@@ -58,13 +60,9 @@ async fn check_host(host: &Host, prepared: &Prepared, input: &Input) -> Result<(
         for instance in mounts::instances(service, planned, world, &host.name) {
             host.check_mounts_except(&instance, &arriving).await?;
         }
-        let base = &planned.bases[&host.name];
-        match &input.replay {
-            Some(replay) => {
-                let saved = &replay.release.manifest.services[&planned.key];
-                host.check_seeded(&saved.writable_files, base).await?;
-            }
-            None => host.check_seeds(service, &input.sources.directory, base).await?,
+        if let Some(replay) = &input.replay {
+            let saved = &replay.release.manifest.services[&planned.key];
+            host.check_seeded(&saved.writable_files, &planned.bases[&host.name]).await?;
         }
     }
     Ok(())

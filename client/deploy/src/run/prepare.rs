@@ -16,10 +16,12 @@ use super::checks::{
 use super::cluster::Cluster;
 use super::copies::Copies;
 use super::fleet::Fleet;
+use super::image_volumes::{ImageVolumes, VolumeSurvey};
 use super::images::{Images, unresolved};
 use super::input::{Input, ResolveImage, Sources, UpOptions};
 use super::jobs::{JobSurvey, forget_runs};
 use super::prepared::Prepared;
+use super::seeds::{SeedSurvey, Seeds};
 use super::sockets::Sockets;
 use super::status::service_names;
 use super::store::ReleaseStore;
@@ -31,6 +33,7 @@ use crate::host::shell::Shell;
 use crate::images::SavedImage;
 use crate::model::{Content, Plan, Project, Scope, Service, ServiceName, World};
 use crate::output::all;
+use crate::plan::disposable::Disposal;
 use crate::plan::mounts::{self, MountQueries, Storage};
 use crate::plan::{self, data_move};
 use crate::project;
@@ -187,25 +190,62 @@ impl Prepared {
             plan = plan::plan(&project, &world, &scope)?;
         }
         awaited_jobs::check(&project, &world, &plan)?;
-        plan.blocked.extend(input.replay.iter().flat_map(|replay| replay.unreleased(&world)));
-        plan.notices.extend(omissions::notices(
-            &project,
-            &world,
-            &plan,
+        let survey = SeedSurvey {
+            fleet: &fleet,
+            project: &project,
+            world: &world,
+            plan: &plan,
             directory,
-            fleet.is_remote,
-        ));
-        let empty = fleet.hosts.iter().map(|host| {
-            omissions::empty_mounts(host, &project, &plan, directory, is_checkout(&fleet, input))
-        });
-        let empty = all(empty).await?;
-        plan.notices.extend(empty.into_iter().flatten());
+            start_empty: &options.start_empty,
+        };
+        // A release has no writable files.
+        let seeds =
+            if input.replay.is_some() { Seeds::default() } else { Box::pin(survey.run()).await? };
+        if seeds.mark(&project, &mut world) {
+            plan = plan::plan(&project, &world, &scope)?;
+        }
+        let survey = VolumeSurvey {
+            cluster,
+            fleet: &fleet,
+            images: &images,
+            project: &project,
+            world: &world,
+            plan: &plan,
+            start_empty: &options.start_empty,
+            may_deliver: deploys,
+        };
+        // A move keeps the image, and its volumes are not yet where the plan has them.
+        let image_volumes =
+            if group.is_some() { ImageVolumes::default() } else { Box::pin(survey.run()).await? };
+        if image_volumes.mark(&mut project) {
+            plan = plan::plan(&project, &world, &scope)?;
+        }
+        plan.blocked.extend(input.replay.iter().flat_map(|replay| replay.unreleased(&world)));
+        plan.notices.extend(omissions::notices(&project, &world, &plan));
+        if is_checkout(&fleet, input) {
+            let hosts = fleet.hosts.iter();
+            let new =
+                all(hosts.map(|host| omissions::new_mounts(host, &project, &plan, directory)));
+            let new = new.await?;
+            plan.notices.extend(new.into_iter().flatten());
+        }
         plan.notices.extend(omissions::wider_permissions(&fleet.hosts, &bundles, &plan));
         let storage =
             all(fleet.hosts.iter().map(|host| read_storage(host, &project, &world, &plan)));
         let storage = storage.await?.into_iter().collect();
         copies.describe(&bundles, &mut plan);
         mounts::describe(&project, &world, &scope, &storage, &mut plan);
+        let disposal = Disposal { project: Some(&project), world: &world };
+        for old in
+            data_move.iter().flat_map(|moved| moved.containers.iter().chain(&moved.leftovers))
+        {
+            plan.mount_changes
+                .entry(old.service.clone())
+                .or_default()
+                .extend(disposal.describe(old));
+        }
+        seeds.describe(&mut plan);
+        image_volumes.describe(&mut plan);
         data_losses::accept(&project.name, &options.start_empty, &mut plan);
         for warning in &plan.warnings {
             cluster.output.explain(&format!("warning: {warning}"));
@@ -230,6 +270,8 @@ impl Prepared {
             config,
             directory: base,
             copies,
+            image_volumes,
+            seeds,
         })
     }
 }

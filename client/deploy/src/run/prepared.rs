@@ -9,9 +9,10 @@ use serde_json::Value;
 
 use super::copies::Copies;
 use super::fleet::Fleet;
+use super::image_volumes::ImageVolumes;
 use super::images::Images;
-use super::input::Input;
-use crate::files::{self, Bundle};
+use super::seeds::Seeds;
+use crate::files::Bundle;
 use crate::host::Host;
 use crate::model::{DataMove, Plan, Project, Scope, ServiceName, World};
 use crate::output::Output;
@@ -43,6 +44,8 @@ pub(super) struct Prepared {
     /// The files of each selected service.
     pub(super) bundles: BTreeMap<String, Bundle>,
     pub(super) copies: Copies,
+    pub(super) image_volumes: ImageVolumes,
+    pub(super) seeds: Seeds,
     /// The project's dialect and releases before the run.
     pub(super) record: ProjectRecord,
     /// The recorded runs, or `None` below protocol level 6.
@@ -81,6 +84,8 @@ impl Prepared {
             existing: BTreeSet::new(),
             directory: PathBuf::new(),
             copies: Copies::default(),
+            image_volumes: ImageVolumes::default(),
+            seeds: Seeds::default(),
         }
     }
 
@@ -95,23 +100,14 @@ impl Prepared {
     }
 
     /// Gives a host the images and files of the containers that it will create.
-    pub(super) async fn supply(
-        &self,
-        host: &Host,
-        input: &Input,
-        output: Output<'_>,
-    ) -> Result<Uploads, Failure> {
+    pub(super) async fn supply(&self, host: &Host, output: Output<'_>) -> Result<Uploads, Failure> {
         let mut uploads = Uploads::new();
         for plan in self.plan.waves.iter().flatten().filter(|plan| plan.creates_on(&host.name)) {
             let service = &self.project.services[&plan.key];
             self.images.deliver(service, &self.fleet, host, output).await?;
             let directory = host.upload(&self.bundles[&plan.key]).await?;
             uploads.insert((host.name.clone(), plan.key.clone()), directory);
-            if input.replay.is_none() {
-                let owner = self.fleet.is_remote.then(|| files::portable_owner(service));
-                host.seed(service, &input.sources.directory, &plan.bases[&host.name], owner)
-                    .await?;
-            }
+            self.seeds.create(host, &plan.key).await?;
         }
         Ok(uploads)
     }

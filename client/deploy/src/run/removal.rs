@@ -167,6 +167,11 @@ async fn remove_from_hosts(
     let disposal = Disposal { project: None, world };
     let containers = world.all_containers().filter(|container| is_removed(&container.service));
     let containers = Vec::from_iter(containers);
+    for container in &containers {
+        for line in disposal.describe(container) {
+            cluster.output.answer(&format!("{}: {line}", container.service));
+        }
+    }
     unclaimed::record(cluster, &containers, disposal).await?;
     let removed =
         all(containers.into_iter().map(|old| fleet.remove(old, disposal, cluster.output))).await;

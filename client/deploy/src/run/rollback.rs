@@ -52,6 +52,11 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
         let mut outcome = Outcome::default();
         let result = Box::pin(rollback.revert(&mut outcome)).await;
         outcome.failures.extend(result.err());
+        if outcome.kept_count == 0 {
+            let hosts = run.prepared.fleet.hosts.iter();
+            let reverted = all(hosts.map(|host| run.prepared.seeds.revert(host, &update.plan.key)));
+            failures.extend(Box::pin(reverted).await.err());
+        }
         let definition = rollback.definition_after(&outcome).await;
         if let (Some(definitions), None) = (&run.definitions, &definition)
             && outcome.failures.is_empty()

@@ -18,7 +18,8 @@ use super::prepared::Prepared;
 use super::store::ReleaseStore;
 use crate::concurrent::join_all;
 use crate::files::saved::{Blobs, SavedFiles};
-use crate::model::{Service, ServiceName, Source, random_hex};
+use crate::files::seeds;
+use crate::model::{Service, ServiceName, random_hex};
 use crate::release::{self, Manifest, Operation, Release, Replay, SavedService, runs};
 
 /// Says where a deployment from files stores its secrets.
@@ -237,11 +238,9 @@ fn writable_files(service: &Service, input: &Input) -> BTreeSet<String> {
     if let Some(replay) = &input.replay {
         return replay.release.manifest.services[&service.key].writable_files.clone();
     }
-    let paths = service.mounts.iter().filter_map(|mount| match &mount.source {
-        Source::Relative(path) if mount.writable => Some(path.clone()),
-        _ => None,
-    });
-    paths.filter(|path| input.sources.directory.join(path).is_file()).collect()
+    let directory = &input.sources.directory;
+    let paths = seeds::paths(service, directory).into_iter();
+    paths.filter(|path| seeds::has_files(&directory.join(path))).map(str::to_owned).collect()
 }
 
 /// The keys of the services that the run neither deploys nor removes.

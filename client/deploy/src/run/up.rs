@@ -110,7 +110,7 @@ async fn plan_and_execute(
         combine(failures)?;
         if let Some(stack) = options.prepare.as_ref().filter(|_| !options.dry_run) {
             Box::pin(images.upload(cluster, fleet, project, plan)).await?;
-            Box::pin(rehearsal::deliver(&prepared, input, stack, output)).await?;
+            Box::pin(rehearsal::deliver(&prepared, stack, output)).await?;
         }
         return Ok(deployed);
     }
@@ -195,7 +195,7 @@ async fn supply(
 ) -> Result<(Uploads, Project), Failure> {
     let supplied = async {
         let hosts = prepared.fleet.hosts.iter();
-        let uploads = all(hosts.map(|host| prepared.supply(host, input, cluster.output)));
+        let uploads = all(hosts.map(|host| prepared.supply(host, cluster.output)));
         let uploads = uploads.await?.into_iter().flatten().collect();
         Box::pin(removal::wait(cluster, prepared, input, options)).await?;
         let record = saving::stage(cluster, prepared, input).await?;
@@ -373,6 +373,10 @@ async fn announce_removal(run: &Run<'_>, orphan: &Orphan) -> Result<(), Failure>
 async fn commit(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<(), Failure> {
     let Prepared { fleet, plan, scope, world, .. } = run.prepared;
     all(updates.iter().map(|update| update.conclude(Ending::Commit))).await?;
+    // A replica whose update was abandoned still needs the new files.
+    if !updates.iter().any(|update| update.has_abandoned_tasks()) {
+        Box::pin(run.prepared.seeds.commit(fleet)).await?;
+    }
     join_all(updates.iter().map(|update| update.correct_restart_limits())).await;
     let remaining = plan.orphans.iter().filter(|orphan| !orphan.early);
     all(remaining.map(|orphan| announce_removal(run, orphan))).await?;
@@ -411,7 +415,7 @@ fn has_changed(run: &Run<'_>) -> bool {
             || service.changes_failover()
     }) || !plan.orphans.is_empty()
         || run.prepared.data_move.is_some()
-        || !plan.permission_changes.is_empty()
+        || !plan.file_changes.is_empty()
         || run.definitions.as_ref().is_some_and(|definitions| definitions.has_changed.get())
 }
 

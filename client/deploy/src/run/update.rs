@@ -118,7 +118,7 @@ impl<'a> Update<'a> {
         self.hand_over.get() == HandOver::Deferred
     }
 
-    fn has_abandoned_tasks(&self) -> bool {
+    pub(super) fn has_abandoned_tasks(&self) -> bool {
         self.tasks.iter().any(Task::is_abandoned)
     }
 
@@ -389,6 +389,8 @@ impl<'a> Update<'a> {
         self.confirm_restrictions(task).await?;
         let Some(new) = task.replica() else { return Ok(()) };
         let name = self.service.container_name.as_deref();
+        let host = self.run.host(&new.container)?;
+        Box::pin(self.run.prepared.seeds.deliver(host, &self.plan.key)).await?;
         self.record_task(&new).await?;
         match new.start(name).await {
             Err(_) if new.was_pruned().await => {

@@ -40,6 +40,8 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         })],
 
         ListVolumes => vec![read("ListVolumes", |docker| Ok(volume_copies::list(docker)))],
+        // The image has no files, so this is the end of an archive.
+        ReadVolumeFiles { .. } => vec![read("ReadVolumeFiles", |_| Ok("\0".repeat(1024)))],
         CreateVolume { name, .. } => {
             vec![
                 write("CreateVolume", |docker| _ = docker.volumes.insert(name.clone()))
@@ -197,6 +199,15 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
             state.docker(call.node).files.entry(path.clone()).or_insert(content.into());
             Ok(())
         })],
+        ReplaceFile { path, size, old, new } => vec![receive("ReplaceFile", move |call, state| {
+            let content = complete_input(call, *size)?;
+            let file = state.docker(call.node).files.get_mut(path).ok_or("No such file")?;
+            if ![old, new].contains(&&HEXLOWER.encode(digest(&SHA256, file.as_bytes()).as_ref())) {
+                return Err("it has changed on this host meanwhile".into());
+            }
+            content.clone_into(file);
+            Ok(())
+        })],
         ListDirectory { directory } if holds_releases(directory) => {
             let project = project_of(directory);
             vec![read("ListReleases", move |docker| Ok(lines(docker.releases_of(project).keys())))]
@@ -268,8 +279,8 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
 
         GuardOneOff { .. } => unreachable!("the transport models the guard"),
         HoldLock { .. } | UnderLock { .. } => unreachable!("the transport models the lock"),
-        // The model has no registry, build, laptop or Swarm, and runs no command that streams or
-        // installs.
+        // The model has no registry, build, laptop, Swarm or relative mount, and runs no command
+        // that streams or installs.
         Compose { .. }
         | PullImage { .. }
         | PullAgain { .. }
@@ -288,6 +299,10 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         | HasImageConfig { .. }
         | DiscardImage { .. }
         | HasDirectory { .. }
+        | InspectSeed { .. }
+        | DigestFiles
+        | ReadFile { .. }
+        | WriteSeedRecord { .. }
         | ReadFirstFile { .. }
         | ListDirectory { .. }
         | ListLockedProjects { .. }

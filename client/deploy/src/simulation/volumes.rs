@@ -30,6 +30,12 @@ async fn after(state: &State, command: Command, file: &Value) -> State {
     let outcome = run(state, command, &File::new(file.clone()), None).await;
     let must_succeed = command.removes() || !file.to_string().contains("broken");
     assert_eq!(matches!(outcome.result, Some(Ok(()))), must_succeed, "{}", outcome.output);
+    if must_succeed {
+        for volume in &existing(state) - &existing(&outcome.state) {
+            let line = format!("delete volume {volume}");
+            assert!(outcome.output.contains(&line), "no `{line}` in {}", outcome.output);
+        }
+    }
     outcome.state
 }
 

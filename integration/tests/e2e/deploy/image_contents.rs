@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use integration::{Engine, Feature, Lab, Registry, Release, Scenario, eventually};
 
-use super::fleet::Fleet;
+use super::fleet::{Fleet, RUN};
 use super::images::{FOREIGN, NATIVE, containerd};
 use super::{needs, scenario};
 use crate::docker::TIMEOUT;
@@ -18,6 +18,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         new("labels_of_an_image_make_no_backend", 1, inherited_labels),
         new("a_name_without_a_tag_sends_only_latest", 2, untagged_name).full_tier(),
         new("disposable_volumes_start_fresh_and_are_deleted", 1, volumes),
+        new("an_update_serves_the_new_files_of_a_volume", 2, code_in_volume).full_tier(),
         new("a_dry_run_fetches_one_manifest", 1, dry_run).full_tier(),
         full("an_incomplete_copy_is_refused_and_repaired", 2, incomplete_copy),
         full("a_pull_that_skips_layers_is_deployed", 1, skipped_layers)
@@ -135,11 +136,10 @@ fn volumes(lab: &Lab) -> Result<()> {
     has("cached v1")?;
 
     let update = fleet.up(&stack("site:v2", ""))?;
-    has("v2 v1")?;
-    ensure!(!update.stderr.contains("/www"), "{update}");
-    ensure!(update.to_string().contains("warning: app: /data keeps"), "{update}");
+    has("v2 v2")?;
+    ensure!(update.stdout.matches("app: delete volume").count() == 2, "{update}");
 
-    fleet.overlayd(1, &["down"])?.ok()?;
+    fleet.overlayd(1, &["down"])?.prints(&["app: delete volume", "Its other volumes remain"])?;
     let left = engine.docker(&["volume", "ls", "-q"])?;
     ensure!(left.lines().count() == 1, "the host has {left}");
     let mount = format!("--volume={left}:/left");
@@ -152,8 +152,60 @@ fn volumes(lab: &Lab) -> Result<()> {
         "cat",
         "/left/page",
     ])?;
-    ensure!(page == "v1", "the remaining volume has {page}");
+    ensure!(page == "v2", "the remaining volume has {page}");
     Ok(())
+}
+
+fn code_in_volume(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    for version in ["v1", "v2"] {
+        let script =
+            format!("busybox mkdir /www /rows; echo {version} >/www/page; echo 0 >/rows/a");
+        build(&fleet.engines[0], &format!("site:{version}"), &script, "VOLUME /www /rows")?;
+    }
+    let stack = |image: &str, more: &str| {
+        format!(
+            "configs: {{conf: {{content: text}}}}\nservices:\n  app: {{<<: *idle, image: '{image}', \
+             configs: [{{source: conf, target: /www/conf}}], x-overlayd: {{nodes: [h2]}}, \
+             deploy: {{update_config: {{monitor: 1ms, order: start-first}}}}}}\n{more}"
+        )
+    };
+    let has = |text: &str, volumes: usize| {
+        prints(&fleet, 2, "echo $(busybox cat /www/page /rows/a)", text)?;
+        let listing = fleet.engines[1].docker(&["volume", "ls", "-q"])?;
+        ensure!(listing.lines().count() == volumes, "h2 has {listing}");
+        fleet.has("app", &[0, 1])
+    };
+    fleet.up(&stack("site:v1", ""))?.ok()?;
+    fleet.exec(2, "app", "echo orders >/rows/a")?;
+    let plan = ["stops first", "the new image's /www on h2", "delete volume"];
+    fleet.up(&stack("site:v2", ""))?.prints(&plan)?;
+    has("v2 orders", 2)?;
+
+    fleet.exec(2, "app", "echo photo >/www/upload")?;
+    let refusal = ["changed /www", "nothing was changed", "--start-empty app", "`external`"];
+    fleet.up(&stack("site:v1", ""))?.explains(1, &refusal)?;
+    fleet.overlayd(1, &["up", "--dry-run"])?.explains(1, &refusal)?;
+    has("v2 orders", 2)?;
+    fleet.overlayd(1, &["up", "--start-empty", "app"])?.explains(0, &["stays in volume"])?;
+    has("v1 orders", 3)?;
+    let again = fleet.overlayd(1, &["up"])?;
+    ensure!(again.stdout.contains("up to date") && !again.stderr.contains("warning"), "{again}");
+
+    // The service writes after the plan, while the update waits for another one.
+    let gate = "  gate: {<<: *idle, restart: 'no', x-overlayd: {nodes: [h1]}, \
+                command: [sh, -c, 'until [ -e /tmp/open ]; do sleep 0.1; done']}";
+    let waiting = "configs: [{source: conf, target: /www/conf}], \
+                   depends_on: {gate: {condition: service_completed_successfully}}";
+    let gated =
+        stack("site:v2", gate).replace("configs: [{source: conf, target: /www/conf}]", waiting);
+    let mut update = fleet.spawn_up(&gated)?;
+    update.until("the gate", RUN, |output| output.find("gate on h1: started"))?;
+    fleet.exec(2, "app", "echo late >/www/upload")?;
+    // The gate may exit before this command does.
+    let _ = fleet.exec(1, "gate", "busybox touch /tmp/open");
+    update.wait(RUN)?.explains(1, &["the service has written to /www"])?;
+    has("v2 orders", 4)
 }
 
 fn dry_run(lab: &Lab) -> Result<()> {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::mounted::{self, Mounted, Mounts, Origin};
 use super::{Report, Storage, has_volume, is_backed_elsewhere};
 use crate::model::socket::DISCOVERY_TARGET;
-use crate::model::{Container, Kind, Project, Scope, Service, World, includes_digest};
+use crate::model::{Container, Kind, Project, Scope, Service, World};
 use crate::plan::disposable::Disposal;
 use crate::render::mount_label::MountLabel;
 
@@ -53,6 +53,7 @@ impl Replacement<'_> {
             });
             let disposal = Disposal { project: Some(self.project), world: self.world };
             let is_disposable = deploy.disposable.contains(target)
+                || self.is_renewed(before)
                 || before.is_disposable(self.container, disposal);
             if before.holds_data(self.container) && !is_kept && !is_disposable {
                 self.report_data(target, before, successor, report);
@@ -60,7 +61,7 @@ impl Replacement<'_> {
         }
     }
 
-    /// An anonymous mount takes over the old container's volume, unless it is disposable.
+    /// An anonymous mount takes over the old container's volume, unless it is disposable or renewed.
     fn new_mounts(&self) -> BTreeMap<String, Mounted> {
         let mut mounts = mounted::wanted(self.service, self.base);
         for (target, mount) in &mut mounts {
@@ -68,6 +69,7 @@ impl Replacement<'_> {
                 && !self.service.starts_fresh(target)
                 && let Some(before) = self.old.by_target.get(target).filter(|_| self.stays())
                 && matches!(before.origin, Origin::Volume(_) | Origin::Anonymous(_))
+                && !self.is_renewed(before)
             {
                 *name = before.origin.name().map(str::to_owned);
             }
@@ -95,31 +97,15 @@ impl Replacement<'_> {
             {
                 report.line(format!("start with a fresh {target}, which is disposable"));
             }
+            _ if self.is_renewed(old) => {}
             (Origin::Tmpfs, Origin::Tmpfs) => self.compare_options(target, report),
             _ if old.has_same_content(new) => self.compare_options(target, report),
             _ => report.line(format!("mount {new} at {target} instead of {old}")),
-        }
-        if matches!(new.origin, Origin::Anonymous(Some(_)))
-            && !old.is_borrowed
-            && self.changes_image()
-        {
-            report.warn(format!(
-                "{target} keeps its anonymous volume, which hides the new image's files there; if it \
-                 holds no data, add it to `x-overlayd.disposable`, so that each update starts it \
-                 fresh"
-            ));
         }
         if old.is_writable != new.is_writable && !old.is_borrowed {
             let access = if new.is_writable { "writable" } else { "read-only" };
             report.line(format!("make {target} {access}"));
         }
-    }
-
-    /// The platforms of one registry image have different identities, but one digest.
-    fn changes_image(&self) -> bool {
-        let Self { container, service, .. } = self;
-        container.image_identity != service.image_identity
-            && !includes_digest(&container.image_digests, service.image_digest.as_deref())
     }
 
     fn compare_options(&self, target: &str, report: &mut Report) {
@@ -182,6 +168,11 @@ impl Replacement<'_> {
         report.add_loss_or_warning(is_loss, format!(
             "{target} {effect} {new} on {to}, and its data stays behind in {old} on {from}; {remedy}"
         ));
+    }
+
+    /// Whether the mount would hide the image's new files. That comparison describes it.
+    fn is_renewed(&self, old: &Mounted) -> bool {
+        old.origin.name().is_some_and(|name| self.service.renewed_volumes.contains(name))
     }
 
     fn stays(&self) -> bool {

@@ -204,12 +204,13 @@ fn settings_of_an_existing_volume_are_compared_but_not_shown() {
 }
 
 #[test]
-fn changed_image_warns_only_about_the_anonymous_volumes_that_it_inherits() {
-    let mounts = [":/www", ":/cache", "old:/named"];
-    let mut case = Case::new(&mounts).replacing(&Case::new(&mounts));
-    case.service.image_identity = "changed".into();
-    case.service.deploy.disposable.insert("/cache".into());
-    let (lines, warnings) = case.describe();
-    assert_eq!(lines, "start with a fresh /cache, which is disposable");
-    assert!(warnings.starts_with("db: /www keeps") && warnings.lines().count() == 1, "{warnings}");
+fn fresh_volumes_lose_no_data() {
+    let replacement = || Case::new(&[":/www"]).replacing(&Case::new(&[":/www"]));
+    let mut renewed = replacement();
+    renewed.service.renewed_volumes.insert("abc".into());
+    assert_eq!(renewed.describe(), Default::default());
+    let mut listed = replacement();
+    listed.service.deploy.disposable.insert("/www".into());
+    let line = "start with a fresh /www, which is disposable";
+    assert_eq!(listed.describe(), (line.into(), String::new()));
 }

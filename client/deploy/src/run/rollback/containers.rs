@@ -7,6 +7,7 @@ use api::error::Failure;
 use crate::host::parking::find;
 use crate::model::{Container, Kind, State};
 use crate::run::context::Run;
+use crate::run::prepared::Prepared;
 use crate::run::replica::{Goal, Replica, UNCHECKED_UPTIME};
 
 /// The uptime after which Docker no longer treats an exit as a part of a crash loop.
@@ -23,6 +24,13 @@ pub(in crate::run) async fn restore(
     let must_run = kind != Kind::Job && used_to_run(old) && !run.has_completed(old).await;
     if must_run && kind == Kind::Server && old.check_time.is_zero() && !old.is_failing() {
         hold_unless_running(run, old).await?;
+    }
+    // A container of this run may be restored too, in place of one that has not returned.
+    let Prepared { seeds, world, .. } = run.prepared;
+    if world.all_containers().any(|known| known.id == old.id) {
+        Box::pin(seeds.revert(run.host(old)?, &old.service)).await?;
+    } else {
+        Box::pin(seeds.deliver(run.host(old)?, &old.service)).await?;
     }
     // One operation starts the container and then deletes its snapshot. If it were left stopped
     // without one, the next run would not know that it had worked.

@@ -27,7 +27,10 @@ fn written_mounts(service: &Service) -> impl Iterator<Item = &Mount> {
 /// Whether the replacement of `old` can write to its data.
 pub(super) fn writes_data_of(service: &Service, old: &Container) -> bool {
     written_mounts(service).any(|mount| match mount.source {
-        Source::Anonymous => old.volumes.contains_key(&mount.target),
+        Source::Anonymous => old
+            .volumes
+            .get(&mount.target)
+            .is_some_and(|volume| !service.renewed_volumes.contains(volume)),
         _ => data::uses(old, mount),
     })
 }

@@ -12,7 +12,6 @@ use crate::files;
 use crate::model::{Content, Service, Source, SwarmTask, World, digest, includes_digest};
 use crate::output::{Output, all};
 use crate::plan::eligibility;
-use crate::run::input::Input;
 use crate::run::prepared::Prepared;
 use crate::run::swarm_objects::{ServiceSpec, SwarmStack, TaskResources};
 use crate::templates::swarm::Task;
@@ -246,12 +245,11 @@ async fn changed_image(
 /// Delivers the images, and checks that the files can be delivered.
 pub(in crate::run) async fn deliver(
     prepared: &Prepared,
-    input: &Input,
     stack: &SwarmStack,
     output: Output<'_>,
 ) -> Result<(), Failure> {
     let Prepared { fleet, project, plan, world, images, .. } = prepared;
-    let supplied = all(fleet.hosts.iter().map(|host| prepared.supply(host, input, output))).await;
+    let supplied = all(fleet.hosts.iter().map(|host| prepared.supply(host, output))).await;
     // The deployment reads the files again, so no copy of a secret has to wait for it.
     supplied.and(fleet.clean().await)?;
     // The hosts' load changes until the deployment, and with it the placement.

@@ -88,6 +88,20 @@ impl Trial<'_> {
         self.twice("seed from a truncated input", &seed, b"o");
         self.twice("seed", &seed, b"one");
         self.twice("seed an existing file", &seed, b"two");
+        // These are the digests of "one", "2" and "three".
+        let one = "7692c3ad3540bb803c020b3aee66cd8887123234ea0c6e7143c0add73ff431ed";
+        let two = "d4735e3a265e16eee03f59718b9b5d03019c07d8b6c51f90da3a666eec13ab35";
+        let three = "8b5b9db0c13db24256c829aa364aa90c6d2eba318b9232a4ab9313b954d3555f";
+        let replace = |(size, new): (usize, &str)| HostOperation::ReplaceFile {
+            path: self.path("seeded"),
+            size,
+            old: one.into(),
+            new: new.into(),
+        };
+        let [unchanged, changed] = [(1, two), (5, three)].map(replace);
+        self.twice("replace a file from a truncated input", &changed, b"t");
+        self.twice("replace a file", &unchanged, b"2");
+        self.twice("replace a changed file", &changed, b"three");
         let write = HostOperation::WriteRelease {
             directory: self.path("releases"),
             digest: "1".into(),

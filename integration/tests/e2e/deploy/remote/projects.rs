@@ -20,6 +20,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         })
         .needs_release(Release::Fifth),
         full("projects::swarm_binds_keep_the_directory_of_the_manager", 1, swarm_binds),
+        full("projects::edits_of_writable_mounts_arrive_or_are_refused", 1, writable_mounts),
         full("projects::local_images_are_sent_once", 2, local_images),
     ]
 }
@@ -63,6 +64,50 @@ fn takeover(lab: &Lab, release: Release) -> Result<()> {
     let seen = fleet.exec(1, "store", script)?;
     ensure!(seen == "pwd relative tilde two seeded 70:71:600 70:71:600", "{seen}");
     Ok(())
+}
+
+fn writable_mounts(lab: &Lab) -> Result<()> {
+    let (fleet, laptop) = (Fleet::start(lab)?, Laptop::new(lab)?);
+    let stack = |volumes: &str| {
+        let web = "<<: *server, deploy: {update_config: {monitor: 1ms}}";
+        let text = format!("{HEADER}services: {{web: {{{web}, volumes: [{volumes}]}}}}");
+        laptop.write("shop/compose.yaml", &text).map(drop)
+    };
+    let deploy = |page: &str, flags: &str| {
+        laptop.write("shop/page", page)?;
+        in_checkout(&laptop, &format!("overlayd up {flags}"))
+    };
+    // The first is what the server has read at its start.
+    let has = |expected: &str| {
+        let seen = fleet.exec(1, "web", "echo $(busybox cat /tmp/index.html /page/file)")?;
+        ensure!(seen == expected, "the container has {seen} instead of {expected}");
+        Ok(())
+    };
+    stack("./page:/page/file")?;
+    deploy("one", "")?.ok()?;
+    deploy("two", "--dry-run")?.prints(&["web: update ./page on h1"])?;
+    has("one one")?;
+    deploy("two", "")?.ok()?;
+    has("two two")?;
+    deploy("broken", "")?.explains(1, &["was rolled back"])?;
+    has("two two")?;
+
+    fleet.exec(1, "web", "echo own >/page/file")?;
+    deploy("two", "")?.prints(&["up to date"])?;
+    let refusal = ["has changed too", "nothing was changed", "--start-empty web"];
+    deploy("three", "")?.explains(1, &refusal)?;
+    for flags in ["--start-empty web", ""] {
+        deploy("three", flags)?.prints(&["up to date"])?;
+    }
+    has("two own")?;
+
+    laptop.write("shop/html/index", "text")?;
+    stack("./page:/page/file, ./html:/html")?;
+    deploy("three", "")?.explains(1, &["./html", "would be empty", "`:ro`"])?;
+    deploy("three", "--start-empty web")?.ok()?;
+    deploy("three", "")?.prints(&["up to date"])?;
+    laptop.write("shop/html/index", "edited")?;
+    deploy("three", "")?.explains(1, &["./html", "nothing was changed"]).map(drop)
 }
 
 const SWARM: &str = r#"

@@ -170,7 +170,7 @@ fn later_changes(lab: &Lab) -> Result<()> {
     let path = write(lab.host(1), "state.json", "{}")?;
     fleet.up(&stack("v2", "volumes: [./state.json:/state.json]"))?.ok()?;
     fs::remove_file(path)?;
-    refuses(&fleet, 2, "service scale web=2", &["lacks the file", "state.json"])
+    refuses(&fleet, 2, "service scale web=2", &["lacks", "state.json", "writable mount"])
 }
 
 fn damaged(lab: &Lab) -> Result<()> {

@@ -149,6 +149,17 @@ fn only_the_restart_of_a_server_with_writable_data_reopens_it() {
 }
 
 #[test]
+fn a_renewed_volume_is_not_reopened() {
+    let plan = ServicePlan::default();
+    let volumes = [("/www".to_owned(), "old".to_owned())].into();
+    let step = replacement(Container { volumes, ..container("old", State::Running) });
+    let mounts = vec![Mount { target: "/www".into(), writable: true, ..Mount::default() }];
+    let service = Service { mounts, renewed_volumes: ["old".into()].into(), ..Service::default() };
+    let state = StepState::OldDisplaced(Some(Lifecycle::Pending));
+    assert!(context(&service, &plan).undo(&step, &state).reopening.is_empty());
+}
+
+#[test]
 fn a_failed_container_stops_first_if_it_may_share_data() {
     let service = Service::default();
     let plan = ServicePlan { stop_first: Some("it has data".into()), ..ServicePlan::default() };

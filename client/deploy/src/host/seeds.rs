@@ -1,0 +1,154 @@
+//! Inspects and writes a host's copies of [seeds](crate::model::SeedSource). The output may come
+//! from an untrusted worker.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use api::error::Failure;
+use serde_json::json;
+use tokio::io::AsyncReadExt as _;
+
+use super::Host;
+use super::operation::HostOperation;
+use super::shell::within;
+use super::transport::RESPONSE_TIMEOUT;
+use crate::files::MAX_BYTES;
+use crate::model::{Digests, Presence, SeedCopy, SeedRecord, sha256};
+
+/// The directory of the records, in the project's state.
+const RECORDS: &str = "seeds";
+
+impl Host {
+    pub(crate) async fn inspect_seed(&self, path: &str) -> Result<SeedCopy, Failure> {
+        let record = self.state_path(&format!("{RECORDS}/{}", sha256(path.as_bytes())));
+        let inspect = HostOperation::InspectSeed { path: path.to_owned(), record };
+        let output = self.shell.query(&inspect).await;
+        let output = output.map_err(self.cannot(&format!("inspect {path}")))?;
+        let mut lines = output.lines();
+        let presence = match lines.next() {
+            Some("missing") => Presence::Missing,
+            Some("empty") => Presence::Empty,
+            _ => Presence::Content,
+        };
+        let (inode, born) = lines.next().and_then(|line| line.split_once(' ')).unwrap_or_default();
+        Ok(SeedCopy {
+            presence,
+            inode: inode.parse().ok(),
+            born_unix_seconds: born.parse().ok().filter(|time| *time > 0),
+            record: serde_json::from_str(lines.next().unwrap_or_default()).unwrap_or_default(),
+        })
+    }
+
+    /// The digests at those of the `suffixes` of `path` that exist. What is no readable file gets a
+    /// text that equals no digest.
+    pub(crate) async fn digest_files(
+        &self,
+        path: &str,
+        suffixes: BTreeSet<String>,
+    ) -> Result<Digests, Failure> {
+        if suffixes.is_empty() {
+            return Ok(Digests::new());
+        }
+        let input = String::from_iter(suffixes.iter().map(|suffix| format!("{path}{suffix}\0")));
+        let output = self.shell.run(&HostOperation::DigestFiles, input.as_bytes()).await;
+        let output = output.map_err(self.cannot(&format!("compare {path}")))?;
+        let words = output.lines().map(|line| line.split(' ').next().unwrap_or(line).to_owned());
+        Ok(suffixes.into_iter().zip(words).filter(|(_, word)| word != "absent").collect())
+    }
+
+    pub(crate) async fn record_seed(&self, path: &str, record: &SeedRecord) -> Result<(), Failure> {
+        let text = json!(record).to_string();
+        let write = HostOperation::WriteSeedRecord {
+            directory: self.state_path(RECORDS),
+            name: sha256(path.as_bytes()),
+            size: text.len(),
+        };
+        self.change(&write, text.as_bytes()).await.map_err(self.cannot(&format!("record {path}")))
+    }
+
+    /// Creates a file, unless the host has one at `path`.
+    pub(crate) async fn create_file(
+        &self,
+        path: &str,
+        content: &[u8],
+        mode: u32,
+        (user, group): (u32, u32),
+    ) -> Result<(), Failure> {
+        let seed = HostOperation::Seed {
+            path: path.to_owned(),
+            size: content.len(),
+            mode: format!("{mode:o}"),
+            owner: format!("{user}:{group}"),
+        };
+        self.change(&seed, content).await.map_err(self.cannot(&format!("create {path}")))
+    }
+
+    /// Replaces the content of a file, and fails if that is neither `old` nor `new`.
+    pub(crate) async fn replace_file(
+        &self,
+        path: &str,
+        old: &[u8],
+        new: &[u8],
+    ) -> Result<(), Failure> {
+        let replace = HostOperation::ReplaceFile {
+            path: path.to_owned(),
+            size: new.len(),
+            old: sha256(old),
+            new: sha256(new),
+        };
+        self.change(&replace, new).await.map_err(self.cannot(&format!("update {path}")))
+    }
+
+    /// Reads a file, which must have the SHA-256 `digest`.
+    pub(crate) async fn read_seed(&self, path: &str, digest: &str) -> Result<Vec<u8>, Failure> {
+        let operation = HostOperation::ReadFile { path: path.to_owned() };
+        let read = async || {
+            let mut process = self.shell.open(&operation).await?;
+            let mut content = Vec::new();
+            (&mut process.output).take(MAX_BYTES).read_to_end(&mut content).await?;
+            process.wait().await?;
+            if sha256(&content) != digest {
+                return Err(io::Error::other("it has changed on this host meanwhile"));
+            }
+            Ok(content)
+        };
+        let content = self.shell.repeat(async || within(RESPONSE_TIMEOUT, read()).await).await;
+        content.map_err(self.cannot(&format!("read {path}")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::MetadataExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_an_unchanged_file_is_replaced_and_it_keeps_its_inode() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let base = directory.path().display().to_string();
+        let path = format!("{base}/it's a file");
+        let host = Host::stub("h1", true);
+        let replace = |old: &str| HostOperation::ReplaceFile {
+            path: path.clone(),
+            size: 3,
+            old: sha256(old.as_bytes()),
+            new: sha256(b"new"),
+        };
+        fs::write(&path, "longer")?;
+        let inode = fs::metadata(&path)?.ino();
+        assert!(host.shell.run(&replace("other"), b"new").await.is_err());
+        assert!(host.shell.run(&replace("longer"), b"n").await.is_err());
+        assert_eq!(fs::read_to_string(&path)?, "longer");
+
+        host.shell.run(&replace("longer"), b"new").await?;
+        let copy = host.inspect_seed(&path).await.expect("a copy");
+        assert_eq!((copy.presence, copy.inode), (Presence::Content, Some(inode)));
+        let suffixes = ["", "/absent", "/it's a file"].map(String::from).into();
+        let found = host.digest_files(&base, suffixes).await.expect("digests");
+        assert_eq!(Vec::from_iter(found.into_values()), ["other".to_owned(), sha256(b"new")]);
+        assert_eq!(fs::read_dir(&base)?.count(), 1);
+        Ok(())
+    }
+}

@@ -1,0 +1,224 @@
+//! Gives the hosts the edits of the project's [seeds](crate::model::SeedSource), or refuses.
+//!
+//! A file is replaced just before a new container starts, and a rollback writes the old content
+//! back. Its record calls it unfinished until the commit, so the run after a killed one also
+//! replaces the containers. A directory is never written, because it may be a database.
+
+mod survey;
+
+use std::collections::BTreeSet;
+
+use api::error::{Failure, escape_untrusted};
+use api::text::some_of;
+use tokio::sync::Mutex;
+
+pub(super) use self::survey::SeedSurvey;
+use super::fleet::Fleet;
+use crate::host::Host;
+use crate::model::{Kind, Plan, Project, SeedRecord, State, World, sha256};
+use crate::output::all;
+
+/// The hosts' copies of the selected services' seeds.
+#[derive(Default)]
+pub(super) struct Seeds(Vec<Seed>);
+
+/// One host's copy.
+struct Seed {
+    node: String,
+    /// The path on the host.
+    path: String,
+    /// The path in the project.
+    relative: String,
+    /// The services that mount it there.
+    keys: BTreeSet<String>,
+    change: Change,
+    /// Whether the running containers have another file than the host will have.
+    outdates_containers: bool,
+    before: SeedRecord,
+    after: SeedRecord,
+    /// Whether the run has begun to write the file.
+    is_written: Mutex<bool>,
+}
+
+enum Change {
+    None,
+    Create {
+        content: Vec<u8>,
+        mode: u32,
+        owner: (u32, u32),
+    },
+    Replace {
+        old: Vec<u8>,
+        new: Vec<u8>,
+    },
+    /// The copy lacks edits, and the user has accepted that.
+    Accepted,
+    Refused(Refusal),
+}
+
+enum Refusal {
+    ChangedFile,
+    /// A file differs, and no record says on which side it has changed.
+    UnrecordedFile,
+    EmptyDirectory,
+    /// The directory lacks the edits at these suffixes.
+    OutdatedDirectory(Vec<String>),
+    Unreadable,
+}
+
+impl Seeds {
+    /// Sets [`Container::has_outdated_file`](crate::model::Container::has_outdated_file), and
+    /// returns whether the plan must be made again.
+    pub(super) fn mark(&self, project: &Project, world: &mut World) -> bool {
+        let mut is_changed = false;
+        for seed in self.0.iter().filter(|seed| seed.outdates_containers) {
+            // The replicas that mount the source itself must read the edit too.
+            for copy in self.0.iter().filter(|copy| copy.relative == seed.relative) {
+                let host = world.nodes.get_mut(&copy.node).and_then(|node| node.inventory.as_mut());
+                for container in host.into_iter().flat_map(|host| &mut host.containers) {
+                    if copy.keys.contains(&container.service)
+                        && project.services[&container.service].kind != Kind::Job
+                        && matches!(container.state, State::Running | State::Restarting)
+                        && container.binds.values().any(|path| *path == copy.path)
+                    {
+                        container.has_outdated_file = true;
+                        is_changed = true;
+                    }
+                }
+            }
+        }
+        is_changed
+    }
+
+    /// Adds the changes to the plan.
+    pub(super) fn describe(&self, plan: &mut Plan) {
+        for Seed { node, relative, keys, change, .. } in &self.0 {
+            for key in keys {
+                match change {
+                    Change::Replace { .. } => {
+                        let lines = plan.file_changes.entry(key.clone()).or_default();
+                        lines.insert(format!("update {relative} on {node}"));
+                    }
+                    Change::Accepted => plan.warnings.push(format!(
+                        "{key}: {node} keeps its own {relative}, without the project's content"
+                    )),
+                    _ => {}
+                }
+            }
+        }
+    }
+
+    /// Fails if a host would keep other content than the project has.
+    pub(super) fn check(&self) -> Result<(), Failure> {
+        let mut failure =
+            Failure::new("a host would not get the project's files, so nothing was changed");
+        let mut flags = BTreeSet::new();
+        for Seed { node, path, relative, keys, change, .. } in &self.0 {
+            let Change::Refused(refusal) = change else { continue };
+            let copy = format!("{} on {node}", escape_untrusted(path));
+            let reason = match refusal {
+                Refusal::ChangedFile => format!("has been edited, and {copy} has changed too"),
+                Refusal::UnrecordedFile => format!("differs from {copy}, and either may be newer"),
+                Refusal::EmptyDirectory => {
+                    format!("is a directory of data, which is not copied, so {copy} would be empty")
+                }
+                Refusal::OutdatedDirectory(suffixes) => {
+                    let names = suffixes.iter().map(|name| name.trim_start_matches('/'));
+                    let names = some_of(&Vec::from_iter(names.map(escape_untrusted)));
+                    format!(
+                        "is a directory of data, which is not copied, and {copy} differs in {names}"
+                    )
+                }
+                Refusal::Unreadable => {
+                    format!("is too large or unreadable, so it cannot be compared with {copy}")
+                }
+            };
+            failure.causes.push(format!("{}: {relative} {reason}", some_of(&Vec::from_iter(keys))));
+            flags.extend(keys.iter().map(|key| format!("--start-empty {key}")));
+        }
+        if flags.is_empty() {
+            return Ok(());
+        }
+        Err(failure.hint(format!(
+            "to deploy the project's version, copy it to that path, or mount it `:ro` and apart \
+             from writable mounts; to keep what the host has, add `{}`",
+            Vec::from_iter(flags).join(" ")
+        )))
+    }
+
+    /// Creates the files of a service that `host` lacks. Docker would mount directories instead.
+    pub(super) async fn create(&self, host: &Host, key: &str) -> Result<(), Failure> {
+        let new = self.of(host, key).filter(|seed| matches!(seed.change, Change::Create { .. }));
+        all(new.map(|seed| seed.write(host))).await.map(drop)
+    }
+
+    /// Writes all files of a service on `host`.
+    pub(super) async fn deliver(&self, host: &Host, key: &str) -> Result<(), Failure> {
+        all(self.of(host, key).map(|seed| seed.write(host))).await.map(drop)
+    }
+
+    /// Undoes the replacements of [`Self::deliver`].
+    pub(super) async fn revert(&self, host: &Host, key: &str) -> Result<(), Failure> {
+        all(self.of(host, key).map(|seed| seed.revert(host))).await.map(drop)
+    }
+
+    /// Writes the files that no container has needed yet, and the records.
+    pub(super) async fn commit(&self, fleet: &Fleet) -> Result<(), Failure> {
+        let committed = self.0.iter().map(async |seed| {
+            let host = fleet.host(&seed.node)?;
+            seed.write(host).await?;
+            let mut after = seed.after.clone();
+            if *seed.is_written.lock().await {
+                after.inode = host.inspect_seed(&seed.path).await?.inode;
+            } else if after == seed.before {
+                return Ok(());
+            }
+            host.record_seed(&seed.path, &after).await
+        });
+        all(committed).await.map(drop)
+    }
+
+    fn of(&self, host: &Host, key: &str) -> impl Iterator<Item = &Seed> {
+        self.0.iter().filter(move |seed| seed.node == host.name && seed.keys.contains(key))
+    }
+}
+
+impl Seed {
+    async fn write(&self, host: &Host) -> Result<(), Failure> {
+        let Self { path, before, after, .. } = self;
+        let mut is_written = self.is_written.lock().await;
+        match &self.change {
+            Change::Create { content, mode, owner } if !*is_written => {
+                let unfinished = self.outdates_containers.then(|| sha256(content));
+                host.record_seed(path, &SeedRecord { unfinished, ..after.clone() }).await?;
+                *is_written = true;
+                host.create_file(path, content, *mode, *owner).await
+            }
+            Change::Replace { old, new } if !*is_written => {
+                let deployed = Some([(String::new(), sha256(old))].into());
+                let unfinished = Some(sha256(new));
+                let record = SeedRecord { deployed, unfinished, ..before.clone() };
+                host.record_seed(path, &record).await?;
+                *is_written = true;
+                host.replace_file(path, old, new).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// A file that the service has changed meanwhile stays.
+    async fn revert(&self, host: &Host) -> Result<(), Failure> {
+        let Change::Replace { old, new } = &self.change else { return Ok(()) };
+        let mut is_written = self.is_written.lock().await;
+        if !*is_written {
+            return Ok(());
+        }
+        let found = host.digest_files(&self.path, [String::new()].into()).await?;
+        if [old, new].iter().any(|content| found.get("") == Some(&sha256(content))) {
+            host.replace_file(&self.path, new, old).await?;
+            host.record_seed(&self.path, &self.before).await?;
+            *is_written = false;
+        }
+        Ok(())
+    }
+}
