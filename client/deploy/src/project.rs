@@ -9,6 +9,7 @@ mod storage;
 mod swarm;
 #[cfg(test)]
 pub(crate) mod tests;
+pub(crate) mod unsupported;
 pub(crate) mod values;
 #[cfg(test)]
 mod versions;

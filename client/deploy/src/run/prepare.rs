@@ -37,6 +37,7 @@ use crate::plan::disposable::Disposal;
 use crate::plan::mounts::{self, MountQueries, Storage};
 use crate::plan::{self, data_move};
 use crate::project;
+use crate::project::unsupported::unsupported_settings;
 use crate::release::{Operation, Replay};
 
 impl Prepared {
@@ -120,6 +121,7 @@ impl Prepared {
         if let Some(checkout) = checkout {
             checkout.complete(&mut project, &keys)?;
         }
+        check_supported(cluster, &project, &config, &keys, input)?;
         let mut bundles = read_files(&mut project, &keys, &fleet, input)?;
         let selected: Vec<_> =
             project.services.values().filter(|service| keys.contains(&service.key)).collect();
@@ -274,6 +276,25 @@ impl Prepared {
             seeds,
         })
     }
+}
+
+/// Refuses the settings that cannot be honoured. A saved release cannot be corrected, and a rollback
+/// or a move may need it, so it gets warnings.
+fn check_supported(
+    cluster: &Cluster<'_>,
+    project: &Project,
+    config: &Value,
+    keys: &BTreeSet<String>,
+    input: &Input,
+) -> Result<(), Failure> {
+    let failures = unsupported_settings(project, config, keys);
+    if input.replay.is_none() {
+        return Failure::several(failures).map_or(Ok(()), Err);
+    }
+    for failure in &failures {
+        cluster.output.warn(failure);
+    }
+    Ok(())
 }
 
 /// Whether the run deploys files that are on no host.

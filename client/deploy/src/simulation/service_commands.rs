@@ -115,3 +115,14 @@ fn forced_job_runs_once_more() {
         assert_eq!(ids(&succeeds(&forced, Command::Save, &file).await.state, "job"), new);
     });
 }
+
+#[test]
+fn periodic_task_is_refused_before_any_change() {
+    with_paused_clock(async {
+        let backup = service("job 1", json!({"deploy": {"restart_policy": {"delay": "24h0m0s"}}}));
+        let file = File::new(swarm(json!({"services": {"backup": backup}})));
+        let refused = run_unwatched(&State::new(), Command::Save, &file, None).await;
+        assert!(refused.output.contains("error: backup cannot wait"), "{}", refused.output);
+        assert_eq!(refused.state.containers().count(), 0);
+    });
+}

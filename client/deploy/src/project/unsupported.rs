@@ -1,0 +1,88 @@
+//! Finds the settings that cannot be honoured, and without which a service does something else than
+//! its file says. Those that are harmless to ignore get a notice instead.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use api::error::Failure;
+use serde_json::Value;
+
+use crate::model::{Project, Service};
+use crate::view::{self, Settings};
+
+/// A restart delay of at least this length is a schedule, and no backoff.
+const SHORTEST_SCHEDULE: Duration = Duration::from_secs(5 * 60);
+
+/// The failures of the services in `keys`. `config` is Compose's output.
+pub(crate) fn unsupported_settings(
+    project: &Project,
+    config: &Value,
+    keys: &BTreeSet<String>,
+) -> Vec<Failure> {
+    let mut failures = Vec::new();
+    for key in keys {
+        let service = &project.services[key];
+        let stated: Settings<'_> = view::read(&config["services"][key]);
+        failures.extend(periodic_restart(service, &stated));
+    }
+    failures
+}
+
+fn periodic_restart(service: &Service, stated: &Settings<'_>) -> Option<Failure> {
+    let delay = compose::parse_duration(stated.deploy.restart_policy.as_ref()?.delay?)?;
+    let restarts_after_success = service.settings().restart == Some("always");
+    if !service.is_swarm() || !restarts_after_success || delay < SHORTEST_SCHEDULE {
+        return None;
+    }
+    let failure = Failure::new(format!("{} cannot wait for `restart_policy.delay`", service.key))
+        .because_of("Docker restarts a container at once, so a periodic task would run nonstop");
+    Some(failure.hint(
+        "remove `delay`; for a periodic task, also set `replicas: 0`, and run `overlayd service \
+         run` from a systemd timer or from cron",
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::path::Path;
+
+    use compose::{Dialect, Request};
+    use serde_json::json;
+
+    use super::*;
+    use crate::project::build;
+
+    /// The failures of a file with the service `task`, which may mount the volume `files`.
+    fn failures(dialect: Dialect, mut task: Value, volume: Value) -> String {
+        task["image"] = json!("x");
+        task["networks"] = json!({"default": null});
+        let config = json!({"services": {"task": task}, "volumes": {"files": volume}});
+        let files = vec![compose::Source { name: "shop.yaml".into(), text: format!("{config:#}") }];
+        let request =
+            Request { files, project: Some("shop".into()), dialect, ..Request::default() };
+        let stack = compose::read(&request).unwrap_or_else(|problems| panic!("{problems}")).stack;
+        let none = BTreeMap::new();
+        let project = build(&stack, &config, &none, Path::new("/srv"), &none).expect("a project");
+        let found = unsupported_settings(&project, &config, &["task".into()].into());
+        found.into_iter().map(|failure| failure.message).collect()
+    }
+
+    fn with_deploy(dialect: Dialect, deploy: Value) -> String {
+        failures(dialect, json!({"deploy": deploy}), json!({"name": "files"}))
+    }
+
+    #[test]
+    fn restart_delay_is_refused_if_swarm_would_use_it_as_a_schedule() {
+        for (dialect, policy, is_refused) in [
+            (Dialect::Swarm, json!({"condition": "any", "delay": "24h0m0s"}), true),
+            (Dialect::Swarm, json!({"delay": "5m0s"}), true),
+            (Dialect::Swarm, json!({"delay": "2m0s"}), false),
+            (Dialect::Swarm, json!({"condition": "on-failure", "delay": "1h0m0s"}), false),
+            (Dialect::Compose, json!({"condition": "any", "delay": "24h0m0s"}), false),
+        ] {
+            let found = with_deploy(dialect, json!({"restart_policy": policy}));
+            assert_eq!(found.contains("`restart_policy.delay`"), is_refused, "{policy}");
+        }
+    }
+}
