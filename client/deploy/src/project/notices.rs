@@ -11,13 +11,7 @@ use crate::view::{Config, Reservations, Settings};
 /// Whether a notice applies to a service, whose settings in Compose's output are the second value.
 type Applies = fn(&Service, &Settings<'_>) -> bool;
 
-const CHECKS: [(&str, Applies); 13] = [
-    (
-        "swarm-cronjob cannot start it; run `overlayd service run` from a systemd timer or from cron",
-        |_, stated| {
-            stated.deploy.labels.get("swarm.cronjob.enable").is_some_and(|on| on.0 == "true")
-        },
-    ),
+const CHECKS: [(&str, Applies); 12] = [
     (
         "without `restart:`, containers stay down after a reboot; add `restart: unless-stopped`",
         |service, _| service.kind == Kind::Server && service.settings().restart.is_none(),

@@ -24,6 +24,7 @@ pub(crate) fn unsupported_settings(
         let service = &project.services[key];
         let stated: Settings<'_> = view::read(&config["services"][key]);
         failures.extend(periodic_restart(service, &stated));
+        failures.extend(scheduled_job(service, &stated));
     }
     failures
 }
@@ -39,6 +40,19 @@ fn periodic_restart(service: &Service, stated: &Settings<'_>) -> Option<Failure>
     Some(failure.hint(
         "remove `delay`; for a periodic task, also set `replicas: 0`, and run `overlayd service \
          run` from a systemd timer or from cron",
+    ))
+}
+
+fn scheduled_job(service: &Service, stated: &Settings<'_>) -> Option<Failure> {
+    let value = stated.deploy.labels.get("swarm.cronjob.enable")?.0.to_lowercase();
+    if !matches!(value.as_str(), "1" | "t" | "true") {
+        return None;
+    }
+    let failure = Failure::new(format!("{} would never run on its schedule", service.key))
+        .because_of("swarm-cronjob cannot start overlayd's services");
+    Some(failure.hint(
+        "remove the label `swarm.cronjob.enable`, and run `overlayd service run` from a systemd \
+         timer or from cron",
     ))
 }
 
@@ -83,6 +97,14 @@ mod tests {
         ] {
             let found = with_deploy(dialect, json!({"restart_policy": policy}));
             assert_eq!(found.contains("`restart_policy.delay`"), is_refused, "{policy}");
+        }
+    }
+
+    #[test]
+    fn job_of_swarm_cronjob_is_refused() {
+        for (value, expected) in [("true", "task would never run on its schedule"), ("false", "")] {
+            let deploy = json!({"replicas": 0, "labels": {"swarm.cronjob.enable": value}});
+            assert_eq!(with_deploy(Dialect::Swarm, deploy), expected);
         }
     }
 }

@@ -114,13 +114,6 @@ fn other_programs_are_recognised_by_their_images() {
 }
 
 #[test]
-fn a_service_for_swarm_cronjob_gets_a_notice() {
-    let job = json!({"image": "x", "deploy": {"labels": {"swarm.cronjob.enable": "true"}}});
-    let (_, project, _) = resolve_in("/srv/shop", json!({"services": {"job": job}}));
-    assert!(project.notices.iter().any(|notice| notice.starts_with("job: swarm-cronjob")));
-}
-
-#[test]
 fn a_configuration_is_found_in_the_innermost_mount() {
     let (_, service) = read(json!({
         "command": ["/traefik", "--configFile", "conf/main.yml"],
