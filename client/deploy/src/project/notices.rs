@@ -11,7 +11,7 @@ use crate::view::{Config, Reservations, Settings};
 /// Whether a notice applies to a service, whose settings in Compose's output are the second value.
 type Applies = fn(&Service, &Settings<'_>) -> bool;
 
-const CHECKS: [(&str, Applies); 12] = [
+const CHECKS: [(&str, Applies); 11] = [
     (
         "without `restart:`, containers stay down after a reboot; add `restart: unless-stopped`",
         |service, _| service.kind == Kind::Server && service.settings().restart.is_none(),
@@ -53,10 +53,6 @@ const CHECKS: [(&str, Applies); 12] = [
                 && (cpus.is_some() || memory.is_some() || generic_resources.is_some())
         },
     ),
-    ("`generic_resources` is ignored; use a constraint on a node label", |service, stated| {
-        let reservations = &stated.deploy.resources.reservations;
-        service.is_swarm() && reservations.generic_resources.is_some()
-    }),
     ("`placement.preferences` is ignored; replicas are spread over nodes", |service, stated| {
         service.deploy.spread.is_empty() && stated.deploy.placement.preferences.is_some()
     }),

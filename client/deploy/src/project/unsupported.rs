@@ -25,6 +25,7 @@ pub(crate) fn unsupported_settings(
         let stated: Settings<'_> = view::read(&config["services"][key]);
         failures.extend(periodic_restart(service, &stated));
         failures.extend(scheduled_job(service, &stated));
+        failures.extend(generic_resources(service, &stated));
     }
     failures
 }
@@ -53,6 +54,18 @@ fn scheduled_job(service: &Service, stated: &Settings<'_>) -> Option<Failure> {
     Some(failure.hint(
         "remove the label `swarm.cronjob.enable`, and run `overlayd service run` from a systemd \
          timer or from cron",
+    ))
+}
+
+fn generic_resources(service: &Service, stated: &Settings<'_>) -> Option<Failure> {
+    if !service.is_swarm() || stated.deploy.resources.reservations.generic_resources.is_none() {
+        return None;
+    }
+    let failure = Failure::new(format!("{} cannot reserve `generic_resources`", service.key))
+        .because_of("it could start on a host without them, and would be assigned none");
+    Some(failure.hint(
+        "remove the key, and choose the hosts with a constraint on a node label; name a GPU in \
+         `environment`, as with NVIDIA_VISIBLE_DEVICES",
     ))
 }
 
@@ -106,5 +119,13 @@ mod tests {
             let deploy = json!({"replicas": 0, "labels": {"swarm.cronjob.enable": value}});
             assert_eq!(with_deploy(Dialect::Swarm, deploy), expected);
         }
+    }
+
+    #[test]
+    fn generic_resources_are_refused_only_in_a_swarm_file() {
+        let gpu = json!({"discrete_resource_spec": {"kind": "gpu", "value": 1}});
+        let deploy = json!({"resources": {"reservations": {"generic_resources": [gpu]}}});
+        assert!(with_deploy(Dialect::Swarm, deploy.clone()).contains("`generic_resources`"));
+        assert_eq!(with_deploy(Dialect::Compose, deploy), "");
     }
 }
