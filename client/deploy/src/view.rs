@@ -269,6 +269,11 @@ impl Volume<'_> {
         self.driver_opts.get("device").map(|device| device.0.as_str())
     }
 
+    /// Whether a driver or its options may put the data elsewhere than in Docker's directory.
+    pub(crate) fn states_storage(&self) -> bool {
+        !self.driver_opts.is_empty() || self.driver.is_some_and(|driver| driver != "local")
+    }
+
     /// Whether [`Self::device`] is a host path.
     pub(crate) fn is_bind(&self) -> bool {
         self.driver_opts.get("o").is_some_and(|options| options.0.contains("bind"))

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 
-use crate::model::{Kind, Node, Service, Source};
+use crate::model::{Kind, Node, Service};
 use crate::templates;
 use crate::view::{Config, Reservations, Settings};
 
 /// Whether a notice applies to a service, whose settings in Compose's output are the second value.
 type Applies = fn(&Service, &Settings<'_>) -> bool;
 
-const CHECKS: [(&str, Applies); 11] = [
+const CHECKS: [(&str, Applies); 10] = [
     (
         "without `restart:`, containers stay down after a reboot; add `restart: unless-stopped`",
         |service, _| service.kind == Kind::Server && service.settings().restart.is_none(),
@@ -74,22 +74,7 @@ const CHECKS: [(&str, Applies); 11] = [
         !service.is_swarm()
             && ["{{.Task", "{{.Node", "{{.Service"].iter().any(|start| text.contains(start))
     }),
-    (
-        "a `shared` volume without `driver` or `driver_opts` has separate data on each host; put \
-         it on shared storage, or list it as `disposable`",
-        |service, _| service.shared_mounts().any(|mount| is_on_local_disk(service, &mount.source)),
-    ),
 ];
-
-/// Whether `source` is a volume that Docker creates in its own directory.
-fn is_on_local_disk(service: &Service, source: &Source) -> bool {
-    service.volume_definitions().values().any(|volume| {
-        matches!(source, Source::Volume(name) if volume.name == Some(name))
-            && !volume.external
-            && volume.driver_opts.is_empty()
-            && volume.driver.is_none_or(|driver| driver == "local")
-    })
-}
 
 /// Returns one notice for each check that applies, with the services that it applies to.
 pub(super) fn list(services: &BTreeMap<String, Service>, config: &Config<'_>) -> Vec<String> {

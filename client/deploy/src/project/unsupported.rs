@@ -7,7 +7,7 @@ use std::time::Duration;
 use api::error::Failure;
 use serde_json::Value;
 
-use crate::model::{Project, Service};
+use crate::model::{Project, Service, Source};
 use crate::view::{self, Settings};
 
 /// A restart delay of at least this length is a schedule, and no backoff.
@@ -26,6 +26,7 @@ pub(crate) fn unsupported_settings(
         failures.extend(periodic_restart(service, &stated));
         failures.extend(scheduled_job(service, &stated));
         failures.extend(generic_resources(service, &stated));
+        failures.extend(shared_local_volume(service));
     }
     failures
 }
@@ -67,6 +68,28 @@ fn generic_resources(service: &Service, stated: &Settings<'_>) -> Option<Failure
         "remove the key, and choose the hosts with a constraint on a node label; name a GPU in \
          `environment`, as with NVIDIA_VISIBLE_DEVICES",
     ))
+}
+
+/// A `shared` mount ties no service to its host, and its data is not recorded.
+fn shared_local_volume(service: &Service) -> Option<Failure> {
+    let mount = service.shared_mounts().find(|mount| is_on_local_disk(service, &mount.source))?;
+    let failure = Failure::new(format!("{}: {mount} cannot be `shared`", service.key)).because_of(
+        "without `driver` or `driver_opts`, each host has its own, so the service would start empty \
+         on another host",
+    );
+    Some(failure.hint(
+        "remove the path from `x-overlayd.shared`; or put the volume on shared storage, and declare \
+         it `external` if you create it on each host",
+    ))
+}
+
+/// Whether `source` is a volume that Docker creates in its own directory.
+fn is_on_local_disk(service: &Service, source: &Source) -> bool {
+    service.volume_definitions().values().any(|volume| {
+        matches!(source, Source::Volume(name) if volume.name == Some(name))
+            && !volume.external
+            && !volume.states_storage()
+    })
 }
 
 #[cfg(test)]
@@ -127,5 +150,18 @@ mod tests {
         let deploy = json!({"resources": {"reservations": {"generic_resources": [gpu]}}});
         assert!(with_deploy(Dialect::Swarm, deploy.clone()).contains("`generic_resources`"));
         assert_eq!(with_deploy(Dialect::Compose, deploy), "");
+    }
+
+    #[test]
+    fn shared_volume_on_the_local_disk_is_refused() {
+        let mount = json!({"type": "volume", "source": "files", "target": "/files"});
+        let task = json!({"volumes": [mount], "x-overlayd": {"shared": "/files"}});
+        for (volume, expected) in [
+            (json!({"name": "files"}), "task: volume files at /files cannot be `shared`"),
+            (json!({"name": "files", "external": true}), ""),
+            (json!({"name": "files", "driver_opts": {"type": "nfs"}}), ""),
+        ] {
+            assert_eq!(failures(Dialect::Compose, task.clone(), volume), expected);
+        }
     }
 }

@@ -135,19 +135,6 @@ fn listed_paths_must_match_their_mounts() {
 }
 
 #[test]
-fn a_shared_volume_on_the_local_disk_gets_a_notice() {
-    let has_notice = |volume: Value| {
-        let mut web = mounting(Some("shared"), false);
-        web["image"] = json!("x");
-        let config = json!({"services": {"web": web}, "volumes": {"files": volume}});
-        read_in("/srv", config).1.notices.concat().contains("a `shared` volume")
-    };
-    assert!(has_notice(json!({"name": "files"})));
-    assert!(!has_notice(json!({"name": "files", "external": true})));
-    assert!(!has_notice(json!({"name": "files", "driver_opts": {"type": "nfs"}})));
-}
-
-#[test]
 fn restart_unhealthy_is_refused_for_jobs_and_owners_of_namespaces() {
     let rows = json!([
         [{"deploy": {"mode": "global-job"}}, {}, "a job"],
