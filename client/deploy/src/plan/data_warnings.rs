@@ -29,8 +29,9 @@ pub(super) fn report(
     let additions = planned.steps.iter().filter(|step| step.old.is_none());
     let added = Vec::from_iter(additions.filter_map(|step| step.new.as_ref()));
     let mut losses = BTreeSet::new();
-    // The replica of a global service stands in for no other node's.
-    if !of.service.deploy.global {
+    if of.service.deploy.global {
+        losses.extend(abandoned_by_global(of, replicas, planned, &known));
+    } else {
         losses.extend(added.iter().filter_map(|new| removed_node(of, new, &known)));
     }
     if losses.is_empty() {
@@ -132,6 +133,36 @@ fn source(container: &Container, mount: &Mount) -> Option<String> {
     }
 }
 
+/// A global service that starts only on other nodes than those with its data, as when a node's label
+/// moves. While one replica stays with its data, a new one stands in for no other.
+fn abandoned_by_global(
+    of: &Observed<'_>,
+    replicas: &[ReplicaSlot<'_>],
+    planned: &ServicePlan,
+    known: &BTreeSet<&str>,
+) -> Option<String> {
+    // The copies that have no replica may be old.
+    let mut holders = Vec::from_iter(known.iter().copied().filter(|node| of.recorded(node) > 0));
+    if holders.is_empty() {
+        holders.extend(known.iter().copied());
+    }
+    let writes = of.service.data_mounts().any(|mount| mount.writable);
+    let stays = replicas.iter().any(|replica| holders.contains(&replica.node));
+    if !writes || stays || of.service.kind == Kind::Job {
+        return None;
+    }
+    holders.extend(of.deployment.iter().flat_map(|record| &record.lost_data).map(String::as_str));
+    let starts = Vec::from_iter(planned.creations());
+    (!holders.is_empty() && !starts.is_empty()).then(|| {
+        format!(
+            "starts on {} without the data that it had on {}; allow that node again, or copy or \
+             restore the data first",
+            some_of(&starts),
+            some_of(&holders)
+        )
+    })
+}
+
 /// A replica that starts after the removal of a node with data.
 fn removed_node(of: &Observed<'_>, new: &New, known: &BTreeSet<&str>) -> Option<String> {
     let lost = Vec::from_iter(&of.deployment?.lost_data);
@@ -177,7 +208,46 @@ fn remaining_copies(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> Option<S
 
 #[cfg(test)]
 mod tests {
-    use crate::plan::tests::{database, deployed};
+    use crate::plan::simulation::{Cluster, hostname};
+    use crate::plan::tests::{database, deployed, up};
+
+    fn global_database_on_h1() -> Cluster {
+        let mut db = database("db");
+        db.deploy.global = true;
+        db.deploy.constraints = hostname(true, "h1");
+        deployed([db])
+    }
+
+    #[test]
+    fn global_service_that_leaves_all_its_data_is_a_loss() {
+        let mut cluster = global_database_on_h1();
+        for (from, to) in [("h1", "h2"), ("h2", "h1")] {
+            cluster.service("db").deploy.constraints = hostname(true, to);
+            let losses = up(&mut cluster).data_losses["db"].concat();
+            let expected = format!("starts on {to} without the data that it had on {from};");
+            assert!(losses.starts_with(&expected), "{losses}");
+        }
+    }
+
+    #[test]
+    fn global_service_that_starts_after_the_removal_of_its_node_is_a_loss() {
+        let mut cluster = global_database_on_h1();
+        cluster.world.nodes.remove("h1");
+        cluster.world.local = "h2".into();
+        let record = cluster.record("db");
+        record.lost_data = std::mem::take(&mut record.data).into_keys().collect();
+        record.nodes.clear();
+        cluster.service("db").deploy.constraints = hostname(true, "h2");
+        let losses = cluster.plan().expect("a plan").data_losses["db"].concat();
+        assert!(losses.starts_with("starts on h2 without the data that it had on h1"), "{losses}");
+    }
+
+    #[test]
+    fn global_service_gains_nodes_without_a_loss() {
+        let mut cluster = global_database_on_h1();
+        cluster.service("db").deploy.constraints.clear();
+        assert!(up(&mut cluster).data_losses.is_empty());
+    }
 
     #[test]
     fn lost_data_is_reported_even_if_no_replica_starts() {
