@@ -163,8 +163,13 @@ impl Replacement<'_> {
             ),
             _ => "restore the mount, or stop the service and copy the data first".to_owned(),
         };
-        // A file that names other existing data is the user's choice, but a release's may be old.
-        let is_loss = is_data && (is_empty || self.scope.is_replay);
+        let may_be_code = matches!(
+            (&old.origin, &new.origin),
+            (Origin::Path(_), Origin::Path(_)) | (_, Origin::Copy(_))
+        );
+        // An existing volume may be empty or old too, as may anything that a release names.
+        let may_be_outdated = self.scope.is_replay || self.stays() && !may_be_code;
+        let is_loss = is_data && (is_empty || may_be_outdated);
         report.add_loss_or_warning(is_loss, format!(
             "{target} {effect} {new} on {to}, and its data stays behind in {old} on {from}; {remedy}"
         ));

@@ -129,7 +129,7 @@ fn changes_that_keep_the_data_are_only_lines() {
 
 #[test]
 fn data_that_stays_behind_is_reported() {
-    let cases: [(&[&str], &[&str], &str); 10] = [
+    let cases: [(&[&str], &[&str], &str); 12] = [
         (
             &["old:/a"],
             &["new:/a"],
@@ -141,6 +141,8 @@ fn data_that_stays_behind_is_reported() {
             "refused: /a is no longer mounted, and its data stays behind in volume old on h1",
         ),
         (&["old:/a"], &[":/a"], "/a keeps volume old for now"),
+        (&["other:/a"], &["old:/a"], "refused: /a switches to volume old on h1"),
+        (&["old:/a"], &["./y:/a"], "refused: /a switches to host path /base/y on h1"),
         (&[":/a"], &["new:/a"], "-v abc:/from:ro -v new:/to"),
         (&[":/a"], &[], "stays behind in anonymous volume abc"),
         (&[":/a"], &[":/b"], "stays behind in anonymous volume abc"),

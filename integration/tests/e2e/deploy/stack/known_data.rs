@@ -57,7 +57,8 @@ fn missing_data(lab: &Lab) -> Result<()> {
     ensure!(fleet.exec(1, "db", "busybox cat /rows/table")? == "orders");
 
     fleet.engines[0].docker(&["volume", "create", "shop_renamed"])?;
-    fleet.stack_deploy(&database("renamed:/rows", ""), &[])?.ok()?;
+    fleet.stack_deploy(&database("renamed:/rows", ""), &[])?.explains(1, &refusal)?;
+    fleet.stack_deploy(&database("renamed:/rows", ""), &["--start-empty", "db"])?.ok()?;
     run(&fleet, "stack rollback shop")?.explains(1, &refusal).map(drop)
 }
 
