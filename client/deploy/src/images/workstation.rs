@@ -48,7 +48,7 @@ impl Workstation<'_> {
         let own = match self.find(search).await {
             Ok(Some(own)) => own,
             // The cluster's copy may be from other sources.
-            Ok(None) if *has_build => return Ok(None),
+            Ok(None) | Err(_) if *has_build => return Ok(None),
             absent => return without_own(search, absent.err()).await,
         };
         let remarks = RefCell::new(Vec::new());
@@ -194,18 +194,16 @@ async fn without_own(
     search: &Search<'_>,
     error: Option<io::Error>,
 ) -> Result<Option<Choice>, Failure> {
-    let Service { image: name, has_build, .. } = search.service;
+    let name = &search.service.image;
     let choice = search.choose().await?;
     if let Some(Choice { origin, image, label, .. }) = &choice
-        && (*has_build || *origin == Origin::Unknown)
+        && *origin == Origin::Unknown
         && !image.identity.is_empty()
         && !name.contains('@')
     {
         let lack = if error.is_some() { "no usable Docker daemon" } else { "no such image" };
-        let (level, effect) =
-            if *has_build { ("warning", "is not built, and ") } else { ("notice", "") };
         (search.report)(&format!(
-            "{level}: {name} {effect}resolves to {label} from {}, because this machine has {lack}",
+            "notice: {name} resolves to {label} from {}, because this machine has {lack}",
             image.source
         ));
     }

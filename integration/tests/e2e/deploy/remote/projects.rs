@@ -203,7 +203,9 @@ fn local_images(lab: &Lab) -> Result<()> {
     // A new CI job has no image, and the manager has that of an earlier commit.
     laptop.sh(&format!("docker rmi {BUILT}"))?.ok()?;
     super::write_stack(&laptop, &stack("build: app,"))?;
-    laptop.sh("DOCKER_HOST=unix:///ovt-absent overlayd up")?.explains(0, &["is not built"])?;
+    laptop
+        .sh("DOCKER_HOST=unix:///ovt-absent overlayd up")?
+        .explains(1, &["needs Docker on this machine"])?;
     laptop.sh("DOCKER_BUILDKIT=0 overlayd up")?.ok()?;
     runs("built")
 }
