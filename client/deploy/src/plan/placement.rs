@@ -287,8 +287,12 @@ impl<'a, 's> Placer<'a, 's> {
         for node in nodes.into_iter().filter(|node| of.is_down(node)) {
             if of.service.deploy.global {
                 let command = of.service.command();
-                let notice = format!("{key}: {node} is down; run `{command}` when it is back");
-                plan.notices.push(notice);
+                let text = format!("{key}: {node} is down; run `{command}` when it is back");
+                if may_leave_old_version(of, replicas) {
+                    plan.blocked.push(text);
+                } else {
+                    plan.notices.push(text);
+                }
             } else {
                 plan.blocked.extend(self.tie(of, node).map(|tie| tie.explain(key, node)));
             }
@@ -515,6 +519,16 @@ fn is_reserved(of: &Observed<'_>, replica: &ReplicaSlot<'_>) -> bool {
         || replica
             .containers()
             .any(|container| container.reservation.covers(of.service.reservation))
+}
+
+/// Whether a global server's containers on down nodes may be outdated after the run. They serve again
+/// when their nodes return, and only the reachable ones show their version.
+fn may_leave_old_version(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> bool {
+    let only_moves = of.scope.rebalance || of.scope.vacate.is_some();
+    let reachable = || replicas.iter().filter(|replica| !of.is_down(replica.node));
+    let is_unchanged = reachable().any(|replica| replica.current.is_some())
+        && reachable().all(|replica| replica.old.is_none());
+    of.service.kind == Kind::Server && !only_moves && !is_unchanged
 }
 
 /// The nodes that will have a container of every service whose namespaces or volumes `of` uses.

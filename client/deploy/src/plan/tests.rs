@@ -81,6 +81,18 @@ fn a_global_service_follows_its_constraints() {
 }
 
 #[test]
+fn update_of_a_global_service_is_incomplete_while_one_of_its_nodes_is_down() {
+    let mut proxy = stateless("proxy", 1);
+    proxy.deploy.global = true;
+    let mut cluster = deployed([proxy]);
+    cluster.down = vec!["h3"];
+    assert!(up(&mut cluster).blocked.is_empty());
+    cluster.service("proxy").version = "2".into();
+    let blocked = up(&mut cluster).blocked.concat();
+    assert!(blocked.starts_with("proxy: h3 is down"), "{blocked}");
+}
+
+#[test]
 fn impossible_requests_are_explained() {
     let mut cluster = Cluster::new([stateless("web", 4)]);
     cluster.service("web").deploy.max_per_node = Some(1);
