@@ -32,7 +32,7 @@ pub(super) fn plan(
         let successor = services.iter().find(|of| takes_over(of, &containers));
         if is_whole && scope.prune {
             let early = successor.is_some() || world.publishing.contains(&name);
-            plan.notices.extend(unreachable(world, &name));
+            report_unreachable(world, &name, plan);
             plan.orphans.push(Orphan { key, containers, early });
         } else if let Some(successor) = successor {
             let old = escape_untrusted(&key);
@@ -171,24 +171,44 @@ fn check_data_is_reachable<'a>(
         .hint(format!("bring {node} back; or, if they are unrelated, define {name} again for now")))
 }
 
-/// A notice if the orphan has containers on a node that is down.
-fn unreachable(world: &World, name: &str) -> Option<String> {
-    let has_containers = |node: &String| match world.deployments.get(name) {
+/// Reports the orphan's containers on nodes that are down. An agent stops only those that are
+/// recorded and have no data, so any other server leaves the removal unfinished.
+fn report_unreachable(world: &World, name: &str, plan: &mut Plan) {
+    let record = world.deployments.get(name);
+    let has_containers = |node: &String| match record {
         Some(record) => {
             record.nodes.contains_key(node)
                 || world.listed_standbys(name).iter().any(|standby| standby.node == *node)
         }
         None => world.backends.get(name).is_some_and(|nodes| nodes.contains_key(node)),
     };
-    let mut down = world.nodes.values().filter(|node| node.inventory.is_none());
-    let node = &down.find(|node| has_containers(&node.name))?.name;
-    Some(format!("{name}: {node} is down; run this command again when it is back"))
+    for node in world.nodes.keys().filter(|node| world.is_down(node) && has_containers(node)) {
+        let text = format!("{name}: {node} is down; run this command again when it is back");
+        if record.is_none_or(|record| record.replicas > 0 && record.data.contains_key(node)) {
+            plan.blocked.push(text);
+        } else {
+            plan.notices.push(text);
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use crate::model::Source;
-    use crate::plan::simulation::{Cluster, stateful};
+    use crate::plan::simulation::{Cluster, stateful, stateless};
+    use crate::plan::tests::{database, deployed};
+
+    #[test]
+    fn prune_is_incomplete_while_a_down_node_keeps_a_service_with_data() {
+        let mut cluster = deployed([database("db"), stateless("web", 1)]);
+        cluster.define([stateless("api", 1)]);
+        cluster.down = vec!["h1"];
+        cluster.world.local = "h2".into();
+        cluster.scope.prune = true;
+        let plan = cluster.plan().expect("a plan");
+        assert_eq!(plan.blocked, ["db: h1 is down; run this command again when it is back"]);
+        assert!(plan.notices.concat().contains("web: h1 is down"));
+    }
 
     #[test]
     fn a_renamed_database_waits_until_its_disabled_old_name_is_removed() {

@@ -175,7 +175,11 @@ impl Oracle {
             }
             Exit::Killed => matches!(run.disturbance, Some(Event::KillAt(..))),
             Exit::Refused | Exit::RolledBack | Exit::Unfinished if has_error => true,
-            Exit::PartlyDeployed => self.data.is_unreachable(target, &self.before),
+            Exit::PartlyDeployed => {
+                // A service that only an earlier file has cannot be removed from a down host.
+                let mut files = self.files.iter().chain([target]);
+                files.any(|file| self.data.is_unreachable(file, &self.before))
+            }
             Exit::Refused if self.data.is_barred_by_copies(run, &self.before) => true,
             Exit::Refused if self.data.is_barred_by_loss(run, &self.before) => true,
             Exit::Refused if self.data.is_ambiguous(run, target, &self.before) => true,
