@@ -73,6 +73,8 @@ pub(crate) async fn remove_project(
         .retain(|name| existing.iter().any(|network| network.name.eq_ignore_ascii_case(name)));
     let mut record =
         Project { name: request.project.clone(), dialect: state.dialect, releases: state.releases };
+    let absent_managers = ReleaseStore(&fleet).absent_managers();
+    let keeps_releases = !record.releases.is_empty() && !absent_managers.is_empty();
     let waves = match stack {
         Some(stack) => stop_order(&stack.startup, &world),
         None => {
@@ -137,6 +139,9 @@ pub(crate) async fn remove_project(
         let hint = "run this command again when they are back, or after `overlayd node rm`";
         return Err(Failure::new(message).hint(hint));
     }
+    if keeps_releases {
+        return Err(releases_stay(cluster.project, &absent_managers));
+    }
     if is_empty && stack.is_none() {
         output.explain(&format!("Nothing found in stack: {}", cluster.project));
     } else if !request.dry_run {
@@ -162,13 +167,15 @@ async fn report_kept_releases(fleet: &Fleet, cluster: &Cluster<'_>, current: &Re
             current.number
         ));
     }
-    for node in ReleaseStore(fleet).absent_managers() {
-        cluster.output.explain(&format!(
-            "warning: {node} cannot be reached, so it keeps the saved releases with their secrets; \
-             run `overlayd stack rm {}` when it is back, unless you deploy the stack again",
-            cluster.project
-        ));
-    }
+}
+
+fn releases_stay(project: &str, managers: &[&str]) -> Failure {
+    let managers = some_of(managers);
+    Failure::new(format!("the saved releases of {project} and their secrets stay on {managers}"))
+        .because_of("a manager that cannot be reached keeps its copies")
+        .hint(format!(
+            "run `overlayd stack rm {project}` when it is back, unless you deploy the stack again"
+        ))
 }
 
 /// The record that expects no container on any node, so that their removal is not reported as an

@@ -103,6 +103,23 @@ fn removal_fails_until_the_host_of_a_writer_is_back() {
 }
 
 #[test]
+fn removal_of_a_stack_fails_while_a_manager_keeps_its_releases() {
+    with_paused_clock(async {
+        let web = service("one", json!({"deploy": replicas(1)}));
+        let file = File::new(json!({"services": {"web": web}}));
+        let mut state = succeeds(&State::new(), Command::Save, &file).await.state;
+        state.skipped = Some("h2");
+        let partial = run_unwatched(&state, Command::Remove, &file, None).await;
+        let error = "error: the saved releases of shop and their secrets stay on h2";
+        assert!(partial.output.contains(error), "{}", partial.output);
+        state = partial.state;
+        assert_eq!(state.containers().count(), 0);
+        state.skipped = None;
+        succeeds(&state, Command::Remove, &file).await;
+    });
+}
+
+#[test]
 fn forced_job_runs_once_more() {
     with_paused_clock(async {
         let (before, file) = deployed().await;

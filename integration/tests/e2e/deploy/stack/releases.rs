@@ -202,7 +202,7 @@ fn damaged(lab: &Lab) -> Result<()> {
     ensure!(modes(&fleet)?[2].is_empty(), "the worker keeps releases");
 
     let removal = fleet.overlayd(2, &["stack", "rm", "shop", "--skip-host", "h1"])?;
-    removal.explains(0, &["h1 cannot be reached, so it keeps the saved releases"])?;
+    removal.explains(1, &["stay on h1"])?;
     run(&fleet, 2, "stack rm shop")?;
     ensure!(modes(&fleet)?.concat().is_empty());
     Ok(())
