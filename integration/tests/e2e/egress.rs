@@ -39,6 +39,7 @@ fn retirement(lab: &Lab) -> Result<()> {
     retire()?.explains(1, &["only egress host of network shop_out", "deploy shop again"])?;
     apply("h2, h3")?;
     lab.all_alive()?;
+    overlayd("node retire h2 --dry-run")?.explains(1, &["cannot tell whether h2 has data"])?;
     overlayd("node retire h2 --abandon-data --dry-run")?.ok()?;
     overlayd("node rm h3 --force")?.ok()?;
     retire()?.explains(1, &["only egress host of network shop_out that is up"])

@@ -95,8 +95,9 @@ fn parse_destination(text: &str) -> Result<(String, String), String> {
 
 pub(crate) async fn list_volumes(
     client: &Client,
+    required: Option<&str>,
     ssh: &SshOptions,
     io: &mut Io<'_>,
 ) -> Result<Vec<VolumeStatus>, Failure> {
-    Box::pin(deploy::list_volumes(client, ssh, Output(&printer(io, || ())))).await
+    Box::pin(deploy::list_volumes(client, required, ssh, Output(&printer(io, || ())))).await
 }

@@ -62,7 +62,7 @@ pub(crate) async fn run(
     match command {
         VolumeCommand::Ls { stack, format, ssh } => {
             require_manager(client, "volume ls").await?;
-            let mut volumes = list_volumes(client, &ssh.into_options(client), io).await?;
+            let mut volumes = list_volumes(client, None, &ssh.into_options(client), io).await?;
             volumes.retain(|volume| {
                 stack.as_ref().is_none_or(|name| volume.stack.eq_ignore_ascii_case(name))
             });
@@ -110,8 +110,10 @@ async fn find_stack(
     io: &mut Io<'_>,
 ) -> anyhow::Result<String> {
     let subject = &request.subject;
-    let volumes =
-        list_volumes(client, ssh, io).await?.into_iter().filter(|volume| volume.name == *subject);
+    let volumes = list_volumes(client, None, ssh, io)
+        .await?
+        .into_iter()
+        .filter(|volume| volume.name == *subject);
     let mut stacks = BTreeSet::from_iter(volumes.map(|volume| volume.stack));
     if stacks.is_empty() {
         let mut records = client.deployments().await?;

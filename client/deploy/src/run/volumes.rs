@@ -48,9 +48,10 @@ pub enum VolumeState {
 /// Lists the volumes by stack and node. A host that cannot be read causes a warning.
 ///
 /// # Errors
-/// The agent does not respond.
+/// The agent does not respond, or the `required` node cannot be read.
 pub async fn list_volumes(
     client: &Client,
+    required: Option<&str>,
     ssh: &SshOptions,
     output: Output<'_>,
 ) -> Result<Vec<VolumeStatus>, Failure> {
@@ -66,10 +67,15 @@ pub async fn list_volumes(
         let mut rows = Vec::new();
         for (node, listing) in fleet.nodes.iter().zip(listings.await) {
             let node = &node.name;
-            let volumes = listing.unwrap_or_else(|failure| {
-                output.explain(&format!("warning: the volumes on {node} are unknown: {failure}"));
-                BTreeMap::new()
-            });
+            let volumes = match listing {
+                Ok(volumes) => volumes,
+                Err(failure) if required == Some(node.as_str()) => return Err(failure),
+                Err(failure) => {
+                    output
+                        .explain(&format!("warning: the volumes on {node} are unknown: {failure}"));
+                    BTreeMap::new()
+                }
+            };
             for (name, volume) in &volumes {
                 rows.extend(
                     stacks

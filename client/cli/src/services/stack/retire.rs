@@ -140,7 +140,12 @@ async fn check_no_data(
             }));
         }
     }
-    let mut volumes = list_volumes(client, &options.ssh.clone().unwrap_or_default(), io).await?;
+    let ssh = options.ssh.clone().unwrap_or_default();
+    let mut volumes = list_volumes(client, Some(node), &ssh, io).await.map_err(|cause| {
+        Failure::new(format!("cannot tell whether {node} has data, so nothing was changed"))
+            .because_of(cause)
+            .hint("repair the host, or add --abandon-data if it has no volume that you need")
+    })?;
     volumes.retain(|volume| volume.node == node);
     let unused =
         Vec::from_iter(volumes.iter().filter(|volume| volume.state == VolumeState::Unused));
