@@ -16,7 +16,8 @@ use api::types::{Deployment, Dialect};
 use super::fleet::Fleet;
 use super::input::{Input, UpOptions};
 use crate::host::Host;
-use crate::model::{Service, World};
+use crate::model::{Node, Service, Source, SwarmTask, World};
+use crate::templates::swarm::Task;
 
 /// Whether the run can take services over from Swarm.
 pub(super) fn may_take_over(input: &Input, options: &UpOptions) -> bool {
@@ -33,6 +34,18 @@ fn swarm_hosts<'a>(fleet: &'a Fleet, world: &World) -> Vec<&'a Host> {
 /// Whether `name` is Swarm's name for the service.
 fn is_named(service: &Service, name: &str) -> bool {
     name.eq_ignore_ascii_case(&format!("{}_{}", service.project, service.key))
+}
+
+/// Whether the service's container on `node` mounts the volume that `task` has at `target`.
+fn keeps_volume(service: &Service, task: &SwarmTask, node: &Node, target: &str) -> bool {
+    let name = &task.volumes[target];
+    service.mounts.iter().any(|mount| match &mount.source {
+        Source::Volume(own) => Task::planned(node, task.slot).expand(service, own) == *name,
+        Source::Anonymous => {
+            mount.target == target && task.anonymous_volumes().any(|(_, own)| own == name)
+        }
+        Source::Absolute(_) | Source::Relative(_) => false,
+    })
 }
 
 /// Whether no deployment of the service has finished, so that Swarm may have had it last.

@@ -10,7 +10,7 @@ use api::error::Failure;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{has_arrived, is_arriving, is_named, swarm_hosts};
+use super::{has_arrived, is_arriving, is_named, keeps_volume, swarm_hosts};
 use crate::host::Host;
 use crate::host::swarm::{TASK_RECORD, holder_name};
 use crate::model::{Project, Service, SwarmTask, World};
@@ -20,6 +20,7 @@ use crate::run::cluster::Cluster;
 use crate::run::fleet::Fleet;
 use crate::run::input::UpOptions;
 use crate::run::prepared::Prepared;
+use crate::templates::swarm::Task;
 
 /// How long the record or an event shows where a task ran last.
 const EVIDENCE_SECONDS: u64 = 15 * 60;
@@ -190,7 +191,11 @@ pub(in crate::run) async fn observe(
         }
         let recorded = record.iter().flat_map(|record| [&record.superseded, &record.tasks]);
         let recorded = Vec::from_iter(recorded.flatten().cloned());
-        let losses = Vec::from_iter(own.iter().flat_map(|task| changes(task, &recorded, world)));
+        let mut losses = Vec::new();
+        for task in &own {
+            losses.extend(changes(task, &recorded, world));
+            losses.extend(replaced_volumes(service, task, world));
+        }
         if is_preparing {
             for loss in losses {
                 output.explain(&format!("warning: {}: {loss}", service.key));
@@ -283,6 +288,28 @@ fn changes(task: &SwarmTask, recorded: &[SwarmTask], world: &World) -> Vec<Strin
     losses
 }
 
+/// The task's volumes in whose place the files mount something else.
+fn replaced_volumes(service: &Service, task: &SwarmTask, world: &World) -> Vec<String> {
+    let Some(node) = world.nodes.get(&task.node) else { return Vec::new() };
+    let mut losses = Vec::new();
+    for mount in service.data_mounts().filter(|mount| mount.writable) {
+        let Some(name) = task.volumes.get(&mount.target) else { continue };
+        // No file can name such a volume as Swarm did. The planner requires a copy of it.
+        let is_renamed = mount
+            .source
+            .name()
+            .is_some_and(|template| Task::planned(node, task.slot).differs_from_swarm(template));
+        if !is_renamed && !keeps_volume(service, task, node, &mount.target) {
+            losses.push(format!(
+                "the files mount {mount}, where its task on {} has volume {name}; mount that one \
+                 by its name, or copy its data",
+                task.node
+            ));
+        }
+    }
+    losses
+}
+
 /// Forgets the tasks of the services that are deployed now, and removes the holders of the volumes
 /// that their containers mount.
 pub(in crate::run) async fn finish(
@@ -331,6 +358,7 @@ pub(in crate::run) async fn finish(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::{Mount, Node, Source};
 
     fn task(node: &str, slot: Option<u32>, unix_seconds: u64) -> SwarmTask {
         let container = format!("{node}-{unix_seconds}");
@@ -376,5 +404,27 @@ mod tests {
         assert_eq!(record.updated(last.clone()), last);
         record.keep_stopped_services(TaskRecord::new(last.clone(), &[], Vec::new()));
         assert_eq!(record.updated(Vec::new()), last);
+    }
+
+    #[test]
+    fn another_source_in_place_of_the_tasks_volume_is_a_loss() {
+        let world = World { nodes: [("h1".into(), Node::default())].into(), ..World::default() };
+        let anonymous = "a".repeat(64);
+        for (live, source, is_loss) in [
+            ("live", Source::Volume("live".into()), false),
+            ("live", Source::Volume("other".into()), true),
+            ("live", Source::Absolute("/srv".into()), true),
+            ("live", Source::Anonymous, true),
+            (anonymous.as_str(), Source::Anonymous, false),
+            (anonymous.as_str(), Source::Volume("other".into()), true),
+            ("v-swarm", Source::Volume("v-{{.Node.ID}}".into()), false),
+        ] {
+            let mounts = vec![Mount { target: "/data".into(), source, writable: true }];
+            let service = Service { mounts, ..Service::default() };
+            let volumes = [("/data".into(), live.into())].into();
+            let task = SwarmTask { volumes, ..task("h1", Some(1), 1) };
+            let losses = replaced_volumes(&service, &task, &world);
+            assert_eq!(!losses.is_empty(), is_loss, "{live} and {}", service.mounts[0]);
+        }
     }
 }

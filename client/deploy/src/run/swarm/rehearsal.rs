@@ -6,15 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::error::{Failure, escape_untrusted};
 use api::text::some_of;
 
-use super::is_named;
+use super::{is_named, keeps_volume};
 use crate::concurrent::join_all;
 use crate::files;
-use crate::model::{Content, Service, Source, SwarmTask, World, digest, includes_digest};
+use crate::model::{Content, Service, SwarmTask, World, digest, includes_digest};
 use crate::output::{Output, all};
 use crate::plan::eligibility;
 use crate::run::prepared::Prepared;
 use crate::run::swarm_objects::{ServiceSpec, SwarmStack, TaskResources};
-use crate::templates::swarm::Task;
 use crate::view::{self, PortMode, Settings};
 
 /// Warns about what will differ from the live stack.
@@ -76,14 +75,7 @@ fn differences(
     for task in tasks {
         let Some(node) = world.nodes.get(&task.node) else { continue };
         for (target, name) in &task.volumes {
-            let is_kept = service.mounts.iter().any(|mount| match &mount.source {
-                Source::Volume(own) => Task::planned(node, task.slot).expand(service, own) == *name,
-                Source::Anonymous => {
-                    mount.target == *target && task.anonymous_volumes().any(|(_, own)| own == name)
-                }
-                Source::Absolute(_) | Source::Relative(_) => false,
-            });
-            if !is_kept {
+            if !keeps_volume(service, task, node, target) {
                 warnings.insert(format!(
                     "the files do not mount volume {name}, which its task has at {target} on {}; \
                      mount it by that name to keep using its data",
