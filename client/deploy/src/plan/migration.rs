@@ -1,5 +1,5 @@
-//! Gives the first deployment of a Swarm file the data that Swarm has left, or reports that it may
-//! not find it.
+//! Gives a first deployment the data that Swarm has left, or reports that it may not find the data
+//! of Swarm or Compose.
 
 use api::text::some_of;
 
@@ -37,45 +37,80 @@ pub(super) fn inherit_volumes(of: &Observed<'_>, planned: &mut ServicePlan) {
 /// Adds the warnings and the data losses of a service whose data no record describes yet.
 pub(super) fn report(of: &Observed<'_>, planned: &ServicePlan, plan: &mut Plan) {
     plan.add_data_losses(of.key, of.world.swarm_losses.get(of.key).cloned().unwrap_or_default());
-    if !of.service.is_swarm() || of.deployment.is_some_and(|record| !record.data.is_empty()) {
+    if of.deployment.is_some_and(|record| !record.data.is_empty()) {
         return;
     }
     let places = planned.steps.iter().filter_map(|step| Some(step.new.as_ref()?.place()));
     let tasks =
         Vec::from_iter(places.map(|(node, slot)| Task::planned(&of.world.nodes[node], slot)));
     let mut warnings = Vec::new();
-    if of.world.swarm_tasks(of.key).is_empty() {
-        warnings.extend(new_volume(of, &tasks));
-    } else {
-        plan.add_data_losses(of.key, new_volume(of, &tasks));
+    match new_volume(of, &tasks) {
+        Some(Doubt { text, has_evidence: true }) => plan.add_data_losses(of.key, [text]),
+        Some(Doubt { text, .. }) if of.service.is_swarm() => warnings.push(text),
+        _ => {}
     }
     warnings.extend(guessed_slots(of, &tasks));
     plan.warnings.extend(warnings.iter().map(|warning| format!("{}: {warning}", of.key)));
 }
 
+/// A way in which the deployment may miss existing data.
+struct Doubt {
+    text: String,
+    /// Whether anything shows that the service has run before. A new one must need no flag.
+    has_evidence: bool,
+}
+
+/// Whether Swarm or Compose may have run the service. `docker stack rm` leaves no trace of a stack
+/// on the other hosts, so for a stack that is not deployed, a trace of the Swarm must do.
+fn has_predecessor(of: &Observed<'_>) -> bool {
+    let world = of.world;
+    let has_trace = of.service.is_swarm() && world.has_swarm()
+        || world.all_containers().any(|container| container.version.is_none());
+    !world.swarm_tasks(of.key).is_empty() || has_trace && !world.is_deployed()
+}
+
 /// A volume that is created, although it may exist elsewhere or under another name.
-fn new_volume(of: &Observed<'_>, tasks: &[Task<'_>]) -> Option<String> {
+fn new_volume(of: &Observed<'_>, tasks: &[Task<'_>]) -> Option<Doubt> {
+    let service = of.service;
     let down = Vec::from_iter(of.eligible.iter().filter(|node| of.is_down(node)));
-    let mounts = |task| of.service.data_mounts().map(move |mount| (task, &mount.source));
-    let mut missing = tasks
+    let mounts = |task| service.data_mounts().map(move |mount| (task, &mount.source));
+    let missing = tasks
         .iter()
         .copied()
         .flat_map(mounts)
         .filter(|(task, source)| !of.has_source(*task, source));
-    missing.find_map(|(task, source)| {
+    let doubts = missing.filter_map(|(task, source)| {
         let Source::Volume(template) = source else { return None };
-        let advice = if task.differs_from_swarm(template) {
-            "Swarm had another ID or name for the node, so copy any data from its volume".to_owned()
-        } else if !down.is_empty() && !of.service.deploy.global {
-            let down = some_of(&down);
-            format!("{down} cannot be searched for it, so copy any data from there later")
+        let name = task.expand(service, template);
+        let start = format!("volume {name} starts empty on {}", task.node.name);
+        if service.is_swarm() && task.differs_from_swarm(template) {
+            let advice =
+                "Swarm had another ID or name for the node, so copy any data from its volume";
+            let has_evidence =
+                !of.world.swarm_tasks(of.key).is_empty() || has_similar_volume(task, template);
+            Some(Doubt { text: format!("{start}; {advice}"), has_evidence })
+        } else if !down.is_empty() && !service.deploy.global {
+            let text = format!(
+                "{start}; {} cannot be searched for it, so bring it back first if it has the data",
+                some_of(&down)
+            );
+            Some(Doubt { text, has_evidence: has_predecessor(of) })
         } else {
-            return None;
-        };
-        let name = task.expand(of.service, template);
-        let node = &task.node.name;
-        Some(format!("volume {name} starts empty on {node}; {advice}"))
-    })
+            None
+        }
+    });
+    doubts.min_by_key(|doubt| !doubt.has_evidence)
+}
+
+/// Whether the task's host has a volume that the template may have named under Swarm.
+fn has_similar_volume(task: Task<'_>, template: &str) -> bool {
+    let prefix = template.split("{{").next().unwrap_or_default();
+    let suffix = template.rsplit("}}").next().unwrap_or_default();
+    let is_similar = |name: &String| {
+        name.starts_with(prefix) && name.ends_with(suffix) && !name.contains(task.node.id.as_str())
+    };
+    let has_fixed_part = !prefix.is_empty() || !suffix.is_empty();
+    has_fixed_part && task.node.inventory.iter().any(|host| host.volumes.iter().any(is_similar))
 }
 
 /// Slots that are given to existing data, although nothing shows which slot has written it.
@@ -106,7 +141,7 @@ fn guessed_slots(of: &Observed<'_>, tasks: &[Task<'_>]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use crate::model::{Service, Source, SwarmTask};
-    use crate::plan::simulation::{Cluster, stateful, swarm};
+    use crate::plan::simulation::{Cluster, stateful, stateless, swarm};
     use crate::plan::tests::{nodes, up};
 
     fn cluster(replicas: u32, source: Source) -> Cluster {
@@ -130,6 +165,36 @@ mod tests {
         assert_warns_once(partial, "volume v starts empty on h1; h3 cannot be searched");
         existing.host("h2").volumes.insert("v".into());
         assert_warns_once(existing, "other slots than 1 on h2");
+    }
+
+    fn losses(cluster: &Cluster) -> String {
+        cluster.plan().expect("a plan").data_losses.into_values().flatten().collect()
+    }
+
+    #[test]
+    fn a_down_node_may_have_the_volume_of_a_stack_from_swarm_or_compose() {
+        let db = stateful("db", 1, Source::Volume("v".into()));
+        let mut from_swarm = Cluster::new([swarm(db.clone())]);
+        let mut from_compose = Cluster::new([db, stateless("web", 1)]);
+        for new in [&mut from_swarm, &mut from_compose] {
+            new.down = vec!["h3"];
+            assert_eq!(losses(new), "");
+        }
+        from_swarm.host("h2").networks.insert("ingress".into(), "overlay".into());
+        from_compose.create("web", "h2").version = None;
+        for moving in [from_swarm, from_compose] {
+            let found = losses(&moving);
+            assert!(found.contains("h3 cannot be searched"), "{found}");
+        }
+    }
+
+    #[test]
+    fn a_volume_with_swarms_node_id_is_not_replaced_by_an_empty_one() {
+        let mut cluster = cluster(1, Source::Volume("data-{{.Node.ID}}".into()));
+        cluster.host("h1").volumes.insert("other".into());
+        assert_eq!(losses(&cluster), "");
+        cluster.host("h1").volumes.insert("data-2ivku8v2gvtg4".into());
+        assert!(losses(&cluster).contains("Swarm had another ID"));
     }
 
     #[test]
