@@ -43,14 +43,14 @@ pub(super) fn report(of: &Observed<'_>, planned: &ServicePlan, plan: &mut Plan) 
     let places = planned.steps.iter().filter_map(|step| Some(step.new.as_ref()?.place()));
     let tasks =
         Vec::from_iter(places.map(|(node, slot)| Task::planned(&of.world.nodes[node], slot)));
-    let mut warnings = Vec::new();
-    match new_volume(of, &tasks) {
-        Some(Doubt { text, has_evidence: true }) => plan.add_data_losses(of.key, [text]),
-        Some(Doubt { text, .. }) if of.service.is_swarm() => warnings.push(text),
-        _ => {}
+    let doubts = [new_volume(of, &tasks), guessed_slots(of, &tasks)];
+    for Doubt { text, has_evidence } in doubts.into_iter().flatten() {
+        if has_evidence {
+            plan.add_data_losses(of.key, [text]);
+        } else if of.service.is_swarm() {
+            plan.warnings.push(format!("{}: {text}", of.key));
+        }
     }
-    warnings.extend(guessed_slots(of, &tasks));
-    plan.warnings.extend(warnings.iter().map(|warning| format!("{}: {warning}", of.key)));
 }
 
 /// A way in which the deployment may miss existing data.
@@ -114,7 +114,7 @@ fn has_similar_volume(task: Task<'_>, template: &str) -> bool {
 }
 
 /// Slots that are given to existing data, although nothing shows which slot has written it.
-fn guessed_slots(of: &Observed<'_>, tasks: &[Task<'_>]) -> Option<String> {
+fn guessed_slots(of: &Observed<'_>, tasks: &[Task<'_>]) -> Option<Doubt> {
     let service = of.service;
     let is_guess = |task: &Task<'_>| match (task.slot, slot_sources(service).next()) {
         (None, _) => false,
@@ -127,15 +127,21 @@ fn guessed_slots(of: &Observed<'_>, tasks: &[Task<'_>]) -> Option<String> {
             tasks.len() > 1 && service.data_mounts().any(|mount| exists(&mount.source))
         }
     };
+    if !service.uses_slot || !tasks.iter().any(is_guess) {
+        return None;
+    }
     let slots =
         tasks.iter().filter_map(|task| Some(format!("{} on {}", task.slot?, task.node.name)));
-    (service.uses_slot && tasks.iter().any(is_guess)).then(|| {
-        format!(
-            "existing data may belong to other slots than {}; to choose, name the mount's source \
-             by slot, and keep each one on only one host",
-            some_of(&Vec::from_iter(slots))
-        )
-    })
+    let text = format!(
+        "existing data may belong to other slots than {}; to choose, name the mount's source by \
+         slot, and keep each one on only one host",
+        some_of(&Vec::from_iter(slots))
+    );
+    // A host path is no evidence, because a new service needs it too.
+    let has_volume = tasks
+        .iter()
+        .any(|task| service.data_mounts().any(|mount| of.has_source(*task, &mount.source)));
+    Some(Doubt { text, has_evidence: has_volume || has_predecessor(of) })
 }
 
 #[cfg(test)]
@@ -160,11 +166,20 @@ mod tests {
         let with_volume = |name: &str| cluster(2, Source::Volume(name.into()));
         assert_eq!(up(&mut with_volume("v")).warnings.concat(), "");
         assert_warns_once(with_volume("v{{.Node.ID}}"), "Swarm had another ID");
-        let (mut partial, mut existing) = (with_volume("v"), with_volume("v"));
+        let mut partial = with_volume("v");
         partial.down = vec!["h3"];
         assert_warns_once(partial, "volume v starts empty on h1; h3 cannot be searched");
-        existing.host("h2").volumes.insert("v".into());
-        assert_warns_once(existing, "other slots than 1 on h2");
+    }
+
+    #[test]
+    fn slots_are_not_guessed_for_existing_data() {
+        let mut with_volume = cluster(2, Source::Volume("v".into()));
+        with_volume.host("h2").volumes.insert("v".into());
+        assert!(losses(&with_volume).contains("other slots than 1 on h2"));
+        let mut with_path = cluster(2, Source::Absolute("/srv".into()));
+        assert_eq!(losses(&with_path), "");
+        with_path.host("h1").has_swarm_tasks = true;
+        assert!(losses(&with_path).contains("other slots than"));
     }
 
     fn losses(cluster: &Cluster) -> String {
