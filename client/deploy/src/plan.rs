@@ -22,6 +22,7 @@ pub(crate) mod one_off;
 mod order;
 mod orphans;
 mod placement;
+mod readers;
 pub(crate) mod replaced;
 mod replica_slots;
 mod retention;
@@ -68,6 +69,7 @@ pub(crate) fn plan(project: &Project, world: &World, scope: &Scope) -> Result<Pl
         false => placement::place(&services, &mut plan)
             .map_err(|failure| stale_data::explain(failure, &services))?,
     };
+    readers::check(&services, &assignments)?;
     let mut completed = jobs::settle(&services, &mut assignments, &mut plan);
     let mut standbys = match scope.local_only {
         true => BTreeMap::new(),
