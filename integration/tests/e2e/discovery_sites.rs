@@ -187,10 +187,15 @@ fn notices(lab: &Lab) -> Result<()> {
     write(host, "static.toml", "[providers.docker]\nconstraints = '!Label(`tier`,`private`)'")?;
     write(host, "compose.yaml", HIDING)?;
     for command in [&["up", "--dry-run"][..], &["apply"]] {
-        let expected = ["the label tier", "discovery_labels: [tier]", "variables of media"];
-        host.overlayd(command)?.explains(0, &expected)?;
+        host.overlayd(command)?.explains(1, &["the label tier", "discovery_labels: [tier]"])?;
     }
-    host.overlayd(&["network", "update", NETWORK, "--discovery-labels", "tier"])?.ok()?;
+    let showing = HIDING.replace("discovery: true", "discovery: true, discovery_labels: [tier]");
+    write(host, "compose.yaml", &showing)?;
+    for command in [&["up", "--dry-run"][..], &["apply"]] {
+        host.overlayd(command)?.explains(0, &["variables of media"])?;
+    }
+    // The network keeps the labels that a file omits.
+    write(host, "compose.yaml", HIDING)?;
     let again = host.overlayd(&["apply"])?;
     ensure!(again.code == 0 && !again.stderr.contains("tier"), "{}", again.stderr);
     Ok(())

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use api::client::Client;
 use api::compose::{PROJECT, SERVICE};
+use api::error::Failure;
 use api::text::some_of;
 use api::types::Network;
 use compose::{Dialect, LabelReader, Program, SocketMount, Stack, TraefikConfig};
@@ -14,7 +15,7 @@ use gossip::proxy_labels;
 use super::difference::line;
 use super::files::notice;
 
-/// All notices, or an empty string.
+/// All notices, or an empty string. Fails if a proxy's constraint would not apply.
 pub(super) async fn notices(client: &Client, stack: &Stack) -> anyhow::Result<String> {
     let proxies = &stack.startup.proxies;
     if proxies.docker_sockets.is_empty()
@@ -25,7 +26,19 @@ pub(super) async fn notices(client: &Client, stack: &Stack) -> anyhow::Result<St
         return Ok(String::new());
     }
     let directory = client.socket().with_file_name("discovery");
-    Ok(Adviser::new(stack, &client.networks().await?, directory).text())
+    let networks = client.networks().await?;
+    let adviser = Adviser::new(stack, &networks, directory);
+    adviser.check_constraints()?;
+    Ok(adviser.text())
+}
+
+/// The labels that a proxy reads, and that the socket of one network hides.
+struct HiddenLabels {
+    message: String,
+    /// The step that shows them.
+    remedy: String,
+    /// Whether the proxy reads that socket. Otherwise it may read Docker's through another service.
+    is_read: bool,
 }
 
 struct Adviser<'a> {
@@ -78,9 +91,21 @@ impl<'a> Adviser<'a> {
             routed.filter(|(key, _)| changes.is_empty() || !proxies.backends.contains(*key));
         let unlisted = unlisted_labels(unlisted);
         let mounts = proxies.discovery_mounts.iter().filter_map(|mount| self.bad_mount(mount));
-        let hidden =
-            proxies.readers.iter().flat_map(|(key, reader)| self.hidden_labels(key, reader));
+        let hidden = self.all_hidden_labels().into_iter();
+        let hidden = hidden.map(|labels| notice(&labels.message, &labels.remedy));
         [changes].into_iter().chain(mounts).chain(hidden).chain(unlisted).collect()
+    }
+
+    /// Refuses a constraint on a hidden label, because a negative one would exclude nothing.
+    fn check_constraints(&self) -> Result<(), Failure> {
+        let read = self.all_hidden_labels().into_iter().filter(|labels| labels.is_read);
+        let failures = read.map(|labels| Failure::new(labels.message).hint(labels.remedy));
+        Failure::several(failures.collect()).map_or(Ok(()), Err)
+    }
+
+    fn all_hidden_labels(&self) -> Vec<HiddenLabels> {
+        let readers = self.stack.startup.proxies.readers.iter();
+        readers.flat_map(|(key, reader)| self.hidden_labels(key, reader)).collect()
     }
 
     /// Whether the deployment decides which socket a service gets, and explains that itself.
@@ -97,8 +122,8 @@ impl<'a> Adviser<'a> {
         networks.any(|name| self.enabled.contains(&**name))
     }
 
-    /// The notices for the labels that a proxy reads and that its sockets hide.
-    fn hidden_labels(&self, key: &str, reader: &LabelReader) -> Vec<String> {
+    /// The labels that a proxy reads and that its sockets hide.
+    fn hidden_labels(&self, key: &str, reader: &LabelReader) -> Vec<HiddenLabels> {
         let service = self.stack.services.get(key);
         // A proxy without a mount may reach the socket through another container.
         let may_read = |name: &&&str| match reader
@@ -112,14 +137,16 @@ impl<'a> Adviser<'a> {
                     && service.is_none_or(|service| service.networks.contains_key(**name))
             }
         };
-        let notices = self.enabled.iter().filter(may_read).filter_map(|network| {
-            let (labels, step) = self.show(network, reader)?;
+        let hidden = self.enabled.iter().filter(may_read).filter_map(|network| {
+            let (labels, remedy) = self.show(network, reader)?;
             let message = format!(
                 "service {key} has a constraint or default rule on {labels}, which the discovery socket of network {network} hides, so it may serve containers that it should exclude"
             );
-            Some(notice(&message, &step))
+            let is_read = reader.networks.contains(*network)
+                || self.stack.startup.proxies.docker_sockets.is_empty();
+            Some(HiddenLabels { message, remedy, is_read })
         });
-        notices.collect()
+        hidden.collect()
     }
 
     /// The labels of `reader` that a network hides, and the step that shows them.
@@ -340,7 +367,13 @@ networks: {{default: {{{network}}}, other: {{}}}}"
         );
         let files = vec![Source { name: "f".into(), text }];
         let stack = read(&Request { files, ..Request::default() }).expect("valid").stack;
-        Adviser::new(&stack, &[], "/run/overlayd/discovery".into()).text()
+        let adviser = Adviser::new(&stack, &[], "/run/overlayd/discovery".into());
+        match adviser.check_constraints() {
+            Ok(()) => adviser.text(),
+            Err(failure) => {
+                format!("refused: {}; {}", failure.message, failure.hint.unwrap_or_default())
+            }
+        }
     }
 
     #[test]
@@ -379,6 +412,7 @@ networks: {{default: {{{network}}}, other: {{}}}}"
         for mount in [mount, SOCKET, "network_mode: host", ""] {
             let text = reading("tier", mount, on);
             assert!(text.contains("the label tier,"), "{mount}: {text}");
+            assert_eq!(text.starts_with("refused: "), mount != SOCKET, "{text}");
             assert_eq!(text.matches("discovery_labels: [gatus., tier]").count(), 1, "{text}");
         }
         for label in ["gatus.tier", "traefik.tier", PROJECT] {
