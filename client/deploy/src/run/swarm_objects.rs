@@ -22,6 +22,8 @@ pub struct SwarmStack {
     pub(super) jobs: BTreeSet<String>,
     /// The digests of the secrets and configs, by service name and target.
     pub(super) file_digests: BTreeMap<(String, String), String>,
+    /// The stack's own secrets and configs that a service uses, and that could not be saved.
+    pub(super) unsaved: Vec<String>,
 }
 
 /// Declares structs whose fields may be absent or null. A field of another type is an error.

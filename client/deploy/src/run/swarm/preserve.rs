@@ -77,12 +77,13 @@ async fn preserve(cluster: &Cluster<'_>, options: &UpOptions) -> Result<SwarmSta
         output.notice("a dry run keeps and saves nothing");
     }
     keep_volumes(&fleet, &record.tasks, writes, output).await?;
-    let file_digests = save_objects(cluster, &fleet, &swarm, writes).await?;
+    let SavedObjects { file_digests, unsaved } =
+        save_objects(cluster, &fleet, &swarm, writes).await?;
     record.keep_stopped_services(earlier.unwrap_or_default());
     if writes {
         record.write(&fleet).await?;
     }
-    Ok(SwarmStack { services, tasks: record.tasks, jobs: swarm.jobs, file_digests })
+    Ok(SwarmStack { services, tasks: record.tasks, jobs: swarm.jobs, file_digests, unsaved })
 }
 
 /// Deletes the saved secrets and configs of a stack that is being removed. They stay if they may be
@@ -140,16 +141,23 @@ async fn keep_volumes(
     Ok(())
 }
 
-/// Saves the stack's own secrets and configs on this manager. Returns [`SwarmStack::file_digests`].
+/// The fields of [`SwarmStack`] that describe its secrets and configs.
+#[derive(Default)]
+struct SavedObjects {
+    file_digests: BTreeMap<(String, String), String>,
+    unsaved: Vec<String>,
+}
+
+/// Saves the stack's own secrets and configs on this manager.
 async fn save_objects(
     cluster: &Cluster<'_>,
     fleet: &Fleet,
     swarm: &Swarm,
     writes: bool,
-) -> Result<BTreeMap<(String, String), String>, Failure> {
+) -> Result<SavedObjects, Failure> {
     let Cluster { project, output, .. } = *cluster;
     let manager = fleet.local_first()[0];
-    let mut digests = BTreeMap::new();
+    let mut saved = SavedObjects::default();
     for &(kind, ref object) in &swarm.objects {
         let is_own = belongs_to(project, &object.spec.labels);
         if !is_own && !swarm.users(kind, object).any(|user| belongs_to(project, &user.labels)) {
@@ -161,6 +169,9 @@ async fn save_objects(
             Err(_) if !is_own => continue,
             Err(reason) => {
                 let users = Vec::from_iter(swarm.users(kind, object).map(|user| &user.name));
+                if !users.is_empty() {
+                    saved.unsaved.push(format!("{kind} {name}"));
+                }
                 let users = if users.is_empty() { "no service".into() } else { some_of(&users) };
                 let message = format!("{kind} {name}, which {users} uses, is not preserved");
                 let hint = "`docker stack rm` deletes it, so check that you have its source file";
@@ -178,9 +189,9 @@ async fn save_objects(
         }
         for service in &swarm.services {
             if let Some(target) = service.target(kind, object) {
-                digests.insert((service.name.clone(), target), digest(&[&value]));
+                saved.file_digests.insert((service.name.clone(), target), digest(&[&value]));
             }
         }
     }
-    Ok(digests)
+    Ok(saved)
 }

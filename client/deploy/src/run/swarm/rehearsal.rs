@@ -260,13 +260,26 @@ pub(in crate::run) async fn deliver(
     });
     join_all(spares).await;
     images.keep(&Vec::from_iter(project.services.values()), fleet, output).await;
+    output.answer(&conclusion(&project.name, stack)?);
+    Ok(())
+}
+
+/// The last line of `--prepare`. It fails if `docker stack rm` may delete the only copy of a value.
+fn conclusion(name: &str, stack: &SwarmStack) -> Result<String, Failure> {
+    if !stack.unsaved.is_empty() {
+        let unsaved = some_of(&stack.unsaved);
+        return Err(Failure::new(format!("{name} is only partly prepared"))
+            .because_of(format!("`docker stack rm` deletes what could not be saved: {unsaved}"))
+            .hint(
+                "start a task that mounts it, and run this command again; or go on with the move \
+                 if you are sure that its source file is current",
+            ));
+    }
     let removal = match stack.services.first().and_then(ServiceSpec::stack) {
         Some(name) => format!("`docker stack rm {name}`, and then "),
         None => String::new(),
     };
-    let name = &project.name;
-    output.answer(&format!("{name} is prepared. Run {removal}this command without --prepare."));
-    Ok(())
+    Ok(format!("{name} is prepared. Run {removal}this command without --prepare."))
 }
 
 #[cfg(test)]
@@ -321,5 +334,14 @@ mod tests {
             ]
         );
         Ok(())
+    }
+
+    #[test]
+    fn a_stack_with_an_unsaved_secret_is_not_prepared() {
+        let mut stack = SwarmStack::default();
+        assert!(conclusion("shop", &stack).is_ok());
+        stack.unsaved.push("secret shop_key".into());
+        let failure = conclusion("shop", &stack).expect_err("the secret would be lost");
+        assert!(failure.to_string().ends_with("secret shop_key"), "{failure}");
     }
 }
