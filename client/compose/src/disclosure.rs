@@ -9,32 +9,55 @@ use std::collections::BTreeSet;
 
 use api::types::{HealthGate, Probe};
 
-use super::diagnostic::Findings;
+use super::diagnostic::{Findings, Place};
 use super::model::Stack;
 
-/// Adds one notice that lists the variables whose values would be disclosed.
+/// Adds the notices that list the variables whose values would be disclosed.
 pub(super) fn warn(stack: &Stack, findings: &mut Findings) {
     if findings.secrets.count() == 0 {
         return;
     }
     // Search the final model, because a value may be overridden or belong to a skipped service.
-    let recorded = recorded_text(stack);
+    if let Some((place, names)) = variables_in(&recorded_text(stack), findings) {
+        findings
+            .notice(&place, format!("every cluster member can read the value of {names}"))
+            .hint("labels, the paths of health checks and names are stored in records");
+    }
+    if let Some((place, names)) = variables_in(&check_commands(stack), findings) {
+        let message = format!("after `apply`, every cluster member can read the value of {names}");
+        findings.notice(&place, message).hint(
+            "`apply` stores the command of a health check in a record, but `up` and `stack deploy` do not; write `$$NAME` to read a secret from the container's environment",
+        );
+    }
+}
+
+/// The first place and the list of the variables that went into one of the `texts`.
+fn variables_in(texts: &BTreeSet<String>, findings: &Findings) -> Option<(Place, String)> {
     let mut first = None;
     let mut names = BTreeSet::new();
     for substitution in &findings.secrets.substitutions {
         let all = substitution.values.iter().map(|(name, _)| name);
         let mut named = all.filter(|name| substitution.is_free_text || is_secret(name)).peekable();
-        if named.peek().is_some() && recorded.contains(&substitution.text.to_lowercase()) {
+        if named.peek().is_some() && texts.contains(&substitution.text.to_lowercase()) {
             first = first.or_else(|| substitution.place.clone());
             names.extend(named);
         }
     }
-    let Some(place) = first else { return };
     let names: Vec<_> = names.into_iter().map(|name| format!("`{name}`")).collect();
-    let message = format!("every cluster member can read the value of {}", names.join(", "));
-    findings.notice(&place, message).hint(
-        "labels, health checks and names are stored in records; in a health check, write `$$NAME` to read a secret from the container's environment",
-    );
+    Some((first?, names.join(", ")))
+}
+
+/// The words of the health checks' commands, in lower case. A deployment leaves them to Docker.
+fn check_commands(stack: &Stack) -> BTreeSet<String> {
+    let mut words = BTreeSet::new();
+    for service in stack.services.values() {
+        if let HealthGate::Check(check) = &service.health
+            && let Probe::Exec { command } = &check.probe
+        {
+            words.extend(command.iter().map(|word| word.to_lowercase()));
+        }
+    }
+    words
 }
 
 /// The strings of the stack's records, in lower case. Each label is included in both its list form
@@ -53,12 +76,10 @@ fn recorded_text(stack: &Stack) -> BTreeSet<String> {
         texts.extend(service.networks.values().flat_map(|network| &network.aliases));
         texts.extend(&service.external);
         texts.extend(service.allow_to.iter().flatten());
-        if let HealthGate::Check(check) = &service.health {
-            match &check.probe {
-                Probe::Exec { command } => texts.extend(command),
-                Probe::Http { path, .. } => texts.push(path),
-                Probe::Tcp { .. } => {}
-            }
+        if let HealthGate::Check(check) = &service.health
+            && let Probe::Http { path, .. } = &check.probe
+        {
+            texts.push(path);
         }
     }
     texts.extend(labels.iter().flat_map(|(key, value)| [*key, *value]));

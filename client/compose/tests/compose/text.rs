@@ -139,7 +139,7 @@ fn message_shows_the_template_and_keeps_its_own_words() {
 }
 
 #[test]
-fn one_notice_names_the_variables_that_go_into_records() {
+fn notices_name_the_variables_that_go_into_records() {
     let env = "A=a1\nB=b1\nC=c1\nD=d1\nPORT=80\nHOST=h\nAPI_TOKEN=t\nOFF=o\nOLD=old";
     let compose = "services:
   web:
@@ -155,10 +155,14 @@ networks: {default: {labels: {a: $D}}}
 ---
 services: {web: {labels: {old: new}}}";
     let notices = valid(env, compose).notices;
-    let mut found = notices.iter().filter(|notice| notice.message.contains("can read"));
-    let expected = "every cluster member can read the value of `A`, `API_TOKEN`, `B`, `C`, `D`";
-    assert_eq!(found.next().map(|notice| notice.message.as_str()), Some(expected));
-    assert_eq!(found.next(), None);
+    let messages = notices.iter().map(|notice| notice.message.as_str());
+    let mut found = Vec::from_iter(messages.filter(|message| message.contains("can read")));
+    found.sort_unstable();
+    let expected = [
+        "after `apply`, every cluster member can read the value of `B`",
+        "every cluster member can read the value of `A`, `API_TOKEN`, `C`, `D`",
+    ];
+    assert_eq!(found, expected);
 }
 
 /// The expected values come from Compose 5.5.1.
