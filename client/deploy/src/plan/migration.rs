@@ -5,7 +5,7 @@ use api::text::some_of;
 
 use super::observed::Observed;
 use super::replica_slots::SlotNodes;
-use crate::model::{New, Plan, ServicePlan, Source, SwarmTask};
+use crate::model::{New, Plan, Service, ServicePlan, Source, SwarmTask};
 use crate::templates::swarm::{Task, slot_sources};
 
 /// The nodes of Swarm's slots, for as many replicas as the service has.
@@ -137,15 +137,34 @@ fn guessed_slots(of: &Observed<'_>, tasks: &[Task<'_>]) -> Option<Doubt> {
          slot, and keep each one on only one host",
         some_of(&Vec::from_iter(slots))
     );
-    // A host path is no evidence, because a new service needs it too.
-    let has_volume = tasks
+    Some(Doubt { text, has_evidence: may_have_written(of, tasks) })
+}
+
+/// Whether anything shows that the service has written to its data under Swarm.
+fn may_have_written(of: &Observed<'_>, tasks: &[Task<'_>]) -> bool {
+    let written = Vec::from_iter(of.service.data_mounts().filter(|mount| mount.writable));
+    // A first deployment that has failed leaves a record, and the volumes that it has created.
+    if written.is_empty() || of.deployment.is_some() {
+        return false;
+    }
+    // A host path or an external volume is no evidence, because a new service needs it too.
+    let has_volume = written
         .iter()
-        .any(|task| service.data_mounts().any(|mount| of.has_source(*task, &mount.source)));
-    Some(Doubt { text, has_evidence: has_volume || has_predecessor(of) })
+        .filter(|mount| !is_external(of.service, &mount.source))
+        .any(|mount| tasks.iter().any(|task| of.has_source(*task, &mount.source)));
+    has_volume || has_predecessor(of)
+}
+
+fn is_external(service: &Service, source: &Source) -> bool {
+    let volumes = service.volume_definitions();
+    volumes.values().any(|volume| volume.external && volume.name == source.name())
 }
 
 #[cfg(test)]
 mod tests {
+    use api::types::Deployment;
+    use serde_json::json;
+
     use crate::model::{Service, Source, SwarmTask};
     use crate::plan::simulation::{Cluster, stateful, stateless, swarm};
     use crate::plan::tests::{nodes, up};
@@ -180,6 +199,21 @@ mod tests {
         assert_eq!(losses(&with_path), "");
         with_path.host("h1").has_swarm_tasks = true;
         assert!(losses(&with_path).contains("other slots than"));
+    }
+
+    #[test]
+    fn a_new_service_with_slots_needs_no_flag_for_an_existing_volume() {
+        let [mut external, mut read_only, mut retried] = [(); 3].map(|()| {
+            let mut cluster = cluster(2, Source::Volume("v".into()));
+            cluster.host("h2").volumes.insert("v".into());
+            cluster
+        });
+        external.service("db").volumes = json!({"v": {"name": "v", "external": true}});
+        read_only.service("db").mounts[0].writable = false;
+        retried.world.deployments.insert("db", Deployment::default());
+        for new in [external, read_only, retried] {
+            assert_eq!(losses(&new), "");
+        }
     }
 
     fn losses(cluster: &Cluster) -> String {
