@@ -41,6 +41,8 @@ mod system;
 pub(crate) mod transport;
 pub(crate) mod tunnel;
 mod volume_files;
+#[cfg(test)]
+mod volume_script_tests;
 pub(crate) mod volumes;
 
 use std::cell::OnceCell;

@@ -1,11 +1,17 @@
-# Prints the size of the volumes, the free space and the tools as JSON. Files may vanish meanwhile.
+# Prints the size of the volumes, the room for them and the tools as JSON. Files may vanish meanwhile.
 
 # shellcheck disable=SC2015 # the last command handles the failure of any step
-tar --version 2>&1 | grep -q 'GNU tar' && find . -maxdepth 0 -printf '' &&
-    du -s --inodes /tmp >/dev/null || { echo 'install GNU tar, findutils and coreutils' >&2; exit 1; }
+tar --version 2>&1 | grep -q 'GNU tar' && find . -maxdepth 0 -printf '' && sed -z '' /dev/null &&
+    du -s --inodes /tmp >/dev/null || { echo 'install GNU tar, sed, findutils and coreutils' >&2; exit 1; }
 total() { du -s "$@" . 2>/dev/null | cut -f 1; }
+room() { df -k --output="$1" /space | tail -n 1; }
 has_rsync=false
 ! command -v rsync >/dev/null || has_rsync=true
-printf '{"used_kib": %s, "apparent_kib": %s, "files": %s, "free_kib": %s, "has_rsync": %s}\n' \
-    "$(total -k)" "$(total -k --apparent-size)" "$(total --inodes)" \
-    "$(df -k --output=avail /space | tail -n 1)" $has_rsync
+# Btrfs and others have no limit, and report none.
+free_inodes=null
+case $(room itotal) in *[1-9]*) free_inodes=$(room iavail); esac
+# The decimals of a second that the file system keeps.
+decimals=$(touch -d @1000000000.111111111 /space && stat -c %.9Y /space | cut -d . -f 2 | tr -cd 1)
+printf '{"used_kib": %s, "apparent_kib": %s, "files": %s, "free_kib": %s, "free_inodes": %s, "time_decimals": %s, "has_rsync": %s}\n' \
+    "$(total -k)" "$(total -k --apparent-size)" "$(total --inodes)" "$(room avail)" "$free_inodes" \
+    ${#decimals} $has_rsync

@@ -1,19 +1,42 @@
 # Makes the volumes equal to those of send.sh.
-: "${with_rsync?}" "${is_final?}"
+: "${method?}" "${is_final?}"
 
-if [ "$with_rsync" = false ]; then
-    find . -mindepth 2 -delete || exit
-    # tar only warns if it cannot set an attribute.
-    warnings=$(tar -xpf - --numeric-owner --acls --xattrs --xattrs-include='*' --ignore-zeros \
-        --blocking-factor=256 --warning=no-timestamp 2>&1) && [ -z "$warnings" ] && exit
-    printf '%s\n' "$warnings" >&2
-    exit 1
-fi
+# tar only warns if it cannot set an attribute.
+extract() {
+    tar_with_attributes -xpf - --ignore-zeros --blocking-factor=256 --warning=no-timestamp "$@" 2>/tmp/errors
+    status=$?
+    cat /tmp/errors >&2
+    [ $status = 0 ] && [ ! -s /tmp/errors ]
+}
+
+# Files would inherit a default ACL, so this also replaces the ACLs of the volumes with none.
+empty_volumes() {
+    find . -mindepth 2 -delete || return
+    tar -cf - --no-recursion -- * | tar -xpf - --acls 2>/dev/null || true
+}
+
 # The "remote shell" connects rsync to the standard streams of this script, and exits with the
 # sender. Without compression, rsync would send each hole in full.
-exec 3<&0 4>&1 >&2
-rsync --rsh='sh -c "exec 5<&0; cat <&5 >&4 & exec cat <&3 4>&- 2>&-"' --blocking-io --compress \
-    --compress-level=1 --archive --hard-links --acls --xattrs --sparse --inplace --numeric-ids --delete \
-    --modify-window=-1 --filter='-x security.selinux' --filter='-x system.*' source::data/ .
-# While the services run, files shrink (23) and vanish (24).
-case $?:$is_final in 0:* | 2[34]:false) ;; *) exit 1; esac
+synchronize() {
+    excluding_attributes rsync '--filter=-x ' --blocking-io \
+        --rsh='sh -c "exec 5<&0; cat <&5 >&4 & exec cat <&3 4>&- 2>&-"' --compress --compress-level=1 \
+        --archive --hard-links --acls --xattrs --sparse --inplace --numeric-ids --delete \
+        --modify-window=-1 "$@" source::data/ . 3<&0 4>&1 >/tmp/errors 2>&1
+}
+
+case $method:$is_final in
+Tar:true) empty_volumes && extract ;;
+# This copy only shows that the files fit.
+Tar:false) empty_volumes && extract && empty_volumes ;;
+HollowFiles:*) extract --recursive-unlink --verbose >>/tmp/hollow ;;
+Rsync:true) synchronize || { cat /tmp/errors >&2; exit 1; } ;;
+Rsync:false)
+    # rsync would read a hollow file that has changed again. A pattern that matches more is harmless.
+    touch /tmp/hollow
+    sed -E 's/\\[0-7]{3}|\\.|[*[]/?/g; s/^\.//' /tmp/hollow >/tmp/excluded
+    synchronize --exclude-from=/tmp/excluded
+    tolerate_changed_files $? || exit
+    # The outage must not include this.
+    sync -f -- *
+    ;;
+esac

@@ -1,10 +1,33 @@
 # Sends the volumes. rsync runs as a read-only daemon, so the receiver chooses no command line here.
-: "${with_rsync?}"
+: "${method?}" "${is_final?}"
 
-if [ "$with_rsync" = false ]; then
-    exec tar -cf - --format=posix --numeric-owner --sparse --acls --xattrs --xattrs-include='*' \
-        --xattrs-exclude=security.selinux --blocking-factor=256 -- *
-fi
-printf '%s\n' 'reverse lookup = no' '[data]' 'path = /data' 'uid = 0' 'gid = 0' 'use chroot = yes' \
-    >/tmp/rsyncd.conf || exit
-exec rsync --server --daemon --config=/tmp/rsyncd.conf .
+archive() {
+    ! reports_blocks || set -- --sparse "$@"
+    set -- -cf - --format=posix --blocking-factor=256 "$@"
+    if [ "$is_final" = true ]; then tar_with_attributes "$@"; return; fi
+    # While the services run, files change and vanish.
+    tar_with_attributes --ignore-failed-read --warning=no-file-changed --warning=no-file-removed \
+        --warning=no-file-shrank --warning=no-file-ignored "$@" 2>/tmp/errors
+    status=$?
+    ! grep -avE 'No such file|Not a directory|symbolic links$|Invalid argument$|not supported$' /tmp/errors >&2 &&
+        [ $status -le 1 ]
+}
+
+case $method in
+Tar) archive -- * ;;
+HollowFiles)
+    # It sends those that have changed since the last pass. rsync copies any that this misses.
+    find . -type f -size +8M -printf '%S %C@ %p\0' 2>/dev/null | select_hollow | cut -zd ' ' -f 2- |
+        sort -z >/tmp/hollow
+    touch /tmp/sent
+    comm -z -23 /tmp/hollow /tmp/sent | cut -zd ' ' -f 2- | archive --null --no-recursion -T - &&
+        mv /tmp/hollow /tmp/sent
+    ;;
+Rsync)
+    printf '%s\n' 'reverse lookup = no' '[data]' 'path = /data' 'uid = 0' 'gid = 0' 'use chroot = yes' \
+        >/tmp/rsyncd.conf || exit
+    rsync --server --daemon --config=/tmp/rsyncd.conf . 2>/tmp/errors
+    # The receiver gets the same status, and accepts only 0 in the final pass.
+    tolerate_changed_files $?
+    ;;
+esac

@@ -269,18 +269,24 @@ operations! {
     InHelper { helper: String, operation: Box<HostOperation> }
         => "{operation}", [r#"exec docker exec -i "$helper" sh -c "$operation" sh "$@""#];
 
-    /// Prints the size of the volumes, the free space, and whether rsync is installed.
+    /// Prints the size of the volumes, what their file system offers, and whether rsync is installed.
     MeasureVolumes => "measuring the volumes", [sh!("volumes/measure")];
 
     /// Sends the volumes to a `ReceiveVolumes`, which is connected to the input and the output.
-    SendVolumes { with_rsync: bool } => "sending the volumes", [sh!("volumes/send")];
+    SendVolumes { method: CopyMethod, is_final: bool } => "sending the volumes", [
+        sh!("lib/copied_attributes"), sh!("lib/sparse_files"), sh!("lib/rsync_errors"),
+        sh!("volumes/send"),
+    ];
 
     /// Replaces the contents of the volumes.
-    ReceiveVolumes { with_rsync: bool, is_final: bool }
-        => "receiving the volumes", [sh!("volumes/receive")];
+    ReceiveVolumes { method: CopyMethod, is_final: bool } => "receiving the volumes",
+        [sh!("lib/copied_attributes"), sh!("lib/rsync_errors"), sh!("volumes/receive")];
 
-    /// Flushes the volumes to the disk, and prints their digest.
-    FingerprintVolumes => "verifying the data", [sh!("volumes/fingerprint")];
+    /// Flushes the volumes to the disk, and prints their digest, with times cut to `time_decimals`.
+    FingerprintVolumes { time_decimals: u16 } => "verifying the data", [
+        sh!("lib/copied_attributes"), sh!("lib/sparse_files"), sh!("lib/sparse_cksum"),
+        sh!("volumes/fingerprint"),
+    ];
 
     // Logs
 
@@ -611,6 +617,16 @@ pub(crate) enum ComposeTask {
     Build,
 }
 
+/// How volumes are transferred.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CopyMethod {
+    /// Everything, with `tar`.
+    Tar,
+    /// The changed files that consist mostly of holes, with `tar`. `rsync` then skips them.
+    HollowFiles,
+    Rsync,
+}
+
 /// What is read of a saved release.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ReleasePart {
@@ -632,6 +648,12 @@ pub(crate) struct LogSelection {
 }
 
 impl Field for ComposeTask {
+    fn bind(&self, name: &'static str, script: &mut Script) {
+        script.set(name, format!("{self:?}"));
+    }
+}
+
+impl Field for CopyMethod {
     fn bind(&self, name: &'static str, script: &mut Script) {
         script.set(name, format!("{self:?}"));
     }

@@ -108,7 +108,7 @@ impl<'a> Mover<'a> {
         all(planned.leftovers.iter().map(|old| run.remove(old))).await?;
         let copies = !planned.copied.is_empty();
         if copies {
-            copier.check_space().await?;
+            copier.start().await?;
             stage.set(Stage::Copying);
             run.cluster.record_moves(&planned.while_copying()).await?;
             run.cluster.settle().await?;

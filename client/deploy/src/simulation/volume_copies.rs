@@ -5,7 +5,7 @@ use serde_json::json;
 use super::call::{Action, lines, read, receive, try_write};
 use super::docker::{Contents, Docker};
 use super::project::SHOP;
-use crate::host::operation::HostOperation;
+use crate::host::operation::{CopyMethod, HostOperation};
 
 pub(super) fn list(docker: &Docker) -> String {
     let volumes = docker.volumes.iter().map(|name| {
@@ -52,11 +52,17 @@ pub(super) fn in_helper<'a>(helper: &'a str, operation: &HostOperation) -> Vec<A
         HostOperation::MeasureVolumes => vec![read("Measure", |docker| {
             let size = json!({
                 "used_kib": 4, "apparent_kib": 4, "files": 1, "free_kib": 1 << 20, "has_rsync": docker.has_rsync,
+                "free_inodes": null, "time_decimals": 9,
             });
             Ok(size.to_string())
         })],
+        // The model has no sparse files.
+        HostOperation::SendVolumes { method: CopyMethod::HollowFiles, .. }
+        | HostOperation::ReceiveVolumes { method: CopyMethod::HollowFiles, .. } => {
+            vec![read("HollowFiles", move |docker| mounted(docker, helper).map(|_| String::new()))]
+        }
         HostOperation::SendVolumes { .. } => vec![print("SendVolumes")],
-        HostOperation::FingerprintVolumes => vec![print("Fingerprint")],
+        HostOperation::FingerprintVolumes { .. } => vec![print("Fingerprint")],
         HostOperation::ReceiveVolumes { .. } => vec![
             try_write("ClearVolumes", move |docker| {
                 let cleared = mounted(docker, helper)?;

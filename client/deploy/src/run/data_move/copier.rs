@@ -13,7 +13,7 @@ use api::error::Failure;
 use serde::Deserialize;
 
 use crate::host::Host;
-use crate::host::operation::HostOperation;
+use crate::host::operation::{CopyMethod, HostOperation};
 use crate::host::script::strings;
 use crate::host::shell::{failed, within};
 use crate::host::volumes::HELPER_PREFIX;
@@ -25,6 +25,7 @@ use crate::supervisor::with_progress;
 
 /// What must stay free on the new host, for the services to start.
 const RESERVE_KIB: u64 = 64 << 10;
+const RESERVE_INODES: u64 = 100;
 /// The time limit of a step over all files. A larger volume gets more, at the rates below.
 const BASE_LIMIT: Duration = Duration::from_secs(10 * 60);
 const MIN_KIB_PER_SECOND: u64 = 5 << 10;
@@ -37,6 +38,8 @@ pub(super) struct Copier<'a> {
     output: Output<'a>,
     helper: String,
     size: Cell<Measurement>,
+    /// The decimals of a second that both file systems keep.
+    time_decimals: Cell<u16>,
     uses_rsync: Cell<bool>,
     /// Whether the programs of a failed transfer may still write.
     has_stray_writer: Cell<bool>,
@@ -57,6 +60,9 @@ struct Measurement {
     apparent_kib: u64,
     files: u64,
     free_kib: u64,
+    /// `None` if the file system has no limit.
+    free_inodes: Option<u64>,
+    time_decimals: u16,
     has_rsync: bool,
 }
 
@@ -75,24 +81,40 @@ impl<'a> Copier<'a> {
             output,
             helper: format!("{HELPER_PREFIX}{suffix}"),
             size: Cell::default(),
+            time_decimals: Cell::default(),
             uses_rsync: Cell::default(),
             has_stray_writer: Cell::default(),
         })
     }
 
     /// Starts the helpers, and fails unless the data fits.
-    pub(super) async fn check_space(&self) -> Result<(), Failure> {
-        let mut replaced = self.planned.copied.clone();
-        replaced.retain(|name| self.planned.before.is_stale(&self.target.name, name));
-        self.check_space_replacing(&replaced).await
+    pub(super) async fn start(&self) -> Result<(), Failure> {
+        let Self { source, target, planned, .. } = self;
+        let mut replaced = planned.copied.clone();
+        replaced.retain(|name| planned.before.is_stale(&target.name, name));
+        let start = async |host: &Host, volumes| {
+            self.start_helper(host, volumes).await.map_err(host.cannot("measure the volumes"))
+        };
+        all([start(source, &planned.copied), start(target, &replaced)]).await?;
+        let room = self.check_space().await?;
+        let size = self.size.get();
+        self.time_decimals.set(size.time_decimals.min(room.time_decimals));
+        self.uses_rsync.set(size.has_rsync && room.has_rsync);
+        if !self.uses_rsync.get() {
+            self.output.notice("without rsync on both hosts, the services stop for the whole copy");
+        }
+        Ok(())
     }
 
-    async fn check_space_replacing(&self, replaced: &BTreeSet<String>) -> Result<(), Failure> {
-        let Self { source, target, planned, .. } = self;
-        let (size, room) =
-            tokio::join!(self.measure(source, &planned.copied), self.measure(target, replaced));
+    /// Fails unless the data fits in place of what the new host's helper mounts. Returns the
+    /// measurement of that host.
+    async fn check_space(&self) -> Result<Measurement, Failure> {
+        let Self { source, target, .. } = self;
+        let (size, room) = tokio::join!(self.measure(source), self.measure(target));
         let size = size?;
         let room = room?;
+        self.size.set(size);
+        let hint = "delete files from the disk of Docker's volumes there, or choose another node";
         let needed_kib = size.used_kib.saturating_add(RESERVE_KIB);
         let available_kib = room.free_kib.saturating_add(room.used_kib);
         if needed_kib > available_kib {
@@ -102,14 +124,18 @@ impl<'a> Copier<'a> {
                     needed_kib >> 10,
                     available_kib >> 10
                 ))
-                .hint("free some space in Docker's data directory there, or choose another node"));
+                .hint(hint));
         }
-        self.size.set(size);
-        self.uses_rsync.set(size.has_rsync && room.has_rsync);
-        if !self.uses_rsync.get() {
-            self.output.notice("without rsync on both hosts, the services stop for the whole copy");
+        let needed_inodes = size.files.saturating_add(RESERVE_INODES);
+        let available_inodes = room.free_inodes.unwrap_or(u64::MAX).saturating_add(room.files);
+        if needed_inodes > available_inodes {
+            return Err(Failure::new(format!("{} has too few inodes", target.name))
+                .because_of(format!(
+                    "the move needs {needed_inodes}, and {available_inodes} are free"
+                ))
+                .hint(hint));
         }
-        Ok(())
+        Ok(room)
     }
 
     /// Creates the new volumes with the labels of the originals.
@@ -120,6 +146,11 @@ impl<'a> Copier<'a> {
             .inspect_volumes(&planned.copied)
             .await
             .map_err(source.cannot("inspect volumes"))?;
+        // tar cannot remove an extended attribute from the top directory of an old copy.
+        if !self.uses_rsync.get() {
+            stop_helpers(target).await?;
+            self.remove_volumes().await?;
+        }
         for original in originals.into_iter().filter(|volume| planned.copied.contains(&volume.name))
         {
             let flags = original
@@ -133,16 +164,28 @@ impl<'a> Copier<'a> {
         self.start_helper(target, &planned.copied).await.map_err(cannot)
     }
 
-    /// Copies most of the data while the services still run.
+    /// Copies the data while the services still run. They must not stop for a copy that would fail,
+    /// so `tar` runs too, although its final pass starts over.
     pub(super) async fn copy_ahead(&self) -> Result<(), Failure> {
+        if self.uses_rsync.get()
+            && let Err(failure) = self.synchronize_ahead().await
+        {
+            self.check_space().await?;
+            self.fall_back_to_tar(&failure);
+        }
+        if !self.uses_rsync.get() {
+            self.transfer(Pass::Ahead).await?;
+        }
+        // The data may have grown meanwhile.
+        self.check_space().await.map(drop)
+    }
+
+    async fn synchronize_ahead(&self) -> Result<(), Failure> {
         // The second pass gets what was written during the first.
         for _ in 0..2 {
-            if self.uses_rsync.get()
-                && let Err(failure) = self.transfer(Pass::Ahead).await
-            {
-                // The services must not stop for a copy that would fail too.
-                self.check_space_replacing(&self.planned.copied).await?;
-                self.fall_back_to_tar(&failure);
+            // Some changes during a pass make rsync exit, such as one to a file's attributes.
+            if self.transfer(Pass::Ahead).await.is_err() {
+                self.transfer(Pass::Ahead).await?;
             }
         }
         Ok(())
@@ -201,23 +244,38 @@ impl<'a> Copier<'a> {
     }
 
     async fn transfer(&self, pass: Pass) -> Result<(), Failure> {
+        let Self { source, target, .. } = self;
+        let verb = if pass == Pass::Final { "copying" } else { "copying ahead" };
+        let action = format!("{verb} from {} to {}", source.name, target.name);
+        let methods: &[_] = if self.uses_rsync.get() {
+            &[CopyMethod::HollowFiles, CopyMethod::Rsync]
+        } else {
+            &[CopyMethod::Tar]
+        };
+        let mut bytes = 0;
+        for method in methods {
+            bytes += self.send(*method, pass, &action).await?;
+        }
+        self.output.explain(&format!("{action}: {} MiB sent", bytes >> 20));
+        Ok(())
+    }
+
+    /// Connects a sender to a receiver, and returns the number of bytes sent.
+    async fn send(&self, method: CopyMethod, pass: Pass, action: &str) -> Result<u64, Failure> {
         let Self { source, target, output, .. } = self;
         let is_final = pass == Pass::Final;
-        let verb = if is_final { "copying" } else { "copying ahead" };
-        let action = format!("{verb} from {} to {}", source.name, target.name);
         let total_mib = self.size.get().used_kib >> 10;
         let attempt = async || {
             if self.has_stray_writer.replace(true) {
                 self.start_helper(target, &self.planned.copied).await?;
             }
-            let with_rsync = self.uses_rsync.get();
             let receiver = target
                 .shell
-                .spawn(&self.in_helper(HostOperation::ReceiveVolumes { with_rsync, is_final }))
+                .spawn(&self.in_helper(HostOperation::ReceiveVolumes { method, is_final }))
                 .await?;
             let sender = source
                 .shell
-                .spawn(&self.in_helper(HostOperation::SendVolumes { with_rsync }))
+                .spawn(&self.in_helper(HostOperation::SendVolumes { method, is_final }))
                 .await?;
             let progress = Progress::new("reading the files", self.time_limit());
             let advance = |bytes: u64| {
@@ -227,7 +285,7 @@ impl<'a> Copier<'a> {
                 );
             };
             progress
-                .watch(&action, &|line| output.explain(line), sender.connect(receiver, advance))
+                .watch(action, &|line| output.explain(line), sender.connect(receiver, advance))
                 .await
         };
         let result = source.shell.repeat(async || target.shell.repeat(&attempt).await).await;
@@ -235,24 +293,19 @@ impl<'a> Copier<'a> {
         let bytes =
             result.map_err(failed(format!("cannot copy the data to {}", target.name), hint))?;
         self.has_stray_writer.set(false);
-        output.explain(&format!("{action}: {} MiB sent", bytes >> 20));
-        Ok(())
+        Ok(bytes)
     }
 
-    async fn measure(
-        &self,
-        host: &Host,
-        volumes: &BTreeSet<String>,
-    ) -> Result<Measurement, Failure> {
+    async fn measure(&self, host: &Host) -> Result<Measurement, Failure> {
         let measured = async {
-            self.start_helper(host, volumes).await?;
             Ok(serde_json::from_str(&self.read(host, HostOperation::MeasureVolumes).await?)?)
         };
         measured.await.map_err(host.cannot("measure the volumes"))
     }
 
     async fn fingerprint(&self, host: &Host) -> Result<String, Failure> {
-        self.read(host, HostOperation::FingerprintVolumes)
+        let time_decimals = self.time_decimals.get();
+        self.read(host, HostOperation::FingerprintVolumes { time_decimals })
             .await
             .map_err(host.cannot("verify the data"))
     }
