@@ -1,4 +1,5 @@
-//! Measures how long `volume move` interrupts the writes to PostgreSQL, beside a plain copy of the data.
+//! Measures how long `volume move` interrupts the writes to PostgreSQL, beside a plain copy of the
+//! data: once idle, and once under `pgbench` with constant temporary files.
 
 use std::fs;
 use std::time::Instant;
@@ -48,6 +49,24 @@ until [ -e stop ]; do
     sleep 0.1
 done";
 
+/// Runs `pgbench`, and a sort that spills to temporary files. Both exit when the server stops.
+const LOAD: &str = r#"
+echo 'SELECT count(*) FROM (SELECT generate_series(1, 20000) ORDER BY random()) AS rows' >sort.sql
+PGOPTIONS='-c work_mem=64kB' pgbench -n -T 3600 -R 20 -f sort.sql >/dev/null 2>&1 &
+pgbench -n -T 3600 -c 4 >/dev/null 2>&1 || true
+wait"#;
+
+const IS_LOADED: &str = "psql -Atc 'SELECT count(*) > 100 FROM pgbench_history' | grep -qx t
+psql -Atc 'SELECT sum(temp_files) > 20 FROM pg_stat_database' | grep -qx t";
+
+/// What a client has seen of one move.
+struct Observation {
+    move_seconds: f64,
+    outage_seconds: f64,
+    acknowledged_rows: usize,
+    lost_rows: usize,
+}
+
 pub(crate) fn run(effort: &Effort) -> Result<()> {
     if !begin_section("Moving a volume", &[Feature::Docker, Feature::Ssh, Feature::Servers]) {
         return Ok(());
@@ -60,23 +79,11 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     fs::write(manager.home().join(FILE), STACK)?;
     sh(&format!("overlayd up --save -f {FILE} -p shop"))?;
     sh(&format!(
-        "pgbench -iq -I dtG -s {} && psql -c 'CREATE TABLE writes (time numeric)' -c VACUUM -c CHECKPOINT",
+        "pgbench -iq -I dtGp -s {} && psql -c 'CREATE TABLE writes (time numeric)' -c VACUUM -c CHECKPOINT",
         effort.pgbench_scale
     ))?;
 
-    let writer = manager.spawn_command(shell(manager, WRITER))?;
-    let move_seconds = seconds(|| sh("overlayd volume move shop_data --to h3"))?;
-    let count = writer.stdout().lines().count();
-    eventually("the writes continue", LONG, || {
-        ensure!(writer.stdout().lines().count() > count);
-        Ok(())
-    })?;
-    sh("touch stop")?;
-    let acknowledged = writer.wait(LONG)?.ok()?;
-    let stored = sh("psql -Atc 'SELECT time FROM writes'")?;
-    let lost = acknowledged.lines().filter(|time| !stored.contains(time)).count();
-    let times = acknowledged.lines().map(str::parse).collect::<Result<Vec<f64>, _>>()?;
-    let outage = times.windows(2).map(|pair| pair[1] - pair[0]).fold(0.0, f64::max);
+    let idle = observe_move(manager, "h3")?;
 
     let original = engines[1].at("data/volumes/shop_data/_data");
     let [from, to] = [2, 3].map(|number| lab.host(number).address());
@@ -85,18 +92,55 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     );
     let copy_seconds = seconds(|| sh(&copy))?;
     let size = sh(&format!("du -s -B MB {original} | cut -f 1"))?;
+
+    // Both moves start without an old copy.
+    sh(&format!("ssh {to} rm -r copy"))?;
+    engines[1].docker(&["volume", "rm", "shop_data"])?;
+    let load = manager.spawn_command(shell(manager, LOAD))?;
+    eventually("the load runs", LONG, || sh(IS_LOADED))?;
+    let loaded = observe_move(manager, "h2")?;
+    load.wait(LONG)?.ok()?;
+
     println!(
-        "| Data | Plain copy, s | Whole move, s | Outage, s | Outage / plain copy | Rows lost |"
+        "| Load | Data | Plain copy, s | Whole move, s | Outage, s | Outage / plain copy | Outage / idle | Rows lost |"
     );
-    println!("|---|---|---|---|---|---|");
-    println!(
-        "| {} | {copy_seconds:.1} | {move_seconds:.1} | {outage:.1} | {:.2} | {lost} of {} |",
-        size.trim(),
-        outage / copy_seconds,
-        times.len()
-    );
-    ensure!(lost == 0 && engines[1].docker(&["ps", "-q"])?.is_empty(), "the move has failed");
+    println!("|---|---|---|---|---|---|---|---|");
+    for (name, observation) in [("Idle", &idle), ("`pgbench` and temporary files", &loaded)] {
+        let Observation { move_seconds, outage_seconds, acknowledged_rows, lost_rows } =
+            observation;
+        println!(
+            "| {name} | {} | {copy_seconds:.1} | {move_seconds:.1} | {outage_seconds:.1} | {:.2} | {:.2} | {lost_rows} of {acknowledged_rows} |",
+            size.trim(),
+            outage_seconds / copy_seconds,
+            outage_seconds / idle.outage_seconds
+        );
+    }
+    let has_left = engines[2].docker(&["ps", "-q"])?.is_empty();
+    ensure!(idle.lost_rows + loaded.lost_rows == 0 && has_left, "a move has failed");
     Ok(())
+}
+
+/// Moves the database to `node` while [`WRITER`] runs.
+fn observe_move(manager: &Host, node: &str) -> Result<Observation> {
+    let sh = |script: &str| manager.spawn_command(shell(manager, script))?.wait(LONG)?.ok();
+    sh("rm -f stop")?;
+    let writer = manager.spawn_command(shell(manager, WRITER))?;
+    let move_seconds = seconds(|| sh(&format!("overlayd volume move shop_data --to {node}")))?;
+    let count = writer.stdout().lines().count();
+    eventually("the writes continue", LONG, || {
+        ensure!(writer.stdout().lines().count() > count);
+        Ok(())
+    })?;
+    sh("touch stop")?;
+    let acknowledged = writer.wait(LONG)?.ok()?;
+    let stored = sh("psql -Atc 'SELECT time FROM writes'")?;
+    let times = acknowledged.lines().map(str::parse).collect::<Result<Vec<f64>, _>>()?;
+    Ok(Observation {
+        move_seconds,
+        outage_seconds: times.windows(2).map(|pair| pair[1] - pair[0]).fold(0.0, f64::max),
+        acknowledged_rows: times.len(),
+        lost_rows: acknowledged.lines().filter(|time| !stored.contains(time)).count(),
+    })
 }
 
 /// A script whose PostgreSQL clients use the host's published port.
