@@ -26,7 +26,9 @@ impl ProblemCode {
             Keeper => &[KeeperVersion, WaitingForPeer],
             MembersDown => &[MemberOutdated, UpgradeRequired, AddressMissing],
             RecordRefused => &[ShareExceeded],
-            ReplicasMissing => &[MembersDown, DockerUnreachable, WaitingForPeer, CrashLoop],
+            ReplicasMissing => {
+                &[MembersDown, DockerUnreachable, WaitingForPeer, CrashLoop, MoveInterrupted]
+            }
             ServiceDegraded => &[
                 MembersDown,
                 TunnelBlocked,

@@ -219,6 +219,9 @@ catalogue! {
     MetricsNotServed = "metrics_not_served", Warning,
         "The agent cannot listen on its metrics address",
         "Find the process that uses the port with `ss -ltnp`, or choose another address with `--metrics-listen`.";
+    MoveInterrupted = "move_interrupted", Error,
+        "`overlayd volume move` has exited before it finished, and its services may be stopped",
+        "Run the command in the hint, which finishes the move. A deployment starts the services where their current data is.";
     NetworkConflicted = "network_conflicted", Warning,
         "Two networks have the same name, so one is usable only by its ID",
         "Find both with `overlayd network ls`, and remove one with `overlayd network rm ID`.";

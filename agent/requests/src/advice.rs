@@ -155,7 +155,7 @@ mod tests {
         let releases = [(1, "one".into()), (2, "two".into())].into();
         let project = gossip::Project { is_swarm: true, releases, ..Default::default() };
         cluster.state.projects.insert("shop".into(), project);
-        let history = gossip::RunHistory { project: "shop".into(), revision: 1, runs };
+        let history = gossip::RunHistory { project: "shop".into(), runs, ..Default::default() };
         cluster.state.runs.insert("shop".into(), history);
         cluster
     }

@@ -4,20 +4,25 @@ use api::error::Failure;
 use api::names::check_project_name;
 use api::types::{Run, RunHistory};
 use codes::ErrorCode;
-use gossip::{ClusterState, Kind};
+use gossip::{Body as _, ClusterState, Kind, Level, Record};
 
 /// The runs of `project`.
 pub fn describe(state: &ClusterState, project: &str) -> RunHistory {
     match state.runs.get(project) {
-        Some(record) => RunHistory { revision: record.revision, runs: record.runs.clone() },
+        Some(record) => RunHistory {
+            revision: record.revision,
+            runs: record.runs.clone(),
+            unfinished_moves: record.unfinished_moves.clone(),
+        },
         None => {
             let revision = state.retired.revision(Kind::RunHistory, project.as_bytes());
-            RunHistory { revision, runs: Vec::new() }
+            RunHistory { revision, ..RunHistory::default() }
         }
     }
 }
 
-/// The record that stores `request`, or `None` if nothing changes or its revision is outdated.
+/// The record that stores `request`, or `None` if nothing changes or its revision is outdated. A
+/// request with an unfinished move is always a change, which shows that its command still runs.
 ///
 /// # Errors
 /// The name or the list of runs is invalid.
@@ -37,14 +42,21 @@ pub fn update(
         return Err(failure.hint(hint));
     }
     let known = describe(state, project);
-    if known.revision != request.revision || known.runs == request.runs {
-        return Ok(None);
-    }
-    Ok(Some(gossip::RunHistory {
+    let mut record = gossip::RunHistory {
         project: project.to_owned(),
         revision: known.revision.saturating_add(1),
         runs: request.runs.clone(),
-    }))
+        unfinished_moves: request.unfinished_moves.clone(),
+    };
+    // The moves only add to `status`, so no command fails for their sake.
+    if state.level() < Level::PATHS
+        || record.draft().value.is_some_and(|value| value.len() > Record::MAX_VALUE)
+    {
+        record.unfinished_moves.clear();
+    }
+    let has_moves = !known.unfinished_moves.is_empty() || !record.unfinished_moves.is_empty();
+    let is_change = known.runs != record.runs || has_moves;
+    Ok((known.revision == request.revision && is_change).then_some(record))
 }
 
 fn is_valid(run: &Run) -> bool {
@@ -65,8 +77,11 @@ mod tests {
     #[test]
     fn request_with_an_outdated_revision_changes_nothing() {
         let mut state = Cluster::new(1).state;
-        let request =
-            |revision, id| RunHistory { revision, runs: vec![Run { id, ..Run::default() }] };
+        let request = |revision, id| RunHistory {
+            revision,
+            runs: vec![Run { id, ..Run::default() }],
+            ..RunHistory::default()
+        };
         let record = update(&state, "shop", &request(0, 7)).expect("valid").expect("a change");
         state.runs.insert("shop".into(), record);
         assert_eq!(describe(&state, "shop"), request(1, 7));
@@ -85,8 +100,8 @@ mod tests {
             vec![Run { author: Some("a".repeat(129)), ..Run::default() }],
             vec![Run { unfinished_release: Some("../a".into()), ..Run::default() }],
         ] {
-            let refusal =
-                update(&state, "shop", &RunHistory { revision: 0, runs }).expect_err("invalid");
+            let refusal = update(&state, "shop", &RunHistory { runs, ..RunHistory::default() })
+                .expect_err("invalid");
             assert_eq!(refusal.code, ErrorCode::BadRequest);
         }
     }

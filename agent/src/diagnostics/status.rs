@@ -23,6 +23,7 @@ mod local_state;
 mod loss;
 pub(crate) mod maintenance;
 mod members;
+mod moves;
 mod mtu;
 mod networks;
 mod paths;
@@ -186,6 +187,7 @@ async fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
         .extend(addresses::rejected(&state, &agent.dataplane.reconcile.added_addresses().borrow()));
     problems.extend(replicas::problems(&state, &agent.backends.unreachable.borrow()));
     problems.extend(deployments::problems(&state, &agent.backends.unreachable.borrow()));
+    problems.extend(moves::problems(&state, &agent.deployment_ages, Instant::now()));
     problems.extend(failover::problems(agent, &state));
     problems.extend(containers::problems(agent, &state.node_name(joined.id)));
     services::conflict_problems(problems, &state);

@@ -57,6 +57,7 @@ pub(crate) mod swarm;
 pub(crate) mod swarm_objects;
 pub(crate) mod target;
 mod unclaimed;
+mod unfinished_moves;
 pub(crate) mod up;
 mod update;
 pub(crate) mod volumes;

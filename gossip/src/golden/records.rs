@@ -400,8 +400,15 @@ fn placement(samples: &mut Samples) {
         unfinished_release: Some("ab".into()),
         outcome,
     });
-    let history = RunHistory { project: "shop".into(), revision: 3, runs: runs.into() };
+    let history = RunHistory {
+        project: "shop".into(),
+        revision: 3,
+        runs: runs.into(),
+        ..RunHistory::default()
+    };
     samples.body("run-history", &history);
+    let unfinished_moves = [("db".into(), "overlayd volume move shop_db --to h2".into())].into();
+    samples.body("run-history-with-move", &RunHistory { unfinished_moves, ..history });
 }
 
 fn cluster(samples: &mut Samples) {

@@ -7,6 +7,7 @@ use api::error::{Failure, escape_untrusted};
 use clap::Subcommand;
 use codes::ErrorCode;
 use deploy::{MoveOptions, Operation, SshOptions, VolumeState, VolumeStatus};
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::hosts::{SshArgs, list_volumes, require_manager};
 use super::stack::flags::RunArgs;
@@ -99,7 +100,28 @@ async fn move_volume(client: &Client, args: MoveArgs, io: &mut Io<'_>) -> anyhow
     };
     let project =
         find_stack(client, &request, &options.ssh.clone().unwrap_or_default(), io).await?;
-    replay(client, &project, Operation::MoveData(request), &options, io).await.map(|_| 0)
+    let interrupted = interrupted(&request);
+    let moved = Box::pin(replay(client, &project, Operation::MoveData(request), &options, io));
+    if options.dry_run {
+        return moved.await.map(|_| 0);
+    }
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    // cancel-safe: a move may be killed at any step
+    tokio::select! {
+        result = moved => result.map(|_| 0),
+        _ = interrupt.recv() => Err(interrupted.into()),
+        _ = terminate.recv() => Err(interrupted.into()),
+    }
+}
+
+fn interrupted(request: &MoveOptions) -> Failure {
+    let subject = escape_untrusted(&request.subject);
+    Failure::new(format!("the move of {subject} was interrupted, and its services may be stopped"))
+        .hint(format!(
+            "run `{}` to finish it; to start them on their old node instead, give that node to --to",
+            escape_untrusted(&request.command())
+        ))
 }
 
 /// The stack that has the volume, or else the service.

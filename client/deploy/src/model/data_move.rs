@@ -19,6 +19,16 @@ pub struct MoveOptions {
     pub adopts: bool,
 }
 
+impl MoveOptions {
+    /// The command line, which also finishes an interrupted move.
+    pub fn command(&self) -> String {
+        let Self { subject, from, to, adopts } = self;
+        let from = from.as_ref().map(|node| format!(" --from {node}")).unwrap_or_default();
+        let adopt = if *adopts { " --adopt" } else { "" };
+        format!("overlayd volume move {subject}{from} --to {to}{adopt}")
+    }
+}
+
 /// The part of a move that precedes the plan, which starts the services on the new node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DataMove {

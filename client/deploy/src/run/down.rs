@@ -94,7 +94,11 @@ pub(crate) async fn remove_project(
             report_kept_releases(&fleet, cluster, current).await;
         }
         if let Some(history) = state.history.filter(|history| !history.runs.is_empty()) {
-            journal::update(cluster, history, Vec::clear).await?;
+            journal::update(cluster, history, |history| {
+                history.runs.clear();
+                history.unfinished_moves.clear();
+            })
+            .await?;
         }
         for deployment in &state.deployments {
             cluster.record(&stopping(deployment)).await?;

@@ -132,7 +132,9 @@ impl Journal {
         let Entry { mut run, stays_unfinished, history, releases } = self.0.borrow().clone();
         let Some(history) = history else { return Ok(()) };
         run.outcome = outcome;
-        let record = |all: &mut Vec<Run>| runs::record(all, &run, &releases, stays_unfinished);
+        let record = |all: &mut RunHistory| {
+            runs::record(&mut all.runs, &run, &releases, stays_unfinished);
+        };
         let stored = update(cluster, history, record).await?;
         self.0.replace(Entry { run, stays_unfinished, history: Some(stored), releases });
         Ok(())
@@ -143,12 +145,15 @@ impl Journal {
 pub(super) async fn update(
     cluster: &Cluster<'_>,
     mut known: RunHistory,
-    edit: impl Fn(&mut Vec<Run>),
+    edit: impl Fn(&mut RunHistory),
 ) -> Result<RunHistory, Failure> {
     for _ in 0..MAX_ATTEMPTS {
-        edit(&mut known.runs);
+        edit(&mut known);
         let stored = cluster.retry(|| cluster.agent.set_runs(cluster.project, &known)).await?;
-        if stored.runs == known.runs {
+        // An agent that does not store the moves returns none.
+        let has_moves =
+            stored.unfinished_moves == known.unfinished_moves || stored.revision == known.revision;
+        if stored.runs == known.runs && has_moves {
             return Ok(stored);
         }
         known = stored;
@@ -159,5 +164,5 @@ pub(super) async fn update(
 }
 
 /// How long a command waits for a request that it can do without.
-const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_ATTEMPTS: usize = 10;

@@ -24,7 +24,7 @@ use super::sockets::enable_discovery;
 use super::survey::report_containers;
 use super::swarm::{self, rehearsal, removal};
 use super::update::{Ending, Update};
-use super::{move_marks, preflight, saving, unclaimed};
+use super::{move_marks, preflight, saving, unclaimed, unfinished_moves};
 use crate::advice::Advice;
 use crate::agent::Fenced;
 use crate::concurrent::join_all;
@@ -120,7 +120,9 @@ async fn plan_and_execute(
     let (uploads, record) = supply(cluster, &prepared, input, options).await?;
     let definitions = (!scope.local_only).then(|| Definitions::new(cluster, &input.request, saved));
     let run = Run::new(cluster, &prepared, definitions, uploads, options.timeout);
-    let result = Box::pin(execute(&run, journal)).await;
+    let moving = input.replay.as_ref().and_then(|replay| replay.data_move());
+    let execution = Box::pin(execute(&run, journal));
+    let result = Box::pin(unfinished_moves::track(cluster, &prepared, moving, execution)).await;
     if prepared.may_have_helpers
         && let Err(failure) = all(fleet.hosts.iter().map(stop_helpers)).await
     {

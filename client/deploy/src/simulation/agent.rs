@@ -264,9 +264,14 @@ impl Agent for World {
         };
         self.request(step, |state| {
             assert!(state.level >= 6 && history.runs.len() <= RunHistory::MAX_RUNS);
+            let mut history = history.clone();
+            if state.level < 7 {
+                history.unfinished_moves.clear();
+            }
             let known = state.runs_of(name);
-            if history.revision == known.revision && history.runs != known.runs {
-                *known = RunHistory { revision: history.revision + 1, ..history.clone() };
+            let is_written = history != *known || !history.unfinished_moves.is_empty();
+            if history.revision == known.revision && is_written {
+                *known = RunHistory { revision: history.revision + 1, ..history };
             }
             Ok(known.clone())
         })

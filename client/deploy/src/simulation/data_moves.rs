@@ -30,6 +30,7 @@ fn group(page: &str) -> Value {
 
 async fn deployed(file: &Rc<File>) -> State {
     let mut state = State::new();
+    state.level = 7;
     state.hosts.insert("h3", Docker::default());
     succeeds(&state, Command::Save, file).await.state
 }
@@ -79,7 +80,12 @@ fn check_faults(file: Value, has_rsync: bool) {
             } else if failed.output.contains("was rolled back") {
                 assert_eq!(nodes, ["h2"], "{}", failed.output);
             }
+            let unfinished = failed.state.runs.unfinished_moves.get("db");
+            if fault == Fault::Death && nodes.is_empty() {
+                assert_eq!(unfinished.expect("a record"), "overlayd volume move shop_db --to h3");
+            }
             let rerun = succeeds(&failed.state, MOVE, &file).await;
+            assert!(rerun.state.runs.unfinished_moves.is_empty(), "{}", rerun.output);
             assert_eq!(serving(&rerun), ["h3"], "{}", rerun.output);
             assert_eq!(
                 Vec::from_iter(rerun.state.containers().map(|(node, _)| node)),
@@ -89,7 +95,9 @@ fn check_faults(file: Value, has_rsync: bool) {
             assert!(rerun.state.records().moves.is_old("h2", "shop_data"));
             assert!(rerun.state.hosts["h2"].volumes.contains("shop_data"));
             if fault == Fault::Death {
-                assert_eq!(serving(&succeeds(&failed.state, Command::Save, &file).await).len(), 1);
+                let deployed = succeeds(&failed.state, Command::Save, &file).await;
+                assert_eq!(serving(&deployed).len(), 1);
+                assert!(deployed.state.runs.unfinished_moves.is_empty(), "{}", deployed.output);
                 let back = succeeds(&failed.state, Command::MoveData("db", "h2"), &file).await;
                 assert_eq!(serving(&back), ["h2"], "{}", back.output);
             }
@@ -123,6 +131,7 @@ fn the_original_restarts_only_if_no_container_has_started_on_the_copy() {
         assert_eq!(refused.state.records().deployments, start.records().deployments);
         assert_eq!(refused.state.records().moves, start.records().moves);
         assert!(refused.state.hosts["h3"].volumes.is_empty());
+        assert!(refused.state.runs.unfinished_moves.is_empty());
 
         let started = run_unwatched(&start, MOVE, &file, Some((number, Fault::LostReply))).await;
         assert!(started.output.contains("the data is on h3 now"), "{}", started.output);

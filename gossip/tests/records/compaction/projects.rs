@@ -16,7 +16,7 @@ fn churn_stacks(cluster: &mut Cluster, count: usize) {
     for number in 0..count {
         let name = format!("review-{number}");
         let project = Project { name: name.clone(), revision: 2, ..Project::default() };
-        let runs = RunHistory { project: name.clone(), revision: 2, runs: Vec::new() };
+        let runs = RunHistory { project: name.clone(), revision: 2, ..RunHistory::default() };
         let deployed = vec![
             deployment(&name, 1, 1).draft(),
             Project { revision: 1, is_swarm: true, ..project.clone() }.draft(),
