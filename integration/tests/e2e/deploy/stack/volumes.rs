@@ -23,6 +23,9 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         .needs(&[&needs()[..], &[Feature::CurrentDocker]].concat())
         .full_tier(),
         default("a_failed_or_killed_move_loses_nothing", 2, failures).full_tier(),
+        default("a_busy_volume_is_copied_ahead_without_its_holes", 2, busy).full_tier(),
+        default("a_move_that_cannot_succeed_stops_nothing", 2, refusals).full_tier(),
+        default("an_interrupted_move_names_its_command", 2, interruption).full_tier(),
         default("a_node_retires_once_its_data_is_adopted", 2, adoption).full_tier(),
     ]
 }
@@ -71,6 +74,11 @@ import os
 for path in ['hard', 'directory', 'sparse']:
     print([(name, os.getxattr(path, name)) for name in sorted(os.listxattr(path))])"
 "#;
+
+const WITHOUT_RSYNC: &str =
+    r#"case $* in *has_rsync*) set -- exec "$3" sh -c "command() { false; }; $6"; esac"#;
+
+const MOVE_TO_H1: &str = "overlayd volume move shop_data --to h1";
 
 fn in_volume(host: &Host, script: &str) -> Result<String> {
     shell(
@@ -134,14 +142,80 @@ fn attributes(fleet: &Fleet<'_>) -> Result<()> {
     ensure!(rows == ["shop h1 shop_data in use shop_db", "shop h2 shop_data old -"], "{rows:?}");
 
     in_volume(h1, "echo more >>hard; rm pipe")?;
-    let without_rsync =
-        r#"case $* in *has_rsync*) set -- exec "$3" sh -c "command() { false; }; $6"; esac"#;
-    fleet.intercept_docker(2, without_rsync)?;
+    fleet.intercept_docker(2, WITHOUT_RSYNC)?;
     moves_intact(h1, h2, "without rsync")?;
     serves_on(fleet, 2)?;
     ensure!(fleet.exec(2, "db", "busybox cat /anonymous/file")? == "kept");
     ensure!(fleet.stack_deploy(STACK, &[])?.ok()?.contains("shop is up to date"));
     Ok(())
+}
+
+/// Reading the holes of `huge` would exceed the test's time limit.
+fn busy(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let [h1, h2] = [1, 2].map(|number| lab.host(number));
+    deploy(&fleet, STACK)?;
+    in_volume(h2, "head -c 30M /dev/urandom >base; truncate -s 4T huge")?;
+    let churn = "cd /data; n=0; while busybox sleep 0.02; do
+        n=$((n + 1)); echo >tmp$n; busybox rm -f tmp$((n - 2)); echo $n >>huge; done";
+    let running = fleet.engines[1].docker(&["ps", "-q"])?;
+    fleet.engines[1].docker(&["exec", "-d", running.trim(), "sh", "-c", churn])?;
+    eventually("db writes", RUN, || in_volume(h2, "ls tmp*"))?;
+
+    let moved = shell(h1, MOVE_TO_H1)?;
+    ensure!(moved.code == 0 && !moved.stderr.contains("takes over"), "{moved}");
+    let describe = "ls; tail -c 100 huge | cksum";
+    ensure!(in_volume(h1, describe)? == in_volume(h2, describe)?);
+    serves_on(&fleet, 1)
+}
+
+fn refusals(lab: &Lab) -> Result<()> {
+    let [h1, h2] = [1, 2].map(|number| lab.host(number));
+    let small_disk = "truncate -s 512M disk; mkfs.ext4 -q -b 1024 -N 3000 disk
+        mkdir -p docker/data; mount -o loop disk docker/data";
+    shell(h1, small_disk)?.ok()?;
+    let fleet = Fleet::start(lab)?;
+    deploy(&fleet, STACK)?;
+    let started =
+        || shell(h2, "docker inspect -f '{{.Id}} {{.State.StartedAt}}' $(docker ps -q)")?.ok();
+    let before = started()?;
+
+    in_volume(h2, "mkdir many; cd many; touch $(seq 4000)")?;
+    shell(h1, MOVE_TO_H1)?.explains(1, &["too few inodes"])?;
+    // On ext4, the attributes of a file must fit into one block.
+    let attribute = r#"python3 -c "import os; os.setxattr('.', 'user.note', b'x' * 2000)""#;
+    in_volume(h2, &format!("rm -r many; {attribute}"))?;
+    shell(h1, MOVE_TO_H1)?.explains(1, &["user.note", "the data stays on h2"])?;
+    fleet.intercept_docker(2, WITHOUT_RSYNC)?;
+    shell(h1, MOVE_TO_H1)?.explains(1, &["without rsync", "user.note"])?;
+    ensure!(started()? == before, "db was restarted");
+    Ok(())
+}
+
+fn interruption(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let h1 = lab.host(1);
+    deploy(&fleet, STACK)?;
+    let (hold, reached) = (h1.home().join("hold"), h1.home().join("reached"));
+    fs::write(&hold, "")?;
+    let wait =
+        format!("touch {}; while [ -e {} ]; do sleep 0.1; done", reached.display(), hold.display());
+    fleet.intercept_docker(1, &format!("case $* in *cksum*) {wait};; esac"))?;
+    let moving = h1.spawn(&["volume", "move", "shop_data", "--to", "h1"])?;
+    eventually("the copy is verified", RUN, || Ok(fs::metadata(&reached)?))?;
+    let status = || shell(h1, "overlayd status --check");
+    ensure!(!status()?.stdout.contains(MOVE_TO_H1));
+
+    moving.stop(Signal::INT, RUN)?.explains(1, &["interrupted", MOVE_TO_H1])?;
+    fs::remove_file(hold)?;
+    eventually("status reports the move", RUN, || {
+        let status = status()?;
+        ensure!(status.code == 1 && status.stdout.contains(MOVE_TO_H1), "{status}");
+        Ok(())
+    })?;
+    shell(h1, MOVE_TO_H1)?.ok()?;
+    serves_on(&fleet, 1)?;
+    eventually("status is clean", RUN, || status()?.ok()).map(drop)
 }
 
 fn failures(lab: &Lab) -> Result<()> {
