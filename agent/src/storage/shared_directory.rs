@@ -57,7 +57,7 @@ pub(crate) fn has_release(directory: &Path, node: &str, project: &str, digest: &
 }
 
 /// The directories with files that may hold secrets: releases, the containers' copies and settings,
-/// and the values from a Swarm.
+/// and the values from a Swarm. `deploy/debian/postrm` repeats this check.
 ///
 /// # Errors
 /// A directory cannot be read.

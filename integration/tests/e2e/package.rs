@@ -50,6 +50,12 @@ fn deb(lab: &Lab) -> Result<()> {
     web.server.wait(TIMEOUT)?;
     ensure!(machine.left()? == bare, "left: {}\nbefore: {bare}", machine.left()?);
     machine.run(&["test", "-e", IDENTITY, "-a", "-e", CONFIG])?;
+    let store = "/var/lib/overlayd-shared/state/overlayd/h1/.store/releases/0";
+    machine.run(&["install", "-D", "/dev/null", store])?;
+    let said = machine.run(&["/var/lib/dpkg/info/overlayd.postrm", "purge"])?;
+    ensure!(said.contains("still has secrets") && said.contains(".store/releases"), "{said}");
+    machine.run(&["test", "-e", IDENTITY, "-a", "-e", store])?;
+    machine.run(&["rm", "-r", "/var/lib/overlayd-shared"])?;
     machine.run(&["touch", "/var/lib/overlayd/recovery.key"])?;
     let said = machine.run(&["dpkg", "--purge", "overlayd"])?;
     ensure!(said.contains("recovery key is still"), "{said}");
