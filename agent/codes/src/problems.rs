@@ -278,6 +278,9 @@ catalogue! {
         "A sandbox is in backoff, because changes to it keep failing or being undone",
         "Find the process in the container that changes interfaces or firewall rules, which needs `CAP_NET_ADMIN`. `overlayd \
          plan` shows the pending changes.";
+    SecretsLeftBehind = "secrets_left_behind", Warning,
+        "This host has the saved releases of a stack that was removed without it",
+        "Run `overlayd stack rm STACK` again on a manager. It deletes the releases, with their secrets.";
     SecretsMissing = "secrets_missing", Warning,
         "This manager has no copy of the stored secrets and configs",
         "Run `overlayd secret ls` on a manager that can log in to the others. It copies them to each manager that lacks them.";

@@ -200,6 +200,8 @@ async fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
     records::rejected_problems(problems, &state);
     host::recovery_key_problem(problems, &agent.data_dir);
     problems.extend(secrets::missing(joined, &state));
+    let shared = &joined.host.shared_directory;
+    problems.extend(secrets::left_behind(shared, &state.node_name(joined.id), &state));
 }
 
 /// The state of the DNS server for the host's own programs.

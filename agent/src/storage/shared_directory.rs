@@ -12,6 +12,7 @@ use std::os::unix::fs::{
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use api::names::check_project_name;
 use backup_file::SavedProject;
 use rustix::fs::{Mode, OFlags};
 use tracing::warn;
@@ -52,8 +53,20 @@ pub(crate) fn prepare(directory: &Path, docker_socket: &Path) -> io::Result<()> 
 
 /// Whether `node` has the file of a release.
 pub(crate) fn has_release(directory: &Path, node: &str, project: &str, digest: &str) -> bool {
-    let project = directory.join("state/overlayd").join(node_directory(node)).join(project);
-    project.join("releases").join(digest).is_file()
+    projects_directory(directory, node).join(project).join("releases").join(digest).is_file()
+}
+
+/// The stacks of which `node` has a release.
+pub(crate) fn stacks_with_releases(directory: &Path, node: &str) -> BTreeSet<String> {
+    stacks_with(directory, node, "releases")
+}
+
+/// The stacks that have files with secrets in their directory `kind`.
+fn stacks_with(directory: &Path, node: &str, kind: &str) -> BTreeSet<String> {
+    let mut projects = children(&projects_directory(directory, node)).unwrap_or_default();
+    projects.retain(|project| has_secrets(&project.join(kind)).unwrap_or(false));
+    let names = projects.iter().filter_map(|project| project.file_name()?.to_str());
+    names.filter(|name| check_project_name(name).is_ok()).map(str::to_owned).collect()
 }
 
 /// The directories with files that may hold secrets: releases, the containers' copies and settings,
@@ -66,7 +79,7 @@ pub fn secret_directories(directory: &Path) -> io::Result<Vec<PathBuf>> {
     for node in children(&directory.join("state/overlayd"))? {
         for project in children(&node)? {
             for path in ["releases", "files", "parked", "swarm"].map(|kind| project.join(kind)) {
-                if children(&path)?.iter().any(|file| !file.ends_with("swarm/tasks.json")) {
+                if has_secrets(&path)? {
                     found.push(path);
                 }
             }
@@ -76,12 +89,20 @@ pub fn secret_directories(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
+fn has_secrets(directory: &Path) -> io::Result<bool> {
+    Ok(children(directory)?.iter().any(|file| !file.ends_with("swarm/tasks.json")))
+}
+
 /// The entries of `path`, if it is a directory.
 fn children(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(Vec::new());
     }
     fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect()
+}
+
+fn projects_directory(directory: &Path, node: &str) -> PathBuf {
+    directory.join("state/overlayd").join(node_directory(node))
 }
 
 /// A node has a suffix only while another one has its name.

@@ -301,8 +301,17 @@ fn former_managers(lab: &Lab) -> Result<()> {
     ensure!(!shell(lab.host(4), "overlayd status")?.stdout.contains("has no copy"));
     let prepared = h3.state_directory().join("shop/swarm/secret-key");
     shell(h3, &format!("install -D /dev/null {}", prepared.display()))?.ok()?;
-    run(&fleet, 3, "stack rm shop")?;
+    // Its exit code says that it has missed a manager.
+    shell(h3, "overlayd stack rm shop --skip-host h4")?;
     ensure!(!prepared.exists());
+    let reports_releases = || {
+        let status = shell(lab.host(4), "overlayd status")?;
+        anyhow::Ok(status.stdout.contains("h4 still has releases of the removed stack shop"))
+    };
+    lab.converged()?;
+    ensure!(reports_releases()?);
+    run(&fleet, 3, "stack rm shop")?;
+    ensure!(!reports_releases()?);
     shell(h3, "overlayd node leave")?.explains(0, &["h3: deleted the cluster's secrets"])?;
     run(&fleet, 4, "secret inspect key").map(drop)
 }
