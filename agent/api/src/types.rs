@@ -427,6 +427,9 @@ pub struct DockerDaemon {
     /// The parent of the discovery sockets' directories. Agents before 0.5.0 do not name it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub discovery_directory: Option<String>,
+    /// The stacks whose secrets and configs `stack deploy --prepare` has saved on the node.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub prepared_stacks: BTreeSet<String>,
 }
 
 /// The result of removing a node.

@@ -61,10 +61,12 @@ pub(crate) async fn identify(joined: &Joined) -> Result<DockerDaemon, Failure> {
     };
     let builtin_networks = networks.into_iter().filter_map(|network| network.id).collect();
     let discovery = std::path::absolute(joined.host.run_dir.join(keeper::discovery::DIRECTORY));
+    let node = joined.state().node_name(joined.id);
     Ok(DockerDaemon {
         builtin_networks,
         shared_directory: offer_shared_directory(joined),
         discovery_directory: discovery.ok().and_then(|path| path.to_str().map(str::to_owned)),
+        prepared_stacks: shared_directory::prepared_stacks(&joined.host.shared_directory, &node),
     })
 }
 

@@ -61,6 +61,11 @@ pub(crate) fn stacks_with_releases(directory: &Path, node: &str) -> BTreeSet<Str
     stacks_with(directory, node, "releases")
 }
 
+/// The stacks of which `node` has values that `stack deploy --prepare` has saved.
+pub(crate) fn prepared_stacks(directory: &Path, node: &str) -> BTreeSet<String> {
+    stacks_with(directory, node, "swarm")
+}
+
 /// The stacks that have files with secrets in their directory `kind`.
 fn stacks_with(directory: &Path, node: &str, kind: &str) -> BTreeSet<String> {
     let mut projects = children(&projects_directory(directory, node)).unwrap_or_default();
@@ -185,7 +190,9 @@ mod tests {
         }
         fs::write(project.join("swarm/tasks.json"), "")?;
         assert_eq!(secret_directories(shared.path())?, [""; 0].map(PathBuf::from));
+        assert!(prepared_stacks(shared.path(), "h1").is_empty());
         fs::write(project.join("swarm/secret-key"), "")?;
+        assert_eq!(prepared_stacks(shared.path(), "h1"), ["shop".to_owned()].into());
         fs::create_dir_all(project.join("files/copy"))?;
         let expected = ["files", "swarm"].map(|kind| project.join(kind));
         assert_eq!(secret_directories(shared.path())?, expected);

@@ -40,7 +40,11 @@ impl Host {
         Err(first_error.expect("there is a directory"))
     }
 
-    async fn read_file(&self, operation: HostOperation, limit_bytes: u64) -> io::Result<Vec<u8>> {
+    pub(super) async fn read_file(
+        &self,
+        operation: HostOperation,
+        limit_bytes: u64,
+    ) -> io::Result<Vec<u8>> {
         let read = self.shell.repeat(async || {
             let mut process = self.shell.open(&operation).await?;
             let mut output = (&mut process.output).take(limit_bytes);

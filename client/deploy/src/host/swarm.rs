@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::Host;
-use super::operation::HostOperation;
+use super::operation::{HostOperation, ReleasePart};
 use crate::model::SwarmTask;
 use crate::templates::swarm::SERVICE_NAME_LABEL;
 
@@ -20,6 +20,8 @@ use crate::templates::swarm::SERVICE_NAME_LABEL;
 const DIRECTORY: &str = "swarm";
 /// The file in that directory with the stack's tasks.
 pub(crate) const TASK_RECORD: &str = "tasks.json";
+/// More than Swarm allows in a secret or a config.
+const MAX_VALUE_BYTES: u64 = 2 << 20;
 
 /// A host's role in a Swarm.
 #[derive(Deserialize)]
@@ -147,11 +149,22 @@ impl Host {
         self.change(&write, data).await.map_err(cannot)
     }
 
-    /// Whether `--prepare` has saved a secret or a config here.
-    pub(crate) async fn has_swarm_values(&self) -> Result<bool, Failure> {
+    /// The files of the secrets and configs that `--prepare` has saved here.
+    pub(crate) async fn swarm_values(&self) -> Result<Vec<String>, Failure> {
         let list = HostOperation::ListDirectory { directory: self.swarm_file("") };
         let names = self.shell.query(&list).await.map_err(self.cannot("list saved secrets"))?;
-        Ok(names.lines().any(|name| name != TASK_RECORD))
+        Ok(names.lines().filter(|name| *name != TASK_RECORD).map(str::to_owned).collect())
+    }
+
+    /// Reads one of the [`Self::swarm_values`].
+    pub(crate) async fn read_swarm_value(&self, name: &str) -> Result<Vec<u8>, Failure> {
+        let read = HostOperation::ReadRelease {
+            directory: self.state_path(DIRECTORY),
+            digest: name.to_owned(),
+            part: ReleasePart::Whole,
+        };
+        let value = self.read_file(read, MAX_VALUE_BYTES).await;
+        value.map_err(self.cannot(&format!("read {}", escape_untrusted(name))))
     }
 
     /// Deletes the secrets and configs that `--prepare` has saved.

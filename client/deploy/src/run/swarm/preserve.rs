@@ -93,8 +93,8 @@ pub(in crate::run) async fn discard_values(
     had_release: bool,
     output: Output<'_>,
 ) -> Result<(), Failure> {
-    let found = all(fleet.hosts.iter().map(Host::has_swarm_values)).await?;
-    let holders = fleet.hosts.iter().zip(found).filter(|(_, has_values)| *has_values);
+    let found = all(fleet.hosts.iter().map(Host::swarm_values)).await?;
+    let holders = fleet.hosts.iter().zip(found).filter(|(_, names)| !names.is_empty());
     for (host, _) in holders {
         let place = format!("{} on {}", host.swarm_file(""), host.name);
         if !had_release && is_between_platforms(fleet).await? {

@@ -312,7 +312,14 @@ fn former_managers(lab: &Lab) -> Result<()> {
     ensure!(reports_releases()?);
     run(&fleet, 3, "stack rm shop")?;
     ensure!(!reports_releases()?);
-    shell(h3, "overlayd node leave")?.explains(0, &["h3: deleted the cluster's secrets"])?;
+    // No record names a stack that is only prepared.
+    let [old, new] = [h3, lab.host(4)].map(|host| host.state_directory().join("blog/swarm"));
+    std::fs::create_dir_all(&old)?;
+    std::fs::write(old.join("secret-key"), b"\xff\0\n")?;
+    shell(h3, "overlayd node leave")?
+        .explains(0, &["h3: deleted the cluster's secrets", "h3: moved the secrets"])?;
+    ensure!(!old.join("secret-key").exists());
+    ensure!(std::fs::read(new.join("secret-key"))? == b"\xff\0\n");
     run(&fleet, 4, "secret inspect key").map(drop)
 }
 
