@@ -16,6 +16,9 @@ pub(super) const STACK_NAME: &str = "x-stack-name";
 /// The key of a service that holds [`Document::awaited`].
 pub(super) const AWAITS: &str = "x-awaits";
 
+/// The key of a secret or config that holds [`Document::is_from_secrets_dir`].
+pub(super) const FROM_SECRETS_DIR: &str = "x-from-secrets-dir";
+
 /// The merged and interpolated files. Its serialized form is part of saved releases. It may contain
 /// secrets, so `Debug` omits it.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,6 +71,13 @@ impl Document {
     /// secrets directory.
     pub fn file(&self, section: &str, key: &str) -> Option<&str> {
         self.0.map(section)?.map(key)?.text("file")
+    }
+
+    /// Whether a secret is external, and has its file in the secrets directory. A release of 0.5.0
+    /// does not say.
+    pub fn is_from_secrets_dir(&self, key: &str) -> bool {
+        let secret = self.0.map("secrets").and_then(|secrets| secrets.map(key));
+        secret.is_some_and(|secret| secret.get(FROM_SECRETS_DIR).is_some())
     }
 
     /// The name that a service's Swarm stack was given. Unlike the project's, it keeps upper case.
@@ -148,7 +158,8 @@ impl Document {
         let mut document = self.clone();
         for section in ["secrets", "configs"] {
             for key in self.keys(section) {
-                document.0.map_mut(section).map_mut(key).0.retain(|(key, _)| key != "file");
+                let definition = document.0.map_mut(section).map_mut(key);
+                definition.0.retain(|(key, _)| key != "file" && key != FROM_SECRETS_DIR);
             }
         }
         for key in self.keys("services") {

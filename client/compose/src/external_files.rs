@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::containers::Startup;
 use super::diagnostic::{Diagnostic, Findings};
+use super::document::FROM_SECRETS_DIR;
 use super::fields;
 use super::files::Files;
 use super::merge::child;
@@ -74,6 +75,7 @@ pub(super) fn resolve(
                 Ok(path) => {
                     entry.node = Node::mapping(entry.place.clone());
                     entry.node.set_text("file", path.display());
+                    entry.node.set_plain(FROM_SECRETS_DIR, true);
                 }
                 Err(reason) => {
                     let message = format!("external {what} `{name}` {reason}");

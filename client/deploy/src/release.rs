@@ -8,6 +8,7 @@ pub(crate) mod network_settings;
 pub(crate) mod objects;
 mod partial;
 mod replay;
+mod rotation;
 pub(crate) mod runs;
 #[cfg(test)]
 mod tests;
@@ -18,3 +19,4 @@ pub(crate) use self::format::{MAX_BYTES, Manifest, Release, SavedService};
 pub(crate) use self::partial::{complete, without_services};
 pub use self::replay::{Operation, Replay};
 pub(crate) use self::replay::{build, deviations};
+pub(crate) use self::rotation::rotated_secrets;

@@ -205,6 +205,7 @@ configs: {absent2: {external: true}, key.v2: {external: true}}";
         let request = Request { dialect, ..request(&[&text]) };
         let startup = stack(&request).startup;
         assert_eq!(startup.document.file("secrets", "found"), Some("/secrets/key.v2"));
+        assert!(startup.document.is_from_secrets_dir("found"));
         let names =
             startup.deploy_errors.iter().filter_map(|error| error.message.split('`').nth(1));
         assert_eq!(Vec::from_iter(names), ["absent1", "a/../../key", "/key", "absent2", "key.v2"]);

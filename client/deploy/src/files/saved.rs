@@ -79,6 +79,14 @@ impl SavedFiles {
         })
     }
 
+    /// The digest of the content at `target`, if that is a single file.
+    pub(crate) fn blob_at(&self, target: &str) -> Option<&String> {
+        match &self.entries.iter().find(|entry| entry.target == target)?.data {
+            SavedData::File(key) => Some(key),
+            SavedData::Directory | SavedData::Link(_) => None,
+        }
+    }
+
     /// The modes of the mounted entries, which the digest does not cover.
     pub(crate) fn modes(&self) -> impl Iterator<Item = u32> {
         let profile = encode(SECCOMP_PROFILE.as_ref());

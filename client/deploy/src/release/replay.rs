@@ -9,10 +9,13 @@ use serde_json::json;
 
 use super::format::{Manifest, Release};
 use super::objects::StoredObject;
+use super::rotation::RotatedSecret;
 use crate::files::Bundle;
-use crate::files::saved::SavedFiles;
+use crate::files::saved::{Blobs, SavedFiles};
 use crate::images::SavedImage;
-use crate::model::{Container, Kind, MoveOptions, Project, Scope, Service, State, StoreKey, World};
+use crate::model::{
+    Bytes, Container, File, Kind, MoveOptions, Project, Scope, Service, State, StoreKey, World,
+};
 use crate::project;
 
 /// What to do with a project's saved releases. Services are named in any letter case.
@@ -147,31 +150,63 @@ impl Replay {
         Ok(Self { release, operation, based_on, edited, reproduced })
     }
 
-    /// Gives the services the current values of the stored secrets, and the versions that follow
-    /// from them. A replaced password may have been revoked or leaked.
+    /// Gives the services the current values of the stored secrets. A replaced password may have
+    /// been revoked or leaked.
     pub(crate) fn take_stored_secrets(
         &mut self,
         project: &str,
         objects: &[StoredObject],
     ) -> Result<(), Failure> {
         let number = self.number();
+        self.replace_files(project, |key, file| {
+            let Some(stored) = StoreKey::for_file(file).filter(StoreKey::is_secret) else {
+                return Ok(None);
+            };
+            StoredObject::value(objects, &stored).map(Some).ok_or_else(|| {
+                Failure::new(format!("{key} in release {number} needs the {stored}"))
+                    .because_of("it was removed from the store")
+                    .hint("create it again, or deploy files that do not use it")
+            })
+        })
+    }
+
+    /// Gives the services the values of the `rotated` secrets, which are among the `blobs`.
+    pub(crate) fn take_rotated_secrets(
+        &mut self,
+        project: &str,
+        rotated: &[RotatedSecret],
+        blobs: &Blobs,
+    ) -> Result<(), Failure> {
+        self.replace_files(project, |key, file| {
+            let secret =
+                rotated.iter().find(|secret| secret.service == key && secret.target == file.target);
+            Ok(secret.and_then(|secret| blobs.get(&secret.blob)).cloned())
+        })
+    }
+
+    /// Replaces each file for which `content` returns one, given its service's key. The services
+    /// get the versions that follow from that.
+    fn replace_files(
+        &mut self,
+        project: &str,
+        content: impl Fn(&str, &File) -> Result<Option<Bytes>, Failure>,
+    ) -> Result<(), Failure> {
         let manifest = &self.release.manifest;
         let built = build(manifest, &manifest.stack(project)?)?;
         for (key, mut service) in built.services {
-            if service.stored_values.is_empty() || !self.reproduced.contains(&key) {
+            if !self.reproduced.contains(&key) {
                 continue;
             }
             let mut bundle = self.files(&mut service)?;
+            let mut is_replaced = false;
             for file in &service.files {
-                let Some(stored) = StoreKey::for_file(file).filter(StoreKey::is_secret) else {
-                    continue;
-                };
-                let value = StoredObject::value(objects, &stored).ok_or_else(|| {
-                    Failure::new(format!("{key} in release {number} needs the {stored}"))
-                        .because_of("it was removed from the store")
-                        .hint("create it again, or deploy files that do not use it")
-                })?;
-                bundle.set_content(&file.target, &value);
+                if let Some(value) = content(&key, file)? {
+                    bundle.set_content(&file.target, &value);
+                    is_replaced = true;
+                }
+            }
+            if !is_replaced {
+                continue;
             }
             bundle.update_digests(&mut service);
             let Release { manifest, blobs } = &mut self.release;

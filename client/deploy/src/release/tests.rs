@@ -150,6 +150,35 @@ fn a_rollback_takes_the_current_stored_value_or_fails() {
 }
 
 #[test]
+fn a_rollback_keeps_a_secret_that_was_replaced_in_the_secrets_directory() {
+    let directory = tempfile::Builder::new().prefix("ovt-release").tempdir().expect("a directory");
+    let path = directory.path().join("key");
+    let deployed_with = |value: &str, image: &str, is_external: bool| {
+        fs::write(&path, value).expect("writable");
+        let mut file = json!({
+            "services": {"db": {"image": image, "secrets": [{"source": "key", "target": "pw"}]}},
+            "secrets": {"key": {"file": path}},
+        });
+        if is_external {
+            file["secrets"]["key"]["x-from-secrets-dir"] = json!(true);
+        }
+        release("/srv/shop", file, &[])
+    };
+    // As in a release of 0.5.0, nothing says where the old value is from.
+    let old = deployed_with("leaked", "db:1", false);
+    let from_files = deployed_with("current", "db:2", false);
+    assert!(rotated_secrets(&old.manifest, &from_files.manifest).is_empty());
+
+    let later = deployed_with("current", "db:2", true);
+    let (mut rollback, _) = replay(&old, Operation::Rollback(None)).expect("valid");
+    let rotated = rotated_secrets(&old.manifest, &later.manifest);
+    rollback.take_rotated_secrets("shop", &rotated, &later.blobs).expect("reproduced");
+    let expected = deployed_with("current", "db:1", true);
+    assert!(rollback.release.manifest.deploys_same_as(&expected.manifest));
+    assert!(rollback.release.encode().expect("encodes").1.ends_with(b"\ncurrent"));
+}
+
+#[test]
 fn any_damage_is_detected() {
     let (id, file) = release("/srv/shop", shop("1"), &[]).encode().expect("encodes");
     assert!(file.ends_with(b"\nsecret"));

@@ -23,7 +23,7 @@ use crate::host::lease::with_leases;
 use crate::model::{Container, World};
 use crate::output::Output;
 use crate::release::runs::{self, DefaultTarget};
-use crate::release::{Manifest, Operation, Replay, describe_changes, deviations};
+use crate::release::{Manifest, Operation, Replay, describe_changes, deviations, rotated_secrets};
 
 /// A saved release, without its secrets. The optional fields are absent if no copy can be read.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -123,11 +123,16 @@ pub(crate) async fn load(
         let objects = current.map(|(_, manifest)| manifest.objects).unwrap_or_default();
         replay.take_stored_secrets(project, &objects)?;
     }
+    let rotated = Box::pin(keep_rotated_secrets(project, store, &manifests, &mut replay)).await?;
     let manifest = &replay.release.manifest;
     if is_rollback {
         output.answer(&format!("{project}: return to release {}", id.number));
         for key in stored {
             output.answer(&format!("{project}: take {key} from the store"));
+        }
+        for (name, number) in rotated {
+            let name = escape_untrusted(&name);
+            output.answer(&format!("{project}: take secret {name} from release {number}"));
         }
         // The settings of an unfinished deployment are unknown, so all restored ones are shown.
         let mut running = latest.cloned().unwrap_or_default();
@@ -147,6 +152,29 @@ pub(crate) async fn load(
     input.request.prune = is_rollback;
     input.replay = Some(replay);
     Ok(input)
+}
+
+/// Gives a rollback the external secrets of the later releases, and returns the number of the
+/// release for each name. One that did not finish is left out, because its value may be the cause.
+async fn keep_rotated_secrets(
+    project: &str,
+    store: ReleaseStore<'_>,
+    manifests: &[Option<Manifest>],
+    replay: &mut Replay,
+) -> Result<BTreeMap<String, u32>, Failure> {
+    let ProjectState { releases, history, .. } = replay.based_on.clone();
+    let recorded = history.map(|history| history.runs).unwrap_or_default();
+    let mut sources = BTreeMap::new();
+    for (id, manifest) in releases.iter().zip(manifests) {
+        let is_source = id.number > replay.number() && runs::is_finished(&recorded, id);
+        let Some(later) = manifest.as_ref().filter(|_| is_source) else { continue };
+        let rotated = rotated_secrets(&replay.release.manifest, later);
+        if !rotated.is_empty() {
+            replay.take_rotated_secrets(project, &rotated, &store.release(id).await?.blobs)?;
+            sources.extend(rotated.into_iter().map(|secret| (secret.name, id.number)));
+        }
+    }
+    Ok(sources)
 }
 
 /// The release that a rollback restores without `--to`, or `None` for the previous one. `deviating`

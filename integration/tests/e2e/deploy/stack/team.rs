@@ -246,6 +246,17 @@ fn secrets(lab: &Lab) -> Result<()> {
     // The config comes from the release.
     run(&fleet, 1, "stack rollback shop")?;
     ensure!(mounted()? == "again\nsite");
+
+    for value in ["leaked", "rotated"] {
+        shell(h1, &format!("printf {value} >secrets/key; printf site >secrets/site"))?.ok()?;
+        let stack = STACK.replace(
+            "configs: {key: {external: true",
+            "configs: {key: {name: site, external: true",
+        );
+        fleet.stack_deploy(&stack, &["--secrets-dir", "secrets"])?.ok()?;
+    }
+    let rollback = run(&fleet, 1, "stack rollback shop")?;
+    ensure!(mounted()? == "rotatedsite", "{rollback}");
     Ok(())
 }
 
