@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use api::compose::{gateway_order, host_binding};
-use api::types::{Dialect, Network, NetworkState, ServiceRequest};
+use api::types::{ApplyRequest, Dialect, Network, NetworkState, ServiceRequest};
 use types::proxy_labels;
 
 use super::credentials;
@@ -39,6 +39,44 @@ impl Stack {
             self.check_service(key, networks, &mut findings);
         }
         findings.into_sorted(&[])
+    }
+
+    /// Whether [`Self::withhold_user_lists`] can find anything.
+    pub fn records_user_lists(&self) -> bool {
+        let mut labels = self.services.values().flat_map(|service| service.labels.keys());
+        // A service that reads a discovery socket turns discovery on.
+        let has_reader = self.startup.deploy.values().any(|deploy| deploy.docker_socket.is_some());
+        self.startup.dialect == Dialect::Compose
+            && !has_reader
+            && labels.any(|label| credentials::is_user_list(label))
+    }
+
+    /// Removes Traefik's lists of users from the `request` of a release of 0.5.0, unless a proxy may
+    /// read them through discovery. Unlike files, such a release was never checked for that.
+    pub fn withhold_user_lists(&mut self, request: &mut ApplyRequest, networks: &[Network]) {
+        let ApplyRequest { networks: stated, services, .. } = request;
+        let has_discovery = |name: &String| {
+            find(networks, name).is_some_and(|live| live.discovery)
+                || stated.iter().any(|own| own.name == *name && own.discovery == Some(true))
+        };
+        for service in services.iter_mut() {
+            if service.networks.keys().any(has_discovery) {
+                continue;
+            }
+            let lists = service.labels.extract_if(.., |label, value| {
+                credentials::is_user_list(label) && credentials::is_credential(label, value)
+            });
+            for (label, _) in lists {
+                let withheld = self.startup.credential_labels.entry(service.name.clone());
+                withheld.or_default().insert(label);
+            }
+        }
+    }
+
+    /// Whether a record of the stack omits a label with this key, because it holds a credential.
+    pub fn withholds_label(&self, key: &str) -> bool {
+        self.startup.network_credential_labels.contains(key)
+            || self.startup.credential_labels.values().any(|labels| labels.contains(key))
     }
 
     fn check_requirement(

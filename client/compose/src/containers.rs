@@ -46,6 +46,8 @@ pub struct Startup {
     pub requirements: Vec<super::Requirement>,
     /// For each service, the keys of the labels that its record omits because they hold credentials.
     pub credential_labels: BTreeMap<String, BTreeSet<String>>,
+    /// The keys of the labels that the networks' records omit. Only a saved release has any.
+    pub network_credential_labels: BTreeSet<String>,
     /// For each service that has only internal networks, the ports that are not published.
     pub closed_ports: BTreeMap<String, Vec<api::types::PortRequest>>,
     /// The services on a network that is left to the container engine, and through which it

@@ -16,7 +16,7 @@ use super::node::{Entry, Map, Node};
 
 /// The key of a service or network that lists the labels with the value of a secret variable, and
 /// the lists of users that records may omit. A saved release no longer has the variables, and one
-/// of 0.5.0 needs its lists recorded, because no command has checked its networks for discovery.
+/// of 0.5.0 has no such key; see [`Stack::withhold_user_lists`].
 const SECRET_LABELS: &str = "x-secret-labels";
 
 pub(super) const HINT: &str = "keep it in a file on the hosts that need it, as with Traefik's \
@@ -59,18 +59,21 @@ pub(super) fn mark(root: &mut Node, findings: &Findings) {
 /// Removes the credentials from the services of `stack`, and refuses those that records need.
 pub(super) fn withhold(stack: &mut Stack, root: &Map, findings: &mut Findings) {
     let definitions = |section| root.get(section).into_iter().flat_map(Node::entries);
-    let mut requests = BTreeMap::new();
     for Entry { key, node, .. } in definitions("networks") {
-        let Some(network) = stack.networks.get(key).filter(|network| !network.external) else {
+        let Some(network) = stack.networks.get_mut(key).filter(|network| !network.external) else {
             continue;
         };
-        requests.insert(&network.request.name, &network.request);
         for label in credentials(node) {
             findings
                 .strict_error(&label.place, message(&label.key))
                 .hint("remove it from the network");
+            network.request.labels.remove(&label.key);
+            stack.startup.network_credential_labels.insert(label.key.clone());
         }
     }
+    let own = stack.networks.values().filter(|network| !network.external);
+    let requests =
+        BTreeMap::from_iter(own.map(|network| (&network.request.name, &network.request)));
     for Entry { key, node, .. } in definitions("services") {
         let Some(service) = stack.services.get_mut(key) else { continue };
         let attached =
@@ -134,7 +137,7 @@ pub(super) fn is_user_list(key: &str) -> bool {
 
 /// Only the end of the key is compared, because the rest often contains names that the user chose,
 /// as in `routers.token.rule`.
-fn is_credential(key: &str, value: &str) -> bool {
+pub(super) fn is_credential(key: &str, value: &str) -> bool {
     let key = key.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphabetic(), "");
     // Caddy's directive takes a request matcher, and has the users in labels below it.
     let is_matcher = key.ends_with("basicauth") && value.starts_with(['/', '@', '*']);

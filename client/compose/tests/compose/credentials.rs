@@ -4,7 +4,7 @@ use api::types::Dialect;
 use compose::{Document, Stack, read_document};
 use serde_json::json;
 
-use super::restrictions::{cluster_errors, file, try_read};
+use super::restrictions::{cluster_errors, file, live_network, try_read};
 
 const USERS: &str = "traefik.http.middlewares.a.basicauth.users=me:s3";
 
@@ -119,11 +119,28 @@ fn compose_files_may_have_traefiks_users_without_discovery() {
 }
 
 #[test]
-fn a_release_of_0_5_0_keeps_the_users_that_its_proxy_may_need() {
+fn a_release_of_0_5_0_records_its_users_only_for_discovery() {
     let text = file(&format!("labels: ['{USERS}']"), "external: true");
     let document = try_read(Dialect::Compose, &[&text]).expect("valid").startup.document;
     let unmarked = json!(document).to_string().replace("x-secret-labels", "x-other");
     let document: Document = serde_json::from_str(&unmarked).expect("a document");
+    for discovery in [true, false] {
+        let mut saved = read_document(&document, "p", Dialect::Compose).expect("valid");
+        assert!(saved.records_user_lists());
+        let mut request = saved.to_request();
+        saved.withhold_user_lists(&mut request, &[live_network(&json!({"discovery": discovery}))]);
+        assert_eq!(json!(request).to_string().contains("s3"), discovery);
+        let key = USERS.split('=').next().expect("a key");
+        assert_eq!(saved.withholds_label(key), !discovery);
+    }
+}
+
+#[test]
+fn a_release_of_0_5_0_records_no_credential_of_a_network() {
+    let text = file("", "labels: [db.other=s3]");
+    let document = try_read(Dialect::Compose, &[&text]).expect("valid").startup.document;
+    let older = json!(document).to_string().replace("db.other", "db.password");
+    let document: Document = serde_json::from_str(&older).expect("a document");
     let saved = read_document(&document, "p", Dialect::Compose).expect("valid");
-    assert!(records(&saved).contains("s3"));
+    assert!(!records(&saved).contains("s3") && saved.withholds_label("db.password"));
 }

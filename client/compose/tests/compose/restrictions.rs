@@ -41,8 +41,8 @@ networks:
     )
 }
 
-/// The errors for `stack` in a cluster whose network `default` has these `settings`.
-pub(super) fn cluster_errors(stack: &Stack, settings: &Value) -> String {
+/// The cluster's network `default`, with these `settings`.
+pub(super) fn live_network(settings: &Value) -> Network {
     let mut network = json!({
         "id": "1", "name": "default", "driver": "overlay", "vni": 1, "subnets": [], "gateways": [],
         "encrypted": false, "internal": false, "labels": {}, "endpoints": 0, "state": "active",
@@ -50,8 +50,12 @@ pub(super) fn cluster_errors(stack: &Stack, settings: &Value) -> String {
     for (key, value) in settings.as_object().expect("an object") {
         network[key] = value.clone();
     }
-    let network: Network = serde_json::from_value(network).expect("the API's form");
-    let errors = stack.check_against(&[network]);
+    serde_json::from_value(network).expect("the API's form")
+}
+
+/// The errors for `stack` in a cluster whose network `default` has these `settings`.
+pub(super) fn cluster_errors(stack: &Stack, settings: &Value) -> String {
+    let errors = stack.check_against(&[live_network(settings)]);
     assert!(errors.is_empty() || stack.depends_on_cluster());
     errors.iter().map(ToString::to_string).collect()
 }

@@ -149,6 +149,10 @@ pub(crate) async fn load(
         restore_network_settings(cluster, store, &replay, &manifests, has_deviations, request)
             .await?;
     }
+    if input.stack.records_user_lists() {
+        let networks = cluster.retry(|| cluster.agent.networks()).await?;
+        input.stack.withhold_user_lists(&mut input.request, &networks);
+    }
     input.request.prune = is_rollback;
     input.replay = Some(replay);
     Ok(input)

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use api::client::Client;
 use api::error::Failure;
 use api::text::some_of;
-use api::types::ApplyAnswer;
+use api::types::{ApplyAnswer, FieldChange};
+use compose::Stack;
 use deploy::{Deployed, Operation, Output, UpOptions};
 
 use super::flags::RunArgs;
@@ -119,19 +120,25 @@ async fn load_and_deploy(
     let edited = input.replay.iter().flat_map(|replay| replay.edited_services().clone()).collect();
     let planned = containers::plan_definitions(client, &mut input, &edited, "").await?;
     if let Some(replay) = input.replay.as_ref().filter(|_| !is_rollback) {
-        check_unchanged(project, replay.number(), &planned)?;
+        check_unchanged(&input.stack, replay.number(), &planned)?;
     }
     containers::execute(client, &input, &planned, options, io).await
 }
 
 /// Refuses to undo what `overlayd apply` or another command has changed since the release, such as
 /// a stricter `allow_from`.
-fn check_unchanged(project: &str, release: u32, planned: &ApplyAnswer) -> Result<(), Failure> {
-    // Scaling changes the pin, and an interrupted run leaves weights.
-    let is_expected = |field: &str| ["replicas", "weights"].contains(&field);
-    let changed = planned.changes.iter().filter(|change| {
-        change.action != "update" || !change.fields.iter().all(|change| is_expected(&change.field))
-    });
+fn check_unchanged(stack: &Stack, release: u32, planned: &ApplyAnswer) -> Result<(), Failure> {
+    let project = &stack.project;
+    let is_expected = |change: &FieldChange| match change.field.strip_prefix("label ") {
+        // 0.5.0 has recorded the credentials in labels.
+        Some(key) => change.after.is_none() && stack.withholds_label(key),
+        // Scaling changes the pin, and an interrupted run leaves weights.
+        None => ["replicas", "weights"].contains(&change.field.as_str()),
+    };
+    let changed = planned
+        .changes
+        .iter()
+        .filter(|change| change.action != "update" || !change.fields.iter().all(is_expected));
     let changed =
         Vec::from_iter(changed.map(|change| format!("{} {}", change.subject, change.name)));
     if changed.is_empty() {
@@ -149,4 +156,32 @@ fn parse_count(text: &str) -> Result<(String, u32), String> {
     let parts = text.split_once('=').filter(|(service, _)| !service.is_empty());
     let parsed = parts.and_then(|(service, count)| Some((service.to_owned(), count.parse().ok()?)));
     parsed.ok_or_else(|| "expected a service and a number, such as shop_web=3".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use api::types::Change;
+
+    use super::*;
+
+    #[test]
+    fn dropping_a_credential_that_0_5_0_has_recorded_undoes_no_change() {
+        let text = "services: {web: {image: i, labels: [db.password=s3]}}".into();
+        let files = vec![compose::Source { name: "f".into(), text }];
+        let request =
+            compose::Request { files, project: Some("shop".into()), ..Default::default() };
+        let stack = compose::read(&request).expect("valid").stack;
+        for (label, is_accepted) in [("db.password", true), ("caddy.basic_auth.me", false)] {
+            let field = format!("label {label}");
+            let change = Change {
+                action: "update".into(),
+                subject: "service".into(),
+                name: "shop_web".into(),
+                id: None,
+                fields: vec![FieldChange { field, before: Some("s3".into()), after: None }],
+            };
+            let planned = ApplyAnswer { changes: vec![change], ..ApplyAnswer::default() };
+            assert_eq!(check_unchanged(&stack, 1, &planned).is_ok(), is_accepted, "{label}");
+        }
+    }
 }
