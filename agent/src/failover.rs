@@ -10,6 +10,7 @@ mod exits;
 mod listing;
 mod processes;
 mod recreation;
+mod shutdowns;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use crate::storage::shared_directory;
 use actions::Executor;
 use addresses::HasAddresses;
 use listing::Listing;
+use shutdowns::RunningMarks;
 
 /// Runs for the life of a membership.
 pub(crate) async fn run(
@@ -63,8 +65,9 @@ async fn control(
     states.wait_for(|state| state.level() >= Level::OPERATIONS).await?;
     statuses.wait_for(|status| status.answers || status.is_unreachable).await?;
 
-    let mut listing =
-        Listing::new(joined.id, agent.docker.events.subscribe(), joined.host.pending.clone());
+    let events = agent.docker.events.subscribe();
+    let marks = RunningMarks::new(&agent.config.data_dir);
+    let mut listing = Listing::new(joined.id, events, joined.host.pending.clone(), marks);
     let mut controller = Controller::new(joined.id);
     let mut running = JoinSet::new();
     let mut deployments = joined.state().deployments.clone();

@@ -41,8 +41,8 @@ pub struct Container {
     /// container that it was recreated for. It need only be set for a [listed
     /// replica](Self::is_listed_replica).
     pub has_failed_start: bool,
-    /// Whether it has the policy `on-failure`, is stopped, and last ran before Docker's restart or
-    /// the host's boot. It need only be set for a [listed replica](Self::is_listed_replica).
+    /// Whether it has the policy `on-failure`, is stopped, and ran until Docker's shutdown or
+    /// a reboot. It need only be set for a [listed replica](Self::is_listed_replica).
     pub is_down_since_shutdown: bool,
     /// Whether the agent is still saving its settings or its image.
     pub is_being_saved: bool,
@@ -105,16 +105,6 @@ impl Container {
         record.lists_replica(node, self.short_id())
             && !self.has_label(STANDBY)
             && !requests::jobs::has_completed(state, record, self.short_id())
-    }
-
-    /// Whether Docker has left a listed replica stopped although it should run. A job may have
-    /// finished before a shutdown, unless its deployment would have recorded that.
-    pub(crate) fn is_left_stopped(&self, state: &ClusterState) -> bool {
-        let Some(record) = self.deployment(state) else { return false };
-        let is_server = record.replicas > 0;
-        let mut current = record.job_versions.iter().filter(|version| version.is_current);
-        let is_task = current.any(|version| version.tasks.contains_key(self.short_id()));
-        self.has_failed_start || self.is_down_since_shutdown && (is_server || is_task)
     }
 
     /// Whether its restrictions would apply after a start. Those that are retained for a removed

@@ -171,7 +171,7 @@ impl Controller {
 
     /// Whether the container is a replica that Docker has left stopped, and the records want it.
     fn may_start(&self, container: &Container, inputs: &Inputs<'_>) -> bool {
-        container.is_left_stopped(inputs.state)
+        (container.has_failed_start || container.is_down_since_shutdown)
             && !container.is_restart_pending
             && !inputs.is_alone
             && !container.is_being_replaced(inputs.containers.unwrap_or_default())

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use keeper::process::Process;
+use keeper::process::{Process, ProcessExt as _};
 use rustix::time::{ClockId, clock_gettime};
 
 /// When this host and its Docker daemon started. A step of the clock shifts both times, but not
@@ -14,8 +14,10 @@ use rustix::time::{ClockId, clock_gettime};
 pub(crate) struct Startup {
     /// The end of the last shutdown that is known to have stopped all containers: the daemon's
     /// start, or with `live-restore`, the host's boot.
-    pub(super) up_since: SystemTime,
-    pub(super) daemon_start: SystemTime,
+    pub(crate) up_since: SystemTime,
+    pub(crate) daemon_start: SystemTime,
+    /// The daemon's process, if it was found.
+    pub(crate) daemon: Option<Process>,
 }
 
 impl Startup {
@@ -23,7 +25,12 @@ impl Startup {
     pub(super) fn read(daemon: Option<Process>, has_live_restore: bool) -> Option<Self> {
         let daemon_start = start_time(daemon)?;
         let up_since = if has_live_restore { start_time(None)? } else { daemon_start };
-        Some(Self { up_since, daemon_start })
+        Some(Self { up_since, daemon_start, daemon })
+    }
+
+    /// Whether no other daemon has taken over. A new one responds before its start is read.
+    pub(crate) fn is_current(&self) -> bool {
+        self.daemon.is_none_or(|daemon| daemon.is_alive())
     }
 
     /// Whether a run with these times ended with a shutdown, or before one.
@@ -52,8 +59,6 @@ const TICK_MS: u64 = 10;
 
 #[cfg(test)]
 mod tests {
-    use keeper::process::ProcessExt as _;
-
     use super::*;
 
     fn at(unix_s: u64) -> SystemTime {
@@ -70,7 +75,7 @@ mod tests {
 
     #[test]
     fn a_stop_after_a_forward_clock_step_is_no_shutdown() {
-        let startup = Startup { up_since: at(1_000), daemon_start: at(1_000) };
+        let startup = Startup { up_since: at(1_000), daemon_start: at(1_000), daemon: None };
         assert!(startup.follows_run(at(100), at(500)));
         assert!(startup.follows_run(at(100), at(1_010)), "Docker had crashed");
         assert!(!startup.follows_run(at(100), at(5_000)));
@@ -79,7 +84,7 @@ mod tests {
 
     #[test]
     fn with_live_restore_only_a_stop_just_before_dockers_restart_is_a_shutdown() {
-        let startup = Startup { up_since: at(1_000), daemon_start: at(5_000) };
+        let startup = Startup { up_since: at(1_000), daemon_start: at(5_000), daemon: None };
         assert!(startup.follows_run(at(100), at(500)));
         assert!(startup.follows_run(at(1_100), at(4_990)));
         assert!(!startup.follows_run(at(1_100), at(3_000)));

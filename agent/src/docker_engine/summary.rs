@@ -58,6 +58,13 @@ pub(crate) fn is_down_since_shutdown(
         && startup.follows_run(started, finished)
 }
 
+/// Whether a container is stopped, and its last run has ended with 0.
+pub(crate) fn has_exited_cleanly(details: &ContainerInspectResponse) -> bool {
+    details.state.as_ref().is_some_and(|state| {
+        state.status == Some(ContainerStateStatusEnum::EXITED) && state.exit_code == Some(0)
+    })
+}
+
 fn has_restart_policy(details: &ContainerInspectResponse) -> bool {
     use RestartPolicyNameEnum::{ALWAYS, ON_FAILURE, UNLESS_STOPPED};
     matches!(restart_policy(details), Some(ALWAYS | UNLESS_STOPPED | ON_FAILURE))
@@ -74,7 +81,7 @@ mod tests {
     #[test]
     fn only_an_on_failure_container_from_before_dockers_start_is_down_since_the_shutdown() {
         let noon = parse_rfc3339("2027-01-01T12:00:00Z").expect("a time");
-        let startup = Some(Startup { up_since: noon, daemon_start: noon });
+        let startup = Some(Startup { up_since: noon, daemon_start: noon, daemon: None });
         for (policy, status, time, expected) in [
             ("on-failure", "exited", "2027-01-01T11:00:00.123456789Z", true),
             ("on-failure", "exited", "2027-01-01T12:00:01Z", false),

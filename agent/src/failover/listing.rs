@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use super::processes::Processes;
+use super::shutdowns::RunningMarks;
 use crate::docker_engine::{DockerState, summary};
 use crate::storage::pending_changes::{Change, PendingChanges};
 
@@ -23,15 +24,21 @@ pub(super) struct Listing {
     processes: Processes,
     events: watch::Receiver<()>,
     pending: PendingChanges,
+    marks: RunningMarks,
     cached: Option<Vec<Container>>,
     /// When to list once more. Docker emits some events before its listing changes.
     settled_at: Option<Instant>,
 }
 
 impl Listing {
-    pub(super) fn new(node: NodeId, events: watch::Receiver<()>, pending: PendingChanges) -> Self {
+    pub(super) fn new(
+        node: NodeId,
+        events: watch::Receiver<()>,
+        pending: PendingChanges,
+        marks: RunningMarks,
+    ) -> Self {
         let processes = Processes::default();
-        Self { node, processes, events, pending, cached: None, settled_at: None }
+        Self { node, processes, events, pending, marks, cached: None, settled_at: None }
     }
 
     pub(super) fn invalidate(&mut self) {
@@ -73,9 +80,11 @@ impl Listing {
             };
             let expected = listed.iter_mut().filter(should_run).collect();
             let startup = *docker.startup.lock();
-            if !self.processes.mark_stopped(client, expected, startup).await {
+            if !self.processes.mark_stopped(client, expected, &self.marks, startup).await {
                 self.settled_at.get_or_insert(Instant::now() + WHILE_RESTARTING);
             }
+            let replicas = listed.iter().filter(|own| own.is_listed_replica(state, self.node));
+            self.marks.update(&Vec::from_iter(replicas));
             self.cached = Some(listed);
         }
         let mut containers = self.cached.clone();

@@ -14,8 +14,9 @@ use futures_util::future::join_all;
 use keeper::process::{Process, ProcessExt as _};
 use tokio::time::timeout;
 
+use super::shutdowns::RunningMarks;
 use crate::docker_engine::Startup;
-use crate::docker_engine::summary::{awaits_start, is_down_since_shutdown};
+use crate::docker_engine::summary::awaits_start;
 
 /// The first process of each running container, by container ID.
 #[derive(Default)]
@@ -28,6 +29,7 @@ impl Processes {
         &mut self,
         docker: &Docker,
         containers: Vec<&mut Container>,
+        marks: &RunningMarks,
         startup: Option<Startup>,
     ) -> bool {
         let mut before = mem::take(&mut self.0);
@@ -48,7 +50,7 @@ impl Processes {
                 is_final = false;
                 continue;
             };
-            container.is_down_since_shutdown = is_down_since_shutdown(&details, startup);
+            container.is_down_since_shutdown = marks.observe(&container.id, &details, startup);
             let awaits_start = awaits_start(&details);
             let state = details.state.unwrap_or_default();
             if state.restarting == Some(true) {

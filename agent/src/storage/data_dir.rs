@@ -282,9 +282,11 @@ impl DataDir {
         allow_missing(fs::rename(&chain_path, &left))
             .map_err(|source| DataDirError::Io { path: chain_path, source })?;
         self.sync()?;
-        let path = self.path.join(SAVED_CONTAINERS);
-        allow_missing(fs::remove_dir_all(&path))
-            .map_err(|source| DataDirError::Io { path, source })?;
+        for name in [SAVED_CONTAINERS, RUNNING_REPLICAS] {
+            let path = self.path.join(name);
+            allow_missing(fs::remove_dir_all(&path))
+                .map_err(|source| DataDirError::Io { path, source })?;
+        }
         self.remove(&["underlay", "events", "tunnel.time", "hub.time"])?;
         self.remove(&["cluster.redb", "advertise", "node.key", "seal.key", "tunnel.key", LEFT])
     }
@@ -419,6 +421,8 @@ const HALF_WRITTEN: [&str; 9] = [
 ];
 /// The directory from which pruned containers are recreated.
 pub(crate) const SAVED_CONTAINERS: &str = "containers";
+/// The directory that names the replicas which start again after a shutdown.
+pub(crate) const RUNNING_REPLICAS: &str = "running";
 const LEFT: &str = "passport.left";
 /// The marker that a restore leaves for the agent.
 pub(crate) const RESTORED: &str = "restored";

@@ -115,8 +115,9 @@ fn restart_docker(world: &mut World) {
 }
 
 #[test]
-fn server_or_unfinished_task_starts_after_a_shutdown() {
-    for (replicas, is_task) in [(1, false), (1, true), (0, true)] {
+fn server_or_unfinished_job_starts_after_a_shutdown() {
+    // The owner of a sidecar's namespaces is no task, even if it may be a job.
+    for (replicas, is_task) in [(1, false), (1, true), (0, true), (0, false)] {
         let mut world = one_recorded_replica();
         world.deployment.replicas = replicas;
         if is_task {
@@ -130,17 +131,13 @@ fn server_or_unfinished_task_starts_after_a_shutdown() {
 }
 
 #[test]
-fn shutdown_repeats_no_finished_job() {
-    for is_recorded in [true, false] {
-        let mut world = one_recorded_replica();
-        world.deployment.replicas = 0;
-        if is_recorded {
-            world.list_tasks();
-        }
-        world.publish(0);
-        world.hosts[0].workloads[0].exit(0);
-        world.run(5);
-        restart_docker(&mut world);
-        assert_eq!(world.run(60), []);
-    }
+fn shutdown_repeats_no_completed_task() {
+    let mut world = one_recorded_replica();
+    world.deployment.replicas = 0;
+    world.list_tasks();
+    world.publish(0);
+    world.hosts[0].workloads[0].exit(0);
+    world.run(5);
+    restart_docker(&mut world);
+    assert_eq!(world.run(60), []);
 }

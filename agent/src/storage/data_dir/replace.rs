@@ -13,7 +13,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use super::repair::is_damaged_copy;
-use super::{DataDir, DataDirError};
+use super::{DataDir, DataDirError, RUNNING_REPLICAS, SAVED_CONTAINERS};
 
 impl DataDir {
     /// Replaces files by those that `write` puts, durably, into the directory it is given. Returns
@@ -86,8 +86,8 @@ fn swap(data: &Path, ready: &Path) -> io::Result<Option<PathBuf>> {
     Ok(kept)
 }
 
-/// Deletes the copies that restores and repairs have left in a data directory, and the saved
-/// containers. They hold keys and secrets.
+/// Deletes the copies that restores and repairs have left in a data directory, and what the agent
+/// has saved about containers. They hold keys and secrets.
 ///
 /// # Errors
 /// A copy cannot be deleted.
@@ -99,7 +99,9 @@ pub fn remove_copies(data_dir: &Path) -> io::Result<()> {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let is_replaced = name.strip_prefix(REPLACED).is_some_and(|n| n.parse::<u32>().is_ok());
-        if is_replaced || [STAGED, READY, super::SAVED_CONTAINERS].contains(&name.as_str()) {
+        if is_replaced
+            || [STAGED, READY, SAVED_CONTAINERS, RUNNING_REPLICAS].contains(&name.as_str())
+        {
             fs::remove_dir_all(entry.path())?;
         } else if is_damaged_copy(&name) {
             fs::remove_file(entry.path())?;

@@ -142,3 +142,46 @@ pub(super) fn shutdown(lab: &Lab) -> Result<()> {
     ensure!(job.field("State.StartedAt")? == job_start, "a completed job ran again");
     Ok(())
 }
+
+/// No record lists `owner` or `prepare` as a task, because a sidecar uses each.
+const OWNERS: &str = r#"
+services:
+  owner: &owner
+    image: image
+    command: [sh, -c, "trap 'exit 0' TERM; while :; do sleep 1; done"]
+    deploy: {<<: *quick, restart_policy: {condition: on-failure}}
+  sidecar: {<<: *owner, network_mode: 'service:owner'}
+  prepare: {<<: *owner, command: [sh, -c, "exit 0"]}
+  reader: {<<: *owner, volumes_from: [prepare]}
+  stopped: {<<: *owner, volumes: ['data:/data']}
+volumes: {data: {}}
+"#;
+
+pub(super) fn only_interrupted(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let engine = &fleet.engines[0];
+    fleet.up(&with_anchors(OWNERS))?.ok()?;
+    let [owner, sidecar, prepare, stopped] =
+        ["owner", "sidecar", "prepare", "stopped"].map(|name| Service::new(&fleet, name));
+    prepare.runs(0, 0)?;
+    stopped.runs(1, 0)?.remove(0).docker(&["stop"])?;
+    let mut idle = Vec::new();
+    for service in [&prepare, &stopped] {
+        let container = service.containers()?.remove(0);
+        let mark = lab.host(1).data_dir().join("running").join(container.field("Id")?);
+        eventually("the agent has seen the exit", TIMEOUT, || {
+            ensure!(!mark.exists(), "{} exists", mark.display());
+            Ok(())
+        })?;
+        idle.push((container.field("State.StartedAt")?, container));
+    }
+
+    lab.shut_down(engine)?;
+    lab.boot(engine)?;
+    owner.runs(1, 0)?;
+    sidecar.runs(1, 0)?;
+    for (start, container) in idle {
+        ensure!(container.field("State.StartedAt")? == start, "a stopped container has started");
+    }
+    Ok(())
+}
