@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use api::types::{FailoverStatus, StandbyState, StandbyStatus};
 use desired::Unreachable;
-use gossip::service::{Backend, Health, Ineligibility, Service};
+use gossip::service::{Backend, Ineligibility, Service};
 use gossip::{ClusterState, Deployment, Failover, NodeId, Standby, StandbyState as Reported};
 
 use crate::advice::Advice;
@@ -19,8 +19,8 @@ pub struct Census<'a> {
     /// The service's settings.
     pub settings: &'a Failover,
     /// Whether an extra copy is worse than a missing one. A service that receives no connections
-    /// may be a scheduler, and only a stated `failover` accepts that it runs twice. Its unhealthy
-    /// replicas do not count as running.
+    /// may be a scheduler, and only a stated `failover` accepts that it runs twice. An unhealthy
+    /// copy may still do its work, so no standby starts beside it.
     pub avoids_extra_copies: bool,
     /// The standbys, in the order in which they start.
     pub standbys: Vec<CountedStandby<'a>>,
@@ -60,16 +60,18 @@ impl<'a> Census<'a> {
                 && !state.is_replaced_by_up(endpoint)
                 && !unreachable.ended.contains(&endpoint.body.id)
         });
-        let counter = Counter { state, unreachable, deployment, settings, backends };
         // Below level 7, only the delay can show a stated key. An update may record its own delay.
         let has_stated_delay = settings.delay_ms != DEFAULT_DELAY_MS && !settings.updating;
         let is_stated = deployment.is_failover_stated || has_stated_delay;
         // Only the Swarm dialect has a default.
         let is_default = Advice::new(state, &deployment.project).is_swarm() && !is_stated;
+        let avoids_extra_copies = is_default && !settings.receives_connections;
+        let counter =
+            Counter { state, unreachable, deployment, settings, avoids_extra_copies, backends };
         let mut census = Self {
             replicas: jobs::count_unfinished(state, deployment),
             settings,
-            avoids_extra_copies: is_default && !settings.receives_connections,
+            avoids_extra_copies,
             standbys: settings.standbys.iter().map(|standby| counter.standby(standby)).collect(),
             ready_replicas: 0,
             running: BTreeMap::new(),
@@ -162,6 +164,7 @@ struct Counter<'a> {
     unreachable: &'a Unreachable,
     deployment: &'a Deployment,
     settings: &'a Failover,
+    avoids_extra_copies: bool,
     /// The backends whose containers run.
     backends: Vec<Backend<'a>>,
 }
@@ -170,10 +173,6 @@ impl<'a> Counter<'a> {
     fn add_replicas(&self, census: &mut Census<'_>) {
         let mut readiness = BTreeMap::<NodeId, BTreeMap<String, bool>>::new();
         for backend in self.backends.iter().filter(|backend| !backend.endpoint.is_standby()) {
-            // A standby stops for a replica that is only starting, so it must be able to return.
-            if census.avoids_extra_copies && self.fails_health_check(backend) {
-                continue;
-            }
             let (node, name) = containers::key(backend.endpoint);
             *readiness.entry(node).or_default().entry(name).or_insert(true) &=
                 self.is_ready(backend);
@@ -212,7 +211,7 @@ impl<'a> Counter<'a> {
             }
             // A standby that crashes in a loop must not delay the next one each time it runs.
             Some(Reported::Failed) => StandbyState::Failed,
-            _ if own().any(is_unhealthy) => StandbyState::Failed,
+            _ if own().any(is_unhealthy) && !self.avoids_extra_copies => StandbyState::Failed,
             _ if own().next().is_some() => StandbyState::Running,
             Some(Reported::OtherNetworks) => StandbyState::Failed,
             Some(Reported::Missing) => StandbyState::Missing,
@@ -235,12 +234,6 @@ impl<'a> Counter<'a> {
     /// a drained node.
     fn is_vacated(&self, node: NodeId) -> bool {
         self.settings.receives_connections && self.state.drained.contains(&node)
-    }
-
-    /// Reads the health record, because [`Backend::ineligible`] names a drain first.
-    fn fails_health_check(&self, backend: &Backend<'_>) -> bool {
-        let record = self.state.health.get(&backend.endpoint.body.id);
-        record.is_some_and(|record| record.health == Health::Unhealthy)
     }
 
     /// Whether a backend on a node that is not [vacated](Self::is_vacated) does its work.

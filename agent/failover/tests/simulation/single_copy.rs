@@ -53,15 +53,22 @@ fn standby_stops_as_soon_as_the_replica_runs_again() {
 }
 
 #[test]
-fn standby_returns_if_the_replica_comes_back_unhealthy() {
+fn no_standby_runs_beside_an_unhealthy_replica() {
     let mut world = scheduler(3, &[1]);
+    world.hosts[0].workloads[0].container.is_unhealthy = true;
+    assert_eq!(world.run(1_000), []);
     world.hosts[0].set_docker(false);
     assert_eq!(world.run(100), [(11, 1, Start)]);
-    world.hosts[0].workloads[0].container.is_unhealthy = true;
     world.hosts[0].set_docker(true);
-    assert_eq!(world.run(1_000), [(1, 1, Stop), (13, 1, Start)]);
-    world.hosts[0].workloads[0].container.is_unhealthy = false;
-    assert_eq!(world.run(100), [(1, 1, Stop)]);
+    assert_eq!(world.run(1_000), [(1, 1, Stop)]);
+}
+
+#[test]
+fn no_standby_runs_beside_an_unhealthy_standby() {
+    let mut world = scheduler(4, &[1, 2]);
+    world.hosts[1].workloads[0].container.is_unhealthy = true;
+    world.hosts[0].set_power(false);
+    assert_eq!(world.run(1_000), [(10, 1, Start)]);
 }
 
 #[test]
