@@ -60,9 +60,7 @@ impl<'a> Census<'a> {
                 && !state.is_replaced_by_up(endpoint)
                 && !unreachable.ended.contains(&endpoint.body.id)
         });
-        // Below level 7, only the delay can show a stated key. An update may record its own delay.
-        let has_stated_delay = settings.delay_ms != DEFAULT_DELAY_MS && !settings.updating;
-        let is_stated = deployment.is_failover_stated || has_stated_delay;
+        let is_stated = deployment.is_failover_stated || is_stated_delay(settings.delay_ms);
         // Only the Swarm dialect has a default.
         let is_default = Advice::new(state, &deployment.project).is_swarm() && !is_stated;
         let avoids_extra_copies = is_default && !settings.receives_connections;
@@ -243,8 +241,12 @@ impl<'a> Counter<'a> {
     }
 }
 
-/// The delay of a service that states none.
-const DEFAULT_DELAY_MS: u64 = 10_000;
+/// Whether only a file can have set this delay. A record from below level 7 has no other sign of a
+/// stated `failover`.
+fn is_stated_delay(delay_ms: u64) -> bool {
+    use api::types::Failover;
+    ![Failover::DEFAULT_DELAY_MS, Failover::TAKE_OVER_DELAY_MS].contains(&delay_ms)
+}
 
 fn count(items: impl Iterator) -> u32 {
     u32::try_from(items.count()).unwrap_or(u32::MAX)

@@ -109,6 +109,11 @@ impl Failover {
     pub const MAX_PORTS: usize = 16;
     /// The valid values of `delay_ms`.
     pub const DELAYS_MS: RangeInclusive<u64> = 5_000..=3_600_000;
+    /// The delay of a service that states none.
+    pub const DEFAULT_DELAY_MS: u64 = 10_000;
+    /// The delay of idle standbys while replicas take over from running ones. The record still counts
+    /// the replicas of the failed host, so the usual delay would start a standby beside the new replica.
+    pub const TAKE_OVER_DELAY_MS: u64 = 600_000;
 }
 
 /// A stopped copy of a service.

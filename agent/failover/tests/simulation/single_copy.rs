@@ -81,6 +81,15 @@ fn other_delay_than_the_default_shows_a_stated_failover() {
 }
 
 #[test]
+fn delay_that_an_update_has_left_shows_no_stated_failover() {
+    let mut world = scheduler(3, &[1]);
+    world.failover().delay_ms = api::types::Failover::TAKE_OVER_DELAY_MS;
+    world.publish(1);
+    world.hosts[1].side = 1;
+    assert_eq!(world.run(3_000), []);
+}
+
+#[test]
 fn one_of_two_hosts_takes_over_from_the_other() {
     let mut world = scheduler(2, &[1]);
     world.hosts[0].set_power(false);

@@ -100,6 +100,31 @@ fn a_switch_and_its_rollback_leave_standbys_wherever_they_are_killed() {
 }
 
 #[test]
+fn a_failed_update_after_a_killed_take_over_restores_the_default_delay() {
+    let default = swarm(with(web("one"), "deploy", replicas(1)));
+    let broken = with(web("broken"), "deploy", replicas(1));
+    let stated = swarm(with(broken.clone(), "x-overlayd", json!({"failover": {"delay": "30s"}})));
+    let disabled = swarm(with(broken, "x-overlayd", json!({"failover": false})));
+    with_paused_clock(async {
+        let mut killed = up(&State::new(), default).await.state;
+        killed.write(|records| {
+            let record = records.deployments.get_mut("web").expect("web is deployed");
+            record.unfinished = true;
+            let failover = record.failover.as_mut().expect("web fails over");
+            failover.updating = true;
+            failover.delay_ms = Failover::TAKE_OVER_DELAY_MS;
+        });
+        for file in [stated, disabled] {
+            let failed = up(&killed, file).await;
+            assert!(matches!(failed.result, Some(Err(_))), "{}", failed.output);
+            let Failover { delay_ms, updating, .. } = *settings(&failed.state);
+            assert_eq!((delay_ms, updating), (Failover::DEFAULT_DELAY_MS, false));
+            assert!(!failed.state.records().deployments["web"].failover_stated);
+        }
+    });
+}
+
+#[test]
 fn every_record_of_a_failed_switch_lists_standbys() {
     let next = on_port(failing_over("two"), 81);
     with_paused_clock(async {

@@ -173,12 +173,8 @@ impl Update<'_> {
     fn while_updating(&self, mut failover: Failover) -> Failover {
         failover.updating = true;
         if self.plan.standbys.removes_running() {
-            failover.delay_ms = TAKE_OVER_DELAY_MS;
+            failover.delay_ms = Failover::TAKE_OVER_DELAY_MS;
         }
         failover
     }
 }
-
-/// The delay of idle standbys while replicas take over from running ones. The record still counts the
-/// replicas of the failed host, so the usual delay would start a standby beside the new replica.
-pub(super) const TAKE_OVER_DELAY_MS: u64 = 600_000;

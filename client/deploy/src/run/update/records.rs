@@ -14,7 +14,6 @@ use std::cell::RefCell;
 use api::error::Failure;
 use api::types::{Deployment, Failover};
 
-use super::listing::TAKE_OVER_DELAY_MS;
 use super::{Phase, Update};
 use crate::concurrent::join_all;
 use crate::model::{Condition, Container, State, add_ids};
@@ -162,9 +161,10 @@ impl Update<'_> {
                     self.service.command()
                 ));
             }
-            self.failover_after_failure(&replicas, ending).await.unwrap_or_else(|failure| {
+            let suited = self.failover_after_failure(&mut record, &replicas, ending).await;
+            suited.unwrap_or_else(|failure| {
                 failures.push(failure);
-                record.failover.clone()
+                record.failover.clone().map(|interim| self.without_take_over_delay(interim))
             })
         };
         let listed =
@@ -230,9 +230,11 @@ impl Update<'_> {
         replicas
     }
 
-    /// The failover settings that suit the `replicas` which a failure has left.
+    /// The failover settings that suit the `replicas` which a failure has left. The `record` learns
+    /// whether their version states them.
     async fn failover_after_failure(
         &self,
+        record: &mut Deployment,
         replicas: &[Container],
         ending: Ending,
     ) -> Result<Option<Failover>, Failure> {
@@ -243,8 +245,11 @@ impl Update<'_> {
                 cluster.settle().await?;
                 all(replicas.iter().map(|replica| cluster.set_draining(replica, false))).await?;
             }
-            return self.prepare_failover(replicas).await;
+            let failover = self.prepare_failover(replicas).await?;
+            record.failover_stated = self.plan.after.failover_stated;
+            return Ok(failover);
         }
+        record.failover_stated = self.plan.during.failover_stated;
         let Some(mut failover) = self.plan.during.failover.clone() else { return Ok(None) };
         // An interrupted run may have replaced all replicas, but not the standbys.
         let working =
@@ -267,14 +272,24 @@ impl Update<'_> {
         }
         failover.standbys.truncate(Failover::MAX_STANDBYS);
         self.unpark_standbys(&mut failover).await;
-        // An interrupted run may have left its own delay.
-        if self.was_unfinished()
-            && failover.delay_ms == TAKE_OVER_DELAY_MS
-            && let Some(wanted) = &self.plan.after.failover
-        {
-            failover.delay_ms = wanted.delay_ms;
+        Ok(Some(self.without_take_over_delay(failover)))
+    }
+
+    /// Undoes the delay that this run or an interrupted one has set for a take-over.
+    fn without_take_over_delay(&self, mut failover: Failover) -> Failover {
+        if failover.delay_ms != Failover::TAKE_OVER_DELAY_MS {
+            return failover;
         }
-        Ok(Some(failover))
+        let before = self.plan.during.failover.as_ref().filter(|before| {
+            let was_interrupted = before.updating || self.was_unfinished();
+            !was_interrupted || before.delay_ms != Failover::TAKE_OVER_DELAY_MS
+        });
+        // The files' delay would make a default failover of the old version count as stated.
+        let may_be_default = self.service.is_swarm() && !self.plan.during.failover_stated;
+        let wanted = self.plan.after.failover.as_ref().filter(|_| !may_be_default);
+        failover.delay_ms =
+            before.or(wanted).map_or(Failover::DEFAULT_DELAY_MS, |settings| settings.delay_ms);
+        failover
     }
 
     /// Whether the new standbys suit the service better than the old ones.
