@@ -7,6 +7,7 @@ mod architecture;
 mod choice;
 mod credentials;
 pub(crate) mod delivery;
+mod downgrade;
 pub(crate) mod history;
 pub(crate) mod image_list;
 mod platforms;
@@ -26,6 +27,7 @@ pub(crate) use self::architecture::{check_architecture, check_unsent, runs_on};
 pub(crate) use self::choice::{Search, uses_registry};
 pub(crate) use self::credentials::Login;
 pub(crate) use self::delivery::deliver;
+pub(crate) use self::downgrade::Released;
 pub(crate) use self::platforms::PlatformSearch;
 pub(crate) use self::reference::registry as registry_of;
 pub(crate) use self::saved::SavedImage;
@@ -51,6 +53,8 @@ pub(crate) struct Choice {
     pub(crate) unsent: Option<StoredImage>,
     /// The variants that [`Image::source`] has for hosts that need another one, by `uname -m`.
     pub(crate) variants: BTreeMap<String, StoredImage>,
+    /// Why this copy must not run: it would replace a later image.
+    pub(crate) refusal: Option<Failure>,
     /// The value of [`StoredImage::lacks_details`].
     lacks_details: bool,
     /// The Unix time of the build, unless only a worker reports it.

@@ -11,6 +11,8 @@ use api::error::{Failure, escape_untrusted};
 use futures_util::future::try_join_all;
 
 use super::credentials::Login;
+use super::downgrade::{Candidate, Released};
+use super::history::Deployed;
 use super::image_list::ImageList;
 use super::reference::{own_digest, pulled_digest, repository};
 use super::survey::Survey;
@@ -27,6 +29,7 @@ pub(crate) struct Search<'a> {
     pub(crate) service: &'a Service,
     /// The containers of all services that name the image.
     pub(crate) containers: &'a [&'a Container],
+    pub(crate) released: Released<'a>,
     /// Whether no host may be changed.
     pub(crate) dry_run: bool,
     /// Whether the registry is asked about an image that the local host has.
@@ -122,12 +125,22 @@ impl<'a> Search<'a> {
                     digest = history::known_digest(host, name, copy).await?;
                 }
             }
-            if !deployed.is_empty() {
-                let time = history::tag_time(&local.shell, stored).await;
-                tagged = time.map_err(local.cannot("inspect images"))?;
-            }
+            tagged = self.tag_time(local, stored, &deployed).await?;
         }
         Ok(Survey { name, stored, digest, tagged, deployed, on_managers })
+    }
+
+    /// Reads when a host's copy was tagged, unless it cannot replace another image.
+    async fn tag_time(
+        &self,
+        host: &Host,
+        stored: &StoredImage,
+        deployed: &[Deployed<'_>],
+    ) -> Result<Option<i64>, Failure> {
+        if deployed.is_empty() && self.released.other_than(stored, host).is_empty() {
+            return Ok(None);
+        }
+        history::tag_time(&host.shell, stored).await.map_err(host.cannot("inspect images"))
     }
 
     /// Records the origin of the local copy on the managers whose identical copy does not show it.
@@ -296,7 +309,11 @@ impl<'a> Search<'a> {
             ),
             (None, _) => format!("notice: {failed}: {error}"),
         });
-        Ok(choice.map(|choice| Choice { may_be_outdated: true, ..choice }))
+        let may_pull = self.dry_run && is_from_registry;
+        Ok(choice.map(|choice| {
+            let refusal = choice.refusal.filter(|_| !may_pull);
+            Choice { may_be_outdated: true, refusal, ..choice }
+        }))
     }
 
     /// Chooses the local copy, or else another host's.
@@ -304,8 +321,9 @@ impl<'a> Search<'a> {
         let local = self.local();
         let name = self.name();
         let Some(stored) = &survey.stored else { return self.find_elsewhere(survey).await };
-        let choice = self.describe(local, stored, survey.digest.clone());
-        if let Some(latest) = survey.superseding() {
+        let mut choice = self.describe(local, stored, survey.digest.clone());
+        choice.refusal = self.refusal(&choice, stored, survey.tagged, survey).await?;
+        if let Some(latest) = survey.superseding().filter(|_| choice.refusal.is_none()) {
             (self.report)(&format!(
                 "warning: {name} on {} is {}, which replaces {} on {} and may be older; if that is \
                  not intended, pull or build the image, and run this command again",
@@ -323,7 +341,11 @@ impl<'a> Search<'a> {
     async fn find_elsewhere(&self, survey: &Survey<'_>) -> Result<Option<Choice>, Failure> {
         let copies = self.other_copies(|host| host.is_manager || !self.service.has_build).await?;
         let Some((host, copy)) = survey.best_among(&copies) else { return Ok(None) };
-        let choice = self.describe_other(host, copy).await?;
+        let mut choice = self.describe_other(host, copy).await?;
+        if host.is_manager {
+            let tagged = self.tag_time(host, copy, &survey.deployed).await?;
+            choice.refusal = self.refusal(&choice, copy, tagged, survey).await?;
+        }
         (self.report)(&format!(
             "notice: {} has no image {}, so the one on {} is used: {}",
             self.local().name,
@@ -332,6 +354,20 @@ impl<'a> Search<'a> {
             choice.label
         ));
         Ok(Some(choice))
+    }
+
+    /// Returns the value of [`Choice::refusal`] for the copy `stored`.
+    async fn refusal(
+        &self,
+        choice: &Choice,
+        stored: &StoredImage,
+        tagged: Option<i64>,
+        survey: &Survey<'_>,
+    ) -> Result<Option<Failure>, Failure> {
+        let Image { name, digest, source, .. } = &choice.image;
+        let digest = digest.as_deref().or(own_digest(name, stored));
+        let candidate = Candidate { name, stored, digest, place: source, tagged };
+        candidate.refusal(self.hosts, self.released, &survey.deployed).await
     }
 
     fn warn_diverged(&self, choice: Choice) -> Choice {
@@ -420,7 +456,7 @@ mod tests {
     use crate::images::survey::tests::{NAME, duplicate, image, running, survey};
 
     #[tokio::test]
-    async fn built_or_loaded_image_is_kept_with_a_warning_whatever_the_containers_run() {
+    async fn older_build_is_refused_on_a_managers_evidence_and_kept_with_a_warning_on_a_workers() {
         let hosts = [Host::stub("h1", true), Host::stub("h2", true), Host::stub("h3", false)];
         let service = Service { image: NAME.into(), ..Service::default() };
         for (runs_on, tagged) in [(&hosts[2], Some(100)), (&hosts[1], None)] {
@@ -429,6 +465,7 @@ mod tests {
                 hosts: &hosts.each_ref(),
                 service: &service,
                 containers: &[],
+                released: Released::default(),
                 dry_run: true,
                 follows_tag: true,
                 login: None,
@@ -444,8 +481,10 @@ mod tests {
             };
             assert!(matches!(search.verdict(&survey).await, Verdict::Keep), "{}", runs_on.name);
             let offline = search.fall_back(&survey, &io::Error::other("offline")).await;
-            assert_eq!(offline.expect("no script runs").expect("an image").image.identity, "own");
-            assert!(lines.borrow().contains("may be older"), "{lines:?}");
+            let choice = offline.expect("no script runs").expect("an image");
+            assert_eq!(choice.image.identity, "own");
+            assert_eq!(choice.refusal.is_some(), runs_on.is_manager);
+            assert_eq!(lines.borrow().contains("may be older"), !runs_on.is_manager, "{lines:?}");
         }
     }
 }

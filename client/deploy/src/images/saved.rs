@@ -116,7 +116,7 @@ impl SavedImage {
     }
 
     /// Whether a host's copy is this image, or its variant for the host's platform.
-    fn is(&self, stored: &StoredImage, host: &Host) -> bool {
+    pub(super) fn is(&self, stored: &StoredImage, host: &Host) -> bool {
         stored.identity == self.source_identity
             || self.platform.is_empty()
                 && has_digest(stored, self.digest.as_deref())

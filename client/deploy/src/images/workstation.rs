@@ -12,6 +12,7 @@ use api::error::Failure;
 use super::architecture::{is_for_platform, runs_natively};
 use super::choice::{Search, uses_registry};
 use super::delivery::{Archive, tag_image, transfer};
+use super::downgrade::Candidate;
 use super::history::{build_time, tag_time};
 use super::image_list::ImageList;
 use super::reference::{has_digest, pulled_digest};
@@ -29,6 +30,17 @@ struct LocalImage {
     stored: StoredImage,
     /// The Unix time at which it was last built or tagged. A cached build only tags.
     touched: Option<i64>,
+}
+
+impl LocalImage {
+    /// Returns the refusal, if this copy predates the current release's image.
+    async fn refusal(&self, search: &Search<'_>) -> Result<Option<Failure>, Failure> {
+        let Self { stored, touched } = self;
+        let name = &search.service.image;
+        let digest = pulled_digest(name, stored);
+        let candidate = Candidate { name, stored, digest, place: "this machine", tagged: *touched };
+        candidate.refusal(search.hosts, search.released, &[]).await
+    }
 }
 
 /// What becomes of a [`LocalImage`].
@@ -62,6 +74,9 @@ impl Workstation<'_> {
             return Ok(None);
         }
         if verdict == Verdict::Deploy {
+            if let Some(refusal) = own.refusal(search).await? {
+                return if *has_build { Ok(None) } else { Err(refusal) };
+            }
             let reason = match (*has_build, uses_registry(service)) {
                 (true, _) => "; --build builds it again",
                 (_, true) => ", and not from a registry",

@@ -13,7 +13,9 @@ use crate::concurrent::join_all;
 use crate::host::shell::Shell;
 use crate::host::{Cpu, Host};
 use crate::images::saved::{ImageSources, Stalled, untag_others};
-use crate::images::{self, Choice, Login, PlatformSearch, SavedImage, Search, Workstation};
+use crate::images::{
+    self, Choice, Login, PlatformSearch, Released, SavedImage, Search, Workstation,
+};
 use crate::model::{Container, IMAGE_LABEL, Image, Plan, Project, Service, State, World};
 use crate::output::{Output, all, combine};
 use crate::{config, project};
@@ -32,6 +34,17 @@ pub(super) struct Images {
     stalled: Stalled,
     /// The processors of the usable hosts, by node.
     cpus: BTreeMap<String, Cpu>,
+}
+
+/// What the saved releases say about images, by service.
+#[derive(Default)]
+pub(super) struct ReleaseImages {
+    /// The images that the run must use.
+    pub(super) kept: BTreeMap<String, SavedImage>,
+    /// Those of the current release.
+    pub(super) current: BTreeMap<String, SavedImage>,
+    /// When the current release was saved.
+    pub(super) unix_seconds: i64,
 }
 
 /// The user's logins by registry.
@@ -56,7 +69,7 @@ impl Logins {
 
 impl Images {
     /// Finds each distinct image. Of the services that share one, a service that builds it decides,
-    /// or else one that always pulls it. The services in `saved` run exactly that image.
+    /// or else one that always pulls it. A service with a kept image runs exactly that.
     pub(super) async fn find(
         services: &[&Service],
         fleet: &Fleet,
@@ -64,8 +77,9 @@ impl Images {
         input: &Input,
         options: &UpOptions,
         cluster: &Cluster<'_>,
-        saved: &BTreeMap<String, SavedImage>,
+        releases: &ReleaseImages,
     ) -> Result<Self, Failure> {
+        let saved = &releases.kept;
         let hosts = fleet.local_first();
         let output = cluster.output;
         let shell = Shell::new(cluster.dialer.local());
@@ -91,11 +105,14 @@ impl Images {
             ranked.into_iter().map(|service| (service.image.clone(), service)).collect();
         let found = deciding.values().map(async |service| {
             let users = services.iter().filter(|other| other.image == service.image);
+            let released = users.clone().filter_map(|user| releases.current.get(&user.key));
+            let released = Vec::from_iter(released.filter(|image| image.name == service.image));
             let containers: Vec<_> = users.flat_map(|user| started(user, world)).collect();
             let search = Search {
                 hosts: &hosts,
                 service,
                 containers: &containers,
+                released: Released { images: &released, unix_seconds: releases.unix_seconds },
                 dry_run: options.dry_run,
                 follows_tag: options.resolve_image != ResolveImage::Never,
                 login: logins.for_image(&service.image),
@@ -420,6 +437,9 @@ async fn find_or_build(
         Some(workstation) => workstation.choose(search).await?,
         None => search.choose().await?,
     };
+    if let Some(refusal) = found.as_mut().and_then(|choice| choice.refusal.take()) {
+        return Err(refusal);
+    }
     if let Some(workstation) = workstation.filter(|_| found.is_none() && *has_build) {
         workstation.require(search.service).await?;
     }

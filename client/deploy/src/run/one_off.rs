@@ -9,7 +9,7 @@ use api::types::ProjectState;
 use super::cluster::Cluster;
 use super::fleet::Fleet;
 use super::history::current;
-use super::images::Images;
+use super::images::{Images, ReleaseImages};
 use super::input::{Input, Sources, UpOptions};
 use super::sockets::Sockets;
 use super::store::ReleaseStore;
@@ -108,9 +108,8 @@ async fn prepare(
     let restricted = restricted_nodes(&service, &state)?;
     let mut bundle = replay.files(&mut service)?;
     let lookup = UpOptions { registry_auth: options.registry_auth, ..UpOptions::default() };
-    let images =
-        Images::find(&[&service], fleet, &world, &input, &lookup, cluster, &replay.images())
-            .await?;
+    let saved = ReleaseImages { kept: replay.images(), ..ReleaseImages::default() };
+    let images = Images::find(&[&service], fleet, &world, &input, &lookup, cluster, &saved).await?;
     images.seal(&mut service, &bundle.digest, &world);
     let sockets = Sockets { cluster, fleet, world: &world, stack: &input.stack };
     Box::pin(sockets.decide(&mut service, &mut bundle)).await?;

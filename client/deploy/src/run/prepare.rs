@@ -17,8 +17,8 @@ use super::cluster::Cluster;
 use super::copies::Copies;
 use super::fleet::Fleet;
 use super::image_volumes::{ImageVolumes, VolumeSurvey};
-use super::images::{Images, unresolved};
-use super::input::{Input, ResolveImage, Sources, UpOptions};
+use super::images::{Images, ReleaseImages, unresolved};
+use super::input::{Input, Sources, UpOptions};
 use super::jobs::{JobSurvey, forget_runs};
 use super::prepared::Prepared;
 use super::seeds::{SeedSurvey, Seeds};
@@ -30,7 +30,6 @@ use crate::config::{self, EnvFiles};
 use crate::files::{self, Bundle, Contents};
 use crate::host::Host;
 use crate::host::shell::Shell;
-use crate::images::SavedImage;
 use crate::model::{Content, Plan, Project, Scope, Service, ServiceName, World};
 use crate::output::all;
 use crate::plan::disposable::Disposal;
@@ -38,7 +37,7 @@ use crate::plan::mounts::{self, MountQueries, Storage};
 use crate::plan::{self, data_move};
 use crate::project;
 use crate::project::unsupported::unsupported_settings;
-use crate::release::{Operation, Replay};
+use crate::release::{Manifest, Operation, Replay};
 
 impl Prepared {
     pub(super) async fn new(
@@ -388,23 +387,26 @@ async fn inspect_copies(
     })
 }
 
-/// The images that services keep from a release, by key.
+/// The images of the current release, and those that services keep from a release.
 async fn saved_images(
     fleet: &Fleet,
     record: &ProjectRecord,
     selected: &[&Service],
     input: &Input,
     options: &UpOptions,
-) -> BTreeMap<String, SavedImage> {
-    if let Some(replay) = &input.replay {
-        return replay.images();
-    }
-    let current = record.releases.last().filter(|_| options.resolve_image != ResolveImage::Always);
-    let Some(id) = current else { return BTreeMap::new() };
+) -> ReleaseImages {
     // A deployment from files is the remedy for a lost release, so it must work without one.
-    let services = ReleaseStore(fleet).manifest(id).await.unwrap_or_default().services;
-    let images = services.into_iter().map(|(key, service)| (key, service.image)).collect();
-    unresolved(options.resolve_image, selected, &images)
+    let manifest = match record.releases.last() {
+        Some(id) => ReleaseStore(fleet).manifest(id).await.unwrap_or_default(),
+        None => Manifest::default(),
+    };
+    let unix_seconds = manifest.created_unix_seconds.cast_signed();
+    let current = manifest.services.into_iter().map(|(key, saved)| (key, saved.image)).collect();
+    let kept = match &input.replay {
+        Some(replay) => replay.images(),
+        None => unresolved(options.resolve_image, selected, &current),
+    };
+    ReleaseImages { kept, current, unix_seconds }
 }
 
 /// Reads what the comparison of mounts needs to know about a host.

@@ -1,6 +1,7 @@
 //! Tags, pulls and both image stores.
 
-use std::fs;
+use std::time::Duration;
+use std::{fs, thread};
 
 use anyhow::{Result, ensure};
 use integration::{Engine, Feature, Finished, Host, Lab, Registry, Release, Scenario, eventually};
@@ -153,8 +154,11 @@ fn managers(lab: &Lab, store: Store) -> Result<()> {
     let second = app.registry.serve(lab.host(2))?;
     app.deploys(2, 2, "v2")?;
 
+    // The registry's images have no date, so only a tag shows their age. Its unit is a second.
+    app.fleet.engines[1].docker(&["tag", IMAGE, "ovt-v2"])?;
+    thread::sleep(Duration::from_secs(1));
     drop(second);
-    let newest = app.publish("v3")?;
+    app.publish("v3")?;
     app.place(1, "")?;
     app.deploys(1, 1, "v3")?;
     let containers = app.fleet.containers("app")?;
@@ -162,7 +166,10 @@ fn managers(lab: &Lab, store: Store) -> Result<()> {
     ensure!(app.fleet.containers("app")? == containers);
 
     app.place(1, "pull_policy: never")?;
-    app.deploys(2, 1, "v2")?.explains(0, &["warning", "may be older", &newest])
+    app.fleet.overlayd(2, &["up"])?.explains(1, &["older than the deployed", "docker tag"])?;
+    ensure!(app.fleet.containers("app")? == containers);
+    app.fleet.engines[1].docker(&["tag", IMAGE, "ovt-wanted"])?;
+    app.deploys(2, 1, "v2").map(drop)
 }
 
 /// The classic store has no time for a load, so the image looks older than the containers.

@@ -36,6 +36,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         full("a_rebuilt_image_with_containerd", 3, |lab| rebuilt(lab, containerd)),
         full("a_rollback_needs_no_registry_or_first_manager", 3, |lab| outage(lab, classic)),
         full("an_outage_with_containerd", 3, |lab| outage(lab, containerd)),
+        full("a_second_managers_leftover_is_refused", 3, |lab| leftover(lab, classic)),
+        full("a_leftover_with_containerd", 3, |lab| leftover(lab, containerd)),
         full("one_name_has_two_images", 1, resolution),
         full("a_login_is_stored_nowhere", 2, logins),
         full("a_prune_spares_the_users_images", 1, |lab| spared(lab, classic)),
@@ -162,6 +164,27 @@ fn rebuilt(lab: &Lab, store: Store) -> Result<()> {
     stores(&fleet, 1, &["v1", "v3"])?;
     stores(&fleet, 2, &[])?;
     stores(&fleet, 3, &[])
+}
+
+/// Only the worker runs the service, so the name on host 2 keeps its first image.
+fn leftover(lab: &Lab, store: Store) -> Result<()> {
+    let fleet = Fleet::start_with(lab, store)?;
+    build(&fleet, "v1")?;
+    place(&fleet, &["app"], BUILT, 2)?;
+    deploy(&fleet, &[])?.ok()?;
+    let newer = build(&fleet, "v2")?;
+    place(&fleet, &["app"], BUILT, 3)?;
+    deploy(&fleet, &[])?.ok()?;
+
+    fs::copy(lab.host(1).home().join("stack.yml"), lab.host(2).home().join("stack.yml"))?;
+    let containers = fleet.containers("app")?;
+    fleet.overlayd(2, &DEPLOY)?.explains(1, &["older than the deployed", "docker tag"])?;
+    ensure!(fleet.containers("app")? == containers, "{newer} was replaced");
+    fleet.engines[1].docker(&["tag", BUILT, "ovt-wanted"])?;
+    fleet.overlayd(2, &DEPLOY)?.ok()?;
+    runs(&fleet, 3, "app", "v1")?;
+    fleet.overlayd(2, &ROLLBACK)?.ok()?;
+    runs(&fleet, 3, "app", "v2")
 }
 
 fn outage(lab: &Lab, store: Store) -> Result<()> {

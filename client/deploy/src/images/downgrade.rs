@@ -1,0 +1,196 @@
+//! Refuses a leftover copy that would replace a later image of the same name.
+//!
+//! Only managers give evidence: the current release, or without one, their own containers. A worker
+//! could otherwise block every deployment.
+
+use api::error::{Failure, escape_untrusted};
+
+use super::history::{Deployed, build_time};
+use super::reference::repository;
+use super::saved::SavedImage;
+use crate::host::{Host, StoredImage};
+
+/// A copy that was not pulled or built by this run.
+pub(super) struct Candidate<'a> {
+    pub(super) name: &'a str,
+    pub(super) stored: &'a StoredImage,
+    /// Its reference in the registry, if it has one.
+    pub(super) digest: Option<&'a str>,
+    /// The machine that has it.
+    pub(super) place: &'a str,
+    /// The Unix time at which it was last tagged.
+    pub(super) tagged: Option<i64>,
+}
+
+/// The images that the current release has under one name.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Released<'a> {
+    pub(crate) images: &'a [&'a SavedImage],
+    /// When the release was saved.
+    pub(crate) unix_seconds: i64,
+}
+
+impl Released<'_> {
+    /// The images that differ from a copy on `host`.
+    pub(super) fn other_than(&self, stored: &StoredImage, host: &Host) -> Vec<&SavedImage> {
+        self.images.iter().copied().filter(|image| !image.is(stored, host)).collect()
+    }
+}
+
+impl Candidate<'_> {
+    /// Returns the refusal, if this copy predates what is deployed. `hosts` starts with the local
+    /// one, and `containers` with the latest deployment.
+    pub(super) async fn refusal(
+        &self,
+        hosts: &[&Host],
+        released: Released<'_>,
+        containers: &[Deployed<'_>],
+    ) -> Result<Option<Failure>, Failure> {
+        if released.images.is_empty() {
+            let latest = containers.iter().find(|image| image.host.is_manager);
+            let later = latest.filter(|latest| self.predates(latest));
+            return Ok(later.map(|later| self.refuse(later)));
+        }
+        for image in released.other_than(self.stored, hosts[0]) {
+            for &host in hosts.iter().filter(|host| host.is_manager) {
+                let Some((stored, _)) = image.find_on(host).await? else { continue };
+                let current = Deployed { host, stored, since: Some(released.unix_seconds) };
+                if self.predates(&current) {
+                    return Ok(Some(self.refuse(&current)));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn predates(&self, deployed: &Deployed<'_>) -> bool {
+        let built = build_time(self.stored);
+        // Reproducible builds have one date, and the classic store records no time for a load. A
+        // copy with neither sign of its age may have just arrived.
+        let has_age = built < build_time(&deployed.stored) || self.tagged > built.max(Some(0));
+        // The variants of one image differ in their identities and dates.
+        has_age
+            && deployed.stored.architecture == self.stored.architecture
+            && !deployed.is(self.stored, self.digest)
+            && deployed.supersedes(self.stored, self.tagged)
+    }
+
+    fn refuse(&self, later: &Deployed<'_>) -> Failure {
+        let Self { name, place, .. } = self;
+        let own = escape_untrusted(&self.stored.id);
+        let id = escape_untrusted(&later.stored.id);
+        let holder = &later.host.name;
+        Failure::new(format!(
+            "{name} on {place} is older than the deployed image, so nothing was changed"
+        ))
+        .because_of(format!("it is {own}, and a later deployment has used {id}"))
+        .hint(format!(
+            "to keep the deployed image, run `docker tag {id} {name}` on {holder}, and deploy from \
+             there; to deploy the older one, give it any new tag on {place}, as with `docker tag \
+             {name} {}:NEW-TAG`, and run this command again",
+            repository(name)
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+    use std::process::ExitStatus;
+
+    use async_trait::async_trait;
+    use serde_json::json;
+    use tokio::io::{empty, sink};
+
+    use super::*;
+    use crate::host::Cpu;
+    use crate::host::operation::HostOperation;
+    use crate::host::shell::Shell;
+    use crate::host::transport::{Process, Transport};
+    use crate::images::Choice;
+    use crate::model::Image;
+
+    /// The time of the deployment of v2.
+    const DEPLOYED: i64 = 2_000_000_000;
+
+    fn inspection(version: &str, year: u32) -> String {
+        let image = json!({
+            "Id": format!("sha256:{version}"),
+            "Architecture": "amd64",
+            "Created": format!("{year}-01-01T00:00:00Z"),
+            "RootFS": {"Layers": [version]},
+        });
+        json!([image]).to_string()
+    }
+
+    fn image(version: &str, year: u32) -> StoredImage {
+        StoredImage::parse_all(&inspection(version, year)).expect("an image").remove(0)
+    }
+
+    /// A Docker that has one image under every name.
+    struct OneImage(String);
+
+    #[async_trait(?Send)]
+    impl Transport for OneImage {
+        async fn start(&self, _: &HostOperation) -> io::Result<Process<'static>> {
+            let output = io::Cursor::new(self.0.clone());
+            let exit = async { Ok(ExitStatus::default()) };
+            Ok(Process::new(Box::new(sink()), Box::new(output), Box::new(empty()), Box::pin(exit)))
+        }
+    }
+
+    fn host_with_v2(is_manager: bool) -> Host {
+        let shell = Shell::new(Box::new(OneImage(inspection("v2", 2022))));
+        Host::stub("h2", is_manager).with_machine(shell, Cpu::default())
+    }
+
+    fn saved(stored: &StoredImage) -> SavedImage {
+        let identity = stored.identity.clone();
+        let image = Image { name: "web".into(), identity, ..Image::default() };
+        SavedImage::new(&Choice { image, ..Choice::default() }, &stored.identity)
+    }
+
+    /// Deploys `stored` while `host` runs v2.
+    async fn refusal(
+        stored: &StoredImage,
+        tagged: Option<i64>,
+        host: &Host,
+        images: &[&SavedImage],
+    ) -> Option<Failure> {
+        let candidate = Candidate { name: "web", stored, digest: None, place: "h1", tagged };
+        let running = [Deployed { host, stored: image("v2", 2022), since: Some(DEPLOYED) }];
+        let released = Released { images, unix_seconds: DEPLOYED };
+        candidate.refusal(&[host], released, &running).await.expect("the host responds")
+    }
+
+    #[tokio::test]
+    async fn leftover_is_refused_unless_it_is_newer_or_was_tagged_since() {
+        let manager = host_with_v2(true);
+        let v2 = saved(&image("v2", 2022));
+        for (stored, tagged, is_refused) in [
+            (image("v1", 2021), None, true),
+            (image("v1", 2021), Some(DEPLOYED - 1), true),
+            (image("v1", 2021), Some(DEPLOYED + 1), false),
+            (image("v2", 2022), Some(DEPLOYED - 1), false),
+            (image("v3", 2023), None, false),
+            (image("reproducible", 2022), Some(DEPLOYED - 1), true),
+            (image("reproducible", 2022), None, false),
+            (StoredImage { architecture: "arm64".into(), ..image("variant", 2021) }, None, false),
+        ] {
+            for release in [&[&v2][..], &[]] {
+                let found = refusal(&stored, tagged, &manager, release).await;
+                assert_eq!(found.is_some(), is_refused, "{}, {tagged:?}: {found:?}", stored.id);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn neither_a_worker_nor_a_container_from_before_a_rollback_blocks() {
+        let v1 = image("v1", 2021);
+        let v2 = saved(&image("v2", 2022));
+        for release in [&[&v2][..], &[]] {
+            assert!(refusal(&v1, None, &host_with_v2(false), release).await.is_none());
+        }
+        assert!(refusal(&v1, None, &host_with_v2(true), &[&saved(&v1)]).await.is_none());
+    }
+}
