@@ -33,15 +33,21 @@ pub(crate) fn left_by(containers: &[&Container], disposal: Disposal<'_>) -> Vec<
     let mut left = Vec::new();
     for old in replicas {
         let label = MountLabel::for_container(old);
+        // The containers of Compose and of overlayd 0.3 have no label. Nor has one whose mounts
+        // all come from `volumes_from`.
+        let is_unlabelled =
+            label.digests.is_empty() && old.snapshot.host_config.volumes_from.is_empty();
         for (target, own) in &old.volumes {
             // An unfinished run may have given the container a fresh volume, in place of the data.
             let is_held = |name: &&String| {
                 containers.iter().any(|other| other.volumes.get(target) == Some(name))
             };
             let name = label.superseded.get(target).filter(is_held).unwrap_or(own);
-            // The containers of Compose and of overlayd 0.3 have no label.
             let is_anonymous =
-                label.anonymous.contains(target) || label.digests.is_empty() && is_generated(name);
+                label.anonymous.contains(target) || is_unlabelled && is_generated(name);
+            let is_borrowed = world.all_containers().any(|owner| {
+                old.shares.contains(&owner.id) && owner.volumes.get(target) == Some(own)
+            });
             let volume = UnclaimedVolume {
                 node: old.node.clone(),
                 service: ServiceName::new(&old.service).into(),
@@ -49,6 +55,7 @@ pub(crate) fn left_by(containers: &[&Container], disposal: Disposal<'_>) -> Vec<
                 name: name.clone(),
             };
             if is_anonymous
+                && !is_borrowed
                 && !disposal.includes(old, own)
                 && !world.is_stale(&old.node, name)
                 && !left.contains(&volume)
@@ -140,5 +147,43 @@ pub(super) fn report(of: &Observed<'_>, planned: &ServicePlan, plan: &mut Plan) 
                 plan.add_data_losses(of.key, [loss]);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::model::Snapshot;
+    use crate::plan::simulation::Cluster;
+    use crate::render::mount_label::MOUNTS_LABEL;
+
+    #[test]
+    fn a_borrowed_volume_waits_only_for_its_owner() {
+        let container = |key: &str| Container {
+            id: key.into(),
+            service: key.into(),
+            volumes: [("/data".into(), "ab".repeat(32))].into(),
+            ..Container::default()
+        };
+        let sidecar = |owner: &str, labels| {
+            let reported =
+                json!({"Config": {"Labels": labels}, "HostConfig": {"VolumesFrom": [owner]}});
+            let shares = [owner.to_owned()].into();
+            Container { shares, snapshot: Snapshot::new(reported), ..container("sidecar") }
+        };
+        let mounts = r#"{"anonymous": ["/data"], "digests": {"/data": ""}}"#;
+        let mut cluster = Cluster::new([]);
+        cluster.host("h1").containers = vec![
+            container("db"),
+            sidecar("db", json!({})),
+            sidecar("db", json!({MOUNTS_LABEL: mounts})),
+            sidecar("foreign", json!({})),
+        ];
+        let world = &cluster.world;
+        let containers = Vec::from_iter(world.all_containers());
+        let left = left_by(&containers, Disposal { project: None, world });
+        assert_eq!(Vec::from_iter(left.iter().map(|volume| volume.service.as_str())), ["db"]);
     }
 }
