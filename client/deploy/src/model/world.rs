@@ -275,13 +275,22 @@ impl World {
         self.moves.is_old(node, name) || self.foreign_moves.is_old(node, name)
     }
 
+    /// Whether `node` is reachable, and has no volume of this name.
+    pub(crate) fn lacks_volume(&self, node: &str, name: &str) -> bool {
+        let inventory = self.nodes.get(node).and_then(|node| node.inventory.as_ref());
+        inventory.is_some_and(|inventory| !inventory.volumes.contains(name))
+    }
+
     /// The anonymous volumes that wait on `node` for the next replicas of the service `key`.
     pub(crate) fn unclaimed(
         &self,
         key: &str,
         node: &str,
     ) -> impl Iterator<Item = &UnclaimedVolume> {
-        self.adoptable(key, node).filter(|volume| !self.moves.is_stale(&volume.node, &volume.name))
+        // A task or a rollout reads a record that may still list deleted volumes.
+        self.adoptable(key, node).filter(move |UnclaimedVolume { node, name, .. }| {
+            !self.moves.is_stale(node, name) && !self.lacks_volume(node, name)
+        })
     }
 
     /// As [`Self::unclaimed`], with the copies that moves have left behind, oldest first.

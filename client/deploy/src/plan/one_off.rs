@@ -349,6 +349,8 @@ fn holders<'a>(
 
 #[cfg(test)]
 mod tests {
+    use api::types::UnclaimedVolume;
+
     use super::*;
     use crate::plan::simulation::{NODES, stateful};
     use crate::plan::tests::deployed;
@@ -368,6 +370,28 @@ mod tests {
             let (project, world) = (&cluster.project, &cluster.world);
             let planned = plan(&backup, project, world, &NODES.into(), BusyMounts::Mount);
             assert_eq!(!planned.expect("a plan").losses.is_empty(), is_lost, "{kind:?} {path}");
+        }
+    }
+
+    #[test]
+    fn a_deleted_unclaimed_volume_is_a_loss() {
+        let db = stateful("db", 0, Source::Anonymous);
+        let mut cluster = deployed([db.clone()]);
+        let record = cluster.record("db");
+        record.data.insert("h1".into(), String::new());
+        record.data_paths = Some(["/data".to_owned()].into());
+        cluster.world.moves.unclaimed.push(UnclaimedVolume {
+            node: "h1".into(),
+            service: "db".into(),
+            target: "/data".into(),
+            name: "rows".into(),
+        });
+        for (volume, expected) in [("other", (0, 1)), ("rows", (1, 0))] {
+            cluster.host("h1").volumes.insert(volume.into());
+            let (project, world) = (&cluster.project, &cluster.world);
+            let planned =
+                plan(&db, project, world, &NODES.into(), BusyMounts::Mount).expect("a plan");
+            assert_eq!((planned.inherit.len(), planned.losses.len()), expected, "{volume}");
         }
     }
 }

@@ -27,7 +27,7 @@ pub(super) async fn update(
         });
         let is_claimed = !world.moves.is_stale(&volume.node, &volume.name)
             && users.any(|user| world.records_replica(user));
-        !lacks_volume(world, &volume.node, &volume.name) && !is_claimed
+        !world.lacks_volume(&volume.node, &volume.name) && !is_claimed
     });
     let pending = moves.pending.take();
     if writes && moves != world.moves {
@@ -147,7 +147,7 @@ async fn unmark_deleted(
             let is_deleted = if name.starts_with('/') {
                 host.lacks(name).await.map_err(host.cannot(&format!("look for {name}")))?
             } else {
-                lacks_volume(world, node, name)
+                world.lacks_volume(node, name)
             };
             if is_deleted {
                 moves.unmark(node, name);
@@ -156,9 +156,4 @@ async fn unmark_deleted(
         }
     }
     Ok(deleted)
-}
-
-fn lacks_volume(world: &World, node: &str, name: &str) -> bool {
-    let inventory = world.nodes.get(node).and_then(|node| node.inventory.as_ref());
-    inventory.is_some_and(|inventory| !inventory.volumes.contains(name))
 }
