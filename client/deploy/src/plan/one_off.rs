@@ -265,26 +265,38 @@ fn candidates<'a>(
     nodes.retain(|node| {
         allowed.contains(node) && !world.nodes[*node].capacity.unsuited.contains(&service.key)
     });
-    for mount in
-        service.data_mounts().filter(|mount| with_volumes || mount.source != Source::Anonymous)
-    {
-        let holders = holders(service, mount, project, world);
-        if !holders.is_empty() {
-            nodes.retain(|node| holders.contains(node));
-            failure =
-                failure.because_of(format!("{mount} is on {}", some_of(&Vec::from_iter(holders))));
-            let records = users_records(service, mount, project, world);
-            let is_unplaced = |own: &&Deployment| own.data.is_empty() && own.nodes.is_empty();
-            if nodes.len() > 1 && records.iter().all(is_unplaced) {
-                let message = format!("cannot tell which data {} needs", service.key);
-                return Err(Failure { message, ..failure }.hint("choose a host with --node"));
+    let mounts =
+        service.data_mounts().filter(|mount| with_volumes || mount.source != Source::Anonymous);
+    let mounts =
+        Vec::from_iter(mounts.map(|mount| (mount, holders(service, mount, project, world))));
+    // One mount's data may decide among the copies of another.
+    for (mount, holders) in mounts.iter().filter(|(_, holders)| !holders.is_empty()) {
+        nodes.retain(|node| holders.contains(node));
+        failure =
+            failure.because_of(format!("{mount} is on {}", some_of(&Vec::from_iter(holders))));
+    }
+    let has_choice = nodes.len() > 1;
+    for (mount, _) in mounts.iter().filter(|(_, holders)| !holders.is_empty()) {
+        keep_oldest(&mut nodes, &users_records(service, mount, project, world), world);
+    }
+    for (mount, holders) in &mounts {
+        let records = users_records(service, mount, project, world);
+        let is_unplaced = |own: &&Deployment| own.data.is_empty() && own.nodes.is_empty();
+        if holders.is_empty() {
+            if let Some(down) = nodes.iter().find(|node| world.is_down(node)) {
+                return Err(failure.because_of(format!("{mount} may be on {down}, which is down")));
             }
-            keep_oldest(&mut nodes, &records, world);
-        } else if let Some(down) = nodes.iter().find(|node| world.is_down(node)) {
-            return Err(failure.because_of(format!("{mount} may be on {down}, which is down")));
+        } else if nodes.len() > 1 && records.iter().all(is_unplaced) {
+            let message = format!("cannot tell which data {} needs", service.key);
+            return Err(Failure { message, ..failure }.hint("choose a host with --node"));
         }
     }
-    nodes.retain(|node| !world.is_down(node));
+    let down = Vec::from_iter(nodes.extract_if(.., |node| world.is_down(node)));
+    if has_choice && !down.is_empty() && !mounts.is_empty() {
+        failure = failure
+            .because_of(format!("the oldest copy is unreachable, on {}", some_of(&down)))
+            .hint("wait for that host, or choose another copy with --node");
+    }
     if nodes.is_empty() { Err(failure) } else { Ok(nodes) }
 }
 
@@ -393,5 +405,36 @@ mod tests {
                 plan(&db, project, world, &NODES.into(), BusyMounts::Mount).expect("a plan");
             assert_eq!((planned.inherit.len(), planned.losses.len()), expected, "{volume}");
         }
+    }
+
+    #[test]
+    fn the_order_of_the_mounts_does_not_decide_the_node() {
+        let db = stateful("db", 1, Source::Volume("rows".into()));
+        let mut backup = stateful("backup", 0, Source::Volume("dumps".into()));
+        let source = Source::Volume("rows".into());
+        backup.mounts.push(Mount { target: "/rows".into(), source, writable: false });
+        let mut cluster = deployed([db, backup.clone()]);
+        for node in NODES {
+            cluster.host(node).volumes.insert("dumps".into());
+        }
+        for _ in 0..2 {
+            let (project, world) = (&cluster.project, &cluster.world);
+            let planned = plan(&backup, project, world, &NODES.into(), BusyMounts::Unstated);
+            assert_eq!(planned.expect("a plan").node.name, cluster.running("db")[0].node);
+            backup.mounts.reverse();
+        }
+    }
+
+    #[test]
+    fn a_refusal_names_the_host_of_the_oldest_copy() {
+        let db = stateful("db", 3, Source::Volume("rows".into()));
+        let mut cluster = deployed([db.clone()]);
+        cluster.record("db").data_ranks = [("id-h2".to_owned(), 0)].into();
+        cluster.node("h2").inventory = None;
+        let (project, world) = (&cluster.project, &cluster.world);
+        let planned = plan(&db, project, world, &NODES.into(), BusyMounts::Mount);
+        let causes = planned.map(drop).expect_err("h2 is down").causes.concat();
+        assert!(causes.contains("unreachable, on h2"), "{causes}");
+        assert!(plan(&db, project, world, &["h1"].into(), BusyMounts::Mount).is_ok());
     }
 }
