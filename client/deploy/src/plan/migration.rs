@@ -143,8 +143,10 @@ fn guessed_slots(of: &Observed<'_>, tasks: &[Task<'_>]) -> Option<Doubt> {
 /// Whether anything shows that the service has written to its data under Swarm.
 fn may_have_written(of: &Observed<'_>, tasks: &[Task<'_>]) -> bool {
     let written = Vec::from_iter(of.service.data_mounts().filter(|mount| mount.writable));
-    // A first deployment that has failed leaves a record, and the volumes that it has created.
-    if written.is_empty() || of.deployment.is_some() {
+    // A first deployment that has failed leaves a record, and the volumes that it has created. One
+    // with 0 replicas also leaves a definition, and creates no volume.
+    let has_failed = of.deployment.is_some() && !of.world.backends.contains_key(of.key);
+    if written.is_empty() || has_failed {
         return false;
     }
     // A host path or an external volume is no evidence, because a new service needs it too.
@@ -195,6 +197,10 @@ mod tests {
         let mut with_volume = cluster(2, Source::Volume("v".into()));
         with_volume.host("h2").volumes.insert("v".into());
         assert!(losses(&with_volume).contains("other slots than 1 on h2"));
+        // The service was first deployed with 0 replicas.
+        with_volume.world.deployments.insert("db", Deployment::default());
+        with_volume.world.backends.insert("db", Default::default());
+        assert!(losses(&with_volume).contains("other slots than"));
         let mut with_path = cluster(2, Source::Absolute("/srv".into()));
         assert_eq!(losses(&with_path), "");
         with_path.host("h1").has_swarm_tasks = true;
