@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use ring::digest::{SHA256, digest};
+
 /// A listing without directories, owners and times, which differ between builds of the same files.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VolumeFiles {
@@ -30,6 +32,19 @@ impl VolumeFiles {
 
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         self.is_complete && other.is_complete && self.by_path == other.by_path
+    }
+
+    /// Whether these are the `original` files, besides the empty ones that Docker creates as
+    /// `mount_points`. Data that a mount hides is a difference.
+    pub(crate) fn is_copy_of(&self, original: &Self, mount_points: &[PathBuf]) -> bool {
+        let empty = digest(&SHA256, &[]).as_ref().to_vec();
+        let mut present = self.clone();
+        present.by_path.retain(|path, content| {
+            let is_empty =
+                matches!(&*content, Fingerprint::File { sha256, .. } if *sha256 == empty);
+            !is_empty || !mount_points.contains(path) || original.by_path.contains_key(path)
+        });
+        present.is_same(original)
     }
 
     pub(crate) fn includes(&self, other: &Self) -> bool {

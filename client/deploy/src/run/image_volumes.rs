@@ -33,7 +33,7 @@ enum Verdict {
     Renew,
     /// Both the service and the image have changed it.
     Conflict,
-    /// The service has changed it too, and the user gives that up.
+    /// The service has changed it too, and the user gives that up, or other mounts hide it.
     Abandon,
     /// An interrupted run has renewed it.
     Finish,
@@ -119,18 +119,23 @@ impl VolumeSurvey<'_> {
         let mut tasks = self.world.swarm_tasks(&service.key).iter();
         let task = tasks.find(|task| task.volumes.get(target) == Some(volume));
         let old_image = holder.map(|old| &old.snapshot.image).or(task.map(|task| &task.image_id));
-        let mut old = None;
+        let mut original = None;
         if let Some(image) = old_image
             && !host.images(&[image]).await?.is_empty()
         {
-            old = Some(listing(host, image, service, target, listings).await?.without(&covered));
+            original = Some(listing(host, image, service, target, listings).await?);
         }
+        let old = original.clone().map(|files| files.without(&covered));
         if old.as_ref().map_or(new.by_path.is_empty(), |old| old.is_same(&new)) {
             return Ok(Verdict::HandOver);
         }
         let expected_bytes = new.archive_bytes.max(old.as_ref().map_or(0, |old| old.archive_bytes));
-        let present = host.volume_files(volume, expected_bytes).await?.without(&covered);
-        Ok(decide(old.as_ref(), &present, &new))
+        let present = host.volume_files(volume, expected_bytes).await?;
+        let is_written = original.is_none_or(|original| !present.is_copy_of(&original, &covered));
+        Ok(match decide(old.as_ref(), &present.without(&covered), &new) {
+            Verdict::Renew if is_written => Verdict::Abandon,
+            verdict => verdict,
+        })
     }
 
     /// The ID of the image that `host` will run, and a host that has it.
@@ -371,7 +376,7 @@ async fn is_unwritten(
     let platform = service.platform.as_deref();
     let original = host.image_files(&container.snapshot.image, platform, target).await?;
     let present = host.volume_files(&container.volumes[target], original.archive_bytes).await?;
-    Ok(present.without(&covered).is_same(&original.without(&covered)))
+    Ok(present.is_copy_of(&original, &covered))
 }
 
 #[cfg(test)]
@@ -404,6 +409,21 @@ mod tests {
         assert_eq!(decide(Some(&old), &large, &new), Verdict::Conflict);
         assert_eq!(decide(None, &old, &new), Verdict::Conflict);
         assert_eq!(decide(None, &files("page=2 upload=1"), &new), Verdict::HandOver);
+    }
+
+    #[test]
+    fn data_below_another_mount_is_a_write() {
+        let covered = ["app.conf", "uploads"].map(PathBuf::from);
+        let sha256 = ring::digest::digest(&ring::digest::SHA256, b"").as_ref().to_vec();
+        let mut present = files("page=1");
+        present
+            .by_path
+            .insert("app.conf".into(), Fingerprint::File { sha256, is_executable: true });
+        assert!(present.is_copy_of(&files("page=1"), &covered));
+        assert!(!present.is_copy_of(&files("page=1"), &[]));
+        for written in ["page=1 uploads/photo=1", "page=1 app.conf=1"] {
+            assert!(!files(written).is_copy_of(&files("page=1"), &covered), "{written}");
+        }
     }
 
     #[test]
