@@ -322,7 +322,9 @@ impl ImageVolumes {
         let mut leftovers = Leftovers::default();
         let fresh = MountLabel::for_container(container).renewed;
         for (target, volume) in container.volumes.iter().filter(|(_, name)| is_generated(name)) {
-            let finding = self.0.iter().find(|finding| finding.volume == *volume);
+            // A container with `volumes_from` has another image than the one that filled the volume.
+            let mut own = self.0.iter().filter(|finding| finding.key == service.key);
+            let finding = own.find(|finding| finding.volume == *volume);
             let verdict = finding.map(|finding| finding.verdict);
             let is_due = match is_undone {
                 true => fresh.contains_key(target),
