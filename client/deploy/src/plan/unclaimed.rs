@@ -43,6 +43,15 @@ pub(crate) fn left_by(containers: &[&Container], disposal: Disposal<'_>) -> Vec<
                 containers.iter().any(|other| other.volumes.get(target) == Some(name))
             };
             let name = label.superseded.get(target).filter(is_held).unwrap_or(own);
+            // A renewed volume is current until its container is parked.
+            let is_current = |name: &&String| {
+                let mut unparked = containers.iter().filter(|other| !other.parked);
+                unparked.any(|other| other.volumes.get(target) == Some(name))
+            };
+            let name = label.renewed.get(target).filter(is_current).unwrap_or(name);
+            let is_outdated = containers.iter().any(|other| {
+                old.parked && MountLabel::for_container(other).renewed.get(target) == Some(name)
+            });
             let is_anonymous =
                 label.anonymous.contains(target) || is_unlabelled && is_generated(name);
             let is_borrowed = world.all_containers().any(|owner| {
@@ -56,6 +65,7 @@ pub(crate) fn left_by(containers: &[&Container], disposal: Disposal<'_>) -> Vec<
             };
             if is_anonymous
                 && !is_borrowed
+                && !is_outdated
                 && !disposal.includes(old, own)
                 && !world.is_stale(&old.node, name)
                 && !left.contains(&volume)
@@ -185,5 +195,26 @@ mod tests {
         let containers = Vec::from_iter(world.all_containers());
         let left = left_by(&containers, Disposal { project: None, world });
         assert_eq!(Vec::from_iter(left.iter().map(|volume| volume.service.as_str())), ["db"]);
+    }
+
+    #[test]
+    fn an_unfinished_renewal_leaves_one_volume() {
+        let container = |volume: &str, renewed: serde_json::Value| {
+            let label = json!({"anonymous": ["/www"], "digests": {"/www": ""}, "renewed": renewed});
+            let labels = json!({MOUNTS_LABEL: label.to_string()});
+            Container {
+                service: "web".into(),
+                volumes: [("/www".into(), volume.into())].into(),
+                snapshot: Snapshot::new(json!({"Config": {"Labels": labels}})),
+                ..Container::default()
+            }
+        };
+        let world = World::default();
+        let new = container("fresh", json!({"/www": "old"}));
+        for (parked, expected) in [(false, "old"), (true, "fresh")] {
+            let old = Container { parked, ..container("old", json!({})) };
+            let left = left_by(&[&old, &new], Disposal { project: None, world: &world });
+            assert_eq!(Vec::from_iter(left.into_iter().map(|volume| volume.name)), [expected]);
+        }
     }
 }
