@@ -72,6 +72,7 @@ pub(crate) fn describe(state: &ClusterState, project: &str) -> DataMoves {
             Some(PendingMove { from: state.node_name(from), to: node_name(to)?, services })
         }),
         unclaimed: unclaimed.collect(),
+        images: record.unclaimed_images,
         recreated: BTreeMap::new(),
     }
 }
@@ -107,9 +108,18 @@ pub fn update(
     };
     if state.level() >= Level::PATHS {
         record.lifted_marks.extend(foreign_marks(state, project, &by_id(&request.recreated)?));
+        record.unclaimed_images.clone_from(&request.images);
+        let unclaimed = &request.unclaimed;
+        record.unclaimed_images.retain(|name, _| unclaimed.iter().any(|own| own.name == *name));
     }
     // The rest stays free for the releases.
-    if record.draft().value.is_some_and(|value| value.len() > Record::MAX_VALUE / 2) {
+    let is_full = |record: &Project| {
+        record.draft().value.is_some_and(|value| value.len() > Record::MAX_VALUE / 2)
+    };
+    if is_full(&record) {
+        record.unclaimed_images.clear();
+    }
+    if is_full(&record) {
         let message = format!("{project} has too many old copies of its data");
         return Err(Failure::bad_request(ErrorCode::BadRequest, message)
             .hint("delete some of those that `overlayd volume ls` shows"));
@@ -142,6 +152,20 @@ mod tests {
             crate::projects::update(&state, &request).expect("it is valid").expect("it is new");
         state.projects.insert("shop".into(), record);
         assert_eq!(describe(&state, "shop"), moves);
+    }
+
+    #[test]
+    fn images_are_stored_from_level_7_and_only_for_unclaimed_volumes() {
+        let mut state = Cluster::new(2).state;
+        let volume =
+            UnclaimedVolume { node: "host1".into(), name: "a".into(), ..Default::default() };
+        let images = ["a", "claimed"].map(|name| (name.to_owned(), "sha256:1".to_owned())).into();
+        let moves = DataMoves { unclaimed: vec![volume], images, ..DataMoves::default() };
+        for (level, expected) in [(Level::HISTORY, 0), (Level::PATHS, 1)] {
+            state.compatibility.level = level;
+            let record = update(&state, "shop", &moves).expect("it is valid").expect("it is new");
+            assert_eq!(record.unclaimed_images.len(), expected);
+        }
     }
 
     #[test]

@@ -49,6 +49,9 @@ pub struct Project {
     /// volume or path again.
     #[serde(skip)]
     pub lifted_marks: BTreeSet<LiftedMark>,
+    /// The ID of the image whose container last mounted an unclaimed volume, by the volume's name.
+    #[serde(skip)]
+    pub unclaimed_images: BTreeMap<String, String>,
 }
 
 /// An entry of another project's [`Project::old_data`] or [`Project::incomplete_data`]. Only the
@@ -251,7 +254,8 @@ extension!(Project, tagged: [
     4 => incomplete_data since Level::HISTORY,
     6 => pending_move since Level::HISTORY,
     8 => unclaimed_volumes since Level::HISTORY,
-    30 => lifted_marks since Level::PATHS
+    30 => lifted_marks since Level::PATHS,
+    32 => unclaimed_images since Level::PATHS
 ]);
 
 impl Body for Project {

@@ -21,6 +21,10 @@ pub struct DataMoves {
     /// They include the old copies.
     #[serde(default)]
     pub unclaimed: Vec<UnclaimedVolume>,
+    /// The ID of the image whose container last mounted an unclaimed volume, by the volume's name.
+    /// It is stored from protocol level 7, if the record has room.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub images: BTreeMap<String, String>,
     /// In a request, the deleted volumes and host paths that the project creates again, by node.
     /// From protocol level 7, other projects' marks on them are lifted.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

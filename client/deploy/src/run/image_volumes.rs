@@ -1,8 +1,8 @@
 //! Decides whether a replacement takes over an anonymous volume, which would hide its image's files.
 //!
-//! The volume is compared with the old and the new image, so no record is needed. A volume is
-//! *renewed* if the replacement gets a fresh one. The old one is deleted with its container, unless
-//! the service has written to it.
+//! The volume is compared with the old and the new image. Its container names the old one, or else
+//! the project's record. A volume is *renewed* if the replacement gets a fresh one. The old one is
+//! deleted with its container, unless the service has written to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -33,7 +33,8 @@ enum Verdict {
     Renew,
     /// Both the service and the image have changed it.
     Conflict,
-    /// The service has changed it too, and the user gives that up, or other mounts hide it.
+    /// A fresh one takes its place, and it stays: the user gives up its data, other mounts hide
+    /// that, or it has no container.
     Abandon,
     /// An interrupted run has renewed it.
     Finish,
@@ -114,11 +115,15 @@ impl VolumeSurvey<'_> {
         let Some((source, image)) = self.find_new_image(service, host).await? else {
             return Ok(Verdict::Unknown);
         };
-        let covered = covered_paths(service, holder, target);
-        let new = listing(source, &image, service, target, listings).await?.without(&covered);
         let mut tasks = self.world.swarm_tasks(&service.key).iter();
         let task = tasks.find(|task| task.volumes.get(target) == Some(volume));
         let old_image = holder.map(|old| &old.snapshot.image).or(task.map(|task| &task.image_id));
+        let old_image = old_image.or(self.world.moves.images.get(volume));
+        if old_image == Some(&image) {
+            return Ok(Verdict::HandOver);
+        }
+        let covered = covered_paths(service, holder, target);
+        let new = listing(source, &image, service, target, listings).await?.without(&covered);
         let mut original = None;
         if let Some(image) = old_image
             && !host.images(&[image]).await?.is_empty()
@@ -133,7 +138,8 @@ impl VolumeSurvey<'_> {
         let present = host.volume_files(volume, expected_bytes).await?;
         let is_written = original.is_none_or(|original| !present.is_copy_of(&original, &covered));
         Ok(match decide(old.as_ref(), &present.without(&covered), &new) {
-            Verdict::Renew if is_written => Verdict::Abandon,
+            // Only the removal of a container deletes a volume.
+            Verdict::Renew if is_written || holder.is_none() => Verdict::Abandon,
             verdict => verdict,
         })
     }

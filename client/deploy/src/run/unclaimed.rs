@@ -16,8 +16,8 @@ pub(super) async fn record(
     containers: &[&Container],
     disposal: Disposal<'_>,
 ) -> Result<(), Failure> {
-    let stored = &disposal.world.moves;
-    write(cluster, stored.clone(), &left_by(containers, disposal), stored).await
+    let world = disposal.world;
+    write(cluster, world.moves.clone(), &left_by(containers, disposal), world).await
 }
 
 /// Adds the volumes that a run could not see when it gave up their replicas. Without `writes`, only
@@ -30,7 +30,7 @@ pub(super) async fn add_returned(
     let mut added = of_given_up_replicas(world);
     added.retain(|volume| !world.moves.unclaimed.contains(volume));
     if writes {
-        write(cluster, world.moves.clone(), &added, &world.moves).await?;
+        write(cluster, world.moves.clone(), &added, world).await?;
     }
     world.moves.unclaimed.extend(added);
     Ok(())
@@ -58,22 +58,30 @@ pub(super) async fn commit(run: &Run<'_>) -> Result<(), Failure> {
         }
     }
     let disposal = Disposal { project: Some(&run.prepared.project), world };
-    write(run.cluster, moves, &left_by(&leaving, disposal), &world.moves).await
+    write(run.cluster, moves, &left_by(&leaving, disposal), world).await
 }
 
-/// Writes `moves` with the `added` volumes, unless that is the `stored` record.
+/// Writes `moves` with the `added` volumes and their images, unless `world` has that record.
 async fn write(
     cluster: &Cluster<'_>,
     mut moves: DataMoves,
     added: &[UnclaimedVolume],
-    stored: &DataMoves,
+    world: &World,
 ) -> Result<(), Failure> {
     for volume in added {
         if !moves.unclaimed.contains(volume) {
             moves.unclaimed.push(volume.clone());
+            let holders = world.all_containers().filter(|holder| {
+                holder.node == volume.node
+                    && holder.service.eq_ignore_ascii_case(&volume.service)
+                    && holder.volumes.get(&volume.target) == Some(&volume.name)
+            });
+            if let Some(holder) = holders.min_by_key(|holder| holder.condition()) {
+                moves.images.insert(volume.name.clone(), holder.snapshot.image.clone());
+            }
         }
     }
-    if moves == *stored {
+    if moves == world.moves {
         return Ok(());
     }
     match cluster.record_moves(&moves).await {

@@ -182,6 +182,11 @@ fn code_in_volume(lab: &Lab) -> Result<()> {
     fleet.up(&stack("site:v2", ""))?.prints(&plan)?;
     has("v2 orders", 2)?;
 
+    // The service has changed a file of its image, and the image is still the same.
+    fleet.overlayd(1, &["down"])?.ok()?;
+    fleet.overlayd(1, &["up"])?.ok()?;
+    has("v2 orders", 2)?;
+
     fleet.exec(2, "app", "echo photo >/www/upload")?;
     let refusal = ["changed /www", "nothing was changed", "--start-empty app", "`external`"];
     fleet.up(&stack("site:v1", ""))?.explains(1, &refusal)?;
