@@ -15,7 +15,7 @@ use tokio::sync::Mutex;
 pub(super) use self::survey::SeedSurvey;
 use super::fleet::Fleet;
 use crate::host::Host;
-use crate::model::{Kind, Plan, Project, SeedRecord, State, World, sha256};
+use crate::model::{Digests, Kind, Plan, Project, SeedRecord, State, World, sha256};
 use crate::output::all;
 
 /// The hosts' copies of the selected services' seeds.
@@ -140,14 +140,21 @@ impl Seeds {
             return Ok(());
         }
         Err(failure.hint(format!(
-            "to deploy the project's version, copy it to that path, or mount it `:ro` and apart \
-             from writable mounts; to keep what the host has, add `{}`",
+            "to keep what the host has, such as a database or logs, add `{}`; to deploy the \
+             project's version, copy it to that path, or mount it `:ro` and apart from writable \
+             mounts",
             Vec::from_iter(flags).join(" ")
         )))
     }
 
     /// Creates the files of a service that `host` lacks. Docker would mount directories instead.
+    /// Also records the directories that begin empty, because even a failed run may fill them.
     pub(super) async fn create(&self, host: &Host, key: &str) -> Result<(), Failure> {
+        for Seed { path, before, after, .. } in self.of(host, key) {
+            if before.deployed.is_none() && after.deployed == Some(Digests::new()) {
+                host.record_seed(path, after).await?;
+            }
+        }
         let new = self.of(host, key).filter(|seed| matches!(seed.change, Change::Create { .. }));
         all(new.map(|seed| seed.write(host))).await.map(drop)
     }

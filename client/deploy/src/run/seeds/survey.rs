@@ -109,8 +109,14 @@ impl SeedSurvey<'_> {
                 .because(&error)
                 .hint("copy it there yourself, or mount an absolute path, which is not copied")
         };
-        let is_accepted =
-            seed.keys.iter().all(|key| is_named(&self.project.name, key, self.start_empty));
+        // After a move, the project's directory is the old copy of the host's data.
+        let has_moved = !self.fleet.is_remote
+            && !source.is_file
+            && copy.presence == Presence::Content
+            && copy.record.deployed.is_none()
+            && self.world.is_old(&self.world.local, &local.to_string_lossy());
+        let is_accepted = has_moved
+            || seed.keys.iter().all(|key| is_named(&self.project.name, key, self.start_empty));
         seed.after.deployed.clone_from(&source.digests);
         seed.change = match source.decide(copy, &found) {
             SeedAction::Keep => Change::None,
