@@ -131,7 +131,10 @@ impl Host {
             if self.lacks(&path).await.map_err(self.cannot(&format!("look for {path}")))? {
                 return Err(Failure::new(format!("{} lacks {path}", self.name))
                     .because_of("it is a writable mount, so the saved release does not have it")
-                    .hint("copy it there, or deploy from the files"));
+                    .hint(
+                        "copy it there, or deploy from the files; a directory may \
+                         start empty with `--start-empty SERVICE`",
+                    ));
             }
         }
         Ok(())

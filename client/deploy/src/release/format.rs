@@ -73,6 +73,7 @@ pub(crate) struct SavedService {
     pub(crate) image: SavedImage,
     pub(crate) files: SavedFiles,
     /// The sources of the writable mounts that were files, or had any. Their content is not saved.
+    /// That of a directory ends with a slash.
     pub(crate) writable_files: BTreeSet<String>,
 }
 

@@ -1,5 +1,7 @@
 //! The checks between the plan and the first change. A dry run makes all of them too.
 
+use std::collections::BTreeSet;
+
 use api::error::Failure;
 
 use super::cluster::Cluster;
@@ -16,6 +18,7 @@ pub(super) async fn check(
     cluster: &Cluster<'_>,
     prepared: &Prepared,
     input: &Input,
+    start_empty: &BTreeSet<String>,
 ) -> Result<(), Failure> {
     let Prepared { fleet, plan, scope, saved, .. } = prepared;
     if !scope.local_only {
@@ -40,7 +43,8 @@ pub(super) async fn check(
             cluster.output.notice(&notice);
         }
     }
-    let checked = all(fleet.hosts.iter().map(|host| check_host(host, prepared, input))).await;
+    let checked =
+        all(fleet.hosts.iter().map(|host| check_host(host, prepared, input, start_empty))).await;
     checked.map(drop).map_err(host_not_ready)
 }
 
@@ -50,7 +54,12 @@ pub(super) fn host_not_ready(cause: Failure) -> Failure {
 }
 
 /// Checks that `host` can create its containers, and has their mounts.
-async fn check_host(host: &Host, prepared: &Prepared, input: &Input) -> Result<(), Failure> {
+async fn check_host(
+    host: &Host,
+    prepared: &Prepared,
+    input: &Input,
+    start_empty: &BTreeSet<String>,
+) -> Result<(), Failure> {
     let Prepared { project, plan, world, .. } = prepared;
     let data_move = prepared.data_move.as_ref().filter(|planned| planned.route.to == host.name);
     let arriving = data_move.map(|planned| planned.copied.clone()).unwrap_or_default();
@@ -62,7 +71,11 @@ async fn check_host(host: &Host, prepared: &Prepared, input: &Input) -> Result<(
         }
         if let Some(replay) = &input.replay {
             let saved = &replay.release.manifest.services[&planned.key];
-            host.check_seeded(&saved.writable_files, &planned.bases[&host.name]).await?;
+            let mut required = saved.writable_files.clone();
+            if data_losses::is_named(&project.name, &planned.key, start_empty) {
+                required.retain(|path| !path.ends_with('/'));
+            }
+            host.check_seeded(&required, &planned.bases[&host.name]).await?;
         }
     }
     Ok(())

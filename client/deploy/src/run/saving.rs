@@ -240,7 +240,11 @@ fn writable_files(service: &Service, input: &Input) -> BTreeSet<String> {
     }
     let directory = &input.sources.directory;
     let paths = seeds::paths(service, directory).into_iter();
-    paths.filter(|path| seeds::has_files(&directory.join(path))).map(str::to_owned).collect()
+    let filled = paths.filter(|path| seeds::has_files(&directory.join(path)));
+    let marked = filled.map(|path| {
+        if directory.join(path).is_dir() { format!("{path}/") } else { path.to_owned() }
+    });
+    marked.collect()
 }
 
 /// The keys of the services that the run neither deploys nor removes.

@@ -98,7 +98,7 @@ async fn plan_and_execute(
         ),
         None => (plan.blocked.iter().map(Failure::new).collect(), Deployed::default()),
     };
-    let checked = Box::pin(preflight::check(cluster, &prepared, input)).await;
+    let checked = Box::pin(preflight::check(cluster, &prepared, input, &options.start_empty)).await;
     if let Some(stack) = &options.prepare {
         Box::pin(rehearsal::compare(&prepared, stack, output)).await?;
     }
