@@ -1,5 +1,5 @@
 # Replaces the content of a file with the input, if it has the SHA-256 `old`. The file keeps its
-# inode, owner and mode, unless the user cannot write to it.
+# inode, owner and mode.
 : "${path?}" "${size?}" "${old?}" "${new?}"
 
 partial=$(mktemp -- "$path.XXXXXX" 2>/dev/null || mktemp) || exit
@@ -10,9 +10,11 @@ case ${now%% *} in
     "$old") ;;
     *) echo 'it has changed on this host meanwhile' >&2; exit 1 ;;
 esac
+# Without truncation, the new content uses the blocks that the file already has.
+# shellcheck disable=SC2016 # the inner shell expands them
+set -- sh -c 'cat 1<>"$2" && dd if=/dev/null of="$2" bs=1 seek="$1" 2>/dev/null' sh "$size"
 if [ -w "$path" ]; then
-    # Without truncation, the new content uses the blocks that the file already has.
-    cat "$partial" 1<>"$path" && dd if=/dev/null of="$path" bs=1 seek="$size" 2>/dev/null
+    "$@" "$path" <"$partial"
 else
-    chmod "$(stat -L -c %a -- "$path")" "$partial" && mv -f -- "$partial" "$path"
+    file=$(readlink -f -- "$path") && as_container_root "${file%/*}" "$@" "./${file##*/}" <"$partial"
 fi

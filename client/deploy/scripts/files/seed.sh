@@ -14,4 +14,8 @@ mkdir -p -- "$(dirname -- "$path")" && partial=$(mktemp -- "$path.XXXXXX") || ex
 trap 'rm -f "$partial"' EXIT
 cat >"$partial" && [ "$(wc -c <"$partial")" -eq "$size" ] && chmod "$mode" "$partial" || exit
 chown "$owner" "$partial" 2>/dev/null
-ln -T "$partial" "$path" || [ -e "$path" ]
+refused=$?
+ln -T "$partial" "$path" || { [ -e "$path" ]; exit; }
+# Root can write to the file anyway. A private one stays the user's, who must read it to compare it.
+case $refused,$owner,$mode in 0,* | *,0:* | *[0-3]) exit 0; esac
+as_container_root "${partial%/*}" chown -h -- "$owner" "./${partial##*/}" </dev/null 2>/dev/null || true

@@ -354,7 +354,7 @@ operations! {
 
     /// Writes the input of `size` bytes to `path`, unless a file is there. `mode` is octal.
     Seed { path: String, size: usize, mode: String, owner: String }
-        => "creating {path}", [sh!("lib/private"), sh!("files/seed")];
+        => "creating {path}", [sh!("lib/as_container_root"), sh!("lib/private"), sh!("files/seed")];
 
     /// Describes the host's copy of a relative mount, and prints its record.
     InspectSeed { path: String, record: String }
@@ -368,7 +368,7 @@ operations! {
 
     /// Writes the input of `size` bytes, whose digest is `new`, over a file whose digest is `old`.
     ReplaceFile { path: String, size: usize, old: String, new: String }
-        => "updating {path}", [sh!("files/replace")];
+        => "updating {path}", [sh!("lib/as_container_root"), sh!("files/replace")];
 
     /// Writes the input of `size` bytes, as privately and atomically as a release.
     WriteSeedRecord { directory: String, name: String, size: usize }
