@@ -7,14 +7,22 @@
 abort() { kill $$; exit 1; }
 sorted() { sort -z "$@" || abort; }
 
+# Prints the large files with at least 32 MiB of holes if $1 is 1, and the others if it is 0. Smaller
+# holes are faster to read than to find. Each name is on one line, in the notation of `printf %b`.
+large_files() {
+    sed -z 's/\\/\\\\/g; s/\n/\\n/g' /tmp/large | tr '\0' '\n' | awk -v wanted="$1" -v can_skip="$can_skip_holes" '
+        (can_skip && $1 - $2 * 512 >= 33554432) == wanted { sub(/^[0-9]+ [0-9]+ /, ""); print }'
+}
+
 contents() {
-    { cat /tmp/small; select_hollow -v </tmp/large | cut -zd ' ' -f 2-; } | xargs -0r cksum || abort
-    # Each name is on one line, in the notation of `printf %b`.
-    select_hollow </tmp/large | cut -zd ' ' -f 2- | sed -z 's/\\/\\\\/g; s/\n/\\n/g' | tr '\0' '\n' |
-        while IFS= read -r name; do
-            name=$(printf '%b/' "$name")
-            sparse_cksum "${name%/}" || abort
-        done
+    can_skip_holes=0
+    ! reports_blocks || can_skip_holes=1
+    { cat /tmp/small; large_files 0 | while IFS= read -r name; do printf '%b\0' "$name"; done; } |
+        xargs -0r cksum || abort
+    large_files 1 | while IFS= read -r name; do
+        name=$(printf '%b/' "$name")
+        sparse_cksum "${name%/}" || abort
+    done
 }
 
 # Prints each further name of an inode after its first one. tar does not link pipes and devices.
@@ -66,7 +74,7 @@ sync -f -- * & syncing=$!
 find . -mindepth 1 ! -type s -fprint0 /tmp/names \
     -fprintf /tmp/entries "%p %y %m %U %G %Ts %.$((3 + time_decimals))TS %l\\0" \
     \( -type f,l -links +1 -fprintf /tmp/links '%D:%i %p\0' , -type b,c -fprint0 /tmp/devices , \
-    -type f \( -size +8M -fprintf /tmp/large '%S %p\0' -o -fprint0 /tmp/small \) \) || exit
+    -type f \( -size +32M -fprintf /tmp/large '%s %b %p\0' -o -fprint0 /tmp/small \) \) || exit
 {
     sorted /tmp/entries
     sorted /tmp/devices | xargs -0r stat -c '%t %T' || abort

@@ -84,7 +84,8 @@ async fn fingerprint_notices_each_kind_of_difference() -> io::Result<()> {
 #[tokio::test]
 async fn fingerprint_ignores_which_zeros_are_holes() -> io::Result<()> {
     let helper = Helper::with(
-        "truncate -s 40M file
+        "truncate -s 50M file
+        head -c 8M /dev/urandom >>file
         for block in 0 1 2500 7000; do echo $block | dd of=file bs=4K seek=$block conv=notrunc; done",
     )
     .await?;
