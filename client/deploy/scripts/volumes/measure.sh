@@ -2,7 +2,8 @@
 
 # shellcheck disable=SC2015 # the last command handles the failure of any step
 tar --version 2>&1 | grep -q 'GNU tar' && find . -maxdepth 0 -printf '' && sed -z '' /dev/null &&
-    du -s --inodes /tmp >/dev/null || { echo 'install GNU tar, sed, findutils and coreutils' >&2; exit 1; }
+    awk '' /dev/null && du -s --inodes /tmp >/dev/null ||
+    { echo 'install awk, and GNU tar, sed, findutils and coreutils' >&2; exit 1; }
 total() { du -s "$@" . 2>/dev/null | cut -f 1; }
 room() { df -k --output="$1" /space | tail -n 1; }
 has_rsync=false
@@ -12,6 +13,13 @@ free_inodes=null
 case $(room itotal) in *[1-9]*) free_inodes=$(room iavail); esac
 # The decimals of a second that the file system keeps.
 decimals=$(touch -d @1000000000.111111111 /space && stat -c %.9Y /space | cut -d . -f 2 | tr -cd 1)
-printf '{"used_kib": %s, "apparent_kib": %s, "files": %s, "free_kib": %s, "free_inodes": %s, "time_decimals": %s, "has_rsync": %s}\n' \
-    "$(total -k)" "$(total -k --apparent-size)" "$(total --inodes)" "$(room avail)" "$free_inodes" \
-    ${#decimals} $has_rsync
+# The kernel clamps a time to the range of the file system.
+stored_time() { if touch -d "@$1" /space 2>/dev/null; then stat -c %Y /space; else echo "$1"; fi; }
+times=$(find . -printf '%Ts\n' 2>/dev/null | awk '
+    NR == 1 || $1 < earliest { earliest = $1 }
+    NR == 1 || $1 > latest { latest = $1 }
+    END { print earliest ", " latest }')
+printf '{"used_kib": %s, "apparent_kib": %s, "files": %s, "free_kib": %s, "free_inodes": %s, ' \
+    "$(total -k)" "$(total -k --apparent-size)" "$(total --inodes)" "$(room avail)" "$free_inodes"
+printf '"time_decimals": %s, "modified_unix_seconds": [%s], "storable_unix_seconds": [%s, %s], "has_rsync": %s}\n' \
+    ${#decimals} "$times" "$(stored_time -1000000000000000)" "$(stored_time 1000000000000000)" $has_rsync

@@ -63,6 +63,10 @@ struct Measurement {
     /// `None` if the file system has no limit.
     free_inodes: Option<u64>,
     time_decimals: u16,
+    /// The earliest and the latest modification time of the files.
+    modified_unix_seconds: [i64; 2],
+    /// The earliest and the latest time that the file system can store.
+    storable_unix_seconds: [i64; 2],
     has_rsync: bool,
 }
 
@@ -134,6 +138,20 @@ impl<'a> Copier<'a> {
                     "the move needs {needed_inodes}, and {available_inodes} are free"
                 ))
                 .hint(hint));
+        }
+        let [earliest, latest] = room.storable_unix_seconds;
+        let storable = earliest..=latest;
+        if let Some(time) = size.modified_unix_seconds.iter().find(|time| !storable.contains(*time)) {
+            return Err(Failure::new(format!("{} cannot store the time of a file", target.name))
+                .because_of(format!(
+                    "the file was modified at Unix time {time}, and the file system stores \
+                     {earliest} to {latest}"
+                ))
+                .hint(format!(
+                    "list such files on {} with `find PATH -newermt @{latest} -o ! -newermt \
+                     @{earliest}`, and correct them with `touch`; or choose another node",
+                    source.name
+                )));
         }
         Ok(room)
     }

@@ -171,7 +171,7 @@ fn busy(lab: &Lab) -> Result<()> {
 
 fn refusals(lab: &Lab) -> Result<()> {
     let [h1, h2] = [1, 2].map(|number| lab.host(number));
-    let small_disk = "truncate -s 512M disk; mkfs.ext4 -q -b 1024 -N 3000 disk
+    let small_disk = "truncate -s 512M disk; mkfs.ext4 -q -b 1024 -I 128 -N 3000 disk
         mkdir -p docker/data; mount -o loop disk docker/data";
     shell(h1, small_disk)?.ok()?;
     let fleet = Fleet::start(lab)?;
@@ -182,9 +182,12 @@ fn refusals(lab: &Lab) -> Result<()> {
 
     in_volume(h2, "mkdir many; cd many; touch $(seq 4000)")?;
     shell(h1, MOVE_TO_H1)?.explains(1, &["too few inodes"])?;
+    // An inode of 128 bytes stores no time after 2038.
+    in_volume(h2, "rm -r many; touch -d 2040-01-01 future")?;
+    shell(h1, MOVE_TO_H1)?.explains(1, &["cannot store the time of a file"])?;
     // On ext4, the attributes of a file must fit into one block.
     let attribute = r#"python3 -c "import os; os.setxattr('.', 'user.note', b'x' * 2000)""#;
-    in_volume(h2, &format!("rm -r many; {attribute}"))?;
+    in_volume(h2, &format!("rm future; {attribute}"))?;
     shell(h1, MOVE_TO_H1)?.explains(1, &["user.note", "the data stays on h2"])?;
     fleet.intercept_docker(2, WITHOUT_RSYNC)?;
     shell(h1, MOVE_TO_H1)?.explains(1, &["without rsync", "user.note"])?;
