@@ -18,9 +18,15 @@ empty_volumes() {
 # The "remote shell" connects rsync to the standard streams of this script, and exits with the
 # sender. Without compression, rsync would send each hole in full.
 synchronize() {
+    read -r has_holes has_huge_file 2>/tmp/errors || return
+    # This flag triples the time for the unchanged parts of a file.
+    [ "$has_holes" = 0 ] || set -- --sparse "$@"
+    # rsync searches a changed block byte by byte, and databases change scattered pages of 8 KiB. A
+    # huge file needs the default, larger blocks, because rsync keeps a hash of each in memory.
+    [ "$has_huge_file" = 1 ] || set -- --block-size=8192 "$@"
     excluding_attributes rsync '--filter=-x ' --blocking-io \
         --rsh='sh -c "exec 5<&0; cat <&5 >&4 & exec cat <&3 4>&- 2>&-"' --compress --compress-level=1 \
-        --archive --hard-links --acls --xattrs --sparse --inplace --numeric-ids --delete \
+        --archive --hard-links --acls --xattrs --inplace --numeric-ids --delete \
         --modify-window=-1 "$@" source::data/ . 3<&0 4>&1 >/tmp/errors 2>&1
 }
 

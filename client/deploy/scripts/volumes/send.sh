@@ -17,13 +17,18 @@ case $method in
 Tar) archive -- * ;;
 HollowFiles)
     # It sends those that have changed since the last pass. rsync copies any that this misses.
-    find . -type f -size +8M -printf '%S %C@ %p\0' 2>/dev/null | select_hollow | cut -zd ' ' -f 2- |
-        sort -z >/tmp/hollow
+    find . -type f -fprintf /tmp/sizes '%s %b\n' -size +8M -printf '%S %C@ %p\0' 2>/dev/null |
+        select_hollow | cut -zd ' ' -f 2- | sort -z >/tmp/hollow
     touch /tmp/sent
     comm -z -23 /tmp/hollow /tmp/sent | cut -zd ' ' -f 2- | archive --null --no-recursion -T - &&
         mv /tmp/hollow /tmp/sent
     ;;
 Rsync)
+    # The receiver chooses its flags by this line: whether the files have 1 MiB of holes in total,
+    # and whether one exceeds 2 GiB. HollowFiles has just listed their sizes.
+    awk '$1 > $2 * 512 { holes += $1 - $2 * 512 }
+        $1 > largest { largest = $1 }
+        END { print (holes >= 2 ^ 20), (largest > 2 ^ 31) }' /tmp/sizes || exit
     printf '%s\n' 'reverse lookup = no' '[data]' 'path = /data' 'uid = 0' 'gid = 0' 'use chroot = yes' \
         >/tmp/rsyncd.conf || exit
     rsync --server --daemon --config=/tmp/rsyncd.conf . 2>/tmp/errors

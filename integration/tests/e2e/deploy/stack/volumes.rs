@@ -155,7 +155,7 @@ fn busy(lab: &Lab) -> Result<()> {
     let fleet = Fleet::start(lab)?;
     let [h1, h2] = [1, 2].map(|number| lab.host(number));
     deploy(&fleet, STACK)?;
-    in_volume(h2, "head -c 30M /dev/urandom >base; truncate -s 4T huge")?;
+    in_volume(h2, "head -c 30M /dev/urandom >base; truncate -s 4T huge; truncate -s 60M base")?;
     let churn = "cd /data; n=0; while busybox sleep 0.02; do
         n=$((n + 1)); echo >tmp$n; busybox rm -f tmp$((n - 2)); echo $n >>huge; done";
     let running = fleet.engines[1].docker(&["ps", "-q"])?;
@@ -164,7 +164,7 @@ fn busy(lab: &Lab) -> Result<()> {
 
     let moved = shell(h1, MOVE_TO_H1)?;
     ensure!(moved.code == 0 && !moved.stderr.contains("takes over"), "{moved}");
-    let describe = "ls; tail -c 100 huge | cksum";
+    let describe = "ls; tail -c 100 huge | cksum; find base -printf '%S' | cut -c 1-2";
     ensure!(in_volume(h1, describe)? == in_volume(h2, describe)?);
     serves_on(&fleet, 1)
 }
