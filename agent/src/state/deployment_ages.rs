@@ -1,4 +1,5 @@
-//! How long each deployment and each history of runs has been unchanged. The cluster state does not hold that time.
+//! How long each deployment and each history of runs has been unchanged. The cluster state does not
+//! hold that time.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
