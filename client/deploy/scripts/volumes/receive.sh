@@ -24,6 +24,7 @@ synchronize() {
     # rsync searches a changed block byte by byte, and databases change scattered pages of 8 KiB. A
     # huge file needs the default, larger blocks, because rsync keeps a hash of each in memory.
     [ "$has_huge_file" = 1 ] || set -- --block-size=8192 "$@"
+    [ "$method" = Rsync ] || set -- --whole-file "$@"
     excluding_attributes rsync '--filter=-x ' --blocking-io \
         --rsh='sh -c "exec 5<&0; cat <&5 >&4 & exec cat <&3 4>&- 2>&-"' --compress --compress-level=1 \
         --archive --hard-links --acls --xattrs --inplace --numeric-ids --delete \
@@ -35,8 +36,8 @@ Tar:true) empty_volumes && extract ;;
 # This copy only shows that the files fit.
 Tar:false) empty_volumes && extract && empty_volumes ;;
 HollowFiles:*) extract --recursive-unlink --verbose >>/tmp/hollow ;;
-Rsync:true) synchronize || { cat /tmp/errors >&2; exit 1; } ;;
-Rsync:false)
+Rsync*:true) synchronize || { cat /tmp/errors >&2; exit 1; } ;;
+Rsync*:false)
     # rsync would read a hollow file that has changed again. A pattern that matches more is harmless.
     touch /tmp/hollow
     sed -E 's/\\[0-7]{3}|\\.|[*[]/?/g; s/^\.//' /tmp/hollow >/tmp/excluded

@@ -23,7 +23,7 @@ HollowFiles)
     comm -z -23 /tmp/hollow /tmp/sent | cut -zd ' ' -f 2- | archive --null --no-recursion -T - &&
         mv /tmp/hollow /tmp/sent
     ;;
-Rsync)
+Rsync | RsyncWholeFiles)
     # The receiver chooses its flags by this line: whether the files have 1 MiB of holes in total,
     # and whether one exceeds 2 GiB. HollowFiles has just listed their sizes.
     awk '$1 > $2 * 512 { holes += $1 - $2 * 512 }

@@ -624,7 +624,10 @@ pub(crate) enum CopyMethod {
     Tar,
     /// The changed files that consist mostly of holes, with `tar`. `rsync` then skips them.
     HollowFiles,
+    /// The changed blocks of the changed files.
     Rsync,
+    /// The changed files in full.
+    RsyncWholeFiles,
 }
 
 /// What is read of a saved release.

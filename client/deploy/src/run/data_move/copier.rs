@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use api::error::Failure;
 use serde::Deserialize;
+use tokio::time::Instant;
 
 use crate::host::Host;
 use crate::host::operation::{CopyMethod, HostOperation};
@@ -30,6 +31,8 @@ const RESERVE_INODES: u64 = 100;
 const BASE_LIMIT: Duration = Duration::from_secs(10 * 60);
 const MIN_KIB_PER_SECOND: u64 = 5 << 10;
 const MIN_FILES_PER_SECOND: u64 = 100;
+/// A pass of this length is not worth shortening.
+const SHORT_PASS: Duration = Duration::from_secs(1);
 
 pub(super) struct Copier<'a> {
     source: &'a Host,
@@ -40,7 +43,7 @@ pub(super) struct Copier<'a> {
     size: Cell<Measurement>,
     /// The decimals of a second that both file systems keep.
     time_decimals: Cell<u16>,
-    uses_rsync: Cell<bool>,
+    method: Cell<CopyMethod>,
     /// Whether the programs of a failed transfer may still write.
     has_stray_writer: Cell<bool>,
 }
@@ -86,7 +89,7 @@ impl<'a> Copier<'a> {
             helper: format!("{HELPER_PREFIX}{suffix}"),
             size: Cell::default(),
             time_decimals: Cell::default(),
-            uses_rsync: Cell::default(),
+            method: Cell::new(CopyMethod::Rsync),
             has_stray_writer: Cell::default(),
         })
     }
@@ -103,8 +106,8 @@ impl<'a> Copier<'a> {
         let room = self.check_space().await?;
         let size = self.size.get();
         self.time_decimals.set(size.time_decimals.min(room.time_decimals));
-        self.uses_rsync.set(size.has_rsync && room.has_rsync);
-        if !self.uses_rsync.get() {
+        if !size.has_rsync || !room.has_rsync {
+            self.method.set(CopyMethod::Tar);
             self.output.notice("without rsync on both hosts, the services stop for the whole copy");
         }
         Ok(())
@@ -141,7 +144,8 @@ impl<'a> Copier<'a> {
         }
         let [earliest, latest] = room.storable_unix_seconds;
         let storable = earliest..=latest;
-        if let Some(time) = size.modified_unix_seconds.iter().find(|time| !storable.contains(*time)) {
+        if let Some(time) = size.modified_unix_seconds.iter().find(|time| !storable.contains(*time))
+        {
             return Err(Failure::new(format!("{} cannot store the time of a file", target.name))
                 .because_of(format!(
                     "the file was modified at Unix time {time}, and the file system stores \
@@ -165,7 +169,7 @@ impl<'a> Copier<'a> {
             .await
             .map_err(source.cannot("inspect volumes"))?;
         // tar cannot remove an extended attribute from the top directory of an old copy.
-        if !self.uses_rsync.get() {
+        if !self.uses_rsync() {
             stop_helpers(target).await?;
             self.remove_volumes().await?;
         }
@@ -185,28 +189,51 @@ impl<'a> Copier<'a> {
     /// Copies the data while the services still run. They must not stop for a copy that would fail,
     /// so `tar` runs too, although its final pass starts over.
     pub(super) async fn copy_ahead(&self) -> Result<(), Failure> {
-        if self.uses_rsync.get()
+        if self.uses_rsync()
             && let Err(failure) = self.synchronize_ahead().await
         {
             self.check_space().await?;
             self.fall_back_to_tar(&failure);
         }
-        if !self.uses_rsync.get() {
+        if !self.uses_rsync() {
             self.transfer(Pass::Ahead).await?;
         }
         // The data may have grown meanwhile.
         self.check_space().await.map(drop)
     }
 
+    /// Runs `rsync` until only recent changes remain, and chooses the method of the final pass.
     async fn synchronize_ahead(&self) -> Result<(), Failure> {
+        let first = self.time_pass_ahead().await?;
         // The second pass gets what was written during the first.
-        for _ in 0..2 {
-            // Some changes during a pass make rsync exit, such as one to a file's attributes.
-            if self.transfer(Pass::Ahead).await.is_err() {
-                self.transfer(Pass::Ahead).await?;
-            }
+        let with_blocks = self.time_pass_ahead().await?;
+        if with_blocks < SHORT_PASS || with_blocks < first / 2 {
+            return Ok(());
+        }
+        // The search for many scattered changes can take longer than sending their files in full.
+        // That depends on the network and on how well the data compresses, so it is measured.
+        self.method.set(CopyMethod::RsyncWholeFiles);
+        let in_full = self.time_pass_ahead().await?;
+        if in_full < with_blocks {
+            return Ok(());
+        }
+        // The search gets slower with each pass if the services write faster than it finds.
+        self.method.set(CopyMethod::Rsync);
+        if in_full < self.time_pass_ahead().await? {
+            self.method.set(CopyMethod::RsyncWholeFiles);
         }
         Ok(())
+    }
+
+    /// Copies the changes while the services run, and returns how long that took.
+    async fn time_pass_ahead(&self) -> Result<Duration, Failure> {
+        let mut began = Instant::now();
+        // Some changes during a pass make rsync exit, such as one to a file's attributes.
+        if self.transfer(Pass::Ahead).await.is_err() {
+            began = Instant::now();
+            self.transfer(Pass::Ahead).await?;
+        }
+        Ok(began.elapsed())
     }
 
     /// Copies the data of stopped services, and returns the digest that both sides have.
@@ -218,7 +245,7 @@ impl<'a> Copier<'a> {
             };
             match attempt.await {
                 // rsync skips a file that has changed without a new size or time.
-                Err(failure) if self.uses_rsync.get() => self.fall_back_to_tar(&failure),
+                Err(failure) if self.uses_rsync() => self.fall_back_to_tar(&failure),
                 result => return result,
             }
         }
@@ -241,9 +268,13 @@ impl<'a> Copier<'a> {
             .map_err(self.target.cannot("delete the incomplete copy"))
     }
 
+    fn uses_rsync(&self) -> bool {
+        self.method.get() != CopyMethod::Tar
+    }
+
     fn fall_back_to_tar(&self, failure: &Failure) {
         self.output.warn(&Failure::new("tar takes over from rsync").because_of(failure));
-        self.uses_rsync.set(false);
+        self.method.set(CopyMethod::Tar);
     }
 
     async fn verify(&self) -> Result<String, Failure> {
@@ -265,15 +296,11 @@ impl<'a> Copier<'a> {
         let Self { source, target, .. } = self;
         let verb = if pass == Pass::Final { "copying" } else { "copying ahead" };
         let action = format!("{verb} from {} to {}", source.name, target.name);
-        let methods: &[_] = if self.uses_rsync.get() {
-            &[CopyMethod::HollowFiles, CopyMethod::Rsync]
-        } else {
-            &[CopyMethod::Tar]
-        };
         let mut bytes = 0;
-        for method in methods {
-            bytes += self.send(*method, pass, &action).await?;
+        if self.uses_rsync() {
+            bytes += self.send(CopyMethod::HollowFiles, pass, &action).await?;
         }
+        bytes += self.send(self.method.get(), pass, &action).await?;
         self.output.explain(&format!("{action}: {} MiB sent", bytes >> 20));
         Ok(())
     }
