@@ -39,7 +39,7 @@ pub async fn hand_over<T>(
     let Some(node) = node else { return change.await };
     // An agent that cannot list them is too old to have releases, or fails the change too.
     let projects = with_releases(client).await.unwrap_or_default();
-    let prepared = prepared_stacks(client, node).await;
+    let mut prepared = prepared_stacks(client, node).await;
     if projects.is_empty() && prepared.is_empty() {
         return change.await;
     }
@@ -69,6 +69,12 @@ pub async fn hand_over<T>(
                 Err(failure) => Err(failure.clone()),
             };
             report(&node.name, name, result, output);
+            // The agent names no stack if it is older, or cannot reach Docker.
+            if let Ok(fleet) = &fleet
+                && has_prepared_values(&fleet.for_project(name), node).await
+            {
+                prepared.insert(name.clone());
+            }
         }
         for stack in &prepared {
             let result = match &fleet {
@@ -157,6 +163,11 @@ async fn copy(
     }
     copy_job_keys(leaving, &store.managers()).await?;
     failures.into_iter().next().map_or(Ok(()), Err)
+}
+
+async fn has_prepared_values(fleet: &Fleet, node: &Node) -> bool {
+    let Ok(leaving) = fleet.host(&node.name) else { return false };
+    leaving.swarm_values().await.is_ok_and(|names| !names.is_empty())
 }
 
 /// Moves the values of `--prepare` to another manager, and returns their new place. They may be the
