@@ -59,7 +59,10 @@ impl Stack {
             find(networks, name).is_some_and(|live| live.discovery)
                 || stated.iter().any(|own| own.name == *name && own.discovery == Some(true))
         };
-        for service in services.iter_mut() {
+        for (key, own) in &self.services {
+            let Some(service) = services.iter_mut().find(|service| service.name == own.name) else {
+                continue;
+            };
             if service.networks.keys().any(has_discovery) {
                 continue;
             }
@@ -67,7 +70,7 @@ impl Stack {
                 credentials::is_user_list(label) && credentials::is_credential(label, value)
             });
             for (label, _) in lists {
-                let withheld = self.startup.credential_labels.entry(service.name.clone());
+                let withheld = self.startup.credential_labels.entry(key.clone());
                 withheld.or_default().insert(label);
             }
         }

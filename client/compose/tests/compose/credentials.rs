@@ -132,6 +132,8 @@ fn a_release_of_0_5_0_records_its_users_only_for_discovery() {
         assert_eq!(json!(request).to_string().contains("s3"), discovery);
         let key = USERS.split('=').next().expect("a key");
         assert_eq!(saved.withholds_label(key), !discovery);
+        let mut services = saved.startup.credential_labels.keys();
+        assert!(services.all(|service| saved.services.contains_key(service)));
     }
 }
 
