@@ -107,6 +107,14 @@ impl Container {
             && !requests::jobs::has_completed(state, record, self.short_id())
     }
 
+    /// Whether it is a server, or a job whose completion would be recorded. Any other container may
+    /// have finished its work without a record.
+    pub fn is_server_or_task(&self, state: &ClusterState) -> bool {
+        let Some(record) = self.deployment(state) else { return false };
+        let mut current = record.job_versions.iter().filter(|version| version.is_current);
+        record.replicas > 0 || current.any(|version| version.tasks.contains_key(self.short_id()))
+    }
+
     /// Whether its restrictions would apply after a start. Those that are retained for a removed
     /// service or an unfinished update expire when their containers stop. Only level 6 records
     /// every unfinished update.

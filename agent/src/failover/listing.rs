@@ -74,6 +74,9 @@ impl Listing {
         }
         if self.cached.is_none() {
             let mut listed = self.list_with_changes(client).await?;
+            self.marks.initialize(listed.iter().filter(|container| {
+                container.is_listed_replica(state, self.node) && container.is_server_or_task(state)
+            }));
             let should_run = |container: &&mut Container| {
                 container.is_listed_replica(state, self.node)
                     || container.is_standby() && container.runs()

@@ -27,6 +27,17 @@ impl RunningMarks {
         Self { directory: data_dir.join(RUNNING_REPLICAS) }
     }
 
+    /// Assumes that `replicas` have run, unless the host has had marks before. Release 0.5.0 writes
+    /// none, and the first agent after an upgrade may start after a shutdown.
+    pub(super) fn initialize<'a>(&self, replicas: impl IntoIterator<Item = &'a Container>) {
+        if self.directory.exists() {
+            return;
+        }
+        for replica in replicas {
+            self.mark(replica);
+        }
+    }
+
     /// Marks those of the host's listed `replicas` that run, and forgets all other containers.
     pub(super) fn update(&self, replicas: &[&Container]) {
         for file in fs::read_dir(&self.directory).into_iter().flatten().flatten() {
@@ -36,13 +47,17 @@ impl RunningMarks {
             }
         }
         for replica in replicas.iter().filter(|replica| replica.runs()) {
-            let path = self.directory.join(&replica.id);
-            if !path.exists()
-                && let Err(error) =
-                    fs::create_dir_all(&self.directory).and_then(|()| File::create(&path))
-            {
-                warn!(container = replica.name, %error, "cannot record that a replica runs");
-            }
+            self.mark(replica);
+        }
+    }
+
+    fn mark(&self, replica: &Container) {
+        let path = self.directory.join(&replica.id);
+        if !path.exists()
+            && let Err(error) =
+                fs::create_dir_all(&self.directory).and_then(|()| File::create(&path))
+        {
+            warn!(container = replica.name, %error, "cannot record that a replica runs");
         }
     }
 
@@ -122,6 +137,20 @@ mod tests {
             marks.update(&[&replica(Status::Running)]);
         }));
         assert!(!starts_after_reboot(0, |marks| marks.update(&[])), "it was no longer listed");
+    }
+
+    #[test]
+    fn only_a_host_without_marks_assumes_that_a_stopped_replica_has_run() {
+        let data_dir = tempfile::tempdir().expect("a directory");
+        let marks = RunningMarks::new(data_dir.path());
+        let stopped = replica(Status::Stopped);
+        marks.initialize([&stopped]);
+        marks.update(&[&stopped]);
+        assert!(marks.observe("db", &exited(0), daemon(13, true)));
+
+        assert!(!marks.observe("db", &exited(0), daemon(10, true)));
+        marks.initialize([&stopped]);
+        assert!(!marks.observe("db", &exited(0), daemon(13, true)), "the agent had seen the stop");
     }
 
     #[test]

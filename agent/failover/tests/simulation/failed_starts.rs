@@ -124,6 +124,9 @@ fn server_or_unfinished_job_starts_after_a_shutdown() {
             world.list_tasks();
         }
         world.publish(0);
+        let host = &world.hosts[0];
+        let is_server_or_task = host.workloads[0].container.is_server_or_task(&host.state);
+        assert_eq!(is_server_or_task, replicas > 0 || is_task);
         restart_docker(&mut world);
         assert_eq!(world.run(60), [(2, 0, Action::RetryStart)]);
         assert_eq!(world.serving(), 1);
