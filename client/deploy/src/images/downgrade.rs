@@ -51,11 +51,14 @@ impl Candidate<'_> {
             let later = latest.filter(|latest| self.predates(latest));
             return Ok(later.map(|later| self.refuse(later)));
         }
-        for image in released.other_than(self.stored, hosts[0]) {
+        let others = released.other_than(self.stored, hosts[0]);
+        // The time of a release does not order its own images.
+        let is_released = others.len() < released.images.len();
+        for image in others {
             for &host in hosts.iter().filter(|host| host.is_manager) {
                 let Some((stored, _)) = image.find_on(host).await? else { continue };
                 let current = Deployed { host, stored, since: Some(released.unix_seconds) };
-                if self.predates(&current) {
+                if self.predates(&current) && (!is_released || self.is_earlier_build(&current)) {
                     return Ok(Some(self.refuse(&current)));
                 }
             }
@@ -67,12 +70,16 @@ impl Candidate<'_> {
         let built = build_time(self.stored);
         // Reproducible builds have one date, and the classic store records no time for a load. A
         // copy with neither sign of its age may have just arrived.
-        let has_age = built < build_time(&deployed.stored) || self.tagged > built.max(Some(0));
+        let has_age = self.is_earlier_build(deployed) || self.tagged > built.max(Some(0));
         // The variants of one image differ in their identities and dates.
         has_age
             && deployed.stored.architecture == self.stored.architecture
             && !deployed.is(self.stored, self.digest)
             && deployed.supersedes(self.stored, self.tagged)
+    }
+
+    fn is_earlier_build(&self, deployed: &Deployed<'_>) -> bool {
+        build_time(self.stored) < build_time(&deployed.stored)
     }
 
     fn refuse(&self, later: &Deployed<'_>) -> Failure {
@@ -181,6 +188,19 @@ mod tests {
                 let found = refusal(&stored, tagged, &manager, release).await;
                 assert_eq!(found.is_some(), is_refused, "{}, {tagged:?}: {found:?}", stored.id);
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn only_the_build_dates_order_two_images_of_one_release() {
+        let manager = host_with_v2(true);
+        let v2 = saved(&image("v2", 2022));
+        for (stored, is_refused) in
+            [(image("v1", 2021), true), (image("reproducible", 2022), false)]
+        {
+            let found =
+                refusal(&stored, Some(DEPLOYED - 1), &manager, &[&v2, &saved(&stored)]).await;
+            assert_eq!(found.is_some(), is_refused, "{}: {found:?}", stored.id);
         }
     }
 
