@@ -132,7 +132,11 @@ impl Oracle {
             }
             _ => true,
         };
-        let may_fail = !is_calm || !is_possible;
+        let may_fail = match *run.event {
+            // Some manager that is up has the store.
+            Event::SetSecret(_) => run.disturbance.is_some(),
+            _ => !is_calm || !is_possible,
+        };
         require(run.exit == Exit::Succeeded || may_fail, FAILS_FOR_A_REASON, &run.exit)?;
         self.secrets.follow(run, self.releases.get(0), &after)?;
         servers::check_restored(&self.before, &after)?;
@@ -176,9 +180,12 @@ impl Oracle {
             Exit::Killed => matches!(run.disturbance, Some(Event::KillAt(..))),
             Exit::Refused | Exit::RolledBack | Exit::Unfinished if has_error => true,
             Exit::PartlyDeployed => {
-                // A service that only an earlier file has cannot be removed from a down host.
-                let mut files = self.files.iter().chain([target]);
-                files.any(|file| self.data.is_unreachable(file, &self.before))
+                // Only a whole deployment prunes, and only a service with replicas needs its hosts.
+                let is_pruned = |key: &str| {
+                    run.event.deploys_all() && self.files.iter().any(|file| file.replicas(key) > 0)
+                };
+                let mut unreachable = self.data.unreachable(&self.before);
+                unreachable.any(|key| target.services.contains_key(key) || is_pruned(key))
             }
             Exit::Refused if self.data.is_barred_by_copies(run, &self.before) => true,
             Exit::Refused if self.data.is_barred_by_loss(run, &self.before) => true,

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::mem::replace;
+use std::rc::Rc;
 use std::time::Duration;
 
 use api::types::ServiceRequest;
@@ -18,7 +19,7 @@ use super::{hosts, tools};
 use crate::simulation::docker::{Behaviour, Docker};
 use crate::simulation::execution::{run_unwatched, run_with};
 use crate::simulation::faults::{Fault, Steps};
-use crate::simulation::outcome::Command;
+use crate::simulation::outcome::{Command, Outcome};
 use crate::simulation::project::File;
 use crate::simulation::state::State;
 use crate::simulation::with_paused_clock;
@@ -132,13 +133,7 @@ impl Player {
         if is_edit && !has_definitions(&self.state, &file) {
             return None;
         }
-        let mut disturbance = self.disturbance.take();
-        let steps = self.disturb(disturbance.as_ref());
-        let fault = steps.fault;
-        let outcome = run_with(&self.state, command, &file, steps, None).await;
-        if fault.is_some_and(|(number, _)| outcome.steps.len() <= number) {
-            disturbance = None;
-        }
+        let (outcome, disturbance) = self.run_disturbed(command, &file).await;
         let exit = Exit::new(&outcome);
         let without_data = outcome.services_without_data();
         self.playback.exits.push(exit);
@@ -173,9 +168,7 @@ impl Player {
             }
             _ => Stack::new(&[]).file(),
         };
-        let disturbance = self.disturbance.take();
-        let steps = self.disturb(disturbance.as_ref());
-        let outcome = run_with(&self.state, command, &file, steps, None).await;
+        let (outcome, disturbance) = self.run_disturbed(command, &file).await;
         let exit = Exit::new(&outcome);
         self.playback.exits.push(exit);
         self.state = outcome.state;
@@ -196,6 +189,20 @@ impl Player {
             without_data: BTreeSet::new(),
         };
         Some(self.oracle.judge_aside(&run, Observation { task, ..observation }))
+    }
+
+    /// Runs a command with the pending disturbance, and returns that one if it has struck.
+    async fn run_disturbed(
+        &mut self,
+        command: Command,
+        file: &Rc<File>,
+    ) -> (Outcome, Option<Event>) {
+        let disturbance = self.disturbance.take();
+        let steps = self.disturb(disturbance.as_ref());
+        let fault = steps.fault;
+        let outcome = run_with(&self.state, command, file, steps, None).await;
+        let has_struck = fault.is_none_or(|(number, _)| number < outcome.steps.len());
+        (outcome, disturbance.filter(|_| has_struck))
     }
 
     /// Does the work of the one-off container, if one has started.

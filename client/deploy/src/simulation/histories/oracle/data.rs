@@ -172,10 +172,12 @@ impl Data {
         !run.without_data.is_empty() && run.without_data.iter().all(may_lack_copy)
     }
 
-    /// Whether a service of `target` may have data on a host that is down.
-    pub(super) fn is_unreachable(&self, target: &Stack, seen: &Observation) -> bool {
-        let mut needed = self.0.iter().filter(|(key, _)| target.services.contains_key(*key));
-        needed.any(|(_, database)| database.is_unreachable(seen))
+    /// The services that may have data on a host that is down.
+    pub(super) fn unreachable(&self, seen: &Observation) -> impl Iterator<Item = &'static str> {
+        self.0
+            .iter()
+            .filter(move |(_, database)| database.is_unreachable(seen))
+            .map(|(key, _)| *key)
     }
 
     /// Whether `run` has rightly refused to guess which data a service needs.
