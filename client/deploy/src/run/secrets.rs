@@ -240,12 +240,12 @@ async fn change(
     let state = fleet.records(cluster).await?;
     require_level(&state)?;
     let mut manifest = Manifest::default();
+    let mut parent = None;
     if let Some(id) = state.releases.last() {
         match load(store, id).await {
             Ok(old) => {
                 manifest = old;
-                manifest.ancestors.insert(0, id.digest.clone());
-                manifest.ancestors.truncate(MAX_ANCESTORS);
+                parent = Some(id);
             }
             Err(_) if discards_lost => manifest.number = id.number,
             Err(failure) => return Err(failure),
@@ -255,10 +255,15 @@ async fn change(
     edit(&mut manifest.objects)?;
     // A new file would outdate the copy of a manager that is down.
     if manifest.objects.iter().map(|object| &object.id).eq(&ids_before) {
-        if let Some(id) = state.releases.last() {
+        if let Some(id) = parent {
             store.replicate(id, output).await;
+            delete_ancestors(output, &fleet, id, &manifest.ancestors).await;
         }
         return Ok(());
+    }
+    if let Some(id) = parent {
+        manifest.ancestors.insert(0, id.digest.clone());
+        manifest.ancestors.truncate(MAX_ANCESTORS);
     }
     let ancestors = manifest.ancestors.clone();
     let cannot = failed("cannot save the secrets and configs".into(), "remove unused ones");

@@ -1,6 +1,6 @@
 //! `service run` and `secret create`, with a fault at each step.
 
-use api::types::Project;
+use api::types::{Deployment, Project};
 
 use super::execution::{fault_points, run_unwatched, succeeds};
 use super::outcome::Command;
@@ -60,5 +60,24 @@ fn no_fault_loses_a_stored_secret() {
                 );
             }
         }
+    });
+}
+
+#[test]
+fn refused_removal_leaves_no_earlier_value_on_a_manager_that_has_returned() {
+    with_paused_clock(async {
+        let file = File::new(database("one"));
+        let mut state = succeeds(&sharing_state(), Command::SetSecret("key", 1), &file).await.state;
+        state.skipped = Some("h2");
+        state = run_unwatched(&state, Command::SetSecret("key", 2), &file, None).await.state;
+        state.skipped = None;
+        let stored_values = ["secret/key".to_owned()].into();
+        let user = Deployment { service: "db".into(), stored_values, ..Deployment::default() };
+        state.write(|records| _ = records.deployments.insert("db".into(), user));
+        let refused = run_unwatched(&state, Command::RemoveSecret("key"), &file, None).await;
+        assert!(matches!(refused.result, Some(Err(_))), "{}", refused.output);
+        let current = &state.records().other_projects[Project::STORE].releases[0];
+        let files = refused.state.hosts["h2"].releases_of(Project::STORE);
+        assert_eq!(Vec::from_iter(files.keys()), [&current.digest]);
     });
 }
