@@ -1,13 +1,14 @@
 //! Names the containers that are given up while their node is down, so that its agent stops them.
 
-use api::types::Deployment;
+use api::types::{Deployment, TaskState};
 
 use crate::model::{Container, ContainerIds, ServicePlan, World, keep_completions};
 
-/// The replicas on the nodes that a record marks as replaced. Gossip supplies those that no
-/// finished run has recorded.
+/// The replicas on the nodes that a record marks as replaced. Its tasks and gossip supply those
+/// that an unfinished run has not listed.
 pub(super) fn containers(record: &Deployment, world: &World) -> ContainerIds {
-    let sources = [Some(&record.containers), world.backends.get(&record.service)];
+    let tasks = open_tasks(&record.service, world);
+    let sources = [Some(&record.containers), Some(&tasks), world.backends.get(&record.service)];
     let mut found = ContainerIds::new();
     for (node, ids) in sources.into_iter().flatten().flatten() {
         // A worker chooses what its backends claim, and must not make the record invalid.
@@ -17,6 +18,21 @@ pub(super) fn containers(record: &Deployment, world: &World) -> ContainerIds {
         }
     }
     found
+}
+
+/// The recorded tasks of a service that have not completed, without its standbys.
+fn open_tasks(key: &str, world: &World) -> ContainerIds {
+    let standbys = world.listed_standbys(key);
+    let mut open = ContainerIds::new();
+    for (id, task) in world.job_versions(key).iter().flat_map(|version| &version.tasks) {
+        if let Some(node) = &task.node
+            && task.state != TaskState::Completed
+            && standbys.iter().all(|standby| standby.container != *id)
+        {
+            open.entry(node.clone()).or_default().insert(id.clone());
+        }
+    }
+    open
 }
 
 /// Moves containers from a record's replicas to those that their agents stop.
@@ -97,7 +113,25 @@ const MAX_PER_NODE: usize = 256;
 
 #[cfg(test)]
 mod tests {
+    use api::types::{JobTask, JobVersion};
+
     use super::*;
+
+    #[test]
+    fn task_of_a_killed_run_is_given_up_with_its_node() {
+        let id = "0123456789ab".to_owned();
+        let task = JobTask { node: Some("h2".into()), ..JobTask::default() };
+        let version = JobVersion { tasks: [(id.clone(), task)].into(), ..JobVersion::default() };
+        let record = Deployment {
+            service: "web".into(),
+            replaced: ["h2".to_owned()].into(),
+            job_versions: vec![version],
+            ..Deployment::default()
+        };
+        let mut world = World::default();
+        world.deployments.insert("web", record.clone());
+        assert_eq!(containers(&record, &world), ContainerIds::from([("h2".into(), [id].into())]));
+    }
 
     #[test]
     fn removed_service_without_data_leaves_an_empty_record() {

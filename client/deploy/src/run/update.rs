@@ -391,13 +391,13 @@ impl<'a> Update<'a> {
         let name = self.service.container_name.as_deref();
         let host = self.run.host(&new.container)?;
         Box::pin(self.run.prepared.seeds.deliver(host, &self.plan.key)).await?;
-        self.record_task(&new).await?;
+        self.record_replica(&new).await?;
         match new.start(name).await {
             Err(_) if new.was_pruned().await => {
                 let copy = self.run.host(&new.container)?.unpark(&new.container, false).await?;
                 let copy = Rc::new(Replica::new(self.run, self.service.awaited_kind(), copy));
                 task.set_replica(copy.clone());
-                self.record_task(&copy).await?;
+                self.record_replica(&copy).await?;
                 copy.start(name).await
             }
             result => result,

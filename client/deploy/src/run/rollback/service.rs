@@ -134,7 +134,11 @@ impl<'a> ServiceRollback<'_, 'a> {
         if run.definitions.is_none() || update.phase() == Phase::Pending {
             return Ok(());
         }
-        let during = update.interim_record();
+        let during = if outcome.failures.is_empty() {
+            update.record_without_new_replicas()
+        } else {
+            update.interim_record()
+        };
         if outcome.kept_count > 0 {
             return update.record(during).await;
         }

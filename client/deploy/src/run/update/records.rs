@@ -8,17 +8,19 @@
 //! | At the end of the run | Those of the version that serves | No |
 //!
 //! `unfinished` is set before the first step too, but only a commit or a full rollback clears it.
+//! A stateless replica is listed before it starts, and any other one after the last step.
 
 use std::cell::RefCell;
 
 use api::error::Failure;
 use api::types::{Deployment, Failover};
 
-use super::{Phase, Update};
+use super::{Phase, Task, Update};
 use crate::concurrent::join_all;
-use crate::model::{Condition, Container, State, add_ids};
+use crate::model::{Condition, Container, Kind, State, add_ids};
 use crate::output::{all, combine};
 use crate::plan::replaced::{give_up, give_up_slots, return_slots};
+use crate::run::replica::Replica;
 
 /// The latest record of a run.
 #[derive(Default)]
@@ -83,10 +85,41 @@ impl Update<'_> {
 
     /// The record for the time in which containers change.
     pub(in crate::run) fn interim_record(&self) -> Deployment {
+        let mut record = self.record_without_new_replicas();
+        if self.lists_replicas_early() {
+            let created = self.active_tasks().filter_map(Task::replica);
+            let created = Vec::from_iter(created.map(|new| new.container.clone()));
+            add_ids(&mut record.containers, &created);
+        }
+        record
+    }
+
+    /// [`Self::interim_record`] with only the IDs that the plan has found.
+    pub(in crate::run) fn record_without_new_replicas(&self) -> Deployment {
         let mut record = self.plan.during.clone();
         give_up_slots(&mut record, self.plan);
         record.failover = self.replaced_listing().or(record.failover);
         record
+    }
+
+    /// Whether new replicas are listed before they start. With writable data or with tasks, a later
+    /// run takes a listed replica for one that has been ready.
+    fn lists_replicas_early(&self) -> bool {
+        self.run.definitions.is_some()
+            && self.service.kind == Kind::Server
+            && self.job_history().wanted.is_none()
+            && self.service.data_mounts().next().is_none()
+            && !self.service.shared_mounts().any(|mount| mount.writable)
+    }
+
+    /// Records a replica before it starts. If this run is killed and the replica's host fails, a later
+    /// run needs the ID to have the replica stopped.
+    pub(super) async fn record_replica(&self, new: &Replica<'_>) -> Result<(), Failure> {
+        if self.lists_replicas_early() {
+            self.record(self.interim_record()).await
+        } else {
+            self.record_task(new).await
+        }
     }
 
     /// Writes [`Self::interim_record`], and waits until the agents that act on it have it.

@@ -345,3 +345,16 @@ fn anonymous_volume_returns_with_the_host_on_which_it_was_given_up() {
         check(&[&given_up[..], &rest].concat());
     }
 }
+
+#[test]
+fn replica_of_a_killed_run_stops_when_its_replaced_host_returns() {
+    check(&[
+        Deploy(vec![Replicas("web", 2)]),
+        Scale("web", 1),
+        KillAt(": Start ", 0),
+        Rollback,
+        HostFails("h2"),
+        Deploy(vec![]),
+        HostReturns("h2"),
+    ]);
+}
