@@ -19,9 +19,9 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
+use super::docker::SHOP;
 use super::faults::{Fault, Step};
 use super::networks;
-use super::project::SHOP;
 use super::state::{LAG, Records, Retained, Seen, State, pin, restrictions, stored};
 use super::world::World;
 use crate::agent::Agent;

@@ -13,8 +13,9 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::copies::CopiedFiles;
-use super::project::SHOP;
 
+/// The only project that has containers, services and networks.
+pub(super) const SHOP: &str = "shop";
 /// How long a working server takes to listen and to pass its health check, and a job to finish.
 const START_TIME: Duration = Duration::from_millis(600);
 /// A crashing container runs for the first part of each period, and then waits for its restart.

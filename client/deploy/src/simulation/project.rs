@@ -5,11 +5,9 @@ use std::rc::Rc;
 use api::types::Dialect;
 use serde_json::{Value, json};
 
+use super::docker::SHOP;
 use super::state::stored;
 use crate::{Input, Sources};
-
-/// The only project that has containers, services and networks.
-pub(super) const SHOP: &str = "shop";
 
 /// A Compose file in the long syntax. One with a `version` is a Swarm file.
 pub(super) struct File {

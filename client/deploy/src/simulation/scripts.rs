@@ -7,8 +7,7 @@ use tokio::time::Instant;
 
 use super::call::{Action, Call, Reply, lines, read, receive, try_write, write};
 use super::copies::CopiedFiles;
-use super::docker::{Container, Docker, Status};
-use super::project::SHOP;
+use super::docker::{Container, Docker, SHOP, Status};
 use super::{creation, images, volume_copies};
 use crate::host::operation::{ComposeTask, HostOperation, ReleasePart};
 

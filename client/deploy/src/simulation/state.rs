@@ -13,8 +13,7 @@ use api::types::{
 use tokio::time::Instant;
 
 use super::applied::FilesInEffect;
-use super::docker::{Container, Docker, Status};
-use super::project::SHOP;
+use super::docker::{Container, Docker, SHOP, Status};
 
 /// How long gossip takes. It exceeds the time of a script, so a missing wait shows.
 pub(super) const LAG: Duration = Duration::from_millis(400);

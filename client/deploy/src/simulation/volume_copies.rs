@@ -3,8 +3,7 @@
 use serde_json::json;
 
 use super::call::{Action, lines, read, receive, try_write};
-use super::docker::{Contents, Docker};
-use super::project::SHOP;
+use super::docker::{Contents, Docker, SHOP};
 use crate::host::operation::{CopyMethod, HostOperation};
 
 pub(super) fn list(docker: &Docker) -> String {

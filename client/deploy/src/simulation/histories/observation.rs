@@ -10,9 +10,8 @@ use super::stack::{JOBS, SECRET};
 use crate::model::StoreKey;
 use crate::release::Release;
 use crate::simulation::access::{List, allowed_clients, allowed_destinations};
-use crate::simulation::docker::{Container, Status};
+use crate::simulation::docker::{Container, SHOP, Status};
 use crate::simulation::outcome::Outcome;
-use crate::simulation::project::SHOP;
 use crate::simulation::state::State;
 use crate::{ObjectKind, StoredObject};
 
