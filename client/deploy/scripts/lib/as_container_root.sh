@@ -2,7 +2,8 @@
 # can write only to that directory. Its image is empty, so it needs no registry and no sudo.
 
 as_container_root() {
-    mount=type=bind,source=$1,target=/files; shift
+    # Docker parses the mount as CSV, and the directory may contain commas and quotes.
+    mount=type=bind,\"source=$(printf %s "$1" | sed 's/"/""/g')\",target=/files; shift
     image=$(head -c 1024 /dev/zero | docker import -) || return
     set -- "$image" "$@"
     for path in /bin /lib /lib64 /usr /nix /run/current-system /etc/alternatives /etc/ld.so.cache; do
