@@ -80,15 +80,16 @@ fn other_stack(lab: &Lab) -> Result<()> {
 
     // A new volume in the place of the old copy is not old, and no move replaces it.
     fleet.engines[0].docker(&["volume", "rm", "shop_rows"])?;
-    let notes = format!(
-        "services: {{notes: {{image: image, command: [sleep, '3600'], stop_signal: SIGKILL, \
-         volumes: ['rows:/rows'], {on_first}}}}}\nvolumes: {{rows: {{name: shop_rows}}}}\n"
-    );
-    write(lab.host(1), "notes.yml", &notes)?;
-    run(&fleet, "stack deploy --resolve-image never -c notes.yml notes")?.ok()?;
+    // A replicated service would be tied to the copy on h2.
+    let notes = "services: {notes: {image: image, command: [sleep, '3600'], stop_signal: SIGKILL, \
+                 volumes: ['rows:/rows'], \
+                 deploy: {mode: global, placement: {constraints: [node.hostname == h1]}}}}\n\
+                 volumes: {rows: {name: shop_rows}}\n";
+    write(lab.host(1), "notes.yml", notes)?;
+    run(&fleet, "stack deploy --resolve-image never --start-empty notes -c notes.yml notes")?
+        .ok()?;
     run(&fleet, "stack rm notes")?.ok()?;
-    run(&fleet, "volume move shop_rows --to h1")?
-        .explains(1, &["has a volume shop_rows already"])?;
+    run(&fleet, "volume move shop_db --to h1")?.explains(1, &["has a volume shop_rows already"])?;
     Ok(())
 }
 
@@ -169,6 +170,7 @@ fn later_downgrade(lab: &Lab) -> Result<()> {
         ensure!(!sick.trim().is_empty(), "no container is unhealthy");
         Ok(())
     })?;
-    run(&fleet, "up --timeout 5s")?.explains(1, &[CONVERTED])?;
-    was_opened_by(&fleet, "db", "10,11,")
+    run(&fleet, "up --timeout 5s")?.explains(1, &["restored shop-db-2"])?;
+    // The replacement starts, and then the unhealthy container again.
+    was_opened_by(&fleet, "db", "10,11,11,11,")
 }

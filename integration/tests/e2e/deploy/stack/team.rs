@@ -315,14 +315,17 @@ fn former_managers(lab: &Lab) -> Result<()> {
     // Its exit code says that it has missed a manager.
     shell(h3, "overlayd stack rm shop --skip-host h4")?;
     ensure!(!prepared.exists());
-    let reports_releases = || {
-        let status = shell(lab.host(4), "overlayd status")?;
-        anyhow::Ok(status.stdout.contains("h4 still has releases of the removed stack shop"))
+    let reports_releases = |expected: bool| {
+        eventually("the status of h4", RUN, || {
+            let status = shell(lab.host(4), "overlayd status")?;
+            let report = "h4 still has releases of the removed stack shop";
+            ensure!(status.stdout.contains(report) == expected, "{status}");
+            Ok(())
+        })
     };
-    lab.converged()?;
-    ensure!(reports_releases()?);
+    reports_releases(true)?;
     run(&fleet, 3, "stack rm shop")?;
-    ensure!(!reports_releases()?);
+    reports_releases(false)?;
     // No record names a stack that is only prepared.
     let [old, new] = [h3, lab.host(4)].map(|host| host.state_directory().join("blog/swarm"));
     std::fs::create_dir_all(&old)?;
