@@ -51,7 +51,7 @@ done";
 
 /// Runs `pgbench`, and a sort that spills to temporary files. Both exit when the server stops.
 const LOAD: &str = r#"
-echo 'SELECT count(*) FROM (SELECT generate_series(1, 20000) ORDER BY random()) AS rows' >sort.sql
+echo 'SELECT count(*) FROM (SELECT * FROM generate_series(1, 20000) ORDER BY random()) AS rows' >sort.sql
 PGOPTIONS='-c work_mem=64kB' pgbench -n -T 3600 -R 20 -f sort.sql >/dev/null 2>&1 &
 pgbench -n -T 3600 -c 4 >/dev/null 2>&1 || true
 wait"#;
