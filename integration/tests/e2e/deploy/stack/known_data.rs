@@ -86,9 +86,9 @@ fn other_stack(lab: &Lab) -> Result<()> {
                  deploy: {mode: global, placement: {constraints: [node.hostname == h1]}}}}\n\
                  volumes: {rows: {name: shop_rows}}\n";
     write(lab.host(1), "notes.yml", notes)?;
-    run(&fleet, "stack deploy --resolve-image never --start-empty notes -c notes.yml notes")?
-        .ok()?;
+    run(&fleet, "stack deploy --resolve-image never -c notes.yml notes")?.ok()?;
     run(&fleet, "stack rm notes")?.ok()?;
+    run(&fleet, "volume move shop_rows --to h1")?.explains(1, &["belongs to several stacks"])?;
     run(&fleet, "volume move shop_db --to h1")?.explains(1, &["has a volume shop_rows already"])?;
     Ok(())
 }
@@ -172,5 +172,5 @@ fn later_downgrade(lab: &Lab) -> Result<()> {
     })?;
     run(&fleet, "up --timeout 5s")?.explains(1, &["restored shop-db-2"])?;
     // The replacement starts, and then the unhealthy container again.
-    was_opened_by(&fleet, "db", "10,11,11,11,")
+    eventually("its start", RUN, || was_opened_by(&fleet, "db", "10,11,11,11,"))
 }

@@ -303,7 +303,10 @@ fn adoption(lab: &Lab) -> Result<()> {
     adopt()?.ok()?;
     shell(h1, "docker stop $(docker ps -qf name=db)")?.ok()?;
     let back = overlayd("volume move shop_db --to h2 --adopt --dry-run")?.ok()?;
-    ensure!(back.contains("delete the old copy on h2, and copy from h1 to h2"), "{back}");
+    ensure!(
+        back.contains("shop_data: delete the old copy on h2, and copy from h1 to h2"),
+        "{back}"
+    );
     adopt()?.ok()?;
     serves_on(&fleet, 1)?;
     fleet.stack_deploy(&stack, &[])?.ok()?;
