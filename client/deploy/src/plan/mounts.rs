@@ -70,8 +70,14 @@ impl<'a> MountQueries<'a> {
                     && !former_nodes(planned, world, node).is_empty();
                 for (target, mount) in mounted::wanted(&service, base) {
                     let Some(path) = mount.data_path(base) else { continue };
-                    let mut replaced = replacements(planned).map(|(old, _)| old);
-                    if is_returning || replaced.any(|old| old.binds.get(&target) != Some(&path)) {
+                    for (old, _) in replacements(planned) {
+                        let before = old.binds.get(&target);
+                        if before != Some(&path) {
+                            questions.paths.insert(path.clone());
+                            questions.paths.extend(before.filter(|_| old.node == node).cloned());
+                        }
+                    }
+                    if is_returning {
                         questions.paths.insert(path);
                     }
                 }

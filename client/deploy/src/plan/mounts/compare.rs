@@ -149,30 +149,44 @@ impl Replacement<'_> {
             }
             Origin::Anonymous(name) => name.is_none(),
             Origin::Tmpfs => true,
-            Origin::Path(path) => {
-                self.storage.is_some_and(|host| host.missing_paths.contains(path))
-            }
+            Origin::Path(_) => self.is_missing(new),
             Origin::Copy(_) => false,
         };
+        // The user has renamed the directory.
+        if !is_empty
+            && self.stays()
+            && self.is_missing(old)
+            && matches!(new.origin, Origin::Path(_))
+        {
+            return;
+        }
         let effect = if is_empty { "starts empty in" } else { "switches to" };
         let names = old.origin.name().zip(new.origin.name());
-        let remedy = match names.filter(|(old, new)| is_plain_word(old) && is_plain_word(new)) {
+        let mut remedy = match names.filter(|(old, new)| is_plain_word(old) && is_plain_word(new)) {
             Some((old_name, new_name)) if self.stays() && old_name != new_name => format!(
                 "restore the mount, or stop the service and copy the data there first: `docker run \
                  --rm -v {old_name}:/from:ro -v {new_name}:/to busybox cp -a /from/. /to`"
             ),
             _ => "restore the mount, or stop the service and copy the data first".to_owned(),
         };
-        let may_be_code = matches!(
-            (&old.origin, &new.origin),
-            (Origin::Path(_), Origin::Path(_)) | (_, Origin::Copy(_))
-        );
-        // An existing volume may be empty or old too, as may anything that a release names.
-        let may_be_outdated = self.scope.is_replay || self.stays() && !may_be_code;
+        if matches!((&old.origin, &new.origin), (Origin::Path(_), Origin::Path(_))) {
+            remedy += "; if it holds only code, list it under `x-overlayd.disposable`";
+        }
+        // An existing source may be empty or old too, as may anything that a release names. A copied
+        // file has what the project says.
+        let takes_its_place = self.stays() || self.service.deploy.shared.contains(target);
+        let may_be_outdated =
+            self.scope.is_replay || takes_its_place && !matches!(new.origin, Origin::Copy(_));
         let is_loss = is_data && (is_empty || may_be_outdated);
         report.add_loss_or_warning(is_loss, format!(
             "{target} {effect} {new} on {to}, and its data stays behind in {old} on {from}; {remedy}"
         ));
+    }
+
+    /// Whether `mount` is a host path that the new container's host lacks.
+    fn is_missing(&self, mount: &Mounted) -> bool {
+        let Origin::Path(path) = &mount.origin else { return false };
+        self.storage.is_some_and(|host| host.missing_paths.contains(path))
     }
 
     /// Whether the mount would hide the image's new files. That comparison describes it.

@@ -146,7 +146,7 @@ fn data_that_stays_behind_is_reported() {
         (&[":/a"], &["new:/a"], "-v abc:/from:ro -v new:/to"),
         (&[":/a"], &[], "stays behind in anonymous volume abc"),
         (&[":/a"], &[":/b"], "stays behind in anonymous volume abc"),
-        (&["./x:/a"], &["./y:/a"], "db: /a switches to host path /base/y on h1"),
+        (&["./x:/a"], &["./y:/a"], "refused: /a switches to host path /base/y on h1"),
         (&["./x:/a"], &["./gone:/a"], "refused: /a starts empty in host path /base/gone"),
         (&["./$(x):/a"], &["./y:/a"], "copy the data first"),
         (&["./x:/a"], &[":/a"], "refused: /a starts empty in a new anonymous volume"),
@@ -156,6 +156,14 @@ fn data_that_stays_behind_is_reported() {
         assert!(lines.contains("/a") && warnings.contains(warning), "{lines}\n{warnings}");
         assert_eq!(warnings.lines().count(), 1, "{warnings}");
     }
+}
+
+#[test]
+fn a_host_path_may_change_if_it_was_moved_or_is_disposable() {
+    assert_eq!(change(&["./gone:/a"], &["./y:/a"]).1, "");
+    let mut code = Case::new(&["./y:/a"]).replacing(&Case::new(&["./x:/a"]));
+    code.service.deploy.disposable.insert("/a".into());
+    assert_eq!(code.describe().1, "");
 }
 
 #[test]
