@@ -13,6 +13,7 @@ mod service_name;
 pub(crate) mod socket;
 mod stored_value;
 mod swarm;
+mod unclaimed;
 mod volume_files;
 mod world;
 
@@ -33,6 +34,7 @@ pub(crate) use self::seed::*;
 pub(crate) use self::service_name::*;
 pub(crate) use self::stored_value::*;
 pub(crate) use self::swarm::*;
+pub(crate) use self::unclaimed::*;
 pub(crate) use self::volume_files::*;
 pub(crate) use self::world::*;
 pub(crate) use inspection::Snapshot;

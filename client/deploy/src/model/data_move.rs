@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::types::{DataMoves, Deployment, PendingMove, UnclaimedVolume};
 
-use super::Container;
+use super::{Container, add_unclaimed};
 
 /// The arguments of `overlayd volume move`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -79,7 +79,7 @@ impl DataMove {
         for volume in self.anonymous.iter().filter(|volume| self.originals.contains(&volume.name)) {
             moves.unclaimed.push(UnclaimedVolume { node: from.clone(), ..volume.clone() });
         }
-        moves.unclaimed.extend(self.anonymous.iter().cloned());
+        add_unclaimed(&mut moves, &self.anonymous);
         moves.pending = (from != to).then(|| self.route.clone());
         moves
     }

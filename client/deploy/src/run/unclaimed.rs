@@ -6,7 +6,7 @@ use codes::ErrorCode;
 
 use super::cluster::Cluster;
 use super::context::Run;
-use crate::model::{Container, World};
+use crate::model::{Container, World, add_unclaimed};
 use crate::plan::disposable::Disposal;
 use crate::plan::unclaimed::{left_by, of_given_up_replicas};
 
@@ -32,7 +32,7 @@ pub(super) async fn add_returned(
     if writes {
         write(cluster, world.moves.clone(), &added, world).await?;
     }
-    world.moves.unclaimed.extend(added);
+    add_unclaimed(&mut world.moves, &added);
     Ok(())
 }
 
@@ -70,7 +70,6 @@ async fn write(
 ) -> Result<(), Failure> {
     for volume in added {
         if !moves.unclaimed.contains(volume) {
-            moves.unclaimed.push(volume.clone());
             let holders = world.all_containers().filter(|holder| {
                 holder.node == volume.node
                     && holder.service.eq_ignore_ascii_case(&volume.service)
@@ -81,6 +80,7 @@ async fn write(
             }
         }
     }
+    add_unclaimed(&mut moves, added);
     if moves == world.moves {
         return Ok(());
     }

@@ -266,3 +266,22 @@ fn removed_service_needs_its_paths_unless_its_volumes_were_deleted() {
         succeeds(&removed, Command::Up, &File::new(file)).await;
     });
 }
+
+#[test]
+fn surplus_volume_of_a_killed_run_does_not_return_in_place_of_the_used_one() {
+    with_paused_clock(async {
+        let file = |count| with(web("one", &[]), "deploy", replicas(count));
+        let mut start = State::new();
+        start.drained.insert("h2");
+        let first = after(&start, Command::Up, &file(2)).await;
+        let removed = after(&first, Command::Down, &file(2)).await;
+        let mut claimed = after(&removed, Command::Up, &file(1)).await;
+        let used = mounted(&claimed, "/data");
+        // A run that is killed before its end does not forget the other volume.
+        let mut surplus = removed.records().moves.unclaimed.clone();
+        surplus.retain(|volume| volume.target == "/data" && !used.contains(&volume.name));
+        claimed.write(|records| records.moves.unclaimed.clone_from(&surplus));
+        let removed = after(&claimed, Command::Down, &file(1)).await;
+        assert_eq!(mounted(&after(&removed, Command::Up, &file(1)).await, "/data"), used);
+    });
+}
