@@ -11,7 +11,7 @@ use crate::view::{Config, Reservations, Settings};
 /// Whether a notice applies to a service, whose settings in Compose's output are the second value.
 type Applies = fn(&Service, &Settings<'_>) -> bool;
 
-const CHECKS: [(&str, Applies); 10] = [
+const CHECKS: [(&str, Applies); 9] = [
     (
         "without `restart:`, containers stay down after a reboot; add `restart: unless-stopped`",
         |service, _| service.kind == Kind::Server && service.settings().restart.is_none(),
@@ -59,15 +59,6 @@ const CHECKS: [(&str, Applies); 10] = [
     ("`rollback_config` is ignored; a rollback reverses the update's steps", |_, stated| {
         stated.deploy.rollback_config.is_some()
     }),
-    (
-        "`links` adds no names outside the cluster's networks; use a network with `aliases`",
-        |service, stated| {
-            let has_alias = |link: &str| link.contains(':');
-            let is_on_bridge = stated.network_mode == Some("bridge");
-            service.overlay_networks.is_empty()
-                && stated.links.iter().any(|link| is_on_bridge || has_alias(link))
-        },
-    ),
     ("Swarm templates such as {{.Task.Slot}} are not expanded; use fixed values", |service, _| {
         let body = templates::expand(service, &Node::default());
         let text = json!([body, service.volumes]).to_string().replace(' ', "");

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::error::Failure;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::model::{Project, Service, Source};
 use crate::view::{self, Settings};
@@ -27,6 +27,8 @@ pub(crate) fn unsupported_settings(
         failures.extend(scheduled_job(service, &stated));
         failures.extend(generic_resources(service, &stated));
         failures.extend(shared_local_volume(service));
+        failures.extend(unresolved_link(service, &stated));
+        failures.extend(unexpanded_template(service));
     }
     failures
 }
@@ -70,6 +72,38 @@ fn generic_resources(service: &Service, stated: &Settings<'_>) -> Option<Failure
     ))
 }
 
+fn unresolved_link(service: &Service, stated: &Settings<'_>) -> Option<Failure> {
+    // Docker's other networks resolve the names of services, but not the aliases of links.
+    let is_on_bridge = stated.network_mode == Some("bridge");
+    let link = stated.links.iter().find(|link| is_on_bridge || link.contains(':'))?;
+    if !service.overlay_networks.is_empty() {
+        return None;
+    }
+    let failure = Failure::new(format!("{}: `{link}` in `links` would not resolve", service.key))
+        .because_of("links add names only on the cluster's networks");
+    Some(failure.hint(
+        "put both services on a network of the project, or replace the link with `depends_on`",
+    ))
+}
+
+/// A template that would give each replica its own data or identity, where it stays as text.
+fn unexpanded_template(service: &Service) -> Option<Failure> {
+    let has = |text: &str, fields: &[&str]| {
+        fields.iter().any(|field| text.replace(' ', "").contains(&format!("{{{{.{field}")))
+    };
+    let mut sources = service.mounts.iter().filter_map(|mount| mount.source.name());
+    let identity = json!([service.body["hostname"], service.body["environment"]]).to_string();
+    let is_used = sources.any(|source| has(source, &["Task.", "Node.", "Service."]))
+        || has(&identity, &["Task.Slot}}", "Task.ID}}", "Task.Name}}"]);
+    if service.is_swarm() || !is_used {
+        return None;
+    }
+    let failure =
+        Failure::new(format!("{} has a Swarm template that `up` does not expand", service.key))
+            .because_of("all its replicas would get the same mount, `hostname` or variable");
+    Some(failure.hint("deploy the file with `overlayd stack deploy`, or use a fixed value"))
+}
+
 /// A `shared` mount ties no service to its host, and its data is not recorded.
 fn shared_local_volume(service: &Service) -> Option<Failure> {
     let mount = service.shared_mounts().find(|mount| is_on_local_disk(service, &mount.source))?;
@@ -98,7 +132,6 @@ mod tests {
     use std::path::Path;
 
     use compose::{Dialect, Request};
-    use serde_json::json;
 
     use super::*;
     use crate::project::build;
@@ -106,8 +139,11 @@ mod tests {
     /// The failures of a file with the service `task`, which may mount the volume `files`.
     fn failures(dialect: Dialect, mut task: Value, volume: Value) -> String {
         task["image"] = json!("x");
-        task["networks"] = json!({"default": null});
-        let config = json!({"services": {"task": task}, "volumes": {"files": volume}});
+        if task["network_mode"].is_null() {
+            task["networks"] = json!({"default": null});
+        }
+        let config =
+            json!({"services": {"task": task, "db": {"image": "x"}}, "volumes": {"files": volume}});
         let files = vec![compose::Source { name: "shop.yaml".into(), text: format!("{config:#}") }];
         let request =
             Request { files, project: Some("shop".into()), dialect, ..Request::default() };
@@ -162,6 +198,34 @@ mod tests {
             (json!({"name": "files", "driver_opts": {"type": "nfs"}}), ""),
         ] {
             assert_eq!(failures(Dialect::Compose, task.clone(), volume), expected);
+        }
+    }
+
+    #[test]
+    fn link_that_would_not_resolve_is_refused() {
+        for (task, is_refused) in [
+            (json!({"network_mode": "bridge", "links": ["db"]}), true),
+            (json!({"network_mode": "bridge"}), false),
+            (json!({"links": ["db:database"]}), false),
+        ] {
+            let found = failures(Dialect::Compose, task.clone(), json!({"name": "files"}));
+            assert_eq!(found.contains("`links`"), is_refused, "{task}");
+        }
+    }
+
+    #[test]
+    fn template_that_separates_replicas_is_refused_where_it_stays_text() {
+        let path = json!({"type": "bind", "source": "/srv/{{.Node.Hostname}}", "target": "/data"});
+        for (task, is_refused) in [
+            (json!({"volumes": [path]}), true),
+            (json!({"environment": {"ID": "{{ .Task.Slot }}"}}), true),
+            (json!({"hostname": "{{.Task.Name}}"}), true),
+            (json!({"hostname": "{{.Node.Hostname}}"}), false),
+            (json!({"environment": {"RULE": "{{.Node.Address}}"}}), false),
+            (json!({"command": ["{{.Task.Slot}}"]}), false),
+        ] {
+            let found = failures(Dialect::Compose, task.clone(), json!({"name": "files"}));
+            assert_eq!(found.contains("template"), is_refused, "{task}");
         }
     }
 }
