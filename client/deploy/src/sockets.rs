@@ -20,6 +20,10 @@ use crate::model::socket::STATED_LABEL;
 use crate::model::{Container, Service};
 
 const STATE_SWARM: &str = "set `x-overlayd: {docker_socket: swarm}`";
+const NAME_NETWORK: &str =
+    "name the network of its sites in `x-overlayd: {docker_socket: NETWORK}`";
+const KEEP_DOCKERS: &str = "to keep Docker's socket, set `x-overlayd: {docker_socket: host}`";
+const FINDS_NOTHING: &str = "its program would find none of overlayd's services on Docker's socket";
 
 /// What decides a sealed service's socket.
 pub(crate) struct SocketContext<'a> {
@@ -31,6 +35,10 @@ pub(crate) struct SocketContext<'a> {
     pub(crate) has_swarm_api: bool,
     /// Whether any service of the project states `docker_socket`.
     pub(crate) project_states_key: bool,
+    /// The service of the project at whose name the program expects Docker's API.
+    pub(crate) proxy: Option<&'a str>,
+    /// Whether the service comes from a saved release, which cannot be corrected.
+    pub(crate) is_replay: bool,
 }
 
 /// The socket of a service's new containers.
@@ -60,7 +68,10 @@ impl SocketContext<'_> {
         }
         let recognised = self.recognised();
         let Some(socket) = &recognised.socket else {
-            let Some(socket) = self.inherited() else { return Ok(recognised) };
+            let Some(socket) = self.inherited() else {
+                self.blindness().map_or(Ok(()), |failure| self.refuse_if_changed(failure))?;
+                return Ok(recognised);
+            };
             mount::check(self.service)?;
             return Ok(Choice::replaced(socket, None));
         };
@@ -71,6 +82,8 @@ impl SocketContext<'_> {
         let kept = "keeps Docker's socket, which does not show overlayd's services";
         if let Err(obstacle) = self.check_replacement() {
             let hint = obstacle.hint.unwrap_or_default();
+            let failure = Failure::new(FINDS_NOTHING).because_of(&obstacle.message);
+            self.refuse_if_changed(failure.hint(format!("{hint}; {KEEP_DOCKERS}")))?;
             return Ok(Choice::unchanged(format!("{kept}: {}; {hint}", obstacle.message)));
         }
         if self.containers.iter().any(|old| self.is_current(old)) {
@@ -81,6 +94,26 @@ impl SocketContext<'_> {
             )));
         }
         Ok(recognised)
+    }
+
+    /// Why a program whose socket is not replaced is known to find no services.
+    fn blindness(&self) -> Option<Failure> {
+        let hint = match self.usage {
+            Usage::Caddy if mount::has_docker_socket(self.service) => {
+                format!("{NAME_NETWORK}; {KEEP_DOCKERS}")
+            }
+            Usage::SwarmOverTcp if !self.project_states_key => {
+                format!("{STATE_SWARM} on {}, or `host` to keep Docker's socket", self.proxy?)
+            }
+            _ => return None,
+        };
+        Some(Failure::new(FINDS_NOTHING).hint(hint))
+    }
+
+    /// Returns `failure`, unless the service runs in this form already or comes from a release.
+    fn refuse_if_changed(&self, failure: Failure) -> Result<(), Failure> {
+        let is_deployed = self.containers.iter().any(|old| self.is_current(old));
+        if is_deployed || self.is_replay { Ok(()) } else { Err(failure) }
     }
 
     /// The socket that an earlier run has recognised, unless the service is known to need Docker's
@@ -175,10 +208,9 @@ impl SocketContext<'_> {
                     "reads the labels of its network's containers on all hosts, and no Swarm configs",
                 ),
             ),
-            Usage::Caddy => Choice::unchanged(
-                "finds no services on Docker's socket; name the network of its sites in \
-                 `x-overlayd: {docker_socket: NETWORK}`",
-            ),
+            Usage::Caddy => {
+                Choice::unchanged(format!("finds no services on Docker's socket; {NAME_NETWORK}"))
+            }
             Usage::Unknown => Choice::unchanged(format!(
                 "mounts Docker's socket, which shows only its host's containers; if its program \
                  reads Swarm's services, tasks or nodes, {STATE_SWARM}"

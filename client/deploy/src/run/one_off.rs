@@ -111,7 +111,7 @@ async fn prepare(
     let saved = ReleaseImages { kept: replay.images(), ..ReleaseImages::default() };
     let images = Images::find(&[&service], fleet, &world, &input, &lookup, cluster, &saved).await?;
     images.seal(&mut service, &bundle.digest, &world);
-    let sockets = Sockets { cluster, fleet, world: &world, stack: &input.stack };
+    let sockets = Sockets { cluster, fleet, world: &world, stack: &input.stack, is_replay: true };
     Box::pin(sockets.decide(&mut service, &mut bundle)).await?;
 
     let mut nodes = target.select(fleet.nodes.clone())?;

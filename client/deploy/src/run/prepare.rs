@@ -25,7 +25,9 @@ use super::seeds::{SeedSurvey, Seeds};
 use super::sockets::Sockets;
 use super::status::service_names;
 use super::store::ReleaseStore;
-use super::{awaited_jobs, capacity, data_losses, move_marks, omissions, swarm, unclaimed};
+use super::{
+    awaited_jobs, capacity, data_losses, move_marks, omissions, swarm, unclaimed,
+};
 use crate::config::{self, EnvFiles};
 use crate::files::{self, Bundle, Contents};
 use crate::host::Host;
@@ -160,7 +162,13 @@ impl Prepared {
             Box::pin(tasks).await?;
         }
         capacity::observe(&fleet.hosts, &project, &scope, &mut world).await?;
-        let sockets = Sockets { cluster, fleet: &fleet, world: &world, stack: &input.stack };
+        let sockets = Sockets {
+            cluster,
+            fleet: &fleet,
+            world: &world,
+            stack: &input.stack,
+            is_replay: input.replay.is_some(),
+        };
         Box::pin(sockets.decide_all(&mut project, &mut bundles)).await?;
         if let Some(replay) = &input.replay {
             keys.iter().try_for_each(|key| replay.verify(&project.services[key], &world))?;

@@ -24,6 +24,7 @@ pub(super) struct Sockets<'a> {
     pub(super) fleet: &'a Fleet,
     pub(super) world: &'a World,
     pub(super) stack: &'a Stack,
+    pub(super) is_replay: bool,
 }
 
 impl Sockets<'_> {
@@ -70,6 +71,8 @@ impl Sockets<'_> {
             usage: programs::usage(service, config.as_deref(), stack),
             containers: world.all_containers().filter(|old| old.service == service.key).collect(),
             has_swarm_api,
+            proxy: programs::socket_proxy(service, config.as_deref(), stack),
+            is_replay: self.is_replay,
             project_states_key: stack
                 .startup
                 .deploy

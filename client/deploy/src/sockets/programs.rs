@@ -64,6 +64,20 @@ pub(crate) fn usage(service: &Service, config: Option<&str>, stack: &Stack) -> U
     }
 }
 
+/// The service of the stack that a `tcp://` address in the program's settings names.
+pub(crate) fn socket_proxy<'a>(
+    service: &Service,
+    config: Option<&str>,
+    stack: &'a Stack,
+) -> Option<&'a str> {
+    let text = format!("{} {}", service.body, config.unwrap_or_default());
+    let names = |key: &&String| {
+        text.contains(&format!("tcp://{key}:"))
+            || text.contains(&format!("tcp://{}_{key}:", stack.project))
+    };
+    stack.startup.deploy.keys().find(names).map(String::as_str)
+}
+
 /// Whether any service has Traefik's labels under `deploy`.
 fn has_traefik_labels(stack: &Stack) -> bool {
     let services = stack.services.values();

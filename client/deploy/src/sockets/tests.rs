@@ -6,7 +6,7 @@ use api::types::SwarmService;
 use compose::Stack;
 use serde_json::{Value, json};
 
-use super::programs::{config_paths, host_path, usage};
+use super::programs::{config_paths, host_path, socket_proxy, usage};
 use super::*;
 use crate::model::Snapshot;
 use crate::project::tests::resolve_in;
@@ -39,6 +39,8 @@ fn situation(service: &Service, usage: Usage) -> SocketContext<'_> {
         containers: Vec::new(),
         has_swarm_api: true,
         project_states_key: false,
+        proxy: None,
+        is_replay: false,
     }
 }
 
@@ -164,19 +166,35 @@ fn the_key_decides_for_any_program() {
 }
 
 #[test]
-fn an_obstacle_is_an_error_with_the_key_and_a_notice_without_it() {
+fn an_obstacle_is_an_error_unless_a_release_has_no_key() {
     for (target, has_swarm_api, cause) in
         [("/docker.sock", true, "would hide"), (DOCKER, false, "level 6")]
     {
         let (_, mut service) = read(json!({"volumes": [bind(DOCKER, target)]}));
-        let choose = |service: &Service| {
-            SocketContext { has_swarm_api, ..situation(service, Usage::Swarm) }.choose()
+        let choose = |service: &Service, is_replay| {
+            SocketContext { has_swarm_api, is_replay, ..situation(service, Usage::Swarm) }.choose()
         };
-        let choice = choose(&service).expect("a choice");
+        let choice = choose(&service, true).expect("a choice");
         assert!(choice.socket.is_none() && choice.notice.is_some_and(|text| text.contains(cause)));
+        assert!(format!("{:?}", choose(&service, false).expect_err("a refusal")).contains(cause));
         service.deploy.docker_socket = Some(DockerSocket::Swarm);
-        assert!(choose(&service).expect_err("a refusal").to_string().contains(cause));
+        assert!(choose(&service, true).expect_err("a refusal").to_string().contains(cause));
     }
+}
+
+#[test]
+fn a_proxy_that_would_find_no_services_is_refused_unless_it_runs_already() {
+    let (stack, mut service) = read(json!({"command": ["--endpoint=tcp://shop_edge:2375"]}));
+    service.overlay_networks.insert("other".into());
+    let proxy = socket_proxy(&service, None, &stack);
+    let current = Container { version: Some("new".into()), ..Container::default() };
+    for usage in [Usage::Caddy, Usage::SwarmOverTcp] {
+        let new = SocketContext { proxy, ..situation(&service, usage) };
+        assert!(new.choose().is_err(), "{usage:?}");
+        let running = SocketContext { containers: vec![&current], ..new };
+        assert!(running.choose().expect("a choice").notice.is_some(), "{usage:?}");
+    }
+    assert!(situation(&service, Usage::SwarmOverTcp).choose().is_ok());
 }
 
 #[test]

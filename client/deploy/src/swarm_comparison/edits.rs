@@ -71,6 +71,8 @@ fn need(mut service: Service, stack: &Stack, request: &Request) -> Result<(Need,
     });
     let usage = programs::usage(&service, config.as_deref(), stack);
     let situation = SocketContext {
+        proxy: None,
+        is_replay: true,
         service: &service,
         usage,
         containers: Vec::new(),
