@@ -9,7 +9,7 @@ use api::types::Deployment;
 use serde_json::{Value, json};
 
 use super::observed::{Observed, anonymous_volumes};
-use super::{data, stale_data};
+use super::{data, seniority, slots, stale_data};
 use crate::model::{Kind, Mount, Node, Project, Scope, Service, Source, State, World, rank_key};
 use crate::project::clean;
 use crate::templates::swarm::{Task, slot_sources};
@@ -72,9 +72,15 @@ pub(crate) fn plan<'a>(
     }
 
     let with_volumes = busy_mounts == BusyMounts::Mount;
+    let scope = Scope::default();
+    let observed = Observed::new(original, world, &scope, &BTreeSet::new());
+    let slot_ranks = slots::ranks(&observed);
+    let slot_order = |slot: u32| (slot_ranks.get(&slot).copied().unwrap_or(u32::MAX), slot);
     let replica_on = |node: &str| {
         let own = world.all_containers().filter(|own| own.service == *key && own.node == node);
-        own.filter(|own| !own.parked && !own.is_standby()).min_by_key(|own| own.slot)
+        own.filter(|own| !own.parked && !own.is_standby()).min_by_key(|own| {
+            (seniority::of_container(&observed, own), own.slot.map(slot_order), own.number)
+        })
     };
     let candidates = candidates(&service, project, world, allowed, with_volumes)?.into_iter();
     let nodes = candidates.map(|name| &world.nodes[name]);
@@ -91,17 +97,16 @@ pub(crate) fn plan<'a>(
             inherit.entry(target.clone()).or_insert_with(|| name.clone());
         }
     }
-    let scope = Scope::default();
-    let observed = Observed::new(original, world, &scope, &BTreeSet::new());
     let is_named = |mount: &Mount| mount.writable && mount.source != Source::Anonymous;
     let written = Vec::from_iter(service.data_mounts().filter(|mount| is_named(mount)));
     let is_sole_writer = !with_volumes && written.iter().any(|mount| !busy.contains(mount));
     let has_data = !written.is_empty() || slot_sources(&service).next().is_some();
     let slots = world.deployments.get(key).into_iter().flat_map(|own| &own.slots);
-    let recorded = slots.filter(|(_, holder)| has_data && **holder == node.name).min();
+    let recorded = slots.filter(|(_, holder)| has_data && **holder == node.name);
+    let recorded = recorded.map(|(slot, _)| *slot).min_by_key(|slot| slot_order(*slot));
     // A server's slot may be its identity in a cluster of its own, and no replica has slot 0. The
     // name of a volume may contain the slot.
-    let slot = replica.and_then(|replica| replica.slot).or(recorded.map(|(slot, _)| *slot));
+    let slot = replica.and_then(|replica| replica.slot).or(recorded);
     let base = data::base(&observed, &node.name).unwrap_or_default();
     let is_recorded = |mount: &&Mount| {
         users_records(&service, mount, project, world)
@@ -269,15 +274,24 @@ fn candidates<'a>(
         service.data_mounts().filter(|mount| with_volumes || mount.source != Source::Anonymous);
     let mounts =
         Vec::from_iter(mounts.map(|mount| (mount, holders(service, mount, project, world))));
-    // One mount's data may decide among the copies of another.
-    for (mount, holders) in mounts.iter().filter(|(_, holders)| !holders.is_empty()) {
+    let placed = || mounts.iter().filter(|(_, holders)| !holders.is_empty());
+    let permitted = nodes.clone();
+    for (mount, holders) in placed() {
         nodes.retain(|node| holders.contains(node));
         failure =
             failure.because_of(format!("{mount} is on {}", some_of(&Vec::from_iter(holders))));
     }
     let has_choice = nodes.len() > 1;
-    for (mount, _) in mounts.iter().filter(|(_, holders)| !holders.is_empty()) {
-        keep_oldest(&mut nodes, &users_records(service, mount, project, world), world);
+    for (mount, holders) in placed() {
+        let oldest = oldest(&permitted & holders, service, mount, project, world);
+        if !nodes.is_empty() && nodes.is_disjoint(&oldest) {
+            let message = format!("cannot tell which data {} needs", service.key);
+            let oldest = some_of(&Vec::from_iter(oldest));
+            return Err(Failure { message, ..failure }
+                .because_of(format!("the oldest copy of {mount} is on {oldest}"))
+                .hint("choose a host with --node"));
+        }
+        nodes.retain(|node| oldest.contains(node));
     }
     for (mount, holders) in &mounts {
         let records = users_records(service, mount, project, world);
@@ -300,8 +314,24 @@ fn candidates<'a>(
     if nodes.is_empty() { Err(failure) } else { Ok(nodes) }
 }
 
-/// Keeps the nodes whose copy has been in use the longest. Another one may be idle or still empty.
-fn keep_oldest(nodes: &mut BTreeSet<&str>, records: &[&Deployment], world: &World) {
+/// Those of the `nodes` whose copy of `mount` has been in use the longest. Another one may be idle
+/// or still empty.
+fn oldest<'a>(
+    mut nodes: BTreeSet<&'a str>,
+    service: &Service,
+    mount: &Mount,
+    project: &Project,
+    world: &World,
+) -> BTreeSet<&'a str> {
+    // The first copy of a reader or a job need not be that of the server.
+    let writers = users(service, mount, project).filter(|user| {
+        user.kind == Kind::Server
+            && user.mounts.iter().any(|own| own.writable && own.overlaps(mount))
+    });
+    let mut records = Vec::from_iter(writers.filter_map(|user| world.deployments.get(&user.key)));
+    if records.iter().all(|record| record.data_ranks.is_empty()) {
+        records = users_records(service, mount, project, world);
+    }
     let rank = |node: &&str| {
         let key = rank_key(&world.nodes[*node].id);
         let ranks = records.iter().filter_map(|record| record.data_ranks.get(&key));
@@ -309,6 +339,7 @@ fn keep_oldest(nodes: &mut BTreeSet<&str>, records: &[&Deployment], world: &Worl
     };
     let oldest = nodes.iter().map(rank).min();
     nodes.retain(|node| Some(rank(node)) == oldest);
+    nodes
 }
 
 /// `service`, and the services whose mounts overlap `mount`.
@@ -364,8 +395,8 @@ mod tests {
     use api::types::UnclaimedVolume;
 
     use super::*;
-    use crate::plan::simulation::{NODES, stateful};
-    use crate::plan::tests::deployed;
+    use crate::plan::simulation::{Cluster, NODES, hostname, stateful, with_slot_volume};
+    use crate::plan::tests::{deployed, up};
 
     #[test]
     fn only_a_server_with_the_same_source_replaces_lost_data() {
@@ -436,5 +467,70 @@ mod tests {
         let causes = planned.map(drop).expect_err("h2 is down").causes.concat();
         assert!(causes.contains("unreachable, on h2"), "{causes}");
         assert!(plan(&db, project, world, &["h1"].into(), BusyMounts::Mount).is_ok());
+    }
+
+    /// The node, the slot and the inherited volumes of a task of `key`.
+    fn task(cluster: &Cluster, key: &str) -> Result<(String, Option<u32>, Vec<String>), Failure> {
+        let (project, world) = (&cluster.project, &cluster.world);
+        let planned =
+            plan(&project.services[key], project, world, &NODES.into(), BusyMounts::Mount)?;
+        Ok((planned.node.name.clone(), planned.slot, planned.inherit.into_values().collect()))
+    }
+
+    #[test]
+    fn the_oldest_of_the_copies_on_one_node_is_mounted() {
+        let on_first = |mut db: Service| {
+            db.deploy.constraints = hostname(true, "h1");
+            deployed([db])
+        };
+        let mut anonymous = on_first(stateful("db", 1, Source::Anonymous));
+        let oldest = anonymous.running("db")[0].volumes["/data"].clone();
+        anonymous.service("db").deploy.replicas = 2;
+        up(&mut anonymous);
+        anonymous.host("h1").containers.reverse();
+        assert_eq!(task(&anonymous, "db").expect("a plan").2, [oldest]);
+
+        let mut by_slot = on_first(with_slot_volume("db", 2));
+        by_slot.record("db").data_ranks.extend([("#1".into(), 1), ("#2".into(), 0)]);
+        assert_eq!(task(&by_slot, "db").expect("a plan").1, Some(2));
+        by_slot.service("db").deploy.replicas = 0;
+        by_slot.host("h1").containers.clear();
+        assert_eq!(task(&by_slot, "db").expect("a plan").1, Some(2));
+    }
+
+    /// `db` has its oldest copy on h3, and a newer one on h1.
+    fn with_two_copies() -> Cluster {
+        let mut db = stateful("db", 1, Source::Volume("rows".into()));
+        db.deploy.constraints = hostname(true, "h3");
+        let mut cluster = deployed([db]);
+        cluster.service("db").deploy.constraints.clear();
+        cluster.service("db").deploy.replicas = 2;
+        up(&mut cluster);
+        cluster
+    }
+
+    #[test]
+    fn a_reader_does_not_make_a_newer_copy_the_oldest() {
+        let mut cluster = with_two_copies();
+        let mut exporter = stateful("exporter", 1, Source::Volume("rows".into()));
+        exporter.mounts[0].writable = false;
+        exporter.deploy.constraints = hostname(true, "h1");
+        cluster.project.services.insert("exporter".into(), exporter);
+        up(&mut cluster);
+        assert_eq!(task(&cluster, "db").expect("a plan").0, "h3");
+    }
+
+    #[test]
+    fn another_mount_does_not_lead_a_task_to_a_newer_copy() {
+        let mut cluster = with_two_copies();
+        let mut backup = stateful("backup", 0, Source::Volume("dumps".into()));
+        let source = Source::Volume("rows".into());
+        backup.mounts.push(Mount { target: "/rows".into(), source, writable: false });
+        cluster.project.services.insert("backup".into(), backup.clone());
+        cluster.host("h1").volumes.insert("dumps".into());
+        let refusal = task(&cluster, "backup").expect_err("its dumps are beside the newer copy");
+        assert!(refusal.hint.is_some_and(|hint| hint.contains("--node")));
+        let (project, world) = (&cluster.project, &cluster.world);
+        assert!(plan(&backup, project, world, &["h1"].into(), BusyMounts::Mount).is_ok());
     }
 }

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::observed::Observed;
 use super::replica_slots::{ReplicaSlot, is_spare};
 use super::{data, slots, unclaimed};
-use crate::model::{Source, rank_key};
+use crate::model::{Container, Source, rank_key};
 
 /// How long a replica slot's data has been in use. The lowest value is the longest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -190,6 +190,11 @@ fn rank_in_use<'a>(
         }
     }
     ranks
+}
+
+/// The seniority of a container's anonymous volumes.
+pub(super) fn of_container<'a>(of: &Observed<'a>, container: &'a Container) -> Seniority {
+    of_volumes(of, ReplicaSlot { current: Some(container), ..ReplicaSlot::vacant(&container.node) })
 }
 
 fn of_volumes<'a>(of: &Observed<'a>, replica: ReplicaSlot<'a>) -> Seniority {

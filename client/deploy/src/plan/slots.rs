@@ -39,7 +39,7 @@ pub(super) fn with_data<'a>(of: &Observed<'a>) -> Result<SlotNodes<'a>, Failure>
 }
 
 /// The recorded rank of each slot whose data is in use.
-fn ranks(of: &Observed<'_>) -> BTreeMap<u32, u32> {
+pub(super) fn ranks(of: &Observed<'_>) -> BTreeMap<u32, u32> {
     let all = of.deployment.into_iter().flat_map(|record| &record.data_ranks);
     all.filter_map(|(key, rank)| Some((key.strip_prefix(RANK_PREFIX)?.parse().ok()?, *rank)))
         .collect()
