@@ -26,7 +26,7 @@ use super::sockets::Sockets;
 use super::status::service_names;
 use super::store::ReleaseStore;
 use super::{
-    awaited_jobs, capacity, data_losses, move_marks, omissions, swarm, unclaimed,
+    awaited_jobs, capacity, data_losses, move_marks, omissions, restored_volumes, swarm, unclaimed,
 };
 use crate::config::{self, EnvFiles};
 use crate::files::{self, Bundle, Contents};
@@ -161,6 +161,7 @@ impl Prepared {
             );
             Box::pin(tasks).await?;
         }
+        Box::pin(restored_volumes::observe(&fleet, &project, &mut world)).await;
         capacity::observe(&fleet.hosts, &project, &scope, &mut world).await?;
         let sockets = Sockets {
             cluster,

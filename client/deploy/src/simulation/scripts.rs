@@ -34,13 +34,16 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         RemoveNetworks { .. } => vec![write("RemoveNetworks", |docker| docker.bridges.clear())],
         InspectVolumes { names } => vec![read("InspectVolumes", |docker| {
             let found = names.iter().filter(|name| docker.volumes.contains(*name));
-            let inspected = found.map(|name| json!({"Name": name, "Driver": "local"}));
+            let inspected = found.map(|name| {
+                json!({"Name": name, "Driver": "local", "Labels": docker.filled_volumes.get(name)})
+            });
             Ok(Value::from_iter(inspected).to_string())
         })],
 
         ListVolumes => vec![read("ListVolumes", |docker| Ok(volume_copies::list(docker)))],
-        // The image has no files, so this is the end of an archive.
-        ReadVolumeFiles { .. } => vec![read("ReadVolumeFiles", |_| Ok("\0".repeat(1024)))],
+        ReadVolumeFiles { mount, .. } => {
+            vec![read("ReadVolumeFiles", |docker| Ok(volume_copies::archive(docker, mount)))]
+        }
         CreateVolume { name, .. } => {
             vec![
                 write("CreateVolume", |docker| _ = docker.volumes.insert(name.clone()))
