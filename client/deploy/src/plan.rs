@@ -11,6 +11,7 @@ mod data_warnings;
 pub(crate) mod disposable;
 pub(crate) mod eligibility;
 mod groups;
+mod job_outputs;
 mod jobs;
 #[cfg(test)]
 mod laws;
@@ -89,6 +90,7 @@ pub(crate) fn plan(project: &Project, world: &World, scope: &Scope) -> Result<Pl
                 plan.warnings
                     .extend(data_warnings::dropped_job_volumes(observed, replicas, &completed));
             }
+            job_outputs::report(observed, &planned, &services, &assignments, &mut plan);
             migration::report(observed, &planned, &mut plan);
             unclaimed::report(observed, &planned, &mut plan);
             placement::report_lost_volumes(observed, &planned, &mut plan);

@@ -56,7 +56,6 @@ pub(super) fn settle<'a>(
         if tasks.is_empty() {
             continue;
         }
-        plan.warnings.extend(unprepared_mount(of, services, assignments));
         plan.warnings.extend(lost_output(of, services));
         let replicas = assignments.entry(of.key).or_default();
         if of.service.deploy.global {
@@ -165,26 +164,5 @@ fn lost_output(of: &Observed<'_>, services: &[&Observed<'_>]) -> Option<String> 
             of.key,
             some_of(&keys)
         )
-    })
-}
-
-/// A warning if a service starts on a host that lacks what the job wrote to their common mount.
-fn unprepared_mount(
-    of: &Observed<'_>,
-    services: &[&Observed<'_>],
-    assignments: &Assignments<'_>,
-) -> Option<String> {
-    let key = of.key;
-    let mut others = services.iter().filter(|other| other.key != key && !is_complete(other));
-    others.find_map(|other| {
-        let mount = of.service.common_mount(other.service).filter(|_| is_complete(of))?;
-        let new = assignments[other.key].iter().find(|replica| {
-            replica.is_vacant() && !completed(of).any(|(_, task)| ran_on(task, replica.node))
-        })?;
-        Some(format!(
-            "{key}: has completed on another host, so {} starts on {} without its output in \
-             {mount}; to run it again, change one of its `environment` variables",
-            other.key, new.node
-        ))
     })
 }

@@ -66,7 +66,7 @@ fn check_mount(
 }
 
 /// Whether `mount` is a named volume for which the files state no other storage.
-fn is_local_volume(service: &Service, mount: &Mount) -> bool {
+pub(super) fn is_local_volume(service: &Service, mount: &Mount) -> bool {
     let Source::Volume(name) = &mount.source else { return false };
     let volumes = service.volume_definitions();
     !volumes.values().any(|volume| volume.name == Some(name.as_str()) && volume.states_storage())

@@ -2,6 +2,7 @@
 
 mod dependents;
 mod interruptions;
+mod outputs;
 mod warnings;
 
 use std::collections::BTreeSet;
@@ -407,28 +408,5 @@ fn sidecar_runs_again_only_for_a_new_owner() {
             lab.expect(Command::Up, &file, starts).await;
             lab.prune();
         }
-    });
-}
-
-#[test]
-fn plan_warns_when_a_service_leaves_the_output_of_a_completed_job() {
-    with_paused_clock(async {
-        let mut file = job("job");
-        file["volumes"] = json!({"assets": {}});
-        for key in ["web", "task"] {
-            let service = &mut file["services"][key];
-            service["volumes"] =
-                json!([{"type": "volume", "source": "assets", "target": "/assets"}]);
-            service["x-overlayd"] = json!({"disposable": ["/assets"]});
-        }
-        let mut lab = Lab::new();
-        lab.expect(Command::Save, &file, 1).await;
-        lab.prune();
-        assert!(!lab.expect(Command::Save, &file, 1).await.contains("warning"));
-        lab.lose_host();
-        let output = lab.expect(Command::Save, &file, 1).await;
-        assert!(output.contains("without its output"), "{output}");
-        file["services"]["task"]["environment"]["AGAIN"] = json!("1");
-        lab.expect(Command::Save, &file, 2).await;
     });
 }

@@ -1,0 +1,85 @@
+//! Finds the replicas that would start without what a job writes to their mounts.
+//!
+//! A completed job does not run again by itself, because it may not be safe to repeat. The plan
+//! therefore counts such a start as a data loss.
+
+use std::collections::BTreeSet;
+
+use api::text::some_of;
+use api::types::JobVersion;
+
+use super::observed::Observed;
+use super::replica_slots::Assignments;
+use super::{data, jobs, readers};
+use crate::model::{Kind, Mount, New, Plan, ServicePlan, Source};
+use crate::templates::swarm::Task;
+
+/// Adds the losses of a service. `assignments` lacks the replica slots of completed tasks.
+pub(super) fn report(
+    of: &Observed<'_>,
+    planned: &ServicePlan,
+    services: &[&Observed<'_>],
+    assignments: &Assignments<'_>,
+    plan: &mut Plan,
+) {
+    // A global service reads whatever each host has.
+    if of.scope.local_only || of.service.deploy.global {
+        return;
+    }
+    let mut losses = BTreeSet::new();
+    for mount in of.service.local_mounts() {
+        let is_volume = matches!(mount.source, Source::Volume(_));
+        let mut writers = services.to_vec();
+        writers.retain(|job| job.key != of.key && has_output(job, mount, assignments));
+        if writers.is_empty() || is_volume && !readers::is_local_volume(of.service, mount) {
+            continue;
+        }
+        for step in &planned.steps {
+            let Some(New::Create { node, slot, .. }) = &step.new else { continue };
+            let task = Task::planned(&of.world.nodes[node], *slot);
+            let runs_here =
+                |job: &&Observed<'_>| assignments[job.key].iter().any(|own| own.node == node);
+            let exists = !is_volume || of.has_source(task, &mount.source);
+            let is_filled = exists && was_used(of, &writers, mount, task);
+            if !is_filled && !writers.iter().any(runs_here) {
+                let jobs = some_of(&Vec::from_iter(writers.iter().map(|job| job.key)));
+                losses.insert(format!(
+                    "starts on {node} without the output of {jobs} in {mount}; to run a job on \
+                     every host, set `mode: global-job`; to run it again after the loss of its \
+                     host, change one of its `environment` variables"
+                ));
+            }
+        }
+    }
+    plan.add_data_losses(of.key, losses);
+}
+
+/// Whether `job` writes to `mount`, and has completed or must complete.
+fn has_output(job: &Observed<'_>, mount: &Mount, assignments: &Assignments<'_>) -> bool {
+    let is_due = job.service.kind == Kind::Job && !assignments[job.key].is_empty();
+    job.service.local_mounts().any(|own| own.writable && own.overlaps(mount))
+        && (is_due || !completions(job).is_empty())
+}
+
+/// Whether a job has filled the mount of `task`, or the service has had that copy before. A move
+/// changes the records, and not the nodes of the completed tasks.
+fn was_used(of: &Observed<'_>, writers: &[&Observed<'_>], mount: &Mount, task: Task<'_>) -> bool {
+    let node = task.node.name.as_str();
+    let has_data =
+        |user: &Observed<'_>| user.deployment.is_some_and(|own| own.data.contains_key(node));
+    of.recorded(node) > 0
+        || has_data(of)
+        || of.is_restored(task, &mount.source)
+        || of.containers.iter().any(|own| own.node == node && data::uses(own, mount))
+        || writers.iter().any(|job| has_data(job) || completions(job).contains(&Some(node)))
+}
+
+/// The node of each completed task, or `None` for a removed one. Only its record describes a job
+/// that the run leaves out.
+fn completions<'a>(job: &Observed<'a>) -> Vec<Option<&'a str>> {
+    if job.is_selected {
+        return jobs::completed(job).map(|(_, task)| task.node.as_deref()).collect();
+    }
+    let current = job.world.job_versions(job.key).iter().filter(|version| version.current);
+    current.flat_map(JobVersion::completed).map(|(_, task)| task.node.as_deref()).collect()
+}
