@@ -65,13 +65,15 @@ fn serving(Outcome { state, output, .. }: &Outcome) -> Vec<&str> {
         .collect()
 }
 
-fn check_faults(file: Value, has_rsync: bool) {
+/// `subject` is the name of the volume or the service, without the project.
+fn check_faults(file: Value, subject: &'static str, has_rsync: bool) {
+    let command = Command::MoveData(subject, "h3");
     with_paused_clock(async {
         let file = File::new(file);
         let mut start = deployed(&file).await;
         start.hosts.values_mut().for_each(|host| host.has_rsync = has_rsync);
-        for (number, fault) in fault_points(&succeeds(&start, MOVE, &file).await) {
-            let failed = run_unwatched(&start, MOVE, &file, Some((number, fault))).await;
+        for (number, fault) in fault_points(&succeeds(&start, command, &file).await) {
+            let failed = run_unwatched(&start, command, &file, Some((number, fault))).await;
             println!("{fault:?} at {}", failed.steps[number].0);
             let nodes = serving(&failed);
             if matches!(fault, Fault::Drop | Fault::Prune) || matches!(failed.result, Some(Ok(())))
@@ -82,9 +84,12 @@ fn check_faults(file: Value, has_rsync: bool) {
             }
             let unfinished = failed.state.runs.unfinished_moves.get("db");
             if fault == Fault::Death && nodes.is_empty() {
-                assert_eq!(unfinished.expect("a record"), "overlayd volume move shop_db --to h3");
+                assert_eq!(
+                    unfinished.expect("a record"),
+                    &format!("overlayd volume move shop_{subject} --to h3")
+                );
             }
-            let rerun = succeeds(&failed.state, MOVE, &file).await;
+            let rerun = succeeds(&failed.state, command, &file).await;
             assert!(rerun.state.runs.unfinished_moves.is_empty(), "{}", rerun.output);
             assert_eq!(serving(&rerun), ["h3"], "{}", rerun.output);
             assert_eq!(
@@ -98,7 +103,7 @@ fn check_faults(file: Value, has_rsync: bool) {
                 let deployed = succeeds(&failed.state, Command::Save, &file).await;
                 assert_eq!(serving(&deployed).len(), 1);
                 assert!(deployed.state.runs.unfinished_moves.is_empty(), "{}", deployed.output);
-                let back = succeeds(&failed.state, Command::MoveData("db", "h2"), &file).await;
+                let back = succeeds(&failed.state, Command::MoveData(subject, "h2"), &file).await;
                 assert_eq!(serving(&back), ["h2"], "{}", back.output);
             }
         }
@@ -107,14 +112,14 @@ fn check_faults(file: Value, has_rsync: bool) {
 
 #[test]
 fn a_move_with_tar_ends_with_one_writer_on_the_newest_data() {
-    check_faults(group("one"), false);
+    check_faults(group("one"), "data", false);
 }
 
 #[test]
 fn a_move_of_a_swarm_stack_with_rsync_ends_with_one_writer_on_the_newest_data() {
     let mut file = with(group("one"), "configs", json!([]));
     file["configs"] = json!({});
-    check_faults(swarm(file), true);
+    check_faults(swarm(file), "db", true);
 }
 
 #[test]
