@@ -70,6 +70,8 @@ attributes() {
 }
 
 sync -f -- * & syncing=$!
+# FUSE caches the attributes of each name for a second, so a new hard link would look like a copy.
+case $(stat -f -c %T /space) in fuse*) sleep 1.1; esac
 # A socket is useless without its process, and tar skips it.
 find . -mindepth 1 ! -type s -fprint0 /tmp/names \
     -fprintf /tmp/entries "%p %y %m %U %G %Ts %.$((3 + time_decimals))TS %l\\0" \

@@ -15,11 +15,21 @@ case $(room itotal) in *[1-9]*) free_inodes=$(room iavail); esac
 decimals=$(touch -d @1000000000.111111111 /space && stat -c %.9Y /space | cut -d . -f 2 | tr -cd 1)
 # The kernel clamps a time to the range of the file system.
 stored_time() { if touch -d "@$1" /space 2>/dev/null; then stat -c %Y /space; else echo "$1"; fi; }
+# NTFS, exFAT and SMB mounts may ignore chown and chmod without an error, and the case of names.
+forced_permissions=null
+ignores_case=false
+if touch /space/Probe 2>/dev/null; then
+    { chown 1:1 /space/Probe; chmod 604 /space/Probe; } 2>/dev/null
+    permissions=$(stat -c '[%u, %g, %a]' /space/Probe) || exit
+    [ "$permissions" = '[1, 1, 604]' ] || forced_permissions=$permissions
+    [ ! -e /space/probe ] || ignores_case=true
+fi
 times=$(find . -printf '%Ts\n' 2>/dev/null | awk '
     NR == 1 || $1 < earliest { earliest = $1 }
     NR == 1 || $1 > latest { latest = $1 }
     END { print earliest ", " latest }')
 printf '{"used_kib": %s, "apparent_kib": %s, "files": %s, "free_kib": %s, "free_inodes": %s, ' \
     "$(total -k)" "$(total -k --apparent-size)" "$(total --inodes)" "$(room avail)" "$free_inodes"
+printf '"forced_permissions": %s, "ignores_case": %s, ' "$forced_permissions" $ignores_case
 printf '"time_decimals": %s, "modified_unix_seconds": [%s], "storable_unix_seconds": [%s, %s], "has_rsync": %s}\n' \
     ${#decimals} "$times" "$(stored_time -1000000000000000)" "$(stored_time 1000000000000000)" $has_rsync

@@ -272,6 +272,9 @@ operations! {
     /// Prints the size of the volumes, what their file system offers, and whether rsync is installed.
     MeasureVolumes => "measuring the volumes", [sh!("volumes/measure")];
 
+    /// Prints a path that a case-insensitive file system would merge with another one, if any.
+    FindCaseCollision => "comparing the names of the files", [sh!("volumes/find_case_collision")];
+
     /// Sends the volumes to a `ReceiveVolumes`, which is connected to the input and the output.
     SendVolumes { method: CopyMethod, is_final: bool } => "sending the volumes", [
         sh!("lib/copied_attributes"), sh!("lib/sparse_files"), sh!("lib/rsync_errors"),

@@ -105,6 +105,36 @@ async fn tar_makes_an_exact_copy() -> io::Result<()> {
     let send = source.relocate(&HostOperation::SendVolumes { method, is_final });
     let receive = target.relocate(&HostOperation::ReceiveVolumes { method, is_final });
     shell.spawn(&send).await?.connect(shell.spawn(&receive).await?, drop).await?;
+    // libfuse 2 sets the modification time only together with this one.
+    assert_eq!(target.edit("stat -c %X twin").await?.trim(), "1000000000");
     assert_eq!(target.fingerprint(9).await?, source.fingerprint(9).await?);
+    Ok(())
+}
+
+#[tokio::test]
+async fn copy_is_flushed_while_it_arrives_and_deleted_if_that_fails() -> io::Result<()> {
+    let target = Helper::with("echo row >file; tar -cf ../../archive -C .. volume").await?;
+    let send = "cat ../archive
+        timeout 60 sh -c 'until [ -e ../flushed ]; do sleep 0.05; done' >/dev/null";
+    let send = target.relocate(&HostOperation::custom(send, &[]));
+    let receive = HostOperation::ReceiveVolumes { method: CopyMethod::Tar, is_final: true };
+    let script = receive.script();
+    let text =
+        format!("sync() {{ touch ../flushed; echo disk failed >&2; false; }}\n{}", script.text);
+    let receive = target.relocate(&HostOperation::Custom { text, arguments: script.arguments });
+    let shell = Shell::local();
+    let result = shell.spawn(&send).await?.connect(shell.spawn(&receive).await?, drop).await;
+    assert_eq!(result.expect_err("the flush fails").to_string(), "disk failed");
+    assert_eq!(target.edit("ls").await?, "");
+    Ok(())
+}
+
+#[tokio::test]
+async fn only_paths_that_differ_in_nothing_but_case_collide() -> io::Result<()> {
+    let helper = Helper::with("mkdir a b; touch a/Name b/name").await?;
+    let find = helper.relocate(&HostOperation::FindCaseCollision);
+    assert_eq!(Shell::local().query(&find).await?, "");
+    helper.edit("touch b/NAME").await?;
+    assert_eq!(Shell::local().query(&find).await?, "volume/b/name");
     Ok(())
 }

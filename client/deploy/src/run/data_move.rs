@@ -6,7 +6,9 @@
 //! | Commit: one write marks the original as old, and names the pending move | It uses the copy. |
 //! | Rewrite each service's record, run the plan, and clear the pending move | It uses the copy. |
 
+mod capacity;
 mod copier;
+mod passes;
 
 use std::cell::{Cell, OnceCell};
 

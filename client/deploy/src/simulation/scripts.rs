@@ -54,7 +54,11 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         StartHelper { helper, volumes, .. } => vec![volume_copies::start_helper(helper, volumes)],
         StopHelpers { .. } => vec![write("StopHelpers", |docker| docker.helper = None)],
         InHelper { helper, operation } => volume_copies::in_helper(helper, operation),
-        MeasureVolumes | SendVolumes { .. } | ReceiveVolumes { .. } | FingerprintVolumes { .. } => {
+        MeasureVolumes
+        | FindCaseCollision
+        | SendVolumes { .. }
+        | ReceiveVolumes { .. }
+        | FingerprintVolumes { .. } => {
             unreachable!("only a helper runs it")
         }
 

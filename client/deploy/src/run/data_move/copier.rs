@@ -9,10 +9,11 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
-use api::error::Failure;
-use serde::Deserialize;
+use api::error::{Failure, escape_untrusted};
 use tokio::time::Instant;
 
+use super::capacity::{Measurement, check_capacity};
+use super::passes::{PassCost, converge};
 use crate::host::Host;
 use crate::host::operation::{CopyMethod, HostOperation};
 use crate::host::script::strings;
@@ -24,15 +25,10 @@ use crate::progress::Progress;
 use crate::run::fleet::Fleet;
 use crate::supervisor::with_progress;
 
-/// What must stay free on the new host, for the services to start.
-const RESERVE_KIB: u64 = 64 << 10;
-const RESERVE_INODES: u64 = 100;
 /// The time limit of a step over all files. A larger volume gets more, at the rates below.
 const BASE_LIMIT: Duration = Duration::from_secs(10 * 60);
 const MIN_KIB_PER_SECOND: u64 = 5 << 10;
 const MIN_FILES_PER_SECOND: u64 = 100;
-/// A pass of this length is not worth shortening.
-const SHORT_PASS: Duration = Duration::from_secs(1);
 
 pub(super) struct Copier<'a> {
     source: &'a Host,
@@ -53,24 +49,6 @@ enum Pass {
     /// The services still run.
     Ahead,
     Final,
-}
-
-/// The output of [`HostOperation::MeasureVolumes`].
-#[derive(Clone, Copy, Default, Deserialize)]
-struct Measurement {
-    used_kib: u64,
-    /// The size with the holes of sparse files.
-    apparent_kib: u64,
-    files: u64,
-    free_kib: u64,
-    /// `None` if the file system has no limit.
-    free_inodes: Option<u64>,
-    time_decimals: u16,
-    /// The earliest and the latest modification time of the files.
-    modified_unix_seconds: [i64; 2],
-    /// The earliest and the latest time that the file system can store.
-    storable_unix_seconds: [i64; 2],
-    has_rsync: bool,
 }
 
 impl<'a> Copier<'a> {
@@ -121,43 +99,27 @@ impl<'a> Copier<'a> {
         let size = size?;
         let room = room?;
         self.size.set(size);
-        let hint = "delete files from the disk of Docker's volumes there, or choose another node";
-        let needed_kib = size.used_kib.saturating_add(RESERVE_KIB);
-        let available_kib = room.free_kib.saturating_add(room.used_kib);
-        if needed_kib > available_kib {
-            return Err(Failure::new(format!("{} has too little space", target.name))
-                .because_of(format!(
-                    "the move needs {} MiB, and {} MiB are free",
-                    needed_kib >> 10,
-                    available_kib >> 10
-                ))
-                .hint(hint));
-        }
-        let needed_inodes = size.files.saturating_add(RESERVE_INODES);
-        let available_inodes = room.free_inodes.unwrap_or(u64::MAX).saturating_add(room.files);
-        if needed_inodes > available_inodes {
-            return Err(Failure::new(format!("{} has too few inodes", target.name))
-                .because_of(format!(
-                    "the move needs {needed_inodes}, and {available_inodes} are free"
-                ))
-                .hint(hint));
-        }
-        let [earliest, latest] = room.storable_unix_seconds;
-        let storable = earliest..=latest;
-        if let Some(time) = size.modified_unix_seconds.iter().find(|time| !storable.contains(*time))
-        {
-            return Err(Failure::new(format!("{} cannot store the time of a file", target.name))
-                .because_of(format!(
-                    "the file was modified at Unix time {time}, and the file system stores \
-                     {earliest} to {latest}"
-                ))
-                .hint(format!(
-                    "list such files on {} with `find PATH -newermt @{latest} -o ! -newermt \
-                     @{earliest}`, and correct them with `touch`; or choose another node",
-                    source.name
-                )));
+        check_capacity(&size, &room, &source.name, &target.name)?;
+        if room.ignores_case && !size.ignores_case {
+            self.check_case().await?;
         }
         Ok(room)
+    }
+
+    /// Fails if a case-insensitive file system would merge two files.
+    async fn check_case(&self) -> Result<(), Failure> {
+        let Self { source, target, .. } = self;
+        let path = self.read(source, HostOperation::FindCaseCollision).await;
+        let path = path.map_err(source.cannot("list the files"))?;
+        if path.is_empty() {
+            return Ok(());
+        }
+        Err(Failure::new(format!("{} cannot store names that differ only in case", target.name))
+            .because_of(format!(
+                "its file system is case-insensitive, and would merge several files into {}",
+                escape_untrusted(&path)
+            ))
+            .hint(format!("rename one of them on {}, or choose another node", source.name)))
     }
 
     /// Creates the new volumes with the labels of the originals.
@@ -204,36 +166,25 @@ impl<'a> Copier<'a> {
 
     /// Runs `rsync` until only recent changes remain, and chooses the method of the final pass.
     async fn synchronize_ahead(&self) -> Result<(), Failure> {
-        let first = self.time_pass_ahead().await?;
-        // The second pass gets what was written during the first.
-        let with_blocks = self.time_pass_ahead().await?;
-        if with_blocks < SHORT_PASS || with_blocks < first / 2 {
-            return Ok(());
-        }
-        // The search for many scattered changes can take longer than sending their files in full.
-        // That depends on the network and on how well the data compresses, so it is measured.
-        self.method.set(CopyMethod::RsyncWholeFiles);
-        let in_full = self.time_pass_ahead().await?;
-        if in_full < with_blocks {
-            return Ok(());
-        }
-        // The search gets slower with each pass if the services write faster than it finds.
-        self.method.set(CopyMethod::Rsync);
-        if in_full < self.time_pass_ahead().await? {
-            self.method.set(CopyMethod::RsyncWholeFiles);
-        }
+        let pass = async |method| self.time_pass_ahead(method).await;
+        let method = converge(self.size.get().files, pass).await?;
+        self.method.set(method);
         Ok(())
     }
 
-    /// Copies the changes while the services run, and returns how long that took.
-    async fn time_pass_ahead(&self) -> Result<Duration, Failure> {
-        let mut began = Instant::now();
-        // Some changes during a pass make rsync exit, such as one to a file's attributes.
-        if self.transfer(Pass::Ahead).await.is_err() {
-            began = Instant::now();
-            self.transfer(Pass::Ahead).await?;
+    /// Copies the changes while the services run.
+    async fn time_pass_ahead(&self, method: CopyMethod) -> Result<PassCost, Failure> {
+        self.method.set(method);
+        let attempt = async || {
+            let began = Instant::now();
+            let bytes = self.transfer(Pass::Ahead).await?;
+            Ok(PassCost { duration: began.elapsed(), bytes })
+        };
+        match attempt().await {
+            // Some changes during a pass make rsync exit, such as one to a file's attributes.
+            Err(_) => attempt().await,
+            cost => cost,
         }
-        Ok(began.elapsed())
     }
 
     /// Copies the data of stopped services, and returns the digest that both sides have.
@@ -292,7 +243,8 @@ impl<'a> Copier<'a> {
         Ok(copy)
     }
 
-    async fn transfer(&self, pass: Pass) -> Result<(), Failure> {
+    /// Runs one pass, and returns the number of bytes sent.
+    async fn transfer(&self, pass: Pass) -> Result<u64, Failure> {
         let Self { source, target, .. } = self;
         let verb = if pass == Pass::Final { "copying" } else { "copying ahead" };
         let action = format!("{verb} from {} to {}", source.name, target.name);
@@ -302,7 +254,7 @@ impl<'a> Copier<'a> {
         }
         bytes += self.send(self.method.get(), pass, &action).await?;
         self.output.explain(&format!("{action}: {} MiB sent", bytes >> 20));
-        Ok(())
+        Ok(bytes)
     }
 
     /// Connects a sender to a receiver, and returns the number of bytes sent.

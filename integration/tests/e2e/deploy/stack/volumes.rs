@@ -75,8 +75,7 @@ for path in ['hard', 'directory', 'sparse']:
     print([(name, os.getxattr(path, name)) for name in sorted(os.listxattr(path))])"
 "#;
 
-const WITHOUT_RSYNC: &str =
-    r#"case $* in *has_rsync*) set -- exec "$3" sh -c "command() { false; }; $6"; esac"#;
+const WITHOUT_RSYNC: &str = "command() { false; }";
 
 const MOVE_TO_H1: &str = "overlayd volume move shop_data --to h1";
 
@@ -88,6 +87,12 @@ fn in_volume(host: &Host, script: &str) -> Result<String> {
         ),
     )?
     .ok()
+}
+
+/// Runs `script` in the helper container of `host`, before each measurement.
+fn before_measuring(fleet: &Fleet<'_>, host: usize, script: &str) -> Result<()> {
+    let hook = format!(r#"case $* in *has_rsync*) set -- exec -i "$3" sh -c "{script}; $6"; esac"#);
+    fleet.intercept_docker(host, &hook)
 }
 
 /// Deploys `stack` with its data on h2, and allows h1 too.
@@ -142,7 +147,7 @@ fn attributes(fleet: &Fleet<'_>) -> Result<()> {
     ensure!(rows == ["shop h1 shop_data in use shop_db", "shop h2 shop_data old -"], "{rows:?}");
 
     in_volume(h1, "echo more >>hard; rm pipe")?;
-    fleet.intercept_docker(2, WITHOUT_RSYNC)?;
+    before_measuring(fleet, 2, WITHOUT_RSYNC)?;
     moves_intact(h1, h2, "without rsync")?;
     serves_on(fleet, 2)?;
     ensure!(fleet.exec(2, "db", "busybox cat /anonymous/file")? == "kept");
@@ -189,8 +194,14 @@ fn refusals(lab: &Lab) -> Result<()> {
     let attribute = r#"python3 -c "import os; os.setxattr('.', 'user.note', b'x' * 2000)""#;
     in_volume(h2, &format!("rm future; {attribute}"))?;
     shell(h1, MOVE_TO_H1)?.explains(1, &["user.note", "the data stays on h2"])?;
-    fleet.intercept_docker(2, WITHOUT_RSYNC)?;
+    before_measuring(&fleet, 2, WITHOUT_RSYNC)?;
     shell(h1, MOVE_TO_H1)?.explains(1, &["without rsync", "user.note"])?;
+    // A case-insensitive file system shows the probe under this name too.
+    before_measuring(&fleet, 1, "touch /space/probe")?;
+    in_volume(h2, "touch Rows ROWS")?;
+    shell(h1, MOVE_TO_H1)?.explains(1, &["differ only in case", "shop_data/rows"])?;
+    before_measuring(&fleet, 1, "chown() { true; }")?;
+    shell(h1, MOVE_TO_H1)?.explains(1, &["cannot store the owners and modes", "0:0"])?;
     ensure!(started()? == before, "db was restarted");
     Ok(())
 }
