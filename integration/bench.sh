@@ -5,7 +5,7 @@
 # OVERLAYD_BENCH_PATHS limits fast-path to the paths whose names contain one of its substrings, such as isolated/default,outbound, and their baselines.
 # Docker's paths run only if they match. For `perf report --comms`, each path and workload has its own thread name, such as 3-Requests.
 # OVERLAYD_BENCH_CLUSTERS selects the clusters of programs and hosts in the same way, such as plain or encrypted,wireguard-go.
-# For programs, OVERLAYD_BENCH_PATHS selects rows, such as "remote backend (container)", and OVERLAYD_BENCH_ROUNDS sets the number of rounds.
+# For programs, OVERLAYD_BENCH_PATHS selects rows, such as "remote backend (container)". OVERLAYD_BENCH_ROUNDS sets the rounds of programs and move.
 # OVERLAYD_BENCH_WIREGUARD_GO is the absolute path of the wireguard-go that encryption and programs compare with (default: that of Debian's testing suite).
 # OVERLAYD_BENCH_STARTS, OVERLAYD_BENCH_HOSTS and OVERLAYD_BENCH_RECORDS list the sizes of burst, hosts (and crowd) and records, such as 10,25.
 # OVERLAYD_PREVIOUS_BIN names the binary of the previous release that programs compares with (default: a debug build). If it is set,

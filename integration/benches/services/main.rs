@@ -208,6 +208,13 @@ pub(crate) fn sizes(variable: &str, default: &[usize]) -> Result<Vec<usize>> {
     sizes.with_context(|| format!("{variable} must be positive numbers, such as 10,25"))
 }
 
+/// The number in `OVERLAYD_BENCH_ROUNDS`, or else `default`.
+pub(crate) fn rounds(default: usize) -> Result<usize> {
+    let Ok(text) = std::env::var("OVERLAYD_BENCH_ROUNDS") else { return Ok(default) };
+    let rounds = text.parse().map(NonZeroUsize::get);
+    rounds.context("OVERLAYD_BENCH_ROUNDS must be a positive number")
+}
+
 /// Whether `name` contains one of the substrings in `OVERLAYD_BENCH_CLUSTERS`, or that is not set.
 pub(crate) fn is_selected(name: &str) -> bool {
     matches_filter("OVERLAYD_BENCH_CLUSTERS", name)

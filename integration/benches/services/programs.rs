@@ -4,10 +4,9 @@
 mod setup;
 mod workload;
 
-use std::num::NonZeroUsize;
 use std::{env, fs};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use integration::{Feature, Release};
 
 use self::setup::{Kind, Path, Route, Setup, Variant};
@@ -39,13 +38,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     anyhow::ensure!(!variants.is_empty(), "OVERLAYD_BENCH_CLUSTERS matches no cluster");
     variants.insert(0, Variant::Bare);
     let kinds = [Kind::Container, Kind::TwoNetworks, Kind::Attached];
-    let rounds = match env::var("OVERLAYD_BENCH_ROUNDS") {
-        Ok(text) => {
-            let rounds = text.parse().map(NonZeroUsize::get);
-            rounds.context("OVERLAYD_BENCH_ROUNDS must be a positive number")?
-        }
-        Err(_) => effort.rounds * 2 - 1,
-    };
+    let rounds = crate::rounds(effort.rounds * 2 - 1)?;
     compare(&variants, &kinds, rounds)
 }
 

@@ -1,5 +1,5 @@
 //! Measures how long `volume move` interrupts the writes to PostgreSQL, beside a plain copy of the
-//! data: once idle, and once under `pgbench` with constant temporary files.
+//! data. Each round moves it once idle, and once under `pgbench` with constant temporary files.
 
 use std::fs;
 use std::time::Instant;
@@ -7,9 +7,9 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use integration::{Feature, Host, Lab, eventually};
 
-use crate::Effort;
-use crate::stats::begin_section;
+use crate::stats::{begin_section, median};
 use crate::up::{FILE, LONG, start_fleet};
+use crate::{Effort, rounds};
 
 const STACK: &str = r#"
 services:
@@ -59,6 +59,9 @@ wait"#;
 const IS_LOADED: &str = "psql -Atc 'SELECT count(*) > 100 FROM pgbench_history' | grep -qx t
 psql -Atc 'SELECT sum(temp_files) > 20 FROM pg_stat_database' | grep -qx t";
 
+/// Clears what [`IS_LOADED`] reads, and leaves no work for the next idle move.
+const RESET: &str = "psql -c 'TRUNCATE pgbench_history' -c 'SELECT pg_stat_reset()' -c CHECKPOINT";
+
 /// What a client has seen of one move.
 struct Observation {
     move_seconds: f64,
@@ -83,8 +86,6 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         effort.pgbench_scale
     ))?;
 
-    let idle = observe_move(manager, "h3")?;
-
     let original = engines[1].at("data/volumes/shop_data/_data");
     let [from, to] = [2, 3].map(|number| lab.host(number).address());
     let copy = format!(
@@ -92,32 +93,48 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     );
     let copy_seconds = seconds(|| sh(&copy))?;
     let size = sh(&format!("du -s -B MB {original} | cut -f 1"))?;
-
-    // Both moves start without an old copy.
     sh(&format!("ssh {to} rm -r copy"))?;
-    engines[1].docker(&["volume", "rm", "shop_data"])?;
-    let load = manager.spawn_command(shell(manager, LOAD))?;
-    eventually("the load runs", LONG, || sh(IS_LOADED))?;
-    let loaded = observe_move(manager, "h2")?;
-    load.wait(LONG)?.ok()?;
 
-    println!(
-        "| Load | Data | Plain copy, s | Whole move, s | Outage, s | Outage / plain copy | Outage / idle | Rows lost |"
-    );
-    println!("|---|---|---|---|---|---|---|---|");
-    for (name, observation) in [("Idle", &idle), ("`pgbench` and temporary files", &loaded)] {
-        let Observation { move_seconds, outage_seconds, acknowledged_rows, lost_rows } =
-            observation;
-        println!(
-            "| {name} | {} | {copy_seconds:.1} | {move_seconds:.1} | {outage_seconds:.1} | {:.2} | {:.2} | {lost_rows} of {acknowledged_rows} |",
-            size.trim(),
-            outage_seconds / copy_seconds,
-            outage_seconds / idle.outage_seconds
-        );
+    let mut idle = Vec::new();
+    let mut loaded = Vec::new();
+    for _ in 0..rounds(effort.rounds.div_ceil(3))? {
+        // Each move starts without an old copy.
+        idle.push(observe_move(manager, "h3")?);
+        engines[1].docker(&["volume", "rm", "shop_data"])?;
+
+        let load = manager.spawn_command(shell(manager, LOAD))?;
+        eventually("the load runs", LONG, || sh(IS_LOADED))?;
+        loaded.push(observe_move(manager, "h2")?);
+        load.wait(LONG)?.ok()?;
+        ensure!(engines[2].docker(&["ps", "-q"])?.is_empty(), "the database still runs on h3");
+        engines[2].docker(&["volume", "rm", "shop_data"])?;
+        sh(RESET)?;
     }
-    let has_left = engines[2].docker(&["ps", "-q"])?.is_empty();
-    ensure!(idle.lost_rows + loaded.lost_rows == 0 && has_left, "a move has failed");
+
+    println!("The volume has {}, and its plain copy takes {copy_seconds:.1} s.\n", size.trim());
+    println!(
+        "| Load | Whole move, s | Outage, s | Outage in each round, s | Outage / idle | Rows lost |"
+    );
+    println!("|---|---|---|---|---|---|");
+    print_row("Idle", &idle, &idle);
+    print_row("`pgbench` and temporary files", &loaded, &idle);
+    ensure!(idle.iter().chain(&loaded).all(|round| round.lost_rows == 0), "a move has lost rows");
     Ok(())
+}
+
+/// Prints the medians of `rounds`, and that of their ratios to the `idle` ones.
+fn print_row(name: &str, rounds: &[Observation], idle: &[Observation]) {
+    let move_seconds = median(rounds.iter().map(|round| round.move_seconds).collect());
+    let outages = Vec::from_iter(rounds.iter().map(|round| round.outage_seconds));
+    let ratios = outages.iter().zip(idle).map(|(outage, idle)| outage / idle.outage_seconds);
+    let ratio = median(ratios.collect());
+    let listed = Vec::from_iter(outages.iter().map(|outage| format!("{outage:.1}"))).join(", ");
+    let outage = median(outages);
+    let lost: usize = rounds.iter().map(|round| round.lost_rows).sum();
+    let acknowledged: usize = rounds.iter().map(|round| round.acknowledged_rows).sum();
+    println!(
+        "| {name} | {move_seconds:.1} | {outage:.1} | {listed} | {ratio:.2} | {lost} of {acknowledged} |"
+    );
 }
 
 /// Moves the database to `node` while [`WRITER`] runs.
