@@ -87,13 +87,16 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
         }
     }
     if let Some(definitions) = &run.definitions {
-        failures.extend(definitions::finish(run, definitions, updates, kept).await.err());
+        failures.extend(definitions::finish(run, definitions, updates, kept.clone()).await.err());
     }
     failures
         .extend(all(updates.iter().map(|update| update.conclude(Ending::Rollback))).await.err());
     failures.extend(restore_orphans(run, &unfinished).await.err());
     failures.extend(run.prepared.fleet.clean().await.err());
     if let Some(definitions) = &run.definitions {
+        if failures.is_empty() {
+            failures.extend(definitions::check_restored(definitions, &kept).await.err());
+        }
         if failures.is_empty() {
             failures.extend(definitions.remove_created_networks().await.err());
         }

@@ -31,6 +31,20 @@ pub(super) async fn finish(
     combine(networks.err().into_iter().chain(services.err()).collect())
 }
 
+/// Fails if a `kept` definition is not the saved one, so that the rollback counts as partial.
+pub(super) async fn check_restored(
+    definitions: &Definitions<'_>,
+    kept: &ByService<ServiceRequest>,
+) -> Result<(), Failure> {
+    let mut services = definitions.unrestored().await;
+    services.retain(|name| kept.contains_key(name));
+    if services.is_empty() {
+        return Ok(());
+    }
+    let services = some_of(&services);
+    Err(Failure::new(format!("the containers of {services} need their changed definition")))
+}
+
 /// Names the definitions and the networks that a partial rollback leaves.
 pub(super) async fn report_leftovers(run: &Run<'_>, definitions: &Definitions<'_>) {
     let services = definitions.unrestored().await;

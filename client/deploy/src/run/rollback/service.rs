@@ -112,7 +112,12 @@ impl<'a> ServiceRollback<'_, 'a> {
         if is_undone || kept == 0 && update.transition().is_none() {
             return None;
         }
-        definitions.live(key).await
+        match update.transition() {
+            Some(forward) if outcome.failures.is_empty() && !forward.changes_contract() => {
+                Some(with_first_lists(forward))
+            }
+            _ => definitions.live(key).await,
+        }
     }
 
     /// Stops an old container that runs in the namespaces of a stopped one, so that the rollback
@@ -162,6 +167,17 @@ impl<'a> ServiceRollback<'_, 'a> {
             }
         }
         update.record(record).await
+    }
+}
+
+/// The old definition, for the containers of an earlier run that this one has started. They keep an
+/// allow list that only the files have.
+fn with_first_lists(forward: Transition<'_>) -> ServiceRequest {
+    let Transition { old, new } = forward;
+    ServiceRequest {
+        allow_to: old.allow_to.as_ref().or(new.allow_to.as_ref()).cloned(),
+        allow_from: old.allow_from.as_ref().or(new.allow_from.as_ref()).cloned(),
+        ..old.clone()
     }
 }
 

@@ -358,3 +358,14 @@ fn replica_of_a_killed_run_stops_when_its_replaced_host_returns() {
         HostReturns("h2"),
     ]);
 }
+
+#[test]
+fn rollback_restores_sources_for_the_containers_of_a_killed_run() {
+    check(&[
+        KillAt(": Start ", 0),
+        Deploy(vec![Replicas("web", 2), Service("db", 0), Sources("192.0.2.128/26")]),
+        HostFails("h1"),
+        ErrorAt(": Create ", 1),
+        Deploy(vec![Standbys, Replicas("web", 2)]),
+    ]);
+}
