@@ -57,14 +57,15 @@ pub(super) fn is_outdated_by(
         (later.node == parked.node || service.deploy.shared.contains(target))
             && sources.any(|own| Some(own) == source)
     });
-    // A run lists the containers that it leaves in service. A killed run or a rollout lists none.
-    let is_listed =
-        record.containers.get(&later.node).is_some_and(|ids| ids.contains(&later.short_id()));
+    // A run lists the containers with local data that it leaves in service, and others before they
+    // start. A rollout lists none.
+    let was_in_service = service.data_mounts().next().is_some()
+        && record.containers.get(&later.node).is_some_and(|ids| ids.contains(&later.short_id()));
     parked.parked
         && has_common_data
         && started(later) > started(parked)
         && !has_same_program(parked, later)
-        && (is_listed || !has_never_been_healthy(later))
+        && (was_in_service || !has_never_been_healthy(later))
 }
 
 /// Whether Docker shows that a container has passed no health check since its creation.

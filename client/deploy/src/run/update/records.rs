@@ -102,14 +102,13 @@ impl Update<'_> {
         record
     }
 
-    /// Whether new replicas are listed before they start. With writable data or with tasks, a later
+    /// Whether new replicas are listed before they start. With local data or with tasks, a later
     /// run takes a listed replica for one that has been ready.
     fn lists_replicas_early(&self) -> bool {
         self.run.definitions.is_some()
             && self.service.kind == Kind::Server
             && self.job_history().wanted.is_none()
             && self.service.data_mounts().next().is_none()
-            && !self.service.shared_mounts().any(|mount| mount.writable)
     }
 
     /// Records a replica before it starts. If this run is killed and the replica's host fails, a later

@@ -50,6 +50,35 @@ fn a_slot_never_runs_twice_without_an_order_to_stop_the_old_container() {
 }
 
 #[test]
+fn writer_of_a_shared_volume_is_recorded_before_it_starts() {
+    with_paused_clock(async {
+        let mut file = with(
+            web("one"),
+            "volumes",
+            json!([{"type": "volume", "source": "nfs", "target": "/data"}]),
+        );
+        file = with(file, "x-overlayd", json!({"shared": ["/data"]}));
+        file["volumes"] = json!({"nfs": {"driver": "nfs"}});
+        let file = File::new(file);
+        let complete = run(&State::new(), Command::Up, &file, None).await;
+        let mut started = 0;
+        for (step, (name, faults)) in complete.steps.iter().enumerate() {
+            if !faults.contains(&Fault::Death) {
+                continue;
+            }
+            let after =
+                run(&State::new(), Command::Up, &file, Some((step, Fault::Death))).await.state;
+            for (node, container) in after.containers().filter(|(_, own)| own.started.is_some()) {
+                started += 1;
+                let listed = after.records().deployments["web"].containers.get(node);
+                assert!(listed.is_some_and(|ids| ids.contains(&container.short_id())), "{name}");
+            }
+        }
+        assert!(started > 0, "{}", complete.output);
+    });
+}
+
+#[test]
 fn a_rollback_returns_the_slots_of_a_down_node() {
     with_paused_clock(async {
         let mut state = up(&State::new(), with_slots(web("one"))).await.state;
