@@ -362,7 +362,22 @@ fn is_fresh(planned: &ServicePlan, world: &World, node: &str) -> bool {
 
 /// The containers that are replaced, each with its successor.
 fn replacements(planned: &ServicePlan) -> impl Iterator<Item = (&Container, &New)> {
-    planned.steps.iter().filter_map(|step| step.old.as_ref().zip(step.new.as_ref()))
+    planned.steps.iter().filter_map(|step| {
+        let (old, new) = step.old.as_ref().zip(step.new.as_ref())?;
+        Some((parked_in_place(planned, old, new).unwrap_or(old), new))
+    })
+}
+
+/// The container that an interrupted run has parked in the place of `new`, if `old` is elsewhere.
+/// `new` continues on that one's data, and `old` only serves until then.
+fn parked_in_place<'a>(
+    planned: &'a ServicePlan,
+    old: &Container,
+    new: &New,
+) -> Option<&'a Container> {
+    let (node, slot) = new.place();
+    let mut parked = planned.garbage.iter().filter(|other| other.parked && other.node != old.node);
+    parked.find(|other| other.node == node && other.slot == slot)
 }
 
 /// The volumes of a service that are not external, by their Docker names.

@@ -369,3 +369,13 @@ fn rollback_restores_sources_for_the_containers_of_a_killed_run() {
         Deploy(vec![Standbys, Replicas("web", 2)]),
     ]);
 }
+
+#[test]
+fn rollback_of_a_killed_scale_up_returns_to_the_parked_replicas_data() {
+    check(&[
+        Deploy(vec![Service("db", 0)]),
+        KillAt(": Stop ", 0),
+        Deploy(vec![Replicas("db", 2), Service("db", 8)]),
+        Rollback,
+    ]);
+}
