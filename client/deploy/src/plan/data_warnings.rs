@@ -111,7 +111,8 @@ fn detached_volumes(of: &Observed<'_>, node: &str) -> Option<String> {
     let containers = of.containers.iter().chain(&of.fenced);
     let mut used = BTreeSet::from_iter(containers.flat_map(|container| container.volumes.values()));
     used.extend(of.world.unclaimed(of.key, node).map(|volume| &volume.name));
-    let detached = seniority::ranked_volumes(of, node).filter(|name| !used.contains(name));
+    let detached = seniority::ranked_volumes(of, node)
+        .filter(|name| !used.contains(name) && !of.world.is_stale(node, name));
     let names = Vec::from_iter(detached.map(|name| format!("volume {}", escape_untrusted(name))));
     (!names.is_empty() && of.recorded(node) > 0).then(|| {
         format!(

@@ -379,3 +379,16 @@ fn rollback_of_a_killed_scale_up_returns_to_the_parked_replicas_data() {
         Rollback,
     ]);
 }
+
+#[test]
+fn old_copy_of_an_anonymous_volume_does_not_keep_a_replica_from_starting() {
+    check(&[
+        Deploy(vec![Replicas("web", 2), Service("uploads", 0)]),
+        MoveData("uploads", "h3"),
+        Scale("uploads", 2),
+        HostRemoved("h3"),
+        Deploy(vec![Service("uploads", 0)]),
+        Scale("web", 3),
+        RollbackBy(2),
+    ]);
+}
