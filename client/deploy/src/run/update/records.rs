@@ -8,7 +8,8 @@
 //! | At the end of the run | Those of the version that serves | No |
 //!
 //! `unfinished` is set before the first step too, but only a commit or a full rollback clears it.
-//! A stateless replica is listed before it starts, and any other one after the last step.
+//! A stateless replica is listed before it starts, and any other one after the last step. A node is
+//! recorded as having data between the creation and the start of its first replica.
 
 use std::cell::RefCell;
 
@@ -97,6 +98,12 @@ impl Update<'_> {
     /// [`Self::interim_record`] with only the IDs that the plan has found.
     pub(in crate::run) fn record_without_new_replicas(&self) -> Deployment {
         let mut record = self.plan.during.clone();
+        let created = Vec::from_iter(self.tasks.iter().filter_map(Task::replica));
+        record.data.retain(|node, _| {
+            !self.plan.new_data_nodes.contains(node)
+                || created.iter().any(|new| new.container.node == *node)
+        });
+        record.data_paths.take_if(|_| record.data.is_empty());
         give_up_slots(&mut record, self.plan);
         record.failover = self.replaced_listing().or(record.failover);
         record
@@ -115,10 +122,13 @@ impl Update<'_> {
     /// run needs the ID to have the replica stopped.
     pub(super) async fn record_replica(&self, new: &Replica<'_>) -> Result<(), Failure> {
         if self.lists_replicas_early() {
-            self.record(self.interim_record()).await
-        } else {
-            self.record_task(new).await
+            return self.record(self.interim_record()).await;
         }
+        let has_first_data = self.plan.new_data_nodes.contains(&new.container.node);
+        if has_first_data && self.run.definitions.is_some() {
+            self.record(self.interim_record()).await?;
+        }
+        self.record_task(new).await
     }
 
     /// Writes [`Self::interim_record`], and waits until the agents that act on it have it.

@@ -392,3 +392,14 @@ fn old_copy_of_an_anonymous_volume_does_not_keep_a_replica_from_starting() {
         RollbackBy(2),
     ]);
 }
+
+#[test]
+fn database_that_never_had_a_container_has_no_data_to_lose() {
+    check(&[
+        Deploy(vec![]),
+        KillAt("agent: record web", 0),
+        Deploy(vec![Service("db", 0)]),
+        Rollback,
+        Deploy(vec![Service("db", 0)]),
+    ]);
+}
