@@ -22,15 +22,16 @@ pub(super) fn check_versions(files: &[Stack], stranded: &[Server], seen: &Observ
     Ok(())
 }
 
-/// No more copies work than the deployed file asks for. An unfinished update may leave an extra
-/// copy of a stateless service, but never a second one of a single database.
+/// No more copies work than the deployed file asks for. An unfinished update may leave each replica
+/// beside its replacement and its standby, but never a second copy of a single database.
 pub(super) fn check_bound(files: &[Stack], seen: &Observation) -> Verdict {
     for key in SERVERS {
-        let most = files.iter().map(|file| file.replicas(key)).max().unwrap_or_default();
+        let replicas = files.iter().map(|file| file.replicas(key)).max().unwrap_or_default();
         let is_database = DATABASES.contains(&key);
-        if files.len() > 1 && !(is_database && most == 1) {
-            continue;
-        }
+        let may_overlap = files.len() > 1 && !(is_database && replicas == 1);
+        let has_standbys = !is_database && files.iter().any(|file| file.has_standbys);
+        let copies_of_each = if may_overlap { 2 + usize::from(has_standbys) } else { 1 };
+        let most = replicas * copies_of_each;
         // A stateless copy may be a scheduler, which works without traffic.
         let works = |server: &&Server| {
             if is_database { server.gets_traffic } else { !seen.drained.contains(server.node) }
