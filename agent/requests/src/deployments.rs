@@ -75,9 +75,11 @@ pub fn update(
         stored_values: request.stored_values.clone(),
         is_failover_stated: request.failover_stated && state.level() >= Level::PATHS,
         data_paths: request.data_paths.clone(),
+        outdated: request.outdated.iter().map(id).collect::<Result<_, _>>()?,
     };
     if state.level() < Level::PATHS {
         record.stored_values.clear();
+        record.outdated.clear();
     }
     if state.level() < Level::PATHS || record.data.is_empty() {
         record.data_paths = None;
@@ -258,6 +260,7 @@ pub(crate) fn describe(state: &ClusterState, record: &DeploymentRecord) -> Deplo
         data_paths: record.data_paths.clone(),
         lost_data: state.node_names(lost_data(state, record)).into_iter().collect(),
         replaced: record.replaced.iter().filter_map(name).collect(),
+        outdated: record.outdated.iter().filter_map(name).collect(),
         failover: record.failover.as_ref().map(|failover| Failover {
             standbys: failover.standbys.iter().filter_map(standby).collect(),
             delay_ms: failover.delay_ms,
@@ -400,6 +403,18 @@ mod tests {
             request.data = data;
             let record = update(&cluster.state, &request).expect("it is valid").expect("it is new");
             assert_eq!(describe(&cluster.state, &record).data_paths.is_some(), is_stored);
+        }
+    }
+
+    #[test]
+    fn outdated_nodes_are_stored_only_from_level_7() {
+        let mut cluster = Cluster::new(2);
+        let mut request = request("0123456789ab", 1, 5_000);
+        request.outdated.insert("host0".into());
+        for (level, is_stored) in [(Level::PATHS, true), (Level::HISTORY, false)] {
+            cluster.state.compatibility.level = level;
+            let record = update(&cluster.state, &request).expect("it is valid").expect("it is new");
+            assert_eq!(describe(&cluster.state, &record).outdated.contains("host0"), is_stored);
         }
     }
 

@@ -22,6 +22,7 @@ mod occupancy;
 pub(crate) mod one_off;
 mod order;
 mod orphans;
+mod outdated;
 mod placement;
 mod readers;
 pub(crate) mod replaced;

@@ -155,6 +155,9 @@ pub struct Deployment {
     /// The container paths whose mounts may hold data, if they are known.
     #[serde(skip)]
     pub data_paths: Option<BTreeSet<String>>,
+    /// The nodes that were down during an update, and whose replicas may have an earlier version.
+    #[serde(skip)]
+    pub outdated: BTreeSet<NodeId>,
 }
 
 /// The values that the removal of a service has cleared in its [`Deployment`].
@@ -286,7 +289,8 @@ extension!(Deployment, tagged: [
     24 => before_removal since Level::HISTORY,
     26 => stored_values since Level::PATHS,
     28 => is_failover_stated since Level::PATHS,
-    30 => data_paths since Level::PATHS
+    30 => data_paths since Level::PATHS,
+    32 => outdated since Level::PATHS
 ]);
 
 impl Body for Deployment {

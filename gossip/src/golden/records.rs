@@ -366,6 +366,8 @@ fn placement(samples: &mut Samples) {
     samples.body("deployment-with-stated-failover", &stated);
     let with_paths = Deployment { data_paths: Some(["/data".into()].into()), ..deployment.clone() };
     samples.body("deployment-with-data-paths", &with_paths);
+    let outdated = Deployment { outdated: [NODE].into(), ..deployment.clone() };
+    samples.body("deployment-outdated", &outdated);
     samples.body("deployment-unfinished", &Deployment { is_unfinished: true, ..with_ranks });
     samples.body("deployment-with-slots", &Deployment { slots: [(1, NODE)].into(), ..deployment });
     let (name, releases) = ("shop".into(), [(7, "ab".repeat(32))].into());

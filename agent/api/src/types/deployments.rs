@@ -81,6 +81,10 @@ pub struct Deployment {
     /// mount may. It is stored from protocol level 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_paths: Option<BTreeSet<String>>,
+    /// The nodes that were down during an update, and whose replicas may have an earlier version.
+    /// They are stored from protocol level 7.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub outdated: BTreeSet<String>,
 }
 
 /// The stopped containers that agents start in place of a service's missing replicas.

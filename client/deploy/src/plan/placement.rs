@@ -26,7 +26,7 @@ use super::groups::Groups;
 use super::observed::Observed;
 use super::occupancy::{Crowding, Occupancy};
 use super::replica_slots::{self, Assignments, ReplicaSlot, SlotNodes};
-use super::{data, jobs, retention, seniority, slots, unclaimed};
+use super::{data, jobs, outdated, retention, seniority, slots, unclaimed};
 use crate::model::{Container, FIXED_ADDRESS, Kind, Plan, ServicePlan, State};
 
 type Nodes<'a> = BTreeSet<&'a str>;
@@ -284,11 +284,12 @@ impl<'a, 's> Placer<'a, 's> {
     ) {
         let key = of.key;
         let nodes = Nodes::from_iter(replicas.iter().map(|replica| replica.node));
+        let outdated = outdated::nodes(of, replicas);
         for node in nodes.into_iter().filter(|node| of.is_down(node)) {
             if of.service.deploy.global {
                 let command = of.service.command();
                 let text = format!("{key}: {node} is down; run `{command}` when it is back");
-                if may_leave_old_version(of, replicas) {
+                if outdated.contains(node) && !outdated::only_moves(of) {
                     plan.blocked.push(text);
                 } else {
                     plan.notices.push(text);
@@ -519,16 +520,6 @@ fn is_reserved(of: &Observed<'_>, replica: &ReplicaSlot<'_>) -> bool {
         || replica
             .containers()
             .any(|container| container.reservation.covers(of.service.reservation))
-}
-
-/// Whether a global server's containers on down nodes may be outdated after the run. They serve again
-/// when their nodes return, and only the reachable ones show their version.
-fn may_leave_old_version(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> bool {
-    let only_moves = of.scope.rebalance || of.scope.vacate.is_some();
-    let reachable = || replicas.iter().filter(|replica| !of.is_down(replica.node));
-    let is_unchanged = reachable().any(|replica| replica.current.is_some())
-        && reachable().all(|replica| replica.old.is_none());
-    of.service.kind == Kind::Server && !only_moves && !is_unchanged
 }
 
 /// The nodes that will have a container of every service whose namespaces or volumes `of` uses.

@@ -8,7 +8,9 @@ use api::types::{Deployment, Failover};
 
 use super::observed::Observed;
 use super::replica_slots::{ReplicaSlot, is_spare, runs};
-use super::{data, disposable, eligibility, jobs, order, replaced, seniority, slots, unclaimed};
+use super::{
+    data, disposable, eligibility, jobs, order, outdated, replaced, seniority, slots, unclaimed,
+};
 use crate::model::{
     Container, Health, Kind, New, Project, Service, ServiceName, ServicePlan, StandbyPlan, State,
     Step, Tasks,
@@ -262,6 +264,7 @@ fn record_after(
             Kind::Job | Kind::MayExit => 0,
         },
         replaced: replaced.map(str::to_owned).collect(),
+        outdated: outdated::nodes(of, replicas),
         data_paths: data::record_paths(of, replicas, &data),
         data,
         data_ranks: seniority::record(of, replicas),
