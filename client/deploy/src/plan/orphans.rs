@@ -8,6 +8,7 @@ use api::text::some_of;
 
 use super::data;
 use super::observed::Observed;
+use super::replaced::is_stranded;
 use super::replica_slots::{is_spare, runs};
 use crate::advice::Advice;
 use crate::model::{
@@ -65,7 +66,9 @@ pub(super) fn plan(
 fn find(project: &Project, world: &World) -> BTreeMap<ServiceName, Vec<Container>> {
     // A service without replicas still keeps its stored secrets from being removed.
     let deployed = world.deployments.iter().filter(|(_, deployment)| {
-        !deployment.nodes.is_empty() || !deployment.stored_values.is_empty()
+        !deployment.nodes.is_empty()
+            || !deployment.stored_values.is_empty()
+            || world.nodes.keys().any(|node| is_stranded(deployment, world, node))
     });
     let recorded = deployed.map(|(name, _)| name).chain(world.backends.keys());
     let mut found: BTreeMap<_, _> = recorded.map(|name| (name.clone(), Vec::new())).collect();
@@ -172,19 +175,20 @@ fn check_data_is_reachable<'a>(
 }
 
 /// Reports the orphan's containers on nodes that are down. An agent stops only those that are
-/// recorded and have no data, so any other server leaves the removal unfinished.
+/// recorded and have no data, so any other one leaves the removal unfinished.
 fn report_unreachable(world: &World, name: &str, plan: &mut Plan) {
     let record = world.deployments.get(name);
     let has_containers = |node: &String| match record {
         Some(record) => {
             record.nodes.contains_key(node)
+                || is_stranded(record, world, node)
                 || world.listed_standbys(name).iter().any(|standby| standby.node == *node)
         }
         None => world.backends.get(name).is_some_and(|nodes| nodes.contains_key(node)),
     };
     for node in world.nodes.keys().filter(|node| world.is_down(node) && has_containers(node)) {
         let text = format!("{name}: {node} is down; run this command again when it is back");
-        if record.is_none_or(|record| record.replicas > 0 && record.data.contains_key(node)) {
+        if record.is_none_or(|record| record.data.contains_key(node)) {
             plan.blocked.push(text);
         } else {
             plan.notices.push(text);

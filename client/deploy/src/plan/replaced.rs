@@ -87,6 +87,7 @@ pub(crate) fn vacated(before: &Deployment, world: &World) -> Deployment {
         ..before.clone()
     };
     record.stored_values.clear();
+    record.outdated.clear();
     let nodes = std::mem::take(&mut record.nodes).into_keys();
     record.replaced.extend(nodes.filter(|node| !before.data.contains_key(node)));
     record.replaced.retain(|node| world.is_down(node));
@@ -103,6 +104,15 @@ pub(crate) fn vacated(before: &Deployment, world: &World) -> Deployment {
         record.disposable.clear();
     }
     record
+}
+
+/// Whether a removed service has left containers with data on `node`, which is down. No agent stops
+/// them, so the removal is unfinished.
+pub(crate) fn is_stranded(record: &Deployment, world: &World, node: &str) -> bool {
+    record.nodes.is_empty()
+        && world.is_down(node)
+        && record.data.contains_key(node)
+        && record.containers.contains_key(node)
 }
 
 fn is_short_id(id: &str) -> bool {

@@ -23,7 +23,7 @@ use crate::host::{Host, SshOptions, System};
 use crate::model::{Container, World};
 use crate::output::{Output, all};
 use crate::plan::disposable::Disposal;
-use crate::plan::replaced::vacated;
+use crate::plan::replaced::{is_stranded, vacated};
 
 /// Removes a project from all hosts, and keeps its volumes. `request` names the stack's networks.
 /// Without a `stack`, all networks that the project has created are removed.
@@ -75,6 +75,10 @@ pub(crate) async fn remove_project(
         Project { name: request.project.clone(), dialect: state.dialect, releases: state.releases };
     let absent_managers = ReleaseStore(&fleet).absent_managers();
     let keeps_releases = !record.releases.is_empty() && !absent_managers.is_empty();
+    let holders = if keeps_releases { &absent_managers[..] } else { &[] };
+    for deployment in &mut state.deployments {
+        mark_leftovers(deployment, holders, &world);
+    }
     let waves = match stack {
         Some(stack) => stop_order(&stack.startup, &world),
         None => {
@@ -136,7 +140,8 @@ pub(crate) async fn remove_project(
     }
     if !stranded.is_empty() {
         let message = format!(
-            "{} keeps its networks, and its containers on hosts that are down or skipped: {}",
+            "{} is only partly removed, because it has containers or files on hosts that are down \
+             or skipped: {}",
             cluster.project,
             some_of(&stranded)
         );
@@ -182,6 +187,19 @@ fn releases_stay(project: &str, managers: &[&str]) -> Failure {
         ))
 }
 
+/// Marks the down nodes that keep a standby, and the `managers` that keep releases, as replaced. The
+/// removal erases their other traces, and must fail again until it has reached them.
+fn mark_leftovers(record: &mut Deployment, managers: &[&str], world: &World) {
+    let standbys = world.listed_standbys(&record.service).iter().map(|standby| &*standby.node);
+    for node in standbys.chain(managers.iter().copied()) {
+        let has_replicas = record.nodes.contains_key(node)
+            || record.data.contains_key(node) && record.containers.contains_key(node);
+        if world.is_down(node) && !has_replicas {
+            record.replaced.insert(node.to_owned());
+        }
+    }
+}
+
 /// The record that expects no container on any node, so that their removal is not reported as an
 /// outage and starts no standby. It still names the nodes, in case the run is interrupted.
 pub(super) fn stopping(deployment: &Deployment) -> Deployment {
@@ -200,9 +218,7 @@ fn print_plan(
 ) {
     for container @ Container { service, name, node, .. } in waves.iter().flatten() {
         output.answer(&format!("{service}: remove {name} on {node}"));
-        for line in disposal.describe(container) {
-            output.answer(&format!("{service}: {line}"));
-        }
+        print_deleted_volumes(container, disposal, output);
     }
     for name in &request.services {
         output.answer(&format!("- service {}_{name}", request.project));
@@ -212,12 +228,25 @@ fn print_plan(
     }
 }
 
+/// Names the volumes that are deleted with `container`.
+pub(super) fn print_deleted_volumes(
+    container: &Container,
+    disposal: Disposal<'_>,
+    output: Output<'_>,
+) {
+    for line in disposal.describe(container) {
+        output.answer(&format!("{}: {line}", container.service));
+    }
+}
+
 /// Whether the cluster's records place containers of the project on `node`.
 fn has_containers(world: &World, node: &str) -> bool {
-    world
-        .deployments
-        .values()
-        .any(|deployment| deployment.nodes.contains_key(node) || deployment.replaced.contains(node))
+    let names_node = |record: &Deployment| {
+        record.nodes.contains_key(node)
+            || record.replaced.contains(node)
+            || is_stranded(record, world, node)
+    };
+    world.deployments.values().any(names_node)
         || world.lists_standby_on(node)
         || world.backends.values().any(|nodes| nodes.contains_key(node))
 }

@@ -15,7 +15,7 @@ use api::text::{comma_separated, some_of};
 use api::types::{Deployment, Project as ProjectRecord, ReleaseId, RemoveRequest, RunOperation};
 
 use super::cluster::Cluster;
-use super::down::stopping;
+use super::down::{print_deleted_volumes, stopping};
 use super::fleet::Fleet;
 use super::journal::{Intent, Journal};
 use super::prepared::Prepared;
@@ -27,7 +27,7 @@ use crate::host::{SshOptions, System};
 use crate::model::{Project, ServiceName, World, commit_versions, keep_completions, random_hex};
 use crate::output::{Output, all, wrap};
 use crate::plan::disposable::Disposal;
-use crate::plan::replaced::vacated;
+use crate::plan::replaced::{is_stranded, vacated};
 use crate::release::{self, Manifest, runs};
 
 /// Removes services of a project from all hosts, and keeps their volumes and networks.
@@ -168,9 +168,7 @@ async fn remove_from_hosts(
     let containers = world.all_containers().filter(|container| is_removed(&container.service));
     let containers = Vec::from_iter(containers);
     for container in &containers {
-        for line in disposal.describe(container) {
-            cluster.output.answer(&format!("{}: {line}", container.service));
-        }
+        print_deleted_volumes(container, disposal, cluster.output);
     }
     unclaimed::record(cluster, &containers, disposal).await?;
     let removed =
@@ -205,7 +203,10 @@ fn final_record(before: &Deployment, world: &World) -> Deployment {
 /// Whether the cluster's records place a container of the service `name` on `node`.
 fn has_containers(world: &World, name: &str, node: &str) -> bool {
     let record = world.deployments.get(name);
-    record.is_some_and(|record| record.nodes.contains_key(node) || record.replaced.contains(node))
-        || world.listed_standbys(name).iter().any(|standby| standby.node == node)
+    record.is_some_and(|record| {
+        record.nodes.contains_key(node)
+            || record.replaced.contains(node)
+            || is_stranded(record, world, node)
+    }) || world.listed_standbys(name).iter().any(|standby| standby.node == node)
         || world.backends.get(name).is_some_and(|nodes| nodes.contains_key(node))
 }
