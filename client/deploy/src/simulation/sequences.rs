@@ -1,5 +1,6 @@
 //! Failed runs whose start takes several commands to reach.
 
+mod down_hosts;
 mod lost_hosts;
 
 use api::types::{Deployment, ServiceRequest};
@@ -133,5 +134,20 @@ fn rollback_to_a_scaled_release_keeps_a_service_that_was_applied_before() {
             state = outcome.state;
         }
         assert!(state.records().services.contains_key("applied"));
+    });
+}
+
+#[test]
+fn deployment_fails_if_a_restart_limit_cannot_be_lifted() {
+    with_paused_clock(async {
+        let policy = json!({"condition": "on-failure", "max_attempts": 3, "window": "2m0s"});
+        let file = File::new(swarm(with(web("one"), "deploy", json!({"restart_policy": policy}))));
+        let steps = run(&State::new(), Command::Up, &file, None).await.steps;
+        let step = steps.iter().position(|(name, _)| name.contains("SetPolicy")).expect("a step");
+        let failed = run(&State::new(), Command::Up, &file, Some((step, Fault::Error))).await;
+        assert!(failed.output.contains("only partly deployed"), "{}", failed.output);
+
+        let repaired = run(&failed.state, Command::Up, &file, None).await.state;
+        assert!(repaired.replicas().all(|(_, replica)| replica.restart_policy == "on-failure"));
     });
 }

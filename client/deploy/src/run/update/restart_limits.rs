@@ -19,7 +19,7 @@ impl Update<'_> {
                 && let Ok(host) = self.run.host(&replica)
                 && let Err(failure) = host.set_restart_policy(&replica, wanted).await
             {
-                self.run.output.warn(&failure);
+                self.run.tolerated.borrow_mut().push(failure);
             }
         }
     }
