@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::error::Failure;
 use api::names::check_service_name;
-use api::types::{ApplyRequest, Deployment, MAX_REQUEST_BYTES, ServiceRequest};
+use api::types::{ApplyRequest, Deployment, JobVersion, MAX_REQUEST_BYTES, ServiceRequest};
 use gossip::{Body as _, NodeId, Record};
 
-use crate::model::{ServiceName, ServicePlan};
+use crate::model::{Kind, Service, ServiceName, ServicePlan};
 
 /// Room for a record's revision, counts and failover settings. The agent drops its optional lists
 /// if they do not fit.
@@ -35,6 +35,18 @@ pub(super) fn check_placement(plan: &ServicePlan) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// Refuses to start a job whose completions cannot all be recorded, because some would run again.
+pub(super) fn check_tasks(service: &Service, plan: &ServicePlan) -> Result<(), Failure> {
+    let tasks: usize = plan.after.nodes.values().map(|count| *count as usize).sum();
+    let most = JobVersion::MAX_TASKS;
+    if service.kind != Kind::Job || tasks <= most || plan.creations().next().is_none() {
+        return Ok(());
+    }
+    Err(Failure::new(format!("job {} has too many replicas, so nothing was changed", plan.key))
+        .because_of(format!("only {most} completions are recorded, and the others could run again"))
+        .hint(format!("split it into services of at most {most} replicas")))
 }
 
 /// Refuses a run whose requests would be too large. Each has all definitions of the project: the
@@ -69,6 +81,7 @@ fn sample(deployment: &Deployment) -> gossip::Deployment {
         nodes: ids().zip(deployment.nodes.values().copied()).collect(),
         data: ids().zip(deployment.data.values().cloned()).collect(),
         replaced: BTreeSet::from_iter(ids().take(deployment.replaced.len())),
+        outdated: BTreeSet::from_iter(ids().take(deployment.outdated.len())),
         slots: deployment.slots.keys().copied().zip(ids()).collect(),
         ..gossip::Deployment::default()
     }

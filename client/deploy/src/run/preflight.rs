@@ -26,6 +26,7 @@ pub(super) async fn check(
         let definitions = Definitions::new(cluster, &input.request, saved);
         for planned in plan.waves.iter().flatten() {
             limits::check_placement(planned)?;
+            limits::check_tasks(&prepared.project.services[&planned.key], planned)?;
             definitions.check_interim_sizes(planned).await?;
         }
     }

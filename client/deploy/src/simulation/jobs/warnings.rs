@@ -52,7 +52,7 @@ fn move_below_level_6_names_the_service_that_it_skips() {
 }
 
 #[test]
-fn deployment_warns_of_more_tasks_than_a_record_holds() {
+fn job_with_more_tasks_than_a_record_holds_is_refused() {
     with_paused_clock(async {
         let mut file = job("job");
         let mut lab = Lab::new();
@@ -68,6 +68,7 @@ fn deployment_warns_of_more_tasks_than_a_record_holds() {
         });
         file["services"]["task"]["deploy"]["replicas"] = json!(501);
         let output = lab.attempt(Command::Save, &file, None).await.output;
-        assert!(output.contains("task: has too many replicas"), "{output}");
+        assert!(output.contains("error: job task has too many replicas"), "{output}");
+        assert_eq!(lab.starts.len(), 1);
     });
 }
