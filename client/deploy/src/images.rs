@@ -55,6 +55,8 @@ pub(crate) struct Choice {
     pub(crate) variants: BTreeMap<String, StoredImage>,
     /// Why this copy must not run: it would replace a later image.
     pub(crate) refusal: Option<Failure>,
+    /// The ID of the copy on [`Image::source`].
+    id: String,
     /// The value of [`StoredImage::lacks_details`].
     lacks_details: bool,
     /// The Unix time of the build, unless only a worker reports it.

@@ -47,6 +47,8 @@ def publish(version, *architectures):
             "config": {"Env": [f"VERSION={version}", f"ARCHITECTURE={architecture}"]},
             "rootfs": {"type": "layers", "diff_ids": [digest(archive)]},
         }
+        if version.endswith("-with-volume"):
+            settings["config"]["Volumes"] = {"/data": {}}
         config = store("blobs", "container.image.v1+json", json.dumps(settings).encode())
         image = store_manifest("distribution.manifest.v2+json", config=config, layers=[layer])
         images.append({**image, "platform": platform})

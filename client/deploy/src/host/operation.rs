@@ -438,6 +438,8 @@ operations! {
     HasImageConfig { image: String } => "inspecting an image",
         [r#"if docker history -q -- "$image" >/dev/null; then echo yes; else docker version >/dev/null; fi"#];
 
+    ListImageVolumes { image: String } => "inspecting an image", [sh!("images/list_volumes")];
+
     /// Removes an image, unless it has a container or several names.
     DiscardImage { image: String } => "removing the image {image:.19}",
         [r#"docker rmi --no-prune -- "$image" || docker version >/dev/null"#];

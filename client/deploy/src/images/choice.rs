@@ -19,6 +19,7 @@ use super::survey::Survey;
 use super::{Choice, Origin, Report, find, history, registry, variants};
 use crate::advice::Advice;
 use crate::concurrent::join_all;
+use crate::host::operation::HostOperation;
 use crate::host::{Host, StoredImage};
 use crate::model::{Container, Image, Service, includes_digest};
 
@@ -66,7 +67,7 @@ impl<'a> Search<'a> {
             choice.other_identities = survey.identities(choice.image.digest.as_deref());
             self.add_variants(choice).await?;
             if choice.lacks_details {
-                self.accept_without_details(choice);
+                self.accept_without_details(choice).await?;
             }
         }
         Ok(choice)
@@ -88,14 +89,16 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// Warns about a copy without details, and keeps the containers that an older release has
-    /// created from it current.
-    fn accept_without_details(&self, choice: &mut Choice) {
-        let Image { name, source, identity, digest, .. } = &choice.image;
-        (self.report)(&format!(
-            "warning: Docker on {source} does not describe {name}, because its pull skipped a layer; \
-             its volumes are unknown, so state each VOLUME with data in `volumes`"
-        ));
+    /// Reads the volumes of a copy without details, and keeps the containers that an older release
+    /// has created from it current.
+    async fn accept_without_details(&self, choice: &mut Choice) -> Result<(), Failure> {
+        let Image { source, identity, digest, volumes, .. } = &mut choice.image;
+        let holder = self.hosts.iter().find(|host| host.name == *source).expect("it has the copy");
+        let list = HostOperation::ListImageVolumes { image: choice.id.clone() };
+        let paths = holder.shell.query(&list).await;
+        let paths =
+            paths.map_err(holder.cannot(&format!("read the volumes of {}", self.name())))?;
+        volumes.extend(paths.lines().filter(|path| !path.is_empty()).map(str::to_owned));
         let runs_it = |container: &&Container| {
             container.image_identity == *identity
                 || includes_digest(&container.image_digests, digest.as_deref())
@@ -103,6 +106,7 @@ impl<'a> Search<'a> {
         if self.containers.iter().all(runs_it) {
             choice.other_identities.push(StoredImage::blank_identity());
         }
+        Ok(())
     }
 
     async fn survey(&self) -> Result<Survey<'a>, Failure> {
@@ -417,6 +421,7 @@ impl<'a> Search<'a> {
                 source: host.name.clone(),
             },
             architecture: stored.architecture.clone(),
+            id: stored.id.clone(),
             lacks_details: stored.lacks_details,
             built: history::build_time(stored).filter(|_| host.is_manager),
             label: self.label(stored, known.as_deref()),
@@ -456,7 +461,7 @@ mod tests {
     use crate::images::survey::tests::{NAME, duplicate, image, running, survey};
 
     #[tokio::test]
-    async fn older_build_is_refused_on_a_managers_evidence_and_kept_with_a_warning_on_a_workers() {
+    async fn older_build_is_refused_while_the_registry_is_offline() {
         let hosts = [Host::stub("h1", true), Host::stub("h2", true), Host::stub("h3", false)];
         let service = Service { image: NAME.into(), ..Service::default() };
         for (runs_on, tagged) in [(&hosts[2], Some(100)), (&hosts[1], None)] {
@@ -483,8 +488,7 @@ mod tests {
             let offline = search.fall_back(&survey, &io::Error::other("offline")).await;
             let choice = offline.expect("no script runs").expect("an image");
             assert_eq!(choice.image.identity, "own");
-            assert_eq!(choice.refusal.is_some(), runs_on.is_manager);
-            assert_eq!(lines.borrow().contains("may be older"), !runs_on.is_manager, "{lines:?}");
+            assert!(choice.refusal.is_some(), "{lines:?}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Refuses a leftover copy that would replace a later image of the same name.
 //!
-//! Only managers give evidence: the current release, or without one, their own containers. A worker
-//! could otherwise block every deployment.
+//! The evidence is the current release, or without one, the containers. A worker's report can only
+//! cause a refusal, which `--skip-host` overrules. It never recommends that worker's image.
 
 use api::error::{Failure, escape_untrusted};
 
@@ -26,7 +26,7 @@ pub(super) struct Candidate<'a> {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Released<'a> {
     pub(crate) images: &'a [&'a SavedImage],
-    /// When the release was saved.
+    /// When the release was saved, for an image without a time of its own.
     pub(crate) unix_seconds: i64,
 }
 
@@ -47,8 +47,9 @@ impl Candidate<'_> {
         containers: &[Deployed<'_>],
     ) -> Result<Option<Failure>, Failure> {
         if released.images.is_empty() {
-            let latest = containers.iter().find(|image| image.host.is_manager);
-            let later = latest.filter(|latest| self.predates(latest));
+            let on_manager = containers.iter().find(|image| image.host.is_manager);
+            let mut latest = on_manager.into_iter().chain(containers.first());
+            let later = latest.find(|latest| self.predates(latest));
             return Ok(later.map(|later| self.refuse(later)));
         }
         let others = released.other_than(self.stored, hosts[0]);
@@ -57,7 +58,8 @@ impl Candidate<'_> {
         for image in others {
             for &host in hosts.iter().filter(|host| host.is_manager) {
                 let Some((stored, _)) = image.find_on(host).await? else { continue };
-                let current = Deployed { host, stored, since: Some(released.unix_seconds) };
+                let since = image.since_unix_seconds.or(Some(released.unix_seconds));
+                let current = Deployed { host, stored, since };
                 if self.predates(&current) && (!is_released || self.is_earlier_build(&current)) {
                     return Ok(Some(self.refuse(&current)));
                 }
@@ -87,14 +89,20 @@ impl Candidate<'_> {
         let own = escape_untrusted(&self.stored.id);
         let id = escape_untrusted(&later.stored.id);
         let holder = &later.host.name;
+        let remedy = if later.host.is_manager {
+            format!("run `docker tag {id} {name}` on {holder}, and deploy from there")
+        } else {
+            format!(
+                "pull or build it on {place}, or add --skip-host {holder} if that host is wrong"
+            )
+        };
         Failure::new(format!(
             "{name} on {place} is older than the deployed image, so nothing was changed"
         ))
         .because_of(format!("it is {own}, and a later deployment has used {id}"))
         .hint(format!(
-            "to keep the deployed image, run `docker tag {id} {name}` on {holder}, and deploy from \
-             there; to deploy the older one, give it any new tag on {place}, as with `docker tag \
-             {name} {}:NEW-TAG`, and run this command again",
+            "to keep the deployed image, {remedy}; to deploy the older one, give it any new tag on \
+             {place}, as with `docker tag {name} {}:NEW-TAG`, and run this command again",
             repository(name)
         ))
     }
@@ -205,12 +213,28 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn neither_a_worker_nor_a_container_from_before_a_rollback_blocks() {
+    async fn new_image_with_the_same_date_outlasts_a_later_release_of_the_old_one() {
+        let mut v2 = saved(&image("v2", 2022));
+        v2.since_unix_seconds = Some(DEPLOYED - 100);
+        let reproducible = image("reproducible", 2022);
+        for (tagged, is_refused) in [(DEPLOYED - 101, true), (DEPLOYED - 99, false)] {
+            let found = refusal(&reproducible, Some(tagged), &host_with_v2(true), &[&v2]).await;
+            assert_eq!(found.is_some(), is_refused, "{tagged}: {found:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn leftover_does_not_replace_the_image_of_a_worker() {
+        let found = refusal(&image("v1", 2021), None, &host_with_v2(false), &[]).await;
+        let hint = found.and_then(|failure| failure.hint).expect("a refusal");
+        assert!(hint.contains("--skip-host h2") && !hint.contains("sha256:v2"), "{hint}");
+    }
+
+    #[tokio::test]
+    async fn release_overrules_a_worker_and_a_container_from_before_a_rollback() {
         let v1 = image("v1", 2021);
         let v2 = saved(&image("v2", 2022));
-        for release in [&[&v2][..], &[]] {
-            assert!(refusal(&v1, None, &host_with_v2(false), release).await.is_none());
-        }
+        assert!(refusal(&v1, None, &host_with_v2(false), &[&v2]).await.is_none());
         assert!(refusal(&v1, None, &host_with_v2(true), &[&saved(&v1)]).await.is_none());
     }
 }

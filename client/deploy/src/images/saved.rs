@@ -40,6 +40,10 @@ pub(crate) struct SavedImage {
     volumes: BTreeSet<String>,
     /// The platform that the service states, or "" for each host's own.
     platform: String,
+    /// The Unix time of the deployment that introduced the image. Scaling, a rollback and a
+    /// deployment of the same image keep it. 0.5.0 does not write it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) since_unix_seconds: Option<i64>,
 }
 
 impl SavedImage {
@@ -48,7 +52,15 @@ impl SavedImage {
         let Image { name, identity: source_identity, digest, volumes, platform, .. } =
             choice.image.clone();
         let digest = digest.filter(|_| choice.origin != Origin::Unknown || name.contains('@'));
-        Self { name, identity: identity.to_owned(), source_identity, digest, volumes, platform }
+        Self {
+            name,
+            identity: identity.to_owned(),
+            source_identity,
+            digest,
+            volumes,
+            platform,
+            since_unix_seconds: None,
+        }
     }
 
     /// Returns the image that gives the service its saved version.

@@ -1,6 +1,6 @@
 //! Compares the hosts' copies of an image with the images that the containers run.
 //!
-//! A worker can report any image and any time. Its report may cause a warning, but it never selects
+//! A worker can report any image and any time. Its report may cause a refusal, but it never selects
 //! a copy that the managers' own data does not favour.
 
 use super::history::{Deployed, build_time};

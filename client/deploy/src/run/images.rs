@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::time::UNIX_EPOCH;
 
 use api::error::Failure;
 use serde_json::json;
@@ -28,6 +29,8 @@ pub(super) struct Images {
     by_name: BTreeMap<String, Choice>,
     /// The images that a release dictates, by service.
     saved: BTreeMap<String, SavedImage>,
+    /// When each image of the current release was introduced, by name and identity.
+    introduced: BTreeMap<(String, String), i64>,
     /// In a dry run, the services and nodes whose saved image is neither there nor on a manager.
     lacking: Vec<(String, String)>,
     logins: Logins,
@@ -45,6 +48,17 @@ pub(super) struct ReleaseImages {
     pub(super) current: BTreeMap<String, SavedImage>,
     /// When the current release was saved.
     pub(super) unix_seconds: i64,
+}
+
+impl ReleaseImages {
+    /// Returns the value of [`Images::introduced`].
+    fn introduced(&self) -> BTreeMap<(String, String), i64> {
+        let times = self.current.values().map(|image| {
+            let since = image.since_unix_seconds.unwrap_or(self.unix_seconds);
+            ((image.name.clone(), image.identity.clone()), since)
+        });
+        times.collect()
+    }
 }
 
 /// The user's logins by registry.
@@ -125,6 +139,7 @@ impl Images {
             project: input.stack.project.clone(),
             by_name: deciding.into_keys().zip(found).collect(),
             saved: saved.clone(),
+            introduced: releases.introduced(),
             lacking: if options.dry_run { find_lacking(saved, &hosts).await? } else { Vec::new() },
             logins,
             stalled: Stalled::default(),
@@ -201,8 +216,14 @@ impl Images {
 
     /// Describes the image of a sealed service for a release.
     pub(super) fn saved(&self, service: &Service) -> SavedImage {
-        let chosen = || SavedImage::new(&self.by_name[&service.image], &service.image_identity);
-        self.saved.get(&service.key).cloned().unwrap_or_else(chosen)
+        if let Some(saved) = self.saved.get(&service.key) {
+            return saved.clone();
+        }
+        let mut image = SavedImage::new(&self.by_name[&service.image], &service.image_identity);
+        let introduced = self.introduced.get(&(image.name.clone(), image.identity.clone()));
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed();
+        image.since_unix_seconds = Some(introduced.copied().unwrap_or(now));
+        image
     }
 
     /// Gives the hosts' copies of these services' images their release tags, and gives every
@@ -471,4 +492,26 @@ async fn find_or_build(
         Failure::new(format!("image {name} of service {key} was not found, so nothing was changed"))
             .hint(hint)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_new_image_gets_the_time_of_the_run() {
+        let service =
+            |identity: &str| Service { image_identity: identity.into(), ..Service::default() };
+        let mut images = Images::default();
+        images.by_name.insert(String::new(), Choice::default());
+        let mut old = images.saved(&service("old"));
+        for (since, expected) in [(Some(100), 100), (None, 200)] {
+            old.since_unix_seconds = since;
+            let current = [("web".into(), old.clone())].into();
+            let releases = ReleaseImages { current, unix_seconds: 200, ..ReleaseImages::default() };
+            images.introduced = releases.introduced();
+            assert_eq!(images.saved(&service("old")).since_unix_seconds, Some(expected));
+            assert!(images.saved(&service("new")).since_unix_seconds > Some(200));
+        }
+    }
 }

@@ -303,6 +303,7 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         | ReadSwarmRecord { .. }
         | FinishSwarmMove { .. }
         | HasImageConfig { .. }
+        | ListImageVolumes { .. }
         | DiscardImage { .. }
         | HasDirectory { .. }
         | InspectSeed { .. }

@@ -267,9 +267,7 @@ fn incomplete_copy(lab: &Lab) -> Result<()> {
         r#"[ "$1$2$INNER" != imageinspect ] || {{ INNER=1 "$0" "$@" | sed {details}; exit; }}"#
     );
     fleet.intercept_docker(1, &filter)?;
-    let run = fleet.up(&app(IMAGE, 2, ""))?;
-    ensure!(!run.stderr.contains("does not describe"), "{run}");
-    run.explains(1, &words)?;
+    fleet.up(&app(IMAGE, 2, ""))?.explains(1, &words)?;
     ensure!(images()? == before, "h2 has {} instead of {before}", images()?);
 
     // This is what a transfer of release 0.4.0 leaves.
@@ -296,7 +294,14 @@ fn skipped_layers(lab: &Lab) -> Result<()> {
     registry.publish("v2", &[NATIVE])?;
     fleet.up(&stack)?.ok()?;
     prints(&fleet, 1, "echo $VERSION", "v2")?;
-    fleet.is_up_to_date(1, &stack)
+    fleet.is_up_to_date(1, &stack)?;
+
+    for version in ["v3-with-volume", "v4-with-volume"] {
+        registry.publish(version, &[NATIVE])?;
+        fleet.up(&stack)?.ok()?;
+        fleet.exec(1, "app", "echo $VERSION >>/data/rows")?;
+    }
+    prints(&fleet, 1, "busybox cat /data/rows", "v3-with-volume\nv4-with-volume")
 }
 
 /// Host 2 has an image for two platforms, and deploys it to host 1, which has the classic store.
