@@ -1,14 +1,14 @@
 //! Deletes the releases and secrets of a node that stops being a manager, once another manager has a
 //! verified copy.
 
-use std::collections::BTreeSet;
+mod prepared_values;
+
 use std::time::Duration;
 
 use api::client::{Client, ClientError};
 use api::error::{Failure, escape_untrusted};
-use api::names::check_project_name;
-use api::types::{DockerDaemon, Node, Project, ReleaseId};
-use tokio::time::{Instant, timeout, timeout_at};
+use api::types::{Node, Project, ReleaseId};
+use tokio::time::{Instant, timeout_at};
 
 use super::cluster::Cluster;
 use super::fleet::{Fleet, is_down};
@@ -22,8 +22,6 @@ use crate::release::{MAX_BYTES, Release};
 
 /// Bounds the time by which logins and copies delay the removal of a node that must not be trusted.
 const PREPARATION_TIMEOUT: Duration = Duration::from_secs(20);
-/// Bounds the further delay by that node's agent.
-const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs `change`, which demotes or removes `node`. Whatever stays there causes only a warning.
 ///
@@ -39,7 +37,7 @@ pub async fn hand_over<T>(
     let Some(node) = node else { return change.await };
     // An agent that cannot list them is too old to have releases, or fails the change too.
     let projects = with_releases(client).await.unwrap_or_default();
-    let mut prepared = prepared_stacks(client, node).await;
+    let mut prepared = prepared_values::stacks(client, node).await;
     if projects.is_empty() && prepared.is_empty() {
         return change.await;
     }
@@ -71,18 +69,12 @@ pub async fn hand_over<T>(
             report(&node.name, name, result, output);
             // The agent names no stack if it is older, or cannot reach Docker.
             if let Ok(fleet) = &fleet
-                && has_prepared_values(&fleet.for_project(name), node).await
+                && prepared_values::exist(&fleet.for_project(name), node).await
             {
                 prepared.insert(name.clone());
             }
         }
-        for stack in &prepared {
-            let result = match &fleet {
-                Ok(fleet) => move_prepared_values(&fleet.for_project(stack), node).await,
-                Err(failure) => Err(failure.clone()),
-            };
-            report_prepared_values(&node.name, stack, result, output);
-        }
+        prepared_values::move_all(fleet.as_ref(), node, &prepared, output).await;
         changed
     };
     with_leases(output, Box::pin(command)).await
@@ -95,18 +87,6 @@ pub(super) async fn with_releases(agent: &dyn Agent) -> Result<Vec<Project>, Cli
     projects.insert(0, Project { name: Project::STORE.into(), releases, ..Project::default() });
     projects.retain(|project| !project.releases.is_empty());
     Ok(projects)
-}
-
-/// The stacks whose values `--prepare` has saved on `node`. No record names them.
-async fn prepared_stacks(client: &Client, node: &Node) -> BTreeSet<String> {
-    if is_down(node) {
-        return BTreeSet::new();
-    }
-    let daemon = timeout(AGENT_TIMEOUT, client.docker_daemon(&node.id)).await;
-    let Ok(Ok(DockerDaemon { mut prepared_stacks, .. })) = daemon else { return BTreeSet::new() };
-    // The names become paths on the other managers.
-    prepared_stacks.retain(|stack| check_project_name(stack).is_ok());
-    prepared_stacks
 }
 
 /// Connects to `node` and the managers, among which it no longer counts.
@@ -165,38 +145,6 @@ async fn copy(
     failures.into_iter().next().map_or(Ok(()), Err)
 }
 
-async fn has_prepared_values(fleet: &Fleet, node: &Node) -> bool {
-    let Ok(leaving) = fleet.host(&node.name) else { return false };
-    leaving.swarm_values().await.is_ok_and(|names| !names.is_empty())
-}
-
-/// Moves the values of `--prepare` to another manager, and returns their new place. They may be the
-/// only copies, because `docker stack rm` deletes Swarm's.
-async fn move_prepared_values(fleet: &Fleet, node: &Node) -> Result<String, Failure> {
-    let leaving = fleet.host(&node.name)?;
-    if !leaving.shares_state() {
-        return Err(Failure::new(format!("{} cannot use the shared directory", leaving.login())));
-    }
-    let managers = ReleaseStore(fleet).managers();
-    let Some(target) = managers.into_iter().find(|manager| manager.shares_state()) else {
-        return Err(Failure::new("no other manager is reachable"));
-    };
-    fleet.lock().await?;
-    let existing = target.swarm_values().await?;
-    for name in leaving.swarm_values().await? {
-        let value = leaving.read_swarm_value(&name).await?;
-        if !existing.contains(&name) {
-            target.write_swarm_file(&name, &value).await?;
-        }
-        if target.read_swarm_value(&name).await? != value {
-            let name = escape_untrusted(&name);
-            return Err(Failure::new(format!("{} has another value as {name}", target.name)));
-        }
-    }
-    leaving.delete_swarm_values().await?;
-    Ok(format!("{} on {}", target.swarm_file(""), target.name))
-}
-
 async fn read_intact(host: &Host, id: &ReleaseId) -> Result<Vec<u8>, Failure> {
     let verify = |file: Vec<u8>| Release::decode(id, &file).map(|_| file);
     let intact =
@@ -234,21 +182,4 @@ fn report(node: &str, project: &str, result: Result<(), Failure>, output: Output
          another manager has a copy, delete state/overlayd/{node}/{project}/releases on {node}, in \
          /var/lib/overlayd-shared and in the deploying users' ~/.local"
     )));
-}
-
-fn report_prepared_values(
-    node: &str,
-    stack: &str,
-    result: Result<String, Failure>,
-    output: Output<'_>,
-) {
-    let subject = format!("the secrets and configs that --prepare has saved for {stack}");
-    match result {
-        Ok(place) => output.explain(&format!("{node}: moved {subject} to {place}")),
-        Err(cause) => output.warn(&caused(format!("{node} keeps {subject}"), cause).hint(format!(
-            "if it is still a member, run `overlayd node demote {node}` on a manager; otherwise, \
-             copy those that you need from /var/lib/overlayd-shared/state/overlayd/{node}/{stack}/swarm \
-             on {node}, and delete them"
-        ))),
-    }
 }
