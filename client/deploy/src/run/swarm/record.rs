@@ -178,6 +178,10 @@ pub(in crate::run) async fn observe(
         let mut own = tasks.clone();
         own.retain(|task| is_named(service, &task.service));
         check_nodes_are_up(service, &own, world)?;
+        if record.is_none() && !is_preparing {
+            let losses = own.iter().flat_map(|task| unprotected_volumes(service, task));
+            world.swarm_losses.insert(&service.key, losses.collect());
+        }
         // Without a record, a missing task may have been removed a moment ago.
         let is_partial = record.is_none() && own.len() < service.deploy.replicas as usize;
         if is_partial || service.data_mounts().next().is_none() {
@@ -201,7 +205,7 @@ pub(in crate::run) async fn observe(
                 output.explain(&format!("warning: {}: {loss}", service.key));
             }
         } else {
-            world.swarm_losses.insert(&service.key, losses);
+            world.swarm_losses.entry(&service.key).or_default().extend(losses);
         }
         own.retain(|task| world.nodes.contains_key(&task.node));
         world.swarm_tasks.insert(&service.key, own);
@@ -286,6 +290,21 @@ fn changes(task: &SwarmTask, recorded: &[SwarmTask], world: &World) -> Vec<Strin
         }
     }
     losses
+}
+
+/// The task's anonymous volumes that the service needs, and that only `--prepare` would preserve.
+fn unprotected_volumes(service: &Service, task: &SwarmTask) -> Vec<String> {
+    let needed = task.anonymous_volumes().filter(|(target, _)| {
+        service.anonymous_targets().any(|own| own == *target) && !service.starts_fresh(target)
+    });
+    let losses = needed.map(|(target, _)| {
+        format!(
+            "Swarm deletes the anonymous volume at {target} on {} with its task; run this command \
+             with --prepare before `docker stack rm`",
+            task.node
+        )
+    });
+    losses.collect()
 }
 
 /// The task's volumes in whose place the files mount something else.

@@ -146,6 +146,8 @@ fn imports(lab: &Lab) -> Result<()> {
 
 fn starts_no_second_writer(fleet: &Fleet<'_>) -> Result<()> {
     run(fleet.lab, "overlayd stack deploy --timeout 1s -c shop.yml shop")?
+        .explains(1, &["db: Swarm deletes the anonymous volume at /anonymous on h2"])?;
+    run(fleet.lab, "overlayd stack deploy --timeout 1s --start-empty db -c shop.yml shop")?
         .explains(1, &["Swarm still has service shop_db"])?;
     run(fleet.lab, "overlayd stack deploy --timeout 1s -c backup.yml backup")?
         .explains(1, &["Swarm still has a task of shop_db that uses volume shop_data on h2"])?;
