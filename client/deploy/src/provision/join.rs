@@ -69,7 +69,9 @@ impl Join<'_> {
         }
         set_label(client, &manager, &self.label(), None).await?;
         if self.role == "manager" && role != self.role {
-            output.notice(&format!("to change the role, run `overlayd node promote {name}`"));
+            return Err(Failure::new(format!("{name} is already a {role}, and keeps that role"))
+                .because_of("a host's claim to be a member is not enough to promote that member")
+                .hint(format!("run `overlayd node promote {name}`")));
         }
         output.answer(&match reported {
             None => format!("{name} joined cluster {} as a {role}", cluster.name),

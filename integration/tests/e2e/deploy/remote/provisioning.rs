@@ -114,6 +114,7 @@ fn resumes(lab: &Lab) -> Result<()> {
     laptop.sh(ADD_BOTH)?.prints(&["h2 is already a worker"])?;
     hosts[0].sh("overlayd node inspect h2 | grep overlayd.ssh=ssh://192.0.2.2")?;
     hosts[0].sh("test -z $(overlayd token ls -q); ! overlayd node inspect h1 | grep joining")?;
+    laptop.sh(&format!("{ADD_BOTH} --role manager"))?.explains(1, &["node promote h2"])?;
     // A host's claim to be an existing node does not make it that node's destination.
     hosts[0].sh("overlayd node update h2 --label-rm overlayd.ssh")?;
     laptop.sh(&format!("{ADD_BOTH} 2>&1 | grep 'node update h2'"))?.ok()?;
