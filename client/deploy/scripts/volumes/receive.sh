@@ -36,7 +36,8 @@ flushing() {
 # The "remote shell" connects rsync to the standard streams of this script, and exits with the
 # sender. Without compression, rsync would send each hole in full.
 synchronize() {
-    read -r has_holes has_huge_file 2>/tmp/errors || return
+    read -r has_holes has_huge_file has_patches 2>/tmp/errors || return
+    [ "$has_patches" = 0 ] || patch_blocks receive /tmp/excluded 2>/tmp/errors || return
     # This flag triples the time for the unchanged parts of a file.
     [ "$has_holes" = 0 ] || set -- --sparse "$@"
     # rsync searches a changed block byte by byte, and databases change scattered pages of 8 KiB. A
@@ -57,7 +58,8 @@ Tar:false) empty_volumes && extract && empty_volumes ;;
 HollowFiles:*) extract --recursive-unlink --verbose >>/tmp/hollow ;;
 Rsync*:true) flushing synchronize || { cat /tmp/errors >&2; exit 1; } ;;
 Rsync*:false)
-    # rsync would read a hollow file that has changed again. A pattern that matches more is harmless.
+    # rsync would read a hollow or patched file that has changed again. A pattern that matches more
+    # is harmless.
     touch /tmp/hollow
     sed -E 's/\\[0-7]{3}|\\.|[*[]/?/g; s/^\.//' /tmp/hollow >/tmp/excluded
     set -- synchronize --exclude-from=/tmp/excluded

@@ -17,6 +17,14 @@ macro_rules! sh {
     };
 }
 
+/// Defines the shell function `patch_blocks`, which runs the Python program of that name.
+pub(super) const PATCH_BLOCKS: &str = concat!(
+    "patch_program() { cat <<'EOF'\n",
+    include_str!("../../scripts/volumes/patch_blocks.py"),
+    "EOF\n}\n",
+    r#"patch_blocks() { python3 -ISc "$(patch_program)" "$@"; }"#
+);
+
 /// Declares each operation as `Name { fields } => "progress text", [parts of the script];`.
 macro_rules! operations {
     ($(
@@ -269,21 +277,22 @@ operations! {
     InHelper { helper: String, operation: Box<HostOperation> }
         => "{operation}", [r#"exec docker exec -i "$helper" sh -c "$operation" sh "$@""#];
 
-    /// Prints the size of the volumes, what their file system offers, and whether rsync is installed.
+    /// Prints the size of the volumes, what their file system offers, and which tools are installed.
     MeasureVolumes => "measuring the volumes", [sh!("volumes/measure")];
 
     /// Prints a path that a case-insensitive file system would merge with another one, if any.
     FindCaseCollision => "comparing the names of the files", [sh!("volumes/find_case_collision")];
 
     /// Sends the volumes to a `ReceiveVolumes`, which is connected to the input and the output.
-    SendVolumes { method: CopyMethod, is_final: bool } => "sending the volumes", [
-        sh!("lib/copied_attributes"), sh!("lib/sparse_files"), sh!("lib/rsync_errors"),
+    /// `has_python` says whether both hosts have it.
+    SendVolumes { method: CopyMethod, is_final: bool, has_python: bool } => "sending the volumes", [
+        sh!("lib/copied_attributes"), sh!("lib/sparse_files"), sh!("lib/rsync_errors"), PATCH_BLOCKS,
         sh!("volumes/send"),
     ];
 
     /// Replaces the contents of the volumes.
     ReceiveVolumes { method: CopyMethod, is_final: bool } => "receiving the volumes",
-        [sh!("lib/copied_attributes"), sh!("lib/rsync_errors"), sh!("volumes/receive")];
+        [sh!("lib/copied_attributes"), sh!("lib/rsync_errors"), PATCH_BLOCKS, sh!("volumes/receive")];
 
     /// Flushes the volumes to the disk, and prints their digest, with times cut to `time_decimals`.
     FingerprintVolumes { time_decimals: u16 } => "verifying the data", [
@@ -629,7 +638,7 @@ pub(crate) enum CopyMethod {
     Tar,
     /// The changed files that consist mostly of holes, with `tar`. `rsync` then skips them.
     HollowFiles,
-    /// The changed blocks of the changed files.
+    /// The changed blocks of the changed files. Python, if both hosts have it, patches the large ones.
     Rsync,
     /// The changed files in full.
     RsyncWholeFiles,

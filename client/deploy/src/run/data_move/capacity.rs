@@ -27,6 +27,7 @@ pub(super) struct Measurement {
     forced_permissions: Option<[u32; 3]>,
     pub(super) ignores_case: bool,
     pub(super) has_rsync: bool,
+    pub(super) has_python: bool,
 }
 
 /// Fails unless the data of `size`, on `source`, fits in place of that of `room`, on `target`.

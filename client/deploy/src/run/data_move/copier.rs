@@ -40,6 +40,8 @@ pub(super) struct Copier<'a> {
     /// The decimals of a second that both file systems keep.
     time_decimals: Cell<u16>,
     method: Cell<CopyMethod>,
+    /// Whether both hosts have Python.
+    has_python: Cell<bool>,
     /// Whether the programs of a failed transfer may still write.
     has_stray_writer: Cell<bool>,
 }
@@ -68,6 +70,7 @@ impl<'a> Copier<'a> {
             size: Cell::default(),
             time_decimals: Cell::default(),
             method: Cell::new(CopyMethod::Rsync),
+            has_python: Cell::default(),
             has_stray_writer: Cell::default(),
         })
     }
@@ -84,6 +87,7 @@ impl<'a> Copier<'a> {
         let room = self.check_space().await?;
         let size = self.size.get();
         self.time_decimals.set(size.time_decimals.min(room.time_decimals));
+        self.has_python.set(size.has_python && room.has_python);
         if !size.has_rsync || !room.has_rsync {
             self.method.set(CopyMethod::Tar);
             self.output.notice("without rsync on both hosts, the services stop for the whole copy");
@@ -261,6 +265,7 @@ impl<'a> Copier<'a> {
     async fn send(&self, method: CopyMethod, pass: Pass, action: &str) -> Result<u64, Failure> {
         let Self { source, target, output, .. } = self;
         let is_final = pass == Pass::Final;
+        let has_python = self.has_python.get();
         let total_mib = self.size.get().used_kib >> 10;
         let attempt = async || {
             if self.has_stray_writer.replace(true) {
@@ -272,7 +277,7 @@ impl<'a> Copier<'a> {
                 .await?;
             let sender = source
                 .shell
-                .spawn(&self.in_helper(HostOperation::SendVolumes { method, is_final }))
+                .spawn(&self.in_helper(HostOperation::SendVolumes { method, is_final, has_python }))
                 .await?;
             let progress = Progress::new("reading the files", self.time_limit());
             let advance = |bytes: u64| {

@@ -162,14 +162,15 @@ fn busy(lab: &Lab) -> Result<()> {
     deploy(&fleet, STACK)?;
     in_volume(h2, "head -c 30M /dev/urandom >base; truncate -s 4T huge; truncate -s 60M base")?;
     let churn = "cd /data; n=0; while busybox sleep 0.02; do
-        n=$((n + 1)); echo >tmp$n; busybox rm -f tmp$((n - 2)); echo $n >>huge; done";
+        n=$((n + 1)); echo >tmp$n; busybox rm -f tmp$((n - 2)); echo $n >>huge
+        echo $n | busybox dd of=base bs=8k seek=$((n % 7000)) conv=notrunc; done";
     let running = fleet.engines[1].docker(&["ps", "-q"])?;
     fleet.engines[1].docker(&["exec", "-d", running.trim(), "sh", "-c", churn])?;
     eventually("db writes", RUN, || in_volume(h2, "ls tmp*"))?;
 
     let moved = shell(h1, MOVE_TO_H1)?;
     ensure!(moved.code == 0 && !moved.stderr.contains("takes over"), "{moved}");
-    let describe = "ls; tail -c 100 huge | cksum; find base -printf '%S' | cut -c 1-2";
+    let describe = "ls; cksum base; tail -c 100 huge | cksum; find base -printf '%S' | cut -c 1-2";
     ensure!(in_volume(h1, describe)? == in_volume(h2, describe)?);
     serves_on(&fleet, 1)
 }
