@@ -46,6 +46,9 @@ pub struct Startup {
     pub requirements: Vec<super::Requirement>,
     /// For each service, the keys of the labels that its record omits because they hold credentials.
     pub credential_labels: BTreeMap<String, BTreeSet<String>>,
+    /// For each service, the keys of the credentials that stay in its record, because a proxy may
+    /// need them. Only a saved release has any.
+    pub recorded_credentials: BTreeMap<String, BTreeSet<String>>,
     /// The keys of the labels that the networks' records omit. Only a saved release has any.
     pub network_credential_labels: BTreeSet<String>,
     /// For each service that has only internal networks, the ports that are not published.

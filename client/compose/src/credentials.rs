@@ -17,7 +17,7 @@ use super::node::{Entry, Map, Node};
 /// The key of a service or network that lists the labels with the value of a secret variable, and
 /// the lists of users that records may omit. A saved release no longer has the variables, and one
 /// of 0.5.0 has no such key; see [`Stack::withhold_user_lists`].
-const SECRET_LABELS: &str = "x-secret-labels";
+pub(super) const SECRET_LABELS: &str = "x-secret-labels";
 
 pub(super) const HINT: &str = "keep it in a file on the hosts that need it, as with Traefik's \
     `basicauth.usersfile` or its file provider, or use a placeholder such as Caddy's `{env.NAME}` or `{{HOMEPAGE_VAR_NAME}}`";
@@ -88,6 +88,8 @@ pub(super) fn withhold(stack: &mut Stack, root: &Map, findings: &mut Findings) {
             let is_optional = !needs_users && is_user_list(&label.key) && is_marked(node, label);
             if !is_optional && proxy_labels::matches(&label.key, &recorded) {
                 findings.strict_error(&label.place, message(&label.key)).hint(HINT);
+                let recorded = stack.startup.recorded_credentials.entry(key.clone()).or_default();
+                recorded.insert(label.key.clone());
                 continue;
             }
             service.labels.remove(&label.key);

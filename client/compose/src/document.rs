@@ -5,6 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::credentials::{SECRET_LABELS, is_user_list};
 use super::diagnostic::Place;
 use super::interpolate::Interpolation;
 use super::node::{Entry, Map, Node, Scalar, Value};
@@ -146,6 +147,22 @@ impl Document {
         }
     }
 
+    /// Marks the labels that have the value of a secret variable in `later`. A release of 0.5.0 has
+    /// no such marks, and would record them again.
+    pub fn copy_secret_labels(&mut self, later: &Self) {
+        for section in ["services", "networks"] {
+            for key in later.keys(section) {
+                let marks = later.0.map(section).and_then(|all| all.map(key)?.map(SECRET_LABELS));
+                for (label, mark) in marks.into_iter().flat_map(|marks| &marks.0) {
+                    if !is_user_list(label) && self.has_label(section, key, label) {
+                        let owner = self.0.map_mut(section).map_mut(key);
+                        owner.map_mut(SECRET_LABELS).set(label, mark.clone());
+                    }
+                }
+            }
+        }
+    }
+
     /// The keys of a top-level section.
     pub fn keys(&self, section: &str) -> impl Iterator<Item = &str> + use<'_> {
         self.0.map(section).into_iter().flat_map(|entries| &entries.0).map(|(key, _)| key.as_str())
@@ -180,6 +197,13 @@ impl Document {
             }
         }
         document
+    }
+
+    /// Whether an entry has the label in `labels` or `deploy.labels`.
+    fn has_label(&self, section: &str, key: &str, label: &str) -> bool {
+        let owner = self.0.map(section).and_then(|entries| entries.map(key));
+        let parents = owner.into_iter().chain(owner.and_then(|owner| owner.map("deploy")));
+        parents.filter_map(|parent| parent.map("labels")).any(|labels| labels.get(label).is_some())
     }
 
     fn service(&mut self, key: &str) -> &mut Members {

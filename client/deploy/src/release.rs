@@ -2,6 +2,7 @@
 //! The module does no I/O.
 
 mod changes;
+mod credentials;
 mod eviction;
 mod format;
 pub(crate) mod network_settings;
@@ -14,6 +15,7 @@ pub(crate) mod runs;
 mod tests;
 
 pub(crate) use self::changes::describe_changes;
+pub(crate) use self::credentials::check_credentials;
 pub(crate) use self::eviction::retained_with;
 pub(crate) use self::format::{MAX_BYTES, Manifest, Release, SavedService};
 pub(crate) use self::partial::{complete, without_services};

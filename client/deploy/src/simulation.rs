@@ -15,6 +15,7 @@ mod completion;
 mod conformance;
 mod copies;
 mod creation;
+mod credentials;
 mod data_moves;
 mod docker;
 mod execution;

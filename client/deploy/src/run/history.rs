@@ -115,7 +115,11 @@ pub(crate) async fn load(
         id = rollback_target(project, number, &state.releases, &manifests)?;
         *wanted = Some(id.number);
     }
-    let mut replay = Replay::new(project, store.release(id).await?, operation, state.clone())?;
+    let mut release = store.release(id).await?;
+    for later in manifests.iter().flatten().filter(|manifest| manifest.number > id.number) {
+        release.manifest.document.copy_secret_labels(&later.document);
+    }
+    let mut replay = Replay::new(project, release, operation, state.clone())?;
     let mut stored = Vec::from_iter(replay.release.manifest.stored_values().into_keys());
     stored.retain(|key| key.is_secret());
     if is_rollback && !stored.is_empty() {

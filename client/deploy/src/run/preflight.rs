@@ -12,6 +12,7 @@ use super::{data_losses, data_move, limits};
 use crate::host::Host;
 use crate::output::{all, wrap};
 use crate::plan::mounts;
+use crate::release::check_credentials;
 
 /// Refuses a plan that loses data, exceeds a limit, or needs something that a host lacks.
 pub(super) async fn check(
@@ -29,6 +30,9 @@ pub(super) async fn check(
             limits::check_tasks(&prepared.project.services[&planned.key], planned)?;
             definitions.check_interim_sizes(planned).await?;
         }
+    }
+    if input.replay.is_some() {
+        check_credentials(&input.stack, &input.request, scope, saved)?;
     }
     if let Some(planned) = &prepared.data_move {
         data_move::check(fleet, planned).await?;
