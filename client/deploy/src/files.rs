@@ -117,11 +117,11 @@ fn widened(mode: u32) -> u32 {
 }
 
 /// The owner of copies from a machine whose user IDs mean nothing on the hosts: the service's `user`
-/// if that is a number, or else root.
-pub(crate) fn portable_owner(service: &Service) -> (u32, u32) {
-    let mut ids = service.settings().user.split(':');
-    let mut next = || ids.next().and_then(|id| id.parse().ok()).unwrap_or(0);
-    (next(), next())
+/// if that is a number.
+pub(crate) fn portable_owner(service: &Service) -> Option<(u32, u32)> {
+    let mut ids = service.settings().user.split(':').map(|id| id.parse().ok());
+    let (user, group) = (ids.next().flatten(), ids.next().flatten());
+    user.or(group).map(|_| (user.unwrap_or(0), group.unwrap_or(0)))
 }
 
 /// The directory with the link to a discovery socket. Programs also write their PID files there.
@@ -193,10 +193,10 @@ impl Bundle {
         })
     }
 
-    /// Gives the [`portable_owner`] to the files that have the owner of their source. Returns the
-    /// targets with something that only root can read as a result.
+    /// Gives the files that have the owner of their source to the [`portable_owner`], or else to
+    /// root. Returns the targets with something that only root can read as a result.
     pub(crate) fn disown<'a>(&mut self, service: &'a Service) -> BTreeSet<&'a str> {
-        let owner = portable_owner(service);
+        let owner = portable_owner(service).unwrap_or_default();
         let mut private = BTreeSet::new();
         for file in &service.files {
             let File { target, content: Content::Path(_), owner: None, .. } = file else {

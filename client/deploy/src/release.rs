@@ -17,7 +17,7 @@ mod tests;
 pub(crate) use self::changes::describe_changes;
 pub(crate) use self::credentials::check_credentials;
 pub(crate) use self::eviction::retained_with;
-pub(crate) use self::format::{MAX_BYTES, Manifest, Release, SavedService};
+pub(crate) use self::format::{MAX_BYTES, Manifest, Release, SavedSeed, SavedService};
 pub(crate) use self::partial::{complete, without_services};
 pub use self::replay::{Operation, Replay};
 pub(crate) use self::replay::{build, deviations};

@@ -35,6 +35,8 @@ mod project;
 mod releases;
 mod restarts;
 mod scripts;
+mod seed_copies;
+mod seeds;
 mod sequences;
 mod service_commands;
 mod stacks;

@@ -4,7 +4,9 @@
 
 partial=$(mktemp -- "$path.XXXXXX" 2>/dev/null || mktemp) || exit
 trap 'rm -f "$partial"' EXIT
-cat >"$partial" && [ "$(wc -c <"$partial")" -eq "$size" ] && now=$(sha256sum <"$path") || exit
+cat >"$partial" && [ "$(wc -c <"$partial")" -eq "$size" ] || exit
+# shellcheck disable=SC2016 # the inner shell expands it
+now=$(with_access -r "$path" sh -c 'sha256sum <"$1"' sh </dev/null) || exit
 case ${now%% *} in
     "$new") exit 0 ;;
     "$old") ;;
@@ -12,9 +14,5 @@ case ${now%% *} in
 esac
 # Without truncation, the new content uses the blocks that the file already has.
 # shellcheck disable=SC2016 # the inner shell expands them
-set -- sh -c 'cat 1<>"$2" && dd if=/dev/null of="$2" bs=1 seek="$1" 2>/dev/null' sh "$size"
-if [ -w "$path" ]; then
-    "$@" "$path" <"$partial"
-else
-    file=$(readlink -f -- "$path") && as_container_root "${file%/*}" "$@" "./${file##*/}" <"$partial"
-fi
+with_access -w "$path" sh -c 'cat 1<>"$2" && dd if=/dev/null of="$2" bs=1 seek="$1" 2>/dev/null' \
+    sh "$size" <"$partial"

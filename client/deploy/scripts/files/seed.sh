@@ -1,5 +1,5 @@
 # Writes the input to a file. The file appears only when it is complete, and `ln` never replaces
-# one.
+# one. With an empty `owner`, it stays the user's.
 : "${path?}" "${size?}" "${mode?}" "${owner?}"
 
 # Creates directories in which the other deploying users can seed too.
@@ -13,9 +13,8 @@ if is_shared "$path"; then make_shared "${path%/*}" 2>/dev/null; fi
 mkdir -p -- "$(dirname -- "$path")" && partial=$(mktemp -- "$path.XXXXXX") || exit
 trap 'rm -f "$partial"' EXIT
 cat >"$partial" && [ "$(wc -c <"$partial")" -eq "$size" ] && chmod "$mode" "$partial" || exit
-chown "$owner" "$partial" 2>/dev/null
+[ -z "$owner" ] || chown "$owner" "$partial" 2>/dev/null
 refused=$?
 ln -T "$partial" "$path" || { [ -e "$path" ]; exit; }
-# Root can write to the file anyway. A private one stays the user's, who must read it to compare it.
-case $refused,$owner,$mode in 0,* | *,0:* | *[0-3]) exit 0; esac
+[ "$refused" != 0 ] || exit 0
 as_container_root "${partial%/*}" chown -h -- "$owner" "./${partial##*/}" </dev/null 2>/dev/null || true

@@ -10,6 +10,8 @@ use crate::model::{Digests, SeedSource, Service, Source, sha256};
 
 /// The limit of the files that are compared in one directory.
 const MAX_FILES: usize = 10_000;
+/// The limit of a file whose content a release saves. A larger one is taken for data.
+const MAX_SAVED_BYTES: u64 = 1 << 20;
 /// What a version control system puts into a directory that is meant to be empty.
 const PLACEHOLDERS: [&str; 4] = [".git", ".gitignore", ".gitkeep", ".keep"];
 
@@ -35,6 +37,16 @@ pub(crate) fn read(path: &Path, excluded: &[PathBuf]) -> SeedSource {
         is_live: false,
         changed_unix_seconds: metadata.map_or(0, |metadata| metadata.ctime()),
     }
+}
+
+/// The content of `path`, if that is a readable file that a release may save.
+pub(crate) fn read_small(path: &Path) -> Option<Vec<u8>> {
+    if path.is_file() { super::read_limited(path, MAX_SAVED_BYTES).ok()? } else { None }
+}
+
+/// Whether a file's content is what a user edits, unlike that of a database.
+pub(crate) fn is_text(content: &[u8]) -> bool {
+    !content.contains(&0)
 }
 
 /// Whether `path` is a file, or a directory with one.

@@ -121,20 +121,17 @@ impl Host {
         result.map(drop).map_err(failed(what, hint))
     }
 
-    /// Requires the files and directories at `paths` under `base`.
+    /// Requires the files at `paths` under `base`.
     pub(crate) async fn check_seeded(
         &self,
-        paths: &BTreeSet<String>,
+        paths: impl Iterator<Item = &String>,
         base: &str,
     ) -> Result<(), Failure> {
-        for path in paths.iter().map(|path| files::join(base, path)) {
+        for path in paths.map(|path| files::join(base, path)) {
             if self.lacks(&path).await.map_err(self.cannot(&format!("look for {path}")))? {
                 return Err(Failure::new(format!("{} lacks {path}", self.name))
-                    .because_of("it is a writable mount, so the saved release does not have it")
-                    .hint(
-                        "copy it there, or deploy from the files; a directory may \
-                         start empty with `--start-empty SERVICE`",
-                    ));
+                    .because_of("it is a writable mount, whose data a saved release cannot replace")
+                    .hint("copy it there, or deploy from the files"));
             }
         }
         Ok(())

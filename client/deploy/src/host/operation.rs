@@ -364,7 +364,8 @@ operations! {
     SetPermissions { directory: String, size: usize, mode: String, owner: String }
         => "changing the permissions of files", [sh!("lib/as_container_root"), sh!("files/set_permissions")];
 
-    /// Writes the input of `size` bytes to `path`, unless a file is there. `mode` is octal.
+    /// Writes the input of `size` bytes to `path`, unless a file is there. `mode` is octal, and
+    /// `owner` may be empty.
     Seed { path: String, size: usize, mode: String, owner: String }
         => "creating {path}", [sh!("lib/as_container_root"), sh!("lib/private"), sh!("files/seed")];
 
@@ -375,12 +376,13 @@ operations! {
     /// Prints the digests of files. The input has their paths, each followed by a null byte.
     DigestFiles => "comparing files", [sh!("files/digest_files")];
 
-    /// Prints a file.
-    ReadFile { path: String } => "reading {path}", [r#"exec cat -- "$path""#];
+    /// Prints a file, also one that is private to another user.
+    ReadFile { path: String }
+        => "reading {path}", [sh!("lib/as_container_root"), sh!("lib/with_access"), r#"with_access -r "$path" cat -- </dev/null"#];
 
     /// Writes the input of `size` bytes, whose digest is `new`, over a file whose digest is `old`.
     ReplaceFile { path: String, size: usize, old: String, new: String }
-        => "updating {path}", [sh!("lib/as_container_root"), sh!("files/replace")];
+        => "updating {path}", [sh!("lib/as_container_root"), sh!("lib/with_access"), sh!("files/replace")];
 
     /// Writes the input of `size` bytes, as privately and atomically as a release.
     WriteSeedRecord { directory: String, name: String, size: usize }

@@ -6,12 +6,9 @@ use std::io;
 
 use api::error::Failure;
 use serde_json::json;
-use tokio::io::AsyncReadExt as _;
 
 use super::Host;
 use super::operation::HostOperation;
-use super::shell::within;
-use super::transport::RESPONSE_TIMEOUT;
 use crate::files::MAX_BYTES;
 use crate::model::{Digests, Presence, SeedCopy, SeedRecord, sha256};
 
@@ -53,7 +50,15 @@ impl Host {
         let output = self.shell.run(&HostOperation::DigestFiles, input.as_bytes()).await;
         let output = output.map_err(self.cannot(&format!("compare {path}")))?;
         let words = output.lines().map(|line| line.split(' ').next().unwrap_or(line).to_owned());
-        Ok(suffixes.into_iter().zip(words).filter(|(_, word)| word != "absent").collect())
+        let mut found: Digests =
+            suffixes.into_iter().zip(words).filter(|(_, word)| word != "absent").collect();
+        // A single file may be private to its service.
+        if let Some(word) = found.get_mut("").filter(|word| *word == "other")
+            && let Ok(content) = self.read_copy(path).await
+        {
+            *word = sha256(&content);
+        }
+        Ok(found)
     }
 
     pub(crate) async fn record_seed(&self, path: &str, record: &SeedRecord) -> Result<(), Failure> {
@@ -66,19 +71,19 @@ impl Host {
         self.change(&write, text.as_bytes()).await.map_err(self.cannot(&format!("record {path}")))
     }
 
-    /// Creates a file, unless the host has one at `path`.
+    /// Creates a file, unless the host has one at `path`. Without an `owner`, it is the SSH user's.
     pub(crate) async fn create_file(
         &self,
         path: &str,
         content: &[u8],
         mode: u32,
-        (user, group): (u32, u32),
+        owner: Option<(u32, u32)>,
     ) -> Result<(), Failure> {
         let seed = HostOperation::Seed {
             path: path.to_owned(),
             size: content.len(),
             mode: format!("{mode:o}"),
-            owner: format!("{user}:{group}"),
+            owner: owner.map(|(user, group)| format!("{user}:{group}")).unwrap_or_default(),
         };
         self.change(&seed, content).await.map_err(self.cannot(&format!("create {path}")))
     }
@@ -101,19 +106,17 @@ impl Host {
 
     /// Reads a file, which must have the SHA-256 `digest`.
     pub(crate) async fn read_seed(&self, path: &str, digest: &str) -> Result<Vec<u8>, Failure> {
-        let operation = HostOperation::ReadFile { path: path.to_owned() };
-        let read = async || {
-            let mut process = self.shell.open(&operation).await?;
-            let mut content = Vec::new();
-            (&mut process.output).take(MAX_BYTES).read_to_end(&mut content).await?;
-            process.wait().await?;
+        let content = self.read_copy(path).await.and_then(|content| {
             if sha256(&content) != digest {
                 return Err(io::Error::other("it has changed on this host meanwhile"));
             }
             Ok(content)
-        };
-        let content = self.shell.repeat(async || within(RESPONSE_TIMEOUT, read()).await).await;
+        });
         content.map_err(self.cannot(&format!("read {path}")))
+    }
+
+    async fn read_copy(&self, path: &str) -> io::Result<Vec<u8>> {
+        self.read_file(HostOperation::ReadFile { path: path.to_owned() }, MAX_BYTES).await
     }
 }
 

@@ -8,6 +8,11 @@ use serde::{Deserialize, Serialize};
 /// The SHA-256 of each file, by the suffix that its path adds to the seed's. A single file has "".
 pub(crate) type Digests = BTreeMap<String, String>;
 
+/// The digests of a seed that is a single file.
+pub(crate) fn file_digests(digest: String) -> Digests {
+    [(String::new(), digest)].into()
+}
+
 /// The project's version of a seed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SeedSource {
@@ -52,6 +57,17 @@ pub(crate) struct SeedRecord {
     pub(crate) inode: Option<u64>,
     /// Whether the copy is the host's own data, which is not compared.
     pub(crate) is_data: bool,
+    /// The digest of a file as it was first deployed.
+    pub(crate) first: Option<String>,
+    /// The digest of a text file at the last deployment, if it was the project's own file then.
+    pub(crate) own: Option<String>,
+}
+
+impl SeedRecord {
+    /// Whether it says which edits the copy has been given.
+    pub(crate) fn tracks_edits(&self) -> bool {
+        self.deployed.is_some() && self.own.is_none() && !self.is_data
+    }
 }
 
 /// What a run does with a host's copy.

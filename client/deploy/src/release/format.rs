@@ -20,7 +20,7 @@ use super::network_settings::NetworkSettings;
 use super::objects::StoredObject;
 use crate::files::saved::{Blobs, SavedFiles};
 use crate::images::SavedImage;
-use crate::model::{StoreKey, digest};
+use crate::model::{Bytes, Digests, StoreKey, digest};
 use crate::view::{self, Config, Settings};
 
 /// The limit of a release's file.
@@ -55,6 +55,9 @@ pub(crate) struct Manifest {
     pub(crate) config: Value,
     /// The services that have containers, by key.
     pub(crate) services: BTreeMap<String, SavedService>,
+    /// The project's versions of the writable relative mounts, by path. 0.5.0 saved none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) seeds: BTreeMap<String, SavedSeed>,
     /// The network settings that a file may omit, as they were after the deployment.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) networks: NetworkSettings,
@@ -72,9 +75,17 @@ pub(crate) struct SavedService {
     pub(crate) version: String,
     pub(crate) image: SavedImage,
     pub(crate) files: SavedFiles,
-    /// The sources of the writable mounts that were files, or had any. Their content is not saved.
-    /// That of a directory ends with a slash.
+    /// The sources of the writable mounts that were files, or had any. That of a directory ends
+    /// with a slash.
     pub(crate) writable_files: BTreeSet<String>,
+}
+
+/// The project's version of a [seed](crate::model::SeedSource).
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SavedSeed {
+    pub(crate) digests: Digests,
+    /// The key of a file's content in the [`Blobs`], if that is saved.
+    pub(crate) blob: Option<String>,
 }
 
 /// The first line of the file.
@@ -91,8 +102,7 @@ struct Header<M> {
 impl Release {
     /// Returns the file and its ID. Contents that no service uses are left out.
     pub(crate) fn encode(&self) -> io::Result<(ReleaseId, Vec<u8>)> {
-        let services = self.manifest.services.values();
-        let used: BTreeSet<_> = services.flat_map(|service| service.files.blobs()).collect();
+        let used: BTreeSet<_> = self.manifest.blobs().collect();
         let blobs = || self.blobs.iter().filter(|(key, _)| used.contains(key));
         let lengths = blobs().map(|(key, content)| (key.clone(), content.len())).collect();
         let mut hasher = Context::new(&SHA256);
@@ -113,8 +123,12 @@ impl Release {
 
     /// Whether a service has a file whose content is not in `blobs`.
     pub(crate) fn lacks_contents(&self) -> bool {
-        let mut used = self.manifest.services.values().flat_map(|service| service.files.blobs());
-        used.any(|key| !self.blobs.contains_key(key))
+        self.manifest.blobs().any(|key| !self.blobs.contains_key(key))
+    }
+
+    /// The saved content of the writable file at the relative `path`.
+    pub(crate) fn seed_content(&self, path: &str) -> Option<&Bytes> {
+        self.blobs.get(self.manifest.seeds.get(path)?.blob.as_ref()?)
     }
 
     /// Reads a file, if it is exactly the release `id`.
@@ -142,8 +156,13 @@ impl Manifest {
         is_intact.then_some(header.manifest).ok_or_else(damaged)
     }
 
-    /// Whether both releases have the same containers and definitions.
+    /// Whether both releases have the same containers, definitions and writable files.
     pub(crate) fn deploys_same_as(&self, other: &Self) -> bool {
+        self.seeds == other.seeds && self.deploys_same_except_seeds(other)
+    }
+
+    /// Whether both releases have the same containers and definitions.
+    pub(crate) fn deploys_same_except_seeds(&self, other: &Self) -> bool {
         // The versions cover what the paths refer to.
         self.dialect == other.dialect
             && self.document.without_paths() == other.document.without_paths()
@@ -166,6 +185,22 @@ impl Manifest {
             }
         }
         users
+    }
+
+    /// Adds the seeds of `previous` that a service still mounts, and that the run has not compared.
+    pub(crate) fn inherit_seeds(&mut self, previous: &Self) {
+        for listed in self.services.values().flat_map(|service| &service.writable_files) {
+            let path = listed.strip_suffix('/').unwrap_or(listed);
+            if let Some(saved) = previous.seeds.get(path) {
+                self.seeds.entry(path.to_owned()).or_insert_with(|| saved.clone());
+            }
+        }
+    }
+
+    /// The digests of the contents.
+    fn blobs(&self) -> impl Iterator<Item = &String> {
+        let files = self.services.values().flat_map(|service| service.files.blobs());
+        files.chain(self.seeds.values().flat_map(|seed| &seed.blob))
     }
 
     pub(crate) fn versions(&self) -> impl Iterator<Item = &String> {

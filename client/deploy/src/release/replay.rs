@@ -325,6 +325,12 @@ impl Replay {
         bundle.ok_or_else(|| self.not_reproduced(&service.key))
     }
 
+    /// The [`writable_files`](super::SavedService::writable_files) of a service.
+    pub(crate) fn writable_files(&self, key: &str) -> impl Iterator<Item = &String> {
+        let saved = self.release.manifest.services.get(key);
+        saved.into_iter().flat_map(|saved| &saved.writable_files)
+    }
+
     /// Refuses a sealed service that differs from the saved one. Except in a rollback, also refuses
     /// one that runs another version, because the operation would undo that update.
     pub(crate) fn verify(&self, service: &Service, world: &World) -> Result<(), Failure> {

@@ -20,15 +20,20 @@ pub(super) fn accept(project: &str, accepted: &BTreeSet<String>, plan: &mut Plan
     }
 }
 
-/// Fails if the plan loses data, or needs a volume to change.
-pub(super) fn check(plan: &Plan) -> Result<(), Failure> {
-    if !plan.volume_conflicts.is_empty() {
-        let failure = Failure::new("Docker cannot change a volume, so nothing was changed").hint(
-            "restore the settings that `docker volume inspect` shows, or declare the volume \
-             `external`; or give it a new name, and copy the data",
-        );
-        return Err(plan.volume_conflicts.iter().fold(failure, Failure::because_of));
+/// Fails if the plan needs a volume to change.
+pub(super) fn check_volumes(plan: &Plan) -> Result<(), Failure> {
+    if plan.volume_conflicts.is_empty() {
+        return Ok(());
     }
+    let failure = Failure::new("Docker cannot change a volume, so nothing was changed").hint(
+        "restore the settings that `docker volume inspect` shows, or declare the volume \
+         `external`; or give it a new name, and copy the data",
+    );
+    Err(plan.volume_conflicts.iter().fold(failure, Failure::because_of))
+}
+
+/// Fails if the plan loses data.
+pub(super) fn check(plan: &Plan) -> Result<(), Failure> {
     if plan.data_losses.is_empty() {
         return Ok(());
     }

@@ -1,7 +1,5 @@
 //! The checks between the plan and the first change. A dry run makes all of them too.
 
-use std::collections::BTreeSet;
-
 use api::error::Failure;
 
 use super::cluster::Cluster;
@@ -10,7 +8,7 @@ use super::input::Input;
 use super::prepared::Prepared;
 use super::{data_losses, data_move, limits};
 use crate::host::Host;
-use crate::output::{all, wrap};
+use crate::output::{all, combine, wrap};
 use crate::plan::mounts;
 use crate::release::check_credentials;
 
@@ -19,7 +17,6 @@ pub(super) async fn check(
     cluster: &Cluster<'_>,
     prepared: &Prepared,
     input: &Input,
-    start_empty: &BTreeSet<String>,
 ) -> Result<(), Failure> {
     let Prepared { fleet, plan, scope, saved, .. } = prepared;
     if !scope.local_only {
@@ -37,9 +34,8 @@ pub(super) async fn check(
     if let Some(planned) = &prepared.data_move {
         data_move::check(fleet, planned).await?;
     }
-    data_losses::check(plan)?;
-    prepared.image_volumes.check()?;
-    prepared.seeds.check()?;
+    data_losses::check_volumes(plan)?;
+    check_data(prepared)?;
     // The Compose that has read the files has had its notice.
     for host in
         fleet.hosts.iter().filter(|host| fleet.is_remote || host.name != prepared.world.local)
@@ -48,9 +44,30 @@ pub(super) async fn check(
             cluster.output.notice(&notice);
         }
     }
-    let checked =
-        all(fleet.hosts.iter().map(|host| check_host(host, prepared, input, start_empty))).await;
+    let checked = all(fleet.hosts.iter().map(|host| check_host(host, prepared, input))).await;
     checked.map(drop).map_err(host_not_ready)
+}
+
+/// Makes every check that `--start-empty` waives, and reports them together. The hint of one would
+/// otherwise lead to a flag that also accepts a loss which the user has not seen.
+fn check_data(prepared: &Prepared) -> Result<(), Failure> {
+    let Prepared { plan, image_volumes, seeds, .. } = prepared;
+    let results = [data_losses::check(plan), image_volumes.check(), seeds.check()];
+    let refusals = Vec::from_iter(results.into_iter().filter_map(Result::err));
+    if refusals.len() < 2 {
+        return combine(refusals);
+    }
+    let mut failure =
+        Failure::new("a service would start without its data or its files, so nothing was changed");
+    let mut hints = vec![
+        "one flag accepts all of a service's reasons, so first resolve those that you do not accept"
+            .to_owned(),
+    ];
+    for refusal in refusals {
+        failure.causes.extend(refusal.causes);
+        hints.extend(refusal.hint);
+    }
+    Err(failure.hint(hints.join("; ")))
 }
 
 pub(super) fn host_not_ready(cause: Failure) -> Failure {
@@ -59,12 +76,7 @@ pub(super) fn host_not_ready(cause: Failure) -> Failure {
 }
 
 /// Checks that `host` can create its containers, and has their mounts.
-async fn check_host(
-    host: &Host,
-    prepared: &Prepared,
-    input: &Input,
-    start_empty: &BTreeSet<String>,
-) -> Result<(), Failure> {
+async fn check_host(host: &Host, prepared: &Prepared, input: &Input) -> Result<(), Failure> {
     let Prepared { project, plan, world, .. } = prepared;
     let data_move = prepared.data_move.as_ref().filter(|planned| planned.route.to == host.name);
     let arriving = data_move.map(|planned| planned.copied.clone()).unwrap_or_default();
@@ -75,12 +87,8 @@ async fn check_host(
             host.check_mounts_except(&instance, &arriving).await?;
         }
         if let Some(replay) = &input.replay {
-            let saved = &replay.release.manifest.services[&planned.key];
-            let mut required = saved.writable_files.clone();
-            if data_losses::is_named(&project.name, &planned.key, start_empty) {
-                required.retain(|path| !path.ends_with('/'));
-            }
-            host.check_seeded(&required, &planned.bases[&host.name]).await?;
+            let files = replay.writable_files(&planned.key).filter(|path| !path.ends_with('/'));
+            host.check_seeded(files, &planned.bases[&host.name]).await?;
         }
     }
     Ok(())

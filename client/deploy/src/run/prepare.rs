@@ -21,7 +21,7 @@ use super::images::{Images, ReleaseImages, unresolved};
 use super::input::{Input, Sources, UpOptions};
 use super::jobs::{JobSurvey, forget_runs};
 use super::prepared::Prepared;
-use super::seeds::{SeedSurvey, Seeds};
+use super::seeds::SeedSurvey;
 use super::sockets::Sockets;
 use super::status::service_names;
 use super::store::ReleaseStore;
@@ -208,9 +208,7 @@ impl Prepared {
             directory,
             start_empty: &options.start_empty,
         };
-        // A release has no writable files.
-        let seeds =
-            if input.replay.is_some() { Seeds::default() } else { Box::pin(survey.run()).await? };
+        let seeds = Box::pin(survey.run(input.replay.as_ref())).await?;
         if seeds.mark(&project, &mut world) {
             plan = plan::plan(&project, &world, &scope)?;
         }

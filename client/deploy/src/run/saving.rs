@@ -174,8 +174,17 @@ async fn encode(
     let mut new = describe(prepared, input).map_err(cannot)?;
     release::complete(&mut new.manifest, current.as_ref(), &untouched, &project.name);
     report_omitted(cluster, prepared, &untouched, &new.manifest);
-    if current.is_some_and(|current| current.deploys_same_as(&new.manifest)) {
-        return Ok(None);
+    if let Some(current) = &current {
+        let has_edits = match input.replay {
+            Some(_) => current.seeds != new.manifest.seeds,
+            None => prepared.seeds.has_edits(&current.seeds),
+        };
+        if !has_edits && current.deploys_same_except_seeds(&new.manifest) {
+            return Ok(None);
+        }
+        if input.replay.is_none() {
+            new.manifest.inherit_seeds(current);
+        }
     }
     if let Some(id) = known.last().filter(|_| new.lacks_contents()) {
         new.blobs.extend(store.release(id).await?.blobs);
@@ -208,6 +217,10 @@ fn describe(prepared: &Prepared, input: &Input) -> io::Result<Release> {
     let Prepared { fleet, project, images, bundles, record, config, .. } = prepared;
     let mut blobs =
         input.replay.as_ref().map_or(Blobs::new(), |replay| replay.release.blobs.clone());
+    let seeds = match &input.replay {
+        Some(replay) => replay.release.manifest.seeds.clone(),
+        None => prepared.seeds.save(&mut blobs),
+    };
     let services = bundles.iter().map(|(key, bundle)| {
         let service = &project.services[key];
         let version = service.version.clone();
@@ -229,6 +242,7 @@ fn describe(prepared: &Prepared, input: &Input) -> io::Result<Release> {
         document: input.stack.startup.document.clone(),
         config: config.clone(),
         services: services.collect(),
+        seeds,
         ..Manifest::default()
     };
     Ok(Release { manifest, blobs })
@@ -236,7 +250,7 @@ fn describe(prepared: &Prepared, input: &Input) -> io::Result<Release> {
 
 fn writable_files(service: &Service, input: &Input) -> BTreeSet<String> {
     if let Some(replay) = &input.replay {
-        return replay.release.manifest.services[&service.key].writable_files.clone();
+        return replay.writable_files(&service.key).cloned().collect();
     }
     let directory = &input.sources.directory;
     let paths = seeds::paths(service, directory).into_iter();

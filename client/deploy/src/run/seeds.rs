@@ -4,9 +4,10 @@
 //! back. Its record calls it unfinished until the commit, so the run after a killed one also
 //! replaces the containers. A directory is never written, because it may be a database.
 
+mod replay;
 mod survey;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::error::{Failure, escape_untrusted};
 use api::text::some_of;
@@ -14,13 +15,32 @@ use tokio::sync::Mutex;
 
 pub(super) use self::survey::SeedSurvey;
 use super::fleet::Fleet;
+use crate::files::saved::Blobs;
 use crate::host::Host;
-use crate::model::{Digests, Kind, Plan, Project, SeedRecord, State, World, sha256};
+use crate::model::{
+    Bytes, Digests, Kind, Plan, Project, SeedCopy, SeedRecord, State, World, digest, file_digests,
+    sha256,
+};
 use crate::output::all;
+use crate::release::SavedSeed;
 
 /// The hosts' copies of the selected services' seeds.
 #[derive(Default)]
-pub(super) struct Seeds(Vec<Seed>);
+pub(super) struct Seeds {
+    copies: Vec<Seed>,
+    /// The project's versions that are compared with a copy, by path. A replay has none.
+    versions: BTreeMap<String, Version>,
+    is_replay: bool,
+}
+
+/// What a release saves of a seed.
+struct Version {
+    digests: Digests,
+    /// The content of a small file, if a host has a copy that a rollback may write.
+    content: Option<Bytes>,
+    /// Whether a service writes to the project's version, so that a change need not be an edit.
+    is_live: bool,
+}
 
 /// One host's copy.
 struct Seed {
@@ -45,7 +65,7 @@ enum Change {
     Create {
         content: Vec<u8>,
         mode: u32,
-        owner: (u32, u32),
+        owner: Option<(u32, u32)>,
     },
     Replace {
         old: Vec<u8>,
@@ -64,6 +84,10 @@ enum Refusal {
     /// The directory lacks the edits at these suffixes.
     OutdatedDirectory(Vec<String>),
     Unreadable,
+    /// A rollback's release lacks the content of an edited file.
+    UnsavedFile,
+    /// A rollback would have to write the project's own file.
+    OwnFile,
 }
 
 impl Seeds {
@@ -71,9 +95,9 @@ impl Seeds {
     /// returns whether the plan must be made again.
     pub(super) fn mark(&self, project: &Project, world: &mut World) -> bool {
         let mut is_changed = false;
-        for seed in self.0.iter().filter(|seed| seed.outdates_containers) {
+        for seed in self.copies.iter().filter(|seed| seed.outdates_containers) {
             // The replicas that mount the source itself must read the edit too.
-            for copy in self.0.iter().filter(|copy| copy.relative == seed.relative) {
+            for copy in self.copies.iter().filter(|copy| copy.relative == seed.relative) {
                 let host = world.nodes.get_mut(&copy.node).and_then(|node| node.inventory.as_mut());
                 for container in host.into_iter().flat_map(|host| &mut host.containers) {
                     if copy.keys.contains(&container.service)
@@ -92,13 +116,17 @@ impl Seeds {
 
     /// Adds the changes to the plan.
     pub(super) fn describe(&self, plan: &mut Plan) {
-        for Seed { node, relative, keys, change, .. } in &self.0 {
+        for Seed { node, relative, keys, change, after, .. } in &self.copies {
             for key in keys {
                 match change {
                     Change::Replace { .. } => {
                         let lines = plan.file_changes.entry(key.clone()).or_default();
                         lines.insert(format!("update {relative} on {node}"));
                     }
+                    Change::Accepted if after.is_data => plan.warnings.push(format!(
+                        "{key}: {node} keeps its own {relative}, without the project's content or \
+                         any later edit"
+                    )),
                     Change::Accepted => plan.warnings.push(format!(
                         "{key}: {node} keeps its own {relative}, without the project's content"
                     )),
@@ -113,7 +141,7 @@ impl Seeds {
         let mut failure =
             Failure::new("a host would not get the project's files, so nothing was changed");
         let mut flags = BTreeSet::new();
-        for Seed { node, path, relative, keys, change, .. } in &self.0 {
+        for Seed { node, path, relative, keys, change, .. } in &self.copies {
             let Change::Refused(refusal) = change else { continue };
             let copy = format!("{} on {node}", escape_untrusted(path));
             let reason = match refusal {
@@ -132,6 +160,13 @@ impl Seeds {
                 Refusal::Unreadable => {
                     format!("is too large or unreadable, so it cannot be compared with {copy}")
                 }
+                Refusal::UnsavedFile => {
+                    format!("has been edited since the release, which cannot restore {copy}")
+                }
+                Refusal::OwnFile => format!(
+                    "has changed since the release, and a rollback never writes the project's own \
+                     {copy}"
+                ),
             };
             failure.causes.push(format!("{}: {relative} {reason}", some_of(&Vec::from_iter(keys))));
             flags.extend(keys.iter().map(|key| format!("--start-empty {key}")));
@@ -139,12 +174,45 @@ impl Seeds {
         if flags.is_empty() {
             return Ok(());
         }
-        Err(failure.hint(format!(
-            "to keep what the host has, such as a database or logs, add `{}`; to deploy the \
-             project's version, copy it to that path, or mount it `:ro` and apart from writable \
-             mounts",
-            Vec::from_iter(flags).join(" ")
-        )))
+        let flags = Vec::from_iter(flags).join(" ");
+        Err(failure.hint(if self.is_replay {
+            format!(
+                "to keep what the host has, add `{flags}`; to deploy the release's version, copy \
+                 it to that path"
+            )
+        } else {
+            format!(
+                "to keep what the host has, such as a database or logs, add `{flags}` once; to \
+                 deploy the project's version, copy it to that path, or mount it `:ro` and apart \
+                 from writable mounts"
+            )
+        }))
+    }
+
+    /// Describes the project's versions for a release, and adds their contents to `blobs`.
+    pub(super) fn save(&self, blobs: &mut Blobs) -> BTreeMap<String, SavedSeed> {
+        let mut saved = BTreeMap::new();
+        for (relative, Version { digests, content, .. }) in &self.versions {
+            let blob = content.as_ref().map(|content| digest(&[content]));
+            blobs.extend(blob.clone().zip(content.clone()));
+            saved.insert(relative.clone(), SavedSeed { digests: digests.clone(), blob });
+        }
+        saved
+    }
+
+    /// Whether the project has an edit that the `saved` seeds of the current release lack. What a
+    /// service writes to the project's own file is none.
+    pub(super) fn has_edits(&self, saved: &BTreeMap<String, SavedSeed>) -> bool {
+        self.versions.iter().any(|(relative, version)| {
+            let mut copies = self.copies.iter().filter(|seed| seed.relative == *relative);
+            let is_delivered = copies.any(|seed| {
+                seed.outdates_containers || matches!(seed.change, Change::Replace { .. })
+            });
+            match saved.get(relative) {
+                Some(old) => old.digests != version.digests && (is_delivered || !version.is_live),
+                None => is_delivered,
+            }
+        })
     }
 
     /// Creates the files of a service that `host` lacks. Docker would mount directories instead.
@@ -169,9 +237,25 @@ impl Seeds {
         all(self.of(host, key).map(|seed| seed.revert(host))).await.map(drop)
     }
 
+    /// Names the files that still have an edit after the rollback of a failed run.
+    pub(super) async fn unrestored(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for Seed { node, relative, change, before, after, is_written, .. } in &self.copies {
+            let reason = if matches!(change, Change::Replace { .. }) && *is_written.lock().await {
+                "the service has changed it"
+            } else if before.own.is_some() && after.own.is_some() && before.own != after.own {
+                "it is the project's own file"
+            } else {
+                continue;
+            };
+            lines.push(format!("{relative} on {node} is not restored, because {reason}"));
+        }
+        lines
+    }
+
     /// Writes the files that no container has needed yet, and the records.
     pub(super) async fn commit(&self, fleet: &Fleet) -> Result<(), Failure> {
-        let committed = self.0.iter().map(async |seed| {
+        let committed = self.copies.iter().map(async |seed| {
             let host = fleet.host(&seed.node)?;
             seed.write(host).await?;
             let mut after = seed.after.clone();
@@ -186,11 +270,35 @@ impl Seeds {
     }
 
     fn of(&self, host: &Host, key: &str) -> impl Iterator<Item = &Seed> {
-        self.0.iter().filter(move |seed| seed.node == host.name && seed.keys.contains(key))
+        self.copies.iter().filter(move |seed| seed.node == host.name && seed.keys.contains(key))
     }
 }
 
 impl Seed {
+    /// A copy that stays as it is.
+    fn new(
+        (node, path): (String, String),
+        relative: &str,
+        keys: BTreeSet<String>,
+        copy: &SeedCopy,
+        is_file: bool,
+    ) -> Self {
+        let record = &copy.record;
+        let inode = copy.inode.filter(|_| is_file);
+        Self {
+            node,
+            path,
+            relative: relative.to_owned(),
+            keys,
+            change: Change::None,
+            outdates_containers: record.unfinished.is_some()
+                || record.inode.zip(inode).is_some_and(|(old, new)| old != new),
+            before: record.clone(),
+            after: SeedRecord { unfinished: None, inode, ..record.clone() },
+            is_written: false.into(),
+        }
+    }
+
     async fn write(&self, host: &Host) -> Result<(), Failure> {
         let Self { path, before, after, .. } = self;
         let mut is_written = self.is_written.lock().await;
@@ -202,7 +310,7 @@ impl Seed {
                 host.create_file(path, content, *mode, *owner).await
             }
             Change::Replace { old, new } if !*is_written => {
-                let deployed = Some([(String::new(), sha256(old))].into());
+                let deployed = Some(file_digests(sha256(old)));
                 let unfinished = Some(sha256(new));
                 let record = SeedRecord { deployed, unfinished, ..before.clone() };
                 host.record_seed(path, &record).await?;

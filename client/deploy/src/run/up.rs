@@ -98,7 +98,7 @@ async fn plan_and_execute(
         ),
         None => (plan.blocked.iter().map(Failure::new).collect(), Deployed::default()),
     };
-    let checked = Box::pin(preflight::check(cluster, &prepared, input, &options.start_empty)).await;
+    let checked = Box::pin(preflight::check(cluster, &prepared, input)).await;
     if let Some(stack) = &options.prepare {
         Box::pin(rehearsal::compare(&prepared, stack, output)).await?;
     }
@@ -297,7 +297,9 @@ async fn execute<'a>(run: &'a Run<'a>, journal: Option<&Journal>) -> Result<(), 
             if let Some(journal) = journal {
                 journal.note_rollback();
             }
-            wrap(format!("the update of {name} failed and was rolled back"), cause, RETRY)
+            let failure =
+                wrap(format!("the update of {name} failed and was rolled back"), cause, RETRY);
+            run.prepared.seeds.unrestored().await.iter().fold(failure, Failure::because_of)
         }
         Err(left) => wrap(
             format!("the update of {name} failed and was only partly rolled back"),

@@ -352,7 +352,9 @@ impl Docker {
             return Err(format!("cannot join network of a non running container: {owner}"));
         }
         let is_copied = |path: &String| self.copies.keys().any(|copy| path.starts_with(copy));
-        if let Some(path) = spec.binds.values().find(|path| !is_copied(path)) {
+        // Docker creates the source of any other bind mount.
+        let mut copies = spec.binds.values().filter(|path| path.contains("/files/"));
+        if let Some(path) = copies.find(|path| !is_copied(path)) {
             return Err(format!("bind source path does not exist: {path}"));
         }
         let container = self.find(id)?;

@@ -76,6 +76,6 @@ impl Outcome {
             return BTreeSet::new();
         };
         let values = hint.split("--start-empty ").skip(1);
-        values.map(|value| value.trim_end_matches([' ', '`']).to_owned()).collect()
+        values.filter_map(|value| value.split([' ', '`']).next()).map(str::to_owned).collect()
     }
 }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::call::{Action, Call, Reply, lines, read, receive, try_write, write};
 use super::copies::CopiedFiles;
 use super::docker::{Container, Docker, SHOP, Status};
-use super::{creation, images, volume_copies};
+use super::{creation, images, seed_copies, volume_copies};
 use crate::host::operation::{ComposeTask, HostOperation, ReleasePart};
 
 /// The actions of an operation that starts on `host`.
@@ -26,10 +26,11 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         ReadCapacity => vec![read("ReadCapacity", |_| {
             Ok(json!({"cpus": 2, "memory_bytes": 1 << 30}).to_string())
         })],
-        ListResources { .. } => vec![read("ListResources", |docker| {
+        ListResources { directory, .. } => vec![read("ListResources", |docker| {
             let volumes = docker.volumes.iter().map(|name| json!({"Volume": {"name": name}}));
             let bridge = |name| json!({"Network": {"name": name, "driver": "bridge"}});
-            Ok(lines(volumes.chain(docker.bridges.iter().map(bridge))))
+            let project = docker.has_directory(directory).then(|| json!("Directory"));
+            Ok(lines(volumes.chain(docker.bridges.iter().map(bridge)).chain(project)))
         })],
         RemoveNetworks { .. } => vec![write("RemoveNetworks", |docker| docker.bridges.clear())],
         InspectVolumes { names } => vec![read("InspectVolumes", |docker| {
@@ -177,7 +178,9 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
 
         OpenState { .. } => vec![read("OpenState", |_| Ok("shared".into()))],
         LacksPath { path } => vec![read("FindFiles", |docker| {
-            let is_missing = docker.copies.is_empty() && !docker.files.contains_key(path);
+            let is_missing = docker.copies.is_empty()
+                && !docker.files.contains_key(path)
+                && !docker.has_directory(path);
             Ok(lines(is_missing.then_some("missing")))
         })],
         Upload { directory } => vec![receive("UploadFiles", |call, state| {
@@ -205,6 +208,18 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
             state.docker(call.node).files.entry(path.clone()).or_insert(content.into());
             Ok(())
         })],
+        InspectSeed { path, record } => vec![seed_copies::inspect(path, record)],
+        DigestFiles => vec![seed_copies::digest_files()],
+        ReadFile { path } => vec![read("ReadFile", |docker| {
+            docker.files.get(path).cloned().ok_or("No such file".into())
+        })],
+        WriteSeedRecord { directory, name, size } => {
+            vec![receive("WriteSeedRecord", move |call, state| {
+                let record = complete_input(call, *size)?;
+                state.docker(call.node).files.insert(format!("{directory}/{name}"), record.into());
+                Ok(())
+            })]
+        }
         ReplaceFile { path, size, old, new } => vec![receive("ReplaceFile", move |call, state| {
             let content = complete_input(call, *size)?;
             let file = state.docker(call.node).files.get_mut(path).ok_or("No such file")?;
@@ -285,7 +300,7 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
 
         GuardOneOff { .. } => unreachable!("the transport models the guard"),
         HoldLock { .. } | UnderLock { .. } => unreachable!("the transport models the lock"),
-        // The model has no registry, build, laptop, Swarm or relative mount, and runs no command
+        // The model has no registry, build, laptop or Swarm, and runs no command
         // that streams or installs.
         Compose { .. }
         | PullImage { .. }
@@ -306,10 +321,6 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         | ListImageVolumes { .. }
         | DiscardImage { .. }
         | HasDirectory { .. }
-        | InspectSeed { .. }
-        | DigestFiles
-        | ReadFile { .. }
-        | WriteSeedRecord { .. }
         | ReadFirstFile { .. }
         | ListDirectory { .. }
         | ListLockedProjects { .. }

@@ -9,13 +9,15 @@ use std::path::{Path, PathBuf};
 use api::error::Failure;
 use compose::clean_path;
 
-use super::{Change, Refusal, Seed, Seeds};
+use super::{Change, Refusal, Seed, Seeds, Version};
 use crate::files::{self, seeds};
 use crate::host::Host;
 use crate::model::{
-    Plan, Presence, Project, SeedAction, SeedCopy, SeedRecord, SeedSource, Source, World, sha256,
+    Plan, Presence, Project, SeedAction, SeedCopy, SeedRecord, SeedSource, Source, World,
+    file_digests, sha256,
 };
 use crate::output::all;
+use crate::release::Replay;
 use crate::run::data_losses::is_named;
 use crate::run::fleet::Fleet;
 
@@ -31,13 +33,18 @@ pub(in crate::run) struct SeedSurvey<'a> {
 }
 
 /// The services that mount a seed, by node and path there.
-type Users = BTreeMap<(String, String), BTreeSet<String>>;
+pub(super) type Users = BTreeMap<(String, String), BTreeSet<String>>;
 
 impl SeedSurvey<'_> {
-    pub(in crate::run) async fn run(&self) -> Result<Seeds, Failure> {
+    /// The release of a `replay` takes the place of the project's files.
+    pub(in crate::run) async fn run(&self, replay: Option<&Replay>) -> Result<Seeds, Failure> {
         let mut by_source: BTreeMap<&str, Users> = BTreeMap::new();
         for planned in self.plan.waves.iter().flatten() {
-            for relative in seeds::paths(&self.project.services[&planned.key], self.directory) {
+            let paths = match replay {
+                Some(replay) => replay.writable_files(&planned.key).map(String::as_str).collect(),
+                None => seeds::paths(&self.project.services[&planned.key], self.directory),
+            };
+            for relative in paths {
                 for (node, base) in &planned.bases {
                     let place = (node.clone(), files::join(base, relative));
                     let users = by_source.entry(relative).or_default().entry(place).or_default();
@@ -45,18 +52,39 @@ impl SeedSurvey<'_> {
                 }
             }
         }
-        let compared = all(by_source.into_iter().map(|(path, users)| self.compare(path, users)));
-        Ok(Seeds(compared.await?.into_iter().flatten().collect()))
+        let mut found = Seeds { is_replay: replay.is_some(), ..Seeds::default() };
+        let compared = by_source.into_iter().map(async |(relative, users)| match replay {
+            Some(replay) => {
+                Ok((relative, (self.compare_saved(replay, relative, users).await?, None)))
+            }
+            None => Ok((relative, self.compare(relative, users).await?)),
+        });
+        for (relative, (copies, version)) in all(compared).await? {
+            found.copies.extend(copies);
+            if let Some(version) = version {
+                found.versions.insert(relative.to_owned(), version);
+            }
+        }
+        Ok(found)
     }
 
-    async fn compare(&self, relative: &str, users: Users) -> Result<Vec<Seed>, Failure> {
+    /// Returns the copies, and the project's version if a rollback can compare one with it.
+    async fn compare(
+        &self,
+        relative: &str,
+        users: Users,
+    ) -> Result<(Vec<Seed>, Option<Version>), Failure> {
         let local = self.local_path(relative);
         let is_source = |node: &str, path: &str| {
             !self.fleet.is_remote && node == self.world.local && Path::new(path) == local
         };
         let is_live = users.keys().any(|(node, path)| is_source(node, path));
+        let content = seeds::read_small(&local);
+        let text = content.as_deref().filter(|content| seeds::is_text(content));
+        let own = text.filter(|text| is_live && !text.is_empty()).map(sha256);
         let mut source = None;
         let mut found = Vec::new();
+        let mut deployed = None;
         for ((node, path), keys) in users {
             let is_source = is_source(&node, &path);
             let has_work = match is_source {
@@ -68,31 +96,29 @@ impl SeedSurvey<'_> {
             }
             let host = self.fleet.host(&node)?;
             let copy = host.inspect_seed(&path).await?;
-            let record = &copy.record;
-            let inode = copy.inode.filter(|_| local.is_file());
-            let mut seed = Seed {
-                node,
-                path,
-                relative: relative.to_owned(),
-                keys,
-                change: Change::None,
-                outdates_containers: record.unfinished.is_some()
-                    || record.inode.zip(inode).is_some_and(|(old, new)| old != new),
-                before: record.clone(),
-                after: SeedRecord { unfinished: None, inode, ..record.clone() },
-                is_written: false.into(),
-            };
-            let is_data = record.is_data && copy.presence != Presence::Missing;
+            let mut seed = Seed::new((node, path), relative, keys, &copy, local.is_file());
+            seed.after.own = own.clone().filter(|_| is_source);
+            let is_data = copy.record.is_data && copy.presence != Presence::Missing;
             if !is_source && !is_data {
                 let source = source.get_or_insert_with(|| SeedSource {
                     is_live,
                     ..seeds::read(&local, &self.nested_paths(&local))
                 });
                 self.decide(host, source, &copy, &mut seed).await?;
+                // Any other source may be written to without an edit, and would be refused again.
+                let is_edited_only = text.is_some() && !is_live;
+                seed.after.is_data |= matches!(seed.change, Change::Accepted) && !is_edited_only;
+                if seed.after.tracks_edits() {
+                    deployed.clone_from(&seed.after.deployed);
+                }
             }
             found.push(seed);
         }
-        Ok(found)
+        // The file may have changed between the two reads.
+        let content = content.filter(|content| deployed == Some(file_digests(sha256(content))));
+        let digests = deployed.or(own.map(file_digests));
+        let content = content.map(Into::into);
+        Ok((found, digests.map(|digests| Version { digests, content, is_live })))
     }
 
     async fn decide(
@@ -115,11 +141,17 @@ impl SeedSurvey<'_> {
             && copy.presence == Presence::Content
             && copy.record.deployed.is_none()
             && self.world.is_old(&self.world.local, &local.to_string_lossy());
-        let is_accepted = has_moved
-            || seed.keys.iter().all(|key| is_named(&self.project.name, key, self.start_empty));
         seed.after.deployed.clone_from(&source.digests);
+        let digest = source.digests.as_ref().and_then(|digests| digests.get(""));
+        seed.after.first = copy.record.first.as_ref().or(digest).cloned();
         seed.change = match source.decide(copy, &found) {
-            SeedAction::Keep => Change::None,
+            SeedAction::Keep => {
+                // The user has copied an edit, after the containers had read the file.
+                let is_copied = source.is_file && !source.is_live && !found.is_empty();
+                seed.outdates_containers |=
+                    is_copied && copy.record.deployed.is_some() && self.is_mounted(seed);
+                Change::None
+            }
             SeedAction::KeepAsData => {
                 seed.after.is_data = true;
                 Change::None
@@ -129,7 +161,7 @@ impl SeedSurvey<'_> {
                 let service = &self.project.services[seed.keys.first().expect("a service")];
                 let owner = match self.fleet.is_remote {
                     true => files::portable_owner(service),
-                    false => (metadata.uid(), metadata.gid()),
+                    false => Some((metadata.uid(), metadata.gid())),
                 };
                 let content = files::read_file(&local, files::MAX_BYTES).map_err(cannot_read)?;
                 Change::Create { content, mode: metadata.mode() & 0o777, owner }
@@ -138,22 +170,32 @@ impl SeedSurvey<'_> {
                 old: host.read_seed(&seed.path, &digest).await?,
                 new: files::read_file(&local, files::MAX_BYTES).map_err(cannot_read)?,
             },
-            SeedAction::Refuse(_) if is_accepted => {
-                // Such a source would differ again in every run.
-                seed.after.is_data = source.is_live || source.digests.is_none();
-                Change::Accepted
-            }
-            SeedAction::Refuse(suffixes) => Change::Refused(refusal(source, copy, suffixes)),
+            SeedAction::Refuse(_) if has_moved => Change::Accepted,
+            SeedAction::Refuse(suffixes) => self.refuse(seed, refusal(source, copy, suffixes)),
         };
         if let Change::Create { content, .. } | Change::Replace { new: content, .. } = &seed.change
         {
-            let deployed = Some([(String::new(), sha256(content))].into());
-            seed.after = SeedRecord { deployed, ..SeedRecord::default() };
-            let mut here = self.world.all_containers().filter(|user| user.node == seed.node);
-            seed.outdates_containers =
-                here.any(|user| user.binds.values().any(|path| *path == seed.path));
+            let deployed = Some(file_digests(sha256(content)));
+            seed.after =
+                SeedRecord { deployed, first: seed.after.first.take(), ..SeedRecord::default() };
+            seed.outdates_containers = self.is_mounted(seed);
         }
         Ok(())
+    }
+
+    /// Refuses a copy, unless the user has named each of its services.
+    pub(super) fn refuse(&self, seed: &Seed, refusal: Refusal) -> Change {
+        if seed.keys.iter().all(|key| is_named(&self.project.name, key, self.start_empty)) {
+            Change::Accepted
+        } else {
+            Change::Refused(refusal)
+        }
+    }
+
+    /// Whether a container mounts the copy.
+    pub(super) fn is_mounted(&self, seed: &Seed) -> bool {
+        let mut here = self.world.all_containers().filter(|user| user.node == seed.node);
+        here.any(|user| user.binds.values().any(|path| *path == seed.path))
     }
 
     fn local_path(&self, relative: &str) -> PathBuf {
@@ -171,7 +213,7 @@ impl SeedSurvey<'_> {
     }
 }
 
-fn refusal(source: &SeedSource, copy: &SeedCopy, suffixes: Vec<String>) -> Refusal {
+pub(super) fn refusal(source: &SeedSource, copy: &SeedCopy, suffixes: Vec<String>) -> Refusal {
     if !source.is_file && copy.presence != Presence::Content {
         Refusal::EmptyDirectory
     } else if source.digests.is_none() {

@@ -91,6 +91,10 @@ fn writable_mounts(lab: &Lab) -> Result<()> {
     has("two two")?;
     deploy("broken", "")?.explains(1, &["was rolled back"])?;
     has("two two")?;
+    deploy("two", "--save")?.ok()?;
+    deploy("later", "")?.ok()?;
+    laptop.overlayd(&["stack", "rollback", "shop"])?.ok()?;
+    has("two two")?;
 
     fleet.exec(1, "web", "echo own >/page/file")?;
     deploy("two", "")?.prints(&["up to date"])?;
@@ -107,7 +111,7 @@ fn writable_mounts(lab: &Lab) -> Result<()> {
     deploy("three", "--start-empty web")?.ok()?;
     deploy("three", "")?.prints(&["up to date"])?;
     laptop.write("shop/html/index", "edited")?;
-    deploy("three", "")?.explains(1, &["./html", "nothing was changed"]).map(drop)
+    deploy("three", "")?.prints(&["up to date"]).map(drop)
 }
 
 const SWARM: &str = r#"

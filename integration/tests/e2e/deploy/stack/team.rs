@@ -92,7 +92,23 @@ fn two_users(lab: &Lab) -> Result<()> {
     as_user(60902, "overlayd stack rm shop")?;
     eventually_empty("the other users' copies are deleted", RUN, || {
         shell(host, "find $OVERLAYD_DATA_DIR-shared -name index -o -type f -path '*/shop/*'")?.ok()
-    })
+    })?;
+
+    // The stack keeps its first directory, so the file of a second checkout is copied there.
+    let stack = |volumes| {
+        format!("services: {{web: {{<<: *idle, user: '70', volumes: [./data:/data, {volumes}]}}}}")
+    };
+    fleet.write(1, &stack(""))?;
+    as_user(60902, "mkdir -p second; cp ../compose.yaml .; overlayd up")?;
+    fleet.write(1, &stack("./private:/private"))?;
+    for version in ["v1", "v2"] {
+        write(host, "private", version)?;
+        shell(host, "install -m 660 -o 70 -g 60910 private compose.yaml ovt-60902/second")?.ok()?;
+        as_user(60902, "cd second; overlayd up")?;
+        let seen = fleet.exec(1, "web", "busybox chmod 600 /private; busybox cat /private")?;
+        ensure!(seen == version, "{seen}");
+    }
+    Ok(())
 }
 
 fn older_releases(lab: &Lab) -> Result<()> {

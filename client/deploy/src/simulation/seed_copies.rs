@@ -1,0 +1,31 @@
+//! Models the hosts' copies of seeds. A directory is the prefix of its files' paths.
+
+use super::call::{Action, lines, read};
+use super::docker::Docker;
+use crate::model::sha256;
+
+impl Docker {
+    pub(super) fn has_directory(&self, path: &str) -> bool {
+        !path.is_empty() && self.files.keys().any(|file| file.starts_with(&format!("{path}/")))
+    }
+}
+
+/// The model has neither inodes nor times.
+pub(super) fn inspect<'a>(path: &'a str, record: &'a str) -> Action<'a> {
+    read("InspectSeed", move |docker| {
+        let exists = docker.files.contains_key(path) || docker.has_directory(path);
+        let presence = if exists { "content" } else { "missing" };
+        Ok(lines([presence, "", docker.files.get(record).map_or("", String::as_str)]))
+    })
+}
+
+pub(super) fn digest_files<'a>() -> Action<'a> {
+    let digest = Action::new("DigestFiles", |call, state| {
+        let files = &state.docker(call.node).files;
+        let contents = call.input.split_terminator('\0').map(|path| files.get(path));
+        Ok(lines(
+            contents.map(|found| found.map_or("absent".into(), |text| sha256(text.as_bytes()))),
+        ))
+    });
+    Action { reads_input: true, ..digest }
+}
