@@ -200,18 +200,25 @@ impl Prepared {
             plan = plan::plan(&project, &world, &scope)?;
         }
         awaited_jobs::check(&project, &world, &plan)?;
-        let survey = SeedSurvey {
-            fleet: &fleet,
-            project: &project,
-            world: &world,
-            plan: &plan,
-            directory,
-            start_empty: &options.start_empty,
+        let seeds = loop {
+            let survey = SeedSurvey {
+                fleet: &fleet,
+                project: &project,
+                world: &world,
+                plan: &plan,
+                directory,
+                start_empty: &options.start_empty,
+            };
+            let seeds = Box::pin(survey.run(input.replay.as_ref())).await?;
+            let surveyed = hosts_by_service(&plan);
+            if seeds.mark(&project, &mut world) {
+                plan = plan::plan(&project, &world, &scope)?;
+            }
+            // A scale-down prefers the replicas without a mark, whose copies may be unknown.
+            if hosts_by_service(&plan) == surveyed {
+                break seeds;
+            }
         };
-        let seeds = Box::pin(survey.run(input.replay.as_ref())).await?;
-        if seeds.mark(&project, &mut world) {
-            plan = plan::plan(&project, &world, &scope)?;
-        }
         let survey = VolumeSurvey {
             cluster,
             fleet: &fleet,
@@ -301,6 +308,15 @@ fn check_supported(
         cluster.output.warn(failure);
     }
     Ok(())
+}
+
+/// The key of each planned service, paired with each node on which it will have containers.
+fn hosts_by_service(plan: &Plan) -> BTreeSet<(String, String)> {
+    let mut pairs = BTreeSet::new();
+    for planned in plan.waves.iter().flatten() {
+        pairs.extend(planned.bases.keys().map(|node| (planned.key.clone(), node.clone())));
+    }
+    pairs
 }
 
 /// Whether the run deploys files that are on no host.

@@ -93,6 +93,11 @@ fn content<'a>(state: &'a State, node: &str) -> &'a str {
     &state.hosts[node].files[&mounted_path(state)]
 }
 
+fn mounted_contents(state: &State) -> Vec<&str> {
+    let paths = state.containers().map(|(node, container)| (node, &container.spec.binds["/seed"]));
+    paths.map(|(node, path)| state.hosts[node].files[path].as_str()).collect()
+}
+
 fn write_on_host(state: &mut State, suffix: &str, content: &str) {
     let path = mounted_path(state) + suffix;
     state.docker("h1").files.insert(path, content.into());
@@ -326,15 +331,15 @@ fn an_automatic_rollback_restores_a_file_or_names_it() {
 }
 
 #[test]
-fn scaling_updates_the_copy_of_a_host_that_has_missed_an_edit() {
+fn every_replica_has_the_edit_after_scaling_down_and_up() {
     with_paused_clock(async {
         let checkout = Checkout::new("app.conf");
         checkout.write("app.conf", "first");
         let both = checkout.resolve(checkout.config("one", 2));
         let state = succeeds(&State::new(), Command::Save, &both).await.state;
         let state = checkout.deploy(&state, "one", "second").await;
+        assert_eq!(mounted_contents(&state), ["second"]);
         let state = succeeds(&state, Command::Scale, &both).await.state;
-        let path = &state.hosts["h2"].containers[0].spec.binds["/seed"];
-        assert_eq!(state.hosts["h2"].files[path], "second");
+        assert_eq!(mounted_contents(&state), ["second"; 2]);
     });
 }
