@@ -179,7 +179,9 @@ pub(in crate::run) async fn observe(
         own.retain(|task| is_named(service, &task.service));
         check_nodes_are_up(service, &own, world)?;
         if record.is_none() && !is_preparing {
-            let losses = own.iter().flat_map(|task| unprotected_volumes(service, task));
+            // Unlike `own`, these tasks still have the volumes that no holder protects.
+            let running = seen.iter().filter(|task| is_named(service, &task.service));
+            let losses = running.flat_map(|task| unprotected_volumes(service, task));
             world.swarm_losses.insert(&service.key, losses.collect());
         }
         // Without a record, a missing task may have been removed a moment ago.
