@@ -23,6 +23,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         full("an_incomplete_copy_is_refused_and_repaired", 2, incomplete_copy),
         full("a_pull_that_skips_layers_is_deployed", 1, skipped_layers)
             .needs_release(Release::Fifth),
+        full("a_volume_that_docker_does_not_describe_keeps_its_data", 1, undescribed_volume),
         full("a_laptop_sends_the_platform_of_the_hosts", 2, |lab| platforms(lab, true)),
         full("a_manager_sends_the_platform_of_a_host", 2, |lab| platforms(lab, false)),
     ]
@@ -294,14 +295,22 @@ fn skipped_layers(lab: &Lab) -> Result<()> {
     registry.publish("v2", &[NATIVE])?;
     fleet.up(&stack)?.ok()?;
     prints(&fleet, 1, "echo $VERSION", "v2")?;
-    fleet.is_up_to_date(1, &stack)?;
+    fleet.is_up_to_date(1, &stack)
+}
 
-    for version in ["v3-with-volume", "v4-with-volume"] {
+fn undescribed_volume(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start_with(lab, containerd)?;
+    let registry = Registry::new(lab)?;
+    let _server = registry.serve(lab.host(1))?;
+    unpack_layer(&fleet)?;
+    for version in ["v1-with-volume", "v2-with-volume"] {
         registry.publish(version, &[NATIVE])?;
-        fleet.up(&stack)?.ok()?;
+        fleet.up(&app(IMAGE, 1, ""))?.ok()?;
         fleet.exec(1, "app", "echo $VERSION >>/data/rows")?;
     }
-    prints(&fleet, 1, "busybox cat /data/rows", "v3-with-volume\nv4-with-volume")
+    let inspect = ["image", "inspect", "--format", "{{.Architecture}}", IMAGE];
+    ensure!(fleet.engines[0].docker(&inspect)?.is_empty(), "Docker describes the image");
+    prints(&fleet, 1, "busybox cat /data/rows", "v1-with-volume\nv2-with-volume")
 }
 
 /// Host 2 has an image for two platforms, and deploys it to host 1, which has the classic store.
