@@ -43,7 +43,6 @@ pub(crate) mod recording;
 pub(crate) mod removal;
 mod replica;
 pub(crate) mod restart;
-mod restored_volumes;
 pub(crate) mod retire;
 mod rollback;
 mod saving;

@@ -244,8 +244,6 @@ pub(crate) struct World {
     pub(crate) foreign_moves: DataMoves,
     /// The copies that other projects still mark, although they were deleted, by node.
     pub(crate) deleted_foreign_copies: BTreeMap<String, BTreeSet<String>>,
-    /// The volumes that the user has filled in place of those on removed nodes, by node.
-    pub(crate) restored_volumes: BTreeMap<String, BTreeSet<String>>,
     /// The last tasks of each service that comes from Docker Swarm with data.
     pub(crate) swarm_tasks: ByService<Vec<SwarmTask>>,
     /// The data that those tasks have lost since `--prepare`.

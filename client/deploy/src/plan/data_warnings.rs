@@ -153,8 +153,7 @@ fn abandoned_by_global(
         return None;
     }
     holders.extend(of.deployment.iter().flat_map(|record| &record.lost_data).map(String::as_str));
-    let mut starts = Vec::from_iter(planned.creations());
-    starts.retain(|node| !is_restored(of, Task::planned(&of.world.nodes[*node], None)));
+    let starts = Vec::from_iter(planned.creations());
     (!holders.is_empty() && !starts.is_empty()).then(|| {
         format!(
             "starts on {} without the data that it had on {}; allow that node again, or copy or \
@@ -174,9 +173,6 @@ fn removed_node(of: &Observed<'_>, new: &New, known: &BTreeSet<&str>) -> Option<
     }
     let (node, slot) = new.place();
     let task = Task::planned(&of.world.nodes[node], slot);
-    if is_restored(of, task) {
-        return None;
-    }
     let has_copy = of.service.data_mounts().any(|mount| match &mount.source {
         Source::Anonymous | Source::Volume(_) => of.has_source(task, &mount.source),
         Source::Absolute(path) | Source::Relative(path) => {
@@ -193,11 +189,6 @@ fn removed_node(of: &Observed<'_>, new: &New, known: &BTreeSet<&str>) -> Option<
          idle copy, restore the data from a backup",
         some_of(&lost)
     ))
-}
-
-/// Whether the user has restored all the data of `task`.
-fn is_restored(of: &Observed<'_>, task: Task<'_>) -> bool {
-    of.service.data_mounts().all(|mount| of.is_restored(task, &mount.source))
 }
 
 /// The copies that stay in use after the removal of a node with data, which may have been older.

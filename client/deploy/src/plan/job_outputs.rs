@@ -69,7 +69,6 @@ fn was_used(of: &Observed<'_>, writers: &[&Observed<'_>], mount: &Mount, task: T
         |user: &Observed<'_>| user.deployment.is_some_and(|own| own.data.contains_key(node));
     of.recorded(node) > 0
         || has_data(of)
-        || of.is_restored(task, &mount.source)
         || of.containers.iter().any(|own| own.node == node && data::uses(own, mount))
         || writers.iter().any(|job| has_data(job) || completions(job).contains(&Some(node)))
 }

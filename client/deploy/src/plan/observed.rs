@@ -153,13 +153,6 @@ impl<'a> Observed<'a> {
         self.has_volume(&task.node.name, &task.expand(self.service, name))
     }
 
-    /// Whether `source` is a named volume that the user has restored for `task`.
-    pub(super) fn is_restored(&self, task: Task<'_>, source: &Source) -> bool {
-        let Source::Volume(name) = source else { return false };
-        let restored = self.world.restored_volumes.get(&task.node.name);
-        restored.is_some_and(|names| names.contains(&task.expand(self.service, name)))
-    }
-
     /// Whether the last `up` left the service with replica slots.
     pub(super) fn is_deployed(&self) -> bool {
         self.deployment.is_some_and(|deployment| !deployment.nodes.is_empty())

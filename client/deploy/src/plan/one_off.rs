@@ -157,9 +157,6 @@ pub(crate) fn plan<'a>(
 
 /// Says why `task` would not find the data of `mount`, if a record shows that there is some.
 fn loss(of: &Observed<'_>, mount: &Mount, project: &Project, task: Task<'_>) -> Option<String> {
-    if of.is_restored(task, &mount.source) {
-        return None;
-    }
     let node = &task.node.name;
     let records = users_records(of.service, mount, project, of.world);
     let is_volume = matches!(mount.source, Source::Volume(_));

@@ -14,7 +14,7 @@ use super::input::{Input, Sources, UpOptions};
 use super::sockets::Sockets;
 use super::store::ReleaseStore;
 use super::target::Target;
-use super::{capacity, move_marks, restored_volumes};
+use super::{capacity, move_marks};
 use crate::host::Host;
 use crate::host::lease::with_leases;
 use crate::host::one_off::{OneOff, OneOffSpec};
@@ -99,7 +99,6 @@ async fn prepare(
     let project = build(manifest, &input.stack)?;
     capacity::observe(&fleet.hosts, &project, &Scope::default(), &mut world).await?;
     Box::pin(move_marks::observe_foreign(cluster, fleet, &project, &mut world, true)).await?;
-    Box::pin(restored_volumes::observe(fleet, &project, &mut world)).await;
     let found =
         project.services.values().find(|service| service.key.eq_ignore_ascii_case(&target.service));
     let mut service = found.cloned().ok_or_else(|| {

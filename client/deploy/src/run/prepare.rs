@@ -25,9 +25,7 @@ use super::seeds::SeedSurvey;
 use super::sockets::Sockets;
 use super::status::service_names;
 use super::store::ReleaseStore;
-use super::{
-    awaited_jobs, capacity, data_losses, move_marks, omissions, restored_volumes, swarm, unclaimed,
-};
+use super::{awaited_jobs, capacity, data_losses, move_marks, omissions, swarm, unclaimed};
 use crate::config::{self, EnvFiles};
 use crate::files::{self, Bundle, Contents};
 use crate::host::Host;
@@ -161,7 +159,6 @@ impl Prepared {
             );
             Box::pin(tasks).await?;
         }
-        Box::pin(restored_volumes::observe(&fleet, &project, &mut world)).await;
         capacity::observe(&fleet.hosts, &project, &scope, &mut world).await?;
         let sockets = Sockets {
             cluster,

@@ -237,8 +237,6 @@ pub(super) struct Docker {
     pub(super) pruned: BTreeSet<String>,
     pub(super) volumes: BTreeSet<String>,
     pub(super) contents: Contents,
-    /// The labels of the volumes in which `docker cp` finds a file.
-    pub(super) filled_volumes: BTreeMap<String, Value>,
     /// All writes to its volumes, each starting with the path in the container.
     pub(super) writes: Vec<String>,
     /// The container that copies volumes, with those that it mounts.

@@ -5,7 +5,6 @@ use std::rc::Rc;
 use serde_json::{Value, json};
 
 use super::execution::{run_unwatched, succeeds};
-use super::histories::hosts;
 use super::outcome::Command;
 use super::project::File;
 use super::stacks::{replicas, service};
@@ -76,38 +75,6 @@ fn a_failed_deployment_neither_adds_nor_forgets_known_data() {
             assert!(failed.output.contains("was rolled back"), "{}", failed.output);
             failed.state.docker("h1").volumes.clear();
             assert_eq!(is_refused(&failed.state, &working).await, has_data);
-        }
-    });
-}
-
-#[test]
-fn only_a_volume_that_the_user_has_filled_replaces_that_of_a_removed_node() {
-    with_paused_clock(async {
-        let file = database("one", 1, &[ROWS, LOGS]);
-        let mut start = State::new();
-        start.drained.insert("h1");
-        let mut lost = succeeds(&start, Command::Save, &file).await.state;
-        lost.drained.clear();
-        hosts::remove(&mut lost, "h2");
-        lost.docker("h1").volumes.extend(["shop_rows".into(), "shop_logs".into()]);
-        lost.docker("h1").filled_volumes.insert("shop_logs".into(), json!({}));
-        for (labels, is_restored) in [
-            (None, false),
-            (Some(json!({"com.docker.compose.project": "shop"})), false),
-            (Some(json!({"com.docker.stack.namespace": "shop"})), false),
-            (Some(json!({})), true),
-        ] {
-            let mut state = lost.clone();
-            let filled = labels.clone().map(|labels| ("shop_rows".into(), labels));
-            state.docker("h1").filled_volumes.extend(filled);
-            assert_eq!(is_refused(&state, &file).await, !is_restored, "{labels:?}");
-
-            // An idle copy is older than the lost one, whoever has created its volume.
-            state.write(|records| {
-                let record = records.deployments.get_mut("db").expect("a record");
-                record.data.insert("h1".into(), String::new());
-            });
-            assert!(is_refused(&state, &file).await, "{labels:?}");
         }
     });
 }

@@ -35,16 +35,13 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         RemoveNetworks { .. } => vec![write("RemoveNetworks", |docker| docker.bridges.clear())],
         InspectVolumes { names } => vec![read("InspectVolumes", |docker| {
             let found = names.iter().filter(|name| docker.volumes.contains(*name));
-            let inspected = found.map(|name| {
-                json!({"Name": name, "Driver": "local", "Labels": docker.filled_volumes.get(name)})
-            });
+            let inspected = found.map(|name| json!({"Name": name, "Driver": "local"}));
             Ok(Value::from_iter(inspected).to_string())
         })],
 
         ListVolumes => vec![read("ListVolumes", |docker| Ok(volume_copies::list(docker)))],
-        ReadVolumeFiles { mount, .. } => {
-            vec![read("ReadVolumeFiles", |docker| Ok(volume_copies::archive(docker, mount)))]
-        }
+        // The image has no files, so this is the end of an archive.
+        ReadVolumeFiles { .. } => vec![read("ReadVolumeFiles", |_| Ok("\0".repeat(1024)))],
         CreateVolume { name, .. } => {
             vec![
                 write("CreateVolume", |docker| _ = docker.volumes.insert(name.clone()))

@@ -89,15 +89,3 @@ fn mounted(docker: &Docker, helper: &str) -> Result<Contents, String> {
         |name: &String| (name.clone(), docker.contents.get(name).cloned().unwrap_or_default());
     Ok(volumes.iter().map(contents).collect())
 }
-
-/// The archive of what `mount` shows. The image has no files.
-pub(super) fn archive(docker: &Docker, mount: &str) -> String {
-    let mut archive = tar::Builder::new(Vec::new());
-    if docker.filled_volumes.keys().any(|name| mount.contains(&format!("\"source={name}\""))) {
-        let mut header = tar::Header::new_gnu();
-        header.set_size(0);
-        header.set_mode(0o644);
-        archive.append_data(&mut header, "rows", std::io::empty()).expect("it is in memory");
-    }
-    String::from_utf8(archive.into_inner().expect("it is in memory")).expect("ASCII")
-}
