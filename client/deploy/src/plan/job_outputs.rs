@@ -69,6 +69,7 @@ fn was_used(of: &Observed<'_>, writers: &[&Observed<'_>], mount: &Mount, task: T
         |user: &Observed<'_>| user.deployment.is_some_and(|own| own.data.contains_key(node));
     of.recorded(node) > 0
         || has_data(of)
+        || of.world.swarm_tasks(of.key).iter().any(|task| task.node == node)
         || of.containers.iter().any(|own| own.node == node && data::uses(own, mount))
         || writers.iter().any(|job| has_data(job) || completions(job).contains(&Some(node)))
 }
@@ -81,4 +82,24 @@ fn completions<'a>(job: &Observed<'a>) -> Vec<Option<&'a str>> {
     }
     let current = job.world.job_versions(job.key).iter().filter(|version| version.current);
     current.flat_map(JobVersion::completed).map(|(_, task)| task.node.as_deref()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::model::{Kind, Service, Source, SwarmTask};
+    use crate::plan::simulation::{Cluster, stateful, swarm};
+
+    #[test]
+    fn replica_that_takes_over_from_a_swarm_task_has_its_own_copy() {
+        let user = |key, replicas| swarm(stateful(key, replicas, Source::Volume("media".into())));
+        let mut cluster =
+            Cluster::new([user("web", 2), Service { kind: Kind::Job, ..user("task", 1) }]);
+        let tasks = [("h1", 1), ("h2", 2)].map(|(node, slot)| {
+            cluster.host(node).volumes.insert("media".into());
+            SwarmTask { node: node.into(), slot: Some(slot), ..SwarmTask::default() }
+        });
+        cluster.world.swarm_tasks.insert("web", tasks.to_vec());
+        let losses = cluster.plan().expect("a plan").data_losses;
+        assert!(losses.is_empty(), "{losses:?}");
+    }
 }

@@ -61,7 +61,7 @@ impl<'a> MountQueries<'a> {
         let mut leaving = Vec::from_iter(plan.orphans.iter().flat_map(|orphan| &orphan.containers));
         for planned in plan.waves.iter().flatten() {
             let service = &project.services[&planned.key];
-            leaving.extend(replacements(planned).map(|(old, _)| old));
+            leaving.extend(replacements(service, planned).into_iter().map(|(old, _)| old));
             let Some(base) = planned.bases.get(node) else { continue };
             for service in instances(service, planned, world, node) {
                 let names = defined_volumes(&service).map(|(name, _)| name.to_owned());
@@ -70,7 +70,7 @@ impl<'a> MountQueries<'a> {
                     && !former_nodes(planned, world, node).is_empty();
                 for (target, mount) in mounted::wanted(&service, base) {
                     let Some(path) = mount.data_path(base) else { continue };
-                    for (old, _) in replacements(planned) {
+                    for (old, _) in replacements(&service, planned) {
                         let before = old.binds.get(&target);
                         if before != Some(&path) {
                             questions.paths.insert(path.clone());
@@ -104,7 +104,7 @@ pub(crate) fn describe(
     for planned in plan.waves.iter().flatten() {
         let service = &project.services[&planned.key];
         let mut report = Report::default();
-        for (container, new) in replacements(planned) {
+        for (container, new) in replacements(service, planned) {
             let (node, slot) = new.place();
             if let Some((old, base)) = mounts(container).zip(planned.bases.get(node)) {
                 let service = &*instance(service, Task::planned(&world.nodes[node], slot));
@@ -321,12 +321,12 @@ fn is_loss(
     scope: &Scope,
 ) -> bool {
     let Some(record) = world.deployments.get(&service.key) else { return false };
-    // A run records a node before it creates the first container there.
-    if record.unfinished && former.iter().all(|node| !record.containers.contains_key(*node)) {
-        return false;
-    }
     if !matches!(origin, Origin::Anonymous(_)) {
         return true;
+    }
+    // An unfinished rollback deletes the anonymous volumes of a node's first containers.
+    if record.unfinished && former.iter().all(|node| !record.containers.contains_key(*node)) {
+        return false;
     }
     // An additional replica and a job's run get new anonymous volumes. So does a removed service
     // whose volumes the user has deleted.
@@ -361,23 +361,27 @@ fn is_fresh(planned: &ServicePlan, world: &World, node: &str) -> bool {
 }
 
 /// The containers that are replaced, each with its successor.
-fn replacements(planned: &ServicePlan) -> impl Iterator<Item = (&Container, &New)> {
-    planned.steps.iter().filter_map(|step| {
-        let (old, new) = step.old.as_ref().zip(step.new.as_ref())?;
-        Some((parked_in_place(planned, old, new).unwrap_or(old), new))
-    })
+fn replacements<'a>(service: &Service, planned: &'a ServicePlan) -> Vec<(&'a Container, &'a New)> {
+    let pairs = planned.steps.iter().filter_map(|step| step.old.as_ref().zip(step.new.as_ref()));
+    pairs
+        .map(|(old, new)| (parked_in_place(service, planned, old, new).unwrap_or(old), new))
+        .collect()
 }
 
-/// The container that an interrupted run has parked in the place of `new`, if `old` is elsewhere.
-/// `new` continues on that one's data, and `old` only serves until then.
+/// The container that an interrupted run has parked in the place of `new`, if `old` is a surplus
+/// replica with the same mounts on another node. `new` continues on the parked one's data.
 fn parked_in_place<'a>(
+    service: &Service,
     planned: &'a ServicePlan,
     old: &Container,
     new: &New,
 ) -> Option<&'a Container> {
     let (node, slot) = new.place();
-    let mut parked = planned.garbage.iter().filter(|other| other.parked && other.node != old.node);
-    parked.find(|other| other.node == node && other.slot == slot)
+    let mut named = service.data_mounts().filter(|mount| mount.source.name().is_some());
+    if old.node == node || !named.all(|mount| data::uses(old, mount)) {
+        return None;
+    }
+    planned.garbage.iter().find(|other| other.parked && other.node == node && other.slot == slot)
 }
 
 /// The volumes of a service that are not external, by their Docker names.

@@ -75,7 +75,8 @@ fn generic_resources(service: &Service, stated: &Settings<'_>) -> Option<Failure
 fn unresolved_link(service: &Service, stated: &Settings<'_>) -> Option<Failure> {
     // Docker's other networks resolve the names of services, but not the aliases of links.
     let is_on_bridge = stated.network_mode == Some("bridge");
-    let link = stated.links.iter().find(|link| is_on_bridge || link.contains(':'))?;
+    let has_alias = |link: &str| link.split_once(':').is_some_and(|(name, alias)| name != alias);
+    let link = stated.links.iter().find(|link| is_on_bridge || has_alias(link))?;
     if !service.overlay_networks.is_empty() {
         return None;
     }
@@ -210,6 +211,15 @@ mod tests {
         ] {
             let found = failures(Dialect::Compose, task.clone(), json!({"name": "files"}));
             assert_eq!(found.contains("`links`"), is_refused, "{task}");
+        }
+    }
+
+    #[test]
+    fn only_a_link_with_another_name_needs_a_network_of_the_cluster() {
+        for (link, is_refused) in [("db:database", true), ("db:db", false), ("db", false)] {
+            let settings = json!({"links": [link]});
+            let found = unresolved_link(&Service::default(), &view::read(&settings));
+            assert_eq!(found.is_some(), is_refused, "{link}");
         }
     }
 

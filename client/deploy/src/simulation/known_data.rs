@@ -3,8 +3,10 @@
 use std::rc::Rc;
 
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
-use super::execution::{run_unwatched, succeeds};
+use super::execution::{fault_points, run_unwatched, succeeds};
+use super::faults::Fault;
 use super::outcome::Command;
 use super::project::File;
 use super::stacks::{replicas, service};
@@ -76,5 +78,50 @@ fn a_failed_deployment_neither_adds_nor_forgets_known_data() {
             failed.state.docker("h1").volumes.clear();
             assert_eq!(is_refused(&failed.state, &working).await, has_data);
         }
+    });
+}
+
+/// The state after each kill of a deployment of `file`.
+async fn killed(state: &State, file: &Rc<File>) -> Vec<State> {
+    let mut states = Vec::new();
+    for point in fault_points(&succeeds(state, Command::Save, file).await) {
+        if point.1 == Fault::Death {
+            states.push(run_unwatched(state, Command::Save, file, Some(point)).await.state);
+        }
+    }
+    states
+}
+
+#[test]
+fn a_killed_run_does_not_excuse_a_renamed_volume() {
+    with_paused_clock(async {
+        let file = database("one", 1, &[ROWS]);
+        let deployed = succeeds(&State::new(), Command::Save, &file).await.state;
+        let removed = succeeds(&deployed, Command::Down, &file).await.state;
+        for state in killed(&removed, &file).await {
+            assert!(is_refused(&state, &database("one", 1, &[("other", "/rows")])).await);
+        }
+    });
+}
+
+#[test]
+fn the_rollback_of_a_killed_run_does_not_leave_the_volume_that_has_served() {
+    with_paused_clock(async {
+        let file = database("one", 1, &[ROWS]);
+        let mut deployed = succeeds(&State::new(), Command::Save, &file).await.state;
+        deployed.start_empty.insert("db".into());
+        let mut checked = 0;
+        for mut state in killed(&deployed, &database("two", 2, &[("other", "/rows")])).await {
+            let works = |page: &str| {
+                state.containers().any(|(_, own)| own.page() == page && own.works(Instant::now()))
+            };
+            if works("two") && !works("one") {
+                checked += 1;
+                state.start_empty.clear();
+                let outcome = run_unwatched(&state, Command::Rollback(Some(1)), &file, None).await;
+                assert!(!outcome.services_without_data().is_empty(), "{}", outcome.output);
+            }
+        }
+        assert!(checked > 0);
     });
 }

@@ -151,3 +151,16 @@ fn deployment_fails_if_a_restart_limit_cannot_be_lifted() {
         assert!(repaired.replicas().all(|(_, replica)| replica.restart_policy == "on-failure"));
     });
 }
+
+#[test]
+fn rollback_is_partial_if_an_earlier_container_has_started_under_a_first_list() {
+    with_paused_clock(async {
+        let mut state = up(&State::new(), web("one")).await.state;
+        state.docker("h2").containers[0].started = None;
+        let failed = up(&state, with_failure(restricted(web("one")))).await;
+        assert!(failed.output.contains("only partly rolled back"), "{}", failed.output);
+        let definition = &failed.state.records().services["web"];
+        assert!(definition.allow_to.is_some() && definition.allow_from.is_some());
+        assert_eq!(definition.sources, None);
+    });
+}

@@ -7,6 +7,7 @@ use super::{Report, Storage, has_volume, is_backed_elsewhere};
 use crate::model::socket::DISCOVERY_TARGET;
 use crate::model::{Container, Kind, Project, Scope, Service, World};
 use crate::plan::disposable::Disposal;
+use crate::plan::replica_slots::runs;
 use crate::render::mount_label::MountLabel;
 
 /// A container and the service that replaces it.
@@ -152,8 +153,10 @@ impl Replacement<'_> {
             Origin::Path(_) => self.is_missing(new),
             Origin::Copy(_) => false,
         };
-        // The user has renamed the directory.
+        // The user has renamed the directory, and no rollback would start a container on the old one.
         if !is_empty
+            && !runs(self.container)
+            && !self.container.parked
             && self.stays()
             && self.is_missing(old)
             && matches!(new.origin, Origin::Path(_))

@@ -4,7 +4,7 @@ use api::types::Deployment;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::model::{Content, File, Inventory, Mount, Node, ServiceName, Source, Step};
+use crate::model::{Content, File, Inventory, Mount, Node, ServiceName, Source, State, Step};
 use crate::render::mount_label::MountLabel;
 
 const COPIES: &str = "/copies";
@@ -13,6 +13,7 @@ const COPIES: &str = "/copies";
 struct Case {
     service: Service,
     old: Option<Mounts>,
+    old_state: State,
     has_record: bool,
     volume: Volume,
 }
@@ -37,7 +38,7 @@ impl Case {
         });
         service.body = json!({"volumes": Vec::from_iter(entries)});
         let volume = Volume { driver: "local".into(), ..Volume::default() };
-        Self { service, old: None, has_record: false, volume }
+        Self { service, old: None, old_state: State::Running, has_record: false, volume }
     }
 
     fn with_file(mut self, digest: &str) -> Self {
@@ -75,6 +76,7 @@ impl Case {
             node: node.clone(),
             service,
             image_identity: "x".into(),
+            state: self.old_state,
             ..Container::default()
         };
         let old = self.old.as_ref().map(|_| container);
@@ -160,7 +162,10 @@ fn data_that_stays_behind_is_reported() {
 
 #[test]
 fn a_host_path_may_change_if_it_was_moved_or_is_disposable() {
-    assert_eq!(change(&["./gone:/a"], &["./y:/a"]).1, "");
+    let moved = || Case::new(&["./y:/a"]).replacing(&Case::new(&["./gone:/a"]));
+    assert_eq!(Case { old_state: State::Exited(0), ..moved() }.describe().1, "");
+    // A rollback would start the old container on a new, empty directory.
+    assert!(moved().describe().1.starts_with("refused: "));
     let mut code = Case::new(&["./y:/a"]).replacing(&Case::new(&["./x:/a"]));
     code.service.deploy.disposable.insert("/a".into());
     assert_eq!(code.describe().1, "");

@@ -71,6 +71,19 @@ fn an_earlier_program_returns_only_if_its_successor_has_never_been_healthy() {
 }
 
 #[test]
+fn only_its_health_shows_whether_a_listed_successor_has_served_on_shared_data() {
+    let mut service = database();
+    service.deploy.shared.insert("/data".into());
+    for (results, returns) in [(&[1][..], true), (&[0, 1], false)] {
+        let step = replacement(version(2, State::Restarting, Health::Unhealthy, checks(results)));
+        let garbage = vec![parked(1)];
+        let mut plan = ServicePlan { steps: vec![step.clone()], garbage, ..Default::default() };
+        plan.during.containers.insert("h1".into(), ["v2".to_owned()].into());
+        assert_eq!(context(&service, &plan).earlier(&step).is_some(), returns, "{results:?}");
+    }
+}
+
+#[test]
 fn an_old_container_stays_parked_once_a_later_program_may_have_served() {
     let service = database();
     let failing = version(2, State::Restarting, Health::Unhealthy, checks(&[0, 1]));
