@@ -164,7 +164,7 @@ fn is_placeholder(value: &str) -> bool {
 }
 
 /// Only the last word is compared, because names such as `SECRET_DOMAIN` hold no credential.
-fn is_secret_variable(name: &str) -> bool {
+pub(super) fn is_secret_variable(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let last_word = name.rsplit('_').next().unwrap_or_default();
     let joined = name.replace('_', "");

@@ -1,5 +1,5 @@
-//! Warns when a variable's value goes into a record, because every member of the cluster can read
-//! records.
+//! Keeps secret variables out of recorded health checks, and warns when another variable's value
+//! goes into a record. Every member of the cluster can read records.
 //!
 //! Labels and health checks are free text, so the warning lists every variable used in them. Names
 //! and addresses are public by nature, so a variable used there is listed only if its name suggests
@@ -9,8 +9,45 @@ use std::collections::BTreeSet;
 
 use api::types::{HealthGate, Probe};
 
+use super::credentials::is_secret_variable;
 use super::diagnostic::{Findings, Place};
 use super::model::Stack;
+use super::node::Map;
+
+/// Leaves a command with a secret to Docker, and refuses the checks that an agent would have to run.
+pub(super) fn withhold_checks(stack: &mut Stack, root: &Map, findings: &mut Findings) {
+    for (key, service) in &mut stack.services {
+        let HealthGate::Check(check) = &service.health else { continue };
+        let texts = match &check.probe {
+            Probe::Exec { command } => command.as_slice(),
+            Probe::Http { path, .. } => std::slice::from_ref(path),
+            _ => continue,
+        };
+        let Some((place, name)) = secret_in(texts, findings) else { continue };
+        let settings = root.get("services").and_then(|services| services.map()?.get(key)?.map());
+        let has_image = settings.is_some_and(|own| own.get("image").or(own.get("build")).is_some());
+        if has_image && matches!(check.probe, Probe::Exec { .. }) {
+            service.health = HealthGate::Engine;
+        } else {
+            let message = format!("every cluster member could read `{name}` in this health check");
+            findings.strict_error(&place, message).hint(
+                "use a command that reads the secret from the container's environment, as `$$NAME`",
+            );
+        }
+    }
+}
+
+/// The place and the name of a secret variable whose value is in one of the `texts` of a check.
+fn secret_in(texts: &[String], findings: &Findings) -> Option<(Place, String)> {
+    let substitutions = findings.secrets.substitutions.iter();
+    let mut used = substitutions.filter(|found| found.is_free_text && texts.contains(&found.text));
+    used.find_map(|substitution| {
+        let mut variables = substitution.values.iter();
+        let (name, _) =
+            variables.find(|(name, range)| is_secret_variable(name) && !range.is_empty())?;
+        Some((substitution.place.clone()?, name.clone()))
+    })
+}
 
 /// Adds the notices that list the variables whose values would be disclosed.
 pub(super) fn warn(stack: &Stack, findings: &mut Findings) {

@@ -288,6 +288,7 @@ fn read_stack(request: &Request, files: &mut Files<'_>) -> Option<Stack> {
     stack.startup.requirements = requirements;
     stack.startup.proxies.readers = proxies::readers(root.map()?, &profiles, &variables, files);
     stack.startup.environments = env_file::list(root.map()?, &profiles, &variables, files);
+    disclosure::withhold_checks(&mut stack, root.map()?, files.findings);
     stack.startup.document = Document::new(root, &profiles);
     disclosure::warn(&stack, files.findings);
     Some(stack)

@@ -165,6 +165,29 @@ services: {web: {labels: {old: new}}}";
     assert_eq!(found, expected);
 }
 
+#[test]
+fn secret_variable_in_a_health_check_stays_out_of_records() {
+    let env = "DB_PASSWORD=hunter2\nDB_USER=shop";
+    let health = |test: &str| {
+        let compose = format!("services: {{db: {{image: db, healthcheck: {{test: {test}}}}}}}");
+        format!("{:?}", valid(env, &compose).stack.services["db"].health)
+    };
+    for test in ["'ping -p$DB_PASSWORD'", "[CMD, ping, -a, '${DB_PASSWORD}']"] {
+        assert_eq!(health(test), "Engine");
+    }
+    assert!(health("'ping -u$DB_USER'").contains("-ushop"));
+    for settings in [
+        "healthcheck: {test: 'ping -p$DB_PASSWORD'}",
+        "image: db, x-overlayd: {healthcheck: {http: {port: 80, path: '/?key=$DB_PASSWORD'}}}",
+    ] {
+        let shown = messages(env, &format!("services: {{db: {{{settings}}}}}"));
+        assert!(
+            shown.contains("could read `DB_PASSWORD`") && !shown.contains("hunter2"),
+            "{shown}"
+        );
+    }
+}
+
 /// The expected values come from Compose 5.5.1.
 #[test]
 fn yaml_is_read_as_in_compose() {
