@@ -392,7 +392,7 @@ mod tests {
     fn data_paths_are_stored_only_with_data_and_from_level_7() {
         let mut cluster = Cluster::new(2);
         let mut request = request("0123456789ab", 1, 5_000);
-        request.data_paths = Some(BTreeSet::new());
+        request.data_paths = Some(BTreeMap::new());
         let with_data = BTreeMap::from([("host0".to_owned(), String::new())]);
         for (level, data, is_stored) in [
             (Level::PATHS, with_data.clone(), true),

@@ -152,9 +152,9 @@ pub struct Deployment {
     /// Whether its files state `failover`, and so accept extra copies.
     #[serde(skip)]
     pub is_failover_stated: bool,
-    /// The container paths whose mounts may hold data, if they are known.
+    /// The container paths whose mounts may hold data, with their sources, if they are known.
     #[serde(skip)]
-    pub data_paths: Option<BTreeSet<String>>,
+    pub data_paths: Option<BTreeMap<String, String>>,
     /// The nodes that were down during an update, and whose replicas may have an earlier version.
     #[serde(skip)]
     pub outdated: BTreeSet<NodeId>,

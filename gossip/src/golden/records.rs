@@ -364,7 +364,8 @@ fn placement(samples: &mut Samples) {
     samples.body("deployment-with-stored-values", &with_secret);
     let stated = Deployment { is_failover_stated: true, ..deployment.clone() };
     samples.body("deployment-with-stated-failover", &stated);
-    let with_paths = Deployment { data_paths: Some(["/data".into()].into()), ..deployment.clone() };
+    let data_paths = Some([("/data".into(), "shop_data".into())].into());
+    let with_paths = Deployment { data_paths, ..deployment.clone() };
     samples.body("deployment-with-data-paths", &with_paths);
     let outdated = Deployment { outdated: [NODE].into(), ..deployment.clone() };
     samples.body("deployment-outdated", &outdated);

@@ -77,10 +77,11 @@ pub struct Deployment {
     /// level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failover_stated: bool,
-    /// The container paths whose mounts may hold data on the nodes in `data`. Without the list, any
-    /// mount may. It is stored from protocol level 7.
+    /// The container paths whose mounts may hold data on the nodes in `data`, each with its volume
+    /// or host path. That is empty for an anonymous or read-only mount. Without the map, any mount
+    /// may hold data. It is stored from protocol level 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub data_paths: Option<BTreeSet<String>>,
+    pub data_paths: Option<BTreeMap<String, String>>,
     /// The nodes that were down during an update, and whose replicas may have an earlier version.
     /// They are stored from protocol level 7.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]

@@ -94,13 +94,21 @@ pub(super) fn record(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> BTreeMa
     bases
 }
 
-/// The container paths at which a service may have data, or `None` if its record does not say.
-pub(crate) fn known_paths(record: Option<&Deployment>) -> Option<BTreeSet<String>> {
+/// The container paths at which a service may have data, each with its [`written_source`].
+pub(crate) type DataPaths = BTreeMap<String, String>;
+
+/// The volume or host path to which `mount` writes, or "" if it is anonymous or read-only.
+pub(super) fn written_source(mount: &Mount) -> String {
+    mount.source.name().filter(|_| mount.writable).unwrap_or_default().to_owned()
+}
+
+/// The paths of a service, or `None` if its record does not say.
+pub(crate) fn known_paths(record: Option<&Deployment>) -> Option<DataPaths> {
     match record {
         Some(record) if !record.data.is_empty() || !record.lost_data.is_empty() => {
             record.data_paths.clone()
         }
-        _ => Some(BTreeSet::new()),
+        _ => Some(DataPaths::new()),
     }
 }
 
@@ -110,20 +118,31 @@ pub(super) fn record_paths(
     of: &Observed<'_>,
     replicas: &[ReplicaSlot<'_>],
     data: &BTreeMap<String, String>,
-) -> Option<BTreeSet<String>> {
+) -> Option<DataPaths> {
     if data.is_empty() {
         return None;
     }
-    if replicas.iter().all(|replica| of.is_down(replica.node)) || of.service.mounts.is_empty() {
-        return known_paths(of.deployment);
+    let mut known = known_paths(of.deployment);
+    if replicas.iter().all(|replica| of.is_down(replica.node)) {
+        return known;
     }
-    Some(of.service.data_mounts().map(|mount| mount.target.clone()).collect())
+    if of.service.mounts.is_empty() {
+        known.iter_mut().flatten().for_each(|(_, source)| source.clear());
+        return known;
+    }
+    Some(
+        of.service
+            .data_mounts()
+            .map(|mount| (mount.target.clone(), written_source(mount)))
+            .collect(),
+    )
 }
 
 /// Whether the mount at `target` is known to be additional, and so cannot be a renamed one.
 pub(super) fn is_new_path(service: &Service, record: Option<&Deployment>, target: &str) -> bool {
     let is_mounted = |path: &String| service.mounts.iter().any(|mount| mount.target == *path);
-    known_paths(record).is_some_and(|paths| !paths.contains(target) && paths.iter().all(is_mounted))
+    known_paths(record)
+        .is_some_and(|paths| !paths.contains_key(target) && paths.keys().all(is_mounted))
 }
 
 /// A notice if several replicas on one node write to the same named volume.

@@ -5,6 +5,7 @@
 
 mod compare;
 mod mounted;
+mod recorded;
 #[cfg(test)]
 mod tests;
 
@@ -16,6 +17,7 @@ use api::text::some_of;
 
 use self::compare::Replacement;
 pub(crate) use self::mounted::{Mounted, Mounts, Origin};
+use self::recorded::dropped_sources;
 use super::disposable::Disposal;
 use super::{data, observed};
 use crate::model::{Container, Kind, New, Plan, Project, Scope, Service, ServicePlan, World};
@@ -62,6 +64,11 @@ impl<'a> MountQueries<'a> {
         for planned in plan.waves.iter().flatten() {
             let service = &project.services[&planned.key];
             leaving.extend(replacements(service, planned).into_iter().map(|(old, _)| old));
+            for dropped in dropped_sources(project, planned, world, node) {
+                if let Origin::Path(path) = dropped.origin {
+                    questions.paths.insert(path);
+                }
+            }
             let Some(base) = planned.bases.get(node) else { continue };
             for service in instances(service, planned, world, node) {
                 let names = defined_volumes(&service).map(|(name, _)| name.to_owned());
@@ -119,6 +126,8 @@ pub(crate) fn describe(
                     node,
                     base,
                     storage,
+                    has_sibling: !service.uses_slot
+                        && planned.after.nodes.contains_key(&container.node),
                 };
                 replacement.compare(&mut report);
             }
@@ -130,6 +139,11 @@ pub(crate) fn describe(
                 if is_fresh(planned, world, node) {
                     check_data(&service, planned, world, scope, node, storage, &mut report);
                 }
+            }
+        }
+        for (node, storage) in storage {
+            for dropped in dropped_sources(project, planned, world, node) {
+                dropped.report(world, node, storage, &mut report);
             }
         }
         if let Some(socket) = &service.socket

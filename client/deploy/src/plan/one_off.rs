@@ -126,7 +126,9 @@ pub(crate) fn plan<'a>(
     if let Some(record) = record.as_mut().filter(|record| !record.data.is_empty()) {
         record.data_paths = data::known_paths(saved);
         if let Some(paths) = &mut record.data_paths {
-            paths.extend(written.iter().map(|mount| mount.target.clone()));
+            for mount in &written {
+                paths.entry(mount.target.clone()).or_insert_with(|| data::written_source(mount));
+            }
         }
     }
     let slot = original.has_slots().then(|| slot.unwrap_or(has_data.into()));
@@ -422,7 +424,7 @@ mod tests {
         let mut cluster = deployed([db.clone()]);
         let record = cluster.record("db");
         record.data.insert("h1".into(), String::new());
-        record.data_paths = Some(["/data".to_owned()].into());
+        record.data_paths = Some([("/data".to_owned(), String::new())].into());
         cluster.world.moves.unclaimed.push(UnclaimedVolume {
             node: "h1".into(),
             service: "db".into(),

@@ -292,8 +292,8 @@ fn record_during(
     during.data.retain(|_, _| of.service.data_mounts().next().is_none());
     during.data.extend(after.data.clone());
     let paths = data::known_paths(of.deployment).filter(|_| !during.data.is_empty());
-    during.data_paths = paths
-        .map(|paths| paths.into_iter().chain(after.data_paths.iter().flatten().cloned()).collect());
+    during.data_paths =
+        paths.map(|paths| after.data_paths.clone().into_iter().flatten().chain(paths).collect());
     during.data_ranks = seniority::record_during(of, &after.data_ranks, replicas);
     for (node, count) in &after.nodes {
         during.nodes.entry(node.clone()).or_insert(*count);

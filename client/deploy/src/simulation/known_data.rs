@@ -125,3 +125,27 @@ fn the_rollback_of_a_killed_run_does_not_leave_the_volume_that_has_served() {
         assert!(checked > 0);
     });
 }
+
+#[test]
+fn a_service_without_containers_does_not_leave_its_volume() {
+    with_paused_clock(async {
+        let file = database("one", 1, &[ROWS]);
+        let deployed = succeeds(&State::new(), Command::Save, &file).await.state;
+        for stop in [Command::Down, Command::ScaleTo("db", 0)] {
+            let mut stopped = succeeds(&deployed, stop, &file).await.state;
+            stopped.docker("h1").volumes.insert("shop_other".into());
+            for mounts in [&[("other", "/rows")][..], &[]] {
+                let changed = database("one", 1, mounts);
+                assert!(is_refused(&stopped, &changed).await, "{stop:?} {mounts:?}");
+
+                let mut accepted = stopped.clone();
+                accepted.start_empty.insert("db".into());
+                accepted = succeeds(&accepted, Command::Save, &changed).await.state;
+                accepted.start_empty.clear();
+                let again = succeeds(&accepted, stop, &changed).await.state;
+                assert!(!is_refused(&again, &changed).await, "{stop:?} {mounts:?}");
+            }
+            assert!(!is_refused(&stopped, &database("one", 1, &[("rows", "/moved")])).await);
+        }
+    });
+}

@@ -22,6 +22,8 @@ pub(super) struct Replacement<'a> {
     pub(super) node: &'a str,
     pub(super) base: &'a str,
     pub(super) storage: Option<&'a Storage>,
+    /// Whether a replica with the same named sources remains on the old container's node.
+    pub(super) has_sibling: bool,
 }
 
 impl Replacement<'_> {
@@ -50,7 +52,8 @@ impl Replacement<'_> {
             }
             let deploy = &self.service.deploy;
             let is_kept = new.iter().any(|(path, mount)| {
-                (self.stays() || deploy.shared.contains(path)) && mount.has_same_content(before)
+                (self.stays() || self.has_sibling || deploy.shared.contains(path))
+                    && mount.has_same_content(before)
             });
             let disposal = Disposal { project: Some(self.project), world: self.world };
             let is_disposable = deploy.disposable.contains(target)

@@ -403,3 +403,20 @@ fn database_that_never_had_a_container_has_no_data_to_lose() {
         Deploy(vec![Service("db", 0)]),
     ]);
 }
+
+#[test]
+fn replica_may_leave_a_host_on_which_another_keeps_their_volume() {
+    check(&[
+        HostRemoved("h2"),
+        Deploy(vec![Service("db", 1)]),
+        Vacate("h3"),
+        Scale("db", 2),
+        HostJoins("h4"),
+        HostFails("h1"),
+        Deploy(vec![]),
+        Rollback,
+        Deploy(vec![]),
+        HostReturns("h1"),
+        Rollback,
+    ]);
+}
