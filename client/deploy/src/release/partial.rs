@@ -60,6 +60,8 @@ pub(crate) fn without_services(
             services.remove(key);
         }
     }
+    new.seeds.clear();
+    new.inherit_seeds(old);
     // A document is invalid if it is empty, or refers to a service that it lacks.
     if new.stack(project).is_err() {
         new.document = disabled;

@@ -36,7 +36,7 @@ pub(super) struct Seeds {
 /// What a release saves of a seed.
 struct Version {
     digests: Digests,
-    /// The content of a small file, if a host has a copy that a rollback may write.
+    /// The content of a small text file, if a host has a copy that a rollback may write.
     content: Option<Bytes>,
     /// Whether a service writes to the project's version, so that a change need not be an edit.
     is_live: bool,

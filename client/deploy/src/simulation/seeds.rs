@@ -12,7 +12,8 @@ use super::project::File;
 use super::stacks::{replicas, service, with_failure};
 use super::state::State;
 use super::with_paused_clock;
-use crate::release::Release;
+use crate::model::ServiceName;
+use crate::release::{Release, without_services};
 
 const ROLLBACK: Command = Command::Rollback(None);
 
@@ -341,5 +342,87 @@ fn every_replica_has_the_edit_after_scaling_down_and_up() {
         assert_eq!(mounted_contents(&state), ["second"]);
         let state = succeeds(&state, Command::Scale, &both).await.state;
         assert_eq!(mounted_contents(&state), ["second"; 2]);
+    });
+}
+
+#[test]
+fn a_rollback_does_not_replace_data_with_its_first_version() {
+    with_paused_clock(async {
+        for (first, data) in [("", "certificates"), ("\0first", "\0rows")] {
+            let checkout = Checkout::new("app.db");
+            let mut state = checkout.deploy(&State::new(), "one", first).await;
+            write_on_host(&mut state, "", data);
+            // The user has copied the host's version to the project.
+            let state = checkout.deploy(&state, "two", data).await;
+            assert_refused(&checkout.run(&state, ROLLBACK).await, &["./app.db"]);
+        }
+    });
+}
+
+#[test]
+fn a_database_in_a_shared_project_directory_stays_in_a_rollback() {
+    with_paused_clock(async {
+        let checkout = Checkout::new("app.db");
+        let mut state = State::new();
+        for (page, rows) in [("one", "\0first"), ("two", "\0second")] {
+            checkout.write("app.db", rows);
+            for host in state.hosts.values_mut() {
+                host.files.insert(checkout.path("app.db"), rows.into());
+            }
+            let file = checkout.resolve(checkout.config(page, 2));
+            state = succeeds(&state, Command::Save, &file).await.state;
+        }
+        let back = succeeds(&state, ROLLBACK, &checkout.file("one")).await.state;
+        assert_eq!(mounted_contents(&back), ["\0second"; 2]);
+    });
+}
+
+#[test]
+fn what_a_service_writes_to_the_projects_own_file_does_not_block_a_rollback() {
+    with_paused_clock(async {
+        let checkout = Checkout::new("acme.json");
+        let first = checkout.deploy_in_place(&State::new(), "one", "first").await;
+        let mut renewed_later = checkout.deploy_in_place(&first, "two", "first").await;
+        write_on_host(&mut renewed_later, "", "renewed");
+
+        let mut renewed_earlier = first;
+        write_on_host(&mut renewed_earlier, "", "renewed");
+        checkout.write("acme.json", "renewed");
+        let mut config = checkout.config("one", 1);
+        config["services"]["other"] = service("one", json!({}));
+        let file = checkout.resolve(config);
+        renewed_earlier = succeeds(&renewed_earlier, Command::Save, &file).await.state;
+
+        for state in [renewed_later, renewed_earlier] {
+            let back = succeeds(&state, ROLLBACK, &checkout.file("one")).await.state;
+            assert_eq!(content(&back, "h1"), "renewed");
+        }
+    });
+}
+
+#[test]
+fn an_edit_that_a_rollback_has_kept_is_undone_by_the_earlier_files() {
+    with_paused_clock(async {
+        let checkout = Checkout::new("app.conf");
+        let large = "x".repeat((1 << 20) + 1);
+        let first = checkout.deploy(&State::new(), "one", &large).await;
+        let second = checkout.deploy(&first, "two", "second").await;
+        let kept = checkout.accept(&second, ROLLBACK).await;
+        assert!(content(&checkout.deploy(&kept, "one", &large).await, "h1") == large);
+    });
+}
+
+#[test]
+fn a_release_without_a_service_lacks_its_file() {
+    with_paused_clock(async {
+        let checkout = Checkout::new("app.conf");
+        let state = checkout.deploy(&State::new(), "one", "a private key").await;
+        let id = &state.records().project.releases[0];
+        let file = &state.hosts["h1"].releases[&id.digest];
+        let manifest = Release::decode(id, file.as_bytes()).expect("intact").manifest;
+        assert!(!manifest.seeds.is_empty());
+        assert!(
+            without_services(&manifest, &[ServiceName::new("web")].into(), "shop").seeds.is_empty()
+        );
     });
 }

@@ -79,9 +79,12 @@ impl SeedSurvey<'_> {
             !self.fleet.is_remote && node == self.world.local && Path::new(path) == local
         };
         let is_live = users.keys().any(|(node, path)| is_source(node, path));
-        let content = seeds::read_small(&local);
-        let text = content.as_deref().filter(|content| seeds::is_text(content));
-        let own = text.filter(|text| is_live && !text.is_empty()).map(sha256);
+        let text = seeds::read_small(&local).filter(|content| seeds::is_text(content));
+        let is_text = text.is_some();
+        // A binary or empty file is the start of some data, which a rollback must not return to.
+        let content = text.filter(|text| !text.is_empty());
+        let own = content.as_deref().filter(|_| is_live).map(sha256);
+        let is_live_data = is_live && local.is_file() && content.is_none();
         let mut source = None;
         let mut found = Vec::new();
         let mut deployed = None;
@@ -106,9 +109,11 @@ impl SeedSurvey<'_> {
                 });
                 self.decide(host, source, &copy, &mut seed).await?;
                 // Any other source may be written to without an edit, and would be refused again.
-                let is_edited_only = text.is_some() && !is_live;
+                let is_edited_only = is_text && !is_live;
                 seed.after.is_data |= matches!(seed.change, Change::Accepted) && !is_edited_only;
-                if seed.after.tracks_edits() {
+                if is_live_data {
+                    seed.after.first = None;
+                } else if seed.after.tracks_edits() {
                     deployed.clone_from(&seed.after.deployed);
                 }
             }
