@@ -64,11 +64,12 @@ pub(super) fn plan(
 
 /// The containers of each orphan.
 fn find(project: &Project, world: &World) -> BTreeMap<ServiceName, Vec<Container>> {
-    // A service without replicas still keeps its stored secrets from being removed.
+    // A service without replicas still keeps its stored secrets from being removed, and may have
+    // left containers with data on a host that was down.
     let deployed = world.deployments.iter().filter(|(_, deployment)| {
         !deployment.nodes.is_empty()
             || !deployment.stored_values.is_empty()
-            || world.nodes.keys().any(|node| is_stranded(deployment, world, node))
+            || deployment.containers.keys().any(|node| deployment.data.contains_key(node))
     });
     let recorded = deployed.map(|(name, _)| name).chain(world.backends.keys());
     let mut found: BTreeMap<_, _> = recorded.map(|name| (name.clone(), Vec::new())).collect();
@@ -158,7 +159,9 @@ fn check_data_is_reachable<'a>(
     services: &[&Observed<'a>],
 ) -> Result<(), Failure> {
     let Some(deployment) = world.deployments.get(name) else { return Ok(()) };
-    let mut holders = deployment.nodes.keys().filter(|node| deployment.data.contains_key(*node));
+    let mut holders = deployment.data.keys().filter(|node| {
+        deployment.nodes.contains_key(*node) || is_stranded(deployment, world, node)
+    });
     let down =
         holders.find(|node| world.nodes.get(*node).is_some_and(|node| node.inventory.is_none()));
     let starts_empty = |of: &Observed<'a>| {

@@ -31,10 +31,15 @@ fn may_change(of: &Observed<'_>, reachable: &[&ReplicaSlot<'_>]) -> bool {
     if only_moves(of) {
         return false;
     }
+    // A container that is only broken has the version of the others.
+    let mut replaced = reachable
+        .iter()
+        .filter_map(|replica| replica.old)
+        .filter(|old| old.version.as_ref() != Some(&of.service.version) || old.has_outdated_file);
     if of.service.kind == Kind::MayExit {
-        return reachable.iter().any(|replica| replica.old.is_some_and(runs));
+        return replaced.any(|old| runs(old) || old.parked);
     }
     of.is_unfinished()
-        || reachable.iter().all(|replica| replica.current.is_none())
-        || reachable.iter().any(|replica| replica.old.is_some())
+        || reachable.iter().all(|replica| replica.is_vacant())
+        || replaced.next().is_some()
 }

@@ -92,6 +92,10 @@ pub(crate) async fn remove_project(
     print_plan(&waves, &request, disposal, output);
     if !request.dry_run {
         let had_release = !record.releases.is_empty();
+        // Without the releases, only the marks show which managers keep them.
+        for deployment in state.deployments.iter().filter(|_| keeps_releases) {
+            cluster.record(deployment).await?;
+        }
         // The releases go first, so that no command deploys a project that is half removed.
         if let Some(current) = std::mem::take(&mut record.releases).last() {
             cluster.record_project(&record).await?;

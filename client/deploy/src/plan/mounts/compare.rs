@@ -156,14 +156,18 @@ impl Replacement<'_> {
             Origin::Path(_) => self.is_missing(new),
             Origin::Copy(_) => false,
         };
-        // The user has renamed the directory, and no rollback would start a container on the old one.
-        if !is_empty
-            && !runs(self.container)
-            && !self.container.parked
+        let is_renamed = !is_empty
             && self.stays()
             && self.is_missing(old)
-            && matches!(new.origin, Origin::Path(_))
-        {
+            && matches!(new.origin, Origin::Path(_));
+        if is_renamed {
+            if runs(self.container) || self.container.parked {
+                report.losses.insert(format!(
+                    "{target} was in {old}, which {from} no longer has, so a rollback would start \
+                     {} on an empty one; stop that container first",
+                    self.container.name
+                ));
+            }
             return;
         }
         let effect = if is_empty { "starts empty in" } else { "switches to" };

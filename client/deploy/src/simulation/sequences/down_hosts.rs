@@ -1,7 +1,10 @@
 //! Commands that cannot finish while a host is down, however often they run.
 
+use std::rc::Rc;
+
 use serde_json::{Value, json};
 
+use crate::simulation::docker::Behaviour;
 use crate::simulation::execution::{fault_points, run_unwatched, succeeds};
 use crate::simulation::faults::Fault;
 use crate::simulation::outcome::Command;
@@ -55,17 +58,66 @@ fn update_of_a_global_service_fails_until_every_host_has_it() {
     });
 }
 
+/// The state after each kill of `command`.
+async fn killed(state: &State, command: Command, file: &Rc<File>) -> Vec<State> {
+    let whole = run_unwatched(state, command, file, None).await;
+    let mut states = Vec::new();
+    for kill in fault_points(&whole).into_iter().filter(|(_, fault)| *fault == Fault::Death) {
+        states.push(run_unwatched(state, command, file, Some(kill)).await.state);
+    }
+    states
+}
+
 #[test]
 fn killed_update_of_a_global_service_does_not_hide_the_down_host() {
     with_paused_clock(async {
-        let state = without_h2(Command::Up, global("one", "always")).await;
-        let file = File::new(global("two", "always"));
-        let whole = run_unwatched(&state, Command::Up, &file, None).await;
-        for kill in fault_points(&whole).into_iter().filter(|(_, fault)| *fault == Fault::Death) {
-            let killed = run_unwatched(&state, Command::Up, &file, Some(kill)).await;
-            let rerun = run_unwatched(&killed.state, Command::Up, &file, None).await;
-            assert!(rerun.output.contains("only partly deployed"), "{kill:?}: {}", rerun.output);
+        for restart in ["always", "no"] {
+            let state = without_h2(Command::Up, global("one", restart)).await;
+            let file = File::new(global("two", restart));
+            for state in killed(&state, Command::Up, &file).await {
+                let rerun = run_unwatched(&state, Command::Up, &file, None).await;
+                assert!(
+                    rerun.output.contains("only partly deployed"),
+                    "{restart}: {}",
+                    rerun.output
+                );
+            }
         }
+    });
+}
+
+#[test]
+fn repair_of_a_global_replica_outdates_no_down_host() {
+    with_paused_clock(async {
+        let mut state = without_h2(Command::Up, global("one", "always")).await;
+        damage(&mut state, &["h1"], Behaviour::IsUnhealthy);
+        succeeds(&state, Command::Up, &File::new(global("one", "always"))).await;
+    });
+}
+
+#[test]
+fn pruned_service_may_still_be_the_former_name_of_a_new_one() {
+    with_paused_clock(async {
+        let state = without_h2(Command::Up, database("one")).await;
+        let pruned = run_unwatched(&state, Command::Up, &File::new(web("one")), None).await;
+        let mut renamed = with(database("one"), "x-overlayd", json!({}));
+        renamed["services"] = json!({"store": renamed["services"]["db"].take()});
+        let refused = run_unwatched(&pruned.state, Command::Up, &File::new(renamed), None).await;
+        assert!(refused.output.contains("may need the data of db"), "{}", refused.output);
+    });
+}
+
+#[test]
+fn prune_forgets_a_container_that_is_gone_when_its_host_returns() {
+    with_paused_clock(async {
+        let file = File::new(web("one"));
+        let state = without_h2(Command::Up, database("one")).await;
+        let mut state = run_unwatched(&state, Command::Up, &file, None).await.state;
+        state.docker("h2").containers.clear();
+        state.down.clear();
+        state = succeeds(&state, Command::Up, &file).await.state;
+        state.down.insert("h2");
+        succeeds(&state, Command::Up, &file).await;
     });
 }
 
@@ -106,5 +158,18 @@ fn removal_fails_until_a_manager_with_releases_is_back() {
         let state = without_h2(Command::Save, file.clone()).await;
         let state = needs_h2(state, Command::Remove, file).await;
         assert!(state.hosts["h2"].releases.is_empty());
+    });
+}
+
+#[test]
+fn killed_removal_does_not_hide_a_manager_with_releases() {
+    with_paused_clock(async {
+        let file = with(web("one"), "x-overlayd", json!({"nodes": ["h1"]}));
+        let state = without_h2(Command::Save, file.clone()).await;
+        let file = File::new(file);
+        for state in killed(&state, Command::Remove, &file).await {
+            let rerun = run_unwatched(&state, Command::Remove, &file, None).await;
+            assert!(matches!(rerun.result, Some(Err(_))), "{}", rerun.output);
+        }
     });
 }
