@@ -49,6 +49,8 @@ pub struct Startup {
     /// For each service, the keys of the credentials that stay in its record, because a proxy may
     /// need them. Only a saved release has any.
     pub recorded_credentials: BTreeMap<String, BTreeSet<String>>,
+    /// The services whose records leave the health check to Docker, because its command has a secret.
+    pub withheld_checks: BTreeSet<String>,
     /// The keys of the labels that the networks' records omit. Only a saved release has any.
     pub network_credential_labels: BTreeSet<String>,
     /// For each service that has only internal networks, the ports that are not published.

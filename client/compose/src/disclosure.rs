@@ -28,6 +28,7 @@ pub(super) fn withhold_checks(stack: &mut Stack, root: &Map, findings: &mut Find
         let has_image = settings.is_some_and(|own| own.get("image").or(own.get("build")).is_some());
         if has_image && matches!(check.probe, Probe::Exec { .. }) {
             service.health = HealthGate::Engine;
+            stack.startup.withheld_checks.insert(key.clone());
         } else {
             let message = format!("every cluster member could read `{name}` in this health check");
             findings.strict_error(&place, message).hint(

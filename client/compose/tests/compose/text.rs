@@ -170,10 +170,11 @@ fn secret_variable_in_a_health_check_stays_out_of_records() {
     let env = "DB_PASSWORD=hunter2\nDB_USER=shop";
     let health = |test: &str| {
         let compose = format!("services: {{db: {{image: db, healthcheck: {{test: {test}}}}}}}");
-        format!("{:?}", valid(env, &compose).stack.services["db"].health)
+        let stack = valid(env, &compose).stack;
+        format!("{:?} {:?}", stack.services["db"].health, stack.startup.withheld_checks)
     };
     for test in ["'ping -p$DB_PASSWORD'", "[CMD, ping, -a, '${DB_PASSWORD}']"] {
-        assert_eq!(health(test), "Engine");
+        assert_eq!(health(test), r#"Engine {"db"}"#);
     }
     assert!(health("'ping -u$DB_USER'").contains("-ushop"));
     for settings in [

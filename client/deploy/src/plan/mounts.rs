@@ -141,9 +141,9 @@ pub(crate) fn describe(
                 }
             }
         }
-        for (node, storage) in storage {
+        for node in recorded_data(planned, world) {
             for dropped in dropped_sources(project, planned, world, node) {
-                dropped.report(world, node, storage, &mut report);
+                dropped.report(world, node, storage.get(node), &mut report);
             }
         }
         if let Some(socket) = &service.socket

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::observed::{Observed, anonymous_volumes};
 use super::{data, seniority, slots, stale_data};
+use crate::files;
 use crate::model::{Kind, Mount, Node, Project, Scope, Service, Source, State, World, rank_key};
 use crate::project::clean;
 use crate::templates::swarm::{Task, slot_sources};
@@ -123,17 +124,24 @@ pub(crate) fn plan<'a>(
             .data
             .insert(node.name.clone(), if needs_base { base.clone() } else { String::new() });
     }
+    let mut losses = Vec::new();
     if let Some(record) = record.as_mut().filter(|record| !record.data.is_empty()) {
         record.data_paths = data::known_paths(saved);
         if let Some(paths) = &mut record.data_paths {
             for mount in &written {
-                paths.entry(mount.target.clone()).or_insert_with(|| data::written_source(mount));
+                let source = data::written_source(mount);
+                if let Some(earlier) = paths.insert(mount.target.clone(), source.clone())
+                    && !earlier.is_empty()
+                    && files::join(&base, &earlier) != files::join(&base, &source)
+                {
+                    losses.push(format!("the data of {} is in {earlier}", mount.target));
+                }
             }
         }
     }
     let slot = original.has_slots().then(|| slot.unwrap_or(has_data.into()));
     let named = service.data_mounts().filter(|mount| mount.source != Source::Anonymous);
-    let mut losses = Vec::from_iter(
+    losses.extend(
         named.filter_map(|mount| loss(&observed, mount, project, Task::planned(node, slot))),
     );
     let has_had_data = saved.is_some_and(|own| !own.data.is_empty() || !own.lost_data.is_empty());

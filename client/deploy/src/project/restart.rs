@@ -28,6 +28,7 @@ fn resembles_job(stack: &Stack, key: &str, stated: &Settings<'_>) -> bool {
     let deploy = &stack.startup.deploy[key];
     let serves = stack.services.get(key).is_none_or(|request| {
         matches!(request.health, HealthGate::Check(_))
+            || stack.startup.withheld_checks.contains(key)
             || !request.ports.is_empty()
             || !request.expose.is_empty()
             || !request.labels.is_empty()

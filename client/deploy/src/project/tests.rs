@@ -239,3 +239,16 @@ fn closed_ports_and_withheld_labels_change_no_container() {
     let config = json!({"services": {"web": server}, "networks": {"default": {"internal": true}}});
     assert_eq!(project_in("/srv", config).services["web"].kind, Kind::Server);
 }
+
+#[test]
+fn health_check_with_a_secret_shows_a_server() {
+    let (mut stack, _, config) =
+        resolve_in("/srv", json!({"services": {"web": {"image": "x", "restart": "on-failure"}}}));
+    let kind = |stack: &Stack| {
+        let project = build(stack, &config, &BTreeMap::new(), Path::new("/srv"), &BTreeMap::new());
+        project.expect("a project").services["web"].kind
+    };
+    assert_eq!(kind(&stack), Kind::MayExit);
+    stack.startup.withheld_checks.insert("web".into());
+    assert_eq!(kind(&stack), Kind::Server);
+}

@@ -123,6 +123,9 @@ impl Seeds {
                         let lines = plan.file_changes.entry(key.clone()).or_default();
                         lines.insert(format!("update {relative} on {node}"));
                     }
+                    Change::Accepted if self.is_replay => plan.warnings.push(format!(
+                        "{key}: {node} keeps its own {relative}, without the release's content"
+                    )),
                     Change::Accepted if after.is_data => plan.warnings.push(format!(
                         "{key}: {node} keeps its own {relative}, without the project's content or \
                          any later edit"

@@ -149,3 +149,33 @@ fn a_service_without_containers_does_not_leave_its_volume() {
         }
     });
 }
+
+#[test]
+fn a_dropped_mount_is_refused_while_its_host_is_down() {
+    with_paused_clock(async {
+        let file = database("one", 1, &[ROWS]);
+        let mut start = State::new();
+        start.drained.insert("h1");
+        let deployed = succeeds(&start, Command::Save, &file).await.state;
+        let mut removed = succeeds(&deployed, Command::Down, &file).await.state;
+        removed.drained.clear();
+        removed.down.insert("h2");
+        assert!(is_refused(&removed, &database("one", 1, &[])).await);
+    });
+}
+
+#[test]
+fn a_task_does_not_leave_the_volume_that_an_earlier_one_has_written() {
+    with_paused_clock(async {
+        let [first, second] = [ROWS, ("other", "/rows")].map(|mount| database("one", 0, &[mount]));
+        let task = Command::RunOneOff("db");
+        let mut state = succeeds(&State::new(), Command::Save, &first).await.state;
+        state = succeeds(&state, task, &first).await.state;
+        for host in state.hosts.values_mut().filter(|host| host.volumes.contains("shop_rows")) {
+            host.volumes.insert("shop_other".into());
+        }
+        state = succeeds(&state, Command::Save, &second).await.state;
+        let refused = run_unwatched(&state, task, &second, None).await;
+        assert!(refused.output.contains("the data of /rows is in shop_rows"), "{}", refused.output);
+    });
+}

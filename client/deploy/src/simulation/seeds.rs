@@ -378,25 +378,21 @@ fn a_database_in_a_shared_project_directory_stays_in_a_rollback() {
 }
 
 #[test]
-fn what_a_service_writes_to_the_projects_own_file_does_not_block_a_rollback() {
+fn a_change_of_the_projects_own_file_blocks_a_rollback_only_once_it_is_deployed() {
     with_paused_clock(async {
-        let checkout = Checkout::new("acme.json");
-        let first = checkout.deploy_in_place(&State::new(), "one", "first").await;
-        let mut renewed_later = checkout.deploy_in_place(&first, "two", "first").await;
-        write_on_host(&mut renewed_later, "", "renewed");
+        let checkout = Checkout::new("app.conf");
+        let mut first = checkout.deploy_in_place(&State::new(), "one", "first").await;
+        let mut written = checkout.deploy_in_place(&first, "two", "first").await;
+        write_on_host(&mut written, "", "the service's");
+        let back = succeeds(&written, ROLLBACK, &checkout.file("one")).await.state;
+        assert_eq!(content(&back, "h1"), "the service's");
 
-        let mut renewed_earlier = first;
-        write_on_host(&mut renewed_earlier, "", "renewed");
-        checkout.write("acme.json", "renewed");
+        write_on_host(&mut first, "", "second");
+        checkout.write("app.conf", "second");
         let mut config = checkout.config("one", 1);
         config["services"]["other"] = service("one", json!({}));
-        let file = checkout.resolve(config);
-        renewed_earlier = succeeds(&renewed_earlier, Command::Save, &file).await.state;
-
-        for state in [renewed_later, renewed_earlier] {
-            let back = succeeds(&state, ROLLBACK, &checkout.file("one")).await.state;
-            assert_eq!(content(&back, "h1"), "renewed");
-        }
+        let edited = succeeds(&first, Command::Save, &checkout.resolve(config)).await.state;
+        assert_refused(&checkout.run(&edited, ROLLBACK).await, &["./app.conf"]);
     });
 }
 
@@ -424,5 +420,17 @@ fn a_release_without_a_service_lacks_its_file() {
         assert!(
             without_services(&manifest, &[ServiceName::new("web")].into(), "shop").seeds.is_empty()
         );
+    });
+}
+
+#[test]
+fn a_writable_file_may_become_read_only_while_it_has_no_container() {
+    with_paused_clock(async {
+        let checkout = Checkout::new("app.conf");
+        let deployed = checkout.deploy(&State::new(), "one", "first").await;
+        let removed = succeeds(&deployed, Command::Down, &checkout.file("one")).await.state;
+        let mut config = checkout.config("one", 1);
+        config["services"]["web"]["volumes"][0]["read_only"] = json!(true);
+        succeeds(&removed, Command::Save, &checkout.resolve(config)).await;
     });
 }

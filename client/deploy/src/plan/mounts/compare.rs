@@ -164,7 +164,7 @@ impl Replacement<'_> {
             if runs(self.container) || self.container.parked {
                 report.losses.insert(format!(
                     "{target} was in {old}, which {from} no longer has, so a rollback would start \
-                     {} on an empty one; stop that container first",
+                     {} on an empty one; stop that container first, or give the directory its old name",
                     self.container.name
                 ));
             }

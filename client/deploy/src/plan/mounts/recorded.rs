@@ -27,12 +27,13 @@ pub(super) fn dropped_sources<'a>(
     if has_container || planned.creations().next().is_none() {
         return Vec::new();
     }
+    let new_base = planned.bases.get(node).unwrap_or(base);
     let mut dropped = Vec::new();
     for (target, source) in record.data_paths.iter().flatten() {
         let origin = locate(source, base);
         let mounts_it = |user: &Service| {
             let mut names = user.mounts.iter().filter_map(|mount| mount.source.name());
-            names.any(|name| locate(name, base) == origin)
+            names.any(|name| locate(name, new_base) == origin)
         };
         // Another service may take over the data, if this one no longer looks for it.
         let is_handed_over = service.mounts.iter().all(|mount| mount.target != *target)
@@ -40,6 +41,7 @@ pub(super) fn dropped_sources<'a>(
         if !source.is_empty()
             && !mounts_it(service)
             && !is_handed_over
+            && service.files.iter().all(|file| file.target != *target)
             && !service.deploy.disposable.contains(target)
         {
             dropped.push(DroppedSource { target, origin });
@@ -49,15 +51,22 @@ pub(super) fn dropped_sources<'a>(
 }
 
 impl DroppedSource<'_> {
-    /// Adds a loss, unless the user has renamed or deleted the source.
-    pub(super) fn report(&self, world: &World, node: &str, storage: &Storage, report: &mut Report) {
+    /// Adds a loss, unless the user has renamed or deleted the source. A node that is down has no
+    /// `storage`.
+    pub(super) fn report(
+        &self,
+        world: &World,
+        node: &str,
+        storage: Option<&Storage>,
+        report: &mut Report,
+    ) {
         let Self { target, origin } = self;
         let name = origin.name().unwrap_or_default();
-        let exists = match origin {
+        let may_exist = storage.is_none_or(|storage| match origin {
             Origin::Volume(_) => has_volume(world, node, name),
             _ => !storage.missing_paths.contains(name),
-        };
-        if exists || name.contains("{{") {
+        });
+        if may_exist || name.contains("{{") {
             report.losses.insert(format!(
                 "{target} no longer mounts {origin}, so its data stays behind on {node}; restore \
                  the mount, or copy the data first"

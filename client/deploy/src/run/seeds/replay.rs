@@ -79,21 +79,13 @@ impl SeedSurvey<'_> {
         if host.digest_files(&seed.path, [String::new()].into()).await? == *wanted {
             seed.after.own = wanted.get("").cloned();
             seed.outdates_containers |= seed.after.own != seed.before.own;
-        } else if seed.before.own.as_ref() != wanted.get("") && self.may_undo_edit(seed) {
+        } else if seed.before.own.as_ref() != wanted.get("") {
             seed.change = self.refuse(seed, Refusal::OwnFile);
         } else {
+            // No deployment has seen the change, so there is none to undo.
             seed.change = Change::Accepted;
         }
         Ok(())
-    }
-
-    /// Whether a rollback replaces a container that mounts `seed`, or has no other container to
-    /// change. Otherwise it is taken to be about another service.
-    fn may_undo_edit(&self, seed: &Seed) -> bool {
-        let mut changing =
-            self.plan.waves.iter().flatten().filter(|planned| !planned.steps.is_empty());
-        let has_other_work = changing.clone().next().is_some() || !self.plan.orphans.is_empty();
-        !has_other_work || changing.any(|planned| seed.keys.contains(&planned.key))
     }
 
     async fn restore(
