@@ -95,8 +95,6 @@ pub(crate) struct ServicePlan {
     pub(crate) pin: Option<String>,
     /// The base directory of relative mounts on each reachable node with a replica or a standby.
     pub(crate) bases: BTreeMap<String, String>,
-    /// The nodes that get their first data. The run records each once it has a container.
-    pub(crate) new_data_nodes: BTreeSet<String>,
     /// The record to write before the steps.
     pub(crate) during: Deployment,
     /// The record to write after the steps. The run adds the replicas and the new standbys.

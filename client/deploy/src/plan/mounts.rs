@@ -335,12 +335,13 @@ fn is_loss(
     scope: &Scope,
 ) -> bool {
     let Some(record) = world.deployments.get(&service.key) else { return false };
-    if !matches!(origin, Origin::Anonymous(_)) {
-        return true;
-    }
-    // An unfinished rollback deletes the anonymous volumes of a node's first containers.
+    // A run records a node before it creates the first container there. The recorded sources still
+    // show a renamed one.
     if record.unfinished && former.iter().all(|node| !record.containers.contains_key(*node)) {
         return false;
+    }
+    if !matches!(origin, Origin::Anonymous(_)) {
+        return true;
     }
     // An additional replica and a job's run get new anonymous volumes. So does a removed service
     // whose volumes the user has deleted.

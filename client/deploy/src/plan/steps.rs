@@ -71,10 +71,6 @@ pub(super) fn plan(
     let mut given_up = replaced::containers(&after, of.world);
     let data = data::known_nodes(of);
     given_up.retain(|node, _| !data.contains(node.as_str()));
-    let is_recorded =
-        |node: &str| of.deployment.is_some_and(|before| before.data.contains_key(node));
-    let mut new_data_nodes = BTreeSet::from_iter(after.data.keys().cloned());
-    new_data_nodes.retain(|node| !data.contains(node.as_str()) && !is_recorded(node));
     let gives_up_first = of.has_exclusive_slots() && steps.iter().any(|step| step.new.is_some());
     let mut plan = ServicePlan {
         key: of.key.to_owned(),
@@ -85,7 +81,6 @@ pub(super) fn plan(
         garbage,
         pin: only.filter(|node| of.pin.is_some_and(|pin| pin != *node)).map(str::to_owned),
         bases: bases.collect(),
-        new_data_nodes,
         during: record_during(of, replicas, &after),
         after,
         settled,

@@ -186,8 +186,12 @@ async fn foreign_idle_copies(
     }
     let volumes = host.volumes().await?;
     let idle = service.data_mounts().filter_map(|mount| {
-        let volume = volumes.get(mount.source.name()?).filter(|volume| volume.users.is_empty())?;
-        let owner = records.iter().find(|record| record.project == volume.project)?;
+        let volume = volumes.get(mount.source.name()?)?;
+        let owner = records.iter().find(|record| {
+            // An unfinished run's first container on this host may never have started.
+            let is_new = record.unfinished && !record.containers.contains_key(&host.name);
+            record.project == volume.project && (volume.users.is_empty() || is_new)
+        })?;
         Some(format!(
             "the {mount} on {} may be an idle copy, because {}_{} has had data on other nodes too",
             host.name, owner.project, owner.service

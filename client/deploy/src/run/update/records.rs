@@ -8,8 +8,8 @@
 //! | At the end of the run | Those of the version that serves | No |
 //!
 //! `unfinished` is set before the first step too, but only a commit or a full rollback clears it.
-//! A stateless replica is listed before it starts, and any other one after the last step. A node is
-//! recorded as having data between the creation and the start of its first replica.
+//! A stateless replica is listed before it starts, and any other one after the last step. A new path
+//! is recorded as having data between the creation and the start of its first replica.
 
 use std::cell::RefCell;
 
@@ -20,6 +20,7 @@ use super::{Phase, Task, Update};
 use crate::concurrent::join_all;
 use crate::model::{Condition, Container, Kind, State, add_ids};
 use crate::output::{all, combine};
+use crate::plan::data::known_paths;
 use crate::plan::replaced::{give_up, give_up_slots, return_slots};
 use crate::run::replica::Replica;
 
@@ -98,12 +99,10 @@ impl Update<'_> {
     /// [`Self::interim_record`] with only the IDs that the plan has found.
     pub(in crate::run) fn record_without_new_replicas(&self) -> Deployment {
         let mut record = self.plan.during.clone();
-        let created = Vec::from_iter(self.tasks.iter().filter_map(Task::replica));
-        record.data.retain(|node, _| {
-            !self.plan.new_data_nodes.contains(node)
-                || created.iter().any(|new| new.container.node == *node)
-        });
-        record.data_paths.take_if(|_| record.data.is_empty());
+        if self.plan.settled.is_empty() && self.tasks.iter().all(|task| task.replica().is_none()) {
+            let saved = self.run.prepared.world.deployments.get(&record.service);
+            record.data_paths = known_paths(saved).filter(|_| !record.data.is_empty());
+        }
         give_up_slots(&mut record, self.plan);
         record.failover = self.replaced_listing().or(record.failover);
         record
@@ -124,8 +123,7 @@ impl Update<'_> {
         if self.lists_replicas_early() {
             return self.record(self.interim_record()).await;
         }
-        let has_first_data = self.plan.new_data_nodes.contains(&new.container.node);
-        if has_first_data && self.run.definitions.is_some() {
+        if self.service.data_mounts().next().is_some() && self.run.definitions.is_some() {
             self.record(self.interim_record()).await?;
         }
         self.record_task(new).await

@@ -420,3 +420,12 @@ fn replica_may_leave_a_host_on_which_another_keeps_their_volume() {
         Rollback,
     ]);
 }
+
+#[test]
+fn task_of_a_second_project_reads_no_copy_that_a_killed_run_has_created() {
+    let killed =
+        [DeployTools, Deploy(vec![Service("db", 0)]), KillAt(": Create ", 0), Scale("db", 2)];
+    for between in [vec![], vec![Prune], vec![Rollback], vec![Prune, Rollback]] {
+        check(&[&killed[..], &between, &[HostFails("h1"), RunOneOff("backup")]].concat());
+    }
+}
