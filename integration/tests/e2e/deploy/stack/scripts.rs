@@ -123,10 +123,10 @@ volumes:
 fn removal(lab: &Lab) -> Result<()> {
     let fleet = &Fleet::start(lab)?;
     fleet.stack_deploy(WRITER, &[])?.ok()?;
-    fleet.exec(2, "db", "echo row >/data/table")?;
+    fleet.exec(2, "db", "echo row >/data/table; echo entry >/cache/file")?;
     fleet.has("api", &[1, 1])?;
     run(fleet, "service rm shop_db shop_api --skip-host h2")?.explains(1, &["skipped: h2"])?;
-    run(fleet, "service rm shop_db shop_api")?.explains(0, &["the data of /cache stays"])?;
+    run(fleet, "service rm shop_db shop_api")?.ok()?;
     run(fleet, "service rm ovt-first ovt-second")?.explains(1, &["ovt-first", "ovt-second"])?;
 
     let availability = "node ls --format {{.Availability}}";
@@ -143,7 +143,7 @@ fn removal(lab: &Lab) -> Result<()> {
     prints(fleet, "service ls --format {{.Name}}", "shop_web")?;
 
     run(fleet, "stack rollback shop --to 1")?.ok()?;
-    ensure!(fleet.exec(2, "db", "cat /data/table")?.trim() == "row");
+    ensure!(fleet.exec(2, "db", "cat /data/table /cache/file")?.trim() == "row\nentry");
     Ok(())
 }
 
