@@ -32,7 +32,12 @@ pub(super) fn report(
     if of.service.deploy.global {
         losses.extend(abandoned_by_global(of, replicas, planned, &known));
     } else {
-        losses.extend(added.iter().filter_map(|new| removed_node(of, new, &known)));
+        // A predecessor on another node hands over no data.
+        let arrivals = planned.steps.iter().filter_map(|step| {
+            let new = step.new.as_ref()?;
+            step.old.as_ref().is_none_or(|old| old.node != new.place().0).then_some(new)
+        });
+        losses.extend(arrivals.filter_map(|new| removed_node(of, new, &known)));
     }
     if losses.is_empty() {
         warnings.extend(remaining_copies(of, replicas));

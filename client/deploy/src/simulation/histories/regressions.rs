@@ -429,3 +429,16 @@ fn task_of_a_second_project_reads_no_copy_that_a_killed_run_has_created() {
         check(&[&killed[..], &between, &[HostFails("h1"), RunOneOff("backup")]].concat());
     }
 }
+
+#[test]
+fn parked_container_elsewhere_does_not_hide_the_data_of_a_removed_node() {
+    check(&[
+        Deploy(vec![Service("db", 0), Replicas("db", 3)]),
+        HostJoins("h4"),
+        SetSecret(9),
+        KillAt(": Start ", 0),
+        Deploy(vec![Service("db", 0), Secret("db"), Replicas("db", 3)]),
+        HostRemoved("h3"),
+        Rollback,
+    ]);
+}
