@@ -12,13 +12,13 @@ use api::types::Status;
 use axum::Router;
 use axum::extract::{Query, State};
 use axum::http::{StatusCode, header};
-use axum::response::{Html, IntoResponse, Response};
+use axum::response::{self, IntoResponse, Response};
 use axum::routing::{get, post};
 use codes::ErrorCode;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use maud::Markup;
+use maud::Html;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -136,12 +136,7 @@ async fn show(page: Page, State(app): State<Arc<App>>, Query(params): Query<Para
     }
 }
 
-async fn content(
-    page: Page,
-    app: &App,
-    status: &Status,
-    params: &Params,
-) -> Result<Markup, Failure> {
+async fn content(page: Page, app: &App, status: &Status, params: &Params) -> Result<Html, Failure> {
     let source = &app.source;
     Ok(match (page, params.name.as_deref().filter(|name| !name.is_empty())) {
         (Page::Overview, _) => {
@@ -201,7 +196,7 @@ fn unavailable(page: Page, status: Option<&Status>, failure: &Failure) -> Respon
     let is_missing =
         failure.code == ErrorCode::UnknownService || failure.code == ErrorCode::UnknownNetwork;
     let code = if is_missing { StatusCode::NOT_FOUND } else { StatusCode::SERVICE_UNAVAILABLE };
-    respond(code, frame::render(page, status, Some(failure), &Markup::default()))
+    respond(code, frame::render(page, status, Some(failure), &Html::default()))
 }
 
 /// Runs `why` for a flow, and responds with the content of the side panel.
@@ -238,8 +233,8 @@ async fn diagnose(State(app): State<Arc<App>>, Query(params): Query<Params>) -> 
 
 /// Builds an HTML response. It escapes control and bidirectional characters, with which a label
 /// could disguise the text around it.
-fn respond(code: StatusCode, markup: Markup) -> Response {
-    (code, Html(harmless(&markup.into_string(), &['\n']).into_owned())).into_response()
+fn respond(code: StatusCode, markup: Html) -> Response {
+    (code, response::Html(harmless(&markup.into_string(), &['\n']).into_owned())).into_response()
 }
 
 const DEFAULT_PORT: u16 = 7980;

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 
 use api::text::some_of;
 use api::types::{Backend, Deployment, FailoverStatus, Service, StandbyState};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::widgets::{Tone, badge};
 use crate::params::Params;
 
 /// The first deployments that are incomplete, have failed over or are at risk, for the overview.
-pub(super) fn summary(services: &[Service]) -> Markup {
+pub(super) fn summary(services: &[Service]) -> Html {
     let is_incomplete = |service: &&Service| {
         let mut badges = service.failover.iter().flat_map(failover_badges);
         difference(service).is_some() || badges.any(|(tone, _)| tone != Tone::Neutral)
@@ -32,7 +32,7 @@ pub(super) fn summary(services: &[Service]) -> Markup {
 }
 
 /// A bar of the ready replicas. It is empty for a service that `overlayd up` did not deploy.
-pub(super) fn progress(service: &Service) -> Markup {
+pub(super) fn progress(service: &Service) -> Html {
     html! {
         @if let Some(replicas) = service.replicas {
             span.progress {
@@ -77,7 +77,7 @@ fn standby_tone(state: StandbyState) -> Tone {
 }
 
 /// The standbys in the order in which they start, and the hosts that they cannot replace.
-pub(super) fn standbys(failover: &FailoverStatus) -> Markup {
+pub(super) fn standbys(failover: &FailoverStatus) -> Html {
     html! {
         @for standby in &failover.standbys {
             div { code { (standby.container) } " on " (standby.node) " " (badge(standby_tone(standby.state), standby.state.as_str())) }
@@ -89,7 +89,7 @@ pub(super) fn standbys(failover: &FailoverStatus) -> Markup {
 }
 
 /// The ready and the planned replicas on each host.
-pub(super) fn placement(deployment: &Deployment, backends: &[Backend]) -> Markup {
+pub(super) fn placement(deployment: &Deployment, backends: &[Backend]) -> Html {
     let host = |node: &str, planned: u32| {
         // A container is listed once for each of its networks.
         let ready = backends.iter().filter(|backend| backend.ready && backend.node == node);

@@ -2,12 +2,12 @@
 
 use api::events::one_per_change;
 use api::types::{Event, EventHistory};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::widgets::{Tone, ago, badge, gaps, missing, periods, table, toolbar};
 use crate::params::{EVENT_MINUTES, Params};
 
-pub(crate) fn render(history: &EventHistory, params: &Params) -> Markup {
+pub(crate) fn render(history: &EventHistory, params: &Params) -> Html {
     let filter = params.filter();
     let is_match = |event: &Event| {
         let [detail, node, requester] = [&event.detail, &event.node, &event.requested_by]
@@ -28,7 +28,7 @@ pub(crate) fn render(history: &EventHistory, params: &Params) -> Markup {
     }
 }
 
-fn row(event: &Event) -> Markup {
+fn row(event: &Event) -> Html {
     let tone = match event.action.as_str() {
         "down" | "unreachable" | "unhealthy" | "conflicted" | "refused" | "removed_us"
         | "failed" | "missing" => Tone::Bad,

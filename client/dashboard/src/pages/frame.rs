@@ -2,7 +2,7 @@
 
 use api::error::Failure;
 use api::types::Status;
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::widgets::explain;
 use crate::source::{members, refresh_interval};
@@ -50,8 +50,8 @@ pub(crate) fn render(
     page: Page,
     status: Option<&Status>,
     failure: Option<&Failure>,
-    content: &Markup,
-) -> Markup {
+    content: &Html,
+) -> Html {
     let interval = refresh_interval(status.filter(|_| failure.is_none()).map_or(0, members));
     html! {
         (DOCTYPE)
@@ -91,7 +91,7 @@ pub(crate) fn render(
     }
 }
 
-fn identity(status: &Status) -> Markup {
+fn identity(status: &Status) -> Html {
     html! {
         @if let Some((cluster, node)) = status.cluster.as_ref().zip(status.node.as_ref()) {
             b { (cluster.name) } " seen from " b { (node.name) } " (" (node.role) ")"

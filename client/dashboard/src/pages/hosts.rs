@@ -1,18 +1,14 @@
 //! The hosts: the connectivity matrix and the list of members.
 
 use api::types::{Node, NodeState, Reachability};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::matrix;
 use super::widgets::{Tone, badge, explain, lines, seconds_ago, table, toolbar};
 use crate::cache::Shared;
 use crate::params::Params;
 
-pub(crate) fn render(
-    nodes: &[Node],
-    reachability: &Shared<Reachability>,
-    params: &Params,
-) -> Markup {
+pub(crate) fn render(nodes: &[Node], reachability: &Shared<Reachability>, params: &Params) -> Html {
     let filter = params.filter();
     let is_match = |node: &&Node| {
         filter(&[&node.name, &node.role, &node.state, node.address.as_deref().unwrap_or_default()])
@@ -35,7 +31,7 @@ pub(crate) fn render(
     }
 }
 
-fn row(node: &Node) -> Markup {
+fn row(node: &Node) -> Html {
     html! {
         tr id={ "host-" (node.id) } {
             td { b { (node.name) } @if node.this { " " small { "this host" } } }

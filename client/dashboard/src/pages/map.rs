@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 
 use api::text::{abridged, count};
 use api::types::{FlowEdge, FlowPeer, FlowPeerKind, Service};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::services;
 use super::widgets::{Tone, badge, explain};
@@ -15,7 +15,7 @@ use crate::groups::{Group, Map, short_name};
 use crate::layout::{LABEL_HEIGHT, Layout, NODE_HEIGHT, Rect, Route};
 use crate::params::Params;
 
-pub(super) fn render(map: &Map<'_>, layouts: &[Shared<Layout>], params: &Params) -> Markup {
+pub(super) fn render(map: &Map<'_>, layouts: &[Shared<Layout>], params: &Params) -> Html {
     let mut shown: Vec<_> = map.groups.iter().zip(layouts).collect();
     shown.sort_by_key(|(group, _)| (group.graph.flows.is_empty(), worst(group)));
     shown.truncate(MAX_GROUPS);
@@ -73,7 +73,7 @@ fn worst(group: &Group<'_>) -> Tone {
     tones.chain((group.denied > 0).then_some(Tone::Bad)).min().unwrap_or(Tone::Good)
 }
 
-fn heading(group: &Group<'_>, params: &Params) -> Markup {
+fn heading(group: &Group<'_>, params: &Params) -> Html {
     let link = |name: &str| Params { project: Some(name.into()), ..params.unfocused() }.link("./");
     html! {
         header {
@@ -87,7 +87,7 @@ fn heading(group: &Group<'_>, params: &Params) -> Markup {
     }
 }
 
-fn drawing(map: &Map<'_>, group: &Group<'_>, layout: &Layout, params: &Params) -> Markup {
+fn drawing(map: &Map<'_>, group: &Group<'_>, layout: &Layout, params: &Params) -> Html {
     html! {
         @if !layout.routes.is_empty() {
             svg width=(layout.width) height=(layout.height) {
@@ -99,7 +99,7 @@ fn drawing(map: &Map<'_>, group: &Group<'_>, layout: &Layout, params: &Params) -
 }
 
 /// Up to `limit` of the services that are not in the drawing, with the faulty ones first.
-fn list(group: &Group<'_>, limit: usize, params: &Params) -> Markup {
+fn list(group: &Group<'_>, limit: usize, params: &Params) -> Html {
     let is_drawn = |service: &Service| {
         group
             .graph
@@ -121,7 +121,7 @@ fn list(group: &Group<'_>, limit: usize, params: &Params) -> Markup {
     }
 }
 
-fn edge(flow: &FlowEdge, Route { path, label }: &Route) -> Markup {
+fn edge(flow: &FlowEdge, Route { path, label }: &Route) -> Html {
     let id = graph::flow_id(flow);
     let description = describe(flow);
     html! {
@@ -136,7 +136,7 @@ fn edge(flow: &FlowEdge, Route { path, label }: &Route) -> Markup {
     }
 }
 
-fn node(map: &Map<'_>, group: &Group<'_>, peer: &FlowPeer, rect: Rect, params: &Params) -> Markup {
+fn node(map: &Map<'_>, group: &Group<'_>, peer: &FlowPeer, rect: Rect, params: &Params) -> Html {
     let kind = match peer.kind {
         FlowPeerKind::Service => "service",
         FlowPeerKind::Endpoint => "endpoint",

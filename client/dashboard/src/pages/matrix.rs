@@ -4,14 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::types::{Node, NodeRole, PathKind, PeerReachability, ProbeState, Reachability};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::widgets::{Tone, badge, gaps, missing};
 
 type Paths<'a> = BTreeMap<(&'a str, &'a str), &'a PeerReachability>;
 
 /// Renders the matrix. Rows are chosen from `matching`, and columns from `all`.
-pub(super) fn render(matching: &[&Node], all: &[Node], reachability: &Reachability) -> Markup {
+pub(super) fn render(matching: &[&Node], all: &[Node], reachability: &Reachability) -> Html {
     let mut paths = Paths::new();
     for report in &reachability.reports {
         paths.extend(
@@ -82,7 +82,7 @@ fn cap<'a>(mut names: Vec<&'a str>, scores: &BTreeMap<&str, usize>) -> Vec<&'a s
     names
 }
 
-fn cell(paths: &Paths<'_>, from: &str, to: &str) -> Markup {
+fn cell(paths: &Paths<'_>, from: &str, to: &str) -> Html {
     html! {
         @match paths.get(&(from, to)) {
             _ if from == to => { td.own {} }

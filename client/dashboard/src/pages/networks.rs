@@ -2,12 +2,12 @@
 
 use api::text::comma_separated;
 use api::types::{Endpoint, EndpointState, Network, NetworkDetail, NetworkState};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::widgets::{Tone, badge, labels, lines, link, table, toolbar};
 use crate::params::Params;
 
-pub(crate) fn list(networks: &[Network], params: &Params) -> Markup {
+pub(crate) fn list(networks: &[Network], params: &Params) -> Html {
     let filter = params.filter();
     let is_match = |network: &&Network| {
         filter(&[&network.name, &network.driver, &network.state, &comma_separated(network.flags())])
@@ -30,7 +30,7 @@ pub(crate) fn list(networks: &[Network], params: &Params) -> Markup {
     }
 }
 
-pub(crate) fn detail(detail: &NetworkDetail, params: &Params) -> Markup {
+pub(crate) fn detail(detail: &NetworkDetail, params: &Params) -> Html {
     let network = &detail.network;
     let filter = params.filter();
     let is_match = |endpoint: &&Endpoint| {
@@ -58,7 +58,7 @@ pub(crate) fn detail(detail: &NetworkDetail, params: &Params) -> Markup {
     }
 }
 
-fn row(endpoint: &Endpoint) -> Markup {
+fn row(endpoint: &Endpoint) -> Html {
     let tone = match endpoint.state() {
         EndpointState::Up => Tone::Good,
         EndpointState::Starting | EndpointState::Pending | EndpointState::Replaced => Tone::Neutral,
@@ -76,7 +76,7 @@ fn row(endpoint: &Endpoint) -> Markup {
     }
 }
 
-fn state(network: &Network) -> Markup {
+fn state(network: &Network) -> Html {
     let tone = match network.state() {
         NetworkState::Active => Tone::Good,
         NetworkState::Conflicted | NetworkState::Suspended => Tone::Bad,

@@ -2,7 +2,7 @@
 
 use api::text::{bytes, count};
 use api::types::{FlowEdge, FlowHistory, Network, NodeRole, Service, Status};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::widgets::{Tone, ago, badge, explain, gaps, missing, periods, table, toolbar};
 use super::{deployments, map, problems, services};
@@ -26,7 +26,7 @@ pub(crate) fn render(
     networks: &[Network],
     traffic: &Traffic<'_>,
     params: &Params,
-) -> Markup {
+) -> Html {
     let all = api::problems::cluster_wide(status);
     let worst = all.iter().map(problems::tone).min().unwrap_or(Tone::Good);
     let errors = all.iter().filter(|problem| problems::tone(problem) == Tone::Bad).count();
@@ -48,7 +48,7 @@ pub(crate) fn render(
     };
     let endpoints =
         count(networks.iter().map(|network| network.endpoints).sum::<usize>(), "endpoint");
-    let tile = |page: &str, title: &str, number: usize, detail: Markup| {
+    let tile = |page: &str, title: &str, number: usize, detail: Html| {
         html! { a.tile href=(page) { span { (title) } b { (number) } (detail) } }
     };
     html! {
@@ -78,7 +78,7 @@ pub(crate) fn render(
     }
 }
 
-fn controls(params: &Params) -> Markup {
+fn controls(params: &Params) -> Html {
     html! {
         label { input id="denied" type="checkbox" name="denied" value="true" checked[params.denied == Some(true)]; "Denied only" }
         (periods(&FLOW_MINUTES, params.minutes()))
@@ -86,7 +86,7 @@ fn controls(params: &Params) -> Markup {
 }
 
 /// Says what the map leaves out.
-fn notes(status: &Status, traffic: &Traffic<'_>, params: &Params) -> Markup {
+fn notes(status: &Status, traffic: &Traffic<'_>, params: &Params) -> Html {
     let shown: usize = traffic.map.groups.iter().map(|group| group.graph.flows.len()).sum();
     let all = traffic.map.flows.len();
     html! {
@@ -113,7 +113,7 @@ fn notes(status: &Status, traffic: &Traffic<'_>, params: &Params) -> Markup {
     }
 }
 
-fn row(flow: &FlowEdge, params: &Params) -> Markup {
+fn row(flow: &FlowEdge, params: &Params) -> Html {
     let id = graph::flow_id(flow);
     html! {
         tr id={ "row-" (id) } {

@@ -1,12 +1,12 @@
 //! The policies, including those that services and networks set.
 
 use api::types::Policy;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::widgets::{Tone, badge, lines, link, table, toolbar};
 use crate::params::Params;
 
-pub(crate) fn render(policies: &[Policy], params: &Params) -> Markup {
+pub(crate) fn render(policies: &[Policy], params: &Params) -> Html {
     let filter = params.filter();
     let is_match = |policy: &&Policy| {
         let ports: Vec<_> = policy.ports.iter().map(ToString::to_string).collect();
@@ -33,7 +33,7 @@ pub(crate) fn render(policies: &[Policy], params: &Params) -> Markup {
     }
 }
 
-fn row(policy: &Policy) -> Markup {
+fn row(policy: &Policy) -> Html {
     let allows_nothing = policy.allows_no_client();
     html! {
         tr {

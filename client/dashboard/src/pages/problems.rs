@@ -3,12 +3,12 @@
 use api::text::some_of;
 use api::types::{SharedProblem, Status};
 use codes::{ProblemCode, Severity};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::widgets::{Tone, ago, badge, gaps, missing, paged, toolbar};
 use crate::params::Params;
 
-pub(crate) fn render(status: &Status, params: &Params) -> Markup {
+pub(crate) fn render(status: &Status, params: &Params) -> Html {
     let all = api::problems::cluster_wide(status);
     let filter = params.filter();
     let is_match = |shared: &&SharedProblem| {
@@ -50,7 +50,7 @@ pub(crate) fn render(status: &Status, params: &Params) -> Markup {
 }
 
 /// The first problem of each of the first few codes, for the overview.
-pub(super) fn summary(all: &[SharedProblem]) -> Markup {
+pub(super) fn summary(all: &[SharedProblem]) -> Html {
     let groups = all.chunk_by(|a, b| a.problem.code == b.problem.code);
     html! {
         @if !all.is_empty() {
@@ -68,7 +68,7 @@ pub(super) fn summary(all: &[SharedProblem]) -> Markup {
     }
 }
 
-fn group(entries: &[&SharedProblem], all: &[SharedProblem], is_alone: bool) -> Markup {
+fn group(entries: &[&SharedProblem], all: &[SharedProblem], is_alone: bool) -> Html {
     let name = &entries[0].problem.code;
     let code = name.parse::<ProblemCode>().ok();
     let causes = code.map_or(&[][..], ProblemCode::causes).iter().map(|cause| cause.as_str());
@@ -112,7 +112,7 @@ pub(super) fn tone(shared: &SharedProblem) -> Tone {
     }
 }
 
-fn severity(shared: &SharedProblem) -> Markup {
+fn severity(shared: &SharedProblem) -> Html {
     badge(tone(shared), shared.problem.effective_severity().as_str())
 }
 

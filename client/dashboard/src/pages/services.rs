@@ -2,14 +2,14 @@
 
 use api::text::health_text;
 use api::types::{Backend, Deployment, EndpointMode, Service, ServiceDetail, ServiceState};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::deployments;
 use super::widgets::{Tone, badge, labels, lines, link, table, toolbar};
 use crate::params::Params;
 
 /// Services that lack ready backends come first.
-pub(crate) fn list(services: &[Service], params: &Params) -> Markup {
+pub(crate) fn list(services: &[Service], params: &Params) -> Html {
     let filter = params.filter();
     let is_match = |service: &&Service| {
         let networks = service.networks.iter().map(|on| on.network.as_str());
@@ -39,7 +39,7 @@ pub(crate) fn list(services: &[Service], params: &Params) -> Markup {
     }
 }
 
-pub(crate) fn detail(detail: &ServiceDetail, deployed: &[Deployment], params: &Params) -> Markup {
+pub(crate) fn detail(detail: &ServiceDetail, deployed: &[Deployment], params: &Params) -> Html {
     let service = &detail.service;
     let filter = params.filter();
     let is_match = |backend: &&Backend| {
@@ -87,7 +87,7 @@ pub(crate) fn detail(detail: &ServiceDetail, deployed: &[Deployment], params: &P
     }
 }
 
-fn row(backend: &Backend, with_output: bool) -> Markup {
+fn row(backend: &Backend, with_output: bool) -> Html {
     html! {
         tr id={ "backend-" (backend.network) "-" (backend.id) } {
             td { b { (backend.name) } }

@@ -2,13 +2,13 @@
 
 use api::error::Failure;
 use api::types::{FlowEdge, StageResult, WhyAnswer};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::widgets::{Tone, ago, explain};
 use crate::graph;
 use crate::probe::Probe;
 
-pub(crate) fn render(flow: &FlowEdge, probe: &Probe, answer: &WhyAnswer) -> Markup {
+pub(crate) fn render(flow: &FlowEdge, probe: &Probe, answer: &WhyAnswer) -> Html {
     let first = |result| answer.stages.iter().find(|stage| stage.result == result);
     let mut unchecked = answer.stages.iter().filter(|row| row.result == StageResult::NotChecked);
     let is_server_unchecked = unchecked.any(|row| row.stage == "server");
@@ -59,11 +59,11 @@ pub(crate) fn render(flow: &FlowEdge, probe: &Probe, answer: &WhyAnswer) -> Mark
 }
 
 /// Explains why there is no diagnosis.
-pub(crate) fn impossible(flow: Option<&FlowEdge>, failure: &Failure) -> Markup {
+pub(crate) fn impossible(flow: Option<&FlowEdge>, failure: &Failure) -> Html {
     html! { (heading(flow)) p.client { "The connection was not checked." } (explain(failure)) }
 }
 
-fn heading(flow: Option<&FlowEdge>) -> Markup {
+fn heading(flow: Option<&FlowEdge>) -> Html {
     html! {
         h2 {
             @if let Some(flow) = flow {

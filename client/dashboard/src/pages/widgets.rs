@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use api::error::Failure;
 use api::text::{some_of, span};
-use maud::{Markup, Render, html};
+use maud::{Html, Output, ToHtml, html};
 
 use crate::params::Params;
 
@@ -19,9 +19,9 @@ pub(super) enum Tone {
     Good,
 }
 
-impl Render for Tone {
-    fn render_to(&self, class: &mut String) {
-        class.push_str(match self {
+impl ToHtml for Tone {
+    fn append_html_to(&self, output: &mut Output) {
+        output.push(match self {
             Self::Bad => "bad",
             Self::Warn => "warn",
             Self::Neutral => "neutral",
@@ -30,12 +30,12 @@ impl Render for Tone {
     }
 }
 
-pub(super) fn badge(tone: Tone, text: &str) -> Markup {
+pub(super) fn badge(tone: Tone, text: &str) -> Html {
     html! { span class={ "badge " (tone) } { (text) } }
 }
 
 /// An error with its causes and hint.
-pub(super) fn explain(failure: &Failure) -> Markup {
+pub(super) fn explain(failure: &Failure) -> Html {
     html! {
         div.failure {
             strong { (failure.message) }
@@ -46,17 +46,17 @@ pub(super) fn explain(failure: &Failure) -> Markup {
 }
 
 /// A note about hosts whose data is missing, if there are any.
-pub(super) fn missing(what: &str, hosts: &[String]) -> Markup {
+pub(super) fn missing(what: &str, hosts: &[String]) -> Html {
     html! { @if !hosts.is_empty() { p.note { (what) ": " (some_of(hosts)) } } }
 }
 
 /// Notes about the hosts that a cluster-wide query does not cover.
-pub(super) fn gaps(unreachable: &[String], not_asked: &[String]) -> Markup {
+pub(super) fn gaps(unreachable: &[String], not_asked: &[String]) -> Html {
     html! { (missing("No response from", unreachable)) (missing("Not asked before the deadline", not_asked)) }
 }
 
 /// A section's heading with its filter. `controls` are further fields of the form.
-pub(super) fn toolbar(title: &str, hint: &str, params: &Params, controls: &Markup) -> Markup {
+pub(super) fn toolbar(title: &str, hint: &str, params: &Params, controls: &Html) -> Html {
     html! {
         header.toolbar {
             h2 { (title) }
@@ -72,7 +72,7 @@ pub(super) fn toolbar(title: &str, hint: &str, params: &Params, controls: &Marku
 }
 
 /// The field that chooses how many minutes a page looks back.
-pub(super) fn periods(choices: &[u16], chosen: u16) -> Markup {
+pub(super) fn periods(choices: &[u16], chosen: u16) -> Html {
     html! {
         select id="minutes" name="minutes" aria-label="Period" {
             @for minutes in choices.iter().copied() {
@@ -90,8 +90,8 @@ pub(super) fn table<T>(
     columns: &[&str],
     items: &[T],
     params: &Params,
-    row: impl Fn(&T) -> Markup,
-) -> Markup {
+    row: impl Fn(&T) -> Html,
+) -> Html {
     paged(items, params, |items| {
         html! {
             div.scroll {
@@ -105,7 +105,7 @@ pub(super) fn table<T>(
 }
 
 /// Renders the current page of `items`, with links to its neighbours.
-pub(super) fn paged<T>(items: &[T], params: &Params, render: impl Fn(&[T]) -> Markup) -> Markup {
+pub(super) fn paged<T>(items: &[T], params: &Params, render: impl Fn(&[T]) -> Html) -> Html {
     if items.is_empty() {
         let is_filtered = params.q.as_ref().is_some_and(|filter| !filter.is_empty());
         return html! { p.empty { @if is_filtered { "Nothing matches the filter." } @else { "None." } } };
@@ -129,17 +129,17 @@ pub(super) fn paged<T>(items: &[T], params: &Params, render: impl Fn(&[T]) -> Ma
     }
 }
 
-pub(super) fn labels(labels: &BTreeMap<String, String>) -> Markup {
+pub(super) fn labels(labels: &BTreeMap<String, String>) -> Html {
     html! { @for (key, value) in labels { code.label { (key) "=" (value) } } }
 }
 
 /// One value per line.
-pub(super) fn lines(values: impl IntoIterator<Item = impl Display>) -> Markup {
+pub(super) fn lines(values: impl IntoIterator<Item = impl Display>) -> Html {
     html! { @for value in values { div.mono { (value.to_string()) } } }
 }
 
 /// A link to an object's page.
-pub(super) fn link(page: &str, name: &str) -> Markup {
+pub(super) fn link(page: &str, name: &str) -> Html {
     html! { a href=(Params::named(name).link(page)) { (name) } }
 }
 
