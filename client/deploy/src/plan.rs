@@ -22,7 +22,7 @@ mod occupancy;
 pub(crate) mod one_off;
 mod order;
 mod orphans;
-mod outdated;
+pub(crate) mod outdated;
 mod placement;
 mod readers;
 pub(crate) mod replaced;

@@ -19,6 +19,15 @@ pub(super) fn completed<'a>(
     wanted(of).into_iter().flat_map(JobVersion::completed)
 }
 
+/// Whether the cluster stores the service's tasks, as it does from protocol level 6.
+pub(super) fn records_completions(of: &Observed<'_>) -> bool {
+    wanted(of).is_some()
+}
+
+pub(super) fn has_completed_on(of: &Observed<'_>, node: &str) -> bool {
+    completed(of).any(|(_, task)| ran_on(task, node))
+}
+
 /// The number of replicas that have yet to complete, unless the service is global.
 pub(super) fn unfinished(of: &Observed<'_>) -> usize {
     of.replicas().saturating_sub(completed(of).count())

@@ -1,24 +1,43 @@
-//! Finds the down nodes that miss the update of a global service. No other node replaces their
-//! containers, which serve again when they return.
+//! Finds the down nodes that miss the deployment of a global service. No other node takes their
+//! place, and nothing starts or updates their containers when they return.
 
 use std::collections::BTreeSet;
 
+use api::types::Deployment;
+
+use super::jobs;
 use super::observed::Observed;
 use super::replica_slots::{ReplicaSlot, runs};
 use crate::model::Kind;
 
-/// The down nodes whose `replicas` may have an earlier version after the run.
+/// The down nodes whose `replicas` may be missing or have an earlier version after the run.
 pub(super) fn nodes(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> BTreeSet<String> {
-    if !of.service.deploy.global || of.service.kind == Kind::Job {
+    if !of.service.deploy.global {
         return BTreeSet::new();
     }
     let (down, reachable): (Vec<&ReplicaSlot<'_>>, Vec<_>) =
         replicas.iter().partition(|replica| of.is_down(replica.node));
     let mut nodes = BTreeSet::from_iter(down.iter().map(|replica| replica.node.to_owned()));
-    if !may_change(of, &reachable) {
-        nodes.retain(|node| of.deployment.is_some_and(|record| record.outdated.contains(node)));
+    if of.service.kind == Kind::Job && jobs::records_completions(of) {
+        nodes.retain(|node| !jobs::has_completed_on(of, node));
+    } else if !may_change(of, &reachable) {
+        nodes.retain(|node| of.recorded(node) == 0 || is_marked(of, node));
     }
     nodes
+}
+
+/// Marks the outdated nodes for a cluster below protocol level 7, which does not store their list.
+/// Each stays in the record with a count of 0, because it has no current replica.
+pub(crate) fn mark_by_count(record: &mut Deployment) {
+    for node in &record.outdated {
+        record.nodes.entry(node.clone()).and_modify(|count| *count = 0);
+    }
+}
+
+/// Whether an earlier run has left `node` outdated.
+fn is_marked(of: &Observed<'_>, node: &str) -> bool {
+    of.deployment
+        .is_some_and(|record| record.outdated.contains(node) || record.nodes.get(node) == Some(&0))
 }
 
 /// Whether the command only moves replicas, and so promises nothing about their version.

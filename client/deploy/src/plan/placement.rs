@@ -287,13 +287,7 @@ impl<'a, 's> Placer<'a, 's> {
         let outdated = outdated::nodes(of, replicas);
         for node in nodes.into_iter().filter(|node| of.is_down(node)) {
             if of.service.deploy.global {
-                let command = of.service.command();
-                let text = format!("{key}: {node} is down; run `{command}` when it is back");
-                if outdated.contains(node) && !outdated::only_moves(of) {
-                    plan.blocked.push(text);
-                } else {
-                    plan.notices.push(text);
-                }
+                report_down_node(of, node, outdated.contains(node), plan);
             } else {
                 plan.blocked.extend(self.tie(of, node).map(|tie| tie.explain(key, node)));
             }
@@ -360,9 +354,14 @@ impl<'a, 's> Placer<'a, 's> {
                 .push(format!("{key}: its image is not for the CPU of {}", some_of(&foreign)));
             new.retain(|node| of.has_image_for(node));
         }
-        let available = new.into_iter().filter(|node| !of.is_down(node) && !of.is_drained(node));
+        new.retain(|node| !of.is_drained(node));
+        let (down, available): (Vec<_>, Vec<_>) =
+            new.into_iter().partition(|node| of.is_down(node));
+        for node in down.into_iter().filter(|node| !jobs::has_completed_on(of, node)) {
+            report_down_node(of, node, true, plan);
+        }
         let (open, full): (Vec<_>, Vec<_>) =
-            available.partition(|node| self.has_resources(of, node));
+            available.into_iter().partition(|node| self.has_resources(of, node));
         open.into_iter().for_each(|node| self.add(of, node));
         plan.notices.push(match (self.assignments[key].is_empty(), full.is_empty()) {
             (false, true) => return Ok(()),
@@ -509,6 +508,17 @@ impl<'a, 's> Placer<'a, 's> {
 
     fn count(&self, key: &str, node: &str) -> usize {
         self.assignments[key].iter().filter(|replica| replica.node == node).count()
+    }
+}
+
+/// Reports a down node of a global service. If it `lacks_version`, a deployment is incomplete.
+fn report_down_node(of: &Observed<'_>, node: &str, lacks_version: bool, plan: &mut Plan) {
+    let text =
+        format!("{}: {node} is down; run `{}` when it is back", of.key, of.service.command());
+    if lacks_version && !outdated::only_moves(of) {
+        plan.blocked.push(text);
+    } else {
+        plan.notices.push(text);
     }
 }
 

@@ -281,7 +281,11 @@ impl Agent for World {
     async fn set_deployment(&self, deployment: &Deployment) -> Answer<Done> {
         let key = &deployment.service;
         self.request(format!("record {key}"), |state| {
-            state.write(|records| _ = records.deployments.insert(key.clone(), deployment.clone()));
+            let mut stored = deployment.clone();
+            if state.level < 7 {
+                stored.outdated.clear();
+            }
+            state.write(|records| _ = records.deployments.insert(key.clone(), stored));
             Ok(Done {})
         })
         .await

@@ -15,12 +15,14 @@ use std::cell::RefCell;
 
 use api::error::Failure;
 use api::types::{Deployment, Failover};
+use gossip::Level;
 
 use super::{Phase, Task, Update};
 use crate::concurrent::join_all;
 use crate::model::{Condition, Container, Kind, State, add_ids};
 use crate::output::{all, combine};
 use crate::plan::data::known_paths;
+use crate::plan::outdated::mark_by_count;
 use crate::plan::replaced::{give_up, give_up_slots, return_slots};
 use crate::run::replica::Replica;
 
@@ -65,11 +67,17 @@ impl Update<'_> {
         let LatestRecord { state, turn } = &self.latest;
         let _turn = turn.lock().await;
         record.job_versions = self.job_history().versions();
+        let cluster = self.run.cluster;
+        if !record.outdated.is_empty()
+            && cluster.retry(|| cluster.agent.level()).await? < Some(Level::PATHS.0)
+        {
+            mark_by_count(&mut record);
+        }
         if matches!(&*state.borrow(), RecordState::Written(latest) if *latest == record) {
             return Ok(());
         }
         state.replace(RecordState::Unconfirmed(record.clone()));
-        self.run.cluster.record(&record).await?;
+        cluster.record(&record).await?;
         state.replace(RecordState::Written(record));
         Ok(())
     }

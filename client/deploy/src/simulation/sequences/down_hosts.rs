@@ -58,6 +58,58 @@ fn update_of_a_global_service_fails_until_every_host_has_it() {
     });
 }
 
+#[test]
+fn update_of_a_global_service_fails_again_at_level_6() {
+    with_paused_clock(async {
+        for restart in ["always", "no"] {
+            let mut state = without_h2(Command::Save, global("one", restart)).await;
+            state.level = 6;
+            succeeds(&state, Command::Save, &File::new(global("one", restart))).await;
+            let file = File::new(global("two", restart));
+            let state = run_unwatched(&state, Command::Save, &file, None).await.state;
+            // The agents would neither recreate the other replicas, nor retry their starts.
+            assert!(!state.records().deployments["agent"].unfinished);
+
+            let pinned = with(global("two", restart), "x-overlayd", json!({"nodes": ["h1"]}));
+            let moved = succeeds(&state, Command::Save, &File::new(pinned)).await.state;
+            assert!(moved.records().deployments["agent"].replaced.contains("h2"));
+
+            let state = succeeds(&state, Command::Rebalance, &file).await.state;
+            let state = needs_h2(state, Command::Save, global("two", restart)).await;
+            assert!(state.containers().all(|(_, container)| container.page() == "two"));
+        }
+    });
+}
+
+#[test]
+fn new_global_service_fails_until_every_host_has_it() {
+    with_paused_clock(async {
+        for restart in ["always", "no"] {
+            let mut state = State::new();
+            state.down.insert("h2");
+            let mut drained = state.clone();
+            drained.drained.insert("h2");
+            succeeds(&drained, Command::Up, &File::new(global("one", restart))).await;
+
+            let state = needs_h2(state, Command::Up, global("one", restart)).await;
+            assert_eq!(state.containers().count(), 2);
+        }
+    });
+}
+
+#[test]
+fn global_job_fails_until_it_has_run_on_every_host() {
+    with_paused_clock(async {
+        let job = |page| {
+            let job = json!({"deploy": {"mode": "global-job"}, "healthcheck": {"disable": true}});
+            swarm(json!({"services": {"task": service(page, job)}}))
+        };
+        let state = without_h2(Command::Save, job("job one")).await;
+        succeeds(&state, Command::Save, &File::new(job("job one"))).await;
+        needs_h2(state, Command::Save, job("job two")).await;
+    });
+}
+
 /// The state after each kill of `command`.
 async fn killed(state: &State, command: Command, file: &Rc<File>) -> Vec<State> {
     let whole = run_unwatched(state, command, file, None).await;
