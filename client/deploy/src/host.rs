@@ -85,6 +85,7 @@ pub(crate) struct Host {
     pub(crate) compose: ComposeProgram,
     facts: Facts,
     shared: OnceCell<state::SharedState>,
+    closed: OnceCell<state::ClosedState>,
     pub(crate) lock_prefix: String,
     lock: OnceCell<Lease>,
 }
@@ -127,6 +128,7 @@ impl Host {
             lock_prefix: api::compose::lock_prefix(&node.id, project),
             lock: OnceCell::new(),
             shared: OnceCell::new(),
+            closed: OnceCell::new(),
         })
     }
 
@@ -226,6 +228,7 @@ impl Host {
             compose: self.compose.clone(),
             facts: self.facts.clone(),
             shared: self.shared.clone(),
+            closed: self.closed.clone(),
             lock_prefix: api::compose::lock_prefix(&node.id, project),
             lock: OnceCell::default(),
         }
@@ -279,6 +282,7 @@ impl Host {
             lock_prefix: String::new(),
             lock: OnceCell::new(),
             shared: OnceCell::new(),
+            closed: OnceCell::new(),
         }
     }
 

@@ -27,6 +27,7 @@ pub(crate) mod input;
 mod jobs;
 pub(crate) mod journal;
 mod later_files;
+mod leftovers;
 mod limits;
 mod logins;
 pub(crate) mod logs;

@@ -20,6 +20,15 @@ pub(super) struct SharedState {
     has_personal_data: bool,
 }
 
+/// Why the user is not in a shared directory that the host may have.
+#[derive(Clone)]
+pub(super) enum ClosedState {
+    /// The agent did not name it, for this reason.
+    Unknown(String),
+    /// The user cannot write to this directory.
+    Denied(String),
+}
+
 impl Host {
     /// Switches to the directory `root` of the host's agent, and brings the user's state there.
     pub(crate) async fn share_state(
@@ -50,6 +59,7 @@ impl Host {
                 has_personal_data,
             });
         } else if has("denied") {
+            self.closed.get_or_init(|| ClosedState::Denied(directory));
             output.notice(&format!(
                 "{} cannot write to {root}, and so shares no releases with other users; it needs \
                  free space, and the group of Docker's socket",
@@ -63,6 +73,32 @@ impl Host {
             ));
         }
         Ok(())
+    }
+
+    /// Notes that the agent has failed to say whether it has a shared directory.
+    pub(crate) fn note_unknown_state(&self, reason: &str) {
+        self.closed.get_or_init(|| ClosedState::Unknown(reason.to_owned()));
+    }
+
+    /// Fails if the project may have files in a shared directory that this login has not opened.
+    pub(crate) async fn check_state_is_open(&self) -> Result<(), Failure> {
+        let login = self.login();
+        match self.closed.get() {
+            None => Ok(()),
+            Some(ClosedState::Unknown(reason)) => {
+                Err(Failure::new(format!("cannot find the shared directory of {}", self.name))
+                    .because_of(reason)
+                    .hint("run this command again when its agent responds, or add --skip-host"))
+            }
+            Some(ClosedState::Denied(directory)) => {
+                let path = format!("{directory}/{}", self.project);
+                if self.lacks(&path).await.map_err(self.cannot(&format!("look for {path}")))? {
+                    return Ok(());
+                }
+                Err(Failure::new(format!("{login} cannot write to {directory}"))
+                    .hint("add that user to the group of Docker's socket, or log in as root"))
+            }
+        }
     }
 
     pub(crate) fn shares_state(&self) -> bool {

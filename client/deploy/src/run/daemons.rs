@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api::error::{Failure, escape_untrusted};
+use codes::ErrorCode;
 use gossip::Level;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
@@ -70,8 +71,20 @@ async fn gather(
             }
             Ok(daemon.builtin_networks)
         }
-        Ok(Err(failure)) => Err(escape_untrusted(&failure.to_string())),
-        Err(_) => Err("its agent does not respond".to_owned()),
+        Ok(Err(failure)) => {
+            let reason = escape_untrusted(&failure.to_string());
+            // An agent that does not know the request has no shared directory either.
+            let too_old = [ErrorCode::UpgradeRequired, ErrorCode::UnknownRoute];
+            if too_old.iter().all(|code| failure.code != code.as_str()) {
+                host.note_unknown_state(&reason);
+            }
+            Err(reason)
+        }
+        Err(_) => {
+            let reason = "its agent does not respond";
+            host.note_unknown_state(reason);
+            Err(reason.to_owned())
+        }
     };
     Ok(Evidence { reached, served })
 }

@@ -8,7 +8,7 @@ use api::client::Client;
 use api::compose::PROJECT;
 use api::error::Failure;
 use api::text::some_of;
-use api::types::{Deployment, Dialect, Failover, Network, Project, ReleaseId, RemoveRequest};
+use api::types::{Deployment, Dialect, Failover, Network, Project, RemoveRequest};
 use compose::{Stack, Startup};
 
 use super::cluster::Cluster;
@@ -16,12 +16,12 @@ use super::fleet::Fleet;
 use super::images::release_others;
 use super::store::ReleaseStore;
 use super::swarm::preserve::discard_values;
-use super::{journal, unclaimed};
+use super::{journal, leftovers, unclaimed};
 use crate::agent::Fenced;
 use crate::host::lease::with_leases;
 use crate::host::{Host, SshOptions, System};
 use crate::model::{Container, World};
-use crate::output::{Output, all};
+use crate::output::{Output, all, combine};
 use crate::plan::disposable::Disposal;
 use crate::plan::replaced::{is_stranded, vacated};
 
@@ -29,7 +29,8 @@ use crate::plan::replaced::{is_stranded, vacated};
 /// Without a `stack`, all networks that the project has created are removed.
 ///
 /// # Errors
-/// A host with containers is down or unusable, or another project still uses a network.
+/// A host with containers is down or unusable, a host may keep releases or copied files, or another
+/// project still uses a network.
 pub async fn down(
     client: &Client,
     stack: Option<&Stack>,
@@ -59,6 +60,7 @@ pub(crate) async fn remove_project(
     // The jobs run again in the next deployment.
     state.deployments.iter_mut().for_each(|deployment| deployment.job_versions.clear());
     fleet.require(|node| has_containers(&world, node), output)?;
+    leftovers::check_directories(&fleet, |node| has_containers(&world, node)).await?;
     request.services = state.services.into_iter().map(|service| service.name).collect();
     let down = world.nodes.values().filter(|node| node.inventory.is_none()).map(|node| &node.name);
     let stranded: Vec<_> = down.filter(|node| has_containers(&world, node)).collect();
@@ -90,6 +92,7 @@ pub(crate) async fn remove_project(
     let is_empty = waves.is_empty() && request.services.is_empty() && request.networks.is_empty();
     let disposal = Disposal { project: None, world: &world };
     print_plan(&waves, &request, disposal, output);
+    let mut failures = Vec::new();
     if !request.dry_run {
         let had_release = !record.releases.is_empty();
         // Without the releases, only the marks show which managers keep them.
@@ -99,7 +102,8 @@ pub(crate) async fn remove_project(
         // The releases go first, so that no command deploys a project that is half removed.
         if let Some(current) = std::mem::take(&mut record.releases).last() {
             cluster.record_project(&record).await?;
-            report_kept_releases(&fleet, cluster, current).await;
+            let runs = state.history.as_ref().map_or(&[][..], |history| &history.runs);
+            failures.extend(leftovers::hidden_releases(&fleet, current, runs).await);
         }
         if let Some(history) = state.history.filter(|history| !history.runs.is_empty()) {
             journal::update(cluster, history, |history| {
@@ -128,6 +132,7 @@ pub(crate) async fn remove_project(
             cluster.record(&vacated(deployment, &world)).await?;
         }
         fleet.clean().await?;
+        failures.extend(Box::pin(leftovers::clean_foreign_files(&fleet, &world)).await?);
         ReleaseStore(&fleet).retain(|_| false).await?;
         Box::pin(discard_values(&fleet, had_release, output)).await?;
         if let Err(failure) = release_others(&fleet, &[]).await {
@@ -150,11 +155,11 @@ pub(crate) async fn remove_project(
             some_of(&stranded)
         );
         let hint = "run this command again when they are back, or after `overlayd node rm`";
-        return Err(Failure::new(message).hint(hint));
+        failures.push(Failure::new(message).hint(hint));
+    } else if keeps_releases {
+        failures.push(releases_stay(cluster.project, &absent_managers));
     }
-    if keeps_releases {
-        return Err(releases_stay(cluster.project, &absent_managers));
-    }
+    combine(failures)?;
     if is_empty && stack.is_none() {
         output.explain(&format!("Nothing found in stack: {}", cluster.project));
     } else if !request.dry_run {
@@ -169,17 +174,6 @@ pub(crate) async fn remove_project(
 async fn saved_startup(fleet: &Fleet, record: &Project) -> Option<Startup> {
     let manifest = ReleaseStore(fleet).manifest(record.releases.last()?).await.ok()?;
     Some(manifest.stack(&record.name).ok()?.startup)
-}
-
-async fn report_kept_releases(fleet: &Fleet, cluster: &Cluster<'_>, current: &ReleaseId) {
-    for host in ReleaseStore(fleet).holders(current).await.1 {
-        cluster.output.notice(&format!(
-            "{} has no copy of release {}; if another user saved it there with 0.4.0, run this \
-             command as that user to delete it",
-            host.login(),
-            current.number
-        ));
-    }
 }
 
 fn releases_stay(project: &str, managers: &[&str]) -> Failure {

@@ -47,7 +47,7 @@ pub(super) enum Status {
 }
 
 /// The settings of a container that cannot change.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Spec {
     pub(super) labels: BTreeMap<String, String>,
     pub(super) variables: BTreeMap<String, String>,

@@ -1,6 +1,7 @@
 //! Failed runs whose start takes several commands to reach.
 
 mod down_hosts;
+mod leftovers;
 mod lost_hosts;
 
 use api::types::{Deployment, ServiceRequest};
