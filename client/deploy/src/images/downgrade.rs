@@ -48,9 +48,15 @@ impl Candidate<'_> {
     ) -> Result<Option<Failure>, Failure> {
         if released.images.is_empty() {
             let on_manager = containers.iter().find(|image| image.host.is_manager);
-            let mut latest = on_manager.into_iter().chain(containers.first());
-            let later = latest.find(|latest| self.predates(latest));
-            return Ok(later.map(|later| self.refuse(later)));
+            for latest in on_manager.into_iter().chain(containers.first()) {
+                if self.predates(latest)
+                    || self.may_predate(latest, hosts, containers)
+                        && !self.is_stored_beside(latest, hosts).await?
+                {
+                    return Ok(Some(self.refuse(latest)));
+                }
+            }
+            return Ok(None);
         }
         let others = released.other_than(self.stored, hosts[0]);
         // The time of a release does not order its own images.
@@ -60,7 +66,10 @@ impl Candidate<'_> {
                 let Some((stored, _)) = image.find_on(host).await? else { continue };
                 let since = image.since_unix_seconds.or(Some(released.unix_seconds));
                 let current = Deployed { host, stored, since };
-                if self.predates(&current) && (!is_released || self.is_earlier_build(&current)) {
+                // Every manager gets a release's images, so only containers show which came first.
+                let is_leftover =
+                    self.predates(&current) || self.may_predate(&current, hosts, containers);
+                if is_leftover && (!is_released || self.is_earlier_build(&current)) {
                     return Ok(Some(self.refuse(&current)));
                 }
             }
@@ -70,12 +79,49 @@ impl Candidate<'_> {
 
     fn predates(&self, deployed: &Deployed<'_>) -> bool {
         let built = build_time(self.stored);
-        // Reproducible builds have one date, and the classic store records no time for a load. A
-        // copy with neither sign of its age may have just arrived.
         let has_age = self.is_earlier_build(deployed) || self.tagged > built.max(Some(0));
+        has_age && self.is_superseded_by(deployed)
+    }
+
+    /// Whether a host's copy has no sign of its age: reproducible builds have one date, and the
+    /// classic store records no time for a load. It has arrived later if a container on that host
+    /// got the `deployed` image under the same name.
+    ///
+    /// A machine that is no host is exempt, because a CI runner has only the image that it loads.
+    fn may_predate(
+        &self,
+        deployed: &Deployed<'_>,
+        hosts: &[&Host],
+        containers: &[Deployed<'_>],
+    ) -> bool {
+        let has_arrived_later = containers
+            .iter()
+            .any(|used| used.host.name == self.place && used.is(&deployed.stored, None));
+        self.tagged <= Some(0)
+            && self.holder(hosts).is_some()
+            && !has_arrived_later
+            && self.is_superseded_by(deployed)
+    }
+
+    /// Whether the copy's host has the `deployed` image too. Without a release, it got that one
+    /// under the name that the copy has since taken.
+    async fn is_stored_beside(
+        &self,
+        deployed: &Deployed<'_>,
+        hosts: &[&Host],
+    ) -> Result<bool, Failure> {
+        let Some(holder) = self.holder(hosts) else { return Ok(false) };
+        let found = holder.images(&[&deployed.stored.id]).await?;
+        Ok(found.iter().any(|stored| deployed.is(stored, None)))
+    }
+
+    fn holder<'h>(&self, hosts: &[&'h Host]) -> Option<&'h Host> {
+        hosts.iter().copied().find(|host| host.name == self.place)
+    }
+
+    fn is_superseded_by(&self, deployed: &Deployed<'_>) -> bool {
         // The variants of one image differ in their identities and dates.
-        has_age
-            && deployed.stored.architecture == self.stored.architecture
+        deployed.stored.architecture == self.stored.architecture
             && !deployed.is(self.stored, self.digest)
             && deployed.supersedes(self.stored, self.tagged)
     }
@@ -96,12 +142,13 @@ impl Candidate<'_> {
                 "pull or build it on {place}, or add --skip-host {holder} if that host is wrong"
             )
         };
+        let verb = if self.predates(later) { "is" } else { "may be" };
         Failure::new(format!(
-            "{name} on {place} is older than the deployed image, so nothing was changed"
+            "{name} on {place} {verb} older than the deployed image, so nothing was changed"
         ))
         .because_of(format!("it is {own}, and a later deployment has used {id}"))
         .hint(format!(
-            "to keep the deployed image, {remedy}; to deploy the older one, give it any new tag on \
+            "to keep the deployed image, {remedy}; to deploy this copy, give it any new tag on \
              {place}, as with `docker tag {name} {}:NEW-TAG`, and run this command again",
             repository(name)
         ))
@@ -236,5 +283,30 @@ mod tests {
         let v2 = saved(&image("v2", 2022));
         assert!(refusal(&v1, None, &host_with_v2(false), &[&v2]).await.is_none());
         assert!(refusal(&v1, None, &host_with_v2(true), &[&saved(&v1)]).await.is_none());
+    }
+
+    #[tokio::test]
+    async fn undated_copy_is_refused_unless_its_host_has_used_the_deployed_image() {
+        let other = host_with_v2(true);
+        let copy = image("reproducible", 2022);
+        let v2 = saved(&image("v2", 2022));
+        for (stores, runs_v2, release, is_refused) in [
+            ("reproducible", false, &[][..], true),
+            ("v2", false, &[], false),
+            // Every manager gets the images of a release.
+            ("v2", false, &[&v2], true),
+            ("v2", true, &[&v2], false),
+        ] {
+            let shell = Shell::new(Box::new(OneImage(inspection(stores, 2022))));
+            let local = Host::stub("h1", true).with_machine(shell, Cpu::default());
+            let host = if runs_v2 { &local } else { &other };
+            let running = [Deployed { host, stored: image("v2", 2022), since: Some(DEPLOYED) }];
+            let candidate =
+                Candidate { name: "web", stored: &copy, digest: None, place: "h1", tagged: None };
+            let released = Released { images: release, unix_seconds: DEPLOYED };
+            let found = candidate.refusal(&[&local, &other], released, &running).await;
+            let found = found.expect("the hosts respond");
+            assert_eq!(found.is_some(), is_refused, "{stores}, {runs_v2}: {found:?}");
+        }
     }
 }
