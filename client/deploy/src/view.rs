@@ -274,6 +274,14 @@ impl Volume<'_> {
         !self.driver_opts.is_empty() || self.driver.is_some_and(|driver| driver != "local")
     }
 
+    /// Whether all hosts may see the same data, through a plugin or a network file system.
+    pub(crate) fn may_span_hosts(&self) -> bool {
+        let has_plugin = self.driver.is_some_and(|driver| driver != "local");
+        let is_mounted = self.driver_opts.get("type").is_some_and(|kind| kind.0 != "tmpfs");
+        let is_disk = self.device().is_some_and(|device| device.starts_with("/dev/"));
+        has_plugin || is_mounted && !is_disk && !self.is_bind()
+    }
+
     /// Whether [`Self::device`] is a host path.
     pub(crate) fn is_bind(&self) -> bool {
         self.driver_opts.get("o").is_some_and(|options| options.0.contains("bind"))

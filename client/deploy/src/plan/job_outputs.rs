@@ -4,6 +4,7 @@
 //! therefore counts such a start as a data loss.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use api::text::some_of;
 use api::types::JobVersion;
@@ -22,15 +23,14 @@ pub(super) fn report(
     assignments: &Assignments<'_>,
     plan: &mut Plan,
 ) {
-    // A global service reads whatever each host has.
-    if of.scope.local_only || of.service.deploy.global {
+    if of.scope.local_only {
         return;
     }
     let mut losses = BTreeSet::new();
     for mount in of.service.local_mounts() {
         let is_volume = matches!(mount.source, Source::Volume(_));
         let mut writers = services.to_vec();
-        writers.retain(|job| job.key != of.key && has_output(job, mount, assignments));
+        writers.retain(|job| job.key != of.key && has_output(job, of, mount, assignments));
         if writers.is_empty() || is_volume && !readers::is_local_volume(of.service, mount) {
             continue;
         }
@@ -54,11 +54,30 @@ pub(super) fn report(
     plan.add_data_losses(of.key, losses);
 }
 
-/// Whether `job` writes to `mount`, and has completed or must complete.
-fn has_output(job: &Observed<'_>, mount: &Mount, assignments: &Assignments<'_>) -> bool {
+/// Whether `job` writes to the `mount` of `reader`, and has completed or must complete.
+fn has_output(
+    job: &Observed<'_>,
+    reader: &Observed<'_>,
+    mount: &Mount,
+    assignments: &Assignments<'_>,
+) -> bool {
     let is_due = job.service.kind == Kind::Job && !assignments[job.key].is_empty();
-    job.service.local_mounts().any(|own| own.writable && own.overlaps(mount))
+    // A global service that mounts a parent directory, such as a log collector, reads whatever each
+    // host has.
+    let is_collected = |own: &Mount| reader.service.deploy.global && is_below(own, mount);
+    job.service.local_mounts().any(|own| own.writable && own.overlaps(mount) && !is_collected(own))
         && (is_due || !completions(job).is_empty())
+}
+
+/// Of two mounts that overlap, whether `inner` has only a part of the host path of `outer`.
+fn is_below(inner: &Mount, outer: &Mount) -> bool {
+    match (&inner.source, &outer.source) {
+        (Source::Absolute(inner), Source::Absolute(outer))
+        | (Source::Relative(inner), Source::Relative(outer)) => {
+            !Path::new(outer).starts_with(inner)
+        }
+        _ => false,
+    }
 }
 
 /// Whether a job has filled the mount of `task`, or the service has had that copy before. A move
@@ -86,6 +105,8 @@ fn completions<'a>(job: &Observed<'a>) -> Vec<Option<&'a str>> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use crate::model::{Kind, Service, Source, SwarmTask};
     use crate::plan::simulation::{Cluster, stateful, swarm};
 
@@ -101,5 +122,41 @@ mod tests {
         cluster.world.swarm_tasks.insert("web", tasks.to_vec());
         let losses = cluster.plan().expect("a plan").data_losses;
         assert!(losses.is_empty(), "{losses:?}");
+    }
+
+    #[test]
+    fn only_storage_that_hosts_may_share_needs_no_job_beside_it() {
+        for (mut volume, is_refused) in [
+            (json!({"driver": "local"}), true),
+            (json!({"driver_opts": {"type": "none", "o": "bind", "device": "/srv"}}), true),
+            (json!({"driver_opts": {"type": "ext4", "device": "/dev/sdb"}}), true),
+            (json!({"driver_opts": {"type": "tmpfs", "device": "tmpfs"}}), true),
+            (json!({"driver_opts": {"size": "1g"}}), true),
+            (json!({"driver_opts": {"type": "nfs", "o": "addr=nas", "device": ":/srv"}}), false),
+            (json!({"driver": "rclone"}), false),
+        ] {
+            volume["name"] = json!("media");
+            let user = |key, replicas| Service {
+                volumes: json!({"media": volume}),
+                ..stateful(key, replicas, Source::Volume("media".into()))
+            };
+            let mut web = user("web", 2);
+            web.deploy.max_per_node = Some(1);
+            let cluster = Cluster::new([web, Service { kind: Kind::Job, ..user("task", 1) }]);
+            let losses = cluster.plan().expect("a plan").data_losses;
+            assert_eq!(losses.contains_key("web"), is_refused, "{volume}");
+        }
+    }
+
+    #[test]
+    fn global_collector_of_a_parent_directory_needs_no_job() {
+        for (path, is_refused) in [("/srv", false), ("/srv/site", true), ("/srv/site/img", true)] {
+            let mut collector = stateful("collector", 1, Source::Absolute(path.into()));
+            collector.deploy.global = true;
+            let task = stateful("task", 1, Source::Absolute("/srv/site".into()));
+            let cluster = Cluster::new([collector, Service { kind: Kind::Job, ..task }]);
+            let losses = cluster.plan().expect("a plan").data_losses;
+            assert_eq!(losses.contains_key("collector"), is_refused, "{path}");
+        }
     }
 }

@@ -65,11 +65,11 @@ fn check_mount(
         )))
 }
 
-/// Whether `mount` is a named volume for which the files state no other storage.
+/// Whether `mount` is a named volume of which each host has its own copy.
 pub(super) fn is_local_volume(service: &Service, mount: &Mount) -> bool {
     let Source::Volume(name) = &mount.source else { return false };
     let volumes = service.volume_definitions();
-    !volumes.values().any(|volume| volume.name == Some(name.as_str()) && volume.states_storage())
+    !volumes.values().any(|volume| volume.name == Some(name.as_str()) && volume.may_span_hosts())
 }
 
 #[cfg(test)]

@@ -88,3 +88,15 @@ fn output_moves_with_its_volume() {
         assert!(!output.contains("output"), "{output}");
     });
 }
+
+#[test]
+fn global_service_needs_the_job_on_every_host() {
+    with_paused_clock(async {
+        let mut file = with_assets(&[]);
+        file["services"]["web"]["deploy"] = json!({"mode": "global"});
+        let mut lab = Lab::new();
+        assert_refused(&mut lab, Command::Save, &file).await;
+        file["services"]["task"]["deploy"]["mode"] = json!("global-job");
+        lab.expect(Command::Save, &file, 2).await;
+    });
+}
