@@ -76,11 +76,7 @@ pub async fn add_nodes(
             first.prepare(output).await?;
             // Only a new login has the user's new groups.
             client = as_manager(first.host, options).client(client.socket().to_owned());
-            let result = first.create_cluster(&client, init, output).await;
-            if let Some(file) = init.recovery.pending() {
-                output.notice(&format!("keep {}: it is the only recovery key", file.display()));
-            }
-            result?;
+            first.create_cluster(&client, init, output).await?;
         }
         for candidate in candidates {
             candidate.prepare(output).await?;
@@ -210,6 +206,26 @@ impl<'a> Candidate<'a> {
         init: &NewCluster<'_>,
         output: Output<'_>,
     ) -> Result<(), Failure> {
+        if self.is_member() {
+            init.check_pending_key(client).await?;
+        }
+        let result = self.finish_cluster(client, init, output).await;
+        if let Some(file) = init.recovery.pending() {
+            output.notice(&format!(
+                "keep {}, and run this command again: it may be the only recovery key",
+                file.display()
+            ));
+        }
+        result
+    }
+
+    /// Does those steps of the creation that no earlier run has done.
+    async fn finish_cluster(
+        &self,
+        client: &Client,
+        init: &NewCluster<'_>,
+        output: Output<'_>,
+    ) -> Result<(), Failure> {
         let NewHost { destination, advertise } = self.host;
         if !self.is_member() {
             node_id(&self.machine.name, client.status().await?, None)?;
@@ -219,12 +235,6 @@ impl<'a> Candidate<'a> {
         let (cluster, node) = membership::manager(client).await?;
         // A rerun recognises the cluster by the pending key or by this label, so they overlap.
         if !node.labels.contains_key(SSH_LABEL) {
-            if self.is_member() {
-                output.notice(
-                    "the recovery key is that of an interrupted run; it is invalid if the cluster \
-                     was created in another way, such as with `overlayd init`",
-                );
-            }
             let url = membership::destination_label(client, destination);
             membership::set_label(client, &node, SSH_LABEL, Some(url)).await?;
         }
@@ -240,3 +250,6 @@ impl<'a> Candidate<'a> {
         init.check_trusted(client).await
     }
 }
+
+#[cfg(test)]
+mod tests;

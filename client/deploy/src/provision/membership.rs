@@ -6,7 +6,9 @@ use std::time::Duration;
 use api::client::{Client, ClientError};
 use api::error::{Failure, escape_untrusted};
 use api::types::{Cluster, InitRequest, Node, NodeLabelsRequest, Status};
+use backup_file::Backup;
 use codes::ErrorCode;
+use data_encoding::BASE32_NOPAD;
 
 use super::machine::Machine;
 use super::wait::{alive, until};
@@ -26,7 +28,7 @@ pub trait RecoveryStore {
     /// Checks that a key can be saved.
     fn check(&self) -> Result<(), Failure>;
 
-    /// Saves a new key unless one is pending, and returns the public half.
+    /// Saves a new key unless one is pending, and returns the public half in base32.
     fn begin(&self) -> Result<String, Failure>;
 
     /// Deletes the pending key, which no cluster has.
@@ -82,6 +84,26 @@ impl NewCluster<'_> {
             client.revoke_token(&token).await?;
         }
         Ok(())
+    }
+
+    /// Requires that a pending key is that of the existing cluster, which `overlayd init` may have
+    /// created since. Only the node's backup has the public half, and it is not stored.
+    pub(super) async fn check_pending_key(&self, client: &Client) -> Result<(), Failure> {
+        let Some(file) = self.recovery.pending() else { return Ok(()) };
+        let genesis = Backup::from_answer(&client.backup().await?)?.owner.genesis;
+        if self.recovery.begin()?.eq_ignore_ascii_case(&BASE32_NOPAD.encode(&genesis.recovery.0)) {
+            return Ok(());
+        }
+        let cluster = escape_untrusted(&genesis.name);
+        Err(Failure::new(format!(
+            "{} is not the recovery key of cluster {cluster}",
+            file.display()
+        ))
+        .because_of("another command, such as `overlayd init`, has created that cluster")
+        .hint(
+            "keep the key that it wrote, and move this file away; to add hosts, name the \
+                 manager with -H and omit --init",
+        ))
     }
 
     /// Reads the trusted ranges back, because an older agent and a rerun both ignore them.
