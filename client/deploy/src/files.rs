@@ -3,6 +3,7 @@
 //! The files are read once, so every host gets the content that the service's version covers.
 
 pub(crate) mod comparison;
+mod permissions;
 pub(crate) mod saved;
 pub(crate) mod seeds;
 
@@ -19,6 +20,7 @@ use api::error::Failure;
 use tar::{Builder, EntryType, Header};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
+use self::permissions::{CopyRules, widened};
 use crate::model::socket::{DISCOVERY_TARGET, LINK_DIRECTORY, SOCKET};
 use crate::model::{Bytes, Content, File, Service, digest};
 
@@ -109,11 +111,6 @@ fn restricted_targets(service: &Service) -> BTreeSet<String> {
     let is_restricted =
         |file: &&File| file.owner.is_some() || file.mode.is_some_and(|mode| widened(mode) != mode);
     service.files.iter().filter(is_restricted).map(|file| file.target.clone()).collect()
-}
-
-/// The mode with which everyone can read a file, and execute it if its owner can.
-fn widened(mode: u32) -> u32 {
-    mode | if mode & 0o100 == 0 { 0o444 } else { 0o555 }
 }
 
 /// The owner of copies from a machine whose user IDs mean nothing on the hosts: the service's `user`
@@ -226,8 +223,9 @@ impl Bundle {
         const BLOCK: [u8; HEADER_BYTES as usize] = [0; HEADER_BYTES as usize];
         // The builder gets only the headers, so that no content is copied.
         let mut headers = Builder::new(Vec::new());
+        let rules = CopyRules::new(self, for_root);
         for entry in self.entries.iter().chain(&self.socket_link) {
-            let content = entry.append_header(self.copied_mode(entry, for_root), &mut headers)?;
+            let content = entry.append_header(rules.apply(entry).mode, &mut headers)?;
             let padding = content.len().next_multiple_of(BLOCK.len()) - content.len();
             for part in [&std::mem::take(headers.get_mut()), content, &BLOCK[..padding]] {
                 output.write_all(part).await?;
@@ -236,36 +234,16 @@ impl Bundle {
         output.write_all(&headers.into_inner()?).await
     }
 
-    /// The mounted files that get wider permissions than their sources, by target. A directory is
-    /// represented by the first such entry in it.
-    pub(crate) fn widenings(&self, for_root: bool) -> BTreeMap<&str, Widening> {
+    /// The secrets and configs whose stated or default mode is wider than that of their sources, by
+    /// target. A directory is represented by the first such file in it.
+    pub(crate) fn widenings(&self) -> BTreeMap<&str, Widening> {
         let mut found = BTreeMap::new();
-        for entry in self.mounted() {
-            let source_mode = entry.source_mode;
-            let mode = self.copied_mode(entry, for_root);
+        for &Entry { ref target, source_mode, mode, .. } in self.mounted() {
             if mode & !source_mode != 0 {
-                found.entry(entry.target.as_str()).or_insert(Widening { source_mode, mode });
+                found.entry(target.as_str()).or_insert(Widening { source_mode, mode });
             }
         }
         found
-    }
-
-    /// The targets with permissions that only a copy by root can have.
-    pub(crate) fn private_targets(&self) -> BTreeSet<&str> {
-        let private = self.mounted().filter(|entry| self.copied_mode(entry, false) != entry.mode);
-        private.map(|entry| entry.target.as_str()).collect()
-    }
-
-    /// A copy by another user than root belongs to that user, unless it [is
-    /// restricted](Self::is_restricted). It therefore becomes readable by everyone, because a
-    /// container with a different user ID could not read it otherwise.
-    fn copied_mode(&self, entry: &Entry, for_root: bool) -> u32 {
-        if for_root || self.is_restricted(entry) { entry.mode } else { widened(entry.mode) }
-    }
-
-    /// Whether the entry gets its owner and mode, whichever user copies it.
-    fn is_restricted(&self, entry: &Entry) -> bool {
-        matches!(entry.data, Data::File(_)) && self.restricted.contains(&entry.target)
     }
 
     /// The entries that containers mount.
@@ -344,11 +322,6 @@ impl Bundle {
 impl Entry {
     fn is_executable(&self) -> bool {
         self.mode & 0o100 != 0
-    }
-
-    /// Whether only some users may read or execute it.
-    fn is_private(&self) -> bool {
-        widened(self.mode) != self.mode
     }
 
     /// Appends the entry's header, and returns the content that must follow it.

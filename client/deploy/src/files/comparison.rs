@@ -6,6 +6,7 @@ use std::fmt;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
+use super::permissions::{Copied, CopyRules, widened};
 use super::{Bundle, Data, Entry};
 
 /// The bits of `st_mode` that hold a file's type, and their values on Linux.
@@ -42,10 +43,9 @@ pub(crate) struct Change {
 /// The state of a copy.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Comparison {
-    /// Every entry exists. Only a copy that root has made has the owners of all its sources.
+    /// Every entry exists.
     Complete {
         changes: Vec<Change>,
-        is_by_root: bool,
         /// The container paths that not every user can read, and that keep another owner than that
         /// of their sources.
         kept_owners: Vec<String>,
@@ -64,12 +64,15 @@ impl Bundle {
         paths
     }
 
-    /// The paths of the restricted entries, by their permissions, as in [`Change::paths`].
+    /// The paths of the files that need their owners after another user than root has copied them,
+    /// by their permissions, as in [`Change::paths`].
     pub(crate) fn restricted_paths(&self) -> BTreeMap<Permissions, Vec<u8>> {
+        let rules = CopyRules::new(self, false);
         let mut paths = BTreeMap::new();
-        for entry in self.mounted().filter(|entry| self.is_restricted(entry)) {
-            let permissions = Permissions { mode: entry.mode, owner: entry.owner };
-            entry.append_path(paths.entry(permissions).or_default());
+        for entry in self.mounted() {
+            if let Copied { mode, owner: Some(owner) } = rules.apply(entry) {
+                entry.append_path(paths.entry(Permissions { mode, owner }).or_default());
+            }
         }
         paths
     }
@@ -92,15 +95,15 @@ impl Bundle {
             return Comparison::Unknown;
         }
         let is_by_root = directory.owner.0 == 0;
+        let rules = CopyRules::new(self, is_by_root);
         let mut changes = BTreeMap::new();
         let mut kept_owners = Vec::new();
         for (entry, &(file_type, old)) in self.compared().zip(found) {
             if file_type != entry.file_type() {
                 return Comparison::Incomplete;
             }
-            let owner =
-                if is_by_root || self.is_restricted(entry) { entry.owner } else { old.owner };
-            let new = Permissions { mode: self.copied_mode(entry, is_by_root), owner };
+            let Copied { mode, owner } = rules.apply(entry);
+            let new = Permissions { mode, owner: owner.unwrap_or(old.owner) };
             // `chmod` would follow a link out of the copy.
             if file_type == LINK {
                 continue;
@@ -112,11 +115,11 @@ impl Bundle {
                 let change = changes.entry((old, new)).or_insert(empty);
                 entry.append_path(&mut change.paths);
                 change.targets.push(entry.container_path());
-            } else if new.owner != old.owner && entry.is_private() {
+            } else if new.owner != old.owner && widened(mode) != mode {
                 kept_owners.push(entry.container_path());
             }
         }
-        Comparison::Complete { changes: changes.into_values().collect(), is_by_root, kept_owners }
+        Comparison::Complete { changes: changes.into_values().collect(), kept_owners }
     }
 }
 
@@ -177,7 +180,7 @@ mod tests {
     #[test]
     fn another_owner_alone_is_reported_and_not_applied() {
         let kept_owners = vec!["/key".to_owned()];
-        let expected = Comparison::Complete { changes: Vec::new(), is_by_root: true, kept_owners };
+        let expected = Comparison::Complete { changes: Vec::new(), kept_owners };
         assert_eq!(compare("41c0 0 0\n8100 999 999\n"), expected);
     }
 

@@ -46,7 +46,7 @@ async fn stated_mode_applies_for_any_user() -> Result<(), Box<dyn Error>> {
         bundle.write_archive(for_root, &mut archive).await?;
         let header = Header::from_byte_slice(&archive[..512]);
         assert_eq!((header.uid()?, header.mode()?), (70, 0o400));
-        assert!(bundle.widenings(for_root).is_empty());
+        assert!(bundle.widenings().is_empty());
     }
     Ok(())
 }
@@ -71,9 +71,9 @@ async fn archive_has_long_names_and_unaligned_contents() -> Result<(), Box<dyn E
 fn private_secret_is_reported_as_widened() -> Result<(), Box<dyn Error>> {
     let source = tempfile::NamedTempFile::new()?;
     let secret = || bundle(File { mode: Some(0o444), ..mount(source.path()) });
-    assert_eq!(secret()?.widenings(true)["/etc/app"], Widening { source_mode: 0o600, mode: 0o444 });
+    assert_eq!(secret()?.widenings()["/etc/app"], Widening { source_mode: 0o600, mode: 0o444 });
     fs::set_permissions(source.path(), fs::Permissions::from_mode(0o644))?;
-    assert!(secret()?.widenings(false).is_empty());
+    assert!(secret()?.widenings().is_empty());
     Ok(())
 }
 
@@ -84,5 +84,40 @@ fn services_share_the_content_of_a_file() -> Result<(), Box<dyn Error>> {
     let bundles = [read(&mut service, &mut contents)?, read(&mut service, &mut contents)?];
     let data = bundles.each_ref().map(|bundle| &bundle.entries[0].data);
     assert!(matches!(data, [Data::File(a), Data::File(b)] if Bytes::ptr_eq(a, b)));
+    Ok(())
+}
+
+#[tokio::test]
+async fn private_file_stays_private_for_any_user() -> Result<(), Box<dyn Error>> {
+    let source = tempfile::tempdir()?;
+    let expected = [
+        ("closed", 0o700, 0o755),
+        ("closed/key", 0o644, 0o600),
+        ("group", 0o750, 0o755),
+        ("group/key", 0o644, 0o640),
+        ("key", 0o600, 0o600),
+        ("page", 0o644, 0o644),
+        ("script", 0o744, 0o755),
+    ];
+    fs::set_permissions(source.path(), fs::Permissions::from_mode(0o755))?;
+    for (name, mode, _) in expected {
+        let path = source.path().join(name);
+        if ["closed", "group"].contains(&name) {
+            fs::create_dir(&path)
+        } else {
+            fs::write(&path, "")
+        }?;
+        fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
+    }
+    let bundle = bundle(mount(source.path()))?;
+    let mut archive = Vec::new();
+    bundle.write_archive(false, &mut archive).await?;
+    let modes = archive.chunks(512).skip(1).map(|header| Header::from_byte_slice(header).mode());
+    for (mode, (name, _, copied)) in modes.zip(expected) {
+        assert_eq!(mode?, copied, "{name}");
+    }
+    let owned = Vec::from_iter(bundle.restricted_paths().into_values()).concat();
+    assert_eq!(owned, b"0/closed/key\x000/key\x000/group/key\0");
+    assert!(bundle.widenings().is_empty());
     Ok(())
 }

@@ -84,7 +84,7 @@ impl Copies {
     }
 
     /// Adds the changes to the plan, and notices about what cannot be checked or applied.
-    pub(super) fn describe(&self, bundles: &BTreeMap<String, Bundle>, plan: &mut Plan) {
+    pub(super) fn describe(&self, plan: &mut Plan) {
         let mut notices = BTreeSet::new();
         for (Location { key, node, .. }, comparison) in &self.found {
             match comparison {
@@ -93,14 +93,6 @@ impl Copies {
                         "{key}: the permissions of its files on {node} were not checked; that needs \
                          `stat` and `xargs` there, and root or the SSH user who copied them"
                     ));
-                }
-                Comparison::Complete { is_by_root: false, .. } => {
-                    notices.extend(bundles[key].private_targets().into_iter().map(|target| {
-                        format!(
-                            "{key}: {target} stays readable by every user of its containers on \
-                             {node}; to restrict it, use a secret or config with `mode` and `uid`"
-                        )
-                    }));
                 }
                 Comparison::Complete { kept_owners, .. } if !kept_owners.is_empty() => {
                     notices.insert(format!(

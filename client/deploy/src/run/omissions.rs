@@ -73,7 +73,7 @@ pub(super) fn wider_permissions(
     let mut nodes: BTreeMap<_, Vec<&str>> = BTreeMap::new();
     for planned in plan.waves.iter().flatten() {
         for host in hosts.iter().filter(|host| planned.creates_on(&host.name)) {
-            let widenings = bundles[&planned.key].widenings(host.sets_owners());
+            let widenings = bundles[&planned.key].widenings();
             for (target, Widening { source_mode, mode }) in widenings {
                 let case = (&planned.key, target, source_mode, mode);
                 nodes.entry(case).or_default().push(&host.name);
@@ -83,7 +83,7 @@ pub(super) fn wider_permissions(
     let notices = nodes.into_iter().map(|((key, target, source_mode, mode), nodes)| {
         format!(
             "{key}: {target} gets wider permissions than its source on {}: {mode:04o} instead of \
-             {source_mode:04o}; to restrict it, use a secret or config with `mode` and `uid`",
+             {source_mode:04o}; to restrict it, state its `mode` and `uid`",
             some_of(&nodes)
         )
     });

@@ -245,7 +245,7 @@ impl Prepared {
         let storage =
             all(fleet.hosts.iter().map(|host| read_storage(host, &project, &world, &plan)));
         let storage = storage.await?.into_iter().collect();
-        copies.describe(&bundles, &mut plan);
+        copies.describe(&mut plan);
         mounts::describe(&project, &world, &scope, &storage, &mut plan);
         let disposal = Disposal { project: Some(&project), world: &world };
         for old in
@@ -379,7 +379,6 @@ fn read_files(
         };
         if is_checkout(fleet, input) {
             let private = bundle.disown(service).into_iter();
-            let private = private.filter(|_| fleet.hosts.iter().any(Host::sets_owners));
             project.notices.extend(private.map(|target| {
                 format!(
                     "{key}: only root can read all of {target}; for another user, set a numeric \
