@@ -35,7 +35,8 @@ pub(crate) fn read(path: &Path, excluded: &[PathBuf]) -> SeedSource {
         is_empty: is_read && reader.remaining_bytes == MAX_BYTES,
         digests: is_read.then_some(reader.digests),
         is_live: false,
-        changed_unix_seconds: metadata.map_or(0, |metadata| metadata.ctime()),
+        changed_unix_seconds: metadata.as_ref().map_or(0, fs::Metadata::ctime),
+        inode_number: metadata.as_ref().map_or(0, fs::Metadata::ino),
     }
 }
 
@@ -53,6 +54,24 @@ pub(crate) fn is_text(content: &[u8]) -> bool {
 pub(crate) fn has_files(path: &Path) -> bool {
     let mut entries = children(path).into_iter().flatten();
     path.is_file() || entries.any(|child| child.is_symlink() || has_files(&child))
+}
+
+/// Whether permissions keep `service` from changing anything at `path`. Only the files of the
+/// project's owner count, because a user namespace may map the service's `user` to any other.
+pub(crate) fn is_protected_from(service: &Service, path: &Path, directory: &Path) -> bool {
+    let Some((user, _)) = super::portable_owner(service) else { return false };
+    let Ok(owner) = fs::metadata(directory).map(|metadata| metadata.uid()) else { return false };
+    user != 0 && user != owner && is_writable_only_by(owner, path)
+}
+
+fn is_writable_only_by(owner: u32, path: &Path) -> bool {
+    let Ok(metadata) = fs::symlink_metadata(path) else { return false };
+    if metadata.uid() != owner || metadata.mode() & 0o022 != 0 {
+        return false;
+    }
+    !metadata.is_dir()
+        || children(path)
+            .is_ok_and(|paths| paths.iter().all(|child| is_writable_only_by(owner, child)))
 }
 
 fn children(directory: &Path) -> io::Result<Vec<PathBuf>> {

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::Host;
 use super::operation::HostOperation;
 use crate::files::MAX_BYTES;
-use crate::model::{Digests, Presence, SeedCopy, SeedRecord, sha256};
+use crate::model::{Digests, Inode, Presence, SeedCopy, SeedRecord, sha256};
 
 /// The directory of the records, in the project's state.
 const RECORDS: &str = "seeds";
@@ -27,11 +27,14 @@ impl Host {
             Some("empty") => Presence::Empty,
             _ => Presence::Content,
         };
-        let (inode, born) = lines.next().and_then(|line| line.split_once(' ')).unwrap_or_default();
+        let mut stat = lines.next().unwrap_or_default().split(' ');
+        let number = stat.next().and_then(|word| word.parse().ok());
+        let mut times = stat.map(|word| word.parse::<i64>().ok().filter(|time| *time > 0));
+        let born_unix_seconds = times.next().flatten();
         Ok(SeedCopy {
             presence,
-            inode: inode.parse().ok(),
-            born_unix_seconds: born.parse().ok().filter(|time| *time > 0),
+            inode: number.map(|number| Inode { number, born_unix_seconds }),
+            changed_unix_seconds: times.next().flatten(),
             record: serde_json::from_str(lines.next().unwrap_or_default()).unwrap_or_default(),
         })
     }
@@ -147,7 +150,9 @@ mod tests {
 
         host.shell.run(&replace("longer"), b"new").await?;
         let copy = host.inspect_seed(&path).await.expect("a copy");
-        assert_eq!((copy.presence, copy.inode), (Presence::Content, Some(inode)));
+        assert_eq!(copy.presence, Presence::Content);
+        assert_eq!(copy.inode.map(|found| found.number), Some(inode));
+        assert_eq!(copy.changed_unix_seconds, Some(fs::metadata(&path)?.ctime()));
         let suffixes = ["", "/absent", "/it's a file"].map(String::from).into();
         let found = host.digest_files(&base, suffixes).await.expect("digests");
         assert_eq!(Vec::from_iter(found.into_values()), ["other".to_owned(), sha256(b"new")]);

@@ -25,15 +25,65 @@ pub(crate) struct SeedSource {
     pub(crate) is_live: bool,
     /// Its `ctime`, which no program can set back.
     pub(crate) changed_unix_seconds: i64,
+    pub(crate) inode_number: u64,
 }
 
 /// What a host has at the path of a seed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SeedCopy {
     pub(crate) presence: Presence,
-    pub(crate) inode: Option<u64>,
-    pub(crate) born_unix_seconds: Option<i64>,
+    pub(crate) inode: Option<Inode>,
+    /// Its `ctime`.
+    pub(crate) changed_unix_seconds: Option<i64>,
     pub(crate) record: SeedRecord,
+}
+
+/// The identity of a file. A file system reuses the numbers of deleted ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Inode {
+    pub(crate) number: u64,
+    pub(crate) born_unix_seconds: Option<i64>,
+}
+
+impl SeedCopy {
+    pub(crate) fn born_unix_seconds(&self) -> Option<i64> {
+        self.inode?.born_unix_seconds
+    }
+
+    /// Whether another file has taken the place of the recorded one.
+    pub(crate) fn is_replaced(&self) -> bool {
+        self.record.inode.zip(self.inode).is_some_and(|(old, new)| old != new)
+    }
+
+    /// Whether it is the `source` itself, on a file system that the hosts share.
+    pub(crate) fn is_shared_with(&self, source: &SeedSource) -> bool {
+        self.inode.is_some_and(|inode| inode.number == source.inode_number)
+            && self.changed_unix_seconds == Some(source.changed_unix_seconds)
+    }
+
+    /// The new [`SeedRecord::last_edit`] of the project's own file, which has the digests `found`.
+    /// A container cannot replace a mount point, so only a user gives the file another inode.
+    pub(crate) fn last_edit(&self, found: &Digests, writes: Writes) -> Option<String> {
+        let is_by_user = match writes {
+            Writes::Nothing => true,
+            Writes::InPlace => self.is_replaced(),
+            Writes::Anything => false,
+        };
+        let is_edited = is_by_user && self.record.own.as_ref() != Some(found);
+        let recorded = self.record.last_edit.as_ref().filter(|_| !is_edited);
+        recorded.or(found.get("")).cloned()
+    }
+}
+
+/// What the project's services can do to a seed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Writes {
+    /// Nothing, except within the writable mounts below it.
+    Nothing,
+    /// They can change its content, but not replace it.
+    InPlace,
+    /// A writable mount contains it.
+    Anything,
 }
 
 /// Whether a path has anything.
@@ -54,13 +104,16 @@ pub(crate) struct SeedRecord {
     /// The digest of a file that an unfinished run may have written.
     pub(crate) unfinished: Option<String>,
     /// The inode of a file. A running container keeps the one that it has mounted.
-    pub(crate) inode: Option<u64>,
+    pub(crate) inode: Option<Inode>,
     /// Whether the copy is the host's own data, which is not compared.
     pub(crate) is_data: bool,
     /// The digest of a file as it was first deployed.
     pub(crate) first: Option<String>,
-    /// The digest of a text file at the last deployment, if it was the project's own file then.
-    pub(crate) own: Option<String>,
+    /// The digests at the last deployment, if the copy was the project's own path then. A directory
+    /// has them only if its changes are known to be edits.
+    pub(crate) own: Option<Digests>,
+    /// The digest of the project's own file after the last change that no service can have made.
+    pub(crate) last_edit: Option<String>,
 }
 
 impl SeedRecord {
@@ -113,7 +166,8 @@ impl SeedSource {
             return SeedAction::KeepAsData;
         }
         // Without a record, a file that is older than the copy has not been edited since.
-        let is_older = copy.born_unix_seconds.is_some_and(|born| self.changed_unix_seconds < born);
+        let is_older =
+            copy.born_unix_seconds().is_some_and(|born| self.changed_unix_seconds < born);
         if record.deployed.is_none() && (self.is_empty || self.is_file && is_older) {
             return SeedAction::Keep;
         }
@@ -184,7 +238,8 @@ mod tests {
 
     #[test]
     fn a_copy_without_a_record_stays_only_if_no_edit_can_be_missing() {
-        let born = |time| SeedCopy { born_unix_seconds: time, ..SeedCopy::default() };
+        let inode = |time| Some(Inode { number: 1, born_unix_seconds: time });
+        let born = |time| SeedCopy { inode: inode(time), ..SeedCopy::default() };
         let file = SeedSource { changed_unix_seconds: 5, ..source("=1") };
         assert_eq!(file.decide(&born(None), &digests("=1")), Keep);
         assert_eq!(file.decide(&born(Some(6)), &digests("=other")), Keep);

@@ -86,6 +86,8 @@ pub(crate) struct SavedSeed {
     pub(crate) digests: Digests,
     /// The key of a file's content in the [`Blobs`], if that is saved.
     pub(crate) blob: Option<String>,
+    /// The [last edit](crate::model::SeedRecord::last_edit), if a host mounts the project's own file.
+    pub(crate) last_edit: Option<String>,
 }
 
 /// The first line of the file.

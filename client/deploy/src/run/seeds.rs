@@ -3,6 +3,10 @@
 //! A file is replaced just before a new container starts, and a rollback writes the old content
 //! back. Its record calls it unfinished until the commit, so the run after a killed one also
 //! replaces the containers. A directory is never written, because it may be a database.
+//!
+//! The project's own path is never written either. A change of it is an edit only if no service can
+//! have made it, or if the user has copied it to the other hosts. A rollback refuses such an edit,
+//! and keeps any other change as data.
 
 mod replay;
 mod survey;
@@ -38,6 +42,7 @@ struct Version {
     digests: Digests,
     /// The content of a small text file, if a host has a copy that a rollback may write.
     content: Option<Bytes>,
+    last_edit: Option<String>,
     /// Whether a service writes to the project's version, so that a change need not be an edit.
     is_live: bool,
 }
@@ -88,6 +93,8 @@ enum Refusal {
     UnsavedFile,
     /// A rollback would have to write the project's own file.
     OwnFile,
+    /// The same for its own directory, which has edits at these suffixes.
+    OwnDirectory(Vec<String>),
 }
 
 impl Seeds {
@@ -153,13 +160,10 @@ impl Seeds {
                 Refusal::EmptyDirectory => {
                     format!("is a directory of data, which is not copied, so {copy} would be empty")
                 }
-                Refusal::OutdatedDirectory(suffixes) => {
-                    let names = suffixes.iter().map(|name| name.trim_start_matches('/'));
-                    let names = some_of(&Vec::from_iter(names.map(escape_untrusted)));
-                    format!(
-                        "is a directory of data, which is not copied, and {copy} differs in {names}"
-                    )
-                }
+                Refusal::OutdatedDirectory(suffixes) => format!(
+                    "is a directory of data, which is not copied, and {copy} differs in {}",
+                    file_names(suffixes)
+                ),
                 Refusal::Unreadable => {
                     format!("is too large or unreadable, so it cannot be compared with {copy}")
                 }
@@ -167,8 +171,12 @@ impl Seeds {
                     format!("has been edited since the release, which cannot restore {copy}")
                 }
                 Refusal::OwnFile => format!(
-                    "has changed since the release, and a rollback never writes the project's own \
-                     {copy}"
+                    "has been edited since the release, and a rollback never writes the project's \
+                     own {copy}"
+                ),
+                Refusal::OwnDirectory(suffixes) => format!(
+                    "has been edited since the release, and the project's own {copy} differs in {}",
+                    file_names(suffixes)
                 ),
             };
             failure.causes.push(format!("{}: {relative} {reason}", some_of(&Vec::from_iter(keys))));
@@ -180,14 +188,14 @@ impl Seeds {
         let flags = Vec::from_iter(flags).join(" ");
         Err(failure.hint(if self.is_replay {
             format!(
-                "to keep what the host has, add `{flags}`; to deploy the release's version, copy \
-                 it to that path"
+                "to keep what the host has, such as a service's data, add `{flags}`; to deploy \
+                 the release's version, back up that path, and restore only your own files there"
             )
         } else {
             format!(
                 "to keep what the host has, such as a database or logs, add `{flags}` once; to \
-                 deploy the project's version, copy it to that path, or mount it `:ro` and apart \
-                 from writable mounts"
+                 deploy the project's version, back up that path and copy the version there, or \
+                 mount it `:ro` and apart from writable mounts"
             )
         }))
     }
@@ -195,10 +203,11 @@ impl Seeds {
     /// Describes the project's versions for a release, and adds their contents to `blobs`.
     pub(super) fn save(&self, blobs: &mut Blobs) -> BTreeMap<String, SavedSeed> {
         let mut saved = BTreeMap::new();
-        for (relative, Version { digests, content, .. }) in &self.versions {
+        for (relative, Version { digests, content, last_edit, .. }) in &self.versions {
             let blob = content.as_ref().map(|content| digest(&[content]));
             blobs.extend(blob.clone().zip(content.clone()));
-            saved.insert(relative.clone(), SavedSeed { digests: digests.clone(), blob });
+            let seed = SavedSeed { digests: digests.clone(), blob, last_edit: last_edit.clone() };
+            saved.insert(relative.clone(), seed);
         }
         saved
     }
@@ -211,10 +220,10 @@ impl Seeds {
             let is_delivered = copies.any(|seed| {
                 seed.outdates_containers || matches!(seed.change, Change::Replace { .. })
             });
-            match saved.get(relative) {
-                Some(old) => old.digests != version.digests && (is_delivered || !version.is_live),
-                None => is_delivered,
-            }
+            let Some(old) = saved.get(relative) else { return is_delivered };
+            let last_edits = old.last_edit.as_ref().zip(version.last_edit.as_ref());
+            last_edits.is_some_and(|(old, new)| old != new)
+                || old.digests != version.digests && (is_delivered || !version.is_live)
         })
     }
 
@@ -247,7 +256,7 @@ impl Seeds {
             let reason = if matches!(change, Change::Replace { .. }) && *is_written.lock().await {
                 "the service has changed it"
             } else if before.own.is_some() && after.own.is_some() && before.own != after.own {
-                "it is the project's own file"
+                "it is the project's own copy"
             } else {
                 continue;
             };
@@ -277,6 +286,11 @@ impl Seeds {
     }
 }
 
+fn file_names(suffixes: &[String]) -> String {
+    let names = suffixes.iter().map(|name| name.trim_start_matches('/'));
+    some_of(&Vec::from_iter(names.map(escape_untrusted)))
+}
+
 impl Seed {
     /// A copy that stays as it is.
     fn new(
@@ -294,8 +308,7 @@ impl Seed {
             relative: relative.to_owned(),
             keys,
             change: Change::None,
-            outdates_containers: record.unfinished.is_some()
-                || record.inode.zip(inode).is_some_and(|(old, new)| old != new),
+            outdates_containers: record.unfinished.is_some() || is_file && copy.is_replaced(),
             before: record.clone(),
             after: SeedRecord { unfinished: None, inode, ..record.clone() },
             is_written: false.into(),

@@ -257,6 +257,8 @@ pub(super) struct Docker {
     pub(super) delivered_names: BTreeSet<String>,
     /// The contents of seeded files and of the records of image origins.
     pub(super) files: BTreeMap<String, String>,
+    /// What `stat` prints for some of the `files`: the inode, the time of birth and the `ctime`.
+    pub(super) file_stats: BTreeMap<String, String>,
     /// Whether it has saved logs of removed containers.
     pub(super) has_logs: bool,
     /// The saved releases of [`SHOP`].

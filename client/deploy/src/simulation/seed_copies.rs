@@ -10,12 +10,13 @@ impl Docker {
     }
 }
 
-/// The model has neither inodes nor times.
+/// A path has an inode and times only if a test has set them.
 pub(super) fn inspect<'a>(path: &'a str, record: &'a str) -> Action<'a> {
     read("InspectSeed", move |docker| {
         let exists = docker.files.contains_key(path) || docker.has_directory(path);
         let presence = if exists { "content" } else { "missing" };
-        Ok(lines([presence, "", docker.files.get(record).map_or("", String::as_str)]))
+        let stat = docker.file_stats.get(path).map_or("", String::as_str);
+        Ok(lines([presence, stat, docker.files.get(record).map_or("", String::as_str)]))
     })
 }
 

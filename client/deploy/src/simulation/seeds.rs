@@ -1,6 +1,7 @@
 //! Writable relative mounts in deployments and rollbacks. The project's files are on the disk.
 
 use std::fs;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::rc::Rc;
 
 use serde_json::{Value, json};
@@ -16,6 +17,9 @@ use crate::model::ServiceName;
 use crate::release::{Release, without_services};
 
 const ROLLBACK: Command = Command::Rollback(None);
+/// Times before and after the start of any container.
+const PAST_UNIX_SECONDS: i64 = 1;
+const FUTURE_UNIX_SECONDS: i64 = 1 << 40;
 
 /// A project directory whose `web` mounts one path of it.
 struct Checkout {
@@ -65,11 +69,37 @@ impl Checkout {
         succeeds(state, Command::Save, &self.file(page)).await.state
     }
 
+    /// Writes to a file of a project directory that h1 has, as a service can.
+    fn write_in_place(&self, state: &mut State, name: &str, content: &str) {
+        self.write(name, content);
+        let docker = state.docker("h1");
+        docker.files.insert(self.path(name), content.into());
+        docker.file_stats.entry(self.path(name)).or_insert_with(|| stat(1, PAST_UNIX_SECONDS));
+    }
+
+    /// Replaces the mounted file on h1 with another `inode`, as an editor or Git does.
+    fn replace(&self, state: &mut State, content: &str, inode: u64) {
+        self.write_in_place(state, self.mounted, content);
+        let stat = stat(inode, FUTURE_UNIX_SECONDS);
+        state.docker("h1").file_stats.insert(self.path(self.mounted), stat);
+    }
+
     /// As [`Self::deploy`], on a host that has the project directory.
     async fn deploy_in_place(&self, state: &State, page: &str, content: &str) -> State {
         let mut state = state.clone();
-        state.docker("h1").files.insert(self.path(self.mounted), content.into());
+        self.write_in_place(&mut state, self.mounted, content);
         self.deploy(&state, page, content).await
+    }
+
+    /// A file in which `web` also has a writable mount of `name`.
+    fn file_with_data(&self, page: &str, name: &str, is_read_only: bool) -> Rc<File> {
+        let mut config = self.config(page, 1);
+        let volumes = &mut config["services"]["web"]["volumes"];
+        volumes[0]["read_only"] = json!(is_read_only);
+        volumes[1] = json!({"type": "bind", "source": format!("./{name}"), "target": "/data"});
+        let mut file = Rc::into_inner(self.resolve(config)).expect("the only reference");
+        file.config["services"]["web"]["volumes"][1]["source"] = json!(self.path(name));
+        Rc::new(file)
     }
 
     async fn run(&self, state: &State, command: Command) -> Outcome {
@@ -84,6 +114,16 @@ impl Checkout {
         state.start_empty.clear();
         state
     }
+}
+
+/// What `stat` prints for a file that has not changed since its birth.
+fn stat(inode: u64, born_unix_seconds: i64) -> String {
+    format!("{inode} {born_unix_seconds} {born_unix_seconds}")
+}
+
+/// Removes the records of the copies, which 0.5.0 does not write.
+fn remove_records(state: &mut State) {
+    state.docker("h1").files.retain(|path, _| !path.contains("/seeds/"));
 }
 
 fn mounted_path(state: &State) -> String {
@@ -295,21 +335,207 @@ fn a_rollback_never_writes_the_projects_own_file() {
         let written = checkout.deploy_in_place(&first, "one", "the service's").await;
         assert_eq!(written.records().project.releases, first.records().project.releases);
 
-        let mut second = checkout.deploy_in_place(&first, "two", "second").await;
-        assert_refused(&checkout.run(&second, ROLLBACK).await, &["./app.conf"]);
+        let mut edited = first.clone();
+        checkout.replace(&mut edited, "second", 2);
+        let mut second = checkout.deploy(&edited, "two", "second").await;
+        let refused = checkout.run(&second, ROLLBACK).await;
+        assert_refused(&refused, &["./app.conf"]);
+        let hint = refused.result.and_then(|result| result.err()?.hint).expect("a hint");
+        assert!(hint.contains("back up that path"), "{hint}");
         write_on_host(&mut second, "", "a private key");
         succeeds(&second, ROLLBACK, &checkout.file("one")).await;
     });
 }
 
 #[test]
-fn a_database_in_the_project_directory_does_not_block_a_rollback() {
+fn a_services_writes_to_the_projects_own_file_do_not_block_a_rollback() {
     with_paused_clock(async {
-        let checkout = Checkout::new("app.db");
-        let first = checkout.deploy_in_place(&State::new(), "one", "\0first").await;
-        let second = checkout.deploy_in_place(&first, "two", "\0second").await;
-        let back = succeeds(&second, ROLLBACK, &checkout.file("one")).await.state;
-        assert_eq!(content(&back, "h1"), "\0second");
+        for (old, new) in [("\0first", "\0second"), ("", "issued"), ("issued", "renewed")] {
+            let checkout = Checkout::new("data");
+            let first = checkout.deploy_in_place(&State::new(), "one", old).await;
+            let second = checkout.deploy_in_place(&first, "two", new).await;
+            let back = succeeds(&second, ROLLBACK, &checkout.file("one")).await.state;
+            assert_eq!(content(&back, "h1"), new);
+        }
+    });
+}
+
+#[test]
+fn a_service_may_replace_a_file_in_a_writable_directory() {
+    with_paused_clock(async {
+        let checkout = Checkout::new("certs/site.pem");
+        let file = |page| checkout.file_with_data(page, "certs", true);
+        let mut state = State::new();
+        for (page, inode) in [("one", 1), ("two", 2)] {
+            checkout.replace(&mut state, page, inode);
+            state = succeeds(&state, Command::Save, &file(page)).await.state;
+        }
+        let back = succeeds(&state, ROLLBACK, &file("one")).await.state;
+        assert_eq!(content(&back, "h1"), "two");
+    });
+}
+
+#[test]
+fn a_rollback_refuses_an_edit_of_the_projects_own_binary_file() {
+    with_paused_clock(async {
+        let checkout = Checkout::new("app.jar");
+        let mut state = checkout.deploy_in_place(&State::new(), "one", "\0first").await;
+        checkout.replace(&mut state, "\0second", 2);
+        let mut state = checkout.deploy(&state, "two", "\0second").await;
+        assert_refused(&checkout.run(&state, ROLLBACK).await, &["./app.jar"]);
+        assert_eq!(content(&checkout.accept(&state, ROLLBACK).await, "h1"), "\0second");
+
+        // The service's writes after the rollback are no edits either.
+        checkout.replace(&mut state, "\0first", 3);
+        let back = succeeds(&state, ROLLBACK, &checkout.file("one")).await.state;
+        let written = checkout.deploy_in_place(&back, "three", "\0the service's").await;
+        succeeds(&written, ROLLBACK, &checkout.file("one")).await;
+    });
+}
+
+#[test]
+fn an_edit_of_the_projects_own_read_only_directory_is_served_and_blocks_a_rollback() {
+    with_paused_clock(async {
+        let checkout = Checkout::new("app");
+        let file = |page| checkout.file_with_data(page, "app/data", true);
+        let mut first = State::new();
+        checkout.write_in_place(&mut first, "app/code", "first");
+        let mut first = succeeds(&first, Command::Save, &file("one")).await.state;
+        checkout.write_in_place(&mut first, "app/data/rows", "the service's");
+        let unedited = succeeds(&first, Command::Save, &file("two")).await.state;
+        succeeds(&unedited, ROLLBACK, &file("one")).await;
+
+        checkout.write_in_place(&mut first, "app/code", "second");
+        let mut second = succeeds(&first, Command::Save, &file("one")).await.state;
+        assert_ne!(container_id(&second), container_id(&first));
+        assert_refused(&checkout.run(&second, ROLLBACK).await, &["./app", "differs in code"]);
+        checkout.write_in_place(&mut second, "app/code", "first");
+        let back = succeeds(&second, ROLLBACK, &file("one")).await.state;
+        assert_ne!(container_id(&back), container_id(&second));
+    });
+}
+
+#[test]
+fn a_change_that_the_services_user_may_not_make_is_an_edit() {
+    with_paused_clock(async {
+        for (mounted, name) in [("app.conf", "app.conf"), ("conf", "conf/site")] {
+            for (mode, is_edit) in [(0o755, true), (0o775, false)] {
+                let checkout = Checkout::new(mounted);
+                let mut state = State::new();
+                for page in ["one", "two"] {
+                    checkout.write_in_place(&mut state, name, page);
+                    for (name, mode) in [(mounted, 0o755), (name, mode)] {
+                        let permissions = fs::Permissions::from_mode(mode);
+                        fs::set_permissions(checkout.path(name), permissions).expect("permitted");
+                    }
+                    let mut config = checkout.config(page, 1);
+                    config["services"]["web"]["user"] = json!("54321");
+                    state = succeeds(&state, Command::Save, &checkout.resolve(config)).await.state;
+                }
+                if is_edit {
+                    assert_refused(&checkout.run(&state, ROLLBACK).await, &["has been edited"]);
+                } else {
+                    succeeds(&state, ROLLBACK, &checkout.file("one")).await;
+                }
+            }
+        }
+    });
+}
+
+#[test]
+fn a_rollback_refuses_the_projects_own_directory_with_an_edit_that_was_copied() {
+    with_paused_clock(async {
+        let checkout = Checkout::new("conf");
+        let file = |page| checkout.resolve(checkout.config(page, 2));
+        let mut state = State::new();
+        let site = checkout.path("conf/site");
+        for page in ["one", "two"] {
+            checkout.write_in_place(&mut state, "conf/site", page);
+            for host in state.hosts.values_mut() {
+                host.files.insert(site.clone(), page.into());
+            }
+            state = succeeds(&state, Command::Save, &file(page)).await.state;
+        }
+        state.docker("h2").files.insert(site, "one".into());
+        assert_refused(&checkout.run(&state, ROLLBACK).await, &["on h1 differs in site"]);
+        checkout.write_in_place(&mut state, "conf/site", "one");
+        succeeds(&state, ROLLBACK, &file("one")).await;
+    });
+}
+
+#[test]
+fn the_first_edit_after_an_upgrade_replaces_the_container_once_it_is_copied() {
+    with_paused_clock(async {
+        let checkout = Checkout::new("app.conf");
+        let mut old = checkout.deploy(&State::new(), "one", "first").await;
+        remove_records(&mut old);
+        let path = mounted_path(&old);
+        old.docker("h1").file_stats.insert(path.clone(), stat(1, PAST_UNIX_SECONDS));
+        assert_eq!(container_id(&checkout.deploy(&old, "one", "first").await), container_id(&old));
+
+        checkout.write("app.conf", "second");
+        assert_refused(&checkout.run(&old, Command::Save).await, &["either may be newer"]);
+        write_on_host(&mut old, "", "second");
+        let overwritten = format!("1 {PAST_UNIX_SECONDS} {FUTURE_UNIX_SECONDS}");
+        for copied in [overwritten, stat(2, FUTURE_UNIX_SECONDS)] {
+            old.docker("h1").file_stats.insert(path.clone(), copied);
+            let new = checkout.deploy(&old, "one", "second").await;
+            assert_ne!(container_id(&new), container_id(&old));
+            let again = checkout.deploy(&new, "one", "second").await;
+            assert_eq!(container_id(&again), container_id(&new));
+        }
+    });
+}
+
+#[test]
+fn the_first_edit_of_the_projects_own_file_after_an_upgrade_replaces_the_container() {
+    with_paused_clock(async {
+        let checkout = Checkout::new("app.conf");
+        let mut old = checkout.deploy_in_place(&State::new(), "one", "first").await;
+        remove_records(&mut old);
+        let written = checkout.deploy_in_place(&old, "one", "the service's").await;
+        assert_eq!(container_id(&written), container_id(&old));
+        checkout.replace(&mut old, "second", 2);
+        assert_ne!(container_id(&checkout.deploy(&old, "one", "second").await), container_id(&old));
+    });
+}
+
+#[test]
+fn a_directory_that_the_user_has_copied_replaces_the_container() {
+    with_paused_clock(async {
+        let checkout = Checkout::new("conf");
+        let file = checkout.file("one");
+        // The first edit finds no record.
+        let mut state = succeeds(&State::new(), Command::Save, &file).await.state;
+        for (command, site) in [(Command::Save, "a"), (Command::Save, "b"), (ROLLBACK, "a")] {
+            checkout.write("conf/site", site);
+            write_on_host(&mut state, "/site", site);
+            let copied = succeeds(&state, command, &file).await.state;
+            assert_ne!(container_id(&copied), container_id(&state), "{command:?} of {site}");
+            state = succeeds(&copied, Command::Save, &file).await.state;
+            assert_eq!(container_id(&state), container_id(&copied));
+        }
+    });
+}
+
+#[test]
+fn a_copied_edit_of_the_projects_own_file_replaces_the_containers_unless_the_hosts_share_it() {
+    with_paused_clock(async {
+        let checkout = Checkout::new("app.conf");
+        let file = checkout.resolve(checkout.config("one", 2));
+        let path = checkout.path("app.conf");
+        let mut state = State::new();
+        checkout.write_in_place(&mut state, "app.conf", "first");
+        state.docker("h2").files.insert(path.clone(), "first".into());
+        let mut state = succeeds(&state, Command::Save, &file).await.state;
+        checkout.write_in_place(&mut state, "app.conf", "second");
+        state.docker("h2").files.insert(path.clone(), "second".into());
+        let id = |state: &State| state.hosts["h2"].containers[0].id.clone();
+        assert_ne!(id(&succeeds(&state, Command::Save, &file).await.state), id(&state));
+
+        let metadata = fs::metadata(&path).expect("a file");
+        state.docker("h2").file_stats.insert(path, stat(metadata.ino(), metadata.ctime()));
+        assert_eq!(id(&succeeds(&state, Command::Save, &file).await.state), id(&state));
     });
 }
 
@@ -378,17 +604,16 @@ fn a_database_in_a_shared_project_directory_stays_in_a_rollback() {
 }
 
 #[test]
-fn a_change_of_the_projects_own_file_blocks_a_rollback_only_once_it_is_deployed() {
+fn an_edit_of_the_projects_own_file_blocks_a_rollback_before_and_after_it_is_deployed() {
     with_paused_clock(async {
         let checkout = Checkout::new("app.conf");
         let mut first = checkout.deploy_in_place(&State::new(), "one", "first").await;
-        let mut written = checkout.deploy_in_place(&first, "two", "first").await;
-        write_on_host(&mut written, "", "the service's");
-        let back = succeeds(&written, ROLLBACK, &checkout.file("one")).await.state;
-        assert_eq!(content(&back, "h1"), "the service's");
+        let mut second = checkout.deploy_in_place(&first, "two", "first").await;
+        // A file system may reuse the number of a deleted inode.
+        checkout.replace(&mut second, "second", 1);
+        assert_refused(&checkout.run(&second, ROLLBACK).await, &["./app.conf"]);
 
-        write_on_host(&mut first, "", "second");
-        checkout.write("app.conf", "second");
+        checkout.replace(&mut first, "second", 2);
         let mut config = checkout.config("one", 1);
         config["services"]["other"] = service("one", json!({}));
         let edited = succeeds(&first, Command::Save, &checkout.resolve(config)).await.state;

@@ -3,12 +3,14 @@
 //! A rollback undoes the edits since its release. Other operations must undo nothing, so they look
 //! only at the copies that no container mounts yet.
 
+use std::collections::BTreeSet;
+
 use api::error::Failure;
 
 use super::survey::{SeedSurvey, Users, refusal};
 use super::{Change, Refusal, Seed};
 use crate::host::Host;
-use crate::model::{Digests, Presence, SeedAction, SeedCopy, SeedSource, file_digests};
+use crate::model::{Digests, Presence, SeedAction, SeedCopy, SeedSource, Writes, file_digests};
 use crate::release::{Operation, Replay};
 
 impl SeedSurvey<'_> {
@@ -50,7 +52,13 @@ impl SeedSurvey<'_> {
                 }
                 let Some(wanted) = wanted else { continue };
                 if copy.record.own.is_some() && is_rollback {
-                    self.compare_own(host, &wanted, &mut seed).await?;
+                    if is_file {
+                        let edit = saved.and_then(|saved| saved.last_edit.as_ref());
+                        let edit = edit.or(wanted.get("")).cloned();
+                        self.compare_own_file(host, &wanted, edit, &copy, &mut seed).await?;
+                    } else {
+                        self.compare_own_directory(host, &wanted, &mut seed).await?;
+                    }
                 } else if copy.record.tracks_edits() {
                     let source =
                         SeedSource { is_file, digests: Some(wanted), ..SeedSource::default() };
@@ -70,20 +78,50 @@ impl SeedSurvey<'_> {
     }
 
     /// The project's own file is never written. It may have the only copy of an edit or of data.
-    async fn compare_own(
+    /// `saved_edit` was its last edit at the time of the release.
+    async fn compare_own_file(
+        &self,
+        host: &Host,
+        wanted: &Digests,
+        saved_edit: Option<String>,
+        copy: &SeedCopy,
+        seed: &mut Seed,
+    ) -> Result<(), Failure> {
+        let found = host.digest_files(&seed.path, [String::new()].into()).await?;
+        if found == *wanted {
+            seed.after.last_edit = saved_edit;
+            seed.outdates_containers |= seed.before.own.as_ref() != Some(wanted);
+        } else {
+            seed.after.last_edit = copy.last_edit(&found, self.writes(&seed.relative));
+            seed.change = if seed.after.last_edit == saved_edit {
+                Change::Accepted
+            } else {
+                self.refuse(seed, Refusal::OwnFile)
+            };
+        }
+        seed.after.own = Some(found);
+        Ok(())
+    }
+
+    /// In a directory that a service can write to, only the deployed changes are known to be edits.
+    async fn compare_own_directory(
         &self,
         host: &Host,
         wanted: &Digests,
         seed: &mut Seed,
     ) -> Result<(), Failure> {
-        if host.digest_files(&seed.path, [String::new()].into()).await? == *wanted {
-            seed.after.own = wanted.get("").cloned();
-            seed.outdates_containers |= seed.after.own != seed.before.own;
-        } else if seed.before.own.as_ref() != wanted.get("") {
-            seed.change = self.refuse(seed, Refusal::OwnFile);
+        let deployed = seed.before.own.clone().unwrap_or_default();
+        let mut suffixes = BTreeSet::from_iter(wanted.keys().chain(deployed.keys()).cloned());
+        if self.writes(&seed.relative) != Writes::Nothing {
+            suffixes.retain(|suffix| wanted.get(suffix) != deployed.get(suffix));
+        }
+        let found = host.digest_files(&seed.path, suffixes.clone()).await?;
+        suffixes.retain(|suffix| found.get(suffix) != wanted.get(suffix));
+        if suffixes.is_empty() {
+            seed.outdates_containers |= deployed != *wanted;
+            seed.after.own = Some(wanted.clone());
         } else {
-            // No deployment has seen the change, so there is none to undo.
-            seed.change = Change::Accepted;
+            seed.change = self.refuse(seed, Refusal::OwnDirectory(Vec::from_iter(suffixes)));
         }
         Ok(())
     }
@@ -96,7 +134,9 @@ impl SeedSurvey<'_> {
         copy: &SeedCopy,
         seed: &mut Seed,
     ) -> Result<(), Failure> {
-        let found = host.digest_files(&seed.path, source.edits(&copy.record)).await?;
+        let edits = source.edits(&copy.record);
+        let is_edited = !edits.is_empty();
+        let found = host.digest_files(&seed.path, edits).await?;
         seed.after.deployed.clone_from(&source.digests);
         seed.change = match source.decide(copy, &found) {
             SeedAction::Replace(digest) => match replay.release.seed_content(&seed.relative) {
@@ -109,9 +149,8 @@ impl SeedSurvey<'_> {
             },
             SeedAction::Refuse(suffixes) => self.refuse(seed, refusal(source, copy, suffixes)),
             SeedAction::Keep | SeedAction::KeepAsData | SeedAction::Create => {
-                // The user may have restored the file manually, after the containers had read it.
-                seed.outdates_containers |=
-                    source.is_file && !found.is_empty() && self.is_mounted(seed);
+                // The user may have restored the copy manually, after the containers had read it.
+                seed.outdates_containers |= is_edited && self.is_mounted(seed);
                 Change::None
             }
         };

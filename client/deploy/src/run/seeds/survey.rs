@@ -1,10 +1,12 @@
 //! Compares the seeds of a plan's services with the hosts' copies.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use api::error::Failure;
 use compose::clean_path;
@@ -13,8 +15,8 @@ use super::{Change, Refusal, Seed, Seeds, Version};
 use crate::files::{self, seeds};
 use crate::host::Host;
 use crate::model::{
-    Plan, Presence, Project, SeedAction, SeedCopy, SeedRecord, SeedSource, Source, World,
-    file_digests, sha256,
+    Container, Digests, Plan, Presence, Project, SeedAction, SeedCopy, SeedRecord, SeedSource,
+    Service, Source, World, Writes, file_digests, sha256,
 };
 use crate::output::all;
 use crate::release::Replay;
@@ -79,51 +81,75 @@ impl SeedSurvey<'_> {
             !self.fleet.is_remote && node == self.world.local && Path::new(path) == local
         };
         let is_live = users.keys().any(|(node, path)| is_source(node, path));
+        if !is_live && !seeds::has_files(&local) {
+            return Ok((Vec::new(), None));
+        }
+        let writes = self.writes(relative);
         let text = seeds::read_small(&local).filter(|content| seeds::is_text(content));
-        let is_text = text.is_some();
-        // A binary or empty file is the start of some data, which a rollback must not return to.
-        let content = text.filter(|text| !text.is_empty());
-        let own = content.as_deref().filter(|_| is_live).map(sha256);
-        let is_live_data = is_live && local.is_file() && content.is_none();
-        let mut source = None;
+        let source = LazyCell::new(|| SeedSource {
+            is_live,
+            ..seeds::read(&local, &self.nested_paths(&local))
+        });
         let mut found = Vec::new();
+        let mut own = None;
         let mut deployed = None;
         for ((node, path), keys) in users {
             let is_source = is_source(&node, &path);
-            let has_work = match is_source {
-                true => local.is_file(),
-                false => is_live || seeds::has_files(&local),
-            };
-            if !has_work {
+            if is_source && !seeds::has_files(&local) {
                 continue;
             }
             let host = self.fleet.host(&node)?;
             let copy = host.inspect_seed(&path).await?;
             let mut seed = Seed::new((node, path), relative, keys, &copy, local.is_file());
-            seed.after.own = own.clone().filter(|_| is_source);
+            seed.after.own = None;
+            if is_source {
+                own = Some((seed, copy));
+                continue;
+            }
             let is_data = copy.record.is_data && copy.presence != Presence::Missing;
-            if !is_source && !is_data {
-                let source = source.get_or_insert_with(|| SeedSource {
-                    is_live,
-                    ..seeds::read(&local, &self.nested_paths(&local))
-                });
-                self.decide(host, source, &copy, &mut seed).await?;
+            if !is_data {
+                self.decide(host, &source, &copy, &mut seed).await?;
                 // Any other source may be written to without an edit, and would be refused again.
-                let is_edited_only = is_text && !is_live;
+                let is_edited_only = text.is_some() && !is_live;
                 seed.after.is_data |= matches!(seed.change, Change::Accepted) && !is_edited_only;
-                if is_live_data {
-                    seed.after.first = None;
-                } else if seed.after.tracks_edits() {
+                let is_own = is_live && copy.is_shared_with(&source);
+                if seed.after.tracks_edits() && !is_own {
                     deployed.clone_from(&seed.after.deployed);
                 }
             }
             found.push(seed);
         }
+        // A binary or empty file is the start of some data, which a rollback must not return to.
+        let content = text.filter(|text| !text.is_empty());
         // The file may have changed between the two reads.
         let content = content.filter(|content| deployed == Some(file_digests(sha256(content))));
-        let digests = deployed.or(own.map(file_digests));
+        let mut digests = deployed;
+        let mut last_edit = None;
+        if let Some((mut seed, copy)) = own {
+            // A writable directory has digests only while the user keeps other hosts' copies equal.
+            if local.is_file() || writes == Writes::Nothing {
+                digests = digests.or_else(|| source.digests.clone());
+            }
+            if let Some(digests) = &digests {
+                self.track_own(digests, writes, &copy, &mut seed);
+                last_edit.clone_from(&seed.after.last_edit);
+            }
+            found.push(seed);
+        }
         let content = content.map(Into::into);
-        Ok((found, digests.map(|digests| Version { digests, content, is_live })))
+        let is_live = is_live && writes != Writes::Nothing;
+        Ok((found, digests.map(|digests| Version { digests, content, last_edit, is_live })))
+    }
+
+    /// Records the `digests` of the project's own path, and notes an edit that a container lacks.
+    fn track_own(&self, digests: &Digests, writes: Writes, copy: &SeedCopy, seed: &mut Seed) {
+        seed.after.own = Some(digests.clone());
+        seed.after.last_edit = copy.last_edit(digests, writes);
+        seed.after.first = copy.record.first.clone().or(seed.after.last_edit.clone());
+        seed.outdates_containers |= match &copy.record.own {
+            Some(old) => writes == Writes::Nothing && old != digests,
+            None => copy.born_unix_seconds().is_some_and(|born| self.has_run_before(seed, born)),
+        };
     }
 
     async fn decide(
@@ -151,10 +177,8 @@ impl SeedSurvey<'_> {
         seed.after.first = copy.record.first.as_ref().or(digest).cloned();
         seed.change = match source.decide(copy, &found) {
             SeedAction::Keep => {
-                // The user has copied an edit, after the containers had read the file.
-                let is_copied = source.is_file && !source.is_live && !found.is_empty();
-                seed.outdates_containers |=
-                    is_copied && copy.record.deployed.is_some() && self.is_mounted(seed);
+                let is_copied = !has_moved && self.is_copied_edit(source, copy, &found, seed);
+                seed.outdates_containers |= is_copied;
                 Change::None
             }
             SeedAction::KeepAsData => {
@@ -188,6 +212,30 @@ impl SeedSurvey<'_> {
         Ok(())
     }
 
+    /// Whether the user has copied an edit to the host, after a container had read the old content.
+    /// `found` has the host's files among the edits.
+    fn is_copied_edit(
+        &self,
+        source: &SeedSource,
+        copy: &SeedCopy,
+        found: &Digests,
+        seed: &Seed,
+    ) -> bool {
+        let may_be_data = source.is_live || !source.is_file;
+        if !self.is_mounted(seed) || may_be_data && copy.is_shared_with(source) {
+            return false;
+        }
+        if copy.record.deployed.is_some() {
+            return !source.edits(&copy.record).is_empty();
+        }
+        if source.is_empty || source.digests.as_ref() != Some(found) {
+            return false;
+        }
+        // 0.5.0 copied a file before it started a container, and never copied a directory.
+        !source.is_file
+            || copy.changed_unix_seconds.is_none_or(|changed| self.has_run_before(seed, changed))
+    }
+
     /// Refuses a copy, unless the user has named each of its services.
     pub(super) fn refuse(&self, seed: &Seed, refusal: Refusal) -> Change {
         if seed.keys.iter().all(|key| is_named(&self.project.name, key, self.start_empty)) {
@@ -199,8 +247,38 @@ impl SeedSurvey<'_> {
 
     /// Whether a container mounts the copy.
     pub(super) fn is_mounted(&self, seed: &Seed) -> bool {
-        let mut here = self.world.all_containers().filter(|user| user.node == seed.node);
-        here.any(|user| user.binds.values().any(|path| *path == seed.path))
+        self.containers(seed).next().is_some()
+    }
+
+    /// Whether a container that mounts the copy has started before a time of its host's clock.
+    fn has_run_before(&self, seed: &Seed, unix_seconds: i64) -> bool {
+        let starts = self.containers(seed).map(Container::started_at);
+        let starts = starts.filter_map(|text| humantime::parse_rfc3339(text).ok());
+        let mut starts = starts.filter_map(|time| time.duration_since(UNIX_EPOCH).ok());
+        starts.any(|start| start.as_secs().cast_signed() < unix_seconds)
+    }
+
+    fn containers(&self, seed: &Seed) -> impl Iterator<Item = &Container> {
+        let here = self.world.all_containers().filter(|user| user.node == seed.node);
+        here.filter(|user| user.binds.values().any(|path| *path == seed.path))
+    }
+
+    /// What the services can do to the project's own seed at the path `relative`.
+    pub(super) fn writes(&self, relative: &str) -> Writes {
+        let local = self.local_path(relative);
+        let mut containing = Vec::new();
+        for service in self.project.services.values() {
+            containing.extend(self.writable_paths(service).into_iter().filter(|path| {
+                local.starts_with(path) && !seeds::is_protected_from(service, path, self.directory)
+            }));
+        }
+        if containing.is_empty() {
+            Writes::Nothing
+        } else if containing.iter().all(|path| *path == local) {
+            Writes::InPlace
+        } else {
+            Writes::Anything
+        }
     }
 
     fn local_path(&self, relative: &str) -> PathBuf {
@@ -209,12 +287,22 @@ impl SeedSurvey<'_> {
 
     /// The other seeds within the directory `local`. Each is compared by itself.
     fn nested_paths(&self, local: &Path) -> Vec<PathBuf> {
-        let mounts = self.project.services.values().flat_map(|service| &service.mounts);
-        let paths = mounts.filter(|mount| mount.writable).filter_map(|mount| match &mount.source {
-            Source::Relative(relative) => Some(self.local_path(relative)),
-            _ => None,
-        });
+        let services = self.project.services.values();
+        let paths = services.flat_map(|service| self.writable_paths(service));
         paths.filter(|path| path.starts_with(local) && path != local).collect()
+    }
+
+    /// The sources of a service's writable bind mounts, also with symbolic links resolved.
+    fn writable_paths(&self, service: &Service) -> Vec<PathBuf> {
+        let mut paths = Vec::new();
+        for mount in service.mounts.iter().filter(|mount| mount.writable) {
+            if let Source::Relative(path) | Source::Absolute(path) = &mount.source {
+                let path = self.local_path(path);
+                paths.extend(fs::canonicalize(&path));
+                paths.push(path);
+            }
+        }
+        paths
     }
 }
 
