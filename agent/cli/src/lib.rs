@@ -6,6 +6,7 @@ mod demo;
 mod diagnostics;
 mod host;
 mod networks;
+mod patch_blocks;
 #[cfg(test)]
 mod tests;
 
@@ -25,9 +26,9 @@ use networks::{attach, forward, run};
 
 /// The order in the man page and in completions, which mixes the commands of both crates.
 const COMMAND_ORDER: &str = "\
-    agent keeper sandbox-exec sandbox-check sandbox-try forward-stdio api-stdio pre-remove init \
-    join status wait events flows plan verify cluster node key network up stack image volume secret \
-    config swarm rollout logs down \
+    agent keeper sandbox-exec sandbox-check sandbox-try forward-stdio api-stdio patch-blocks \
+    pre-remove init join status wait events flows plan verify cluster node key network up stack \
+    image volume secret config swarm rollout logs down \
     apply diff rm run attach detach endpoint service policy top token ipam why dashboard \
     test doctor exec capture bugreport backup restore teardown install uninstall demo \
     completions man";
@@ -75,6 +76,9 @@ pub enum Command {
     /// Serve the API over the standard streams, for `-H`
     #[command(hide = true)]
     ApiStdio,
+    /// Copy the changed blocks of large files over the standard streams, for `overlayd volume move`
+    #[command(hide = true, subcommand)]
+    PatchBlocks(patch_blocks::PatchCommand),
     /// Warn about attached containers, for the removal scripts of packages
     #[command(hide = true)]
     PreRemove,
@@ -193,6 +197,7 @@ impl Command {
             Self::Uninstall(args) => install::uninstall(&client, &args, io).await,
             Self::ForwardStdio(args) => forward::forward_stdio(&client, args).await,
             Self::ApiStdio => forward::api_stdio(&client).await,
+            Self::PatchBlocks(command) => patch_blocks::run(command),
             Self::PreRemove => pre_remove::warn(&client, io).await,
             Self::Demo(args) => demo::run(args, io).await,
         }

@@ -118,7 +118,9 @@ fn scope(path: &[&str]) -> Scope {
     if let Some(host_only) = path.first().and_then(|name| host_only::find(name)) {
         return match path[0] {
             "agent" | "keeper" | "sandbox-exec" | "sandbox-check" | "sandbox-try"
-            | "forward-stdio" | "api-stdio" | "pre-remove" => Scope::Helper(host_only),
+            | "forward-stdio" | "api-stdio" | "patch-blocks" | "pre-remove" => {
+                Scope::Helper(host_only)
+            }
             _ => Scope::Local(host_only),
         };
     }

@@ -25,7 +25,7 @@ pub fn find(name: &str) -> Option<HostOnly> {
         "teardown" => "removes interfaces and rules from the local machine",
         "demo" => "creates network namespaces on the local machine",
         "keeper" | "sandbox-exec" | "sandbox-check" | "sandbox-try" | "forward-stdio"
-        | "api-stdio" | "pre-remove" => "is a helper process on the local machine",
+        | "api-stdio" | "patch-blocks" | "pre-remove" => "is a helper process on the local machine",
         _ => return None,
     };
     let advice = match name {

@@ -8,8 +8,8 @@ total() { du -s "$@" . 2>/dev/null | cut -f 1; }
 room() { df -k --output="$1" /space | tail -n 1; }
 has_rsync=false
 ! command -v rsync >/dev/null || has_rsync=true
-has_python=false
-! python3 -ISc 'import typing, zlib; f""' 2>/dev/null || has_python=true
+can_patch=false
+! /overlayd patch-blocks locate >/dev/null 2>&1 || can_patch=true
 # Btrfs and others have no limit, and report none.
 free_inodes=null
 case $(room itotal) in *[1-9]*) free_inodes=$(room iavail); esac
@@ -32,7 +32,7 @@ times=$(find . -printf '%Ts\n' 2>/dev/null | awk '
     END { print earliest ", " latest }')
 printf '{"used_kib": %s, "apparent_kib": %s, "files": %s, "free_kib": %s, "free_inodes": %s, ' \
     "$(total -k)" "$(total -k --apparent-size)" "$(total --inodes)" "$(room avail)" "$free_inodes"
-printf '"forced_permissions": %s, "ignores_case": %s, "has_python": %s, ' \
-    "$forced_permissions" $ignores_case $has_python
+printf '"forced_permissions": %s, "ignores_case": %s, "can_patch": %s, ' \
+    "$forced_permissions" $ignores_case $can_patch
 printf '"time_decimals": %s, "modified_unix_seconds": [%s], "storable_unix_seconds": [%s, %s], "has_rsync": %s}\n' \
     ${#decimals} "$times" "$(stored_time -1000000000000000)" "$(stored_time 1000000000000000)" $has_rsync

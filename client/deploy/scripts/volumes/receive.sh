@@ -37,7 +37,7 @@ flushing() {
 # sender. Without compression, rsync would send each hole in full.
 synchronize() {
     read -r has_holes has_huge_file has_patches 2>/tmp/errors || return
-    [ "$has_patches" = 0 ] || patch_blocks receive /tmp/excluded 2>/tmp/errors || return
+    [ "$has_patches" = 0 ] || /overlayd patch-blocks receive /tmp/excluded 2>/tmp/errors || return
     # This flag triples the time for the unchanged parts of a file.
     [ "$has_holes" = 0 ] || set -- --sparse "$@"
     # rsync searches a changed block byte by byte, and databases change scattered pages of 8 KiB. A

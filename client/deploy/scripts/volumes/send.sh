@@ -1,5 +1,5 @@
 # Sends the volumes. rsync runs as a read-only daemon, so the receiver chooses no command line here.
-: "${method?}" "${is_final?}" "${has_python?}"
+: "${method?}" "${is_final?}" "${can_patch?}"
 
 archive() {
     ! reports_blocks || set -- --sparse "$@"
@@ -33,7 +33,7 @@ HollowFiles)
     ;;
 Rsync | RsyncWholeFiles)
     has_patches=0
-    if [ "$method:$has_python" = Rsync:true ]; then
+    if [ "$method:$can_patch" = Rsync:true ]; then
         list_patchable >/tmp/patchable || exit
         [ ! -s /tmp/patchable ] || has_patches=1
     fi
@@ -42,7 +42,7 @@ Rsync | RsyncWholeFiles)
     awk -v has_patches=$has_patches '$1 > $2 * 512 { holes += $1 - $2 * 512 }
         $1 > largest { largest = $1 }
         END { print (holes >= 2 ^ 20), (largest > 2 ^ 31), has_patches }' /tmp/sizes || exit
-    [ $has_patches = 0 ] || patch_blocks send /tmp/patchable || exit
+    [ $has_patches = 0 ] || /overlayd patch-blocks send /tmp/patchable || exit
     printf '%s\n' 'reverse lookup = no' '[data]' 'path = /data' 'uid = 0' 'gid = 0' 'use chroot = yes' \
         >/tmp/rsyncd.conf || exit
     rsync --server --daemon --config=/tmp/rsyncd.conf . 2>/tmp/errors

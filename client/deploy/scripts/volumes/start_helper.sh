@@ -14,14 +14,25 @@ for path in /bin /lib /lib64 /usr /nix /run/current-system /etc/alternatives /et
     [ ! -e "$path" ] || set -- "$@" --mount "type=bind,source=$path,target=$path,readonly"
 done
 head -c 1024 /dev/zero | docker import - "$helper_image" >/dev/null || exit
-# shellcheck disable=SC2016 # the inner shell expands it
-docker run --detach --rm --name "$helper" --label "$helper_label" --pull never --network none \
-    --read-only --log-driver none --cap-add SYS_ADMIN --security-opt label=disable \
-    --env PATH=/usr/local/bin:/usr/bin:/bin:/run/current-system/sw/bin \
-    --tmpfs /tmp --tmpfs /data --volume /space --workdir /data "$@" "$helper_image" sh -c '
-    trap exit TERM
-    idle=0
-    while [ $((idle += 1)) -le 1800 ] && sleep 2; do
-        set -- /proc/[0-9]*
-        [ $# = 1 ] || idle=0
-    done' >/dev/null
+
+run_helper() {
+    # shellcheck disable=SC2016 # the inner shell expands it
+    docker run --detach --rm --name "$helper" --label "$helper_label" --pull never --network none \
+        --read-only --log-driver none --cap-add SYS_ADMIN --security-opt label=disable \
+        --env PATH=/usr/local/bin:/usr/bin:/bin:/run/current-system/sw/bin \
+        --tmpfs /tmp --tmpfs /data --volume /space --workdir /data "$@" "$helper_image" sh -c '
+        trap exit TERM
+        idle=0
+        while [ $((idle += 1)) -le 1800 ] && sleep 2; do
+            set -- /proc/[0-9]*
+            [ $# = 1 ] || idle=0
+        done' >/dev/null
+}
+
+# The binary may have any prefix, so it is mounted as /overlayd. rsync copies alone if it is older
+# than 0.6.0, or if Docker cannot see its path.
+if binary=$(overlayd patch-blocks locate 2>/dev/null); then
+    run_helper --mount "type=bind,source=$binary,target=/overlayd,readonly" "$@" 2>/dev/null && exit
+    docker rm -f --volumes "$helper" >/dev/null 2>&1
+fi
+run_helper "$@"

@@ -17,14 +17,6 @@ macro_rules! sh {
     };
 }
 
-/// Defines the shell function `patch_blocks`, which runs the Python program of that name.
-pub(super) const PATCH_BLOCKS: &str = concat!(
-    "patch_program() { cat <<'EOF'\n",
-    include_str!("../../scripts/volumes/patch_blocks.py"),
-    "EOF\n}\n",
-    r#"patch_blocks() { python3 -ISc "$(patch_program)" "$@"; }"#
-);
-
 /// Declares each operation as `Name { fields } => "progress text", [parts of the script];`.
 macro_rules! operations {
     ($(
@@ -268,7 +260,8 @@ operations! {
 
     /// Starts the container in which the `volumes` are copied, in place of the project's earlier ones.
     StartHelper { project: String, helper: String, is_read_only: bool, volumes: Vec<String> }
-        => "starting {helper}", [sh!("volumes/stop_helpers"), sh!("volumes/start_helper")];
+        => "starting {helper}",
+        [sh!("provision/prelude"), sh!("volumes/stop_helpers"), sh!("volumes/start_helper")];
 
     /// Removes those containers.
     StopHelpers { project: String } => "removing the helper container", [sh!("volumes/stop_helpers")];
@@ -284,15 +277,15 @@ operations! {
     FindCaseCollision => "comparing the names of the files", [sh!("volumes/find_case_collision")];
 
     /// Sends the volumes to a `ReceiveVolumes`, which is connected to the input and the output.
-    /// `has_python` says whether both hosts have it.
-    SendVolumes { method: CopyMethod, is_final: bool, has_python: bool } => "sending the volumes", [
-        sh!("lib/copied_attributes"), sh!("lib/sparse_files"), sh!("lib/rsync_errors"), PATCH_BLOCKS,
+    /// `can_patch` says whether both helpers have `overlayd patch-blocks`.
+    SendVolumes { method: CopyMethod, is_final: bool, can_patch: bool } => "sending the volumes", [
+        sh!("lib/copied_attributes"), sh!("lib/sparse_files"), sh!("lib/rsync_errors"),
         sh!("volumes/send"),
     ];
 
     /// Replaces the contents of the volumes.
     ReceiveVolumes { method: CopyMethod, is_final: bool } => "receiving the volumes",
-        [sh!("lib/copied_attributes"), sh!("lib/rsync_errors"), PATCH_BLOCKS, sh!("volumes/receive")];
+        [sh!("lib/copied_attributes"), sh!("lib/rsync_errors"), sh!("volumes/receive")];
 
     /// Flushes the volumes to the disk, and prints their digest, with times cut to `time_decimals`.
     FingerprintVolumes { time_decimals: u16 } => "verifying the data", [
@@ -640,7 +633,8 @@ pub(crate) enum CopyMethod {
     Tar,
     /// The changed files that consist mostly of holes, with `tar`. `rsync` then skips them.
     HollowFiles,
-    /// The changed blocks of the changed files. Python, if both hosts have it, patches the large ones.
+    /// The changed blocks of the changed files. `overlayd patch-blocks` updates the large ones, if
+    /// both hosts have it.
     Rsync,
     /// The changed files in full.
     RsyncWholeFiles,

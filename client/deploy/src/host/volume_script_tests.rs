@@ -4,7 +4,7 @@ use std::{fs, io};
 
 use tempfile::TempDir;
 
-use super::operation::{CopyMethod, HostOperation, PATCH_BLOCKS};
+use super::operation::{CopyMethod, HostOperation};
 use super::shell::Shell;
 
 /// Reading the holes of `huge` would exceed every time limit.
@@ -102,7 +102,7 @@ async fn tar_makes_an_exact_copy() -> io::Result<()> {
     let target = Helper::with("echo old >old").await?;
     let (method, is_final) = (CopyMethod::Tar, true);
     let shell = Shell::local();
-    let send = source.relocate(&HostOperation::SendVolumes { method, is_final, has_python: false });
+    let send = source.relocate(&HostOperation::SendVolumes { method, is_final, can_patch: false });
     let receive = target.relocate(&HostOperation::ReceiveVolumes { method, is_final });
     shell.spawn(&send).await?.connect(shell.spawn(&receive).await?, drop).await?;
     // libfuse 2 sets the modification time only together with this one.
@@ -124,38 +124,6 @@ async fn copy_is_flushed_while_it_arrives_and_deleted_if_that_fails() -> io::Res
     let result = shell.spawn(&send).await?.connect(shell.spawn(&receive).await?, drop).await;
     assert_eq!(result.expect_err("the flush fails").to_string(), "disk failed");
     assert_eq!(target.edit("ls").await?, "");
-    Ok(())
-}
-
-#[tokio::test]
-async fn patches_send_only_what_has_changed_in_existing_files() -> io::Result<()> {
-    let fill = "seq 100000 | tee shrinks grows rewritten >'odd *'
-        truncate -s 65M pages; seq 100000 >>pages";
-    let source = Helper::with(&format!(
-        "{fill}; truncate -s 300001 shrinks; echo row | tee -a grows >>'odd *'
-        seq 2 100000 >rewritten
-        for page in 0 1 8191 8192 8330; do echo row | dd of=pages bs=8K seek=$page conv=notrunc; done
-        mkdir link; echo new | tee new >link/grows
-        find . -type f -printf './volume/%P\\0' | sort -z >../../scratch/list
-        printf './volume/vanished\\0' >>../../scratch/list"
-    ))
-    .await?;
-    let target = Helper::with(&format!("{fill}; touch -d @1 *; ln -s . link")).await?;
-    let patch = |helper: &Helper, command: &str| {
-        helper.relocate(&HostOperation::custom(&format!("{PATCH_BLOCKS}\n{command}"), &[]))
-    };
-    // What follows in the stream is for rsync.
-    let send = patch(&source, "patch_blocks send ../scratch/list && echo rsync");
-    let receive = patch(&target, "patch_blocks receive ../scratch/list && cat >>../scratch/list");
-    let shell = Shell::local();
-    let bytes = shell.spawn(&send).await?.connect(shell.spawn(&receive).await?, drop).await?;
-
-    assert!(bytes < 2000, "{bytes}");
-    let describe = "cksum grows odd* pages shrinks; stat -c %.9Y grows odd* pages shrinks";
-    assert_eq!(target.edit(describe).await?, source.edit(describe).await?);
-    assert_eq!(target.edit("stat -c %s rewritten").await?, "0\n");
-    let patterns = "/volume/grows\n/volume/odd??\n/volume/pages\n/volume/shrinks\nrsync\n";
-    assert_eq!(target.edit("cat ../../scratch/list").await?, patterns);
     Ok(())
 }
 

@@ -52,7 +52,7 @@ pub(super) fn in_helper<'a>(helper: &'a str, operation: &HostOperation) -> Vec<A
             let size = json!({
                 "used_kib": 4, "apparent_kib": 4, "files": 1, "free_kib": 1 << 20, "has_rsync": docker.has_rsync,
                 "free_inodes": null, "time_decimals": 9, "forced_permissions": null, "ignores_case": false,
-                "modified_unix_seconds": [0, 0], "storable_unix_seconds": [0, 0], "has_python": true,
+                "modified_unix_seconds": [0, 0], "storable_unix_seconds": [0, 0], "can_patch": true,
             });
             Ok(size.to_string())
         })],

@@ -27,7 +27,8 @@ pub(super) struct Measurement {
     forced_permissions: Option<[u32; 3]>,
     pub(super) ignores_case: bool,
     pub(super) has_rsync: bool,
-    pub(super) has_python: bool,
+    /// Whether the helper has `overlayd patch-blocks`.
+    pub(super) can_patch: bool,
 }
 
 /// Fails unless the data of `size`, on `source`, fits in place of that of `room`, on `target`.

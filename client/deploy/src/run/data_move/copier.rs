@@ -40,8 +40,8 @@ pub(super) struct Copier<'a> {
     /// The decimals of a second that both file systems keep.
     time_decimals: Cell<u16>,
     method: Cell<CopyMethod>,
-    /// Whether both hosts have Python.
-    has_python: Cell<bool>,
+    /// Whether both helpers have `overlayd patch-blocks`.
+    can_patch: Cell<bool>,
     /// Whether the programs of a failed transfer may still write.
     has_stray_writer: Cell<bool>,
 }
@@ -70,7 +70,7 @@ impl<'a> Copier<'a> {
             size: Cell::default(),
             time_decimals: Cell::default(),
             method: Cell::new(CopyMethod::Rsync),
-            has_python: Cell::default(),
+            can_patch: Cell::default(),
             has_stray_writer: Cell::default(),
         })
     }
@@ -87,7 +87,7 @@ impl<'a> Copier<'a> {
         let room = self.check_space().await?;
         let size = self.size.get();
         self.time_decimals.set(size.time_decimals.min(room.time_decimals));
-        self.has_python.set(size.has_python && room.has_python);
+        self.can_patch.set(size.can_patch && room.can_patch);
         if !size.has_rsync || !room.has_rsync {
             self.method.set(CopyMethod::Tar);
             self.output.notice("without rsync on both hosts, the services stop for the whole copy");
@@ -265,7 +265,7 @@ impl<'a> Copier<'a> {
     async fn send(&self, method: CopyMethod, pass: Pass, action: &str) -> Result<u64, Failure> {
         let Self { source, target, output, .. } = self;
         let is_final = pass == Pass::Final;
-        let has_python = self.has_python.get();
+        let can_patch = self.can_patch.get();
         let total_mib = self.size.get().used_kib >> 10;
         let attempt = async || {
             if self.has_stray_writer.replace(true) {
@@ -277,7 +277,7 @@ impl<'a> Copier<'a> {
                 .await?;
             let sender = source
                 .shell
-                .spawn(&self.in_helper(HostOperation::SendVolumes { method, is_final, has_python }))
+                .spawn(&self.in_helper(HostOperation::SendVolumes { method, is_final, can_patch }))
                 .await?;
             let progress = Progress::new("reading the files", self.time_limit());
             let advance = |bytes: u64| {

@@ -23,7 +23,16 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         .needs(&[&needs()[..], &[Feature::CurrentDocker]].concat())
         .full_tier(),
         default("a_failed_or_killed_move_loses_nothing", 2, failures).full_tier(),
-        default("a_busy_volume_is_copied_ahead_without_its_holes", 2, busy).full_tier(),
+        default("a_busy_volume_is_copied_ahead_without_its_holes", 2, |lab| busy(lab, None))
+            .full_tier(),
+        default("rsync_copies_alone_to_a_host_without_patch_blocks", 2, |lab| {
+            busy(lab, Some("exit 2"))
+        })
+        .full_tier(),
+        default("rsync_copies_alone_if_docker_cannot_mount_the_binary", 2, |lab| {
+            busy(lab, Some("echo /ovt-missing; exit"))
+        })
+        .full_tier(),
         default("a_move_that_cannot_succeed_stops_nothing", 2, refusals).full_tier(),
         default("an_interrupted_move_names_its_command", 2, interruption).full_tier(),
         default("a_node_retires_once_its_data_is_adopted", 2, adoption).full_tier(),
@@ -155,8 +164,9 @@ fn attributes(fleet: &Fleet<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Reading the holes of `huge` would exceed the test's time limit.
-fn busy(lab: &Lab) -> Result<()> {
+/// Reading the holes of `huge` would exceed the test's time limit. The script `locate` replaces
+/// `overlayd patch-blocks` on the new host.
+fn busy(lab: &Lab, locate: Option<&str>) -> Result<()> {
     let fleet = Fleet::start(lab)?;
     let [h1, h2] = [1, 2].map(|number| lab.host(number));
     deploy(&fleet, STACK)?;
@@ -168,10 +178,24 @@ fn busy(lab: &Lab) -> Result<()> {
     fleet.engines[1].docker(&["exec", "-d", running.trim(), "sh", "-c", churn])?;
     eventually("db writes", RUN, || in_volume(h2, "ls tmp*"))?;
 
+    // The receiver lists the files that it has patched, and the hollow ones.
+    let excluded = h1.home().join("excluded");
+    let save = format!("docker exec $3 cat /tmp/excluded >{}", excluded.display());
+    fleet.intercept_docker(1, &format!("case $* in *cksum*) {save};; esac"))?;
+    if let Some(locate) = locate {
+        let program = fs::read_to_string(h1.programs().join("overlayd"))?;
+        h1.add_program(
+            "overlayd",
+            &format!("[ $1 != patch-blocks ] || {{ {locate}; }}\n{program}"),
+        )?;
+    }
+
     let moved = shell(h1, MOVE_TO_H1)?;
     ensure!(moved.code == 0 && !moved.stderr.contains("takes over"), "{moved}");
     let describe = "ls; cksum base; tail -c 100 huge | cksum; find base -printf '%S' | cut -c 1-2";
     ensure!(in_volume(h1, describe)? == in_volume(h2, describe)?);
+    let excluded = fs::read_to_string(excluded)?;
+    ensure!(excluded.contains("/shop_data/base") == locate.is_none(), "{excluded}");
     serves_on(&fleet, 1)
 }
 
