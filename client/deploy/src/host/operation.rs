@@ -6,60 +6,19 @@
 //! An operation may run twice, or fail after it took effect. Each one therefore succeeds if its
 //! work is already done. The end-to-end tests include this file, so it imports only `script`.
 
+mod declare;
+mod fields;
+
 use std::fmt;
 
 use super::script::{Field, Script, Words};
+use declare::operations;
+pub(crate) use fields::{ComposeTask, CopyMethod, LogSelection, ReleasePart};
 
 /// The text of a file in `scripts/`.
 macro_rules! sh {
     ($name:literal) => {
         include_str!(concat!("../../scripts/", $name, ".sh"))
-    };
-}
-
-/// Declares each operation as `Name { fields } => "progress text", [parts of the script];`.
-macro_rules! operations {
-    ($(
-        $(#[doc = $doc:literal])*
-        $(#[cfg($condition:meta)])?
-        $name:ident $({ $($field:ident: $type:ty),* $(,)? })? => $progress:literal, $parts:expr;
-    )*) => {
-        /// One script that runs on a host. It is displayed as its progress text.
-        #[derive(Clone, Debug)]
-        pub(crate) enum HostOperation {
-            $($(#[doc = $doc])* $(#[cfg($condition)])? $name $({ $($field: $type),* })?,)*
-        }
-
-        impl HostOperation {
-            /// The script that carries the operation out.
-            pub(crate) fn script(&self) -> Script {
-                let mut script = Script::default();
-                let parts: &[&'static str] = match self {
-                    $($(#[cfg($condition)])? Self::$name $({ $($field),* })? => {
-                        $($($field.bind(stringify!($field), &mut script);)*)?
-                        &$parts
-                    })*
-                };
-                script.append(&parts.join("\n"));
-                script
-            }
-
-            /// The name, the fields and the parts of the script of each operation.
-            #[cfg(test)]
-            pub(crate) const DECLARATIONS: &[(&str, &[&str], &[&str])] =
-                &[$((stringify!($name), &[$($(stringify!($field)),*)?], &$parts)),*];
-        }
-
-        impl fmt::Display for HostOperation {
-            #[expect(unused_variables, reason = "a progress text names only some fields")]
-            fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-                match self {
-                    $($(#[cfg($condition)])? Self::$name $({ $($field),* })? => {
-                        write!(formatter, $progress)
-                    })*
-                }
-            }
-        }
     };
 }
 
@@ -614,76 +573,6 @@ operations! {
     /// Runs the script of a test.
     #[cfg(test)]
     Custom { text: String, arguments: Vec<String> } => "running a test", [r#"eval "$text""#];
-}
-
-/// What Compose does with the user's files.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum ComposeTask {
-    Config,
-    ConfigAsYaml,
-    /// Prints the hash of each service. The only argument is the project.
-    Hashes,
-    Build,
-}
-
-/// How volumes are transferred.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CopyMethod {
-    /// Everything, with `tar`.
-    Tar,
-    /// The changed files that consist mostly of holes, with `tar`. `rsync` then skips them.
-    HollowFiles,
-    /// The changed blocks of the changed files. `overlayd patch-blocks` updates the large ones, if
-    /// both hosts have it.
-    Rsync,
-    /// The changed files in full.
-    RsyncWholeFiles,
-}
-
-/// What is read of a saved release.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum ReleasePart {
-    /// The first line.
-    Manifest,
-    /// The first line, and the checksum of the rest.
-    Summary,
-    Whole,
-}
-
-/// The logs to read.
-#[derive(Clone, Debug)]
-pub(crate) struct LogSelection {
-    pub(crate) project: String,
-    /// An empty list selects all services.
-    pub(crate) services: Words,
-    /// The number of lines from the end of each log.
-    pub(crate) tail: Option<u32>,
-}
-
-impl Field for ComposeTask {
-    fn bind(&self, name: &'static str, script: &mut Script) {
-        script.set(name, format!("{self:?}"));
-    }
-}
-
-impl Field for CopyMethod {
-    fn bind(&self, name: &'static str, script: &mut Script) {
-        script.set(name, format!("{self:?}"));
-    }
-}
-
-impl Field for ReleasePart {
-    fn bind(&self, name: &'static str, script: &mut Script) {
-        script.set(name, format!("{self:?}"));
-    }
-}
-
-impl Field for LogSelection {
-    fn bind(&self, _: &'static str, script: &mut Script) {
-        self.project.bind("project", script);
-        self.services.bind("services", script);
-        self.tail.bind("tail", script);
-    }
 }
 
 /// The variable has the text of the inner script, and `"$@"` has its arguments.
