@@ -68,6 +68,7 @@ fn find(project: &Project, world: &World) -> BTreeMap<ServiceName, Vec<Container
     // left containers with data on a host that was down.
     let deployed = world.deployments.iter().filter(|(_, deployment)| {
         !deployment.nodes.is_empty()
+            || deployment.unfinished
             || !deployment.stored_values.is_empty()
             || deployment.containers.keys().any(|node| deployment.data.contains_key(node))
     });

@@ -77,13 +77,18 @@ pub(crate) fn return_slots(
 /// The record of a service whose containers were removed from all reachable hosts. Those on other
 /// hosts get no traffic and are stopped when they return, unless they hold data.
 pub(crate) fn vacated(before: &Deployment, world: &World) -> Deployment {
+    // An unfinished run may have created containers with data that it has not listed.
+    let may_be_unlisted = |node: &String| {
+        let is_placed = before.nodes.contains_key(node) || is_stranded(before, world, node);
+        is_placed && world.is_down(node) && !before.containers.contains_key(node)
+    };
     let mut record = Deployment {
         replicas: 0,
         failover: None,
         failover_stated: false,
         hosts_for_failover: None,
         mounts_swarm_socket: false,
-        unfinished: false,
+        unfinished: before.unfinished && before.data.keys().any(may_be_unlisted),
         ..before.clone()
     };
     record.stored_values.clear();
@@ -106,13 +111,25 @@ pub(crate) fn vacated(before: &Deployment, world: &World) -> Deployment {
     record
 }
 
-/// Whether a removed service has left containers with data on `node`, which is down. No agent stops
-/// them, so the removal is unfinished.
+/// Whether the removal of a service leaves containers with data on `node`, which is down. No agent
+/// stops them, so the removal is unfinished.
 pub(crate) fn is_stranded(record: &Deployment, world: &World, node: &str) -> bool {
-    record.nodes.is_empty()
-        && world.is_down(node)
+    let may_be_unlisted = record.unfinished && record.nodes.is_empty();
+    world.is_down(node)
         && record.data.contains_key(node)
-        && record.containers.contains_key(node)
+        && (record.containers.contains_key(node) || may_be_unlisted)
+}
+
+/// Whether the cluster's records place a container of the service `name` on `node`.
+pub(crate) fn has_containers(world: &World, name: &str, node: &str) -> bool {
+    let is_recorded = world.deployments.get(name).is_some_and(|record| {
+        record.nodes.contains_key(node)
+            || record.replaced.contains(node)
+            || is_stranded(record, world, node)
+    });
+    is_recorded
+        || world.listed_standbys(name).iter().any(|standby| standby.node == node)
+        || world.backends.get(name).is_some_and(|nodes| nodes.contains_key(node))
 }
 
 fn is_short_id(id: &str) -> bool {

@@ -23,7 +23,7 @@ use crate::host::{Host, SshOptions, System};
 use crate::model::{Container, World};
 use crate::output::{Output, all, combine};
 use crate::plan::disposable::Disposal;
-use crate::plan::replaced::{is_stranded, vacated};
+use crate::plan::replaced::{has_containers, is_stranded, vacated};
 
 /// Removes a project from all hosts, and keeps its volumes. `request` names the stack's networks.
 /// Without a `stack`, all networks that the project has created are removed.
@@ -59,11 +59,11 @@ pub(crate) async fn remove_project(
     let (world, mut state) = fleet.observe(cluster, Path::new("/")).await?;
     // The jobs run again in the next deployment.
     state.deployments.iter_mut().for_each(|deployment| deployment.job_versions.clear());
-    fleet.require(|node| has_containers(&world, node), output)?;
-    leftovers::check_directories(&fleet, |node| has_containers(&world, node)).await?;
+    fleet.require(|node| has_any_containers(&world, node), output)?;
+    leftovers::check_directories(&fleet, |node| has_any_containers(&world, node)).await?;
     request.services = state.services.into_iter().map(|service| service.name).collect();
     let down = world.nodes.values().filter(|node| node.inventory.is_none()).map(|node| &node.name);
-    let stranded: Vec<_> = down.filter(|node| has_containers(&world, node)).collect();
+    let stranded: Vec<_> = down.filter(|node| has_any_containers(&world, node)).collect();
     // The endpoints on a host that is down keep the networks in use.
     let existing = if stranded.is_empty() {
         cluster.retry(|| cluster.agent.networks()).await?
@@ -190,8 +190,7 @@ fn releases_stay(project: &str, managers: &[&str]) -> Failure {
 fn mark_leftovers(record: &mut Deployment, managers: &[&str], world: &World) {
     let standbys = world.listed_standbys(&record.service).iter().map(|standby| &*standby.node);
     for node in standbys.chain(managers.iter().copied()) {
-        let has_replicas = record.nodes.contains_key(node)
-            || record.data.contains_key(node) && record.containers.contains_key(node);
+        let has_replicas = record.nodes.contains_key(node) || is_stranded(record, world, node);
         if world.is_down(node) && !has_replicas {
             record.replaced.insert(node.to_owned());
         }
@@ -238,15 +237,9 @@ pub(super) fn print_deleted_volumes(
 }
 
 /// Whether the cluster's records place containers of the project on `node`.
-fn has_containers(world: &World, node: &str) -> bool {
-    let names_node = |record: &Deployment| {
-        record.nodes.contains_key(node)
-            || record.replaced.contains(node)
-            || is_stranded(record, world, node)
-    };
-    world.deployments.values().any(names_node)
-        || world.lists_standby_on(node)
-        || world.backends.values().any(|nodes| nodes.contains_key(node))
+fn has_any_containers(world: &World, node: &str) -> bool {
+    let mut names = world.deployments.keys().chain(world.backends.keys());
+    names.any(|name| has_containers(world, name, node))
 }
 
 /// Groups the containers so that each stops before those that it depends on.

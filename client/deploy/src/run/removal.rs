@@ -27,7 +27,7 @@ use crate::host::{SshOptions, System};
 use crate::model::{Project, ServiceName, World, commit_versions, keep_completions, random_hex};
 use crate::output::{Output, all, wrap};
 use crate::plan::disposable::Disposal;
-use crate::plan::replaced::{is_stranded, vacated};
+use crate::plan::replaced::{has_containers, vacated};
 use crate::release::{self, Manifest, runs};
 
 /// Removes services of a project from all hosts, and keeps their volumes and networks.
@@ -198,15 +198,4 @@ fn final_record(before: &Deployment, world: &World) -> Deployment {
     let down = world.nodes.keys().filter(|node| world.is_down(node));
     let stranded = down.filter(|node| has_containers(world, &before.service, node));
     Deployment { nodes: stranded.map(|node| (node.clone(), 0)).collect(), ..vacated(before, world) }
-}
-
-/// Whether the cluster's records place a container of the service `name` on `node`.
-fn has_containers(world: &World, name: &str, node: &str) -> bool {
-    let record = world.deployments.get(name);
-    record.is_some_and(|record| {
-        record.nodes.contains_key(node)
-            || record.replaced.contains(node)
-            || is_stranded(record, world, node)
-    }) || world.listed_standbys(name).iter().any(|standby| standby.node == node)
-        || world.backends.get(name).is_some_and(|nodes| nodes.contains_key(node))
 }

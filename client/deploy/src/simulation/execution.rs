@@ -93,6 +93,16 @@ pub(super) fn fault_points(outcome: &Outcome) -> Vec<(usize, Fault)> {
     points
 }
 
+/// The state after each kill of `command`.
+pub(super) async fn killed(state: &State, command: Command, file: &Rc<File>) -> Vec<State> {
+    let whole = run_unwatched(state, command, file, None).await;
+    let mut states = Vec::new();
+    for kill in fault_points(&whole).into_iter().filter(|(_, fault)| *fault == Fault::Death) {
+        states.push(run_unwatched(state, command, file, Some(kill)).await.state);
+    }
+    states
+}
+
 /// As [`run`]. Without `watch`, the outcome reports neither changes nor violated invariants.
 pub(super) async fn run_with(
     state: &State,

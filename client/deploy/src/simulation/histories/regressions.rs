@@ -442,3 +442,15 @@ fn parked_container_elsewhere_does_not_hide_the_data_of_a_removed_node() {
         Rollback,
     ]);
 }
+
+#[test]
+fn prune_is_unfinished_while_a_given_up_replica_with_data_is_down() {
+    check(&[
+        Deploy(vec![Service("uploads", 0)]),
+        Scale("uploads", 2),
+        HostFails("h2"),
+        Deploy(vec![Service("uploads", 0)]),
+        Deploy(vec![]),
+        Deploy(vec![]),
+    ]);
+}

@@ -1,12 +1,9 @@
 //! Commands that cannot finish while a host is down, however often they run.
 
-use std::rc::Rc;
-
 use serde_json::{Value, json};
 
 use crate::simulation::docker::Behaviour;
-use crate::simulation::execution::{fault_points, run_unwatched, succeeds};
-use crate::simulation::faults::Fault;
+use crate::simulation::execution::{killed, run_unwatched, succeeds};
 use crate::simulation::outcome::Command;
 use crate::simulation::project::File;
 use crate::simulation::stacks::*;
@@ -108,16 +105,6 @@ fn global_job_fails_until_it_has_run_on_every_host() {
         succeeds(&state, Command::Save, &File::new(job("job one"))).await;
         needs_h2(state, Command::Save, job("job two")).await;
     });
-}
-
-/// The state after each kill of `command`.
-async fn killed(state: &State, command: Command, file: &Rc<File>) -> Vec<State> {
-    let whole = run_unwatched(state, command, file, None).await;
-    let mut states = Vec::new();
-    for kill in fault_points(&whole).into_iter().filter(|(_, fault)| *fault == Fault::Death) {
-        states.push(run_unwatched(state, command, file, Some(kill)).await.state);
-    }
-    states
 }
 
 #[test]
@@ -222,6 +209,21 @@ fn killed_removal_does_not_hide_a_manager_with_releases() {
         for state in killed(&state, Command::Remove, &file).await {
             let rerun = run_unwatched(&state, Command::Remove, &file, None).await;
             assert!(matches!(rerun.result, Some(Err(_))), "{}", rerun.output);
+        }
+    });
+}
+
+#[test]
+fn removal_fails_until_the_host_of_an_unlisted_replica_is_back() {
+    with_paused_clock(async {
+        let mut states = killed(&State::new(), Command::Up, &File::new(database("one"))).await;
+        states.retain(|state| !state.hosts["h2"].containers.is_empty());
+        assert!(!states.is_empty());
+        for mut state in states {
+            state.down.insert("h2");
+            needs_h2(state.clone(), Command::Up, web("one")).await;
+            let state = needs_h2(state, Command::Down, database("one")).await;
+            assert_eq!(state.containers().count(), 0);
         }
     });
 }
