@@ -26,25 +26,27 @@ pub(super) fn report(
     for node in &known {
         warnings.extend(left_behind(of, node, replicas));
     }
-    let additions = planned.steps.iter().filter(|step| step.old.is_none());
-    let added = Vec::from_iter(additions.filter_map(|step| step.new.as_ref()));
+    // A predecessor on another node hands over no data.
+    let arrivals = Vec::from_iter(planned.steps.iter().filter_map(|step| {
+        let new = step.new.as_ref()?;
+        step.old.as_ref().is_none_or(|old| old.node != new.place().0).then_some(new)
+    }));
     let mut losses = BTreeSet::new();
     if of.service.deploy.global {
         losses.extend(abandoned_by_global(of, replicas, planned, &known));
     } else {
-        // A predecessor on another node hands over no data.
-        let arrivals = planned.steps.iter().filter_map(|step| {
-            let new = step.new.as_ref()?;
-            step.old.as_ref().is_none_or(|old| old.node != new.place().0).then_some(new)
-        });
-        losses.extend(arrivals.filter_map(|new| removed_node(of, new, &known)));
+        losses.extend(arrivals.iter().filter_map(|new| removed_node(of, new, &known)));
     }
     if losses.is_empty() {
         warnings.extend(remaining_copies(of, replicas));
     }
+    let gains_replica = |node: &str| {
+        replicas.iter().filter(|replica| replica.node == node).count() > of.recorded(node)
+    };
+    let may_start_elsewhere = !of.service.deploy.global && of.nodes().any(gains_replica);
     for node in of.nodes() {
-        let starts_here = added.iter().any(|new| new.place().0 == node);
-        if starts_here && of.service.kind != Kind::Job {
+        let starts_here = arrivals.iter().any(|new| new.place().0 == node);
+        if (starts_here || may_start_elsewhere) && of.service.kind != Kind::Job {
             losses.extend(detached_volumes(of, node));
         } else {
             warnings.extend(detached_volumes(of, node));
@@ -214,7 +216,8 @@ fn remaining_copies(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> Option<S
 
 #[cfg(test)]
 mod tests {
-    use crate::plan::simulation::{Cluster, hostname};
+    use crate::model::{Source, State};
+    use crate::plan::simulation::{Cluster, hostname, stateful};
     use crate::plan::tests::{database, deployed, up};
 
     fn global_database_on_h1() -> Cluster {
@@ -253,6 +256,27 @@ mod tests {
         let mut cluster = global_database_on_h1();
         cluster.service("db").deploy.constraints.clear();
         assert!(up(&mut cluster).data_losses.is_empty());
+    }
+
+    #[test]
+    fn parked_container_elsewhere_does_not_hide_a_detached_volume() {
+        let mut cluster = deployed([stateful("db", 2, Source::Anonymous)]);
+        // An update records the names of the volumes.
+        cluster.service("db").version = "second".into();
+        up(&mut cluster);
+        cluster.host("h1").containers.clear();
+        let leftover = cluster.create("db", "h3");
+        leftover.state = State::Exited(0);
+        leftover.parked = true;
+        leftover.version = None;
+        leftover.volumes.clear();
+        // The replacement starts beside the parked container, or else on h1.
+        for constraints in [Vec::new(), hostname(false, "h3")] {
+            cluster.service("db").deploy.constraints = constraints;
+            let plan = cluster.plan().expect("a plan");
+            let losses = plan.data_losses.into_values().flatten().collect::<String>();
+            assert!(losses.contains("stays on h1 without a replica"), "{:?}", plan.warnings);
+        }
     }
 
     #[test]
