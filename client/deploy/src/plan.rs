@@ -28,7 +28,7 @@ mod readers;
 pub(crate) mod replaced;
 mod replica_slots;
 mod retention;
-mod seniority;
+pub(crate) mod seniority;
 #[cfg(test)]
 mod simulation;
 mod slots;

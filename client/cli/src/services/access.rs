@@ -57,7 +57,7 @@ pub struct OneOffArgs {
     /// Leave out the writable volumes and host paths that a replica writes to
     #[arg(long, conflicts_with = "volumes")]
     no_volumes: bool,
-    /// Run although a volume that is known to have data is missing, as for a restore
+    /// Run although a mount may lack its known data or have an idle copy, as for a restore
     #[arg(long)]
     start_empty: bool,
     /// User in the container, as NAME or UID[:GID] [default: the service's]

@@ -17,9 +17,11 @@ use api::text::some_of;
 
 use self::compare::Replacement;
 pub(crate) use self::mounted::{Mounted, Mounts, Origin};
+pub(crate) use self::recorded::DroppedSource;
 use self::recorded::dropped_sources;
+pub(super) use self::recorded::locate;
 use super::disposable::Disposal;
-use super::{data, observed};
+use super::{data, observed, seniority};
 use crate::model::{Container, Kind, New, Plan, Project, Scope, Service, ServicePlan, World};
 use crate::templates::swarm::{Task, instance};
 use crate::view::{self, texts};
@@ -65,9 +67,7 @@ impl<'a> MountQueries<'a> {
             let service = &project.services[&planned.key];
             leaving.extend(replacements(service, planned).into_iter().map(|(old, _)| old));
             for dropped in dropped_sources(project, planned, world, node) {
-                if let Origin::Path(path) = dropped.origin {
-                    questions.paths.insert(path);
-                }
+                questions.paths.extend(dropped.path());
             }
             let Some(base) = planned.bases.get(node) else { continue };
             for service in instances(service, planned, world, node) {
@@ -143,7 +143,11 @@ pub(crate) fn describe(
         }
         for node in recorded_data(planned, world) {
             for dropped in dropped_sources(project, planned, world, node) {
-                dropped.report(world, node, storage.get(node), &mut report);
+                if let Some(text) = dropped.describe(world, node, storage.get(node)) {
+                    // A copied file has what the project says.
+                    let is_copied = service.files.iter().any(|file| file.target == dropped.target);
+                    report.add_loss_or_warning(!is_copied, text);
+                }
             }
         }
         if let Some(socket) = &service.socket
@@ -335,13 +339,13 @@ fn is_loss(
     scope: &Scope,
 ) -> bool {
     let Some(record) = world.deployments.get(&service.key) else { return false };
-    // A run records a node before it creates the first container there. The recorded sources still
-    // show a renamed one.
+    if !matches!(origin, Origin::Anonymous(_)) {
+        let mut nodes = former.iter().map(|node| world.nodes.get(*node));
+        return !nodes.all(|node| node.is_some_and(|node| seniority::is_unused(record, node)));
+    }
+    // A prune detaches the volume of a container that an unfinished run has not started.
     if record.unfinished && former.iter().all(|node| !record.containers.contains_key(*node)) {
         return false;
-    }
-    if !matches!(origin, Origin::Anonymous(_)) {
-        return true;
     }
     // An additional replica and a job's run get new anonymous volumes. So does a removed service
     // whose volumes the user has deleted.

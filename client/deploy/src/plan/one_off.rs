@@ -8,9 +8,9 @@ use api::text::some_of;
 use api::types::Deployment;
 use serde_json::{Value, json};
 
+use super::mounts::{DroppedSource, locate};
 use super::observed::{Observed, anonymous_volumes};
 use super::{data, seniority, slots, stale_data};
-use crate::files;
 use crate::model::{Kind, Mount, Node, Project, Scope, Service, Source, State, World, rank_key};
 use crate::project::clean;
 use crate::templates::swarm::{Task, slot_sources};
@@ -42,6 +42,8 @@ pub(crate) struct OneOffPlan<'a> {
     pub(crate) record: Option<Deployment>,
     /// The data of its mounts that the node lacks.
     pub(crate) losses: Vec<String>,
+    /// The sources that earlier containers have written to, where it mounts others.
+    pub(crate) dropped: Vec<DroppedSource>,
 }
 
 /// Plans a container of a sealed service on one of the `allowed` nodes.
@@ -124,7 +126,10 @@ pub(crate) fn plan<'a>(
             .data
             .insert(node.name.clone(), if needs_base { base.clone() } else { String::new() });
     }
-    let mut losses = Vec::new();
+    if let Some(record) = record.as_mut().filter(|_| !written.is_empty()) {
+        seniority::mark_used(record, node);
+    }
+    let mut dropped = Vec::new();
     if let Some(record) = record.as_mut().filter(|record| !record.data.is_empty()) {
         record.data_paths = data::known_paths(saved);
         if let Some(paths) = &mut record.data_paths {
@@ -132,16 +137,17 @@ pub(crate) fn plan<'a>(
                 let source = data::written_source(mount);
                 if let Some(earlier) = paths.insert(mount.target.clone(), source.clone())
                     && !earlier.is_empty()
-                    && files::join(&base, &earlier) != files::join(&base, &source)
+                    && locate(&earlier, &base) != locate(&source, &base)
                 {
-                    losses.push(format!("the data of {} is in {earlier}", mount.target));
+                    let origin = locate(&earlier, &base);
+                    dropped.push(DroppedSource { target: mount.target.clone(), origin });
                 }
             }
         }
     }
     let slot = original.has_slots().then(|| slot.unwrap_or(has_data.into()));
     let named = service.data_mounts().filter(|mount| mount.source != Source::Anonymous);
-    losses.extend(
+    let mut losses = Vec::from_iter(
         named.filter_map(|mount| loss(&observed, mount, project, Task::planned(node, slot))),
     );
     let has_had_data = saved.is_some_and(|own| !own.data.is_empty() || !own.lost_data.is_empty());
@@ -157,6 +163,7 @@ pub(crate) fn plan<'a>(
         is_sole_writer,
         record: record.filter(|record| Some(record) != saved),
         losses,
+        dropped,
         service,
         node,
         slot,

@@ -4,16 +4,19 @@
 //! volumes. The record ranks both. Copies that enter service in one run have the same rank, and an
 //! idle copy ranks after all that are in use. Docker names an anonymous volume when it creates it,
 //! so a run ranks its new ones under placeholders, and the next change records their names.
+//! A node is ranked only once it has had a container, although the run records its data earlier.
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::types::Deployment;
+
 use super::observed::Observed;
 use super::replica_slots::{ReplicaSlot, is_spare};
 use super::{data, slots, unclaimed};
-use crate::model::{Container, Source, rank_key};
+use crate::model::{Container, Node, Source, rank_key};
 
 /// How long a replica slot's data has been in use. The lowest value is the longest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -129,6 +132,22 @@ pub(super) fn record_during(
     let mut ranks = of.deployment.map(|record| record.data_ranks.clone()).unwrap_or_default();
     ranks.extend(after.clone().into_iter().filter(|(key, _)| !idle.contains(key)));
     ranks
+}
+
+/// Whether no container has used the data on `node` yet: the record lacks that node, or has it only
+/// because an unfinished run was about to create one.
+pub(crate) fn is_unused(record: &Deployment, node: &Node) -> bool {
+    let is_announced = record.unfinished
+        && !record.containers.contains_key(&node.name)
+        && !record.data_ranks.contains_key(&rank_key(&node.id));
+    is_announced || !record.data.contains_key(&node.name)
+}
+
+/// Ranks the copy on `node` as the newest, if the record has only announced it.
+pub(super) fn mark_used(record: &mut Deployment, node: &Node) {
+    if record.data.contains_key(&node.name) && is_unused(record, node) {
+        record.data_ranks.insert(rank_key(&node.id), next_rank(&record.data_ranks));
+    }
 }
 
 /// The anonymous volumes on `node` that the record ranks.

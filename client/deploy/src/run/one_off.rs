@@ -21,7 +21,7 @@ use crate::host::one_off::{OneOff, OneOffSpec};
 use crate::host::shell::failed;
 use crate::model::{Container, Plan, Scope, Service, random_hex};
 use crate::output::Output;
-use crate::plan::mounts;
+use crate::plan::mounts::{self, DroppedSource, MountQueries};
 use crate::plan::one_off::{BusyMounts, OneOffPlan, plan};
 use crate::release::{Operation, Replay, build};
 use crate::render::{Site, compose_file};
@@ -117,14 +117,28 @@ async fn prepare(
     let mut nodes = target.select(fleet.nodes.clone())?;
     nodes.retain(|node| restricted.is_empty() || restricted.contains(&node.id));
     let allowed = nodes.iter().map(|node| node.name.as_str()).collect();
-    let OneOffPlan { mut service, node, slot, base, inherit, is_sole_writer, record, mut losses } =
-        plan(&service, &project, &world, &allowed, options.busy_mounts)?;
+    let OneOffPlan {
+        mut service,
+        node,
+        slot,
+        base,
+        inherit,
+        is_sole_writer,
+        record,
+        mut losses,
+        dropped,
+    } = plan(&service, &project, &world, &allowed, options.busy_mounts)?;
     if let Some(user) = &options.user {
         service.body["user"] = user.as_str().into();
     }
 
     let host = fleet.host(&node.name)?;
     let placed = instance(&service, Task::planned(node, slot));
+    let paths = dropped.iter().filter_map(DroppedSource::path).collect();
+    let storage = host.storage(&MountQueries { paths, ..MountQueries::default() }).await;
+    let storage = storage.map_err(host.cannot("look for the service's data"))?;
+    losses
+        .extend(dropped.iter().filter_map(|old| old.describe(&world, &node.name, Some(&storage))));
     losses.extend(foreign_idle_copies(cluster, host, &placed).await?);
     if !losses.is_empty() && !options.start_empty {
         let refusal = Failure::new(format!("the command of {target} would run without its data"))
@@ -190,7 +204,9 @@ async fn foreign_idle_copies(
         let owner = records.iter().find(|record| {
             // An unfinished run's first container on this host may never have started.
             let is_new = record.unfinished && !record.containers.contains_key(&host.name);
-            record.project == volume.project && (volume.users.is_empty() || is_new)
+            let mut users = volume.users.iter();
+            let is_user = users.any(|user| user.service.eq_ignore_ascii_case(&record.service));
+            record.project == volume.project && (volume.users.is_empty() || is_new && is_user)
         })?;
         Some(format!(
             "the {mount} on {} may be an idle copy, because {}_{} has had data on other nodes too",

@@ -5,8 +5,7 @@ use std::rc::Rc;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::execution::{fault_points, run_unwatched, succeeds};
-use super::faults::Fault;
+use super::execution::{killed, run_unwatched, succeeds};
 use super::outcome::Command;
 use super::project::File;
 use super::stacks::{replicas, service};
@@ -81,25 +80,52 @@ fn a_failed_deployment_neither_adds_nor_forgets_known_data() {
     });
 }
 
-/// The state after each kill of a deployment of `file`.
-async fn killed(state: &State, file: &Rc<File>) -> Vec<State> {
-    let mut states = Vec::new();
-    for point in fault_points(&succeeds(state, Command::Save, file).await) {
-        if point.1 == Fault::Death {
-            states.push(run_unwatched(state, Command::Save, file, Some(point)).await.state);
-        }
-    }
-    states
-}
-
 #[test]
 fn a_killed_run_does_not_excuse_a_renamed_volume() {
     with_paused_clock(async {
         let file = database("one", 1, &[ROWS]);
         let deployed = succeeds(&State::new(), Command::Save, &file).await.state;
         let removed = succeeds(&deployed, Command::Down, &file).await.state;
-        for state in killed(&removed, &file).await {
+        for state in killed(&removed, Command::Save, &file).await {
             assert!(is_refused(&state, &database("one", 1, &[("other", "/rows")])).await);
+        }
+    });
+}
+
+#[test]
+fn a_killed_run_does_not_excuse_a_deleted_volume() {
+    with_paused_clock(async {
+        let file = database("one", 2, &[ROWS]);
+        for level in [6, 7] {
+            let mut start = State::new();
+            start.level = level;
+            let deployed = succeeds(&start, Command::Save, &file).await.state;
+            let removed = succeeds(&deployed, Command::Down, &file).await.state;
+            for mut state in killed(&removed, Command::Save, &file).await {
+                let host = state.docker("h2");
+                assert!(host.volumes.remove("shop_rows"));
+                host.containers.clear();
+                assert!(is_refused(&state, &file).await, "level {level}");
+            }
+        }
+    });
+}
+
+#[test]
+fn a_replica_that_killed_runs_have_not_created_has_no_data() {
+    with_paused_clock(async {
+        let [single, double] = [1, 2].map(|count| database("one", count, &[ROWS]));
+        let deployed = succeeds(&State::new(), Command::Save, &single).await.state;
+        for start in [State::new(), deployed] {
+            let mut states = killed(&start, Command::Save, &double).await;
+            let is_recorded = |state: &&State| {
+                state.records().deployments.values().any(|record| record.data.len() == 2)
+            };
+            let first = states.iter().find(is_recorded).expect("a kill after the record");
+            states.extend(killed(&first.clone(), Command::Save, &double).await);
+            for state in states {
+                assert!(!is_refused(&state, &double).await);
+            }
         }
     });
 }
@@ -111,7 +137,8 @@ fn the_rollback_of_a_killed_run_does_not_leave_the_volume_that_has_served() {
         let mut deployed = succeeds(&State::new(), Command::Save, &file).await.state;
         deployed.start_empty.insert("db".into());
         let mut checked = 0;
-        for mut state in killed(&deployed, &database("two", 2, &[("other", "/rows")])).await {
+        let renamed = database("two", 2, &[("other", "/rows")]);
+        for mut state in killed(&deployed, Command::Save, &renamed).await {
             let works = |page: &str| {
                 state.containers().any(|(_, own)| own.page() == page && own.works(Instant::now()))
             };
@@ -176,6 +203,62 @@ fn a_task_does_not_leave_the_volume_that_an_earlier_one_has_written() {
         }
         state = succeeds(&state, Command::Save, &second).await.state;
         let refused = run_unwatched(&state, task, &second, None).await;
-        assert!(refused.output.contains("the data of /rows is in shop_rows"), "{}", refused.output);
+        let expected = "/rows no longer mounts volume shop_rows";
+        assert!(refused.output.contains(expected), "{}", refused.output);
+
+        for host in state.hosts.values_mut() {
+            host.volumes.remove("shop_rows");
+        }
+        succeeds(&state, task, &second).await;
+    });
+}
+
+#[test]
+fn a_task_reads_another_stacks_volume_unless_its_own_service_is_new_there() {
+    with_paused_clock(async {
+        let mount = json!({"type": "volume", "source": "rows", "target": "/r", "read_only": true});
+        let settings = json!({"volumes": [mount], "network_mode": "none", "deploy": replicas(0)});
+        let tools = File::for_project(
+            "tools",
+            json!({
+                "services": {"backup": service("one", settings)},
+                "volumes": {"rows": {"name": "shop_rows", "external": true}},
+            }),
+        );
+        let mut deployed = State::new();
+        for file in [&database("one", 1, &[ROWS]), &tools] {
+            deployed = succeeds(&deployed, Command::Save, file).await.state;
+        }
+        for (key, is_refused) in [("db", true), ("uploads", false)] {
+            let mut state = deployed.clone();
+            state.write(|records| {
+                let mut growing = records.deployments["db"].clone();
+                growing.service = key.into();
+                growing.unfinished = true;
+                growing.containers.clear();
+                growing.data.insert("h2".into(), String::new());
+                records.deployments.insert(key.into(), growing);
+            });
+            let output =
+                run_unwatched(&state, Command::RunOneOff("backup"), &tools, None).await.output;
+            assert_eq!(output.contains("may be an idle copy"), is_refused, "{key}: {output}");
+        }
+    });
+}
+
+#[test]
+fn a_killed_run_does_not_excuse_the_volume_of_a_later_task() {
+    with_paused_clock(async {
+        let [idle, active] = [0, 1].map(|count| database("one", count, &[ROWS]));
+        let mut start = State::new();
+        start.level = 7;
+        let deployed = succeeds(&start, Command::Save, &idle).await.state;
+        let mut states = killed(&deployed, Command::Save, &active).await;
+        states.retain(|state| state.containers().next().is_none());
+        for state in states {
+            let mut written = succeeds(&state, Command::RunOneOff("db"), &idle).await.state;
+            assert!(written.docker("h1").volumes.remove("shop_rows"));
+            assert!(is_refused(&written, &active).await);
+        }
     });
 }

@@ -1,24 +1,24 @@
 //! Compares a service's mounts with its record, when no container is left to show the earlier ones.
 
 use super::mounted::Origin;
-use super::{Report, Storage, has_volume};
+use super::{Storage, has_volume};
 use crate::files;
 use crate::model::{Project, Service, ServicePlan, World};
 use crate::plan::observed;
 
 /// A recorded source on one node that the service no longer mounts.
-pub(super) struct DroppedSource<'a> {
-    target: &'a str,
-    pub(super) origin: Origin,
+pub(crate) struct DroppedSource {
+    pub(crate) target: String,
+    pub(crate) origin: Origin,
 }
 
 /// The sources on `node` that a service leaves, if it has no container and gets a replica.
-pub(super) fn dropped_sources<'a>(
+pub(super) fn dropped_sources(
     project: &Project,
     planned: &ServicePlan,
-    world: &'a World,
+    world: &World,
     node: &str,
-) -> Vec<DroppedSource<'a>> {
+) -> Vec<DroppedSource> {
     let service = &project.services[&planned.key];
     let Some(record) = world.deployments.get(&service.key) else { return Vec::new() };
     let Some(base) = record.data.get(node) else { return Vec::new() };
@@ -41,42 +41,46 @@ pub(super) fn dropped_sources<'a>(
         if !source.is_empty()
             && !mounts_it(service)
             && !is_handed_over
-            && service.files.iter().all(|file| file.target != *target)
             && !service.deploy.disposable.contains(target)
         {
-            dropped.push(DroppedSource { target, origin });
+            dropped.push(DroppedSource { target: target.clone(), origin });
         }
     }
     dropped
 }
 
-impl DroppedSource<'_> {
-    /// Adds a loss, unless the user has renamed or deleted the source. A node that is down has no
-    /// `storage`.
-    pub(super) fn report(
+impl DroppedSource {
+    /// The host path that [`Self::describe`] looks for in its `storage`.
+    pub(crate) fn path(&self) -> Option<String> {
+        let Origin::Path(path) = &self.origin else { return None };
+        Some(path.clone())
+    }
+
+    /// Says which data stays behind, unless the user has renamed or deleted the source. A node that
+    /// is down has no `storage`.
+    pub(crate) fn describe(
         &self,
         world: &World,
         node: &str,
         storage: Option<&Storage>,
-        report: &mut Report,
-    ) {
+    ) -> Option<String> {
         let Self { target, origin } = self;
         let name = origin.name().unwrap_or_default();
         let may_exist = storage.is_none_or(|storage| match origin {
             Origin::Volume(_) => has_volume(world, node, name),
             _ => !storage.missing_paths.contains(name),
         });
-        if may_exist || name.contains("{{") {
-            report.losses.insert(format!(
+        (may_exist || name.contains("{{")).then(|| {
+            format!(
                 "{target} no longer mounts {origin}, so its data stays behind on {node}; restore \
                  the mount, or copy the data first"
-            ));
-        }
+            )
+        })
     }
 }
 
 /// The volume or host path that a recorded or stated source names. Templates stay as they are.
-fn locate(source: &str, base: &str) -> Origin {
+pub(crate) fn locate(source: &str, base: &str) -> Origin {
     if source.starts_with(['/', '.']) {
         Origin::Path(files::join(base, source))
     } else {

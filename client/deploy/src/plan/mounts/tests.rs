@@ -15,6 +15,7 @@ struct Case {
     old: Option<Mounts>,
     old_state: State,
     has_record: bool,
+    data_paths: Option<data::DataPaths>,
     volume: Volume,
 }
 
@@ -38,7 +39,14 @@ impl Case {
         });
         service.body = json!({"volumes": Vec::from_iter(entries)});
         let volume = Volume { driver: "local".into(), ..Volume::default() };
-        Self { service, old: None, old_state: State::Running, has_record: false, volume }
+        Self {
+            service,
+            old: None,
+            old_state: State::Running,
+            has_record: false,
+            data_paths: None,
+            volume,
+        }
     }
 
     fn with_file(mut self, digest: &str) -> Self {
@@ -82,9 +90,13 @@ impl Case {
         let old = self.old.as_ref().map(|_| container);
         let (containers, volumes) = (Vec::from_iter(old.clone()), ["old".into()].into());
         let inventory = Some(Inventory { containers, volumes, ..Inventory::default() });
-        let nodes = [(node.clone(), Node { inventory, ..Node::default() })].into();
-        let record =
-            Deployment { data: [(node.clone(), String::new())].into(), ..Deployment::default() };
+        let nodes =
+            [(node.clone(), Node { name: node.clone(), inventory, ..Node::default() })].into();
+        let record = Deployment {
+            data: [(node.clone(), "/base".into())].into(),
+            data_paths: self.data_paths,
+            ..Deployment::default()
+        };
         let deployments =
             self.has_record.then(|| (ServiceName::new("db"), record)).into_iter().collect();
         let world = World { nodes, deployments, ..World::default() };
@@ -197,6 +209,14 @@ fn recorded_data_that_is_gone_is_refused() {
     }
     assert!(after_down(":/a").starts_with("db: /a starts empty on h1"));
     assert_eq!([after_down("old:/a"), after_down("./there:/a")], ["", ""]);
+}
+
+#[test]
+fn recorded_data_that_a_copied_file_replaces_is_named() {
+    let data_paths = Some([("/key".into(), "./key".into())].into());
+    let case = Case { has_record: true, data_paths, ..Case::new(&[]).with_file("1") };
+    let warnings = case.describe().1;
+    assert!(warnings.starts_with("db: /key no longer mounts host path"), "{warnings}");
 }
 
 #[test]

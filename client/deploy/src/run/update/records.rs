@@ -9,9 +9,11 @@
 //!
 //! `unfinished` is set before the first step too, but only a commit or a full rollback clears it.
 //! A stateless replica is listed before it starts, and any other one after the last step. A new path
-//! is recorded as having data between the creation and the start of its first replica.
+//! is recorded as having data, and a new node is ranked, between the creation and the start of its
+//! first replica.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 
 use api::error::Failure;
 use api::types::{Deployment, Failover};
@@ -19,11 +21,12 @@ use gossip::Level;
 
 use super::{Phase, Task, Update};
 use crate::concurrent::join_all;
-use crate::model::{Condition, Container, Kind, State, add_ids};
+use crate::model::{Condition, Container, Kind, State, add_ids, rank_key};
 use crate::output::{all, combine};
 use crate::plan::data::known_paths;
 use crate::plan::outdated::mark_by_count;
 use crate::plan::replaced::{give_up, give_up_slots, return_slots};
+use crate::plan::seniority::is_unused;
 use crate::run::replica::Replica;
 
 /// The latest record of a run.
@@ -107,9 +110,18 @@ impl Update<'_> {
     /// [`Self::interim_record`] with only the IDs that the plan has found.
     pub(in crate::run) fn record_without_new_replicas(&self) -> Deployment {
         let mut record = self.plan.during.clone();
-        if self.plan.settled.is_empty() && self.tasks.iter().all(|task| task.replica().is_none()) {
-            let saved = self.run.prepared.world.deployments.get(&record.service);
+        let world = &self.run.prepared.world;
+        let saved = world.deployments.get(&record.service);
+        let created = self.tasks.iter().filter_map(Task::replica);
+        let mut used = BTreeSet::from_iter(created.map(|new| new.container.node.clone()));
+        used.extend(self.plan.settled.iter().map(|replica| replica.node.clone()));
+        if used.is_empty() {
             record.data_paths = known_paths(saved).filter(|_| !record.data.is_empty());
+        }
+        for node in world.nodes.values().filter(|node| !used.contains(&node.name)) {
+            if saved.is_none_or(|saved| is_unused(saved, node)) {
+                record.data_ranks.remove(&rank_key(&node.id));
+            }
         }
         give_up_slots(&mut record, self.plan);
         record.failover = self.replaced_listing().or(record.failover);
