@@ -114,6 +114,8 @@ pub(crate) struct SeedRecord {
     pub(crate) own: Option<Digests>,
     /// The digest of the project's own file after the last change that no service can have made.
     pub(crate) last_edit: Option<String>,
+    /// Whether the project's own file has text that an editor or a service may overwrite in place.
+    pub(crate) is_shared_text: bool,
 }
 
 impl SeedRecord {

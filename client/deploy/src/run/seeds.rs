@@ -4,9 +4,9 @@
 //! back. Its record calls it unfinished until the commit, so the run after a killed one also
 //! replaces the containers. A directory is never written, because it may be a database.
 //!
-//! The project's own path is never written either. A change of it is an edit only if no service can
+//! The project's own path is never written either. A change of it is a known edit if no service can
 //! have made it, or if the user has copied it to the other hosts. A rollback refuses such an edit,
-//! and keeps any other change as data.
+//! and a deployed change of a text file, which may be one. It keeps any other change as data.
 
 mod replay;
 mod survey;
@@ -93,7 +93,9 @@ enum Refusal {
     UnsavedFile,
     /// A rollback would have to write the project's own file.
     OwnFile,
-    /// The same for its own directory, which has edits at these suffixes.
+    /// The project's own text file has a change that may be an edit, or a service's data.
+    OverwrittenFile,
+    /// The project's own directory has edits at these suffixes.
     OwnDirectory(Vec<String>),
 }
 
@@ -173,6 +175,10 @@ impl Seeds {
                 Refusal::OwnFile => format!(
                     "has been edited since the release, and a rollback never writes the project's \
                      own {copy}"
+                ),
+                Refusal::OverwrittenFile => format!(
+                    "has changed since the release, and either you or the service may have written \
+                     the project's own {copy}"
                 ),
                 Refusal::OwnDirectory(suffixes) => format!(
                     "has been edited since the release, and the project's own {copy} differs in {}",

@@ -350,13 +350,30 @@ fn a_rollback_never_writes_the_projects_own_file() {
 #[test]
 fn a_services_writes_to_the_projects_own_file_do_not_block_a_rollback() {
     with_paused_clock(async {
-        for (old, new) in [("\0first", "\0second"), ("", "issued"), ("issued", "renewed")] {
+        for (old, new) in [("\0first", "\0second"), ("", "issued")] {
             let checkout = Checkout::new("data");
             let first = checkout.deploy_in_place(&State::new(), "one", old).await;
             let second = checkout.deploy_in_place(&first, "two", new).await;
             let back = succeeds(&second, ROLLBACK, &checkout.file("one")).await.state;
             assert_eq!(content(&back, "h1"), new);
         }
+    });
+}
+
+#[test]
+fn a_rollback_does_not_guess_who_has_overwritten_the_projects_own_text_file() {
+    with_paused_clock(async {
+        let checkout = Checkout::new("app.conf");
+        let first = checkout.deploy_in_place(&State::new(), "one", "first").await;
+        let second = checkout.deploy_in_place(&first, "two", "second").await;
+        assert_refused(&checkout.run(&second, ROLLBACK).await, &["you or the service"]);
+        assert_eq!(content(&checkout.accept(&second, ROLLBACK).await, "h1"), "second");
+
+        // No deployment has seen this change, so there is none to undo.
+        let mut written = checkout.deploy_in_place(&first, "two", "first").await;
+        checkout.write_in_place(&mut written, "app.conf", "the service's");
+        let back = succeeds(&written, ROLLBACK, &checkout.file("one")).await.state;
+        assert_eq!(content(&back, "h1"), "the service's");
     });
 }
 

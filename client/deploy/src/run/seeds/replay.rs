@@ -10,7 +10,9 @@ use api::error::Failure;
 use super::survey::{SeedSurvey, Users, refusal};
 use super::{Change, Refusal, Seed};
 use crate::host::Host;
-use crate::model::{Digests, Presence, SeedAction, SeedCopy, SeedSource, Writes, file_digests};
+use crate::model::{
+    Digests, Presence, SeedAction, SeedCopy, SeedSource, Writes, file_digests, sha256,
+};
 use crate::release::{Operation, Replay};
 
 impl SeedSurvey<'_> {
@@ -93,10 +95,16 @@ impl SeedSurvey<'_> {
             seed.outdates_containers |= seed.before.own.as_ref() != Some(wanted);
         } else {
             seed.after.last_edit = copy.last_edit(&found, self.writes(&seed.relative));
-            seed.change = if seed.after.last_edit == saved_edit {
-                Change::Accepted
-            } else {
+            // A file that was empty is the start of some data.
+            let may_be_deployed_edit = seed.before.is_shared_text
+                && seed.before.own.as_ref() != Some(wanted)
+                && *wanted != file_digests(sha256(&[]));
+            seed.change = if seed.after.last_edit != saved_edit {
                 self.refuse(seed, Refusal::OwnFile)
+            } else if may_be_deployed_edit {
+                self.refuse(seed, Refusal::OverwrittenFile)
+            } else {
+                Change::Accepted
             };
         }
         seed.after.own = Some(found);

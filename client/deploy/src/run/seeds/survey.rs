@@ -121,6 +121,7 @@ impl SeedSurvey<'_> {
         }
         // A binary or empty file is the start of some data, which a rollback must not return to.
         let content = text.filter(|text| !text.is_empty());
+        let is_shared_text = content.is_some() && writes == Writes::InPlace;
         // The file may have changed between the two reads.
         let content = content.filter(|content| deployed == Some(file_digests(sha256(content))));
         let mut digests = deployed;
@@ -132,6 +133,7 @@ impl SeedSurvey<'_> {
             }
             if let Some(digests) = &digests {
                 self.track_own(digests, writes, &copy, &mut seed);
+                seed.after.is_shared_text = is_shared_text;
                 last_edit.clone_from(&seed.after.last_edit);
             }
             found.push(seed);
