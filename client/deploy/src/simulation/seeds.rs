@@ -451,6 +451,8 @@ fn a_change_that_the_services_user_may_not_make_is_an_edit() {
                 }
                 if is_edit {
                     assert_refused(&checkout.run(&state, ROLLBACK).await, &["has been edited"]);
+                } else if mounted == name {
+                    assert_refused(&checkout.run(&state, ROLLBACK).await, &["you or the service"]);
                 } else {
                     succeeds(&state, ROLLBACK, &checkout.file("one")).await;
                 }
