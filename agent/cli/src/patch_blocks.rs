@@ -4,7 +4,8 @@
 //! data, which cannot keep up with a busy database. The scripts in `client/deploy/scripts/volumes`
 //! run a sender and a receiver in their helper containers, and then rsync on the same streams.
 //!
-//! The two hosts may run different releases, so a change to the messages needs new subcommands.
+//! The two hosts may run different releases, so a change to the messages needs new subcommands,
+//! including a new `locate`.
 
 mod blocks;
 mod hash;

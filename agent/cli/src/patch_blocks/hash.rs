@@ -8,7 +8,7 @@ use std::io;
 
 use ring::aead::{AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::error::Unspecified;
-use ring::rand::{SecureRandom, SystemRandom};
+use ring::rand::{self, SystemRandom};
 
 pub(super) const KEY_BYTES: usize = 32;
 pub(super) const HASH_BYTES: usize = 8;
@@ -32,12 +32,10 @@ impl BlockHasher {
 }
 
 pub(super) fn random_key() -> io::Result<[u8; KEY_BYTES]> {
-    let mut key = [0; KEY_BYTES];
-    SystemRandom::new().fill(&mut key).map_err(failed)?;
-    Ok(key)
+    Ok(rand::generate(&SystemRandom::new()).map_err(failed)?.expose())
 }
 
-/// A Raspberry Pi 4 and some virtual CPUs lack them. ChaCha20 is much faster than AES there.
+/// A Raspberry Pi 4 and some virtual CPUs lack AES instructions. ChaCha20 is much faster there.
 pub(super) fn has_aes_instructions() -> bool {
     cfg_select! {
         target_arch = "x86_64" => {

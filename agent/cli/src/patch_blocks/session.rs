@@ -81,7 +81,7 @@ fn send_changes(
     Ok(())
 }
 
-/// Reads the receiver's hashes, and returns the blocks that differ, after their positions.
+/// Reads the receiver's hashes, and returns the positions of the blocks that differ, and those blocks.
 fn find_changed(
     channel: &mut Channel,
     hasher: &BlockHasher,

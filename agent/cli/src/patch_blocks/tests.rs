@@ -141,8 +141,16 @@ fn only_regular_files_below_the_root_are_opened() -> io::Result<()> {
 
     let opens = |path: &str| open_regular(&root, path.as_bytes(), OFlags::RDWR).is_some();
     assert!(opens("./directory/file"));
-    for path in ["./../file", &absolute, "link", "linked/file", "pipe", "directory", "gone", "a\0"]
-    {
+    for path in [
+        "./../file",
+        &absolute,
+        "link",
+        "linked/file",
+        "pipe",
+        "directory",
+        "gone",
+        "directory/file\0",
+    ] {
         assert!(!opens(path), "{path}");
     }
     Ok(())

@@ -1,4 +1,4 @@
-# Precedes every provisioning script. The plugin's link finds an installation with any prefix.
+# Precedes each script that runs `overlayd`. The plugin's link finds an installation with any prefix.
 #
 # `change` runs a command to its end even if the connection drops, and holds the lock meanwhile.
 

@@ -91,6 +91,12 @@ impl<'a> Copier<'a> {
         if !size.has_rsync || !room.has_rsync {
             self.method.set(CopyMethod::Tar);
             self.output.notice("without rsync on both hosts, the services stop for the whole copy");
+        } else if !self.can_patch.get() {
+            let host = if size.can_patch { &target.name } else { &source.name };
+            self.output.notice(&format!(
+                "a busy database stops for longer, because {host} cannot run `overlayd \
+                 patch-blocks` in a container"
+            ));
         }
         Ok(())
     }

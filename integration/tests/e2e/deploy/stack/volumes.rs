@@ -33,6 +33,10 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             busy(lab, Some("echo /ovt-missing; exit"))
         })
         .full_tier(),
+        default("rsync_copies_alone_if_the_binary_cannot_run_in_the_helper", 2, |lab| {
+            busy(lab, Some("echo /bin/false; exit"))
+        })
+        .full_tier(),
         default("a_move_that_cannot_succeed_stops_nothing", 2, refusals).full_tier(),
         default("an_interrupted_move_names_its_command", 2, interruption).full_tier(),
         default("a_node_retires_once_its_data_is_adopted", 2, adoption).full_tier(),
@@ -192,6 +196,7 @@ fn busy(lab: &Lab, locate: Option<&str>) -> Result<()> {
 
     let moved = shell(h1, MOVE_TO_H1)?;
     ensure!(moved.code == 0 && !moved.stderr.contains("takes over"), "{moved}");
+    ensure!(moved.stderr.contains("h1 cannot run") == locate.is_some(), "{moved}");
     let describe = "ls; cksum base; tail -c 100 huge | cksum; find base -printf '%S' | cut -c 1-2";
     ensure!(in_volume(h1, describe)? == in_volume(h2, describe)?);
     let excluded = fs::read_to_string(excluded)?;
