@@ -7,7 +7,7 @@ use axum::{Json, Router};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-/// Html, and a right-to-left override.
+/// Markup, and a right-to-left override.
 pub(crate) const HOSTILE: &str = "\"'><img src=x onerror=alert(1)>\u{202e}";
 
 fn parse<T: DeserializeOwned>(value: Value) -> T {
