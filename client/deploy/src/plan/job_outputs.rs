@@ -28,6 +28,9 @@ pub(super) fn report(
     }
     let mut losses = BTreeSet::new();
     for mount in of.service.local_mounts() {
+        if collects_from_server(of, mount, services) {
+            continue;
+        }
         let is_volume = matches!(mount.source, Source::Volume(_));
         let mut writers = services.to_vec();
         writers.retain(|job| job.key != of.key && has_output(job, of, mount, assignments));
@@ -43,15 +46,32 @@ pub(super) fn report(
             let is_filled = exists && was_used(of, &writers, mount, task);
             if !is_filled && !writers.iter().any(runs_here) {
                 let jobs = some_of(&Vec::from_iter(writers.iter().map(|job| job.key)));
+                let remedy = remedy(of, &writers);
                 losses.insert(format!(
-                    "starts on {node} without the output of {jobs} in {mount}; to run a job on \
-                     every host, set `mode: global-job`; to run it again after the loss of its \
-                     host, change one of its `environment` variables"
+                    "starts on {node} without the output of {jobs} in {mount}; {remedy}"
                 ));
             }
         }
     }
     plan.add_data_losses(of.key, losses);
+}
+
+fn remedy(reader: &Observed<'_>, jobs: &[&Observed<'_>]) -> String {
+    if jobs.iter().any(|job| job.service.deploy.global && !job.is_selected) {
+        return format!("first run `{}`, which runs the job there", reader.service.command());
+    }
+    "to run a job on every host, set `mode: global-job`; to run it again after the loss of its \
+     host, change one of its `environment` variables"
+        .to_owned()
+}
+
+/// Whether `reader` is global, and another server writes to its `mount`. Like a log collector, it
+/// then reads whatever each host has.
+fn collects_from_server(reader: &Observed<'_>, mount: &Mount, services: &[&Observed<'_>]) -> bool {
+    let servers =
+        services.iter().filter(|other| other.key != reader.key && other.service.kind != Kind::Job);
+    let mut mounts = servers.flat_map(|server| server.service.local_mounts());
+    reader.service.deploy.global && mounts.any(|other| other.writable && other.overlaps(mount))
 }
 
 /// Whether `job` writes to the `mount` of `reader`, and has completed or must complete.
@@ -105,10 +125,12 @@ fn completions<'a>(job: &Observed<'a>) -> Vec<Option<&'a str>> {
 
 #[cfg(test)]
 mod tests {
+    use api::types::{JobTask, JobVersion, TaskState};
     use serde_json::json;
 
     use crate::model::{Kind, Service, Source, SwarmTask};
     use crate::plan::simulation::{Cluster, stateful, swarm};
+    use crate::plan::tests::up;
 
     #[test]
     fn replica_that_takes_over_from_a_swarm_task_has_its_own_copy() {
@@ -146,6 +168,38 @@ mod tests {
             let losses = cluster.plan().expect("a plan").data_losses;
             assert_eq!(losses.contains_key("web"), is_refused, "{volume}");
         }
+    }
+
+    #[test]
+    fn global_collector_of_a_servers_files_needs_no_job() {
+        let user = |key| stateful(key, 1, Source::Volume("logs".into()));
+        let mut collector = user("collector");
+        collector.deploy.global = true;
+        collector.mounts[0].writable = false;
+        let task = Service { kind: Kind::Job, ..user("task") };
+        let cluster = Cluster::new([collector, user("app"), task]);
+        assert_eq!(cluster.plan().expect("a plan").data_losses, [].into());
+    }
+
+    #[test]
+    fn move_names_the_deployment_that_runs_a_global_job_on_a_new_node() {
+        let user = |key| {
+            let mut user = stateful(key, 1, Source::Volume("assets".into()));
+            user.deploy.global = true;
+            user
+        };
+        let mut cluster = Cluster::new([user("web"), Service { kind: Kind::Job, ..user("task") }]);
+        cluster.node("h3").drained = true;
+        up(&mut cluster);
+        let task =
+            JobTask { node: Some("h1".into()), state: TaskState::Completed, ..JobTask::default() };
+        let tasks = [("1".to_owned(), task)].into();
+        cluster.record("task").job_versions =
+            vec![JobVersion { current: true, tasks, ..JobVersion::default() }];
+        cluster.node("h3").drained = false;
+        cluster.scope.services.insert("web".into());
+        let losses = cluster.plan().expect("a plan").data_losses["web"].concat();
+        assert!(losses.ends_with("first run `overlayd up`, which runs the job there"), "{losses}");
     }
 
     #[test]

@@ -60,8 +60,8 @@ fn check_mount(
         .because_of("each host has its own copy of a volume, so that one is empty or outdated")
         .hint(format!(
             "place {key} on {written}; if it has run on {node}, first remove its containers and \
-             the volume there. If every host has the same data, declare the volume `external`, and \
-             list its paths under `x-overlayd.shared`"
+             the volume there. If every host has the same data, list its paths under \
+             `x-overlayd.shared`, and declare a volume without `driver_opts` as `external`"
         )))
 }
 
