@@ -22,13 +22,13 @@ mod occupancy;
 pub(crate) mod one_off;
 mod order;
 mod orphans;
-pub(crate) mod outdated;
+mod outdated;
 mod placement;
 mod readers;
 pub(crate) mod replaced;
 mod replica_slots;
 mod retention;
-pub(crate) mod seniority;
+mod seniority;
 #[cfg(test)]
 mod simulation;
 mod slots;

@@ -95,6 +95,8 @@ pub(crate) struct ServicePlan {
     pub(crate) pin: Option<String>,
     /// The base directory of relative mounts on each reachable node with a replica or a standby.
     pub(crate) bases: BTreeMap<String, String>,
+    /// The nodes that get their first copy of the data, each with the key of its rank.
+    pub(crate) empty_nodes: BTreeMap<String, String>,
     /// The record to write before the steps.
     pub(crate) during: Deployment,
     /// The record to write after the steps. The run adds the replicas and the new standbys.

@@ -341,7 +341,7 @@ fn is_loss(
     let Some(record) = world.deployments.get(&service.key) else { return false };
     if !matches!(origin, Origin::Anonymous(_)) {
         let mut nodes = former.iter().map(|node| world.nodes.get(*node));
-        return !nodes.all(|node| node.is_some_and(|node| seniority::is_unused(record, node)));
+        return !nodes.all(|node| node.is_some_and(|node| seniority::is_announced(record, node)));
     }
     // A prune detaches the volume of a container that an unfinished run has not started.
     if record.unfinished && former.iter().all(|node| !record.containers.contains_key(*node)) {

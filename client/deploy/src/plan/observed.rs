@@ -168,11 +168,7 @@ impl<'a> Observed<'a> {
     pub(super) fn recorded(&self, node: &str) -> usize {
         match self.deployment {
             Some(record) if self.is_deployed() || record.replaced.contains(node) => {
-                // See `outdated::mark_by_count`. A removal sets `replicas` to 0 with the counts.
-                let may_be_outdated =
-                    self.is_down(node) && (self.service.deploy.global || record.replicas > 0);
-                let least = usize::from(may_be_outdated);
-                record.nodes.get(node).map_or(0, |count| least.max(*count as usize))
+                record.nodes.get(node).map_or(0, |count| *count as usize)
             }
             _ if self.is_down(node) => {
                 let backends = self.world.backends.get(self.key);

@@ -127,7 +127,7 @@ pub(crate) fn plan<'a>(
             .insert(node.name.clone(), if needs_base { base.clone() } else { String::new() });
     }
     if let Some(record) = record.as_mut().filter(|_| !written.is_empty()) {
-        seniority::mark_used(record, node);
+        seniority::rank_announced(record, node);
     }
     let mut dropped = Vec::new();
     if let Some(record) = record.as_mut().filter(|record| !record.data.is_empty()) {

@@ -3,11 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use api::types::Deployment;
-
 use super::jobs;
 use super::observed::Observed;
-use super::replica_slots::{ReplicaSlot, runs};
+use super::replica_slots::ReplicaSlot;
 use crate::model::Kind;
 
 /// The down nodes whose `replicas` may be missing or have an earlier version after the run.
@@ -26,18 +24,9 @@ pub(super) fn nodes(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> BTreeSet
     nodes
 }
 
-/// Marks the outdated nodes for a cluster below protocol level 7, which does not store their list.
-/// Each stays in the record with a count of 0, because it has no current replica.
-pub(crate) fn mark_by_count(record: &mut Deployment) {
-    for node in &record.outdated {
-        record.nodes.entry(node.clone()).and_modify(|count| *count = 0);
-    }
-}
-
-/// Whether an earlier run has left `node` outdated.
+/// Whether an earlier run may have left `node` outdated.
 fn is_marked(of: &Observed<'_>, node: &str) -> bool {
-    of.deployment
-        .is_some_and(|record| record.outdated.contains(node) || record.nodes.get(node) == Some(&0))
+    of.world.forgets_outdated || of.deployment.is_some_and(|record| record.outdated.contains(node))
 }
 
 /// Whether the command only moves replicas, and so promises nothing about their version.
@@ -55,10 +44,8 @@ fn may_change(of: &Observed<'_>, reachable: &[&ReplicaSlot<'_>]) -> bool {
         .iter()
         .filter_map(|replica| replica.old)
         .filter(|old| old.version.as_ref() != Some(&of.service.version) || old.has_outdated_file);
-    if of.service.kind == Kind::MayExit {
-        return replaced.any(|old| runs(old) || old.parked);
-    }
-    of.is_unfinished()
-        || reachable.iter().all(|replica| replica.is_vacant())
-        || replaced.next().is_some()
+    // A container that has completed may have been pruned.
+    let is_unknown = of.service.kind != Kind::MayExit
+        && (of.is_unfinished() || reachable.iter().all(|replica| replica.is_vacant()));
+    is_unknown || replaced.next().is_some()
 }

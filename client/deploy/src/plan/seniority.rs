@@ -4,7 +4,7 @@
 //! volumes. The record ranks both. Copies that enter service in one run have the same rank, and an
 //! idle copy ranks after all that are in use. Docker names an anonymous volume when it creates it,
 //! so a run ranks its new ones under placeholders, and the next change records their names.
-//! A node is ranked only once it has had a container, although the run records its data earlier.
+//! An empty node is ranked only with its first container, although the run records its data earlier.
 
 #[cfg(test)]
 mod tests;
@@ -134,18 +134,34 @@ pub(super) fn record_during(
     ranks
 }
 
-/// Whether no container has used the data on `node` yet: the record lacks that node, or has it only
-/// because an unfinished run was about to create one.
-pub(crate) fn is_unused(record: &Deployment, node: &Node) -> bool {
-    let is_announced = record.unfinished
+/// The nodes of the `replicas` that have no data yet, each with the key of its rank.
+pub(super) fn empty_nodes(
+    of: &Observed<'_>,
+    replicas: &[ReplicaSlot<'_>],
+) -> BTreeMap<String, String> {
+    let known = data::known_nodes(of);
+    let is_empty = |node: &&str| match of.deployment {
+        Some(record) if record.data.contains_key(*node) => {
+            is_announced(record, &of.world.nodes[*node])
+        }
+        _ => !known.contains(node) && !data::has_volume(of, node),
+    };
+    let nodes = replicas.iter().map(|replica| replica.node).filter(is_empty);
+    nodes.map(|node| (node.to_owned(), node_key(of, node))).collect()
+}
+
+/// Whether the record has data on `node` only because an unfinished run was about to create a
+/// container there.
+pub(super) fn is_announced(record: &Deployment, node: &Node) -> bool {
+    record.unfinished
+        && record.data.contains_key(&node.name)
         && !record.containers.contains_key(&node.name)
-        && !record.data_ranks.contains_key(&rank_key(&node.id));
-    is_announced || !record.data.contains_key(&node.name)
+        && !record.data_ranks.contains_key(&rank_key(&node.id))
 }
 
 /// Ranks the copy on `node` as the newest, if the record has only announced it.
-pub(super) fn mark_used(record: &mut Deployment, node: &Node) {
-    if record.data.contains_key(&node.name) && is_unused(record, node) {
+pub(super) fn rank_announced(record: &mut Deployment, node: &Node) {
+    if is_announced(record, node) {
         record.data_ranks.insert(rank_key(&node.id), next_rank(&record.data_ranks));
     }
 }

@@ -81,6 +81,7 @@ pub(super) fn plan(
         garbage,
         pin: only.filter(|node| of.pin.is_some_and(|pin| pin != *node)).map(str::to_owned),
         bases: bases.collect(),
+        empty_nodes: seniority::empty_nodes(of, replicas),
         during: record_during(of, replicas, &after),
         after,
         settled,

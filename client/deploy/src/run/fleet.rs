@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use api::error::Failure;
 use api::types::{NodeState, ProjectState, ServiceDetail, WaitRequest};
+use gossip::Level;
 
 use super::cluster::{Cluster, is_backend_of};
 use super::definitions::is_held;
@@ -274,6 +275,8 @@ impl Fleet {
             .iter()
             .map(|deployment| (ServiceName::new(&deployment.service), deployment.clone()))
             .collect();
+        world.forgets_outdated = world.nodes.keys().any(|node| world.is_down(node))
+            && cluster.retry(|| cluster.agent.level()).await? < Some(Level::PATHS.0);
         world.moves = state.moves.clone();
         follow_pending(&mut world);
         for definitions in state.services.chunks(MAX_CONCURRENT_REQUESTS) {

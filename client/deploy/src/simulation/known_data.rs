@@ -262,3 +262,19 @@ fn a_killed_run_does_not_excuse_the_volume_of_a_later_task() {
         }
     });
 }
+
+#[test]
+fn a_killed_adoption_does_not_rank_a_new_copy_before_the_adopted_one() {
+    with_paused_clock(async {
+        let [single, double] = [1, 2].map(|count| database("one", count, &[ROWS]));
+        let mut adopted = succeeds(&State::new(), Command::Up, &single).await.state;
+        adopted.write(|records| records.deployments.clear());
+        let updated = database("two", 2, &[ROWS]);
+        for mut state in killed(&adopted, Command::Up, &updated).await {
+            for file in [&double, &single] {
+                state = succeeds(&state, Command::Up, file).await.state;
+            }
+            assert_eq!(Vec::from_iter(state.replicas().map(|(node, _)| node)), ["h1"]);
+        }
+    });
+}

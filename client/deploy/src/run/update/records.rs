@@ -17,16 +17,13 @@ use std::collections::BTreeSet;
 
 use api::error::Failure;
 use api::types::{Deployment, Failover};
-use gossip::Level;
 
 use super::{Phase, Task, Update};
 use crate::concurrent::join_all;
-use crate::model::{Condition, Container, Kind, State, add_ids, rank_key};
+use crate::model::{Condition, Container, Kind, State, add_ids};
 use crate::output::{all, combine};
 use crate::plan::data::known_paths;
-use crate::plan::outdated::mark_by_count;
 use crate::plan::replaced::{give_up, give_up_slots, return_slots};
-use crate::plan::seniority::is_unused;
 use crate::run::replica::Replica;
 
 /// The latest record of a run.
@@ -70,17 +67,11 @@ impl Update<'_> {
         let LatestRecord { state, turn } = &self.latest;
         let _turn = turn.lock().await;
         record.job_versions = self.job_history().versions();
-        let cluster = self.run.cluster;
-        if !record.outdated.is_empty()
-            && cluster.retry(|| cluster.agent.level()).await? < Some(Level::PATHS.0)
-        {
-            mark_by_count(&mut record);
-        }
         if matches!(&*state.borrow(), RecordState::Written(latest) if *latest == record) {
             return Ok(());
         }
         state.replace(RecordState::Unconfirmed(record.clone()));
-        cluster.record(&record).await?;
+        self.run.cluster.record(&record).await?;
         state.replace(RecordState::Written(record));
         Ok(())
     }
@@ -110,18 +101,15 @@ impl Update<'_> {
     /// [`Self::interim_record`] with only the IDs that the plan has found.
     pub(in crate::run) fn record_without_new_replicas(&self) -> Deployment {
         let mut record = self.plan.during.clone();
-        let world = &self.run.prepared.world;
-        let saved = world.deployments.get(&record.service);
         let created = self.tasks.iter().filter_map(Task::replica);
         let mut used = BTreeSet::from_iter(created.map(|new| new.container.node.clone()));
         used.extend(self.plan.settled.iter().map(|replica| replica.node.clone()));
         if used.is_empty() {
+            let saved = self.run.prepared.world.deployments.get(&record.service);
             record.data_paths = known_paths(saved).filter(|_| !record.data.is_empty());
         }
-        for node in world.nodes.values().filter(|node| !used.contains(&node.name)) {
-            if saved.is_none_or(|saved| is_unused(saved, node)) {
-                record.data_ranks.remove(&rank_key(&node.id));
-            }
+        for (_, key) in self.plan.empty_nodes.iter().filter(|(node, _)| !used.contains(*node)) {
+            record.data_ranks.remove(key);
         }
         give_up_slots(&mut record, self.plan);
         record.failover = self.replaced_listing().or(record.failover);

@@ -33,6 +33,7 @@ async fn needs_h2(mut state: State, command: Command, file: Value) -> State {
     state.down.clear();
     state = succeeds(&state, command, &file).await.state;
     let mut down_again = state.clone();
+    down_again.level = 7;
     down_again.down.insert("h2");
     succeeds(&down_again, command, &file).await;
     state
@@ -61,11 +62,11 @@ fn update_of_a_global_service_fails_again_at_level_6() {
         for restart in ["always", "no"] {
             let mut state = without_h2(Command::Save, global("one", restart)).await;
             state.level = 6;
-            succeeds(&state, Command::Save, &File::new(global("one", restart))).await;
             let file = File::new(global("two", restart));
             let state = run_unwatched(&state, Command::Save, &file, None).await.state;
-            // The agents would neither recreate the other replicas, nor retry their starts.
-            assert!(!state.records().deployments["agent"].unfinished);
+            // Otherwise the agents would neither recreate the replicas, nor retry their starts.
+            let record = &state.records().deployments["agent"];
+            assert!(!record.unfinished && record.nodes["h2"] == 1);
 
             let pinned = with(global("two", restart), "x-overlayd", json!({"nodes": ["h1"]}));
             let moved = succeeds(&state, Command::Save, &File::new(pinned)).await.state;
@@ -75,6 +76,15 @@ fn update_of_a_global_service_fails_again_at_level_6() {
             let state = needs_h2(state, Command::Save, global("two", restart)).await;
             assert!(state.containers().all(|(_, container)| container.page() == "two"));
         }
+    });
+}
+
+#[test]
+fn update_of_a_global_service_that_has_exited_fails_until_every_host_has_it() {
+    with_paused_clock(async {
+        let file = |page| with(global(page, "no"), "healthcheck", json!({"disable": true}));
+        let state = without_h2(Command::Up, file("job one")).await;
+        needs_h2(state, Command::Up, file("job two")).await;
     });
 }
 
