@@ -46,9 +46,8 @@ pub(crate) enum Comparison {
     /// Every entry exists.
     Complete {
         changes: Vec<Change>,
-        /// The container paths that not every user can read, and that keep another owner than that
-        /// of their sources.
-        kept_owners: Vec<String>,
+        /// The container paths of private sources whose copies keep another owner or a wider mode.
+        kept: Vec<String>,
     },
     /// An entry is missing, or has another type.
     Incomplete,
@@ -97,7 +96,7 @@ impl Bundle {
         let is_by_root = directory.owner.0 == 0;
         let rules = CopyRules::new(self, is_by_root);
         let mut changes = BTreeMap::new();
-        let mut kept_owners = Vec::new();
+        let mut kept = Vec::new();
         for (entry, &(file_type, old)) in self.compared().zip(found) {
             if file_type != entry.file_type() {
                 return Comparison::Incomplete;
@@ -108,18 +107,23 @@ impl Bundle {
             if file_type == LINK {
                 continue;
             }
+            // 0.5.0 opened such files to everyone, and a running container may depend on that. No
+            // health check follows a change in place, so the next version narrows them.
+            let was_widened = !is_by_root
+                && old.mode == widened(entry.mode)
+                && !self.restricted.contains(&entry.target);
             // Owners differ between checkouts, and another one can lock a running container out of
             // its file. An owner therefore changes only with the mode.
-            if new.mode != old.mode {
+            if new.mode != old.mode && !was_widened {
                 let empty = Change { old, new, paths: Vec::new(), targets: Vec::new() };
                 let change = changes.entry((old, new)).or_insert(empty);
                 entry.append_path(&mut change.paths);
                 change.targets.push(entry.container_path());
-            } else if new.owner != old.owner && widened(mode) != mode {
-                kept_owners.push(entry.container_path());
+            } else if new != old && widened(mode) != mode {
+                kept.push(entry.container_path());
             }
         }
-        Comparison::Complete { changes: changes.into_values().collect(), kept_owners }
+        Comparison::Complete { changes: changes.into_values().collect(), kept }
     }
 }
 
@@ -179,9 +183,29 @@ mod tests {
 
     #[test]
     fn another_owner_alone_is_reported_and_not_applied() {
-        let kept_owners = vec!["/key".to_owned()];
-        let expected = Comparison::Complete { changes: Vec::new(), kept_owners };
+        let kept = vec!["/key".to_owned()];
+        let expected = Comparison::Complete { changes: Vec::new(), kept };
         assert_eq!(compare("41c0 0 0\n8100 999 999\n"), expected);
+    }
+
+    #[test]
+    fn file_that_an_earlier_release_has_widened_is_not_narrowed_in_place() {
+        // A temporary file has mode 0600.
+        let source = tempfile::NamedTempFile::new().expect("a file");
+        let content = Content::Path(source.path().into());
+        let page = File { target: "/page".into(), content, owner: None, mode: None };
+        let mut service = Service { files: vec![page], ..Service::default() };
+        let bundle = read(&mut service, &mut Contents::default()).expect("a readable file");
+        for (listing, is_narrowed) in [
+            ("41c0 1000 1000\n81a4 1000 1000\n", false),
+            ("41c0 1000 1000\n81a0 1000 1000\n", true),
+            ("41c0 0 0\n81a4 0 0\n", true),
+        ] {
+            let Comparison::Complete { changes, .. } = bundle.compare(listing) else {
+                panic!("the copy is complete");
+            };
+            assert_eq!(!changes.is_empty(), is_narrowed, "{listing}");
+        }
     }
 
     #[test]

@@ -29,17 +29,17 @@ pub(super) struct CopyRules<'a> {
     bundle: &'a Bundle,
     for_root: bool,
     /// The directories that not everyone may enter, by path.
-    closed: BTreeMap<&'a Path, &'a Entry>,
+    private: BTreeMap<&'a Path, &'a Entry>,
 }
 
 impl<'a> CopyRules<'a> {
     pub(super) fn new(bundle: &'a Bundle, for_root: bool) -> Self {
-        let closed = bundle
+        let private = bundle
             .mounted()
             .filter(|entry| matches!(entry.data, Data::Directory))
             .filter(|directory| directory.mode & OTHERS_SEARCH == 0)
             .map(|directory| (directory.path.as_path(), directory));
-        Self { bundle, for_root, closed: closed.collect() }
+        Self { bundle, for_root, private: private.collect() }
     }
 
     pub(super) fn apply(&self, entry: &Entry) -> Copied {
@@ -54,7 +54,7 @@ impl<'a> CopyRules<'a> {
         if self.bundle.restricted.contains(&entry.target) {
             return Copied { mode, owner: Some(owner) };
         }
-        for directory in entry.path.ancestors().filter_map(|path| self.closed.get(path)) {
+        for directory in entry.path.ancestors().filter_map(|path| self.private.get(path)) {
             if mode & OTHERS_READ != 0 {
                 owner = directory.owner;
             }

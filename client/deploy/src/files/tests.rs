@@ -109,15 +109,22 @@ async fn private_file_stays_private_for_any_user() -> Result<(), Box<dyn Error>>
         }?;
         fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
     }
-    let bundle = bundle(mount(source.path()))?;
+    let mut bundle = bundle(mount(source.path()))?;
+    for entry in &mut bundle.entries {
+        entry.owner = if matches!(entry.data, Data::Directory) { (70, 70) } else { (80, 80) };
+    }
     let mut archive = Vec::new();
     bundle.write_archive(false, &mut archive).await?;
     let modes = archive.chunks(512).skip(1).map(|header| Header::from_byte_slice(header).mode());
     for (mode, (name, _, copied)) in modes.zip(expected) {
         assert_eq!(mode?, copied, "{name}");
     }
-    let owned = Vec::from_iter(bundle.restricted_paths().into_values()).concat();
-    assert_eq!(owned, b"0/closed/key\x000/key\x000/group/key\0");
+    let owned = bundle
+        .restricted_paths()
+        .into_iter()
+        .map(|(permissions, paths)| format!("{permissions} {}", String::from_utf8_lossy(&paths)));
+    let owners = ["0600 70:70 0/closed/key\0", "0600 80:80 0/key\0", "0640 70:70 0/group/key\0"];
+    assert_eq!(Vec::from_iter(owned), owners);
     assert!(bundle.widenings().is_empty());
     Ok(())
 }

@@ -94,11 +94,11 @@ impl Copies {
                          `stat` and `xargs` there, and root or the SSH user who copied them"
                     ));
                 }
-                Comparison::Complete { kept_owners, .. } if !kept_owners.is_empty() => {
+                Comparison::Complete { kept, .. } if !kept.is_empty() => {
                     notices.insert(format!(
-                        "{key}: the owner of {} on {node} stays, although the source has another; \
-                         it changes with the mode, or with the service's next version",
-                        some_of(kept_owners)
+                        "{key}: the owner or mode of {} on {node} stays, although the source has \
+                         another; it changes with the service's next version",
+                        some_of(kept)
                     ));
                 }
                 Comparison::Complete { .. } | Comparison::Incomplete => {}
