@@ -6,8 +6,9 @@
 use api::error::{Failure, escape_untrusted};
 
 use super::history::{Deployed, build_time};
+use super::image_list::ImageList;
 use super::reference::repository;
-use super::saved::SavedImage;
+use super::saved::{SavedImage, project_of_tag};
 use crate::host::{Host, StoredImage};
 
 /// A copy that was not pulled or built by this run.
@@ -49,10 +50,7 @@ impl Candidate<'_> {
         if released.images.is_empty() {
             let on_manager = containers.iter().find(|image| image.host.is_manager);
             for latest in on_manager.into_iter().chain(containers.first()) {
-                if self.predates(latest)
-                    || self.may_predate(latest, hosts, containers)
-                        && !self.is_stored_beside(latest, hosts).await?
-                {
+                if self.predates(latest) {
                     return Ok(Some(self.refuse(latest)));
                 }
             }
@@ -67,8 +65,9 @@ impl Candidate<'_> {
                 let since = image.since_unix_seconds.or(Some(released.unix_seconds));
                 let current = Deployed { host, stored, since };
                 // Every manager gets a release's images, so only containers show which came first.
-                let is_leftover =
-                    self.predates(&current) || self.may_predate(&current, hosts, containers);
+                let is_undated_leftover = self.may_predate(&current, hosts, containers)
+                    && self.was_released(hosts).await?;
+                let is_leftover = self.predates(&current) || is_undated_leftover;
                 if is_leftover && (!is_released || self.is_earlier_build(&current)) {
                     return Ok(Some(self.refuse(&current)));
                 }
@@ -98,25 +97,25 @@ impl Candidate<'_> {
             .iter()
             .any(|used| used.host.name == self.place && used.is(&deployed.stored, None));
         self.tagged <= Some(0)
-            && self.holder(hosts).is_some()
+            && hosts.iter().any(|host| host.name == self.place)
             && !has_arrived_later
             && self.is_superseded_by(deployed)
     }
 
-    /// Whether the copy's host has the `deployed` image too. Without a release, it got that one
-    /// under the name that the copy has since taken.
-    async fn is_stored_beside(
-        &self,
-        deployed: &Deployed<'_>,
-        hosts: &[&Host],
-    ) -> Result<bool, Failure> {
-        let Some(holder) = self.holder(hosts) else { return Ok(false) };
-        let found = holder.images(&[&deployed.stored.id]).await?;
-        Ok(found.iter().any(|stored| deployed.is(stored, None)))
-    }
-
-    fn holder<'h>(&self, hosts: &[&'h Host]) -> Option<&'h Host> {
-        hosts.iter().copied().find(|host| host.name == self.place)
+    /// Whether a manager has this image under a release tag of the project, as it has the images of
+    /// all saved releases. A newly loaded or pulled image has none.
+    async fn was_released(&self, hosts: &[&Host]) -> Result<bool, Failure> {
+        let suffix = format!("-{:.24}", self.stored.identity);
+        for host in hosts.iter().filter(|host| host.is_manager) {
+            for (id, image) in ImageList::read(host).await?.0 {
+                let mut release_tags =
+                    image.tags.iter().filter(|tag| project_of_tag(tag) == Some(&host.project));
+                if release_tags.any(|tag| id == self.stored.id || tag.ends_with(&suffix)) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
     }
 
     fn is_superseded_by(&self, deployed: &Deployed<'_>) -> bool {
@@ -190,19 +189,26 @@ mod tests {
     }
 
     /// A Docker that has one image under every name.
-    struct OneImage(String);
+    struct OneImage {
+        inspection: String,
+        /// The output of `docker images`.
+        list: String,
+    }
 
     #[async_trait(?Send)]
     impl Transport for OneImage {
-        async fn start(&self, _: &HostOperation) -> io::Result<Process<'static>> {
-            let output = io::Cursor::new(self.0.clone());
+        async fn start(&self, operation: &HostOperation) -> io::Result<Process<'static>> {
+            let is_list = matches!(operation, HostOperation::ListImages);
+            let output =
+                io::Cursor::new(if is_list { &self.list } else { &self.inspection }.clone());
             let exit = async { Ok(ExitStatus::default()) };
             Ok(Process::new(Box::new(sink()), Box::new(output), Box::new(empty()), Box::pin(exit)))
         }
     }
 
     fn host_with_v2(is_manager: bool) -> Host {
-        let shell = Shell::new(Box::new(OneImage(inspection("v2", 2022))));
+        let docker = OneImage { inspection: inspection("v2", 2022), list: String::new() };
+        let shell = Shell::new(Box::new(docker));
         Host::stub("h2", is_manager).with_machine(shell, Cpu::default())
     }
 
@@ -286,27 +292,30 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn undated_copy_is_refused_unless_its_host_has_used_the_deployed_image() {
-        let other = host_with_v2(true);
+    async fn undated_copy_is_refused_only_if_a_release_has_had_it() {
         let copy = image("reproducible", 2022);
         let v2 = saved(&image("v2", 2022));
-        for (stores, runs_v2, release, is_refused) in [
-            ("reproducible", false, &[][..], true),
-            ("v2", false, &[], false),
-            // Every manager gets the images of a release.
-            ("v2", false, &[&v2], true),
-            ("v2", true, &[&v2], false),
+        for (was_released, runs_v2, release, is_refused) in [
+            (false, false, &[][..], false),
+            (false, false, &[&v2], false),
+            (true, false, &[&v2], true),
+            // It has taken the name from the deployed image, as in a manual rollback.
+            (true, true, &[&v2], false),
         ] {
-            let shell = Shell::new(Box::new(OneImage(inspection(stores, 2022))));
-            let local = Host::stub("h1", true).with_machine(shell, Cpu::default());
-            let host = if runs_v2 { &local } else { &other };
+            let local = Host::stub("h1", true);
+            let tagged = if was_released { saved(&copy) } else { v2.clone() };
+            let list = format!("sha256:{:064} 1MB {}", 0, tagged.tag(&local.project));
+            let shell = Shell::new(Box::new(OneImage { inspection: inspection("v2", 2022), list }));
+            let local = local.with_machine(shell, Cpu::default());
+            let worker = host_with_v2(false);
+            let host = if runs_v2 { &local } else { &worker };
             let running = [Deployed { host, stored: image("v2", 2022), since: Some(DEPLOYED) }];
             let candidate =
                 Candidate { name: "web", stored: &copy, digest: None, place: "h1", tagged: None };
             let released = Released { images: release, unix_seconds: DEPLOYED };
-            let found = candidate.refusal(&[&local, &other], released, &running).await;
+            let found = candidate.refusal(&[&local, &worker], released, &running).await;
             let found = found.expect("the hosts respond");
-            assert_eq!(found.is_some(), is_refused, "{stores}, {runs_v2}: {found:?}");
+            assert_eq!(found.is_some(), is_refused, "{was_released}, {runs_v2}: {found:?}");
         }
     }
 }
