@@ -206,10 +206,12 @@ impl<'a> Candidate<'a> {
         init: &NewCluster<'_>,
         output: Output<'_>,
     ) -> Result<(), Failure> {
-        if self.is_member() {
-            init.check_pending_key(client).await?;
-        }
-        let result = self.finish_cluster(client, init, output).await;
+        let mismatch = if self.is_member() { init.key_mismatch(client).await } else { Ok(None) };
+        let result = match mismatch {
+            Ok(Some(mismatch)) => return Err(mismatch),
+            Ok(None) => self.finish_cluster(client, init, output).await,
+            Err(failure) => Err(failure),
+        };
         if let Some(file) = init.recovery.pending() {
             output.notice(&format!(
                 "keep {}, and run this command again: it may be the only recovery key",

@@ -86,16 +86,16 @@ impl NewCluster<'_> {
         Ok(())
     }
 
-    /// Requires that a pending key is that of the existing cluster, which `overlayd init` may have
+    /// The failure, if a pending key is not that of the existing cluster, which `overlayd init` may have
     /// created since. Only the node's backup has the public half, and it is not stored.
-    pub(super) async fn check_pending_key(&self, client: &Client) -> Result<(), Failure> {
-        let Some(file) = self.recovery.pending() else { return Ok(()) };
+    pub(super) async fn key_mismatch(&self, client: &Client) -> Result<Option<Failure>, Failure> {
+        let Some(file) = self.recovery.pending() else { return Ok(None) };
         let genesis = Backup::from_answer(&client.backup().await?)?.owner.genesis;
         if self.recovery.begin()?.eq_ignore_ascii_case(&BASE32_NOPAD.encode(&genesis.recovery.0)) {
-            return Ok(());
+            return Ok(None);
         }
         let cluster = escape_untrusted(&genesis.name);
-        Err(Failure::new(format!(
+        let failure = Failure::new(format!(
             "{} is not the recovery key of cluster {cluster}",
             file.display()
         ))
@@ -103,7 +103,8 @@ impl NewCluster<'_> {
         .hint(
             "keep the key that it wrote, and move this file away; to add hosts, name the \
                  manager with -H and omit --init",
-        ))
+        );
+        Ok(Some(failure))
     }
 
     /// Reads the trusted ranges back, because an older agent and a rerun both ignore them.

@@ -71,13 +71,17 @@ fn backup(recovery: PublicKey) -> String {
     json!({"base64": BASE64.encode(&file)}).to_string()
 }
 
-async fn serve(listener: UnixListener, recovery: PublicKey) {
+/// Without a `recovery` key, the backup is unreadable.
+async fn serve(listener: UnixListener, recovery: Option<PublicKey>) {
     while let Ok((stream, _)) = listener.accept().await {
         let mut stream = BufReader::new(stream);
         let mut line = String::new();
         stream.read_line(&mut line).await.expect("a request");
-        let body =
-            if line.contains("backup") { backup(recovery) } else { json!(status()).to_string() };
+        let body = if line.contains("backup") {
+            recovery.map(backup).unwrap_or_default()
+        } else {
+            json!(status()).to_string()
+        };
         let reply = format!("HTTP/1.0 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len());
         stream.write_all(reply.as_bytes()).await.expect("an open connection");
         copy(&mut stream, &mut sink()).await.expect("the rest of the request");
@@ -87,7 +91,8 @@ async fn serve(listener: UnixListener, recovery: PublicKey) {
 #[tokio::test]
 async fn pending_key_is_presented_only_if_the_cluster_has_it() {
     let [own, other] = [3, 4].map(|seed| NodeKey::from_seed([seed; 32]).public());
-    for (recovery, is_valid) in [(own, true), (other, false)] {
+    for recovery in [Some(own), Some(other), None] {
+        let is_valid = recovery == Some(own);
         let directory = tempfile::Builder::new().prefix("ovt-").tempdir().expect("a directory");
         let client = Client::new(directory.path().join("api.sock"));
         let listener = UnixListener::bind(client.socket()).expect("a free path");
@@ -111,6 +116,6 @@ async fn pending_key_is_presented_only_if_the_cluster_has_it() {
         };
         assert_eq!(result.is_ok(), is_valid, "{result:?}");
         assert_eq!(key.is_finished.get(), is_valid);
-        assert_eq!(lines.borrow().contains("recovery key"), is_valid, "{lines:?}");
+        assert_eq!(lines.borrow().contains("recovery key"), recovery != Some(other), "{lines:?}");
     }
 }
