@@ -85,7 +85,7 @@ pub(crate) struct Host {
     pub(crate) compose: ComposeProgram,
     facts: Facts,
     shared: OnceCell<state::SharedState>,
-    closed: OnceCell<state::ClosedState>,
+    inaccessible: OnceCell<state::InaccessibleState>,
     pub(crate) lock_prefix: String,
     lock: OnceCell<Lease>,
 }
@@ -128,7 +128,7 @@ impl Host {
             lock_prefix: api::compose::lock_prefix(&node.id, project),
             lock: OnceCell::new(),
             shared: OnceCell::new(),
-            closed: OnceCell::new(),
+            inaccessible: OnceCell::new(),
         })
     }
 
@@ -228,7 +228,7 @@ impl Host {
             compose: self.compose.clone(),
             facts: self.facts.clone(),
             shared: self.shared.clone(),
-            closed: self.closed.clone(),
+            inaccessible: self.inaccessible.clone(),
             lock_prefix: api::compose::lock_prefix(&node.id, project),
             lock: OnceCell::default(),
         }
@@ -282,7 +282,7 @@ impl Host {
             lock_prefix: String::new(),
             lock: OnceCell::new(),
             shared: OnceCell::new(),
-            closed: OnceCell::new(),
+            inaccessible: OnceCell::new(),
         }
     }
 

@@ -147,16 +147,16 @@ impl Host {
 
     /// Removes an unused upload that [`Self::clean`] does not cover, as one in another user's home
     /// directory. Returns whether it may remain.
-    pub(crate) async fn clean_foreign(&self, upload: &str) -> Result<bool, Failure> {
-        let Some((parent, _)) = upload.rsplit_once('/') else { return Ok(false) };
+    pub(crate) async fn clean_foreign(&self, upload: &str) -> bool {
+        let Some((parent, _)) = upload.rsplit_once('/') else { return false };
         let is_covered =
             self.all_state_paths(&self.project, "files").iter().any(|own| own == parent);
         if is_covered || !parent.ends_with(&format!("/{}/files", self.project)) {
-            return Ok(false);
+            return false;
         }
         // Usually only root may do this, and the check below covers a failure.
         let _ = self.clean_directory(parent.to_owned()).await;
-        Ok(!self.lacks(upload).await.map_err(self.cannot("look for unused files"))?)
+        !self.lacks(upload).await.unwrap_or(false)
     }
 
     async fn clean_directory(&self, directory: String) -> Result<(), Failure> {

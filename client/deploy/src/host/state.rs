@@ -22,7 +22,7 @@ pub(super) struct SharedState {
 
 /// Why the user is not in a shared directory that the host may have.
 #[derive(Clone)]
-pub(super) enum ClosedState {
+pub(super) enum InaccessibleState {
     /// The agent did not name it, for this reason.
     Unknown(String),
     /// The user cannot write to this directory.
@@ -59,7 +59,7 @@ impl Host {
                 has_personal_data,
             });
         } else if has("denied") {
-            self.closed.get_or_init(|| ClosedState::Denied(directory));
+            self.inaccessible.get_or_init(|| InaccessibleState::Denied(directory));
             output.notice(&format!(
                 "{} cannot write to {root}, and so shares no releases with other users; it needs \
                  free space, and the group of Docker's socket",
@@ -77,28 +77,27 @@ impl Host {
 
     /// Notes that the agent has failed to say whether it has a shared directory.
     pub(crate) fn note_unknown_state(&self, reason: &str) {
-        self.closed.get_or_init(|| ClosedState::Unknown(reason.to_owned()));
+        self.inaccessible.get_or_init(|| InaccessibleState::Unknown(reason.to_owned()));
     }
 
-    /// Fails if the project may have files in a shared directory that this login has not opened.
-    pub(crate) async fn check_state_is_open(&self) -> Result<(), Failure> {
-        let login = self.login();
-        match self.closed.get() {
-            None => Ok(()),
-            Some(ClosedState::Unknown(reason)) => {
-                Err(Failure::new(format!("cannot find the shared directory of {}", self.name))
-                    .because_of(reason)
-                    .hint("run this command again when its agent responds, or add --skip-host"))
-            }
-            Some(ClosedState::Denied(directory)) => {
-                let path = format!("{directory}/{}", self.project);
-                if self.lacks(&path).await.map_err(self.cannot(&format!("look for {path}")))? {
-                    return Ok(());
-                }
-                Err(Failure::new(format!("{login} cannot write to {directory}"))
-                    .hint("add that user to the group of Docker's socket, or log in as root"))
-            }
-        }
+    /// Fails if the agent has not said whether it has a shared directory.
+    pub(crate) fn check_state_access(&self) -> Result<(), Failure> {
+        let Some(InaccessibleState::Unknown(reason)) = self.inaccessible.get() else {
+            return Ok(());
+        };
+        Err(Failure::new(format!("cannot find the shared directory of {}", self.name))
+            .because_of(reason)
+            .hint("run this command again when its agent responds"))
+    }
+
+    /// The project's shared directory, if it may exist and this login cannot write to it.
+    pub(crate) async fn denied_directory(&self) -> Option<String> {
+        let Some(InaccessibleState::Denied(directory)) = self.inaccessible.get() else {
+            return None;
+        };
+        let path = format!("{directory}/{}", self.project);
+        let is_absent = self.lacks(&path).await.unwrap_or(false);
+        (!is_absent).then_some(path)
     }
 
     pub(crate) fn shares_state(&self) -> bool {

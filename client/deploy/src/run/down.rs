@@ -48,8 +48,23 @@ pub async fn down(
 pub(crate) async fn remove_project(
     cluster: &Cluster<'_>,
     stack: Option<&Stack>,
+    request: RemoveRequest,
+    ssh: &SshOptions,
+) -> Result<(), Failure> {
+    let mut failures = Vec::new();
+    let removed = Box::pin(remove_all(cluster, stack, request, ssh, &mut failures)).await;
+    // A rerun no longer finds these leftovers, so a later error must not hide them.
+    failures.extend(removed.err());
+    combine(failures)
+}
+
+/// Removes the project, and adds what may stay on the hosts to `failures`.
+async fn remove_all(
+    cluster: &Cluster<'_>,
+    stack: Option<&Stack>,
     mut request: RemoveRequest,
     ssh: &SshOptions,
+    failures: &mut Vec<Failure>,
 ) -> Result<(), Failure> {
     let output = cluster.output;
     let fleet = Fleet::connect(cluster, Some(ssh)).await?;
@@ -60,7 +75,9 @@ pub(crate) async fn remove_project(
     // The jobs run again in the next deployment.
     state.deployments.iter_mut().for_each(|deployment| deployment.job_versions.clear());
     fleet.require(|node| has_any_containers(&world, node), output)?;
-    leftovers::check_directories(&fleet, |node| has_any_containers(&world, node)).await?;
+    let may_have_state = |host: &&Host| host.is_manager || has_any_containers(&world, &host.name);
+    let state_hosts = Vec::from_iter(fleet.hosts.iter().filter(may_have_state));
+    leftovers::check_directories(&state_hosts)?;
     request.services = state.services.into_iter().map(|service| service.name).collect();
     let down = world.nodes.values().filter(|node| node.inventory.is_none()).map(|node| &node.name);
     let stranded: Vec<_> = down.filter(|node| has_any_containers(&world, node)).collect();
@@ -92,8 +109,8 @@ pub(crate) async fn remove_project(
     let is_empty = waves.is_empty() && request.services.is_empty() && request.networks.is_empty();
     let disposal = Disposal { project: None, world: &world };
     print_plan(&waves, &request, disposal, output);
-    let mut failures = Vec::new();
     if !request.dry_run {
+        failures.extend(leftovers::denied_directories(&state_hosts).await);
         let had_release = !record.releases.is_empty();
         // Without the releases, only the marks show which managers keep them.
         for deployment in state.deployments.iter().filter(|_| keeps_releases) {
@@ -124,6 +141,7 @@ pub(crate) async fn remove_project(
             let removed = removed.await;
             fleet.check_locks().and(removed)?;
         }
+        failures.extend(Box::pin(leftovers::clean_foreign_files(&fleet, &world)).await);
         // Remove the services first, so that they go even if another project uses a network.
         let services = RemoveRequest { networks: BTreeSet::new(), ..request.clone() };
         cluster.remove(&services).await?;
@@ -132,7 +150,6 @@ pub(crate) async fn remove_project(
             cluster.record(&vacated(deployment, &world)).await?;
         }
         fleet.clean().await?;
-        failures.extend(Box::pin(leftovers::clean_foreign_files(&fleet, &world)).await?);
         ReleaseStore(&fleet).retain(|_| false).await?;
         Box::pin(discard_values(&fleet, had_release, output)).await?;
         if let Err(failure) = release_others(&fleet, &[]).await {
@@ -159,7 +176,7 @@ pub(crate) async fn remove_project(
     } else if keeps_releases {
         failures.push(releases_stay(cluster.project, &absent_managers));
     }
-    combine(failures)?;
+    combine(std::mem::take(failures))?;
     if is_empty && stack.is_none() {
         output.explain(&format!("Nothing found in stack: {}", cluster.project));
     } else if !request.dry_run {

@@ -11,19 +11,30 @@ use super::fleet::Fleet;
 use super::store::ReleaseStore;
 use crate::host::Host;
 use crate::model::World;
-use crate::output::{all, caused};
+use crate::output::{caused, combine};
 use crate::plan::mounts::Origin;
 
-/// Refuses the removal if a manager, or a host that `is_needed`, has a shared directory that this
-/// command has not opened. Afterwards, no record would say that the host has files.
-pub(super) async fn check_directories(
-    fleet: &Fleet,
-    is_needed: impl Fn(&str) -> bool,
-) -> Result<(), Failure> {
-    let hosts = fleet.hosts.iter().filter(|host| host.is_manager || is_needed(&host.name));
-    all(hosts.map(Host::check_state_is_open)).await.map(drop).map_err(|cause| {
+/// Refuses the removal if the shared directory of one of the `hosts` is unknown. Afterwards, no
+/// record would say that the host has files.
+pub(super) fn check_directories(hosts: &[&Host]) -> Result<(), Failure> {
+    let failures = hosts.iter().filter_map(|host| host.check_state_access().err());
+    combine(failures.collect()).map_err(|cause| {
         caused("releases or secrets would stay on a host, so nothing was changed".into(), cause)
     })
+}
+
+/// A failure for each of the `hosts` whose shared directory may keep the project's files.
+pub(super) async fn denied_directories(hosts: &[&Host]) -> Vec<Failure> {
+    let mut failures = Vec::new();
+    for host in hosts {
+        let Some(path) = host.denied_directory().await else { continue };
+        let message = format!("releases or secrets may stay in {path} on {}", host.name);
+        let failure = Failure::new(message)
+            .because_of(format!("{} cannot write there", host.login()))
+            .hint("add that user to the group of Docker's socket, and run this command again");
+        failures.push(failure);
+    }
+    failures
 }
 
 /// The failure, if a manager that lacks the `current` release may have it in another user's home
@@ -34,31 +45,36 @@ pub(super) async fn hidden_releases(
     runs: &[Run],
 ) -> Option<Failure> {
     let (holders, mut lacking) = ReleaseStore(fleet).holders(current).await;
-    // Any command of that user moves the copies to the shared directories, where there are any.
-    let has_moved =
-        !holders.is_empty() || runs.iter().any(|run| run.target == Some(current.number));
+    let first_run = runs.iter().find(|run| run.target == Some(current.number));
+    let author = first_run.and_then(|run| run.author.as_deref());
+    // Any command of the author moves the copies to the shared directories, unless access is denied.
+    let has_moved = match author {
+        Some(author) => user_of(author) == user_of(&fleet.login()),
+        None => !holders.is_empty(),
+    };
     lacking.retain(|host| !(has_moved && host.shares_state()));
     if lacking.is_empty() {
         return None;
     }
     let managers = some_of(&Vec::from_iter(lacking.iter().map(|host| &host.name)));
+    let user = author.map_or_else(|| "the user who has deployed it".into(), escape_untrusted);
     let failure = Failure::new(format!("saved releases and their secrets may stay on {managers}"))
         .because_of(format!(
             "release {} was not found there, and may be in another user's home directory",
             current.number
         ))
-        .hint(
-            "the rest is removed; if another user has deployed it, run this command as that user",
-        );
+        .hint(format!("run this command as {user} too"));
     Some(failure)
+}
+
+/// The user of `USER@NODE`.
+fn user_of(login: &str) -> &str {
+    login.rsplit_once('@').map_or(login, |(user, _)| user)
 }
 
 /// Deletes the files that the removed containers of `world` had outside this login's directories.
 /// Returns a failure for each upload that may remain.
-pub(super) async fn clean_foreign_files(
-    fleet: &Fleet,
-    world: &World,
-) -> Result<Vec<Failure>, Failure> {
+pub(super) async fn clean_foreign_files(fleet: &Fleet, world: &World) -> Vec<Failure> {
     let mut uploads = BTreeSet::new();
     for container in world.all_containers() {
         for source in container.binds.values() {
@@ -69,14 +85,14 @@ pub(super) async fn clean_foreign_files(
     }
     let mut failures = Vec::new();
     for (node, directory) in uploads {
-        let host = fleet.host(node)?;
-        if host.clean_foreign(&directory).await? {
+        let Ok(host) = fleet.host(node) else { continue };
+        if host.clean_foreign(&directory).await {
             let directory = escape_untrusted(&directory);
             let failure = Failure::new(format!("copied files may stay in {directory} on {node}"))
                 .because_of(format!("{} cannot delete them", host.login()))
-                .hint("the rest is removed; delete that directory as its owner or as root");
+                .hint("delete that directory as its owner or as root");
             failures.push(failure);
         }
     }
-    Ok(failures)
+    failures
 }

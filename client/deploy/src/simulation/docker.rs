@@ -242,6 +242,8 @@ pub(super) struct Docker {
     /// The container that copies volumes, with those that it mounts.
     pub(super) helper: Option<(String, Vec<String>)>,
     pub(super) has_rsync: bool,
+    /// Whether the SSH user cannot write to the shared directory.
+    pub(super) denies_shared_directory: bool,
     /// The mounts of each one-off container that has started.
     pub(super) one_off_runs: Vec<Rc<Spec>>,
     /// The Compose file of one, while it exists.

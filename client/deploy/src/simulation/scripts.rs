@@ -173,7 +173,9 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         }
         DeleteLogs { .. } => vec![write("DeleteLogs", |docker| docker.has_logs = false)],
 
-        OpenState { .. } => vec![read("OpenState", |_| Ok("shared".into()))],
+        OpenState { .. } => vec![read("OpenState", |docker| {
+            Ok(if docker.denies_shared_directory { "denied" } else { "shared" }.into())
+        })],
         LacksPath { path } => vec![read("FindFiles", |docker| {
             let is_missing = docker.copies.is_empty()
                 && !docker.files.contains_key(path)
@@ -239,7 +241,8 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
                 docker.releases_mut(project).retain(|name, _| kept.contains(name));
             } else {
                 docker.copies.retain(|copy, _| {
-                    project_of(copy) != project || kept.iter().any(|name| copy.ends_with(name))
+                    !copy.starts_with(directory.as_str())
+                        || kept.iter().any(|name| copy.ends_with(name))
                 });
             }
         })],

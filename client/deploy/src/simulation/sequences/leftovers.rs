@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use crate::simulation::copies::CopiedFiles;
 use crate::simulation::execution::{run_unwatched, succeeds};
 use crate::simulation::faults::Fault;
 use crate::simulation::outcome::Command;
@@ -58,19 +59,75 @@ fn release_that_a_shared_directory_lacks_is_lost_unless_it_predates_the_runs() {
 }
 
 #[test]
-fn removal_fails_if_copied_files_stay_in_another_home_directory() {
+fn removal_fails_if_a_manager_lacks_the_release_of_another_user() {
     with_paused_clock(async {
         let (mut state, file) = deployed(true).await;
-        let docker = state.docker("h2");
-        let foreign = "/home/ann/.local/state/overlayd/h2/shop/files/01";
-        let mut spec = (*docker.containers[0].spec).clone();
-        spec.binds.insert("/key".into(), format!("{foreign}/0"));
-        docker.containers[0].spec = Rc::new(spec);
+        state.runs.runs.iter_mut().for_each(|run| run.author = Some("ann@h1".into()));
+        succeeds(&state, Command::Remove, &file).await;
+        for node in ["h2", "h1"] {
+            state.docker(node).releases.clear();
+            let removed = run_unwatched(&state, Command::Remove, &file, None).await;
+            let Some(Err(failure)) = removed.result else { panic!("{}", removed.output) };
+            assert!(failure.hint.is_some_and(|hint| hint.contains("ann@h1")));
+        }
+    });
+}
+
+#[test]
+fn denied_user_deletes_their_state_and_fails_only_if_more_may_remain() {
+    with_paused_clock(async {
+        let mut state = State::new();
+        state.has_shared_directory = true;
+        state.hosts.values_mut().for_each(|docker| docker.denies_shared_directory = true);
+        let file = File::new(database("one"));
+        let mut state = succeeds(&state, Command::Save, &file).await.state;
+        // The model reports a path as missing only on a host without copies.
+        state.docker("h2").copies.clear();
         succeeds(&state, Command::Remove, &file).await;
 
-        state.docker("h2").files.insert(foreign.into(), String::new());
+        let shared = "/overlayd-shared/state/overlayd/h2/shop";
+        state.docker("h2").files.insert(shared.into(), String::new());
         let removed = run_unwatched(&state, Command::Remove, &file, None).await;
         assert!(matches!(removed.result, Some(Err(_))), "{}", removed.output);
-        assert!(removed.output.contains(foreign), "{}", removed.output);
+        assert_eq!(removed.state.containers().count(), 0, "{}", removed.output);
+        assert!(removed.state.hosts.values().all(|docker| docker.releases.is_empty()));
+        assert!(removed.output.contains(shared), "{}", removed.output);
+    });
+}
+
+const FOREIGN_UPLOAD: &str = "/home/ann/.local/state/overlayd/h2/shop/files/01";
+
+async fn deployed_with_foreign_upload() -> (State, Rc<File>) {
+    let (mut state, file) = deployed(true).await;
+    let docker = state.docker("h2");
+    let mut spec = (*docker.containers[0].spec).clone();
+    spec.binds.insert("/key".into(), format!("{FOREIGN_UPLOAD}/0"));
+    docker.containers[0].spec = Rc::new(spec);
+    (state, file)
+}
+
+#[test]
+fn root_deletes_copied_files_in_another_home_directory() {
+    with_paused_clock(async {
+        let (mut state, file) = deployed_with_foreign_upload().await;
+        let copy = CopiedFiles::unpack("").expect("an empty archive");
+        state.docker("h2").copies = [(FOREIGN_UPLOAD.into(), copy)].into();
+        let mut removed = succeeds(&state, Command::Remove, &file).await;
+        assert!(removed.state.docker("h2").copies.is_empty());
+    });
+}
+
+#[test]
+fn copied_files_that_stay_are_named_even_if_a_later_step_fails() {
+    with_paused_clock(async {
+        let (mut state, file) = deployed_with_foreign_upload().await;
+        state.docker("h2").files.insert(FOREIGN_UPLOAD.into(), String::new());
+        let steps = run_unwatched(&state, Command::Remove, &file, None).await.steps;
+        let step = steps.iter().rposition(|(name, _)| name.contains("remove {"));
+        for fault in [None, Some((step.expect("a request"), Fault::Error))] {
+            let removed = run_unwatched(&state, Command::Remove, &file, fault).await;
+            assert!(matches!(removed.result, Some(Err(_))), "{}", removed.output);
+            assert!(removed.output.contains(FOREIGN_UPLOAD), "{}", removed.output);
+        }
     });
 }
