@@ -328,6 +328,9 @@ operations! {
     /// Prints the digests of files. The input has their paths, each followed by a null byte.
     DigestFiles => "comparing files", [sh!("files/digest_files")];
 
+    /// Prints the time of the last write to any of some files. The input is that of `DigestFiles`.
+    FindLastWrite => "inspecting files", [sh!("files/find_last_write")];
+
     /// Prints a file, also one that is private to another user.
     ReadFile { path: String }
         => "reading {path}", [sh!("lib/as_container_root"), sh!("lib/with_access"), r#"with_access -r "$path" cat -- </dev/null"#];

@@ -29,12 +29,10 @@ impl Host {
         };
         let mut stat = lines.next().unwrap_or_default().split(' ');
         let number = stat.next().and_then(|word| word.parse().ok());
-        let mut times = stat.map(|word| word.parse::<i64>().ok().filter(|time| *time > 0));
-        let born_unix_seconds = times.next().flatten();
+        let born_unix_seconds = stat.next().and_then(parse_time);
         Ok(SeedCopy {
             presence,
             inode: number.map(|number| Inode { number, born_unix_seconds }),
-            changed_unix_seconds: times.next().flatten(),
             record: serde_json::from_str(lines.next().unwrap_or_default()).unwrap_or_default(),
         })
     }
@@ -49,7 +47,7 @@ impl Host {
         if suffixes.is_empty() {
             return Ok(Digests::new());
         }
-        let input = String::from_iter(suffixes.iter().map(|suffix| format!("{path}{suffix}\0")));
+        let input = path_list(path, &suffixes);
         let output = self.shell.run(&HostOperation::DigestFiles, input.as_bytes()).await;
         let output = output.map_err(self.cannot(&format!("compare {path}")))?;
         let words = output.lines().map(|line| line.split(' ').next().unwrap_or(line).to_owned());
@@ -62,6 +60,19 @@ impl Host {
             *word = sha256(&content);
         }
         Ok(found)
+    }
+
+    /// When one of the `suffixes` of `path` was last created or written, by the host's clock. A change
+    /// of the owner or the mode is no write.
+    pub(crate) async fn last_write_unix_seconds(
+        &self,
+        path: &str,
+        suffixes: &BTreeSet<String>,
+    ) -> Result<Option<i64>, Failure> {
+        let input = path_list(path, suffixes);
+        let output = self.shell.run(&HostOperation::FindLastWrite, input.as_bytes()).await;
+        let output = output.map_err(self.cannot(&format!("inspect {path}")))?;
+        Ok(parse_time(output.trim()))
     }
 
     pub(crate) async fn record_seed(&self, path: &str, record: &SeedRecord) -> Result<(), Failure> {
@@ -123,6 +134,15 @@ impl Host {
     }
 }
 
+fn path_list(path: &str, suffixes: &BTreeSet<String>) -> String {
+    suffixes.iter().map(|suffix| format!("{path}{suffix}\0")).collect()
+}
+
+/// `stat` prints 0 or a letter for an unknown time.
+fn parse_time(word: &str) -> Option<i64> {
+    word.parse().ok().filter(|time| *time > 0)
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -152,8 +172,11 @@ mod tests {
         let copy = host.inspect_seed(&path).await.expect("a copy");
         assert_eq!(copy.presence, Presence::Content);
         assert_eq!(copy.inode.map(|found| found.number), Some(inode));
-        assert_eq!(copy.changed_unix_seconds, Some(fs::metadata(&path)?.ctime()));
         let suffixes = ["", "/absent", "/it's a file"].map(String::from).into();
+        let written = host.last_write_unix_seconds(&base, &suffixes).await.expect("a time");
+        assert_eq!(written, Some(fs::metadata(&path)?.mtime().max(fs::metadata(&base)?.mtime())));
+        let absent = ["/absent".to_owned()].into();
+        assert_eq!(host.last_write_unix_seconds(&base, &absent).await.expect("no time"), None);
         let found = host.digest_files(&base, suffixes).await.expect("digests");
         assert_eq!(Vec::from_iter(found.into_values()), ["other".to_owned(), sha256(b"new")]);
         assert_eq!(fs::read_dir(&base)?.count(), 1);

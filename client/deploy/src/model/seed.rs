@@ -13,6 +13,10 @@ pub(crate) fn file_digests(digest: String) -> Digests {
     [(String::new(), digest)].into()
 }
 
+/// The only suffix in the digests of a directory that cannot be read whole. No file has it. Its
+/// digest covers the names, sizes and times of the files, so only the deploying machine can compare it.
+pub(crate) const METADATA_SUFFIX: &str = "/";
+
 /// The project's version of a seed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SeedSource {
@@ -25,7 +29,7 @@ pub(crate) struct SeedSource {
     pub(crate) is_live: bool,
     /// Its `ctime`, which no program can set back.
     pub(crate) changed_unix_seconds: i64,
-    pub(crate) inode_number: u64,
+    pub(crate) inode: Option<Inode>,
 }
 
 /// What a host has at the path of a seed.
@@ -33,8 +37,6 @@ pub(crate) struct SeedSource {
 pub(crate) struct SeedCopy {
     pub(crate) presence: Presence,
     pub(crate) inode: Option<Inode>,
-    /// Its `ctime`.
-    pub(crate) changed_unix_seconds: Option<i64>,
     pub(crate) record: SeedRecord,
 }
 
@@ -45,6 +47,14 @@ pub(crate) struct Inode {
     pub(crate) born_unix_seconds: Option<i64>,
 }
 
+impl Inode {
+    /// Not every file system or `stat` reports the time of birth.
+    fn is_same_as(self, other: Self) -> bool {
+        let births = self.born_unix_seconds.zip(other.born_unix_seconds);
+        self.number == other.number && births.is_none_or(|(own, other)| own == other)
+    }
+}
+
 impl SeedCopy {
     pub(crate) fn born_unix_seconds(&self) -> Option<i64> {
         self.inode?.born_unix_seconds
@@ -52,13 +62,12 @@ impl SeedCopy {
 
     /// Whether another file has taken the place of the recorded one.
     pub(crate) fn is_replaced(&self) -> bool {
-        self.record.inode.zip(self.inode).is_some_and(|(old, new)| old != new)
+        self.record.inode.zip(self.inode).is_some_and(|(old, new)| !old.is_same_as(new))
     }
 
     /// Whether it is the `source` itself, on a file system that the hosts share.
     pub(crate) fn is_shared_with(&self, source: &SeedSource) -> bool {
-        self.inode.is_some_and(|inode| inode.number == source.inode_number)
-            && self.changed_unix_seconds == Some(source.changed_unix_seconds)
+        self.inode.zip(source.inode).is_some_and(|(copy, source)| copy.is_same_as(source))
     }
 
     /// The new [`SeedRecord::last_edit`] of the project's own file, which has the digests `found`.
@@ -114,14 +123,23 @@ pub(crate) struct SeedRecord {
     pub(crate) own: Option<Digests>,
     /// The digest of the project's own file after the last change that no service can have made.
     pub(crate) last_edit: Option<String>,
-    /// Whether the project's own file has text that an editor or a service may overwrite in place.
-    pub(crate) is_shared_text: bool,
+    /// Whether the project's own file has text that an editor or a service may have written.
+    pub(crate) is_writable_text: bool,
+    /// The IDs of the containers that lack an edit, because its deployment left out their services.
+    pub(crate) outdated_containers: BTreeSet<String>,
 }
 
 impl SeedRecord {
     /// Whether it says which edits the copy has been given.
     pub(crate) fn tracks_edits(&self) -> bool {
         self.deployed.is_some() && self.own.is_none() && !self.is_data
+    }
+
+    /// Whether the project's own path has a change since `old` that is not known to be data.
+    pub(crate) fn may_have_own_edit_since(&self, old: &Self) -> bool {
+        let (Some(before), Some(now)) = (&old.own, &self.own) else { return false };
+        let is_file = now.contains_key("");
+        before != now && (!is_file || self.is_writable_text || self.last_edit != old.last_edit)
     }
 }
 

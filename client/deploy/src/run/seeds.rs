@@ -59,6 +59,8 @@ struct Seed {
     change: Change,
     /// Whether the running containers have another file than the host will have.
     outdates_containers: bool,
+    /// The IDs of the containers that mount it and lack an edit, of this run or an earlier one.
+    outdated_containers: BTreeSet<String>,
     before: SeedRecord,
     after: SeedRecord,
     /// Whether the run has begun to write the file.
@@ -76,7 +78,8 @@ enum Change {
         old: Vec<u8>,
         new: Vec<u8>,
     },
-    /// The copy lacks edits, and the user has accepted that.
+    /// The copy differs from the wanted version, and stays. The user has accepted that, or the
+    /// difference is known to be data: a service's write, or a directory that has been moved.
     Accepted,
     Refused(Refusal),
 }
@@ -104,19 +107,16 @@ impl Seeds {
     /// returns whether the plan must be made again.
     pub(super) fn mark(&self, project: &Project, world: &mut World) -> bool {
         let mut is_changed = false;
-        for seed in self.copies.iter().filter(|seed| seed.outdates_containers) {
-            // The replicas that mount the source itself must read the edit too.
-            for copy in self.copies.iter().filter(|copy| copy.relative == seed.relative) {
-                let host = world.nodes.get_mut(&copy.node).and_then(|node| node.inventory.as_mut());
-                for container in host.into_iter().flat_map(|host| &mut host.containers) {
-                    if copy.keys.contains(&container.service)
-                        && project.services[&container.service].kind != Kind::Job
-                        && matches!(container.state, State::Running | State::Restarting)
-                        && container.binds.values().any(|path| *path == copy.path)
-                    {
-                        container.has_outdated_file = true;
-                        is_changed = true;
-                    }
+        for seed in &self.copies {
+            let host = world.nodes.get_mut(&seed.node).and_then(|node| node.inventory.as_mut());
+            for container in host.into_iter().flat_map(|host| &mut host.containers) {
+                if seed.keys.contains(&container.service)
+                    && project.services[&container.service].kind != Kind::Job
+                    && matches!(container.state, State::Running | State::Restarting)
+                    && seed.outdated_containers.contains(&container.id)
+                {
+                    container.has_outdated_file = true;
+                    is_changed = true;
                 }
             }
         }
@@ -261,7 +261,7 @@ impl Seeds {
         for Seed { node, relative, change, before, after, is_written, .. } in &self.copies {
             let reason = if matches!(change, Change::Replace { .. }) && *is_written.lock().await {
                 "the service has changed it"
-            } else if before.own.is_some() && after.own.is_some() && before.own != after.own {
+            } else if after.may_have_own_edit_since(before) {
                 "it is the project's own copy"
             } else {
                 continue;
@@ -315,6 +315,7 @@ impl Seed {
             keys,
             change: Change::None,
             outdates_containers: record.unfinished.is_some() || is_file && copy.is_replaced(),
+            outdated_containers: BTreeSet::new(),
             before: record.clone(),
             after: SeedRecord { unfinished: None, inode, ..record.clone() },
             is_written: false.into(),

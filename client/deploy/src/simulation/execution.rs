@@ -130,7 +130,7 @@ pub(super) async fn run_with(
         let cluster = Cluster::through(&agent, dialer, &file.input.stack.project, Output(&print));
         let skipped = state.skipped.into_iter().map(str::to_owned).collect();
         let ssh = SshOptions { skipped, ..SshOptions::default() };
-        Box::pin(execute(&cluster, command, file, ssh, &state.start_empty)).await
+        Box::pin(execute(&cluster, command, file, ssh, &state.selected, &state.start_empty)).await
     };
     let tasks = LocalSet::new();
     tasks.spawn_local(world.clone().follow_arrivals(arrivals));
@@ -168,6 +168,7 @@ async fn execute(
     command: Command,
     file: &File,
     ssh: SshOptions,
+    selected: &BTreeSet<String>,
     start_empty: &BTreeSet<String>,
 ) -> Result<(), Failure> {
     let input = &file.input;
@@ -176,6 +177,7 @@ async fn execute(
     let mut removal = RemoveRequest { project: "shop".into(), ..RemoveRequest::default() };
     let options = UpOptions {
         ssh: Some(ssh.clone()),
+        services: selected.clone(),
         start_empty: start_empty.clone(),
         save: matches!(command, Command::Save | Command::Switch),
         rerun: matches!(command, Command::Rerun(_)),

@@ -30,3 +30,15 @@ pub(super) fn digest_files<'a>() -> Action<'a> {
     });
     Action { reads_input: true, ..digest }
 }
+
+/// An entry of `file_stats` has the inode, the time of birth, `ctime` and, if it differs, `mtime`.
+pub(super) fn find_last_write<'a>() -> Action<'a> {
+    let find = Action::new("FindLastWrite", |call, state| {
+        let stats = &state.docker(call.node).file_stats;
+        let found = call.input.split_terminator('\0').filter_map(|path| stats.get(path));
+        let times = found.flat_map(|stat| [stat.split(' ').nth(1), stat.split(' ').next_back()]);
+        let last = times.filter_map(|time| time?.parse::<i64>().ok()).max();
+        Ok(lines([last.unwrap_or(0).to_string()]))
+    });
+    Action { reads_input: true, ..find }
+}

@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::rc::Rc;
+use std::time::UNIX_EPOCH;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -91,11 +92,11 @@ impl Checkout {
         self.deploy(&state, page, content).await
     }
 
-    /// A file in which `web` also has a writable mount of `name`.
-    fn file_with_data(&self, page: &str, name: &str, is_read_only: bool) -> Rc<File> {
+    /// A file in which the mount of `web` is read-only, beside a writable one of `name`.
+    fn file_with_data(&self, page: &str, name: &str) -> Rc<File> {
         let mut config = self.config(page, 1);
         let volumes = &mut config["services"]["web"]["volumes"];
-        volumes[0]["read_only"] = json!(is_read_only);
+        volumes[0]["read_only"] = json!(true);
         volumes[1] = json!({"type": "bind", "source": format!("./{name}"), "target": "/data"});
         let mut file = Rc::into_inner(self.resolve(config)).expect("the only reference");
         file.config["services"]["web"]["volumes"][1]["source"] = json!(self.path(name));
@@ -119,6 +120,13 @@ impl Checkout {
 /// What `stat` prints for a file that has not changed since its birth.
 fn stat(inode: u64, born_unix_seconds: i64) -> String {
     format!("{inode} {born_unix_seconds} {born_unix_seconds}")
+}
+
+/// What `stat` prints on a host that shares `path`, some time after its last change here.
+fn shared_stat(path: &str) -> String {
+    let metadata = fs::metadata(path).expect("it exists");
+    let born = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    format!("{} {} {FUTURE_UNIX_SECONDS}", metadata.ino(), born.unwrap_or_default().as_secs())
 }
 
 /// Removes the records of the copies, which 0.5.0 does not write.
@@ -146,6 +154,13 @@ fn write_on_host(state: &mut State, suffix: &str, content: &str) {
 
 fn container_id(state: &State) -> &str {
     &state.hosts["h1"].containers[0].id
+}
+
+fn running_id<'a>(state: &'a State, key: &str) -> &'a str {
+    let mut containers = state.containers().map(|(_, container)| container);
+    let found =
+        containers.find(|container| container.service() == key && container.stopped.is_none());
+    &found.expect("a running container").id
 }
 
 #[track_caller]
@@ -374,21 +389,22 @@ fn a_rollback_does_not_guess_who_has_overwritten_the_projects_own_text_file() {
         checkout.write_in_place(&mut written, "app.conf", "the service's");
         let back = succeeds(&written, ROLLBACK, &checkout.file("one")).await.state;
         assert_eq!(content(&back, "h1"), "the service's");
+        succeeds(&back, ROLLBACK, &checkout.file("two")).await;
     });
 }
 
 #[test]
-fn a_service_may_replace_a_file_in_a_writable_directory() {
+fn a_rollback_does_not_guess_who_has_replaced_a_text_file_in_a_writable_directory() {
     with_paused_clock(async {
         let checkout = Checkout::new("certs/site.pem");
-        let file = |page| checkout.file_with_data(page, "certs", true);
+        let file = |page| checkout.file_with_data(page, "certs");
         let mut state = State::new();
         for (page, inode) in [("one", 1), ("two", 2)] {
             checkout.replace(&mut state, page, inode);
             state = succeeds(&state, Command::Save, &file(page)).await.state;
         }
-        let back = succeeds(&state, ROLLBACK, &file("one")).await.state;
-        assert_eq!(content(&back, "h1"), "two");
+        assert_refused(&checkout.run(&state, ROLLBACK).await, &["you or the service"]);
+        assert_eq!(content(&checkout.accept(&state, ROLLBACK).await, "h1"), "two");
     });
 }
 
@@ -414,7 +430,7 @@ fn a_rollback_refuses_an_edit_of_the_projects_own_binary_file() {
 fn an_edit_of_the_projects_own_read_only_directory_is_served_and_blocks_a_rollback() {
     with_paused_clock(async {
         let checkout = Checkout::new("app");
-        let file = |page| checkout.file_with_data(page, "app/data", true);
+        let file = |page| checkout.file_with_data(page, "app/data");
         let mut first = State::new();
         checkout.write_in_place(&mut first, "app/code", "first");
         let mut first = succeeds(&first, Command::Save, &file("one")).await.state;
@@ -552,8 +568,7 @@ fn a_copied_edit_of_the_projects_own_file_replaces_the_containers_unless_the_hos
         let id = |state: &State| state.hosts["h2"].containers[0].id.clone();
         assert_ne!(id(&succeeds(&state, Command::Save, &file).await.state), id(&state));
 
-        let metadata = fs::metadata(&path).expect("a file");
-        state.docker("h2").file_stats.insert(path, stat(metadata.ino(), metadata.ctime()));
+        state.docker("h2").file_stats.insert(path.clone(), shared_stat(&path));
         assert_eq!(id(&succeeds(&state, Command::Save, &file).await.state), id(&state));
     });
 }
@@ -607,18 +622,24 @@ fn a_rollback_does_not_replace_data_with_its_first_version() {
 #[test]
 fn a_database_in_a_shared_project_directory_stays_in_a_rollback() {
     with_paused_clock(async {
-        let checkout = Checkout::new("app.db");
-        let mut state = State::new();
-        for (page, rows) in [("one", "\0first"), ("two", "\0second")] {
-            checkout.write("app.db", rows);
-            for host in state.hosts.values_mut() {
-                host.files.insert(checkout.path("app.db"), rows.into());
+        for (mounted, name) in [("app.db", "app.db"), ("data", "data/app.db")] {
+            let checkout = Checkout::new(mounted);
+            let mount = checkout.path(mounted);
+            let mut state = State::new();
+            for (page, rows) in [("one", "\0first"), ("two", "\0second")] {
+                checkout.write(name, rows);
+                for host in state.hosts.values_mut() {
+                    host.files.insert(checkout.path(name), rows.into());
+                    host.file_stats.insert(mount.clone(), shared_stat(&mount));
+                }
+                let file = checkout.resolve(checkout.config(page, 2));
+                state = succeeds(&state, Command::Save, &file).await.state;
             }
-            let file = checkout.resolve(checkout.config(page, 2));
-            state = succeeds(&state, Command::Save, &file).await.state;
+            let back = succeeds(&state, ROLLBACK, &checkout.file("one")).await.state;
+            for node in ["h1", "h2"] {
+                assert_eq!(back.hosts[node].files[&checkout.path(name)], "\0second");
+            }
         }
-        let back = succeeds(&state, ROLLBACK, &checkout.file("one")).await.state;
-        assert_eq!(mounted_contents(&back), ["\0second"; 2]);
     });
 }
 
@@ -676,5 +697,149 @@ fn a_writable_file_may_become_read_only_while_it_has_no_container() {
         let mut config = checkout.config("one", 1);
         config["services"]["web"]["volumes"][0]["read_only"] = json!(true);
         succeeds(&removed, Command::Save, &checkout.resolve(config)).await;
+    });
+}
+
+#[test]
+fn an_upgrade_keeps_the_container_of_an_unchanged_copy() {
+    with_paused_clock(async {
+        for (mounted, suffix) in [("conf", "/site"), ("app.conf", "")] {
+            let checkout = Checkout::new(mounted);
+            let file = checkout.file("one");
+            let name = format!("{mounted}{suffix}");
+            if suffix.is_empty() {
+                checkout.write(&name, "first");
+            }
+            let mut old = succeeds(&State::new(), Command::Save, &file).await.state;
+            checkout.write(&name, "first");
+            write_on_host(&mut old, suffix, "first");
+            remove_records(&mut old);
+            // An entrypoint has changed the owner.
+            let stat = format!("1 {PAST_UNIX_SECONDS} {FUTURE_UNIX_SECONDS} {PAST_UNIX_SECONDS}");
+            let path = mounted_path(&old) + suffix;
+            old.docker("h1").file_stats.insert(path, stat);
+            let new = succeeds(&old, Command::Save, &file).await.state;
+            assert_eq!(container_id(&new), container_id(&old), "{mounted}");
+        }
+    });
+}
+
+#[test]
+fn the_first_edit_of_a_read_only_directory_after_an_upgrade_replaces_the_container() {
+    with_paused_clock(async {
+        let checkout = Checkout::new("app");
+        let file = checkout.file_with_data("one", "app/data");
+        let mut old = State::new();
+        checkout.write_in_place(&mut old, "app/code", "first");
+        let mut old = succeeds(&old, Command::Save, &file).await.state;
+        remove_records(&mut old);
+        let unchanged = succeeds(&old, Command::Save, &file).await.state;
+        assert_eq!(container_id(&unchanged), container_id(&old));
+
+        checkout.write_in_place(&mut old, "app/code", "second");
+        old.docker("h1").file_stats.insert(checkout.path("app/code"), stat(2, FUTURE_UNIX_SECONDS));
+        let edited = succeeds(&old, Command::Save, &file).await.state;
+        assert_ne!(container_id(&edited), container_id(&old));
+    });
+}
+
+#[test]
+fn the_compose_and_env_files_in_a_read_only_directory_do_not_block_a_rollback() {
+    with_paused_clock(async {
+        let checkout = Checkout::new("");
+        let file = |page| checkout.file_with_data(page, "data");
+        let mut state = State::new();
+        checkout.write_in_place(&mut state, "code", "first");
+        for page in ["one", "two"] {
+            for name in ["compose.yaml", "compose.override.yaml", ".env"] {
+                checkout.write_in_place(&mut state, name, page);
+            }
+            state = succeeds(&state, Command::Save, &file(page)).await.state;
+        }
+        succeeds(&state, ROLLBACK, &file("one")).await;
+    });
+}
+
+#[test]
+fn an_edit_of_a_read_only_directory_that_is_too_large_to_compare_is_noticed() {
+    with_paused_clock(async {
+        let checkout = Checkout::new("app");
+        let file = |page| checkout.file_with_data(page, "app/data");
+        let mut first = State::new();
+        checkout.write_in_place(&mut first, "app/code", "first");
+        let large = fs::File::create(checkout.path("app/large")).expect("writable");
+        large.set_len(crate::files::MAX_BYTES + 1).expect("a sparse file");
+        let mut first = succeeds(&first, Command::Save, &file("one")).await.state;
+        checkout.write_in_place(&mut first, "app/data/rows", "the service's");
+        let unchanged = succeeds(&first, Command::Save, &file("one")).await.state;
+        assert_eq!(container_id(&unchanged), container_id(&first));
+        let unedited = succeeds(&first, Command::Save, &file("two")).await.state;
+        succeeds(&unedited, ROLLBACK, &file("one")).await;
+
+        checkout.write_in_place(&mut first, "app/code", "second");
+        let second = succeeds(&first, Command::Save, &file("one")).await.state;
+        assert_ne!(container_id(&second), container_id(&first));
+        assert_refused(&checkout.run(&second, ROLLBACK).await, &["./app", "too large"]);
+    });
+}
+
+#[test]
+fn a_service_that_a_deployment_leaves_out_gets_the_edit_later() {
+    with_paused_clock(async {
+        for (mounted, suffix) in [("app.conf", ""), ("conf", "/site")] {
+            let checkout = Checkout::new(mounted);
+            let name = format!("{mounted}{suffix}");
+            let mut config = checkout.config("one", 1);
+            config["services"]["web"]["deploy"]["placement"] =
+                json!({"constraints": ["node.hostname == h1"]});
+            config["services"]["worker"] = config["services"]["web"].clone();
+            let mut file = Rc::into_inner(checkout.resolve(config)).expect("the only reference");
+            file.config["services"]["worker"]["volumes"][0]["source"] =
+                json!(checkout.path(mounted));
+            file.input.request.prune = false;
+            let file = Rc::new(file);
+            if suffix.is_empty() {
+                checkout.write(&name, "first");
+            }
+            let mut first = succeeds(&State::new(), Command::Save, &file).await.state;
+            checkout.write(&name, "second");
+            if !suffix.is_empty() {
+                write_on_host(&mut first, suffix, "second");
+            }
+            first.selected.insert("web".into());
+            let mut partial = run_unwatched(&first, Command::Save, &file, None).await.state;
+            assert_ne!(running_id(&partial, "web"), running_id(&first, "web"));
+            assert_eq!(running_id(&partial, "worker"), running_id(&first, "worker"));
+
+            partial.selected.clear();
+            let full = succeeds(&partial, Command::Save, &file).await.state;
+            assert_eq!(running_id(&full, "web"), running_id(&partial, "web"));
+            assert_ne!(running_id(&full, "worker"), running_id(&partial, "worker"), "{mounted}");
+            let again = succeeds(&full, Command::Save, &file).await;
+            assert!(again.output.contains("up to date"), "{}", again.output);
+        }
+    });
+}
+
+#[test]
+fn a_birth_time_that_becomes_unknown_is_no_edit() {
+    with_paused_clock(async {
+        let checkout = Checkout::new("app.conf");
+        let mut first = checkout.deploy_in_place(&State::new(), "one", "first").await;
+        first.docker("h1").file_stats.insert(checkout.path("app.conf"), "1 0 1".into());
+        let second = checkout.deploy(&first, "one", "first").await;
+        assert_eq!(container_id(&second), container_id(&first));
+    });
+}
+
+#[test]
+fn a_failed_deployment_does_not_name_the_projects_own_database() {
+    with_paused_clock(async {
+        let checkout = Checkout::new("app.db");
+        let mut state = checkout.deploy_in_place(&State::new(), "one", "\0first").await;
+        checkout.write_in_place(&mut state, "app.db", "\0second");
+        let failing = checkout.resolve(with_failure(checkout.config("two", 1)));
+        let Outcome { output, .. } = run_unwatched(&state, Command::Save, &failing, None).await;
+        assert!(output.contains("rolled back") && !output.contains("not restored"), "{output}");
     });
 }

@@ -103,6 +103,8 @@ pub(super) struct State {
     pub(super) has_shared_directory: bool,
     /// The node that commands name in `--skip-host`.
     pub(super) skipped: Option<&'static str>,
+    /// The services that a deployment names. An empty set selects all.
+    pub(super) selected: BTreeSet<String>,
     /// The services that commands name in `--start-empty`.
     pub(super) start_empty: BTreeSet<String>,
     /// The nodes whose hosts are down. Their backends are not listed.
@@ -134,6 +136,7 @@ impl State {
             level: 6,
             has_shared_directory: false,
             skipped: None,
+            selected: BTreeSet::new(),
             start_empty: BTreeSet::new(),
             down: BTreeSet::new(),
             drained: BTreeSet::new(),

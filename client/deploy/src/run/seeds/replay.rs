@@ -11,7 +11,8 @@ use super::survey::{SeedSurvey, Users, refusal};
 use super::{Change, Refusal, Seed};
 use crate::host::Host;
 use crate::model::{
-    Digests, Presence, SeedAction, SeedCopy, SeedSource, Writes, file_digests, sha256,
+    Digests, METADATA_SUFFIX, Presence, SeedAction, SeedCopy, SeedSource, Writes, file_digests,
+    sha256,
 };
 use crate::release::{Operation, Replay};
 
@@ -93,10 +94,11 @@ impl SeedSurvey<'_> {
         if found == *wanted {
             seed.after.last_edit = saved_edit;
             seed.outdates_containers |= seed.before.own.as_ref() != Some(wanted);
+            seed.after.own = Some(found);
         } else {
             seed.after.last_edit = copy.last_edit(&found, self.writes(&seed.relative));
             // A file that was empty is the start of some data.
-            let may_be_deployed_edit = seed.before.is_shared_text
+            let may_be_deployed_edit = seed.before.is_writable_text
                 && seed.before.own.as_ref() != Some(wanted)
                 && *wanted != file_digests(sha256(&[]));
             seed.change = if seed.after.last_edit != saved_edit {
@@ -107,7 +109,6 @@ impl SeedSurvey<'_> {
                 Change::Accepted
             };
         }
-        seed.after.own = Some(found);
         Ok(())
     }
 
@@ -119,6 +120,12 @@ impl SeedSurvey<'_> {
         seed: &mut Seed,
     ) -> Result<(), Failure> {
         let deployed = seed.before.own.clone().unwrap_or_default();
+        if wanted.contains_key(METADATA_SUFFIX) || deployed.contains_key(METADATA_SUFFIX) {
+            if deployed != *wanted {
+                seed.change = self.refuse(seed, Refusal::Unreadable);
+            }
+            return Ok(());
+        }
         let mut suffixes = BTreeSet::from_iter(wanted.keys().chain(deployed.keys()).cloned());
         if self.writes(&seed.relative) != Writes::Nothing {
             suffixes.retain(|suffix| wanted.get(suffix) != deployed.get(suffix));

@@ -31,6 +31,8 @@ pub(in crate::run) struct SeedSurvey<'a> {
     pub(in crate::run) plan: &'a Plan,
     /// The project directory on this machine.
     pub(in crate::run) directory: &'a Path,
+    /// The project's [Compose and env files](seeds::compose_inputs).
+    pub(in crate::run) compose_inputs: Vec<PathBuf>,
     pub(in crate::run) start_empty: &'a BTreeSet<String>,
 }
 
@@ -61,13 +63,28 @@ impl SeedSurvey<'_> {
             }
             None => Ok((relative, self.compare(relative, users).await?)),
         });
-        for (relative, (copies, version)) in all(compared).await? {
+        for (relative, (mut copies, version)) in all(compared).await? {
+            self.list_outdated_containers(&mut copies);
             found.copies.extend(copies);
             if let Some(version) = version {
                 found.versions.insert(relative.to_owned(), version);
             }
         }
         Ok(found)
+    }
+
+    /// An edit of one of a seed's `copies` outdates the containers of all, because those that mount
+    /// the source itself must read it too. The records keep the ones that this run does not deploy.
+    fn list_outdated_containers(&self, copies: &mut [Seed]) {
+        let is_edited = copies.iter().any(|seed| seed.outdates_containers);
+        for seed in copies {
+            let mut outdated = Vec::from_iter(self.containers(seed));
+            outdated.retain(|user| is_edited || seed.before.outdated_containers.contains(&user.id));
+            let left_out = outdated.iter().filter(|user| !seed.keys.contains(&user.service));
+            let left_out = left_out.map(|user| user.id.clone()).collect();
+            seed.outdated_containers = outdated.iter().map(|user| user.id.clone()).collect();
+            seed.after.outdated_containers = left_out;
+        }
     }
 
     /// Returns the copies, and the project's version if a rollback can compare one with it.
@@ -84,11 +101,10 @@ impl SeedSurvey<'_> {
         if !is_live && !seeds::has_files(&local) {
             return Ok((Vec::new(), None));
         }
-        let writes = self.writes(relative);
         let text = seeds::read_small(&local).filter(|content| seeds::is_text(content));
         let source = LazyCell::new(|| SeedSource {
             is_live,
-            ..seeds::read(&local, &self.nested_paths(&local))
+            ..seeds::read(&local, &self.excluded_paths(&local))
         });
         let mut found = Vec::new();
         let mut own = None;
@@ -120,38 +136,58 @@ impl SeedSurvey<'_> {
             found.push(seed);
         }
         // A binary or empty file is the start of some data, which a rollback must not return to.
-        let content = text.filter(|text| !text.is_empty());
-        let is_shared_text = content.is_some() && writes == Writes::InPlace;
+        let text = text.filter(|text| !text.is_empty());
+        let is_text = text.is_some();
         // The file may have changed between the two reads.
-        let content = content.filter(|content| deployed == Some(file_digests(sha256(content))));
-        let mut digests = deployed;
+        let content = text.filter(|text| deployed == Some(file_digests(sha256(text))));
+        let writes = self.writes(relative);
         let mut last_edit = None;
         if let Some((mut seed, copy)) = own {
             // A writable directory has digests only while the user keeps other hosts' copies equal.
-            if local.is_file() || writes == Writes::Nothing {
-                digests = digests.or_else(|| source.digests.clone());
+            if deployed.is_none() && (local.is_file() || writes == Writes::Nothing) {
+                deployed = self.own_digests(&local, &source);
             }
-            if let Some(digests) = &digests {
-                self.track_own(digests, writes, &copy, &mut seed);
-                seed.after.is_shared_text = is_shared_text;
+            if let Some(digests) = &deployed {
+                self.track_own(digests, writes, &copy, &mut seed).await?;
+                seed.after.is_writable_text = is_text && writes != Writes::Nothing;
                 last_edit.clone_from(&seed.after.last_edit);
             }
             found.push(seed);
         }
-        let content = content.map(Into::into);
-        let is_live = is_live && writes != Writes::Nothing;
-        Ok((found, digests.map(|digests| Version { digests, content, last_edit, is_live })))
+        let version = deployed.map(|digests| Version {
+            digests,
+            content: content.map(Into::into),
+            last_edit,
+            is_live: is_live && writes != Writes::Nothing,
+        });
+        Ok((found, version))
+    }
+
+    /// The digests by which a change of the project's own path is noticed.
+    fn own_digests(&self, local: &Path, source: &SeedSource) -> Option<Digests> {
+        if source.is_file || source.digests.is_some() {
+            return source.digests.clone();
+        }
+        Some(seeds::digest_metadata(local, &self.excluded_paths(local)))
     }
 
     /// Records the `digests` of the project's own path, and notes an edit that a container lacks.
-    fn track_own(&self, digests: &Digests, writes: Writes, copy: &SeedCopy, seed: &mut Seed) {
+    async fn track_own(
+        &self,
+        digests: &Digests,
+        writes: Writes,
+        copy: &SeedCopy,
+        seed: &mut Seed,
+    ) -> Result<(), Failure> {
         seed.after.own = Some(digests.clone());
         seed.after.last_edit = copy.last_edit(digests, writes);
         seed.after.first = copy.record.first.clone().or(seed.after.last_edit.clone());
         seed.outdates_containers |= match &copy.record.own {
             Some(old) => writes == Writes::Nothing && old != digests,
+            None if writes == Writes::Nothing => self.is_written_since_start(seed).await?,
             None => copy.born_unix_seconds().is_some_and(|born| self.has_run_before(seed, born)),
         };
+        Ok(())
     }
 
     async fn decide(
@@ -179,8 +215,9 @@ impl SeedSurvey<'_> {
         seed.after.first = copy.record.first.as_ref().or(digest).cloned();
         seed.change = match source.decide(copy, &found) {
             SeedAction::Keep => {
-                let is_copied = !has_moved && self.is_copied_edit(source, copy, &found, seed);
-                seed.outdates_containers |= is_copied;
+                if !has_moved && self.is_copied_edit(source, copy, &found, seed).await? {
+                    seed.outdates_containers = true;
+                }
                 Change::None
             }
             SeedAction::KeepAsData => {
@@ -216,26 +253,37 @@ impl SeedSurvey<'_> {
 
     /// Whether the user has copied an edit to the host, after a container had read the old content.
     /// `found` has the host's files among the edits.
-    fn is_copied_edit(
+    async fn is_copied_edit(
         &self,
         source: &SeedSource,
         copy: &SeedCopy,
         found: &Digests,
         seed: &Seed,
-    ) -> bool {
+    ) -> Result<bool, Failure> {
         let may_be_data = source.is_live || !source.is_file;
         if !self.is_mounted(seed) || may_be_data && copy.is_shared_with(source) {
-            return false;
+            return Ok(false);
         }
         if copy.record.deployed.is_some() {
-            return !source.edits(&copy.record).is_empty();
+            return Ok(!source.edits(&copy.record).is_empty());
         }
         if source.is_empty || source.digests.as_ref() != Some(found) {
-            return false;
+            return Ok(false);
         }
-        // 0.5.0 copied a file before it started a container, and never copied a directory.
-        !source.is_file
-            || copy.changed_unix_seconds.is_none_or(|changed| self.has_run_before(seed, changed))
+        self.is_written_since_start(seed).await
+    }
+
+    /// Whether the copy may have been written after the start of a container that mounts it. Without
+    /// a record, only that tells an edit from an unchanged stack.
+    async fn is_written_since_start(&self, seed: &Seed) -> Result<bool, Failure> {
+        if !self.is_mounted(seed) {
+            return Ok(false);
+        }
+        let local = self.local_path(&seed.relative);
+        let suffixes = seeds::editable_suffixes(&local, &self.excluded_paths(&local));
+        let host = self.fleet.host(&seed.node)?;
+        let written = host.last_write_unix_seconds(&seed.path, &suffixes).await?;
+        Ok(written.is_none_or(|written| self.has_run_before(seed, written)))
     }
 
     /// Refuses a copy, unless the user has named each of its services.
@@ -287,10 +335,12 @@ impl SeedSurvey<'_> {
         clean_path(&self.directory.join(relative))
     }
 
-    /// The other seeds within the directory `local`. Each is compared by itself.
-    fn nested_paths(&self, local: &Path) -> Vec<PathBuf> {
+    /// What is no part of the directory `local`: the Compose and env files, and the other seeds. Each
+    /// of those is compared by itself.
+    fn excluded_paths(&self, local: &Path) -> Vec<PathBuf> {
         let services = self.project.services.values();
         let paths = services.flat_map(|service| self.writable_paths(service));
+        let paths = paths.chain(self.compose_inputs.iter().cloned());
         paths.filter(|path| path.starts_with(local) && path != local).collect()
     }
 
