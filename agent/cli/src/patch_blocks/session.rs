@@ -81,7 +81,7 @@ fn send_changes(
     Ok(())
 }
 
-/// Reads the receiver's hashes, and returns the positions of the blocks that differ, and those blocks.
+/// Reads the receiver's hashes, and returns the blocks that differ, and their positions.
 fn find_changed(
     channel: &mut Channel,
     hasher: &BlockHasher,

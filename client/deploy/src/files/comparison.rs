@@ -47,7 +47,7 @@ pub(crate) enum Comparison {
     Complete {
         changes: Vec<Change>,
         /// The container paths of private sources whose copies keep another owner or a wider mode.
-        kept: Vec<String>,
+        unapplied_paths: Vec<String>,
     },
     /// An entry is missing, or has another type.
     Incomplete,
@@ -96,7 +96,7 @@ impl Bundle {
         let is_by_root = directory.owner.0 == 0;
         let rules = CopyRules::new(self, is_by_root);
         let mut changes = BTreeMap::new();
-        let mut kept = Vec::new();
+        let mut unapplied_paths = Vec::new();
         for (entry, &(file_type, old)) in self.compared().zip(found) {
             if file_type != entry.file_type() {
                 return Comparison::Incomplete;
@@ -108,7 +108,7 @@ impl Bundle {
                 continue;
             }
             // 0.5.0 opened such files to everyone, and a running container may depend on that. No
-            // health check follows a change in place, so the next version narrows them.
+            // health check follows a change in place, so only a new container gets the narrow mode.
             let was_widened = !is_by_root
                 && old.mode == widened(entry.mode)
                 && !self.restricted.contains(&entry.target);
@@ -120,10 +120,10 @@ impl Bundle {
                 entry.append_path(&mut change.paths);
                 change.targets.push(entry.container_path());
             } else if new != old && widened(mode) != mode {
-                kept.push(entry.container_path());
+                unapplied_paths.push(entry.container_path());
             }
         }
-        Comparison::Complete { changes: changes.into_values().collect(), kept }
+        Comparison::Complete { changes: changes.into_values().collect(), unapplied_paths }
     }
 }
 
@@ -183,8 +183,8 @@ mod tests {
 
     #[test]
     fn another_owner_alone_is_reported_and_not_applied() {
-        let kept = vec!["/key".to_owned()];
-        let expected = Comparison::Complete { changes: Vec::new(), kept };
+        let unapplied_paths = vec!["/key".to_owned()];
+        let expected = Comparison::Complete { changes: Vec::new(), unapplied_paths };
         assert_eq!(compare("41c0 0 0\n8100 999 999\n"), expected);
     }
 

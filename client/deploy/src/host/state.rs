@@ -90,14 +90,12 @@ impl Host {
             .hint("run this command again when its agent responds"))
     }
 
-    /// The project's shared directory, if it may exist and this login cannot write to it.
-    pub(crate) async fn denied_directory(&self) -> Option<String> {
+    /// The project's shared directory, if this login cannot write to it.
+    pub(crate) fn denied_directory(&self) -> Option<String> {
         let Some(InaccessibleState::Denied(directory)) = self.inaccessible.get() else {
             return None;
         };
-        let path = format!("{directory}/{}", self.project);
-        let is_absent = self.lacks(&path).await.unwrap_or(false);
-        (!is_absent).then_some(path)
+        Some(format!("{directory}/{}", self.project))
     }
 
     pub(crate) fn shares_state(&self) -> bool {

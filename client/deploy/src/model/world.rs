@@ -232,7 +232,7 @@ pub(crate) struct World {
     pub(crate) nodes: BTreeMap<String, Node>,
     pub(crate) deployments: ByService<Deployment>,
     /// Whether a node is down, and the protocol level is too low for the records' `outdated`.
-    pub(crate) forgets_outdated: bool,
+    pub(crate) is_outdated_list_missing: bool,
     /// What has completed of each selected service.
     pub(crate) jobs: ByService<JobHistory>,
     /// The containers in gossip by service, without standbys. Every service record has an entry.

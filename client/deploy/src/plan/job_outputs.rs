@@ -28,9 +28,6 @@ pub(super) fn report(
     }
     let mut losses = BTreeSet::new();
     for mount in of.service.local_mounts() {
-        if collects_from_server(of, mount, services) {
-            continue;
-        }
         let is_volume = matches!(mount.source, Source::Volume(_));
         let mut writers = services.to_vec();
         writers.retain(|job| job.key != of.key && has_output(job, of, mount, assignments));
@@ -63,15 +60,6 @@ fn remedy(reader: &Observed<'_>, jobs: &[&Observed<'_>]) -> String {
     "to run a job on every host, set `mode: global-job`; to run it again after the loss of its \
      host, change one of its `environment` variables"
         .to_owned()
-}
-
-/// Whether `reader` is global, and another server writes to its `mount`. Like a log collector, it
-/// then reads whatever each host has.
-fn collects_from_server(reader: &Observed<'_>, mount: &Mount, services: &[&Observed<'_>]) -> bool {
-    let servers =
-        services.iter().filter(|other| other.key != reader.key && other.service.kind != Kind::Job);
-    let mut mounts = servers.flat_map(|server| server.service.local_mounts());
-    reader.service.deploy.global && mounts.any(|other| other.writable && other.overlaps(mount))
 }
 
 /// Whether `job` writes to the `mount` of `reader`, and has completed or must complete.
@@ -171,14 +159,14 @@ mod tests {
     }
 
     #[test]
-    fn global_collector_of_a_servers_files_needs_no_job() {
-        let user = |key| stateful(key, 1, Source::Volume("logs".into()));
-        let mut collector = user("collector");
-        collector.deploy.global = true;
-        collector.mounts[0].writable = false;
+    fn global_reader_needs_the_job_although_a_server_may_write_too() {
+        let user = |key| stateful(key, 1, Source::Volume("static".into()));
+        let mut nginx = user("nginx");
+        nginx.deploy.global = true;
+        nginx.mounts[0].writable = false;
         let task = Service { kind: Kind::Job, ..user("task") };
-        let cluster = Cluster::new([collector, user("app"), task]);
-        assert_eq!(cluster.plan().expect("a plan").data_losses, [].into());
+        let cluster = Cluster::new([nginx, user("app"), task]);
+        assert!(cluster.plan().expect("a plan").data_losses.contains_key("nginx"));
     }
 
     #[test]

@@ -26,7 +26,8 @@ pub(super) fn nodes(of: &Observed<'_>, replicas: &[ReplicaSlot<'_>]) -> BTreeSet
 
 /// Whether an earlier run may have left `node` outdated.
 fn is_marked(of: &Observed<'_>, node: &str) -> bool {
-    of.world.forgets_outdated || of.deployment.is_some_and(|record| record.outdated.contains(node))
+    of.world.is_outdated_list_missing
+        || of.deployment.is_some_and(|record| record.outdated.contains(node))
 }
 
 /// Whether the command only moves replicas, and so promises nothing about their version.

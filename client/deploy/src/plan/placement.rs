@@ -513,8 +513,11 @@ impl<'a, 's> Placer<'a, 's> {
 
 /// Reports a down node of a global service. If it `lacks_version`, a deployment is incomplete.
 fn report_down_node(of: &Observed<'_>, node: &str, lacks_version: bool, plan: &mut Plan) {
-    let text =
+    let mut text =
         format!("{}: {node} is down; run `{}` when it is back", of.key, of.service.command());
+    if of.world.is_outdated_list_missing && !outdated::only_moves(of) {
+        text += " (below protocol level 7, its version is unknown)";
+    }
     if lacks_version && !outdated::only_moves(of) {
         plan.blocked.push(text);
     } else {

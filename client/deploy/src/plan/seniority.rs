@@ -4,7 +4,7 @@
 //! volumes. The record ranks both. Copies that enter service in one run have the same rank, and an
 //! idle copy ranks after all that are in use. Docker names an anonymous volume when it creates it,
 //! so a run ranks its new ones under placeholders, and the next change records their names.
-//! An empty node is ranked only with its first container, although the run records its data earlier.
+//! An empty node is ranked only with its first container, although its data is recorded earlier.
 
 #[cfg(test)]
 mod tests;

@@ -86,8 +86,8 @@ impl NewCluster<'_> {
         Ok(())
     }
 
-    /// The failure, if a pending key is not that of the existing cluster, which `overlayd init` may have
-    /// created since. Only the node's backup has the public half, and it is not stored.
+    /// The failure, if a pending key is not that of the existing cluster, which `overlayd init` may
+    /// have created since. Only the node's backup has the public half, and it is not stored.
     pub(super) async fn key_mismatch(&self, client: &Client) -> Result<Option<Failure>, Failure> {
         let Some(file) = self.recovery.pending() else { return Ok(None) };
         let genesis = Backup::from_answer(&client.backup().await?)?.owner.genesis;

@@ -94,11 +94,11 @@ impl Copies {
                          `stat` and `xargs` there, and root or the SSH user who copied them"
                     ));
                 }
-                Comparison::Complete { kept, .. } if !kept.is_empty() => {
+                Comparison::Complete { unapplied_paths, .. } if !unapplied_paths.is_empty() => {
                     notices.insert(format!(
                         "{key}: the owner or mode of {} on {node} stays, although the source has \
-                         another; it changes with the service's next version",
-                        some_of(kept)
+                         another; each new container gets the source's",
+                        some_of(unapplied_paths)
                     ));
                 }
                 Comparison::Complete { .. } | Comparison::Incomplete => {}

@@ -110,7 +110,8 @@ async fn remove_all(
     let disposal = Disposal { project: None, world: &world };
     print_plan(&waves, &request, disposal, output);
     if !request.dry_run {
-        failures.extend(leftovers::denied_directories(&state_hosts).await);
+        let runs = state.history.as_ref().map_or(&[][..], |history| &history.runs);
+        failures.extend(leftovers::denied_directories(&fleet, &state_hosts, runs));
         let had_release = !record.releases.is_empty();
         // Without the releases, only the marks show which managers keep them.
         for deployment in state.deployments.iter().filter(|_| keeps_releases) {
@@ -119,7 +120,6 @@ async fn remove_all(
         // The releases go first, so that no command deploys a project that is half removed.
         if let Some(current) = std::mem::take(&mut record.releases).last() {
             cluster.record_project(&record).await?;
-            let runs = state.history.as_ref().map_or(&[][..], |history| &history.runs);
             failures.extend(leftovers::hidden_releases(&fleet, current, runs).await);
         }
         if let Some(history) = state.history.filter(|history| !history.runs.is_empty()) {

@@ -275,7 +275,7 @@ impl Fleet {
             .iter()
             .map(|deployment| (ServiceName::new(&deployment.service), deployment.clone()))
             .collect();
-        world.forgets_outdated = world.nodes.keys().any(|node| world.is_down(node))
+        world.is_outdated_list_missing = world.nodes.keys().any(|node| world.is_down(node))
             && cluster.retry(|| cluster.agent.level()).await? < Some(Level::PATHS.0);
         world.moves = state.moves.clone();
         follow_pending(&mut world);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use api::error::{Failure, escape_untrusted};
 use api::text::some_of;
-use api::types::{ReleaseId, Run};
+use api::types::{ReleaseId, Run, RunOutcome};
 
 use super::fleet::Fleet;
 use super::store::ReleaseStore;
@@ -23,11 +23,15 @@ pub(super) fn check_directories(hosts: &[&Host]) -> Result<(), Failure> {
     })
 }
 
-/// A failure for each of the `hosts` whose shared directory may keep the project's files.
-pub(super) async fn denied_directories(hosts: &[&Host]) -> Vec<Failure> {
+/// A failure for each of the `hosts` whose shared directory may keep the files of another user's
+/// `runs`.
+pub(super) fn denied_directories(fleet: &Fleet, hosts: &[&Host], runs: &[Run]) -> Vec<Failure> {
+    if runs.iter().filter_map(|run| run.author.as_deref()).all(|author| is_own(author, fleet)) {
+        return Vec::new();
+    }
     let mut failures = Vec::new();
     for host in hosts {
-        let Some(path) = host.denied_directory().await else { continue };
+        let Some(path) = host.denied_directory() else { continue };
         let message = format!("releases or secrets may stay in {path} on {}", host.name);
         let failure = Failure::new(message)
             .because_of(format!("{} cannot write there", host.login()))
@@ -45,19 +49,20 @@ pub(super) async fn hidden_releases(
     runs: &[Run],
 ) -> Option<Failure> {
     let (holders, mut lacking) = ReleaseStore(fleet).holders(current).await;
-    let first_run = runs.iter().find(|run| run.target == Some(current.number));
-    let author = first_run.and_then(|run| run.author.as_deref());
-    // Any command of the author moves the copies to the shared directories, unless access is denied.
-    let has_moved = match author {
-        Some(author) => user_of(author) == user_of(&fleet.login()),
-        None => !holders.is_empty(),
-    };
+    let mut deployments = runs.iter().filter(|run| run.target == Some(current.number));
+    let author = deployments
+        .rfind(|run| run.outcome != RunOutcome::RolledBack)
+        .and_then(|run| run.author.as_deref());
+    // Any command of the author moves the copies to the shared directories, unless access is
+    // denied. A manager that lacks a shared copy was then down.
+    let has_moved = !holders.is_empty() || author.is_some_and(|author| is_own(author, fleet));
     lacking.retain(|host| !(has_moved && host.shares_state()));
     if lacking.is_empty() {
         return None;
     }
     let managers = some_of(&Vec::from_iter(lacking.iter().map(|host| &host.name)));
-    let user = author.map_or_else(|| "the user who has deployed it".into(), escape_untrusted);
+    let other = author.filter(|author| !is_own(author, fleet));
+    let user = other.map_or_else(|| "each user who has deployed it".into(), escape_untrusted);
     let failure = Failure::new(format!("saved releases and their secrets may stay on {managers}"))
         .because_of(format!(
             "release {} was not found there, and may be in another user's home directory",
@@ -65,6 +70,11 @@ pub(super) async fn hidden_releases(
         ))
         .hint(format!("run this command as {user} too"));
     Some(failure)
+}
+
+/// Whether the `author` of a run is the user of this command.
+fn is_own(author: &str, fleet: &Fleet) -> bool {
+    user_of(author) == user_of(&fleet.login())
 }
 
 /// The user of `USER@NODE`.

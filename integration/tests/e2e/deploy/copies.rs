@@ -82,7 +82,7 @@ fn permissions(lab: &Lab) -> Result<()> {
 
     // Another user's checkout changes neither the copies nor the releases.
     shell(&fleet, 1, "chown -R 1001 app.conf conf key")?;
-    fleet.up(STACK)?.explains(0, &["the owner of /conf"])?;
+    fleet.up(STACK)?.explains(0, &["the owner or mode of /conf"])?;
     expect(new)?;
     fleet.overlayd(1, &["stack", "rollback", "shop", "--dry-run"])?.prints(&["release 1"])?;
 

@@ -47,7 +47,7 @@ fn removal_fails_if_a_release_may_be_in_another_home_directory() {
 }
 
 #[test]
-fn release_that_a_shared_directory_lacks_is_lost_unless_it_predates_the_runs() {
+fn own_release_that_the_shared_directories_lack_is_lost_unless_it_predates_the_runs() {
     with_paused_clock(async {
         let (mut state, file) = deployed(true).await;
         state.hosts.values_mut().for_each(|docker| docker.releases.clear());
@@ -59,34 +59,33 @@ fn release_that_a_shared_directory_lacks_is_lost_unless_it_predates_the_runs() {
 }
 
 #[test]
-fn removal_fails_if_a_manager_lacks_the_release_of_another_user() {
+fn removal_fails_if_no_manager_has_the_release_of_another_user() {
     with_paused_clock(async {
         let (mut state, file) = deployed(true).await;
         state.runs.runs.iter_mut().for_each(|run| run.author = Some("ann@h1".into()));
+        // It may only have been down.
+        state.docker("h2").releases.clear();
         succeeds(&state, Command::Remove, &file).await;
-        for node in ["h2", "h1"] {
-            state.docker(node).releases.clear();
-            let removed = run_unwatched(&state, Command::Remove, &file, None).await;
-            let Some(Err(failure)) = removed.result else { panic!("{}", removed.output) };
-            assert!(failure.hint.is_some_and(|hint| hint.contains("ann@h1")));
-        }
+
+        state.docker("h1").releases.clear();
+        let removed = run_unwatched(&state, Command::Remove, &file, None).await;
+        let Some(Err(failure)) = removed.result else { panic!("{}", removed.output) };
+        assert!(failure.hint.is_some_and(|hint| hint.contains("ann@h1")));
     });
 }
 
 #[test]
-fn denied_user_deletes_their_state_and_fails_only_if_more_may_remain() {
+fn denied_user_deletes_their_state_and_fails_only_if_another_user_has_deployed() {
     with_paused_clock(async {
         let mut state = State::new();
         state.has_shared_directory = true;
         state.hosts.values_mut().for_each(|docker| docker.denies_shared_directory = true);
         let file = File::new(database("one"));
         let mut state = succeeds(&state, Command::Save, &file).await.state;
-        // The model reports a path as missing only on a host without copies.
-        state.docker("h2").copies.clear();
+        let shared = "/overlayd-shared/state/overlayd/h2/shop";
         succeeds(&state, Command::Remove, &file).await;
 
-        let shared = "/overlayd-shared/state/overlayd/h2/shop";
-        state.docker("h2").files.insert(shared.into(), String::new());
+        state.runs.runs[0].author = Some("ann@h1".into());
         let removed = run_unwatched(&state, Command::Remove, &file, None).await;
         assert!(matches!(removed.result, Some(Err(_))), "{}", removed.output);
         assert_eq!(removed.state.containers().count(), 0, "{}", removed.output);
