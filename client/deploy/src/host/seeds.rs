@@ -147,6 +147,7 @@ fn parse_time(word: &str) -> Option<i64> {
 mod tests {
     use std::fs;
     use std::os::unix::fs::MetadataExt as _;
+    use std::time::{Duration, SystemTime};
 
     use super::*;
 
@@ -180,6 +181,11 @@ mod tests {
         let found = host.digest_files(&base, suffixes).await.expect("digests");
         assert_eq!(Vec::from_iter(found.into_values()), ["other".to_owned(), sha256(b"new")]);
         assert_eq!(fs::read_dir(&base)?.count(), 1);
+
+        // Another host's clock may have set the time of a copied file.
+        fs::File::open(&path)?.set_modified(SystemTime::now() + Duration::from_hours(1))?;
+        let written = host.last_write_unix_seconds(&path, &[String::new()].into()).await;
+        assert_eq!(written.expect("a time"), Some(fs::metadata(&path)?.ctime()));
         Ok(())
     }
 }

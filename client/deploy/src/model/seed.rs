@@ -13,10 +13,6 @@ pub(crate) fn file_digests(digest: String) -> Digests {
     [(String::new(), digest)].into()
 }
 
-/// The only suffix in the digests of a directory that cannot be read whole. No file has it. Its
-/// digest covers the names, sizes and times of the files, so only the deploying machine can compare it.
-pub(crate) const METADATA_SUFFIX: &str = "/";
-
 /// The project's version of a seed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SeedSource {
@@ -71,28 +67,18 @@ impl SeedCopy {
     }
 
     /// The new [`SeedRecord::last_edit`] of the project's own file, which has the digests `found`.
-    /// A container cannot replace a mount point, so only a user gives the file another inode.
-    pub(crate) fn last_edit(&self, found: &Digests, writes: Writes) -> Option<String> {
-        let is_by_user = match writes {
-            Writes::Nothing => true,
-            Writes::InPlace => self.is_replaced(),
-            Writes::Anything => false,
-        };
+    /// A container cannot replace a mount point, so only a user gives the file another inode, unless
+    /// it `is_in_writable_directory`.
+    pub(crate) fn last_edit(
+        &self,
+        found: &Digests,
+        is_in_writable_directory: bool,
+    ) -> Option<String> {
+        let is_by_user = self.is_replaced() && !is_in_writable_directory;
         let is_edited = is_by_user && self.record.own.as_ref() != Some(found);
         let recorded = self.record.last_edit.as_ref().filter(|_| !is_edited);
         recorded.or(found.get("")).cloned()
     }
-}
-
-/// What the project's services can do to a seed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Writes {
-    /// Nothing, except within the writable mounts below it.
-    Nothing,
-    /// They can change its content, but not replace it.
-    InPlace,
-    /// A writable mount contains it.
-    Anything,
 }
 
 /// Whether a path has anything.
@@ -118,15 +104,14 @@ pub(crate) struct SeedRecord {
     pub(crate) is_data: bool,
     /// The digest of a file as it was first deployed.
     pub(crate) first: Option<String>,
-    /// The digests at the last deployment, if the copy was the project's own path then. A directory
-    /// has them only if its changes are known to be edits.
+    /// The digests at the last deployment, if the copy was the project's own file then.
     pub(crate) own: Option<Digests>,
     /// The digest of the project's own file after the last change that no service can have made.
     pub(crate) last_edit: Option<String>,
     /// Whether the project's own file has text that an editor or a service may have written.
     pub(crate) is_writable_text: bool,
     /// The IDs of the containers that lack an edit, because its deployment left out their services.
-    pub(crate) outdated_containers: BTreeSet<String>,
+    pub(crate) left_out_containers: BTreeSet<String>,
 }
 
 impl SeedRecord {
@@ -135,11 +120,10 @@ impl SeedRecord {
         self.deployed.is_some() && self.own.is_none() && !self.is_data
     }
 
-    /// Whether the project's own path has a change since `old` that is not known to be data.
+    /// Whether the project's own file has a change since `old` that is not known to be data.
     pub(crate) fn may_have_own_edit_since(&self, old: &Self) -> bool {
         let (Some(before), Some(now)) = (&old.own, &self.own) else { return false };
-        let is_file = now.contains_key("");
-        before != now && (!is_file || self.is_writable_text || self.last_edit != old.last_edit)
+        before != now && (self.is_writable_text || self.last_edit != old.last_edit)
     }
 }
 

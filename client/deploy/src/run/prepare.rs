@@ -204,7 +204,6 @@ impl Prepared {
                 world: &world,
                 plan: &plan,
                 directory,
-                compose_inputs: files::seeds::compose_inputs(input),
                 start_empty: &options.start_empty,
             };
             let seeds = Box::pin(survey.run(input.replay.as_ref())).await?;

@@ -4,9 +4,9 @@
 //! back. Its record calls it unfinished until the commit, so the run after a killed one also
 //! replaces the containers. A directory is never written, because it may be a database.
 //!
-//! The project's own path is never written either. A change of it is a known edit if no service can
-//! have made it, or if the user has copied it to the other hosts. A rollback refuses such an edit,
-//! and a deployed change of a text file, which may be one. It keeps any other change as data.
+//! The project's own path is never written either, and its containers see a change at once. A
+//! rollback refuses a replaced file and a deployed change of a text file, which may be an edit. It
+//! keeps any other change as data.
 
 mod replay;
 mod survey;
@@ -98,8 +98,6 @@ enum Refusal {
     OwnFile,
     /// The project's own text file has a change that may be an edit, or a service's data.
     OverwrittenFile,
-    /// The project's own directory has edits at these suffixes.
-    OwnDirectory(Vec<String>),
 }
 
 impl Seeds {
@@ -162,10 +160,13 @@ impl Seeds {
                 Refusal::EmptyDirectory => {
                     format!("is a directory of data, which is not copied, so {copy} would be empty")
                 }
-                Refusal::OutdatedDirectory(suffixes) => format!(
-                    "is a directory of data, which is not copied, and {copy} differs in {}",
-                    file_names(suffixes)
-                ),
+                Refusal::OutdatedDirectory(suffixes) => {
+                    let names = suffixes.iter().map(|name| name.trim_start_matches('/'));
+                    let names = some_of(&Vec::from_iter(names.map(escape_untrusted)));
+                    format!(
+                        "is a directory of data, which is not copied, and {copy} differs in {names}"
+                    )
+                }
                 Refusal::Unreadable => {
                     format!("is too large or unreadable, so it cannot be compared with {copy}")
                 }
@@ -179,10 +180,6 @@ impl Seeds {
                 Refusal::OverwrittenFile => format!(
                     "has changed since the release, and either you or the service may have written \
                      the project's own {copy}"
-                ),
-                Refusal::OwnDirectory(suffixes) => format!(
-                    "has been edited since the release, and the project's own {copy} differs in {}",
-                    file_names(suffixes)
                 ),
             };
             failure.causes.push(format!("{}: {relative} {reason}", some_of(&Vec::from_iter(keys))));
@@ -262,7 +259,7 @@ impl Seeds {
             let reason = if matches!(change, Change::Replace { .. }) && *is_written.lock().await {
                 "the service has changed it"
             } else if after.may_have_own_edit_since(before) {
-                "it is the project's own copy"
+                "it is the project's own file"
             } else {
                 continue;
             };
@@ -290,11 +287,6 @@ impl Seeds {
     fn of(&self, host: &Host, key: &str) -> impl Iterator<Item = &Seed> {
         self.copies.iter().filter(move |seed| seed.node == host.name && seed.keys.contains(key))
     }
-}
-
-fn file_names(suffixes: &[String]) -> String {
-    let names = suffixes.iter().map(|name| name.trim_start_matches('/'));
-    some_of(&Vec::from_iter(names.map(escape_untrusted)))
 }
 
 impl Seed {

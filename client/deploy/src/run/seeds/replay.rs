@@ -3,17 +3,12 @@
 //! A rollback undoes the edits since its release. Other operations must undo nothing, so they look
 //! only at the copies that no container mounts yet.
 
-use std::collections::BTreeSet;
-
 use api::error::Failure;
 
 use super::survey::{SeedSurvey, Users, refusal};
 use super::{Change, Refusal, Seed};
 use crate::host::Host;
-use crate::model::{
-    Digests, METADATA_SUFFIX, Presence, SeedAction, SeedCopy, SeedSource, Writes, file_digests,
-    sha256,
-};
+use crate::model::{Digests, Presence, SeedAction, SeedCopy, SeedSource, file_digests, sha256};
 use crate::release::{Operation, Replay};
 
 impl SeedSurvey<'_> {
@@ -55,13 +50,9 @@ impl SeedSurvey<'_> {
                 }
                 let Some(wanted) = wanted else { continue };
                 if copy.record.own.is_some() && is_rollback {
-                    if is_file {
-                        let edit = saved.and_then(|saved| saved.last_edit.as_ref());
-                        let edit = edit.or(wanted.get("")).cloned();
-                        self.compare_own_file(host, &wanted, edit, &copy, &mut seed).await?;
-                    } else {
-                        self.compare_own_directory(host, &wanted, &mut seed).await?;
-                    }
+                    let edit = saved.and_then(|saved| saved.last_edit.as_ref());
+                    let edit = edit.or(wanted.get("")).cloned();
+                    self.compare_own_file(host, &wanted, edit, &copy, &mut seed).await?;
                 } else if copy.record.tracks_edits() {
                     let source =
                         SeedSource { is_file, digests: Some(wanted), ..SeedSource::default() };
@@ -96,7 +87,8 @@ impl SeedSurvey<'_> {
             seed.outdates_containers |= seed.before.own.as_ref() != Some(wanted);
             seed.after.own = Some(found);
         } else {
-            seed.after.last_edit = copy.last_edit(&found, self.writes(&seed.relative));
+            seed.after.last_edit =
+                copy.last_edit(&found, self.is_in_writable_directory(&seed.relative));
             // A file that was empty is the start of some data.
             let may_be_deployed_edit = seed.before.is_writable_text
                 && seed.before.own.as_ref() != Some(wanted)
@@ -108,35 +100,6 @@ impl SeedSurvey<'_> {
             } else {
                 Change::Accepted
             };
-        }
-        Ok(())
-    }
-
-    /// In a directory that a service can write to, only the deployed changes are known to be edits.
-    async fn compare_own_directory(
-        &self,
-        host: &Host,
-        wanted: &Digests,
-        seed: &mut Seed,
-    ) -> Result<(), Failure> {
-        let deployed = seed.before.own.clone().unwrap_or_default();
-        if wanted.contains_key(METADATA_SUFFIX) || deployed.contains_key(METADATA_SUFFIX) {
-            if deployed != *wanted {
-                seed.change = self.refuse(seed, Refusal::Unreadable);
-            }
-            return Ok(());
-        }
-        let mut suffixes = BTreeSet::from_iter(wanted.keys().chain(deployed.keys()).cloned());
-        if self.writes(&seed.relative) != Writes::Nothing {
-            suffixes.retain(|suffix| wanted.get(suffix) != deployed.get(suffix));
-        }
-        let found = host.digest_files(&seed.path, suffixes.clone()).await?;
-        suffixes.retain(|suffix| found.get(suffix) != wanted.get(suffix));
-        if suffixes.is_empty() {
-            seed.outdates_containers |= deployed != *wanted;
-            seed.after.own = Some(wanted.clone());
-        } else {
-            seed.change = self.refuse(seed, Refusal::OwnDirectory(Vec::from_iter(suffixes)));
         }
         Ok(())
     }

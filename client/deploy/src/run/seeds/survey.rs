@@ -16,7 +16,7 @@ use crate::files::{self, seeds};
 use crate::host::Host;
 use crate::model::{
     Container, Digests, Plan, Presence, Project, SeedAction, SeedCopy, SeedRecord, SeedSource,
-    Service, Source, World, Writes, file_digests, sha256,
+    Source, World, file_digests, sha256,
 };
 use crate::output::all;
 use crate::release::Replay;
@@ -31,8 +31,6 @@ pub(in crate::run) struct SeedSurvey<'a> {
     pub(in crate::run) plan: &'a Plan,
     /// The project directory on this machine.
     pub(in crate::run) directory: &'a Path,
-    /// The project's [Compose and env files](seeds::compose_inputs).
-    pub(in crate::run) compose_inputs: Vec<PathBuf>,
     pub(in crate::run) start_empty: &'a BTreeSet<String>,
 }
 
@@ -79,11 +77,15 @@ impl SeedSurvey<'_> {
         let is_edited = copies.iter().any(|seed| seed.outdates_containers);
         for seed in copies {
             let mut outdated = Vec::from_iter(self.containers(seed));
-            outdated.retain(|user| is_edited || seed.before.outdated_containers.contains(&user.id));
-            let left_out = outdated.iter().filter(|user| !seed.keys.contains(&user.service));
-            let left_out = left_out.map(|user| user.id.clone()).collect();
-            seed.outdated_containers = outdated.iter().map(|user| user.id.clone()).collect();
-            seed.after.outdated_containers = left_out;
+            outdated.retain(|container| {
+                is_edited || seed.before.left_out_containers.contains(&container.id)
+            });
+            let left_out =
+                outdated.iter().filter(|container| !seed.keys.contains(&container.service));
+            let left_out = left_out.map(|container| container.id.clone()).collect();
+            seed.outdated_containers =
+                outdated.iter().map(|container| container.id.clone()).collect();
+            seed.after.left_out_containers = left_out;
         }
     }
 
@@ -104,7 +106,7 @@ impl SeedSurvey<'_> {
         let text = seeds::read_small(&local).filter(|content| seeds::is_text(content));
         let source = LazyCell::new(|| SeedSource {
             is_live,
-            ..seeds::read(&local, &self.excluded_paths(&local))
+            ..seeds::read(&local, &self.nested_paths(&local))
         });
         let mut found = Vec::new();
         let mut own = None;
@@ -140,54 +142,30 @@ impl SeedSurvey<'_> {
         let is_text = text.is_some();
         // The file may have changed between the two reads.
         let content = text.filter(|text| deployed == Some(file_digests(sha256(text))));
-        let writes = self.writes(relative);
         let mut last_edit = None;
         if let Some((mut seed, copy)) = own {
-            // A writable directory has digests only while the user keeps other hosts' copies equal.
-            if deployed.is_none() && (local.is_file() || writes == Writes::Nothing) {
-                deployed = self.own_digests(&local, &source);
-            }
-            if let Some(digests) = &deployed {
-                self.track_own(digests, writes, &copy, &mut seed).await?;
-                seed.after.is_writable_text = is_text && writes != Writes::Nothing;
-                last_edit.clone_from(&seed.after.last_edit);
+            if local.is_file() {
+                deployed = deployed.or_else(|| source.digests.clone());
+                if let Some(digests) = &deployed {
+                    self.track_own_file(digests, &copy, &mut seed);
+                    seed.after.is_writable_text = is_text;
+                    last_edit.clone_from(&seed.after.last_edit);
+                }
             }
             found.push(seed);
         }
-        let version = deployed.map(|digests| Version {
-            digests,
-            content: content.map(Into::into),
-            last_edit,
-            is_live: is_live && writes != Writes::Nothing,
-        });
-        Ok((found, version))
+        let content = content.map(Into::into);
+        Ok((found, deployed.map(|digests| Version { digests, content, last_edit, is_live })))
     }
 
-    /// The digests by which a change of the project's own path is noticed.
-    fn own_digests(&self, local: &Path, source: &SeedSource) -> Option<Digests> {
-        if source.is_file || source.digests.is_some() {
-            return source.digests.clone();
-        }
-        Some(seeds::digest_metadata(local, &self.excluded_paths(local)))
-    }
-
-    /// Records the `digests` of the project's own path, and notes an edit that a container lacks.
-    async fn track_own(
-        &self,
-        digests: &Digests,
-        writes: Writes,
-        copy: &SeedCopy,
-        seed: &mut Seed,
-    ) -> Result<(), Failure> {
+    /// Records the `digests` of the project's own file, and notes an edit that a container lacks.
+    fn track_own_file(&self, digests: &Digests, copy: &SeedCopy, seed: &mut Seed) {
         seed.after.own = Some(digests.clone());
-        seed.after.last_edit = copy.last_edit(digests, writes);
+        seed.after.last_edit =
+            copy.last_edit(digests, self.is_in_writable_directory(&seed.relative));
         seed.after.first = copy.record.first.clone().or(seed.after.last_edit.clone());
-        seed.outdates_containers |= match &copy.record.own {
-            Some(old) => writes == Writes::Nothing && old != digests,
-            None if writes == Writes::Nothing => self.is_written_since_start(seed).await?,
-            None => copy.born_unix_seconds().is_some_and(|born| self.has_run_before(seed, born)),
-        };
-        Ok(())
+        seed.outdates_containers |= copy.record.own.is_none()
+            && copy.born_unix_seconds().is_some_and(|born| self.has_run_before(seed, born));
     }
 
     async fn decide(
@@ -270,17 +248,8 @@ impl SeedSurvey<'_> {
         if source.is_empty || source.digests.as_ref() != Some(found) {
             return Ok(false);
         }
-        self.is_written_since_start(seed).await
-    }
-
-    /// Whether the copy may have been written after the start of a container that mounts it. Without
-    /// a record, only that tells an edit from an unchanged stack.
-    async fn is_written_since_start(&self, seed: &Seed) -> Result<bool, Failure> {
-        if !self.is_mounted(seed) {
-            return Ok(false);
-        }
-        let local = self.local_path(&seed.relative);
-        let suffixes = seeds::editable_suffixes(&local, &self.excluded_paths(&local));
+        // Without a record, only the time tells an edit from an unchanged stack.
+        let suffixes = found.keys().cloned().collect();
         let host = self.fleet.host(&seed.node)?;
         let written = host.last_write_unix_seconds(&seed.path, &suffixes).await?;
         Ok(written.is_none_or(|written| self.has_run_before(seed, written)))
@@ -313,41 +282,28 @@ impl SeedSurvey<'_> {
         here.filter(|user| user.binds.values().any(|path| *path == seed.path))
     }
 
-    /// What the services can do to the project's own seed at the path `relative`.
-    pub(super) fn writes(&self, relative: &str) -> Writes {
+    /// Whether a service can replace the project's own file at the path `relative`.
+    pub(super) fn is_in_writable_directory(&self, relative: &str) -> bool {
         let local = self.local_path(relative);
-        let mut containing = Vec::new();
-        for service in self.project.services.values() {
-            containing.extend(self.writable_paths(service).into_iter().filter(|path| {
-                local.starts_with(path) && !seeds::is_protected_from(service, path, self.directory)
-            }));
-        }
-        if containing.is_empty() {
-            Writes::Nothing
-        } else if containing.iter().all(|path| *path == local) {
-            Writes::InPlace
-        } else {
-            Writes::Anything
-        }
+        self.writable_paths().iter().any(|path| local.starts_with(path) && *path != local)
     }
 
     fn local_path(&self, relative: &str) -> PathBuf {
         clean_path(&self.directory.join(relative))
     }
 
-    /// What is no part of the directory `local`: the Compose and env files, and the other seeds. Each
-    /// of those is compared by itself.
-    fn excluded_paths(&self, local: &Path) -> Vec<PathBuf> {
-        let services = self.project.services.values();
-        let paths = services.flat_map(|service| self.writable_paths(service));
-        let paths = paths.chain(self.compose_inputs.iter().cloned());
-        paths.filter(|path| path.starts_with(local) && path != local).collect()
+    /// The other seeds within the directory `local`. Each is compared by itself.
+    fn nested_paths(&self, local: &Path) -> Vec<PathBuf> {
+        let mut paths = self.writable_paths();
+        paths.retain(|path| path.starts_with(local) && path != local);
+        paths
     }
 
-    /// The sources of a service's writable bind mounts, also with symbolic links resolved.
-    fn writable_paths(&self, service: &Service) -> Vec<PathBuf> {
+    /// The sources of all writable bind mounts, also with symbolic links resolved.
+    fn writable_paths(&self) -> Vec<PathBuf> {
         let mut paths = Vec::new();
-        for mount in service.mounts.iter().filter(|mount| mount.writable) {
+        let mounts = self.project.services.values().flat_map(|service| &service.mounts);
+        for mount in mounts.filter(|mount| mount.writable) {
             if let Source::Relative(path) | Source::Absolute(path) = &mount.source {
                 let path = self.local_path(path);
                 paths.extend(fs::canonicalize(&path));

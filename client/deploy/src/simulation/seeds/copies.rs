@@ -181,3 +181,19 @@ fn a_service_that_a_deployment_leaves_out_gets_the_edit_later() {
         }
     });
 }
+
+#[test]
+fn a_directory_whose_env_file_is_outdated_is_refused() {
+    with_paused_clock(async {
+        let checkout = Checkout::new("");
+        let file = checkout.file("one");
+        let mut state = succeeds(&State::new(), Command::Save, &file).await.state;
+        for name in ["code", ".env"] {
+            checkout.write(name, "first");
+            write_on_host(&mut state, &format!("/{name}"), "first");
+        }
+        let state = succeeds(&state, Command::Save, &file).await.state;
+        checkout.write(".env", "second");
+        assert_refused(&checkout.run(&state, Command::Save).await, &["differs in .env"]);
+    });
+}

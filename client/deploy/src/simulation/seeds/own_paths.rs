@@ -1,8 +1,5 @@
 //! Seeds that a container mounts in the project directory itself.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
-
 use serde_json::json;
 
 use super::{
@@ -100,74 +97,18 @@ fn a_rollback_refuses_an_edit_of_the_projects_own_binary_file() {
 }
 
 #[test]
-fn an_edit_of_the_projects_own_read_only_directory_is_served_and_blocks_a_rollback() {
+fn the_projects_own_directory_neither_restarts_a_container_nor_blocks_a_rollback() {
     with_paused_clock(async {
-        let checkout = Checkout::new("app");
-        let file = |page| checkout.file_with_data(page, "app/data");
+        let checkout = Checkout::new("media");
+        let file = |page| checkout.file_with_data(page, "media/downloads");
         let mut first = State::new();
-        checkout.write_in_place(&mut first, "app/code", "first");
+        checkout.write_in_place(&mut first, "media/first", "a film");
         let mut first = succeeds(&first, Command::Save, &file("one")).await.state;
-        checkout.write_in_place(&mut first, "app/data/rows", "the service's");
-        let unedited = succeeds(&first, Command::Save, &file("two")).await.state;
-        succeeds(&unedited, ROLLBACK, &file("one")).await;
-
-        checkout.write_in_place(&mut first, "app/code", "second");
-        let mut second = succeeds(&first, Command::Save, &file("one")).await.state;
-        assert_ne!(container_id(&second), container_id(&first));
-        assert_refused(&checkout.run(&second, ROLLBACK).await, &["./app", "differs in code"]);
-        checkout.write_in_place(&mut second, "app/code", "first");
-        let back = succeeds(&second, ROLLBACK, &file("one")).await.state;
-        assert_ne!(container_id(&back), container_id(&second));
-    });
-}
-
-#[test]
-fn a_change_that_the_services_user_may_not_make_is_an_edit() {
-    with_paused_clock(async {
-        for (mounted, name) in [("app.conf", "app.conf"), ("conf", "conf/site")] {
-            for (mode, is_edit) in [(0o755, true), (0o775, false)] {
-                let checkout = Checkout::new(mounted);
-                let mut state = State::new();
-                for page in ["one", "two"] {
-                    checkout.write_in_place(&mut state, name, page);
-                    for (name, mode) in [(mounted, 0o755), (name, mode)] {
-                        let permissions = fs::Permissions::from_mode(mode);
-                        fs::set_permissions(checkout.path(name), permissions).expect("permitted");
-                    }
-                    let mut config = checkout.config(page, 1);
-                    config["services"]["web"]["user"] = json!("54321");
-                    state = succeeds(&state, Command::Save, &checkout.resolve(config)).await.state;
-                }
-                if is_edit {
-                    assert_refused(&checkout.run(&state, ROLLBACK).await, &["has been edited"]);
-                } else if mounted == name {
-                    assert_refused(&checkout.run(&state, ROLLBACK).await, &["you or the service"]);
-                } else {
-                    succeeds(&state, ROLLBACK, &checkout.file("one")).await;
-                }
-            }
-        }
-    });
-}
-
-#[test]
-fn a_rollback_refuses_the_projects_own_directory_with_an_edit_that_was_copied() {
-    with_paused_clock(async {
-        let checkout = Checkout::new("conf");
-        let file = |page| checkout.resolve(checkout.config(page, 2));
-        let mut state = State::new();
-        let site = checkout.path("conf/site");
-        for page in ["one", "two"] {
-            checkout.write_in_place(&mut state, "conf/site", page);
-            for host in state.hosts.values_mut() {
-                host.files.insert(site.clone(), page.into());
-            }
-            state = succeeds(&state, Command::Save, &file(page)).await.state;
-        }
-        state.docker("h2").files.insert(site, "one".into());
-        assert_refused(&checkout.run(&state, ROLLBACK).await, &["on h1 differs in site"]);
-        checkout.write_in_place(&mut state, "conf/site", "one");
-        succeeds(&state, ROLLBACK, &file("one")).await;
+        checkout.write_in_place(&mut first, "media/second", "a film");
+        let unchanged = succeeds(&first, Command::Save, &file("one")).await.state;
+        assert_eq!(container_id(&unchanged), container_id(&first));
+        let updated = succeeds(&unchanged, Command::Save, &file("two")).await.state;
+        succeeds(&updated, ROLLBACK, &file("one")).await;
     });
 }
 
@@ -230,46 +171,6 @@ fn an_edit_of_the_projects_own_file_blocks_a_rollback_before_and_after_it_is_dep
         config["services"]["other"] = service("one", json!({}));
         let edited = succeeds(&first, Command::Save, &checkout.resolve(config)).await.state;
         assert_refused(&checkout.run(&edited, ROLLBACK).await, &["./app.conf"]);
-    });
-}
-
-#[test]
-fn the_compose_and_env_files_in_a_read_only_directory_do_not_block_a_rollback() {
-    with_paused_clock(async {
-        let checkout = Checkout::new("");
-        let file = |page| checkout.file_with_data(page, "data");
-        let mut state = State::new();
-        checkout.write_in_place(&mut state, "code", "first");
-        for page in ["one", "two"] {
-            for name in ["compose.yaml", "compose.override.yaml", ".env"] {
-                checkout.write_in_place(&mut state, name, page);
-            }
-            state = succeeds(&state, Command::Save, &file(page)).await.state;
-        }
-        succeeds(&state, ROLLBACK, &file("one")).await;
-    });
-}
-
-#[test]
-fn an_edit_of_a_read_only_directory_that_is_too_large_to_compare_is_noticed() {
-    with_paused_clock(async {
-        let checkout = Checkout::new("app");
-        let file = |page| checkout.file_with_data(page, "app/data");
-        let mut first = State::new();
-        checkout.write_in_place(&mut first, "app/code", "first");
-        let large = fs::File::create(checkout.path("app/large")).expect("writable");
-        large.set_len(crate::files::MAX_BYTES + 1).expect("a sparse file");
-        let mut first = succeeds(&first, Command::Save, &file("one")).await.state;
-        checkout.write_in_place(&mut first, "app/data/rows", "the service's");
-        let unchanged = succeeds(&first, Command::Save, &file("one")).await.state;
-        assert_eq!(container_id(&unchanged), container_id(&first));
-        let unedited = succeeds(&first, Command::Save, &file("two")).await.state;
-        succeeds(&unedited, ROLLBACK, &file("one")).await;
-
-        checkout.write_in_place(&mut first, "app/code", "second");
-        let second = succeeds(&first, Command::Save, &file("one")).await.state;
-        assert_ne!(container_id(&second), container_id(&first));
-        assert_refused(&checkout.run(&second, ROLLBACK).await, &["./app", "too large"]);
     });
 }
 

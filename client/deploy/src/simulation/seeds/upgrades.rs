@@ -100,28 +100,13 @@ fn an_upgrade_keeps_the_container_of_an_unchanged_copy() {
             // An entrypoint has changed the owner.
             let stat = format!("1 {PAST_UNIX_SECONDS} {FUTURE_UNIX_SECONDS} {PAST_UNIX_SECONDS}");
             let path = mounted_path(&old) + suffix;
-            old.docker("h1").file_stats.insert(path, stat);
+            // The service has created a temporary file in the directory.
+            let directory = mounted_path(&old);
+            let stats = &mut old.docker("h1").file_stats;
+            stats.insert(directory, format!("1 {PAST_UNIX_SECONDS} {FUTURE_UNIX_SECONDS}"));
+            stats.insert(path, stat);
             let new = succeeds(&old, Command::Save, &file).await.state;
             assert_eq!(container_id(&new), container_id(&old), "{mounted}");
         }
-    });
-}
-
-#[test]
-fn the_first_edit_of_a_read_only_directory_after_an_upgrade_replaces_the_container() {
-    with_paused_clock(async {
-        let checkout = Checkout::new("app");
-        let file = checkout.file_with_data("one", "app/data");
-        let mut old = State::new();
-        checkout.write_in_place(&mut old, "app/code", "first");
-        let mut old = succeeds(&old, Command::Save, &file).await.state;
-        remove_records(&mut old);
-        let unchanged = succeeds(&old, Command::Save, &file).await.state;
-        assert_eq!(container_id(&unchanged), container_id(&old));
-
-        checkout.write_in_place(&mut old, "app/code", "second");
-        old.docker("h1").file_stats.insert(checkout.path("app/code"), stat(2, FUTURE_UNIX_SECONDS));
-        let edited = succeeds(&old, Command::Save, &file).await.state;
-        assert_ne!(container_id(&edited), container_id(&old));
     });
 }
