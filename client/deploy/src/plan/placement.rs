@@ -515,7 +515,7 @@ impl<'a, 's> Placer<'a, 's> {
 fn report_down_node(of: &Observed<'_>, node: &str, lacks_version: bool, plan: &mut Plan) {
     let mut text =
         format!("{}: {node} is down; run `{}` when it is back", of.key, of.service.command());
-    if of.world.is_outdated_list_missing && !outdated::only_moves(of) {
+    if of.world.is_outdated_list_missing && of.recorded(node) > 0 && !outdated::only_moves(of) {
         text += " (below protocol level 7, its version is unknown)";
     }
     if lacks_version && !outdated::only_moves(of) {

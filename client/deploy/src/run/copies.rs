@@ -97,7 +97,7 @@ impl Copies {
                 Comparison::Complete { unapplied_paths, .. } if !unapplied_paths.is_empty() => {
                     notices.insert(format!(
                         "{key}: the owner or mode of {} on {node} stays, although the source has \
-                         another; each new container gets the source's",
+                         another; a container that these files create gets the source's",
                         some_of(unapplied_paths)
                     ));
                 }

@@ -26,7 +26,9 @@ pub(super) fn check_directories(hosts: &[&Host]) -> Result<(), Failure> {
 /// A failure for each of the `hosts` whose shared directory may keep the files of another user's
 /// `runs`.
 pub(super) fn denied_directories(fleet: &Fleet, hosts: &[&Host], runs: &[Run]) -> Vec<Failure> {
-    if runs.iter().filter_map(|run| run.author.as_deref()).all(|author| is_own(author, fleet)) {
+    // An earlier removal may have erased the runs.
+    let mut authors = runs.iter().filter_map(|run| run.author.as_deref());
+    if !runs.is_empty() && authors.all(|author| is_own(author, fleet)) {
         return Vec::new();
     }
     let mut failures = Vec::new();

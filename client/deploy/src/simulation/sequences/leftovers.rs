@@ -91,6 +91,8 @@ fn denied_user_deletes_their_state_and_fails_only_if_another_user_has_deployed()
         assert_eq!(removed.state.containers().count(), 0, "{}", removed.output);
         assert!(removed.state.hosts.values().all(|docker| docker.releases.is_empty()));
         assert!(removed.output.contains(shared), "{}", removed.output);
+        let repeated = run_unwatched(&removed.state, Command::Remove, &file, None).await;
+        assert!(matches!(repeated.result, Some(Err(_))), "{}", repeated.output);
     });
 }
 
