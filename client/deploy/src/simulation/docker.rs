@@ -20,7 +20,7 @@ pub(super) const SHOP: &str = "shop";
 const START_TIME: Duration = Duration::from_millis(600);
 /// A crashing container runs for the first part of each period, and then waits for its restart.
 const CRASH_TIME: Duration = Duration::from_millis(150);
-const CRASH_PERIOD: Duration = Duration::from_millis(700);
+pub(super) const CRASH_PERIOD: Duration = Duration::from_millis(700);
 
 /// The writes in each volume.
 pub(super) type Contents = BTreeMap<String, BTreeSet<String>>;

@@ -6,8 +6,9 @@ use std::rc::Rc;
 
 use api::types::RunOutcome;
 use serde_json::Value;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
+use super::docker::CRASH_PERIOD;
 use super::execution::run;
 use super::faults::Fault;
 use super::invariants::{
@@ -119,6 +120,7 @@ impl Case {
         }
         (self.change)(&mut start);
         self.damage.inspect(|damage| damage(&mut start));
+        let first_start = Instant::now();
         let plain = run(&start, self.command, &self.file, None).await;
         let history = format!("-- without a fault\n{}", plain.output);
         findings.note(
@@ -130,6 +132,7 @@ impl Case {
         for (number, (step, faults)) in plain.steps.iter().enumerate() {
             for &fault in faults.iter().filter(|fault| is_injected(fault)) {
                 points += 1;
+                await_crash_phase(first_start).await;
                 let outcome = run(&start, self.command, &self.file, Some((number, fault))).await;
                 assert_eq!(&outcome.steps[number].0, step, "the run is not deterministic");
                 let history = format!("-- {fault:?} at step {number}, {step}\n{}", outcome.output);
@@ -294,4 +297,11 @@ fn summary(state: &State) -> String {
     let records =
         (&records.networks, &records.services, &records.deployments, &records.pins, project);
     format!("{:?} {:?} {records:?} {retained:?}", Vec::from_iter(containers), Vec::from_iter(hosts))
+}
+
+/// Waits until crashing containers are where they were in their loops at `origin`. A command's steps
+/// depend on which of them run.
+async fn await_crash_phase(origin: Instant) {
+    let periods = origin.elapsed().as_nanos().div_ceil(CRASH_PERIOD.as_nanos());
+    sleep_until(origin + CRASH_PERIOD * u32::try_from(periods).expect("a short test")).await;
 }
