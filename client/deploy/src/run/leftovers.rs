@@ -27,8 +27,8 @@ pub(super) fn check_directories(hosts: &[&Host]) -> Result<(), Failure> {
 /// `runs`.
 pub(super) fn denied_directories(fleet: &Fleet, hosts: &[&Host], runs: &[Run]) -> Vec<Failure> {
     // An earlier removal may have erased the runs.
-    let mut authors = runs.iter().filter_map(|run| run.author.as_deref());
-    if !runs.is_empty() && authors.all(|author| is_own(author, fleet)) {
+    let mut authors = runs.iter().filter_map(|run| run.author.as_deref()).peekable();
+    if authors.peek().is_some() && authors.all(|author| is_own(author, fleet)) {
         return Vec::new();
     }
     let mut failures = Vec::new();

@@ -2,6 +2,8 @@
 
 use std::rc::Rc;
 
+use api::types::Run;
+
 use crate::simulation::copies::CopiedFiles;
 use crate::simulation::execution::{run_unwatched, succeeds};
 use crate::simulation::faults::Fault;
@@ -75,7 +77,7 @@ fn removal_fails_if_no_manager_has_the_release_of_another_user() {
 }
 
 #[test]
-fn denied_user_deletes_their_state_and_fails_only_if_another_user_has_deployed() {
+fn denied_user_deletes_their_state_and_fails_unless_all_runs_are_theirs() {
     with_paused_clock(async {
         let mut state = State::new();
         state.has_shared_directory = true;
@@ -91,8 +93,14 @@ fn denied_user_deletes_their_state_and_fails_only_if_another_user_has_deployed()
         assert_eq!(removed.state.containers().count(), 0, "{}", removed.output);
         assert!(removed.state.hosts.values().all(|docker| docker.releases.is_empty()));
         assert!(removed.output.contains(shared), "{}", removed.output);
-        let repeated = run_unwatched(&removed.state, Command::Remove, &file, None).await;
-        assert!(matches!(repeated.result, Some(Err(_))), "{}", repeated.output);
+        let mut erased = removed.state;
+        // A run that has changed nothing has no author.
+        for runs in [Vec::new(), vec![Run::default()]] {
+            erased.runs.runs = runs;
+            let repeated = run_unwatched(&erased, Command::Remove, &file, None).await;
+            assert!(matches!(repeated.result, Some(Err(_))), "{}", repeated.output);
+            assert!(repeated.output.contains(shared), "{}", repeated.output);
+        }
     });
 }
 
