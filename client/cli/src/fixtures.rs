@@ -27,7 +27,7 @@ pub fn nodes() -> Vec<Node> {
         address: Some("192.0.2.2:7947".into()),
         last_contact_seconds: Some(0),
         version: Some("0.1.0".into()),
-        level: Some(2),
+        level: Some(6),
         admitted: "token".into(),
         ephemeral_seconds: None,
         written: gossip::Size { records: 120, bytes: 48_000 },
@@ -60,7 +60,7 @@ pub fn nodes() -> Vec<Node> {
 }
 
 pub fn cluster() -> Cluster {
-    Cluster { id: "k".repeat(52), name: "lab".into(), level: Some(2), pool: None }
+    Cluster { id: "k".repeat(52), name: "lab".into(), level: Some(6), pool: None }
 }
 
 pub fn status() -> Status {
@@ -125,7 +125,6 @@ pub fn with_problems() -> Status {
                 code: "out_of_sync".into(),
                 message: "1 step failed in the last pass".into(),
                 hint: Some("overlayd plan".into()),
-                // The remaining fields are unset, as in a response from an older agent.
                 ..Problem::default()
             },
             Problem {

@@ -4,12 +4,13 @@ use std::time::SystemTime;
 
 use api::error::Failure;
 use api::testing::{Served, serve};
-use api::types::{ApplyAnswer, ApplyRequest, Event, FlowHistory, FlowQuery, RemoveRequest};
+use api::types::{
+    ApplyAnswer, ApplyRequest, Event, FlowHistory, FlowQuery, ProjectState, RemoveRequest,
+};
 use axum::Json;
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::{get, post};
-use codes::ErrorCode;
 
 use super::command_line::Cli;
 use super::fixtures;
@@ -73,7 +74,9 @@ fn agent() -> Served {
             )
             .route("/v1/endpoints", get(|| async { Json(fixtures::endpoints()) }))
             .route("/v1/endpoints/{endpoint}", get(endpoint))
-            .route("/v1/projects", get(answer_as_older_agent))
+            .route("/v1/projects", get(empty_list))
+            .route("/v1/projects/{name}", get(|| async { Json(ProjectState::default()) }))
+            .route("/v1/deployments", get(empty_list))
             .route("/v1/apply", post(answer_apply))
             .route("/v1/remove", post(answer_remove))
             .route("/v1/services", get(|| async { Json(fixtures::services()) }))
@@ -115,8 +118,8 @@ fn agent() -> Served {
     )
 }
 
-async fn answer_as_older_agent() -> (StatusCode, Json<Failure>) {
-    (StatusCode::NOT_FOUND, Json(Failure::not_found(ErrorCode::UnknownRoute, "unknown route")))
+async fn empty_list() -> Json<serde_json::Value> {
+    Json(serde_json::json!([]))
 }
 
 async fn answer_apply(Json(request): Json<ApplyRequest>) -> Json<ApplyAnswer> {
@@ -389,10 +392,43 @@ async fn usage_errors_are_golden() {
             "stack deploy -c stack.yml shop",
             "ps -a",
             "service create --name web nginx",
-            "service scale web=3",
         ])
         .await
     );
+}
+
+#[tokio::test]
+async fn a_cluster_below_level_6_is_refused_before_any_change() {
+    for level in [None, Some(5)] {
+        let mut status = fixtures::status();
+        status.cluster.as_mut().expect("a member").level = level;
+        let respond = move || std::future::ready(Json(status.clone()));
+        // Any other request fails with another error.
+        let routes = Router::new().route("/v1/status", get(respond));
+        let agent = serve(routes.route("/v1/projects", get(empty_list)));
+        for line in [
+            "apply -f tests/apply/shop.yaml",
+            "rm -f tests/apply/shop.yaml",
+            "down -f tests/apply/shop.yaml",
+            "service scale web=3",
+            "stack rollback shop",
+            "secret rm key",
+        ] {
+            let text = overlayd(&agent, line).await;
+            assert!(text.contains("the cluster is below protocol level 6"), "{line}: {text}");
+            assert!(text.contains("upgrade every host to 0.5.0"), "{line}: {text}");
+            assert!(text.ends_with("[exit 1]\n"), "{line}: {text}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_agent_of_level_6_gets_no_setting_of_level_7() {
+    let agent = agent();
+    for line in ["cluster set pool=10.0.0.0/8", "cluster set trusted=none"] {
+        let text = overlayd(&agent, line).await;
+        assert!(text.contains("which cannot do this"), "{line}: {text}");
+    }
 }
 
 #[tokio::test]

@@ -9,11 +9,9 @@ pub(super) struct NodeData(Result<Vec<Deployment>, ClientError>);
 
 impl NodeData {
     pub(super) async fn read(client: &Client) -> Self {
-        Self(match deployments(client).await {
-            // An agent that has neither route cannot deploy, and a removed one has nothing to lose.
-            Err(error) if NO_DEPLOYMENTS.into_iter().any(|code| error.has_code(code)) => {
-                Ok(Vec::new())
-            }
+        Self(match client.deployments().await {
+            // A removed node has nothing to lose.
+            Err(error) if error.has_code(ErrorCode::Removed) => Ok(Vec::new()),
             result => result,
         })
     }
@@ -26,22 +24,6 @@ impl NodeData {
                 format!("warning: cannot tell which services had data on {node}: {error}\n")
             }
         }
-    }
-}
-
-const NO_DEPLOYMENTS: [ErrorCode; 2] = [ErrorCode::UnknownRoute, ErrorCode::Removed];
-
-async fn deployments(client: &Client) -> Result<Vec<Deployment>, ClientError> {
-    match client.deployments().await {
-        // An older agent has only the POST route, and lists deployments by project.
-        Err(_) => {
-            let mut records = Vec::new();
-            for project in client.projects().await? {
-                records.extend(client.project(&project.name).await?.deployments);
-            }
-            Ok(records)
-        }
-        listed => listed,
     }
 }
 

@@ -1,12 +1,11 @@
 //! `overlayd cluster`: changes the cluster's settings and its protocol level.
 
 use api::client::Client;
-use api::error::Failure;
 use api::text::some_of;
 use api::types::{HubStatus, RaiseLevelRequest, RaisedLevel, SettingsRequest};
 use gossip::{ParseWorkerPermissionsError, TrustedRanges, WorkerPermissions};
 
-use crate::agent_level::require_path_encryption;
+use crate::agent_level::require_level_7_agent;
 use crate::terminal::output::{Io, ShowFormat};
 
 /// Commands on the cluster as a whole.
@@ -52,7 +51,7 @@ pub(crate) async fn run(
         ClusterCommand::RaiseLevel { trusted, format } => {
             let trusted = trusted.as_ref().map(ToString::to_string);
             if trusted.is_some() {
-                require_path_encryption(client).await?;
+                require_level_7_agent(client).await?;
             }
             let request = RaiseLevelRequest { trusted };
             let answer = client.raise_level(&request).await?;
@@ -79,8 +78,8 @@ fn raised(RaisedLevel { level, previous, encrypted }: &RaisedLevel) -> String {
 }
 
 async fn set(client: &Client, setting: SettingsRequest, io: &mut Io<'_>) -> anyhow::Result<u8> {
-    if setting.trusted.is_some() {
-        require_path_encryption(client).await?;
+    if setting.trusted.is_some() || setting.pool.is_some() {
+        require_level_7_agent(client).await?;
     }
     client.set(&setting).await?;
     if let Some(trusted) = setting.trusted {
@@ -97,8 +96,8 @@ async fn set(client: &Client, setting: SettingsRequest, io: &mut Io<'_>) -> anyh
     if let Some(encrypted) = setting.encrypted {
         io.answer(&format!("encrypted={encrypted}\n"))?;
     }
-    if let Some(hub) = setting.hub {
-        report_hub(client, &hub, io).await?;
+    if setting.hub.is_some() {
+        report_hub(client, io).await?;
     }
     if setting.pool.is_some() {
         report_pool(client, io).await?;
@@ -106,19 +105,16 @@ async fn set(client: &Client, setting: SettingsRequest, io: &mut Io<'_>) -> anyh
     Ok(0)
 }
 
-/// Reads the pool back, because an older agent ignores the setting.
+/// Prints the pool with the prefix length that the agent has chosen.
 async fn report_pool(client: &Client, io: &mut Io<'_>) -> anyhow::Result<()> {
-    let Some(pool) = client.status().await?.cluster.and_then(|cluster| cluster.pool) else {
-        return Err(Failure::new("this agent cannot change the pool").hint(UPGRADE_HINT).into());
-    };
-    io.answer(&format!("pool={pool}\n"))?;
+    if let Some(pool) = client.status().await?.cluster.and_then(|cluster| cluster.pool) {
+        io.answer(&format!("pool={pool}\n"))?;
+    }
     io.explain("Existing networks keep their subnets.\n")
 }
 
-const UPGRADE_HINT: &str = "upgrade overlayd on all hosts, and run overlayd cluster raise-level";
-
-/// Reads the hub back, because an older agent ignores the setting.
-async fn report_hub(client: &Client, requested_hub: &str, io: &mut Io<'_>) -> anyhow::Result<()> {
+/// Prints the hub with the names and the port that the agent has resolved.
+async fn report_hub(client: &Client, io: &mut Io<'_>) -> anyhow::Result<()> {
     match client.status().await?.hub {
         Some(HubStatus { node, nodes, port, .. }) => {
             let nodes = if nodes.is_empty() { vec![node] } else { nodes };
@@ -126,8 +122,7 @@ async fn report_hub(client: &Client, requested_hub: &str, io: &mut Io<'_>) -> an
             let nodes = nodes.join(" and ");
             io.explain(&format!("All hosts must be able to reach UDP port {port} of {nodes}.\n"))
         }
-        None if requested_hub == "none" => io.answer("hub=none\n"),
-        None => Err(Failure::new("this agent does not support a hub").hint(UPGRADE_HINT).into()),
+        None => io.answer("hub=none\n"),
     }
 }
 

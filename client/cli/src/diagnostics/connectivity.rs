@@ -28,20 +28,20 @@ pub(crate) async fn test(client: &Client, args: TestArgs, io: &mut Io<'_>) -> an
     };
     if throughput && results.any(is_unmeasured) {
         io.explain(
-            "Some paths have no throughput: it needs overlayd 0.2.0 on the manager and both hosts, and is limited to 12 paths per transport. Name the hosts to measure.\n",
+            "Some paths have no throughput: the measurement is limited to 12 paths per transport. Name the hosts to measure.\n",
         )?;
     }
     Ok(u8::from(pairs.iter().any(|pair| pair.wrong.is_some())))
 }
 
-/// The table rows of a pair, one for each transport. A pair that was not tested, or that an older
-/// agent reported, has a single row without a transport.
+/// The table rows of a pair, one for each transport. A pair that was not tested has a single row
+/// without a transport.
 fn rows(pair: &Pair) -> Vec<TransportResult> {
     if !pair.transports.is_empty() {
         return pair.transports.clone();
     }
-    let Pair { named, ipv4, ipv6, wrong, skipped, .. } = pair.clone();
-    vec![TransportResult { named, ipv4, ipv6, wrong, skipped, ..TransportResult::default() }]
+    let Pair { wrong, skipped, .. } = pair.clone();
+    vec![TransportResult { wrong, skipped, ..TransportResult::default() }]
 }
 
 fn render(pairs: &[Pair], throughput: bool) -> String {
@@ -184,8 +184,6 @@ mod tests {
         let pairs = [
             Pair { wrong, transports: vec![dropped, wireguard.clone()], ..pair("h1", "h2") },
             Pair { transports: vec![skipped, wireguard], ..pair("h1", "h3") },
-            // An older agent sends no results per transport.
-            Pair { named: true, ipv4: works, ipv6: works, ..pair("h2", "h3") },
             Pair { skipped: Some("both behind NAT".into()), ..pair("h3", "h4") },
         ];
         insta::assert_snapshot!("test_results", render(&pairs, true));

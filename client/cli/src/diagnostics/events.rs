@@ -124,7 +124,6 @@ fn gaps(history: &EventHistory) -> String {
     let gaps = [
         (&history.unreachable, "no response from", "events that only they logged are missing"),
         (&history.not_asked, "ran out of time to ask", "their events are missing"),
-        (&history.unsupported, "no event log on", "upgrade overlayd there"),
         (&history.truncated, "too many events on", "narrow the time range or add a filter"),
     ];
     let gaps = gaps.into_iter().filter(|(hosts, ..)| !hosts.is_empty());

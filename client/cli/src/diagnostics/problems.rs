@@ -70,7 +70,6 @@ pub(super) fn render(status: &Status) -> String {
         let missing = [
             ("no response", &others.unreachable),
             ("not asked before the deadline", &others.not_asked),
-            ("overlayd is too old to report", &others.unsupported),
         ];
         let missing = missing.into_iter().filter(|(_, hosts)| !hosts.is_empty());
         let mut lines: Vec<_> =
@@ -160,8 +159,7 @@ mod tests {
             problems,
             omitted: 4,
             unreachable: vec!["h9".into()],
-            not_asked: Vec::new(),
-            unsupported: vec!["old".into()],
+            ..ClusterProblems::default()
         };
         let status =
             Status { problems: vec![down], cluster_problems: Some(others), ..fixtures::status() };
@@ -187,8 +185,6 @@ mod tests {
         assert_eq!(fails(&remote(ProblemCode::ServiceDegraded)), [false, true, true]);
         assert_eq!(fails(&remote(ProblemCode::NodeDrained)), [false, false, true]);
         let hosts = vec!["h2".to_owned()];
-        let old = ClusterProblems { unsupported: hosts.clone(), ..Default::default() };
-        assert_eq!(fails(&with(old)), [false; 3]);
         let not_asked = with(ClusterProblems { not_asked: hosts.clone(), ..Default::default() });
         assert_eq!(fails(&not_asked), [false, true, true]);
         assert!(render(&not_asked).contains("h2: not asked"));

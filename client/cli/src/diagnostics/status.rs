@@ -6,7 +6,6 @@ use api::client::Client;
 use api::types::{
     Convergence, DataPlane, Encryption, FastPathStatus, HostNames, PathStatus, PeerQuality, Status,
 };
-use codes::ErrorCode;
 
 use super::problems::{self, Threshold};
 use crate::terminal::output::{Fields, Io, ShowFormat, count, list, optional, short, span};
@@ -47,15 +46,12 @@ pub(crate) async fn status(
 
 /// The status with the problems of all hosts, as far as the agent provides them.
 async fn cluster_status(client: &Client, io: &mut Io<'_>) -> anyhow::Result<Status> {
-    let (status, limit) = match client.cluster_status().await {
-        Err(error) if error.has_code(ErrorCode::UnknownRoute) => {
-            (client.status().await?, "this agent is too old to ask the others")
-        }
-        status => (status?, "run this on a manager to see all"),
-    };
+    let status = client.cluster_status().await?;
     let members = &status.members;
     if status.cluster_problems.is_none() && members.alive + members.suspect + members.down > 1 {
-        io.explain(&format!("Only the problems that this host sees are shown; {limit}.\n"))?;
+        io.explain(
+            "Only the problems that this host sees are shown; run this on a manager to see all.\n",
+        )?;
     }
     Ok(status)
 }

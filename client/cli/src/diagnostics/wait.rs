@@ -63,7 +63,7 @@ fn is_between_runs(error: &ClientError) -> bool {
 }
 
 /// Checks the service once, and then waits for the other conditions. Returns what the service
-/// lacks. The service is polled, because an older agent would ignore a new condition in a request.
+/// lacks. The service is polled, because a request has no such condition.
 async fn attempt(
     client: &Client,
     args: &WaitArgs,

@@ -13,7 +13,7 @@ use clap::{ArgAction, Subcommand};
 use ipnet::IpNet;
 
 use super::endpoint;
-use crate::agent_level::{require_level_4, require_path_encryption};
+use crate::agent_level::require_level_7_agent;
 use crate::services::listings::{self, ListArgs};
 use crate::terminal::output::{
     Fields, Io, ListFormat, ShowFormat, Table, id_cell, labels, list, list_or_none, optional,
@@ -209,11 +209,8 @@ pub(crate) async fn run(
         NetworkCommand::Update { network, settings } => {
             let UpdateArgs { encrypted, ipv4_only_dns, discovery, discovery_labels } = settings;
             let discovery_labels = discovery_labels.map(prefixes);
-            if discovery.is_some() || discovery_labels.is_some() {
-                require_level_4(client, "discovery").await?;
-            }
             if encrypted.is_some() {
-                require_path_encryption(client).await?;
+                require_level_7_agent(client).await?;
             }
             let update = NetworkUpdate { encrypted, ipv4_only_dns, discovery, discovery_labels };
             client.update_network(&network, &update).await?;
@@ -280,13 +277,7 @@ async fn create(client: &Client, args: CreateArgs, io: &mut Io<'_>) -> anyhow::R
         labels: args.label.into_iter().collect(),
         mtu: args.mtu.or(options.mtu),
     };
-    if request.uses_discovery() {
-        require_level_4(client, "discovery").await?;
-    }
     let network = client.create_network(&request).await?;
-    if args.ipv4_only_dns && !network.ipv4_only_dns {
-        io.explain("warning: the agent is too old for --ipv4-only-dns; upgrade it, and then use `overlayd network update`\n")?;
-    }
     args.format.print_one(&network, &network.id, created, io)
 }
 

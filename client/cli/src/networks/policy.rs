@@ -14,7 +14,6 @@ use api::types::{
 };
 use clap::Subcommand;
 
-use crate::agent_level::require_level_4;
 use crate::terminal::output::{Io, ListFormat, ShowFormat, Table, list, optional, short};
 use crate::terminal::values::parse_seconds;
 
@@ -140,14 +139,12 @@ pub(crate) async fn run(
             print_created(&client.allow(&request).await?, format, io)
         }
         PolicyCommand::AllowTo { from, destinations, none: _, network, format } => {
-            require_level_4(client, "allow_to").await?;
             let request =
                 AllowToRequest { network, from, allow_to: destinations.into_iter().collect() };
             print_created(&client.allow_to(&request).await?, format, io)
         }
         PolicyCommand::Sources { to, ranges, none: _, network, format } => {
             let (to, ports) = with_ports(&to)?;
-            require_level_4(client, "sources").await?;
             let request =
                 SourcesRequest { network, to, ports, sources: ranges.into_iter().collect() };
             print_created(&client.allow_sources(&request).await?, format, io)

@@ -9,7 +9,6 @@ mod limit;
 pub(crate) mod logs;
 mod next;
 mod observed;
-mod older_agents;
 mod plan;
 mod request;
 mod warnings;
@@ -20,6 +19,7 @@ use api::client::{Client, ClientError};
 use api::error::harmless;
 use api::types::{ApplyAnswer, ApplyRequest, Dialect};
 
+use crate::agent_level::require_supported_level;
 use crate::terminal::output::{Io, ListFormat, count};
 use files::FileArgs;
 use observed::Observed;
@@ -73,11 +73,11 @@ pub(crate) async fn apply(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(1) };
+    require_supported_level(&client.status().await?)?;
     plan::check_restrictions(client, &stack).await?;
     let prune = args.prune;
     let ports_later = args.ports_later;
-    let request = ApplyRequest { prune, ports_later, ..stack.to_request() };
-    let mut request = request::for_agent(client, request).await?;
+    let mut request = ApplyRequest { prune, ports_later, ..stack.to_request() };
     limit::check(&request)?;
     let compose = format!("docker compose{} -p {}", args.files.for_compose(), stack.project);
     let planned = plan::dry_run(client, &stack, &mut request).await;
@@ -92,7 +92,7 @@ pub(crate) async fn apply(
     }
     // Send the request even if the plan is empty: the agent records static addresses and bind
     // mounts without listing them as changes.
-    let done = older_agents::apply(client, &request).await.map_err(escaped)?;
+    let done = client.apply(&request).await.map_err(escaped)?;
     if !planned.changes.is_empty() || !done.changes.is_empty() || args.format.json {
         finish(&planned, &done, args.format, io)?;
     } else if !args.format.quiet {
@@ -126,8 +126,7 @@ pub(crate) async fn diff(
 ) -> anyhow::Result<u8> {
     let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(2) };
     plan::check_restrictions(client, &stack).await?;
-    let request = ApplyRequest { prune: args.prune, dry_run: true, ..stack.to_request() };
-    let mut request = request::for_agent(client, request).await?;
+    let mut request = ApplyRequest { prune: args.prune, dry_run: true, ..stack.to_request() };
     limit::check(&request)?;
     let planned = plan::dry_run(client, &stack, &mut request).await.map_err(escaped)?;
     print(&planned, args.format, io)?;
@@ -136,8 +135,8 @@ pub(crate) async fn diff(
 
 pub(crate) async fn rm(client: &Client, mut args: RmArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let Some(stack) = args.files.read_leniently(client).await?.report(io)? else { return Ok(1) };
+    require_supported_level(&client.status().await?)?;
     let mut request = request::removal(&stack);
-    older_agents::add_lower_case(&mut request);
     request.dry_run = true;
     let planned = client.remove(&request).await.map_err(escaped)?;
     if args.dry_run {

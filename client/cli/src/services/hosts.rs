@@ -8,8 +8,8 @@ use api::client::Client;
 use api::error::Failure;
 use codes::ErrorCode;
 use deploy::{Manager, Output, SshOptions, Stream, VolumeStatus};
-use gossip::Level;
 
+use crate::agent_level::require_supported_level;
 use crate::terminal::output::Io;
 
 /// How to reach the other hosts.
@@ -54,10 +54,10 @@ impl StartEmptyArg {
     }
 }
 
-/// Requires a manager in a cluster that can record deployments.
+/// Requires a manager in a cluster of a supported protocol level.
 pub(crate) async fn require_manager(client: &Client, command: &str) -> Result<(), Failure> {
     let status = client.status().await?;
-    if status.node.is_some_and(|node| !node.is_manager()) {
+    if status.node.as_ref().is_some_and(|node| !node.is_manager()) {
         let message = format!("`overlayd {command}` needs a manager, and this node is a worker");
         let hint = match command {
             "up" => "run it on a manager; `overlayd rollout` replaces containers on this host only",
@@ -65,12 +65,7 @@ pub(crate) async fn require_manager(client: &Client, command: &str) -> Result<()
         };
         return Err(Failure::forbidden(ErrorCode::NotAManager, message).hint(hint));
     }
-    if status.cluster.is_some_and(|cluster| cluster.level < Some(Level::STACKS.0)) {
-        let message = format!("`overlayd {command}` needs protocol level {}", Level::STACKS.0);
-        return Err(Failure::conflict(ErrorCode::UpgradeRequired, message)
-            .hint("upgrade all hosts, and then run `overlayd cluster raise-level`"));
-    }
-    Ok(())
+    require_supported_level(&status)
 }
 
 /// Writes lines to `io`, and calls `on_error` if that fails.

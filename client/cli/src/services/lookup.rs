@@ -6,7 +6,7 @@ use std::fmt;
 
 use api::client::{Client, ClientError};
 use api::error::Failure;
-use api::types::{Dialect, Project};
+use api::types::Dialect;
 use codes::ErrorCode;
 use deploy::service_names;
 
@@ -47,24 +47,16 @@ pub(crate) async fn resolve_service(client: &Client, text: &str) -> Result<Stack
     Ok(StackService { service: service.to_lowercase(), project })
 }
 
-/// The recorded projects. An agent without this route knows only Compose.
-pub(crate) async fn projects(client: &Client) -> Result<Vec<Project>, ClientError> {
-    match client.projects().await {
-        Err(error) if error.has_code(ErrorCode::UnknownRoute) => Ok(Vec::new()),
-        listed => listed,
-    }
-}
-
 /// The names of the projects of `stack deploy`.
 pub(crate) async fn swarm_stacks(client: &Client) -> Result<BTreeSet<String>, ClientError> {
-    let all = projects(client).await?.into_iter();
+    let all = client.projects().await?.into_iter();
     Ok(all.filter(|project| project.dialect == Dialect::Swarm).map(|stack| stack.name).collect())
 }
 
 /// Lists the services of the current releases, which include those that no record lists.
 async fn released_services(client: &Client) -> Result<Vec<StackService>, Failure> {
     let mut all = Vec::new();
-    for project in projects(client).await? {
+    for project in client.projects().await? {
         let names = deploy::released_services(client, &project).await.into_iter();
         all.extend(names.map(|service| StackService { project: project.name.clone(), service }));
     }
@@ -74,7 +66,7 @@ async fn released_services(client: &Client) -> Result<Vec<StackService>, Failure
 /// Lists the services of all projects.
 pub(crate) async fn stack_services(client: &Client) -> Result<Vec<StackService>, Failure> {
     let mut all = Vec::new();
-    for project in projects(client).await? {
+    for project in client.projects().await? {
         let names = service_names(&client.project(&project.name).await?).into_iter();
         all.extend(names.map(|service| StackService { project: project.name.clone(), service }));
     }

@@ -7,7 +7,6 @@ use api::error::report;
 use api::types::{Service, ServiceDetail};
 use codes::ErrorCode;
 use deploy::{Output, SshOptions};
-use gossip::Level;
 
 use super::hosts::{SshArgs, printer, require_manager};
 use super::listings::one_service::definition;
@@ -128,8 +127,7 @@ async fn remaining_restrictions(client: &Client, service: &Service) -> anyhow::R
             short(id)
         ),
         None => format!(
-            "The backends of {name} stay attached, and lose {keys}. Stop them: a cluster retains restrictions only from protocol level {}.\n",
-            Level::OPERATIONS
+            "The backends of {name} stay attached, and no policy retains {keys}. Stop them.\n"
         ),
     })
 }

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use api::client::Client;
 use api::error::{Failure, escape_untrusted};
 use clap::Subcommand;
-use codes::ErrorCode;
 use deploy::{MoveOptions, Operation, SshOptions, VolumeState, VolumeStatus};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -76,20 +75,6 @@ pub(crate) async fn run(
 async fn move_volume(client: &Client, args: MoveArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let options = args.run.into_options(client, io)?;
     require_manager(client, "volume move").await?;
-    if client
-        .status()
-        .await?
-        .cluster
-        .is_some_and(|cluster| cluster.level < Some(gossip::Level::HISTORY.0))
-    {
-        let failure = Failure::conflict(
-            ErrorCode::UpgradeRequired,
-            "`overlayd volume move` needs protocol level 6",
-        );
-        return Err(failure
-            .hint("upgrade all hosts, and then run `overlayd cluster raise-level`")
-            .into());
-    }
     let nodes = client.nodes().await?;
     let node_name = |given: &str| find(&nodes, given).map(|node| node.name.clone());
     let request = MoveOptions {

@@ -12,11 +12,7 @@ pub(crate) fn warnings(history: &FlowHistory) -> String {
     let gaps = [
         (&history.unreachable, "no response from", "flows that were recorded there are missing"),
         (&history.not_asked, "ran out of time to ask", "their flows are missing"),
-        (
-            &history.not_collecting,
-            "flows are not collected on",
-            "set flows.enabled to true there, or upgrade overlayd",
-        ),
+        (&history.not_collecting, "flows are not collected on", "set flows.enabled to true there"),
         (&history.restarted, "the agent restarted on", "earlier flows from there are missing"),
         (&full, "too many flows on", "some are missing, and --from, --to or --since may show them"),
     ];

@@ -21,7 +21,6 @@ pub(crate) fn render(history: &EventHistory, params: &Params) -> Html {
         section.card id="events" {
             (toolbar("Events", "Filter by name, action or host", params, &periods(&EVENT_MINUTES, params.event_minutes())))
             (gaps(&history.unreachable, &history.not_asked))
-            (missing("No event log on", &history.unsupported))
             (missing("Some events are left out on", &history.truncated))
             (table(&["When", "Object", "Action", "Detail", "Host"], &shown, params, row))
         }

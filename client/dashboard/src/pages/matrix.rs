@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::types::{Node, NodeRole, PathKind, PeerReachability, ProbeState, Reachability};
 use maud::{Html, html};
 
-use super::widgets::{Tone, badge, gaps, missing};
+use super::widgets::{Tone, badge, gaps};
 
 type Paths<'a> = BTreeMap<(&'a str, &'a str), &'a PeerReachability>;
 
@@ -42,7 +42,6 @@ pub(super) fn render(matching: &[&Node], all: &[Node], reachability: &Reachabili
             p.note { "The matrix shows " (columns.len()) " of " (all.len()) " hosts, including those with the most faults." }
         }
         (gaps(&reachability.unreachable, &reachability.not_asked))
-        (missing("Too old to report", &reachability.unsupported))
         div.connectivity id="connectivity" {
             div.scroll {
                 table.matrix.dense[is_dense].short[has_short_names && !is_dense] aria-label="Connectivity from each row to each column" {

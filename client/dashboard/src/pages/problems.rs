@@ -5,7 +5,7 @@ use api::types::{SharedProblem, Status};
 use codes::{ProblemCode, Severity};
 use maud::{Html, html};
 
-use super::widgets::{Tone, ago, badge, gaps, missing, paged, toolbar};
+use super::widgets::{Tone, ago, badge, gaps, paged, toolbar};
 use crate::params::Params;
 
 pub(crate) fn render(status: &Status, params: &Params) -> Html {
@@ -27,7 +27,6 @@ pub(crate) fn render(status: &Status, params: &Params) -> Html {
             (toolbar("Problems", "Filter by code, text or host", params, &html! {}))
             @if let Some(others) = &status.cluster_problems {
                 (gaps(&others.unreachable, &others.not_asked))
-                (missing("Too old to report problems", &others.unsupported))
                 @if others.omitted > 0 {
                     p.note { (others.omitted) " more are left out. Run " code { "overlayd status --local" } " on the hosts that have many." }
                 }

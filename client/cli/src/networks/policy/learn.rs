@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use api::client::Client;
 use api::compose;
 use api::types::{Flow, FlowEdge, FlowPeer, FlowPeerKind, FlowQuery, SettingRequest};
-use gossip::Level;
 use gossip::service::{AllowList, Destination};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -23,7 +22,6 @@ pub(super) async fn run(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     let name = client.network(network).await?.network.name;
-    let level = client.status().await?.cluster.and_then(|cluster| cluster.level);
     let mut outbound = Outbound::default();
     outbound.add_clients(client, &name).await?;
     let mut ended = signal(SignalKind::terminate())?;
@@ -40,11 +38,7 @@ pub(super) async fn run(
             _ = interrupted.recv() => true,
             _ = ended.recv() => true,
         };
-        if level < Some(Level::STACKS.0) {
-            outbound.warnings.insert(
-                "warning: allow-to lists are omitted until all hosts are upgraded\n".into(),
-            );
-        } else if let Err(error) = outbound.read(client, &name, started.elapsed()).await {
+        if let Err(error) = outbound.read(client, &name, started.elapsed()).await {
             outbound.warnings.insert(format!("warning: outbound flows may be missing: {error}\n"));
         }
     }

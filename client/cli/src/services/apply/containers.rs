@@ -5,15 +5,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use api::client::{Client, ClientError};
-use api::error::Failure;
 use api::types::{ApplyAnswer, ApplyRequest, Change, FieldChange, RemoveRequest, RunOperation};
 use codes::ErrorCode;
 use compose::{Dialect, Stack};
 use deploy::{Deployed, Input, Output, SecretStore, UpOptions};
-use gossip::Level;
 
 use super::files::{FileArgs, lines};
 use super::{difference, discovery, escaped, limit, notices, plan, request};
+use crate::agent_level::require_supported_level;
 use crate::services::hosts::{SshArgs, StartEmptyArg, printer, require_manager};
 use crate::terminal::output::Io;
 use crate::terminal::values::parse_duration;
@@ -257,12 +256,7 @@ pub async fn rollout(client: &Client, args: RolloutArgs, io: &mut Io<'_>) -> any
     let Some(input) = read(client, &mut files, args.secrets, &options, io).await? else {
         return Ok(1);
     };
-    if client.status().await?.node.is_some_and(|node| node.level < Some(Level::STACKS.0)) {
-        let message = "the running agent is too old for `overlayd rollout`";
-        return Err(Failure::conflict(ErrorCode::UpgradeRequired, message)
-            .hint("upgrade and restart it")
-            .into());
-    }
+    require_supported_level(&client.status().await?)?;
     // A rollout changes no network, so each keeps its discovery settings.
     let mut unapplied = input.stack.clone();
     for network in unapplied.networks.values_mut() {

@@ -19,7 +19,6 @@ use api::types::Dialect;
 use compose::{self, Diagnostic, Stack};
 use deploy::Sources;
 
-use crate::services::lookup;
 use crate::terminal::output::Io;
 use discovery::Selection;
 use disk::Disk;
@@ -169,7 +168,7 @@ impl FileArgs {
             );
         }
         if self.dialect.is_none() {
-            match lookup::projects(client).await {
+            match client.projects().await {
                 Ok(projects) => selection = self.follow_record(selection, &projects, environment()),
                 // The errors of a Compose file are reported even without an agent.
                 Err(_)

@@ -55,7 +55,7 @@ impl Observed {
             };
             let _ = client.wait(&wait).await;
         }
-        // The cluster's status queries every node, and version 0.1.0 lacks its route.
+        // The cluster's status queries every node.
         let status = if !observed.is_deployed(stack)
             && let Ok(status) = client.cluster_status().await
         {
@@ -79,11 +79,7 @@ impl Observed {
 
 fn covers_all_nodes(status: &Status) -> bool {
     match &status.cluster_problems {
-        Some(others) => {
-            others.unreachable.is_empty()
-                && others.not_asked.is_empty()
-                && others.unsupported.is_empty()
-        }
+        Some(others) => others.unreachable.is_empty() && others.not_asked.is_empty(),
         None => status.members.alive + status.members.suspect + status.members.down <= 1,
     }
 }

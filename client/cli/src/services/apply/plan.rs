@@ -9,8 +9,6 @@ use api::types::{ApplyAnswer, ApplyRequest};
 use codes::ErrorCode;
 use compose::Stack;
 
-use super::older_agents;
-
 /// Refuses a stack whose restrictions would not apply with the cluster's networks.
 pub(super) async fn check_restrictions(client: &Client, stack: &Stack) -> anyhow::Result<()> {
     if !stack.depends_on_cluster() {
@@ -68,7 +66,7 @@ pub(super) fn with_remedy(mut error: ClientError, compose: &str) -> ClientError 
 }
 
 async fn ask(client: &Client, request: ApplyRequest) -> Result<ApplyAnswer, ClientError> {
-    older_agents::apply(client, &ApplyRequest { dry_run: true, ..request }).await
+    client.apply(&ApplyRequest { dry_run: true, ..request }).await
 }
 
 /// Plans each unused network alone, and returns a notice for each that is refused.

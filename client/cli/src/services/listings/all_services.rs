@@ -12,7 +12,6 @@ use super::filter::{Filters, IMAGE_LABEL};
 use super::service_text::table;
 use super::{ListArgs, services};
 use crate::services::hosts::printer;
-use crate::services::lookup::projects;
 use crate::terminal::output::Io;
 
 struct Row {
@@ -50,7 +49,7 @@ pub(crate) async fn ls(
     };
     let mut rows = Vec::from_iter(client.services().await?.into_iter().map(Row::from));
     if !output.json || filters_need_hosts {
-        for project in projects(client).await? {
+        for project in client.projects().await? {
             if project.dialect != Dialect::Swarm && reads != HostReads::All {
                 continue;
             }

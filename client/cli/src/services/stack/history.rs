@@ -4,10 +4,8 @@ use std::collections::BTreeSet;
 use std::time::UNIX_EPOCH;
 
 use api::client::Client;
-use api::error::Failure;
 use api::text::some_of;
 use api::types::{Run, RunOutcome};
-use codes::ErrorCode;
 use deploy::{Output, ReleaseSummary};
 
 use super::lifecycle::project_name;
@@ -32,16 +30,12 @@ pub(super) struct HistoryArgs {
 pub(super) async fn run(client: &Client, args: HistoryArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let project = project_name(&args.stack)?;
     require_manager(client, "stack history").await?;
-    let runs = client.project(&project).await?.history.map(|history| history.runs);
+    let runs = client.project(&project).await?.history.unwrap_or_default().runs;
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     if args.runs {
-        let runs = runs.ok_or_else(|| {
-            Failure::conflict(ErrorCode::UpgradeRequired, "runs are recorded from protocol level 6")
-                .hint("upgrade all hosts, and run `overlayd cluster raise-level`")
-        })?;
         return args.format.print(&runs, |runs| run_table(runs, now), io);
     }
-    let mut unfinished = runs.unwrap_or_default();
+    let mut unfinished = runs;
     unfinished.retain(|run| run.outcome != RunOutcome::Succeeded);
     let run_section = match unfinished.is_empty() {
         true => String::new(),
