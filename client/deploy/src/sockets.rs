@@ -31,8 +31,6 @@ pub(crate) struct SocketContext<'a> {
     pub(crate) usage: Usage,
     /// The service's existing containers.
     pub(crate) containers: Vec<&'a Container>,
-    /// Whether the agents serve Swarm's API, which takes protocol level 6.
-    pub(crate) has_swarm_api: bool,
     /// Whether any service of the project states `docker_socket`.
     pub(crate) project_states_key: bool,
     /// The service of the project at whose name the program expects Docker's API.
@@ -80,7 +78,7 @@ impl SocketContext<'_> {
             return Ok(recognised);
         }
         let kept = "keeps Docker's socket, which does not show overlayd's services";
-        if let Err(obstacle) = self.check_replacement() {
+        if let Err(obstacle) = mount::check(self.service) {
             let hint = obstacle.hint.unwrap_or_default();
             let failure = Failure::new(FINDS_NOTHING).because_of(&obstacle.message);
             self.refuse_if_changed(failure.hint(format!("{hint}; {KEEP_DOCKERS}")))?;
@@ -144,7 +142,7 @@ impl SocketContext<'_> {
             }
             DockerSocket::Network(network) => self.network(network)?,
         };
-        self.check_replacement()?;
+        mount::check(self.service)?;
         let hidden = "its network's socket hides all but the proxy labels and `discovery_labels`; add \
             those that its clients filter by, or a negative filter matches everything";
         let may_miss_labels = socket != SWARM_SOCKET && self.usage != Usage::Caddy;
@@ -162,15 +160,6 @@ impl SocketContext<'_> {
             ))
             .hint("use `swarm`, `host`, or one of the service's networks")
         })
-    }
-
-    fn check_replacement(&self) -> Result<(), Failure> {
-        mount::check(self.service)?;
-        if self.has_swarm_api {
-            return Ok(());
-        }
-        Err(Failure::new("the replacement needs protocol level 6")
-            .hint("upgrade all hosts, and then run `overlayd cluster raise-level`"))
     }
 
     /// The choice for a new service that does not state the key.

@@ -1,9 +1,9 @@
 # Prints `shared` if the user can use the directory `shared` below `root`, or `denied`. It then
-# brings the state from `personal` there, except for what containers mount. With `keeps_originals`,
-# the releases stay too. A file that cannot be copied stays for the next command.
+# brings the state from `personal` there, except for what containers mount. A file that cannot be
+# copied stays for the next command.
 #
 # It also prints `data` if the project has data in `personal`.
-: "${root?}" "${shared?}" "${personal?}" "${project?}" "${keeps_originals?}"
+: "${root?}" "${shared?}" "${personal?}" "${project?}"
 
 [ -d "$root" ] || exit 0
 umask 007
@@ -36,8 +36,8 @@ for file in ./*/releases/* ./.store/releases/* ./*/jobs/keys ./*/parked/* ./*/pa
                 ! grep -qvxFf "$shared/$file" "$file" ||
                     store "$file" sort -u "$file" "$shared/$file" || continue ;;
             # One of two different copies is damaged, so both stay.
-            */releases/*) [ "$keeps_originals" = true ] || cmp -s "$file" "$shared/$file" || continue
+            */releases/*) cmp -s "$file" "$shared/$file" || continue
         esac
     fi
-    case $keeps_originals$file in true./*/releases/*) ;; *) rm -f "$file"; esac
+    rm -f "$file"
 done

@@ -8,11 +8,11 @@
 //!   container.
 //! - The holder creates and locks a marker, `PREFIX.by.COMMAND.TENURE.USER@NODE`. A change starts
 //!   only while its marker is locked. The marker outlasts the holder, so a command that retakes the
-//!   lock sees whether another one had it meanwhile. Release 0.3.0 creates no marker.
+//!   lock sees whether another one had it meanwhile.
 //!
 //! If `/tmp` is full, the directories have the same names in `/dev/shm`, and each holder requires the
-//! other place to be free. That is only a fallback, because earlier releases do not look there, and
-//! logind deletes a user's files there at the last logout.
+//! other place to be free. That is only a fallback, because logind deletes a user's files there at
+//! the last logout.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -214,7 +214,7 @@ fn describe(marker: &str) -> String {
     let (marker, since) = marker.split_once(' ').unwrap_or((marker, ""));
     let owner = marker.splitn(3, '.').nth(2).and_then(|owner| owner.rsplit_once('@'));
     escape_untrusted(&match (owner, since) {
-        (None, _) => "an older release, which does not record its user".to_owned(),
+        (None, _) => "an unknown user".to_owned(),
         (Some((user, node)), "") => format!("{user} on {node}"),
         (Some((user, node)), since) => format!("{user} on {node} since {since}"),
     })

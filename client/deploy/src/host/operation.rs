@@ -281,9 +281,8 @@ operations! {
     // Files
 
     /// Prints whether the user can share the state of deployments, and moves the user's own there.
-    OpenState {
-        root: String, shared: String, personal: String, project: String, keeps_originals: bool,
-    } => "opening the saved releases", [sh!("files/open_state")];
+    OpenState { root: String, shared: String, personal: String, project: String }
+        => "opening the saved releases", [sh!("files/open_state")];
 
     /// Requires each pair of a kind (`path`, `volume` or `network`) and a name to exist.
     CheckMounts { required: Vec<[String; 2]> }

@@ -55,18 +55,13 @@ impl Host {
         with_progress(|| self.shell.describe(&operation), read).await
     }
 
-    /// Succeeds if one of the places gets the file.
     pub(crate) async fn write_release(&self, digest: &str, file: &[u8]) -> io::Result<()> {
-        let mut results = Vec::new();
-        for directory in self.mirrored_state_paths(DIRECTORY) {
-            let write = HostOperation::WriteRelease {
-                directory,
-                digest: digest.to_owned(),
-                size: file.len(),
-            };
-            results.push(self.change(&write, file).await);
-        }
-        results.into_iter().reduce(Result::or).expect("there is a directory")
+        let write = HostOperation::WriteRelease {
+            directory: self.state_path(DIRECTORY),
+            digest: digest.to_owned(),
+            size: file.len(),
+        };
+        self.change(&write, file).await
     }
 
     /// Deletes the files whose names `is_kept` rejects.

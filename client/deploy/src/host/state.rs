@@ -1,7 +1,7 @@
 //! Where a host keeps releases, copied files and the other state of deployments.
 //!
-//! An agent provides a directory that all of Docker's users share. With an agent before 0.5.0, the
-//! state is in the home directory of the SSH user.
+//! An agent provides a directory that all of Docker's users share. State in the home directory of
+//! the SSH user moves there. The home directory stays in use if the shared one is inaccessible.
 
 use api::error::{Failure, escape_untrusted};
 
@@ -14,8 +14,6 @@ use crate::output::Output;
 #[derive(Clone)]
 pub(super) struct SharedState {
     directory: String,
-    /// Whether releases stay in the home directory too, where a 0.4.0 client looks for them.
-    keeps_originals: bool,
     /// Whether the project has data in the home directory, which never moves.
     has_personal_data: bool,
 }
@@ -31,12 +29,7 @@ pub(super) enum InaccessibleState {
 
 impl Host {
     /// Switches to the directory `root` of the host's agent, and brings the user's state there.
-    pub(crate) async fn share_state(
-        &self,
-        root: &str,
-        keeps_originals: bool,
-        output: Output<'_>,
-    ) -> Result<(), Failure> {
+    pub(crate) async fn share_state(&self, root: &str, output: Output<'_>) -> Result<(), Failure> {
         if !root.starts_with('/') || !root.ends_with("-shared") || escape_untrusted(root) != root {
             return Ok(());
         }
@@ -47,17 +40,12 @@ impl Host {
             shared: directory.clone(),
             personal: self.personal_directory(),
             project: self.project.clone(),
-            keeps_originals,
         };
         let found = self.shell.query(&open).await.map_err(self.cannot(&format!("open {root}")))?;
         let has = |word| found.lines().any(|line| line == word);
         if has("shared") {
             let has_personal_data = has("data");
-            self.shared.get_or_init(|| SharedState {
-                directory,
-                keeps_originals,
-                has_personal_data,
-            });
+            self.shared.get_or_init(|| SharedState { directory, has_personal_data });
         } else if has("denied") {
             self.inaccessible.get_or_init(|| InaccessibleState::Denied(directory));
             output.notice(&format!(
@@ -121,14 +109,6 @@ impl Host {
         parents.iter().map(|parent| format!("{parent}/{project}/{path}")).collect()
     }
 
-    /// The places that get a new release.
-    pub(super) fn mirrored_state_paths(&self, path: &str) -> Vec<String> {
-        match self.shared.get().is_some_and(|shared| shared.keeps_originals) {
-            true => self.all_state_paths(&self.project, path),
-            false => vec![self.state_path(path)],
-        }
-    }
-
     /// The base of relative mounts if the host lacks the project directory.
     pub(super) fn default_base(&self) -> String {
         match self.shared.get().is_some_and(|shared| shared.has_personal_data) {
@@ -142,8 +122,8 @@ impl Host {
     }
 }
 
-/// Hosts may share a home directory, so the path includes the node. Every release recognises copied
-/// files by these components.
+/// Hosts may share a home directory, so the path includes the node. The mounts of copied files are
+/// recognised by these components.
 fn state_below(root: &str, node: &str) -> String {
     format!("{root}/state/overlayd/{}", node.replace('/', "_"))
 }

@@ -68,8 +68,7 @@ impl<'a> Tunnel<'a> {
     }
 
     fn cannot_forward(&self) -> impl Fn(io::Error) -> Failure + use<> {
-        let hint =
-            "the SSH user must be able to run `overlayd status` there, in version 0.4.0 or later";
+        let hint = "the SSH user must be able to run `overlayd status` there";
         failed(format!("cannot forward a connection through {}", self.node.name), hint)
     }
 }

@@ -4,14 +4,10 @@ use std::collections::BTreeSet;
 
 use api::error::Failure;
 use api::types::{
-    ApplyRequest, Dialect, Network, Project as ProjectRecord, ProjectState, Protocol,
-    ServiceRequest,
+    ApplyRequest, Network, Project as ProjectRecord, ProjectState, Protocol, ServiceRequest,
 };
-use codes::ErrorCode;
-use gossip::Level;
 use types::spec::Party;
 
-use super::cluster::Cluster;
 use super::input::{Input, UpOptions};
 use crate::advice::Advice;
 use crate::model::{SWARM_DRIVER, Service, World};
@@ -41,38 +37,6 @@ pub(super) fn checked_record(
             .hint(format!("use `{command}`; or add --switch-dialect, first with --dry-run")));
     }
     Ok(ProjectRecord { name, dialect, releases: state.releases.clone() })
-}
-
-/// Refuses what the cluster's oldest agents would ignore.
-pub(super) async fn check_level(
-    cluster: &Cluster<'_>,
-    stack: &compose::Stack,
-    saves: bool,
-) -> Result<(), Failure> {
-    let mut used = stack.startup.deploy.iter().flat_map(|(service, deploy)| {
-        let keys = [
-            deploy.failover.is_some().then_some("failover"),
-            deploy.restart_unhealthy.then_some("restart_unhealthy"),
-            (!deploy.shared.is_empty()).then_some("shared"),
-            (!deploy.disposable.is_empty()).then_some("disposable"),
-        ];
-        keys.into_iter().flatten().map(move |key| (service, key))
-    });
-    let (feature, alternative) = match (stack.startup.dialect, used.next()) {
-        (Dialect::Swarm, _) => ("`overlayd stack deploy`".into(), "use `overlayd up`"),
-        (_, Some((service, key))) => {
-            (format!("`x-overlayd.{key}` of service {service}"), "remove the key")
-        }
-        _ if saves => ("--save".into(), "omit the flag"),
-        _ => return Ok(()),
-    };
-    if cluster.retry(|| cluster.agent.level()).await? >= Some(Level::OPERATIONS.0) {
-        return Ok(());
-    }
-    let message = format!("{feature} needs protocol level {}", Level::OPERATIONS);
-    Err(Failure::conflict(ErrorCode::UpgradeRequired, message).hint(format!(
-        "upgrade all hosts, and then run `overlayd cluster raise-level`; or {alternative}"
-    )))
 }
 
 /// Refuses the rollout of a service that has or should have standbys.

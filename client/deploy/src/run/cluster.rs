@@ -181,9 +181,7 @@ impl<'a> Cluster<'a> {
 
     /// Removes services or networks, once the endpoints of removed containers are gone.
     pub(super) async fn remove(&self, request: &RemoveRequest) -> Result<(), Failure> {
-        let answer = self.retry_on(STILL_IN_USE, || self.agent.remove(request)).await?;
-        answer.unretained.iter().for_each(|warning| self.output.notice(warning));
-        Ok(())
+        self.retry_on(STILL_IN_USE, || self.agent.remove(request)).await.map(drop)
     }
 
     /// Whether running containers have restrictions from an earlier definition of the service.

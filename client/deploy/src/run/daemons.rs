@@ -5,9 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api::error::{Failure, escape_untrusted};
-use codes::ErrorCode;
-use gossip::Level;
-use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
 use super::cluster::Cluster;
@@ -38,8 +35,7 @@ pub(super) enum Verdict {
 
 /// Returns the verdict on each host, in their order. A confirmed host gets its shared directory.
 pub(super) async fn check(cluster: &Cluster<'_>, hosts: &[Host]) -> Vec<Verdict> {
-    let level = OnceCell::new();
-    let gathered = join_all(hosts.iter().map(|host| gather(cluster, host, &level))).await;
+    let gathered = join_all(hosts.iter().map(|host| gather(cluster, host))).await;
     let named = || hosts.iter().map(|host| host.name.as_str()).zip(&gathered);
     let all = named().filter_map(|(node, own)| Some((node, own.as_ref().ok()?))).collect();
     let verdicts = named().map(|(node, own)| match own {
@@ -49,11 +45,7 @@ pub(super) async fn check(cluster: &Cluster<'_>, hosts: &[Host]) -> Vec<Verdict>
     verdicts.collect()
 }
 
-async fn gather(
-    cluster: &Cluster<'_>,
-    host: &Host,
-    level: &OnceCell<Option<u16>>,
-) -> Result<Evidence, Failure> {
+async fn gather(cluster: &Cluster<'_>, host: &Host) -> Result<Evidence, Failure> {
     let (reached, served) = tokio::join!(
         host.shell.query(&HostOperation::IdentifyDaemon),
         timeout(AGENT_TIMEOUT, cluster.retry(|| cluster.agent.docker_daemon(&host.name)))
@@ -65,19 +57,13 @@ async fn gather(
             if let Some(root) =
                 daemon.shared_directory.filter(|_| daemon.builtin_networks == reached)
             {
-                let level =
-                    level.get_or_try_init(|| cluster.retry(|| cluster.agent.level())).await?;
-                host.share_state(&root, *level < Some(Level::HISTORY.0), cluster.output).await?;
+                host.share_state(&root, cluster.output).await?;
             }
             Ok(daemon.builtin_networks)
         }
         Ok(Err(failure)) => {
             let reason = escape_untrusted(&failure.to_string());
-            // An agent that does not know the request has no shared directory either.
-            let too_old = [ErrorCode::UpgradeRequired, ErrorCode::UnknownRoute];
-            if too_old.iter().all(|code| failure.code != code.as_str()) {
-                host.note_unknown_state(&reason);
-            }
+            host.note_unknown_state(&reason);
             Err(reason)
         }
         Err(_) => {
@@ -149,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn older_agent_is_refused_only_with_the_daemon_of_another_node() {
+    fn unconfirmed_host_is_refused_only_with_the_daemon_of_another_node() {
         let (a, b, clone) = ("host none a", "host none b", "host none");
         assert_eq!(verdicts([(a, Some(a)), (b, None)]), ["confirmed", "unconfirmed"]);
         assert_eq!(verdicts([(a, Some(a)), (a, None)])[1], "it is the daemon of h1");

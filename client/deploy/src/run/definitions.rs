@@ -17,7 +17,7 @@ use api::types::{
     RemoveRequest, Selector, ServiceRequest, Weight,
 };
 use compose::CLOSED_PORTS_LABEL;
-use tokio::sync::{Mutex, OnceCell};
+use tokio::sync::Mutex;
 use types::spec::AllowList;
 
 pub(super) use self::holds::is_held;
@@ -65,8 +65,6 @@ pub(super) struct Definitions<'a> {
     pub(super) run_id: String,
     /// Whether a rollback has begun. The containers of this run then keep their restrictions.
     pub(super) is_rolling_back: Cell<bool>,
-    /// Whether all agents support standby networks, once a move has needed to know.
-    supports_standby: OnceCell<bool>,
     /// Whether a request may have changed something. The answer to a repeated one does not tell.
     has_written: Cell<bool>,
     /// The service whose deployment record was in the last request.
@@ -92,7 +90,7 @@ impl<'a> Definitions<'a> {
             holds::remove_all(definition);
             moves::remove_standby(definition);
         }
-        let (has_changed, is_rolling_back, supports_standby) = Default::default();
+        let (has_changed, is_rolling_back) = Default::default();
         let run_id = digest(&[format!("{:?}", SystemTime::now()).as_bytes()])[..16].to_owned();
         Self {
             cluster,
@@ -103,7 +101,6 @@ impl<'a> Definitions<'a> {
             has_changed,
             run_id,
             is_rolling_back,
-            supports_standby,
             has_written: Cell::new(false),
             last_recorded: RefCell::default(),
             moves,
@@ -143,7 +140,7 @@ impl<'a> Definitions<'a> {
         definition: &ServiceRequest,
         extra: Extra<'_>,
     ) -> Result<(), Failure> {
-        let mut definition = self.with_standby(definition).await?;
+        let mut definition = self.with_standby(definition);
         if let Some(live) = self.live.lock().await.get(&definition.name) {
             holds::copy(live, &mut definition);
             if *live == definition {
@@ -285,10 +282,6 @@ impl<'a> Definitions<'a> {
             .replace(request.deployment.as_ref().map(|record| record.service.clone()));
         let codes = if request.prune { STILL_IN_USE } else { &[] };
         let answer = self.cluster.retry_on(codes, || self.cluster.agent.apply(&request)).await?;
-        // The plan has shown the warnings of an update.
-        if self.is_rolling_back.get() {
-            answer.unretained.iter().for_each(|warning| self.cluster.output.notice(warning));
-        }
         self.has_changed.set(self.has_changed.get() || !answer.changes.is_empty());
         let must_settle = restrictions(live).ne(restrictions(&next))
             || answer.changes.iter().any(|change| change.subject == "network");

@@ -166,7 +166,7 @@ impl Fleet {
             output.notice(&format!(
                 "{node} is skipped and counts as down, but its containers may still run: those \
                  that are replaced or removed get no traffic, and the others keep their version; \
-                 from protocol level 5, its agent stops the replaced ones that have no data; \
+                 its agent stops the replaced ones that have no data; \
                  run this command again without --skip-host when {node} works"
             ));
         }

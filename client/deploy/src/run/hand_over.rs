@@ -35,7 +35,7 @@ pub async fn hand_over<T>(
     change: impl Future<Output = Result<T, ClientError>>,
 ) -> Result<T, ClientError> {
     let Some(node) = node else { return change.await };
-    // An agent that cannot list them is too old to have releases, or fails the change too.
+    // An agent that cannot list them fails the change too.
     let projects = with_releases(client).await.unwrap_or_default();
     let mut prepared = prepared_values::stacks(client, node).await;
     if projects.is_empty() && prepared.is_empty() {

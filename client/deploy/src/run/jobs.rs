@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use api::error::Failure;
 use api::types::{Deployment, JobStage, JobVersion, ReleaseId, TaskState};
-use gossip::Level;
 use tokio::time::{Instant, sleep};
 
 use self::keys::Keys;
@@ -41,7 +40,6 @@ impl JobSurvey<'_> {
         selected: &BTreeSet<String>,
         world: &mut World,
     ) -> Result<(), Failure> {
-        let cluster = self.cluster;
         self.finish_commit(world).await?;
         let services = selected.iter().map(|key| &project.services[key]);
         let (jobs, servers): (Vec<_>, Vec<_>) =
@@ -52,9 +50,6 @@ impl JobSurvey<'_> {
         }
         if jobs.is_empty() {
             self.share_keys(world).await;
-            return Ok(());
-        }
-        if cluster.retry(|| cluster.agent.level()).await? < Some(Level::HISTORY.0) {
             return Ok(());
         }
         let keys = Keys::read(self.fleet).await?;

@@ -23,8 +23,8 @@ pub(super) struct Intent {
     pub(super) unfinished_release: Option<String>,
     /// Whether even a success leaves the release only partly deployed.
     pub(super) stays_unfinished: bool,
-    /// The recorded runs, or `None` below protocol level 6.
-    pub(super) history: Option<RunHistory>,
+    /// The recorded runs.
+    pub(super) history: RunHistory,
     /// The project's releases before the run.
     pub(super) releases: Vec<ReleaseId>,
 }
@@ -33,7 +33,7 @@ impl Intent {
     /// A restart is an update without a target, and finishes no release.
     pub(super) fn for_restart(
         author: String,
-        history: Option<RunHistory>,
+        history: RunHistory,
         releases: Vec<ReleaseId>,
     ) -> Self {
         Self {
@@ -97,7 +97,7 @@ impl Journal {
             unfinished_release,
             ..self.0.borrow().run.clone()
         };
-        self.0.replace(Entry { run, stays_unfinished, history, releases });
+        self.0.replace(Entry { run, stays_unfinished, history: Some(history), releases });
         self.write(cluster, RunOutcome::Running).await
     }
 

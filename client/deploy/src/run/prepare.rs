@@ -10,8 +10,7 @@ use serde_json::Value;
 
 use super::checkout::Checkout;
 use super::checks::{
-    check_applied, check_level, check_network_lists, check_networks, check_no_failover,
-    checked_record,
+    check_applied, check_network_lists, check_networks, check_no_failover, checked_record,
 };
 use super::cluster::Cluster;
 use super::copies::Copies;
@@ -46,7 +45,6 @@ impl Prepared {
         options: &UpOptions,
     ) -> Result<Self, Failure> {
         let Sources { directory, compose_flags, stdin, variables, .. } = &input.sources;
-        check_level(cluster, &input.stack, options.save).await?;
         let shell = Shell::new(cluster.dialer.local());
         let env_files = EnvFiles::read(&input.stack.startup.environments, directory, variables)?;
         let observe = async {
@@ -274,7 +272,7 @@ impl Prepared {
             saves: !local_only && (options.save || !record.releases.is_empty()),
             existing: service_names(&state).iter().map(|name| ServiceName::new(name)).collect(),
             saved: state.services,
-            history: state.history,
+            history: state.history.unwrap_or_default(),
             images,
             proxied,
             bundles,

@@ -48,8 +48,8 @@ pub(super) struct Prepared {
     pub(super) seeds: Seeds,
     /// The project's dialect and releases before the run.
     pub(super) record: ProjectRecord,
-    /// The recorded runs, or `None` below protocol level 6.
-    pub(super) history: Option<RunHistory>,
+    /// The recorded runs.
+    pub(super) history: RunHistory,
     /// The project as Docker Compose has resolved it.
     pub(super) config: Value,
     /// The project directory that the relative mounts in `config` start at.
@@ -78,7 +78,7 @@ impl Prepared {
             bundles,
             record,
             config,
-            history: None,
+            history: RunHistory::default(),
             data_move: None,
             may_have_helpers: false,
             existing: BTreeSet::new(),
@@ -96,7 +96,7 @@ impl Prepared {
 
     /// The recorded runs, oldest first.
     pub(super) fn runs(&self) -> &[Run] {
-        self.history.as_ref().map_or(&[], |history| &history.runs)
+        &self.history.runs
     }
 
     /// Gives a host the images and files of the containers that it will create.

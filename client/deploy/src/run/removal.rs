@@ -107,7 +107,7 @@ async fn prepare(cluster: &Cluster<'_>, ssh: &SshOptions) -> Result<Prepared, Fa
     Ok(Prepared {
         saves: !state.releases.is_empty(),
         record: ProjectRecord { name, dialect: state.dialect, releases: state.releases },
-        history: state.history,
+        history: state.history.unwrap_or_default(),
         ..Prepared::without_plan(fleet, Project::default(), world, state.services)
     })
 }

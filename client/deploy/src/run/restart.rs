@@ -87,7 +87,8 @@ async fn restart_recorded(
     fleet.require(is_needed, output)?;
     let groups = selection::groups(world, saved, services, Advice::for_dialect(state.dialect))?;
 
-    let intent = Intent::for_restart(fleet.login(), state.history, state.releases.clone());
+    let history = state.history.unwrap_or_default();
+    let intent = Intent::for_restart(fleet.login(), history, state.releases.clone());
     journal.start(cluster, intent).await?;
 
     // A hold changes no port, so one that is in use on some node must not refuse it.

@@ -10,8 +10,7 @@ use std::rc::Rc;
 use api::client::Client;
 use api::error::{Failure, escape_untrusted};
 use api::text::some_of;
-use api::types::{Project, ProjectState, ReleaseId};
-use codes::ErrorCode;
+use api::types::{Project, ReleaseId};
 
 use self::usage::Usage;
 use super::cluster::Cluster;
@@ -238,7 +237,6 @@ async fn change(
     fleet.lock().await.map_err(|cause| Failure { message: message.into(), ..cause })?;
     let store = ReleaseStore(&fleet);
     let state = fleet.records(cluster).await?;
-    require_level(&state)?;
     let mut manifest = Manifest::default();
     let mut parent = None;
     if let Some(id) = state.releases.last() {
@@ -321,7 +319,7 @@ async fn connect(cluster: &Cluster<'_>, ssh: &SshOptions) -> Result<Fleet, Failu
     let mut fleet = Fleet::connect_managers(cluster, ssh).await?;
     for host in fleet.hosts.extract_if(.., |host| !host.shares_state()) {
         let failure = Failure::new(format!("{} cannot use the shared directory", host.login()))
-            .hint("check that the agent there runs, and has version 0.5.0 or later");
+            .hint("check that the agent there runs");
         fleet.unusable.insert(host.name.clone(), failure);
     }
     Ok(fleet)
@@ -345,12 +343,4 @@ fn encode_next(mut manifest: Manifest) -> std::io::Result<(ReleaseId, Vec<u8>)> 
         return Err(std::io::Error::other(format!("they would exceed {} MiB", MAX_BYTES >> 20)));
     }
     Ok((id, file))
-}
-
-fn require_level(state: &ProjectState) -> Result<(), Failure> {
-    if state.history.is_some() {
-        return Ok(());
-    }
-    Err(Failure::conflict(ErrorCode::UpgradeRequired, "secrets and configs need protocol level 6")
-        .hint("upgrade all hosts, and then run `overlayd cluster raise-level`"))
 }

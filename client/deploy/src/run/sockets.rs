@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::error::Failure;
 use api::types::NetworkUpdate;
 use compose::Stack;
-use gossip::{Level, proxy_labels};
+use gossip::proxy_labels;
 
 use super::cluster::Cluster;
 use super::fleet::Fleet;
@@ -59,18 +59,15 @@ impl Sockets<'_> {
         service: &mut Service,
         bundle: &mut Bundle,
     ) -> Result<Option<String>, Failure> {
-        let Self { cluster, stack, world, .. } = self;
+        let Self { stack, world, .. } = self;
         if !service.is_swarm() && service.deploy.docker_socket.is_none() {
             return Ok(None);
         }
         let config = self.read_config(service, bundle).await?;
-        let has_swarm_api = mount::has_docker_socket(service)
-            && cluster.retry(|| cluster.agent.level()).await? >= Some(Level::HISTORY.0);
         let situation = SocketContext {
             service,
             usage: programs::usage(service, config.as_deref(), stack),
             containers: world.all_containers().filter(|old| old.service == service.key).collect(),
-            has_swarm_api,
             proxy: programs::socket_proxy(service, config.as_deref(), stack),
             is_replay: self.is_replay,
             project_states_key: stack

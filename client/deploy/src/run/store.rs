@@ -147,8 +147,8 @@ impl<'a> ReleaseStore<'a> {
             failure = failure.because_of(format!("unreachable: {}", some_of(&absent)));
         }
         Err(failure.hint(
-            "deploy the whole project from its files; or, if 0.4.0 saved the release, have the user \
-             who deployed it run `overlayd stack history` once on upgraded managers",
+            "deploy the whole project from its files; or, if the release is in a home directory, \
+             have the user who deployed it run `overlayd stack history` once",
         ))
     }
 }

@@ -85,11 +85,8 @@ async fn write(
         return Ok(());
     }
     match cluster.record_moves(&moves).await {
-        // A full record or a low protocol level must not keep a stack from being removed.
-        Err(failure)
-            if failure.code == ErrorCode::BadRequest
-                || failure.code == ErrorCode::UpgradeRequired =>
-        {
+        // A full record must not keep a stack from being removed.
+        Err(failure) if failure.code == ErrorCode::BadRequest => {
             for UnclaimedVolume { node, service, target, name } in added {
                 let target = escape_untrusted(target);
                 let name = escape_untrusted(name);

@@ -21,12 +21,9 @@ pub(super) async fn track(
     moving: Option<&MoveOptions>,
     execution: impl Future<Output = Result<(), Failure>>,
 ) -> Result<(), Failure> {
-    let history = prepared.history.clone();
-    let Some(history) =
-        history.filter(|history| moving.is_some() || !history.unfinished_moves.is_empty())
-    else {
+    if moving.is_none() && prepared.history.unfinished_moves.is_empty() {
         return execution.await;
-    };
+    }
     let plans = prepared.plan.waves.iter().flatten();
     let services = Vec::from_iter(plans.map(|plan| ServiceName::new(&plan.key)));
     let result = match moving {
@@ -35,7 +32,7 @@ pub(super) async fn track(
                 let entries = services.iter().map(|name| (name.to_string(), options.command()));
                 history.unfinished_moves.extend(entries);
             };
-            let history = update(cluster, history, begin).await?;
+            let history = update(cluster, prepared.history.clone(), begin).await?;
             // cancel-safe: a late renewal names an outdated revision, and is ignored
             tokio::select! {
                 biased;

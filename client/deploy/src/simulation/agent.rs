@@ -79,7 +79,7 @@ impl Agent for World {
                 parse(json!({
                     "id": name, "name": name, "this": *name == state.local, "role": role,
                     "state": liveness, "address": format!("192.0.2.{}:7946", &name[1..]),
-                    "drained": state.drained.contains(name), "admitted": "token", "level": 5,
+                    "drained": state.drained.contains(name), "admitted": "token", "level": state.level,
                 }))
             });
             Ok(nodes.collect())
@@ -133,7 +133,7 @@ impl Agent for World {
 
     async fn project(&self, name: &str) -> Answer<ProjectState> {
         self.request("read the project".into(), |state| {
-            let history = (state.level >= 6).then(|| state.runs_of(name).clone());
+            let history = Some(state.runs_of(name).clone());
             let records = state.records();
             let project = records.project_named(name).cloned().unwrap_or_default();
             let services = records.services.values().filter(|_| name == SHOP);
@@ -263,7 +263,7 @@ impl Agent for World {
             None => "delete the runs".into(),
         };
         self.request(step, |state| {
-            assert!(state.level >= 6 && history.runs.len() <= RunHistory::MAX_RUNS);
+            assert!(history.runs.len() <= RunHistory::MAX_RUNS);
             let mut history = history.clone();
             if state.level < 7 {
                 history.unfinished_moves.clear();

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use api::types::Failover;
-use codes::ErrorCode;
 use serde_json::{Value, json};
 
 use super::docker::Behaviour;
@@ -265,27 +264,7 @@ fn only_a_standby_without_a_health_check_waits_for_ports() {
 }
 
 #[test]
-fn the_new_keys_need_level_5() {
-    with_paused_clock(async {
-        let mut state = State::new();
-        state.level = 4;
-        for file in [
-            failing_over("one"),
-            with(web("one"), "x-overlayd", json!({"restart_unhealthy": true})),
-            with(database("one"), "x-overlayd", json!({"shared": ["/data"]})),
-            with(database("one"), "x-overlayd", json!({"disposable": ["/cache"]})),
-        ] {
-            let refused = up(&state, file).await;
-            let code = refused.result.and_then(Result::err).map(|failure| failure.code);
-            assert!(code.is_some_and(|code| code == ErrorCode::UpgradeRequired));
-            assert!(!refused.has_changed);
-        }
-        assert!(matches!(up(&state, web("one")).await.result, Some(Ok(()))));
-    });
-}
-
-#[test]
-fn recording_the_containers_of_an_older_release_is_no_deployment() {
+fn adding_the_containers_to_a_record_is_no_deployment() {
     with_paused_clock(async {
         let mut state = up(&State::new(), web("one")).await.state;
         let recorded = state.records().deployments.clone();
@@ -343,7 +322,7 @@ fn a_container_with_data_is_never_named_as_replaced() {
     });
 }
 
-/// Leaves the records as 0.3.0 writes them.
+/// Leaves records that list no containers.
 fn forget_containers(state: &mut State) {
     state.write(|records| {
         records.deployments.values_mut().for_each(|deployment| deployment.containers.clear())

@@ -61,6 +61,13 @@ impl Lab {
         output
     }
 
+    /// Leaves records that list no tasks.
+    fn forget_tasks(&mut self) {
+        self.state.write(|records| {
+            records.deployments.values_mut().for_each(|record| record.job_versions.clear());
+        });
+    }
+
     fn prune(&mut self) {
         self.state.hosts.values_mut().for_each(Docker::prune);
     }
@@ -328,18 +335,16 @@ fn version_that_exits_at_once_never_replaces_a_working_server() {
 }
 
 #[test]
-fn jobs_from_below_level_6_are_adopted_and_no_move_repeats_them() {
+fn jobs_without_recorded_tasks_are_adopted_and_no_move_repeats_them() {
     with_paused_clock(async {
         for (file, is_known_after_prune) in [(job("job"), true), (one_off("job"), false)] {
             let mut lab = Lab::new();
-            lab.state.level = 5;
             lab.expect(Command::Save, &file, 1).await;
-            assert_eq!(lab.state.records().deployments["task"].job_versions, []);
+            lab.forget_tasks();
             let mut degraded = lab.clone();
             degraded.lose_host();
             degraded.expect(Command::Rebalance, &file, 1).await;
 
-            lab.state.level = 6;
             let mut pruned = lab.clone();
             pruned.prune();
             pruned.expect(Command::Rebalance, &file, 1).await;

@@ -37,7 +37,6 @@ fn situation(service: &Service, usage: Usage) -> SocketContext<'_> {
         service,
         usage,
         containers: Vec::new(),
-        has_swarm_api: true,
         project_states_key: false,
         proxy: None,
         is_replay: false,
@@ -167,19 +166,16 @@ fn the_key_decides_for_any_program() {
 
 #[test]
 fn an_obstacle_is_an_error_unless_a_release_has_no_key() {
-    for (target, has_swarm_api, cause) in
-        [("/docker.sock", true, "would hide"), (DOCKER, false, "level 6")]
-    {
-        let (_, mut service) = read(json!({"volumes": [bind(DOCKER, target)]}));
-        let choose = |service: &Service, is_replay| {
-            SocketContext { has_swarm_api, is_replay, ..situation(service, Usage::Swarm) }.choose()
-        };
-        let choice = choose(&service, true).expect("a choice");
-        assert!(choice.socket.is_none() && choice.notice.is_some_and(|text| text.contains(cause)));
-        assert!(format!("{:?}", choose(&service, false).expect_err("a refusal")).contains(cause));
-        service.deploy.docker_socket = Some(DockerSocket::Swarm);
-        assert!(choose(&service, true).expect_err("a refusal").to_string().contains(cause));
-    }
+    let cause = "would hide";
+    let (_, mut service) = read(json!({"volumes": [bind(DOCKER, "/docker.sock")]}));
+    let choose = |service: &Service, is_replay| {
+        SocketContext { is_replay, ..situation(service, Usage::Swarm) }.choose()
+    };
+    let choice = choose(&service, true).expect("a choice");
+    assert!(choice.socket.is_none() && choice.notice.is_some_and(|text| text.contains(cause)));
+    assert!(format!("{:?}", choose(&service, false).expect_err("a refusal")).contains(cause));
+    service.deploy.docker_socket = Some(DockerSocket::Swarm);
+    assert!(choose(&service, true).expect_err("a refusal").to_string().contains(cause));
 }
 
 #[test]

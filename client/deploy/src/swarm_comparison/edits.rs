@@ -76,7 +76,6 @@ fn need(mut service: Service, stack: &Stack, request: &Request) -> Result<(Need,
         service: &service,
         usage,
         containers: Vec::new(),
-        has_swarm_api: true,
         project_states_key: false,
     };
     let choice = situation.choose()?;

@@ -106,15 +106,18 @@ async fn lock_expires_although_its_input_stays_open() -> io::Result<()> {
 
 #[tokio::test]
 async fn holder_without_a_marker_excludes_and_is_excluded() -> io::Result<()> {
-    const PREVIOUS: &str = r#"mkdir -p "$1.lock"; exec 9<"$1.lock"; flock -n 9 && echo && cat"#;
+    const WITHOUT_MARKER: &str =
+        r#"mkdir -p "$1.lock"; exec 9<"$1.lock"; flock -n 9 && echo && cat"#;
     let place = Place::new()?;
-    let mut previous =
-        place.shell.spawn(&HostOperation::custom(PREVIOUS, &[&place.prefix])).await?;
-    previous.line().await?;
-    assert!(rival(&mut place.claim("ann@h1")).await.contains("older release"));
-    previous.wait().await?;
+    let mut unmarked =
+        place.shell.spawn(&HostOperation::custom(WITHOUT_MARKER, &[&place.prefix])).await?;
+    unmarked.line().await?;
+    assert!(rival(&mut place.claim("ann@h1")).await.contains("an unknown user"));
+    unmarked.wait().await?;
     let _holder = place.claim("ann@h1").take().await.expect("the lock is free");
-    assert!(place.shell.query(&HostOperation::custom(PREVIOUS, &[&place.prefix])).await.is_err());
+    assert!(
+        place.shell.query(&HostOperation::custom(WITHOUT_MARKER, &[&place.prefix])).await.is_err()
+    );
     Ok(())
 }
 

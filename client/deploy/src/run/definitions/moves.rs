@@ -7,9 +7,7 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use api::error::Failure;
 use api::types::ServiceRequest;
-use gossip::Level;
 
 use super::{ByName, Definitions, Names, Transition, switch_rule, without_switch};
 use crate::model::ServiceName;
@@ -87,16 +85,10 @@ impl Definitions<'_> {
     }
 
     /// Adds the standby networks to a definition that belongs to a switch between networks.
-    pub(super) async fn with_standby(
-        &self,
-        definition: &ServiceRequest,
-    ) -> Result<ServiceRequest, Failure> {
+    pub(super) fn with_standby(&self, definition: &ServiceRequest) -> ServiceRequest {
         let versions = self.saved.get(&definition.name).zip(self.wanted.get(&definition.name));
         let staged = versions.and_then(|(old, new)| Transition { old, new }.stage(definition));
-        match staged {
-            Some(staged) if self.all_agents_support_standby().await? => Ok(staged),
-            _ => Ok(definition.clone()),
-        }
+        staged.unwrap_or_else(|| definition.clone())
     }
 
     /// Whether a service is moving away from a network that another service also leaves.
@@ -114,25 +106,6 @@ impl Definitions<'_> {
             leaves(&name, network)
                 && self.saved.keys().any(|other| *other != name && leaves(other, network))
         })
-    }
-
-    /// An older agent would publish the ports through the oldest of all the networks, which may have
-    /// no backend.
-    async fn all_agents_support_standby(&self) -> Result<bool, Failure> {
-        let ask = || async {
-            let nodes = self.cluster.retry(|| self.cluster.agent.nodes()).await?;
-            let outdated = nodes.iter().filter(|node| node.level < Some(Level::OPERATIONS.0));
-            let outdated: Vec<_> = outdated.map(|node| node.name.as_str()).collect();
-            if !outdated.is_empty() {
-                self.cluster.output.notice(&format!(
-                    "requests may fail while a service changes its networks; to avoid that, \
-                     upgrade overlayd on {}",
-                    outdated.join(", ")
-                ));
-            }
-            Ok(outdated.is_empty())
-        };
-        self.supports_standby.get_or_try_init(ask).await.copied()
     }
 }
 

@@ -35,7 +35,7 @@ impl Definitions<'_> {
         };
         let starts = plan.steps.iter().filter(|step| step.new.is_some()).count();
         for definition in definitions {
-            let mut definition = self.with_standby(&definition).await?;
+            let mut definition = self.with_standby(&definition);
             definition.weights.extend((0..starts).map(|tag| hold_rule(&format!("{tag:016x}"))));
             let services = vec![definition];
             let request =

@@ -101,10 +101,6 @@ impl Update<'_> {
         let (Some(definitions), Some(listing)) = (&self.run.definitions, listing) else {
             return self.run.define(definition).await;
         };
-        // Below level 6, the agent may ignore the record in the request.
-        if self.run.prepared.history.is_none() {
-            self.list(self.empty_listing()).await?;
-        }
         self.listing.replace(Listing::Unconfirmed(listing.clone()));
         self.expect_other_write();
         let record = self.record_with(Some(listing.clone()));

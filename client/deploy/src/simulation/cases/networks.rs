@@ -208,18 +208,19 @@ fn stack_rollback_restores_or_names_the_settings_of_a_killed_run() {
     with_paused_clock(async {
         let previous = file("one", open(), open());
         let next = file("two", open(), kept_settings());
-        for level in [5, 6] {
-            let mut start = State::new();
-            start.level = level;
-            start = succeed(&start, Command::Save, &previous).await.state;
+        for has_runs in [false, true] {
+            let start = succeed(&State::new(), Command::Save, &previous).await.state;
             let steps = up(&start, next.clone()).await.steps;
             let step = steps.iter().position(|(name, _)| name.contains(": Start "));
             let death = Some((step.expect("a start"), Fault::Death));
-            let killed = run(&start, Command::Save, &File::new(next.clone()), death).await;
+            let mut killed = run(&start, Command::Save, &File::new(next.clone()), death).await;
+            if !has_runs {
+                killed.state.runs.runs.clear();
+            }
             let returned = succeed(&killed.state, Command::Rollback(None), &previous).await;
             let is_restored = returned.state.records().networks == start.records().networks;
             let is_named = returned.output.contains("partial: network shop_default keeps");
-            assert_eq!([is_restored, is_named], [level == 6, level == 5], "{}", returned.output);
+            assert_eq!([is_restored, is_named], [has_runs, !has_runs], "{}", returned.output);
         }
     });
 }

@@ -37,16 +37,18 @@ fn plan_says_that_lost_data_does_not_repeat_a_job() {
 }
 
 #[test]
-fn move_below_level_6_names_the_service_that_it_skips() {
+fn move_names_the_service_that_it_skips_for_lack_of_recorded_tasks() {
     with_paused_clock(async {
         let file = one_off("job");
-        for level in [5, 6] {
+        for has_tasks in [false, true] {
             let mut lab = Lab::new();
-            lab.state.level = level;
             lab.expect(Command::Save, &file, 1).await;
+            if !has_tasks {
+                lab.forget_tasks();
+            }
             lab.prune();
             let output = lab.expect(Command::Rebalance, &file, 1).await;
-            assert_eq!(output.contains("task: is not moved or started"), level == 5, "{output}");
+            assert_eq!(output.contains("task: is not moved or started"), !has_tasks, "{output}");
         }
     });
 }

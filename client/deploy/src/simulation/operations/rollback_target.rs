@@ -103,12 +103,13 @@ fn scaling_or_removal_does_not_finish_a_partly_deployed_release() {
 }
 
 #[test]
-fn scaling_keeps_the_previous_version_at_both_levels() {
+fn scaling_keeps_the_previous_version_with_or_without_recorded_runs() {
     with_paused_clock(async {
-        for level in [5, 6] {
-            let mut state = State::new();
-            state.level = level;
-            let state = after(state, &[(Save, "one"), (Save, "two")]).await;
+        for has_runs in [false, true] {
+            let mut state = after(State::new(), &[(Save, "one"), (Save, "two")]).await;
+            if !has_runs {
+                state.runs.runs.clear();
+            }
             let state = after(state, &[3, 4, 1].map(|count| (ScaleTo("web", count), "two"))).await;
             assert_eq!(numbers(&state), [1, 4, 5]);
             assert_eq!(pages(&after(state, &[(Rollback(Some(1)), "one")]).await), ["one"; 2]);
@@ -117,15 +118,14 @@ fn scaling_keeps_the_previous_version_at_both_levels() {
 }
 
 #[test]
-fn below_level_6_containers_show_an_unfinished_deployment() {
+fn without_recorded_runs_containers_show_an_unfinished_deployment() {
     with_paused_clock(async {
-        let mut state = State::new();
-        state.level = 5;
-        let start = after(state, &[(Save, "one"), (Save, "two")]).await;
+        let start = after(State::new(), &[(Save, "one"), (Save, "two")]).await;
         let file = File::new(swarm(web("three")));
         let steps = run(&start, Save, &file, None).await.steps;
         let step = steps.iter().position(|(step, _)| step.contains("Start")).expect("a start");
-        let killed = run(&start, Save, &file, Some((step, Fault::Death))).await;
+        let mut killed = run(&start, Save, &file, Some((step, Fault::Death))).await;
+        killed.state.runs.runs.clear();
         assert_eq!(pages(&after(killed.state, &[(Rollback(None), "two")]).await), ["two"; 2]);
     });
 }
