@@ -2,7 +2,7 @@
 //! internal networks.
 //!
 //! The service's definition lists their targets in a label. They thus stay part of its contract,
-//! and its version is the one that 0.5.0 computed when it published them.
+//! and its version is that of an existing container whose ports were published.
 
 use api::types::{PortRequest, Protocol, ServiceRequest};
 

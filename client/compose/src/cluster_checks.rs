@@ -51,8 +51,9 @@ impl Stack {
             && labels.any(|label| credentials::is_user_list(label))
     }
 
-    /// Removes Traefik's lists of users from the `request` of a release of 0.5.0, unless a proxy may
-    /// read them through discovery. Unlike files, such a release was never checked for that.
+    /// Removes Traefik's lists of users from the `request` of a release that does not mark them,
+    /// unless a proxy may read them through discovery. Unlike files, such a release was never
+    /// checked for that.
     pub fn withhold_user_lists(&mut self, request: &mut ApplyRequest, networks: &[Network]) {
         let ApplyRequest { networks: stated, services, .. } = request;
         let has_discovery = |name: &String| {

@@ -15,8 +15,8 @@ use super::model::Stack;
 use super::node::{Entry, Map, Node};
 
 /// The key of a service or network that lists the labels with the value of a secret variable, and
-/// the lists of users that records may omit. A saved release no longer has the variables, and one
-/// of 0.5.0 has no such key; see [`Stack::withhold_user_lists`].
+/// the lists of users that records may omit. A saved release no longer has the variables, and may
+/// lack this key; see [`Stack::withhold_user_lists`].
 pub(super) const SECRET_LABELS: &str = "x-secret-labels";
 
 pub(super) const HINT: &str = "keep it in a file on the hosts that need it, as with Traefik's \

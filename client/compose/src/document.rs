@@ -74,8 +74,8 @@ impl Document {
         self.0.map(section)?.map(key)?.text("file")
     }
 
-    /// Whether a secret is external, and has its file in the secrets directory. A release of 0.5.0
-    /// does not say.
+    /// Whether a secret is external, and has its file in the secrets directory. A saved release
+    /// may not say.
     pub fn is_from_secrets_dir(&self, key: &str) -> bool {
         let secret = self.0.map("secrets").and_then(|secrets| secrets.map(key));
         secret.is_some_and(|secret| secret.get(FROM_SECRETS_DIR).is_some())
@@ -147,8 +147,8 @@ impl Document {
         }
     }
 
-    /// Marks the labels that have the value of a secret variable in `later`. A release of 0.5.0 has
-    /// no such marks, and would record them again.
+    /// Marks the labels that have the value of a secret variable in `later`. A release without
+    /// such marks would record them again.
     pub fn copy_secret_labels(&mut self, later: &Self) {
         for section in ["services", "networks"] {
             for key in later.keys(section) {

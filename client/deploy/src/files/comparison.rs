@@ -107,7 +107,7 @@ impl Bundle {
             if file_type == LINK {
                 continue;
             }
-            // 0.5.0 opened such files to everyone, and a running container may depend on that. No
+            // Such a copy may be open to everyone, and a running container may depend on that. No
             // health check follows a change in place, so only a new container gets the narrow mode.
             let was_widened = !is_by_root
                 && old.mode == widened(entry.mode)

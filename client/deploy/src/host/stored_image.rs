@@ -79,7 +79,8 @@ impl StoredImage {
         serde_json::from_str::<Vec<Value>>(output)?.iter().map(image).collect()
     }
 
-    /// The identity that releases up to 0.4.0 give to every image without details.
+    /// The digest of no content. The version of an existing container may have it as the identity
+    /// of an image without details.
     pub(crate) fn blank_identity() -> String {
         content_identity(&Value::Null)
     }

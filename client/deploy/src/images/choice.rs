@@ -89,8 +89,8 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// Reads the volumes of a copy without details, and keeps the containers that an older release
-    /// has created from it current.
+    /// Reads the volumes of a copy without details, and keeps the containers current whose version
+    /// has the blank identity for it.
     async fn accept_without_details(&self, choice: &mut Choice) -> Result<(), Failure> {
         let Image { source, identity, digest, volumes, .. } = &mut choice.image;
         let holder = self.hosts.iter().find(|host| host.name == *source).expect("it has the copy");
@@ -148,7 +148,7 @@ impl<'a> Search<'a> {
     }
 
     /// Records the origin of the local copy on the managers whose identical copy does not show it.
-    /// Release 0.3.0 sends images without a record, and they look as if they were loaded manually.
+    /// A copy that was delivered without a record looks as if it were loaded manually.
     async fn share_origin(&self, survey: &Survey<'_>) {
         let (Some(stored), Some(_), false) = (&survey.stored, &survey.digest, self.dry_run) else {
             return;

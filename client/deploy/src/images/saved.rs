@@ -41,7 +41,7 @@ pub(crate) struct SavedImage {
     /// The platform that the service states, or "" for each host's own.
     platform: String,
     /// The Unix time of the deployment that introduced the image. Scaling, a rollback and a
-    /// deployment of the same image keep it. 0.5.0 does not write it.
+    /// deployment of the same image keep it. A saved release may lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) since_unix_seconds: Option<i64>,
 }

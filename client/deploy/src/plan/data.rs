@@ -187,7 +187,7 @@ pub(crate) fn uses(container: &Container, mount: &Mount) -> bool {
 /// in use wins over the host's default, so the command can run from anywhere.
 pub(super) fn base(of: &Observed<'_>, node: &str) -> Option<String> {
     let host = of.world.nodes.get(node)?.inventory.as_ref()?;
-    // 0.4.0 gave every container a base in its user's home, which goes away with that account.
+    // An unused base in a user's home is not kept, because it goes away with that account.
     let is_lasting = |container: &&Container| {
         let directory = &container.directory;
         let parent = Path::new(directory).parent().unwrap_or(Path::new("/"));

@@ -19,7 +19,7 @@ pub(super) fn completed<'a>(
     wanted(of).into_iter().flat_map(JobVersion::completed)
 }
 
-/// Whether the cluster stores the service's tasks, as it does from protocol level 6.
+/// Whether the cluster stores the service's tasks.
 pub(super) fn records_completions(of: &Observed<'_>) -> bool {
     wanted(of).is_some()
 }

@@ -27,7 +27,7 @@ pub(super) enum Seniority {
     Empty,
 }
 
-/// What suggests the order of unranked copies, as below protocol level 6.
+/// What suggests the order of the copies that the record does not rank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Estimate<'a> {
     Slot(u32),

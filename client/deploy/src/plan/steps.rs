@@ -99,7 +99,7 @@ pub(super) fn plan(
 /// The containers that leave.
 struct Pairing<'a> {
     /// Those that repeat a slot which must run only once. A node can return with one after an
-    /// interrupted run of an older overlayd.
+    /// interrupted run that has not named it as replaced.
     duplicates: Vec<&'a Container>,
     /// The container that each replica slot replaces.
     predecessors: Vec<Option<&'a Container>>,

@@ -33,8 +33,8 @@ pub(crate) fn left_by(containers: &[&Container], disposal: Disposal<'_>) -> Vec<
     let mut left = Vec::new();
     for old in replicas {
         let label = MountLabel::for_container(old);
-        // The containers of Compose and of overlayd 0.3 have no label. Nor has one whose mounts
-        // all come from `volumes_from`.
+        // A container may lack the label, as those of Compose do. One whose mounts all come from
+        // `volumes_from` needs none.
         let is_unlabelled =
             label.digests.is_empty() && old.snapshot.host_config.volumes_from.is_empty();
         for (target, own) in &old.volumes {

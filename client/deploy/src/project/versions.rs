@@ -1,4 +1,4 @@
-//! Pins the digests that 0.4.0 computes. Another digest makes the next deployment replace the
+//! Pins the digests in containers' labels. Another digest makes the next deployment replace the
 //! containers of existing stacks, so a line of `digests.txt` must never change.
 //!
 //! Each `DIALECT-VERSION.json` is what that version of Compose printed for `stack.yaml` in
@@ -47,11 +47,11 @@ fn write_files(checkout: &Path) -> std::io::Result<()> {
 }
 
 #[test]
-fn versions_and_contracts_are_those_of_0_4_0() -> Result<(), Box<dyn Error>> {
+fn versions_and_contracts_are_the_pinned_ones() -> Result<(), Box<dyn Error>> {
     assert_pinned_digests(|dialect| stack(FILE, dialect))
 }
 
-/// Up to 0.5.0, `internal` had no effect on ports or on digests.
+/// An existing container on an internal network has the digests of its published ports.
 #[test]
 fn closed_ports_keep_the_versions_of_files_and_saved_releases() -> Result<(), Box<dyn Error>> {
     let text = FILE.replace("front: {}", "front: {internal: true}");

@@ -1,7 +1,8 @@
 //! Keeps a replay from recording a credential again.
 //!
-//! 0.5.0 accepted credentials in the labels that proxies read from records. A replay cannot leave
-//! one out, because its route may then be open. It may keep one that every member can still read.
+//! A saved release may have credentials in the labels that proxies read from records. A replay
+//! cannot leave one out, because its route may then be open. It may keep one that every member can
+//! still read.
 
 use std::collections::BTreeSet;
 

@@ -77,7 +77,7 @@ pub(crate) fn restore(
 /// What is known about one network in a rollback.
 struct Restoration<'a> {
     wanted: NetworkRequest,
-    /// Absent from a release that 0.4.0 saved.
+    /// Absent if the release has no network settings.
     saved: Option<&'a NetworkUpdate>,
     live: Option<NetworkUpdate>,
     later: &'a LaterFiles,

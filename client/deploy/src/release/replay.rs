@@ -373,7 +373,7 @@ impl Replay {
 }
 
 /// Whether a service that may exit has lost a container, and its record lists no tasks that would
-/// say why. That is so below protocol level 6.
+/// say why.
 fn may_have_completed(service: &Service, world: &World) -> bool {
     let Some(record) = world.deployments.get(&service.key) else { return false };
     let present = world.all_containers().filter(|container| container.service == service.key);

@@ -13,7 +13,7 @@ pub(crate) enum DefaultTarget<'a> {
     Resumed(u32),
 }
 
-/// Returns `None` if no recorded run decides it, as just after an upgrade.
+/// Returns `None` if no recorded run decides it.
 pub(crate) fn default_target<'a>(
     runs: &'a [Run],
     releases: &'a [ReleaseId],

@@ -164,7 +164,7 @@ fn a_rollback_keeps_a_secret_that_was_replaced_in_the_secrets_directory() {
         }
         release("/srv/shop", file, &[])
     };
-    // As in a release of 0.5.0, nothing says where the old value is from.
+    // Nothing in this release says where the old value is from.
     let old = deployed_with("leaked", "db:1", false);
     let from_files = deployed_with("current", "db:2", false);
     assert!(rotated_secrets(&old.manifest, &from_files.manifest).is_empty());

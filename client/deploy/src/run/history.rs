@@ -228,8 +228,8 @@ fn default_number(
     state.releases.last().map(|current| current.number)
 }
 
-/// Whether a container of another version is from `rollout` or an older client, which record no
-/// runs. One that precedes the last success is on a host that has missed that run.
+/// Whether a container of another version has no recorded run, as after `rollout`. One
+/// that precedes the last success is on a host that has missed that run.
 fn is_unrecorded(container: &Container, runs: &[Run]) -> bool {
     let created = humantime::parse_rfc3339(&container.snapshot.created).unwrap_or(UNIX_EPOCH);
     let created = created.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();

@@ -18,7 +18,7 @@ pub(super) fn notices(project: &Project, world: &World, plan: &Plan) -> Vec<Stri
         .map(|node| format!("{} is down, so the plan leaves it out", node.name))
         .collect();
     for planned in plan.waves.iter().flatten() {
-        // The drain is manual or, below protocol level 6, that of an interrupted run.
+        // The drain is manual, or that of an interrupted run that the record does not show.
         let inventories = world.nodes.values().flat_map(|node| &node.inventory);
         let drained = inventories.flat_map(|host| &host.containers).filter(|container| {
             container.draining && container.service == planned.key && planned.steps.is_empty()

@@ -1,4 +1,4 @@
-//! The credentials in the labels of a release that 0.5.0 has saved.
+//! The credentials in the labels of a saved release.
 
 use std::rc::Rc;
 

@@ -42,7 +42,7 @@ fn an_added_mount_starts_empty_but_a_renamed_one_does_not() {
         assert!(is_refused(&removed, &database("one", 1, &[("logs", "/rows")])).await);
         assert!(is_refused(&removed, &database("one", 1, &[LOGS])).await);
 
-        // 0.5.0 records no paths.
+        // A record may lack the paths.
         removed.write(|records| {
             records.deployments.values_mut().for_each(|record| record.data_paths = None);
         });

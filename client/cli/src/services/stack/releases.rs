@@ -130,7 +130,7 @@ async fn load_and_deploy(
 fn check_unchanged(stack: &Stack, release: u32, planned: &ApplyAnswer) -> Result<(), Failure> {
     let project = &stack.project;
     let is_expected = |change: &FieldChange| match change.field.strip_prefix("label ") {
-        // 0.5.0 has recorded the credentials in labels.
+        // A live record may still have credentials in its labels.
         Some(key) => change.after.is_none() && stack.withholds_label(key),
         // Scaling changes the pin, and an interrupted run leaves weights.
         None => ["replicas", "weights"].contains(&change.field.as_str()),

@@ -15,7 +15,7 @@ use crate::view::MountKind;
 #[derive(Debug, Default)]
 pub(crate) struct Mounts {
     pub(crate) by_target: BTreeMap<String, Mounted>,
-    /// `None` for a container of Compose or of overlayd 0.3.
+    /// `None` for a container without the label, such as one of Compose.
     pub(crate) label: Option<MountLabel>,
 }
 

@@ -1,4 +1,4 @@
-//! Finds the completions of a job that was deployed below protocol level 6.
+//! Finds the completions of a job whose record lists no tasks.
 
 use api::types::{Deployment, JobStage, JobTask, JobVersion, TaskState};
 

@@ -146,7 +146,7 @@ fn from_docker(
     status
 }
 
-/// Docker knows of a crash only until the next start, and agents report it only from level 6.
+/// Docker knows of a crash only until the next start. The records have it afterwards.
 fn last_crash(container: &Container, records: &Records) -> Option<Crash> {
     let state = &container.snapshot.state;
     let exit_code = state.exit_code.unwrap_or(0);

@@ -48,7 +48,7 @@ impl ServiceStatus {
 /// A container of a service.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ContainerStatus {
-    /// The ID. Records have only its short form, or none below protocol level 5.
+    /// The ID. Records have only its short form, or none if they list no containers.
     pub id: String,
     /// The container's name in Docker.
     pub name: Option<String>,

@@ -28,7 +28,7 @@ const OVERRIDE_NAMES: [&str; 4] = [
 pub(super) struct Selection {
     pub(super) request: Request,
     pub(super) disk: Disk,
-    /// Set if version 0.1.0 derived another project name from these files.
+    /// Set if a project from these files may exist under another name.
     pub(super) rename: Option<Rename>,
 }
 

@@ -1,8 +1,8 @@
-//! Keeps the project name that version 0.1.0 derived, for stacks that it applied.
+//! Keeps the *former name* of a project that the cluster has under it.
 //!
-//! That version resolved symbolic links in the working directory. Without `--env-file` it read only
-//! the `.env` beside the first file, whatever `COMPOSE_ENV_FILES` and `COMPOSE_DISABLE_ENV_FILE`
-//! said. Both can change the name.
+//! That name is derived with the symbolic links in the working directory resolved. Without
+//! `--env-file`, only the `.env` beside the first file counts for it, whatever `COMPOSE_ENV_FILES`
+//! and `COMPOSE_DISABLE_ENV_FILE` say. Both can make it differ from Docker Compose's name.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use compose::{FileKind, Request, Source};
 use super::disk::Disk;
 use super::{FileArgs, is_stdin, notice};
 
-/// A project for which version 0.1.0 and Docker Compose derive different names.
+/// A project whose former name is not the one that Docker Compose derives.
 pub(super) struct Rename {
     former: String,
     /// The name that Docker Compose derives, if it is valid.
@@ -34,7 +34,7 @@ impl Rename {
         }
         let first = typed.files.iter().chain(paths).find(|file| !is_stdin(file));
         let directory = match first {
-            // Version 0.1.0 did not search parent directories, so assume that it ran in the file's
+            // A former name never comes from a search of parent directories, so use the file's own
             // directory.
             Some(file) if typed.files.is_empty() && disk.working.starts_with(file.parent()?) => {
                 disk.project.canonicalize().ok()?
