@@ -13,9 +13,7 @@ pub struct Lifecycle {
     pub depends_on: BTreeMap<String, BTreeMap<String, &'static str>>,
     /// Services that are expected to exit.
     pub jobs: BTreeSet<String>,
-    /// Services with a replica count of 0.
-    pub scaled_to_zero: BTreeSet<String>,
-    /// The other services whose containers may stay down after a reboot.
+    /// The other services with replicas, whose containers may stay down after a reboot.
     pub not_restarted: BTreeSet<String>,
 }
 
@@ -42,8 +40,9 @@ pub(super) fn read(services: &BTreeMap<&str, &Map>) -> Lifecycle {
         };
         let has_container = service.get("image").or(service.get("build")).is_some();
         if replicas::stated(service) == Some(DeclaredReplicas::Count(0)) {
-            found.scaled_to_zero.insert(key.into());
-        } else if mode.ends_with("-job") || matches!(policy, Some("no" | "none")) {
+            continue;
+        }
+        if mode.ends_with("-job") || matches!(policy, Some("no" | "none")) {
             // A service that publishes ports or has dependents is a server, even if it is not
             // restarted. A dependent that awaits its completion still makes it a job.
             let is_server =

@@ -30,7 +30,7 @@ fn guestbook(lab: &Lab) -> Result<()> {
     fetch_compose(lab)?;
     let file = example().join("compose.yaml");
     let applied = h2.overlayd(&["apply", "-f", &file.to_string_lossy()])?;
-    let start = " -p guestbook up -d --no-deps api db web\n";
+    let start = " -p guestbook api db web\n";
     ensure!(applied.code == 0 && applied.stderr.ends_with(start), "{applied:?}");
     for ((engine, tier), compose) in engines.iter().zip(["db", "api", "web"]).zip([1, 2, 2]) {
         image(engine, tier)?;

@@ -1,9 +1,9 @@
-//! A file that works under plain Compose also works after `overlayd apply` and the command that
-//! `apply` prints.
+//! A file that works under plain Compose also works after `overlayd apply` and
+//! `docker compose up`.
 
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use integration::{COMPOSE, Engine, Feature, Finished, Lab, Scenario, eventually, fetch_compose};
 
 use crate::docker::TIMEOUT;
@@ -11,7 +11,7 @@ use crate::stacks::at_once;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::SERVICES, &[Feature::Docker]].concat();
-    vec![Scenario::new("compose_apply::the_printed_command_runs_the_file", 2, run).needs(&needs)]
+    vec![Scenario::new("compose_apply::compose_runs_the_applied_file", 2, run).needs(&needs)]
 }
 
 /// `first` has an automatic address and starts before the services with static ones.
@@ -86,8 +86,9 @@ impl<'a> Project<'a> {
         for engine in &project.engines {
             engine.has_network("shop_default")?;
         }
-        let command = project.printed.lines().find(|line| line.starts_with("    docker compose "));
-        project.shell(0, command.with_context(|| format!("no command: {}", project.printed))?)?;
+        let rollout = format!("    overlayd rollout -f '{}' -p shop db first ", file.display());
+        ensure!(project.printed.contains(&rollout), "{}", project.printed);
+        project.shell(0, "docker compose -p shop up -d")?;
         Ok(project)
     }
 

@@ -2,9 +2,7 @@
 //! match the file.
 
 use anyhow::{Result, ensure};
-use integration::{
-    COMPOSE, Engine, Feature, Lab, Scenario, docker_client, eventually, fetch_compose,
-};
+use integration::{Engine, Feature, Host, Lab, Scenario, eventually, fetch_compose};
 
 use crate::docker::TIMEOUT;
 
@@ -35,6 +33,7 @@ fn run(lab: &Lab) -> Result<()> {
     let engine = Engine::start(host)?;
     lab.form_cluster()?;
     fetch_compose(lab)?;
+    engine.install_client()?;
     let file = host.home().join("compose.yaml");
     let write = |name: &str, port: &str| {
         let text = FILE.replace("HOST", &host.address());
@@ -52,7 +51,7 @@ fn run(lab: &Lab) -> Result<()> {
         Ok(steps.join("\n"))
     };
     write("web", "28081")?;
-    shell(&engine, "docker compose -p shop up -d web")?;
+    shell(host, "docker compose -p shop up -d web")?;
 
     // The stack moves from plain Compose, then changes its port, and then renames its service.
     for (name, port, closed) in
@@ -60,27 +59,28 @@ fn run(lab: &Lab) -> Result<()> {
     {
         write(name, port)?;
         let steps = apply()?;
-        shell(&engine, &steps)?;
+        if name == "site" {
+            // The manual leaves the container of a renamed service to the user.
+            shell(host, "docker compose -p shop rm --stop --force web")?;
+        }
+        shell(host, &steps)?;
         eventually("only the file's container and port remain", TIMEOUT, || {
             let endpoints = host.json(&["endpoint", "ls"])?;
-            let is_alone =
-                endpoints[0]["name"] == format!("shop-{name}-1") && endpoints[1].is_null();
+            let first = endpoints[0]["name"].as_str().unwrap_or_default();
+            let is_alone = first.starts_with(&format!("shop-{name}-")) && endpoints[1].is_null();
             ensure!(is_alone && get(closed).is_err(), "{steps}\n{endpoints}");
             get(port).map(drop)
         })?;
     }
     let steps = apply()?;
-    ensure!(steps.is_empty(), "the finished job needs no step: {steps}");
+    ensure!(steps.is_empty(), "an unchanged file needs no step: {steps}");
     Ok(())
 }
 
-/// Runs a script of `docker` commands in the directory of the Compose file.
-fn shell(engine: &Engine<'_>, script: &str) -> Result<()> {
-    let docker = r#"docker() { if [ "$1" = compose ]; then shift; "$0" "$@"; else command "$CLIENT" "$@"; fi; }"#;
-    let mut command = engine.host.command("sh");
-    command.args(["-ec", &format!("{docker}\n{script}"), COMPOSE]);
-    command.env("CLIENT", docker_client());
-    command.env("DOCKER_HOST", format!("unix://{}", engine.at("docker.sock")));
-    command.current_dir(engine.host.home());
-    engine.host.spawn_command(command)?.wait(TIMEOUT)?.ok().map(drop)
+/// Runs a script of `docker` and `overlayd` commands in the directory of the Compose file.
+fn shell(host: &Host, script: &str) -> Result<()> {
+    let mut command = host.command("sh");
+    command.args(["-ec", &format!("overlayd() {{ \"$0\" \"$@\"; }}\n{script}")]);
+    command.arg(integration::binary()?);
+    host.spawn_command(command)?.wait(TIMEOUT)?.ok().map(drop)
 }

@@ -6,9 +6,9 @@ mod difference;
 mod discovery;
 pub(crate) mod files;
 mod limit;
+mod local_networks;
 pub(crate) mod logs;
 mod next;
-mod observed;
 mod plan;
 mod request;
 mod warnings;
@@ -22,7 +22,7 @@ use api::types::{ApplyAnswer, ApplyRequest, Dialect};
 use crate::agent_level::require_supported_level;
 use crate::terminal::output::{Io, ListFormat, count};
 use files::FileArgs;
-use observed::Observed;
+use local_networks::LocalNetworks;
 
 /// Arguments of `overlayd apply`.
 #[derive(Debug, clap::Args)]
@@ -79,7 +79,8 @@ pub(crate) async fn apply(
     let ports_later = args.ports_later;
     let mut request = ApplyRequest { prune, ports_later, ..stack.to_request() };
     limit::check(&request)?;
-    let compose = format!("docker compose{} -p {}", args.files.for_compose(), stack.project);
+    let flags = format!("{} -p {}", args.files.for_compose(), stack.project);
+    let compose = format!("docker compose{flags}");
     let planned = plan::dry_run(client, &stack, &mut request).await;
     let planned = planned.map_err(|error| escaped(plan::with_remedy(error, &compose)))?;
     io.explain(&warnings::text(&stack))?;
@@ -104,17 +105,14 @@ pub(crate) async fn apply(
     if stack.startup.dialect == Dialect::Swarm {
         io.explain("\nRun `overlayd stack deploy` to update the containers.\n")?;
     } else {
-        let observed = Observed::read(client, &stack, done.changes).await?;
-        let steps = next::steps(&stack, &observed, &compose);
-        if !steps.is_empty() && !stack.containers.is_empty() {
-            io.explain("\nRun `overlayd up` to deploy on all hosts, or follow these steps.\n")?;
-            if client.remote().is_some() {
-                io.explain(
-                    "Run `docker` and `overlayd run` on the hosts, in a copy of the project.\n",
-                )?;
-            }
-        }
+        let local_networks = LocalNetworks::find(client, &stack, &done.changes).await?;
+        let steps = next::steps(&stack, &done.changes, &local_networks, &flags);
         io.explain(&steps)?;
+        if !steps.is_empty() && client.remote().is_some() {
+            io.explain(
+                "Run `docker` and `overlayd rollout` on the hosts, in a copy of the project.\n",
+            )?;
+        }
     }
     Ok(0)
 }

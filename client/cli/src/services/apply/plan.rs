@@ -54,7 +54,7 @@ pub(super) fn with_remedy(mut error: ClientError, compose: &str) -> ClientError 
             "if this stack has the subnet under plain Compose, run `{compose} down` on that host, then repeat this command"
         )
     } else if error.has_code(ErrorCode::NetworkInUse) {
-        "or apply without --prune, and follow the printed steps".to_owned()
+        "or first apply without --prune, and update the containers".to_owned()
     } else {
         return error;
     };
