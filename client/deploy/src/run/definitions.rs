@@ -1,4 +1,16 @@
 //! The definitions of a project's services, and the versions that they pass through in an update.
+//!
+//! | Term | Meaning |
+//! |---|---|
+//! | definition | A service as the agent stores it: a [`ServiceRequest`] |
+//! | saved, wanted, live | The definition before the run, in the files, and in the cluster now |
+//! | contract | What a definition and its containers must agree on; see [`contract`] |
+//! | switch | Moves all traffic to the containers of a new contract at once, with weight rules |
+//! | hold | A weight of 0 for one container, until it is ready; see [`holds`] |
+//! | move | A switch in which the service changes its networks; see [`moves`] |
+//! | standby network | In a move, a network of the version that gets no traffic |
+//! | switchover | The change of the networks' own settings in a run; see [`switchover`] |
+//! | lists | The restrictions `allow_to`, `allow_from` and `sources` |
 
 mod access;
 mod holds;
@@ -8,7 +20,7 @@ mod sizes;
 mod switchover;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
 use api::error::Failure;
@@ -79,9 +91,6 @@ impl<'a> Definitions<'a> {
         request: &'a ApplyRequest,
         saved: &[ServiceRequest],
     ) -> Self {
-        let by_name = |all: &[ServiceRequest]| -> ByName {
-            all.iter().map(|service| (ServiceName::new(&service.name), service.clone())).collect()
-        };
         let mut saved = by_name(saved);
         let wanted = by_name(&request.services);
         let live = Mutex::new(saved.clone());
@@ -90,7 +99,6 @@ impl<'a> Definitions<'a> {
             holds::remove_all(definition);
             moves::remove_standby(definition);
         }
-        let (has_changed, is_rolling_back) = Default::default();
         let run_id = digest(&[format!("{:?}", SystemTime::now()).as_bytes()])[..16].to_owned();
         Self {
             cluster,
@@ -98,9 +106,9 @@ impl<'a> Definitions<'a> {
             saved,
             wanted,
             live,
-            has_changed,
+            has_changed: Cell::new(false),
             run_id,
-            is_rolling_back,
+            is_rolling_back: Cell::new(false),
             has_written: Cell::new(false),
             last_recorded: RefCell::default(),
             moves,
@@ -225,15 +233,9 @@ impl<'a> Definitions<'a> {
 
     /// Takes the ports that move to `taker` from the services that have not been updated yet.
     fn release_ports(&self, all: &mut ByName, taker: &ServiceRequest) {
-        let has = |service: &ServiceRequest, port: &PortRequest| {
-            service
-                .ports
-                .iter()
-                .any(|other| other.published == port.published && other.protocol == port.protocol)
-        };
         for (name, other) in all.iter_mut() {
             if let Some(wanted) = self.wanted.get(name) {
-                other.ports.retain(|port| has(wanted, port) || !has(taker, port));
+                other.ports.retain(|port| publishes(wanted, port) || !publishes(taker, port));
             }
         }
     }
@@ -260,10 +262,13 @@ impl<'a> Definitions<'a> {
         extra: Extra<'_>,
     ) -> Result<(), Failure> {
         let services = next.values().cloned().collect();
-        // Otherwise, retained restrictions follow the definitions, before the networks replace them.
-        let must_retain = self.is_rolling_back.get() || self.switchover.is_in_progress();
-        let own = must_retain.then(|| (RUN_LABEL.to_owned(), self.run_id.clone()));
-        let retain_for = own.into_iter().collect();
+        // In a rollback, and while the networks' settings change, this run's containers keep the
+        // restrictions that the request would lift.
+        let retain_for = if self.is_rolling_back.get() || self.switchover.is_in_progress() {
+            [(RUN_LABEL.to_owned(), self.run_id.clone())].into()
+        } else {
+            BTreeMap::new()
+        };
         let request = ApplyRequest {
             project: self.request.project.clone(),
             networks: networks.to_vec(),
@@ -282,12 +287,23 @@ impl<'a> Definitions<'a> {
             .replace(request.deployment.as_ref().map(|record| record.service.clone()));
         let codes = if request.prune { STILL_IN_USE } else { &[] };
         let answer = self.cluster.retry_on(codes, || self.cluster.agent.apply(&request)).await?;
-        self.has_changed.set(self.has_changed.get() || !answer.changes.is_empty());
+        if !answer.changes.is_empty() {
+            self.has_changed.set(true);
+        }
         let must_settle = restrictions(live).ne(restrictions(&next))
             || answer.changes.iter().any(|change| change.subject == "network");
         *live = next;
         if must_settle { self.cluster.settle().await } else { Ok(()) }
     }
+}
+
+fn by_name(all: &[ServiceRequest]) -> ByName {
+    all.iter().map(|service| (ServiceName::new(&service.name), service.clone())).collect()
+}
+
+/// Whether a service publishes the same host port as `port`.
+fn publishes(service: &ServiceRequest, port: &PortRequest) -> bool {
+    service.ports.iter().any(|own| own.published == port.published && own.protocol == port.protocol)
 }
 
 /// The lists that restrict the services' containers, with the networks on which they apply.
@@ -340,11 +356,16 @@ impl Transition<'_> {
         };
         // This label stands for ports, and those are the new ones.
         both.labels.remove(CLOSED_PORTS_LABEL);
-        let closed = self.new.labels.get_key_value(CLOSED_PORTS_LABEL);
-        both.labels.extend(closed.map(|(key, value)| (key.clone(), value.clone())));
+        if let Some(closed) = self.new.labels.get(CLOSED_PORTS_LABEL) {
+            both.labels.insert(CLOSED_PORTS_LABEL.to_owned(), closed.clone());
+        }
         // An interrupted switch to a third version has left containers that must get no traffic.
-        let third = switch_rule(self.old).filter(|rule| rule.weight == 0);
-        both.weights.splice(..0, third.filter(|rule| **rule != self.weight_of_new(0)).cloned());
+        if let Some(rule) = switch_rule(self.old)
+            && rule.weight == 0
+            && *rule != self.weight_of_new(0)
+        {
+            both.weights.insert(0, rule.clone());
+        }
         self.widen(both)
     }
 
