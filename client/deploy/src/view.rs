@@ -69,6 +69,8 @@ views! {
         entrypoint: Vec<&'a str>,
         command: Vec<&'a str>,
         user: &'a str,
+        hostname: &'a str,
+        working_dir: Option<&'a str>,
         restart: Option<&'a str>,
         /// A variable without a value is `None`.
         environment: Map<'a, Option<Scalar>>,

@@ -14,6 +14,7 @@ use super::{data, seniority, slots, stale_data};
 use crate::model::{Kind, Mount, Node, Project, Scope, Service, Source, State, World, rank_key};
 use crate::project::clean;
 use crate::templates::swarm::{Task, slot_sources};
+use crate::view;
 
 /// What a one-off container does with a writable mount that a replica writes to as well.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -217,7 +218,7 @@ fn remove_mounts(service: &mut Service, omitted: &[&Mount]) {
     service.mounts.retain(|mount| !omitted.contains(&mount));
     if let Some(Value::Array(mounts)) = service.body.get_mut("volumes") {
         mounts.retain(|mount| {
-            let target = clean(mount["target"].as_str().unwrap_or_default());
+            let target = clean(view::read::<view::Mount<'_>>(mount).target);
             omitted.iter().all(|other| other.target != target)
         });
     }

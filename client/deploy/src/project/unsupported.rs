@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::error::Failure;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::model::{Project, Service, Source};
 use crate::view::{self, Settings};
@@ -93,9 +93,11 @@ fn unexpanded_template(service: &Service) -> Option<Failure> {
         fields.iter().any(|field| text.replace(' ', "").contains(&format!("{{{{.{field}")))
     };
     let mut sources = service.mounts.iter().filter_map(|mount| mount.source.name());
-    let identity = json!([service.body["hostname"], service.body["environment"]]).to_string();
+    let Settings { hostname, environment, .. } = service.settings();
+    let values = environment.values().flatten().map(|value| value.0.as_str());
+    let mut identity = environment.keys().copied().chain(values).chain([hostname]);
     let is_used = sources.any(|source| has(source, &["Task.", "Node.", "Service."]))
-        || has(&identity, &["Task.Slot}}", "Task.ID}}", "Task.Name}}"]);
+        || identity.any(|text| has(text, &["Task.Slot}}", "Task.ID}}", "Task.Name}}"]));
     if service.is_swarm() || !is_used {
         return None;
     }
@@ -129,6 +131,8 @@ fn is_on_local_disk(service: &Service, source: &Source) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use std::collections::BTreeMap;
     use std::path::Path;
 

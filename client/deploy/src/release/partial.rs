@@ -12,7 +12,7 @@ use crate::files;
 use crate::model::ServiceName;
 use crate::project::values::members;
 use crate::project::{clean, relative};
-use crate::view::{self, Mount};
+use crate::view::{self, Config, Mount, Settings};
 
 /// Gives the `untouched` services of `new` the form that they have in `previous`. Those that it
 /// lacks are disabled, so that no command creates or prunes their containers.
@@ -71,14 +71,13 @@ pub(crate) fn without_services(
 
 /// Adds the networks, volumes, secrets and configs that the `kept` services use and `new` lacks.
 fn add_resources(new: &mut Manifest, old: &Manifest, kept: &BTreeSet<String>) {
+    let config: Config<'_> = view::read(&old.config);
+    let users = Vec::from_iter(kept.iter().filter_map(|key| config.services.get(key.as_str())));
     for section in Document::RESOURCES {
-        let is_used = |name: &str| {
-            kept.iter().any(|key| match &old.config["services"][key][section] {
-                Value::Array(entries) => entries.iter().any(|entry| entry["source"] == name),
-                networks => networks.get(name).is_some(),
-            })
-        };
-        for (name, definition) in members(&old.config[section]).filter(|(name, _)| is_used(name)) {
+        for (name, definition) in members(&old.config[section]) {
+            if !users.iter().any(|service| uses(service, section, name)) {
+                continue;
+            }
             if new.config[section].get(name).is_none() {
                 new.config[section][name] = definition.clone();
             }
@@ -86,6 +85,17 @@ fn add_resources(new: &mut Manifest, old: &Manifest, kept: &BTreeSet<String>) {
                 new.document.copy_entry(&old.document, section, name);
             }
         }
+    }
+}
+
+/// Whether a service refers to the entry `name` of one of [`Document::RESOURCES`].
+fn uses(service: &Settings<'_>, section: &str, name: &str) -> bool {
+    match section {
+        "networks" => service.networks.contains_key(name),
+        "volumes" => service.volumes.iter().any(|mount| mount.source == name),
+        "secrets" => service.secrets.iter().any(|secret| secret.source == name),
+        "configs" => service.configs.iter().any(|config| config.source == name),
+        _ => false,
     }
 }
 

@@ -17,6 +17,7 @@ use crate::model::{
     Bytes, Container, File, Kind, MoveOptions, Project, Scope, Service, State, StoreKey, World,
 };
 use crate::project;
+use crate::view::{self, Settings};
 
 /// What to do with a project's saved releases. Services are named in any letter case.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -135,10 +136,10 @@ impl Replay {
                 if let Some(count) = replicas {
                     scale(key, *count)?;
                 }
-                if manifest.config["services"][key]["image"] != *image {
+                let settings = &mut manifest.config["services"][key];
+                if view::read::<Settings<'_>>(settings).image != Some(image.as_str()) {
                     manifest.document.set_image(key, image);
                 }
-                let settings = &mut manifest.config["services"][key];
                 settings["image"] = json!(image);
                 settings["build"] = json!(null);
             }

@@ -121,5 +121,5 @@ fn runs(service: &Service, name: &str) -> bool {
 
 /// `default` is the working directory of the program's official image.
 fn absolute(service: &Service, path: &str, default: &str) -> String {
-    crate::files::join(service.body["working_dir"].as_str().unwrap_or(default), path)
+    crate::files::join(service.settings().working_dir.unwrap_or(default), path)
 }
