@@ -138,9 +138,9 @@ pub(crate) fn plan<'a>(
                 let source = data::written_source(mount);
                 if let Some(earlier) = paths.insert(mount.target.clone(), source.clone())
                     && !earlier.is_empty()
-                    && locate(&earlier, &base) != locate(&source, &base)
+                    && let origin = locate(&earlier, &base)
+                    && origin != locate(&source, &base)
                 {
-                    let origin = locate(&earlier, &base);
                     dropped.push(DroppedSource { target: mount.target.clone(), origin });
                 }
             }
