@@ -4,7 +4,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::MAX_BYTES;
 use crate::model::{Digests, Inode, SeedSource, Service, Source, sha256};
@@ -45,6 +45,13 @@ fn inode(metadata: &fs::Metadata) -> Inode {
     let born = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
     let born_unix_seconds = born.map(|born| born.as_secs().cast_signed()).filter(|born| *born > 0);
     Inode { number: metadata.ino(), born_unix_seconds }
+}
+
+/// The `ctime` of `path`.
+pub(crate) fn change_time(path: &Path) -> Option<SystemTime> {
+    let metadata = fs::metadata(path).ok()?;
+    let seconds = metadata.ctime().try_into().ok()?;
+    Some(UNIX_EPOCH + Duration::new(seconds, metadata.ctime_nsec().try_into().ok()?))
 }
 
 /// The content of `path`, if that is a readable file that a release may save.

@@ -330,6 +330,9 @@ operations! {
     /// Prints the time of the last write to any of some files. The input is that of `DigestFiles`.
     FindLastWrite => "inspecting files", [sh!("files/find_last_write")];
 
+    /// Prints the latest `ctime` of some files. The input is that of `DigestFiles`.
+    FindLastChange => "inspecting files", [sh!("files/find_last_change")];
+
     /// Prints a file, also one that is private to another user.
     ReadFile { path: String }
         => "reading {path}", [sh!("lib/as_container_root"), sh!("lib/with_access"), r#"with_access -r "$path" cat -- </dev/null"#];

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::time::SystemTime;
 
 use api::error::Failure;
 use serde_json::json;
@@ -73,6 +74,18 @@ impl Host {
         let output = self.shell.run(&HostOperation::FindLastWrite, input.as_bytes()).await;
         let output = output.map_err(self.cannot(&format!("inspect {path}")))?;
         Ok(parse_time(output.trim()))
+    }
+
+    /// The latest `ctime` among the `suffixes` of `path`.
+    pub(crate) async fn last_change(
+        &self,
+        path: &str,
+        suffixes: &BTreeSet<String>,
+    ) -> Result<Option<SystemTime>, Failure> {
+        let input = path_list(path, suffixes);
+        let output = self.shell.run(&HostOperation::FindLastChange, input.as_bytes()).await;
+        let output = output.map_err(self.cannot(&format!("inspect {path}")))?;
+        Ok(humantime::parse_rfc3339_weak(output.trim().trim_end_matches(" +0000")).ok())
     }
 
     pub(crate) async fn record_seed(&self, path: &str, record: &SeedRecord) -> Result<(), Failure> {
@@ -147,9 +160,10 @@ fn parse_time(word: &str) -> Option<i64> {
 mod tests {
     use std::fs;
     use std::os::unix::fs::MetadataExt as _;
-    use std::time::{Duration, SystemTime};
+    use std::time::Duration;
 
     use super::*;
+    use crate::files::seeds::change_time;
 
     #[tokio::test]
     async fn only_an_unchanged_file_is_replaced_and_it_keeps_its_inode() -> io::Result<()> {
@@ -178,6 +192,9 @@ mod tests {
         assert_eq!(written, Some(fs::metadata(&path)?.mtime().max(fs::metadata(&base)?.mtime())));
         let absent = ["/absent".to_owned()].into();
         assert_eq!(host.last_write_unix_seconds(&base, &absent).await.expect("no time"), None);
+        assert_eq!(host.last_change(&base, &absent).await.expect("no time"), None);
+        let changed = host.last_change(&base, &suffixes).await.expect("a time");
+        assert_eq!(changed, change_time(path.as_ref()).max(change_time(directory.path())));
         let found = host.digest_files(&base, suffixes).await.expect("digests");
         assert_eq!(Vec::from_iter(found.into_values()), ["other".to_owned(), sha256(b"new")]);
         assert_eq!(fs::read_dir(&base)?.count(), 1);

@@ -61,8 +61,8 @@ impl SeedCopy {
         self.record.inode.zip(self.inode).is_some_and(|(old, new)| !old.is_same_as(new))
     }
 
-    /// Whether it is the `source` itself, on a file system that the hosts share.
-    pub(crate) fn is_shared_with(&self, source: &SeedSource) -> bool {
+    /// Whether it has the inode of `source`, as on a shared file system or a clone of its disk.
+    pub(crate) fn has_inode_of(&self, source: &SeedSource) -> bool {
         self.inode.zip(source.inode).is_some_and(|(copy, source)| copy.is_same_as(source))
     }
 

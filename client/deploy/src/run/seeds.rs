@@ -9,6 +9,7 @@
 //! keeps any other change as data.
 
 mod replay;
+mod sharing;
 mod survey;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -261,6 +261,8 @@ pub(super) struct Docker {
     pub(super) files: BTreeMap<String, String>,
     /// What `stat` prints for some of the `files`: the inode, the time of birth and the `ctime`.
     pub(super) file_stats: BTreeMap<String, String>,
+    /// Whether it mounts the file system of the project's directory.
+    pub(super) shares_project: bool,
     /// Whether it has saved logs of removed containers.
     pub(super) has_logs: bool,
     /// The saved releases of [`SHOP`].

@@ -209,6 +209,7 @@ pub(super) fn actions<'a>(operation: &'a HostOperation, host: &Docker) -> Vec<Ac
         })],
         InspectSeed { path, record } => vec![seed_copies::inspect(path, record)],
         FindLastWrite => vec![seed_copies::find_last_write()],
+        FindLastChange => vec![seed_copies::find_last_change()],
         DigestFiles => vec![seed_copies::digest_files()],
         ReadFile { path } => vec![read("ReadFile", |docker| {
             docker.files.get(path).cloned().ok_or("No such file".into())

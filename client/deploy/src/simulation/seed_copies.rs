@@ -1,7 +1,10 @@
 //! Models the hosts' copies of seeds. A directory is the prefix of its files' paths.
 
+use std::time::UNIX_EPOCH;
+
 use super::call::{Action, lines, read};
 use super::docker::Docker;
+use crate::files::seeds;
 use crate::model::sha256;
 
 impl Docker {
@@ -39,6 +42,17 @@ pub(super) fn find_last_write<'a>() -> Action<'a> {
         let times = found.flat_map(|stat| [stat.split(' ').nth(1), stat.split(' ').next_back()]);
         let last = times.filter_map(|time| time?.parse::<i64>().ok()).max();
         Ok(lines([last.unwrap_or(0).to_string()]))
+    });
+    Action { reads_input: true, ..find }
+}
+
+/// Only a host that shares the project's directory has its files' times.
+pub(super) fn find_last_change<'a>() -> Action<'a> {
+    let find = Action::new("FindLastChange", |call, state| {
+        let is_shared = state.docker(call.node).shares_project;
+        let paths = call.input.split_terminator('\0').filter(|_| is_shared);
+        let last = paths.filter_map(|path| seeds::change_time(path.as_ref())).max();
+        Ok(lines([humantime::format_rfc3339_nanos(last.unwrap_or(UNIX_EPOCH)).to_string()]))
     });
     Action { reads_input: true, ..find }
 }

@@ -124,8 +124,8 @@ fn stat(inode: u64, born_unix_seconds: i64) -> String {
     format!("{inode} {born_unix_seconds} {born_unix_seconds}")
 }
 
-/// What `stat` prints on a host that shares `path`, some time after its last change here.
-fn shared_stat(path: &str) -> String {
+/// What `stat` prints on a host that shares `path`, or that was cloned with it.
+fn stat_of_same_inode(path: &str) -> String {
     let metadata = fs::metadata(path).expect("it exists");
     let born = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
     format!("{} {} {FUTURE_UNIX_SECONDS}", metadata.ino(), born.unwrap_or_default().as_secs())

@@ -11,6 +11,7 @@ use std::time::UNIX_EPOCH;
 use api::error::Failure;
 use compose::clean_path;
 
+use super::sharing::is_shared;
 use super::{Change, Refusal, Seed, Seeds, Version};
 use crate::files::{self, seeds};
 use crate::host::Host;
@@ -126,11 +127,14 @@ impl SeedSurvey<'_> {
             }
             let is_data = copy.record.is_data && copy.presence != Presence::Missing;
             if !is_data {
-                self.decide(host, &source, &copy, &mut seed).await?;
+                let may_be_data = is_live || !source.is_file;
+                let is_shared_data =
+                    may_be_data && is_shared(host, &seed.path, &copy, &local, &source).await?;
+                self.decide(host, &source, &copy, is_shared_data, &mut seed).await?;
                 // Any other source may be written to without an edit, and would be refused again.
                 let is_edited_only = text.is_some() && !is_live;
                 seed.after.is_data |= matches!(seed.change, Change::Accepted) && !is_edited_only;
-                let is_own = is_live && copy.is_shared_with(&source);
+                let is_own = is_live && is_shared_data;
                 if seed.after.tracks_edits() && !is_own {
                     deployed.clone_from(&seed.after.deployed);
                 }
@@ -173,6 +177,7 @@ impl SeedSurvey<'_> {
         host: &Host,
         source: &SeedSource,
         copy: &SeedCopy,
+        is_shared_data: bool,
         seed: &mut Seed,
     ) -> Result<(), Failure> {
         let found = host.digest_files(&seed.path, source.edits(&copy.record)).await?;
@@ -193,7 +198,8 @@ impl SeedSurvey<'_> {
         seed.after.first = copy.record.first.as_ref().or(digest).cloned();
         seed.change = match source.decide(copy, &found) {
             SeedAction::Keep => {
-                if !has_moved && self.is_copied_edit(source, copy, &found, seed).await? {
+                let may_be_edit = !has_moved && !is_shared_data;
+                if may_be_edit && self.is_copied_edit(source, copy, &found, seed).await? {
                     seed.outdates_containers = true;
                 }
                 Change::None
@@ -238,8 +244,7 @@ impl SeedSurvey<'_> {
         found: &Digests,
         seed: &Seed,
     ) -> Result<bool, Failure> {
-        let may_be_data = source.is_live || !source.is_file;
-        if !self.is_mounted(seed) || may_be_data && copy.is_shared_with(source) {
+        if !self.is_mounted(seed) {
             return Ok(false);
         }
         if copy.record.deployed.is_some() {

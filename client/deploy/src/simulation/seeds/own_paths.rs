@@ -1,9 +1,11 @@
 //! Seeds that a container mounts in the project directory itself.
 
+use std::fs;
+
 use serde_json::json;
 
 use super::{
-    Checkout, ROLLBACK, assert_refused, container_id, content, shared_stat, write_on_host,
+    Checkout, ROLLBACK, assert_refused, container_id, content, stat_of_same_inode, write_on_host,
 };
 use crate::simulation::execution::{run_unwatched, succeeds};
 use crate::simulation::outcome::{Command, Outcome};
@@ -127,8 +129,42 @@ fn a_copied_edit_of_the_projects_own_file_replaces_the_containers_unless_the_hos
         let id = |state: &State| state.hosts["h2"].containers[0].id.clone();
         assert_ne!(id(&succeeds(&state, Command::Save, &file).await.state), id(&state));
 
-        state.docker("h2").file_stats.insert(path.clone(), shared_stat(&path));
+        state.docker("h2").file_stats.insert(path.clone(), stat_of_same_inode(&path));
+        assert_ne!(id(&succeeds(&state, Command::Save, &file).await.state), id(&state), "a clone");
+
+        state.docker("h2").shares_project = true;
         assert_eq!(id(&succeeds(&state, Command::Save, &file).await.state), id(&state));
+    });
+}
+
+#[test]
+fn an_edit_of_a_directory_that_was_cloned_with_its_host_replaces_the_containers() {
+    with_paused_clock(async {
+        let checkout = Checkout::new("site");
+        let file = checkout.resolve(checkout.config("one", 2));
+        let mount = checkout.path("site");
+        let write = |state: &mut State, name: &str, content: &str| {
+            checkout.write_in_place(state, name, content);
+            state.docker("h2").files.insert(checkout.path(name), content.into());
+        };
+        let mut first = State::new();
+        write(&mut first, "site/index", "first");
+        write(&mut first, "site/old/index", "first");
+        first.docker("h2").file_stats.insert(mount.clone(), stat_of_same_inode(&mount));
+        let first = succeeds(&first, Command::Save, &file).await.state;
+        let id = |state: &State| state.hosts["h2"].containers[0].id.clone();
+        assert_eq!(id(&succeeds(&first, Command::Save, &file).await.state), id(&first));
+
+        let mut edited = first.clone();
+        write(&mut edited, "site/index", "second");
+        assert_ne!(id(&succeeds(&edited, Command::Save, &file).await.state), id(&first));
+
+        fs::remove_dir_all(checkout.path("site/old")).expect("removable");
+        for host in edited.hosts.values_mut() {
+            host.files.remove(&checkout.path("site/old/index"));
+        }
+        edited.docker("h2").shares_project = true;
+        assert_eq!(id(&succeeds(&edited, Command::Save, &file).await.state), id(&first));
     });
 }
 
@@ -143,7 +179,8 @@ fn a_database_in_a_shared_project_directory_stays_in_a_rollback() {
                 checkout.write(name, rows);
                 for host in state.hosts.values_mut() {
                     host.files.insert(checkout.path(name), rows.into());
-                    host.file_stats.insert(mount.clone(), shared_stat(&mount));
+                    host.file_stats.insert(mount.clone(), stat_of_same_inode(&mount));
+                    host.shares_project = true;
                 }
                 let file = checkout.resolve(checkout.config(page, 2));
                 state = succeeds(&state, Command::Save, &file).await.state;
