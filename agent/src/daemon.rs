@@ -127,7 +127,6 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let closing = agent.lifetime.api_closing.clone();
     let serving = api_server::run(agent.clone(), listener, closing.clone());
     let api = supervisor.spawn("api", closing, serving);
-    keeper::client::prepare_redirect(agent.run_dir(), agent.config.dns.listen).await;
     let scope = supervisor.cancel().child_token();
     supervisor.spawn("keeper", scope.clone(), {
         let run_dir = agent.run_dir().to_owned();

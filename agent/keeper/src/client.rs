@@ -5,7 +5,6 @@ mod early_sockets;
 mod failures;
 mod health;
 mod ports;
-mod redirect;
 mod replace;
 mod resolved;
 mod session;
@@ -31,7 +30,6 @@ use types::EndpointId;
 
 pub use self::early_sockets::EarlySockets;
 pub use self::health::{KeeperHealth, health};
-pub use self::redirect::prepare_redirect;
 pub use self::resolved::{denied_names, looked_up_names, resolved_names};
 pub use self::session::run;
 pub use self::termination::stop;
@@ -75,9 +73,6 @@ pub struct KeeperIntent {
 pub struct HostNames {
     /// The address that clients query.
     pub listen: SocketAddr,
-    /// Whether the redirect from the host's default DNS address to `listen` is known to be
-    /// programmed. Until it is, the keeper's sockets on port 53 stay open.
-    pub is_redirected: bool,
     /// The records of all networks. The per-sandbox views are ignored.
     pub zones: Zones,
     /// The domain's other settings.
@@ -91,12 +86,6 @@ impl HostNames {
             sockets::HOST_DNS_ADDRESS => sockets::HOST_DNS_LISTEN_ADDRESS,
             listen => listen,
         }
-    }
-
-    /// The addresses whose sockets must stay open if the keeper has them.
-    fn kept_addresses(&self) -> BTreeSet<SocketAddr> {
-        let direct = (!self.is_redirected).then_some(self.listen);
-        direct.into_iter().chain([self.bind_address()]).collect()
     }
 }
 
@@ -264,8 +253,8 @@ pub struct KeeperInfo {
     pub holding: BTreeSet<HostPort>,
     /// The state of the tunnels, if there are encrypted networks.
     pub tunnels: Option<TunnelsStatus>,
-    /// The state of the link to the hub, if this keeper supports one.
-    pub hub: Option<TunnelsStatus>,
+    /// The state of the link to the hub.
+    pub hub: TunnelsStatus,
 }
 
 /// Connects; `None` if no keeper listens.

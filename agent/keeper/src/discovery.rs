@@ -115,13 +115,6 @@ impl Sockets {
         }
     }
 
-    /// Deletes the saved state without serving it.
-    pub(crate) fn discard_saved(&mut self) {
-        if let Err(error) = files::remove_saved(&self.run_dir) {
-            warn!(%error, "cannot delete the saved state of the discovery sockets");
-        }
-    }
-
     /// Applies a change to one network. Clients see all of it at once.
     pub(crate) fn apply(
         &mut self,

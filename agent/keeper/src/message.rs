@@ -58,8 +58,7 @@ pub(crate) enum Request {
     Lifetimes(LifetimesChange),
     /// Replaces the configuration of the encrypted networks.
     Tunnels(Option<Tunnels>),
-    /// Replaces the configuration of the link to the hub. Only a keeper that sends
-    /// [`KeeperHello::hub`] accepts it.
+    /// Replaces the configuration of the link to the hub.
     Hub(Option<Tunnels>),
     /// Reserves host ports with the attached sockets, which are bound but not listening. The
     /// sockets are in the order of `ports`.
@@ -72,7 +71,7 @@ pub(crate) enum Request {
         /// The ports.
         ports: BTreeSet<HostPort>,
     },
-    /// Changes a discovery socket. Only a keeper that sends [`KeeperHello::discovery`] accepts it.
+    /// Changes a discovery socket.
     Discovery {
         /// The network's name.
         network: String,
@@ -194,12 +193,11 @@ pub(crate) struct ClientHello {
     pub(crate) build: String,
     /// Its role.
     pub(crate) role: Role,
-    /// A query that is answered in place of the keeper's hello. It is a field and not a request,
-    /// because older keepers ignore unknown fields, but close the connection on an unknown request.
+    /// A query that is answered in place of the keeper's hello.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) resolved_names: Option<NamesQuery>,
     /// Whether the client ignores [`KeeperHello::has_stale_proxy`], which costs a scan of `/proc`.
-    /// Older clients read that field without asking for it.
+    /// An agent of 0.5.0 reads that field without asking for it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) ignores_proxies: bool,
 }
@@ -224,10 +222,10 @@ pub(crate) struct NamesQuery {
     pub(crate) sandbox: String,
     /// The addresses.
     pub(crate) addresses: Vec<IpAddr>,
-    /// Asks for the names that `allow_to` denied instead. An older keeper ignores this field.
+    /// Asks for the names that `allow_to` denied instead.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) denied: bool,
-    /// Asks for the names of SRV and similar lookups instead. An older keeper ignores this field.
+    /// Asks for the names of SRV and similar lookups instead.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) lookups: bool,
 }
@@ -254,7 +252,8 @@ pub(crate) struct KeeperHello {
     /// The sandboxes it serves, and which namespace each one's sockets live in.
     #[serde(default)]
     pub(crate) serving: BTreeMap<String, FileId>,
-    /// The address at which this build listens in sandboxes. Older keepers omit it.
+    /// The address at which this build listens in sandboxes. Without it, an agent of 0.5.0 reopens
+    /// their sockets.
     #[serde(default)]
     pub(crate) socket: Option<SocketAddr>,
     /// The ports of the host that it holds.
@@ -263,16 +262,15 @@ pub(crate) struct KeeperHello {
     /// The state of the tunnels, if there are encrypted networks.
     #[serde(default)]
     pub(crate) tunnels: Option<TunnelsStatus>,
-    /// The state of the link to the hub. Keepers without this feature omit the field.
+    /// The state of the link to the hub.
     #[serde(default)]
-    pub(crate) hub: Option<TunnelsStatus>,
-    /// The failing upstream DNS servers. Only visitors get them, and older keepers send none.
+    pub(crate) hub: TunnelsStatus,
+    /// The failing upstream DNS servers. Only visitors get them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) upstream_failures: Vec<UpstreamFailure>,
-    /// The networks that have a discovery socket. Visitors get an empty set, and keepers without
-    /// this feature omit the field.
+    /// The networks that have a discovery socket. Visitors get an empty set.
     #[serde(default)]
-    pub(crate) discovery: Option<BTreeSet<String>>,
+    pub(crate) discovery: BTreeSet<String>,
     /// Why the addresses of `allow_to` names cannot be admitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) admission_failure: Option<String>,
@@ -287,7 +285,7 @@ pub(crate) struct KeeperHello {
 impl KeeperHello {
     /// Whether the keeper has no sockets from an agent.
     pub(crate) fn is_idle(&self) -> bool {
-        let has_hub = self.hub.as_ref().is_some_and(|link| !link.peers.is_empty());
+        let has_hub = !self.hub.peers.is_empty();
         self.serving.is_empty() && self.holding.is_empty() && self.tunnels.is_none() && !has_hub
     }
 }

@@ -26,7 +26,6 @@ mod namespaces;
 mod plugin;
 mod ports;
 mod roaming;
-mod rollback;
 mod successor;
 mod tunnels;
 
@@ -35,7 +34,6 @@ use api::error::Chain;
 pub use self::learning::remove_learned_addresses;
 use self::namespaces::NamespaceServers;
 use self::ports::HeldPorts;
-use self::rollback::EarlyDrops;
 use self::tunnels::{Tunnels, with_running_tunnels, with_tunnels};
 use super::frames::{FrameError, Frames};
 use super::launch::{NAME, SOCKET};
@@ -239,7 +237,6 @@ struct Keeper {
     tunnels: Arc<Tunnels>,
     hub: Arc<Tunnels>,
     discovery: Discovery,
-    early_drops: EarlyDrops,
     /// Number of the connection of the latest agent.
     agent: AtomicU64,
     /// How many agents are connected.
@@ -257,7 +254,6 @@ impl Keeper {
             tunnels: Arc::new(Tunnels::new(mounts.clone(), run_dir.join("tunnel-endpoints"))),
             hub: Arc::new(Tunnels::new(mounts, run_dir.join("hub-endpoints"))),
             discovery: Discovery::new(run_dir),
-            early_drops: EarlyDrops::default(),
             agent: AtomicU64::new(0),
             agents: AtomicUsize::new(0),
             stop: cancel.child_token(),
@@ -287,15 +283,11 @@ impl Keeper {
         let speaks = hello.protocol == PROTOCOL;
         // Register the agent before reporting the served sandboxes. From then on, only this agent's
         // requests change the set of served sandboxes.
-        let present = (hello.role == Role::Agent && speaks).then(|| {
+        let _present = (hello.role == Role::Agent && speaks).then(|| {
             self.agent.fetch_max(number, Ordering::SeqCst);
             AgentGuard::new(&self.agents)
         });
-        let is_rollback = present.is_some() && hello.build == rollback::RELEASED;
-        let serving = match is_rollback {
-            true => rollback::serve_port_53(&self.served).await,
-            false => self.served.ids().await,
-        };
+        let serving = self.served.ids().await;
         let learner = self.served.learner_health();
         let ours = KeeperHello {
             protocol: PROTOCOL,
@@ -305,15 +297,15 @@ impl Keeper {
             socket: Some(DNS_LISTEN_ADDRESS),
             holding: self.held.ports(),
             tunnels: with_running_tunnels(&self.tunnels, Tunnels::status).await,
-            hub: Some(with_running_tunnels(&self.hub, Tunnels::status).await.unwrap_or_default()),
+            hub: with_running_tunnels(&self.hub, Tunnels::status).await.unwrap_or_default(),
             upstream_failures: match hello.role {
                 Role::Visitor => self.served.upstream_failures().await,
                 Role::Agent => Vec::new(),
             },
-            discovery: Some(match hello.role {
+            discovery: match hello.role {
                 Role::Visitor => BTreeSet::new(),
                 Role::Agent => self.discovery.with(|sockets| sockets.networks()).await,
-            }),
+            },
             admission_failure: learner.failure,
             full_sandboxes: learner.full_sandboxes,
             has_stale_proxy: !hello.ignores_proxies && self.discovery.has_stale_proxy().await,
@@ -325,7 +317,6 @@ impl Keeper {
             info!(role = ?hello.role, build = hello.build, serving, holding, "client connected");
         }
         frames.send(&Reply::Hello(Box::new(ours)), &[]).await?;
-        let mut early_drops = self.early_drops.watch(&hello.build);
         loop {
             let received = tokio::select! {
                 () = self.stop.cancelled() => return Ok(()), // cancel-safe: a token stays cancelled
@@ -341,15 +332,7 @@ impl Keeper {
                     self.stop.cancel();
                     return Ok(());
                 }
-                request if is_agent && early_drops.refuses(&request) => Reply::Refused {
-                    reason: "the host's DNS server stays open until the agent has started".into(),
-                },
-                request if is_agent => {
-                    if is_rollback {
-                        rollback::drop_omitted(&self.served, &request).await;
-                    }
-                    self.handle_request(request, descriptors).await
-                }
+                request if is_agent => self.handle_request(request, descriptors).await,
                 _ => Reply::Refused {
                     reason: "only the most recently connected agent may send this request".into(),
                 },
@@ -559,7 +542,7 @@ mod tests {
     #[tokio::test]
     async fn proxies_are_checked_only_for_a_client_that_reads_the_result() {
         let keeper = keeper();
-        let older: Request =
+        let reading: Request =
             serde_json::from_str(&hello_text(PROTOCOL, "visitor")).expect("a hello");
         // A change that is being applied makes every proxy stale.
         let (begin, begun) = tokio::sync::oneshot::channel();
@@ -570,7 +553,7 @@ mod tests {
         });
         let visits = async {
             begun.await.expect("the change begins");
-            for (request, is_stale) in [(hello(Role::Visitor), false), (older, true)] {
+            for (request, is_stale) in [(hello(Role::Visitor), false), (reading, true)] {
                 let reply = ask(&mut connect(&keeper, 1), &request).await;
                 let Some(Reply::Hello(reply)) = reply else { panic!("a hello") };
                 assert_eq!(reply.has_stale_proxy, is_stale);

@@ -41,20 +41,15 @@ pub(crate) struct HostDns {
 impl HostDns {
     /// Runs for the life of a membership.
     pub(crate) async fn run(self) -> anyhow::Result<()> {
-        let redirected = watch::Sender::new(false);
-        let redirect = redirect::follow(self.listen, &self.kernel, &self.reconcile, &redirected);
+        let redirect = redirect::follow(self.listen, &self.kernel, &self.reconcile);
         // These run concurrently, so that a slow or missing systemd-resolved does not delay the
         // zones.
-        tokio::join!(
-            self.publish_zones(redirected.subscribe()),
-            self.configure_resolved(),
-            redirect
-        );
+        tokio::join!(self.publish_zones(), self.configure_resolved(), redirect);
         Ok(())
     }
 
     /// Sends the zones to the keeper.
-    async fn publish_zones(&self, mut redirected: watch::Receiver<bool>) -> Option<()> {
+    async fn publish_zones(&self) -> Option<()> {
         let mut views = self.reconcile.targets();
         let mut names = desired::HostZonesCache::default();
         // The zones are added to the keeper's intent, which exists only after the first reconcile
@@ -67,15 +62,10 @@ impl HostDns {
             let subnets = view.inputs.state.networks.values().flat_map(families);
             let subnets = subnets.map(|(_, subnet)| subnet).collect();
             let settings = DomainSettings { subnets, keys: self.transfer_keys.clone() };
-            let is_redirected = *redirected.borrow_and_update();
-            self.update_keeper(HostNames { listen: self.listen, is_redirected, zones, settings });
+            self.update_keeper(HostNames { listen: self.listen, zones, settings });
             // A large cluster changes constantly, so limit the fraction of time spent on updates.
             sleep((begun.elapsed() * SHARE).clamp(PAUSE, LONGEST)).await;
-            // cancel-safe: both are watches
-            tokio::select! {
-                changed = views.changed() => changed.ok()?,
-                changed = redirected.changed() => changed.ok()?,
-            }
+            views.changed().await.ok()?;
         }
     }
 

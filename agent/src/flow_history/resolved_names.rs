@@ -15,7 +15,7 @@ use tracing::debug;
 use super::directory::contains;
 
 /// The name that `sandbox` most recently resolved to each address. Addresses without one are
-/// omitted, and the result is empty if the keeper of `run_dir` is down or too old. A keeper that
+/// omitted, and the result is empty if the keeper of `run_dir` is down. A keeper that
 /// hangs delays the result by 5 s.
 ///
 /// Each call opens a connection and the keeper accepts only 16, so look up one sandbox at a time.
@@ -76,7 +76,7 @@ pub(crate) fn restricted<'a>(state: &ClusterState, places: &'a Places) -> BTreeS
     places.values().map(|place| place.sandbox.as_str()).filter(is_restricted).collect()
 }
 
-/// The names that `sandbox` was denied. The result is empty if the keeper is down or too old.
+/// The names that `sandbox` was denied. The result is empty if the keeper is down.
 pub(crate) async fn denied(run_dir: &Path, sandbox: &str) -> Vec<DeniedName> {
     keeper::client::denied_names(run_dir, sandbox).await.unwrap_or_else(|error| {
         debug!(sandbox, error = %Chain(&error), "cannot get denied names from the keeper");
@@ -85,7 +85,7 @@ pub(crate) async fn denied(run_dir: &Path, sandbox: &str) -> Vec<DeniedName> {
 }
 
 /// The names of the SRV, TXT and similar records that `sandbox` has looked up. The result is empty
-/// if the keeper is down or too old.
+/// if the keeper is down.
 pub(super) async fn looked_up(run_dir: &Path, sandbox: &str) -> Vec<String> {
     keeper::client::looked_up_names(run_dir, sandbox).await.unwrap_or_else(|error| {
         debug!(sandbox, error = %Chain(&error), "cannot get looked-up names from the keeper");

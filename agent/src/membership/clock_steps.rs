@@ -187,7 +187,7 @@ async fn sessions(
     let keeper = client::ask(agent.run_dir()).await.ok()??;
     let status = match link {
         Link::Tunnels => keeper.tunnels?,
-        Link::Hub => keeper.hub?,
+        Link::Hub => keeper.hub,
     };
     Some(status.peers.iter().map(|peer| (peer.key.0, peer.handshake_seconds.is_some())).collect())
 }

@@ -12,7 +12,7 @@ use crate::message::{DiscoveryChange, KeeperHello, PROTOCOL, Request};
 /// What a keeper's discovery sockets are known to show.
 #[derive(Default)]
 pub(super) struct DiscoverySync {
-    /// The networks that the keeper may be serving, or `None` if it has no discovery sockets.
+    /// The networks that the keeper may be serving, or `None` if it uses another protocol version.
     open: Option<BTreeSet<String>>,
     /// The last snapshot. The keeper has its networks, except those in `failures`.
     pub(super) sent: Arc<Snapshot>,
@@ -21,7 +21,7 @@ pub(super) struct DiscoverySync {
 
 impl DiscoverySync {
     pub(super) fn new(hello: &KeeperHello) -> Self {
-        let open = hello.discovery.clone().filter(|_| hello.protocol == PROTOCOL);
+        let open = (hello.protocol == PROTOCOL).then(|| hello.discovery.clone());
         Self { open, ..Self::default() }
     }
 
@@ -33,7 +33,7 @@ impl DiscoverySync {
     ) -> Result<(), ClientError> {
         let names = wanted.networks.keys().cloned();
         let Some(open) = &mut self.open else {
-            let reason = "the keeper is of an older version, and has not been replaced yet";
+            let reason = "the keeper uses another protocol version, and has not been replaced yet";
             self.failures = names.map(|name| (name, reason.to_owned())).collect();
             return Ok(());
         };

@@ -180,8 +180,7 @@ fn handover(predecessor: Process, join_cgroup: bool, intent: &KeeperIntent) -> H
     let host = intent.host.as_deref();
     let sandboxes = intent.sandboxes.iter().map(|(name, at)| (name.clone(), at.clone()));
     let networks = intent.networks.iter().map(|(vni, at)| (message::network(*vni), at.clone()));
-    let own = host.into_iter().flat_map(|host| host.kept_addresses());
-    let own = own.map(|at| (message::host(at), message::HOST_NETNS.into()));
+    let own = host.map(|host| (message::host(host.bind_address()), message::HOST_NETNS.into()));
     Handover {
         predecessor,
         join_cgroup,

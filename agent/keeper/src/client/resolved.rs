@@ -12,7 +12,7 @@ use crate::message::{ClientHello, NamesQuery, Reply, Request, Role};
 use crate::upgrade::UpgradeLock;
 
 /// The name that `sandbox` most recently resolved to each address. The result is empty if the
-/// keeper is absent, is being replaced, or is too old to record names.
+/// keeper is absent or is being replaced.
 ///
 /// # Errors
 /// The keeper does not respond.
@@ -33,7 +33,7 @@ pub async fn resolved_names(
 }
 
 /// The names that `allow_to` most recently denied to `sandbox`. The result is empty if the keeper
-/// is absent, is being replaced, or is too old to deny names.
+/// is absent or is being replaced.
 ///
 /// # Errors
 /// The keeper does not respond.
@@ -46,7 +46,7 @@ pub async fn denied_names(run_dir: &Path, sandbox: &str) -> Result<Vec<DeniedNam
 }
 
 /// The names of the SRV, TXT and similar records that `sandbox` most recently looked up. The result
-/// is empty if the keeper is absent, is being replaced, or is too old to record them.
+/// is empty if the keeper is absent or is being replaced.
 ///
 /// # Errors
 /// The keeper does not respond.
@@ -58,7 +58,7 @@ pub async fn looked_up_names(run_dir: &Path, sandbox: &str) -> Result<Vec<String
     })
 }
 
-/// An older keeper ignores all or part of the query, and sends another kind of reply.
+/// The keeper's reply; `None` if it is absent or is being replaced.
 async fn ask(run_dir: &Path, query: NamesQuery) -> Result<Option<Reply>, ClientError> {
     if UpgradeLock::is_held(run_dir) {
         return Ok(None);
@@ -70,42 +70,12 @@ async fn ask(run_dir: &Path, query: NamesQuery) -> Result<Option<Reply>, ClientE
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
-    use tokio::net::UnixListener;
-
     use super::*;
-    use crate::launch::SOCKET;
 
     #[tokio::test]
-    async fn an_absent_or_older_keeper_gives_no_names() {
+    async fn an_absent_keeper_gives_no_names() {
         let dir = tempfile::tempdir().expect("a directory");
         let addresses = [IpAddr::from([198, 51, 100, 7])];
-        let ask = || resolved_names(dir.path(), "s", &addresses);
-        assert!(ask().await.expect("no error").is_empty());
-
-        let listener = UnixListener::bind(dir.path().join(SOCKET)).expect("a socket");
-        let older = async {
-            let mut frames = Frames::new(listener.accept().await.expect("a client").0);
-            let (first, _) = frames.receive::<Value>().await.expect("JSON").expect("a frame");
-            assert_eq!(first["hello"]["role"], "visitor");
-            let hello = json!({"hello": {"protocol": 6, "build": "0.1.0", "pid": 7}});
-            frames.send(&hello, &[]).await.expect("the client waits");
-            let next = frames.receive::<Value>().await.expect("a clean close");
-            assert!(next.is_none(), "an older keeper must get nothing but the hello");
-        };
-        assert!(tokio::join!(ask(), older).0.expect("no error").is_empty());
-    }
-
-    #[tokio::test]
-    async fn a_keeper_that_knows_only_resolved_names_has_denied_none() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let listener = UnixListener::bind(dir.path().join(SOCKET)).expect("a socket");
-        let older = async {
-            let mut frames = Frames::new(listener.accept().await.expect("a client").0);
-            let (first, _) = frames.receive::<Value>().await.expect("JSON").expect("a frame");
-            assert_eq!(first["hello"]["resolved_names"]["addresses"], json!([]));
-            frames.send(&json!({"resolved_names": {}}), &[]).await.expect("the client waits");
-        };
-        assert!(tokio::join!(denied_names(dir.path(), "s"), older).0.expect("no error").is_empty());
+        assert!(resolved_names(dir.path(), "s", &addresses).await.expect("no error").is_empty());
     }
 }

@@ -22,14 +22,13 @@ use super::{
     ClientError, ENCRYPTED, HUB, KeeperIntent, KeeperStatus, Options, RECHECK_INTERVAL, connect,
     greet,
 };
-use crate::file_id::FileId;
 use crate::frames::Frames;
 use crate::launch::{NAME, launch};
 use crate::message::{KeeperHello, PROTOCOL, Reply, Role};
 use crate::ports::{HoldFailure, HostPort};
 use crate::process::ProcessExt;
 use crate::upgrade::{UpgradeLock, step};
-use crate::{in_use, process, sockets};
+use crate::{in_use, process};
 
 /// Reconciles the keeper of a run directory with `intent` until cancelled. The keeper keeps running
 /// afterwards.
@@ -49,7 +48,6 @@ pub async fn run(
         status,
         upgrade: Attempts::default(),
         discovery: DiscoverySync::default(),
-        supports_hub: false,
         failures: FailureSummary::default(),
     };
     tokio::select! {
@@ -71,8 +69,6 @@ struct Client {
     upgrade: Attempts,
     /// The state of the session's keeper, which serves discovery until a successor kills it.
     discovery: DiscoverySync,
-    /// Whether that keeper knows the link to the hub.
-    supports_hub: bool,
     failures: FailureSummary,
     intent: watch::Receiver<Option<Arc<KeeperIntent>>>,
     status: watch::Sender<Arc<KeeperStatus>>,
@@ -151,7 +147,6 @@ impl Client {
             kill(run_dir).await?;
         }
         let (mut frames, hello) = greeted?;
-        self.supports_hub = hello.hub.is_some();
         self.discovery = DiscoverySync::new(&hello);
         let is_other_build = self.upgrade.is_needed(&self.options, keeper, &hello).await;
         if hello.protocol != PROTOCOL {
@@ -215,18 +210,12 @@ impl Client {
         predecessor: Option<Frames>,
     ) -> Result<SessionEnd, ClientError> {
         let is_idle = hello.is_idle();
-        let mut serving = hello.serving;
-        if hello.socket != Some(sockets::DNS_LISTEN_ADDRESS) {
-            // An older keeper may listen on another address, so force the sockets to be reopened.
-            serving.values_mut().for_each(|id| *id = FileId::default());
-        }
         let mut held = SyncState {
             last_sent: None,
             recheck_at: Instant::now(),
             carried: None,
             hub: None,
-            supports_hub: self.supports_hub,
-            serving: serving.into(),
+            serving: hello.serving.into(),
             early_sockets: self.options.early_sockets.clone(),
             ports: Ports::held(hello.holding),
             host: None,

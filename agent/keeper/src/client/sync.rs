@@ -31,8 +31,6 @@ pub(super) struct SyncState {
     pub(super) carried: Option<Arc<KeeperIntent>>,
     /// The last intent whose link to the hub was applied; `None` if that failed.
     pub(super) hub: Option<Arc<KeeperIntent>>,
-    /// Whether the keeper that runs WireGuard knows that link.
-    pub(super) supports_hub: bool,
     pub(super) serving: OrdMap<String, FileId>,
     pub(super) early_sockets: EarlySockets,
     /// When to check again that the served sandboxes are still in the same namespaces.
@@ -109,15 +107,12 @@ impl SyncState {
         let host = host.map(|at| (message::host(at), at));
         let own = Path::new(message::HOST_NETNS);
         places.extend(host.iter().map(|(name, at)| (name.clone(), (own, ServerKind::Host(*at)))));
-        let listens = |intent: &KeeperIntent| -> Vec<String> {
-            intent.host.iter().flat_map(|host| host.kept_addresses()).map(message::host).collect()
-        };
-        let kept = listens(&intent);
-        let is_wanted = |name| {
-            intent.sandboxes.contains_key(name) || places.contains_key(name) || kept.contains(name)
-        };
+        let is_wanted = |name| intent.sandboxes.contains_key(name) || places.contains_key(name);
+        let listen = |intent: &KeeperIntent| intent.host.as_ref().map(|host| host.listen);
         let mut gone: Vec<_> = changed().map(|(name, _)| name.clone()).collect();
-        if before.as_ref().is_none_or(|old| old.networks != intent.networks || listens(old) != kept)
+        if before
+            .as_ref()
+            .is_none_or(|old| old.networks != intent.networks || listen(old) != listen(&intent))
         {
             gone = self.serving.keys().cloned().collect();
         }
@@ -183,13 +178,8 @@ impl SyncState {
             return Ok(());
         }
         self.hub = None;
-        if self.supports_hub {
-            let keeper = self.predecessor.as_mut().unwrap_or(frames);
-            request(keeper, &Request::Hub(intent.hub.clone()), &[]).await?;
-        } else if intent.hub.is_some() {
-            let reason = "this keeper predates the hub; restart overlayd-keeper".into();
-            return Err(ClientError::Refused { reason });
-        }
+        let keeper = self.predecessor.as_mut().unwrap_or(frames);
+        request(keeper, &Request::Hub(intent.hub.clone()), &[]).await?;
         self.hub = Some(intent.clone());
         Ok(())
     }

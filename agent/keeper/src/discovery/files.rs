@@ -102,17 +102,12 @@ pub(super) fn load(run_dir: &Path) -> Vec<(String, Network)> {
     networks.collect()
 }
 
-/// Removes the saved state of all networks.
-pub(super) fn remove_saved(run_dir: &Path) -> io::Result<()> {
-    allow_missing(fs::remove_dir_all(run_dir.join(SAVED)))
-}
-
 /// Removes the sockets, their directories and the saved state, after the keeper has stopped.
 ///
 /// # Errors
 /// A file cannot be removed.
 pub fn remove_files(run_dir: &Path) -> io::Result<()> {
-    remove_saved(run_dir)?;
+    allow_missing(fs::remove_dir_all(run_dir.join(SAVED)))?;
     allow_missing(fs::remove_file(run_dir.join(STAGED_SOCKET)))?;
     allow_missing(fs::remove_dir_all(run_dir.join(DIRECTORY)))
 }

@@ -17,7 +17,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::error::Chain;
-use overlay::kernel::netns::Netns;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
@@ -132,11 +131,7 @@ async fn replace(
         epoll::pause(&old, &servers).map_err(step("pause the old keeper"))?;
         info!(pid = old.process.pid, build = hello.build, "draining the old keeper");
         drain(&old, &taken, run_dir).await;
-        match hello.discovery {
-            Some(_) => keeper.discovery.with(Sockets::restore).await,
-            // Any saved state dates from before a rollback to the old keeper's version.
-            None => keeper.discovery.with(Sockets::discard_saved).await,
-        }
+        keeper.discovery.with(Sockets::restore).await;
         commit(&old, run_dir)
     };
     let listener = committed.await.inspect_err(|_| {
@@ -150,7 +145,7 @@ async fn replace(
     let _ = timeout(EXIT_TIMEOUT, old.process.ended()).await;
     // The hub's link comes first, because it may carry the other tunnels' handshakes.
     for (tunnels, previous, socket) in [
-        (&keeper.hub, handover.hub.zip(hello.hub), hub_socket),
+        (&keeper.hub, handover.hub.map(|wanted| (wanted, hello.hub)), hub_socket),
         (&keeper.tunnels, handover.tunnels.zip(hello.tunnels), tunnels_socket),
     ] {
         let Some((wanted, status)) = previous else { continue };
@@ -183,13 +178,8 @@ async fn adopt_servers(
             at.parse().ok().and_then(pair)
         } else if name.starts_with(NETWORK) {
             inventory.socket(id, Kind::Datagram, ended::LISTENS).map(|udp| vec![udp])
-        } else if hello.socket == Some(sockets::DNS_LISTEN_ADDRESS) {
-            pair(sockets::DNS_LISTEN_ADDRESS)
         } else {
-            // A keeper with protocol 2 listens directly on port 53. The agent now redirects that
-            // port, so discard the old sockets and open new ones.
-            drop(pair(hello.socket.unwrap_or(sockets::DNS_ADDRESS)));
-            reopen(&netns, id).await
+            pair(sockets::DNS_LISTEN_ADDRESS)
         };
         let served = match sockets {
             Some(sockets) => keeper.served.serve(name.clone(), netns, id, sockets).await,
@@ -199,12 +189,6 @@ async fn adopt_servers(
             warn!(sandbox = name, %error, "cannot take over the sandbox's sockets; the agent opens new ones");
         }
     }
-}
-
-async fn reopen(netns: &Path, id: FileId) -> Option<Vec<OwnedFd>> {
-    let netns = Netns::open(netns).ok().filter(|open| FileId::of_open(open).ok() == Some(id))?;
-    let sockets = sockets::open(&netns).await.ok()?;
-    Some(vec![sockets.udp.into(), sockets.tcp.into()])
 }
 
 fn adopt_ports(

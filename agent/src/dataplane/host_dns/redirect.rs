@@ -1,32 +1,23 @@
 //! Moves existing UDP flows to the redirect of the host's default DNS address.
 //!
 //! NAT rules see only the first packet of a flow. A client that sent a query while the rule was
-//! missing (at boot, before an upgrade, after a flush of the ruleset) would bypass the redirect for
-//! as long as it keeps using its socket.
+//! missing (at boot, or after a flush of the ruleset) would bypass the redirect for as long as it
+//! keeps using its socket.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use api::error::Chain;
 use keeper::{HOST_DNS_ADDRESS, HOST_DNS_LISTEN_ADDRESS};
 use overlay::kernel::Kernel;
 use overlay::{Flow, NetnsKey};
-use tokio::sync::watch;
-use tokio::time::sleep;
 use tracing::warn;
 use types::spec::Protocol;
 
 use crate::dataplane::reconcile::Handle;
 
 /// Deletes the conntrack entries that bypass the redirect, whenever the redirect rule may have been
-/// missing. Sets `redirected` once no query reaches port 53 any more. Returns at once if `listen`
-/// is not the default address.
-pub(super) async fn follow(
-    listen: SocketAddr,
-    kernel: &Kernel,
-    reconcile: &Handle,
-    redirected: &watch::Sender<bool>,
-) {
+/// missing. Returns at once if `listen` is not the default address.
+pub(super) async fn follow(listen: SocketAddr, kernel: &Kernel, reconcile: &Handle) {
     if listen != HOST_DNS_ADDRESS {
         return;
     }
@@ -34,8 +25,6 @@ pub(super) async fn follow(
         // The handle owns the sender, so this cannot fail.
         let _ = reconcile.statuses().wait_for(|status| status.in_sync).await;
         evict(kernel).await;
-        sleep(DRAIN).await;
-        redirected.send_replace(true);
     };
     let after_repairs = async {
         loop {
@@ -58,7 +47,3 @@ fn bypasses_redirect(flow: &Flow) -> bool {
         && is(HOST_DNS_ADDRESS, flow.destination, flow.port)
         && !is(HOST_DNS_LISTEN_ADDRESS, flow.reply_address, flow.reply_port)
 }
-
-/// How long a keeper that holds port 53 gets to answer the queries and connections that it has
-/// received there.
-const DRAIN: Duration = Duration::from_secs(2);

@@ -91,6 +91,6 @@ async fn has_session(agent: &Agent, may_ask_keeper: bool) -> Option<bool> {
     if !may_ask_keeper {
         return None;
     }
-    let link = client::ask(agent.run_dir()).await.ok()??.hub?;
+    let link = client::ask(agent.run_dir()).await.ok()??.hub;
     Some(link.peers.iter().any(|peer| peer.handshake_seconds.is_some()))
 }

@@ -91,8 +91,8 @@ impl LearnedAddresses {
         }
     }
 
-    /// Adds a server from the kernel's table that no lease admits, because an older keeper saved
-    /// none. Its entry stands in for the unknown name; a wildcard matches its own text.
+    /// Adds a server from the kernel's table that no lease admits, because the leases could not be
+    /// saved. Its entry stands in for the unknown name; a wildcard matches its own text.
     pub(super) fn adopt_element(&mut self, server: Server, mark: u32, now: Instant) {
         if self.servers.contains_key(&server) {
             return;
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_keepers_elements_are_adopted_if_their_entry_is_listed() {
+    fn elements_without_a_lease_are_adopted_if_their_entry_is_listed() {
         let (mut learned, now) = (listing(&[("a.test:80", 1), ("*.b.test:80", 2)]), Instant::now());
         let server = |number| (ip(number), Some((6, 80)));
         (1..=3).for_each(|mark| learned.adopt_element(server(mark), mark, now));
