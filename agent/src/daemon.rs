@@ -71,7 +71,6 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         .with_context(|| format!("cannot use {} for namespace mounts", config.run_dir.display()))?;
     let local = LocalStore::open(&data_dir.local(), &netns::mounted_sandboxes(&kernel)?)?;
     probe(&kernel, &config).await?;
-    forwarding::detect_inherited(&kernel, &config.run_dir).await;
     let wireguard_in_kernel = match config.wireguard {
         Wireguard::Auto => has_wireguard(),
         Wireguard::Kernel => true,
@@ -154,8 +153,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     );
     let settings = agent.dataplane.forwarding.clone();
     let reconcile = agent.dataplane.reconcile.clone();
-    let marker = forwarding::inherited_marker(agent.run_dir());
-    supervisor.follow("forwarding", forwarding::follow(settings, reconcile, marker));
+    supervisor.follow("forwarding", forwarding::follow(settings, reconcile));
     supervisor.follow("address", address_change::run(agent.clone()));
     supervisor.follow("heap", release_free_memory());
     supervisor.follow("problems", status::track_problems(agent.clone()));

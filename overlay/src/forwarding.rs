@@ -13,8 +13,7 @@ use std::collections::BTreeSet;
 
 use nft::{Chain, DYNAMIC_SET_SIZE, Ruleset, Set};
 
-/// The counter of forwarded packets that are dropped because they are not overlay traffic. A host
-/// table without this counter was written by release 0.1.0.
+/// The counter of forwarded packets that are dropped because they are not overlay traffic.
 pub const DROP_COUNTER: &str = "not_a_router";
 /// The sysctl that enables IPv4 forwarding.
 pub const IPV4_SYSCTL: &str = "net/ipv4/ip_forward";
@@ -22,9 +21,6 @@ pub const IPV4_SYSCTL: &str = "net/ipv4/ip_forward";
 pub const IPV6_SYSCTL: &str = "net/ipv6/conf/all/forwarding";
 /// The value of those sysctls while only overlayd needs forwarding.
 pub const OVERLAY_ONLY: &str = "2";
-/// The file in the run directory that marks the forwarding settings as inherited from release
-/// 0.1.0.
-pub const INHERITED_FILE: &str = "forwarding-inherited";
 
 /// The host's forwarding settings, as read from the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

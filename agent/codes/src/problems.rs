@@ -171,9 +171,8 @@ catalogue! {
         "If a copy is running, run `overlayd node new-identity` on it. Then restart the agent on the original. Until then the \
          node allocates no addresses.";
     ForwardingInherited = "forwarding_inherited", Warning,
-        "IP forwarding is on for all interfaces, and overlayd 0.1.0 may have enabled it",
-        "Reboot the host. Or, if only overlayd needs forwarding, set the sysctls in the hint to 2. If the host is meant to \
-         forward, remove the file that the hint names.";
+        "IP forwarding is on for all interfaces, and overlayd may have enabled it. Only an agent of 0.5.0 reports this",
+        "Reboot the host, or follow the hint.";
     FragmentsDropped = "fragments_dropped", Warning,
         "A path is too narrow for 1,280-byte packets in the tunnel, and it drops IP fragments",
         "Allow IP fragments between the two hosts, or raise the path's MTU. Until then, endpoints send smaller packets, and \

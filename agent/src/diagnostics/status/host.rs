@@ -9,12 +9,11 @@ use codes::ProblemCode;
 use desired::test_networks::has_only_test_networks;
 use firewall::{BlockingChain, BypassedRule, FirewallStatus};
 use keeper::client::{KeeperHealth, KeeperStatus};
-use overlay::forwarding::{ForwardingMode, HostForwarding, IPV4_SYSCTL, IPV6_SYSCTL, OVERLAY_ONLY};
 use requests::names::full_name;
 
 use super::problem::problem;
 use super::resolver;
-use crate::dataplane::{forwarding, reconcile};
+use crate::dataplane::reconcile;
 use crate::state::Agent;
 use crate::storage::data_dir::DataDir;
 
@@ -71,7 +70,6 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
             "ss -ltnp shows which process has the port",
         ));
     }
-    status.problems.extend(forwarding_problem(agent));
     if !agent.joined().is_ok_and(|joined| has_only_test_networks(&joined.state(), joined.id)) {
         firewall_problems(&mut status.problems, &agent.dataplane.firewall.borrow().clone());
     }
@@ -199,26 +197,6 @@ fn keeper_problem(keeper: &KeeperStatus, run_dir: &Path) -> Option<Problem> {
         format!("DNS records and published ports are not being updated: {error}")
     };
     Some(problem(ProblemCode::Keeper, message, &format!("see {}", keeper_log(run_dir))))
-}
-
-/// Reports unrestricted forwarding that release 0.1.0 may have enabled.
-fn forwarding_problem(agent: &Agent) -> Option<Problem> {
-    let marker = forwarding::inherited_marker(agent.run_dir());
-    let HostForwarding { ipv4, ipv6 } = agent.dataplane.forwarding.borrow().clone();
-    let sysctls: Vec<_> = [(ipv4, IPV4_SYSCTL), (ipv6, IPV6_SYSCTL)]
-        .into_iter()
-        .filter(|(settings, _)| settings.mode == ForwardingMode::Unrestricted)
-        .map(|(_, path)| format!("{}={OVERLAY_ONLY}", path.replace('/', ".")))
-        .collect();
-    (!sysctls.is_empty() && marker.exists()).then(|| {
-        let message = "IP forwarding is on, and overlayd 0.1.0 may have enabled it: this host may be routing between all its interfaces";
-        let hint = format!(
-            "do one of these. Reboot. On a host without Docker, Podman, VMs or a VPN: sysctl -w {}; on a host with Docker, set the FORWARD policy to DROP with both iptables and ip6tables, then rm {marker}; on a router, only rm {marker}",
-            sysctls.join(" "),
-            marker = marker.display()
-        );
-        problem(ProblemCode::ForwardingInherited, message.into(), &hint)
-    })
 }
 
 fn firewall_problems(problems: &mut Vec<Problem>, firewall: &FirewallStatus) {
