@@ -211,8 +211,7 @@ fn remove_files(dir: &Path, names: &[&str]) -> anyhow::Result<()> {
 /// How long a program has to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The files that the agent and the keeper create in the run directory.
-const RUN_FILES: [&str; 20] = [
-    overlay::forwarding::INHERITED_FILE,
+const RUN_FILES: [&str; 19] = [
     API_SOCKET,
     "hub-endpoints",
     "keeper.sock",
