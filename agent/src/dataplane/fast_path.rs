@@ -134,8 +134,8 @@ impl FastPathState {
                     state.suspend().await;
                     return state;
                 }
-                // Leave any filters from before a rollback attached. They do nothing without their
-                // handoff links, and removing them would drop packets.
+                // Leave any filters attached. They do nothing without their handoff links, and
+                // removing them would drop packets.
                 Ok(None) => {
                     info!("the fast path is not active: {POSTPONED}");
                     state.report.send_modify(|report| report.error = Some(POSTPONED.into()));
@@ -379,14 +379,13 @@ pub(crate) fn recreates_links(plan: &Plan, before: &Intent) -> bool {
 }
 
 /// Loads the eBPF programs. Returns `None` if mode `auto` postpones the fast path to avoid losing
-/// traffic during an upgrade.
+/// the traffic of running endpoints.
 async fn load(kernel: &Kernel, config: &Config) -> Result<Option<FastPath>, Error> {
-    let mut programs = tokio::task::block_in_place(|| FastPath::load(kernel.clone()))?;
-    if config.fast_path == Mode::Auto {
-        if fastpath::would_interrupt(kernel, config.ports.vxlan).await? {
-            return Ok(None);
-        }
-        programs.postpone_new_filters().await?;
+    let programs = tokio::task::block_in_place(|| FastPath::load(kernel.clone()))?;
+    if config.fast_path == Mode::Auto
+        && fastpath::would_interrupt(kernel, config.ports.vxlan).await?
+    {
+        return Ok(None);
     }
     Ok(Some(programs))
 }

@@ -261,12 +261,12 @@ int from_underlay(struct __sk_buff *skb)
 	network = find_network(from->slot);
 	if (!network || network->vni != vni || tunnel->udp.dest != bpf_htons(network->udp_port))
 		return DECLINE;
-	if (!is_occupied(queue, network) && !is_for_vxlan_device(skb, &outer, ipv4, &frame, network) &&
+	if (!queue->is_occupied && !is_for_vxlan_device(skb, &outer, ipv4, &frame) &&
 	    has_valid_checksum(skb, &outer, ipv4, &frame) && fits_handoff(skb, network->host_handoff, network, frame.segment_len)) {
 		/* Only `from_tunnel` can announce a reset to the router. */
 		delivery = admit(skb, network, from, &frame, frame.tcp_flags & RST);
 		/* A handshake that needs the router still skips the host's UDP stack. It has no data that could be overtaken. */
-		if (!delivery.device && frame.tcp_flags && !frame.payload_len && (network->flags & HAS_ALL_FILTERS))
+		if (!delivery.device && frame.tcp_flags && !frame.payload_len)
 			delivery = (struct delivery){ TO_INGRESS, network->tunnel, false };
 	}
 	if (delivery.device)
@@ -401,7 +401,7 @@ int from_uplink(struct __sk_buff *skb)
 /* On the egress of the bridge device, where it sees what the router has forwarded into the network. Fills the flow cache, and takes
  * packets from the uplink past the bridge.
  *
- * It acts only on packets that another program has annotated, because release 0.2.0 does not detach egress filters.
+ * It acts only on packets that another program has annotated.
  */
 SEC("classifier")
 int from_router(struct __sk_buff *skb)

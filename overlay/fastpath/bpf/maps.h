@@ -9,10 +9,8 @@
 #include <bpf/bpf_helpers.h>
 
 enum network_flag {
-	/* vx0, br0 and up0 have their filters. Without them, only traffic between endpoints that are not isolated is fast. */
-	HAS_ALL_FILTERS = 1,
 	/* The routers exchange the traffic of published ports. */
-	HAS_MESH = 2,
+	HAS_MESH = 1,
 };
 
 struct network {

@@ -9,12 +9,10 @@
 #include "frame.h"
 
 #define QUEUES 256
-/* How long a packet counts as queued in a device without a filter. */
-#define QUEUE_TIMEOUT_NS 20000000
 
 struct queue {
-	__u64 since_ns; /* when the latest ticket was taken; 0 once it is returned */
-	__u16 ticket;
+	__u16 ticket;     /* the latest one */
+	bool is_occupied; /* until that ticket is returned */
 };
 
 /* By a hash of the ports. Flows that share an element only pass the device more often. */
@@ -32,15 +30,10 @@ static __always_inline struct queue *queue_of(const struct frame *frame)
 	return array_element(&queues, (ports ^ ports >> 8) % QUEUES);
 }
 
-static __always_inline bool is_occupied(const struct queue *queue, const struct network *network)
-{
-	return queue->since_ns && ((network->flags & HAS_ALL_FILTERS) || bpf_ktime_get_coarse_ns() - queue->since_ns < QUEUE_TIMEOUT_NS);
-}
-
 /* The ticket is in `tc_index`, because the device clears the mark. It is never 0. */
 static __always_inline void take_ticket(struct __sk_buff *skb, struct queue *queue)
 {
-	queue->since_ns = bpf_ktime_get_coarse_ns();
+	queue->is_occupied = true;
 	skb->tc_index = queue->ticket = (queue->ticket + 2) | 1;
 }
 
@@ -49,5 +42,5 @@ static __always_inline void return_ticket(const struct frame *frame, __u16 ticke
 	struct queue *queue = queue_of(frame);
 
 	if (queue && queue->ticket == ticket)
-		queue->since_ns = 0;
+		queue->is_occupied = false;
 }

@@ -232,7 +232,7 @@ static __always_inline bool has_valid_checksum(const struct __sk_buff *skb, stru
 
 /* Whether the packet needs the VXLAN device, or gains from it. */
 static __always_inline bool is_for_vxlan_device(const struct __sk_buff *skb, const struct outer *outer, bool ipv4,
-						const struct frame *frame, const struct network *network)
+						const struct frame *frame)
 {
 	__u8 ecn = ipv4 ? outer->ip4.tos & ECN_MASK : ipv6_ecn(&outer->ip6);
 
@@ -240,7 +240,7 @@ static __always_inline bool is_for_vxlan_device(const struct __sk_buff *skb, con
 	if (ecn != NOT_ECT && ecn != outer_ecn(frame))
 		return true;
 	/* More segments follow, and the NIC has not merged them. The device's GRO does. */
-	return (network->flags & HAS_ALL_FILTERS) && !skb->gso_size && frame->payload_len && (frame->tcp_flags & (ACK | PSH)) == ACK;
+	return !skb->gso_size && frame->payload_len && (frame->tcp_flags & (ACK | PSH)) == ACK;
 }
 
 static __always_inline enum outcome decapsulate(struct __sk_buff *skb, bool ipv4, const struct frame *frame)

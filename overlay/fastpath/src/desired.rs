@@ -118,9 +118,6 @@ impl Desired {
 
     pub(crate) fn entry(&self, key @ (vni, mac): Key) -> Option<Entry<'_>> {
         let network = self.input.networks.get(&vni)?;
-        if !network.settings.has_all_filters && network.isolated.contains_key(&mac) {
-            return None;
-        }
         let peer = |vtep: IpAddr| {
             self.input
                 .peers

@@ -1,8 +1,6 @@
 //! Finds, attaches and detaches overlayd's tc filters. A link has at most one, identified by
 //! priority, handle and name.
 
-use std::collections::BTreeSet;
-
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Parseable};
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::tc::{
@@ -194,23 +192,6 @@ pub(crate) fn would_interrupt(mounts: &Mounts, vxlan_port: u16) -> Result<bool, 
         }
     }
     Ok(false)
-}
-
-/// The networks whose bridge has no `clsact` qdisc.
-pub(crate) fn unprepared_networks(mounts: &Mounts) -> Result<BTreeSet<u32>, Error> {
-    let mut found = BTreeSet::new();
-    for vni in mounted_networks(mounts)? {
-        let Some(mut network) = Netlink::network(mounts, vni)? else { continue };
-        let Some(bridge) = network.link_named(NETWORK_BRIDGE)? else { continue };
-        let qdiscs = network.socket.dump(Message::GetQueueDiscipline(TcMessage::default()));
-        let qdiscs = qdiscs.map_err(|e| network.error("list the qdiscs", &e))?;
-        let mut qdiscs = qdiscs.iter().filter_map(|payload| TcHeader::parse(payload).ok());
-        if !qdiscs.any(|qdisc| (qdisc.index.cast_unsigned(), qdisc.handle) == (bridge.index, QDISC))
-        {
-            found.insert(vni);
-        }
-    }
-    Ok(found)
 }
 
 /// Calls `action` for each of overlayd's filters in the host and in all networks. A failure does

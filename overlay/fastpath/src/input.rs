@@ -54,8 +54,6 @@ pub(crate) struct Settings {
     pub(crate) gateways: [Option<IpNet>; 2],
     /// The addresses of the network's end of the uplink, likewise.
     pub(crate) uplink: [Option<IpNet>; 2],
-    /// Whether the bridge, the VXLAN device, the uplink and isolated endpoints get filters.
-    pub(crate) has_all_filters: bool,
     /// Whether the traffic of published ports is fast.
     pub(crate) has_mesh: bool,
     /// Whether outbound traffic is fast.
@@ -63,28 +61,25 @@ pub(crate) struct Settings {
 }
 
 impl Input {
-    /// The `postponed` networks get filters only where release 0.2.0 has them.
-    pub(crate) fn new(intent: &Intent, peers: &Peers, postponed: &BTreeSet<u32>) -> Self {
-        let networks = intent.networks.iter().filter_map(|(vni, network)| {
-            Some((*vni, NetworkInput::new(intent, network, !postponed.contains(vni))?))
-        });
+    pub(crate) fn new(intent: &Intent, peers: &Peers) -> Self {
+        let networks = intent
+            .networks
+            .iter()
+            .filter_map(|(vni, network)| Some((*vni, NetworkInput::new(intent, network)?)));
         Self { networks: networks.collect(), peers: peers.clone() }
     }
 }
 
 impl NetworkInput {
-    fn new(intent: &Intent, network: &NetworkIntent, has_all_filters: bool) -> Option<Self> {
+    fn new(intent: &Intent, network: &NetworkIntent) -> Option<Self> {
         let policies = network.policies.clone().unwrap_or_default();
-        if !network.fast_path
-            || policies.record_connections
-            || (network.encrypted && !has_all_filters)
-        {
+        if !network.fast_path || policies.record_connections {
             return None;
         }
         // The programs neither encrypt nor enforce a path limit.
         let may_leave = !network.encrypted && network.path_limit.is_none();
         // They also know no route but the default one.
-        let may_route = may_leave && has_all_filters && network.routes.is_empty();
+        let may_route = may_leave && network.routes.is_empty();
         let settings = Settings {
             mtu: network.mtu,
             udp_port: intent.underlay.ports.vxlan,
@@ -96,7 +91,6 @@ impl NetworkInput {
                 .as_ref()
                 .map(|uplink| by_family(&uplink.inner))
                 .unwrap_or_default(),
-            has_all_filters,
             has_mesh: may_route && network.mesh.is_some(),
             has_outbound: may_route && !network.internal && network.egress.is_none(),
         };

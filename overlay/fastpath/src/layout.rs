@@ -62,7 +62,7 @@ pub(crate) fn parse_key(bytes: KeyBytes) -> Key {
 pub(crate) fn network(vni: u32, links: Links, settings: Settings) -> NetworkBytes {
     let Links { handoff, host_handoff, tunnel, bridge, uplink } = links;
     let uplink = if settings.has_outbound { uplink } else { 0 };
-    let flags = u32::from(settings.has_all_filters) | u32::from(settings.has_mesh) << 1;
+    let flags = u32::from(settings.has_mesh);
     let words = [vni, handoff, host_handoff, tunnel, bridge, uplink, settings.mtu, flags];
     // A family without a gateway gets a mask of zeros, so none of its addresses is external.
     let addressing = [0, 1].map(|family| {

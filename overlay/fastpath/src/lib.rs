@@ -10,7 +10,6 @@ mod netlink;
 mod object;
 mod pass;
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -28,9 +27,6 @@ pub use layout::BackendTraffic;
 use object::Object;
 use pass::{Mode, Pass, State};
 
-const POSTPONED: &str = "on networks that were already running, isolated, encrypted, published and \
-    outbound traffic takes the ordinary path until the next reboot, or fast_path: on";
-
 /// The loaded programs and their maps. Dropping this value detaches nothing.
 ///
 /// The host's namespace is that of the runtime's blocking threads.
@@ -39,8 +35,6 @@ pub struct FastPath {
     invalidated: bool,
     endpoints: (usize, usize),
     features: Features,
-    /// See [`postpone_new_filters`](Self::postpone_new_filters).
-    postponed: BTreeSet<u32>,
 }
 
 struct Driver {
@@ -64,34 +58,12 @@ impl FastPath {
         let driver = Driver { kernel, object, state: State::default() };
         let features = driver.object.features;
         let driver = Arc::new(Mutex::new(driver));
-        Ok(Self {
-            driver,
-            invalidated: false,
-            endpoints: (0, 0),
-            features,
-            postponed: BTreeSet::new(),
-        })
-    }
-
-    /// Limits the running networks whose bridges have no qdisc to the filters of release 0.2.0,
-    /// until they are removed. A link drops packets while a qdisc is added.
-    ///
-    /// # Errors
-    ///
-    /// The qdiscs could not be read.
-    pub async fn postpone_new_filters(&mut self) -> Result<(), Error> {
-        let mounts = self.driver.lock().await.kernel.mounts().clone();
-        self.postponed = blocking(move || filters::unprepared_networks(&mounts)).await??;
-        Ok(())
+        Ok(Self { driver, invalidated: false, endpoints: (0, 0), features })
     }
 
     /// Describes the traffic that is slower than it could be on this host.
     pub fn limits(&self) -> Vec<String> {
-        let mut limits = self.features.limits();
-        if !self.postponed.is_empty() {
-            limits.push(POSTPONED.into());
-        }
-        limits
+        self.features.limits()
     }
 
     /// Removes every entry that the intent and the peers no longer allow. Call it before a
@@ -103,9 +75,7 @@ impl FastPath {
     ///
     /// Something could not be removed, so a fast path may remain. The next call tries again.
     pub async fn withdraw(&mut self, intent: &Intent, peers: &Peers) -> Result<(), Error> {
-        self.postponed.retain(|vni| intent.networks.contains_key(vni));
-        self.run(Input::new(intent, peers, &self.postponed), |pass, input| pass.withdraw(input))
-            .await
+        self.run(Input::new(intent, peers), |pass, input| pass.withdraw(input)).await
     }
 
     /// Removes all entries, so that every packet takes the bridge until the next sync. Unlike
@@ -128,7 +98,7 @@ impl FastPath {
     ///
     /// The first step that failed. All steps that do not depend on it have run.
     pub async fn sync(&mut self, intent: &Intent, peers: &Peers) -> Result<(), Error> {
-        self.run(Input::new(intent, peers, &self.postponed), |pass, input| pass.sync(input)).await
+        self.run(Input::new(intent, peers), |pass, input| pass.sync(input)).await
     }
 
     /// Makes the next [`sync`](Self::sync) reread links, filters and maps, and repair them.
@@ -144,7 +114,7 @@ impl FastPath {
     ///
     /// The kernel could not be read.
     pub async fn plan(&self, intent: &Intent, peers: &Peers) -> Result<Vec<String>, Error> {
-        let input = Input::new(intent, peers, &self.postponed);
+        let input = Input::new(intent, peers);
         let mut driver = Arc::clone(&self.driver).lock_owned().await;
         blocking(move || {
             let Driver { kernel, object, state } = &mut *driver;

@@ -61,7 +61,8 @@ impl Program {
         }
     }
 
-    /// After a rollback, release 0.2.0 at first turns off only the filters whose names it knows.
+    /// The name of its filter. Agents recognise the filters of another version by these names, so
+    /// they must not change.
     pub(crate) fn filter_name(self) -> &'static str {
         match self {
             Self::FromTunnel | Self::FromUplink => Self::FromEndpoint.name(),

@@ -1,8 +1,7 @@
 //! The link and the rules that the eBPF fast path needs.
 //!
 //! The handoff link is a veth pair without addresses, over which the programs move frames between a
-//! network and the host. They do nothing while the link is missing. An older agent without the fast
-//! path removes the link as a leftover, which turns the programs off. An encrypted network has only
+//! network and the host. They do nothing while the link is missing. An encrypted network has only
 //! that switch: an empty bridge with the same name.
 
 use nft::{Family, Rules, SharedChain, Table};

@@ -16,7 +16,7 @@ fn peer(device: u8) -> Peer {
 
 fn from_scratch(intent: &Intent, peers: &Peers) -> Desired {
     let mut desired = Desired::default();
-    desired.update(Input::new(intent, peers, &BTreeSet::new()));
+    desired.update(Input::new(intent, peers));
     desired
 }
 
@@ -74,15 +74,13 @@ fn watched_and_disabled_networks_have_no_entries() {
 }
 
 #[test]
-fn isolated_endpoint_has_an_entry_unless_its_network_is_postponed() {
+fn isolated_endpoint_has_an_entry_with_its_group() {
     let mut intent = intent();
     let network = intent.networks.get_mut(&VNI).expect("the network");
     network.endpoints.insert("a".into(), local(1));
     network.policies.get_or_insert_default().isolated.insert(mac(1), 5);
-    let mut desired = from_scratch(&intent, &Peers::new());
+    let desired = from_scratch(&intent, &Peers::new());
     assert_eq!(Vec::from_iter(desired.keys(VNI).map(|key| desired.group(key))), [5]);
-    desired.update(Input::new(&intent, &Peers::new(), &[VNI].into()));
-    assert_eq!(desired.keys(VNI).count(), 0);
 }
 
 #[test]
@@ -136,7 +134,7 @@ proptest! {
         for batch in batches {
             batch.into_iter().for_each(|step| edit(&mut intent, &mut peers, step));
             let before = desired.clone();
-            let changes = desired.update(Input::new(&intent, &peers, &BTreeSet::new()));
+            let changes = desired.update(Input::new(&intent, &peers));
             let expected = from_scratch(&intent, &peers);
             prop_assert_eq!(&desired.local_keys, &expected.local_keys);
 
@@ -147,7 +145,7 @@ proptest! {
                     || before.settings(key.0) != expected.settings(key.0)
             });
             prop_assert_eq!(changes.entries, changed.collect::<BTreeSet<_>>());
-            prop_assert_eq!(desired.update(Input::new(&intent, &peers, &BTreeSet::new())), Changes::default());
+            prop_assert_eq!(desired.update(Input::new(&intent, &peers)), Changes::default());
         }
     }
 }

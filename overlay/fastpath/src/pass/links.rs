@@ -53,14 +53,12 @@ impl Pass<'_> {
         if !self.state.unverified.contains(&vni) {
             return Ok(());
         }
-        let mut filters = vec![(handoff.filter(|_| is_plain), Program::FromHandoff)];
-        if settings.has_all_filters {
-            filters.extend([
-                (tunnel, Program::FromTunnel),
-                (uplink, Program::FromUplink),
-                (bridge, Program::FromRouter),
-            ]);
-        }
+        let filters = [
+            (handoff.filter(|_| is_plain), Program::FromHandoff),
+            (tunnel, Program::FromTunnel),
+            (uplink, Program::FromUplink),
+            (bridge, Program::FromRouter),
+        ];
         for (link, program) in &filters {
             link.iter().try_for_each(|link| self.attach(inside, link, *program, slot))?;
         }
