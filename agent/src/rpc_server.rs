@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 
 use crate::cluster::event_history;
 use crate::cluster::joined::Joined;
-use crate::cluster::rpc::{Call, Caller, RpcRequest, UNKNOWN_CALL, encode};
+use crate::cluster::rpc::{Call, Caller, RpcRequest, encode};
 use crate::diagnostics::status::{peers, reachability, settle};
 use crate::diagnostics::{connectivity, why};
 use crate::networks::{self, policies};
@@ -64,7 +64,8 @@ async fn answer(
     from: NodeId,
     asked: &[u8],
 ) -> Result<Value, Failure> {
-    let unknown = || Failure::bad_request(ErrorCode::BadRequest, UNKNOWN_CALL);
+    let unknown =
+        || Failure::bad_request(ErrorCode::BadRequest, "unknown or malformed RPC request");
     let malformed = |error: serde_json::Error| unknown().because(&error);
     let RpcRequest { call, nonce, arguments } = serde_json::from_slice(asked).map_err(malformed)?;
     let delay = limit.admit(&joined.state(), from, &call, Instant::now())?;

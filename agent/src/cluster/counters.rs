@@ -21,15 +21,11 @@ pub(crate) struct ClusterRows<R> {
 }
 
 impl<R> ClusterRows<R> {
-    /// Concatenates the responses. A member that is too old to count is listed as unreachable.
-    pub(crate) fn merge(responses: Vec<(NodeId, Option<Vec<R>>)>, mut missing: Missing) -> Self {
+    /// Concatenates the responses.
+    pub(crate) fn merge(responses: Vec<(NodeId, Vec<R>)>, missing: Missing) -> Self {
         let mut rows = Vec::new();
         let mut truncated = Vec::new();
         for (node, response) in responses {
-            if response.is_none() {
-                missing.unreachable.insert(node);
-            }
-            let response = response.unwrap_or_default();
             if response.len() >= MAX_ROWS {
                 truncated.push(node);
             }

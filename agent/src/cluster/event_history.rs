@@ -48,13 +48,8 @@ pub(crate) async fn merged(
 
     let entries = events.select(&request.0).into_iter().map(Arc::unwrap_or_clone).collect();
     let mut logs = vec![NodeLog { name: state.node_name(joined.id), is_trusted: true, entries }];
-    let mut unsupported = Vec::new();
     let mut truncated = Vec::new();
     for (node, excerpt) in responses {
-        let Some(excerpt) = excerpt else {
-            unsupported.push(node);
-            continue;
-        };
         if excerpt.truncated {
             truncated.push(node);
         }
@@ -68,7 +63,7 @@ pub(crate) async fn merged(
         events: merge(&logs),
         unreachable: state.node_names(missing.unreachable),
         not_asked: state.node_names(missing.not_asked),
-        unsupported: state.node_names(unsupported),
+        unsupported: Vec::new(),
         truncated: state.node_names(truncated),
     })
 }

@@ -72,24 +72,18 @@ impl<In: Serialize + DeserializeOwned, Out: Serialize + DeserializeOwned> Call<I
     }
 
     /// Calls the other members. Those that are down or in a `skipped` state count as unreachable.
-    /// A result is `None` if the node is too old to know the call.
     pub(crate) async fn ask_members(
         &self,
         joined: &Joined,
         skipped: &[MemberState],
         with: &In,
-    ) -> (Vec<(NodeId, Option<Out>)>, Missing) {
+    ) -> (Vec<(NodeId, Out)>, Missing) {
         let state = joined.state();
         let members = joined.members();
         let others = state.nodes.keys().copied().filter(|id| *id != joined.id);
         let (unreachable, asked): (Vec<_>, _) =
             others.partition(|id| skipped.iter().any(|state| is_in(&members, *id, *state)));
-        let ask = |node| async move {
-            match self.ask(joined, node, with).await {
-                Err(failure) if is_unknown_call(&failure) => Ok(None),
-                result => result.map(Some),
-            }
-        };
+        let ask = |node| self.ask(joined, node, with);
         let (results, mut missing) = fan_out(joined, asked, QUERY_TIMEOUT, ask).await;
         missing.unreachable.extend(unreachable);
         (results.into_iter().collect(), missing)
@@ -162,19 +156,6 @@ impl Caller<'_> {
         Ok(answer)
     }
 }
-
-/// Whether the called node runs an older version that lacks the call. An older manager rejects the
-/// call as malformed, and an older worker as a request that it cannot relay. Other failures have
-/// the same codes, so the messages are part of the protocol.
-pub(crate) fn is_unknown_call(failure: &Failure) -> bool {
-    let is = |code: ErrorCode, text| failure.code == code && failure.message.starts_with(text);
-    is(ErrorCode::BadRequest, UNKNOWN_CALL)
-        || is(ErrorCode::BadRequest, "the command is not understood")
-        || is(ErrorCode::NotAManager, "this node is a worker")
-}
-
-/// A manager's error message for a call that it lacks.
-pub(crate) const UNKNOWN_CALL: &str = "unknown or malformed RPC request";
 
 /// Refuses a request or a response that the other node would not read.
 fn check_size(what: &str, bytes: &[u8]) -> Result<(), Failure> {
@@ -294,9 +275,9 @@ mod tests {
     }
 
     #[test]
-    fn an_oversized_response_is_not_an_unknown_call() {
+    fn an_oversized_response_is_an_error() {
         let response = encode(Ok("x".repeat(rpc::MAX_LEN).into()));
-        assert!(!is_unknown_call(&decode::<String>(&response).expect_err("too long")));
+        assert!(decode::<String>(&response).is_err());
     }
 
     #[test]

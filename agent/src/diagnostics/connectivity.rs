@@ -90,13 +90,8 @@ async fn test_paths(
         pairs.insert(path, pair);
     }
     let mut run = Run { joined, survey, open, pairs, throughput };
-    // Release 0.1.0 hides only one test network name from Docker. If any node runs that release,
-    // the transports are tested one at a time under that name.
-    let is_mixed = state.nodes.keys().any(|node| is_old(&state, *node));
-    for round in transports.chunks(if is_mixed { 1 } else { 2 }) {
-        let tested = run.round(round).await;
-        tested.and(networks::remove_own(joined).await)?;
-    }
+    let tested = run.test(transports).await;
+    tested.and(networks::remove_own(joined).await)?;
     let mut pairs: Vec<_> = run.pairs.into_values().map(verdict::summarize).collect();
     pairs.sort_by(|a, b| (&a.from, &a.to).cmp(&(&b.from, &b.to)));
     Ok(pairs)
@@ -122,7 +117,7 @@ struct Probed {
 
 impl Run<'_> {
     /// Tests transports concurrently. The caller removes the networks.
-    async fn round(&mut self, transports: &[Transport]) -> Result<(), Failure> {
+    async fn test(&mut self, transports: &[Transport]) -> Result<(), Failure> {
         let joined = self.joined;
         let state = self.joined.state();
         let mut planned = Vec::new();
@@ -149,10 +144,7 @@ impl Run<'_> {
         let probed = join_all(probing).await;
         for ((network, ..), mut probed) in planned.iter().zip(probed) {
             if self.throughput {
-                let is_measurable = |Probed { path: (from, to), result, .. }: &&mut Probed| {
-                    result.wrong.is_none() && !is_old(&state, *from) && !is_old(&state, *to)
-                };
-                let working = probed.iter_mut().filter(is_measurable);
+                let working = probed.iter_mut().filter(|probed| probed.result.wrong.is_none());
                 let working = working.map(|probed| (probed.path, &mut probed.result));
                 throughput::measure(joined, *network, working.collect()).await;
             }
@@ -245,12 +237,6 @@ fn transports(state: &ClusterState) -> Vec<Transport> {
         (true, true) => vec![Transport::Wireguard, Transport::Vxlan],
         (true, false) => vec![Transport::Wireguard],
     }
-}
-
-/// Whether a node runs release 0.1.0, which serves only [`ECHO`] and [`TRY`].
-fn is_old(state: &ClusterState, node: NodeId) -> bool {
-    let facts = state.nodes.get(&node).and_then(|node| node.facts.as_ref());
-    facts.is_some_and(|facts| facts.level.is_none())
 }
 
 fn hosts(state: &ClusterState, named: &[String]) -> Result<Vec<NodeId>, Failure> {

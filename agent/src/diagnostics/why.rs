@@ -39,7 +39,7 @@ use serde::de::DeserializeOwned;
 pub(crate) use gather::{CONNECT, HOST, SOURCE, TRACE, connect, host_facts, source_facts, trace};
 
 use crate::cluster::joined::Joined;
-use crate::cluster::rpc::{Call, is_unknown_call};
+use crate::cluster::rpc::Call;
 use crate::state::Agent;
 use client::Client;
 use facts::{ConnectQuery, Fact, Facts, HostQuery, Missing, Outcome, SourceQuery, TraceQuery};
@@ -269,8 +269,6 @@ fn missing(state: &ClusterState, node: NodeId, failure: &Failure) -> Missing {
     let agent_is_down = failure.code == ErrorCode::Unreachable;
     let reason = if agent_is_down {
         format!("the agent on {name} does not respond")
-    } else if is_unknown_call(failure) {
-        format!("{name} runs an older overlayd, which cannot be asked")
     } else {
         format!("{name}: {}", finding::untrusted(&failure.message))
     };

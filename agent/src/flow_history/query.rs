@@ -59,13 +59,12 @@ pub(crate) async fn merged(
     let others = FLOW_HISTORY.ask_members(joined, &[MemberState::Down], request);
     let own = excerpt(collector, &state, joined.id, request.clone());
     let (own, (responses, missing)) = tokio::join!(own, others);
-    let responses = responses.into_iter().map(|(node, excerpt)| (node, excerpt.flatten()));
 
     let mut edges = Vec::new();
     let mut not_collecting = Vec::new();
     let mut truncated = Vec::new();
     let mut restarted = Vec::new();
-    for (node, excerpt) in responses.chain([(joined.id, own?)]) {
+    for (node, excerpt) in responses.into_iter().chain([(joined.id, own?)]) {
         let Some(mut excerpt) = excerpt else {
             not_collecting.push(node);
             continue;

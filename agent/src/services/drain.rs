@@ -41,8 +41,8 @@ pub(crate) async fn drain_backend(
             joined.note_request(Kind::EndpointHealth, id.as_bytes());
         }
     }
-    // Send a request for each endpoint, because an older node drains only the endpoint that the
-    // request names.
+    // Send a request for each endpoint, because endpoints with one name may be in different
+    // sandboxes.
     for &id in &all {
         match node == joined.id {
             true => drain_container_for(joined, id, draining, joined.id).await?,

@@ -33,7 +33,7 @@ pub(crate) async fn cluster_traffic(
 ) -> Result<Traffic, Failure> {
     let own = local_counters(dataplane, &joined.state()).await?;
     let (mut responses, missing) = COUNTED.ask_members(joined, &[], &()).await;
-    responses.push((joined.id, Some(own)));
+    responses.push((joined.id, own));
     Ok(shown(&joined.state(), ClusterRows::merge(responses, missing)))
 }
 
@@ -127,8 +127,9 @@ mod tests {
         let most = Counts { connections: u64::MAX, sent_bytes: u64::MAX, received_bytes: 1 };
         let absurd = Row { counts: most, ..row(web, "10.0.0.3", 0) };
         let sum = |rows| {
-            let responses = vec![(cluster.node(1), Some(rows)), (cluster.node(2), None)];
-            shown(&cluster.state, ClusterRows::merge(responses, Missing::default()))
+            let responses = vec![(cluster.node(1), rows)];
+            let missing = Missing { unreachable: [cluster.node(2)].into(), ..Missing::default() };
+            shown(&cluster.state, ClusterRows::merge(responses, missing))
         };
         let absurd = sum(vec![absurd; MAX_ROWS]);
         assert_eq!(absurd.truncated, ["host1"]);

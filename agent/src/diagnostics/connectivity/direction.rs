@@ -104,7 +104,7 @@ pub(crate) async fn one_way(
     let receiver = register(receiver).map_err(socket_failure)?;
 
     let payload = |host: NodeId| [&MAGIC[..], format!("{network} {host}").as_bytes()].concat();
-    // The sequence number is in a prefix, which older releases ignore and do not send.
+    // The byte after the first `MAGIC` is the sequence number.
     let mut own = [&MAGIC[..], &[0], &payload(joined.id)].concat();
     let expected: Vec<_> = peers.iter().map(|peer| (*peer, payload(*peer))).collect();
     let mut received = BTreeMap::<NodeId, BTreeSet<u8>>::new();

@@ -48,14 +48,7 @@ pub(super) async fn remove_stale(joined: &Joined) -> Result<(), Failure> {
     let state = joined.state();
     let networks: Vec<_> = state.networks.values().filter(|network| is_live(network)).collect();
     for network in networks.iter().filter(|network| network.body.creator != joined.id) {
-        let is_running = match TESTING.ask(joined, network.body.creator, &()).await {
-            Ok(is_running) => is_running,
-            Err(failure) if rpc::is_unknown_call(&failure) => {
-                state.endpoints.on(network.id).next().is_some()
-            }
-            Err(_) => false,
-        };
-        if is_running {
+        if TESTING.ask(joined, network.body.creator, &()).await.unwrap_or(false) {
             return Err(busy());
         }
     }

@@ -7,11 +7,11 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use api::error::Failure;
-use api::types::{Pair, TransportResult};
+use api::types::Pair;
 use codes::ErrorCode;
 use desired::test_networks::is_test_network;
 use futures_util::future::join_all;
-use gossip::{ClusterState, Endpoint, Network, NetworkId, NodeId, Tag};
+use gossip::{ClusterState, Endpoint, NetworkId, NodeId, Tag};
 use overlay::NetnsKey;
 use overlay::kernel::netns::Netns;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
@@ -19,10 +19,8 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use super::probe::ProbeResult;
-use super::verdict::{self, Directions};
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{self, Call};
-use crate::cluster::tunnels::Transport;
 
 /// A call that does nothing, to measure the round trip.
 pub(crate) const ECHO: Call<(), ()> = Call::new("echo");
@@ -45,10 +43,9 @@ pub(crate) async fn probe_peers(
     let (found, answers) = tokio::join!(from_sandbox(joined, network, others), answers);
     let found = found?;
     let state = joined.state();
-    let transport = Transport::new(state.networks.get(&network).is_some_and(Network::is_encrypted));
     let pair = |(other, gossip_ms): (&NodeId, Option<f64>)| {
         let found = found.iter().find(|found| found.name == name_of(*other));
-        let mut pair = Pair {
+        Pair {
             from: state.node_name(joined.id),
             to: state.node_name(*other),
             gossip_ms,
@@ -57,14 +54,7 @@ pub(crate) async fn probe_peers(
             ipv6: found.and_then(|found| found.ipv6),
             path_mtu: joined.path_mtus.borrow().peers.get(other).map(|path| path.mtu),
             ..Pair::default()
-        };
-        // A manager of release 0.1.0 shows this description. Newer ones write their own.
-        let Pair { named, ipv4, ipv6, .. } = pair;
-        let result = TransportResult { named, ipv4, ipv6, ..verdict::empty(&state, transport) };
-        let directions = Directions { from: &pair.from, to: &pair.to, back: None, is_lossy: false };
-        pair.wrong = verdict::of_gossip(&state, *other, gossip_ms)
-            .or_else(|| verdict::of_tunnel(&result, &directions));
-        pair
+        }
     };
     Ok(others.iter().zip(answers).map(pair).collect())
 }

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::verdict;
 use crate::cluster::joined::Joined;
-use crate::cluster::rpc::{Call, fan_out, is_unknown_call};
+use crate::cluster::rpc::{Call, fan_out};
 
 /// Runs [`peer_view`] on another node.
 pub(crate) const PEER_VIEW: Call<(), PeerView> = Call::new("peer_view");
@@ -68,7 +68,6 @@ pub(crate) async fn peer_view(joined: &Joined) -> PeerView {
 /// The views of the hosts in a test, and of the manager that runs it.
 pub(super) struct Survey {
     manager: NodeId,
-    /// Hosts of release 0.1.0 have no view, but their peers' views cover them.
     views: BTreeMap<NodeId, PeerView>,
     /// The hosts that did not respond to the manager, with a description.
     unreachable: BTreeMap<NodeId, String>,
@@ -92,7 +91,6 @@ impl Survey {
         for (host, answer) in answers {
             match answer {
                 Ok(view) => _ = survey.views.insert(host, view),
-                Err(failure) if is_unknown_call(&failure) => {}
                 Err(failure) => {
                     survey
                         .unreachable
@@ -134,9 +132,7 @@ impl Survey {
     /// Whether there is NAT between two hosts, which VXLAN cannot cross.
     pub(super) fn crosses_nat(&self, (a, b): (NodeId, NodeId)) -> bool {
         let sees = |host, peer| self.views.get(&host).is_some_and(|v| v.behind_nat.contains(&peer));
-        let has_view = self.views.contains_key(&a) && self.views.contains_key(&b);
-        let is_hidden = |host, peer| self.is_behind_nat(peer) && !self.is_direct(host, peer);
-        sees(a, b) || sees(b, a) || !has_view && (is_hidden(a, b) || is_hidden(b, a))
+        sees(a, b) || sees(b, a)
     }
 
     /// Whether two hosts use the hub. A tunnel follows the host that sends directly from behind NAT.
@@ -186,7 +182,7 @@ mod tests {
     use super::*;
 
     /// Host 0 is public. Hosts 1 and 2 share a NAT gateway, and host 3 has its own. Host 4 is
-    /// public and sends no view.
+    /// public too.
     fn survey(cluster: &Cluster, manager: usize) -> Survey {
         let ids = |hosts: &[usize]| hosts.iter().map(|n| cluster.node(*n)).collect();
         let view = |host, direct: &[usize], behind_nat: &[usize]| {
@@ -204,6 +200,7 @@ mod tests {
             view(1, &[0, 2, 4], &[]),
             view(2, &[0, 1, 4], &[]),
             view(3, &[0, 4], &[]),
+            view(4, &[0], &[1, 2, 3]),
         ];
         Survey { manager: cluster.node(manager), views: views.into(), unreachable: [].into() }
     }

@@ -99,7 +99,7 @@ async fn cached<T: Clone>(
 async fn collect(joined: &Joined) -> ClusterProblems {
     let skipped = [MemberState::Suspect, MemberState::Down];
     let (reports, missing) = PROBLEMS.ask_members(joined, &skipped, &()).await;
-    let reports = reports.into_iter().map(|(node, report)| (node, report.map(sanitize)));
+    let reports = reports.into_iter().map(|(node, report)| (node, sanitize(report)));
     merge(&joined.state(), reports.collect(), missing)
 }
 
@@ -110,17 +110,16 @@ fn sanitize(report: Report) -> Report {
         problem.severity = Some(known.unwrap_or_else(|| problem.effective_severity()).to_string());
         let texts = [&mut problem.code, &mut problem.message].into_iter();
         for text in texts.chain(&mut problem.hint).chain(&mut problem.subject) {
-            // Version 0.2.0 includes the output of health checks.
-            *text = escape_untrusted(api::mask::reason(text));
+            *text = escape_untrusted(text);
         }
     }
     report
 }
 
-/// Merges the members' reports. A report is `None` if the node is too old to support the RPC.
+/// Merges the members' reports.
 fn merge(
     state: &ClusterState,
-    mut reports: Vec<(NodeId, Option<Report>)>,
+    mut reports: Vec<(NodeId, Report)>,
     missing: Missing,
 ) -> ClusterProblems {
     // Sort managers first, because they are trusted. A merged problem shows the first member's
@@ -128,12 +127,8 @@ fn merge(
     reports.sort_by_key(|(node, _)| (!state.is_manager(*node), *node));
     let mut merged = ClusterProblems::default();
     let mut entries = Vec::new();
-    for (node, report) in reports {
+    for (node, Report { problems, omitted }) in reports {
         let name = state.node_name(node);
-        let Some(Report { problems, omitted }) = report else {
-            merged.unsupported.push(name);
-            continue;
-        };
         merged.omitted += u64::from(omitted);
         let entry = |problem| SharedProblem { problem, nodes: vec![name.clone()] };
         entries.extend(problems.into_iter().map(entry));
@@ -143,7 +138,6 @@ fn merge(
     api::problems::sort(&mut merged.problems, |shared| &shared.problem);
     merged.unreachable = state.node_names(missing.unreachable);
     merged.not_asked = state.node_names(missing.not_asked);
-    merged.unsupported.sort();
     merged
 }
 
@@ -212,15 +206,15 @@ mod tests {
         let cluster = Cluster::new(6);
         let report = |n: usize| {
             let problem = Problem::new(ProblemCode::Disk, "full").hint(format!("from {n}"));
-            (cluster.node(n), Some(Report::new(vec![problem], 0)))
+            (cluster.node(n), Report::new(vec![problem], 0))
         };
-        let reports = vec![report(2), report(1), (cluster.node(3), None)];
+        let reports = vec![report(2), report(1)];
         let [unreachable, not_asked] = [4, 5].map(|n| [cluster.node(n)].into());
         let merged = merge(&cluster.state, reports, Missing { unreachable, not_asked });
         assert_eq!(merged.not_asked, ["host5"]);
         let [SharedProblem { problem, nodes }] = &merged.problems[..] else { panic!("{merged:?}") };
         assert_eq!(nodes, &["host1", "host2"]);
         assert_eq!(problem.hint.as_deref(), Some("from 1"));
-        assert_eq!([merged.unsupported, merged.unreachable], [["host3"], ["host4"]]);
+        assert_eq!(merged.unreachable, ["host4"]);
     }
 }

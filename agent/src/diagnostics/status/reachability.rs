@@ -78,18 +78,13 @@ pub(crate) async fn of_cluster(joined: &Joined) -> Reachability {
     let mut merged = Reachability { unreachable, not_asked, ..Reachability::default() };
     // Look up the names once, because each lookup scans all nodes.
     let names = state.nodes.keys().map(|id| (*id, state.node_name(*id))).collect();
-    for (node, peers) in answers.into_iter().chain([(joined.id, Some(local_probe_results(joined)))])
-    {
-        match peers {
-            Some(peers) => merged.reports.push(report(&names, node, &peers)),
-            None => merged.unsupported.push(state.node_name(node)),
-        }
+    for (node, peers) in answers.into_iter().chain([(joined.id, local_probe_results(joined))]) {
+        merged.reports.push(report(&names, node, &peers));
     }
     if state.hub.is_some() {
         mark_direct_paths(&mut merged.reports);
     }
     merged.reports.sort_by(|a, b| a.node.cmp(&b.node));
-    merged.unsupported.sort();
     merged
 }
 

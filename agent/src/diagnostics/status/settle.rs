@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 use types::swarm_api::TRAEFIK_POLL_INTERVAL;
 
 use crate::cluster::joined::Joined;
-use crate::cluster::rpc::{Call, fan_out, is_unknown_call};
+use crate::cluster::rpc::{Call, fan_out};
 use crate::state::Agent;
 
 /// Runs [`catch_up`] on another node.
@@ -52,9 +52,7 @@ pub(crate) async fn lagging(
     nodes: Vec<NodeId>,
     scope: Scope,
 ) -> Vec<String> {
-    let ask = |node: NodeId| async move {
-        Ok(ask(agent, joined, node, scope).await.unwrap_or_else(|e| is_unknown_call(&e)))
-    };
+    let ask = |node| ask(agent, joined, node, scope);
     let (is_current, _) = fan_out(joined, nodes.clone(), TIMEOUT, ask).await;
     joined.state().node_names(nodes.into_iter().filter(|node| is_current.get(node) != Some(&true)))
 }

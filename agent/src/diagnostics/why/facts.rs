@@ -59,7 +59,7 @@ pub(crate) struct SourceFacts {
     #[serde(rename = "trouble")]
     pub(super) programming_error: Option<String>,
     pub(super) dns: Option<DnsFacts>,
-    /// `None` from an older host, which ignores the sandbox's files.
+    /// How the sandbox's resolver files affect the look-up, if there was one.
     pub(super) resolution: Option<Resolution>,
     /// Whether its outbound traffic is blocked until Docker identifies its container.
     #[serde(default)]
@@ -208,8 +208,8 @@ pub(crate) struct HostFacts {
     pub(super) tunnels: Vec<(NodeId, TunnelFacts)>,
     /// Why this host could not send a tunnel probe.
     pub(super) probe_error: Option<String>,
-    /// How many of the query's flows take the fast path. `None` from an older host.
-    pub(super) fast_flows: Option<usize>,
+    /// How many of the query's flows take the fast path.
+    pub(super) fast_flows: usize,
     #[serde(default)]
     pub(super) servers: Vec<(EndpointId, ServerState)>,
     /// Whether a tunnel failed while the keeper, which runs userspace WireGuard, does not respond.
@@ -250,7 +250,7 @@ pub(super) struct TunnelFacts {
     pub(super) received_small: bool,
     /// Whether the peer's own large requests arrived.
     pub(super) received_large: bool,
-    /// Loss and latency. `None` without any reply, and from an older host.
+    /// Loss and latency. `None` without any reply.
     pub(super) quality: Option<LinkQuality>,
     /// Whether random loss could explain that no large request was answered.
     #[serde(default)]
@@ -320,5 +320,6 @@ pub(super) struct Listener {
 pub(super) const MAX_SERVERS: usize = 16;
 /// The most addresses that are taken from one look-up.
 pub(super) const MAX_ADDRESSES: usize = 256;
-/// The [`Outcome::Error`] of a half-open connection. Older hosts could not decode a new variant.
+/// The [`Outcome::Error`] of a half-open connection. A host with 0.5.0 could not decode a new
+/// variant.
 pub(super) const STALLED: &str = "nothing is acknowledged after the handshake";

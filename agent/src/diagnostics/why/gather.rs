@@ -134,7 +134,7 @@ pub(crate) async fn host_facts(agent: &Agent, joined: &Joined, query: &HostQuery
     HostFacts {
         tunnels,
         probe_error,
-        fast_flows: Some(fast_flows),
+        fast_flows,
         servers: servers
             .iter()
             .flatten()

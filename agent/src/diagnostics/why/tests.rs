@@ -103,7 +103,7 @@ impl Case {
                 Ok(HostFacts {
                     tunnels,
                     listeners: listeners.collect(),
-                    fast_flows: Some(1),
+                    fast_flows: 1,
                     servers: path
                         .servers
                         .iter()
@@ -383,20 +383,15 @@ fn a_remote_hosts_text_is_bounded_and_escaped() {
 }
 
 #[test]
-fn an_old_peer_leaves_its_stages_unchecked() {
+fn a_peer_that_refuses_leaves_its_stages_unchecked() {
     let case = Case::new();
     let node = case.cluster.node(1);
-    let of_manager = Failure::bad_request(ErrorCode::BadRequest, crate::cluster::rpc::UNKNOWN_CALL);
-    for unknown in [of_manager, Failure::forbidden(ErrorCode::NotAManager, "this node is a worker")]
-    {
-        let old = missing(&case.cluster.state, node, &unknown);
-        let (ok, stages) = case.judge(|facts| drop(facts.hosts.insert(node, Err(old))));
-        assert!(
-            ok && with(&stages, StageResult::NotChecked)
-                == ["path", "conntrack", "server", "listener"]
-        );
-        assert!(message(&stages, "listener").contains("older overlayd"));
-    }
+    let refusal = Failure::unavailable(ErrorCode::Ending, "the agent is shutting down");
+    let refused = missing(&case.cluster.state, node, &refusal);
+    let (ok, stages) = case.judge(|facts| drop(facts.hosts.insert(node, Err(refused))));
+    assert!(ok);
+    assert_eq!(with(&stages, StageResult::NotChecked), ["path", "conntrack", "server", "listener"]);
+    assert!(message(&stages, "listener").contains("host1: the agent is shutting down"));
 }
 
 #[test]

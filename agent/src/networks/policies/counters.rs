@@ -27,7 +27,7 @@ use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Call;
 use crate::flow_history::resolved_names;
 
-/// The VNI of a row that a source list denied on the host. Older nodes skip an unknown VNI.
+/// The VNI of a row that a source list denied on the host.
 const HOST_VNI: u32 = 0;
 /// The protocol of a row of denied queries.
 const DNS: &str = "dns";
@@ -75,15 +75,15 @@ pub(crate) async fn cluster_counters(
 ) -> Result<Flows, Failure> {
     let own = local_counters(joined, run_dir, joined.id, which).await?;
     let (mut responses, missing) = POLICY_COUNTERS.ask_members(joined, &[], &which).await;
-    responses.push((joined.id, Some(own)));
+    responses.push((joined.id, own));
     if which == FlowKind::Seen {
         // `policy learn` prints these flows as commands, so a node must not choose their text.
-        for rows in responses.iter_mut().flat_map(|(_, rows)| rows) {
+        for (_, rows) in &mut responses {
             rows.retain(|row| row.name.is_none() && row.vni != HOST_VNI);
         }
     }
-    let with_node = |(node, rows): (NodeId, Option<Vec<Row>>)| {
-        (node, rows.map(|rows| rows.into_iter().map(|row| (node, row)).collect()))
+    let with_node = |(node, rows): (NodeId, Vec<Row>)| {
+        (node, rows.into_iter().map(|row| (node, row)).collect())
     };
     let responses = responses.into_iter().map(with_node).collect();
     let state = joined.state();

@@ -6,7 +6,6 @@ use api::types::{PortRequest, Published};
 use gossip::service::PublishedPort;
 
 use super::*;
-use crate::cluster::rpc::is_unknown_call;
 use crate::ports::IN_USE;
 
 fn publishing(port: PortRequest) -> ApplyRequest {
@@ -67,10 +66,11 @@ async fn a_port_that_a_process_has_is_refused_on_each_node_that_would_publish_it
     let asked = IN_USE.ask(&worker.joined, manager.joined.id, &question);
     let refused = refusal(asked.await);
     assert_eq!(refused.code, "not_a_manager", "a worker learns nothing of others");
-    assert!(!is_unknown_call(&refused));
-    for (from, to) in [(&worker, &manager), (&manager, &worker)] {
+    for (from, to, code) in
+        [(&worker, &manager, "bad_request"), (&manager, &worker, "not_a_manager")]
+    {
         let asked = Call::<(), ()>::new("newer").ask(&from.joined, to.joined.id, &()).await;
-        assert!(is_unknown_call(&refusal(asked)));
+        assert_eq!(refusal(asked).code, code);
     }
 
     drop(server);

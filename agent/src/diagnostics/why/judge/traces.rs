@@ -97,13 +97,8 @@ impl Judge<'_> {
         let mut ordinary = Vec::new();
         for node in self.hosts_in_use() {
             let host = self.state.node_name(node);
-            let flows = match self.facts.host(node).map(|facts| facts.fast_flows) {
-                Ok(Some(flows)) => flows,
-                Ok(None) => {
-                    return Some(
-                        Stage::Path.not_checked(format!("{host} did not report its path")),
-                    );
-                }
+            let flows = match self.facts.host(node) {
+                Ok(facts) => facts.fast_flows,
                 Err(missing) => return Some(Stage::Path.not_checked(&missing.reason)),
             };
             let all = self.path.flows(self.state, node).len().max(1);
