@@ -15,7 +15,7 @@ use tracing::warn;
 
 use super::{connect, is_up};
 use crate::cluster::joined::Joined;
-use crate::cluster::rpc::{Call, is_unknown_call};
+use crate::cluster::rpc::Call;
 use crate::storage::shared_directory;
 
 /// Asks a node for [`identify`].
@@ -27,20 +27,13 @@ const TIMEOUT: Duration = Duration::from_secs(8);
 /// Identifies the daemon of the node with this name or ID.
 ///
 /// # Errors
-/// There is no such node, its agent is too old, or it or its Docker does not respond.
+/// There is no such node, or it or its Docker does not respond.
 pub(crate) async fn identify_on(joined: &Joined, name: &str) -> Result<DockerDaemon, Failure> {
     let node = find_node(&joined.state(), name)?;
     if node == joined.id {
         return identify(joined).await;
     }
-    IDENTIFY.ask(joined, node, &()).await.map_err(|failure| match is_unknown_call(&failure) {
-        true => Failure::conflict(
-            ErrorCode::UpgradeRequired,
-            format!("the agent on {name} is too old to identify its Docker daemon"),
-        )
-        .hint("upgrade and restart it"),
-        false => failure,
-    })
+    IDENTIFY.ask(joined, node, &()).await
 }
 
 /// Identifies this host's daemon.
