@@ -104,21 +104,6 @@ impl Client {
         Ok(status["version"].as_str().unwrap_or_default().to_owned())
     }
 
-    /// As [`network_summary`](Self::network_summary), and also works with an older agent, which
-    /// lacks that route.
-    ///
-    /// # Errors
-    /// As [`network`](Self::network).
-    pub async fn find_network(
-        &self,
-        name: &str,
-    ) -> Result<crate::types::NetworkDetail, ClientError> {
-        match self.network_summary(name).await {
-            answer @ (Ok(_) | Err(ClientError::Timeout { .. })) => answer,
-            Err(_) => self.network(name).await,
-        }
-    }
-
     /// Gets the metrics in the OpenMetrics text format.
     ///
     /// # Errors

@@ -104,7 +104,7 @@ async fn describe(
     netns: &str,
     endpoint: &Endpoint,
 ) -> Result<AttachedEndpoint, PluginError> {
-    let network = client.find_network(&endpoint.network).await?;
+    let network = client.network_summary(&endpoint.network).await?;
     let inside = inspect(netns, &attachment.ifname)?;
     let inside = inside.ok_or_else(|| PluginError::Gone { ifname: attachment.ifname.clone() })?;
     Ok(AttachedEndpoint { endpoint: endpoint.clone(), network, inside })

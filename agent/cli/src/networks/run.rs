@@ -131,7 +131,7 @@ async fn requests(
     for request in &requests {
         // A failed lookup is an error only with `--ip`, which needs the network's subnets.
         // Otherwise the attach request reports the failure.
-        match client.find_network(&request.network).await {
+        match client.network_summary(&request.network).await {
             Err(error) if !all.ips.is_empty() => return Err(error.into()),
             detail => found.push(detail.ok().map(|detail| detail.network)),
         }

@@ -101,6 +101,7 @@ fn agent(endpoints: Vec<Endpoint>) -> (Served, Arc<Mutex<Vec<String>>>) {
     let app = axum::Router::new()
         .route("/v1/status", get(|| async { Json(status()) }))
         .route("/v1/networks/{network}", get(|| async { Json(network()) }))
+        .route("/v1/networks/{network}/summary", get(|| async { Json(network()) }))
         .route("/v1/endpoints", get(|Query(query)| async move { Json(listed(endpoints, &query)) }))
         .route(
             "/v1/endpoints",
