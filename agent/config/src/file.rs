@@ -90,13 +90,6 @@ impl Reader {
         };
         let items = match &node.value {
             Value::List(items) if setting.is_list || items.len() < 2 => items.as_slice(),
-            // Released versions accept a choice as a key without a value: `firewall: {leave: }`.
-            Value::Map(entries) if matches!(key, "firewall" | "wireguard" | "log.format") => {
-                let [entry] = &entries[..] else { return Err(wrong_shape(node.at)) };
-                let is_bare = matches!(entry.node.value, Value::Null);
-                let is_set = is_bare && (setting.set)(&mut self.config, &entry.key).is_ok();
-                return if is_set { Ok(()) } else { Err(wrong_shape(node.at)) };
-            }
             _ => std::slice::from_ref(node),
         };
         let mut set = |text: &str, at| {

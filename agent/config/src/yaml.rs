@@ -9,8 +9,6 @@ use std::rc::Rc;
 
 use serde_saphyr::granit_parser::{Event, Options, Parser, ScalarStyle, ScanError, StrInput};
 
-use crate::{Firewall, LogFormat, Wireguard};
-
 /// A line and a column, both from 1.
 #[derive(Clone, Copy)]
 pub(crate) struct Location {
@@ -41,8 +39,7 @@ pub(crate) struct Entry {
 
 /// Parses the file's only non-empty document, if any. A second non-empty document is an error.
 pub(crate) fn parse(text: &str) -> Result<Option<Rc<Node>>, Problem> {
-    // Released versions accept a file without settings even if YAML forbids its characters, such as
-    // a form feed.
+    // A file without settings is valid even if YAML forbids its characters, such as a form feed.
     if text.split(['\n', '\r']).map(str::trim).all(|line| line.is_empty() || line.starts_with('#'))
     {
         return Ok(None);
@@ -110,15 +107,15 @@ impl<'text> Reader<'text> {
                     |name| tag.as_ref().is_some_and(|t| t.is_yaml_core_schema_tag(name));
                 let is_plain = matches!(style, ScalarStyle::Plain { .. }) && !is_tagged("str");
                 let is_null = is_plain && matches!(&*text, "~" | "null" | "Null" | "NULL");
-                match is_null || is_tagged("null") || text.trim().is_empty() {
-                    true => {
-                        (tag.and_then(|tag| choice(&tag.original())).unwrap_or(Value::Null), anchor)
-                    }
-                    false if tag.is_some_and(|tag| tag.original() == "!!binary") => {
-                        (Value::Text(binary(&text, at)?), anchor)
-                    }
-                    false => (Value::Text(text.into_owned()), anchor),
+                let is_empty = is_null || is_tagged("null") || text.trim().is_empty();
+                // Ignoring the tag of `firewall: !leave` or `!!binary` would change the setting.
+                if let Some(tag) = &tag
+                    && (is_empty && !tag.is_yaml_core_schema() || tag.original() == "!!binary")
+                {
+                    let reason = "this YAML tag is not supported; write the value as plain text";
+                    return Err(Problem(at, reason.into()));
                 }
+                (if is_empty { Value::Null } else { Value::Text(text.into_owned()) }, anchor)
             }
             Event::SequenceStart { anchor_id, .. } => (self.list(depth + 1)?, anchor_id),
             Event::MappingStart { anchor_id, .. } => (self.map(depth + 1)?, anchor_id),
@@ -199,22 +196,6 @@ impl<'text> Reader<'text> {
         }
         Ok(Value::Map(entries))
     }
-}
-
-/// The choice that a tag names. Released versions read `firewall: !leave` as `firewall: leave`.
-fn choice(tag: &str) -> Option<Value> {
-    let name = tag.trim_start_matches('!');
-    let is_choice = name.parse::<Firewall>().is_ok()
-        || name.parse::<Wireguard>().is_ok()
-        || name.parse::<LogFormat>().is_ok();
-    is_choice.then(|| Value::Text(name.to_owned()))
-}
-
-/// The text in a `!!binary` scalar, which is how Python's YAML library writes a byte string.
-fn binary(base64: &str, at: Location) -> Result<String, Problem> {
-    let base64: String = base64.split_whitespace().collect();
-    let text = serde_saphyr::from_str(&format!("!!binary {base64}"));
-    text.map_err(|_| Problem(at, "a `!!binary` value must be UTF-8 text in base64".into()))
 }
 
 /// Explains a syntax error by the usual causes. The line itself is not shown, because it may hold a

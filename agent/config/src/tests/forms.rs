@@ -44,8 +44,7 @@ fn other_spellings_in_the_file_equal_the_documented_one() {
             &["dns: {listen: off}", "dns: {listen: None}", "dns: {listen: false}"],
         ),
         ("dns: {upstreams: [192.0.2.53]}", &["dns: {upstreams: 192.0.2.53}"]),
-        ("firewall: leave", &["firewall: LEAVE", "firewall:\n  leave:", "firewall: !leave"]),
-        ("wireguard: kernel", &["wireguard: !kernel ~"]),
+        ("firewall: leave", &["firewall: LEAVE"]),
         (
             "name: a",
             &["<<: [{name: a}, {name: b}]", "<<: [[{name: a}], {name: b}]", "# c\rname: a"],
@@ -54,7 +53,7 @@ fn other_spellings_in_the_file_equal_the_documented_one() {
         ("log: {format: json}", &["log: {format: JSON}", "---\n---\nlog_format: json\n---\n"]),
         ("log: {level: 'warn,dns=debug'}", &["log: {level: [warn, dns=debug]}"]),
         ("{listen: 192.0.2.1, advertise: 192.0.2.1}", &["listen: &ip 192.0.2.1\nadvertise: *ip"]),
-        ("name: '007'", &["name: 007", "name: !!binary MDA3", "{<<: {name: other}, name: 007}"]),
+        ("name: '007'", &["name: 007", "{<<: {name: other}, name: 007}"]),
     ] {
         let expected = read(documented).expect(documented);
         assert_ne!(expected, Config::default(), "{documented}");
@@ -180,6 +179,9 @@ fn errors_name_the_line_the_key_and_the_right_form() {
         ),
         ("ports: {vxlan: 70000}", 1, "`ports.vxlan`: \"70000\" is not a UDP port number"),
         ("firewall: true", 1, "`firewall`: \"true\" is not integrate or leave"),
+        ("firewall: {leave: }", 1, "`firewall` takes one value"),
+        ("firewall: !leave", 1, "this YAML tag is not supported"),
+        ("name: !!binary MDA3", 1, "this YAML tag is not supported"),
         ("docker: {enabled: maybe}", 1, "`docker.enabled`: \"maybe\" is not true or false"),
         ("advertise: [a, b, c, d, e]", 1, "at most four"),
         ("dns:\n\tttl: 5", 2, "indent with spaces"),
