@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 /// Masks a description that [`health_text`](crate::text::health_text) made. It takes text, because
-/// a plan holds only text, and may come from an older agent.
+/// a plan holds only text.
 pub fn health(text: &str) -> String {
     // The timing comes last, and ` every ` occurs once in it.
     let (probe, timing) = text.split_at(text.rfind(" every ").unwrap_or(text.len()));
@@ -52,7 +52,7 @@ pub fn outcome(text: &str) -> &str {
 }
 
 /// Cuts a backend's reason, or a message that quotes such reasons, where a command's output starts.
-/// It takes text, because the message may come from an older agent.
+/// It takes text, because a stored event has only its message.
 pub fn reason(text: &str) -> &str {
     let starts =
         text.match_indices("health check is failing: ").map(|(at, prefix)| at + prefix.len());

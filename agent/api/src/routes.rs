@@ -125,7 +125,7 @@ routes! {
     drain_node: POST "/v1/nodes/{node}/drain" (node), request: DrainRequest => Done;
     /// Add or remove labels of a node.
     ///
-    /// Managers only. It needs protocol level 4.
+    /// Managers only.
     ///
     /// - `node`: The node's name or ID.
     label_node: POST "/v1/nodes/{node}/labels" (node), request: NodeLabelsRequest => Node;
@@ -209,11 +209,11 @@ routes! {
     allow: POST "/v1/policies" (), request: PolicyRequest => Policy;
     /// Create a policy that restricts the outbound connections of containers.
     ///
-    /// Managers only. It needs protocol level 4.
+    /// Managers only.
     allow_to: POST "/v1/allow-lists" (), request: AllowToRequest => Policy;
     /// Create a policy that restricts the clients of published ports.
     ///
-    /// Managers only. It needs protocol level 4.
+    /// Managers only.
     allow_sources: POST "/v1/source-lists" (), request: SourcesRequest => Policy;
     /// Remove a policy.
     ///
@@ -257,7 +257,7 @@ routes! {
     projects: GET "/v1/projects" () => Vec<Project>;
     /// Record the dialect and the saved releases of a project.
     ///
-    /// Managers only. It needs protocol level 5.
+    /// Managers only.
     set_project: POST "/v1/projects" (), request: Project => Done;
     /// Get the definitions and deployments of a project's services.
     ///
@@ -267,7 +267,7 @@ routes! {
     project: GET "/v1/projects/{name}" (name) => ProjectState;
     /// Replace the recent runs of a project, unless they have changed since the given revision.
     ///
-    /// The response has the stored runs in either case. Managers only. It needs protocol level 6.
+    /// The response has the stored runs in either case. Managers only.
     ///
     /// - `name`: The project's name.
     set_runs: POST "/v1/projects/{name}/runs" (name), request: RunHistory => RunHistory;
@@ -279,7 +279,7 @@ routes! {
     deployments: GET "/v1/deployments" () => Vec<Deployment>;
     /// Record where `overlayd up` placed the containers of a service.
     ///
-    /// Managers only. It needs protocol level 4.
+    /// Managers only.
     set_deployment: POST "/v1/deployments" (), request: Deployment => Done;
     /// List the services.
     services: GET "/v1/services" () => Vec<Service>;

@@ -119,7 +119,7 @@ pub struct Status {
     /// The working packet sizes; absent unless this node has joined a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<MtuStatus>,
-    /// The eBPF fast path; absent if the agent predates it.
+    /// The eBPF fast path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fast_path: Option<FastPathStatus>,
     /// The loss and latency of each working tunnel. A host with more than 16 peers omits idle ones.
@@ -141,7 +141,7 @@ pub struct Status {
 pub struct HubStatus {
     /// The name of the hub that this node uses.
     pub node: String,
-    /// The names of all hubs, in order of preference; absent if the agent predates a second hub.
+    /// The names of all hubs, in order of preference; absent from an agent of 0.5.0.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<String>,
     /// The UDP port of the link to them.
@@ -169,11 +169,11 @@ pub struct Cluster {
     pub id: String,
     /// The cluster's name.
     pub name: String,
-    /// The cluster's protocol level; `null` or absent if the agent predates levels.
+    /// The cluster's protocol level.
     #[serde(default)]
     pub level: Option<u16>,
     /// The pool for the IPv4 subnets of new networks, with their prefix length, such as
-    /// `10.128.0.0/9,20`; absent if the agent is too old to report it.
+    /// `10.128.0.0/9,20`; absent from an agent of 0.5.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
 }
@@ -275,7 +275,7 @@ pub struct SettingsRequest {
     #[serde(default)]
     pub encrypted: Option<bool>,
     /// The managers that relay between hosts without a direct path: `NODE[,NODE][:PORT]` or `none`.
-    /// One needs protocol level 6, and two need level 7. An agent below level 6 ignores it.
+    /// Two need protocol level 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hub: Option<String>,
     /// The underlay ranges within which traffic needs no encryption: a list such as
@@ -595,7 +595,7 @@ pub struct Endpoint {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ifname: Option<String>,
     /// The path at which the sandbox's network namespace is mounted. Only its own node reports
-    /// this, and older agents omit it.
+    /// this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub netns: Option<String>,
 }

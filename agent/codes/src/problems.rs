@@ -321,7 +321,7 @@ catalogue! {
          free addresses.";
     StandbyMissing = "standby_missing", Warning,
         "A standby's container was removed, as by `docker system prune`",
-        "From protocol level 6, its agent recreates it, or logs why it cannot. Otherwise, replace it as for `replicas_missing`.";
+        "Its agent recreates it, or logs why it cannot. Otherwise, replace it as for `replicas_missing`.";
     StepFailed = "step_failed", Error,
         "A kernel change failed in the last reconciliation pass",
         "The message has the error, and `overlayd plan` lists the pending changes. Check the host with `overlayd doctor`.";

@@ -1,6 +1,6 @@
 //! Resolves the node names in a physical network's parent interface settings to node ids. The
-//! request normally does that, unless the host joined later or was reinstalled, or an older build
-//! wrote the record.
+//! request normally does that, unless the host joined later or was reinstalled. A stored record
+//! can also have names only.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

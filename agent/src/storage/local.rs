@@ -27,7 +27,7 @@ pub(crate) struct LocalStore {
 }
 
 impl LocalStore {
-    /// Reads the file, or migrates the first release's database beside it; the state is empty if
+    /// Reads the file, or converts the `local.redb` beside it; the state is empty if
     /// neither exists. `mounted` names the sandboxes whose namespaces are mounted on this host.
     ///
     /// # Errors

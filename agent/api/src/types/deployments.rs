@@ -28,26 +28,26 @@ pub struct Deployment {
     /// `overlayd up` started there get no traffic.
     #[serde(default)]
     pub replaced: BTreeSet<String>,
-    /// The standbys, if the service fails over. It needs protocol level 5.
+    /// The standbys, if the service fails over.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<Failover>,
-    /// The short IDs of the replicas on each node. They are not stored below protocol level 5.
+    /// The short IDs of the replicas on each node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub containers: BTreeMap<String, BTreeSet<String>>,
     /// The short IDs of the containers that were replaced while their node was down. Their agents
-    /// stop them. They are not stored below protocol level 5.
+    /// stop them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub replaced_containers: BTreeMap<String, BTreeSet<String>>,
-    /// The node of each replica slot, in the Swarm dialect. It needs protocol level 5.
+    /// The node of each replica slot, in the Swarm dialect.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub slots: BTreeMap<u32, String>,
     /// The versions whose containers may complete, oldest first. There are at most 12. Up to 500 of
-    /// their tasks are stored, from protocol level 6.
+    /// their tasks are stored.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub job_versions: Vec<JobVersion>,
     /// The rank of each copy of the service's data; the lowest has been in use the longest. A key
     /// is the first 12 bytes of a node's ID or of an anonymous volume's name, or `#` and a slot. The
-    /// lowest 256 are stored, from protocol level 6. A request with `data` and without ranks keeps
+    /// lowest 256 are stored. A request with `data` and without ranks keeps
     /// the stored ones.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub data_ranks: BTreeMap<String, u32>,
@@ -55,18 +55,17 @@ pub struct Deployment {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub lost_data: BTreeSet<String>,
     /// The container paths whose anonymous volumes are deleted with their containers. Up to 16
-    /// paths of at most 255 bytes are stored, from protocol level 6.
+    /// paths of at most 255 bytes are stored.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub disposable: BTreeSet<String>,
     /// Whether a run has begun to change the service's containers, and has neither finished nor
-    /// undone that. It is stored from protocol level 6.
+    /// undone that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unfinished: bool,
     /// The size of the cluster at which standbys may fit, if the service lacks its default failover.
-    /// It is stored from protocol level 6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hosts_for_failover: Option<u32>,
-    /// Whether the containers mount the Swarm socket. It is stored from protocol level 6.
+    /// Whether the containers mount the Swarm socket.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub mounts_swarm_socket: bool,
     /// The stored secrets and configs that the containers mount, as `secret/NAME` or `config/NAME`.
@@ -228,13 +227,13 @@ pub struct ProjectState {
     /// The saved releases, oldest first.
     #[serde(default)]
     pub releases: Vec<ReleaseId>,
-    /// The recent runs. They are absent below protocol level 6.
+    /// The recent runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history: Option<RunHistory>,
-    /// The last crash of each listed container, by short ID. There are none below protocol level 6.
+    /// The last crash of each listed container, by short ID.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub crashes: BTreeMap<String, Crash>,
-    /// What moves of its data have left. There is nothing below protocol level 6.
+    /// What moves of its data have left.
     #[serde(default)]
     pub moves: DataMoves,
 }
@@ -271,8 +270,7 @@ pub struct Project {
 impl Project {
     /// The most releases that a project keeps.
     pub const MAX_RELEASES: usize = 3;
-    /// The name of the unlisted project whose release has the secrets and configs. It needs protocol
-    /// level 6.
+    /// The name of the unlisted project whose release has the secrets and configs.
     pub const STORE: &str = ".store";
 }
 

@@ -80,7 +80,7 @@ pub struct EventHistory {
     /// The members that were not asked before the query's deadline. They may be healthy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub not_asked: Vec<String>,
-    /// The members that refused the query, because their overlayd keeps no event log.
+    /// Always empty.
     #[serde(default)]
     pub unsupported: Vec<String>,
     /// The members that had more matching events than one response holds.

@@ -77,8 +77,7 @@ pub struct NetworkRequest {
     #[serde(default)]
     pub isolated: bool,
     /// The destinations outside their networks that its containers may connect to, such as
-    /// `api.example.com:443`, `*.example.org` or `192.0.2.0/24:53/udp`. Omit it to allow all. It
-    /// needs protocol level 4; an older agent ignores it.
+    /// `api.example.com:443`, `*.example.org` or `192.0.2.0/24:53/udp`. Omit it to allow all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_to: Option<BTreeSet<String>>,
     /// Whether to forward multicast and broadcast to other hosts. By default they stay on the
@@ -97,7 +96,7 @@ pub struct NetworkRequest {
 }
 
 impl NetworkRequest {
-    /// Whether it turns discovery on or gives label prefixes, which older agents would ignore.
+    /// Whether it turns discovery on or gives label prefixes.
     pub fn uses_discovery(&self) -> bool {
         self.discovery == Some(true) || self.discovery_labels.iter().any(|list| !list.is_empty())
     }

@@ -47,7 +47,7 @@ pub struct Pair {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub skipped: Option<String>,
     /// The result for each transport, the cluster's default first. It is absent if the pair was not
-    /// tested, and older agents omit it.
+    /// tested.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub transports: Vec<TransportResult>,
 }
@@ -96,7 +96,7 @@ pub struct Through {
     pub mtu: u32,
     /// Whether a packet of that size made the round trip.
     pub whole: bool,
-    /// The loss and latency of small packets; absent if an agent is too old to measure them.
+    /// The loss and latency of small packets; absent if they are unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quality: Option<LinkQuality>,
 }

@@ -15,14 +15,14 @@ pub struct Problem {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
     /// `error` (traffic or the control plane is broken now), `warning` (something is degraded or
-    /// will break) or `info` (advice, or a state that an operator has set). Older agents omit it.
+    /// will break) or `info` (advice, or a state that an operator has set).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub severity: Option<String>,
     /// The affected object, such as `node/h2` or `network/app`. It is absent if there is no single
-    /// one, and older agents omit it.
+    /// one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
-    /// When the agent first saw the problem, in Unix milliseconds. Older agents omit it.
+    /// When the agent first saw the problem, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<u64>,
 }
@@ -42,7 +42,7 @@ pub struct ClusterProblems {
     /// The members that were not asked before the query's deadline. They may be healthy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub not_asked: Vec<String>,
-    /// The names of the members whose overlayd is too old to report its problems.
+    /// Always empty.
     #[serde(default)]
     pub unsupported: Vec<String>,
 }
@@ -63,8 +63,8 @@ impl Problem {
         Self { code: code.into(), message: message.into(), severity, ..Self::default() }
     }
 
-    /// The stated severity. For an older agent's problem it is that of the code, or `Warning` if
-    /// the code is unknown.
+    /// The stated severity. If that is missing or invalid, it is that of the code, or `Warning` if
+    /// the code is unknown too.
     pub fn effective_severity(&self) -> Severity {
         let stated = Severity::ALL
             .iter()

@@ -15,7 +15,7 @@ pub struct Reachability {
     /// The members that were not asked before the query's deadline. They may be healthy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub not_asked: Vec<String>,
-    /// The names of the members whose overlayd is too old to report.
+    /// Always empty.
     #[serde(default)]
     pub unsupported: Vec<String>,
 }
@@ -38,7 +38,7 @@ pub struct PeerReachability {
     /// probe.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agent: Option<ProbeState>,
-    /// How the member sends to it; absent if the member is too old to report that.
+    /// How the member sends to it; absent from a member with 0.5.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<PathKind>,
     /// Whether it responds through VXLAN; absent if no shared network uses that.

@@ -50,7 +50,7 @@ pub struct ApplyRequest {
 }
 
 impl ApplyRequest {
-    /// Whether it has `allow_to` or `sources`, which older agents would ignore.
+    /// Whether it has `allow_to` or `sources`.
     pub fn has_lists(&self) -> bool {
         self.networks.iter().any(|network| network.allow_to.is_some())
             || self
@@ -104,7 +104,7 @@ pub struct ServiceRequest {
     #[serde(default)]
     pub local_first: bool,
     /// The key of a node label. Backends are preferred if their node has the same value as the
-    /// client's. It needs protocol level 6; an older agent ignores it.
+    /// client's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefer_same: Option<String>,
     /// How long connections to a draining backend stay open, in milliseconds. The default is 10
@@ -125,12 +125,11 @@ pub struct ServiceRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_from: Option<BTreeSet<String>>,
     /// The destinations outside their networks that its containers may connect to, such as
-    /// `api.example.com:443`, `*.example.org` or `192.0.2.0/24:53/udp`. Omit it to allow all. It
-    /// needs protocol level 4; an older agent ignores it.
+    /// `api.example.com:443`, `*.example.org` or `192.0.2.0/24:53/udp`. Omit it to allow all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_to: Option<BTreeSet<String>>,
     /// The client addresses and ranges that may connect to its published ports. Omit it to allow
-    /// all. It needs protocol level 4; an older agent ignores it.
+    /// all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sources: Option<BTreeSet<String>>,
     /// Whether the service has a single replica. If several backends run, only the first gets
@@ -141,7 +140,7 @@ pub struct ServiceRequest {
     /// several hosts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub host_data: bool,
-    /// What Swarm's API shows of it, if a Swarm file defines it. It is stored from protocol level 6.
+    /// What Swarm's API shows of it, if a Swarm file defines it.
     /// A request without it keeps the stored value, unless it adds or removes labels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub swarm: Option<SwarmService>,

@@ -108,7 +108,7 @@ impl Entry {
         *node = None;
         bound(name, MAX_NAME);
         if let Some(detail) = detail {
-            // The problems that release 0.2.0 logs can end with a health check's output.
+            // A problem in a stored log can end with a health check's output.
             *detail = api::mask::reason(detail).to_owned();
             bound(detail, MAX_DETAIL);
         }

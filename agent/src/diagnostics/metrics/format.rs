@@ -19,8 +19,7 @@ pub(crate) fn respond(request: &HeaderMap, text: &str) -> Response {
     ([(CONTENT_TYPE, content_type), (VARY, "accept")], body).into_response()
 }
 
-/// Whether the request accepts OpenMetrics. A request without `Accept` gets that format, because
-/// release 0.1.0 served no other.
+/// Whether the request accepts OpenMetrics. A request without `Accept` gets that format.
 fn accepts_openmetrics(request: &HeaderMap) -> bool {
     let values = request.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
     let is_openmetrics = |range: &str| {

@@ -1,4 +1,4 @@
-//! Notices for objects that the first release accepted and that are restricted today. Each notice
+//! Notices for stored objects that a request could not create today. Each notice
 //! names the command that makes its objects work.
 
 use std::collections::BTreeSet;

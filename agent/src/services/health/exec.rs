@@ -150,8 +150,8 @@ async fn ask(socket: &Path, command: &[String]) -> io::Result<Result<CheckResult
 
 /// How soon to search again for a missing executor.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// The health output of an endpoint in which no command can be run. Other nodes, including older
-/// releases, compare the record with this text, so it must not change.
+/// The health output of an endpoint in which no command can be run. Other nodes compare the
+/// record with this text, so it must not change.
 pub(crate) const NO_EXECUTOR: &str = "no command can be run inside it, only in Docker's containers and what `overlayd run` started: \
                       give the service `x-overlayd: {healthcheck: {tcp: PORT}}`, or `http`";
 const LONGEST_ANSWER: u64 = 64 * 1024;

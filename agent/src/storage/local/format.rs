@@ -3,8 +3,7 @@
 //! ```text
 //! format (1 byte) | PersistentState | tail: DNS servers by sandbox | tail: SHA-256 of all preceding bytes
 //! ```
-//! The checksum is a tail inside the first tail. Release 0.1.0 (109a418) skips it when reading and
-//! omits it when writing, so a host can be rolled back.
+//! The checksum is a tail inside the first tail. A file without it is valid too.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

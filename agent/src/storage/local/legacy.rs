@@ -1,4 +1,4 @@
-//! Reads `local.redb`, in which the first release (c01ca53) stored this host's state.
+//! Reads `local.redb`, the redb database that is format 1 of this host's state.
 //!
 //! Its values have the same encoding as the entries of [`PersistentState`].
 

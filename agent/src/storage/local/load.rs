@@ -114,10 +114,9 @@ fn io_failure(action: &str, path: &Path, error: &io::Error) -> Failure {
 
 /// Adds the entries that only `legacy` has.
 ///
-/// Either file can be the stale one: release 0.1.0 (109a418) ignores `local.redb`, and the first
-/// release (c01ca53) ignores `local` after a rollback. A stale endpoint has no record, so the agent
-/// removes it at startup. Held ports are not merged: a stale port would take another process's
-/// traffic, and the keeper reports its ports again.
+/// Either file can be the stale one, if agents that knew only one of them have taken turns. A stale
+/// endpoint has no record, so the agent removes it at startup. Held ports are not merged: a stale
+/// port would take another process's traffic, and the keeper reports its ports again.
 fn merge(mut current: PersistentState, legacy: PersistentState) -> PersistentState {
     for (id, endpoint) in legacy.endpoints.iter() {
         if !current.endpoints.contains_key(id) {

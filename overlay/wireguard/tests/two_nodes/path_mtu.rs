@@ -73,8 +73,7 @@ impl RoutedHosts {
         let any = if matches!(self.underlay, Underlay::V4) { "0.0.0.0" } else { "::" };
         let socket = self.hosts.inside(n, move || UdpSocket::bind((any, PORT)));
         let socket = socket.unwrap();
-        // The socket of the second host is inherited from an older keeper, which left quinn-udp's
-        // options on it.
+        // The socket of the second host is inherited, and still has quinn-udp's options.
         if n == 1 {
             quinn_udp::UdpSocketState::new((&socket).into()).unwrap();
         }
