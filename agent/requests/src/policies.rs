@@ -29,6 +29,7 @@ pub fn list(state: &ClusterState) -> Vec<Policy> {
             id: None,
             network: name.clone(),
             from: Policy::NO_CLIENT.into(),
+            no_client: Some(true),
             to: to.into(),
             ports: BTreeSet::new(),
             set_by: Some("network".into()),
@@ -52,7 +53,11 @@ pub fn list(state: &ClusterState) -> Vec<Policy> {
                     rows.push(closing(&spec.name));
                 }
                 let allowed = from.iter().map(ToString::to_string);
-                rows.extend(allowed.map(|from| Policy { from, ..closing(&spec.name) }));
+                rows.extend(allowed.map(|from| Policy {
+                    from,
+                    no_client: Some(false),
+                    ..closing(&spec.name)
+                }));
             }
             let is_retained = service.body.is_retained;
             policies.extend(rows.into_iter().map(|row| Policy {
@@ -200,6 +205,7 @@ fn shown(id: PolicyId, body: &PolicyBody, network: &Network) -> Policy {
         id: Some(id.to_string()),
         network: network.settings.name.clone(),
         from: if body.sources.is_some() { OUTSIDE.into() } else { body.from.to_string() },
+        no_client: Some(false),
         to: if body.allow_to.is_some() { OUTSIDE.into() } else { body.to.to_string() },
         ports: body.ports.clone(),
         set_by: None,
@@ -335,6 +341,21 @@ mod tests {
         let listed = list(&cluster.state);
         let listed: Vec<_> = listed.iter().map(|p| (p.from.as_str(), p.to.as_str())).collect();
         assert_eq!(listed, [("nobody", "*"), ("web", "db")]);
+    }
+
+    #[test]
+    fn a_client_named_nobody_differs_from_no_client() {
+        let mut cluster = Cluster::new(1);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let db = cluster.service(0, app, "db", "10.0.0.9");
+        for clients in [vec![], vec![Party::Named("nobody".into())]] {
+            let is_empty = clients.is_empty();
+            let mut service = cluster.state.services[&db].clone();
+            service.body.spec.allow_from = Some(clients.into_iter().collect());
+            cluster.state.services.insert(db, service);
+            let [policy] = &list(&cluster.state)[..] else { panic!("one policy") };
+            assert_eq!((policy.from.as_str(), policy.allows_no_client()), ("nobody", is_empty));
+        }
     }
 
     #[test]

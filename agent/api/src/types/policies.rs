@@ -66,6 +66,10 @@ pub struct Policy {
     /// The allowed clients. The value `nobody` marks a service or network that isolates endpoints
     /// and allows no client.
     pub from: String,
+    /// Whether `from` is that marker, and not a client with the name `nobody`. An agent of 0.5.0
+    /// omits it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub no_client: Option<bool>,
     /// The destinations.
     pub to: String,
     /// The destination ports. Empty means all ports.
@@ -91,7 +95,9 @@ impl Policy {
 
     /// Whether it is a setting that isolates endpoints and allows no client.
     pub fn allows_no_client(&self) -> bool {
-        self.from == Self::NO_CLIENT && self.set_by.is_some() && self.allow_to.is_none()
+        self.no_client.unwrap_or_else(|| {
+            self.from == Self::NO_CLIENT && self.set_by.is_some() && self.allow_to.is_none()
+        })
     }
 
     /// The allowed clients, as text for a table.
