@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use api::error::Chain;
 use failover::{Container, Controller, ExitLog, Inputs, Inventory};
-use gossip::{Body as _, FailoverReport, Level};
+use gossip::{Body as _, FailoverReport};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -62,7 +62,6 @@ async fn control(
     let mut provisional = joined.gossip.provisional();
     let mut unreachable = agent.backends.unreachable.subscribe();
     let mut statuses = agent.docker.status.subscribe();
-    states.wait_for(|state| state.level() >= Level::OPERATIONS).await?;
     statuses.wait_for(|status| status.answers || status.is_unreachable).await?;
 
     let events = agent.docker.events.subscribe();

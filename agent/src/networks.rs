@@ -13,8 +13,8 @@ use api::error::Failure;
 use api::types::{Network, NetworkRequest, NetworkUpdate};
 use codes::ErrorCode;
 use gossip::{
-    Body as _, ClusterState, Level, NetworkBody, NetworkEncryption, NetworkRemoval,
-    NetworkSettings, NodeId,
+    Body as _, ClusterState, NetworkBody, NetworkEncryption, NetworkRemoval, NetworkSettings,
+    NodeId,
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use overlay::kernel::current_netns::foreign_routes;
@@ -24,7 +24,6 @@ use requests::names::{find_one_network, place};
 use requests::networks::{check, check_free_in, discovery, routes, shown};
 use requests::plan::not_owner_error;
 
-use crate::cluster::levels;
 use crate::cluster::rpc::{Call, Caller};
 use overlap::UnderlayMap;
 
@@ -46,16 +45,6 @@ pub(crate) async fn create(
             None => refusal,
         }
     })?;
-    levels::require_host_binding(&caller.joined.state(), std::slice::from_ref(&request))?;
-    if request.uses_discovery() {
-        levels::require_discovery(&caller.joined.state())?;
-    }
-    if request.ipv4_only_dns == Some(true) {
-        require_dns_level(&caller.joined.state())?;
-    }
-    if request.allow_to.is_some() {
-        levels::require_lists(&caller.joined.state())?;
-    }
     if caller.relays() {
         let seen = |state: &ClusterState, made: &Network| state.find_network(&made.id).is_some();
         return caller.relay(api::routes::create_network, (request,), seen).await;
@@ -181,12 +170,8 @@ pub(crate) async fn update(
     if request == NetworkUpdate::default() {
         return Ok(());
     }
-    match request.ipv4_only_dns {
-        _ if request.encrypted == Some(true) => {
-            requests::networks::require_encryption_level(&joined.state())?
-        }
-        Some(_) => require_dns_level(&joined.state())?,
-        None => levels::require_discovery(&joined.state())?,
+    if request.encrypted == Some(true) {
+        requests::networks::require_encryption_level(&joined.state())?;
     }
     let updated = |old: &NetworkSettings| NetworkSettings {
         ipv4_only_dns: request.ipv4_only_dns.unwrap_or(old.ipv4_only_dns),
@@ -262,13 +247,6 @@ pub(crate) fn check_update(
 
 /// The timeout of a relayed request for which the manager tests the tunnels.
 pub(crate) const WITH_TUNNEL_TEST: Duration = Duration::from_secs(120);
-
-/// Checks the cluster's level before a request is relayed, because an older manager would ignore
-/// `ipv4_only_dns`.
-fn require_dns_level(state: &ClusterState) -> Result<(), Failure> {
-    levels::require(state, Level::STACKS)
-        .map_err(|failure| failure.within("cannot set IPv4-only DNS"))
-}
 
 /// Removes a network, through a manager if this node is a worker. A worker may remove only its own.
 ///

@@ -25,14 +25,13 @@ use api::routes;
 use api::types::{
     ApplyAnswer, ApplyRequest, DataMoves, Deployment, Project, RemoveRequest, RunHistory,
 };
-use gossip::{Body as _, ClusterState, Level, NetworkId, NodeId};
+use gossip::{Body as _, ClusterState, NetworkId, NodeId};
 use requests::allowed;
 use requests::names::find_one_service;
 use requests::networks::check::is_physical;
 use requests::plan;
 
 use crate::cluster::joined::Joined;
-use crate::cluster::levels;
 use crate::cluster::rpc::{Call, Caller};
 use crate::networks::WITH_TUNNEL_TEST;
 use crate::networks::overlap::UnderlayMap;
@@ -51,31 +50,9 @@ pub(crate) async fn apply(
     caller: Caller<'_>,
     mut request: ApplyRequest,
 ) -> Result<ApplyAnswer, Failure> {
-    let notice = requests::aliases::prepare(&mut request, caller.joined.state().level());
-    let dns_notice = requests::dns_family::level_notice(&caller.joined.state(), &request.networks);
-    let mut answer = apply_prepared(caller, request).await?;
-    answer.notices.extend(notice);
-    // A manager has already added this notice to a relayed request, unless it runs 0.2.0.
-    let dns_notice = dns_notice.filter(|notice| !answer.notices.contains(notice));
-    answer.notices.extend(dns_notice);
-    Ok(answer)
-}
-
-async fn apply_prepared(caller: Caller<'_>, request: ApplyRequest) -> Result<ApplyAnswer, Failure> {
+    requests::aliases::drop_invalid(&mut request);
     check_project_name(&request.project)?;
     let Caller { joined, from, .. } = caller;
-    // Check the cluster level before relaying, because an older manager would ignore a newer key.
-    for (key, level) in request.services.iter().flat_map(requests::service_keys::required_levels) {
-        levels::require(&joined.state(), level)
-            .map_err(|failure| failure.within(format!("cannot use {key}")))?;
-    }
-    levels::require_host_binding(&joined.state(), &request.networks)?;
-    if request.networks.iter().any(|network| network.uses_discovery()) {
-        levels::require_discovery(&joined.state())?;
-    }
-    if request.has_lists() {
-        levels::require_lists(&joined.state())?;
-    }
     if request.deployment.is_some() && (caller.relays() || from != joined.id) {
         let message = "only a manager's own API can record a deployment";
         return Err(Failure::bad_request(codes::ErrorCode::BadRequest, message)
@@ -155,7 +132,7 @@ pub(crate) async fn remove_one(caller: Caller<'_>, name: &str) -> Result<(), Fai
 /// Records where `overlayd up` placed the containers of a service.
 ///
 /// # Errors
-/// This node is a worker, the cluster's level is too low, or the request is invalid or too large.
+/// This node is a worker, or the request is invalid or too large.
 pub(crate) async fn set_deployment(joined: &Joined, request: &Deployment) -> Result<(), Failure> {
     let _writing = joined.locks.objects.lock().await;
     if let Some(record) = deployment_record(joined, request)? {
@@ -170,18 +147,7 @@ fn deployment_record(
     request: &Deployment,
 ) -> Result<Option<gossip::Deployment>, Failure> {
     joined.require_manager("deploy stacks")?;
-    let state = joined.state();
-    levels::require(&state, Level::STACKS)
-        .map_err(|failure| failure.within("cannot deploy stacks"))?;
-    if request.failover.is_some() {
-        let supported = levels::require(&state, Level::OPERATIONS);
-        supported.map_err(|failure| failure.within("cannot use failover"))?;
-    }
-    if !request.slots.is_empty() {
-        let supported = levels::require(&state, Level::OPERATIONS);
-        supported.map_err(|failure| failure.within("cannot record slots"))?;
-    }
-    requests::deployments::update(&state, request)
+    requests::deployments::update(&joined.state(), request)
 }
 
 /// Records the dialect and the saved releases of a project.
@@ -189,8 +155,6 @@ pub(crate) async fn set_project(joined: &Joined, request: &Project) -> Result<()
     joined.require_manager("deploy stacks")?;
     let _writing = joined.locks.objects.lock().await;
     let state = joined.state();
-    let supported = levels::require(&state, Level::OPERATIONS);
-    supported.map_err(|failure| failure.within("cannot record a project"))?;
     if let Some(record) = requests::projects::update(&state, request)? {
         joined.write(vec![record.draft()]).await?;
     }
@@ -206,8 +170,6 @@ pub(crate) async fn set_moves(
     joined.require_manager("move data")?;
     let _writing = joined.locks.objects.lock().await;
     let state = joined.state();
-    let supported = levels::require(&state, Level::HISTORY);
-    supported.map_err(|failure| failure.within("cannot record a move"))?;
     if let Some(record) = requests::data_moves::update(&state, project, request)? {
         joined.write(vec![record.draft()]).await?;
     }
@@ -223,8 +185,6 @@ pub(crate) async fn set_runs(
     joined.require_manager("deploy stacks")?;
     let _writing = joined.locks.objects.lock().await;
     let state = joined.state();
-    let supported = levels::require(&state, Level::HISTORY);
-    supported.map_err(|failure| failure.within("cannot record a run"))?;
     if let Some(record) = requests::runs::update(&state, project, request)? {
         joined.write(vec![record.draft()]).await?;
     }

@@ -7,10 +7,11 @@
 //!    tagged fields                to the end: a tag (varint), a length (varint), and the value in bincode
 //! ```
 //!
-//! A new field is a tagged field: add a line to the kind's [`extension!`], with the level that
-//! introduces it. An odd tag is *must-understand*: use one for every restriction. A node that does
-//! not know an even tag ignores the field, and copies it when it rewrites the record. A node that
-//! does not know an odd tag fails closed; see [`OnUnsupported`](crate::body::OnUnsupported).
+//! A new field is a tagged field: add a line to the kind's [`extension!`], with `since` and the
+//! level that introduces it. An odd tag is *must-understand*: use one for every restriction. A node
+//! that does not know an even tag ignores the field, and copies it when it rewrites the record. A
+//! node that does not know an odd tag fails closed; see
+//! [`OnUnsupported`](crate::body::OnUnsupported).
 
 use std::collections::BTreeMap;
 
@@ -76,18 +77,19 @@ pub trait Extension: Sized {
 
     /// The cluster level that its tagged fields need.
     fn extension_level(&self) -> Level {
-        Level::FIRST
+        Level::LOWEST
     }
 }
 
 /// Declares the fields of a kind that are outside its core, for both encoding and decoding.
 ///
-/// A tagged field is left out while it has its default value.
+/// A tagged field is left out while it has its default value. Without `since`, every supported
+/// level has it.
 macro_rules! extension {
     (
         $body:ty
         $(, positional: [$($($field:ident).+ as $form:ident),+])?
-        $(, tagged: [$($tag:literal => $($tagged:ident).+ since $level:expr),+])?
+        $(, tagged: [$($tag:literal => $($tagged:ident).+ $(since $level:expr)?),+])?
     ) => {
         impl $crate::extension::Extension for $body {
             fn write_extension(&self, writer: &mut $crate::extension::Writer) {
@@ -105,9 +107,12 @@ macro_rules! extension {
             }
 
             $(fn extension_level(&self) -> $crate::Level {
-                let used = [$((!$crate::extension::is_default(&self.$($tagged).+), $level)),+];
+                let used = [$((
+                    !$crate::extension::is_default(&self.$($tagged).+),
+                    $crate::Level::LOWEST$(.max($level))?,
+                )),+];
                 let levels = used.into_iter().filter(|(used, _)| *used).map(|(_, level)| level);
-                levels.max().unwrap_or($crate::Level::FIRST)
+                levels.max().unwrap_or($crate::Level::LOWEST)
             })?
         }
     };
@@ -266,14 +271,14 @@ mod tests {
     extension!(
         Future,
         positional: [flag as plain],
-        tagged: [2 => note since Level(4), 3 => limit since Level(5)]
+        tagged: [2 => note since Level(8), 3 => limit since Level(9)]
     );
 
     #[test]
     fn default_fields_take_no_bytes_and_need_no_level() {
         let future = Future { core: 7, ..Future::default() };
         assert_eq!(encode(&future, Fields::default()), [7]);
-        assert_eq!(future.extension_level(), Level::FIRST);
+        assert_eq!(future.extension_level(), Level::LOWEST);
     }
 
     #[test]
@@ -281,7 +286,7 @@ mod tests {
         let future = Future { core: 7, note: "a".into(), limit: Some(9), ..Future::default() };
         let bytes = encode(&future, Fields::default());
         assert_eq!(bytes, [7, 9, 0, 0, 0, 0, 2, 2, 1, b'a', 3, 2, 1, 9]);
-        assert_eq!(future.extension_level(), Level(5));
+        assert_eq!(future.extension_level(), Level(9));
         assert_eq!(decode::<Future>(&bytes).unwrap(), (future, Fields::default()));
         assert_eq!(decode::<Today>(&bytes).unwrap().1.must_understand(), Some(3));
     }

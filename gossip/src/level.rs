@@ -14,24 +14,15 @@ use serde::{Deserialize, Serialize};
 pub struct Level(pub u16);
 
 impl Level {
-    /// The first release. It ignores encryption, policies and demotions, and its SWIM datagrams
-    /// have another format.
-    pub const FIRST: Self = Self(1);
-    /// Encrypted and physical networks, policies and demotions. A cluster without a
-    /// [`ClusterLevel`] is at this level.
-    pub const ENCRYPTION: Self = Self(2);
-    /// Tagged fields, must-understand marks, and the levels themselves.
-    pub const EXTENSIONS: Self = Self(3);
-    /// The fields that make a stack behave as under Compose, such as IPv4-only DNS records.
-    pub const STACKS: Self = Self(4);
-    /// Restrictions that outlive their service, failover, and the records of projects.
-    pub const OPERATIONS: Self = Self(5);
     /// The history of deployments: their runs, their completed jobs and the age of their data. Also
     /// the hub and `prefer_same`.
     pub const HISTORY: Self = Self(6);
     /// Trusted ranges: traffic between two hosts is encrypted unless both addresses are trusted.
     /// Also a second hub, another subnet pool, and the stored secrets that a deployment uses.
     pub const PATHS: Self = Self(7);
+    /// The lowest level that this build supports. A cluster with a lower [`ClusterLevel`], or with
+    /// none, is treated as being at this level.
+    pub const LOWEST: Self = Self::HISTORY;
     /// The highest level that this build supports.
     pub const CURRENT: Self = Self::PATHS;
 

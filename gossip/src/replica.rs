@@ -305,7 +305,7 @@ impl Replica {
         from: NodeId,
         request: SyncRequest,
     ) -> SyncReply {
-        if !self.hears(now, from) || self.withholds_from(from) {
+        if !self.hears(now, from) {
             return SyncReply::Unavailable;
         }
         self.clear_backoff(from);
@@ -370,7 +370,6 @@ impl Replica {
     /// Handles a decrypted SWIM packet or digest from `from`.
     pub fn handle_swim(&mut self, now: Instant, from: NodeId, packet: &[u8]) {
         if self.hears(now, from) {
-            self.notes.past_first_release.insert(from);
             if let Some(digest) = DigestDatagram::decode(packet) {
                 return self.handle_digest(from, digest);
             }
@@ -484,9 +483,7 @@ impl Replica {
                 others.sample(&mut self.rng, FANOUT)
             });
             for to in drawn {
-                if !self.withholds_from(to) {
-                    self.transmits.push_back(Transmit { to, what: Payload::Push(part.clone()) });
-                }
+                self.transmits.push_back(Transmit { to, what: Payload::Push(part.clone()) });
             }
         }
     }

@@ -28,7 +28,6 @@ use crate::body::{
 };
 use crate::hlc::Hlc;
 use crate::keys::{PublicKey, SealPublicKey};
-use crate::level::Level;
 use crate::log::LogPosition;
 use crate::record::{Draft, Record};
 use crate::retired::Retired;
@@ -411,9 +410,7 @@ impl ClusterState {
     /// The record that updates a network's settings. It replaces the writer's earlier record, so it
     /// repeats the claim to the name, which also decides the network that carries published ports.
     pub fn network_update(&self, settings: &NetworkSettings) -> Draft {
-        let network =
-            self.networks.get(&settings.network).filter(|_| self.level() >= Level::STACKS);
-        let prior_claim = network.map(|network| network.claimed);
+        let prior_claim = self.networks.get(&settings.network).map(|network| network.claimed);
         NetworkSettings { prior_claim, ..settings.clone() }.draft()
     }
 

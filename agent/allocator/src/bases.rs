@@ -12,7 +12,7 @@
 use std::collections::BTreeSet;
 
 use desired::addresses::{Rings, Space, to_holder};
-use gossip::{Body as _, ClusterState, Hash, Level, Members, NodeId, RingBase};
+use gossip::{Body as _, ClusterState, Hash, Members, NodeId, RingBase};
 use tracing::info;
 
 use super::reclaim::{self, ReclaimProgress};
@@ -25,7 +25,7 @@ impl Allocator {
     /// A record cannot be written.
     pub(super) async fn write_bases(&self, done: &mut ReclaimProgress) -> Result<(), AddressError> {
         let state = self.state();
-        if state.level() < Level::EXTENSIONS || state.removed.len() < MIN_REMOVED {
+        if state.removed.len() < MIN_REMOVED {
             return Ok(());
         }
         let reservations = self.reservations.clone().lock_owned().await;

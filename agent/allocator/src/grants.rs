@@ -127,7 +127,7 @@ pub(super) fn to_copy(state: &ClusterState, node: NodeId) -> Vec<SignedRangeGran
 
 /// The received grants to copy: correctly signed, not yet in the log of `node`, and addressed to
 /// `node` or an ancestor of such a grant. A grant of a removed donor is skipped unless a member
-/// already has it. So is one of an unused ring, which older members may be unable to read.
+/// already has it. So is one of an unused ring, which members at level 6 may be unable to read.
 pub(super) fn provable(
     state: &ClusterState,
     node: NodeId,

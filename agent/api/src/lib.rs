@@ -10,7 +10,6 @@ pub mod encoding;
 pub mod error;
 pub mod events;
 mod failure;
-pub mod links;
 pub mod mask;
 pub mod names;
 pub mod problems;

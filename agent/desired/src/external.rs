@@ -7,7 +7,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use gossip::service::{External, HealthGate, Service};
-use gossip::{ClusterState, Level, Network, NetworkId, NodeId, ProbeFailure};
+use gossip::{ClusterState, Network, NetworkId, NodeId, ProbeFailure};
 
 use crate::addresses::families;
 use crate::{Unreachable, egress, placement};
@@ -70,9 +70,6 @@ pub fn reported(
     let Some(node) = state.nodes.get(&id).filter(|_| !unreachable.has_node(id, network.id)) else {
         return Some(Err(format!("its traffic passes through {}, which is unreachable", name())));
     };
-    if node.level() < Some(Level::EXTENSIONS) {
-        return None;
-    }
     let failure = match node.reports.failed_probes.0.get(&(network.id, address)) {
         None => return Some(Ok(())),
         Some(ProbeFailure::Refused) => "connection refused",

@@ -3,8 +3,7 @@
 
 use gossip::{ClusterState, Network, NodeId};
 
-/// The name of a test network, or the prefix of that name. Release 0.1.0 recognises only this exact
-/// name.
+/// The name of a test network, or the prefix of that name.
 pub const NAME: &str = "overlayd-test";
 /// The label that tells a test network with a longer name from a user's network.
 pub const LABEL: &str = "overlayd.test";

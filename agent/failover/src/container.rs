@@ -8,7 +8,7 @@ use api::compose::{
     STATELESS,
 };
 use gossip::service::Service;
-use gossip::{ClusterState, Crash, Deployment, Level, NodeId};
+use gossip::{ClusterState, Crash, Deployment, NodeId};
 
 /// A container, as Docker lists it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -116,11 +116,10 @@ impl Container {
     }
 
     /// Whether its restrictions would apply after a start. Those that are retained for a removed
-    /// service or an unfinished update expire when their containers stop. Only level 6 records
-    /// every unfinished update.
+    /// service or an unfinished update expire when their containers stop.
     pub(crate) fn has_current_definition(&self, state: &ClusterState) -> bool {
         let Some(record) = self.deployment(state) else { return false };
-        if state.level() < Level::HISTORY || record.is_unfinished || record.is_updating() {
+        if record.is_unfinished || record.is_updating() {
             return false;
         }
         let mut services = state.services.values().filter(|service| service.conflict.is_none());

@@ -4,9 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use gossip::service::Service;
-use gossip::{
-    ClusterState, Crash, Deployment, FailoverReport, Level, NodeId, Reports, StandbyState,
-};
+use gossip::{ClusterState, Crash, Deployment, FailoverReport, NodeId, Reports, StandbyState};
 use requests::failover::Census;
 
 use crate::action::Action;
@@ -273,8 +271,7 @@ impl Controller {
 
     /// The last report stands in for the crashes that an earlier agent saw.
     fn report_crashes(&self, inputs: &Inputs<'_>) -> Option<BTreeMap<String, Crash>> {
-        let state = Some(inputs.state).filter(|state| state.level() >= Level::HISTORY)?;
-        let reported = &state.nodes.get(&self.node)?.reports.failover.crashes;
+        let reported = &inputs.state.nodes.get(&self.node)?.reports.failover.crashes;
         let Some(containers) = inputs.containers else { return Some(reported.clone()) };
         let crashes = containers.iter().filter_map(|container| {
             let id = container.short_id();

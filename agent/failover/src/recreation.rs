@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gossip::{ClusterState, Deployment, Level, NodeId, Reports};
+use gossip::{ClusterState, Deployment, NodeId, Reports};
 use requests::jobs::has_completed;
 
 use crate::container::{Container, Status};
@@ -90,7 +90,7 @@ impl Inventory<'_> {
     /// The ID under which a deployment lists the container as a standby or a server's replica.
     fn listed_id<'c>(&self, container: &'c Container) -> Option<&'c str> {
         let record = container.deployment(self.state)?;
-        if self.state.level() < Level::HISTORY || record.replicas == 0 {
+        if record.replicas == 0 {
             return None;
         }
         let is_listed = |id: &str| match container.is_standby() {
@@ -123,7 +123,7 @@ impl Inventory<'_> {
         let successors: BTreeMap<_, _> = complete
             .flat_map(|copy| copy.predecessors().map(move |id| (id, copy.short_id())))
             .collect();
-        if self.state.level() < Level::HISTORY || reported.is_empty() && successors.is_empty() {
+        if reported.is_empty() && successors.is_empty() {
             return BTreeMap::new();
         }
         let recorded = self.state.recorded_deployments.values().flat_map(Deployment::container_ids);

@@ -101,7 +101,7 @@ impl<'a> Advice<'a> {
             (Deploy | Rollback | Move, Succeeded) => Some(false),
             _ => None,
         });
-        // Older clients and clusters record no runs.
+        // A project may have no recorded runs.
         recorded == Some(true) || self.deployments().any(Deployment::is_updating)
     }
 

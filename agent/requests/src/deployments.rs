@@ -35,7 +35,7 @@ pub fn update(
     let by_node = |named: &BTreeMap<String, BTreeSet<String>>| {
         named.values().flatten().try_for_each(|container| check_container_id(container))?;
         // These lists only add to `replaced`, so a deployment never fails for their sake.
-        let mut room = if state.level() >= Level::OPERATIONS { MAX_CONTAINERS } else { 0 };
+        let mut room = MAX_CONTAINERS;
         let fitting = named
             .iter()
             .filter(|(_, ids)| !ids.is_empty())
@@ -61,16 +61,16 @@ pub fn update(
         nodes: nodes.collect::<Result<_, _>>()?,
         data,
         data_ranks: data_ranks(state, request, known)?,
-        disposable: disposable_paths(state, request),
+        disposable: disposable_paths(request),
         replaced: request.replaced.iter().map(id).collect::<Result<_, _>>()?,
         failover: request.failover.as_ref().map(|given| failover_record(given, id)).transpose()?,
         containers: by_node(&request.containers)?,
         replaced_containers: by_node(&request.replaced_containers)?,
         slots: slots.collect::<Result<_, _>>()?,
-        job_versions: jobs::record(state, &request.job_versions, id)?,
-        is_unfinished: request.unfinished && state.level() >= Level::HISTORY,
-        mounts_swarm_socket: request.mounts_swarm_socket && state.level() >= Level::HISTORY,
-        hosts_for_failover: request.hosts_for_failover.filter(|_| state.level() >= Level::HISTORY),
+        job_versions: jobs::record(&request.job_versions, id)?,
+        is_unfinished: request.unfinished,
+        mounts_swarm_socket: request.mounts_swarm_socket,
+        hosts_for_failover: request.hosts_for_failover,
         before_removal: None,
         stored_values: request.stored_values.clone(),
         is_failover_stated: request.failover_stated && state.level() >= Level::PATHS,
@@ -122,7 +122,7 @@ fn lost_data(state: &ClusterState, record: &DeploymentRecord) -> Vec<NodeId> {
     record.data.keys().copied().filter(|node| !state.nodes.contains_key(node)).collect()
 }
 
-/// The ranks to store. A client that does not know the field keeps those of the `known` record.
+/// The ranks to store. A request without ranks keeps those of the `known` record.
 fn data_ranks(
     state: &ClusterState,
     request: &Deployment,
@@ -133,7 +133,7 @@ fn data_ranks(
         return Err(Failure::bad_request(ErrorCode::BadRequest, message)
             .hint(format!("give its first {MAX_RANK_KEY_BYTES} bytes")));
     }
-    if state.level() < Level::HISTORY || request.data.is_empty() {
+    if request.data.is_empty() {
         return Ok(BTreeMap::new());
     }
     if request.data_ranks.is_empty() {
@@ -157,10 +157,7 @@ fn data_ranks(
 }
 
 /// The disposable paths to store. The volume at a path that is left out counts as data.
-fn disposable_paths(state: &ClusterState, request: &Deployment) -> BTreeSet<String> {
-    if state.level() < Level::HISTORY {
-        return BTreeSet::new();
-    }
+fn disposable_paths(request: &Deployment) -> BTreeSet<String> {
     let fitting = request.disposable.iter().filter(|path| path.len() <= MAX_PATH_BYTES);
     fitting.take(MAX_DISPOSABLE_PATHS).cloned().collect()
 }
@@ -199,7 +196,7 @@ pub fn on_removal(state: &ClusterState, service: ServiceId) -> Option<Deployment
         replicas: 0,
         hosts_for_failover: None,
         mounts_swarm_socket: false,
-        before_removal: (state.level() >= Level::HISTORY).then_some(cleared),
+        before_removal: Some(cleared),
         ..known.clone()
     };
     shed_lists(&mut record);
@@ -207,7 +204,7 @@ pub fn on_removal(state: &ClusterState, service: ServiceId) -> Option<Deployment
 }
 
 /// The record that undoes [`on_removal`] when the service is created again. There is none if the
-/// removal was below level 6, or an [`update`] has followed it.
+/// record has no `before_removal`, which an [`update`] clears.
 pub fn on_creation(state: &ClusterState, service: &ServiceBody) -> Option<DeploymentRecord> {
     let known = state.deployment(service.spec.project.as_deref()?, &service.spec.name)?;
     let ClearedFields { replicas, hosts_for_failover, mounts_swarm_socket } =
@@ -353,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn creation_undoes_only_a_removal_at_level_6() {
+    fn creation_undoes_a_removal() {
         let mut cluster = Cluster::new(1);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let web = cluster.service(0, app, "web", "10.0.0.100");
@@ -367,12 +364,10 @@ mod tests {
             ..cluster.deployment().clone()
         };
         let restored = DeploymentRecord { revision: 2, ..before.clone() };
-        for (level, expected) in [(Level::OPERATIONS, None), (Level::HISTORY, Some(restored))] {
-            cluster.state.compatibility.level = level;
-            cluster.deployment().clone_from(&before);
-            *cluster.deployment() = on_removal(&cluster.state, web).expect("it has replicas");
-            assert_eq!(on_creation(&cluster.state, &body), expected);
-        }
+        *cluster.deployment() = before;
+        assert_eq!(on_creation(&cluster.state, &body), None);
+        *cluster.deployment() = on_removal(&cluster.state, web).expect("it has replicas");
+        assert_eq!(on_creation(&cluster.state, &body), Some(restored));
 
         let request = list(&cluster.state).remove(0);
         let record = update(&cluster.state, &request).expect("it is valid").expect("it differs");
@@ -419,39 +414,30 @@ mod tests {
     }
 
     #[test]
-    fn disposable_paths_are_bounded_and_stored_only_from_level_6() {
-        let mut cluster = Cluster::new(2);
+    fn disposable_paths_are_bounded() {
+        let cluster = Cluster::new(2);
         let mut request = request("0123456789ab", 1, 5_000);
         request.disposable = ["/cache".into(), "/long".repeat(60)].into();
-        for (level, expected) in [(Level::HISTORY, 1), (Level::OPERATIONS, 0)] {
-            cluster.state.compatibility.level = level;
-            let record = update(&cluster.state, &request).expect("it is valid").expect("it is new");
-            assert_eq!(describe(&cluster.state, &record).disposable.len(), expected);
-        }
+        let record = update(&cluster.state, &request).expect("it is valid").expect("it is new");
+        assert_eq!(describe(&cluster.state, &record).disposable, ["/cache".into()].into());
     }
 
     #[test]
-    fn data_ranks_need_level_6_and_outlast_an_older_client() {
+    fn data_ranks_outlast_a_request_without_them() {
         let mut cluster = Cluster::new(2);
         let mut request = request("0123456789ab", 1, 5_000);
         request.data.insert("host0".into(), String::new());
         let data_ranks = BTreeMap::from([("0123456789ab".into(), 1)]);
         cluster.deployment().data_ranks = data_ranks.clone();
-        for (level, expected) in
-            [(Level::OPERATIONS, BTreeMap::new()), (Level::HISTORY, data_ranks)]
-        {
-            cluster.state.compatibility.level = level;
-            let record = update(&cluster.state, &request).expect("it is valid").expect("it is new");
-            assert_eq!(record.data_ranks, expected);
-        }
+        let record = update(&cluster.state, &request).expect("it is valid").expect("it is new");
+        assert_eq!(record.data_ranks, data_ranks);
         request.data_ranks.insert("0123456789abc".into(), 0);
         update(&cluster.state, &request).expect_err("the key is too long");
     }
 
     #[test]
-    fn a_copy_that_an_older_client_leaves_idle_loses_its_rank() {
+    fn a_copy_that_a_request_without_ranks_leaves_idle_loses_its_rank() {
         let mut cluster = Cluster::new(2);
-        cluster.state.compatibility.level = Level::HISTORY;
         for (node, rank) in [(cluster.node(0), 0), (cluster.node(1), 1)] {
             cluster.deployment().data.insert(node, String::new());
             cluster.deployment().data_ranks.insert(node.to_string()[..12].to_owned(), rank);
@@ -477,22 +463,16 @@ mod tests {
     }
 
     #[test]
-    fn container_ids_are_stored_only_from_level_5() {
-        let (mut cluster, request) = (Cluster::new(2), request("0123456789ab", 1, 5_000));
-        let mut stored_at = |level| {
-            cluster.state.compatibility.level = level;
-            let record = update(&cluster.state, &request).expect("it is valid").expect("it is new");
-            describe(&cluster.state, &record)
-        };
-        assert_eq!(stored_at(Level::OPERATIONS), request);
-        let older = stored_at(Level::STACKS);
-        assert!(older.containers.is_empty() && older.replaced_containers.is_empty());
+    fn a_stored_deployment_is_described_as_it_was_requested() {
+        let cluster = Cluster::new(2);
+        let request = request("0123456789ab", 1, 5_000);
+        let record = update(&cluster.state, &request).expect("it is valid").expect("it is new");
+        assert_eq!(describe(&cluster.state, &record), request);
     }
 
     #[test]
     fn optional_lists_make_room_for_the_slots() {
-        let mut cluster = Cluster::new(2);
-        cluster.state.compatibility.level = Level::HISTORY;
+        let cluster = Cluster::new(2);
         let mut request = request("0123456789ab", 1, 5_000);
         let ids = (0..MAX_CONTAINERS).map(|number| format!("{number:012x}"));
         request.containers = [("host0".into(), ids.collect())].into();

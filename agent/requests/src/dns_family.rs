@@ -4,40 +4,12 @@
 //! dual stack for the clients of published ports, and omits only its AAAA records.
 
 use api::types::NetworkRequest;
-use gossip::{ClusterState, Level, Network};
+use gossip::Network;
 
 use crate::networks::check::is_physical;
 
 /// The `ipv4_only_dns` setting that applying `wanted` gives a new or `existing` network.
-pub(crate) fn is_ipv4_only(
-    state: &ClusterState,
-    wanted: &NetworkRequest,
-    existing: Option<&Network>,
-) -> bool {
-    state.level() >= Level::STACKS && wants_ipv4_only(wanted, existing)
-}
-
-/// The notice for networks that get AAAA records only because the cluster's level is too low.
-pub fn level_notice(state: &ClusterState, networks: &[NetworkRequest]) -> Option<String> {
-    if state.level() >= Level::STACKS {
-        return None;
-    }
-    let affected = networks
-        .iter()
-        .filter(|network| wants_ipv4_only(network, state.network_named(&network.name)));
-    let names: Vec<_> = affected.map(|network| network.name.as_str()).collect();
-    (!names.is_empty()).then(|| {
-        format!(
-            "names on {} also resolve to IPv6 below protocol level {}, so requests can fail if a server listens only on 0.0.0.0; \
-             upgrade all hosts, run `overlayd cluster raise-level`, and then `overlayd network update NETWORK --ipv4-only-dns`",
-            names.join(", "),
-            Level::STACKS
-        )
-    })
-}
-
-/// As [`is_ipv4_only`], whatever the cluster's level.
-pub(crate) fn wants_ipv4_only(wanted: &NetworkRequest, existing: Option<&Network>) -> bool {
+pub(crate) fn is_ipv4_only(wanted: &NetworkRequest, existing: Option<&Network>) -> bool {
     let asks_for_ipv6 = wanted.ipv6 == Some(true)
         || wanted.ipv4 == Some(false)
         || wanted.subnets.iter().any(|subnet| subnet.addr().is_ipv6());

@@ -2,8 +2,7 @@
 //! `overlayd policy isolate` can isolate a network. Applying a file never lifts an isolation that
 //! the command set.
 //!
-//! The command marks a project's network with a label. Every release replicates labels, so the mark
-//! needs no protocol level.
+//! The command marks a project's network with a label.
 
 use api::types::NetworkRequest;
 use gossip::{NetworkSettings, NodeId};
@@ -37,8 +36,8 @@ pub(crate) fn carry_over(
 ) -> Option<String> {
     let name = &settings.name;
     let is_dropped = settings.isolated && !wanted.isolated;
-    // Ignore the label unless the network is isolated, because `--undo` on a 0.1.0 manager leaves
-    // the label behind.
+    // Ignore the label unless the network is isolated, because a stored record may have kept it
+    // after `--undo`.
     let Some(mark) = settings.labels.get(ISOLATED_BY).filter(|_| settings.isolated) else {
         return is_dropped.then(|| format!(
             "this file opens network {name}, which was isolated; to keep default deny, set `x-overlayd: {{isolated: true}}` on it"

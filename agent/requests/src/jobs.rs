@@ -5,7 +5,7 @@ use api::error::Failure;
 use api::types as shown;
 use codes::ErrorCode;
 use gossip::service::Service;
-use gossip::{ClusterState, Deployment, JobStage, JobTask, JobVersion, Level, NodeId, TaskState};
+use gossip::{ClusterState, Deployment, JobStage, JobTask, JobVersion, NodeId, TaskState};
 
 use crate::containers::check_container_id;
 
@@ -62,17 +62,13 @@ pub fn is_complete(state: &ClusterState, service: &Service) -> bool {
     })
 }
 
-/// The versions to store. Below level 6 there are none.
+/// The versions to store.
 pub(crate) fn record(
-    state: &ClusterState,
     versions: &[shown::JobVersion],
     node_id: impl Fn(&String) -> Result<NodeId, Failure>,
 ) -> Result<Vec<JobVersion>, Failure> {
     check(versions)?;
     let mut records = Vec::new();
-    if state.level() < Level::HISTORY {
-        return Ok(records);
-    }
     let mut room = shown::JobVersion::MAX_TASKS;
     for version in versions.iter().rev() {
         let mut record = JobVersion {
@@ -155,8 +151,6 @@ const MAX_TEXT_BYTES: usize = 64;
 
 #[cfg(test)]
 mod tests {
-    use desired::testing::Cluster;
-
     use super::*;
 
     fn version(id: &str, tasks: usize) -> shown::JobVersion {
@@ -165,20 +159,17 @@ mod tests {
     }
 
     /// The number of stored tasks of each version.
-    fn stored(level: Level, versions: &[shown::JobVersion]) -> Result<Vec<usize>, String> {
-        let mut cluster = Cluster::new(1);
-        cluster.state.compatibility.level = level;
-        match record(&cluster.state, versions, |_| Ok(cluster.node(0))) {
+    fn stored(versions: &[shown::JobVersion]) -> Result<Vec<usize>, String> {
+        match record(versions, |_| Ok(NodeId::from_bytes([1; 16]))) {
             Ok(records) => Ok(records.iter().map(|record| record.tasks.len()).collect()),
             Err(failure) => Err(failure.code),
         }
     }
 
     #[test]
-    fn tasks_are_stored_from_level_6_and_the_latest_version_has_precedence() {
+    fn the_tasks_of_the_latest_version_have_precedence() {
         let versions = [version("old", 300), version("new", 300)];
-        assert_eq!(stored(Level::HISTORY, &versions), Ok(vec![200, 300]));
-        assert_eq!(stored(Level::OPERATIONS, &versions), Ok(Vec::new()));
+        assert_eq!(stored(&versions), Ok(vec![200, 300]));
     }
 
     #[test]
@@ -188,10 +179,7 @@ mod tests {
         misnamed.tasks.insert("../web".into(), shown::JobTask::default());
         let long = version(&"a".repeat(65), 1);
         for versions in [vec![version("a", 1); 13], vec![current; 2], vec![misnamed], vec![long]] {
-            assert_eq!(
-                stored(Level::HISTORY, &versions).expect_err("it is invalid"),
-                ErrorCode::BadRequest
-            );
+            assert_eq!(stored(&versions).expect_err("it is invalid"), ErrorCode::BadRequest);
         }
     }
 }

@@ -13,7 +13,7 @@ pub(crate) fn project_in(labels: &BTreeMap<String, String>) -> Option<&str> {
     labels.get(compose::PROJECT).or_else(|| labels.get(LEGACY_PROJECT_LABEL)).map(String::as_str)
 }
 
-/// The project label that older versions used instead of Compose's.
+/// The project label of a stored network that lacks Compose's.
 const LEGACY_PROJECT_LABEL: &str = "overlayd.project";
 
 /// The endpoint's name, or its short id if it has none.

@@ -73,8 +73,6 @@ pub struct Plan {
     pub changes: Vec<Change>,
     /// Warnings to show with the plan.
     pub notices: Vec<String>,
-    /// See [`ApplyAnswer::unretained`].
-    pub unretained: Vec<String>,
     /// Notices to show only after the plan is applied.
     pub outcomes: Vec<String>,
 }
@@ -86,7 +84,7 @@ impl Plan {
         if applied {
             notices.extend(self.outcomes);
         }
-        ApplyAnswer { applied, changes: self.changes, notices, unretained: self.unretained }
+        ApplyAnswer { applied, changes: self.changes, notices, unretained: Vec::new() }
     }
 }
 
@@ -238,7 +236,7 @@ impl<'a> Planner<'a> {
     }
 
     fn done(mut self) -> Result<Plan, Failure> {
-        self.plan.notices.extend(self.notices.lines().chain(self.plan.unretained.clone()));
+        self.plan.notices.extend(self.notices.lines());
         match Failure::several(self.problems) {
             Some(refusal) => Err(refusal),
             None => Ok(self.plan),

@@ -13,7 +13,7 @@ use api::types::{
 use codes::ErrorCode;
 use desired::addresses::{Rings, vips_on};
 use gossip::service::{PublishedPort, Service, SourceList};
-use gossip::{ClusterState, Level, NetworkId, NodeId, ServiceId};
+use gossip::{ClusterState, NetworkId, NodeId, ServiceId};
 
 use crate::deployments;
 use crate::runs::{self, is_digest};
@@ -34,7 +34,7 @@ pub fn describe(state: &ClusterState, project: &str) -> ProjectState {
         releases,
         crashes: crate::crashes::in_project(state, project),
         moves: crate::data_moves::describe(state, project),
-        history: (state.level() >= Level::HISTORY).then(|| runs::describe(state, project)),
+        history: Some(runs::describe(state, project)),
         services: services.iter().map(|service| request(state, service, &vips)).collect(),
         deployments: records.map(|record| deployments::describe(state, record)).collect(),
     }
@@ -58,7 +58,7 @@ pub fn list(state: &ClusterState) -> Vec<Project> {
 /// The name or the list of releases is invalid.
 pub fn update(state: &ClusterState, request: &Project) -> Result<Option<gossip::Project>, Failure> {
     let Project { name, dialect, releases } = request.clone();
-    if name != Project::STORE || state.level() < Level::HISTORY {
+    if name != Project::STORE {
         check_project_name(&name)?;
     }
     let is_valid = releases.len() <= Project::MAX_RELEASES

@@ -1,10 +1,9 @@
-//! Lists the keys of a service for conversions, plans, events and protocol level checks.
+//! Lists the keys of a service for conversions, plans and events.
 
 use std::collections::BTreeMap;
 
 use api::text::{comma_separated, health_text, millis};
-use api::types::{ServiceRequest, Weight};
-use gossip::Level;
+use api::types::Weight;
 use gossip::service::{Affinity, EndpointMode, HealthGate, ServiceSpec};
 
 /// Completes a literal of `ServiceRequest`, `ServiceSpec` or `Service` with the keys that all three
@@ -28,16 +27,6 @@ macro_rules! with_plain_keys {
     };
 }
 pub(crate) use with_plain_keys;
-
-/// The keys of `service` that older agents would ignore, each with the level that added it.
-/// `allow_to` and `sources` have their own check.
-pub fn required_levels(service: &ServiceRequest) -> impl Iterator<Item = (&'static str, Level)> {
-    let keys = [
-        ("port_names", !service.port_names.is_empty(), Level::EXTENSIONS),
-        ("prefer_same", service.prefer_same.is_some(), Level::HISTORY),
-    ];
-    keys.into_iter().filter_map(|(key, is_used, level)| is_used.then_some((key, level)))
-}
 
 /// The keys that are not at their default, as a plan shows them. The plan adds the selectors, ports,
 /// address lists and labels.

@@ -9,11 +9,10 @@ use api::types::{
 use codes::ErrorCode;
 use gossip::net::{AdmitError, ApproveError, WriteError};
 use gossip::{AdmissionMethod, ClusterState, NodeId, PrepareError, RecoverError, Role};
-use gossip::{Body as _, Level, MemberState, Members};
+use gossip::{Body as _, MemberState, Members};
 use requests::names::{find_node, full_name};
 
 use crate::cluster::joined::{CHAIN_HINT, Joined, not_written};
-use crate::cluster::levels;
 use crate::cluster::reachability::{self, HostStatus};
 use crate::cluster::tokens::parse_role;
 
@@ -92,7 +91,7 @@ pub(crate) fn describe(
 /// Changes the labels of a member.
 ///
 /// # Errors
-/// This node is a worker, the cluster's level is too low, or the node or a label is invalid.
+/// This node is a worker, or the node or a label is invalid.
 pub(crate) async fn label(
     joined: &Joined,
     name: &str,
@@ -101,8 +100,6 @@ pub(crate) async fn label(
     joined.require_manager("label nodes")?;
     let _writing = joined.locks.objects.lock().await;
     let mut state = joined.state();
-    levels::require(&state, Level::STACKS)
-        .map_err(|failure| failure.within("cannot label nodes"))?;
     let id = find_node(&state, name)?;
     if let Some(record) = requests::node_labels::update(&state, id, request)? {
         state = joined.write(vec![record.draft()]).await?;

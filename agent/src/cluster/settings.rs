@@ -57,7 +57,6 @@ fn hubs(state: &ClusterState, text: &str) -> Result<(Option<HubSetting>, Option<
     if text == "none" {
         return Ok((None, None));
     }
-    levels::require(state, Level::HISTORY).map_err(|failure| failure.within("cannot set a hub"))?;
     let (names, port) = match text.split_once(':') {
         Some((names, port)) => (names, port.parse().ok().filter(|port| HUB_PORTS.contains(port))),
         None => (text, Some(HubSetting::PORT)),

@@ -12,15 +12,13 @@ use gossip::{Body as _, ClusterState, NetworkSettings};
 use requests::{names, policies};
 
 use crate::cluster::joined::Joined;
-use crate::cluster::levels;
 
 pub(crate) use counters::{FlowKind, POLICY_COUNTERS, cluster_counters, local_counters};
 
 /// Adds the policy that `build` returns, unless an equal one exists.
 ///
 /// # Errors
-/// The request is invalid or ambiguous, this node is a worker, the cluster's level is too low, or
-/// the write fails.
+/// The request is invalid or ambiguous, this node is a worker, or the write fails.
 pub(crate) async fn add(
     joined: &Joined,
     build: impl FnOnce(&ClusterState) -> Result<policies::NewPolicy, Failure>,
@@ -29,9 +27,6 @@ pub(crate) async fn add(
     let _creating = joined.locks.objects.lock().await;
     let (new, policy) = build(&joined.state())?;
     if let Some(new) = new {
-        if new.is_list() {
-            levels::require_lists(&joined.state())?;
-        }
         joined.write(vec![new.draft()]).await?;
     }
     Ok(policy)

@@ -50,7 +50,10 @@ impl Member {
         let params = GenesisParams::new("test", recovery, rand::random());
         let now = Hlc::from_unix_ms(unix_ms());
         let (record, _) = genesis::create(params, &identity.key, now).expect("a short name");
-        Self::start(0, identity, AdmissionChain(vec![record.clone()]), vec![record], vec![]).await
+        let admission_chain = AdmissionChain(vec![record.clone()]);
+        let first = Self::start(0, identity, admission_chain, vec![record], vec![]).await;
+        first.sees(|state| state.nodes.values().all(|node| node.facts.is_some())).await;
+        first
     }
 
     async fn lets_workers(&self, may: &str) {
@@ -213,8 +216,6 @@ fn refusal<T>(result: Result<T, Failure>) -> Failure {
 #[tokio::test]
 async fn a_deployment_is_written_with_its_definitions_or_not_at_all() {
     let manager = Member::first().await;
-    manager.sees(|state| state.members_below(Level::STACKS).next().is_none()).await;
-    levels::raise(&manager.joined, Level::CURRENT, None).await.expect("it runs this build");
     let request = |service: &str| {
         let deployment = Deployment {
             project: "shop".into(),
@@ -323,7 +324,7 @@ async fn a_worker_has_a_manager_do_it_and_changes_only_its_own() {
 }
 
 #[tokio::test]
-async fn discovery_needs_level_4_and_a_manager() {
+async fn discovery_needs_a_manager() {
     let manager = Member::first().await;
     let worker = manager.admit(1, Role::Worker).await;
     let mut plain = shop("203.0.113.0/24", &["web"]);
@@ -342,12 +343,6 @@ async fn discovery_needs_level_4_and_a_manager() {
             refusal(apply(member.joined.caller(), file.clone()).await).code,
         ]
     };
-    assert_eq!(refusals(&manager).await, ["upgrade_required"; 3]);
-    let permission =
-        SettingsRequest { workers_may: Some("discovery".into()), ..Default::default() };
-    assert_eq!(refusal(settings::set(&manager.joined, &permission).await).code, "upgrade_required");
-    levels::raise(&manager.joined, Level::CURRENT, None).await.expect("both run this build");
-    worker.sees(|state| state.level() >= Level::STACKS).await;
     assert_eq!(refusals(&worker).await, ["workers_may_not"; 3]);
 
     assert_eq!(manager.applied(&file).await, ["update shop_app", "update shop_web"]);
@@ -359,7 +354,7 @@ async fn discovery_needs_level_4_and_a_manager() {
 }
 
 #[tokio::test]
-async fn lists_need_level_4_and_a_worker_cannot_lift_them() {
+async fn a_worker_cannot_lift_lists() {
     let manager = Member::first().await;
     let worker = manager.admit(1, Role::Worker).await;
     let plain = shop("203.0.113.0/24", &["web"]);
@@ -369,11 +364,6 @@ async fn lists_need_level_4_and_a_worker_cannot_lift_them() {
     manager.lets_workers("networks,services").await;
     let code =
         async |file: &ApplyRequest| refusal(apply(worker.joined.caller(), file.clone()).await).code;
-    assert_eq!([code(&on_network).await, code(&on_service).await], ["upgrade_required"; 2]);
-    assert!(manager.joined.state().networks.is_empty());
-    manager.sees(|state| state.members_below(Level::STACKS).next().is_none()).await;
-    levels::raise(&manager.joined, Level::CURRENT, None).await.expect("both run this build");
-    worker.sees(|state| state.level() >= Level::STACKS).await;
     assert_eq!(code(&on_network).await, "workers_may_not");
 
     worker.applied(&on_service).await;
@@ -390,8 +380,6 @@ async fn applying_a_removed_service_restores_its_count() {
     let manager = Member::first().await;
     let request = shop("203.0.113.0/24", &["web"]);
     manager.applied(&request).await;
-    manager.sees(|state| state.members_below(Level::HISTORY).next().is_none()).await;
-    levels::raise(&manager.joined, Level::CURRENT, None).await.expect("it runs this build");
     let failover = api::types::Failover { delay_ms: 10_000, ..Default::default() };
     // The last record is a job's.
     for (replicas, failover) in [(2, Some(failover)), (2, None), (0, None)] {
@@ -433,13 +421,9 @@ async fn only_managers_record_deployments_and_node_labels() {
         |number, digest: &str| api::types::ReleaseId { number, digest: digest.repeat(32) };
     let (dialect, releases) = (api::types::Dialect::Swarm, vec![release(1, "ab")]);
     let project = Project { name: "shop".into(), dialect, releases };
-    for (member, code) in [(&manager, "upgrade_required"), (&worker, "not_a_manager")] {
-        assert_eq!(refusal(set_deployment(&member.joined, &web).await).code, code);
-        assert_eq!(refusal(label(member).await).code, code);
-        assert_eq!(refusal(set_project(&member.joined, &project).await).code, code);
-    }
-    manager.sees(|state| state.members_below(Level::STACKS).next().is_none()).await;
-    levels::raise(&manager.joined, Level::CURRENT, None).await.expect("both run this build");
+    assert_eq!(refusal(set_deployment(&worker.joined, &web).await).code, "not_a_manager");
+    assert_eq!(refusal(label(&worker).await).code, "not_a_manager");
+    assert_eq!(refusal(set_project(&worker.joined, &project).await).code, "not_a_manager");
     assert_eq!(label(&manager).await.expect("allowed").labels, labels.add);
     for _ in 0..2 {
         set_deployment(&manager.joined, &web).await.expect("allowed");

@@ -12,8 +12,8 @@ extension!(
     Settings,
     positional: [encrypted as plain],
     tagged: [
-        2 => workers_may.discovery since Level::STACKS,
-        4 => hub since Level::HISTORY,
+        2 => workers_may.discovery,
+        4 => hub,
         6 => second_hub since Level::PATHS,
         8 => pool since Level::PATHS
     ]
@@ -28,10 +28,6 @@ impl Body for Settings {
 
     fn revision(&self) -> Option<u64> {
         Some(self.revision)
-    }
-
-    fn level(&self) -> Level {
-        if self.encrypted { Level::ENCRYPTION } else { Level::FIRST }
     }
 }
 

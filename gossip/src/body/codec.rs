@@ -39,7 +39,7 @@ pub trait Body: Extension + Serialize + DeserializeOwned + Send + Sync + 'static
     /// The lowest protocol level that can read this value. A node below it would misread the core
     /// or positional fields, and fail open.
     fn level(&self) -> Level {
-        Level::FIRST
+        Level::LOWEST
     }
 
     /// How to fail closed if `record` has a must-understand field that this build does not know.

@@ -11,7 +11,6 @@ use types::{Hash, MacAddr, NetworkId};
 use super::codec::body;
 use super::{Body, ContainerDetails, Kind};
 use crate::extension::extension;
-use crate::level::Level;
 
 /// Declares that this node participates in a network. Key: the network's id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,7 +73,7 @@ impl EndpointBody {
     }
 }
 
-extension!(EndpointBody, tagged: [2 => container since Level::STACKS]);
+extension!(EndpointBody, tagged: [2 => container]);
 
 impl Body for EndpointBody {
     const KIND: Kind = Kind::Endpoint;

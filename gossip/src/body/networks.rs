@@ -86,11 +86,6 @@ impl Body for NetworkBody {
         Self::id_of(record.value()).as_bytes() == record.key()
     }
 
-    fn level(&self) -> Level {
-        let is_plain = !self.encrypted && !self.is_physical() && extension::is_default(&self.plan);
-        if is_plain { Level::FIRST } else { Level::ENCRYPTION }
-    }
-
     fn on_unsupported(&self, record: &Record) -> OnUnsupported {
         OnUnsupported::Suspend(vec![Self::id_of(record.value())])
     }
@@ -227,14 +222,13 @@ extension!(
         isolated as plain, watched as plain, multicast as plain, hosts as plain,
         parents as plain, routes as plain, egress as plain
     ],
-    // Older builds ignore `parents.ids` and match by name, so it needs no higher level.
     tagged: [
-        2 => parents.ids since Level::FIRST,
-        4 => ipv4_only_dns since Level::STACKS,
-        6 => discovery since Level::STACKS,
-        8 => discovery_labels since Level::STACKS,
-        10 => prior_claim since Level::STACKS,
-        11 => allow_to since Level::STACKS
+        2 => parents.ids,
+        4 => ipv4_only_dns,
+        6 => discovery,
+        8 => discovery_labels,
+        10 => prior_claim,
+        11 => allow_to
     ]
 );
 
@@ -247,11 +241,6 @@ impl Body for NetworkSettings {
 
     fn revision(&self) -> Option<u64> {
         Some(self.revision)
-    }
-
-    fn level(&self) -> Level {
-        let restricts = self.isolated || !self.routes.is_empty() || !self.egress.is_empty();
-        if restricts { Level::ENCRYPTION } else { Level::FIRST }
     }
 
     fn on_unsupported(&self, _record: &Record) -> OnUnsupported {

@@ -25,7 +25,7 @@ pub struct NodeFacts {
     pub seal: SealPublicKey,
     /// Its overlayd version.
     pub version: String,
-    /// The highest protocol level that it supports; `None` if its build predates protocol levels.
+    /// The highest protocol level that it supports; `None` in a record without this field.
     #[serde(skip)]
     pub level: Option<Level>,
     /// Its end of the link to the hub, while the cluster has one.
@@ -100,7 +100,7 @@ impl HostNetworks {
 extension!(
     NodeFacts,
     positional: [others as plain],
-    tagged: [2 => level since Level::FIRST, 4 => hub_link since Level::HISTORY]
+    tagged: [2 => level, 4 => hub_link]
 );
 
 impl Body for NodeFacts {

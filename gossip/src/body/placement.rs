@@ -242,21 +242,13 @@ impl Deployment {
     }
 }
 
-body!(
-    NodeLabels,
-    NodeLabels,
-    |this| this.node.as_bytes().to_vec(),
-    revision!();
-    fn level(&self) -> Level {
-        Level::STACKS
-    }
-);
+body!(NodeLabels, NodeLabels, |this| this.node.as_bytes().to_vec(), revision!(););
 
 extension!(Project, tagged: [
-    2 => old_data since Level::HISTORY,
-    4 => incomplete_data since Level::HISTORY,
-    6 => pending_move since Level::HISTORY,
-    8 => unclaimed_volumes since Level::HISTORY,
+    2 => old_data,
+    4 => incomplete_data,
+    6 => pending_move,
+    8 => unclaimed_volumes,
     30 => lifted_marks since Level::PATHS,
     32 => unclaimed_images since Level::PATHS
 ]);
@@ -269,24 +261,20 @@ impl Body for Project {
     }
 
     revision!();
-
-    fn level(&self) -> Level {
-        Level::OPERATIONS
-    }
 }
 
 extension!(Deployment, tagged: [
-    2 => failover since Level::OPERATIONS,
-    4 => containers since Level::OPERATIONS,
-    6 => replaced_containers since Level::OPERATIONS,
-    8 => slots since Level::OPERATIONS,
-    10 => job_versions since Level::HISTORY,
-    14 => data_ranks since Level::HISTORY,
-    16 => disposable since Level::HISTORY,
-    18 => is_unfinished since Level::HISTORY,
-    20 => hosts_for_failover since Level::HISTORY,
-    22 => mounts_swarm_socket since Level::HISTORY,
-    24 => before_removal since Level::HISTORY,
+    2 => failover,
+    4 => containers,
+    6 => replaced_containers,
+    8 => slots,
+    10 => job_versions,
+    14 => data_ranks,
+    16 => disposable,
+    18 => is_unfinished,
+    20 => hosts_for_failover,
+    22 => mounts_swarm_socket,
+    24 => before_removal,
     26 => stored_values since Level::PATHS,
     28 => is_failover_stated since Level::PATHS,
     30 => data_paths since Level::PATHS,
@@ -301,8 +289,4 @@ impl Body for Deployment {
     }
 
     revision!();
-
-    fn level(&self) -> Level {
-        Level::STACKS
-    }
 }

@@ -16,7 +16,6 @@ use types::{Hash, NetworkId, PolicyId};
 
 use super::{Body, Kind, OnUnsupported};
 use crate::extension::extension;
-use crate::level::Level;
 use crate::record::Record;
 use crate::wire;
 
@@ -82,7 +81,7 @@ impl PolicyBody {
 
 extension!(
     PolicyBody,
-    tagged: [1 => allow_to since Level::STACKS, 3 => sources since Level::STACKS]
+    tagged: [1 => allow_to, 3 => sources]
 );
 
 impl Body for PolicyBody {
@@ -94,10 +93,6 @@ impl Body for PolicyBody {
 
     fn revision(&self) -> Option<u64> {
         Some(self.revision)
-    }
-
-    fn level(&self) -> Level {
-        if self.holds { Level::ENCRYPTION } else { Level::FIRST }
     }
 
     fn on_unsupported(&self, _record: &Record) -> OnUnsupported {

@@ -14,7 +14,6 @@ use types::{EndpointId, NetworkId, NodeId};
 use super::codec::body;
 use super::{Body, Family, Kind, TaskState};
 use crate::extension::extension;
-use crate::level::Level;
 
 /// A node's current reports. A missing record is an empty report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -117,10 +116,10 @@ body!(FailedProbes, FailedProbes, |_this| Vec::new());
 body!(FloatingClaims, FloatingClaims, |_this| Vec::new());
 
 extension!(FailoverReport, tagged: [
-    2 => tasks since Level::HISTORY,
-    4 => peer_tasks since Level::HISTORY,
-    6 => recreated since Level::HISTORY,
-    8 => crashes since Level::HISTORY
+    2 => tasks,
+    4 => peer_tasks,
+    6 => recreated,
+    8 => crashes
 ]);
 
 impl Body for FailoverReport {
@@ -128,9 +127,5 @@ impl Body for FailoverReport {
 
     fn key(&self) -> Vec<u8> {
         Vec::new()
-    }
-
-    fn level(&self) -> Level {
-        Level::OPERATIONS
     }
 }

@@ -9,7 +9,6 @@ use types::{Hash, NetworkId, NodeId, ServiceId};
 use super::{Body, Kind, RingId};
 use crate::extension::{Extension, Fields, encode, extension};
 use crate::keys::PublicKey;
-use crate::level::Level;
 use crate::record::Record;
 
 /// The compact form of many removals. Each listed id is removed permanently. Key: SHA-256 of the
@@ -101,15 +100,11 @@ macro_rules! content_addressed {
             fn matches_key(&self, record: &Record) -> bool {
                 content_id(record).is_some()
             }
-
-            fn level(&self) -> Level {
-                Level::EXTENSIONS
-            }
         }
     };
 }
 
-extension!(Retirement, tagged: [2 => revisions since Level::HISTORY]);
+extension!(Retirement, tagged: [2 => revisions]);
 impl Extension for RingBase {}
 impl Extension for Manifest {}
 
@@ -124,10 +119,6 @@ impl Body for RetirementAck {
 
     fn key(&self) -> Vec<u8> {
         Vec::new()
-    }
-
-    fn level(&self) -> Level {
-        Level::EXTENSIONS
     }
 }
 

@@ -37,8 +37,4 @@ impl Body for RunHistory {
     }
 
     revision!();
-
-    fn level(&self) -> Level {
-        Level::HISTORY
-    }
 }

@@ -12,7 +12,6 @@ use super::codec::{body, on_unsupported, revision};
 use super::{Body, Kind, OnUnsupported};
 use crate::extension::extension;
 use crate::hlc::Hlc;
-use crate::level::Level;
 use crate::record::Record;
 use crate::wire;
 
@@ -195,16 +194,16 @@ extension!(
         spec.allow_from as plain, spec.one_replica as plain, spec.external as optional
     ],
     tagged: [
-        2 => spec.port_names since Level::EXTENSIONS,
-        4 => spec.links since Level::EXTENSIONS,
-        6 => spec.host_data since Level::EXTENSIONS,
-        8 => spec.static_addresses since Level::EXTENSIONS,
-        9 => spec.allow_to since Level::STACKS,
-        11 => spec.sources since Level::STACKS,
-        13 => spec.port_sources since Level::STACKS,
-        15 => is_retained since Level::OPERATIONS,
-        16 => spec.swarm since Level::HISTORY,
-        18 => spec.prefer_same since Level::HISTORY
+        2 => spec.port_names,
+        4 => spec.links,
+        6 => spec.host_data,
+        8 => spec.static_addresses,
+        9 => spec.allow_to,
+        11 => spec.sources,
+        13 => spec.port_sources,
+        15 => is_retained,
+        16 => spec.swarm,
+        18 => spec.prefer_same
     ]
 );
 
@@ -217,10 +216,6 @@ impl Body for ServiceBody {
 
     fn revision(&self) -> Option<u64> {
         Some(self.revision)
-    }
-
-    fn level(&self) -> Level {
-        if self.spec.allow_from.is_some() { Level::ENCRYPTION } else { Level::FIRST }
     }
 
     fn on_unsupported(&self, _record: &Record) -> OnUnsupported {
@@ -238,8 +233,8 @@ impl ServiceNetwork {
 impl EndpointHealth {
     /// Longest output, in bytes.
     pub const MAX_OUTPUT: usize = 200;
-    /// The output that marks an unhealthy endpoint as having lost its interface. Nodes of 0.3.0 and
-    /// earlier see a failing check. The text is part of the protocol, and must not change.
+    /// The output that marks an unhealthy endpoint as having lost its interface. The text is part of
+    /// the protocol, and must not change.
     pub const LOST_INTERFACE: &'static str = "its network interface is missing or down";
 
     /// Whether the endpoint has lost its interface, and so can receive no traffic at all.
@@ -264,7 +259,7 @@ impl EndpointHealth {
 
 const _: () = assert!(MAX_LEN + 16 * 1024 <= Record::MAX_VALUE);
 
-extension!(EndpointHealth, tagged: [2 => never_passed since Level::EXTENSIONS]);
+extension!(EndpointHealth, tagged: [2 => never_passed]);
 
 impl Body for EndpointHealth {
     const KIND: Kind = Kind::EndpointHealth;

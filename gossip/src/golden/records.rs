@@ -98,7 +98,7 @@ fn own(samples: &mut Samples) {
     samples.body("facts.short", &facts);
     let facts = NodeFacts { others: vec!["[2001:db8::1]:7947".parse().unwrap()], ..facts };
     samples.body("facts", &facts);
-    let level = Some(Level::EXTENSIONS);
+    let level = Some(Level(3));
     let hub_link = Some(HubLink { key: seal, gossip_port: 7947 });
     samples.body("facts.hub-link", &NodeFacts { hub_link, ..facts.clone() });
     samples.body("facts.level", &NodeFacts { others: Vec::new(), level, ..facts });
@@ -446,7 +446,7 @@ fn cluster(samples: &mut Samples) {
     samples.body("trust-setting", &TrustSetting { revision: 2, ranges });
     let replaced = [Hash::from_bytes([9; 32])].into();
     samples.body("name-holders", &NameHolders { claims: [HASH].into(), replaced });
-    samples.body("cluster-level", &ClusterLevel { level: Level::EXTENSIONS });
+    samples.body("cluster-level", &ClusterLevel { level: Level(3) });
     let retirement = Retirement {
         networks: [NETWORK].into(),
         vnis: [1 << 20].into(),

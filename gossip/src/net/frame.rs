@@ -2,7 +2,7 @@
 //! bounded.
 
 use bytes::Bytes;
-use quinn::{ReadError, ReadExactError, RecvStream, SendStream};
+use quinn::{ReadExactError, RecvStream, SendStream};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -30,12 +30,6 @@ pub enum FrameError {
 impl FrameError {
     pub(super) fn lost(error: impl std::error::Error + Send + Sync + 'static) -> Self {
         Self::Lost(Box::new(error))
-    }
-
-    /// Whether the peer has reset the stream in place of a message.
-    pub(super) fn is_reset(&self) -> bool {
-        let Self::Lost(error) = self else { return false };
-        matches!(error.downcast_ref(), Some(ReadExactError::ReadError(ReadError::Reset(_))))
     }
 }
 

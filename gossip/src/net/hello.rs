@@ -54,7 +54,7 @@ pub(super) struct MemberHello {
 /// The answer to a [`Hello`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum HelloReply {
-    /// The hello is accepted. Holds the acceptor's own proof of membership.
+    /// A guest's hello is accepted. Holds the acceptor's own proof of membership.
     Member(MemberHello),
     /// The dialler or its issuer was removed. Holds the removals, and the admission chains of their
     /// writers and of the acceptor. The dialler verifies the records and the acceptor's key before
@@ -62,7 +62,7 @@ pub(super) enum HelloReply {
     Removed(Vec<Record>),
     /// The hello is refused.
     Refused(HelloRefusal),
-    /// As `Member`, with the address that the hello came from. From level 6.
+    /// A member's hello is accepted. Holds that proof, and the address that the hello came from.
     Observed(MemberHello, IpAddr),
 }
 
@@ -111,7 +111,7 @@ pub enum DialError {
         /// The underlying error.
         source: quinn::ConnectError,
     },
-    /// The peer does not use overlayd's protocol.
+    /// The peer does not use overlayd's protocol, or offers none of this build's levels.
     #[error("the service at {address} is not overlayd")]
     NotOverlayd {
         /// The peer's address.

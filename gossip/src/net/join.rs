@@ -191,7 +191,9 @@ impl JoinError {
             ErrorCode::PeerUnreachable => {
                 "check that overlayd is running on the peer, and that its UDP port (7947) is open between the hosts"
             }
-            ErrorCode::NotOverlayd => "check that the address has overlayd's gossip port (7947)",
+            ErrorCode::NotOverlayd => {
+                "check that the address has overlayd's gossip port (7947), and that both hosts run the same version"
+            }
             ErrorCode::PeerNotInCluster => "run overlayd init or overlayd join on the peer first",
             ErrorCode::WrongCluster => {
                 "run overlayd token create on a manager of the peer's cluster, and use that token"

@@ -18,7 +18,7 @@ pub(super) fn protocols() -> Vec<Vec<u8>> {
 pub(super) fn negotiated(connection: &Connection) -> Level {
     let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
     let chosen = data.and_then(|data| data.protocol);
-    levels().find(|level| chosen == Some(protocol(*level))).unwrap_or(Level::ENCRYPTION)
+    levels().find(|level| chosen == Some(protocol(*level))).unwrap_or(Level::LOWEST)
 }
 
 /// Whether the peer of a connection is below the level of the `cluster`.
@@ -26,8 +26,7 @@ pub(super) fn is_outdated(connection: &Connection, cluster: Level) -> bool {
     negotiated(connection).is_outdated_in(cluster)
 }
 
-/// Closes the connection of an outdated peer. Builds that predate protocol levels do not know this
-/// close code, but their `overlayd join` prints the reason text.
+/// Closes the connection of an outdated peer.
 pub(super) fn refuse(connection: &Connection, cluster: Level) {
     let reason = format!(
         "this cluster is at protocol level {cluster}, which your overlayd does not support; upgrade overlayd on this host"
@@ -36,13 +35,11 @@ pub(super) fn refuse(connection: &Connection, cluster: Level) {
 }
 
 fn levels() -> impl Iterator<Item = Level> {
-    (Level::ENCRYPTION.0..=Level::CURRENT.0).rev().map(Level)
+    (Level::LOWEST.0..=Level::CURRENT.0).rev().map(Level)
 }
 
-pub(super) fn protocol(level: Level) -> Vec<u8> {
-    // The two releases that predate protocol levels both offer `overlayd/1`.
-    let number = if level < Level::EXTENSIONS { 1 } else { level.0 };
-    format!("overlayd/{number}").into_bytes()
+fn protocol(level: Level) -> Vec<u8> {
+    format!("overlayd/{level}").into_bytes()
 }
 
 #[cfg(test)]
@@ -50,10 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_identifier_of_every_release_is_offered_with_the_highest_level_first() {
-        assert_eq!(
-            protocols().join(&b' '),
-            b"overlayd/7 overlayd/6 overlayd/5 overlayd/4 overlayd/3 overlayd/1"
-        );
+    fn every_supported_level_is_offered_with_the_highest_first() {
+        assert_eq!(protocols().join(&b' '), b"overlayd/7 overlayd/6");
     }
 }

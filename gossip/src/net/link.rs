@@ -180,16 +180,6 @@ impl Link {
     /// Sends one anti-entropy request. Returns the reply and the peer's wall clock, in Unix
     /// milliseconds.
     pub(super) async fn sync(&self, request: &SyncRequest) -> Result<(SyncReply, u64), FrameError> {
-        match (self.ask(request).await, request) {
-            // An older peer refuses `Ranges`, so fall back to one log per request.
-            (Err(error), &SyncRequest::Ranges { origin, above, .. }) if error.is_reset() => {
-                self.ask(&SyncRequest::Range { origin, above }).await
-            }
-            (answer, _) => answer,
-        }
-    }
-
-    async fn ask(&self, request: &SyncRequest) -> Result<(SyncReply, u64), FrameError> {
         let ask = async {
             let (mut send, mut receive) = self.open(Purpose::Sync).await?;
             frame::write_bytes(&mut send, request.encode().into()).await?;

@@ -7,7 +7,7 @@
 //!
 //! Integers are big endian. Probes are not authenticated. The session is random, so only a host on
 //! the path can forge a reply, and such a host can already drop packets. A reply is never longer
-//! than its request. Release 0.1.0 does not reply.
+//! than its request.
 
 use std::collections::HashMap;
 use std::io;

@@ -22,7 +22,6 @@ use super::hello::{
 use super::levels;
 use super::link::{self, Link, MAX_CALL, NOT_SERVED, Purpose};
 use super::peers::{Event, Peers};
-use crate::level::Level;
 use crate::node::Refusal;
 use crate::sealed::budget::TokenBucket;
 use crate::sync::SyncRequest;
@@ -89,12 +88,8 @@ async fn handshake(peers: &Peers, incoming: Incoming) -> Result<Option<Guest>, F
     let link = Arc::new(Link::new(connection.clone(), peer.node()));
     let refusal = match peers.accept(link, peer).await {
         Some(Ok(())) => {
-            let own = peers.hello().clone();
-            let accepted = if levels::negotiated(&connection) >= Level::HISTORY {
-                HelloReply::Observed(own, connection.remote_address().ip().to_canonical())
-            } else {
-                HelloReply::Member(own)
-            };
+            let source = connection.remote_address().ip().to_canonical();
+            let accepted = HelloReply::Observed(peers.hello().clone(), source);
             hello::answer(&mut reply, &accepted).await?;
             return Ok(None);
         }

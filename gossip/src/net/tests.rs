@@ -24,7 +24,7 @@ use crate::genesis::{self, GenesisParams};
 use crate::hlc::Hlc;
 use crate::keys::{NodeKey, SealKey};
 use crate::record::{Draft, Record};
-use crate::sync::{Summary, SyncReply, SyncRequest, encode_push};
+use crate::sync::{SyncReply, SyncRequest, encode_push};
 use crate::trust::{AdmissionChain, JoinToken};
 
 struct Member {
@@ -179,38 +179,6 @@ async fn answer_calls_late(
             link::answer(&mut send, response.into()).await.ok()?;
         }
     }
-}
-
-#[tokio::test]
-async fn an_earlier_version_is_asked_for_one_log_at_a_time() {
-    let (a, old, other) = (member().await, identity(), identity());
-    let admit = |identity: &Identity| {
-        a.handle.admit(identity.key.public(), Role::Worker, AdmissionMethod::Approval)
-    };
-    admit(&other).await.expect("a manager");
-    let admission_chain = admit(&old).await.expect("a manager").admission_chain;
-    let hello =
-        Hello::Member(MemberHello { admission_chain, seal: old.seal.public(), session: [0; 8] });
-    let socket = bind(&old);
-    let Ok(DialOutcome::Peer(connection, ..)) = hello::dial(&socket, a.at, &hello, DIAL).await
-    else {
-        panic!("not welcome")
-    };
-    let asked = async || {
-        let next = timeout(4 * SOON, connection.accept_bi()).await;
-        let (send, mut receive) = next.expect("asked soon").expect("open");
-        link::purpose(&mut receive).await.expect("a purpose");
-        let request = link::read_request(&mut receive, SyncRequest::MAX_LEN).await;
-        (send, SyncRequest::decode(&request.expect("whole")).expect("a request"))
-    };
-    let news = |origin| Summary { origin, complete: (1, 1), head: (1, 1), root: [1; 16] };
-    let news = SyncReply::Summaries(vec![news(old.key.id()), news(other.key.id())]);
-    let (mut send, _) = asked().await;
-    link::answer(&mut send, link::encode_answer(0, &news)).await.expect("open");
-    let (mut send, request) = asked().await;
-    assert!(matches!(request, SyncRequest::Ranges { .. }), "{request:?}");
-    send.reset(link::NOT_SERVED).expect("open");
-    assert_eq!(asked().await.1, SyncRequest::Range { origin: old.key.id(), above: (0, 0) });
 }
 
 #[tokio::test]

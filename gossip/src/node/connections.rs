@@ -25,21 +25,6 @@ pub(super) enum Message {
     Request(SyncRequest),
 }
 
-impl Message {
-    /// Converts the message to a form that a peer at `level` can decode. The peer may have been
-    /// downgraded since its previous handshake.
-    fn at_level(self, level: Level) -> Self {
-        match self {
-            Self::Request(SyncRequest::CompareBuckets { digest, .. })
-                if level < Level::EXTENSIONS =>
-            {
-                Self::Request(SyncRequest::Compare { digest })
-            }
-            other => other,
-        }
-    }
-}
-
 /// What waits for the connection to one member.
 #[derive(Default)]
 pub(super) struct Waiters {
@@ -381,7 +366,7 @@ impl Node {
         self.replica.learn(now, env.unix_ms(), peer.admission_chain);
         if self.replica.is_peer(node) {
             self.outdated.remove(&node);
-            self.replica.accepted_at(node, level);
+            self.replica.accepted(node);
             self.sealer.set_peer(node, peer.seal);
             self.prove(env, node, address, how);
             self.replica.heard_from(now, node);
@@ -391,7 +376,7 @@ impl Node {
         let Waiters { messages, initiator, requests } =
             self.waiters.get_mut(&node).map(std::mem::take).unwrap_or_default();
         for message in messages {
-            self.transmit(id, node, message.at_level(level));
+            self.transmit(id, node, message);
         }
         for request in initiator.into_iter().chain(requests) {
             self.answer_connect(request, Ok((node, id)));

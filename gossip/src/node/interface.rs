@@ -216,7 +216,7 @@ pub struct Handshake {
     pub connection: ConnectionId,
     /// The peer's address, as this host sees it.
     pub address: SocketAddr,
-    /// This node's address, as the peer sees it. Only the dialling side learns it, from level 6.
+    /// This node's address, as the peer sees it. Only the dialling side learns it.
     pub observed: Option<IpAddr>,
     /// The negotiated protocol level.
     pub level: Level,

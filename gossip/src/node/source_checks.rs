@@ -93,7 +93,7 @@ impl Node {
     }
 
     /// Whether the member at `address`, which saw the source `observed`, recognises this node. A
-    /// member below level 6 names no source, and is assumed to.
+    /// member that names no source is assumed to.
     pub(super) fn is_recognised(
         &self,
         env: &dyn Environment,

@@ -9,7 +9,6 @@ use std::time::Duration;
 pub(super) use self::cluster::TestHost;
 use self::cluster::{Cluster, Host, address};
 use super::*;
-use crate::SyncRequest;
 use crate::body::{Body, Lease, Role};
 use crate::record::{Draft, Record};
 
@@ -293,23 +292,6 @@ fn an_incoming_connection_carries_what_waited_for_a_dial() {
     let is_sent =
         |output: &Output| matches!(output, Output::Push { connection: ConnectionId(1_000), .. });
     assert!(host.outputs().iter().any(is_sent));
-}
-
-#[test]
-fn a_peer_that_was_rolled_back_gets_no_bucket_hashes() {
-    let mut cluster = Cluster::with_roles(&[Role::Worker]);
-    let mut handshake = cluster.handshake(1, ConnectionId(1_000), address(1));
-    handshake.level = crate::Level::ENCRYPTION;
-    let (peer, host, digest) = (cluster.id(1), &mut cluster.hosts[0], [1; 16]);
-    host.node.pool.remove_peer(peer);
-    let request = SyncRequest::CompareBuckets { digest, buckets: vec![digest] };
-    host.node.send(&host.env, peer, Message::Request(request));
-    host.node.handle_incoming(&mut host.env, handshake).unwrap();
-    let sent = host.outputs().into_iter().find_map(|output| match output {
-        Output::Request { request, .. } => Some(request),
-        _ => None,
-    });
-    assert_eq!(sent, Some(SyncRequest::Compare { digest }));
 }
 
 #[test]

@@ -49,7 +49,7 @@ impl ClusterState {
     /// The members whose confirmation compaction waits for: managers that have not acknowledged the
     /// retirements and, once enough nodes are removed, members that have not seen those removals.
     pub fn compaction_waits_for(&self) -> Vec<NodeId> {
-        let has_old_nodes = self.level() >= Level::EXTENSIONS && self.removed.len() >= TAIL + BATCH;
+        let has_old_nodes = self.removed.len() >= TAIL + BATCH;
         let retired = self.retired.digest;
         let removed = has_old_nodes.then(|| self.removed_digest());
         let is_awaited = |node: &&Node| {
@@ -66,7 +66,7 @@ impl Replica {
     /// drops records.
     pub(super) fn compaction_due(&mut self, state: &ClusterState) -> Option<Draft> {
         self.compaction.is_due = false;
-        let understands = (Level::EXTENSIONS..=Level::CURRENT).contains(&state.level())
+        let understands = state.level() <= Level::CURRENT
             && state
                 .compatibility
                 .unsupported

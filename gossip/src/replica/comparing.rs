@@ -12,7 +12,6 @@ use rand::RngExt;
 use types::NodeId;
 
 use super::{Payload, Replica, Transmit};
-use crate::level::Level;
 use crate::members::{Member, SMALL_CLUSTER};
 use crate::sync::message::{self, DigestDatagram};
 use crate::sync::rounds::Candidates;
@@ -62,7 +61,6 @@ impl Replica {
     pub(super) fn send_first_request(&mut self, to: NodeId, mut request: SyncRequest) {
         if let SyncRequest::Compare { digest } = request
             && self.asking.is_none()
-            && self.notes.extended.contains(&to)
             && (!self.sweep.is_quiet || self.rounds.has_differed(to))
             && let Some(buckets) = buckets::hashes(&self.store)
         {
@@ -117,25 +115,21 @@ impl Replica {
             true => vec![node],
             false => alive.clone(),
         };
-        alive.extend(self.advance_sweep(SWEEP_STEPS, SWEEP_DATAGRAMS, self.sweep.is_quiet));
+        self.advance_sweep(SWEEP_STEPS, SWEEP_DATAGRAMS, self.sweep.is_quiet);
         alive.extend(self.sweep.differing.take().filter(|node| self.is_peer(*node)));
         Some(Candidates { alive, all })
     }
 
     /// Visits the next `steps` members, and sends the digest to at most `limit`: those never
-    /// compared and, if `again`, those that differ. Stops at a member whose level is too low for
-    /// digest datagrams, and returns it.
-    fn advance_sweep(&mut self, steps: usize, mut limit: usize, again: bool) -> Option<NodeId> {
+    /// compared and, if `again`, those that differ.
+    fn advance_sweep(&mut self, steps: usize, mut limit: usize, again: bool) {
         let request = DigestDatagram::Request(message::digest(&self.store));
         for _ in 0..steps.min(self.peers.len()) {
-            let (node, peer) = self.peer_after(self.sweep.cursor)?;
+            let Some((node, peer)) = self.peer_after(self.sweep.cursor) else { return };
             let is_due = peer.equal.is_none_or(|equal| !equal && again);
             self.sweep.cursor = node;
             if !is_due || !self.is_eligible(node) {
                 continue;
-            }
-            if self.state.nodes.get(&node).and_then(|node| node.level()) < Some(Level::EXTENSIONS) {
-                return Some(node);
             }
             self.send_digest(node, request);
             limit -= 1;
@@ -143,7 +137,6 @@ impl Replica {
                 break;
             }
         }
-        None
     }
 
     /// The next peer on the ring of node ids.

@@ -27,13 +27,6 @@ impl Replica {
         if kind == Kind::NodeFacts {
             return Ok(draft);
         }
-        // Check the level only if the target is still a manager. Repeating an earlier demotion is a
-        // maintenance write, which must not fail.
-        if kind == Kind::Demotion
-            && self.state.managers().any(|node| node.id.as_bytes()[..] == draft.key)
-        {
-            self.state.require_level(Level::ENCRYPTION)?;
-        }
         // A `Preserved` draft holds a whole record, and passes unchanged.
         with_body_type!(kind, Self::checked(self, draft), else Ok(draft))
     }
@@ -59,23 +52,26 @@ impl Replica {
     /// needed.
     pub fn level_due(&self) -> Option<Draft> {
         let level = self.state.level();
+        if level > Level::CURRENT || !self.state.is_manager(self.node) {
+            return None;
+        }
         let own = self.store.log(self.node)?.of_kind(Kind::ClusterLevel);
-        let repeated = own.filter_map(ClusterLevel::read).map(|own| own.level).max();
-        let is_raised = (Level::EXTENSIONS..=Level::CURRENT).contains(&level);
-        let is_due = is_raised && repeated < Some(level) && self.state.is_manager(self.node);
-        is_due.then(|| ClusterLevel { level }.draft())
+        if own.filter_map(ClusterLevel::read).any(|own| own.level >= level) {
+            return None;
+        }
+        // This build assumes the lowest level even if no manager has raised the cluster to it. Its
+        // record would make the hosts that still serve a member below that level refuse it.
+        let is_assumed = level == Level::LOWEST;
+        if is_assumed && self.state.members_below(level).any(|member| member.id != self.node) {
+            return None;
+        }
+        Some(ClusterLevel { level }.draft())
     }
 
-    /// Records that a handshake with `node` succeeded at `level`.
-    pub fn accepted_at(&mut self, node: NodeId, level: Level) {
+    /// Records that a handshake with `node` succeeded.
+    pub fn accepted(&mut self, node: NodeId) {
         self.clear_backoff(node);
         let Some(peer) = self.peers.get_mut(&node) else { return };
-        if level >= Level::EXTENSIONS {
-            self.notes.past_first_release.insert(node);
-            self.notes.extended.insert(node);
-        } else {
-            self.notes.extended.remove(&node);
-        }
         if peer.outdated.take().is_some() {
             peer.address = self.notes.hidden_addresses.remove(&node);
             self.events.push_back(ReplicaEvent::MemberChanged(node));
@@ -93,19 +89,5 @@ impl Replica {
         if peer.outdated.replace(level) != Some(level) {
             self.events.push_back(ReplicaEvent::MemberChanged(node));
         }
-    }
-
-    /// Whether `node` gets no records, because it may run the first release and would carry an
-    /// encrypted network in cleartext.
-    ///
-    /// The handshakes of the first two releases are identical. One SWIM datagram that decrypts
-    /// tells them apart.
-    pub(super) fn withholds_from(&self, node: NodeId) -> bool {
-        let state = &self.state;
-        state.level() < Level::EXTENSIONS
-            && self.is_peer(node)
-            && !self.notes.past_first_release.contains(&node)
-            && state.nodes.get(&node).and_then(|node| node.level()) < Some(Level::ENCRYPTION)
-            && state.networks.values().any(|network| network.body.encrypted)
     }
 }

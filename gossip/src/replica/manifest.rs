@@ -7,7 +7,6 @@ use types::{Hash, NodeId};
 use super::Replica;
 use crate::body::{Body, Kind, Manifest, Removal};
 use crate::chain::{Chain, MAX_TIPS};
-use crate::level::Level;
 use crate::record::{Draft, Record};
 use crate::store::admission_in;
 
@@ -44,7 +43,7 @@ impl Replica {
         let retired = self.store.retired();
         let chain = Chain::of(log);
         let has_gaps = || chain.up_to(&chain.tips()).0.len() < chain.len();
-        if retired.nodes.is_empty() && !(self.state.level() >= Level::EXTENSIONS && has_gaps()) {
+        if retired.nodes.is_empty() && !has_gaps() {
             return None;
         }
         let records = Kind::CHAIN.into_iter().flat_map(|kind| log.of_kind(kind));

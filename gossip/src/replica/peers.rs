@@ -1,6 +1,6 @@
 //! Maintains the table of the other members. Each event changes only the entries that it concerns.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,10 +16,6 @@ use crate::sync::rounds::Candidates;
 /// What is known about some peers, apart from their [`Member`] entries.
 #[derive(Default)]
 pub(super) struct PeerNotes {
-    /// Peers whose messages show that they run a later release than the first.
-    pub(super) past_first_release: HashSet<NodeId>,
-    /// Peers whose last handshake was at [`Level::EXTENSIONS`](crate::Level::EXTENSIONS) or above.
-    pub(super) extended: BTreeSet<NodeId>,
     /// The verified addresses of outdated peers, which the data plane must not use.
     pub(super) hidden_addresses: BTreeMap<NodeId, IpAddr>,
     /// Peers that are alive, but whose address is not known yet: gossip about a new node is faster
@@ -242,8 +238,6 @@ impl Replica {
 
 impl PeerNotes {
     fn forget(&mut self, node: NodeId) {
-        self.past_first_release.remove(&node);
-        self.extended.remove(&node);
         self.hidden_addresses.remove(&node);
         self.without_address.remove(&node);
         self.in_backoff.remove(&node);

@@ -10,13 +10,11 @@ use super::own::DiskState;
 use super::{OwnLog, Replica};
 use crate::body::{Admission, AdmissionMethod, Body, Kind, Removal, Role, TokenBody};
 use crate::keys::{NodeKey, PublicKey};
-use crate::level::Level;
 use crate::log::Log;
 use crate::record::{Draft, Record, RecordError, Stamp};
 use crate::size::tolerated;
 use crate::state::{ClusterState, LevelError};
 use crate::store::admission_in;
-use crate::sync::message::MAX_SUMMARIES;
 use crate::trust::AdmissionChain;
 use crate::view::{self, KnownHead};
 use crate::{chain, extension};
@@ -126,8 +124,8 @@ impl Replica {
     ///
     /// # Errors
     /// Another write is not finished, no peer has answered yet, a draft is too long or incompatible
-    /// with the cluster's level, the cluster has no room for a new node, or this node has reached
-    /// its quota.
+    /// with the cluster's level, a new node's admission chain would be too long, or this node has
+    /// reached its quota.
     pub fn prepare(
         &mut self,
         unix_ms: u64,
@@ -136,8 +134,10 @@ impl Replica {
         if self.own_log() == OwnLog::Asking {
             return Err(PrepareError::Asking);
         }
-        if let Some(role) = drafts.iter().filter_map(|draft| self.granted_role(draft)).min() {
-            self.check_room_for(role)?;
+        if let Some(role) = drafts.iter().filter_map(|draft| self.granted_role(draft)).min()
+            && !self.may_admit(self.node, role)
+        {
+            return Err(PrepareError::ChainTooLong);
         }
         let drafts = drafts.into_iter().map(|draft| self.make_compatible(draft));
         let drafts = drafts.collect::<Result<_, _>>()?;
@@ -159,21 +159,6 @@ impl Replica {
             }
             _ => None,
         }
-    }
-
-    /// Fails if a new node with `role` could not prove its membership, or its log could not be
-    /// replicated.
-    fn check_room_for(&self, role: Role) -> Result<(), PrepareError> {
-        if !self.may_admit(self.node, role) {
-            return Err(PrepareError::ChainTooLong);
-        }
-        // Below this level, anti-entropy compares only the logs that one reply can list. The
-        // recovery key's log counts towards that limit.
-        let level = Level::EXTENSIONS;
-        if self.state.level() < level && self.store.admitted().count() + 1 >= MAX_SUMMARIES {
-            self.state.require_level(level)?;
-        }
-        Ok(())
     }
 
     /// Whether the admission chain of `issuer` has room for a node with `role`. A manager needs

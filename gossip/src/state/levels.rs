@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use types::{NetworkId, NodeId};
+use types::NetworkId;
 
 use super::{ClusterState, Node};
 use crate::level::Level;
@@ -22,7 +22,7 @@ pub struct Compatibility {
 
 impl Default for Compatibility {
     fn default() -> Self {
-        Self { level: Level::ENCRYPTION, extended: BTreeMap::new(), unsupported: Vec::new() }
+        Self { level: Level::LOWEST, extended: BTreeMap::new(), unsupported: Vec::new() }
     }
 }
 
@@ -37,12 +37,9 @@ pub struct Unsupported {
 }
 
 impl Node {
-    /// The highest level that it supports; `None` until it has published its facts.
+    /// The highest level that it supports; `None` until it has published facts with a level.
     pub fn level(&self) -> Option<Level> {
-        // The first two releases announce no level. The second is recognised by its WireGuard key,
-        // which it always publishes.
-        let inferred = if self.tunnel.is_some() { Level::ENCRYPTION } else { Level::FIRST };
-        self.facts.as_ref().map(|facts| facts.level.unwrap_or(inferred))
+        self.facts.as_ref()?.level
     }
 }
 
@@ -57,24 +54,17 @@ impl ClusterState {
         self.nodes.values().filter(move |node| node.level() < Some(level))
     }
 
-    /// Checks that a record which needs `level` may be written.
+    /// Checks that the cluster is at level `needed` or above.
     ///
     /// # Errors
-    /// The cluster's level is lower, or the cluster does not enforce levels yet and a member runs
-    /// the first release.
-    pub fn require_level(&self, level: Level) -> Result<(), LevelError> {
-        let is_enforced = self.level() >= Level::EXTENSIONS && self.level() >= level;
-        if is_enforced || level <= Level::FIRST {
+    /// The cluster's level is lower. The error names the hosts to upgrade.
+    pub fn require_level(&self, needed: Level) -> Result<(), LevelError> {
+        let cluster = self.level();
+        if cluster >= needed {
             return Ok(());
         }
-        // A new member without facts has an unknown level. It blocks raising the cluster's level,
-        // but no other write.
-        let blocks = |node: &&Node| level > self.level() || node.facts.is_some();
-        let below: Vec<NodeId> = self.members_below(level).filter(blocks).map(|n| n.id).collect();
-        if level <= self.level() && below.is_empty() {
-            return Ok(());
-        }
-        Err(LevelError { needed: level, cluster: self.level(), hosts: self.node_names(below) })
+        let hosts = self.node_names(self.members_below(needed).map(|node| node.id));
+        Err(LevelError { needed, cluster, hosts })
     }
 
     /// Whether this host must forward no traffic on a network, because it does not understand a

@@ -2,8 +2,8 @@
 //! but are not its backends.
 //!
 //! A one-off's record has neither a `service` nor Compose's service label, so the default selectors
-//! miss it on older nodes too. Both values are kept under other labels. They are also aliases, by
-//! which the policies of older nodes still match it.
+//! miss it. Both values are kept under other labels. They are also aliases, which nodes at level 6
+//! read.
 
 use std::collections::BTreeSet;
 

@@ -2,7 +2,6 @@
 
 use super::one_offs::COMPOSE_SERVICE;
 use super::{ClusterState, Endpoint, Service};
-use crate::level::Level;
 
 impl ClusterState {
     /// The other endpoint that holds the name of `endpoint`, unless both are replicas of one
@@ -18,17 +17,11 @@ impl ClusterState {
 
     /// Whether a single-replica service may use both endpoints. The containers of one Compose
     /// service on one host mount the same named volumes; any others may have their own data.
-    ///
-    /// The result is `false` below `Level::STACKS`, because older nodes use only the first
-    /// container and all nodes must agree on the backends.
     pub(super) fn share_volumes(&self, a: &Endpoint, b: &Endpoint) -> bool {
         let is_same = |key: &str| {
             a.body.labels.get(key).is_some_and(|value| b.body.labels.get(key) == Some(value))
         };
-        self.level() >= Level::STACKS
-            && a.node == b.node
-            && is_same(COMPOSE_PROJECT)
-            && is_same(COMPOSE_SERVICE)
+        a.node == b.node && is_same(COMPOSE_PROJECT) && is_same(COMPOSE_SERVICE)
     }
 }
 

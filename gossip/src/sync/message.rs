@@ -41,7 +41,7 @@ pub enum SyncRequest {
         keys: Vec<RecordKey>,
     },
     /// A [`Range`](Self::Range) request that also asks for as many further logs as fit into the
-    /// reply. Older releases refuse it.
+    /// reply.
     Ranges {
         /// The node that wrote the log.
         origin: NodeId,
@@ -50,8 +50,7 @@ pub enum SyncRequest {
         /// Further logs and their positions, at most [`SyncRequest::MAX_LOGS`].
         further: BTreeMap<NodeId, LogPosition>,
     },
-    /// A [`Compare`](Self::Compare) whose reply omits the logs in equal buckets. Needs
-    /// [`Level::EXTENSIONS`](crate::Level::EXTENSIONS).
+    /// A [`Compare`](Self::Compare) whose reply omits the logs in equal buckets.
     CompareBuckets {
         /// The digest of the requester's store.
         digest: [u8; 16],
@@ -60,8 +59,7 @@ pub enum SyncRequest {
     },
 }
 
-/// A comparison of digests without a connection. Needs
-/// [`Level::EXTENSIONS`](crate::Level::EXTENSIONS).
+/// A comparison of digests without a connection.
 ///
 /// It is encrypted and sent like a SWIM packet. It is shorter than a SWIM header, so neither is
 /// mistaken for the other.

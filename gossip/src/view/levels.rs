@@ -42,7 +42,7 @@ pub(super) fn derive(
     services: [&BTreeMap<ServiceId, Service>; 2],
 ) -> Compatibility {
     let stated = view.cluster_scope::<ClusterLevel>().into_iter().map(|(_, body)| body.level);
-    let level = stated.fold(Level::ENCRYPTION, Level::max);
+    let level = stated.fold(Level::LOWEST, Level::max);
     let Compatibility { extended, mut unsupported, .. } = std::mem::take(&mut view.compatibility);
     // Ignore the records of removed networks and services, which stay in the logs until compaction.
     unsupported.retain(|Unsupported { record, networks: on }| {

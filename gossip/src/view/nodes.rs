@@ -9,7 +9,6 @@ use crate::body::{
     Body, FailedProbes, FailoverReport, FloatingClaims, HostNetworks, Kind, Lease, LostUplinks,
     NodeFacts, Participation, ReclaimPromise, Reports, RetirementAck, TunnelKey,
 };
-use crate::level::Level;
 use crate::log::Log;
 use crate::record::Record;
 use crate::state::Node;
@@ -77,9 +76,6 @@ fn read_log(store: &Store, mut node: Node) -> Node {
     };
     node.promise =
         value::<ReclaimPromise>(log.filter(has_whole_promise)).map(|promise| (**promise).clone());
-    // Ignore the reports of a node that was downgraded, because an older release cannot update
-    // them.
-    let log = log.filter(|_| node.level() >= Some(Level::EXTENSIONS));
     node.reports = Reports {
         lost_uplinks: report(log, &node.reports.lost_uplinks),
         failed_probes: report(log, &node.reports.failed_probes),

@@ -52,7 +52,7 @@ fn is_of_compaction(record: &Record) -> bool {
 
 #[test]
 fn removed_networks_leave_only_their_ids() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Manager, Worker]);
+    let mut cluster = Cluster::new(&[Manager, Worker]);
     let (app, _, drafts) = cluster.network(0);
     cluster.write(0, drafts);
     report("fresh", cluster.store(2));
@@ -76,7 +76,7 @@ fn removed_networks_leave_only_their_ids() {
 
 #[test]
 fn removed_workers_leave_only_their_ids_and_token_uses() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Manager, Worker]);
+    let mut cluster = Cluster::new(&[Manager, Worker]);
     let key = cluster.key().public();
     let token = TokenBody { key, role: Worker, expires_unix_ms: u64::MAX, uses: Some(1 << 20) };
     cluster.write(0, vec![token.draft()]);
@@ -112,33 +112,16 @@ fn removed_workers_leave_only_their_ids_and_token_uses() {
 
 #[test]
 fn a_cluster_with_little_history_does_not_compact() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[]);
+    let mut cluster = Cluster::new(&[]);
     cluster.churn_networks([0; 3], 127);
     cluster.churn_workers(0, 127);
     cluster.settle_all();
     assert!(!cluster.written.iter().any(is_of_compaction));
 }
 
-/// The level cannot be raised while a member runs an older release.
-#[test]
-fn nothing_is_compacted_until_the_level_is_raised() {
-    let mut cluster = Cluster::new(Level::ENCRYPTION, &[Manager]);
-    cluster.churn_networks([0; 3], 130);
-    cluster.churn_workers(1, 130);
-    cluster.settle_all();
-    cluster.remove(0, cluster.id(1));
-    cluster.settle(&[0]);
-    assert!(!cluster.written.iter().any(is_of_compaction));
-    let before = cluster.size(0);
-    cluster.write(0, vec![ClusterLevel { level: Level::EXTENSIONS }.draft()]);
-    cluster.settle(&[0]);
-    assert!(cluster.size(0).records < before.records * 7 / 10);
-    cluster.check(&[0]);
-}
-
 #[test]
 fn the_log_of_a_removed_manager_keeps_the_grants_of_retired_networks() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Manager]);
+    let mut cluster = Cluster::new(&[Manager]);
     let (network, _, mut drafts) = cluster.network(1);
     drafts.push(cluster.grant(1, cluster.id(0), RingId::Addresses4(network), (2, 9), None).draft());
     cluster.write(1, drafts);
@@ -157,7 +140,8 @@ fn the_log_of_a_removed_manager_keeps_the_grants_of_retired_networks() {
 #[test]
 fn only_the_log_of_a_removed_manager_keeps_grants_of_a_later_pool() {
     for (role, level, kept) in [(Manager, Level::PATHS, 1), (Worker, Level::HISTORY, 0)] {
-        let mut cluster = Cluster::new(level, &[role]);
+        let mut cluster = Cluster::new(&[role]);
+        cluster.write(0, vec![ClusterLevel { level }.draft()]);
         let writer = cluster.id(1);
         let grant = cluster.grant(1, cluster.id(0), RingId::LaterPool([1; 8]), (2, 9), None);
         cluster.write(1, vec![grant.draft()]);
@@ -171,7 +155,7 @@ fn only_the_log_of_a_removed_manager_keeps_grants_of_a_later_pool() {
 
 #[test]
 fn a_grant_of_a_later_pool_to_a_retired_worker_is_not_compacted() {
-    let mut cluster = Cluster::new(Level::HISTORY, &[Worker]);
+    let mut cluster = Cluster::new(&[Worker]);
     let retired = cluster.churn_workers(0, 200)[0];
     let grant = cluster.grant(1, retired, RingId::LaterPool([1; 8]), (2, 9), None);
     cluster.write(1, vec![grant.draft()]);
@@ -183,7 +167,7 @@ fn a_grant_of_a_later_pool_to_a_retired_worker_is_not_compacted() {
 
 #[test]
 fn a_retired_worker_accepts_the_proof_of_its_removal() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Worker]);
+    let mut cluster = Cluster::new(&[Worker]);
     let (manager, worker) = (cluster.id(0), cluster.id(1));
     cluster.remove(0, worker);
     cluster.churn_workers(0, 130);
@@ -196,7 +180,7 @@ fn a_retired_worker_accepts_the_proof_of_its_removal() {
 
 #[test]
 fn a_worker_is_retired_only_after_a_base_overrides_its_grants() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[]);
+    let mut cluster = Cluster::new(&[]);
     let workers = cluster.churn_workers(0, 200);
     let (ring, holder) = (RingId::Vnis, cluster.id(0));
     let covered = cluster.grant(0, workers[0], ring, (0, 9), None);
@@ -217,7 +201,7 @@ fn a_worker_is_retired_only_after_a_base_overrides_its_grants() {
 /// that the grant is forged.
 #[test]
 fn a_forged_grant_of_a_retired_donor_gives_the_same_state_from_scratch() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Worker]);
+    let mut cluster = Cluster::new(&[Worker]);
     let (manager, donor) = (cluster.id(0), cluster.id(1));
     let mut forged = cluster.grant(0, manager, RingId::Vnis, (0, 9), None);
     forged.grant.from = donor;
@@ -240,7 +224,7 @@ fn a_forged_grant_of_a_retired_donor_gives_the_same_state_from_scratch() {
 
 #[test]
 fn a_worker_is_retired_once_the_network_of_its_grant_is_removed() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[]);
+    let mut cluster = Cluster::new(&[]);
     let worker = cluster.churn_workers(0, 128)[0];
     let (network, service, mut drafts) = cluster.network(0);
     drafts.push(cluster.grant(0, worker, RingId::Addresses4(network), (2, 9), None).draft());
@@ -255,7 +239,7 @@ fn a_worker_is_retired_once_the_network_of_its_grant_is_removed() {
 
 #[test]
 fn an_absent_worker_is_awaited_only_once_workers_can_be_retired() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Worker]);
+    let mut cluster = Cluster::new(&[Worker]);
     for (count, awaited) in [(126, vec![]), (2, vec![cluster.id(1)])] {
         cluster.churn_workers(0, count);
         cluster.settle(&[0]);

@@ -4,10 +4,9 @@ use std::time::Instant;
 
 use gossip::service::ServiceRemoval;
 use gossip::{
-    AdmissionChain, Body, ClusterLevel, Draft, EndpointBody, Fields, JoinToken, Kind, Level,
-    LevelError, NetworkBody, NetworkId, NetworkSettings, NodeFacts, Party, PolicyBody,
-    PrepareError, Record, Removal, Replica, ReplicaConfig, Role, SealKey, Settings, SyncReply,
-    SyncRequest, TunnelKey,
+    AdmissionChain, Body, ClusterLevel, Draft, EndpointBody, Fields, JoinToken, Level, LevelError,
+    NetworkEncryption, NetworkId, NetworkSettings, NodeFacts, Party, PolicyBody, PrepareError,
+    Record, Removal, Replica, ReplicaConfig, Role, Settings, SyncReply, SyncRequest,
 };
 
 use crate::support::three::{Three, id};
@@ -46,23 +45,7 @@ fn policy(network: NetworkId) -> PolicyBody {
 /// Publishes the facts of a node that supports `level`.
 fn announce(writer: &mut Writer, name: &str, level: Level) {
     let facts = NodeFacts::decode(&writer.facts(20, name)).expect("facts");
-    let announced = Some(level).filter(|level| *level >= Level::EXTENSIONS);
-    writer.write(21, &NodeFacts { level: announced, ..facts }.draft());
-    if level > Level::FIRST {
-        writer.write(22, &TunnelKey { key: SealKey::from_bytes([1; 32]).public() }.draft());
-    }
-}
-
-#[test]
-fn reports_of_a_node_that_was_rolled_back_are_ignored() {
-    for (level, applies) in [(Level::EXTENSIONS, true), (Level::ENCRYPTION, false)] {
-        let mut three = Three::new();
-        let report = gossip::LostUplinks([(three.app(), gossip::Family::V4)].into());
-        announce(&mut three.worker, "worker", level);
-        three.worker.write(23, &report.draft());
-        let state = three.state();
-        assert_eq!(*state.nodes[&three.worker.id()].reports.lost_uplinks == report, applies);
-    }
+    writer.write(21, &NodeFacts { level: Some(level), ..facts }.draft());
 }
 
 #[test]
@@ -229,45 +212,71 @@ fn a_range_grant_is_valid_whatever_follows_it_as_in_the_released_builds() {
 fn the_level_only_rises_and_outlives_the_manager_that_raised_it() {
     let mut three = Three::new();
     let level = |level| ClusterLevel { level }.draft();
-    three.worker.write(30, &level(Level::EXTENSIONS));
-    assert_eq!(three.state().level(), Level::ENCRYPTION);
-    assert_eq!(today(&three).level_due(), None);
+    three.worker.write(30, &level(Level::PATHS));
+    assert_eq!(three.state().level(), Level::LOWEST);
 
-    three.manager.write(31, &level(Level::EXTENSIONS));
-    three.founder.write(32, &level(Level::FIRST));
-    assert_eq!(three.state().level(), Level::EXTENSIONS);
+    three.manager.write(31, &level(Level::PATHS));
+    three.founder.write(32, &level(Level::LOWEST));
+    assert_eq!(three.state().level(), Level::PATHS);
 
     three.founder.write(33, &today(&three).level_due().expect("the founder repeats it"));
     assert_eq!(today(&three).level_due(), None);
     three.founder.remove(34, &three.manager, 0);
-    assert_eq!(three.state().level(), Level::EXTENSIONS);
+    assert_eq!(three.state().level(), Level::PATHS);
 }
 
 #[test]
-fn ipv4_only_dns_discovery_and_lists_need_level_4() {
-    for (level, is_written) in [(Level::EXTENSIONS, false), (Level::STACKS, true)] {
+fn a_lower_stored_level_is_treated_as_the_lowest() {
+    let mut three = Three::new();
+    assert_eq!(three.state().level(), Level::LOWEST, "no record");
+    three.founder.write(30, &ClusterLevel { level: Level(3) }.draft());
+    assert_eq!(three.state().level(), Level::LOWEST);
+
+    let mut service = three.service(1, "web");
+    service.spec.prefer_same = Some("zone".into());
+    write(&three, service.draft()).expect("level 6 has this field");
+}
+
+/// Hosts that support level 5 would refuse the member once they had the record.
+#[test]
+fn the_lowest_level_is_recorded_only_once_every_member_announces_it() {
+    let mut three = Three::new();
+    three.founder.write(15, &ClusterLevel { level: Level(5) }.draft());
+    announce(&mut three.manager, "h2", Level::LOWEST);
+    assert_eq!(today(&three).level_due(), None, "the worker has no facts");
+    announce(&mut three.worker, "h3", Level(5));
+    assert_eq!(today(&three).level_due(), None, "the worker is at level 5");
+
+    announce(&mut three.worker, "h3", Level::CURRENT);
+    let due = today(&three).level_due().expect("every member supports it");
+    assert_eq!(due, ClusterLevel { level: Level::LOWEST }.draft());
+    three.founder.write(30, &due);
+    assert_eq!(today(&three).level_due(), None);
+}
+
+#[test]
+fn a_record_above_the_clusters_level_is_refused_with_the_hosts_to_upgrade() {
+    let drafts: [fn(&Three) -> Draft; 2] = [
+        |three| NetworkEncryption { network: three.app() }.draft(),
+        |three| Settings { second_hub: Some(three.manager.id()), ..Settings::default() }.draft(),
+    ];
+    for draft in drafts {
+        let hosts_to_upgrade = |three: &Three| match write(three, draft(three)) {
+            Err(PrepareError::Level(LevelError { needed: Level::PATHS, hosts, .. })) => hosts,
+            other => panic!("not refused for its level: {other:?}"),
+        };
         let mut three = Three::new();
-        three.founder.write(30, &ClusterLevel { level }.draft());
-        let discovery_labels = ["gatus.".to_owned()].into();
-        let workers_may = "discovery".parse().expect("a permission");
-        let mut services = [(); 3].map(|()| three.service(1, "web"));
-        services[0].spec.allow_to = Some(Default::default());
-        services[1].spec.sources = Some(Default::default());
-        services[2].spec.port_sources.insert(Default::default(), [0].into());
-        for draft in [
-            services[0].draft(),
-            services[1].draft(),
-            services[2].draft(),
-            NetworkSettings { allow_to: Some(Default::default()), ..settings(&three, 2) }.draft(),
-            PolicyBody { allow_to: Some(Default::default()), ..policy(three.app()) }.draft(),
-            PolicyBody { sources: Some(Default::default()), ..policy(three.app()) }.draft(),
-            NetworkSettings { ipv4_only_dns: true, ..settings(&three, 2) }.draft(),
-            NetworkSettings { discovery: true, ..settings(&three, 2) }.draft(),
-            NetworkSettings { discovery_labels, ..settings(&three, 2) }.draft(),
-            Settings { workers_may, ..Settings::default() }.draft(),
-        ] {
-            assert_eq!(write(&three, draft).is_ok(), is_written);
-        }
+        announce(&mut three.founder, "h1", Level::PATHS);
+        announce(&mut three.manager, "h2", Level::LOWEST);
+        announce(&mut three.worker, "h3", Level::LOWEST);
+        assert_eq!(hosts_to_upgrade(&three), ["h2", "h3"]);
+
+        announce(&mut three.manager, "h2", Level::PATHS);
+        announce(&mut three.worker, "h3", Level::PATHS);
+        assert_eq!(hosts_to_upgrade(&three), [""; 0], "the level has not been raised yet");
+
+        three.founder.write(30, &ClusterLevel { level: Level::PATHS }.draft());
+        write(&three, draft(&three)).expect("the level is raised");
     }
 }
 
@@ -279,66 +288,9 @@ fn a_build_below_the_clusters_level_makes_no_cluster_wide_changes() {
     assert!(write(&three, three.endpoint(1, "web", None).tombstone()).is_ok());
 }
 
-#[test]
-fn a_feature_above_the_clusters_level_is_refused_with_the_hosts_to_upgrade() {
-    let mut three = Three::new();
-    announce(&mut three.founder, "h1", Level::EXTENSIONS);
-    announce(&mut three.manager, "h2", Level::ENCRYPTION);
-    announce(&mut three.worker, "h3", Level::ENCRYPTION);
-    let hosts = |three: &Three| three.state().require_level(Level::EXTENSIONS).map_err(|e| e.hosts);
-    assert_eq!(three.state().require_level(Level::ENCRYPTION), Ok(()));
-    assert_eq!(hosts(&three), Err(vec!["h2".into(), "h3".into()]));
-    announce(&mut three.manager, "h2", Level::EXTENSIONS);
-    announce(&mut three.worker, "h3", Level::EXTENSIONS);
-    assert_eq!(hosts(&three), Err(Vec::new()), "the level has not been raised yet");
-    three.founder.write(30, &ClusterLevel { level: Level::EXTENSIONS }.draft());
-    assert_eq!(hosts(&three), Ok(()));
-}
-
-#[test]
-fn restrictions_are_refused_while_a_member_runs_the_first_release() {
-    let mut three = Three::new();
-    announce(&mut three.worker, "h3", Level::FIRST);
-    let mut service = three.service(1, "web");
-    assert!(write(&three, service.draft()).is_ok());
-    assert!(write(&three, network(&three.founder, 2).draft()).is_ok());
-    service.spec.allow_from = Some(Default::default());
-    let (node, previous) = (three.manager.id(), three.founder.tip);
-    let demotion = Removal { node, head: None, previous, tips: Some(Vec::new()) }.draft();
-    for draft in [
-        NetworkBody { encrypted: true, ..network(&three.founder, 2) }.draft(),
-        NetworkSettings { isolated: true, ..settings(&three, 2) }.draft(),
-        Settings { encrypted: true, ..Settings::default() }.draft(),
-        policy(three.app()).draft(),
-        service.draft(),
-        Draft { kind: Kind::Demotion as u16, ..demotion },
-    ] {
-        let refused = write(&three, draft);
-        let names_h3 = matches!(&refused, Err(PrepareError::Level(LevelError { hosts, .. })) if hosts == &["h3"]);
-        assert!(names_h3, "{refused:?}");
-    }
-    three.founder.end(Kind::Demotion, 30, &three.manager, 0);
-    let again = Removal { node, head: None, previous: three.founder.tip, tips: Some(Vec::new()) };
-    assert!(write(&three, Draft { kind: Kind::Demotion as u16, ..again.draft() }).is_ok());
-}
-
 fn is_served(replica: &mut Replica, peer: &Writer) -> bool {
     let request = SyncRequest::Compare { digest: [0; 16] };
     replica.handle_request(Instant::now(), peer.id(), request) != SyncReply::Unavailable
-}
-
-#[test]
-fn a_peer_that_may_run_the_first_release_is_not_told_of_an_encrypted_network() {
-    let mut three = Three::new();
-    announce(&mut three.manager, "h2", Level::ENCRYPTION);
-    assert!(is_served(&mut today(&three), &three.worker));
-    let secret = NetworkBody { encrypted: true, ..network(&three.founder, 2) };
-    three.founder.network(30, &secret, "secret");
-    let mut replica = today(&three);
-    replica.accepted_at(three.worker.id(), Level::ENCRYPTION);
-    assert!(is_served(&mut replica, &three.manager) && !is_served(&mut replica, &three.worker));
-    replica.handle_swim(Instant::now(), three.worker.id(), &[]);
-    assert!(is_served(&mut replica, &three.worker));
 }
 
 #[test]
@@ -347,10 +299,10 @@ fn a_refused_member_gets_no_records_and_no_traffic_until_it_is_upgraded() {
     let (mut replica, worker) = (today(&three), three.worker.id());
     let address = [192, 0, 2, 3].into();
     replica.verified_address(worker, address, Vec::new());
-    replica.refused_at(worker, Level::ENCRYPTION);
+    replica.refused_at(worker, Level::LOWEST);
     assert_eq!(replica.members().0[&worker].address, None);
     assert!(!is_served(&mut replica, &three.worker));
-    replica.accepted_at(worker, Level::EXTENSIONS);
+    replica.accepted(worker);
     assert_eq!(replica.members().0[&worker].address, Some(address));
     assert!(is_served(&mut replica, &three.worker));
 }

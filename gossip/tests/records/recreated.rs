@@ -11,7 +11,7 @@ const NEW: &str = "cccccccccccc";
 
 #[test]
 fn node_renames_only_its_own_containers() {
-    let mut cluster = Cluster::new(Level::HISTORY, &[Manager, Worker]);
+    let mut cluster = Cluster::new(&[Manager, Worker]);
     let (manager, worker) = (cluster.id(1), cluster.id(2));
     let deployment = |standby: &str| {
         let task = |node| JobTask { node: Some(node), ..JobTask::default() };

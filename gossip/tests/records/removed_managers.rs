@@ -129,7 +129,8 @@ fn a_record_held_back_while_others_follow_it_is_of_no_use_later() {
     }
     let _ = store.insert(held_back);
     let state = derive(&store);
-    assert_eq!(state.nodes.keys().collect::<Vec<_>>(), [&founder.id()]);
+    assert!(state.nodes.contains_key(&worker.id()), "the removal's manifest names its admission");
+    assert!(!state.nodes.contains_key(&accomplice.id()) && state.is_removed(manager.id()));
 }
 
 #[test]

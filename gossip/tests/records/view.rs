@@ -244,7 +244,6 @@ fn the_older_network_keeps_a_shared_vni_when_its_settings_change() {
 #[test]
 fn the_older_network_keeps_a_shared_name_when_its_settings_change() {
     let (mut founder, mut manager, worker) = three();
-    founder.write(15, &gossip::ClusterLevel { level: gossip::Level::STACKS }.draft());
     let (older, newer) = (network(&founder, 1), network(&manager, 2));
     founder.network(20, &older, "proxy");
     manager.network(30, &newer, "proxy");

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use gossip::{Body, Level, Loaded, MemberState, NetworkId, Payload, Replica, ReplicaConfig};
+use gossip::{Body, Loaded, MemberState, NetworkId, Payload, Replica, ReplicaConfig};
 
 use crate::case;
 use crate::world::World;
@@ -19,9 +19,6 @@ fn large(seed: u64) -> (World, NetworkId) {
     for id in world.ids.clone() {
         let facts = world.host(id).facts();
         world.write(id, vec![facts]);
-        for peer in world.ids.clone() {
-            world.replica(id).accepted_at(peer, Level::CURRENT);
-        }
     }
     world.run(3 * SECOND);
     world.eventually(20 * SECOND, "converged", World::is_converged);

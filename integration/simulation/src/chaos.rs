@@ -20,7 +20,7 @@ use crate::world::{Membership, World};
 /// The parameters of a run with random faults.
 #[derive(Clone, Copy, Debug)]
 pub struct Chaos {
-    /// The seed. An odd one starts a third of the nodes at an old protocol level, and
+    /// The seed. An odd one starts a third of the nodes at the lowest protocol level, and
     /// upgrades them during the run.
     pub seed: u64,
     /// The number of nodes at the start, at least four.

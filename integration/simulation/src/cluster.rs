@@ -62,9 +62,8 @@ impl Identity {
 
 impl Cluster {
     pub(crate) fn new(settings: &Settings, now: Instant, rng: &mut StdRng) -> Self {
-        let level = |host| match (1..=settings.old_nodes).contains(&host) {
-            true => OLD_LEVEL,
-            false => Level::CURRENT,
+        let level = |host| {
+            if (1..=settings.old_nodes).contains(&host) { Level::LOWEST } else { Level::CURRENT }
         };
         let mut identities: Vec<_> =
             (0..settings.nodes).map(|host| Identity::new(rng, level(host))).collect();
@@ -82,8 +81,9 @@ impl Cluster {
         let mut own_drafts = |host: HostId| {
             let participation = Participation { network: networks.large };
             let mut drafts = vec![identities[host].facts(host).draft(), participation.draft()];
-            if host < MANAGERS && settings.old_nodes == 0 {
-                drafts.push(ClusterLevel { level: Level::CURRENT }.draft());
+            if host < MANAGERS {
+                let level = if settings.old_nodes == 0 { Level::CURRENT } else { Level::LOWEST };
+                drafts.push(ClusterLevel { level }.draft());
             }
             if settings.burst.is_none() {
                 drafts.push(endpoint(rng, networks.large, fixed_address(host)).draft());
@@ -171,8 +171,6 @@ fn sign_log(key: &NodeKey, drafts: &[Draft]) -> Vec<Record> {
 pub(crate) const MANAGERS: usize = 3;
 /// The managers that admit and remove hosts and networks, and are never removed themselves.
 pub(crate) const PERMANENT_MANAGERS: usize = MANAGERS - 1;
-/// The protocol level of old nodes: the highest one that lacks some of today's messages.
-pub(crate) const OLD_LEVEL: Level = Level::ENCRYPTION;
 /// The wall clock at the start of a run, in Unix milliseconds.
 pub(crate) const START_MS: u64 = FOUNDED_MS + 3_600_000;
 const FOUNDED_MS: u64 = 1_700_000_000_000;

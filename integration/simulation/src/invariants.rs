@@ -30,8 +30,6 @@ pub enum Invariant {
     /// A node that has stored a removal never lists, accepts or admits the removed key again.
     /// The same holds for a removed network.
     RemovalIsFinal,
-    /// A node at an old protocol level is sent no request that it cannot decode.
-    LevelRespected,
     /// After the faults end, all members have the same state and consider each other alive and
     /// reachable.
     Convergence,

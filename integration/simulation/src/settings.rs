@@ -13,7 +13,7 @@ pub(crate) struct Settings {
     pub(crate) slowdown: u32,
     /// The number of hosts that run the reachability tracker, starting with host 0.
     pub(crate) probers: usize,
-    /// The number of hosts with an old protocol level, starting with host 1.
+    /// The number of hosts at the lowest protocol level, starting with host 1.
     pub(crate) old_nodes: usize,
     /// If set, every host runs the allocator, and starts up to this many endpoints at once.
     /// Otherwise it has one fixed endpoint.
@@ -43,8 +43,6 @@ pub enum Bug {
     UnwrittenGrant,
     /// The database does not store removals
     ForgetRemovals,
-    /// The driver reports its own protocol level for a connection, not the negotiated one
-    IgnoreLevel,
     /// The driver does not pass probe replies to the reachability tracker
     DropProbeReplies,
     /// The driver publishes a state in which no network is suspended for its VNI

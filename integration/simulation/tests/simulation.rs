@@ -96,10 +96,3 @@ fn forwarding_two_networks_with_one_vni_is_caught() {
     println!("{violation}");
     assert_eq!(violation.invariant, Invariant::UniqueNetworks);
 }
-
-/// Only clusters of more than 17 nodes use requests that old nodes lack.
-#[test]
-fn ignoring_the_level_of_a_peer_is_caught() {
-    let violation = Chaos { nodes: 20, bug: Some(Bug::IgnoreLevel), ..chaos(1) }.run().err();
-    assert_eq!(violation.map(|violation| violation.invariant), Some(Invariant::LevelRespected));
-}

@@ -14,8 +14,8 @@ use futures_util::future::{join, join_all};
 use gossip::net::rpc::{SpaceRefusal, SpaceRequest};
 use gossip::service::ServiceSpec;
 use gossip::{
-    AdmissionMethod, Body as _, ClusterLevel, Draft, Fork, Hlc, Level, LiveSet, Member,
-    MemberState, NetworkId, NodeId, OwnLog, RingId, Role, Stamp,
+    AdmissionMethod, Body as _, Draft, Fork, Hlc, LiveSet, Member, MemberState, NetworkId, NodeId,
+    OwnLog, RingId, Role, Stamp,
 };
 use tokio::time::{Instant, timeout};
 
@@ -256,8 +256,6 @@ async fn range_of_a_removed_node_can_be_requested_immediately() {
 #[tokio::test]
 async fn ranges_that_passed_through_many_removed_hosts_keep_their_owners_and_lose_their_history() {
     let manager = Node::first().await;
-    let level = ClusterLevel { level: Level::EXTENSIONS };
-    manager.gossip.write(vec![level.draft()]).await.expect("the record is written");
     let app = manager.network("app", "10.0.0.0/16").await;
     let ring = RingId::Addresses4(app);
     let worker = manager.admit(1, Role::Worker).await;

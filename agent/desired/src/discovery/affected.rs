@@ -27,7 +27,8 @@ pub(super) fn is_affected(before: &Inputs, current: &Inputs, network: NetworkId)
         ..ClusterState::clone(old)
     };
     old.networks.get(&network) != new.networks.get(&network)
-        || (&old.settings, &old.drained, old.level()) != (&new.settings, &new.drained, new.level())
+        || old.settings != new.settings
+        || old.drained != new.drained
         || old.deployments != new.deployments
         || old.projects != new.projects
         || services().any(|service| service.body.spec.swarm.is_some())

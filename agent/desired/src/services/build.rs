@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use gossip::{ClusterState, Endpoint, Level, NetworkId, service};
+use gossip::{ClusterState, Endpoint, NetworkId, service};
 
 use super::affected::{Affected, InvalidClaims};
 use super::{Affinity, Backend, EndpointMode, Ineligible, Service, ServiceTable, is_starting};
@@ -76,7 +76,7 @@ impl ServiceTable {
                     service::EndpointMode::Dnsrr => EndpointMode::DnsRoundRobin,
                 };
                 let ports = published.mappings_for(Publisher::Service(service.id), network);
-                let consistent_buckets = consistent_buckets(state, spec);
+                let consistent_buckets = consistent_buckets(spec);
                 let previous = self.services.get(&network).and_then(|on| on.get(&service.id));
                 if let Some((previous, affected)) = previous.zip(affected)
                     && (&previous.mode, &previous.ports[..]) == (&mode, ports)
@@ -130,11 +130,10 @@ impl ServiceTable {
     }
 }
 
-/// The base number of buckets of a service with client affinity. The result is `None` below
-/// `Level::STACKS`, because older nodes would send the same client to another backend.
-fn consistent_buckets(state: &ClusterState, spec: &service::ServiceSpec) -> Option<u32> {
+/// The base number of buckets of a service with client affinity.
+fn consistent_buckets(spec: &service::ServiceSpec) -> Option<u32> {
     let ports = spec.ports.iter().map(|port| usize::from(port.count));
-    (spec.affinity == Affinity::ClientIp && state.level() >= Level::STACKS)
+    (spec.affinity == Affinity::ClientIp)
         .then(|| loadbalancer::slots::consistent::base(ports.sum()))
 }
 

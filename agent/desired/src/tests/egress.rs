@@ -85,10 +85,6 @@ fn external_health_is_that_of_the_path_in_use() {
     assert_eq!(failure(&scene, app, &[first]), "connection refused (probed through host2)");
     assert!(failure(&scene, app, &[first, second]).ends_with("host1, which is unreachable"));
 
-    let node = scene.cluster.state.nodes.get_mut(&first).expect("a member");
-    node.facts.as_mut().expect("facts").level = None;
-    assert_eq!(failure(&scene, app, &[]), "own probe", "an older release reports nothing");
-
     let network = scene.cluster.state.networks.get_mut(&app).expect("a network");
     network.settings.routes.insert(nets(&["198.51.100.0/24"])[0], "vpn".into());
     assert!(failure(&scene, app, &[]).ends_with("vpn, which does not exist"));

@@ -4,7 +4,7 @@
 use gossip::service::{
     External, HealthCheck, HealthGate, Probe, PublishMode, PublishedPort, Selector, Service, Weight,
 };
-use gossip::{Family, Level, ServiceId};
+use gossip::{Family, ServiceId};
 use overlay::NetnsKey;
 
 use super::mesh::elements;
@@ -281,19 +281,14 @@ fn new_reason_reuses_the_rules_and_the_other_entries() {
 }
 
 #[test]
-fn affinity_becomes_consistent_when_the_level_rises() {
+fn only_client_affinity_uses_consistent_hashing() {
     let (mut web, mut cache) = (Web::new(), DesiredCache::default());
     let ns = NetnsKey::Network(web.scene.vni(web.app));
-    for (affinity, level, slots) in [
-        (Affinity::ClientIp, Level::EXTENSIONS, 16),
-        (Affinity::ClientIp, Level::STACKS, 1024),
-        (Affinity::None, Level::STACKS, 16),
-    ] {
+    for (affinity, slots) in [(Affinity::ClientIp, 1024), (Affinity::None, 16)] {
         web.record().body.spec.affinity = affinity;
-        web.scene.cluster.state.compatibility.level = level;
         let desired = cache.compute(&web.scene.inputs());
         for map in ["vip_slot4", "mesh_slot4"] {
-            assert_eq!(elements(&desired, ns.clone(), map).len(), slots, "{map} at {level}");
+            assert_eq!(elements(&desired, ns.clone(), map).len(), slots, "{map} with {affinity:?}");
         }
     }
 }

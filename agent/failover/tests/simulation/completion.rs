@@ -2,7 +2,6 @@
 
 use failover::Action::{RetryStart, Start};
 use failover::Event;
-use gossip::Level;
 use gossip::TaskState::{self, Completed, Pending, Stopped};
 use requests::deployments::shortfall;
 use requests::jobs::task_state;
@@ -97,8 +96,7 @@ fn standby_completes_for_one_replica_and_the_other_still_fails_over() {
 fn replica_does_not_repeat_the_work_that_a_standby_has_completed() {
     for replicas in [&[0][..], &[0, 0]] {
         let mut world = batch(replicas, &[1]);
-        let host = &mut world.hosts[0];
-        host.state.compatibility.level = Level::HISTORY;
+        let host = &world.hosts[0];
         let ids = host.workloads.iter().map(|own| own.container.short_id().to_owned());
         world.deployment.containers = [(host.id, ids.collect())].into();
         world.publish(0);

@@ -2,13 +2,12 @@
 
 use api::compose::{STANDBY, STARTED_BY_UP, parking_mark};
 use failover::{Action, Container};
-use gossip::{Level, TaskState};
+use gossip::TaskState;
 
 use crate::world::{REPLICA_LABELS, World};
 
 fn one_recorded_replica() -> World {
     let mut world = World::new(1, &[0], &[]);
-    world.hosts[0].state.compatibility.level = Level::HISTORY;
     let id = replica(&mut world).short_id().to_owned();
     world.deployment.containers = [(world.hosts[0].id, [id].into())].into();
     world.publish(0);
@@ -65,9 +64,6 @@ fn only_a_wanted_replica_is_retried() {
     stays_stopped("a user has stopped it", |world| replica(world).has_failed_start = false);
     stays_stopped("it is not listed", |world| world.deployment.containers.clear());
     stays_stopped("a run is unfinished", |world| world.deployment.is_unfinished = true);
-    stays_stopped("a run may be unfinished", |world| {
-        world.hosts[0].state.compatibility.level = Level::OPERATIONS;
-    });
     stays_stopped("a restart runs", |world| world.failover().updating = true);
     stays_stopped("the records may be old", |world| world.hosts[0].is_alone = true);
     stays_stopped("its service is removed", |world| {

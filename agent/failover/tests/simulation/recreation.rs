@@ -2,15 +2,13 @@
 
 use api::compose::{RECREATED_FROM, STARTED_BY_UP};
 use failover::{Container, Inventory, Status, Verdict};
-use gossip::{Level, TaskState};
+use gossip::TaskState;
 
 use crate::failed_starts::after_a_failed_start;
 use crate::world::{REPLICA_LABELS, STANDBY_LABELS, World};
 
 fn with_standby() -> World {
-    let mut world = World::new(2, &[1], &[0]);
-    world.hosts[0].state.compatibility.level = Level::HISTORY;
-    world
+    World::new(2, &[1], &[0])
 }
 
 /// Applies `change`, prunes the first container of host 0, and returns whether that is recreated.
@@ -46,9 +44,6 @@ fn standby_returns_once_and_only_while_it_is_listed() {
     assert!(!returns(with_standby(), |world| _ = add_copy(world)));
     assert!(!returns(with_standby(), |world| world.deployment.failover = None));
     assert!(!returns(with_standby(), |world| _ = first(world).labels.remove(STARTED_BY_UP)));
-    assert!(!returns(with_standby(), |world| {
-        world.hosts[0].state.compatibility.level = Level::OPERATIONS;
-    }));
 }
 
 #[test]

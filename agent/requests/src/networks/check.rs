@@ -74,8 +74,8 @@ pub fn check(request: &NetworkRequest) -> Result<(), Failure> {
     }
 }
 
-/// Whether Docker has a built-in network of this name. Only the first release could create a
-/// network with such a name.
+/// Whether Docker has a built-in network of this name. A stored network may have such a name, but a
+/// new one may not.
 pub fn is_reserved(name: &str) -> bool {
     api::compose::ENGINE_NETWORKS.contains(&name)
 }

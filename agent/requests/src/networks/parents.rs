@@ -1,8 +1,8 @@
 //! Binds the node names in a physical network's parent interfaces to node ids.
 //!
 //! A host can be renamed, and another host can take its name. Neither may move endpoints to a
-//! different physical network. The names stay in the record, because older builds match by name and
-//! a request may name a host that has not joined yet.
+//! different physical network. The names stay in the record, because a request may name a host that
+//! has not joined yet.
 
 use std::collections::BTreeMap;
 

@@ -7,7 +7,7 @@ use api::error::Failure;
 use api::types::NetworkRequest;
 use codes::ErrorCode;
 use gossip::service::{Service, ServiceSpec};
-use gossip::{ClusterState, Level, NetworkSettings, proxy_labels};
+use gossip::{ClusterState, NetworkSettings, proxy_labels};
 
 use super::{NetworkRef, Planner};
 
@@ -20,8 +20,7 @@ pub(super) fn label_filter(
     let existing = state.networks.values().flat_map(|network| &network.settings.discovery_labels);
     let requested = requested.iter().flat_map(|network| network.discovery_labels.iter().flatten());
     let prefixes: BTreeSet<_> = existing.chain(requested).cloned().collect();
-    let is_supported = state.level() >= Level::STACKS;
-    move |key| is_supported && proxy_labels::matches(key, &prefixes)
+    move |key| proxy_labels::matches(key, &prefixes)
 }
 
 impl Planner<'_> {

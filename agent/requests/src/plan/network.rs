@@ -39,7 +39,7 @@ impl Planner<'_> {
         for wanted in used.chain(own.keys().copied()).collect::<BTreeSet<_>>() {
             let Some(network) = self.state.network_named(wanted) else { continue };
             let name = &network.settings.name;
-            // Accept the name that Compose derives too. The 0.1.0 CLI sends the network's key in
+            // Accept the name that Compose derives too. A stored name may have the network's key in
             // lower case, while Compose keeps its case.
             let derived = own.get(wanted).and_then(|own| compose::network_name(self.project, own));
             if name == wanted || derived.as_ref() == Some(name) {
@@ -101,7 +101,7 @@ impl Planner<'_> {
         if let Err(refusal) = lists::of_network(self.state, self.requester.node, &wanted, None) {
             self.problem(refusal);
         }
-        wanted.ipv4_only_dns = Some(dns_family::is_ipv4_only(self.state, &wanted, None));
+        wanted.ipv4_only_dns = Some(dns_family::is_ipv4_only(&wanted, None));
         let fields = facts::created(&facts::of_network(&wanted));
         self.change("create", "network", (wanted.name.clone(), None), fields);
         self.plan.create_networks.push(wanted);
@@ -181,7 +181,7 @@ impl Planner<'_> {
             isolated: wanted.isolated,
             multicast: wanted.multicast,
             hosts: wanted.hosts,
-            ipv4_only_dns: dns_family::is_ipv4_only(self.state, &wanted, Some(network)),
+            ipv4_only_dns: dns_family::is_ipv4_only(&wanted, Some(network)),
             discovery: wanted.discovery.unwrap_or(settings.discovery),
             discovery_labels: wanted
                 .discovery_labels

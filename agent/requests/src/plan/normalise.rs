@@ -4,8 +4,8 @@
 use std::net::IpAddr;
 
 use api::types::{ApplyRequest, NetworkRequest, ServiceRequest, SwarmService};
+use gossip::ClusterState;
 use gossip::service::{EndpointMode, HealthGate, Probe, Protocol, PublishMode, ServiceSpec};
-use gossip::{ClusterState, Level};
 
 use super::notices::ServiceNotices;
 use crate::host_binding;
@@ -47,9 +47,7 @@ pub(super) fn request(
         }
         // An invalid proxy label stays and is refused, because a route may be unsafe without it.
         service.labels.retain(|key, _| ServiceSpec::is_label_key(key) || is_proxy_label(key));
-        if state.level() < Level::HISTORY {
-            service.swarm = None;
-        } else if service.swarm.is_none() {
+        if service.swarm.is_none() {
             service.swarm = stored_swarm_service(state, &asked.project, service);
         }
         if let Some(key) = &service.prefer_same
@@ -74,8 +72,8 @@ pub(super) fn request(
     (request, notices)
 }
 
-/// What the record says about a service's labels, if that still holds. An older client does not send
-/// it, and would otherwise take the service out of its proxy.
+/// What the record says about a service's labels, if that still holds. A request without it
+/// would otherwise take the service out of its proxy.
 fn stored_swarm_service(
     state: &ClusterState,
     project: &str,

@@ -4,10 +4,10 @@
 //! it. Removing a key from the file therefore lifts it for all of the service's containers. The
 //! list of a [deleted port entry](deleted_ports) stays.
 
+use gossip::Endpoint;
 use gossip::service::{
     EndpointMode, PriorClaims, PublishedPort, Service, ServiceBody, ServiceNetwork, ServiceSpec,
 };
-use gossip::{Endpoint, Level};
 
 use super::planned_service::{NetworkRef, PlannedService};
 use super::{Planner, deleted_ports};
@@ -89,17 +89,6 @@ impl<'a> Planner<'a> {
         endpoints.extend(body.networks.keys().flat_map(|id| state.one_offs(&copy, *id)));
         let name = service.name();
         let has_containers = endpoints.iter().any(is_left);
-        if state.level() < Level::OPERATIONS {
-            let warning = format!(
-                "service {name}: the remaining containers lose {keys}, because the cluster is below protocol level {}; \
-                 stop them, and see `overlayd cluster raise-level`",
-                Level::OPERATIONS
-            );
-            if has_containers {
-                self.plan.unretained.push(warning);
-            }
-            return;
-        }
         if has_containers {
             let text = format!(
                 "the remaining containers keep {keys} until they stop; see `overlayd policy ls`"

@@ -12,7 +12,7 @@ use gossip::service::{
     EndpointMode, External, HealthGate, Probe, PublishedPort, Service, ServiceBody, ServiceNetwork,
     ServiceSpec,
 };
-use gossip::{Endpoint, Level, Network, NetworkId, NodeId, Party};
+use gossip::{Endpoint, Network, NetworkId, NodeId, Party};
 
 use super::planned_service::{NetworkRef, PlannedAttachment, PlannedService};
 use super::ports::Ports;
@@ -34,10 +34,6 @@ impl Planner<'_> {
         let before = self.problems.len();
         self.add_lists(&mut spec, request, created);
         self.check(request, &spec, &ports);
-        // The service works without these fields, so a cluster with older members omits them.
-        if self.state.level() < Level::EXTENSIONS {
-            (spec.host_data, spec.static_addresses) = Default::default();
-        }
         let existing = self.existing(&name);
         if existing.is_some_and(|service| self.engine_runs_check(service, &spec.health)) {
             spec.health = HealthGate::Engine;

@@ -31,8 +31,7 @@ impl Planner<'_> {
             self.plan.notices.push(format!(
                 "network {name} belongs to project {owner}, and is used unchanged; set `external: true` to confirm that"
             ));
-            if network.settings.ipv4_only_dns && !dns_family::wants_ipv4_only(wanted, Some(network))
-            {
+            if network.settings.ipv4_only_dns && !dns_family::is_ipv4_only(wanted, Some(network)) {
                 self.plan.notices.push(format!(
                     "names on network {name} resolve to IPv4 only, although the file asks for IPv6; to change that for all projects, run `overlayd network update {name} --ipv4-only-dns=false`"
                 ));

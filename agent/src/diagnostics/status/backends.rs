@@ -16,7 +16,7 @@ use desired::Unreachable;
 use desired::addresses::{ClaimState, claim_states};
 use desired::services::Ineligible;
 use gossip::service::{HealthGate, Service};
-use gossip::{ClusterState, Deployment, EndpointId, Level, ServiceId};
+use gossip::{ClusterState, Deployment, EndpointId, ServiceId};
 use requests::advice::Advice;
 use requests::containers;
 
@@ -245,12 +245,9 @@ fn assess(
     let is_known = |service: &&Service| {
         service.external().all(|external| unreachable.outside.contains_key(external))
     };
-    // Below level 6, no record tells a stopped server from a completed batch or a running update.
     let must_run = |record: &Deployment| {
         let is_changing = record.is_unfinished || record.is_updating();
-        state.level() >= Level::HISTORY
-            && record.replicas > 0
-            && (!is_changing || ages.observe(record, now) >= UPDATE_GRACE)
+        record.replicas > 0 && (!is_changing || ages.observe(record, now) >= UPDATE_GRACE)
     };
     let health = |service: &Service| {
         let mut backends = endpoints(state, unreachable, &claims, service);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use api::text::some_of;
 use api::types::Problem;
 use codes::ProblemCode;
-use gossip::{ClusterState, Level, MemberState, Members};
+use gossip::{ClusterState, Level, Members};
 
 use super::problem::problem;
 use crate::cluster::levels::{UPGRADE_THIS, supported_by_all};
@@ -50,20 +50,14 @@ pub(super) fn problems(state: &ClusterState, members: &Members) -> Vec<Problem> 
         );
         problems.push(problem(ProblemCode::MemberOutdated, message, UPGRADE_THEM));
     }
-    // An outdated member that joined later may never publish its facts. It connects, but responds
-    // to no SWIM probe.
-    let never_probed = |id| {
-        let member = members.0.get(id);
-        member
-            .is_some_and(|member| member.state == MemberState::Down && member.last_heard.is_some())
-    };
-    let first = state.members_below(Level::ENCRYPTION);
-    let first = first.filter(|node| node.facts.is_some() || never_probed(&node.id));
-    let first = state.node_names(first.map(|node| node.id));
-    if !first.is_empty() && level < Level::EXTENSIONS {
+    // The handshake of such a member fails before it is identified, so only its facts show it.
+    let unsupported = state.members_below(Level::LOWEST).filter(|node| node.facts.is_some());
+    let unsupported = state.node_names(unsupported.map(|node| node.id));
+    if !unsupported.is_empty() {
         let message = format!(
-            "overlayd on {} is the first release (protocol level 1). It shows as down, and it ignores encryption and policies, so those are refused for now",
-            some_of(&first)
+            "overlayd on {} is below protocol level {}, so this host cannot connect to it",
+            some_of(&unsupported),
+            Level::LOWEST
         );
         problems.push(problem(ProblemCode::MemberOutdated, message, UPGRADE_THEM));
     }
@@ -101,29 +95,28 @@ mod tests {
         let node = cluster.state.nodes.get_mut(&id).expect("a member");
         let facts = node.facts.as_mut().expect("facts");
         facts.version = version.into();
-        facts.level = Some(level).filter(|level| *level >= Level::EXTENSIONS);
-        node.tunnel = (level > Level::FIRST).then_some(facts.seal);
+        facts.level = Some(level);
     }
 
     #[test]
-    fn status_follows_an_upgrade_from_the_first_release() {
+    fn status_follows_an_upgrade() {
         let mut cluster = Cluster::new(3);
         let codes = |cluster: &Cluster| -> Vec<_> {
             problems(&cluster.state, &Members::default()).into_iter().map(|p| p.code).collect()
         };
-        runs(&mut cluster, 0, "0.2.0", Level::EXTENSIONS);
-        runs(&mut cluster, 1, "0.1.0", Level::ENCRYPTION);
-        runs(&mut cluster, 2, "0.1.0", Level::FIRST);
+        runs(&mut cluster, 0, "0.6.0", Level::PATHS);
+        runs(&mut cluster, 1, "0.5.0", Level::LOWEST);
+        runs(&mut cluster, 2, "0.4.0", Level(5));
         assert_eq!(codes(&cluster), ["member_outdated"]);
-        let mixed = "the cluster runs mixed versions: 0.1.0 (level 1) on host2; 0.1.0 (level 2) on host1; 0.2.0 (level 3) on host0";
+        let mixed = "the cluster runs mixed versions: 0.4.0 (level 5) on host2; 0.5.0 (level 6) on host1; 0.6.0 (level 7) on host0";
         assert_eq!(notices(&cluster.state), [mixed]);
 
-        runs(&mut cluster, 1, "0.2.0", Level::EXTENSIONS);
-        runs(&mut cluster, 2, "0.2.0", Level::EXTENSIONS);
+        runs(&mut cluster, 1, "0.6.0", Level::PATHS);
+        runs(&mut cluster, 2, "0.6.0", Level::PATHS);
         assert!(codes(&cluster).is_empty());
         assert!(matches!(&notices(&cluster.state)[..], [only] if only.contains("raise-level")));
 
-        cluster.state.compatibility.level = Level::EXTENSIONS;
+        cluster.state.compatibility.level = Level::PATHS;
         assert!(notices(&cluster.state).is_empty());
         cluster.state.compatibility.level = Level(Level::CURRENT.0 + 1);
         assert_eq!(codes(&cluster), ["upgrade_required"]);

@@ -145,10 +145,8 @@ mod tests {
 
     #[test]
     fn containers_of_one_compose_service_on_the_pinned_node_all_serve() {
-        use gossip::Level;
-        let problems_with = |node, project, level| {
+        let problems_with = |node, project| {
             let mut cluster = Cluster::new(2);
-            cluster.state.compatibility.level = level;
             let app = cluster.network(0, "app", "10.0.0.0/24");
             let db = cluster.service(0, app, "db", "10.0.0.100");
             cluster.state.services.get_mut(&db).expect("created").body.spec.one_replica = true;
@@ -163,9 +161,8 @@ mod tests {
             }
             problems(&cluster.state, &Unreachable::default()).len()
         };
-        assert_eq!(problems_with(0, "shop", Level::STACKS), 0);
-        assert_eq!(problems_with(1, "shop", Level::STACKS), 1);
-        assert_eq!(problems_with(0, "blog", Level::STACKS), 1);
-        assert_eq!(problems_with(0, "shop", Level::EXTENSIONS), 1);
+        assert_eq!(problems_with(0, "shop"), 0);
+        assert_eq!(problems_with(1, "shop"), 1);
+        assert_eq!(problems_with(0, "blog"), 1);
     }
 }

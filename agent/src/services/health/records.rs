@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use gossip::service::{EndpointHealth, Health};
-use gossip::{Body as _, ClusterState, Draft, EndpointId, Endpoints, Level, NodeId, Tag};
+use gossip::{Body as _, ClusterState, Draft, EndpointId, Endpoints, NodeId, Tag};
 
 use super::exec::NO_EXECUTOR;
 use super::state::Verdict;
@@ -135,7 +135,6 @@ fn with_new_output(known: &EndpointHealth, verdict: &Verdict) -> Option<Endpoint
 fn never_passed(state: &ClusterState, id: EndpointId, verdict: &Verdict) -> bool {
     if verdict.health != Health::Unhealthy
         || [NO_EXECUTOR, EndpointHealth::LOST_INTERFACE].contains(&verdict.output.as_str())
-        || state.require_level(Level::EXTENSIONS).is_err()
     {
         return false;
     }
@@ -256,7 +255,6 @@ mod tests {
     fn only_an_endpoint_that_never_served_is_recorded_as_never_passed() {
         let recorded = |known: Option<Health>, output: &str, edit: &dyn Fn(&mut Cluster, _)| {
             let (mut cluster, web, _) = cluster(known.map(|health| (health, false)));
-            cluster.state.compatibility.level = Level::EXTENSIONS;
             edit(&mut cluster, web);
             let verdict = Verdict { health: Health::Unhealthy, output: output.into() };
             let verdicts = [(web, Some(verdict))].into();
@@ -275,10 +273,6 @@ mod tests {
             cluster.body(web).service = Some("pool".into());
         };
         assert!(!recorded(None, "paused", &serving));
-        let mixed = |cluster: &mut Cluster, _: EndpointId| {
-            cluster.state.compatibility.level = Level::ENCRYPTION;
-        };
-        assert!(!recorded(starting, "exit 1", &mixed), "the write would be refused");
     }
 
     #[test]

@@ -2,8 +2,6 @@
 
 use std::net::IpAddr;
 
-use gossip::ClusterLevel;
-
 use super::*;
 
 fn address(last: u8) -> IpAddr {
@@ -27,9 +25,8 @@ impl Member {
 }
 
 #[tokio::test]
-async fn vips_avoid_static_and_pinned_addresses_also_with_older_members() {
+async fn vips_avoid_static_and_pinned_addresses() {
     let manager = Member::first().await;
-    assert!(manager.joined.state().level() < Level::EXTENSIONS);
     let mut request = shop("203.0.113.0/24", &["a", "z"]);
     request.services[1].static_addresses = [address(2)].into();
     request.services[1].host_data = true;
@@ -50,9 +47,6 @@ async fn recorded_static_addresses_go_only_to_an_explicit_request() {
     let worker = manager.admit(1, Role::Worker).await;
     let mut request = shop("203.0.113.0/24", &["db"]);
     manager.applied(&request).await;
-    manager.sees(|state| state.members_below(Level::EXTENSIONS).count() == 0).await;
-    let raise = ClusterLevel { level: Level::EXTENSIONS }.draft();
-    manager.joined.write(vec![raise]).await.expect("a good disk");
     request.services[0].static_addresses = [3, 4, 128, 200].map(address).into();
     assert_eq!(manager.applied(&request).await, [""; 0]);
 

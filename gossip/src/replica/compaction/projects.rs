@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{batch, beyond_tail, with_copies};
 use crate::body::{Body, Deployment, KeyId, PinnedNode, Project, Retirement, RunHistory, key_id};
 use crate::hlc::Hlc;
-use crate::level::Level;
 use crate::log::Log;
 use crate::state::ClusterState;
 use crate::store::Store;
@@ -23,9 +22,6 @@ pub(super) fn old_empty_records(
     log: &Log,
     state: &ClusterState,
 ) -> Option<Retirement> {
-    if state.level() < Level::HISTORY {
-        return None;
-    }
     // A service that is scaled to zero still uses its record.
     let in_use = state.services.values().filter_map(|service| state.deployment_of(service));
     let in_use: BTreeSet<_> = in_use.map(Deployment::key).collect();

@@ -36,8 +36,8 @@ pub(super) fn recovery_key() -> NodeKey {
 }
 
 impl Cluster {
-    /// A cluster at `level`, in which host 0 has admitted one host for each of `roles`.
-    pub(crate) fn new(level: Level, roles: &[Role]) -> Self {
+    /// A cluster in which host 0 has admitted one host for each of `roles`.
+    pub(crate) fn new(roles: &[Role]) -> Self {
         let (hosts, written, departed) = Default::default();
         let (via, now) = (AdmissionMethod::Approval, Instant::now());
         let mut cluster = Self { hosts, written, departed, via, now, counter: 0 };
@@ -46,9 +46,6 @@ impl Cluster {
         let (record, _) = genesis::create(params, &key, Hlc(1)).expect("a short name");
         cluster.written.push(record.clone());
         cluster.add(key, AdmissionChain(vec![record]), Disk::new());
-        if level >= Level::EXTENSIONS {
-            cluster.write(0, vec![ClusterLevel { level }.draft()]);
-        }
         for role in roles {
             cluster.join(0, *role);
         }
@@ -158,8 +155,7 @@ impl Cluster {
                 self.drain(to);
             }
         }
-        let level = self.state(host).level();
-        self.hosts[host].replica.accepted_at(ids[1], level);
+        self.hosts[host].replica.accepted(ids[1]);
         self.hosts[host].replica.sync_with(now, ids[1]);
         let mut queue = self.drain(host);
         while let Some(Transmit { to, what }) = queue.pop() {

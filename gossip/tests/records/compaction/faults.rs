@@ -18,7 +18,7 @@ fn count(cluster: &Cluster, host: usize, kind: Kind) -> usize {
 
 #[test]
 fn a_worker_that_was_away_brings_nothing_back() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Manager, Worker]);
+    let mut cluster = Cluster::new(&[Manager, Worker]);
     // Write more range grants than the per-log limit `MAX_STRAYS` (128).
     cluster.churn_networks([0, 2, 1], 140);
     cluster.pull(2, 0);
@@ -34,7 +34,7 @@ fn a_worker_that_was_away_brings_nothing_back() {
 
 #[test]
 fn an_absent_manager_delays_dropping_and_keeps_its_service() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Manager]);
+    let mut cluster = Cluster::new(&[Manager]);
     let (network, own_service, drafts) = cluster.network(0);
     cluster.write(0, drafts);
     cluster.settle_all();
@@ -57,7 +57,7 @@ fn an_absent_manager_delays_dropping_and_keeps_its_service() {
 #[test]
 fn a_backup_from_before_the_compaction_revives_and_loses_nothing() {
     for is_trusted in [false, true] {
-        let mut cluster = Cluster::new(Level::EXTENSIONS, &[Manager]);
+        let mut cluster = Cluster::new(&[Manager]);
         let (old, _, drafts) = cluster.network(0);
         let worker = cluster.join(0, Worker);
         cluster.write(0, drafts);
@@ -89,7 +89,7 @@ fn a_backup_from_before_the_compaction_revives_and_loses_nothing() {
 
 #[test]
 fn both_sides_of_a_partition_list_and_neither_drops_until_it_heals() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Manager]);
+    let mut cluster = Cluster::new(&[Manager]);
     for side in [0, 1] {
         cluster.churn_networks([side; 3], 128);
         cluster.settle(&[side]);
@@ -104,7 +104,7 @@ fn both_sides_of_a_partition_list_and_neither_drops_until_it_heals() {
 
 #[test]
 fn a_joining_node_that_first_meets_a_retired_key_and_an_old_disk_keeps_nothing_of_them() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Worker]);
+    let mut cluster = Cluster::new(&[Worker]);
     cluster.churn_networks([0, 1, 0], 128);
     let retired = cluster.churn_workers(0, 130)[0];
     cluster.pull(1, 0);
@@ -125,7 +125,7 @@ fn a_joining_node_that_first_meets_a_retired_key_and_an_old_disk_keeps_nothing_o
 
 #[test]
 fn a_node_that_is_killed_before_its_disk_deletes_anything_needs_no_peer_to_continue() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Worker]);
+    let mut cluster = Cluster::new(&[Worker]);
     cluster.churn_networks([0, 1, 0], 128);
     cluster.churn_workers(0, 130);
     let mut kills = BTreeSet::new();
@@ -152,7 +152,7 @@ fn a_node_that_is_killed_before_its_disk_deletes_anything_needs_no_peer_to_conti
 
 #[test]
 fn workers_and_removed_managers_cannot_retire_anything() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Manager, Manager, Worker]);
+    let mut cluster = Cluster::new(&[Manager, Manager, Worker]);
     let created: Vec<_> = (0..20).map(|_| cluster.network(1)).collect();
     cluster.write(1, created.iter().flat_map(|(.., drafts)| drafts.clone()).collect());
     cluster.settle_all();
@@ -206,7 +206,7 @@ fn random_churn_with_partitions_and_old_disks_converges_to_the_model() {
 }
 
 fn random_churn(rng: &mut StdRng) {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Manager, Worker]);
+    let mut cluster = Cluster::new(&[Manager, Worker]);
     let (mut managers, worker) = ([0, 1], 2);
     let mut backups: Vec<_> = cluster.hosts.iter().map(|host| host.disk.clone()).collect();
     let mut networks = BTreeSet::new();

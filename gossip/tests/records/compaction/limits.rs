@@ -6,28 +6,10 @@ use gossip::*;
 
 use super::cluster::{Cluster, Disk, recovery_key};
 
-#[test]
-fn more_than_7000_identities_need_the_level_that_replicates_them() {
-    let mut cluster = Cluster::new(Level::ENCRYPTION, &[]);
-    let previous = cluster.store(0).authority_tip(cluster.id(0));
-    let admission = |n: u32| {
-        let key = PublicKey(*Hash::of(&[&n.to_le_bytes()]).as_bytes());
-        Admission { key, role: Worker, via: AdmissionMethod::Approval, previous }.draft()
-    };
-    cluster.write(0, (2..7_000).map(admission).collect());
-
-    let draft = admission(7_000);
-    let refused = cluster.hosts[0].replica.prepare(1, vec![draft.clone()]);
-    assert!(matches!(refused, Err(PrepareError::Level(_))), "{refused:?}");
-    cluster.write(0, vec![ClusterLevel { level: Level::EXTENSIONS }.draft()]);
-    cluster.write(0, vec![draft]);
-    assert_eq!(cluster.state(0).nodes.len(), 7_000);
-}
-
 /// With `OVERLAYD_HISTORY=10000`, there are more logs than one reply can list.
 #[test]
 fn a_joining_node_fetches_all_logs_while_an_absent_member_prevents_compaction() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Worker]);
+    let mut cluster = Cluster::new(&[Worker]);
     let count = super::rounds() * super::ROUND;
     cluster.churn_workers(0, count);
     let joiner = cluster.join_with(0, Worker, Disk::new());
@@ -38,7 +20,7 @@ fn a_joining_node_fetches_all_logs_while_an_absent_member_prevents_compaction() 
 
 #[test]
 fn the_recovery_key_lifts_the_limit_on_generations_of_managers() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[]);
+    let mut cluster = Cluster::new(&[]);
     for host in 0..62 {
         let next = cluster.join(host, Manager);
         if host % 20 == 0 {

@@ -7,7 +7,7 @@ use super::cluster::Cluster;
 
 /// Host 1 has admitted and removed many workers, then admitted host 2, and has compacted its log.
 fn compacted() -> Cluster {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Manager]);
+    let mut cluster = Cluster::new(&[Manager]);
     let workers = cluster.churn_workers(1, 44);
     cluster.join(1, Worker);
     retire(&mut cluster, 1, &workers);
@@ -26,7 +26,7 @@ fn retire(cluster: &mut Cluster, by: usize, workers: &[NodeId]) {
 
 #[test]
 fn a_manager_whose_chain_has_only_dead_records_and_a_gap_can_leave() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Manager]);
+    let mut cluster = Cluster::new(&[Manager]);
     let workers = cluster.churn_workers(1, 46);
     retire(&mut cluster, 1, &workers[..44]);
     retire(&mut cluster, 1, &workers[44..]);
@@ -38,7 +38,7 @@ fn a_manager_whose_chain_has_only_dead_records_and_a_gap_can_leave() {
 
 #[test]
 fn a_list_outlives_its_writer_and_the_manager_that_removed_it() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Manager, Manager]);
+    let mut cluster = Cluster::new(&[Manager, Manager]);
     let workers = cluster.churn_workers(1, 44);
     retire(&mut cluster, 1, &workers);
     // Host 0 outranks host 2, so both removals are valid.
@@ -84,7 +84,7 @@ fn the_decisions_of_a_compacted_manager_outlive_it() {
 
 #[test]
 fn a_demotion_stays_valid_after_its_writer_compacts_and_its_target_erases_its_log() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Manager]);
+    let mut cluster = Cluster::new(&[Manager]);
     let mut workers = cluster.churn_workers(0, 10);
     cluster.churn_workers(1, 2);
     cluster.settle_all();
@@ -101,7 +101,7 @@ fn a_demotion_stays_valid_after_its_writer_compacts_and_its_target_erases_its_lo
 
 #[test]
 fn the_old_networks_of_a_demoted_manager_are_retired_without_a_rejection() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Manager]);
+    let mut cluster = Cluster::new(&[Manager]);
     cluster.churn_networks([1; 3], 64);
     cluster.settle_all();
     let demoted = cluster.id(1);
@@ -115,7 +115,7 @@ fn the_old_networks_of_a_demoted_manager_are_retired_without_a_rejection() {
 
 #[test]
 fn removed_workers_stay_removed_when_their_list_is_lost_with_its_writer() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Manager, Worker]);
+    let mut cluster = Cluster::new(&[Manager, Worker]);
     // The manager with the lowest id also lists the workers that left by themselves.
     let [lister, remover] = if cluster.id(0) < cluster.id(1) { [0, 1] } else { [1, 0] };
     let workers = cluster.churn_workers(lister, 130);

@@ -4,7 +4,6 @@ use gossip::Role::{Manager, Worker};
 use gossip::*;
 
 use super::cluster::Cluster;
-use super::is_of_compaction;
 
 fn deployment(project: &str, revision: u64, replicas: u32) -> Deployment {
     let service = "web".into();
@@ -32,7 +31,7 @@ fn churn_stacks(cluster: &mut Cluster, count: usize) {
 
 #[test]
 fn removed_stacks_leave_only_their_data() {
-    let mut cluster = Cluster::new(Level::HISTORY, &[Manager, Worker]);
+    let mut cluster = Cluster::new(&[Manager, Worker]);
     let data = [(cluster.id(2), String::new())].into();
     let with_data = Deployment { data, ..deployment("database", 2, 0) };
     cluster.write(0, vec![with_data.draft(), deployment("redeployed", 2, 0).draft()]);
@@ -52,7 +51,7 @@ fn removed_stacks_leave_only_their_data() {
 
 #[test]
 fn retired_key_accepts_only_a_higher_revision() {
-    let mut cluster = Cluster::new(Level::HISTORY, &[Manager]);
+    let mut cluster = Cluster::new(&[Manager]);
     churn_stacks(&mut cluster, 100);
     let key = Deployment::key_of("review-0", "web");
     assert_eq!(cluster.state(1).retired.revision(Kind::Deployment, &key), 2);
@@ -64,18 +63,8 @@ fn retired_key_accepts_only_a_higher_revision() {
 }
 
 #[test]
-fn empty_records_stay_below_level_6() {
-    let mut cluster = Cluster::new(Level::OPERATIONS, &[]);
-    for number in 0..200 {
-        cluster.write(0, vec![deployment(&format!("review-{number}"), 2, 0).draft()]);
-    }
-    cluster.settle_all();
-    assert!(!cluster.written.iter().any(is_of_compaction));
-}
-
-#[test]
 fn pin_is_retired_only_with_a_deployment_that_has_no_data() {
-    let mut cluster = Cluster::new(Level::HISTORY, &[Manager]);
+    let mut cluster = Cluster::new(&[Manager]);
     let node = cluster.id(1);
     let pin = |project: &str| {
         let service = format!("{project}_web");

@@ -9,7 +9,6 @@ use super::transport::{Flight, Message, Step};
 use super::{Event, Input, ProcessId, World};
 use crate::cost;
 use crate::network::{HostId, address_of};
-use crate::settings::Bug;
 
 impl World {
     pub(super) fn dial(&mut self, process: &mut Process, dial: DialId, to: HostId) {
@@ -55,7 +54,7 @@ impl World {
         let (host, peer) = (process.id.host, hello.node());
         let connection = ConnectionId(self.next_serial());
         let [own, other] = [host, dialler.host].map(|host| self.hosts[host].identity.level);
-        let level = if self.has_bug(Bug::IgnoreLevel) { own } else { own.min(other) };
+        let level = own.min(other);
         let handshake = |peer, host| Handshake {
             connection,
             address: address_of(host),

@@ -14,9 +14,7 @@ use gossip::{NodeId, Record, SyncReply, SyncRequest, wire};
 use super::process::{Exchange, Process};
 use super::{Event, Input, ProcessId, World};
 use crate::agent::Call;
-use crate::cluster::OLD_LEVEL;
 use crate::cost;
-use crate::invariants::Invariant;
 use crate::network::{HEADERS, HostId, RTT};
 use crate::queue::Time;
 use crate::settings::Bug;
@@ -112,11 +110,6 @@ impl World {
         to: NodeId,
         request: SyncRequest,
     ) {
-        let peer = self.host_of[&to];
-        if self.hosts[peer].identity.level == OLD_LEVEL && !is_known_to_old_nodes(&request) {
-            let detail = format!("host {} sent {request:?} to host {peer}", process.id.host);
-            self.checker.borrow_mut().fail(Invariant::LevelRespected, detail);
-        }
         let exchange = self.open_exchange(process, connection, Exchange::Sync(to), STREAM_TIMEOUT);
         if !self.has_bug(Bug::DropSyncRequests) {
             let (len, stream) = (request.encode().len(), Stream::Request(exchange, request));
@@ -394,12 +387,6 @@ fn records_in(reply: &SyncReply) -> Vec<&Record> {
         _ => Vec::new(),
     };
     parts.into_iter().flat_map(|part| part.head.iter().chain(&part.records)).collect()
-}
-
-/// Whether an old node can decode this request.
-fn is_known_to_old_nodes(request: &SyncRequest) -> bool {
-    use SyncRequest::{Compare, Fetch, Listing, Range, Ranges};
-    matches!(request, Compare { .. } | Range { .. } | Listing { .. } | Fetch { .. } | Ranges { .. })
 }
 
 fn packets(len: usize) -> u32 {

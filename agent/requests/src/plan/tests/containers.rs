@@ -1,7 +1,5 @@
 //! Static addresses, the host-data flag, and grouped notices.
 
-use gossip::Level;
-
 use super::*;
 
 fn plan(cluster: &Cluster, request: &ApplyRequest) -> Plan {
@@ -9,9 +7,8 @@ fn plan(cluster: &Cluster, request: &ApplyRequest) -> Plan {
 }
 
 /// A cluster in which `shop_web` has the VIP 10.0.0.200.
-fn with_web(level: Level) -> (Cluster, ApplyRequest) {
+fn with_web() -> (Cluster, ApplyRequest) {
     let mut cluster = Cluster::new(1);
-    cluster.state.compatibility.level = level;
     let request = shop(&["shop_app"], vec![service("web", &["shop_app"])]);
     let first = plan(&cluster, &request);
     carry_out(&mut cluster, &first, 0);
@@ -24,7 +21,7 @@ fn address(text: &str) -> IpAddr {
 
 #[test]
 fn a_vip_moves_off_a_new_static_address_unless_it_is_pinned() {
-    let (cluster, mut request) = with_web(Level::ENCRYPTION);
+    let (cluster, mut request) = with_web();
     request.services[0].static_addresses.insert(address("10.0.0.200"));
     let moved = plan(&cluster, &request);
     let change = "update service shop_web; network shop_app: vip 10.0.0.200 -> a new vip";
@@ -39,7 +36,7 @@ fn a_vip_moves_off_a_new_static_address_unless_it_is_pinned() {
 
 #[test]
 fn another_projects_vip_is_reported_and_moves_with_its_next_apply() {
-    let (mut cluster, request) = with_web(Level::EXTENSIONS);
+    let (mut cluster, request) = with_web();
     let mut db = service("db", &["shop_app"]);
     db.static_addresses.insert(address("10.0.0.200"));
     let blog = plan(&cluster, &ApplyRequest { project: "blog".into(), ..shop(&[], vec![db]) });
@@ -49,23 +46,19 @@ fn another_projects_vip_is_reported_and_moves_with_its_next_apply() {
 }
 
 #[test]
-fn container_details_are_recorded_without_a_change_once_the_cluster_supports_them() {
-    for (level, refreshed) in [(Level::ENCRYPTION, 0), (Level::EXTENSIONS, 1)] {
-        let (cluster, mut request) = with_web(level);
-        assert!(plan(&cluster, &request).refreshed.is_empty());
-        request.services[0].host_data = true;
-        request.services[0].static_addresses.insert(address("10.0.0.9"));
-        let again = plan(&cluster, &request);
-        assert_eq!((again.changes.len(), again.refreshed.len()), (0, refreshed));
-        assert!(again.refreshed.iter().all(|body| body.spec.host_data && body.vips().count() == 1));
+fn container_details_are_recorded_without_a_change() {
+    let (cluster, mut request) = with_web();
+    assert!(plan(&cluster, &request).refreshed.is_empty());
+    request.services[0].host_data = true;
+    request.services[0].static_addresses.insert(address("10.0.0.9"));
+    let again = plan(&cluster, &request);
+    assert_eq!((again.changes.len(), again.refreshed.len()), (0, 1));
+    assert!(again.refreshed.iter().all(|body| body.spec.host_data && body.vips().count() == 1));
 
-        request.services[0].local_first = true;
-        let spec = &plan(&cluster, &request).services[0].spec;
-        assert_eq!(
-            (usize::from(spec.host_data), spec.static_addresses.len()),
-            (refreshed, refreshed)
-        );
-    }
+    request.services[0].local_first = true;
+    let spec = &plan(&cluster, &request).services[0].spec;
+    assert!(spec.host_data);
+    assert_eq!(spec.static_addresses.len(), 1);
 }
 
 #[test]

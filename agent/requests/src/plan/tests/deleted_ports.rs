@@ -3,8 +3,8 @@
 use api::types::{PortRequest, Published};
 use desired::ports::{NodePort, Publisher};
 use desired::sources::SourceLists;
+use gossip::EndpointId;
 use gossip::service::PublishedPort;
-use gossip::{EndpointId, Level};
 
 use super::*;
 
@@ -37,7 +37,6 @@ struct Stack {
 impl Stack {
     fn new(service: ServiceRequest) -> Self {
         let mut cluster = cluster_with(&shop(&["old", "new"], vec![service]));
-        cluster.state.compatibility.level = Level::OPERATIONS;
         let old = cluster.state.network_named("old").expect("applied").id;
         let web = cluster.endpoint(2, old, "web1", "10.0.0.2");
         cluster.body(web).service = Some("shop_web".into());
@@ -124,11 +123,4 @@ fn a_container_without_the_port_retains_nothing() {
     stack.cluster.body(stack.web).ports = vec![PublishedPort::new(8080, 90)];
     assert_eq!(stack.clients(), "all");
     assert!(!stack.is_retained());
-}
-
-#[test]
-fn a_lower_protocol_level_gets_a_warning() {
-    let mut stack = Stack::new(web(&[admin()]));
-    stack.cluster.state.compatibility.level = Level::STACKS;
-    assert!(stack.apply(web(&[])).contains("lose sources"));
 }

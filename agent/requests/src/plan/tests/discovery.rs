@@ -1,7 +1,6 @@
 //! Which nodes may set discovery and proxy labels, and how stacks share a proxy's network.
 
 use api::types::SwarmService;
-use gossip::Level;
 
 use super::*;
 
@@ -15,7 +14,6 @@ fn file(discovery: Option<bool>) -> ApplyRequest {
 /// A cluster with [`file`] applied, in which the worker owns the network.
 fn cluster(discovery: bool) -> (Cluster, Requester) {
     let mut cluster = cluster_with(&file(None));
-    cluster.state.compatibility.level = Level::STACKS;
     let worker = requester(&cluster.state, cluster.node(2));
     let settings = &mut cluster.state.networks.values_mut().next().expect("one").settings;
     (settings.discovery, settings.requested_by) = (discovery, worker.node);
@@ -63,20 +61,18 @@ fn an_overlong_proxy_label_is_refused_instead_of_dropped() {
 }
 
 #[test]
-fn swarm_stacks_may_repeat_a_service_name_from_level_6() {
+fn swarm_stacks_may_repeat_a_service_name() {
     let mut blog = ApplyRequest { project: "blog".into(), networks: Vec::new(), ..file(None) };
-    blog.services[0].swarm = Some(SwarmService::default());
-    let (mut cluster, worker) = cluster(false);
+    let (cluster, worker) = cluster(false);
     assert_eq!(refused(&cluster, &blog).code, "name_taken");
-    cluster.state.compatibility.level = Level::HISTORY;
+    blog.services[0].swarm = Some(SwarmService::default());
     assert!(of_apply(&cluster.state, &blog, manager(&cluster)).is_ok());
     assert!(of_apply(&cluster.state, &blog, worker).is_err());
 }
 
 #[test]
-fn an_older_client_keeps_a_service_in_swarms_api_unless_it_adds_a_label() {
+fn a_request_without_swarm_fields_keeps_them_unless_it_adds_a_label() {
     let (mut cluster, _) = cluster(false);
-    cluster.state.compatibility.level = Level::HISTORY;
     cluster.state.projects.entry("shop".into()).or_default().is_swarm = true;
     let stored = cluster.state.services.values_mut().next().expect("one");
     stored.body.spec.swarm = Some(SwarmService::default());

@@ -1,9 +1,6 @@
 //! Which networks `apply` gives IPv4-only DNS.
 
-use gossip::Level;
-
 use super::*;
-use crate::dns_family::level_notice;
 
 fn file(ipv6: Option<bool>, ipv4_only_dns: Option<bool>) -> ApplyRequest {
     let mut request = shop(&["app"], Vec::new());
@@ -16,7 +13,7 @@ fn a_new_network_has_ipv4_only_dns_unless_the_file_asks_for_ipv6() {
     let (mut with_subnet, mut without_ipv4) = (file(None, None), file(None, None));
     with_subnet.networks[0].subnets.push("fd77::/64".parse().expect("a subnet"));
     without_ipv4.networks[0].ipv4 = Some(false);
-    let mut cluster = Cluster::new(1);
+    let cluster = Cluster::new(1);
     for (request, expected) in [
         (file(None, None), true),
         (file(Some(true), Some(true)), true),
@@ -26,22 +23,14 @@ fn a_new_network_has_ipv4_only_dns_unless_the_file_asks_for_ipv6() {
         (with_subnet, false),
         (without_ipv4, false),
     ] {
-        let mut setting_and_notice = |level| {
-            cluster.state.compatibility.level = level;
-            let plan = of_apply(&cluster.state, &request, manager(&cluster)).expect("a plan");
-            let notice = level_notice(&cluster.state, &request.networks);
-            (plan.create_networks[0].ipv4_only_dns, notice.is_some())
-        };
-        assert_eq!(setting_and_notice(Level::STACKS), (Some(expected), false), "{request:?}");
-        assert_eq!(setting_and_notice(Level::EXTENSIONS), (Some(false), expected), "{request:?}");
+        let plan = of_apply(&cluster.state, &request, manager(&cluster)).expect("a plan");
+        assert_eq!(plan.create_networks[0].ipv4_only_dns, Some(expected), "{request:?}");
     }
 }
 
 #[test]
 fn an_existing_network_changes_only_if_the_file_asks() {
     let mut cluster = cluster_with(&file(None, None));
-    assert_eq!(level_notice(&cluster.state, &file(None, None).networks), None);
-    cluster.state.compatibility.level = Level::STACKS;
     for (before, request) in [
         (false, file(None, Some(true))),
         (true, file(None, Some(false))),

@@ -46,7 +46,7 @@ fn no_file_lifts_an_operators_isolation() {
 #[test]
 fn a_file_lifts_its_own_isolation_with_a_notice() {
     let mut cluster = cluster_with(&file(false));
-    // The label has no effect if an older manager left it behind, or if the file sets it.
+    // The label has no effect if a stored record has kept it, or if the file sets it.
     settings(&mut cluster).labels.insert(ISOLATED_BY.into(), "operator".into());
     let mut closed = file(true);
     closed.networks[0].labels.insert(ISOLATED_BY.into(), "operator".into());

@@ -5,7 +5,7 @@ use desired::allow_to::AllowLists;
 use desired::rules::{Rules, Verdict};
 use desired::sources::SourceLists;
 use gossip::service::PublishedPort;
-use gossip::{EndpointId, Level, PolicyBody};
+use gossip::{EndpointId, PolicyBody};
 
 use super::*;
 
@@ -42,7 +42,6 @@ fn pruned() -> ApplyRequest {
 impl Stack {
     fn new(request: &ApplyRequest) -> Self {
         let mut cluster = cluster_with(request);
-        cluster.state.compatibility.level = Level::OPERATIONS;
         let old = cluster.state.network_named("old").expect("applied").id;
         let web = cluster.endpoint(2, old, "web1", "10.0.0.2");
         let client = cluster.endpoint(0, old, "client", "10.0.0.3");
@@ -188,15 +187,4 @@ fn a_policy_for_an_alias_outlasts_a_move() {
         with_alias(web);
     }));
     assert_eq!(stack.enforced(), ["allow_from"]);
-}
-
-#[test]
-fn a_lower_protocol_level_gets_a_warning_instead() {
-    for request in [pruned(), file(moved)] {
-        let mut stack = Stack::new(&file(|_| ()));
-        stack.cluster.state.compatibility.level = Level::STACKS;
-        let plan = stack.apply(&request);
-        assert_eq!((plan.retained.len(), &plan.notices), (0, &plan.unretained));
-        assert!(plan.notices.concat().contains("lose allow_from, allow_to, sources"), "{plan:?}");
-    }
 }

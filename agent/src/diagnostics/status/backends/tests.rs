@@ -146,8 +146,6 @@ fn a_deployed_server_without_ports_is_down_without_its_replicas() {
     let mut scene = Scene::new();
     scene.spec().project = Some("shop".into());
     scene.cluster.deployment().replicas = 1;
-    assert_eq!(scene.codes(), NONE, "it may have completed");
-    scene.cluster.state.compatibility.level = Level::HISTORY;
     assert_eq!(scene.codes(), [ServiceDown]);
 
     scene.cluster.deployment().is_unfinished = true;
