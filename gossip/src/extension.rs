@@ -52,7 +52,10 @@ impl Fields {
 
     fn from_tagged(tagged: &TaggedValues) -> Self {
         let encoded = tagged.iter().flat_map(|field| wire::encode(&field)).collect();
-        Self { encoded, must_understand: tagged.keys().copied().find(|tag| tag % 2 == 1) }
+        Self {
+            encoded,
+            must_understand: tagged.keys().copied().find(|tag| is_must_understand(*tag)),
+        }
     }
 
     fn tagged(&self) -> TaggedValues {
@@ -79,6 +82,10 @@ pub trait Extension: Sized {
     fn extension_level(&self) -> Level {
         Level::LOWEST
     }
+
+    /// Resets the optional tagged fields that a cluster at this level cannot store. A
+    /// must-understand field stays, so that the write is refused and no restriction is lost.
+    fn omit_fields_above(&mut self, _cluster: Level) {}
 }
 
 /// Declares the fields of a kind that are outside its core, for both encoding and decoding.
@@ -113,6 +120,14 @@ macro_rules! extension {
                 )),+];
                 let levels = used.into_iter().filter(|(used, _)| *used).map(|(_, level)| level);
                 levels.max().unwrap_or($crate::Level::LOWEST)
+            }
+
+            fn omit_fields_above(&mut self, cluster: $crate::Level) {
+                $(if cluster < $crate::Level::LOWEST$(.max($level))?
+                    && !$crate::extension::is_must_understand($tag)
+                {
+                    self.$($tagged).+ = Default::default();
+                })+
             })?
         }
     };
@@ -144,6 +159,10 @@ pub(crate) fn decode<B: DeserializeOwned + Extension>(
     body.read_extension(&mut reader)?;
     reader.index_tagged()?;
     Ok((body, Fields::from_tagged(&reader.tagged)))
+}
+
+pub(crate) fn is_must_understand(tag: u32) -> bool {
+    tag % 2 == 1
 }
 
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -289,6 +308,15 @@ mod tests {
         assert_eq!(future.extension_level(), Level(9));
         assert_eq!(decode::<Future>(&bytes).unwrap(), (future, Fields::default()));
         assert_eq!(decode::<Today>(&bytes).unwrap().1.must_understand(), Some(3));
+    }
+
+    #[test]
+    fn only_optional_fields_above_the_level_are_omitted() {
+        let mut future = Future { note: "a".into(), limit: Some(9), ..Future::default() };
+        future.omit_fields_above(Level(8));
+        assert_eq!((future.note.as_str(), future.limit), ("a", Some(9)));
+        future.omit_fields_above(Level(7));
+        assert_eq!((future.note.as_str(), future.limit), ("", Some(9)));
     }
 
     #[test]

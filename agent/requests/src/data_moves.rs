@@ -6,7 +6,7 @@ use api::error::Failure;
 use api::names::check_project_name;
 use api::types::{DataMoves, PendingMove, UnclaimedVolume};
 use codes::ErrorCode;
-use gossip::{Body as _, ClusterState, Kind, Level, LiftedMark, NodeId, Project, Record};
+use gossip::{Body as _, ClusterState, Extension as _, Kind, LiftedMark, NodeId, Project, Record};
 
 use crate::deployments::node_resolver;
 
@@ -106,12 +106,11 @@ pub fn update(
         unclaimed_volumes: unclaimed.collect::<Result<_, Failure>>()?,
         ..known.clone()
     };
-    if state.level() >= Level::PATHS {
-        record.lifted_marks.extend(foreign_marks(state, project, &by_id(&request.recreated)?));
-        record.unclaimed_images.clone_from(&request.images);
-        let unclaimed = &request.unclaimed;
-        record.unclaimed_images.retain(|name, _| unclaimed.iter().any(|own| own.name == *name));
-    }
+    record.lifted_marks.extend(foreign_marks(state, project, &by_id(&request.recreated)?));
+    record.unclaimed_images.clone_from(&request.images);
+    let unclaimed = &request.unclaimed;
+    record.unclaimed_images.retain(|name, _| unclaimed.iter().any(|own| own.name == *name));
+    record.omit_fields_above(state.level());
     // The rest stays free for the releases.
     let is_full = |record: &Project| {
         record.draft().value.is_some_and(|value| value.len() > Record::MAX_VALUE / 2)
@@ -130,6 +129,7 @@ pub fn update(
 #[cfg(test)]
 mod tests {
     use desired::testing::Cluster;
+    use gossip::Level;
 
     use super::*;
 

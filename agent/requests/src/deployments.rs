@@ -9,8 +9,8 @@ use codes::ErrorCode;
 use desired::Unreachable;
 use gossip::service::{Service, ServiceBody};
 use gossip::{
-    Body as _, ClearedFields, ClusterState, Deployment as DeploymentRecord, Kind, Level, NodeId,
-    Record, ServiceId,
+    Body as _, ClearedFields, ClusterState, Deployment as DeploymentRecord, Extension as _, Kind,
+    NodeId, Record, ServiceId,
 };
 
 use crate::containers::{self, check_container_id};
@@ -73,17 +73,14 @@ pub fn update(
         hosts_for_failover: request.hosts_for_failover,
         before_removal: None,
         stored_values: request.stored_values.clone(),
-        is_failover_stated: request.failover_stated && state.level() >= Level::PATHS,
+        is_failover_stated: request.failover_stated,
         data_paths: request.data_paths.clone(),
         outdated: request.outdated.iter().map(id).collect::<Result<_, _>>()?,
     };
-    if state.level() < Level::PATHS {
-        record.stored_values.clear();
-        record.outdated.clear();
-    }
-    if state.level() < Level::PATHS || record.data.is_empty() {
+    if record.data.is_empty() {
         record.data_paths = None;
     }
+    record.omit_fields_above(state.level());
     shed_lists(&mut record);
     let revision = record.revision + 1;
     Ok((known != Some(&record)).then_some(DeploymentRecord { revision, ..record }))
@@ -332,6 +329,7 @@ const MAX_PATH_BYTES: usize = 255;
 #[cfg(test)]
 mod tests {
     use desired::testing::Cluster;
+    use gossip::Level;
 
     use super::*;
 

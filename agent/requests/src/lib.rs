@@ -14,6 +14,7 @@ pub mod failover;
 pub mod host_binding;
 pub mod isolation;
 pub mod jobs;
+pub mod levels;
 pub mod lists;
 pub mod names;
 pub mod networks;

@@ -85,11 +85,8 @@ pub fn check_free_in(subnet: IpNet, state: &ClusterState) -> Result<(), Failure>
 /// # Errors
 /// The cluster's level is too low.
 pub fn require_encryption_level(state: &ClusterState) -> Result<(), Failure> {
-    state.require_level(Level::PATHS).map_err(|error| {
-        Failure::conflict(ErrorCode::UpgradeRequired, error)
-            .within("cannot encrypt an existing network")
-            .hint("upgrade all hosts, and then run `overlayd cluster raise-level`")
-    })
+    crate::levels::require(state, Level::PATHS)
+        .map_err(|failure| failure.within("cannot encrypt an existing network"))
 }
 
 /// Why a network is suspended and what to do, if an older network has its VNI.

@@ -4,7 +4,7 @@ use api::error::Failure;
 use api::names::check_project_name;
 use api::types::{Run, RunHistory};
 use codes::ErrorCode;
-use gossip::{Body as _, ClusterState, Kind, Level, Record};
+use gossip::{Body as _, ClusterState, Extension as _, Kind, Record};
 
 /// The runs of `project`.
 pub fn describe(state: &ClusterState, project: &str) -> RunHistory {
@@ -48,10 +48,9 @@ pub fn update(
         runs: request.runs.clone(),
         unfinished_moves: request.unfinished_moves.clone(),
     };
+    record.omit_fields_above(state.level());
     // The moves only add to `status`, so no command fails for their sake.
-    if state.level() < Level::PATHS
-        || record.draft().value.is_some_and(|value| value.len() > Record::MAX_VALUE)
-    {
+    if record.draft().value.is_some_and(|value| value.len() > Record::MAX_VALUE) {
         record.unfinished_moves.clear();
     }
     let has_moves = !known.unfinished_moves.is_empty() || !record.unfinished_moves.is_empty();

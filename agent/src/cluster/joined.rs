@@ -15,8 +15,7 @@ use desired::path_mtu::MIN_PATH_MTU;
 use desired::peer_paths::{NatPath, PlainPeers, through_nat};
 use gossip::net::{Handle, WriteError};
 use gossip::{
-    ClusterId, ClusterState, Draft, Kind, LevelError, Members, NodeId, OwnLog, PrepareError,
-    SealKey,
+    ClusterId, ClusterState, Draft, Kind, Members, NodeId, OwnLog, PrepareError, SealKey,
 };
 use overlay::kernel::Kernel;
 use tokio::sync::watch;
@@ -315,7 +314,7 @@ pub(crate) fn not_written(error: &WriteError) -> Failure {
         WriteError::Prepare(source @ PrepareError::Full { .. }) => {
             Failure::conflict(ErrorCode::ShareUsed, source).hint(FULL_HINT)
         }
-        WriteError::Prepare(PrepareError::Level(source)) => upgrade_required(source),
+        WriteError::Prepare(PrepareError::Level(source)) => requests::levels::upgrade_required(source),
         WriteError::Prepare(source @ PrepareError::Unsupported) => {
             Failure::conflict(ErrorCode::UpgradeRequired, source)
                 .hint("upgrade overlayd on this host, or run the command on an upgraded manager")
@@ -329,14 +328,6 @@ pub(crate) fn not_written(error: &WriteError) -> Failure {
                 .hint("retry when this node can reach another member: overlayd node ls")
         }
     }
-}
-
-/// The error for a change that needs an upgrade or a higher cluster level.
-pub(crate) fn upgrade_required(error: &LevelError) -> Failure {
-    Failure::conflict(ErrorCode::UpgradeRequired, error).hint(match error.hosts.is_empty() {
-        true => "run overlayd cluster raise-level on a manager",
-        false => "upgrade overlayd on those hosts, or remove them with overlayd node rm; overlayd node ls shows each host's level",
-    })
 }
 
 /// What to do on a node that waits for a peer and holds none of its own records.

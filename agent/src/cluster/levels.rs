@@ -6,7 +6,9 @@ use api::types::RaisedLevel;
 use codes::ErrorCode;
 use gossip::{Body as _, ClusterLevel, ClusterState, Level, Network, TrustedRanges};
 
-use crate::cluster::joined::{Joined, upgrade_required};
+use crate::cluster::joined::Joined;
+
+pub(crate) use requests::levels::require;
 
 /// Raises the cluster to `level`, which every member supports. The `trusted` ranges are written first,
 /// so that no host encrypts their paths for a moment.
@@ -36,14 +38,6 @@ pub(crate) async fn raise(
         joined.write(drafts).await?;
     }
     Ok(RaisedLevel { level: level.max(previous).0, previous: previous.0, encrypted: Vec::new() })
-}
-
-/// Checks that the cluster is at level `needed` or above.
-///
-/// # Errors
-/// The cluster's level is lower. The error names the hosts to upgrade.
-pub(crate) fn require(state: &ClusterState, needed: Level) -> Result<(), Failure> {
-    state.require_level(needed).map_err(|error| upgrade_required(&error))
 }
 
 /// Refuses a new endpoint on a network that is suspended on this host.
