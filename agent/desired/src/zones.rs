@@ -1,7 +1,6 @@
 //! The DNS zones of this host's networks, and each sandbox's view of them.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -19,69 +18,97 @@ use crate::local::LocalNode;
 /// Builds the zones by adding the records of services to those of each network's endpoints.
 pub(super) fn with_services<'a>(
     Inputs { state, local, .. }: &Inputs,
-    of_endpoints: impl Iterator<Item = (NetworkId, &'a Zone)>,
+    endpoint_zones: impl Iterator<Item = (NetworkId, &'a Zone)>,
     table: &ServiceTable,
 ) -> Zones {
-    let zone = |(network, zone): (NetworkId, &Zone)| {
-        let mut zone = zone.clone();
+    let mut zones = Zones { ttl: local.dns_ttl, ..Zones::default() };
+    for (network, endpoint_zone) in endpoint_zones {
+        let mut zone = endpoint_zone.clone();
         if let Some(services) = table.services.get(&network) {
             services::add_records(state, network, services, &mut zone);
             srv::serve(state, network, services, &mut zone);
         }
-        (network.to_string(), zone)
-    };
-    Zones { networks: of_endpoints.map(zone).collect(), ttl: local.dns_ttl, ..Zones::default() }
+        zones.networks.insert(network.to_string(), zone);
+    }
+    zones
 }
 
-/// The zone of a network's endpoints. A name belongs to its holder. Aliases are shared, and names
-/// override them. Names that a remote node may not use are ignored. The name of an unreachable or
-/// replaced endpoint stays in the zone without records, so queries for it are not sent upstream.
+/// The zone of a network's endpoints.
+///
+/// A name resolves to the one endpoint that holds it. An alias resolves to every endpoint that has
+/// it, unless an equal name has addresses. An unreachable or replaced endpoint keeps its name
+/// without addresses, so that queries for it are not sent upstream.
 pub(super) fn zone(inputs: &Inputs, network: &Network, endpoints: &[&Endpoint]) -> Zone {
-    let Inputs { state, unreachable, local, .. } = inputs;
-    let may_name = |endpoint: &Endpoint, name: &str| {
-        endpoint.node == local.id || state.may_name(endpoint.node, name)
-    };
-    let in_reach = |endpoint: &Endpoint| -> Vec<IpAddr> {
-        let is_cut_off = unreachable.has(endpoint) || state.has_lost_interface(endpoint.body.id);
-        match is_cut_off || state.is_replaced_by_up(endpoint) {
-            true => Vec::new(),
-            false => dns_addresses(state, network.id, endpoint.body.addresses()),
-        }
-    };
     let mut names: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
-    let mut pointers = Vec::new();
+    let mut pointers = BTreeMap::new();
     for endpoint in endpoints.iter().filter(|endpoint| endpoint.conflict.is_none()) {
         let Some(name) = endpoint.body.name.as_deref().map(str::to_lowercase) else { continue };
-        if may_name(endpoint, &name)
-            && let Entry::Vacant(free) = names.entry(name)
-        {
-            let owner = Arc::<str>::from(free.key().as_str());
-            pointers.extend(endpoint.body.addresses().map(|address| (address, owner.clone())));
-            free.insert(in_reach(endpoint));
+        if !may_use_name(inputs, endpoint, &name) || names.contains_key(&name) {
+            continue;
         }
+        let shared_name = Arc::<str>::from(name.as_str());
+        pointers.extend(endpoint.body.addresses().map(|address| (address, shared_name.clone())));
+        names.insert(name, served_addresses(inputs, network.id, endpoint));
     }
-    let mut aliases: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
-    for endpoint in endpoints {
-        let aliased = endpoint.body.dns_aliases().map(|alias| alias.to_lowercase());
-        for alias in aliased.filter(|alias| may_name(endpoint, alias)) {
-            let shared = aliases.entry(alias).or_default();
-            for address in in_reach(endpoint) {
-                if !shared.contains(&address) {
-                    shared.push(address);
-                }
-            }
-        }
-    }
-    for (alias, addresses) in aliases {
-        let named = names.entry(alias).or_default();
-        if named.is_empty() {
-            *named = addresses;
+    for (alias, addresses) in aliases(inputs, network.id, endpoints) {
+        let name_addresses = names.entry(alias).or_default();
+        if name_addresses.is_empty() {
+            *name_addresses = addresses;
         }
     }
     let mut zone = Zone { name: network.dns_name(), ..Zone::default() };
     extend_packed(&mut zone.names, names);
-    extend_packed(&mut zone.pointers, BTreeMap::from_iter(pointers));
+    extend_packed(&mut zone.pointers, pointers);
     zone
+}
+
+/// The addresses of each alias, without duplicates.
+fn aliases(
+    inputs: &Inputs,
+    network: NetworkId,
+    endpoints: &[&Endpoint],
+) -> BTreeMap<String, Vec<IpAddr>> {
+    let mut aliases: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
+    for endpoint in endpoints {
+        for alias in endpoint.body.dns_aliases().map(|alias| alias.to_lowercase()) {
+            if !may_use_name(inputs, endpoint, &alias) {
+                continue;
+            }
+            let addresses = aliases.entry(alias).or_default();
+            for address in served_addresses(inputs, network, endpoint) {
+                if !addresses.contains(&address) {
+                    addresses.push(address);
+                }
+            }
+        }
+    }
+    aliases
+}
+
+/// Whether this host serves a name or alias of `endpoint`. Only those of remote nodes are checked.
+fn may_use_name(Inputs { state, local, .. }: &Inputs, endpoint: &Endpoint, name: &str) -> bool {
+    endpoint.node == local.id || state.may_name(endpoint.node, name)
+}
+
+/// The addresses that DNS returns for `endpoint`. An unreachable or replaced one has none.
+fn served_addresses(inputs: &Inputs, network: NetworkId, endpoint: &Endpoint) -> Vec<IpAddr> {
+    let Inputs { state, unreachable, .. } = inputs;
+    let is_unreachable = unreachable.has(endpoint) || state.has_lost_interface(endpoint.body.id);
+    if is_unreachable || state.is_replaced_by_up(endpoint) {
+        return Vec::new();
+    }
+    dns_addresses(state, network, endpoint.body.addresses())
+}
+
+/// What a sandbox's DNS view depends on. Sandboxes with equal keys share one view.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ViewKey<'a> {
+    /// The sandbox's networks, as indices into the list of sites.
+    site_indices: Vec<usize>,
+    /// The sandbox's own upstream DNS servers.
+    upstreams: &'a [IpAddr],
+    /// Whether one of its endpoints [is unidentified](is_unidentified).
+    is_unidentified: bool,
 }
 
 /// The DNS view of each of these endpoints' sandboxes.
@@ -91,39 +118,72 @@ pub(super) fn sandboxes(
     placed: &[PlacedEndpoint<'_>],
     sites: &[Site<'_>],
 ) -> OrdMap<String, Arc<SandboxView>> {
-    let view = |(on, servers, unidentified): &(Vec<usize>, &[IpAddr], bool)| {
-        let networks = || on.iter().map(|at| sites[*at].network);
-        let host = networks().filter(|network| !network.body.internal).find_map(|network| {
-            let slot = local.persisted.uplinks.get(&network.body.vni)?;
-            let host = uplink(state, network, local, *slot).host;
-            Some(dns_addresses(state, network.id, host.iter().map(ipnet::IpNet::addr)))
-        });
-        let servers = servers.iter().map(|server| SocketAddr::new(*server, DNS_PORT)).collect();
-        Arc::new(SandboxView {
-            networks: networks().map(|network| network.id.to_string()).collect(),
-            host: host.unwrap_or_default(),
-            forward: networks().any(|network| !network.body.internal),
-            // Any attached container may have an engine's resolver. The DNS server checks for one
-            // when it forwards a query.
-            engine: true,
-            upstreams: Upstreams { servers },
-            unidentified: *unidentified,
-            filter: None,
-        })
-    };
-    let site = |(endpoint, _): &PlacedEndpoint<'_>| {
-        let is_there = local.persisted.engines.get(&endpoint.body.id).is_none_or(|e| e.mounted);
-        sites.iter().position(|site| site.network.id == endpoint.body.network).filter(|_| is_there)
-    };
     let mut shared_views = BTreeMap::new();
-    let views = by_sandbox(placed).filter_map(|(sandbox, its)| {
-        let on: Vec<_> = its.iter().filter_map(site).collect();
-        let servers = local.persisted.name_servers.get(sandbox).map_or(&[][..], Vec::as_slice);
-        let key = (on, servers, its.iter().any(|(endpoint, _)| is_unidentified(local, endpoint)));
-        (!key.0.is_empty())
-            .then(|| (sandbox.clone(), shared_views.entry(key).or_insert_with_key(view).clone()))
-    });
-    views.collect()
+    let mut views = OrdMap::new();
+    for (sandbox, placed_in_sandbox) in by_sandbox(placed) {
+        let mut endpoints = placed_in_sandbox.iter().map(|(endpoint, _)| endpoint);
+        let site_indices: Vec<_> =
+            endpoints.clone().filter_map(|endpoint| site_index(local, sites, endpoint)).collect();
+        if site_indices.is_empty() {
+            continue;
+        }
+        let key = ViewKey {
+            site_indices,
+            upstreams: local.persisted.name_servers.get(sandbox).map_or(&[], Vec::as_slice),
+            is_unidentified: endpoints.any(|endpoint| is_unidentified(local, endpoint)),
+        };
+        let view = shared_views
+            .entry(key)
+            .or_insert_with_key(|key| Arc::new(sandbox_view(state, local, sites, key)));
+        views.insert(sandbox.clone(), view.clone());
+    }
+    views
+}
+
+/// The index of the endpoint's network in `sites`. `None` while a container engine has not mounted
+/// the endpoint.
+fn site_index(local: &LocalNode, sites: &[Site<'_>], endpoint: &Endpoint) -> Option<usize> {
+    if local.persisted.engines.get(&endpoint.body.id).is_some_and(|engine| !engine.mounted) {
+        return None;
+    }
+    sites.iter().position(|site| site.network.id == endpoint.body.network)
+}
+
+fn sandbox_view(
+    state: &ClusterState,
+    local: &LocalNode,
+    sites: &[Site<'_>],
+    key: &ViewKey<'_>,
+) -> SandboxView {
+    let networks: Vec<_> = key.site_indices.iter().map(|index| sites[*index].network).collect();
+    let host = networks.iter().find_map(|network| host_addresses(state, local, network));
+    let servers = key.upstreams.iter().map(|server| SocketAddr::new(*server, DNS_PORT)).collect();
+    SandboxView {
+        networks: networks.iter().map(|network| network.id.to_string()).collect(),
+        host: host.unwrap_or_default(),
+        forward: networks.iter().any(|network| !network.body.internal),
+        // Any attached container may have an engine's resolver. The DNS server checks for one when
+        // it forwards a query.
+        engine: true,
+        upstreams: Upstreams { servers },
+        unidentified: key.is_unidentified,
+        filter: None,
+    }
+}
+
+/// This host's addresses on the uplink of `network`. `None` if the network is internal or has no
+/// uplink.
+fn host_addresses(
+    state: &ClusterState,
+    local: &LocalNode,
+    network: &Network,
+) -> Option<Vec<IpAddr>> {
+    if network.body.internal {
+        return None;
+    }
+    let slot = local.persisted.uplinks.get(&network.body.vni)?;
+    let host = uplink(state, network, local, *slot).host;
+    Some(dns_addresses(state, network.id, host.iter().map(ipnet::IpNet::addr)))
 }
 
 /// Whether a local Docker endpoint has not received its labels yet. Labels and names arrive together,
