@@ -5,13 +5,17 @@ mod changed_ports;
 mod lost_entries;
 mod revocation;
 
+use std::cell::Cell;
 use std::io::{ErrorKind, Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{
+    IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket,
+};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use integration::{Feature, Lab, Namespace, Sandbox, Scenario, eventually};
-use rustix::net::sockopt::set_tcp_quickack;
+use rustix::net::sockopt::{self, Timeout, set_tcp_quickack};
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let scenario = |name: &str, test: fn(&Lab) -> Result<()>| {
@@ -29,6 +33,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         scenario("only_open_connections_are_reported", lost_entries::reports).full_tier(),
         scenario("another_backend_resets_both_ends", lost_entries::other_backend).full_tier(),
         scenario("a_changed_port_resets_both_ends", changed_ports::both_ends_are_reset),
+        scenario("of_two_clients_with_one_port_only_one_resumes", changed_ports::two_clients),
+        scenario("an_ack_before_the_probe_can_reset_both_ends", lost_entries::early_ack),
         scenario("a_lost_entry_does_not_evade_a_new_rule", lost_entries::banned).full_tier(),
         scenario("a_server_continues_without_an_agent", lost_entries::without_agent).full_tier(),
         scenario("a_segment_without_an_entry_does_not_loop", lost_entries::no_loop),
@@ -161,6 +167,8 @@ struct Database {
     namespace: Namespace,
     listener: TcpListener,
     clients: Vec<Sandbox>,
+    /// Each client gets its own port, so that NAT keeps it. [`changed_ports`] tests the others.
+    next_port: Cell<u16>,
     _sandbox: Sandbox,
 }
 
@@ -188,7 +196,7 @@ impl Database {
             clients.push(host.run_with("back", &name, &["--service", "client"], &idle)?);
         }
         lab.converged()?;
-        Ok(Self { namespace, listener, clients, _sandbox: sandbox })
+        Ok(Self { namespace, listener, clients, next_port: Cell::new(40_000), _sandbox: sandbox })
     }
 
     /// Connects through the VIP and the published port of each host.
@@ -212,16 +220,12 @@ impl Database {
     fn connect(&self, origin: Namespace, to: &str, port: u16, host: &str) -> Result<Connection> {
         let address = SocketAddr::new(to.parse()?, port);
         let path = format!("{address} on {host}");
-        let (client, server) = eventually(&format!("{path} accepts"), TIMEOUT, || {
-            let client = origin.within(|| Ok(TcpStream::connect_timeout(&address, TIMEOUT)?))?;
-            let (server, peer) = self.listener.accept()?;
-            // If two clients pick the same port, NAT changes one, and that connection cannot resume.
-            ensure!(
-                peer.port() == client.local_addr()?.port(),
-                "NAT has changed the client's port"
-            );
-            Ok((client, server))
+        let client = eventually(&format!("{path} accepts"), TIMEOUT, || {
+            self.next_port.update(|port| port + 1);
+            dial(&origin, self.next_port.get(), address)
         })?;
+        let (server, peer) = self.listener.accept()?;
+        ensure!(peer.port() == client.local_addr()?.port(), "{path}: NAT has changed a free port");
         Connection::new(path, origin, client, server)
     }
 }
@@ -245,6 +249,22 @@ impl Connection {
         }
         Ok(())
     }
+}
+
+/// Connects from a port that other sockets may share.
+fn dial(origin: &Namespace, port: u16, to: SocketAddr) -> Result<TcpStream> {
+    let (family, any) = match to {
+        SocketAddr::V4(_) => (AddressFamily::INET, IpAddr::from(Ipv4Addr::UNSPECIFIED)),
+        SocketAddr::V6(_) => (AddressFamily::INET6, IpAddr::from(Ipv6Addr::UNSPECIFIED)),
+    };
+    let socket = origin
+        .within(|| Ok(net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?))?;
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    // This also limits `connect`.
+    sockopt::set_socket_timeout(&socket, Timeout::Send, Some(TIMEOUT))?;
+    net::bind(&socket, &SocketAddr::new(any, port))?;
+    net::connect(&socket, &to)?;
+    Ok(socket.into())
 }
 
 fn send(mut from: &TcpStream, mut to: &TcpStream) -> Result<()> {

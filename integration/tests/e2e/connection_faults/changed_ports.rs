@@ -1,13 +1,12 @@
-//! A connection whose port a host's NAT has changed cannot resume, so both of its ends are reset.
+//! A connection whose port NAT has changed cannot resume, so both of its ends are reset.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener};
 
 use anyhow::{Context, Result, ensure};
 use integration::{Lab, Namespace};
-use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 
 use super::lost_entries::{SECONDARY, flush, settle};
-use super::{Connection, Database, FILE, send};
+use super::{Connection, Database, FILE, dial, send};
 
 const SECONDARY_V6: &str = "2001:db8::77";
 const THIRD: &str = "192.0.2.78";
@@ -74,6 +73,24 @@ pub(super) fn both_ends_are_reset(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
+/// Clients in two namespaces pick the same port, and SNAT gives both the same address.
+pub(super) fn two_clients(lab: &Lab) -> Result<()> {
+    const PORT: u16 = 50_000;
+    let database = Database::start(lab, &FILE.replace("drain", "source_ip: snat, drain"))?;
+    let h1 = lab.host(1);
+    database.connect_all(lab)?;
+    let published = SocketAddr::new(h1.address().parse()?, 8080);
+    let first = connect_from(lab.fabric(), PORT, published, &database.listener)?;
+    let second = connect_from(h1.namespace(), PORT, published, &database.listener)?;
+    let changed_port = second.server.peer_addr()?.port();
+    ensure!(first.server.peer_addr()?.port() == PORT && changed_port != PORT, "no clash");
+
+    flush(h1.namespace())?;
+    second.is_reset_at_both_ends()?;
+    send(&first.server, &first.client)?;
+    send(&first.client, &first.server)
+}
+
 /// Opens an idle connection from a port that other sockets may share.
 fn connect_from(
     origin: &Namespace,
@@ -81,16 +98,8 @@ fn connect_from(
     to: SocketAddr,
     listener: &TcpListener,
 ) -> Result<Connection> {
-    let (family, any) = match to {
-        SocketAddr::V4(_) => (AddressFamily::INET, IpAddr::from(Ipv4Addr::UNSPECIFIED)),
-        SocketAddr::V6(_) => (AddressFamily::INET6, IpAddr::from(Ipv6Addr::UNSPECIFIED)),
-    };
-    let socket = origin
-        .within(|| Ok(net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?))?;
-    sockopt::set_socket_reuseaddr(&socket, true)?;
-    net::bind(&socket, &SocketAddr::new(any, port))?;
-    net::connect(&socket, &to)?;
-    let (client, server) = (TcpStream::from(socket), listener.accept()?.0);
+    let client = dial(origin, port, to)?;
+    let (server, _) = listener.accept()?;
     let connection = Connection::new(format!("{to} from {port}"), origin.clone(), client, server)?;
     settle(&connection)?;
     Ok(connection)

@@ -124,7 +124,7 @@ pub(super) fn reports(lab: &Lab) -> Result<()> {
         connection.server.shutdown(Shutdown::Write)?;
         expect_wakeup(&connection.client)?;
     }
-    // A delayed ACK of a FIN could arrive between a flush and its probe, and cause a reset.
+    // Only idle connections stay open through every flush. `early_ack` tests the others.
     half_closed.iter().try_for_each(settle)?;
     let mut reported = 0;
     for namespace in lab.hosts().iter().flat_map(Host::hidden_namespaces) {
@@ -140,6 +140,47 @@ pub(super) fn reports(lab: &Lab) -> Result<()> {
         }
     }
     ensure!(reported >= half_closed.len(), "only {reported} connections have NAT");
+    Ok(())
+}
+
+/// The client has sent its FIN, and the server's delayed ACK arrives between a flush and the probe.
+/// Only an ingress host forwards that ACK without an entry, and only to a client on another machine.
+pub(super) fn early_ack(lab: &Lab) -> Result<()> {
+    let database = Database::start(lab, FILE)?;
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    let sandbox = Namespace::of_process(database.clients[0].pid());
+    let backend_router = routers(&lab.hosts()[1..]).pop().context("h2 has no router")?;
+    let published = (h1.address(), 8080);
+    let vip = (VIP.to_owned(), 80);
+    for (place, namespace, origin, (address, port), is_reset) in [
+        ("the ingress host", h1.namespace(), lab.fabric(), &published, false),
+        ("the client's host", h1.namespace(), h1.namespace(), &published, true),
+        ("the backend's router", &backend_router, lab.fabric(), &published, true),
+        ("the client's sandbox", &sandbox, &sandbox, &vip, true),
+    ] {
+        let connection = database.connect(origin.clone(), address, *port, "h1")?;
+        let Connection { client, server, .. } = &connection;
+        client.shutdown(Shutdown::Write)?;
+        expect_wakeup(server)?;
+        settle(&connection)?;
+        let lose = || {
+            flush(namespace)?;
+            provoke_ack(&database.namespace, server)?;
+            if is_reset {
+                eventually("the server is reset", TIMEOUT, || {
+                    server.take_error()?.context("its socket has no error")
+                })?;
+            }
+            Ok(())
+        };
+        h1.with_agent_paused(|| h2.with_agent_paused(lose)).context(place)?;
+        if is_reset {
+            let read = (&*client).read(&mut [0]).map_err(|error| error.kind());
+            ensure!(read == Err(ErrorKind::ConnectionReset), "{place}: the client reads {read:?}");
+        } else {
+            send(server, client).context(place)?;
+        }
+    }
     Ok(())
 }
 
