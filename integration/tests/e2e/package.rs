@@ -21,7 +21,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("package::installed_files_are_usable", 1, installed_files).needs(&needs),
         Scenario::new("package::script_installs_and_removes_an_older_release", 1, older_release)
             .needs(&needs)
-            .needs_release(Release::Second),
+            .needs_release(Release::Previous),
         #[cfg(target_arch = "x86_64")]
         Scenario::new("package::link_options_suit_the_glibc", 1, link_options).needs(&needs),
         Scenario::new("package::deb_of_a_pre_release_sorts_first", 1, pre_release).needs(&needs),
@@ -183,7 +183,7 @@ fn networkd_keeps_our_rules(machine: &Machine<'_>) -> Result<()> {
 /// 109a418 has no `install` command. The prefix is outside systemd's search path.
 fn older_release(lab: &Lab) -> Result<()> {
     share_binary(lab)?;
-    fs::copy(Release::Second.binary()?, shared(lab).join("previous"))?;
+    fs::copy(Release::Previous.binary()?, shared(lab).join("previous"))?;
     let machine = Machine::boot(lab, lab.host(1))?;
     let bare = machine.left()?;
 
